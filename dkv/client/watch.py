@@ -192,8 +192,11 @@ class AsyncWatch:
             wait_ms = int(self._watched.wait_ms * self._kv._rng.uniform(0.6, 1))
             polls[first] = start_task(self._poll(cursor=first.pack(), wait_ms=wait_ms))
             polls[first].add_done_callback(forget)
+        poll = polls[first]
+        # Not `asyncio.shield`: Python 3.14 logs the poll's error if this watch was closed before.
+        await asyncio.wait([poll])
         try:
-            return await asyncio.shield(polls[first])
+            return poll.result()
         except Compacted:
             if first == position:
                 raise
