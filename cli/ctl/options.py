@@ -141,7 +141,10 @@ def _lasting(path: str) -> str:
         return path
     with reading(Path(path)) as stream:
         content = stream.read(_FILE_BYTES_MAX)
-    handle = os.memfd_create("dkvctl")
+    if hasattr(os, "memfd_create"):
+        handle = os.memfd_create("dkvctl")
+    else:  # portable builds of Python, such as conda's, lack it
+        handle = os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR, 0o600)
     os.fchmod(handle, 0o600)
     os.write(handle, content)
     return f"/proc/{os.getpid()}/fd/{handle}"  # each reader opens it anew

@@ -57,7 +57,7 @@ class AsyncClient:
 
     def __init__(
         self,
-        endpoints: str | list[str],
+        endpoints: str | Iterable[str],
         *,
         cert: FilePath | None = None,
         key: FilePath | None = None,

@@ -52,7 +52,7 @@ class Client:
 
     def __init__(
         self,
-        endpoints: str | list[str],
+        endpoints: str | Iterable[str],
         *,
         cert: FilePath | None = None,
         key: FilePath | None = None,

@@ -3,8 +3,8 @@
 A put needs the row, creation revision and version count of what it replaces. Reading these from a
 file would cost as much as the put itself, so the heads of all keys are in memory, tombstones
 included until compaction deletes them. The index is a plain dict from key to one integer that packs
-the three numbers: 48 bytes per head, and nothing for the garbage collector to walk through. Each
-start fills it again by reading all versions (`actors/machine/startup_check.py`).
+the three numbers: 48 bytes per head, and no objects that the garbage collector tracks. Each start
+fills it again by reading all versions (`actors/machine/startup_check.py`).
 """
 
 from collections.abc import Iterable

@@ -16,7 +16,8 @@ _LOOK = """
 import sqlite3, sys
 for path in sys.argv[1:]:
     try:
-        print(sqlite3.connect(path, 0).execute("SELECT count(*) FROM sqlite_master").fetchall())
+        file = sqlite3.connect(path, timeout=0)
+        print(file.execute("SELECT count(*) FROM sqlite_master").fetchall())
     except sqlite3.Error as error:
         print(error)
 """

@@ -120,9 +120,12 @@ def test_the_command_dies_if_dkvctl_and_its_guard_are_killed_together(start: Sta
     holder.end(-SIGKILL, SIGKILL)
 
 
-def test_the_command_ends_while_dkvctl_is_stopped(start: Start) -> None:
-    holder = start("lock job --ttl 4", "echo $$; exec sleep 200")
-    command = os.pidfd_open(int(holder.line()))
+def test_the_command_ends_while_dkvctl_is_stopped(start: Start, tmp_path: Path) -> None:
+    os.mkfifo(pipe := tmp_path / "pipe")
+    command = os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)  # readable when its writer has ended
+    holder = start("lock job --ttl 4", f"exec 3>{pipe}; echo; exec sleep 200")
+    holder.line()
+    assert not select.select([command], [], [], 0)[0]
     holder.process.send_signal(SIGSTOP)
     assert select.select([command], [], [], PATIENCE_S)[0]
     os.close(command)

@@ -19,7 +19,7 @@ _LOOK = """
 import sqlite3, sys
 for path in sys.argv[1:]:
     try:
-        sqlite3.connect(path, 0).execute("SELECT * FROM sqlite_master").fetchall()
+        sqlite3.connect(path, timeout=0).execute("SELECT * FROM sqlite_master").fetchall()
         print("open")
     except sqlite3.Error as error:
         print(error)

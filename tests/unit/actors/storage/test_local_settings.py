@@ -48,8 +48,8 @@ def test_settings_are_there_again_after_a_restart(path: Path) -> None:
 
 def test_no_other_process_can_open_the_file(path: Path) -> None:
     settings, _told = open_local_settings(path)
-    look = "import sqlite3, sys; sqlite3.connect(sys.argv[1], 0).execute('SELECT * FROM notes')"
-    command = [sys.executable, "-c", look, path]
+    look = "import sqlite3, sys; sqlite3.connect(sys.argv[1], timeout=0).execute(sys.argv[2])"
+    command = [sys.executable, "-c", look, path, "SELECT * FROM notes"]
     assert "database is locked" in subprocess.run(command, capture_output=True, text=True).stderr
     settings.close()
     assert subprocess.run(command, capture_output=True, text=True).stderr == ""

@@ -56,7 +56,7 @@ def test_a_file_that_cannot_have_the_pragmas_is_a_fault(tmp_path: Path) -> None:
         Database(path, 1_024)
 
 
-_LOOK = "import sqlite3, sys; sqlite3.connect(sys.argv[1], 0).execute('SELECT * FROM t').fetchall()"
+_LOOK = "import sqlite3, sys; sqlite3.connect(sys.argv[1], timeout=0).execute('SELECT * FROM t')"
 
 
 def _looked_at(path: Path) -> str:
