@@ -50,6 +50,7 @@ def test_a_damaged_disk_is_refused_at_start(what: str, seed: int) -> None:
     world, victim, other = busy(seed)
     world.crash(victim)
     assert world.nodes[victim].disk.rot(what, Random(seed))
+    world.invariants.distrusted.add(victim)  # the damage may have removed its last entry
     world.start(victim)
     read_all(world, victim, serializable=True)
     ended = world.nodes[victim].ended
