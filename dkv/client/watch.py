@@ -217,7 +217,7 @@ class AsyncWatch:
         if partial and events and events[0][1].revision == partial[-1][1].revision:
             partial[-1] = partial[-1][0], partial[-1][1]._replace(last=False)
         events = partial + events
-        if self._progress and not events:
+        if self._progress and not events and cursor.is_whole:  # else later events may be known
             events = [(cursor.row, Event("progress", revision=through))]
         self._events += [each for each in events if each[1].revision <= through]
         self._partial = [each for each in events if each[1].revision > through]

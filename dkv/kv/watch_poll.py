@@ -102,8 +102,8 @@ class WatchPoll:
 
     def answer(self, state: State, events: list[Row]) -> bytes:
         cursor = Cursor(state.cluster, self.after)
-        whole = self.after == last_row_of(cursor.through)
-        return pack_answer(state.revision, ((events, cursor.pack(), cursor.through, whole),))
+        result = events, cursor.pack(), cursor.through, cursor.is_whole
+        return pack_answer(state.revision, (result,))
 
 
 def watch_from_now(state: State, fields: dict[str, Any]) -> bytes:

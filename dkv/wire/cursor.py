@@ -22,6 +22,11 @@ class Cursor(NamedTuple):
         """The last revision of which all changes were passed."""
         return (self.row + 1) // SUB_MAX - 1
 
+    @property
+    def is_whole(self) -> bool:
+        """Whether it is at the end of a revision, and not inside the one after `through`."""
+        return (self.row + 1) % SUB_MAX == 0
+
     def pack(self) -> bytes:
         return self.cluster + self.row.to_bytes(_ROW_BYTES)
 

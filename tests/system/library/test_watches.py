@@ -8,6 +8,7 @@ import pytest
 
 from dkv.client import Client, Compacted, Do, Rejected
 from dkv.testing import MemoryCluster
+from dkv.wire.cursor import Cursor, read_cursor
 from tests.system.library.conftest import PATIENCE_S, Connect
 
 
@@ -20,6 +21,15 @@ def test_another_client_continues_at_the_cursor_also_inside_a_revision(connect: 
         watch = other.watch(prefix="", cursor=cursor)
         assert next(watch).key == key
         cursor = watch.cursor
+
+
+def test_progress_is_never_before_an_event_that_was_told(kv: Client) -> None:
+    """The watch continues inside a revision that this node has not applied yet (seed 20,833)."""
+    kv.put("a", "")
+    cluster, row = read_cursor(kv.watch(prefix="").cursor)
+    with kv.watch(prefix="", cursor=Cursor(cluster, row + 1).pack(), progress=True) as watch:
+        kv.txn(then=[Do.put("told", ""), Do.put("next", "")])
+        assert next(watch)[:2] == ("put", b"next")
 
 
 def test_a_revision_that_needs_several_answers_has_one_last_event(kv: Client) -> None:
