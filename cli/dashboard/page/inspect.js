@@ -48,10 +48,13 @@ function showEntry (row) {
   showNodes(row, opened)
 }
 
+// Asks again while the dialog is open, because a slow node reports the entry later.
 async function showNodes (row, mine) {
+  if (mine !== opened || !dialog.open) return
   const answer = await fetch(`/api/entry?index=${row.index}&term=${row.term}`).catch(() => null)
   if (!answer?.ok) return
   const { nodes } = await answer.json()
+  setTimeout(showNodes, 1000, row, mine)
   if (mine !== opened || !nodes.length) return
   const table = document.createElement('table')
   table.append(line('th', ['Node', 'came at', 'saved', 'committed', 'applied']))
@@ -59,7 +62,9 @@ async function showNodes (row, mine) {
     const words = times.map(t => (t === null ? '–' : `+${ms(t)}`))
     table.append(line('td', [name, timeOfDay(received), ...words], true))
   }
-  $('inspect-entry').append(heading('On each node'), table)
+  const before = $('inspect-entry').querySelector('table')
+  if (!before) $('inspect-entry').append(heading('On each node'), table)
+  else if (!before.isEqualNode(table)) before.replaceWith(table)
 }
 
 // -- its value -----------------------------------------------------------------------------------

@@ -1,5 +1,6 @@
 """The dashboard as a person sees it: in a real browser, with three real nodes."""
 
+import signal
 import statistics
 import subprocess
 import sys
@@ -174,6 +175,20 @@ def test_a_value_is_fetched_only_on_request(page: Page, served: Cluster) -> None
     assert page.text("#inspect-write") == ""
     page.press("Escape")
     page.wait("!document.getElementById('inspect').open")
+
+
+def test_an_open_entry_shows_a_node_that_gets_it_later(page: Page, served: Cluster) -> None:
+    leader = served.leader()
+    late = next(each for name, each in served.processes.items() if name != leader)
+    late.send_signal(signal.SIGSTOP)
+    try:
+        put(served, "comes/late")
+        page.wait(row_of("comes/late"))
+        page.run(f"{row_of('comes/late')}.click()")
+        page.wait("document.querySelector('#inspect-entry table')")
+    finally:
+        late.send_signal(signal.SIGCONT)
+    page.wait("document.querySelectorAll('#inspect-entry table tr').length === 4")
 
 
 def test_foreign_keys_and_values_are_shown_and_never_executed(page: Page, served: Cluster) -> None:
