@@ -13,7 +13,8 @@ from pathlib import Path
 from tests.system.real.cluster import Cluster
 
 _BEFORE = """
-import asyncio, atexit, gc, os, signal, sys, threading, time
+import asyncio, atexit, gc, os, signal, sys, threading, time, warnings
+warnings.filterwarnings("ignore", "This process .* is multi-threaded")  # at a fork, from 3.12 on
 from dkv.client import *
 from dkv.errors import DkvError
 ENDPOINT, NODE = os.environ["ENDPOINT"], int(os.environ["NODE"])

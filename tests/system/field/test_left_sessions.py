@@ -3,10 +3,12 @@
 import os
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
 
+from dkv.limits import SESSION_IDLE_MS
 from tests.system.real.cluster import Cluster
 
 _SCRIPT = """
@@ -24,6 +26,7 @@ def test_abandoned_sessions_make_room_for_new_ones(tmp_path: Path) -> None:
         cluster.wait_serving()
         for _ in range(20):
             subprocess.run([sys.executable, "-c", _SCRIPT, *cluster.endpoints()], check=True)
+            time.sleep(SESSION_IDLE_MS / 8 / 1_000)  # so the oldest one is idle, on any machine
         with cluster.client() as kv:
             item = kv.get("k")
             assert item is not None
