@@ -558,9 +558,10 @@ class DiskReplaced(NamedTuple):
 
 class Removed(NamedTuple):
     """Tells a node that its disk was a member's and is none any more, by the committed entry
-    `index`."""
+    `index`. `disk` is the removed one; it is 0 if the envelope names it, and up to 0.3.0."""
 
     index: int
+    disk: int = 0
 
 
 class PreVote(NamedTuple):

@@ -123,11 +123,10 @@ class PeerFilter:
             self._heard.clear()
         if key not in register.former:
             return False
-        raft, name = self.raft, register.former[key]
-        if (
-            raft.config.record(name) is None and name != raft.name
-        ):  # else a new node of that name would get it
-            self._answer(Peer(name, 0, 0), Removed(raft.config_history.settled.index))
+        raft, owner = self.raft, register.former[key]
+        if raft.config.record(owner.name) is None and owner.name != raft.name:  # no successor
+            removed = Removed(raft.config_history.settled.index, owner.disk)
+            self._answer(Peer(owner.name, 0, 0), removed)
         raft.counters.add("peer_was_removed")
         return True
 
@@ -221,10 +220,14 @@ class PeerFilter:
     def _told_removed(self, by: str, letter: Removed) -> None:
         """Count a member that says that this node was removed; at a majority, end the node. (The
         node's own log hardly ever says so if it was away at that time.) If the name has joined
-        again since, a lagging member may say this wrongly."""
+        again since, a lagging member or a late letter may say this wrongly."""
         raft = self.raft
         settled = raft.config_history.settled
-        if letter.index < settled.index and settled.holds(raft.name, raft.disk):
+        if settled.is_formed and settled.holds(raft.name, raft.disk):
+            is_outdated = letter.index < settled.index
+        else:
+            is_outdated = raft.joining and letter.disk not in (0, raft.disk)
+        if is_outdated:
             raft.counters.add("removed_by_who_lags")
             return
         others = {name for name in raft.config.voters if name != raft.name}

@@ -114,11 +114,11 @@ class Configuration:
         )
 
     @cached_property
-    def spent_keys(self) -> dict[bytes, str]:
-        """Keys that removed members had and no member has now, with the names of those members."""
+    def spent_keys(self) -> dict[bytes, MemberRecord]:
+        """Keys that removed members had and no member has now, each with its last owner."""
         present = {record.key for record in self.records}
         return {
-            record.key: record.name
+            record.key: record
             for record in self.removed
             if record.key and record.key not in present
         }

@@ -23,7 +23,7 @@ class SenderStatus(Enum):
 
 
 class MemberRegister:
-    """`former`: keys that removed members had and no member has now, with those members' names."""
+    """`former`: keys that removed members had and no member has now, each with its last owner."""
 
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
@@ -46,7 +46,7 @@ class MemberRegister:
         self._known = [c for c in (config, settled) if c.is_formed]
         self._known += [w.members for w in newer if w.members.index > settled.index]
         present = {record.key for c in self._known for record in c.records}
-        self.former = {k: name for k, name in settled.spent_keys.items() if k not in present}
+        self.former = {k: owner for k, owner in settled.spent_keys.items() if k not in present}
 
     def of(self, key: bytes, envelope: Envelope) -> SenderStatus:
         """The status of a sender with this connection key and envelope."""

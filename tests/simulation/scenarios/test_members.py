@@ -228,6 +228,29 @@ def test_a_removed_follower_ends_without_disturbing_the_others(seed: int) -> Non
     assert world.put(leader, b"k", b"v").ok
 
 
+@pytest.mark.parametrize("seed", seeds(3))
+def test_late_news_of_a_removal_does_not_end_the_next_node_of_that_name(seed: int) -> None:
+    """The letters waited in the members' sockets while nobody listened (seed 22,243)."""
+    world, leader = served(seed)
+    gone = next(n for n in world.names if n != leader)
+    world.crash(gone)
+    world.manage(leader, "member_remove", name=gone)
+    world.peer_filter = lambda _sender, _receiver, letter: not isinstance(letter, Removed)
+    world.start(gone)
+    world.run_until(lambda: len({sender for sender, *_ in world.held}) == 2)
+    world.crash(gone)
+    world.wipe(gone)
+    world.manage(leader, "member_add", name=gone)
+    world.newcomer(gone)
+    world.start(gone)
+    for late in world.held:
+        world.receive(*late)
+    world.run(100 * MS)
+    assert ending_of(world, gone) is None
+    world.come(gone, leader)
+    world.run_until(lambda: world.is_serving(gone))
+
+
 @pytest.mark.parametrize("seed", seeds(4))
 def test_a_removed_learner_ends(seed: int) -> None:
     """It never campaigns, so it cannot learn of its removal from an answer to that."""

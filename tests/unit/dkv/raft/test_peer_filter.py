@@ -104,5 +104,5 @@ def test_a_removed_member_is_told_once_and_never_if_its_name_is_a_member_again()
     configure(desk, replace(CONFIGURED, records=without_us, removed=gone, index=7))
     for _ in range(2):
         assert all(peer_filter.is_closed_to(key) for key in keys.values())
-    assert desk.raft.out == [(Peer("n4", 0, 0), Removed(7))]
+    assert desk.raft.out == [(Peer("n4", 0, 0), Removed(7, 90))]
     assert not peer_filter.is_closed_to(b"n3" * 16)
