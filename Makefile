@@ -65,7 +65,7 @@ compose-up:  ## Three secured nodes in containers; all knobs are in compose/.env
 		&& DKV_BASE_IMAGE=$$base $(COMPOSE) up --detach --build
 
 compose-test: $(DEV)  ## Abuse such a cluster, of its own, step by step (needs a Docker engine).
-	@BASE_IMAGE="$(BASE_IMAGE)" $(BIN)/python -m pytest tests/system/compose -s -rs
+	@BASE_IMAGE="$(BASE_IMAGE)" $(BIN)/python -m pytest tests/system/compose -s -rs --timeout 1200
 
 compose-down:  ## Remove the containers of compose-up; VOLUMES=1 its data and certificates, too.
 	@cd compose && $(COMPOSE) down --remove-orphans $(if $(VOLUMES),--volumes)
