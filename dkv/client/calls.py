@@ -20,8 +20,9 @@ TAIL_WAIT_MS = 1_000  # shorter than the time after which the client asks anothe
 
 
 class Written(NamedTuple):
-    """The result of a put. `revision` is the store's revision, `key_revision` that of the key.
-    `node` is the node that answered."""
+    """The result of a put. `key_revision` is the revision of this put: use it for `expected`, and
+    to watch what follows. `revision` is the store's, which is higher if later writes shared the
+    message. `node` is the node that answered."""
 
     revision: int
     key_revision: int
