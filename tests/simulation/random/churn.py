@@ -155,11 +155,15 @@ class Churn:
             world.crash(name)
             world.wipe(name)
             world.newcomer(name)
-            world.invariants.distrusted.discard(name)
+
+        def trust() -> None:
+            """Only after the old disk has left: until then its last acknowledgements count."""
+            self.lost.discard(name)
+            self.world.invariants.distrusted.discard(name)
 
         def removed() -> None:
             begin_anew()
-            self.lost.discard(name)
+            trust()
             self._invite(name, "replaced", learner=False)
 
         def opened() -> None:
@@ -168,7 +172,7 @@ class Churn:
             self.world.after(_SILENT_US, lambda: self._ask("join", self._where(name), rejoined))
 
         def rejoined() -> None:
-            self.lost.discard(name)
+            trust()
             self._end("rejoined")
 
         if name in self.lost:

@@ -238,7 +238,8 @@ class SeedRun:
         self._compare_replicas()
         for name, disk in self.faults.rolled_back.items():
             node = world.nodes[name]
-            if name in self.faults.lost and node.disk is disk:  # not replaced by another disk
+            is_member = name in self.faults.churn.config().names  # else nobody sends it entries
+            if is_member and name in self.faults.lost and node.disk is disk:  # and not replaced
                 self._hold(node.ended is not None, name, "was rolled back and runs")
         for name, ending in world.endings:
             excused = ending == Ending.DISK_UNWRITABLE.name.lower() and name in self.faults.failed
