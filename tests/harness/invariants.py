@@ -108,7 +108,7 @@ class Invariants:
             return
         if part == "log":
             self._never_back((name, node.actors.disk, "durable term"), node.disk.term)
-        else:
+        elif not node.disk.state.going:  # else the next commit has begun, and may still fail
             self._never_back((name, node.actors.disk, "durable applied"), node.disk.meta.applied)
 
     def leads(self, node: Any) -> None:

@@ -80,7 +80,7 @@ class Churn:
         if self.removing or self.doubtful or self._could_strand():
             return 0
         least = min(len(self.config().voters), self.size)
-        return (least - 1) // 2 - len(self.lost)
+        return max((least - 1) // 2 - len(self.lost), 0)
 
     # -- changes ---------------------------------------------------------------------------------
     def do(self, change: str, who: int) -> None:

@@ -30,7 +30,9 @@ LIVE_WITHIN_US = 10 * SECOND
 OPERATIONS_PER_S_MIN = 10
 SECONDS_PER_FAULT_MAX = 6
 FINISH_WITHIN_US = 150 * SECOND  # an application at its limit of sessions waits 60 s for a new one
-QUIET_US_MAX = 60 * SECOND  # time for operations if the faults have left too little
+# Time for operations if the faults have left too little. With a limit of one session, a single slow
+# client does all of them.
+QUIET_US_MAX = 180 * SECOND
 REMOVED = Ending.REMOVED.name.lower()
 STAYS_OUT = {Ending.STORAGE_FAULT.name.lower(), Ending.DISK_REPLACED.name.lower()}
 
@@ -159,6 +161,7 @@ class SeedRun:
             if world.nodes[name].paused:
                 world.resume(name)
             self.faults.start(name)
+        world.run_until(lambda: not self.faults.churn.busy, LIVE_WITHIN_US)
 
         def settled() -> bool:
             """Return whether no learner is to be promoted, and all nodes know the configuration."""
