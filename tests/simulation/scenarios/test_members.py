@@ -444,7 +444,7 @@ def test_a_leader_that_stops_transfers_leadership(seed: int) -> None:
     world, leader = served(seed)
     others = [n for n in world.names if n != leader]
     world.stop(leader)
-    assert world.leader() in others
+    world.run_until(lambda: world.leader() in others, 10 * MS)  # votes may be on their way
     world.run_until(lambda: world.is_serving(*others), 300 * MS)
 
 

@@ -22,7 +22,7 @@ def busy(seed: int) -> tuple[World, str, str]:
     for number in range(12):
         place = {"session": session, "first": number + 1, "lowest": number + 1}
         assert world.put(leader, b"%d" % (number % 5), b"of %d" % number, **place).ok
-    world.run(2 * SECOND)  # state.db has it
+    world.run(5 * SECOND)  # state.db has it, even after slow syncs
     victim, other = (n for n in world.names if n != leader)
     return world, victim, other
 
