@@ -236,7 +236,7 @@ class Machine:
             self._since_commit[0] += max(outcome.commands, 1)
             self.counters.add("entries")
             self.counters.add("commands", outcome.commands)
-            self._outcomes.keep(entry.index, outcome)
+            self._outcomes.keep(entry.index, entry.term, outcome)
             if (outcome.node, outcome.boot) == (self._node, self._boot):
                 applied = Applied(outcome.batch, entry.index, outcome.answers, taken_us)
                 out.append((Local.GATEWAY, applied))

@@ -2,10 +2,14 @@
 
 An answer never contains the value of a key. An entry or command that cannot be parsed is described
 as such instead of raising an error, because an entry that is not committed may hold anything.
+
+A request passes consensus, the log and the state machine in turn. Between any two of them, a new
+leader may replace entries. So an entry is identified by its index and its term.
 """
 
 from collections import deque
 from collections.abc import Iterator
+from itertools import takewhile
 from typing import Any, NamedTuple
 
 from dkv.address import Instant
@@ -33,21 +37,21 @@ class EntryOutcomes:
 
     def __init__(self, applied: int) -> None:
         self.applied = IndexTimes(applied)
-        self._kept: dict[int, EntryResults] = {}
-        self._order: deque[int] = deque()
+        self._kept: dict[tuple[int, int], EntryResults] = {}  # by index and term
+        self._order: deque[tuple[int, int]] = deque()
         self._count = 0
 
-    def keep(self, index: int, results: EntryResults) -> None:
-        self._kept[index] = results
-        self._order.append(index)
+    def keep(self, index: int, term: int, results: EntryResults) -> None:
+        self._kept[index, term] = results
+        self._order.append((index, term))
         self._count += results.commands
         while self._count > OUTCOMES_MAX:
             self._count -= self._kept.pop(self._order.popleft()).commands
 
-    def of(self, index: int) -> list[Outcome]:
+    def of(self, index: int, term: int) -> list[Outcome]:
         """The outcomes of an entry's commands; empty if it is not applied yet, or was applied too
         long ago."""
-        results = self._kept.get(index, NO_RESULTS)
+        results = self._kept.get((index, term), NO_RESULTS)
         found: list[Outcome] = []
         for answer in results.answers:
             found += _outcomes(answer, results.has_amounts)
@@ -83,7 +87,8 @@ class Tailing:
         self._settled, self._committed = fields["settled"], fields["committed"]
         prefix, author = fields["prefix"] or b"", fields["author"] or ""
         self._filter = TailFilter(prefix, author, fields["brief"])
-        self._entries = deque(shown.entries)
+        asked = {moment[:2] for moment in shown.moments}  # only these continue what the reader has
+        self._entries = deque(takewhile(lambda e: (e.index, e.term) in asked, shown.entries))
         self._last: Entry | None = None  # the last one that is described
         self._items: list[dict[str, Any]] = []
         pairs = zip(shown.moments, shown.saved_us, strict=True)
@@ -119,7 +124,7 @@ class Tailing:
             "origin": batch.node,
             "bytes": len(entry.payload),
             "proposed": entry.wall,
-            **self._times(entry.index, entry.term, now),
+            **self._times(entry.index, now),
             "count": count,
         }
         if not self._filter.brief:
@@ -129,7 +134,7 @@ class Tailing:
 
     def _commands(self, entry: Entry, batch: Batch, count: int) -> list[list[Any]]:
         """[op, key, author, revision, size of the value in bytes, session, code] of each command"""
-        outcomes = self._outcomes.of(entry.index) or [(None, None)] * count
+        outcomes = self._outcomes.of(entry.index, entry.term) or [(None, None)] * count
         rows: list[list[Any]] = []
         for author, session, *_sequences, ops in batch.requests:
             for op in ops:
@@ -153,14 +158,10 @@ class Tailing:
         return name, keys[0] if keys else b"", sum(map(_value_bytes, parts))
 
     # -- times -----------------------------------------------------------------------------------
-    def _times(self, index: int, term: int, now: Instant) -> dict[str, int | None]:
+    def _times(self, index: int, now: Instant) -> dict[str, int | None]:
         """When the entry arrived at this node (wall clock, ms), and how many microseconds later it
         was saved, known to be committed, and applied. None where that is not known."""
-        _index, its_term, received_us, committed_us, saved_us = self._moments.get(
-            index, (index, 0, 0, 0, 0)
-        )
-        if its_term != term:
-            received_us = committed_us = saved_us = 0
+        _index, _term, received_us, committed_us, saved_us = self._moments[index]
         wall = now.wall_ms - (now.us - received_us) // MS if received_us else None
         applied_us = self._outcomes.applied.when(index)
         reached = {"saved_us": saved_us, "committed_us": committed_us, "applied_us": applied_us}
@@ -177,9 +178,9 @@ class Tailing:
         marks = []
         for index, (_index, term, *_us) in self._moments.items():
             if index <= self._shown.after:
-                times = self._times(index, term, now)
+                times = self._times(index, now)
                 reached = (times["saved_us"], times["committed_us"], times["applied_us"])
-                outcomes = self._outcomes.of(index) if has_all else []
+                outcomes = self._outcomes.of(index, term) if has_all else []
                 marks.append([index, term, *reached, outcomes or None])
         return marks
 
@@ -213,7 +214,7 @@ class Tailing:
         told = after
         if self._settled and self._settled < self._shown.after:
             told = max(marks[-1][0] or 0, self._settled) if marks else after
-        return min(told, after, self._state.applied)
+        return min(told, after, self._shown.commit, self._state.applied)
 
 
 class OpenTails:

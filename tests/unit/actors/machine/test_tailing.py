@@ -125,7 +125,8 @@ def shown(*entries: Entry, commit: int = 0, wait_ms: int = 0, **fields: Any) -> 
     question = pack(operation("tail", **fields))
     known = msgpack.packb({"after_term": 0, "replaced": False})
     last = entries[-1].index if entries else 0
-    return LogShown(1, wait_ms, 0, commit, question, known, (), (), 0, last, entries)
+    moments, saved_us = tuple((e.index, e.term, 0, 0) for e in entries), (0,) * len(entries)
+    return LogShown(1, wait_ms, 0, commit, question, known, moments, saved_us, 0, last, entries)
 
 
 def entry(payload: bytes, kind: int = Kind.COMMANDS) -> Entry:
@@ -133,7 +134,10 @@ def entry(payload: bytes, kind: int = Kind.COMMANDS) -> Entry:
 
 
 def told(*entries: Entry, **fields: Any) -> dict[str, Any]:
-    tailing = Tailing(Replica().state, EntryOutcomes(0), shown(*entries, **fields), 0)
+    return finished(Tailing(Replica().state, EntryOutcomes(0), shown(*entries, **fields), 0))
+
+
+def finished(tailing: Tailing) -> dict[str, Any]:
     answer = None
     while answer is None:
         answer = tailing.step(Instant(0, 0))
@@ -166,12 +170,25 @@ def test_an_unknown_kind_is_shown_by_its_number() -> None:
     assert told(entry(b"", 99))["items"][0]["kind"] == "kind 99"
 
 
-def test_times_belong_to_the_shown_entry_and_not_to_the_one_it_replaced() -> None:
-    for term, received in ((1, 0), (2, None)):
-        letter = shown(entry(b""))._replace(moments=((1, term, 500, 600),), saved_us=(700,))
-        answer = Tailing(Replica().state, EntryOutcomes(0), letter, 0).step(Instant(900, 0))
-        assert answer is not None
-        assert answers_of(answer)[0].result["items"][0]["received"] == received
+def test_an_entry_that_consensus_did_not_ask_for_is_left_to_the_next_answer() -> None:
+    """It has replaced another one, so the entries that the reader has may be replaced, too."""
+    letter = shown(entry(b""))._replace(entries=(entry(b"")._replace(term=2),))
+    found = finished(Tailing(Replica().state, EntryOutcomes(0), letter, 0))
+    assert (found["items"], found["after"]) == ((), 0)
+
+
+def test_an_entry_is_not_settled_because_another_was_applied_in_its_place() -> None:
+    state = Replica().state
+    tailing = Tailing(state, EntryOutcomes(0), shown(entry(commands(2))), 0)
+    state.apply(entry(commands(2))._replace(term=2))
+    assert finished(tailing)["settled"] == 0
+
+
+def test_an_entry_does_not_get_the_results_of_one_that_was_applied_in_its_place() -> None:
+    state, outcomes = Replica().state, EntryOutcomes(0)
+    tailing = Tailing(state, outcomes, shown(entry(commands(4))), 0)
+    outcomes.keep(1, 2, state.apply(entry(commands(2))._replace(term=2)))
+    assert [row[-1] for row in finished(tailing)["items"][0]["commands"]] == [None] * 4
 
 
 def commands(count: int) -> bytes:
@@ -207,7 +224,7 @@ def test_outcomes_are_remembered_up_to_a_bound() -> None:
     answer = pack((errors, 9, (8, None, [2, False])))
     results = EntryResults("n1", 1, 1, (answer,) * 1_000, 3_000)
     for index in range(1, 100):
-        outcomes.keep(index, results)
-    assert outcomes.of(1) == []
-    assert outcomes.of(99) == [(8, "ok"), (9, "condition_failed"), (9, "ok")] * 1_000
+        outcomes.keep(index, 1, results)
+    assert outcomes.of(1, 1) == []
+    assert outcomes.of(99, 1) == [(8, "ok"), (9, "condition_failed"), (9, "ok")] * 1_000
     assert sum(kept.commands for kept in outcomes._kept.values()) <= OUTCOMES_MAX
