@@ -52,6 +52,7 @@ class Follower:
         self.leader_peer = raft.peer(leader)
         self.heard_us: int | None = raft.now.us if leader else None
         self.verified = 0
+        self.is_disk_checked = False  # the log has all that this leader knows the disk to have held
         self.round = 0  # of the leader's last heartbeat
         self.tidy_us = 0  # from when on a heartbeat also updates log and gateway
         self.timeout_us = draw_timeout(raft)  # drawn once per term, not per letter
@@ -90,6 +91,7 @@ def take_append(raft: Raft, role: Follower, peer: Peer, letter: Append) -> None:
     raft.leader_commit = letter.commit
     if raft.has_lost(letter.match):
         return
+    role.is_disk_checked = True
     if raft.space >= SPACE_CRITICAL and letter.rows:
         raft.counters.add("appends_refused_disk_critical")
         return
@@ -170,6 +172,7 @@ def take_heartbeat(raft: Raft, role: Follower, peer: Peer, letter: Heartbeat) ->
     role.round, raft.leader_commit = letter.round, letter.commit
     if raft.has_lost(letter.match):
         return
+    role.is_disk_checked = True
     raft.commit_to(min(letter.commit, role.verified))
     raft.learn_min_match(letter.min_match)
     if raft.now.us >= role.tidy_us:  # heartbeats for reads may come a thousand times per second
@@ -189,9 +192,11 @@ def take_commit(raft: Raft, role: Follower, peer: Peer, letter: Commit) -> None:
 # -- a snapshot, if the leader's log begins too late ---------------------------------------------
 def take_install(raft: Raft, role: Follower, peer: Peer, letter: InstallSnapshot) -> None:
     """The state machine must ask for a snapshot; it knows what it has already. If this node has the
-    entries by now, tell the leader so."""
+    entries by now, tell the leader so. The leader repeats an offer that is ignored."""
     role.follow(raft, peer)
     raft.require_level(letter.level)
+    if not role.is_disk_checked:
+        return  # a snapshot would hide that the disk was put back and has forgotten its promises
     if min(raft.commit, raft.saved, raft.handed) < letter.base:
         raft.post(Local.MACHINE, letter)
     else:

@@ -12,7 +12,7 @@ import pytest
 from dkv.entries import Position
 from dkv.errors import Code, Ending, Fault
 from dkv.limits import SECOND, ClusterLimits, LogRetention
-from dkv.messages import Append
+from dkv.messages import Append, Heartbeat, InstallSnapshot, PreVote
 from tests.harness.stores import SimDisk
 from tests.harness.world import World, everything
 from tests.simulation.scenarios.seeds import seeds
@@ -269,6 +269,38 @@ def test_a_rolled_back_disk_neither_acknowledges_nor_votes_before_it_is_found(
     world.heal()
     world.run_until(lambda: world.is_serving(leader, third))
     assert world.get(third, b"late/4").found
+
+
+@pytest.mark.parametrize("seed", seeds(3))
+def test_a_snapshot_does_not_hide_that_a_disk_was_put_back(seed: int) -> None:
+    """The offer of a snapshot arrives before any letter that says what the disk must hold."""
+    world = World(seed, retention=LogRetention(tail=4, entries=8, step=4))
+    leader = world.serve()
+    victim = next(n for n in world.names if n != leader)
+    earlier = world.nodes[victim].disk.copy()
+    assert world.put(leader, b"late", b"").ok
+    world.run(2 * SECOND)
+    world.crash(victim)
+    world.restart(leader)  # the next leader probes, so its log's base passes what it has sent
+    world.run_until(world.is_serving)
+    for _ in range(20):
+        assert world.put(leader, b"more", b"").ok
+        world.run(SECOND // 2)
+    world.invariants.distrusted.add(victim)
+    world.nodes[victim].disk = earlier
+    sent: set[type] = set()
+
+    def passes(sender: str, to: str, letter: object) -> bool:
+        sent.add(type(letter))
+        return victim not in (sender, to) or not isinstance(letter, Append | Heartbeat | PreVote)
+
+    world.peer_filter = passes
+    world.start(victim)
+    world.run(3 * SECOND)
+    assert InstallSnapshot in sent
+    world.peer_filter = everything
+    world.run(SECOND)
+    assert "lost entries it had acknowledged" in str(world.nodes[victim].ended)
 
 
 def test_a_state_newer_than_its_log_is_refused() -> None:
