@@ -79,6 +79,8 @@ impl Engine {
             self.now = Instant::now();
             self.hear();
             self.take();
+            // A call may have begun meanwhile: `ttl_ms` must not exceed its timeout.
+            self.now = Instant::now();
             self.open();
             let live = self.messages.values().filter(|it| it.live.is_some());
             self.room = IN_FLIGHT_MAX.saturating_sub(live.map(Message::count).sum());

@@ -101,6 +101,7 @@ module Dkv
       @now = Engine.now
       hear
       gather
+      @now = Engine.now # a call may have begun meanwhile: `ttl_ms` must not exceed its timeout
       ask_members if @now >= @next_members && @messages.any?
       @messages.each { |it| look_at(it) unless it.settled? }
       @messages.reject!(&:settled?)
