@@ -22,10 +22,12 @@ from dkv.limits import GUEST_MESSAGES_MAX
 from dkv.security.secrets import draw_curve_pair
 from dkv.wire.frames import pack_message
 from dkv.wire.operations import operation
-from tests.system.real.cluster import Cluster, issue
+from tests.system.real.cluster import PATIENCE_S, Cluster, issue
 from tests.system.real.strangers import Caller, Dealer, code_of, curve, pair_of, wait_until
 
 _ROUTERS = 12  # more than a node has
+_GROUP = 50  # handshakes at a time
+_REQUEST = pack_message(1, (("members",),))
 
 
 @pytest.fixture
@@ -39,24 +41,41 @@ def node(single: Cluster) -> Cluster:
 class Crowd:
     """Strangers that connect to a node and stay, each with its own key."""
 
-    def __init__(self, node: Cluster, count: int) -> None:
+    def __init__(self, node: Cluster) -> None:
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-        self._context.set(zmq.MAX_SOCKETS, 2 * count)
-        server = pair_of(node, "server").public
-        self.sockets = [self._connect(node.clients["n1"], server) for _ in range(count)]
+        self._context.set(zmq.MAX_SOCKETS, 4_000)
+        self._port, self._server = node.clients["n1"], pair_of(node, "server").public
+        self._sockets: list[zmq.Socket[bytes]] = []
 
-    def _connect(self, port: int, server: bytes) -> "zmq.Socket[bytes]":
+    def connect(self, count: int) -> None:
+        """Add `count` strangers at once. Does not wait for the node."""
+        self._sockets += [self._connect() for _ in range(count)]
+
+    def connect_and_wait(self, count: int) -> None:
+        """Add `count` strangers in groups, and wait until the node has answered each.
+
+        The node's count of connections includes unfinished handshakes, and a new client's
+        handshake waits for those (docs/security.md, Firewall).
+        """
+        for _ in range(count // _GROUP):
+            self.connect(_GROUP)
+            group = self._sockets[-_GROUP:]
+            for dealer in group:
+                dealer.send(_REQUEST)
+            assert all(dealer.poll(int(PATIENCE_S * 1_000)) for dealer in group)
+
+    def _connect(self) -> "zmq.Socket[bytes]":
         dealer = self._context.socket(zmq.DEALER)
         few = [(zmq.LINGER, 0), (zmq.SNDHWM, 2), (zmq.RCVHWM, 2)]
-        for option, value in (*few, *curve(draw_curve_pair(), server)):
+        for option, value in (*few, *curve(draw_curve_pair(), self._server)):
             dealer.set(option, value)
-        dealer.connect(f"tcp://127.0.0.1:{port}")
+        dealer.connect(f"tcp://127.0.0.1:{self._port}")
         return dealer
 
     def talk(self) -> None:
-        for dealer in self.sockets:
+        for dealer in self._sockets:
             with suppress(zmq.Again):
-                dealer.send(pack_message(1, (("members",),)), zmq.NOBLOCK)
+                dealer.send(_REQUEST, zmq.NOBLOCK)
 
     def close(self) -> None:
         self._context.destroy(0)
@@ -172,7 +191,8 @@ def test_a_connection_with_an_id_that_was_not_drawn_is_closed_unheard() -> None:
 
 # -- many strangers --------------------------------------------------------------------------------
 def test_many_talking_strangers_keep_no_new_client_out(node: Cluster) -> None:
-    with node.client() as kv, closing(Crowd(node, 1_100)) as crowd:
+    with node.client() as kv, closing(Crowd(node)) as crowd:
+        crowd.connect_and_wait(1_100)
         wait_until(lambda: kv.status()["node"]["connections"]["clients"] > 1_100, "they are there")
         for role in ("reader", "writer"):
             for _ in range(3):
@@ -196,8 +216,10 @@ def test_two_thousand_strangers_delay_no_client(single: Cluster) -> None:
     """The node has the usual soft limit of open files of a shell."""
     single.ulimit = "-S -n 1024"
     single.start()
-    with single.client() as kv, closing(Crowd(single, 2_000)):
-        wait_until(lambda: kv.status()["node"]["connections"]["clients"] > 1_900, "they are there")
+    single.wait_serving()
+    with single.client() as kv, closing(Crowd(single)) as crowd:
+        crowd.connect_and_wait(2_000)
+        wait_until(lambda: kv.status()["node"]["connections"]["clients"] > 2_000, "they are there")
         with single.client(who="writer", timeout=2.0) as newcomer:
             newcomer.put(b"k", b"v")
 
@@ -209,7 +231,8 @@ def test_strangers_cannot_use_up_a_nodes_file_descriptors(single: Cluster) -> No
     is full.
     """
     single.ulimit = "-n 256"
-    with closing(Crowd(single, 400)), single.client() as kv:
+    with closing(Crowd(single)) as crowd, single.client() as kv:
+        crowd.connect(400)
         single.start()
         wait_until(lambda: kv.status()["node"]["connections"]["full"], "some are turned away")
         with single.client(who="writer") as newcomer:
