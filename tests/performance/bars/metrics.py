@@ -21,7 +21,7 @@ from tests.performance.bench.check import checked_out
 from tests.performance.bench.compare import one_run
 from tests.performance.bench.dkv import Dkv
 from tests.performance.bench.work import Work
-from tests.system.real.cluster import free_ports
+from tests.system.real.ports import free_ports
 
 _WORK = Work("put", 64)
 

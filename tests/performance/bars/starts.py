@@ -19,7 +19,8 @@ from statistics import median
 from typing import NamedTuple
 
 from dkv.errors import DkvError
-from tests.system.real.cluster import Cluster, free_ports
+from tests.system.real.cluster import Cluster
+from tests.system.real.ports import free_ports
 
 _LOOK_S = 0.01
 _TICKS = os.sysconf("SC_CLK_TCK")

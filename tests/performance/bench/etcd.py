@@ -17,7 +17,7 @@ from tests.performance.bench import h2load, http2
 from tests.performance.bench.processes import Processes
 from tests.performance.bench.sockets import Broken, Loop
 from tests.performance.bench.work import KEYS, Measured, Work
-from tests.system.real.cluster import free_ports
+from tests.system.real.ports import free_ports
 
 _NODES = 3
 _QUOTA_BYTES = 8 * 2**30

@@ -15,7 +15,7 @@ from pathlib import Path
 from tests.performance.bench.processes import Processes
 from tests.performance.bench.sockets import Broken, Loop
 from tests.performance.bench.work import KEYS, VALUE, Measured, Work
-from tests.system.real.cluster import free_ports
+from tests.system.real.ports import free_ports
 
 _NODES = 3
 _JAR = Path(os.environ.get("ZOOKEEPER_JAR", "/usr/share/java/zookeeper.jar"))

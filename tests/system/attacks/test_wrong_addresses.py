@@ -5,7 +5,8 @@ import shutil
 import pytest
 
 from dkv.errors import Ending
-from tests.system.real.cluster import Cluster, free_ports
+from tests.system.real.cluster import Cluster
+from tests.system.real.ports import free_ports
 from tests.system.real.strangers import wait_until
 
 

@@ -6,7 +6,8 @@ import sys
 import time
 from types import TracebackType
 
-from tests.system.real.cluster import Cluster, free_ports
+from tests.system.real.cluster import Cluster
+from tests.system.real.ports import free_ports
 
 PATIENCE_S = 60.0
 

@@ -9,7 +9,7 @@ import pytest
 
 from dkv.errors import Ending
 from tests.system.field.shell import Done, Shell
-from tests.system.real.cluster import free_ports
+from tests.system.real.ports import free_ports
 
 
 @pytest.fixture

@@ -5,14 +5,12 @@ Closing a cluster ends every process that it started.
 
 import os
 import signal
-import socket
 import subprocess
 import sys
 import time
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
-from random import SystemRandom
 from types import TracebackType
 from typing import Any
 
@@ -22,22 +20,10 @@ from dkv.security.authority import Authority, create_authority
 from dkv.security.files import write_new
 from dkv.security.identity import KIND
 from dkv.security.secrets import draw_curve_pair, write_secret
+from tests.system.real.ports import free_ports
 
 PATIENCE_S = 20.0
-_DICE = SystemRandom()
 _NODE = "cli.node.main"
-
-
-def free_ports(count: int) -> list[int]:
-    """Free ports of this machine, all different. They are below those that the kernel gives to
-    outgoing connections (from 32,768 on): there another test may take one before it is used."""
-    ports: set[int] = set()
-    while len(ports) < count:
-        port = _DICE.randrange(10_000, 32_000)
-        with socket.socket() as found, suppress(OSError):
-            found.bind(("127.0.0.1", port))
-            ports.add(port)
-    return list(ports)
 
 
 def command_in(source: Path, command: list[str]) -> list[str]:
@@ -98,7 +84,9 @@ class Cluster:
         _error: BaseException | None,
         _trace: TracebackType | None,
     ) -> None:
-        for name in list(self.processes):
+        for name, process in list(self.processes.items()):
+            if process.poll() is not None:  # pytest shows this if the test has failed
+                print(f"{name} had ended with {process.returncode}:\n{self.lines(name)[-2_000:]}")
             self.kill(name)
 
     # -- processes -------------------------------------------------------------------------------

@@ -27,7 +27,8 @@ from dkv.packing import pack
 from dkv.security.z85 import z85
 from dkv.wire.frames import PROTOCOL, Message, Op, Reply, pack_message, read_message
 from dkv.wire.operations import operation
-from tests.system.real.cluster import Cluster, free_ports
+from tests.system.real.cluster import Cluster
+from tests.system.real.ports import free_ports
 from tests.system.real.strangers import (
     Caller,
     Dealer,

@@ -34,7 +34,8 @@ from dkv.security.refusal import CertificateError
 from dkv.security.secrets import CurvePair, draw_curve_pair, write_secret
 from dkv.security.trust import load_trust
 from dkv.wire.operations import TABLE, operation
-from tests.system.real.cluster import Cluster, free_ports, issue
+from tests.system.real.cluster import Cluster, issue
+from tests.system.real.ports import free_ports
 from tests.system.real.strangers import (
     Caller,
     Dealer,

@@ -16,7 +16,7 @@ from actors.net.sockets import PeerPort, ClientPort, CLIENT_DOMAIN, PEER_DOMAIN
 from actors.net.unsent import Unsent
 from dkv.counters import Counters
 from dkv.ids import Address
-from tests.system.real.cluster import free_ports
+from tests.system.real.ports import free_ports
 
 context, other = zmq.Context(io_threads=2), zmq.Context()
 handler = ZapHandler(context, {}, insecure=True)

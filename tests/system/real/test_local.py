@@ -14,7 +14,8 @@ from typing import IO, Any
 import pytest
 
 from dkv.errors import Ending
-from tests.system.real.cluster import PATIENCE_S, free_ports
+from tests.system.real.cluster import PATIENCE_S
+from tests.system.real.ports import free_ports
 
 # Variables for a real node that are left in the shell or the folder. `dkv local` ignores them.
 OTHERS = {"DKV_INSECURE": "1", "DKV_JOIN": "10.0.0.1:3000", "DKV_ELECTION_TIMEOUT_MS": "50"}
@@ -29,7 +30,7 @@ class Local:
         self.environment |= {"PYTHONPATH": os.getcwd(), "XDG_CONFIG_HOME": str(folder / "config")}
         self.environment |= OTHERS
         (folder / ".env").write_text("DKV_METRICS_ADDRESS=127.0.0.1:9464\n")
-        peer, client = free_ports(2)
+        peer, client = free_ports(6)[::3]  # three nodes count up from each
         self.ports = [f"--peer-port={peer}", f"--client-port={client}"]
         self.process: subprocess.Popen[bytes] | None = None
 

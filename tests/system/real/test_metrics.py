@@ -14,7 +14,8 @@ from pathlib import Path
 import pytest
 
 from dkv.errors import Ending
-from tests.system.real.cluster import Cluster, free_ports
+from tests.system.real.cluster import Cluster
+from tests.system.real.ports import free_ports
 
 
 class Watched(Cluster):

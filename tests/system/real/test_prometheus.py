@@ -14,7 +14,7 @@ from urllib.request import urlopen
 import pytest
 
 from dkv.client import ConditionFailed, Denied
-from tests.system.real.cluster import free_ports
+from tests.system.real.ports import free_ports
 from tests.system.real.test_metrics import Watched
 
 COMPOSE = Path(__file__).resolve().parents[3] / "compose"
