@@ -382,9 +382,15 @@ class AwaitChanges(NamedTuple):
 
 
 class ChangesFound(NamedTuple):
-    """The batch and the packed answer of some AwaitChanges."""
+    """The batch and the packed answer of some AwaitChanges. `has_more`: other polls are ready, and
+    the state machine goes on with them after a ChangesSent."""
 
     answers: tuple[tuple[int, bytes], ...]
+    has_more: bool = False
+
+
+class ChangesSent(NamedTuple):
+    """The gateway has sent the answers of a ChangesFound with `has_more`."""
 
 
 class ReadAnswered(NamedTuple):
@@ -757,7 +763,7 @@ _GROUPS: tuple[tuple[int, tuple[type, ...]], ...] = (
     (60, (Consumed, Durable, NextExpiry, StateHashed, ChunkRead)),
     (65, (Installed, ProposeCompaction, QuotaChanged)),
     (70, (Read, ReadAnswered, Applied, Continue, ForgetRead, StateCommitted)),
-    (76, (AwaitChanges, ChangesFound)),
+    (76, (AwaitChanges, ChangesFound, ChangesSent)),
     (80, (Roster, Describe, Described, Stop, Stopped, LogLine, Probe, Probed)),
     (90, (Hello, ClusterMismatched, DiskReplaced, Removed)),
     (100, (PreVote, PreVoted, RequestVote, Voted)),

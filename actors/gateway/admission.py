@@ -144,6 +144,9 @@ class Admission:
                 raise Malformed(Code.TOO_LARGE, words)
             if message.session:
                 return (self._check_numbered(whole, principal, message),)
+            if len(message.ops) == 1:
+                row = self._check_one(principal, message.ops[0])
+                return (self._admit(whole, principal, message, row, message.ops),)
             return [*self._check_parts(whole, principal, message)]
         except Malformed as error:
             return (self._refuse(whole, error),)
@@ -224,16 +227,26 @@ class Admission:
             rows = [row for _place, row, _op in group]
             end = place + len(rows)
             reply_to = ReplyAddress(whole.client, whole.id, place, len(rows) == len(checked))
-            row, ops, place = rows[0], message.ops[place:end], end
-            try:
-                if isinstance(row, Malformed):
-                    raise row
-                traits = self._traits(ops) if row.edge == "write" else _PLAIN
-            except Malformed as error:
-                yield self._refuse(reply_to, error)
-                continue
-            old = row.edge == "read" and bool(arguments_of(ops[0]).get("serializable"))
-            yield Admitted(reply_to, principal, message, row, ops, traits, old)
+            yield self._admit(reply_to, principal, message, rows[0], message.ops[place:end])
+            place = end
+
+    def _admit(
+        self,
+        reply_to: ReplyAddress,
+        principal: Principal,
+        message: Message,
+        row: OperationKind | Malformed,
+        ops: tuple[Op, ...],
+    ) -> Admitted | Refusal:
+        """Admit or refuse neighbours of one kind. `row` is what `_check_one` says of the first."""
+        try:
+            if isinstance(row, Malformed):
+                raise row
+            traits = self._traits(ops) if row.edge == "write" else _PLAIN
+        except Malformed as error:
+            return self._refuse(reply_to, error)
+        old = row.edge == "read" and bool(arguments_of(ops[0]).get("serializable"))
+        return Admitted(reply_to, principal, message, row, ops, traits, old)
 
     def _check_one(self, principal: Principal, op: Op) -> OperationKind | Malformed:
         try:

@@ -5,8 +5,6 @@ They end when this node has not heard a leader for some seconds, or lags by as m
 silent although keys change, so the client must go to another node.
 """
 
-from collections import Counter
-
 from actors.gateway.admission import EVERYBODY
 from actors.gateway.answers import Answers
 from actors.gateway.pending import Pending, PendingRequests
@@ -22,7 +20,7 @@ from dkv.limits import (
     WATCHES_OF_A_CLIENT_MAX,
     WATCHES_OF_A_NAME_MAX,
 )
-from dkv.messages import AwaitChanges, ChangesFound, ForgetRead, LeaderHeard
+from dkv.messages import AwaitChanges, ChangesFound, ChangesSent, ForgetRead, LeaderHeard
 from dkv.wire.operations import arguments_of
 
 _WEIGHED_BYTES = 1_024  # of long keys count as one more poll
@@ -42,7 +40,7 @@ class ClientWatches:
         self._turn, self._answers, self._unsent = turn, answers, unsent
         self._draw = pending_requests.draw
         self._polls: dict[int, Pending] = {}  # by batch
-        self._weights: Counter[bytes | str | None] = Counter()  # by connection, by name, of all
+        self._weights: dict[bytes | str | None, int] = {}  # by connection, by name, of all
         self._leaderless_us = 0  # when the polls end, unless this node reaches the entry `_goal`
         self._goal = 0
 
@@ -74,18 +72,17 @@ class ClientWatches:
 
     def _obstacle(self, pending: Pending) -> str:
         client, principal, weights = pending.reply_to.client, pending.principal, self._weights
-        if weights[client] >= WATCHES_OF_A_CLIENT_MAX:
+        if weights.get(client, 0) >= WATCHES_OF_A_CLIENT_MAX:
             return "this connection has too many watches"
-        if weights[principal.name] >= WATCHES_OF_A_NAME_MAX and principal is not EVERYBODY:
+        if weights.get(principal.name, 0) >= WATCHES_OF_A_NAME_MAX and principal is not EVERYBODY:
             return f"{principal.name} has too many watches at this node"
-        return "this node has too many watches" if weights[None] >= WATCHES_MAX else ""
+        return "this node has too many watches" if weights.get(None, 0) >= WATCHES_MAX else ""
 
     def _weigh(self, pending: Pending, sign: int) -> None:
-        weight = sign * (1 + len(pending.packed) // _WEIGHED_BYTES)
+        weight, weights = sign * (1 + len(pending.packed) // _WEIGHED_BYTES), self._weights
         for holder in (pending.reply_to.client, pending.principal.name, None):
-            self._weights[holder] += weight
-            if not self._weights[holder]:
-                self._weights.pop(holder)
+            if total := weights.pop(holder, 0) + weight:
+                weights[holder] = total
 
     def answered(self, letter: ChangesFound) -> None:
         """Send the answers. A slow reader gets none: it has its cursor, and can ask again."""
@@ -98,6 +95,8 @@ class ClientWatches:
                 self._answers.refuse(pending, Code.BUSY, _UNREAD)
             else:
                 self._answers.reply(pending, answer)
+        if letter.has_more:
+            self._turn.out.append((Local.MACHINE, ChangesSent()))
 
     def end_if_leaderless(self) -> None:
         if self._polls and self._turn.now.us >= self._leaderless_us:

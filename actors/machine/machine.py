@@ -53,6 +53,7 @@ from dkv.messages import (
     Apply,
     AwaitChanges,
     ChangesFound,
+    ChangesSent,
     Chunk,
     Consumed,
     Continue,
@@ -195,6 +196,8 @@ class Machine:
                 out.append(
                     (Local.GATEWAY, ChangesFound(((letter.batch, refusal(Code.NOT_READY, 0)),)))
                 )
+            case ChangesSent():
+                self._watches.go_on()
             case ForgetRead():
                 self._watches.forget(letter.batch)
                 kept = [reading for reading in self._open_reads if reading[1] != letter.batch]

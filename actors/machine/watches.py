@@ -7,7 +7,8 @@ Each poll is in one of three places:
     lagging   It needs older changes. One slice of history is read per step, for all that need it.
 
 A step does a bounded amount of work and is followed by a pause in proportion, so that watches
-cannot take the node from writers. Changes collect meanwhile, and then share an answer. Certificate
+cannot take the node from writers. Changes collect meanwhile, and then share an answer. The work is
+only an estimate, so the next step also waits until the gateway has sent the answers. Certificate
 names take turns, so that the polls of one cannot keep events from the others.
 """
 
@@ -67,6 +68,7 @@ class Watches:
         self._was_used = False  # since `_recent` was last shortened
         self._answers: list[tuple[int, bytes]] = []
         self._pause_us = 0  # no step before this time
+        self._awaits_gateway = False
 
     def __len__(self) -> int:
         return len(self._polls)
@@ -74,6 +76,8 @@ class Watches:
     @property
     def due_us(self) -> int | None:
         """When `step` has something to do although nothing has changed."""
+        if self._awaits_gateway:
+            return None
         if self._ready or self._lagging:
             return self._pause_us
         return next(self._timers.since(0)) >> _BATCH_BITS if self._waiting else None
@@ -98,6 +102,10 @@ class Watches:
         if poll is not None and batch in self._waiting.get(poll.awaited, ()):
             self._stop_waiting(poll)
 
+    def go_on(self) -> None:
+        """Allow the next step, because the gateway has sent the answers of the last one."""
+        self._awaits_gateway = False
+
     def replace_state(self, state: State) -> None:
         """Continue after a snapshot was installed. Its changes were never applied here, so the
         waiting polls must read them from history."""
@@ -110,6 +118,8 @@ class Watches:
     def step(self, now_us: int) -> ChangesFound | None:
         """Work on the polls after entries were applied. Returns the answers that are complete."""
         self._take_changes()
+        if self._awaits_gateway:
+            return None
         if self._waiting:
             due = takewhile(lambda timer: timer >> _BATCH_BITS <= now_us, self._timers.since(0))
             for timer in list(due):
@@ -121,7 +131,8 @@ class Watches:
         if not self._answers:
             return None
         answers, self._answers = self._answers, []
-        return ChangesFound(tuple(answers))
+        self._awaits_gateway = bool(self._ready)
+        return ChangesFound(tuple(answers), self._awaits_gateway)
 
     # -- recent changes --------------------------------------------------------------------------
     def _begin_recording(self) -> None:

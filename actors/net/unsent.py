@@ -9,10 +9,9 @@ messages are released.
 from collections import deque
 from typing import Protocol
 
-from dkv.limits import UNSENT_BYTES_OF_A_CLIENT_MAX, UNSENT_MARK_BYTES
+from dkv.limits import CONNECTIONS_MAX, UNSENT_BYTES_OF_A_CLIENT_MAX, UNSENT_MARK_BYTES
 
 _MESSAGE_BYTES = 256  # memory that a message takes beside its last frame
-_LINES_MIN = 1_024
 
 
 class Mark(Protocol):
@@ -46,7 +45,7 @@ class Unsent:
 
     def __init__(self) -> None:
         self._lines: dict[bytes, _Sent] = {}
-        self._lines_max = _LINES_MIN
+        self._lines_max = CONNECTIONS_MAX
 
     def add(self, client: bytes, size: int) -> bool:
         """Count a message whose last frame has `size` bytes. Returns whether it must be a mark;
@@ -79,6 +78,7 @@ class Unsent:
         return line is not None and line.marked >= most and line.look() >= most
 
     def _forget(self) -> None:
-        """Forget connections without unsent marks, among them those that have ended."""
+        """Forget connections without unsent marks, in case `drop` has missed ended ones. This must
+        be rare: a mark costs several times as much as a plain message."""
         self._lines = {client: line for client, line in self._lines.items() if line.look()}
-        self._lines_max = max(2 * len(self._lines), _LINES_MIN)
+        self._lines_max = max(2 * len(self._lines), CONNECTIONS_MAX)

@@ -288,6 +288,7 @@ _OPERATIONS = (
     ),
 )
 TABLE: dict[str, OperationKind] = {operation.name: operation for operation in _OPERATIONS}
+_DEFAULTS = {row.name: {each.name: each.default for each in row.arguments} for row in _OPERATIONS}
 
 
 def operation(name: str, /, **arguments: Any) -> tuple[Any, ...]:
@@ -304,11 +305,12 @@ def operation(name: str, /, **arguments: Any) -> tuple[Any, ...]:
 def arguments_of(op: tuple[Any, ...]) -> dict[str, Any]:
     """Return the arguments of an operation by name, defaults included. The operation must have been
     checked."""
-    values = (*op[1:], *[None] * len(TABLE[op[0]].arguments))
-    return {
-        each.name: each.default if value is None else value
-        for each, value in zip(TABLE[op[0]].arguments, values, strict=False)
-    }
+    defaults = _DEFAULTS[op[0]]
+    found = defaults.copy()
+    for name, value in zip(defaults, op[1:], strict=False):
+        if value is not None:
+            found[name] = value
+    return found
 
 
 def end_of_prefix(prefix: bytes) -> bytes:

@@ -13,7 +13,7 @@ from dkv.errors import Code
 from dkv.kv.get_cache import GetCache
 from dkv.kv.state import State
 from dkv.kv.version import Row, Version
-from dkv.limits import INT_MAX, MIB
+from dkv.limits import INT_MAX, MIB, SECOND
 from dkv.messages import AwaitChanges, Read
 from dkv.packing import pack
 from dkv.release import THIS
@@ -99,8 +99,24 @@ def ask(watches: Watches, batch: int, name: str, revision: int) -> None:
 
 
 def answered(watches: Watches, steps: int) -> list[int]:
-    found = [watches.step(watches.due_us or 0) for _ in range(steps)]
+    found = []
+    for _ in range(steps):
+        watches.go_on()
+        found.append(watches.step(watches.due_us or 0))
     return [batch for letter in found if letter for batch, _answer in letter.answers]
+
+
+def test_answers_do_not_pile_up_at_a_slow_gateway() -> None:
+    """Each answer brings another poll, and a put would queue after thousands of them."""
+    replica, _store = filled(1, b"")
+    watches = Watches(replica.state)
+    for batch in range(1_000):
+        ask(watches, batch, "crowd", 1)
+    first = watches.step(0)
+    assert first is not None
+    assert first.has_more
+    assert (watches.step(10 * SECOND), watches.due_us) == (None, None)
+    assert len(first.answers) + len(answered(watches, 1_000)) == 1_000
 
 
 @pytest.mark.parametrize("revision", [30, 31], ids=["in history", "recent"])

@@ -6,7 +6,7 @@ They are counted with marks: messages whose release ZeroMQ reports.
 from random import Random
 
 from actors.net.unsent import Unsent
-from dkv.limits import KIB, UNSENT_BYTES_OF_A_CLIENT_MAX, UNSENT_MARK_BYTES
+from dkv.limits import CONNECTIONS_MAX, KIB, UNSENT_BYTES_OF_A_CLIENT_MAX, UNSENT_MARK_BYTES
 from tests.harness.pipes import Mark, Pipe
 
 
@@ -18,6 +18,15 @@ def test_the_first_message_is_marked_and_then_one_per_64_kib() -> None:
         if marks[-1]:
             unsent.mark(b"c", Mark())
         assert marks[-1] == (number % 8 == 0)
+
+
+def test_small_replies_to_many_connections_are_no_marks() -> None:
+    unsent = Unsent()
+    pipes = [Pipe(unsent, b"%d" % number) for number in range(10_000)]
+    for pipe in pipes:
+        pipe.post(100)
+        pipe.take_all()
+    assert not any(unsent.add(b"%d" % number, 100) for number in range(10_000))
 
 
 def test_a_connection_is_full_until_it_has_taken_something() -> None:
@@ -57,7 +66,7 @@ def test_only_closed_connections_are_forgotten() -> None:
             slow.post(100 * KIB)
             lazy.take_all()  # what it is sent next is less than a mark
             lazy.post(10 * KIB)
-    assert len(unsent._lines) < 3_000
+    assert len(unsent._lines) <= CONNECTIONS_MAX
     assert unsent.is_full(b"slow")
     assert not unsent.is_full(b"lazy")
     lazy.take_all()

@@ -60,7 +60,7 @@ OF_THIS_NODE = {
 }
 OF_OTHERS = FROM_PEERS - READ_BY_THE_FILTER
 ELSEWHERE = {  # other actors or event loops read them
-    *("AwaitChanges", "ChangesFound"),
+    *("AwaitChanges", "ChangesFound", "ChangesSent"),
     *("FromClient", "ToClient", "LeaderChanged", "LeaderHeard", "Write", "Fetch", "TrimHead"),
     *("DeclareDataLost", "Apply", "Rebase", "ReadChunk", "ShowLog", "LogShown"),
     *("Read", "ForgetRead", "ReadAnswered", "Applied", "Continue", "Described", "Probe", "Probed"),
