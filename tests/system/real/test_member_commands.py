@@ -183,8 +183,8 @@ def test_health_names_a_silent_member_and_another_one_cannot_be_removed(cluster:
     assert admin.type("health", "--ready")[0] == Exit.DONE
     cluster.kill(other)
     assert admin.type("health", "--live")[0] == Exit.DONE
-    assert admin.type("health", "--ready")[0] == Exit.UNHEALTHY
-    assert admin.type("health")[0] == Exit.UNHEALTHY
+    assert admin.type("health", "--ready", "--timeout=2")[0] == Exit.UNHEALTHY
+    assert admin.type("health", "--timeout=2")[0] == Exit.UNHEALTHY
 
 
 def test_leadership_is_shown_and_transferred(cluster: Cluster) -> None:

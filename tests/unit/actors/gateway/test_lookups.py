@@ -1,5 +1,6 @@
 """Values are read only as fast as clients take them: a gateway and a state machine, without I/O."""
 
+import os
 from collections import Counter, deque
 from random import Random
 from typing import Any
@@ -29,6 +30,7 @@ from tests.harness.replica import Replica
 from tests.harness.stores import MemoryStores
 
 TTL_MS = 60_000
+SEEDS = range(8 if os.environ.get("DKV_LONG") else 2)
 BIG, SMALL, COUNT = ("get", b"big"), ("get", b"small"), operation("list", count_only=True)
 LARGEST = MIB + KIB  # of one answer
 
@@ -214,7 +216,7 @@ def test_serializable_reads_do_not_wait_for_unapplied_entries() -> None:
     assert front.posted().index == 0
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", SEEDS)
 def test_each_read_is_answered_once_in_any_order_of_events(seed: int) -> None:
     dice = Random(seed)
     house = House(keys=1_000)
@@ -246,7 +248,7 @@ def test_each_read_is_answered_once_in_any_order_of_events(seed: int) -> None:
     assert [(level.under_way, level.queues) for level in lookups._levels] == [(0, {})] * 2
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", SEEDS)
 def test_nothing_stays_of_connections_that_end_at_any_moment(seed: int) -> None:
     dice = Random(seed)
     house = House(keys=20_000)
