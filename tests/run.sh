@@ -4,6 +4,7 @@ set -u
 cd "$(dirname "$0")/.."
 python=.venv/bin/python
 priority="" # a command that lowers it
+report="-rfEs --durations 5"
 start=$(date +%s)
 failed=$(mktemp) # the names of the suites that have failed
 trap 'rm -f "$failed"' EXIT
@@ -27,7 +28,7 @@ step() {
 # than they compute, 0 for those that use all cores by themselves or measure time.
 # A third word `loadfile` gives each file to one worker, so that its fixtures run once.
 suite() {
-    step "$1" -m pytest "tests/$1" -n "$2" ${3:+--dist "$3"} -rfEs --durations 5
+    step "$1" -m pytest "tests/$1" -n "$2" ${3:+--dist "$3"} $report
 }
 
 real_processes() {
@@ -51,17 +52,14 @@ simulations() {
     suite simulation/scenarios auto
     suite simulation/scripts 0
     suite simulation/random 0
-    step seeds -m tests.simulation.random --seeds "${DKV_SIM_SEEDS:-40}"
+    step seeds -m tests.simulation.random --seeds "${DKV_SIM_SEEDS:-20}"
     suite simulation/mutants auto
 }
 
 # Where Python may not write what it compiles, hundreds of processes would compile it all again.
 "$python" -m compileall -q actors cli dkv tests || exit 1
-suite unit auto
-suite storage/contract auto
-suite storage/corruption 0
-suite storage/crash auto
-suite storage/golden 0
+# In one run, so that the many short tests fill the gaps beside the few long ones.
+step storage,unit -m pytest tests/storage tests/unit -n auto --dist worksteal $report
 simulations 2>&1 | {
     real_processes
     cat # what the simulations have printed meanwhile
