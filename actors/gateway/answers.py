@@ -107,6 +107,8 @@ class Answers:
                 read_txn(op[1], self._admission.checker)
         except Malformed as error:
             return error.words
+        if (code, op[0]) == (Code.CONDITION_FAILED, "put") and any(op[5:7]):
+            return "the key is absent, so it has no lease or value to keep, or is not at `expected`"
         return _REASONS.get((code, op[0])) or _REASONS.get((code, ""), "")
 
     @staticmethod

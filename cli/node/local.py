@@ -168,6 +168,8 @@ class _Cluster:
         for name, due in self._start_at.items():
             if name not in self._nodes and due <= time.monotonic():
                 self._nodes[name] = self._start(name)
+                if due:
+                    click.echo(f"{name} runs again, pid {self._nodes[name].pid}", err=True)
 
     def _start(self, name: str) -> "subprocess.Popen[bytes]":
         """Start a node in a process group of its own, so that Ctrl-C reaches only this process,

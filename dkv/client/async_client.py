@@ -69,7 +69,7 @@ class AsyncClient:
         passphrase: str | None = None,
         pipeline: bool = True,
     ) -> None:
-        self.timeout, self.read_level = timeout, read_level
+        self.timeout, self.read_level = calls.as_seconds("timeout", timeout), read_level
         self._drive(Engine(endpoints, cert, key, cacert, insecure, pin, passphrase, pipeline))
 
     @classmethod

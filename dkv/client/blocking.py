@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
-from dkv.client.calls import Item, Key
+from dkv.client.calls import Item, Key, check_on_lost
 from dkv.client.events import Event
 from dkv.client.txn import Compare
 from dkv.errors import DkvError
@@ -73,6 +73,7 @@ class _Holder(Generic[Held]):
         make: Callable[[Callable[[Any], None]], Held],
         on_lost: Callable[[Any], object] | None,
     ) -> None:
+        check_on_lost(on_lost)
         self.lost = threading.Event()
         self._run, self._end, self._on_lost = background.run, background.end, on_lost
         self._inner = make(self._lose)
@@ -166,7 +167,8 @@ class Lock(_Contender["AsyncLock"]):
 
     def acquire(self, timeout: float | None = None) -> int:
         """Wait for the lock. Returns the fencing token, or 0 after `timeout` seconds (0: only try).
-        Raises `Unavailable` if no node answers at first; later outages are waited out."""
+        Raises `Unavailable` if no node answers and this object has never held the lock; all other
+        outages are waited out."""
         return self._acquire(b"", timeout)
 
     def release(self) -> None:

@@ -5,6 +5,7 @@ elsewhere.
 """
 
 from collections.abc import Callable
+from numbers import Real
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 from dkv.client.grouping import ALONE, Answer
@@ -108,6 +109,19 @@ def as_bytes(text: Key) -> bytes:
     raise TypeError(f"keys and values must be str or bytes, not {type(text).__name__}")
 
 
+def as_seconds(name: str, given: Any) -> float:
+    """Return a time. Raises TypeError unless it is a number; `name` is that of the argument."""
+    if isinstance(given, Real):
+        return float(given)
+    raise TypeError(f"`{name}` must be a number of seconds, not {given!r}")
+
+
+def check_on_lost(on_lost: object) -> None:
+    """Raise TypeError unless it is a function or None. At the loss it would be too late."""
+    if on_lost is not None and not callable(on_lost):
+        raise TypeError(f"`on_lost` must be a function, not {on_lost!r}")
+
+
 def may_be_old(level: str) -> bool | None:
     """Return the argument `serializable` for a read level."""
     if level not in LEVELS:
@@ -124,12 +138,16 @@ def put(key: Key, value: Key, expected: int | None) -> CallSpec[Written]:
 
 
 def lease_id(lease: HasId | int) -> int:
-    return lease if isinstance(lease, int) else lease.id
+    found = getattr(lease, "id", lease)
+    if isinstance(found, int):
+        return found
+    raise TypeError(f"`lease` must be a lease or its id, not {lease!r}; for hex use int(text, 16)")
 
 
 def ttl_ms(ttl: float) -> int:
-    """Convert a TTL from seconds. Raises `Invalid` unless it is positive."""
-    if not 0 < ttl <= LEASE_TTL_MS_MAX / 1_000:
+    """Convert a TTL from seconds. Raises `Invalid` unless it is positive; a node raises it to
+    at least 2 s."""
+    if not 0 < as_seconds("ttl", ttl) <= LEASE_TTL_MS_MAX / 1_000:
         raise Invalid(
             Code.BAD_REQUEST, f"a TTL is a number of seconds above 0 and up to 9e9, not {ttl!r}"
         )

@@ -37,6 +37,7 @@ class AsyncLease:
         lease: int = 0,
     ) -> None:
         calls.ttl_ms(ttl)
+        calls.check_on_lost(on_lost)
         self.id, self.ttl = lease or draw_lease(kv._rng), ttl
         self.lost = asyncio.Event()
         self._kv, self._on_lost, self._exists = kv, on_lost, bool(lease)

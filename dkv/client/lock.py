@@ -13,7 +13,7 @@ from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
 from dkv.client import calls
-from dkv.client.calls import LEVELS, Item, Key, Page, as_bytes
+from dkv.client.calls import LEVELS, Item, Key, Page, as_bytes, as_seconds
 from dkv.client.lease import AsyncLease
 from dkv.client.txn import Compare, Do, If
 from dkv.client.watch import RETRY_S, start_task
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 _WITHDRAW_S = 1.0  # for the revoke after a failed attempt; otherwise its lease expires
 _LIST_S = 600.0  # a waiter reads the queue again after this time at the latest
 _GUARD_S = 0.25  # a lock that is held for longer watches its own key
+_OUTAGE: tuple[type[Exception], ...] = LeaseLost, Uncertain, Unavailable
 
 
 class _Contender:
@@ -42,6 +43,7 @@ class _Contender:
         self, kv: "AsyncClient", name: Key, ttl: float, on_lost: Callable[[Any], object] | None
     ) -> None:
         calls.ttl_ms(ttl)
+        calls.check_on_lost(on_lost)
         if not name:
             raise Invalid(Code.BAD_REQUEST, "a lock or an election needs a name")
         self.lost = asyncio.Event()
@@ -99,28 +101,30 @@ class _Contender:
 
     # -- acquiring -------------------------------------------------------------------------------
     async def _acquire(self, value: Key, timeout: float | None) -> int:
-        if timeout is not None and (isinstance(timeout, bool) or not timeout >= 0):
+        seconds = float("inf") if timeout is None else as_seconds("timeout", timeout)
+        if isinstance(timeout, bool) or not seconds >= 0:
             words = f"`timeout` is 0 or more seconds, or None to wait for ever; not {timeout!r}"
             raise Invalid(Code.BAD_REQUEST, words)  # `threading.Lock` waits for ever with True, -1
         if self.left or self._waiting == os.getpid():
             words = "this object is in use: release it first, and make one for each thread or task"
             raise Invalid(Code.BAD_REQUEST, words)
         clock, value = self._kv._clock, as_bytes(value)
-        end = float("inf") if timeout is None else clock() + timeout
+        end = clock() + seconds
         self._waiting = os.getpid()
         try:
             await self._release()  # one that was lost may still be first in the queue
             self._clear_lost()
             if timeout == 0 and (await self._read_queue())[0]:
                 return 0
-            # A cluster that cannot be reached at first is an error; later outages are waited out.
-            passing: tuple[type[Exception], ...] = LeaseLost, Uncertain
+            # A cluster that this object has never reached is an error. Later outages are waited
+            # out, also the one in which it has just lost the lock.
+            passing = _OUTAGE if self._token else (LeaseLost, Uncertain)
             while True:
                 with suppress(*passing):
                     return await self._attempt(value, end)
                 if clock() >= end:
                     return 0
-                passing = LeaseLost, Uncertain, Unavailable
+                passing = _OUTAGE
                 await asyncio.sleep(RETRY_S)
         finally:
             self._waiting = 0

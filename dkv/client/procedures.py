@@ -112,6 +112,8 @@ def diff(prefix: Key, first: int, second: int, level: str) -> Procedure[Differen
 
 
 def _check_revision(revision: int) -> None:
+    if not isinstance(revision, int):
+        raise TypeError(f"a revision is an int, not {revision!r}")
     if revision < 1:
         raise Invalid(Code.BAD_REQUEST, f"revisions begin at 1, so there is no revision {revision}")
 

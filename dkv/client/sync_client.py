@@ -65,7 +65,7 @@ class Client:
         pipeline: bool = True,
         role: str = "",
     ) -> None:
-        self.timeout, self.read_level = timeout, read_level
+        self.timeout, self.read_level = calls.as_seconds("timeout", timeout), read_level
         roles = (role,) if role else CLIENT_ROLES
         self._engine = Engine(
             endpoints, cert, key, cacert, insecure, pin, passphrase, pipeline, roles

@@ -10,7 +10,7 @@ from collections.abc import Generator
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
-from dkv.client.calls import LEVELS, Item, Key, as_bytes
+from dkv.client.calls import LEVELS, Item, Key, as_bytes, as_seconds
 from dkv.client.events import Event, event_of
 from dkv.errors import Code, Compacted, Invalid, Unavailable
 from dkv.limits import SUB_MAX
@@ -64,6 +64,8 @@ class AsyncWatch:
             raise Invalid(Code.BAD_REQUEST, "watch either a `key` or a `prefix`")
         if revision and (cursor or initial):
             raise Invalid(Code.BAD_REQUEST, "`revision` excludes `cursor` and `initial`")
+        if cursor and not isinstance(cursor, bytes | bytearray | memoryview):
+            raise TypeError(f"`cursor` must be the bytes of a `watch.cursor`, not {cursor!r}")
         start = next(as_bytes(given) for given in (key, prefix) if given is not None)
         end = end_of_prefix(start) if key is None else start + b"\0"
         self._watched = Watched(
@@ -132,7 +134,7 @@ class AsyncWatch:
     async def _wait(self, timeout: float | None) -> None:
         """Wait for events. The poll goes on after a timeout, so that short ones miss nothing."""
         loop = asyncio.get_running_loop()
-        end = None if timeout is None else loop.time() + timeout
+        end = None if timeout is None else loop.time() + as_seconds("timeout", timeout)
         while not self._events and not self._is_closed:
             if self._fetching is None or self._fetching.get_loop() is not loop:
                 self._fetching = start_task(self._fetch())

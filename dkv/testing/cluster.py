@@ -12,6 +12,7 @@ import zmq
 from actors.gateway import replies
 from actors.gateway.admission import INSECURE
 from dkv.client import AsyncClient, AsyncLease, Client
+from dkv.client.calls import as_seconds
 from dkv.errors import Code, Misconfigured
 from dkv.limits import MS
 from dkv.messages import FromClient
@@ -66,7 +67,7 @@ class MemoryCluster:
         """Let time pass at once. Connected clients keep their leases and locks; all other leases
         that are due expire before this returns. `lost` is set by then; of an `AsyncClient`, when
         its loop has run."""
-        if not 0 <= seconds <= 10**9:
+        if not 0 <= as_seconds("seconds", seconds) <= 10**9:
             raise Misconfigured(f"time can advance by 0 to 1e9 seconds, not by {seconds}")
         with self._mutex:
             node = self._node
@@ -88,18 +89,20 @@ class MemoryCluster:
     def disconnect(self, client: Client | AsyncClient) -> None:
         """Cut a client off, as if its process or network had died. Its calls time out."""
         with self._mutex:
-            self._disconnected.add(self._clients[client])
+            self._disconnected.add(self._port_of(client))
 
     def reconnect(self, client: Client | AsyncClient) -> None:
         """Undo `disconnect`. What was sent meanwhile arrives now, as it may in a real network."""
         with self._mutex:
-            self._disconnected.discard(self._clients[client])
+            self._disconnected.discard(self._port_of(client))
             self._node.replies += self._held_back
             self._held_back.clear()
 
     def lose_answers(self, count: int) -> None:
         """Execute the next `count` messages with writes, but tell their clients that the outcome is
         unknown. Clients retry; if that lasts until a call's timeout, it raises `Uncertain`."""
+        if not isinstance(count, int) or count < 0:
+            raise Misconfigured(f"the number of answers to lose is 0 or more, not {count!r}")
         with self._mutex:
             self._to_lose = count
 
@@ -127,6 +130,11 @@ class MemoryCluster:
             client = kind(self._listen(), insecure=True, **options)
             self._clients[client] = len(self._ports) - 1
         return client
+
+    def _port_of(self, client: Client | AsyncClient) -> int:
+        if client not in self._clients:
+            raise Misconfigured("this cluster has not made that client: use `cluster.client()`")
+        return self._clients[client]
 
     def _listen(self) -> str:
         port = self._context.socket(zmq.ROUTER)

@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from dkv.client import Do
-from dkv.errors import LeaseLost
+from dkv.errors import LeaseLost, Unavailable
 from dkv.limits import MS, SECOND
 from tests.harness.client_process import ClientProcess
 from tests.harness.world import World
@@ -54,6 +54,23 @@ def test_attack_20_a_waiter_whose_lease_has_ended_does_not_get_the_lock(
     assert len(scene.queue()) == 2  # he has queued again
     carl.run(third.release())
     assert ben.run(waiting) > token
+
+
+def test_a_leader_that_has_lost_in_an_outage_waits_for_its_end(scene: Scene) -> None:
+    world, anna, ben, _carl = scene
+    election = anna.kv.election("job")
+    token = anna.run(election.campaign("anna"))
+    for name in world.nodes:
+        world.crash(name)
+    anna.run(election.lost.wait())
+    again = anna.start(election.campaign("anna"))
+    with pytest.raises(Unavailable):  # it may have a wrong address
+        ben.run(ben.kv.election("job").campaign("ben"))
+    world.run(60 * SECOND)
+    for name in world.nodes:
+        world.restart(name)
+    world.run(30 * SECOND)
+    assert anna.run(again) > token
 
 
 def test_attack_20_an_answer_that_comes_after_the_lease_has_ended_gives_no_lock(

@@ -1,10 +1,11 @@
 """A wrong argument is an error, after which the object still works."""
 
+from collections.abc import Callable
 from typing import Any
 
 import pytest
 
-from dkv.errors import Invalid
+from dkv.errors import DkvError, Invalid
 from dkv.testing import MemoryCluster
 
 
@@ -19,3 +20,27 @@ def test_of_a_campaign(memory: MemoryCluster, value: Any, timeout: Any) -> None:
 def test_a_prefix_of_another_type_does_not_watch_all_keys(memory: MemoryCluster) -> None:
     with pytest.raises(TypeError):
         memory.client().watch(prefix=0)  # type: ignore[arg-type]
+
+
+WRONG: list[tuple[str, Callable[[Any], object]]] = [
+    ("`timeout` must be a number", lambda memory: memory.client(timeout="5")),
+    ("`timeout` must be a number", lambda memory: memory.async_client(timeout="5")),
+    ("`timeout` must be a number", lambda memory: memory.client().lock("l").acquire("5")),
+    ("`timeout` must be a number", lambda memory: memory.client().watch("k").next("5")),
+    ("`ttl` must be a number", lambda memory: memory.client().lease(ttl="10")),
+    ("`lease` must be a lease", lambda memory: memory.client().put("k", "v", lease="5f3a")),
+    ("`on_lost` must be a function", lambda memory: memory.client().lock("l", on_lost="f")),
+    ("`cursor` must be the bytes", lambda memory: memory.client().watch("k", cursor="abc")),
+    ("a revision is an int", lambda memory: memory.client().revert_prefix("k", "3")),
+    ("no lease or value to keep", lambda memory: memory.client().put("k", "v", keep_lease=True)),
+    ("`seconds` must be a number", lambda memory: memory.advance("5")),
+    ("answers to lose", lambda memory: memory.lose_answers("1")),
+    ("has not made that client", lambda memory: memory.disconnect(object())),
+]
+
+
+@pytest.mark.parametrize(("words", "call"), WRONG)
+def test_the_error_names_what_is_wrong(memory: MemoryCluster, words: str, call: Any) -> None:
+    with pytest.raises((TypeError, DkvError), match=words):
+        call(memory)
+    memory.client().put("k", "v")

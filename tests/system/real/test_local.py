@@ -92,7 +92,7 @@ def test_the_first_five_minutes(local: Local) -> None:
     leader = next(m["name"] for m in members if m["role"] == "leader")
     os.kill(local.pids()[leader], signal.SIGKILL)
     assert local.ctl("get", "greeting", "--timeout", "20").stdout.strip() == "hello"
-    local.wait_for("starting it again")
+    local.wait_for(f"{leader} runs again, pid ")
     assert local.stop() == 0
     other = ("context", "save", "production", "--insecure", "--endpoint", "127.0.0.1:1")
     assert local.ctl(*other).returncode == 0
