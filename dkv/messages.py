@@ -373,12 +373,14 @@ class ForgetRead(NamedTuple):
 
 class AwaitChanges(NamedTuple):
     """Answer this poll of a watch when it has events, or after `wait_ms`. `read` is packed as in
-    Read. The answer comes in a ChangesFound. `name` is that of the client's certificate."""
+    Read. The answer comes in a ChangesFound. `name` is that of the client's certificate.
+    After `ttl_ms` the client no longer waits."""
 
     batch: int
     wait_ms: int
     read: bytes
-    name: str = ""
+    name: str
+    ttl_ms: int
 
 
 class ChangesFound(NamedTuple):

@@ -189,7 +189,7 @@ class Admission:
     def _traits(self, ops: tuple[Op, ...]) -> Traits:
         """What these writes may do at any feature level. Raises `Malformed` if one of several must
         be alone, or if the only one is a transaction with an unsound body."""
-        grows = False
+        grows = revokes = False
         for op in ops:
             if op[0] == "put" and len(op) < 5:
                 grows = True
@@ -209,6 +209,9 @@ class Admission:
             if traits.is_alone:
                 raise Malformed(Code.BAD_REQUEST, _ALONE)
             grows |= traits.grows
+            revokes |= traits.revokes
+        if revokes:
+            return Traits(grows=grows, revokes=True)
         return _GROWING if grows else _PLAIN
 
     def _check_parts(

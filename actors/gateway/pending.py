@@ -69,7 +69,7 @@ class Pending:
         is_needed = self.operation.edge != "write" or self.traits.reads
         self.op = ops[0] if is_needed else ()
         self.names = [op[0] for op in ops]
-        self.count = RANGE_OPERATION_WEIGHT if self.traits.is_heavy else len(ops)
+        self.count = max(RANGE_OPERATION_WEIGHT, len(ops)) if self.traits.is_paced else len(ops)
         packed: bytes = _pack(ops)
         self.place: tuple[str, int, int, int] | None = None
         if self.operation.edge == "write":

@@ -65,9 +65,9 @@ class ClientWatches:
             batch = self._draw()
             self._polls[batch] = pending
             self._weigh(pending, 1)
-            left_ms = max((pending.deadline_us - now_us) // MS - WATCH_MARGIN_MS, 0)
-            wait_ms = min(arguments_of(pending.op)["wait_ms"], left_ms)
-            letter = AwaitChanges(batch, wait_ms, pending.packed, pending.principal.name)
+            ttl_ms = (pending.deadline_us - now_us) // MS
+            wait_ms = min(arguments_of(pending.op)["wait_ms"], max(ttl_ms - WATCH_MARGIN_MS, 0))
+            letter = AwaitChanges(batch, wait_ms, pending.packed, pending.principal.name, ttl_ms)
             self._turn.out.append((Local.MACHINE, letter))
 
     def _obstacle(self, pending: Pending) -> str:

@@ -11,8 +11,8 @@
 Renewals of leases are collected, so that they take few entries however many leases there are. The
 answer of a transaction with reads goes through `Lookups`, which has the state machine fill them in.
 
-Heavy writes (`Traits`) wait until the batch before them is applied, even if its clients have given
-up. The leader bounds only the bytes that are not applied, and these writes have few.
+Heavy writes (`Traits.is_paced`) wait until the batch before them is applied, even if its clients
+have given up. The leader bounds only the bytes that are not applied, and these writes have few.
 """
 
 from collections.abc import Iterable
@@ -89,7 +89,7 @@ class ClientWrites:
         queue = self._small if len(pending.packed) < LARGE_COMMAND_BYTES else self._large
         if pending.operation.name == "renew":
             queue, self._last_renewals[pending.reply_to.client] = self._renewals, pending
-        elif pending.traits.is_heavy:
+        elif pending.traits.is_paced:
             queue = self._heavy
         queue.add(pending)
 

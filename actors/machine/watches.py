@@ -13,9 +13,10 @@ names take turns, so that the polls of one cannot keep events from the others.
 """
 
 from bisect import bisect_left
-from collections import Counter, OrderedDict, deque
+from collections import Counter, OrderedDict
 from itertools import takewhile
 
+from dkv.errors import Code
 from dkv.kv.answer import OperationRefused, refusal
 from dkv.kv.range_index import ALL_KEYS, KeyRange, RangeIndex
 from dkv.kv.sorted_set import SortedSet
@@ -36,6 +37,7 @@ _LOOK_US, _BYTES_PER_US, _SKIPPED_PER_US = 10, 32, 8
 _ANSWER_US = 400
 _LAG_US = WATCH_MARGIN_MS * MS // 2  # a lagging poll may read for so long after its time is over
 _BATCH_BITS = 64
+_LATE = "this node has more events to tell than it could within the request's time"
 
 _Changes = list[tuple[int, bytes]]  # (row, key), in the order of the rows
 
@@ -44,10 +46,13 @@ class _Poll(WatchPoll):
     def __init__(self, state: State, letter: AwaitChanges, now_us: int) -> None:
         super().__init__(state, arguments_of(unpack_fast(letter.read, use_list=False)[0]))
         self.batch, self.until_us = letter.batch, now_us + letter.wait_ms * MS
-        self.name = letter.name
+        self.name, self.deadline_us = letter.name, now_us + letter.ttl_ms * MS
         self.awaited = self.range  # a change of these keys wakes it
         self.timer = self.until_us << _BATCH_BITS | self.batch
         self.slice: tuple[_Changes, int] | None = None  # of history, for it; and its last row
+
+
+_Turns = OrderedDict[KeyRange, OrderedDict[int, _Poll]]  # the ready polls of a name, by batch
 
 
 class Watches:
@@ -55,7 +60,7 @@ class Watches:
         self._state = state
         self._polls: dict[int, _Poll] = {}  # by batch
         # By name and range. Both take turns: thousands of watchers of one key do not delay others.
-        self._ready: OrderedDict[str, OrderedDict[KeyRange, deque[_Poll]]] = OrderedDict()
+        self._ready: OrderedDict[str, _Turns] = OrderedDict()
         self._waiting: dict[KeyRange, dict[int, _Poll]] = {}
         self._ranges, self._timers = RangeIndex(), SortedSet(0)  # of those that wait
         self._lagging: list[_Poll] = []
@@ -97,10 +102,14 @@ class Watches:
             self._make_ready(poll)
 
     def forget(self, batch: int) -> None:
-        """Drop a poll, if this batch is one. One that is ready or lags is skipped later."""
+        """Drop a poll, if this batch is one. One that lags is left out by the next step."""
         poll = self._polls.pop(batch, None)
-        if poll is not None and batch in self._waiting.get(poll.awaited, ()):
+        if poll is None:
+            return
+        if batch in self._waiting.get(poll.awaited, ()):
             self._stop_waiting(poll)
+        elif batch in self._ready.get(poll.name, _Turns()).get(poll.range, ()):
+            self._take_ready(poll)
 
     def go_on(self) -> None:
         """Allow the next step, because the gateway has sent the answers of the last one."""
@@ -158,9 +167,19 @@ class Watches:
     # -- ready -----------------------------------------------------------------------------------
     def _make_ready(self, poll: _Poll) -> None:
         ranges = self._ready.setdefault(poll.name, OrderedDict())
-        ranges.setdefault(poll.range, deque()).append(poll)
+        ranges.setdefault(poll.range, OrderedDict())[poll.batch] = poll
         if poll.slice:
             self._with_slice[poll.name] += 1
+
+    def _take_ready(self, poll: _Poll) -> None:
+        ranges = self._ready[poll.name]
+        del ranges[poll.range][poll.batch]
+        if not ranges[poll.range]:
+            del ranges[poll.range]
+        if not ranges:
+            del self._ready[poll.name]
+        if poll.slice:
+            self._with_slice[poll.name] -= 1
 
     def _look_at_ready(self, now_us: int) -> int:
         work_us = 0
@@ -168,21 +187,16 @@ class Watches:
             name, ranges = next(iter(self._ready.items()))
             self._ready.move_to_end(name)
             work_us += self._look_at_ranges(ranges, now_us)
-            if not ranges:
-                del self._ready[name]
         return work_us
 
-    def _look_at_ranges(self, ranges: OrderedDict[KeyRange, deque[_Poll]], now_us: int) -> int:
+    def _look_at_ranges(self, ranges: _Turns, now_us: int) -> int:
         work_us = 0
         while ranges and work_us < _STEP_US:
-            keys, polls = ranges.popitem(last=False)
-            poll = polls.popleft()
-            if polls:
-                ranges[keys] = polls
-            if poll.slice:
-                self._with_slice[poll.name] -= 1
-            if poll.batch in self._polls:
-                work_us += self._look_at(poll, now_us)
+            keys, polls = next(iter(ranges.items()))
+            ranges.move_to_end(keys)
+            poll = next(iter(polls.values()))
+            self._take_ready(poll)
+            work_us += self._look_at(poll, now_us)
         return work_us
 
     def _look_at(self, poll: _Poll, now_us: int) -> int:
@@ -196,6 +210,8 @@ class Watches:
         if found is None:
             self._lagging.append(poll)
             return work_us
+        if found[0] and now_us > poll.deadline_us:  # or all time would go to unwanted answers
+            return work_us + self._answer(poll, refusal(Code.BUSY, state.revision, _LATE))
         events, size = poll.read(state, *found)
         work_us += size // _BYTES_PER_US
         has_seen_all = poll.after >= state.last_row

@@ -37,10 +37,13 @@ class LeasedKeys:
     def __init__(self) -> None:
         self.lease_of: dict[bytes, int] = {}
         self._keys: dict[int, set[bytes]] = {}
+        self._ordered: dict[int, list[bytes]] = {}  # a refused revoke may be repeated
 
     def attach(self, key: bytes, lease: int) -> None:
         """Give a key this lease instead of the one that it has; 0: none."""
         before = self.lease_of.pop(key, 0)
+        self._ordered.pop(before, None)
+        self._ordered.pop(lease, None)
         if before:
             self._keys[before].remove(key)
             if not self._keys[before]:
@@ -54,7 +57,10 @@ class LeasedKeys:
 
     def keys(self, lease: int) -> list[bytes]:
         """Return the keys of a lease in order, which is the same on all replicas."""
-        return sorted(self._keys.get(lease, ()))
+        ordered = self._ordered.get(lease) or sorted(self._keys.get(lease, ()))
+        if ordered:
+            self._ordered[lease] = ordered
+        return ordered
 
 
 class Leases:

@@ -169,7 +169,7 @@ class Decision:
         if not exists or lease in self.revoked:
             raise OperationRefused(Code.NO_SUCH_LEASE)
         self.revoked.append(lease)
-        return sum(self._remove(key, lease) for key in self._state.leased.keys(lease))
+        return self._remove_leased(lease)
 
     def _read(self, op: Op) -> int:
         revision = arguments_of(op)["revision"]
@@ -216,12 +216,29 @@ class Decision:
         self._attaches |= lease != 0
         self._change(key, value, lease)
 
-    def _remove(self, key: bytes, lease: int = 0) -> int:
+    def _remove(self, key: bytes) -> int:
         """Delete an existing key. Returns 0 if an earlier operation has deleted it, else 1."""
         if key in self.changes and self.changes[key][0] is None:
             return 0
-        self._change(key, None, lease)
+        self._change(key, None, 0)
         return 1
+
+    def _remove_leased(self, lease: int) -> int:
+        """Delete the keys of a lease, with the results of `_remove` for each in order. It has no
+        loop over them, because a message may do this a thousand times and be refused each time."""
+        changes, keys = self.changes, self._state.leased.keys(lease)
+        deletions: KeyChanges = dict.fromkeys(keys, (None, lease))
+        changed = changes.keys() & deletions.keys()
+        written = min((key for key in changed if changes[key][0] is not None), default=None)
+        for key in changed:
+            del deletions[key]
+        count = len(deletions) if written is None else bisect_left([*deletions], written)
+        if len(changes) + count > SUB_MAX:
+            raise OperationRefused(Code.TXN_TOO_LARGE)
+        if written is not None:
+            raise OperationRefused(Code.INVALID)
+        changes.update(deletions)
+        return count
 
     def _change(self, key: bytes, value: bytes | None, lease: int) -> None:
         if key in self.changes:
@@ -239,7 +256,7 @@ class Decision:
 
     def _check_leases(self) -> None:
         gained = Counter(lease for value, lease in self.changes.values() if value is not None)
-        lost = Counter(map(self._lease, self.changes))
+        lost = Counter(map(self._state.leased.lease_of.get, self.changes))
         if any(lease in gained for lease in self.revoked):
             raise OperationRefused(Code.INVALID)  # the key would never be deleted
         for lease, count in gained.items():

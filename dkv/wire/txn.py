@@ -54,12 +54,19 @@ class Txn(NamedTuple):
 
 class Traits(NamedTuple):
     """What a write may do, whichever branch is taken. `grows`: write a value. `is_heavy`: visit
-    thousands of keys, or write a value that it does not carry, although it has only a few bytes."""
+    thousands of keys, or write a value that it does not carry, although it has only a few bytes.
+    `revokes`: visit the keys of a lease and then be refused, so that it can do so again."""
 
     writes: bool = True
     grows: bool = False
     reads: bool = False
     is_heavy: bool = False
+    revokes: bool = False
+
+    @property
+    def is_paced(self) -> bool:
+        """Whether a gateway proposes it only after its last such batch was applied."""
+        return self.is_heavy or self.revokes
 
     @property
     def is_alone(self) -> bool:
@@ -70,7 +77,7 @@ class Traits(NamedTuple):
 
 def traits_of(txn: Txn) -> Traits:
     """Return the traits of a transaction."""
-    writes = grows = reads = is_heavy = False
+    writes = grows = reads = is_heavy = revokes = False
     for part in txn.parts():
         name = part[0]
         if name in TARGETS:
@@ -81,7 +88,8 @@ def traits_of(txn: Txn) -> Traits:
             writes = True
             grows |= name in _GROWING
             is_heavy |= name == "delete_range" or copies(part)
-    return Traits(writes, grows, reads, is_heavy)
+            revokes |= name == "revoke"
+    return Traits(writes, grows, reads, is_heavy, revokes)
 
 
 def copies(op: Op) -> bool:

@@ -60,7 +60,7 @@ def read(replica: Replica, op: Op) -> bytes:
         return next(filter(None, (reading.step() for _ in range(1_000))))
     replica.state.changed = None
     watches = Watches(replica.state)
-    watches.add(AwaitChanges(1, 0, pack((op,))), 0)
+    watches.add(AwaitChanges(1, 0, pack((op,)), "", 60_000), 0)
     return next(filter(None, map(watches.step, range(0, 1_000_000, 1_000)))).answers[0][1]
 
 

@@ -8,6 +8,7 @@ from dkv.errors import Code
 from dkv.limits import HEAVY_BATCH_WAIT_US, MS
 from dkv.messages import Refused
 from tests.harness.gateway_harness import GatewayHarness
+from tests.simulation.scenarios.asking import txn
 
 COPIES = [("copy", b"a", b"b")] * 9
 
@@ -18,6 +19,14 @@ def test_short_deadlines_do_not_let_a_client_pile_up_work() -> None:
         node.send(*COPIES, ttl_ms=10)
         node.wait(20 * MS)
     assert len(node.posted().requests) == 4
+
+
+def test_messages_of_transactions_that_revoke_do_not_pile_up() -> None:
+    node = GatewayHarness()
+    for first in range(1, 1_000, 100):
+        node.send(*[txn(("revoke", 1))] * 100, session=1, first=first, lowest=1, ttl_ms=10)
+        node.wait(20 * MS)
+    assert len(node.posted().requests) == 1
 
 
 def apply_a_later_batch(node: GatewayHarness, _batch: int) -> None:

@@ -1,5 +1,7 @@
 """Small requests that cost much work keep the state machine from nobody else."""
 
+import weakref
+from cProfile import Profile
 from typing import Any
 
 import pytest
@@ -10,6 +12,7 @@ from dkv.address import Instant
 from dkv.counters import Counters
 from dkv.entries import Kind, pack_opened
 from dkv.errors import Code
+from dkv.kv.answer import read_answer
 from dkv.kv.get_cache import GetCache
 from dkv.kv.state import State
 from dkv.kv.version import Row, Version
@@ -79,6 +82,35 @@ def test_a_request_does_not_read_a_large_value_again_and_again() -> None:
     assert store.reads < 10
 
 
+def leased(keys: int) -> Replica:
+    """Return a replica whose lease 1 has the keys k0000, k0001 and so on."""
+    replica, _store = filled(0, b"")
+    replica.request(("grant", 1, 60_000))
+    replica.request(*[("put", b"k%04d" % number, b"", None, 1) for number in range(keys)])
+    return replica
+
+
+def test_a_refused_revoke_makes_no_call_per_key() -> None:
+    replica, profile = leased(4_096), Profile()
+    refused = txn(("delete", b"k0007"), ("revoke", 1), ("revoke", 2))
+    answers = profile.runcall(replica.request, *[refused] * 10)
+    assert {answer.code for answer in answers} == {Code.NO_SUCH_LEASE}
+    assert sum(entry.callcount for entry in profile.getstats()) < 4_096
+
+
+@pytest.mark.parametrize(
+    ("keys", "code"),
+    [
+        ((b"k4095", b"x"), Code.TXN_TOO_LARGE),  # there is no room before it comes to that key
+        ((b"k4094", b"x"), Code.INVALID),
+        ((b"x",), Code.TXN_TOO_LARGE),
+    ],
+)
+def test_a_revoke_is_refused_for_its_first_obstacle(keys: tuple[bytes, ...], code: Code) -> None:
+    puts = tuple(("put", key, b"") for key in keys)
+    assert leased(4_096).request(txn(*puts, ("revoke", 1)))[0].code is code
+
+
 def test_long_keys_count_against_the_size_of_a_cache() -> None:
     cache, keys = GetCache(), [b"%04d" % number * 1_024 for number in range(5_000)]
     for key in keys:
@@ -95,7 +127,7 @@ def test_a_copy_cannot_make_megabytes_of_keys() -> None:
 def ask(watches: Watches, batch: int, name: str, revision: int) -> None:
     """Add a poll of all keys, with a range of its own."""
     poll = operation("watch", end=b"z%d" % batch, revision=revision)
-    watches.add(AwaitChanges(batch, 60_000, pack([poll]), name), 0)
+    watches.add(AwaitChanges(batch, 60_000, pack([poll]), name, 60_000), 0)
 
 
 def answered(watches: Watches, steps: int) -> list[int]:
@@ -117,6 +149,30 @@ def test_answers_do_not_pile_up_at_a_slow_gateway() -> None:
     assert first.has_more
     assert (watches.step(10 * SECOND), watches.due_us) == (None, None)
     assert len(first.answers) + len(answered(watches, 1_000)) == 1_000
+
+
+def test_no_value_is_read_for_a_poll_whose_client_has_given_up() -> None:
+    replica, _store = filled(1, bytes(MIB))
+    watches, poll = Watches(replica.state), pack([operation("watch", revision=1)])
+    watches.add(AwaitChanges(1, 0, poll, "early", ttl_ms=1_000), 0)
+    watches.add(AwaitChanges(2, 0, poll, "late", ttl_ms=1_000), 2 * SECOND)
+    found = watches.step(2 * SECOND)
+    assert found is not None
+    (_one, refused), (_two, told) = found.answers
+    assert read_answer(refused)[0][0].code == Code.BUSY
+    assert len(told) > MIB
+
+
+def test_forgotten_polls_take_no_memory_while_others_keep_the_node_busy() -> None:
+    replica, _store = filled(1, b"")
+    watches = Watches(replica.state)
+    for batch in range(100):
+        ask(watches, batch, "reader", 1)
+    gone = weakref.ref(watches._polls[50])
+    for batch in range(1, 100):
+        watches.forget(batch)
+    assert gone() is None
+    assert answered(watches, 3) == [0]
 
 
 @pytest.mark.parametrize("revision", [30, 31], ids=["in history", "recent"])
