@@ -23,6 +23,7 @@ from tests.performance.bars.sizes import memory
 from tests.performance.bench.work import percentile
 from tests.system.real.churn import Operator
 from tests.system.real.cluster import Cluster
+from tests.system.real.growing import bytes_in
 
 _VALUE = bytes(4096 - 16)
 _SMALL = bytes(256)
@@ -104,9 +105,7 @@ async def fill(cluster: Cluster, mib: int) -> None:
 
 def received(cluster: Cluster, name: str) -> int:
     """Return the bytes received so far. A snapshot has a file of its own until it is installed."""
-    with suppress(OSError):
-        return sum(file.stat().st_size for file in cluster.data_dir(name).glob("state.*.db*"))
-    return 0
+    return bytes_in(cluster.data_dir(name), "state.*.db*")
 
 
 def harm(cluster: Cluster, wiped: str, mib: int, kills: int, seed: int, watch: Watch) -> None:

@@ -20,6 +20,7 @@ from cli.exit_codes import Exit
 from dkv.errors import Ending
 from tests.system.field.shell import Shell
 from tests.system.real.cluster import PATIENCE_S, Cluster
+from tests.system.real.growing import bytes_in
 
 NOWHERE = ("--insecure", "--timeout=0.2", "--endpoint=127.0.0.1:1")
 FILES = ("export", "new"), ("snapshot", "save", "new"), ("check", "linearizable", "--history=new")
@@ -64,7 +65,7 @@ def test_a_stopped_command_leaves_the_last_good_file(shell: Shell, number: int) 
     for _ in range(9):  # until it is stopped before its end
         (shell.folder / "all").write_bytes(b"good")
         with shell.start("dkvctl", *shell.options, "export", "--force", "all") as process:
-            _wait(lambda: any(p.stat().st_size > 9 for p in shell.folder.iterdir()))
+            _wait(lambda: bytes_in(shell.folder) > 100)
             process.send_signal(number)
             process.communicate()
         if process.returncode != Exit.DONE:

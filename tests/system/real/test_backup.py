@@ -18,6 +18,7 @@ from cli.exit_codes import Exit
 from dkv.client import Client
 from dkv.errors import DkvError, Ending
 from tests.system.real.cluster import Cluster
+from tests.system.real.growing import bytes_in
 from tests.system.real.test_checks import Ctl
 
 
@@ -82,7 +83,7 @@ def test_a_backup_made_under_load_is_restored_with_the_same_hash(
         fill(kv, 3_000, 4_000)
     with Load(cluster) as load:
         with ctl.start("snapshot", "save", "a.dkv", "--timeout=30") as saving:
-            _wait(lambda: any(p.stat().st_size > 1_000_000 for p in tmp_path.glob("a.dkv.*")))
+            _wait(lambda: bytes_in(tmp_path, "a.dkv.*") > 1_000_000)
             cluster.kill("n3")
             assert saving.poll() is None
             out, err = saving.communicate(timeout=60)

@@ -5,6 +5,7 @@ from pathlib import Path
 
 from dkv.client import Client
 from tests.system.real.cluster import Cluster
+from tests.system.real.growing import bytes_in
 
 KEYS = 400
 VALUE = b"v" * 50_000
@@ -25,7 +26,7 @@ def wait_for(folder: Path, size: int) -> None:
     """Wait until `size` bytes of a snapshot have been received."""
     give_up = time.monotonic() + 20
     while time.monotonic() < give_up:
-        if sum(file.stat().st_size for file in folder.glob("state.*.db*")) > size:
+        if bytes_in(folder, "state.*.db*") > size:
             return
         time.sleep(0.002)
     raise AssertionError("no snapshot is being received")

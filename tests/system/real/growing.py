@@ -1,0 +1,13 @@
+"""The size of files that another process is writing, renaming and deleting."""
+
+from contextlib import suppress
+from pathlib import Path
+
+
+def bytes_in(folder: Path, pattern: str = "*") -> int:
+    """Return the size of all files that match. One that disappears meanwhile counts as empty."""
+    size = 0
+    for file in folder.glob(pattern):
+        with suppress(FileNotFoundError):
+            size += file.stat().st_size
+    return size
