@@ -16,8 +16,10 @@ COPY README.md LICENSE /src/
 COPY dkv /src/dkv
 COPY actors /src/actors
 COPY cli /src/cli
+# Compiled files must not depend on the time of their source: a layer may change it by a second.
 RUN /opt/dkv/bin/pip install --no-cache-dir --index-url "$PIP_INDEX_URL" --no-deps /src \
     && /opt/dkv/bin/pip uninstall --yes --quiet setuptools pip \
+    && python3 -m compileall -q -f --invalidation-mode checked-hash /opt/dkv/lib \
     && /opt/dkv/bin/dkvctl --version
 
 FROM ${BASE_IMAGE}
