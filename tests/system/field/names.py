@@ -18,6 +18,7 @@ from pathlib import Path
 from dkv.errors import DkvError
 from tests.system.chaos.network import do
 from tests.system.real.cluster import Cluster
+from tests.system.real.ports import free_ports
 from tests.system.real.strangers import wait_until
 
 _TYPES = {1: socket.AF_INET, 28: socket.AF_INET6}
@@ -179,7 +180,7 @@ def families(folder: Path, names: NameServer) -> None:
     }
     with Cluster(folder / "cluster", 1, secure=False) as cluster:
         (folder / "cluster").mkdir()
-        port, scraped = cluster.clients["n1"], cluster.peers["n1"] + 1
+        port, scraped = cluster.clients["n1"], free_ports(1)[0]
         for listen, found_at in wanted.items():
             cluster.start(
                 listen_client_address=f"{listen}:{port}",
@@ -222,7 +223,7 @@ def without_ipv6(folder: Path, names: NameServer) -> None:
             cluster.start(
                 listen_client_address=f":{port}",
                 listen_peer_address=f":{cluster.peers['n1']}",
-                metrics_address=f":{cluster.peers['n1'] + 1}",
+                metrics_address=f":{free_ports(1)[0]}",
             )
             for host in ("127.0.0.1", "both.test"):
                 found = dkvctl("--pin", f"--endpoint={host}:{port}", "--timeout=9", "put", "k", "v")
