@@ -56,18 +56,18 @@ class Connection:
     """One connection. `descriptor` is its file descriptor, which may belong to another connection
     as soon as `is_open` is false. `id` and `user` are empty until its first message. `said` counts
     its messages as a guest. `read` counts the bytes that the port has read from it, as they were on
-    the wire, or a few more."""
+    the wire, or a few more. `set_aside` counts those that wait in `SetAside`."""
 
     __slots__ = (
         *("descriptor", "id", "is_open", "is_unwanted", "number"),
-        *("read", "said", "since_us", "user"),
+        *("read", "said", "set_aside", "since_us", "user"),
     )
 
     def __init__(self, descriptor: int, number: int, since_us: int) -> None:
         self.descriptor, self.number, self.since_us = descriptor, number, since_us
         self.is_open, self.is_unwanted = True, False
         self.id, self.user, self.said = b"", "", 0
-        self.read = 0
+        self.read = self.set_aside = 0
 
 
 class Connections:

@@ -44,6 +44,10 @@ class Budget(NamedTuple):
     messages: int
     bytes: int
 
+    def is_spent(self, messages: int, size: int) -> bool:
+        """Whether nothing more may be read after so many messages of `size` bytes together."""
+        return messages >= self.messages or size > self.bytes
+
 
 class Mailbox:
     """The queue of an actor for letters from the same node. A quiet mailbox is not polled, so its

@@ -19,11 +19,12 @@ from zmq.utils import z85
 
 from actors.net.connections import Connection, Connections
 from actors.net.mailbox import NOBLOCK, SNDMORE, Budget, Context, has_more, receive, send
+from actors.net.set_aside import SetAside
 from actors.net.unsent import Unsent
 from dkv.counters import Counters
 from dkv.errors import Ending, Fault, Misconfigured
 from dkv.ids import Address, parse_address
-from dkv.limits import CLIENT_HWM, GUEST_MESSAGES_MAX, PEER_HWM, SECOND
+from dkv.limits import CLIENT_HWM, GUEST_MESSAGES_MAX, KIB, PEER_HWM, SECOND, TURN_BYTES_MAX
 from dkv.messages import FromClient, FromPeer
 from dkv.resolver import Resolver, Route, look_up_now
 
@@ -35,6 +36,8 @@ _REBIND_S = 2.0
 _ENDED_GUESTS_MAX = 4_096
 _CURVE_BYTES = 33  # added to each frame by encryption
 _SKIPPED_AT_ONCE = 32  # frames skipped per turn of a message with too many; others must not wait
+_SMALL_BYTES = 4 * KIB  # a larger message of a client is set aside
+_READ_ON = Budget(256, TURN_BYTES_MAX)  # per turn: messages that are set aside or ignored
 _NO_MESSAGES = "a program accepts connections at this address, but takes no messages"
 _SEEK_US = 1 * SECOND  # between address look-ups for a link that takes no frames
 _LAPSE_US = 2 * SECOND  # a failure that is older than this says nothing about the link's state now
@@ -175,8 +178,8 @@ class Port:
             self.socket.unbind(endpoint)
         self._bind(_REBIND_S)
 
-    def receive(self) -> tuple[bytes, str, bytes] | None:
-        """Read one message: (routing id, User-Id, frame), or None if it must be ignored. Raises
+    def receive(self) -> tuple[Connection, bytes] | None:
+        """Read one message: (its connection, its frame), or None if it must be ignored. Raises
         `zmq.Again` when no message is waiting."""
         if self._has_rest:
             self._skip()
@@ -193,7 +196,7 @@ class Port:
             self.counters.add("messages_with_too_many_frames")
             self._has_rest, self._rest_of = True, connection
             return None
-        return None if connection is None else (routing_id, connection.user, frame)
+        return None if connection is None else (connection, frame)
 
     def _skip(self) -> None:
         """Read and ignore some more frames of a message that has too many."""
@@ -271,9 +274,9 @@ class PeerPort(Port):
                 message = self.receive()
                 if message is None:
                     continue
-                _routing_id, user, frame = message
+                connection, frame = message
                 size += len(frame)
-                letters.append(FromPeer(_key_of(user), frame))
+                letters.append(FromPeer(_key_of(connection.user), frame))
                 if not has_more(self.socket):
                     return letters, False
                 if size > budget.bytes:
@@ -299,7 +302,7 @@ class ClientPort(Port):
     ) -> None:
         """`unsent` counts the bytes of replies that ZeroMQ still holds."""
         super().__init__(context, address, domain, keys, frame_bytes_max, counters, connections)
-        self.unsent = unsent
+        self.unsent, self._set_aside = unsent, SetAside()
         self.socket.copy_threshold = 0  # a frame sent as a mark must never be copied
 
     def _identify(self, routing_id: bytes, frame: "zmq.Frame") -> Connection | None:
@@ -311,22 +314,44 @@ class ClientPort(Port):
         return None
 
     def drain(self, budget: Budget) -> tuple[list[FromClient], bool]:
-        """Read the waiting messages, within `budget`. Also returns whether more may be waiting."""
+        """Read the waiting messages, within `budget`: small ones first, but at least one of those
+        that were set aside. Also returns whether more may be waiting."""
+        letters, has_rest = self._read_small(budget)
+        if self._set_aside:
+            size = sum([len(letter.frame) for letter in letters])
+            left = Budget(budget.messages - len(letters), budget.bytes - size)
+            letters += self._set_aside.take(left)
+        return letters, has_rest or bool(self._set_aside)
+
+    def _read_small(self, budget: Budget) -> tuple[list[FromClient], bool]:
+        """Like `drain`, but returns only messages that are not set aside."""
         letters: list[FromClient] = []
-        size = 0
+        size = others = others_size = 0
         try:
-            for _ in range(budget.messages):
-                message = self.receive()
-                if message is not None:
-                    letters.append(FromClient(*message))
-                    size += len(letters[-1].frame)
-                    if len(letters) == 1 and not has_more(self.socket):
-                        return letters, False
-                    if size > budget.bytes:
-                        break
+            while True:
+                connection, frame = self.receive() or (None, b"")
+                if connection is None or self._sets_aside(connection, frame):
+                    others, others_size = others + 1, others_size + len(frame)
+                    if _READ_ON.is_spent(others, others_size):
+                        return letters, True
+                else:
+                    letters.append(FromClient(connection.id, connection.user, frame))
+                    size += len(frame)
+                    if budget.is_spent(len(letters), size):
+                        return letters, True
+                if len(letters) + others == 1 and not has_more(self.socket):
+                    return letters, False
         except zmq.Again:
             return letters, False
-        return letters, True
+
+    def _sets_aside(self, connection: Connection, frame: bytes) -> bool:
+        """Set the message aside if it must wait; returns whether it must. A guest's never does,
+        because its connection is ended if many are read before its certificate is checked."""
+        is_large = len(frame) > _SMALL_BYTES and connection.id in self.connections.by_id
+        if is_large or connection.set_aside:
+            self._set_aside.add(connection, frame)
+            return True
+        return False
 
     def post(self, routing_id: bytes, frame: bytes) -> None:
         """Send a frame of replies. It is dropped, and counted, if the client is slow or gone."""

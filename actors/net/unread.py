@@ -2,9 +2,9 @@
 
 libzmq reads everything that arrives into memory, without a limit (`Port` says why), and does not
 tell how much that is. But the kernel counts the bytes received on a connection, and the port counts
-the bytes that it reads. The difference is unread. A connection with too much of it is *paused*: the
-kernel accepts no more data from it, so its sender waits, as with any slow receiver. The port
-continues to read.
+the bytes that it reads. The difference is unread, and so is what the port has only set aside. A
+connection with too much of it is *paused*: the kernel accepts no more data from it, so its sender
+waits, as with any slow receiver. The port continues to read.
 
 If nothing is read from a paused connection for many checks, it has sent only part of a message that
 is larger than the limit. The rest could never arrive, so the connection is ended.
@@ -47,16 +47,17 @@ class _Received:
         self.spare = _HANDSHAKE_BYTES
         self.looked_us = since_us
 
-    def look(self, traffic: Traffic, read: int, now_us: int) -> int:
+    def look(self, traffic: Traffic, connection: Connection, now_us: int) -> int:
         """Update the counts, and return how many bytes are unread."""
+        read, set_aside = connection.read, connection.set_aside
         unread = traffic.received - read - self.spare
         answered = (traffic.acked - self.acked) * 17 // 16
         heartbeats = min(_HEARTBEATS_BYTES * (now_us - self.looked_us) // SECOND, answered)
         explained = min(unread, heartbeats)
         self.spare += explained
-        self.looks = self.looks + 1 if read == self.read else 0
+        self.looks = self.looks + 1 if read == self.read and not set_aside else 0
         self.acked, self.read, self.looked_us = traffic.acked, read, now_us
-        return unread - explained
+        return unread - explained + set_aside
 
 
 class Unread:
@@ -86,7 +87,7 @@ class Unread:
         before = self._lines
         self._lines = {each: before.get(each) or _Received(each.since_us) for each in connections}
         found = [
-            (each, line, line.look(self._traffic(each.descriptor), each.read, now_us))
+            (each, line, line.look(self._traffic(each.descriptor), each, now_us))
             for each, line in self._lines.items()
         ]
         total = sum(unread for _each, _line, unread in found)

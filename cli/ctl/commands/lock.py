@@ -82,11 +82,16 @@ def elect(
         _observe(run, name, limit)
     elif limit:
         raise click.UsageError("--limit is only for --observe")
-    elif value and not how["command"] and b"/" in value and shutil.which(value):
-        raise click.UsageError("VALUE is a program: to run it as the COMMAND, put -- before it")
+    elif value and not how["command"] and _is_program(value):
+        raise click.UsageError("VALUE names a program: to run it as the COMMAND, put -- before it")
     else:
         value = os.fsencode(os.uname().nodename) if value is None else value
         _hold(run, "leadership", name, value, how)
+
+
+def _is_program(value: bytes) -> bool:
+    """Whether it was meant as a command, even a mistyped one: dkvctl would lead and run nothing."""
+    return value.startswith((b"./", b"../")) or (b"/" in value and bool(shutil.which(value)))
 
 
 def _hold(run: Choices, what: str, name: bytes, value: bytes, how: dict[str, Any]) -> None:

@@ -1,6 +1,7 @@
 """Connections that send faster than a node reads: what they can make it hold."""
 
 from collections.abc import Iterable, Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -67,6 +68,40 @@ def test_requests_that_come_faster_than_they_are_read_wait(node: Node) -> None:
             for _ in range(20):
                 kv.put(b"k", b"w")
         assert node.growth_mib < _ALLOWED_MIB
+
+
+def test_a_small_message_does_not_wait_for_the_large_ones_of_all_others(node: Node) -> None:
+    """It did: beside a hundred bulk writers, single puts ended after 5 s without an answer."""
+    frame = pack_message(1, (operation("put", key=b"k", value=b"v"),) * 1_024)
+    with ExitStack() as stack:
+        modest, *bulk = (
+            stack.enter_context(Caller(node.cluster, "n1", "reader")) for _ in range(41)
+        )
+        for caller in bulk * 40:
+            caller.say(frame)
+        answered = []
+        for _ in range(8):
+            assert code_of(modest.ask("get", key=b"k")) == "ok"
+            answered.append(sum(map(_count_frames, bulk)))
+        assert sum(answered) < len(bulk) * 39, "the flood has ended too early"
+        assert sorted(answered)[2] < len(bulk) // 2, answered
+
+
+def _count_frames(caller: Caller) -> int:
+    count = 0
+    while caller.socket.poll(0):
+        count += bool(caller.socket.recv())
+    return count
+
+
+def test_small_messages_do_not_overtake_large_ones_of_their_connection(node: Node) -> None:
+    with Caller(node.cluster, "n1", "writer") as client:
+        for number in range(200):
+            size = 0 if number % 2 else 16 * KIB
+            client.send(operation("put", key=b"k", value=bytes(size)))
+        replies = sorted((client.hear() for _ in range(200)), key=lambda reply: reply.id)
+        revisions = [reply.revision for reply in replies]
+        assert revisions == sorted(set(revisions))
 
 
 def test_all_that_a_client_may_send_at_once_is_done(node: Node) -> None:

@@ -54,6 +54,7 @@ def _save(run: Run, name: str, *more: str) -> Result:
         ("get k --revision 9999999999999999999", "of 64 bits"),
         ("copy conf/ backup", "end it with /"),
         ("elect web /bin/sh", "put -- before it"),
+        ("elect web ./mistyped.sh", "put -- before it"),
         ("copy conf conf2", "end both with /"),
         ("txn", "the transaction is empty"),
         ("txn --then put", "`put`: write put KEY VALUE"),

@@ -65,6 +65,17 @@ def test_who_is_read_slowly_is_not_ended() -> None:
         assert port.look() == ([], [], [])
 
 
+def test_what_is_set_aside_is_unread_and_its_sender_is_not_ended() -> None:
+    port = Port()
+    connection = port.connections[0]
+    port.received[0] = connection.read = connection.set_aside = 2 * UNREAD_BYTES_OF_A_CONNECTION_MAX
+    assert port.look() == ([0], [], [])
+    for _ in range(1_000):
+        assert port.look() == ([], [], [])
+    connection.set_aside = 0
+    assert port.look() == ([], [0], [])
+
+
 def test_heartbeats_are_not_unread() -> None:
     """A month of them, with an answer to each."""
     port = Port()
