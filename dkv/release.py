@@ -3,6 +3,7 @@
     level   new in it: kinds of entries, commands and formats that older nodes cannot read
     1       0.2.0
     2       0.3.0: transactions, leases, watches and history
+    3       0.4.0: open until that release is cut; builds before it need not agree with each other
 
 The configuration holds the cluster's level (`dkv.raft.membership.configuration`); its leader raises
 the level when the software of all members knows it (`dkv.raft.membership.leader_duties`). Anything
@@ -16,6 +17,7 @@ from dkv import __version__
 
 FIRST_LEVEL = 1  # of a node that does not state its level
 TXN_LEVEL = 2
+THIRD_LEVEL = 3
 
 
 class Release(NamedTuple):
@@ -25,4 +27,4 @@ class Release(NamedTuple):
     version: str
 
 
-THIS = Release(TXN_LEVEL, __version__)
+THIS = Release(THIRD_LEVEL, __version__)
