@@ -1,5 +1,5 @@
 """A cache of packed `get` results, so that a key that is read often is read from disk once. A
-second one holds the beginnings of values (`State.beginning`).
+second one holds the beginnings of values for transactions. Reads use the first, entries the second.
 
 Each result is stored with the row of its version. The caller says at which row the key is now, and
 a result of another row does not count. So a write needs no invalidation: versions never change.

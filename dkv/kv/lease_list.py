@@ -24,7 +24,7 @@ class LeaseList:
         if self._lease not in self._state.leases.by_id:
             return [], b""
         keys = self._state.leased.keys(self._lease)
-        del keys[: bisect_left(keys, self._token)]
+        keys = keys[bisect_left(keys, self._token) :]
         count = len(first_within(LIST_BYTES_MAX, keys, len))
         return [self._row(self._lease, keys[:count])], keys[count] if count < len(keys) else b""
 
@@ -40,7 +40,7 @@ class LeaseList:
             size += sum(map(len, keys[:_SHOWN_KEYS]))
         return rows, b""
 
-    def _row(self, lease: int, keys: list[bytes]) -> tuple[Any, ...]:
+    def _row(self, lease: int, keys: tuple[bytes, ...]) -> tuple[Any, ...]:
         state = self._state
         state.work_us += _ROW_WEIGHT + state.leased.count(lease)
         ttl_ms, deadline, owner = state.leases.by_id[lease]

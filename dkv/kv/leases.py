@@ -8,8 +8,10 @@ The newest version of a key says which lease it has. The maps here are rebuilt f
 start.
 """
 
+from bisect import bisect_left, insort
 from collections.abc import Iterator
 from itertools import takewhile
+from types import MappingProxyType
 from typing import NamedTuple
 
 from dkv.kv.records import FIRST_LEASE, Records
@@ -32,35 +34,32 @@ class LeaseRecord(NamedTuple):
 
 
 class LeasedKeys:
-    """Which existing key has which lease."""
+    """Which existing key has which lease. Only `attach` changes that."""
 
     def __init__(self) -> None:
-        self.lease_of: dict[bytes, int] = {}
-        self._keys: dict[int, set[bytes]] = {}
-        self._ordered: dict[int, list[bytes]] = {}  # a refused revoke may be repeated
+        self._lease_of: dict[bytes, int] = {}
+        self.lease_of = MappingProxyType(self._lease_of)
+        # Always in order: a refused revoke may be repeated a thousand times, and must not sort.
+        self._keys: dict[int, list[bytes]] = {}
 
     def attach(self, key: bytes, lease: int) -> None:
         """Give a key this lease instead of the one that it has; 0: none."""
-        before = self.lease_of.pop(key, 0)
-        self._ordered.pop(before, None)
-        self._ordered.pop(lease, None)
+        before = self._lease_of.pop(key, 0)
         if before:
-            self._keys[before].remove(key)
-            if not self._keys[before]:
+            keys = self._keys[before]
+            del keys[bisect_left(keys, key)]
+            if not keys:
                 del self._keys[before]
         if lease:
-            self.lease_of[key] = lease
-            self._keys.setdefault(lease, set()).add(key)
+            self._lease_of[key] = lease
+            insort(self._keys.setdefault(lease, []), key)
 
     def count(self, lease: int) -> int:
         return len(self._keys.get(lease, ()))
 
-    def keys(self, lease: int) -> list[bytes]:
+    def keys(self, lease: int) -> tuple[bytes, ...]:
         """Return the keys of a lease in order, which is the same on all replicas."""
-        ordered = self._ordered.get(lease) or sorted(self._keys.get(lease, ()))
-        if ordered:
-            self._ordered[lease] = ordered
-        return ordered
+        return tuple(self._keys.get(lease, ()))
 
 
 class Leases:
@@ -68,11 +67,12 @@ class Leases:
 
     def __init__(self, records: Records) -> None:
         self._records = records
-        self.by_id = {
+        self._by_id = {
             number - FIRST_LEASE: LeaseRecord(*unpack(packed))
             for number, packed in records.packed()
             if number >= FIRST_LEASE
         }
+        self.by_id = MappingProxyType(self._by_id)
         self.ids, self._deadlines = SortedSet(0), SortedSet(0)
         self.ids.extend(self.by_id)
         self._deadlines.extend(sorted(_ordered(*lease) for lease in self.by_id.items()))
@@ -83,11 +83,11 @@ class Leases:
             self._deadlines.remove(_ordered(lease, self.by_id[lease]))
         else:
             self.ids.add(lease)
-        self.by_id[lease] = self._records.changed[FIRST_LEASE + lease] = record
+        self._by_id[lease] = self._records.changed[FIRST_LEASE + lease] = record
         self._deadlines.add(_ordered(lease, record))
 
     def remove(self, lease: int) -> None:
-        self._deadlines.remove(_ordered(lease, self.by_id.pop(lease)))
+        self._deadlines.remove(_ordered(lease, self._by_id.pop(lease)))
         self.ids.remove(lease)
         self._records.remove(FIRST_LEASE + lease)
 

@@ -5,6 +5,8 @@ does, and what is refused, depends only on the log, the cluster's limits and the
 that place in the log, and never changes: what shall be different gets a new operation or argument,
 of a higher level. Golden logs in the tests show that each release still gives the same states.
 
+Reads change nothing that an entry depends on, and what the methods here return cannot be changed.
+
 Every committed operation gets an answer, an unsound one an error. Only an entry of an unknown kind
 stops the node, because a newer version of dkv wrote it.
 """
@@ -306,7 +308,7 @@ class State:
         return self._transact(Txn((), (op,), ()))[1][0]
 
     def _transact(self, txn: Txn) -> tuple[bool, list[Any], int, int]:
-        decision = Decision(self)
+        decision = Decision(self, self._cached_beginning)
         succeeded, results = decision.decide(txn)
         for lease, ttl_ms in decision.granted.items():
             self._start_ttl(lease, ttl_ms, self._author)
@@ -361,15 +363,19 @@ class State:
         return version
 
     def beginning(self, key: bytes, size: int) -> tuple[bytes, int]:
-        """Return the first `size` bytes of an existing key's value, and the value's length. They
-        are cached, because one request may ask a thousand times about a large value."""
+        """Return the first `size` bytes of an existing key's value, and the value's length."""
+        value = self.version(row_of(self.key_index[key])).value or b""
+        return value[:size], len(value)
+
+    def _cached_beginning(self, key: bytes, size: int) -> tuple[bytes, int]:
+        """The same for entries, because one may ask a thousand times about a large value. Reads
+        have no part in this cache."""
         row = row_of(self.key_index[key])
         known = self._beginnings.of(key, row) or b""
         length = int.from_bytes(known[:_LENGTH_BYTES])
         if len(known) < _LENGTH_BYTES + min(size, length):
-            value = self.version(row).value or b""
-            length = len(value)
-            known = length.to_bytes(_LENGTH_BYTES) + value[: 2 * size]  # sizes may rise bit by bit
+            value, length = self.beginning(key, 2 * size)  # sizes may rise bit by bit
+            known = length.to_bytes(_LENGTH_BYTES) + value
             self._beginnings.keep(key, row, known)
         return known[_LENGTH_BYTES : _LENGTH_BYTES + size], length
 
@@ -380,17 +386,21 @@ class State:
             return _until(end, self._live.as_of(row, start))
         return _until(end, self.keys.since(start))
 
-    def live_keys(self) -> LiveKeys:
-        """Return the keys that exist. The first call goes through all keys."""
+    def index_live_keys(self) -> None:
+        """Let `keys_between` skip deleted keys from now on. No result depends on it. The first call
+        goes through all keys."""
+        self._live_keys()
+
+    def _live_keys(self) -> LiveKeys:
         if self._live is None:
             index = self.key_index
             keys = (key for key in self.keys.since(b"") if is_live(index[key]))
             self._live = LiveKeys(keys, self.last_row)
         return self._live
 
-    def existing_keys(self, start: bytes, end: bytes, limit: int) -> tuple[list[bytes], bool]:
+    def existing_keys(self, start: bytes, end: bytes, limit: int) -> tuple[tuple[bytes, ...], bool]:
         """Return up to `limit` existing keys of a range, and whether there are more."""
-        found = list(islice(_until(end, self.live_keys().since(start)), limit + 1))
+        found = tuple(islice(_until(end, self._live_keys().since(start)), limit + 1))
         self.work_us += 2 * len(found)
         return found[:limit], len(found) > limit
 

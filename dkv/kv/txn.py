@@ -46,10 +46,13 @@ _NUMBER_BYTES = 20
 
 
 class Decision:
-    """What one transaction does: `changes`, `granted` (lease → TTL in ms) and `revoked`."""
+    """What one transaction does: `changes`, `granted` (lease → TTL in ms) and `revoked`.
+    `beginning` reads values, as `State.beginning` does."""
 
-    def __init__(self, state: "State") -> None:
-        self._state = state
+    def __init__(
+        self, state: "State", beginning: Callable[[bytes, int], tuple[bytes, int]]
+    ) -> None:
+        self._state, self._beginning = state, beginning
         self.changes: KeyChanges = {}
         self.granted: dict[int, int] = {}
         self.revoked: list[int] = []
@@ -83,7 +86,7 @@ class Decision:
         target, relation, operand, *keys = compare
         holds = _RELATIONS[relation]
         if len(keys) == 2:
-            keys = self._visit(*keys)
+            keys = [*self._visit(*keys)]
         elif not self._exists(keys[0]):
             keys = []
         if target == "count":
@@ -188,13 +191,13 @@ class Decision:
 
     def _value(self, key: bytes, size: int = INT_MAX) -> bytes:
         """Read a value, or its first `size` bytes. Each time all of it counts against the limit."""
-        value, length = self._state.beginning(key, size)
+        value, length = self._beginning(key, size)
         if self._read_bytes and self._read_bytes + length > TXN_READ_BYTES_MAX:
             raise OperationRefused(Code.TXN_TOO_LARGE)
         self._read_bytes += length
         return value
 
-    def _visit(self, start: bytes, end: bytes) -> list[bytes]:
+    def _visit(self, start: bytes, end: bytes) -> tuple[bytes, ...]:
         """Return the existing keys of a range. Deleted keys must not count against the limit,
         because each replica removes them at its own pace."""
         keys, more = self._state.existing_keys(start, end, TXN_KEYS_MAX - self._visited)

@@ -58,7 +58,7 @@ class TxnReads:
             row = row_id(self._revision, changes_before) - 1
         if op[0] == "get":
             return OlderGet(self._state, arguments_of(op), row)
-        self._state.live_keys()  # locks and queues list ranges that are full of deleted keys
+        self._state.index_live_keys()  # the ranges of locks and queues are full of deleted keys
         return Listing(self._state, arguments_of(op), row)
 
     def step(self) -> bytes | None:
@@ -125,5 +125,5 @@ def read_only(state: State, fields: dict[str, Any]) -> TxnReads:
     txn = read_txn(fields["body"], state.checker)
     if traits_of(txn).writes:
         raise Malformed(Code.BAD_REQUEST, "`read` cannot write: send it as `txn`")
-    outcome = [*Decision(state).decide(txn), state.revision, 0]
+    outcome = [*Decision(state, state.beginning).decide(txn), state.revision, 0]
     return TxnReads(state, txn, outcome, is_executed=False)

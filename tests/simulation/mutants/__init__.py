@@ -38,11 +38,12 @@ class Edit(NamedTuple):
 
 
 class Mutant(NamedTuple):
-    """`sentence` says what is broken, and which rule that violates."""
+    """`sentence` says what is broken, and which rule that violates. `profile` says where to search;
+    it may be a function that checks a property with a seed, and raises if it does not hold."""
 
     name: str
     sentence: str
-    profile: Profile | Focus
+    profile: Profile | Focus | Callable[[int], object]
     edits: tuple[Edit, ...]
 
 

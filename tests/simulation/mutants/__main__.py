@@ -73,6 +73,8 @@ def control(name: str, seeds: int) -> Find:
 
 def show(name: str) -> str:
     bug = BY_NAME[name]
+    if callable(bug.profile):
+        return str(hunt(bug, read_found()[name]))
     if isinstance(bug.profile, Focus):  # scripts have no applications
         seed = read_found()[name]
         return f"{bug.profile.plan(seed)}\n\n{hunt(bug, seed)}"

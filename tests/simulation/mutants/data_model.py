@@ -4,6 +4,7 @@ from actors.machine.watches import Watches
 from dkv.client.lease import AsyncLease
 from dkv.client.lock import _Contender
 from dkv.kv.compaction import Compaction
+from dkv.kv.lease_list import LeaseList
 from dkv.kv.leases import LeasedKeys
 from dkv.kv.state import State
 from dkv.kv.txn import Decision
@@ -11,6 +12,7 @@ from dkv.kv.watch_poll import WatchPoll
 from dkv.raft.housekeeping import Housekeeping
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.mutants import profiles as to
+from tests.simulation.scenarios.test_reads_change_nothing import read_at_one_replica
 
 EXPIRY_FORGOTTEN = Edit(
     Housekeeping,
@@ -75,7 +77,11 @@ DATA_MODEL = (
         "The keys of a lease are deleted in the order of their hashes, as a set has them (etcd "
         "#6558). This hash is the same in every run, so that a seed repeats.",
         to.LEASES,
-        (Edit(LeasedKeys, "keys", "(lease, ()))", "(lease, ()), key=__import__('zlib').crc32)"),),
+        (
+            Edit(
+                LeasedKeys, "keys", "tuple(", "(lambda k: sorted(k, key=__import__('zlib').crc32))("
+            ),
+        ),
     ),
     Mutant(
         "plain_put_keeps_the_lease",
@@ -88,6 +94,20 @@ DATA_MODEL = (
         "A holder counts the TTL from the answer to a renewal, not from the moment of sending it.",
         to.LEASES,
         (Edit(AsyncLease, "_renew", "self._sent = sent", "self._sent = clock()"),),
+    ),
+    Mutant(
+        "lease_page_cuts_the_keys",
+        "A read of a lease's keys makes the replica forget those before the token.",
+        read_at_one_replica,
+        (
+            Edit(
+                LeaseList,
+                "_one",
+                "    count = ",
+                "    for key in {*self._state.leased.keys(self._lease)} - {*keys}:\n"
+                "        self._state.leased.attach(key, 0)\n    count = ",
+            ),
+        ),
     ),
     # -- watches ---------------------------------------------------------------------------------
     Mutant(

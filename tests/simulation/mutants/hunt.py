@@ -22,6 +22,12 @@ def hunt_wide(mutant: Mutant, seed: int) -> str | None:
 
 def objection(mutant: Mutant, seed: int) -> str | None:
     """Return the failure of this seed and profile with the code as it is now, or None."""
+    if callable(mutant.profile):
+        try:
+            mutant.profile(seed)
+        except Exception as error:
+            return f"{type(error).__name__}: {error}"
+        return None
     if isinstance(mutant.profile, Focus):
         return complaint_of(mutant.profile.plan(seed))
     return complaint(Storm(mutant.profile, seed).story())

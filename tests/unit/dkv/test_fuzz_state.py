@@ -1,12 +1,10 @@
 """Fuzzing a state with history: transactions, leases, tokens and cursors, sound and damaged.
 
-Operations are drawn from the table with few keys and leases, so that they meet what earlier ones
-did. Two replicas get them. Only one restarts and deletes compacted versions; both must answer
-alike.
+Two replicas get the same operations. Only one restarts and deletes compacted versions; both must
+answer alike.
 """
 
 import os
-from collections import defaultdict
 from random import Random
 from typing import Any
 
@@ -30,15 +28,12 @@ from dkv.messages import AwaitChanges
 from dkv.packing import pack
 from dkv.release import THIS
 from dkv.wire.frames import Op
-from dkv.wire.operations import TABLE, Argument, Malformed, arguments_of, operation
-from dkv.wire.txn import RELATIONS, TARGETS
+from dkv.wire.operations import Malformed, arguments_of, operation
+from tests.harness.random_operations import WRITES, RandomOperations
 from tests.harness.replica import Replica
 
 SEEDS = 100 if os.environ.get("DKV_LONG") else 2
 STEPS = 2_000
-KEYS = (b"a", b"a\0", b"a/1", b"a/2", b"b", b"b/1", b"\xff")
-CHANGES = ("put", "put", "add", "delete", "delete_range", "copy", "grant", "revoke", "txn")
-WRITES = (*CHANGES, "put", "txn", "txn", "renew")
 READS = ("get", "list", "read", "watch", "history", "leases")
 TOKEN_PLACES = {"list": 2, "watch": 1, "history": 1, "leases": 1}  # in the result
 
@@ -71,61 +66,16 @@ def without_pages(value: Any) -> Any:
     return b"" if isinstance(value, bytes) and value[:1] in (b"\x92", b"\x93") else value
 
 
-class Fuzzer:
+class Fuzzer(RandomOperations):
     def __init__(self, seed: int) -> None:
-        self.dice = Random(seed)
+        super().__init__(Random(seed), lambda: self.one.state.revision)
         limits = ClusterLimits(key_bytes_max=22, value_bytes_max=19)
         self.one, self.other = opened(limits), opened(limits)
-        self.tokens: dict[str, list[bytes]] = defaultdict(lambda: [b""])
         self.outcome = write(self.one, ("add", b"a"))  # of the last write that was done
         write(self.other, ("add", b"a"))
         self.next_page: Op = ("list",)  # the last read that returned a token, with that token
         self.reached: set[str] = set()
 
-    # -- drawing ---------------------------------------------------------------------------------
-    def op(self, names: tuple[str, ...], depth: int = 0) -> Op:
-        name = self.dice.choice(names)
-        return name, *(self._argument(name, each, depth) for each in TABLE[name].arguments)
-
-    def _argument(self, name: str, argument: Argument, depth: int) -> Any:
-        dice = self.dice
-        if not argument.required and dice.random() < (0.85 if depth or name == "put" else 0.5):
-            return None
-        if argument.name == "body":
-            return self._damaged(self._body(() if name == "read" else CHANGES, depth + 1), 0.1)
-        if argument.name in ("token", "cursor"):
-            return self._damaged(dice.choice(self.tokens[name][-5:]), 0.4)
-        if argument.name == "revision" and dice.random() < 0.9:
-            return max(self.one.state.revision + dice.randint(-20, 1), 0)
-        if argument.type is int:
-            return dice.choice((1, 1, 1, 2, 2, 3, argument.least, argument.limit))
-        keys = (b"", b"7", b"x", b"%d" % INT_MAX) if argument.name == "value" else KEYS
-        values: dict[Any, Any] = {bytes: keys, str: ("puts", "deletes", "x"), bool: (True, False)}
-        return dice.choice(values[argument.type])
-
-    def _body(self, changes: tuple[str, ...], depth: int) -> bytes:
-        count, names = self.dice.randrange, (*changes, "get", "list")
-        branches = [[self.op(names, depth) for _ in range(count(4))] for _ in range(2)]
-        return pack(([self._compare() for _ in range(count(3))], *branches))
-
-    def _compare(self) -> Op:
-        dice = self.dice
-        target, keys = dice.choice([*TARGETS]), sorted(dice.sample(KEYS, dice.randint(1, 2)))
-        return (
-            target,
-            dice.choice(RELATIONS),
-            b"7" if target == "value" else dice.randrange(3),
-            *keys,
-        )
-
-    def _damaged(self, sound: bytes, chance: float) -> bytes:
-        dice = self.dice
-        if dice.random() >= chance:
-            return sound
-        place = dice.randint(0, len(sound))
-        return sound[:place] + dice.randbytes(dice.choice((0, 1, 1, 1, 2))) + sound[place + 1 :]
-
-    # -- comparing -------------------------------------------------------------------------------
     def step(self) -> None:
         self._write(self.op(WRITES))
         self._read(self.op(READS))
@@ -164,7 +114,7 @@ class Fuzzer:
         if result and name in TOKEN_PLACES and result[TOKEN_PLACES[name]]:
             token = result[TOKEN_PLACES[name]]
             self.tokens[name].append(token)
-            token = self._damaged(token, 0.3)
+            token = self.damaged(token, 0.3)
             more = {"cursor": token, "revision": 0} if name == "watch" else {"token": token}
             self.next_page = operation(name, **arguments_of(op) | more)
 
