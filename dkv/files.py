@@ -139,7 +139,7 @@ def _make_draft(draft: str, mode: int) -> int:
         handle = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
         with suppress(OSError):  # on a file system without locks, nothing deletes old drafts
             fcntl.flock(handle, fcntl.LOCK_EX)
-        if os.fstat(handle).st_nlink:
+        if has_name(handle, draft):
             return handle
         os.close(handle)  # another run deleted it as abandoned before it was locked
 
@@ -187,6 +187,18 @@ def _give_name(draft: str, target: str, replace: bool) -> None:
         os.rename(draft, target)
     else:
         os.unlink(draft)
+
+
+def has_name(handle: int, path: str | Path) -> bool:
+    """Whether `path` still leads to this open file.
+
+    Its count of links does not tell: on NFS and fuse-overlayfs, a deleted file keeps one while it
+    is open.
+    """
+    try:
+        return os.path.samestat(os.stat(path), os.fstat(handle))
+    except FileNotFoundError:
+        return False
 
 
 def sync_folder(folder: str | Path) -> None:

@@ -19,7 +19,7 @@ from pathlib import Path
 
 from actors.storage.ports import Watermark
 from actors.storage.sqlite import fault_of
-from dkv.files import sync_folder
+from dkv.files import has_name, sync_folder
 from dkv.limits import CHECK_BYTES, MEMBERS_MAX
 from dkv.messages import Held
 
@@ -38,6 +38,7 @@ class FileWatermarkStore:
         self._path = path
         self._sequence = 0
         try:
+            self._folder = os.stat(path.parent)
             self._open()
         except OSError as error:
             raise fault_of(path, error) from error
@@ -76,7 +77,7 @@ class FileWatermarkStore:
         body = _SLOT.pack(_MAGIC, self._sequence, index, term, hard_term, vote, check)
         slot = body + _sum(body) + _packed_acknowledged(body, acknowledged)
         try:
-            if not os.fstat(self._file).st_nlink:  # it was deleted; the log is still sound
+            if self._is_deleted():  # the log is still sound
                 os.close(self._file)
                 self._open()
             if os.pwrite(self._file, slot, self._sequence % 2 * SLOT_BYTES) < len(slot):
@@ -84,6 +85,13 @@ class FileWatermarkStore:
             os.fdatasync(self._file)
         except OSError as error:
             raise fault_of(self._path, error) from error
+
+    def _is_deleted(self) -> bool:
+        """Whether the file has left its folder. If the folder was moved, the file went with it."""
+        if has_name(self._file, self._path):
+            return False
+        folder = self._path.parent
+        return folder.exists() and os.path.samestat(folder.stat(), self._folder)
 
     def close(self) -> None:
         os.close(self._file)

@@ -140,6 +140,28 @@ def test_a_deleted_watermark_file_is_made_anew(tmp_path: Path) -> None:
     assert FileWatermarkStore(tmp_path / "watermark").read() == NEW
 
 
+def test_a_deleted_watermark_file_that_keeps_a_link_is_made_anew(tmp_path: Path) -> None:
+    """NFS and fuse-overlayfs only hide a deleted file while it is open."""
+    watermark_store = FileWatermarkStore(tmp_path / "watermark")
+    (tmp_path / "watermark").rename(tmp_path / ".nfs0001")
+    watermark_store.write(NEW)
+    watermark_store.close()
+    assert FileWatermarkStore(tmp_path / "watermark").read() == NEW
+
+
+def test_a_watermark_file_stays_with_its_folder(tmp_path: Path) -> None:
+    folder = tmp_path / "n1"
+    folder.mkdir()
+    watermark_store = FileWatermarkStore(folder / "watermark")
+    folder.rename(tmp_path / "old")
+    watermark_store.write(OLD)
+    folder.mkdir()
+    watermark_store.write(NEW)
+    watermark_store.close()
+    assert list(folder.iterdir()) == []
+    assert FileWatermarkStore(tmp_path / "old" / "watermark").read() == NEW
+
+
 def test_a_power_cut_during_a_write_leaves_the_older_slot() -> None:
     disk = SimDisk()
     watermark_store = MemoryWatermarkStore(disk)
