@@ -115,6 +115,15 @@ class FakeNode:
         self.notes: list[transcript.Note] = []
         self._known: set[bytes] = set()
         self._met: set[bytes] = set()
+        self._has_hung_up = False
+
+    def hang_up(self) -> None:
+        """Note that the node's connections have ended.
+
+        libzmq may connect again between a client's look at its monitor and its next send. So a
+        later connection may begin without `present`, and then C30 applies instead of C4.
+        """
+        self._has_hung_up = bool(self._met)
 
     # -- in --------------------------------------------------------------------------------------
     def receive(
@@ -220,7 +229,7 @@ class FakeNode:
         return answers
 
     def _meet(self, client: bytes, presents: bool, size: int) -> None:
-        if client not in self._met and not presents:
+        if client not in self._met and not presents and not self._has_hung_up:
             self._broken("C4", "the first message of a connection presents no certificate")
         if presents and size > GUEST_BYTES_MAX:
             self._broken("C4", f"a `present` of {size} bytes")

@@ -309,7 +309,7 @@ class Client:
     def watch(self, line: Line) -> None:
         event, _value = struct.unpack("=hi", line.monitor.recv_multipart()[0])
         if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
-            line.is_up, line.why = True, "it does not answer"
+            line.is_up, line.why, line.renew_at = True, "it does not answer", 0.0
             if not has("never_presents"):
                 self._present(line)
             self._look_at(line)

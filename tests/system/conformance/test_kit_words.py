@@ -53,6 +53,18 @@ def test_the_trace_shows_messages_and_their_answers() -> None:
     ]
 
 
+def test_only_a_connection_that_libzmq_may_have_made_unnoticed_need_not_present_first() -> None:
+    secured = FakeNode("n1", FakeStore(), b"certificate", lambda _seen: None, dict)
+    frame = msgpack.packb((2, 7, 0, 0, 0, 5_000, (PUT,)))
+    secured.hang_up()  # nobody was connected
+    secured.receive(b"first", (frame,), 1.0, 1)
+    assert [breach.rule for breach in secured.breaches] == ["C4"]
+    secured.hang_up()
+    (post,) = secured.receive(b"second", (frame,), 2.0, 2)
+    assert post.reply[2][0]["code"] == "certificate_needed"
+    assert len(secured.breaches) == 1
+
+
 def test_the_trace_shows_silence() -> None:
     silent = node(lambda _seen: [])
     ask(silent, PUT)
