@@ -9,7 +9,7 @@ READY := $(VENV)/.ready
 DEV := $(VENV)/.ready-dev
 DRAW := $(VENV)/.ready-bench
 
-.PHONY: help run test test-long sim mutants chaos check certs format clean
+.PHONY: help run test test-system test-long sim mutants chaos check certs format clean
 .PHONY: compose-up compose-test compose-down
 .PHONY: bindings
 .PHONY: bench bench-check bench-scale bench-tail bench-plots wheel
@@ -23,10 +23,13 @@ help:  ## Show this.
 run: $(READY)  ## Start a secured three-node cluster on this machine (Ctrl-C stops it).
 	@$(BIN)/dkv local
 
-test: $(DEV)  ## Run every test that takes no longer than 15 minutes together.
-	@sh tests/run.sh
+test: $(DEV)  ## Unit tests, simulated clusters, and the main paths with real processes (3 minutes).
+	@sh tests/run.sh quick
 
-test-long: $(DEV)  ## Run the tests that take longer: many more seeds, images and kills.
+test-system: $(DEV)  ## What `make test` leaves out: attacks, faults, all mutants (12 minutes).
+	@sh tests/run.sh system
+
+test-long: $(DEV)  ## Many more seeds, crash images and kills, and the bindings (half an hour).
 	@sh tests/run.sh long
 
 mutants: $(DEV)  ## Put seeded bugs into the tests' world, one by one, and look for each (long).

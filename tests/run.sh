@@ -1,70 +1,93 @@
 #!/bin/sh
-# Run the suites, each with its time. `long` runs more of each.
+# run.sh quick|system|long: run the tests of `make test`, `make test-system` or `make test-long`.
+# tests/conftest.py says which these are. A step prints one line, or all its output if it fails.
 set -u
 cd "$(dirname "$0")/.."
 python=.venv/bin/python
 priority="" # a command that lowers it
-report="-rfEs --durations 5"
 start=$(date +%s)
-failed=$(mktemp) # the names of the suites that have failed
-trap 'rm -f "$failed"' EXIT
+logs=$(mktemp -d)
+trap 'rm -rf "$logs"' EXIT
 trap 'exit 130' INT TERM
-
-if [ "${1:-}" = long ]; then
-    export DKV_LONG=1 DKV_SEEDS="${DKV_SEEDS:-200}" DKV_IMAGES="${DKV_IMAGES:-20000}"
-    export DKV_SIM_SEEDS="${DKV_SIM_SEEDS:-2000}" PYTEST_TIMEOUT=7200
-fi
 
 # step NAME ARGUMENTS...: run Python with these arguments.
 step() {
-    name=$1 began=$(date +%s)
+    name=$1 log="$logs/$1.log" began=$(date +%s)
     shift
-    echo "== $name"
-    $priority "$python" "$@" </dev/null || echo "$name" >>"$failed"
-    echo "== $name took $(($(date +%s) - began)) s"
+    $priority "$python" "$@" </dev/null >"$log" 2>&1
+    case $? in
+    0) ;;
+    5) return ;; # pytest: this target has no test there
+    *) cat "$log" && echo "$name" >>"$logs/failed" ;;
+    esac
+    result=$(tail -n 1 "$log" | sed -E 's/, [0-9]+ deselected//; s/ in [0-9.]+s.*//')
+    printf '%-28s %4d s   %s\n' "$name" $(($(date +%s) - began)) "$result"
+    sed -nE 's/^SKIPPED \[[0-9]+\] ([^:]*)(:[0-9]+)?: (.*)/    skipped in \1: \3/p' "$log" | sort -u
 }
 
-# suite FOLDER WORKERS: `auto` for small tests that do not disturb each other, 2 where tests wait more
-# than they compute, 0 for those that use all cores by themselves or measure time.
-# A third word `loadfile` gives each file to one worker, so that its fixtures run once.
+# suite NAME WORKERS ARGUMENTS...: run this target's tests in some folders. WORKERS is `auto` for
+# tests that do not disturb each other, 2 where they wait more than they compute, and 0 for those
+# that use all cores by themselves.
 suite() {
-    step "$1" -m pytest "tests/$1" -n "$2" ${3:+--dist "$3"} $report
+    name=$1 workers=$2
+    shift 2
+    step "$name" -m pytest -m "$marks" -rfEs -n "$workers" --maxprocesses 8 "$@"
+}
+
+# Everything that the other steps leave out.
+units() {
+    suite "unit tests" auto --dist worksteal tests \
+        --ignore tests/storage --ignore tests/simulation --ignore tests/system --ignore tests/golden
 }
 
 real_processes() {
-    suite golden 0
-    suite system/conformance 2 loadfile
-    suite system/library 2
-    suite system/commands 2
-    suite system/real 2
-    suite system/attacks 2
-    suite system/field 2
-    suite system/promises 2
-    suite system/chaos 0
-    [ -z "${DKV_LONG:-}" ] || suite system/bindings 0 # builds are long
+    if [ "$target" = quick ]; then
+        suite "real processes" 0 tests/system tests/golden
+        return
+    fi
+    # One fixture runs all cases of a file, so one worker gets the whole file.
+    suite "conformance kit" 2 --dist loadfile tests/system/conformance
+    suite "real processes" 2 tests/system tests/golden --ignore tests/system/conformance \
+        --ignore tests/system/chaos --ignore tests/system/compose
+    suite "real processes under faults" 0 tests/system/chaos
 }
 
 # These know no real time, so they can use the cores while the real processes wait.
 simulations() {
     priority="chrt --idle 0"
     $priority true 2>/dev/null || priority="nice -n 19"
+    [ "$target" != quick ] || priority="nice -n 3" # here they are most of the work
     export PYTEST_TIMEOUT="${PYTEST_TIMEOUT:-900}"
-    suite simulation/scenarios auto
-    suite simulation/scripts 0
-    suite simulation/random 0
-    step seeds -m tests.simulation.random --seeds "${DKV_SIM_SEEDS:-20}"
-    suite simulation/mutants auto
+    suite "storage" auto --dist worksteal tests/storage
+    suite "scenarios and mutants" auto --dist worksteal tests/simulation
+    step "$seeds random clusters" -m tests.simulation.random --from "$first" --seeds "$seeds"
 }
+
+target=${1:-quick}
+case $target in
+quick)
+    marks="not slow and not long" first=1 seeds=6
+    echo "Testing dkv. This takes about three minutes on two cores."
+    ;;
+system)
+    marks="slow and not long" first=7 seeds=14
+    echo "Running what \`make test\` leaves out. This takes about twelve minutes on two cores."
+    ;;
+long)
+    marks="long or grows" first=21 seeds=${DKV_SIM_SEEDS:-200}
+    export DKV_LONG=1 DKV_SEEDS="${DKV_SEEDS:-12}" PYTEST_TIMEOUT=3600
+    echo "Running the long tests. This takes about half an hour on two cores."
+    ;;
+*) echo "usage: $0 quick|system|long" >&2 && exit 2 ;;
+esac
 
 # Where Python may not write what it compiles, hundreds of processes would compile it all again.
 "$python" -m compileall -q actors cli dkv tests || exit 1
-# In one run, so that the many short tests fill the gaps beside the few long ones.
-step storage,unit -m pytest tests/storage tests/unit -n auto --dist worksteal $report
-simulations 2>&1 | {
-    real_processes
-    cat # what the simulations have printed meanwhile
-}
-verdict=passed
-[ ! -s "$failed" ] || verdict="FAILED: $(xargs <"$failed")"
-echo "== all suites: $(($(date +%s) - start)) s, $verdict"
-[ ! -s "$failed" ]
+units
+# A pipe, unlike `&`, lets Ctrl-C reach both sides.
+{ simulations >&3 | real_processes; } 3>&1
+if [ -s "$logs/failed" ]; then
+    echo "FAILED after $(($(date +%s) - start)) s: $(paste -s -d , "$logs/failed" | sed 's/,/, /g')"
+    exit 1
+fi
+echo "All passed in $(($(date +%s) - start)) s."

@@ -24,5 +24,6 @@ def test_names_keep_their_meaning(name: str) -> None:
     compare(name, set(LISTS[name]()))
 
 
+@pytest.mark.slow
 def test_json_output_keeps_its_fields(tmp_path: Path) -> None:
     compare("json_fields", set(record_fields(tmp_path)))

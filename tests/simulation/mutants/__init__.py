@@ -7,7 +7,7 @@ is in dkv/ or actors/.
     data_model.py    those of transactions, leases, watches and locks
     profiles.py      which faults the search for a mutant prefers
     make mutants     the search: from seed 1 on until each mutant is found, 2,000 seeds at most
-    found.json       the seed that found each; `make test` runs it again
+    found.json       the seed that found each; test_mutants.py runs it again
 
 A mutant replaces some words in the source text of a function, compiles the result, and puts it in
 the function's place. If the code has changed so that the words are no longer there, it fails and

@@ -1,7 +1,7 @@
 """Tests of the simulator itself: a seed determines everything, a run in which too little happens
 fails, and wrong answers are found.
 
-The seeds are a suite of their own: `make sim`, and two hundred in `make test`.
+The seeds are a suite of their own: `make sim`, and the last step of tests/run.sh.
 """
 
 import os
@@ -34,6 +34,7 @@ def test_the_same_seed_gives_the_same_run() -> None:
 
 
 @pytest.mark.parametrize("hash_seed", ["1", "2"])
+@pytest.mark.slow
 def test_the_trace_does_not_depend_on_hash_seeds(hash_seed: str) -> None:
     """The order of sets depends on how an interpreter hashes strings, which no seed controls."""
     told = subprocess.run(
@@ -50,6 +51,7 @@ def test_the_trace_does_not_depend_on_hash_seeds(hash_seed: str) -> None:
     assert told.stdout.strip() == REPORT.trace
 
 
+@pytest.mark.slow
 def test_a_plan_can_run_with_fewer_steps() -> None:
     steps = draw(3).steps[:4]
     assert run_seed(3, steps, traced=True).trace != REPORT.trace

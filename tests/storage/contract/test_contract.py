@@ -7,7 +7,6 @@ visible is compared after each. A failure prints its seed and the fewest steps t
     DKV_SEED=71 pytest tests/storage/contract
 """
 
-import os
 from functools import partial
 from multiprocessing import Pool
 
@@ -19,17 +18,13 @@ from actors.storage.state_db import SqliteStateStore
 from dkv.kv.version import Row, Version
 from tests.harness.stores import MemoryLogStore, MemoryStateStore
 from tests.simulation.random.pool import cores
+from tests.sizes import portions
 from tests.storage.contract.log import LogPair
 from tests.storage.contract.state import StatePair
 from tests.storage.contract.steps import Make, differs
 
 LENGTH = 100
-SEEDS = 520 * (20 if os.environ.get("DKV_LONG") else 1)  # per pair
-
-
-def seeds() -> range:
-    one = int(os.environ.get("DKV_SEED", 0))
-    return range(one, one + 1) if one else range(1, SEEDS + 1)
+SEEDS = 520  # per pair, in `make test` and `make test-system` together
 
 
 def play(pair: type[LogPair | StatePair], seed: int) -> str:
@@ -45,9 +40,12 @@ def test_the_number_of_steps_is_large_enough() -> None:
 
 
 @pytest.mark.parametrize("pair", [LogPair, StatePair], ids=["log and watermark", "state"])
-def test_a_store_in_memory_behaves_as_the_real_one(pair: type[LogPair | StatePair]) -> None:
+@pytest.mark.parametrize("seeds", portions(quick=48, slow=SEEDS, long=4_000))
+def test_a_store_in_memory_behaves_as_the_real_one(
+    pair: type[LogPair | StatePair], seeds: range
+) -> None:
     with Pool(cores()) as pool:
-        for words in pool.imap_unordered(partial(play, pair), seeds(), chunksize=8):
+        for words in pool.imap_unordered(partial(play, pair), seeds, chunksize=8):
             assert words == ""
 
 

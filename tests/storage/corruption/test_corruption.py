@@ -8,7 +8,6 @@ letter. A failure prints the number of its variant:
     DKV_SEED=71 pytest tests/storage/corruption
 """
 
-import os
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
@@ -16,12 +15,12 @@ from random import Random
 
 import pytest
 
+from tests.sizes import portions
 from tests.storage.contract.steps import folder
 from tests.storage.corruption.damage import damage
 from tests.storage.corruption.opening import REFUSED, REFUSED_BY_MATCH, STARTED, Wrong, verdict
 from tests.storage.corruption.origin import KINDS, Files, Origin, make
 
-VARIANTS = 20_000 if os.environ.get("DKV_LONG") else 3_000
 LIVES = 8  # per kind
 CONTROLS = 100
 REASONS = {"STORAGE_FAULT", "WRONG_DIRECTORY", "NEWER_NEEDED", "DISK_UNWRITABLE", "MISCONFIGURED"}
@@ -44,18 +43,12 @@ def variant(origins: list[Origin], number: int) -> tuple[Origin, str, Files]:
     return origin, *damage(origin, dice)
 
 
-def numbers() -> range:
-    if "DKV_SEED" in os.environ:
-        one = int(os.environ["DKV_SEED"])
-        return range(one, one + 1)
-    return range(VARIANTS)
-
-
+@pytest.mark.parametrize("numbers", portions(quick=400, slow=3_000, long=20_000))
 def test_a_damaged_directory_starts_with_everything_or_is_refused(
-    place: Path, origins: list[Origin]
+    place: Path, origins: list[Origin], numbers: range
 ) -> None:
     found: Counter[str] = Counter()
-    for number in numbers():
+    for number in numbers:
         origin, done, files = variant(origins, number)
         try:
             how, words = verdict(place, origin, files)
@@ -63,10 +56,10 @@ def test_a_damaged_directory_starts_with_everything_or_is_refused(
             raise AssertionError(f"DKV_SEED={number}: {origin.name}, {done}") from error
         assert how == STARTED or words.split(":")[0] in REASONS, (number, done, words)
         found[how] += 1
-    print(f"\n{VARIANTS} damaged directories: {dict(found)}")
-    if len(numbers()) > 1:  # the damage is real, but not always fatal
-        assert min(found[STARTED], found[REFUSED]) > VARIANTS // 5
-        assert found[REFUSED_BY_MATCH] > VARIANTS // 100
+    print(f"\n{len(numbers)} damaged directories: {dict(found)}")
+    if len(numbers) > 1:  # the damage is real, but not always fatal
+        assert min(found[STARTED], found[REFUSED]) > len(numbers) // 5
+        assert found[REFUSED_BY_MATCH] > len(numbers) // 100
 
 
 def test_an_undamaged_directory_starts(place: Path, origins: list[Origin]) -> None:

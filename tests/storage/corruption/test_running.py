@@ -20,13 +20,14 @@ from actors.storage.state_db import SqliteStateStore
 from dkv.errors import Fault
 from dkv.packing import pack
 from dkv.wire.operations import operation
+from tests.sizes import IS_LONG
 from tests.storage.contract.steps import folder
 from tests.storage.corruption.damage import DAMAGES, Draw
 from tests.storage.corruption.opening import READS, Node
 from tests.storage.corruption.origin import Files, Origin, make, write
 
 LIVES = 3
-VARIANTS = 2_000 if os.environ.get("DKV_LONG") else 120  # per life
+VARIANTS = 2_000 if IS_LONG else 120  # per life
 NAMES = ("state.db", "state.db-wal")
 
 
@@ -74,6 +75,7 @@ def place() -> Iterator[Path]:
 
 
 @pytest.mark.parametrize("life", range(1, LIVES + 1))
+@pytest.mark.grows
 def test_reads_from_damaged_files_are_correct_or_refused(place: Path, life: int) -> None:
     found: Counter[str] = Counter()
     one = os.environ.get("DKV_SEED")

@@ -15,6 +15,7 @@ from random import Random
 import pytest
 
 from actors.storage.sqlite import PAGE_BYTES
+from tests.sizes import IS_LONG
 from tests.storage.crash.disk import CUTS, Disk
 from tests.storage.crash.history import History
 from tests.storage.crash.marks import Promised, unpack
@@ -23,7 +24,8 @@ from tests.storage.crash.replay import judge_image, take
 from tests.storage.crash.workload import WAL_BYTES
 
 SEED = int(os.environ.get("DKV_SEED") or 0) or Random().randrange(1, 2**32)
-IMAGES = int(os.environ.get("DKV_IMAGES") or 5_000)
+IMAGES = int(os.environ.get("DKV_IMAGES") or (20_000 if IS_LONG else 5_000))
+QUICK_IMAGES = 300
 CONTROL_IMAGES = 200
 DIRECTORIES = 4  # each with its own history, from its own seed
 LIVES = 6
@@ -94,14 +96,26 @@ def judge(events: list[Event], place: Path, seed: int, cuts: list[int]) -> list[
     return wrong
 
 
-@pytest.mark.parametrize("seed", range(SEED, SEED + DIRECTORIES), ids=range(DIRECTORIES))
-def test_a_node_has_all_that_it_promised_after_a_power_cut(place: Path, seed: int) -> None:
-    images = -(-IMAGES // DIRECTORIES)
+@pytest.mark.parametrize(
+    ("directory", "images"),
+    [
+        (DIRECTORIES, QUICK_IMAGES),
+        *(
+            pytest.param(n, -(-IMAGES // DIRECTORIES), marks=(pytest.mark.slow, pytest.mark.grows))
+            for n in range(DIRECTORIES)
+        ),
+    ],
+)
+def test_a_node_has_all_that_it_promised_after_a_power_cut(
+    place: Path, directory: int, images: int
+) -> None:
+    seed = SEED + directory
     events = record(place, seed, "full")
     wrong = judge(events, place, seed, moments(events, seed, images))
     assert not wrong, f"{len(wrong)} of {images} images:\n" + "\n".join(wrong[:10])
 
 
+@pytest.mark.slow
 def test_a_power_cut_while_the_wal_is_prepared_loses_nothing(place: Path) -> None:
     recording = Recording(build_recorder(place), place, SEED)
     assert recording.live()
@@ -116,6 +130,7 @@ def test_a_power_cut_while_the_wal_is_prepared_loses_nothing(place: Path) -> Non
     assert not wrong, f"{len(wrong)} of {len(cuts)} images:\n" + "\n".join(wrong[:10])
 
 
+@pytest.mark.slow
 def test_the_recorder_notices_losses_if_commits_do_not_sync(place: Path) -> None:
     events = record(place, SEED, "normal")
     wrong = judge(events, place, SEED, moments(events, SEED, CONTROL_IMAGES))

@@ -1,6 +1,5 @@
 """Impatient operators, who repeat a command, type it too early, or put it into a loop."""
 
-import os
 import shutil
 import signal
 import subprocess
@@ -54,7 +53,7 @@ def test_the_command_that_replaces_a_lost_disk_works_at_any_time_and_repeatedly(
     assert len(admin.roles()) == 3
 
 
-@pytest.mark.skipif("DKV_LONG" not in os.environ, reason="make test-long: megabytes are copied")
+@pytest.mark.long  # megabytes are copied
 def test_health_reports_a_problem_until_the_new_disk_votes(tmp_path: Path) -> None:
     """A loop may replace disk after disk, and go on when `health` ends with 0."""
     with Cluster(tmp_path, options=["--log-keep-entries=16"]) as cluster:

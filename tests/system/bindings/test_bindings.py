@@ -1,7 +1,7 @@
 """Tests each client in another language with the kit, and with a cluster whose nodes are killed.
 
 bindings/run.sh builds and tests each client. A client without its toolchain is skipped by name. The
-builds take long, so this is not part of `make test`.
+builds take long, so only `make test-long` runs this.
 """
 
 import subprocess
@@ -15,6 +15,7 @@ SECONDS_MAX = 900
 
 @pytest.mark.timeout(SECONDS_MAX)
 @pytest.mark.parametrize("name", ["cpp", "ruby", "rust"])
+@pytest.mark.long
 def test_a_binding_keeps_the_rules_and_loses_nothing(name: str) -> None:
     command = ["sh", str(ROOT / "bindings" / "run.sh"), name]
     run = subprocess.run(command, capture_output=True, text=True, timeout=SECONDS_MAX, check=False)

@@ -8,7 +8,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from tests.system.chaos.enclosure import command
+from tests.system.chaos.enclosure import run_in_enclosure
 
 OVERHEAD_S = 240  # start, verdict, and a machine that has other work
 OUT_OF_TIME = 124
@@ -16,17 +16,17 @@ OUT_OF_TIME = 124
 
 def run_enclosed(kind: str, seed: int, seconds: float, folder: Path) -> int:
     """Run it. Returns the exit code. The output goes where this process writes."""
-    line = command("tests.system.chaos.run", kind, str(seed), str(seconds), str(folder))
+    words = ("tests.system.chaos.run", kind, str(seed), str(seconds), str(folder))
     try:
-        code = subprocess.run(line, check=False, timeout=seconds + OVERHEAD_S).returncode
+        code = run_in_enclosure(*words, timeout=seconds + OVERHEAD_S).returncode
     except subprocess.TimeoutExpired:
         code = OUT_OF_TIME
     except KeyboardInterrupt:
         shutil.rmtree(folder, ignore_errors=True)
         raise
     if code:
-        words = f"exit {code}; histories, lines and data of the nodes: {folder}"
-        print(f"  {kind}, seed {seed}: {words}", flush=True)
+        ending = f"exit {code}; histories, lines and data of the nodes: {folder}"
+        print(f"  {kind}, seed {seed}: {ending}", flush=True)
     else:
         shutil.rmtree(folder)
     return code

@@ -8,8 +8,11 @@ import os
 import shutil
 import subprocess
 import sys
+from typing import Any
 
-_TOOLS = ("unshare", "mount", "ip", "iptables")
+from tests.privileges import privileges
+
+_TOOLS = ("unshare", "mount", "ip", "iptables", "setpriv")
 _UNSHARE = (
     *("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"),
     *("--propagation", "private"),
@@ -29,9 +32,14 @@ def why_not() -> str:
 def _can_enter() -> bool:
     """Try it with a bridge and a firewall rule: a container may allow one and not the other."""
     script = "ip link add chaos0 type bridge && iptables -w -A INPUT -s 10.77.0.9 -j DROP"
-    return subprocess.run([*_UNSHARE, "sh", "-c", script], capture_output=True).returncode == 0
+    with privileges():
+        return subprocess.run([*_UNSHARE, "sh", "-c", script], capture_output=True).returncode == 0
 
 
-def command(module: str, *words: str) -> list[str]:
-    """The command line that runs a module of this project in an enclosure."""
-    return [*_UNSHARE, sys.executable, "-m", module, *words]
+def run_in_enclosure(module: str, *words: str, **how: Any) -> subprocess.CompletedProcess[Any]:
+    """Run a module of this project in an enclosure. `how` goes to `subprocess.run`.
+
+    The module has root's capabilities. It must start its nodes without them.
+    """
+    with privileges():
+        return subprocess.run([*_UNSHARE, sys.executable, "-m", module, *words], check=False, **how)

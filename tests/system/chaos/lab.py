@@ -3,10 +3,10 @@
 It knows with which exit codes a node may have ended.
 """
 
-import sys
 from pathlib import Path
 
 from dkv.errors import Ending
+from tests.privileges import WITHOUT_CAPABILITIES
 from tests.system.chaos.disk import Disk
 from tests.system.chaos.network import Network
 from tests.system.real.cluster import Cluster, issue
@@ -37,7 +37,7 @@ class Lab(Cluster):
         return self.disks[name].data
 
     def launcher(self, name: str) -> list[str]:
-        return [*self.network.launcher(name), sys.executable, "-m", "cli.node.main"]
+        return [*self.network.launcher(name), *WITHOUT_CAPABILITIES, *super().launcher(name)]
 
     @property
     def sound(self) -> list[str]:

@@ -7,11 +7,15 @@ import subprocess
 from collections.abc import Iterable
 from pathlib import Path
 
+from tests.privileges import privileges
+
 CLIENTS = "10.77.0.1"  # the bridge: where the clients are
 
 
 def do(*words: str) -> None:
-    done = subprocess.run(words, capture_output=True, text=True, check=False)
+    """Run a command with root's capabilities. Raises `OSError` if it fails."""
+    with privileges():
+        done = subprocess.run(words, capture_output=True, text=True, check=False)
     if done.returncode:
         raise OSError(f"{' '.join(words)}: {done.stderr.strip()}")
 

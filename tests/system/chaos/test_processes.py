@@ -1,4 +1,4 @@
-"""Real nodes under each kind of fault: one short run per kind, or thirty long runs (DKV_LONG)."""
+"""Real nodes under each kind of fault: one short run per kind, or two long ones (DKV_LONG)."""
 
 import os
 import tempfile
@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
+from tests.sizes import IS_LONG
 from tests.system.chaos.enclosed import draw_seed, run_enclosed
 from tests.system.chaos.enclosure import why_not
 from tests.system.chaos.faults import KINDS
 
-LONG = bool(os.environ.get("DKV_LONG"))
-RUNS = 30 if LONG else len(KINDS)
-SECONDS = 30.0 if LONG else 7.0
+RUNS = len(KINDS) * (2 if IS_LONG else 1)
+SECONDS = 30.0 if IS_LONG else 7.0
 FIRST = int(os.environ.get("DKV_SEED", 0)) or draw_seed()
 
 
@@ -24,6 +24,7 @@ def _enclosure() -> None:
 
 
 @pytest.mark.parametrize("number", range(RUNS))
+@pytest.mark.grows
 def test_nothing_acknowledged_is_lost_or_out_of_order(number: int) -> None:
     """The output names the seed and, after a failure, the folder with all facts."""
     seed = FIRST + number

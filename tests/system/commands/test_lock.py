@@ -34,6 +34,7 @@ print(signal.sigwait(numbers).name)
 """
 
 
+@pytest.mark.main_path
 def test_a_command_waits_its_turn_and_gets_token_input_and_files(start: Start, kv: Client) -> None:
     reader, writer = os.pipe()
     os.write(writer, b"one\ntwo\n")
@@ -132,7 +133,7 @@ def test_the_command_ends_while_dkvctl_is_stopped(start: Start, tmp_path: Path) 
     assert "not renewed in time" in holder.end(Exit.UNKNOWN, SIGCONT)
 
 
-@pytest.mark.skipif(not os.environ.get("DKV_LONG"), reason="it waits for longer than a TTL")
+@pytest.mark.long  # it waits for longer than a TTL
 def test_a_command_outlasts_the_ttl(start: Start) -> None:
     assert start("lock job", "sleep 12; echo done").end(Exit.DONE) == "done\n"
 

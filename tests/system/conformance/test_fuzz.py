@@ -27,11 +27,11 @@ from dkv.messages import FromClient
 from dkv.release import THIS
 from dkv.wire.frames import PROTOCOL, pack_message
 from dkv.wire.operations import Malformed
+from tests.sizes import IS_LONG
 from tests.system.conformance.vectors import BODY, kept
 
-LONG = bool(os.environ.get("DKV_LONG"))
-COUNT = 1_000_000 if LONG else 50_000
-TRACED_EVERY = 1 if LONG else 10
+COUNT = 1_000_000 if IS_LONG else 50_000
+TRACED_EVERY = 1 if IS_LONG else 10
 SEED = int(os.environ.get("DKV_SEED", "1"))
 SECONDS_MAX = 0.010
 BYTES_MAX = 10 * MIB
@@ -140,6 +140,7 @@ def _no_collector() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("_no_collector")
+@pytest.mark.grows
 def test_no_mutated_frame_escapes_or_needs_much() -> None:
     admissions, found = _admissions(), mutated(Random(SEED), _sound())
     for _ in range(COUNT // _TOGETHER):

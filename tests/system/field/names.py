@@ -16,6 +16,7 @@ import time
 from pathlib import Path
 
 from dkv.errors import DkvError
+from tests.privileges import drop_capabilities, privileges
 from tests.system.chaos.network import do
 from tests.system.real.cluster import Cluster
 from tests.system.real.ports import free_ports
@@ -211,7 +212,8 @@ int socket(int family, int type, int protocol) {
 def without_ipv6(folder: Path, names: NameServer) -> None:
     """Nodes work without an IPv6 address, and on a kernel without IPv6 (`ipv6.disable=1`)."""
     names.hosts["both.test"] = ["fd00::1", "127.0.0.1"]
-    Path("/proc/sys/net/ipv6/conf/all/disable_ipv6").write_text("1")
+    with privileges():
+        Path("/proc/sys/net/ipv6/conf/all/disable_ipv6").write_text("1")
     (folder / "no_ipv6.c").write_text("#define _GNU_SOURCE" + _NO_IPV6)
     library = str(folder / "no_ipv6.so")
     do("cc", "-shared", "-fPIC", "-o", library, str(folder / "no_ipv6.c"), "-ldl")
@@ -235,6 +237,7 @@ def main() -> None:
     scene, folder = sys.argv[1], Path(sys.argv[2])
     do("ip", "link", "set", "lo", "up")
     names = NameServer(folder)
+    drop_capabilities()
     names.start()
     try:
         globals()[scene](folder, names)

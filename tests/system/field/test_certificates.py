@@ -3,7 +3,6 @@
 Each of these was once taken for valid because its file existed, or was checked only once.
 """
 
-import os
 import re
 import shutil
 import subprocess
@@ -66,7 +65,7 @@ def test_local_starts_with_incomplete_or_expired_certificates(tmp_path: Path) ->
         assert local.stop() == 0
 
 
-@pytest.mark.skipif("DKV_LONG" not in os.environ, reason="make test-long: it waits for seconds")
+@pytest.mark.long  # it waits for seconds
 def test_local_says_why_it_is_not_up_yet(tmp_path: Path) -> None:
     lock = "printf 'a\\na\\n' | dkvctl certs client admin --role admin --lock --dir .local/certs"
     for words in ("dkvctl certs cluster n1 --dir .local/certs", "rm .local/certs/admin.*", lock):

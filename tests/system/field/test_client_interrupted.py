@@ -1,10 +1,11 @@
 """Calls that end before their outcome: by Ctrl-C, a signal handler, or a cancelled task."""
 
-import os
+import pytest
 
+from tests.sizes import IS_LONG
 from tests.system.field.programs import Programs
 
-SECONDS, STEP = (30, 1) if os.environ.get("DKV_LONG") else (2, 3)
+SECONDS, STEP = (30, 1) if IS_LONG else (2, 3)
 
 
 def test_a_call_after_ctrl_c_works(programs: Programs) -> None:
@@ -26,6 +27,7 @@ asyncio.run(akv.close())
     assert said == ["n1", "n1"]
 
 
+@pytest.mark.grows
 def test_interruptions_at_any_place_break_no_promise(programs: Programs) -> None:
     """A timer interrupts one thread at any place of the client's code, while others write.
 
@@ -105,6 +107,7 @@ kv.close()
     assert said == ["True {''}"]
 
 
+@pytest.mark.grows
 def test_a_program_ends_wherever_ctrl_c_interrupted_it(programs: Programs) -> None:
     """It is interrupted where functions begin or return, from the first call to the last socket.
 

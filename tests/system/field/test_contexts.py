@@ -4,11 +4,13 @@ The folder of contexts may be damaged.
 """
 
 import os
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 
 from cli.exit_codes import Exit
+from tests.privileges import privileges
 from tests.system.field.shell import Shell
 from tests.system.real.cluster import Cluster
 
@@ -36,9 +38,10 @@ def unusable(request: pytest.FixtureRequest, shell: Shell) -> tuple[Shell, str]:
 def test_contexts_are_not_read_if_all_options_are_typed(unusable: tuple[Shell, str]) -> None:
     shell, words = unusable
     how = {"user": 54_321} if words.startswith("there is no home") and os.getuid() == 0 else {}
-    assert shell.ctl("put", "k", "v", **how).returncode == Exit.DONE
-    shell.options = ()
-    done = shell.ctl("get", "k", **how)
+    with privileges() if how else nullcontext():
+        assert shell.ctl("put", "k", "v", **how).returncode == Exit.DONE
+        shell.options = ()
+        done = shell.ctl("get", "k", **how)
     if how or not words.startswith("there is no home"):
         assert words in done.stderr.decode()
     assert (done.returncode, done.stderr.count(b"Error: ")) == (Exit.USAGE, 1)

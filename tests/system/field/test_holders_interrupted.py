@@ -1,10 +1,11 @@
 """Leases, locks and watches under Ctrl-C, and in signal handlers and `on_lost`."""
 
-import os
+import pytest
 
+from tests.sizes import IS_LONG
 from tests.system.field.programs import Programs
 
-STEP = 1 if os.environ.get("DKV_LONG") else 5
+STEP = 1 if IS_LONG else 5
 CLOSED = "Rejected: the client is closed: make a new one"
 SIGNALS = """
 def when_queued(name, number):
@@ -81,6 +82,7 @@ print(second.lost.is_set(), second.token, outcome(second.release), returns_to(be
     assert said == ["True", "[]", CLOSED, "True 0 done True"]
 
 
+@pytest.mark.grows
 def test_a_signal_handler_can_run_at_any_place(programs: Programs) -> None:
     """It runs after each call that `acquire` and `release` make, and raises, uses the client or
     closes it."""

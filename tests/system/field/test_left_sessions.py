@@ -1,6 +1,5 @@
 """Programs that end again and again without closing their client."""
 
-import os
 import subprocess
 import sys
 import time
@@ -18,7 +17,7 @@ Client(sys.argv[1], insecure=True).put("k", "v")
 """
 
 
-@pytest.mark.skipif("DKV_LONG" not in os.environ, reason="make test-long: it takes ten seconds")
+@pytest.mark.long  # it takes ten seconds
 def test_abandoned_sessions_make_room_for_new_ones(tmp_path: Path) -> None:
     options = ("--sessions-per-name-max", "8")
     with Cluster(tmp_path, size=1, secure=False, options=options) as cluster:

@@ -14,7 +14,7 @@ Connect = Callable[[], Client]
 PATIENCE_S = 30  # for what must come; only a failing test waits so long
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with Cluster(tmp_path_factory.mktemp("nodes"), size=3) as started:
         started.start()

@@ -16,7 +16,6 @@ from typing import Any, Self
 
 from tests.system.real.cluster import Cluster
 
-IS_LONG = bool(os.environ.get("DKV_LONG"))
 PATIENCE_S = 120.0
 _ROOT = Path(__file__).parents[3]
 _PYTHON = sys.executable, "-m"

@@ -13,9 +13,10 @@ from typing import Any
 import pytest
 
 from dkv.client import Client, Do
+from tests.sizes import IS_LONG
 from tests.system.promises import reader
 from tests.system.promises.changes import changes_of, revisions_for
-from tests.system.promises.crowd import IS_LONG, PATIENCE_S, Crowd
+from tests.system.promises.crowd import PATIENCE_S, Crowd
 from tests.system.real.cluster import Cluster
 
 EVENTS, ROUNDS = (1_000_000, 36) if IS_LONG else (30_000, 3)
@@ -115,6 +116,7 @@ class Storm:
 
 
 @pytest.mark.timeout(3_600 if IS_LONG else 180)
+@pytest.mark.grows
 def test_each_event_is_told_once_and_in_order_or_is_compacted(tmp_path: Path) -> None:
     last, progress = revisions_for(EVENTS), Progress()
     cluster = Cluster(tmp_path, options=["--log-keep-entries=32"])  # so that snapshots are needed

@@ -7,9 +7,10 @@ from random import Random
 
 import pytest
 
+from tests.sizes import IS_LONG
 from tests.system.promises import contender
 from tests.system.promises.contender import LOCK, TTL_S
-from tests.system.promises.crowd import IS_LONG, PATIENCE_S, Crowd
+from tests.system.promises.crowd import PATIENCE_S, Crowd
 from tests.system.promises.ledger import Ledger
 from tests.system.promises.wrong_clocks import OFFSETS_H, SkewedCluster, with_clock
 from tests.system.real.cluster import Cluster
@@ -20,6 +21,7 @@ PROMISED_S = 0.95 * TTL_S
 
 pytestmark = [
     pytest.mark.skipif(not shutil.which("faketime"), reason="faketime is not installed"),
+    pytest.mark.grows,
     pytest.mark.timeout(3_600 if IS_LONG else 180),
 ]
 

@@ -3,7 +3,6 @@
 For each attack, a counter or the end of its connection proves that it arrived.
 """
 
-import os
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -447,7 +446,7 @@ def test_row_25_a_flood_is_answered_or_refused_and_others_are_served(
         assert codes <= {"ok", "busy", "timeout"}  # none is refused if the answers keep pace
 
 
-@pytest.mark.skipif("DKV_LONG" not in os.environ, reason="make test-long: it takes both cores")
+@pytest.mark.long  # it takes both cores
 @pytest.mark.parametrize("per_message", [1, OPERATIONS_PER_MESSAGE_MAX])
 def test_row_25_a_flood_causes_no_election(site: Site, per_message: int) -> None:
     with site.unharmed():

@@ -1,6 +1,5 @@
 """A disk that is filled completely in one step: the node refuses writes, also after a restart."""
 
-import subprocess
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,6 +10,7 @@ from dkv.client import RequestError, Unavailable
 from dkv.errors import Code
 from tests.system.chaos.disk import Disk
 from tests.system.chaos.enclosure import why_not
+from tests.system.chaos.network import do
 from tests.system.real.cluster import PATIENCE_S, Cluster
 
 
@@ -31,7 +31,7 @@ def small(tmp_path: Path) -> Iterator[Small]:
         pytest.skip(why_not())
     with Small(tmp_path / "cluster") as cluster:
         yield cluster
-    subprocess.run(["umount", str(cluster.disk.place)], check=True)
+    do("umount", str(cluster.disk.place))
 
 
 def test_a_node_starts_again_on_a_full_disk_and_refuses_writes_until_there_is_room(

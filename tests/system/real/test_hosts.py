@@ -1,6 +1,5 @@
 """The installation guide for three hosts and a fourth, followed literally; and the systemd unit."""
 
-import os
 import re
 import shutil
 import subprocess
@@ -9,21 +8,27 @@ from pathlib import Path
 import pytest
 
 from dkv.errors import Ending
-from tests.system.chaos.enclosure import command, why_not
+from tests.system.chaos.enclosure import run_in_enclosure, why_not
 from tests.system.real.hosts import ROOT
 from tests.system.real.unit import read_unit
 
 UNIT = ROOT / "docs" / "systemd" / "dkv@.service"
 
 
-@pytest.mark.skipif("DKV_LONG" not in os.environ, reason="make test-long: it takes a minute")
+@pytest.mark.long  # it takes a minute
 def test_the_installation_guide_works_literally_on_four_hosts(tmp_path: Path) -> None:
     if why_not():
         pytest.skip(why_not())
-    if shutil.which("setpriv") is None or shutil.which("useradd") is None:
-        pytest.skip("hosts need setpriv and useradd (packages util-linux, passwd)")
-    line = command("tests.system.real.hosts", str(tmp_path))
-    done = subprocess.run(line, capture_output=True, text=True, timeout=240, cwd=ROOT, check=False)
+    if shutil.which("useradd") is None:
+        pytest.skip("hosts need useradd (package passwd)")
+    done = run_in_enclosure(
+        "tests.system.real.hosts",
+        str(tmp_path),
+        capture_output=True,
+        text=True,
+        timeout=240,
+        cwd=ROOT,
+    )
     assert done.returncode == 0, done.stdout + done.stderr
     assert "n4 is a voter" in done.stderr
     assert "4 of 4 voters are up" in done.stdout

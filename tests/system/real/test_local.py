@@ -84,6 +84,7 @@ def local(tmp_path: Path) -> Iterator[Local]:
         made.process.wait(2 * PATIENCE_S)
 
 
+@pytest.mark.main_path
 def test_the_first_five_minutes(local: Local) -> None:
     local.start()
     assert local.ctl("put", "greeting", "hello").returncode == 0

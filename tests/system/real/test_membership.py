@@ -77,6 +77,7 @@ def test_a_removed_learner_ends_although_no_member_writes_to_it(cluster: Cluster
     assert cluster.wait("n4") == Ending.REMOVED
 
 
+@pytest.mark.main_path
 def test_a_lost_disk_is_replaced_under_its_name(cluster: Cluster) -> None:
     operator = Operator(cluster)
     with cluster.client() as kv:
@@ -138,6 +139,7 @@ async def _until(holds: Callable[[], bool]) -> None:
             await asyncio.sleep(0.05)
 
 
+@pytest.mark.main_path
 def test_leadership_is_transferred_on_request_and_when_the_leader_stops(cluster: Cluster) -> None:
     operator = Operator(cluster)
     transferee = next(n for n in cluster.names if n != operator.leader())

@@ -4,7 +4,6 @@ Two replicas get the same operations. Only one restarts and deletes compacted ve
 answer alike.
 """
 
-import os
 from random import Random
 from typing import Any
 
@@ -31,8 +30,9 @@ from dkv.wire.frames import Op
 from dkv.wire.operations import Malformed, arguments_of, operation
 from tests.harness.random_operations import WRITES, RandomOperations
 from tests.harness.replica import Replica
+from tests.sizes import IS_LONG
 
-SEEDS = 100 if os.environ.get("DKV_LONG") else 2
+SEEDS = 100 if IS_LONG else 2
 STEPS = 2_000
 READS = ("get", "list", "read", "watch", "history", "leases")
 TOKEN_PLACES = {"list": 2, "watch": 1, "history": 1, "leases": 1}  # in the result
@@ -133,6 +133,7 @@ class Fuzzer(RandomOperations):
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.grows
 def test_replicas_answer_any_operations_alike(seed: int) -> None:
     fuzzer = Fuzzer(seed)
     for _ in range(STEPS):

@@ -48,6 +48,7 @@ def test_the_answers_of_an_atomic_store_are_linearizable(kind: str) -> None:
 @pytest.mark.parametrize(
     ("kind", "number"), [(k, n) for k in KINDS for n in range(len(MUTATIONS[k]))]
 )
+@pytest.mark.slow
 def test_one_certainly_wrong_answer_is_found(kind: str, number: int) -> None:
     total = sum(map(len, MUTATIONS.values()))
     found, seed = 0, 0

@@ -96,6 +96,7 @@ def _answer(o: Operation, rng: Random, counted: bool) -> Operation:
 
 
 @pytest.mark.parametrize("counted", [False, True])
+@pytest.mark.slow
 def test_the_search_agrees_with_the_definition(counted: bool) -> None:
     good = 0
     for seed in range(3_000):

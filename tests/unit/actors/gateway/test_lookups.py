@@ -1,6 +1,5 @@
 """Values are read only as fast as clients take them: a gateway and a state machine, without I/O."""
 
-import os
 from collections import Counter, deque
 from random import Random
 from typing import Any
@@ -28,9 +27,10 @@ from tests.harness.gateway_harness import GatewayHarness
 from tests.harness.pipes import Pipe
 from tests.harness.replica import Replica
 from tests.harness.stores import MemoryStores
+from tests.sizes import IS_LONG
 
 TTL_MS = 60_000
-SEEDS = range(8 if os.environ.get("DKV_LONG") else 2)
+SEEDS = range(8 if IS_LONG else 2)
 BIG, SMALL, COUNT = ("get", b"big"), ("get", b"small"), operation("list", count_only=True)
 LARGEST = MIB + KIB  # of one answer
 
@@ -123,6 +123,7 @@ def test_a_read_that_waits_for_its_client_ends_at_its_deadline() -> None:
     assert house.gateway.gauges()["in_flight_requests"] == 0
 
 
+@pytest.mark.slow
 def test_refusals_that_nobody_reads_do_not_fill_the_memory() -> None:
     """An operation of two bytes is refused with more than a hundred."""
     house = House()
@@ -217,6 +218,8 @@ def test_serializable_reads_do_not_wait_for_unapplied_entries() -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.grows
+@pytest.mark.slow
 def test_each_read_is_answered_once_in_any_order_of_events(seed: int) -> None:
     dice = Random(seed)
     house = House(keys=1_000)
@@ -249,6 +252,7 @@ def test_each_read_is_answered_once_in_any_order_of_events(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.grows
 def test_nothing_stays_of_connections_that_end_at_any_moment(seed: int) -> None:
     dice = Random(seed)
     house = House(keys=20_000)

@@ -1,6 +1,5 @@
 """Files that another program deletes, renames or replaces while a node uses them."""
 
-import os
 import shutil
 import subprocess
 from collections.abc import Callable
@@ -11,6 +10,8 @@ import pytest
 from actors.storage.file_guard import FileGuard
 from dkv.errors import Ending, Fault
 from dkv.limits import MIB
+from tests.system.chaos.enclosure import why_not
+from tests.system.chaos.network import do
 
 
 @pytest.fixture
@@ -76,16 +77,16 @@ def test_a_file_that_the_node_deletes_itself_is_not_missed(folder: Path, guard: 
     guard.check()
 
 
-@pytest.mark.skipif("DKV_LONG" not in os.environ, reason="make test-long: it mounts a volume")
+@pytest.mark.long  # it mounts a volume
 def test_a_change_in_the_same_second_as_another_is_noticed(tmp_path: Path) -> None:
     """Both changes leave the same time on the folder if the file system stores whole seconds."""
-    if os.geteuid() or shutil.which("mkfs.ext2") is None:
-        pytest.skip("it needs root and mkfs.ext2")
+    if why_not() or shutil.which("mkfs.ext2") is None:
+        pytest.skip("it needs mkfs.ext2 and the right to mount")
     image, volume = tmp_path / "image", tmp_path / "volume"
     image.write_bytes(bytes(4 * MIB))
     volume.mkdir()
     subprocess.run(["mkfs.ext2", "-q", "-I", "128", image], check=True, capture_output=True)
-    subprocess.run(["mount", "-o", "loop", image, volume], check=True)
+    do("mount", "-o", "loop", str(image), str(volume))
     try:
         (volume / "log.db").write_bytes(b"entries")
         guard = FileGuard(volume)
@@ -99,4 +100,4 @@ def test_a_change_in_the_same_second_as_another_is_noticed(tmp_path: Path) -> No
             (volume / "log.db.bak").rename(volume / "log.db")
             (volume / "harmless").unlink()
     finally:
-        subprocess.run(["umount", volume], check=True)
+        do("umount", str(volume))
