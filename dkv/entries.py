@@ -12,10 +12,15 @@ from typing import Any, NamedTuple
 from dkv.ids import ClusterSeed
 from dkv.limits import CHECK_BYTES, ClusterLimits
 from dkv.packing import pack, pack_array_header, unpack, unpack_fast
-from dkv.release import FIRST_LEVEL
+from dkv.release import FIRST_LEVEL, THIRD_LEVEL
 
 NO_CHECK = bytes(CHECK_BYTES)
-_DIGEST_BYTES = 7  # less than 2^63
+_DIGEST_BYTES = 16
+_SHORT_DIGEST_BYTES = 7  # less than 2^63
+
+# Of the writes of a request: the first bytes of their SHA-256. Before feature level 3 it is short,
+# and an int; a client can find two requests with the same short digest in seconds.
+Digest = bytes | int
 
 
 class Kind(IntEnum):
@@ -115,23 +120,45 @@ class Request(NamedTuple):
     session: int
     first: int
     lowest: int
-    digest: int
+    digest: Digest
     ops: tuple[Any, ...]
 
 
-def pack_request(author: str, session: int, first: int, lowest: int, ops: tuple[Any, ...]) -> bytes:
-    """Pack a `Request`."""
+def pack_request(
+    author: str,
+    session: int,
+    first: int,
+    lowest: int,
+    ops: tuple[Any, ...],
+    level: int = THIRD_LEVEL,
+) -> bytes:
+    """Pack a `Request` for a cluster of this feature level."""
     packed_ops = pack(ops)
-    digest = digest_of(packed_ops) if session else 0
+    digest = digest_at(level, digest_of(packed_ops)) if session else 0
     return join_request(author, session, first, lowest, digest, packed_ops)
 
 
-def digest_of(packed_ops: bytes) -> int:
-    return int.from_bytes(sha256(packed_ops).digest()[:_DIGEST_BYTES])
+def digest_of(packed_ops: bytes) -> bytes:
+    return sha256(packed_ops).digest()[:_DIGEST_BYTES]
+
+
+def digest_at(level: int, digest: bytes) -> Digest:
+    """The digest as every gateway of a cluster of this feature level makes it."""
+    return digest if level >= THIRD_LEVEL else _short(digest)
+
+
+def is_same_digest(one: Digest, other: Digest) -> bool:
+    """Whether two digests agree as far as both go. The level may rise before a write's retry, and
+    gateways hear of it one after the other."""
+    return one == other if type(one) is type(other) else _short(one) == _short(other)
+
+
+def _short(digest: Digest) -> int:
+    return int.from_bytes(digest[:_SHORT_DIGEST_BYTES]) if isinstance(digest, bytes) else digest
 
 
 def join_request(
-    author: str, session: int, first: int, lowest: int, digest: int, packed_ops: bytes
+    author: str, session: int, first: int, lowest: int, digest: Digest, packed_ops: bytes
 ) -> bytes:
     """Make a packed `Request` of its fields, if the operations are packed already."""
     header = pack((author, session, first, lowest, digest))

@@ -10,10 +10,12 @@ from random import Random
 from typing import Any
 
 from actors.consensus.observing import Observing
+from actors.consensus.old_relays import corrected
 from dkv.address import Instant, Local, Member, Outbox, Peer
 from dkv.codec import Garbled, seal, unseal
 from dkv.counters import Counters, Histogram
-from dkv.limits import APPEND_BYTES_MAX, RETENTION, LogRetention, Timing
+from dkv.errors import Code
+from dkv.limits import APPEND_BYTES_MAX, INT_MAX, RETENTION, LogRetention, Timing
 from dkv.messages import (
     Append,
     Chunk,
@@ -22,6 +24,7 @@ from dkv.messages import (
     FromPeer,
     Observe,
     OwnFrame,
+    Refused,
     Relay,
     Roster,
     Stop,
@@ -34,7 +37,8 @@ from dkv.raft.core import Raft, Start
 from dkv.raft.leader import Leader
 from dkv.raft.membership.key_age import SerialReader, no_serial
 from dkv.raft.peer_filter import ClusterIdentity, PeerFilter
-from dkv.release import THIS, Release
+from dkv.release import THIRD_LEVEL, THIS, Release
+from dkv.wire.checking import Checker
 
 
 class Consensus:
@@ -71,6 +75,7 @@ class Consensus:
             append_bytes=append_bytes,
         )
         self._peer_filter = PeerFilter(self._raft, identity)
+        self._newest = Checker(identity.limits, INT_MAX)
         self._roster = Roster(())  # as it was last sent
         self._roster_source: tuple[Any, ...] | None = None  # from what that one was made
         self._observing = Observing()
@@ -161,7 +166,17 @@ class Consensus:
             return
         sender = Peer(envelope.name, envelope.disk, envelope.boot)
         for admitted in self._peer_filter.admit(letter.key, envelope, letters):
-            dispatch.receive(self._raft, sender, admitted)
+            if type(admitted) is Relay and self._raft.config_history.settled.level < THIRD_LEVEL:
+                self._take_old_relay(sender, admitted)
+            else:
+                dispatch.receive(self._raft, sender, admitted)
+
+    def _take_old_relay(self, sender: Peer, letter: Relay) -> None:
+        relay = corrected(letter, self._newest)
+        if relay is None:
+            self._raft.post(sender, Refused(letter.batch, Code.UNSUPPORTED))
+        else:
+            dispatch.receive(self._raft, sender, relay)
 
     def _address(self, outbox: Outbox) -> Outbox:
         """Pack the letters to other nodes into frames, and seal those inside Writes. The frames

@@ -2,7 +2,8 @@
 
 A message may come from an attacker until it is checked. Rights follow from the User-Id of its
 connection (the Curve key, and the certificate that was shown for it), never from anything that the
-client writes into the message.
+client writes into the message. They are checked for where a message goes: one with a session goes
+into the log as a whole, so its sender must be a writer, whatever is in it.
 """
 
 from collections import OrderedDict
@@ -26,7 +27,8 @@ from dkv.release import FIRST_LEVEL
 from dkv.wire.checking import Checker, OfLaterLevel
 from dkv.wire.frames import Message, Op, Unanswerable, read_id, read_message
 from dkv.wire.operations import TABLE, Malformed, OperationKind, Role, arguments_of
-from dkv.wire.txn import Traits, copies, read_txn, traits_of
+from dkv.wire.txn import Traits, copies
+from dkv.wire.writes import traits_of_writes
 
 INSECURE = "insecure"  # the User-Id of all clients of a node without security
 
@@ -82,11 +84,8 @@ class Refusal(NamedTuple):
 
 
 EVERYBODY = Principal("insecure", Role.ADMIN, 2**62)
-_PLAIN, _GROWING = Traits(), Traits(grows=True)
-_ALONE = (
-    "in a session, a write must be alone in its message if it copies or keeps values, or is a "
-    "transaction with reads or ranges"
-)
+_PLAIN = Traits()
+_SESSION = TABLE["open_session"]._replace(name="a session")
 _OPEN = ("open_session",)
 _SESSIONS_MAX = 16  # that one message may open; each may end another one of the same name
 _SCALARS = frozenset((bytes, int, str, bool, type(None)))
@@ -167,8 +166,9 @@ class Admission:
         """Check a message with a session. It stays one, because a retry must be the same again. So
         an unsound operation among others goes into the log with them, and is refused there. It
         needs the rights for it all the same: it may be sound there, if the level rises before."""
-        _check_sequences(message)
         ops, check = message.ops, self.checker.check
+        _check_rights(principal, _SESSION, ops[0])
+        _check_sequences(message)
         rows = []
         for op in ops:
             try:
@@ -178,41 +178,15 @@ class Admission:
                     raise
                 if op[0] in TABLE:
                     rows.append(TABLE[op[0]])
+        if not rows:
+            check(ops[0])  # no operation is known: this raises
         for row in set(rows):
             if not row.numbered:
                 words = f"{row.name} has no sequence: send it without a session"
                 raise Malformed(Code.BAD_REQUEST, words)
             _check_rights(principal, row, ops[0])
-        row = rows[0] if rows else TABLE["put"]
-        return Admitted(whole, principal, message, row, ops, self._traits(ops), False)
-
-    def _traits(self, ops: tuple[Op, ...]) -> Traits:
-        """What these writes may do at any feature level. Raises `Malformed` if one of several must
-        be alone, or if the only one is a transaction with an unsound body."""
-        grows = revokes = False
-        for op in ops:
-            if op[0] == "put" and len(op) < 5:
-                grows = True
-                continue
-            try:
-                row = self._newest.check(op)
-                if row.name == "txn":
-                    traits = traits_of(read_txn(op[1], self._newest))
-                else:
-                    traits = Traits(grows=row.grows, is_heavy=copies(op))
-            except Malformed:
-                if len(ops) == 1:
-                    raise
-                continue
-            if len(ops) == 1:
-                return traits
-            if traits.is_alone:
-                raise Malformed(Code.BAD_REQUEST, _ALONE)
-            grows |= traits.grows
-            revokes |= traits.revokes
-        if revokes:
-            return Traits(grows=grows, revokes=True)
-        return _GROWING if grows else _PLAIN
+        traits = traits_of_writes(ops, self._newest)
+        return Admitted(whole, principal, message, rows[0], ops, traits, False)
 
     def _check_parts(
         self, whole: ReplyAddress, principal: Principal, message: Message
@@ -245,7 +219,7 @@ class Admission:
         try:
             if isinstance(row, Malformed):
                 raise row
-            traits = self._traits(ops) if row.edge == "write" else _PLAIN
+            traits = traits_of_writes(ops, self._newest) if row.edge == "write" else _PLAIN
         except Malformed as error:
             return self._refuse(reply_to, error)
         old = row.edge == "read" and bool(arguments_of(ops[0]).get("serializable"))

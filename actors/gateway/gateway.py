@@ -165,7 +165,7 @@ class Gateway:
 
     def _accept(self, asked: Admitted) -> None:
         edge = asked.operation.edge
-        pending = Pending(asked, self._turn.now.us)
+        pending = Pending(asked, self._turn.now.us, self._turn.led.level)
         if not self._serves(edge, pending):
             code, words = self._obstacle(pending)
             self.counters.add(f"refused_{code.name.lower()}")

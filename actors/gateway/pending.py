@@ -6,12 +6,12 @@ neither appended nor relayed it. So each `Pending` counts its proposals and thei
 """
 
 import heapq
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from copy import copy
 from typing import Any, Protocol
 
 from actors.gateway.admission import EVERYBODY, Admitted, Principal
-from dkv.entries import digest_of, join_request
+from dkv.entries import Digest, digest_at, digest_of, join_request
 from dkv.errors import Code
 from dkv.kv.txn_reads import FILL
 from dkv.limits import (
@@ -29,6 +29,7 @@ from dkv.limits import (
 )
 from dkv.packing import new_packer, pack, unpack_fast
 from dkv.wire.operations import TABLE
+from dkv.wire.writes import UNKNOWN
 
 _pack = new_packer()  # only for the gateway's thread
 _RETRY_US = 500 * MS
@@ -48,11 +49,13 @@ class Pending:
     """Operations of a client's message that are answered together, and have no answer yet.
 
     `packed` is what is sent to the state machines: a packed `Request` of writes, or the packed
-    operations. `names` are those of the operations, `count` what they count as. `place` is set
-    for writes of a session, which may be proposed again; only retries of the same writes have the
-    same. Three times mark the progress, each 0 until then: `since_us`, it arrived; `posted_us`, it
-    was last sent to consensus; `ready_us`, it was committed here, or a read was confirmed. `posted`
-    and `refused` count the proposals and their refusals.
+    operations. `names` are those of the operations in the table, or UNKNOWN; `count` is what they
+    count as. `place` is set for writes of a session, which may be proposed again; only retries of
+    the same writes have the same, at every feature level.
+
+    Three times mark the progress, each 0 until then: `since_us`, it arrived; `posted_us`, it was
+    last sent to consensus; `ready_us`, it was committed here, or a read was confirmed. `posted` and
+    `refused` count the proposals and their refusals.
     """
 
     __slots__ = (
@@ -63,22 +66,23 @@ class Pending:
         *("share", "since_us", "size", "traits", "weight"),
     )
 
-    def __init__(self, asked: Admitted, now_us: int) -> None:
+    def __init__(self, asked: Admitted, now_us: int, level: int) -> None:
         self.reply_to, self.principal, message, self.operation, ops = asked[:5]
         self.traits, self.is_serializable = asked.traits, asked.is_serializable
         is_needed = self.operation.edge != "write" or self.traits.reads
         self.op = ops[0] if is_needed else ()
-        self.names = [op[0] for op in ops]
+        self.names = [op[0] if op[0] in TABLE else UNKNOWN for op in ops]
         self.count = max(RANGE_OPERATION_WEIGHT, len(ops)) if self.traits.is_paced else len(ops)
         packed: bytes = _pack(ops)
-        self.place: tuple[str, int, int, int] | None = None
+        self.place: tuple[str, int, int, bytes] | None = None
         if self.operation.edge == "write":
             author, session, first = self.principal.name, message.session, message.first
-            digest = 0
+            logged: Digest = 0
             if session:
                 digest = digest_of(packed)
                 self.place = author, session, first, digest
-            packed = join_request(author, session, first, message.lowest, digest, packed)
+                logged = digest_at(level, digest)
+            packed = join_request(author, session, first, message.lowest, logged, packed)
         self.packed = packed
         self.deadline_us = now_us + (message.ttl_ms or 1) * MS
         self.since_us = now_us
@@ -275,11 +279,9 @@ class PendingRequests:
     def take(self, number: int) -> PendingBatch | None:
         return self._batches.pop(number, None)
 
-    def same_as(self, pending: Pending) -> Sequence[Pending]:
-        """The open requests with the same writes under the same sequence, in any batch."""
-        same = self._places.get(pending.place)
-        # An attacker can find other writes with the same digest.
-        return [each for each in same if each.names == pending.names] if same else ()
+    def at_place(self, place: Any) -> list[Pending]:
+        """The open requests with this `place`, in any batch."""
+        return [*self._places.get(place, ())]
 
     def wake_us(self) -> int | None:
         while self._wakes and self._wakes[0][1] not in self._batches:  # answered meanwhile

@@ -14,6 +14,7 @@ from dkv.errors import Code
 from dkv.limits import MS, SECOND
 from dkv.messages import LogLine
 from dkv.wire.operations import TABLE
+from dkv.wire.writes import UNKNOWN
 
 EDGES = ("write", "read", "lead", "here")
 _DONE = Code.OK  # a plain name, because access to an enum's member is slow
@@ -27,7 +28,7 @@ class RequestStats:
 
     def __init__(self, slow_us: int) -> None:
         self.durations = {edge: Histogram() for edge in EDGES}
-        self.done: dict[str, int] = dict.fromkeys(TABLE, 0)
+        self.done: dict[str, int] = dict.fromkeys((*TABLE, UNKNOWN), 0)
         self.failed: defaultdict[tuple[str, str], int] = defaultdict(int)  # by op and code
         self.slow = 0
         self._slow_us = slow_us or 2**62
@@ -54,7 +55,7 @@ class RequestStats:
         else:
             for place, name in enumerate(pending.names):
                 ended = codes.get(place, code).name.lower()
-                self.failed[name if name in TABLE else "unknown", ended] += 1
+                self.failed[name, ended] += 1
         operation = pending.operation
         if operation.waits:
             return None

@@ -171,7 +171,7 @@ class ClientWrites:
                 member.ready_us = letter.taken_us
                 self._answer(member, answer)
             if member.place and not is_refusal(answer):
-                for same in self._pending_requests.same_as(member):
+                for same in self._pending_requests.at_place(member.place):
                     self._answer(same, answer)
 
     def _answer(self, pending: Pending, answer: bytes) -> None:

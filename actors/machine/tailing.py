@@ -1,7 +1,8 @@
 """Answers `tail` requests: describes entries of the log, and what their commands resulted in.
 
-An answer never contains the value of a key. An entry or command that cannot be parsed is described
-as such instead of raising an error, because an entry that is not committed may hold anything.
+An answer never contains the value of a key, and names only operations of the table. An entry or
+command that cannot be parsed is described as such instead of raising an error, because an entry
+that is not committed may hold anything.
 
 A request passes consensus, the log and the state machine in turn. Between any two of them, a new
 leader may replace entries. So an entry is identified by its index and its term.
@@ -23,6 +24,7 @@ from dkv.messages import LogShown
 from dkv.packing import unpack
 from dkv.wire.operations import Malformed, arguments_of
 from dkv.wire.txn import READS, read_txn
+from dkv.wire.writes import UNKNOWN, name_of
 
 _TURN_COMMANDS = 128  # described per turn, plus the rest of an entry: about a millisecond
 _KINDS = {int(kind): kind.name.lower() for kind in Kind}
@@ -148,7 +150,8 @@ class Tailing:
         change, preferably one with the prefix that was asked for."""
         name, key = _subject(op)
         if name not in ("txn", "read"):
-            return name, key, _value_bytes(op)
+            is_key = len(key) <= self._state.limits.key_bytes_max
+            return name, key if is_key else b"", _value_bytes(op)
         try:
             parts = [*read_txn(key, self._state.checker).parts()]
         except Malformed:
@@ -259,13 +262,9 @@ def _batch_of(entry: Entry) -> Batch:
 def _subject(op: Any) -> tuple[str, bytes]:
     """The name of an operation, and its key or the start of its range. Unsound operations are in
     the log, too."""
-    match op:
-        case (str(name), bytes(key), *_values):
-            return name, key
-        case (str(name), *_values):
-            return name, b""
-        case _:
-            return "", b""
+    name = name_of(op)
+    has_key = name != UNKNOWN and len(op) > 1 and type(op[1]) is bytes
+    return name, op[1] if has_key else b""
 
 
 def _value_bytes(op: Any) -> int:
@@ -284,7 +283,7 @@ def _outcomes(answer: bytes, has_amounts: bool) -> Iterator[Outcome]:
     for place, result in enumerate(results):
         code = codes.get(place) or codes.get(None, "ok")
         match result:
-            case int(own) if own and not has_amounts:
+            case int(own) if 0 < own <= revision and not has_amounts:
                 yield own, code
             case (bool(), tuple(), int(own), *_changes):
                 yield own, code

@@ -16,6 +16,7 @@ unknown, but no write is executed twice.
 from bisect import bisect_left, bisect_right, insort
 from zlib import crc32
 
+from dkv.entries import Digest, is_same_digest
 from dkv.errors import Code
 from dkv.kv.records import FIRST_LEASE, Records
 from dkv.limits import SEQUENCE_WINDOW, SESSION_IDLE_MS, ClusterLimits
@@ -24,7 +25,7 @@ from dkv.packing import pack, unpack
 _SPREAD = 1_000_003  # makes the checksums of two sessions' answers differ
 
 # Of an executed request: the number of its writes, its digest, and its packed answer.
-Answered = tuple[int, int, bytes]
+Answered = tuple[int, Digest, bytes]
 
 
 class Session:
@@ -45,9 +46,12 @@ class Session:
         del self._firsts[:settled]
         self.lowest = lowest
 
-    def judge(self, first: int, count: int, lowest: int, digest: int) -> bytes | Code | None:
+    def judge(self, first: int, count: int, lowest: int, digest: Digest) -> bytes | Code | None:
         """Return the remembered answer of a request, the code with which to refuse it, or None if
-        it has to be executed. Its writes have the sequences from `first` on."""
+        it has to be executed. Its writes have the sequences from `first` on.
+
+        A remembered answer has a result for each write. But if either digest is short, it may be
+        the answer to other writes that the session's owner has sent."""
         if lowest > self.lowest:
             self.settle(lowest)
         if first < self.lowest:
@@ -56,7 +60,8 @@ class Session:
             return Code.SEQUENCE_WINDOW
         known = self._answers.get(first)
         if known is not None:
-            return known[2] if known[:2] == (count, digest) else Code.SEQUENCE_REUSED
+            is_retry = known[0] == count and is_same_digest(known[1], digest)
+            return known[2] if is_retry else Code.SEQUENCE_REUSED
         place = bisect_right(self._firsts, first + count - 1)
         if place:
             before = self._firsts[place - 1]

@@ -37,10 +37,12 @@ from dkv.release import TXN_LEVEL
 from dkv.wire.checking import Checker
 from dkv.wire.operations import Malformed, arguments_of
 from dkv.wire.txn import Txn, read_txn
+from dkv.wire.writes import name_of
 
 _VERSION_BYTES = 512  # about the memory that a version takes until it is committed
 _READ_US, _READ_BYTES_PER_US = 10, 1_024  # about the time to read a version
 _LENGTH_BYTES = 4
+_AMOUNTS = frozenset(("add", "copy", "grant", "revoke"))  # of the writes that have a sequence
 
 
 class EntryResults(NamedTuple):
@@ -222,6 +224,8 @@ class State:
             self.sessions.record(number, session, first, (len(ops), digest, answer))
         elif isinstance(answer, Code):
             return refusal(answer, self.revision, count=len(ops))
+        else:
+            self._has_amounts |= not _AMOUNTS.isdisjoint(map(name_of, ops))
         return answer
 
     def _execute(self, ops: tuple[Any, ...]) -> bytes:

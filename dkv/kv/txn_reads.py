@@ -24,6 +24,7 @@ from dkv.wire.txn import READS, Txn, read_txn, traits_of
 FILL = "fill"  # the gateway's own read: (FILL, body of a transaction, its packed answer)
 _STEP_READS = 4
 _PART_US = 10  # about the time to check and prepare a compare or an operation
+_OF_ANOTHER = "another write had this sequence number"
 _ONE_KEY = arguments_of(("list",)) | {"full": True}
 
 
@@ -45,9 +46,9 @@ class TxnReads:
 
     def __init__(self, state: State, txn: Txn, outcome: list[Any], *, is_executed: bool) -> None:
         self._state, self._outcome, self._is_executed = state, outcome, is_executed
-        succeeded, results, self._revision, self._changes = outcome
         # Gets come first: a list can end early if the answer is full, a get cannot.
-        reads = sorted(_reads(txn, succeeded, results), key=lambda read: read[0][0] != "get")
+        reads = sorted(_reads(txn, outcome), key=lambda read: read[0][0] != "get")
+        self._revision, self._changes = outcome[2:]
         self._reads = deque((self._begin(op, found[at]), found, at) for op, found, at in reads)
         self._room = TXN_READ_BYTES_MAX
         state.work_us += sum(_PART_US for _part in txn.parts())
@@ -88,36 +89,29 @@ class TxnReads:
         return has_ended
 
 
-def _reads(txn: Txn, succeeded: bool, results: list[Any]) -> Iterator[tuple[Op, list[Any], int]]:
-    """Yield each read of the branches that were taken, and where its result belongs."""
-    for place, op in enumerate(txn.then if succeeded else txn.otherwise):
+def _reads(txn: Txn, outcome: Any) -> Iterator[tuple[Op, list[Any], int]]:
+    """Yield each read of the branches that were taken, and where its result belongs. Raises
+    `Malformed` if the outcome is that of another write (see `Session.judge`)."""
+    match outcome:
+        case [True, list(results), *_] if len(results) == len(txn.then):
+            ops = txn.then
+        case [False, list(results), *_] if len(results) == len(txn.otherwise):
+            ops = txn.otherwise
+        case _:
+            raise Malformed(Code.SEQUENCE_REUSED, _OF_ANOTHER)
+    for place, (op, result) in enumerate(zip(ops, results, strict=True)):
         if op[0] == "txn":
-            yield from _reads(op[1], *results[place])
+            yield from _reads(op[1], result)
         elif op[0] in READS:
+            if type(result) is not int or result < 0:
+                raise Malformed(Code.SEQUENCE_REUSED, _OF_ANOTHER)
             yield op, results, place
 
 
 def of_executed(state: State, body: bytes, answer: bytes) -> TxnReads:
     """Begin the reads of a transaction that this replica has applied. Raises `Malformed`."""
     _errors, _revision, (outcome,) = unpack_fast(answer)
-    txn = read_txn(body, state.checker)
-    if not (_fits(txn, outcome) and len(outcome) == 4):
-        raise Malformed(Code.SEQUENCE_REUSED, "another write had this sequence number")
-    return TxnReads(state, txn, outcome, is_executed=True)
-
-
-def _fits(txn: Txn, outcome: Any) -> bool:
-    """Whether an outcome can be that of this transaction. Sessions recognise a retry by a short
-    digest, so an attacker can make one return the answer of another write."""
-    if type(outcome) is not list or [*map(type, outcome[:2])] != [bool, list]:
-        return False
-    ops, results = txn.then if outcome[0] else txn.otherwise, outcome[1]
-    return len(ops) == len(results) and all(
-        _fits(op[1], result)
-        if op[0] == "txn"
-        else op[0] not in READS or (type(result) is int and result >= 0)
-        for op, result in zip(ops, results, strict=True)
-    )
+    return TxnReads(state, read_txn(body, state.checker), outcome, is_executed=True)
 
 
 def read_only(state: State, fields: dict[str, Any]) -> TxnReads:

@@ -1,6 +1,6 @@
 """The mutants. A new feature that keeps a promise adds the bugs that would break it."""
 
-from actors.gateway import pending
+from actors.gateway import admission, pending
 from actors.log import log
 from actors.machine import machine, snapshot_receive, snapshot_send
 from actors.recovery import start_checks
@@ -488,7 +488,7 @@ CATALOGUE = (
         "other_writes_taken_for_a_retry",
         "Other writes with the same sequences get the answer of those that were executed.",
         to.RETRIES,
-        (Edit(sessions.Session, "judge", "known[:2] == (count, digest)", "known[0] == count"),),
+        (Edit(sessions.Session, "judge", " and is_same_digest(known[1], digest)", ""),),
     ),
     Mutant(
         "answer_given_to_other_writes",
@@ -500,6 +500,25 @@ CATALOGUE = (
                 "__init__",
                 "author, session, first, digest\n",
                 "author, session, first, len(ops)\n",
+            ),
+        ),
+    ),
+    Mutant(
+        "rights_only_for_known_operations",
+        "A message with a session goes into the log unchecked if none of its operations is known.",
+        to.INTRUDERS,
+        (
+            Edit(
+                admission.Admission,
+                "_check_numbered",
+                "_check_rights(principal, _SESSION, ops[0])",
+                "",
+            ),
+            Edit(
+                admission.Admission,
+                "_check_numbered",
+                "check(ops[0])",
+                "return Admitted(whole, principal, message, TABLE['put'], ops, _PLAIN, False)",
             ),
         ),
     ),

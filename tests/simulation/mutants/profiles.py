@@ -88,6 +88,7 @@ FULL = Profile(("full", "crash"))
 
 # -- with applications and their models ------------------------------------------------------------
 TRANSACTIONS = Focus(("transactor",) * 2, size=1)
+INTRUDERS = Focus((), ("thief",), size=1, seconds=4)
 UPGRADE = Focus((), seconds=0, upgrades=True)
 LEASES = Focus(("registrant",) * 3, size=1)
 NEW_LEADERS = Focus(("transactor", "registrant"), ("comeback",))

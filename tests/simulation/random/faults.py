@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from random import Random
 
 from dkv.limits import MS
+from tests.harness.intruder import INTRUDERS, intrude
 from tests.harness.network import Link
 from tests.harness.put_back import is_remembered
 from tests.harness.stores import SimDisk
@@ -248,7 +249,10 @@ class Faults:
 
     # -- thieves ---------------------------------------------------------------------------------
     def thief(self) -> bool:
-        """Send lies with the keys of all removed members, and of a node that was never a member."""
+        """Send lies with the keys of all removed members, and of a node that was never a member.
+        Try to write at the client port, too."""
+        for certificate in INTRUDERS:
+            intrude(self.world, self.dice.choice(self.world.names), certificate, self.dice, 20)
         return lie_to_everybody(self.world, self.dice)
 
     # -- faults that a disk does not survive -----------------------------------------------------

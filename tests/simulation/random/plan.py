@@ -119,7 +119,8 @@ def _steps(dice: Random, size: int, ms: int) -> list[Step]:
 def draw_faults(dice: Random, size: int, moments: list[int], names: list[str]) -> list[Step]:
     """Draw the arguments of these faults."""
     draw_one = _Draw(dice, size)
-    return [Step(at, name, _DRAWS[name](draw_one)) for at, name in zip(moments, names, strict=True)]
+    draws = _DRAWS | {"thief": lambda _draw: ()}  # a plan draws thieves apart from the others
+    return [Step(at, name, draws[name](draw_one)) for at, name in zip(moments, names, strict=True)]
 
 
 def _when(step: Step) -> int:

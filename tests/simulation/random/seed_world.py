@@ -1,15 +1,9 @@
 """The world of a seed: its clients have names, and it knows how fast any clock has run."""
 
 from actors.assembly import Plan
-from actors.gateway.admission import INSECURE, Principal
-from dkv.limits import INT_MAX
-from dkv.wire.operations import Role
+from actors.gateway.admission import INSECURE
+from tests.harness.intruder import verify
 from tests.harness.world import World
-
-
-def _verify(certificate: bytes, _user: str, _wall_s: int) -> Principal:
-    """A certificate is just a name here. Each name has its own limit of sessions."""
-    return Principal(certificate.decode(), Role.ADMIN, INT_MAX)
 
 
 class SeedWorld(World):
@@ -27,5 +21,5 @@ class SeedWorld(World):
         self._fastest = self.now_us, self.fastest_us, highest
 
     def start_node(self, name: str, plan: Plan | None = None) -> None:
-        super().start_node(name, (plan or self.nodes[name].plan)._replace(verify=_verify))
+        super().start_node(name, (plan or self.nodes[name].plan)._replace(verify=verify))
         self.send(name, ("present", INSECURE.encode()))  # for all later calls of `send`

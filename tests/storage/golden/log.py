@@ -14,7 +14,7 @@ from dkv.kv.state import EntryResults, State
 from dkv.limits import SEQUENCE_WINDOW, SESSION_IDLE_MS, ClusterLimits
 from dkv.packing import pack, unpack
 from dkv.raft.membership.configuration import MemberRecord, pack_change, pack_members
-from dkv.release import FIRST_LEVEL, THIS, TXN_LEVEL
+from dkv.release import FIRST_LEVEL, THIRD_LEVEL, THIS, TXN_LEVEL
 from dkv.wire.frames import Op
 from dkv.wire.operations import operation
 from tests.harness.replica import Replica
@@ -108,9 +108,14 @@ def _rest(state: State, payload: bytes) -> tuple[int, bytes, bytes]:
 
 
 def _request(
-    *ops: Op, author: str = "anna", session: int = 0, first: int = 0, lowest: int | None = None
+    *ops: Op,
+    author: str = "anna",
+    session: int = 0,
+    first: int = 0,
+    lowest: int | None = None,
+    level: int = TXN_LEVEL,
 ) -> bytes:
-    return pack_request(author, session, first, first if lowest is None else lowest, ops)
+    return pack_request(author, session, first, first if lowest is None else lowest, ops, level)
 
 
 def _put(key: bytes, value: bytes = b"v", expected: int | None = None) -> Op:
@@ -254,7 +259,21 @@ def _use_level_2(log: _Log) -> None:
 
 
 def _end(log: _Log) -> None:
+    [[session, _ttl_ms]] = log.write(
+        "a session that sees the level rise", _request(("open_session",))
+    )
+    place = {"author": "anna", "session": session, "lowest": 1}
+    log.write("a write with a short digest", _request(_put(b"s"), first=1, **place))
     for level in range(TXN_LEVEL, THIS.level + 1):
         _set_level(log, level)
+    log.write(
+        "writes and retries with digests of both widths",
+        *[
+            _request(_put(b"s", value), first=first, level=level, **place)
+            for first in (1, 2)
+            for value in (b"v", b"other")
+            for level in (THIRD_LEVEL, TXN_LEVEL)
+        ],
+    )
     log.enter("replicas compare their states", Kind.AGREED, pack_agreed(*log.agreed))
     log.write("the last write", _request(_put(b"a", b"last")))

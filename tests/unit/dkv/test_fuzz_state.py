@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from actors.machine.watches import Watches
-from dkv.entries import Kind, pack_batch, pack_opened, pack_request
+from dkv.entries import Kind, digest_of, pack_batch, pack_opened, pack_request
 from dkv.errors import Code
 from dkv.kv.answer import read_answer
 from dkv.kv.reads import OpenRead
@@ -161,6 +161,6 @@ def test_the_largest_session_fits_into_a_chunk_of_a_snapshot() -> None:
     session = replica.state.sessions.use(number, "anna", 0)
     assert not isinstance(session, Code)
     for first in range(INT_MAX - SEQUENCE_WINDOW, INT_MAX):
-        session.keep(first, (1, INT_MAX, answer))
+        session.keep(first, (1, digest_of(b""), answer))
     versions = CHUNK_BYTES + replica.limits.value_bytes_max
     assert versions + len(session.pack()) < peer_frame_bytes_max(replica.limits)

@@ -158,7 +158,7 @@ def test_an_entry_that_makes_no_sense_is_shown_without_commands(payload: bytes) 
     for kind in (Kind.COMMANDS, 99):
         for filters in ({}, {"prefix": b"k"}, {"author": "a"}, {"brief": True}):
             for item in told(entry(payload, kind), **filters)["items"]:
-                assert all(row[0] == "" for row in item.get("commands", ()))
+                assert all(row[0] == "unknown" for row in item.get("commands", ()))
 
 
 def test_committed_entries_that_are_not_applied_yet_are_left_to_the_next_answer() -> None:

@@ -1,0 +1,138 @@
+"""Only a client that may write makes an entry, whatever its message holds. And what a writer's
+message carries into the log counts as needing space, whatever comes of it."""
+
+from random import Random
+from typing import Any
+
+import pytest
+
+from dkv.address import Local
+from dkv.entries import pack_request
+from dkv.errors import Code
+from dkv.limits import CONDITION_BYTES_MAX, KIB, MS, SECOND
+from dkv.messages import DiskSpaceChanged, Propose, QuotaChanged, Refused
+from dkv.release import THIS, TXN_LEVEL, Release
+from dkv.wire.frames import Op
+from tests.harness.intruder import INTRUDERS, intrude
+from tests.harness.operator import ADMIN_BATCHES
+from tests.harness.outcome import outcomes
+from tests.harness.thief import lie_to_everybody
+from tests.harness.world import World
+from tests.simulation.random.seed_world import SeedWorld
+from tests.simulation.scenarios.asking import do, follower_of, txn
+from tests.simulation.scenarios.seeds import seeds
+
+OLD = Release(TXN_LEVEL, "0.3.0")
+BULK = bytes(100 * KIB)
+DELETE = ("delete", b"k")
+UNKNOWN = ("secret", BULK), ("secret",)
+
+
+def last_index(world: World) -> int:
+    return max(int(world.nodes[name].raft.tail.last.index) for name in world.running())
+
+
+@pytest.mark.parametrize("release", [OLD, THIS], ids=["level 2", "this level"])
+@pytest.mark.parametrize("seed", seeds(1))
+def test_only_a_client_that_may_write_makes_an_entry(seed: int, release: Release) -> None:
+    world, dice = SeedWorld(seed, ("n1", "n2", "n3", "n4"), traced=False), Random(seed)
+    for name in world.names:
+        world.install(name, release)
+    leader = world.serve()
+    removed = follower_of(world)
+    assert not isinstance(world.manage(leader, "member_remove", name=removed), Code)
+    world.crash(removed)
+    world.open_session(leader)
+    world.run(SECOND)
+    before, codes = last_index(world), set[str]()
+    for certificate in (*INTRUDERS, f"{removed}:node"):
+        for node in world.running():
+            replies = intrude(world, node, certificate, dice, 150)
+            assert lie_to_everybody(world, dice)
+            world.run(100 * MS)
+            codes |= {told.code for frame in replies for *_place, told in outcomes(frame)}
+            assert last_index(world) == before, (certificate, node)
+    assert codes >= {"ok", "denied", "unsupported", "certificate_needed", "not_invited"}
+    intrude(world, leader, "anna:writer", dice, 150)
+    world.run_until(lambda: last_index(world) > before)
+    assert world.put(leader, b"k", b"v").ok
+
+
+# -- space -----------------------------------------------------------------------------------------
+def compare(size: int) -> Op:
+    return txn(DELETE, when=(("value", "=", bytes(size), b"k"),))
+
+
+@pytest.mark.parametrize(
+    ("full", "code"), [(QuotaChanged(True), "quota"), (DiskSpaceChanged(1), "disk_low")]
+)
+def test_a_full_cluster_takes_deletes_but_no_other_bulk(full: Any, code: str) -> None:
+    world = World(seed=1)
+    leader, node = world.serve(), follower_of(world)
+    place = {"session": world.open_session(node), "lowest": 1}
+    for name in world.names:
+        world.deliver(name, Local.CONSENSUS, full)
+    world.run(10 * MS)
+    before = last_index(world)
+    for ops in (
+        (DELETE, ("secret", BULK)),
+        (DELETE, ("delete", BULK)),
+        (DELETE, ("txn", BULK)),
+        (("put", b"k", BULK, None, "no lease"), DELETE),
+        (compare(CONDITION_BYTES_MAX),),
+        (compare(CONDITION_BYTES_MAX // 2),) * 2,
+        (txn(*[("get", bytes(4 * KIB))] * 20),),
+    ):
+        assert world.outcomes(node, *ops, first=1, **place)[0].code == code
+    assert do(world, leader, compare(len(BULK))).code == code
+    assert world.outcomes(node, *UNKNOWN, first=1, **place)[0].code == "unsupported"
+    assert last_index(world) == before
+    deletes = [("delete", b"%d" % number * KIB) for number in range(50)]
+    assert do(world, node, txn(*deletes)).ok
+    assert do(world, node, compare(CONDITION_BYTES_MAX - 100)).ok
+    assert all(told.ok for told in world.outcomes(node, *deletes, first=1, **place))
+
+
+# -- members with dkv 0.3 --------------------------------------------------------------------------
+def relay_as_0_3(world: World, *requests: tuple[Op, ...]) -> Code | None:
+    """Let a follower's gateway propose as that of dkv 0.3 does. Returns the leader's refusal."""
+    refusals: list[Code] = []
+
+    def note(_node: str, _actor: Local, letter: Any) -> bool:
+        if isinstance(letter, Refused):
+            refusals.append(Code(letter.code))
+        return True
+
+    world.letter_filter = note
+    packed = tuple(pack_request("anna", 999, 1, 1, ops, TXN_LEVEL) for ops in requests)
+    world.deliver(follower_of(world), Local.CONSENSUS, Propose(ADMIN_BATCHES, 500, False, packed))
+    world.run(100 * MS)
+    return refusals[0] if refusals else None
+
+
+def test_the_leader_corrects_what_an_old_gateway_has_let_through() -> None:
+    world = World(seed=2)
+    for name in world.names:
+        world.install(name, OLD)
+    leader = world.serve()
+    before = last_index(world)
+    assert relay_as_0_3(world, UNKNOWN, UNKNOWN) is Code.UNSUPPORTED
+    world.deliver(leader, Local.CONSENSUS, QuotaChanged(True))
+    assert relay_as_0_3(world, (DELETE, ("secret", BULK))) is Code.QUOTA
+    assert last_index(world) == before
+    assert relay_as_0_3(world, UNKNOWN, (DELETE,)) is None
+    (item,) = world.call(leader, "tail", after=before).result["items"]
+    assert item["bytes"] < 200
+    shown = [(row[0], row[-1]) for row in item["commands"]]
+    assert shown == [*[("unknown", "unsupported")] * 2, ("delete", "session_lost")]
+
+
+def test_tail_shows_no_text_of_a_sender_as_an_operation_and_no_bulk_as_a_key() -> None:
+    world = World(seed=3)
+    leader = world.serve()
+    session, before = world.open_session(leader), last_index(world)
+    ops = DELETE, ("secret", b"value"), (b"put", b"k"), ("delete", BULK)
+    world.outcomes(leader, *ops, session=session, first=1, lowest=1)
+    (item,) = world.call(leader, "tail", after=before).result["items"]
+    shown = [row[:2] for row in item["commands"]]
+    assert shown == [("delete", b"k"), ("unknown", b""), ("unknown", b""), ("delete", b"")]
