@@ -12,6 +12,7 @@ import subprocess
 import sys
 import time
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -196,7 +197,7 @@ class _Cluster:
             [sys.executable, "-P", "-m", "cli.node.main", "--env-file=/dev/null", *flags],
             stdin=subprocess.DEVNULL,
             start_new_session=True,
-            preexec_fn=_end_with_parent,
+            preexec_fn=partial(_end_with, os.getpid()),
             env={k: v for k, v in os.environ.items() if not k.startswith("DKV_")},
         )
 
@@ -243,10 +244,13 @@ class _Cluster:
                 node.wait()
 
 
-def _end_with_parent() -> None:
-    """Runs in the child: ask Linux to end it when this process dies, so that no nodes are left."""
+def _end_with(parent: int) -> None:
+    """Runs in the child: ask Linux to kill it when its parent dies, so that no nodes are left.
+    SIGTERM could get lost, because the child still has the parent's handler."""
     with suppress(OSError, AttributeError):
-        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM)
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    if os.getppid() != parent:  # it has died before that
+        os._exit(1)
 
 
 def _how(code: int) -> str:

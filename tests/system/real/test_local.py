@@ -3,11 +3,13 @@
 import json
 import os
 import re
+import select
 import signal
 import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import IO, Any
 
@@ -105,6 +107,29 @@ def test_the_first_five_minutes(local: Local) -> None:
         assert second.wait(PATIENCE_S) == Ending.LOCKED
     assert "another `dkv local` runs in" in (local.folder / "second").read_text()
     assert local.stop() == 0
+
+
+@pytest.mark.parametrize("started", [1, 2, 3])
+def test_no_node_outlives_a_kill_while_nodes_are_started(local: Local, started: int) -> None:
+    """The output ends when all processes that have inherited it have ended."""
+    reader, writer = os.pipe()
+    with open(writer, "wb") as said:
+        process = local.launch(said)
+    children = Path(f"/proc/{process.pid}/task/{process.pid}/children")
+    with process, open(reader, "rb", buffering=0) as output:
+        while len(nodes := children.read_text().split()) < started:
+            assert process.poll() is None
+        process.kill()
+        try:
+            while select.select([output], [], [], PATIENCE_S)[0]:
+                if not output.read(4_096):
+                    return
+            pytest.fail("a node still runs")
+        except BaseException:
+            for pid in nodes:
+                with suppress(ProcessLookupError):
+                    os.kill(int(pid), signal.SIGKILL)
+            raise
 
 
 def test_a_removed_node_is_not_started_again_and_the_others_go_on(local: Local) -> None:
