@@ -168,7 +168,7 @@ def main() -> int:
     say(f"seed {seed}: harming {', '.join(sorted(nodes))} for {seconds:.0f} s")
     history = Path(f"/tmp/history-{seed}.jsonl")
     check = ("check", "linearizable", "--seconds", str(seconds + END_S), "--history", str(history))
-    load = subprocess.Popen(("dkvctl", "--timeout", "3", *check))
+    load = subprocess.Popen(("dkvctl", "--timeout", "3", *check, "--force"))
     try:
         count = harm(Random(seed), nodes, time.monotonic() + seconds)
         say(f"mended after {count} harms; waiting for the verdict")

@@ -64,12 +64,12 @@ class Run(NamedTuple):
 @click.option(
     "--history",
     type=FILE,
-    help="The file for the recorded history; an existing file is replaced.  "
-    "[default: dkvctl-check-ID.jsonl]",
+    help="The file for the recorded history.  [default: dkvctl-check-ID.jsonl]",
 )
+@click.option("--force", is_flag=True, help="Replace the file of --history if it exists.")
 @click.pass_obj
 def linearizable(
-    run: Choices, seconds: float, clients: int, keys: int, history: Path | None
+    run: Choices, seconds: float, clients: int, keys: int, history: Path | None, force: bool
 ) -> None:
     """Read and write test keys on all nodes, and check every answer.
 
@@ -80,7 +80,7 @@ def linearizable(
     path = history or Path(f"dkvctl-check-{number}.jsonl")
     options = run.client_options()
     work = _Workload(options, _PREFIX + number.encode() + b"/", clients, keys)
-    done = _recorded(path, work, seconds)
+    done = _recorded(path, force, work, seconds)
     if not any(o.is_known for o in done.history):
         raise done.errors[-1] if done.errors else Ended("nothing was answered", Exit.UNAVAILABLE)
     report = judge(done.history)
@@ -89,9 +89,9 @@ def linearizable(
         raise Ended(f"the history is {report.verdict.value}", Exit.UNHEALTHY)
 
 
-def _recorded(path: Path, work: "_Workload", seconds: float) -> Run:
+def _recorded(path: Path, force: bool, work: "_Workload", seconds: float) -> Run:
     """Run the workload and write its history, also if the run is interrupted."""
-    with writing(path, replace=True) as file:  # opened first: it may not be writable
+    with writing(path, replace=force, otherwise="use --force") as file:  # first: it may fail
         broken: BaseException | None = None
         try:
             done = asyncio.run(work.run(seconds))

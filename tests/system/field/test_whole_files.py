@@ -54,8 +54,8 @@ def test_a_command_without_a_cluster_leaves_the_last_good_file(
     assert shell.ctl(*command).returncode == Exit.UNAVAILABLE
     assert _names(shell) == []
     (shell.folder / "new").write_bytes(b"good")
-    force = () if command[0] == "check" else ("--force",)
-    assert shell.ctl(*command, *force).returncode == Exit.UNAVAILABLE
+    assert b"--force" in shell.ctl(*command).stderr
+    assert shell.ctl(*command, "--force").returncode == Exit.UNAVAILABLE
     assert (shell.folder / "new").read_bytes() == b"good"
     assert _names(shell) == ["new"]
 
