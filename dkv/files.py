@@ -211,6 +211,19 @@ def sync_folder(folder: str | Path) -> None:
 
 
 # -- streams and devices -------------------------------------------------------------------------
+def memory_file(content: bytes) -> int:
+    """Return the descriptor of a nameless file that never reaches a disk, at its beginning."""
+    if hasattr(os, "memfd_create"):
+        handle = os.memfd_create("dkvctl")
+    else:  # portable builds of Python, such as conda's, lack it
+        handle = os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR, 0o600)
+    os.fchmod(handle, 0o600)
+    with open(handle, "wb", closefd=False) as file:
+        file.write(content)
+        file.seek(0)
+    return handle
+
+
 def _descriptor(path: Path, standard: int) -> int | None:
     """The number of the open file that a path such as `-`, /dev/stdout or /dev/fd/63 stands for. It
     is duplicated, not opened again: that would begin at its start, and may be forbidden to this

@@ -17,7 +17,7 @@ from cli.ctl.contexts import Context, current_context, find_context
 from cli.output import FORMATS
 from cli.precedence import settle
 from cli.typed import FILE, WORD, Duration, variable
-from dkv.files import is_stream, reading
+from dkv.files import is_stream, memory_file, reading
 from dkv.ids import parse_address
 
 if TYPE_CHECKING:
@@ -141,13 +141,7 @@ def _lasting(path: str) -> str:
         return path
     with reading(Path(path)) as stream:
         content = stream.read(_FILE_BYTES_MAX)
-    if hasattr(os, "memfd_create"):
-        handle = os.memfd_create("dkvctl")
-    else:  # portable builds of Python, such as conda's, lack it
-        handle = os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR, 0o600)
-    os.fchmod(handle, 0o600)
-    os.write(handle, content)
-    return f"/proc/{os.getpid()}/fd/{handle}"  # each reader opens it anew
+    return f"/proc/{os.getpid()}/fd/{memory_file(content)}"  # each reader opens it anew
 
 
 def _passphrase(key: Path) -> str | None:

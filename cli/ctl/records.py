@@ -30,6 +30,12 @@ def event_record(event: Event) -> Record:
     return {"event": event.kind, **fields, "lease": lease_text(event.lease)}
 
 
+def watched_record(event: Event) -> Record:
+    """An event as `watch` tells it in JSON."""
+    previous = event.previous and full_record(event.previous)
+    return event_record(event) | {"previous": previous, "last": event.last}
+
+
 def value_cell(record: Record) -> bytes | str | None:
     """The value of an event's record, or the reason why a lease has deleted the key."""
     if record["event"] == "delete" and record["lease"]:

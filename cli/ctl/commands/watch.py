@@ -1,21 +1,20 @@
 """`dkvctl watch`: print each change of a key or prefix, or run a command for it."""
 
-import os
-import subprocess
-from collections.abc import Iterable, Iterator
-from itertools import islice
+import asyncio
+from collections.abc import AsyncIterator
 from typing import Any
 
 import click
 
-from cli.ctl.arguments import TakesCommand, not_started
+from cli.ctl.arguments import TakesCommand
+from cli.ctl.holding.reactor import Reactor
 from cli.ctl.options import Choices
-from cli.ctl.records import event_record, full_record, value_cell
+from cli.ctl.records import value_cell, watched_record
 from cli.ctl.stream import Stream
 from cli.exit_codes import Ended, Exit
 from cli.output import note, shown
 from cli.typed import BYTES, COUNT, REVISION
-from dkv.client import Compacted, Event, Watch
+from dkv.client import AsyncClient, Compacted, Event
 
 _SILENT_S = 15.0  # a node tells progress every 5 s
 
@@ -33,9 +32,17 @@ _SILENT_S = 15.0  # a node tells progress every 5 s
 @click.option("--previous", is_flag=True, help="Also print what each key was before.")
 @click.option("--only", type=click.Choice(("puts", "deletes")), help="Leave out other changes.")
 @click.option("--limit", type=COUNT, metavar="N", help="End after N events.")
+@click.option("--batch", is_flag=True, help="Run COMMAND once for all changes that are waiting.")
 @click.pass_obj
 def watch(
-    run: Choices, /, key: bytes, prefix: bool, limit: int | None, command: list[str], **how: Any
+    run: Choices,
+    /,
+    key: bytes,
+    prefix: bool,
+    limit: int | None,
+    batch: bool,
+    command: list[str],
+    **how: Any,
 ) -> None:
     """Print each change of KEY, once and in order, until Ctrl-C.
 
@@ -44,76 +51,64 @@ def watch(
 
     With COMMAND, it runs that for one event after the other, and prints nothing. COMMAND gets the
     value on standard input, and the variables DKV_EVENT (put, delete or reset), DKV_REVISION,
-    DKV_KEY and DKV_KEY_HEX (for keys with a zero byte, which DKV_KEY shows as \\x00). If COMMAND
-    fails, the watch says so and goes on.
+    DKV_KEY, DKV_KEY_HEX (for keys with a zero byte, which DKV_KEY shows as \\x00), DKV_KEY_VERSION,
+    DKV_CREATED, DKV_AUTHOR, DKV_WALL and DKV_LEASE. DKV_LAST is 0 if more events of the same
+    revision, or more initial keys, follow, and 1 otherwise.
+
+    With --batch, COMMAND runs once for the initial keys, even if there are none, and then once for
+    all that has changed since its last start. It gets DKV_REVISION, and on standard input the
+    newest event of each changed key, as lines of JSON.
+
+    If COMMAND fails, the watch says so and goes on. A signal that ends the watch is passed on to
+    COMMAND, which has 5 s to end with its children.
     """
     if not key and not prefix:
         raise click.UsageError("KEY is empty: to watch all keys, add --prefix")
     if how["initial"] and how["revision"]:
         raise click.UsageError("--initial excludes --revision")
-    if how["previous"] and command:
-        raise click.UsageError("--previous excludes COMMAND: read -o jsonl through a pipe instead")
+    if batch and not command:
+        raise click.UsageError("--batch needs a COMMAND: type it after --")
+    if how["previous"] and command and not batch:
+        raise click.UsageError("--previous excludes COMMAND, except with --batch")
     if key.endswith(b"/") and not prefix:
         note(f"only the key {shown(key)} is watched; for all that begin with it, add --prefix")
     how |= {"prefix" if prefix else "key": key, "revision": how["revision"] or 0}
+    events = _events(run.client_options(), how, limit)
     try:
-        with run.client() as kv, kv.watch(**how, progress=True) as watched:
-            events = islice(_changes(watched), limit)
-            if command:
-                for event in events:
-                    _run(command, event)
-            else:
-                _print(run.form, events, how["previous"])
+        if command:
+            asyncio.run(Reactor(command).run(events, batch))
+        else:
+            asyncio.run(_print(run.form, events, how["previous"]))
     except Compacted as error:
         advice = f"use --initial, or --revision {error.first} for what is left"
         raise Ended(f"changes were compacted before they were told: {advice}", Exit.UNMET) from None
 
 
-def _changes(watched: Watch) -> Iterator[Event]:
-    """Yield the events, and say when a silence is that of the cluster, not of the keys."""
-    while True:
-        event = watched.next(_SILENT_S)
-        if event is None:
-            note("the cluster does not answer; the watch waits for it")
-            event = next(watched)
-            note("the cluster answers again")
-        if event.kind != "progress":
-            yield event
+async def _events(
+    options: dict[str, Any], how: dict[str, Any], limit: int | None
+) -> AsyncIterator[Event]:
+    """Yield up to `limit` events, and say when a silence is that of the cluster, not of the keys.
+    If there are no initial keys, one event `progress` stands for them."""
+    async with AsyncClient(**options) as kv, kv.watch(**how, progress=True) as watched:
+        told, is_initial = 0, how["initial"]
+        while told != limit:
+            event = await watched.next(_SILENT_S)
+            if event is None:
+                note("the cluster does not answer; the watch waits for it")
+                event = await anext(watched)
+                note("the cluster answers again")
+            if event.kind != "progress" or is_initial:
+                yield event
+            told, is_initial = told + (event.kind != "progress"), False
 
 
-def _print(form: str, events: Iterable[Event], previous: bool) -> None:
+async def _print(form: str, events: AsyncIterator[Event], previous: bool) -> None:
     stream = Stream(form, ("revision", "op", "key", *(["previous"] if previous else []), "value"))
-    for event in events:
-        before = event.previous
-        record = event_record(event) | {
-            "previous": before and full_record(before),
-            "last": event.last,
-        }
-        cells = record | {"op": event.kind, "previous": before and before.value}
+    async for event in events:
+        if event.kind == "progress":
+            continue
+        record = watched_record(event)
+        cells = record | {"op": event.kind, "previous": event.previous and event.previous.value}
         if form == "table":
             cells |= {"op": f"{event.kind:6}", "value": value_cell(record)}
         stream.add(record, cells)
-
-
-def _run(command: list[str], event: Event) -> None:
-    variables = {
-        "DKV_EVENT": event.kind,
-        "DKV_REVISION": str(event.revision),
-        "DKV_KEY": os.fsdecode(event.key.replace(b"\0", b"\\x00")),
-        "DKV_KEY_HEX": event.key.hex(),
-    }
-    try:
-        process = subprocess.Popen(
-            command, stdin=subprocess.PIPE, env=os.environ | variables, close_fds=False
-        )
-    except OSError as error:
-        raise not_started(command[0], str(error.strerror)) from None
-    try:
-        process.communicate(event.value)
-    finally:  # after a signal; its input stays open, so that it takes no part for the whole value
-        process.terminate()
-        code = process.wait()
-    if code:
-        which = f"{shown(event.key)}, revision {event.revision}"
-        ending = f"exit code {code}" if code > 0 else f"signal {-code}"
-        note(f"{shown(command[0])} ended with {ending} for {which}")

@@ -1,9 +1,10 @@
-"""Run a command only while a lock is held: the processes of `dkvctl lock` and `dkvctl elect`.
+"""Run a user's command: the processes of `dkvctl lock`, `dkvctl elect` and `dkvctl watch`.
 
 dkvctl ──▶ guard ──▶ the command ──▶ its children
 
 holder    dkvctl acquires, holds and releases the lock
-signals   dkvctl receives signals, with their origin
-guarded   dkvctl starts the guard, and tells it how long the lock is safe
+reactor   dkvctl runs the command for the events of a watch
+signals   dkvctl receives signals, and finds out whether the command has got them too
+guarded   dkvctl starts the guard, and tells it how long the command may run
 guard     a program that ends the command and its children when that time is over
 """

@@ -2,7 +2,8 @@
 
 `dkvctl` moves the deadline after each renewal of its lock. So the command also ends if `dkvctl` is
 killed, stopped or stuck. The guard adopts orphans, so a process cannot escape by `setsid` or by a
-double fork.
+double fork. A command that ends while there is no deadline (`dkvctl watch`) may leave processes
+behind, such as a service that it has started.
 
 The command stays in the process group of `dkvctl`, and so keeps the terminal. The guard leaves that
 group, so that Ctrl-Z and a kill of the whole job do not reach it.
@@ -21,9 +22,11 @@ import sys
 import time
 from collections.abc import Collection
 from contextlib import suppress
+from functools import partial
 
-# From dkvctl: the time for SIGTERM, and a signal for the command (0: none).
-ORDER = struct.Struct("di")
+# From dkvctl: the time for SIGTERM, a signal for the command (0: none), and whether the whole job
+# has got that signal.
+ORDER = struct.Struct("di?")
 # To dkvctl: the exit code (below 0: the errno of a failed start), whether the deadline has ended
 # the command, and whether processes had to be ended.
 REPORT = struct.Struct("i??")
@@ -35,6 +38,13 @@ _SIGNALLED = 128  # plus the signal is the exit code, as in shells
 
 def now() -> float:
     return time.clock_gettime(time.CLOCK_BOOTTIME)
+
+
+def given_environment() -> dict[bytes, bytes]:
+    """Return the variables that this process was started with. `os.environ` may also have a locale
+    that Python has chosen (PEP 538)."""
+    with open("/proc/self/environ", "rb") as file:
+        return dict(each.partition(b"=")[::2] for each in file.read().split(b"\0") if each)
 
 
 # -- the tree of processes -----------------------------------------------------------------------
@@ -61,6 +71,13 @@ def send(number: int, *pids: int) -> None:
             os.kill(pid, number)
 
 
+def pending_signals(pid: int) -> set[int]:
+    """Return the signals that were sent to a process which blocks them."""
+    with open(f"/proc/{pid}/status", "rb") as file:
+        bits = int(file.read().partition(b"ShdPnd:")[2].split()[0], 16)
+    return {number for number in range(1, signal.NSIG) if bits >> (number - 1) & 1}
+
+
 def _prctl(option: int, value: int) -> None:
     ctypes.CDLL(None).prctl(option, *map(ctypes.c_ulong, (value, 0, 0, 0)))
 
@@ -73,6 +90,7 @@ class Guard:
         self._orders, self._grace, self._deadline = orders, grace, deadline
         self._command = 0  # its process, until that has ended
         self._code, self._linger = 0, math.inf
+        self._job = os.getpgrp()
         woken, wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         self._poll = select.poll()
         for pipe in (orders, woken):
@@ -85,17 +103,15 @@ class Guard:
         if now() >= self._deadline:
             return 0, True, False
         adopt_orphans()
-        early = signal.sigpending() & {signal.SIGINT, signal.SIGQUIT}
-        if early:  # typed before the command was there to get it
-            return _SIGNALLED + min(early), False, False
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU})
         try:
-            process = subprocess.Popen(command, close_fds=False, preexec_fn=_prepare_command)
+            prepare, variables = partial(_prepare_command, os.getpid()), given_environment()
+            process = subprocess.Popen(command, close_fds=False, env=variables, preexec_fn=prepare)
         except OSError as error:
             return -(error.errno or 1), False, False
         self._command = process.pid
         os.setsid()
-        while self._reap():
+        while self._reap() and (self._command or self._deadline < math.inf):
             end = min(self._deadline, self._linger)
             if now() >= end:
                 is_cut_short = bool(self._command)
@@ -130,14 +146,22 @@ class Guard:
                 self._poll.unregister(pipe)
                 self._deadline = min(self._deadline, now())
             elif pipe == self._orders:
-                for deadline, number in ORDER.iter_unpack(data):
+                for deadline, number, is_for_job in ORDER.iter_unpack(data):
                     self._deadline = deadline
-                    if number and self._command:
+                    if number and self._command and not (is_for_job and self._is_in_job()):
                         send(number, self._command)
 
+    def _is_in_job(self) -> bool:
+        """Whether the command is still in the process group of dkvctl; `timeout` leaves it."""
+        return os.getpgid(self._command) == self._job
 
-def _prepare_command() -> None:
+
+def _prepare_command(guard: int) -> None:
     _prctl(_SET_PDEATHSIG, signal.SIGKILL)  # in case dkvctl and the guard are killed together
+    if os.getppid() != guard:  # that has happened already
+        os._exit(1)
+    for number in pending_signals(guard):  # the job got them before this process was there
+        os.kill(os.getpid(), number)
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())

@@ -93,9 +93,9 @@ class Holder:
         if sys.stderr.isatty():
             note(f"waiting for {self._title}")
 
-    def _signalled(self, number: int, is_typed: bool) -> None:
+    def _signalled(self, number: int) -> None:
         if self._command is not None:
-            self._command.tell(0 if is_typed else number)
+            self._command.pass_on(number)
         elif self._task is not None and not self._task.cancelling():
             self._task.cancel()
 

@@ -5,6 +5,7 @@ import os
 import shlex
 import signal
 import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -38,6 +39,22 @@ class Running:
 Start = Callable[..., Running]
 
 
+def counting(first: str = "print()") -> str:
+    """A command that runs `first`, and prints each signal that it gets. SIGUSR2 ends it."""
+    program = f"""
+import os
+from signal import *
+numbers = SIGHUP, SIGINT, SIGUSR1, SIGUSR2, SIGTERM
+pthread_sigmask(SIG_BLOCK, numbers)
+{first}
+while (number := sigwait(numbers)) != SIGUSR2:
+    print(number.name)
+while left := sigtimedwait(numbers, 0):
+    print(Signals(left.si_signo).name)
+"""
+    return shlex.join((sys.executable, "-Suc", program))
+
+
 @pytest.fixture
 def memory() -> Iterator[MemoryCluster]:
     with MemoryCluster() as cluster:
@@ -50,9 +67,13 @@ def kv(memory: MemoryCluster) -> Client:
 
 
 @pytest.fixture
-def start(memory: MemoryCluster, tmp_path: Path) -> Iterator[Start]:
+def shell(tmp_path: Path) -> Shell:
+    return Shell(tmp_path)
+
+
+@pytest.fixture
+def start(memory: MemoryCluster, shell: Shell) -> Iterator[Start]:
     started: list[subprocess.Popen[bytes]] = []
-    shell = Shell(tmp_path)
     shell.environment.pop("PYTHONUNBUFFERED", None)
 
     def go(line: str, script: str = "", first: Callable[[], object] = int, **how: Any) -> Running:

@@ -4,34 +4,33 @@ import fcntl
 import json
 import os
 import select
-import shlex
-import sys
 import termios
 from pathlib import Path
-from signal import SIG_IGN, SIGCONT, SIGHUP, SIGINT, SIGKILL, SIGSTOP, SIGTERM, SIGUSR1, signal
+from signal import (
+    SIG_IGN,
+    SIGCONT,
+    SIGHUP,
+    SIGINT,
+    SIGKILL,
+    SIGSTOP,
+    SIGTERM,
+    SIGUSR1,
+    SIGUSR2,
+    Signals,
+    signal,
+)
 
 import pytest
 
 from cli.exit_codes import Exit
 from dkv.client import Client
-from tests.system.commands.conftest import Start
+from tests.system.commands.conftest import Start, counting
+from tests.system.field.shell import Shell
 from tests.system.real.cluster import PATIENCE_S
 
 LOCK = "lock job --ttl 10m --grace 10ms"  # a slow machine does not lose it
 # Ignores SIGTERM, has an orphan in another session, and prints the process id of the guard.
 STUBBORN = "trap '' TERM; (setsid sh -c \"echo $PPID; exec sleep 200\" &); sleep 200"
-# Prints a line of the terminal, then the signals that it gets. When it has left the foreground,
-# Ctrl-C reaches it only if dkvctl passes that on.
-INTERACTIVE = """
-import os, signal
-numbers = signal.SIGINT, signal.SIGTERM
-signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
-print(open("/dev/tty").readline().strip())
-print(signal.sigwait(numbers).name)
-os.setpgid(0, 0)
-print("in the background")
-print(signal.sigwait(numbers).name)
-"""
 
 
 @pytest.mark.main_path
@@ -75,20 +74,40 @@ def test_signals_reach_the_command_unless_they_are_ignored(start: Start, kv: Cli
 
 def test_a_command_has_the_terminal_and_gets_ctrl_c_once(start: Start) -> None:
     keyboard, terminal = os.openpty()
-    command = shlex.join((sys.executable, "-Suc", INTERACTIVE))
+    command = counting('print(open("/dev/tty").readline().strip())')
     holder = start(
         f"{LOCK} -- {command}", stdin=terminal, first=lambda: fcntl.ioctl(0, termios.TIOCSCTTY, 0)
     )
     os.write(keyboard, b"typed\n")
     assert holder.line() == "typed"
     os.write(keyboard, b"\x03")
-    assert (holder.line(), holder.line()) == ("SIGINT", "in the background")
-    os.write(keyboard, b"\x03end")
-    while os.read(keyboard, 1) != b"n":  # the echo shows that the signal was sent
-        pass
-    assert holder.end(Exit.DONE, SIGTERM) == "SIGTERM\n"
+    assert holder.line() == "SIGINT"
+    assert holder.end(Exit.DONE, SIGUSR2) == ""
     for each in (keyboard, terminal):
         os.close(each)
+
+
+@pytest.mark.parametrize("number", [SIGTERM, SIGHUP, SIGUSR1], ids=lambda number: number.name)
+@pytest.mark.parametrize("first", ["print()", "os.setpgid(0, 0); print()"], ids=["job", "apart"])
+def test_a_command_gets_a_signal_once_whoever_was_sent_it(
+    start: Start, first: str, number: Signals
+) -> None:
+    holder = start(f"{LOCK} -- {counting(first)}")
+    holder.line()
+    dkvctl, job = holder.process.pid, -holder.process.pid
+    for targets in ([job], [dkvctl], [dkvctl, job]):  # the last as `timeout` does
+        for target in targets:
+            os.kill(target, number)
+        assert holder.line() == number.name
+        holder.process.send_signal(SIGINT)  # it is passed on after all earlier ones
+        assert holder.line() == "SIGINT"
+    assert holder.end(Exit.DONE, SIGUSR2) == ""
+
+
+def test_a_command_gets_no_locale_that_python_has_chosen(start: Start, shell: Shell) -> None:
+    for name in ("LANG", "LC_ALL", "LC_CTYPE"):
+        shell.environment.pop(name, None)
+    assert start(LOCK, "echo ${LC_CTYPE-none}").end(Exit.DONE) == "none\n"
 
 
 def test_a_command_can_clean_up_after_a_loss(start: Start, kv: Client) -> None:

@@ -1,12 +1,16 @@
 """`dkvctl watch` in pipes, and with a command."""
 
-from signal import SIGTERM
+import json
+import os
+from pathlib import Path
+from signal import SIGKILL, SIGTERM, SIGUSR2
 
 import pytest
 
 from cli.exit_codes import Exit
-from dkv.client import Client
-from tests.system.commands.conftest import Start
+from dkv.client import Client, Do
+from tests.system.commands.conftest import Start, counting
+from tests.system.real.cluster import PATIENCE_S
 
 
 @pytest.mark.parametrize("form", ["jsonl", "raw"])
@@ -37,8 +41,75 @@ def test_a_command_runs_for_each_event_even_if_it_fails(start: Start, kv: Client
     ]
 
 
-def test_the_command_ends_with_the_watch(start: Start, kv: Client) -> None:
-    kv.put("k", "v\n")
-    watch = start("watch k --initial", "cat; exec sleep 200")
-    assert watch.line() == "v"
+def test_a_command_learns_all_that_an_event_tells(start: Start, kv: Client) -> None:
+    lease = kv.grant(600)
+    kv.put("a", "1")
+    kv.txn(then=[Do.put("a", "2"), Do.put("b", "1", lease=lease)])
+    script = "echo $DKV_KEY $DKV_LAST $DKV_CREATED $DKV_KEY_VERSION $DKV_LEASE"
+    told = start("watch --prefix '' --revision 2 --limit 2", script).end(Exit.DONE)
+    assert told.splitlines() == ["a 0 1 2", f"b 1 2 1 {lease:x}"]
+
+
+@pytest.mark.parametrize("keys", [0, 40])
+def test_one_run_has_the_initial_keys_and_one_all_that_changed_during_a_run(
+    start: Start, kv: Client, tmp_path: Path, keys: int
+) -> None:
+    for number in range(keys):
+        kv.put(f"k/{number:02}", "first")
+    os.mkfifo(tmp_path / "go")
+    watch = start("watch --prefix k/ --initial --previous --batch", "cat; echo end; cat go")
+
+    def next_run() -> list[tuple[str, str | None, str | None]]:
+        events = map(json.loads, iter(watch.line, "end"))
+        return [(e["key"], e["previous"] and e["previous"]["value"], e["value"]) for e in events]
+
+    assert next_run() == [(f"k/{number:02}", None, "first") for number in range(keys)]
+    for number in range(1, 41):
+        kv.txn(then=[Do.put("k/a", str(number)), Do.put("k/b", str(number))])
+    seen, runs = None, 0
+    while seen != "40":  # the watch may hear of the last revisions only after the run
+        (tmp_path / "go").write_text("")
+        changes, runs = next_run(), runs + 1
+        assert changes == [(key, seen, changes[0][2]) for key in ("k/a", "k/b")]
+        seen = changes[0][2]
+    assert runs <= 3
     watch.end(Exit.INTERRUPTED, SIGTERM)
+
+
+@pytest.mark.parametrize("number", [SIGTERM, SIGKILL], ids=lambda number: number.name)
+def test_the_command_and_its_children_end_with_the_watch(
+    start: Start, kv: Client, number: int
+) -> None:
+    kv.put("k", "v\n")
+    watch = start("watch k --initial", "sleep 200 & cat; wait")
+    assert watch.line() == "v"
+    watch.end(Exit.INTERRUPTED if number == SIGTERM else -SIGKILL, number)
+
+
+def test_a_command_gets_the_signal_of_its_job_once(start: Start, kv: Client) -> None:
+    kv.put("k", "v")
+    watch = start(f"watch k --initial -- {counting()}")
+    watch.line()
+    os.killpg(watch.process.pid, SIGTERM)
+    assert watch.line() == "SIGTERM"
+    assert "SIG" not in watch.end(Exit.INTERRUPTED, SIGUSR2)
+
+
+def test_a_command_that_ignores_the_signal_does_not_keep_the_watch(
+    start: Start, kv: Client
+) -> None:
+    kv.put("k", "v")
+    watch = start("watch k --initial", "trap '' TERM; echo; sleep 200")
+    watch.line()
+    watch.end(Exit.INTERRUPTED, SIGTERM)
+
+
+def test_a_service_that_the_command_has_started_runs_on(
+    start: Start, kv: Client, tmp_path: Path
+) -> None:
+    kv.put("k", "v")
+    os.mkfifo(tmp_path / "go")
+    watch = start("watch k --initial --limit 1", "cat go &")
+    assert watch.process.wait(PATIENCE_S) == Exit.DONE
+    (tmp_path / "go").write_text("still here")
+    assert watch.end(Exit.DONE) == "still here"

@@ -59,6 +59,7 @@ def _save(run: Run, name: str, *more: str) -> Result:
         ("txn", "the transaction is empty"),
         ("txn --then put", "`put`: write put KEY VALUE"),
         ("watch --prefix -- true", "Missing argument 'KEY'"),
+        ("watch k --batch", "--batch needs a COMMAND"),
         ("watch k --initial --revision 1", "--initial excludes"),
         ("lock k ls", "type -- before it"),
         ("lock k ls -l", "type -- before it"),
