@@ -14,6 +14,17 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $value }} member(s) not reached. The others run with less in reserve."
+      - alert: DkvReplicasDiffer
+        expr: max(max_over_time(dkv_raft_differing_members[1m])) > 0
+        labels: {severity: page}
+        annotations:
+          summary: The data of members differ, and no majority agrees. See "Replicas differ" in docs/operations.md.
+      - alert: DkvNodeRunsTwice
+        expr: rate(dkv_actor_events_total{event="peer_runs_twice"}[1m]) > 0
+        for: 3m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.node }} hears two processes with the disk of one member. Stop the copy."
       - alert: DkvElections
         expr: increase(dkv_raft_term[10m]) > 3
         labels: {severity: ticket}

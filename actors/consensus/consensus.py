@@ -219,6 +219,7 @@ class Consensus:
             "saved_index": raft.saved,
             "commit_index": raft.commit,
             "members": len(raft.config.members),
+            "differing_members": len(getattr(role, "differing", ())),
         }
 
     @property
@@ -254,4 +255,5 @@ class Consensus:
         }
         if isinstance(role, Leader):
             facts["match"] = {name: p.match for name, p in role.progress.items()}
+            facts["differing"] = role.differing
         return Described(letter.batch, self.name.value, pack(facts))

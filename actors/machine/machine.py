@@ -63,6 +63,7 @@ from dkv.messages import (
     ForgetRead,
     Installed,
     InstallSnapshot,
+    LogLine,
     LogShown,
     ProposeCompaction,
     QuotaChanged,
@@ -80,6 +81,10 @@ from dkv.wire.operations import operation
 _TURN_BYTES = 256 * KIB  # of entries applied per turn; then new letters are handled
 _TURN_LISTS = 16  # slices of long reads per turn
 _QUOTA_HYSTERESIS = 20  # puts are allowed again when a twentieth of the quota is free
+_DAMAGED = (
+    "the state that this node was receiving failed its checks, and is received again. If this "
+    "repeats, check this node's disk, and let another node lead (dkvctl leader transfer)"
+)
 
 
 class Machine:
@@ -145,7 +150,7 @@ class Machine:
 
     def _turn(self, batch: list[Any], now: Instant) -> Outbox:
         out: Outbox = []
-        stopping = False
+        stopping, damaged = False, self.counters.get("snapshots_damaged")
         for letter in batch:
             stopping |= self._handle_letter(letter, now, out)
         self._settle(out)
@@ -167,6 +172,8 @@ class Machine:
         self._answer_tail(now, out)
         if self._receiver.busy:
             self._receiver.step()
+        if self.counters.get("snapshots_damaged") > damaged:
+            out.append((Local.EVENT_LOOP, LogLine("warning", "snapshot_damaged", _DAMAGED)))
         self._commit_if_due(now, out)
         self._schedule_rest(out)
         return out

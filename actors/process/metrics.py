@@ -47,6 +47,11 @@ TABLE = tuple(
         ("dkv_raft_is_leader", "gauge", "1 if this node leads."),
         ("dkv_raft_has_leader", "gauge", "1 if this node knows a leader."),
         ("dkv_raft_members", "gauge", "Members in the configuration in force here."),
+        (
+            "dkv_raft_differing_members",
+            "gauge",
+            "As leader: voters whose states differ while no majority agrees.",
+        ),
         ("dkv_raft_last_index", "gauge", "Last entry of this node's log."),
         ("dkv_raft_saved_index", "gauge", "Last entry that is on this node's disk."),
         ("dkv_raft_commit_index", "gauge", "Last entry known here to be committed."),

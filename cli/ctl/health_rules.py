@@ -14,6 +14,10 @@ _SPACE = {
     1: "has a disk that is nearly full: free some space",
     2: "has a full disk: free some space",
 }
+_DIFFERS = (
+    "differs in its data from another member, and no majority agrees: "
+    'see "Replicas differ" in docs/operations.md'
+)
 
 
 def seen_by_leader(member: dict[str, Any]) -> str:
@@ -25,6 +29,8 @@ def seen_by_leader(member: dict[str, Any]) -> str:
         given_up = member["role"] == "voter" and member["promote"]
         words = "; a new disk may take its place" if given_up else ""
         return f"is silent for {(member['heard_ms'] or 0) / 1000:.0f} s{words}"
+    if member.get("differs"):
+        return _DIFFERS
     if member["role"] == "learner" and member["promote"]:
         left = f": it still lacks {counted(lag, 'log entry', 'log entries')}" if lag else ""
         return f"does not vote yet{left}"
@@ -42,6 +48,8 @@ def said_by_itself(status: dict[str, Any]) -> str:
         return f"{words}, and cannot reach {reasons}" if away else words
     if machine.get("checking"):
         return "is still checking its data after a restart"
+    if machine.get("waiting_for_space"):
+        return "has no room on its disk for the state that it must receive: free some space"
     if status["log"].get("space_level"):
         return _SPACE[status["log"]["space_level"]]
     if status.get("node", {}).get("connections", {}).get("full"):

@@ -31,9 +31,9 @@ from dkv.kv.state_hash import StateHashes
 from dkv.kv.store import SUM_MASK, Meta, Store
 from dkv.kv.txn import Decision, KeyChanges
 from dkv.kv.version import Version, floor_of, last_row_of, version_hash
-from dkv.limits import SUB_MAX, ClusterLimits
+from dkv.limits import INT_MAX, SUB_MAX, ClusterLimits
 from dkv.packing import new_packer
-from dkv.release import TXN_LEVEL
+from dkv.release import THIRD_LEVEL, TXN_LEVEL
 from dkv.wire.checking import Checker
 from dkv.wire.operations import Malformed, arguments_of
 from dkv.wire.txn import Txn, read_txn
@@ -94,7 +94,7 @@ class State:
         *("_pack", "_wall", "applied", "changed", "check", "checker", "cluster", "compacted"),
         *("deleting", "expanded_bytes", "floor", "get_cache", "hashes", "key_index", "keys"),
         *("leased", "leases", "limits", "records", "revision", "row_sum", "sessions"),
-        *("state_hash", "store", "swept", "term", "tick", "work_us"),
+        *("state_hash", "store", "swept", "term", "tick", "work_us", "_begins_term"),
     )
 
     def __init__(self, store: Store, limits: ClusterLimits, cluster: bytes = b"") -> None:
@@ -127,6 +127,7 @@ class State:
         self.leases = Leases(self.records)
         self.hashes = StateHashes(meta.applied, meta.state_hash)
         self._compared: dict[int, int] = {}  # index → state hash, at the last entries to compare
+        self._begins_term = False  # the last applied entry is the first of its term
         self.tick, self._wall = meta.tick, 0  # of the last entry, in ms
         self._author, self._has_amounts = "", False
         self._pack = new_packer()  # reused: a new packer per call takes twice the time
@@ -174,6 +175,7 @@ class State:
         self.row_sum &= SUM_MASK
         self.state_hash = (self.state_hash + self.sessions.answers_hash) & SUM_MASK
         self.sessions.answers_hash = 0
+        self._begins_term = entry.term != self.term
         self.applied, self.term, self.check = entry.index, entry.term, entry.check
         self.hashes.add(self.applied, self.state_hash)
         return outcome
@@ -188,13 +190,17 @@ class State:
 
     def hash_to_compare(self) -> tuple[int, int] | None:
         """Return (index, state hash) if replicas compare their states at the entry just applied.
-        That is every `state_hash_entries` entries."""
-        if self.applied % self.limits.state_hash_entries:
+        That is every `state_hash_entries` entries, and at the first entry of each term."""
+        if self.applied % self.limits.state_hash_entries and not self._begins_term:
             return None
-        self._compared[self.applied] = self.state_hash
+        # Letters carry 63 bits, and the sum outgrows them after some billion writes. Below level 3
+        # a member may compare all 64.
+        if self.state_hash > INT_MAX and self.checker.level < THIRD_LEVEL:
+            return None
+        self._compared[self.applied] = self.state_hash & INT_MAX
         while len(self._compared) > 8:
             del self._compared[min(self._compared)]
-        return self.applied, self.state_hash
+        return self.applied, self.state_hash & INT_MAX
 
     def _compare(self, index: int, agreed: int) -> None:
         """Stop this replica if its state hash at `index` is not the one that a majority has."""

@@ -43,6 +43,7 @@ from dkv.messages import (
     NextExpiry,
     Rebase,
     Roster,
+    StateHashed,
     TrimHead,
     Write,
 )
@@ -145,6 +146,7 @@ class Raft:
         self.durable = 0
         self.quota_reached = False
         self.next_expiry = NextExpiry(0)  # the state machine's latest one; see `housekeeping`
+        self.hashed: StateHashed | None = None  # its latest one, unless this node led then
         self.proposed_compaction: tuple[bytes, ...] = ()
         self._window: deque[tuple[int, int]] = deque()  # handed, not yet applied: (index, bytes)
         self._window_bytes = 0

@@ -29,6 +29,7 @@ from dkv.messages import (
     Installed,
     InstallSnapshot,
     LeaderAnswered,
+    LogLine,
     Mismatched,
     NextExpiry,
     PreVote,
@@ -237,7 +238,12 @@ _BY_ROLE: dict[type, tuple[Handler, Handler, Handler, Handler]] = {
     AskChunk: (follower.pass_ask, ignored, ignored, leader.read_chunk),
     ChunkRead: (ignored, ignored, ignored, leader.send_chunk),
     Chunk: (follower.pass_chunk, ignored, ignored, ignored),
-    StateHashed: (follower.pass_state_hash, ignored, ignored, leader.take_state_hash),
+    StateHashed: (
+        follower.pass_state_hash,
+        follower.pass_state_hash,
+        follower.pass_state_hash,
+        leader.take_state_hash,
+    ),
     Propose: (
         follower.relay_proposal,
         candidate.refuse_proposal,
@@ -433,6 +439,10 @@ def _pass_time(raft: Raft) -> None:
         if lost or stalled:
             reason = "step_downs_majority_silent" if lost else "step_downs_disk_stalled"
             raft.counters.add(reason)
+            if not lost:
+                words = "this node no longer leads, because its disk has taken seconds for a write"
+                words += ": look for other work on that disk, or for its failure"
+                raft.post(Local.EVENT_LOOP, LogLine("warning", "disk_stalled", words))
             become_follower(raft, raft.term)
         elif raft.now.us >= role.heartbeat_us:
             leader.beat(raft, role)

@@ -180,6 +180,8 @@ def take_heartbeat(raft: Raft, role: Follower, peer: Peer, letter: Heartbeat) ->
         raft.keep_watermark_near()
         if raft.has_caught_up:
             raft.address_book.confirm()
+        if raft.hashed:
+            raft.post(peer, raft.hashed)  # it may have been lost with a connection
         raft.post(Local.GATEWAY, LeaderHeard(letter.commit, max(letter.commit - raft.handed, 0)))
     raft.post(peer, HeartbeatAcked(raft.term, letter.round, raft.space, *raft.release))
 
@@ -327,7 +329,10 @@ def refuse_relayed(raft: Raft, _role: object, peer: Peer, letter: Relay | RelayR
     raft.post(peer, Refused(letter.batch, Code.NOT_LEADER))
 
 
-def pass_state_hash(raft: Raft, role: Follower, peer: Peer, letter: StateHashed) -> None:
-    """Send this node's state hash to the leader. One from another node comes too late."""
-    if peer == raft.me and role.leader:
-        raft.post(role.leader_peer, letter)
+def pass_state_hash(raft: Raft, role: object, peer: Peer, letter: StateHashed) -> None:
+    """Send this node's state hash to the leader, and again with the answers to its regular
+    heartbeats. One from another node comes too late."""
+    if peer == raft.me:
+        raft.hashed = letter
+        if isinstance(role, Follower) and role.leader:
+            raft.post(role.leader_peer, letter)

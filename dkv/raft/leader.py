@@ -35,6 +35,7 @@ from dkv.messages import (
     Held,
     InstallSnapshot,
     LeaderHeard,
+    LogLine,
     Mismatched,
     PreVote,
     PreVoted,
@@ -55,7 +56,7 @@ from dkv.raft.membership.configuration import MemberRecord, pack_members
 from dkv.raft.progress import Progress
 from dkv.raft.quorum import majority, majority_value
 from dkv.raft.reads import Asker, Reads
-from dkv.raft.state_hashes import ReportedHashes
+from dkv.raft.state_hashes import ReportedHashes, Voter
 from dkv.release import Release
 
 _ROUNDS_KEPT = 256
@@ -79,7 +80,8 @@ class Leader:
         self.change_askers: list[Asker] = []
         self.follow_configuration(raft)
         self.reads = Reads()
-        self.state_hashes = ReportedHashes()
+        self.state_hashes = ReportedHashes(first)
+        self.differing: tuple[str, ...] = ()  # voters whose states differ without a majority
         self.housekeeping = Housekeeping(now)
         self.round = 0
         self._round_began: deque[tuple[int, int]] = deque(maxlen=_ROUNDS_KEPT)
@@ -326,13 +328,34 @@ def _confirm_reads(raft: Raft, lead: Leader) -> None:
 def take_state_hash(raft: Raft, lead: Leader, peer: Peer, letter: StateHashed) -> None:
     """Collect the replicas' state hashes at an index. The hash that a majority has becomes an
     entry, with which all replicas compare theirs."""
-    if raft.config.counts(peer.name, peer.disk):
-        lead.state_hashes.take(letter.index, peer.name, letter.state_hash)
-        agreed = lead.state_hashes.agreed(letter.index, len(lead.voters))
+    if not raft.config.counts(peer.name, peer.disk) or letter.index > raft.commit:
+        return
+    if lead.state_hashes.take(letter.index, (peer.name, peer.disk), letter.state_hash):
+        agreed = lead.state_hashes.to_announce(letter.index, _voting_disks(raft))
         if agreed is not None:
             lead.append(raft, Kind.AGREED, pack_agreed(letter.index, agreed))
-        elif lead.state_hashes.is_split(letter.index, len(lead.voters)):
-            raft.counters.add("state_hash_without_majority")
+        _tell_of_a_split(raft, lead)
+
+
+def _voting_disks(raft: Raft) -> list[Voter]:
+    return [(name, raft.config.disk_of(name)) for name in raft.config.voters]
+
+
+def _tell_of_a_split(raft: Raft, lead: Leader) -> None:
+    """Log when replicas begin or cease to differ without a majority."""
+    before, lead.differing = lead.differing, lead.state_hashes.split(_voting_disks(raft))
+    if lead.differing == before:
+        return
+    if lead.differing:
+        words = (
+            f"the state hashes of {', '.join(lead.differing)} differ, and no majority agrees so "
+            'far: clients may get different answers from them. See "Replicas differ" in '
+            "docs/operations.md"
+        )
+        raft.post(Local.EVENT_LOOP, LogLine("error", "replicas_differ", words))
+    else:
+        words = "the replicas no longer differ without a majority; one that is outvoted ends"
+        raft.post(Local.EVENT_LOOP, LogLine("info", "replicas_agree", words))
 
 
 def refuse_pre_vote(raft: Raft, _lead: Leader, peer: Peer, letter: PreVote) -> None:
@@ -496,6 +519,8 @@ def beat(raft: Raft, lead: Leader) -> None:
         pause_us = timing.heartbeat_us if progress.waiting else timing.election_us_min
         if name != raft.name and now - progress.asked_us >= pause_us:
             _ask_again(raft, progress)
+    if lead.differing:
+        _tell_of_a_split(raft, lead)  # the voters may have changed
     raft.keep_watermark_near()
     raft.address_book.confirm()
     raft.post(Local.GATEWAY, LeaderHeard(raft.commit))

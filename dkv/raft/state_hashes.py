@@ -1,43 +1,65 @@
-"""Compares the replicas: collects the state hashes that members report to the leader.
+"""Compares the replicas: collects the state hashes that voters report to the leader.
+
+They report at regular entries, and at the first entry of each leader. A hash covers everything ever
+written, so a new leader finds again what the one before it had found, also after restarts.
 
 The hash that a majority of all voters has is written into the log. A replica whose hash differs
-then stops, before anyone trusts its state. Reports that are lost with a leader are not repeated: a
-hash covers everything ever written, so the next one compares that too.
+then stops, before anyone trusts its state. If hashes differ and none has a majority, nobody knows
+which replica is right. Then all go on, and people are told.
 """
 
 from collections import Counter
+from collections.abc import Sequence
 
 from dkv.raft.quorum import majority
 
 _INDEXES_MAX = 8
 
+Voter = tuple[str, int]  # name and disk
+
 
 class ReportedHashes:
-    """The reports for the last eight indexes."""
+    """The reports for the last eight indexes. `first` is the leader's first entry."""
 
-    def __init__(self) -> None:
-        self._reports: dict[int, dict[str, int]] = {}  # index → member → state hash
-        self._settled: set[int] = set()
+    def __init__(self, first: int) -> None:
+        self._first = first
+        self._reports: dict[int, dict[Voter, int]] = {}  # index → voter → state hash
+        self._announced: set[int] = set()
 
-    def take(self, index: int, name: str, state_hash: int) -> None:
-        self._reports.setdefault(index, {})[name] = state_hash
+    def take(self, index: int, voter: Voter, state_hash: int) -> bool:
+        """Keep a report. Returns whether it is news."""
+        if index < self._first or voter in self._reports.get(index, ()):
+            return False
+        self._reports.setdefault(index, {})[voter] = state_hash
         while len(self._reports) > _INDEXES_MAX:
             oldest = min(self._reports)
             del self._reports[oldest]
-            self._settled.discard(oldest)
+            self._announced.discard(oldest)
+        return True
 
-    def agreed(self, index: int, size: int) -> int | None:
-        """The hash that a majority of `size` members has; None if there is none, or if it was
-        returned before."""
-        if index in self._settled or index not in self._reports:
+    def to_announce(self, index: int, voters: Sequence[Voter]) -> int | None:
+        """Return, once, the hash that a majority of the voters has; else None. At the leader's
+        first entry it is returned only if a voter differs, so that an election costs one entry."""
+        counts = Counter(self._at(index, voters).values())
+        if index in self._announced or max(counts.values(), default=0) < majority(len(voters)):
             return None
-        value, count = Counter(self._reports[index].values()).most_common(1)[0]
-        if count < majority(size):
+        if index == self._first and len(counts) == 1:
             return None
-        self._settled.add(index)
-        return value
+        self._announced.add(index)
+        return counts.most_common(1)[0][0]
 
-    def is_split(self, index: int, size: int) -> bool:
-        """Whether all members have reported and no majority agrees."""
+    def split(self, voters: Sequence[Voter]) -> tuple[str, ...]:
+        """Return the names of the voters among which hashes differ without a majority. The newest
+        index counts at which a majority agrees or two differ."""
+        for index in sorted(self._reports, reverse=True):
+            hashes = self._at(index, voters)
+            counts = Counter(hashes.values())
+            if max(counts.values(), default=0) >= majority(len(voters)):
+                break
+            if len(counts) > 1:
+                return tuple(sorted(hashes))
+        return ()
+
+    def _at(self, index: int, voters: Sequence[Voter]) -> dict[str, int]:
         reports = self._reports.get(index, {})
-        return index not in self._settled and len(reports) == size
+        return {voter[0]: reports[voter] for voter in voters if voter in reports}

@@ -410,6 +410,7 @@ def _seen(raft: Raft, lead: "Leader", record: MemberRecord) -> dict[str, Any]:
         "peer_address": record.peer or peer,
         "client_address": record.client or client,
         "since": record.since,
+        "differs": record.name in lead.differing,
     }
     progress = lead.progress.get(record.name)
     if record.name == raft.name or progress is None:

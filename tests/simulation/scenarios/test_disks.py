@@ -156,3 +156,4 @@ def test_a_leader_with_a_stalled_disk_is_replaced(seed: int) -> None:
     world.run_until(lambda: world.leader() not in (None, leader))
     world.run_until(lambda: world.is_serving(other))
     assert world.put(other, b"k", b"x").ok
+    assert "disk_stalled" in [line.reason for line in world.nodes[leader].said]

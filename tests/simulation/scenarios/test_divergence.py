@@ -1,11 +1,15 @@
-"""A replica whose state differs from the majority's stops, and the others continue."""
+"""A replica whose state differs from the majority's stops, and the others continue. Without a
+majority all continue, and people are told."""
 
 import pytest
 
+from cli.ctl.health_rules import seen_by_leader
 from dkv.errors import Ending, Fault
 from dkv.limits import SECOND, ClusterLimits
+from dkv.messages import StateHashed
 from dkv.wire.checking import Checker
-from tests.harness.world import World
+from tests.harness.world import World, everything
+from tests.simulation.scenarios.seeds import seeds
 
 LIMITS = ClusterLimits(state_hash_entries=16)
 
@@ -55,13 +59,87 @@ def test_equal_replicas_are_compared_and_continue() -> None:
     assert len({node.state.state_hash for node in world.nodes.values()}) == 1
 
 
-def test_a_state_hash_without_a_majority_is_counted_and_ends_no_node() -> None:
-    world = World(seed=3, limits=LIMITS)
-    leader = world.serve()
+def spoil(world: World, *names: str) -> None:
+    """Give each of these replicas a state hash of its own, durably."""
     world.invariants.distrusted.update(world.names)
-    for number, name in enumerate(world.names):
-        world.nodes[name].state.state_hash += number
-    write(world, leader, 40)
     world.run(SECOND)
-    assert not any(node.ended for node in world.nodes.values())
-    assert world.nodes[leader].raft.counters.get("state_hash_without_majority") >= 1
+    for number, name in enumerate(names, 1):
+        world.nodes[name].state.state_hash += number
+    write(world, names[0], 20)
+    world.run(4 * SECOND)
+
+
+def found(world: World) -> list[str]:
+    """Return the members that differ for `health` and `status`. The leader's metric, its own status
+    and its log must say the same."""
+    world.run_until(world.is_serving)
+    world.run(2 * SECOND)
+    leader = world.leader()
+    assert leader is not None
+    members = world.manage(leader, "member_list")["members"]
+    names = sorted(m["name"] for m in members if "Replicas differ" in seen_by_leader(m))
+    node = world.nodes[leader]
+    assert node.actors is not None
+    assert node.actors.consensus.gauges()["differing_members"] == len(names)
+    assert [*world.call(leader, "status").result["consensus"]["differing"]] == names
+    said = [line for line in node.said if line.reason.startswith("replicas_")]
+    if names:
+        assert (said[-1].severity, said[-1].reason) == ("error", "replicas_differ")
+        assert ", ".join(names) in said[-1].words
+    else:
+        assert not said or said[-1].reason == "replicas_agree"
+    return names
+
+
+@pytest.mark.parametrize("seed", seeds(1))
+def test_replicas_that_differ_without_a_majority_are_reported_by_every_leader(seed: int) -> None:
+    world = World(seed, limits=LIMITS)
+    world.serve()
+    assert found(world) == []
+    spoil(world, "n1", "n2")
+    assert found(world) == ["n1", "n2", "n3"]
+    world.peer_filter = lambda _sender, _to, letter: type(letter) is not StateHashed
+    world.manage("n1", "leader_transfer")
+    world.run(SECOND)
+    world.peer_filter = everything  # the first reports to the new leader are lost
+    assert found(world) == ["n1", "n2", "n3"]
+    for name in world.names:
+        world.restart(name)
+    assert found(world) == ["n1", "n2", "n3"]
+    assert not world.endings
+
+
+@pytest.mark.parametrize("seed", seeds(1))
+def test_two_voters_that_differ_are_reported_until_the_third_decides(seed: int) -> None:
+    world = World(seed, limits=LIMITS)
+    leader = world.serve()
+    wrong, away = (name for name in world.names if name != leader)
+    world.crash(away)
+    spoil(world, wrong)
+    assert found(world) == sorted((leader, wrong))
+    world.start(away)
+    world.run_until(lambda: bool(world.endings))
+    assert world.endings == [(wrong, "diverged")]
+    assert found(world) == []
+
+
+def test_the_report_ends_when_the_voter_that_differs_is_removed() -> None:
+    world = World(1, ("n1", "n2"), limits=LIMITS)
+    leader = world.serve()
+    wrong = next(name for name in world.names if name != leader)
+    spoil(world, wrong)
+    assert found(world) == ["n1", "n2"]
+    world.manage(leader, "member_remove", name=wrong, force=True)
+    world.run_until(lambda: bool(world.endings))
+    assert found(world) == []
+
+
+def test_replicas_are_still_compared_after_billions_of_writes() -> None:
+    world = World(1, limits=LIMITS)
+    world.serve()
+    world.run(SECOND)
+    world.invariants.distrusted.update(world.names)
+    for node in world.nodes.values():
+        node.state.state_hash += 2**63
+    spoil(world, "n1", "n2")
+    assert found(world) == ["n1", "n2", "n3"]

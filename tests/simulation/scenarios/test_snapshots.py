@@ -278,6 +278,14 @@ def test_a_power_cut_at_any_step_leaves_a_node_that_can_start(
         assert run_story(fuse) == steps[: step + 1]
 
 
+def test_a_member_logs_that_a_snapshot_fails_its_checks() -> None:
+    world = World(1, retention=SHORT, sizes=SMALL)
+    leader, lagging = left_behind(world)
+    world.nodes[leader].state.row_sum += 1
+    world.heal()
+    world.run_until(lambda: "snapshot_damaged" in [x.reason for x in world.nodes[lagging].said])
+
+
 def test_a_last_chunk_changes_nothing_if_the_log_has_brought_more() -> None:
     """While the last chunk was on its way, the receiver found a leader whose log still had its next
     entry. What it had received of the snapshot is still there, and the chunk fits."""

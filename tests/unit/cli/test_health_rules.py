@@ -64,6 +64,7 @@ def test_a_node_is_also_judged_by_its_own_status() -> None:
         ({"leader": ""}, "knows no leader"),
         ({"waits": "it waits for n3"}, "waits for n3"),
         ({"checking": True}, "is still checking its data"),
+        ({"waiting_for_space": True}, "has no room on its disk"),
         ({"space_level": 2}, "has a full disk"),
         ({"quota_reached": True}, "has reached its quota"),
     ):

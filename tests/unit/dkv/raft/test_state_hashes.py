@@ -2,43 +2,56 @@
 
 from dkv.raft.state_hashes import ReportedHashes
 
+VOTERS = N1, N2, N3 = ("n1", 1), ("n2", 2), ("n3", 3)
+
 
 def test_a_majority_of_all_voters_decides_not_of_those_that_reported() -> None:
-    hashes = ReportedHashes()
-    hashes.take(10, "n1", 5)
-    assert hashes.agreed(10, 3) is None
-    hashes.take(10, "n2", 6)
-    assert hashes.agreed(10, 3) is None
-    hashes.take(10, "n3", 6)
-    assert hashes.agreed(10, 3) == 6
+    hashes = ReportedHashes(1)
+    hashes.take(10, N1, 5)
+    assert hashes.to_announce(10, VOTERS) is None
+    hashes.take(10, N2, 6)
+    assert hashes.to_announce(10, VOTERS) is None
+    hashes.take(10, N3, 6)
+    assert hashes.to_announce(10, VOTERS) == 6
 
 
 def test_a_majority_is_announced_once() -> None:
-    hashes = ReportedHashes()
-    for name in ("n1", "n2"):
-        hashes.take(10, name, 5)
-    assert (hashes.agreed(10, 3), hashes.agreed(10, 3)) == (5, None)
+    hashes = ReportedHashes(1)
+    for voter in (N1, N2):
+        hashes.take(10, voter, 5)
+    assert (hashes.to_announce(10, VOTERS), hashes.to_announce(10, VOTERS)) == (5, None)
+
+
+def test_the_hash_at_a_leaders_first_entry_is_announced_only_if_a_voter_differs() -> None:
+    hashes = ReportedHashes(10)
+    for voter in (N1, N2):
+        hashes.take(10, voter, 5)
+    assert hashes.to_announce(10, VOTERS) is None
+    hashes.take(10, N3, 6)
+    assert hashes.to_announce(10, VOTERS) == 5
 
 
 def test_a_member_that_repeats_itself_counts_once() -> None:
-    hashes = ReportedHashes()
-    for _ in range(3):
-        hashes.take(10, "n1", 5)
-    assert hashes.agreed(10, 3) is None
+    hashes = ReportedHashes(1)
+    assert [hashes.take(10, N1, 5) for _ in range(3)] == [True, False, False]
+    assert hashes.to_announce(10, VOTERS) is None
 
 
-def test_a_split_is_noticed_when_all_have_reported_and_no_majority_agrees() -> None:
-    hashes = ReportedHashes()
-    for name, written in (("n1", 1), ("n2", 2)):
-        hashes.take(10, name, written)
-    assert not hashes.is_split(10, 3)
-    hashes.take(10, "n3", 3)
-    assert hashes.is_split(10, 3)
+def test_a_split_lasts_until_a_majority_agrees_or_a_disk_no_longer_votes() -> None:
+    hashes = ReportedHashes(1)
+    hashes.take(10, N1, 1)
+    assert hashes.split(VOTERS) == ()
+    hashes.take(10, N2, 2)
+    hashes.take(20, N1, 7)
+    assert hashes.split(VOTERS) == ("n1", "n2")
+    assert hashes.split((N1, ("n2", 4), N3)) == ()
+    hashes.take(20, N3, 7)
+    assert hashes.split(VOTERS) == ()
 
 
 def test_only_the_last_indexes_are_kept() -> None:
-    hashes = ReportedHashes()
+    hashes = ReportedHashes(0)
     for index in range(20):
-        hashes.take(index, "n1", 1)
-    assert hashes.agreed(0, 1) is None
-    assert hashes.agreed(19, 1) == 1
+        hashes.take(index, N1, 1)
+    assert hashes.to_announce(1, [N1]) is None
+    assert hashes.to_announce(19, [N1]) == 1
