@@ -12,6 +12,7 @@ from cli.ctl.records import lease_text
 from cli.dashboard.model import ClusterModel
 from cli.output import Record, as_json
 from dkv.client import AsyncClient, Invalid, Item, Page, RequestError
+from dkv.client.lock_queue import lock_of, queue_of
 
 LEASES_SHOWN, LOCKS_SHOWN, WAITERS_SHOWN = 100, 50, 5
 QUEUE_KEYS_MAX = 1_000  # read per lock; a round reads no further lock after so many keys
@@ -63,7 +64,7 @@ class LeasePoller:
             further, self._token, *_more = await self._kv.ask("leases", token=self._token or token)
         for row in (*rows, *further):
             for key in row[5]:
-                if len(self._locks) < LOCKS_SHOWN and (name := _lock_name(key, row[0])):
+                if len(self._locks) < LOCKS_SHOWN and (name := lock_of(key, row[0])):
                     self._locks.setdefault(name, None)
         return rows
 
@@ -79,16 +80,9 @@ class LeasePoller:
                 return
 
 
-def _lock_name(key: bytes, lease: int) -> bytes:
-    """The name of the lock for which this key contends; empty if it is another key."""
-    name, _slash, last = key.rpartition(b"/")
-    return name if lease and last == b"%x" % lease else b""
-
-
 def _lock(name: bytes, page: Page) -> Record | None:
     """None if the lock is free. Its `queue` is empty if the holder may be beyond this page."""
-    queue = [item for item in page.items if _lock_name(item.key, item.lease) == name]
-    queue.sort(key=lambda item: item.created)
+    queue = queue_of(name, page.items)
     first = [] if page.token else queue[: 1 + WAITERS_SHOWN]
     lock = {"name": as_json(name), "queue": [*map(_contender, first)], "count": len(queue)}
     return lock if queue else None

@@ -27,16 +27,17 @@ from dkv.client.credentials import FilePath
 from dkv.client.engine import Engine, lease_clock
 from dkv.client.events import Event
 from dkv.client.forks import keep_for_parent, tell_of_forks
-from dkv.client.grouping import Answer
+from dkv.client.grouping import Answer, Call
 from dkv.client.lease import AsyncLease
 from dkv.client.lock import AsyncElection, AsyncLock
 from dkv.client.node_socket import NodeSocket
 from dkv.client.procedures import END, Difference, Procedure, next_step
 from dkv.client.txn import Compare, Do, Outcome
-from dkv.client.watch import AsyncWatch, SharedPolls
+from dkv.client.watch import AsyncWatch, SharedPolls, start_task
 from dkv.errors import Code, Rejected, RequestError
 
 T = TypeVar("T")
+_CLOSE_S = 1.0  # `close` waits so long for clean-ups, and again for the end of the session
 
 
 class AsyncClient:
@@ -50,6 +51,8 @@ class AsyncClient:
     started. At most 1,024 writes are sent before they are answered; the others wait.
 
     A cancelled call may have been executed. It is sent again only if its message has other writes.
+    Clean-up cannot be cancelled: the client goes on with a `release`, `resign`, `revoke` or `close`
+    whose caller is gone.
     """
 
     _rng: Random = SystemRandom()  # draws the ids of leases; a forked child draws others
@@ -91,9 +94,11 @@ class AsyncClient:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_us = 0
         self._flushing = False
+        self._clean_ups: dict[asyncio.Future[Answer], None] = {}  # that are under way
+        self._closing: asyncio.Task[None] | None = None
 
     def forked(self) -> None:
-        keep_for_parent(self._engine.core, self._leases, self._polls)
+        keep_for_parent(self._engine.core, self._leases, self._polls, self._closing)
         self._leases, self._polls = {}, {}
         self._engine.forked()
         self._begin_anew()
@@ -202,7 +207,10 @@ class AsyncClient:
         return await self._do(calls.renew(lease))
 
     async def revoke(self, lease: HasId | int) -> int:
-        return await self._do(calls.revoke(lease))
+        request = calls.revoke(lease)
+        outcome = self._clean_up(request)
+        await asyncio.wait([outcome])
+        return request.read(outcome.result())
 
     def leases(self) -> AsyncIterator[LeaseInfo]:
         return self._iterate(procedures.leases(self.read_level))
@@ -294,23 +302,37 @@ class AsyncClient:
 
     async def close(self) -> None:
         """Close the session and the connections. Calls under way, and later ones, end with an
-        error. A second `close` does nothing."""
-        engine = self._engine
-        if engine.is_closed:
+        error. A second `close` only waits for the first."""
+        if self._engine.is_closed and not self._engine.connections:
             return
         self._enter(asyncio.get_running_loop())
+        if self._closing is None:
+            self._lose_leases()
+            self._closing = start_task(self._leave())
+            self._closing.add_done_callback(self._release)  # also if the loop's end cancels it
+        await asyncio.wait([self._closing])
+
+    def _lose_leases(self) -> None:
         for lease in [*self._leases]:
             lease._lose("its client was closed")
-        left = asyncio.Event()
+
+    async def _leave(self) -> None:
+        """Take no more calls, finish the clean-ups, and close the session."""
+        engine, left = self._engine, asyncio.get_running_loop().create_future()
+        engine.is_closed = True
+        if self._clean_ups:
+            await asyncio.wait(self._clean_ups, timeout=_CLOSE_S)
         engine.end()
-        engine.leave(lambda *_: left.set())
+        engine.leave(lambda *_: left.set_result(None))
         self._flush_soon()
-        try:
-            await left.wait()
-        finally:
-            if self._timer is not None:
-                self._timer.cancel()
-            engine.release()
+        await asyncio.wait([left], timeout=_CLOSE_S)
+
+    def _release(self, _closing: object) -> None:
+        self._lose_leases()  # that were granted meanwhile
+        self._engine.end()
+        if self._timer is not None:
+            self._timer.cancel()
+        self._engine.release()
 
     async def _iterate(self, procedure: Procedure[T]) -> AsyncIterator[T]:
         result = None
@@ -326,6 +348,23 @@ class AsyncClient:
 
     # -- the loop --------------------------------------------------------------------------------
     async def _do(self, request: CallSpec[T]) -> T:
+        call, outcome = self._begin(request)
+        try:
+            return request.read(await outcome)
+        except asyncio.CancelledError:
+            self._engine.cancel(call)
+            raise
+
+    def _clean_up(self, request: CallSpec[Any]) -> asyncio.Future[Answer]:
+        """Begin a call that belongs to no task, so that no cancellation withdraws it. Wait for it
+        only with `asyncio.wait`, which does not pass a cancellation on."""
+        _call, outcome = self._begin(request)
+        self._clean_ups[outcome] = None
+        outcome.add_done_callback(self._clean_ups.pop)
+        outcome.add_done_callback(asyncio.Future.exception)  # so that it is not logged
+        return outcome
+
+    def _begin(self, request: CallSpec[Any]) -> tuple[Call, asyncio.Future[Answer]]:
         loop = asyncio.get_running_loop()
         if loop is not self._loop:
             self._enter(loop)
@@ -345,11 +384,7 @@ class AsyncClient:
         engine.begin(call)
         if not self._flushing:
             self._flush_soon()
-        try:
-            return request.read(await outcome)
-        except asyncio.CancelledError:
-            engine.cancel(call)
-            raise
+        return call, outcome
 
     def _enter(self, loop: asyncio.AbstractEventLoop) -> None:
         """Let this loop drive the engine from now on."""

@@ -145,8 +145,8 @@ class _Contender(_Holder[Contender]):
 
     @property
     def held(self) -> Compare:
-        """The compare that fences writes to dkv itself: `kv.txn([lock.held], [...])`. Raises
-        `LeaseLost` if it is not acquired."""
+        """The compare that fences writes to dkv itself: `kv.txn([lock.held], [...])`. It counts
+        as three of a transaction's 128. Raises `LeaseLost` if it is not acquired."""
         return self._inner.held
 
     def _acquire(self, value: Key, timeout: float | None) -> int:

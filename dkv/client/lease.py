@@ -45,6 +45,8 @@ class AsyncLease:
         self._sent = 0.0  # when the last confirmed renewal was sent
         self._tasks: list[asyncio.Task[None]] = []  # while it is held
         self._why_not = "it was not granted yet: await it"
+        self._key = b""  # a lock's: it is deleted at the end, even if a put has taken its lease
+        self._ending: list[asyncio.Future[Any]] = []  # the calls that end it
 
     @property
     def left(self) -> float:
@@ -64,7 +66,12 @@ class AsyncLease:
 
     async def __aenter__(self) -> Self:
         if not self._exists:
-            await self._grant()
+            try:
+                await self._grant()
+            except asyncio.CancelledError:
+                self._end()
+                self.id = draw_lease(self._kv._rng)  # an id is never used again
+                raise
         elif not self._tasks and not self.lost.is_set():
             await self._keep(float("-inf"))
         self.check()
@@ -74,12 +81,30 @@ class AsyncLease:
         await self.revoke()
 
     async def revoke(self) -> None:
-        """End the lease and delete its keys. If no node answers, it expires after its TTL."""
-        if self._process == os.getpid():
-            self._stop("it was revoked")
-            with suppress(RequestError, TimeoutError):
-                async with asyncio.timeout(_REVOKE_LOST_S if self.lost.is_set() else None):
-                    await self._kv.revoke(self.id)
+        """End the lease and delete its keys. If no node answers, it expires after its TTL. The
+        client goes on with this if the caller is cancelled."""
+        self._end()
+        await self._ended()
+
+    def _end(self) -> None:
+        """Stop the renewals, and have the client revoke the lease, unless it is doing so."""
+        if self._process != os.getpid():
+            return
+        self._stop("it was revoked")
+        if not self._under_way():
+            with suppress(RequestError):
+                self._ending = [self._kv._clean_up(calls.revoke(self.id))]
+                if self._key:
+                    self._ending.append(self._kv._clean_up(calls.delete(self._key, None)))
+
+    def _under_way(self) -> list[asyncio.Future[Any]]:
+        loop, begun = asyncio.get_running_loop(), self._kv._clean_ups
+        return [each for each in self._ending if each in begun and each.get_loop() is loop]
+
+    async def _ended(self, timeout: float | None = None) -> None:
+        """Wait for what `_end` has begun."""
+        if ending := self._under_way():
+            await asyncio.wait(ending, timeout=_REVOKE_LOST_S if self.lost.is_set() else timeout)
 
     async def _grant(self, *then: Do) -> Outcome:
         """Grant the lease in one transaction with other operations, and begin to renew it."""

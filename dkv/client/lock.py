@@ -1,21 +1,21 @@
 """`AsyncLock` and `AsyncElection`: one holder at a time, with a fencing token.
 
-Each contender puts the key NAME/LEASE, with a lease of its own in hex. The oldest key holds the
-lock, and its creation revision is the token. Every other contender watches only the key before its
-own, so a release wakes one client (Hunt et al., "ZooKeeper", §2.4). etcd's clients use the same
-keys.
+Each contender puts a key with a lease of its own; `lock_queue.py` says which keys count. The oldest
+one holds the lock, and its creation revision is the token. Every other contender watches only the
+key before its own, so a release wakes one client (Hunt et al., "ZooKeeper", §2.4).
 """
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
 from dkv.client import calls
 from dkv.client.calls import LEVELS, Item, Key, Page, as_bytes, as_seconds
 from dkv.client.lease import AsyncLease
-from dkv.client.txn import Compare, Do, If
+from dkv.client.lock_queue import QueuePlace, key_of, queue_of
+from dkv.client.txn import Compare, Do
 from dkv.client.watch import RETRY_S, start_task
 from dkv.errors import (
     Code,
@@ -30,10 +30,11 @@ from dkv.errors import (
 if TYPE_CHECKING:
     from dkv.client.async_client import AsyncClient
 
-_WITHDRAW_S = 1.0  # for the revoke after a failed attempt; otherwise its lease expires
+_WITHDRAW_S = 1.0  # a failed attempt waits so long for its revoke
 _LIST_S = 600.0  # a waiter reads the queue again after this time at the latest
 _GUARD_S = 0.25  # a lock that is held for longer watches its own key
 _OUTAGE: tuple[type[Exception], ...] = LeaseLost, Uncertain, Unavailable
+_OUT_OF_QUEUE = "its key was deleted, or taken from its lease"
 
 
 class _Contender:
@@ -47,9 +48,11 @@ class _Contender:
         if not name:
             raise Invalid(Code.BAD_REQUEST, "a lock or an election needs a name")
         self.lost = asyncio.Event()
-        self._kv, self._prefix, self._ttl, self._on_lost = kv, as_bytes(name) + b"/", ttl, on_lost
+        self._kv, self._name, self._ttl, self._on_lost = kv, as_bytes(name), ttl, on_lost
+        self._prefix = self._name + b"/"
         self._lease: AsyncLease | None = None  # from acquiring to releasing
-        self._token = 0
+        self._released: AsyncLease | None = None  # its revoke may still be under way
+        self._place: QueuePlace | None = None  # with which it was last held
         self._loop: asyncio.AbstractEventLoop | None = None  # in which it was last acquired
         self._waiting = 0  # the process that waits to acquire it
 
@@ -62,13 +65,15 @@ class _Contender:
     @property
     def token(self) -> int:
         """The fencing token; 0 if it is not held."""
-        return self._token if self.left else 0
+        return self._place.token if self.left and self._place is not None else 0
 
     @property
     def held(self) -> Compare:
         """The compare that holds while this holder has it. Raises `LeaseLost` if it is not
         acquired."""
-        return If.created(self._key_of(self._acquired().id)) == self._token
+        self._acquired()
+        assert self._place is not None
+        return self._place
 
     def check(self) -> None:
         """Raise `LeaseLost` unless it is held."""
@@ -79,25 +84,34 @@ class _Contender:
             raise LeaseLost("it is not held: it was not acquired, or was released")
         return lease
 
-    def _key_of(self, lease: int) -> bytes:
-        return b"%b%x" % (self._prefix, lease)
-
-    def _queue(self, items: Iterable[Item]) -> list[Item]:
-        """Return the contenders, the oldest first. Other keys with the prefix do not count, such as
-        those of a lock with a longer name."""
-        found = [item for item in items if item.lease and item.key == self._key_of(item.lease)]
-        return sorted(found, key=lambda item: item.created)
-
-    async def _read_queue(self, page: Page | None = None) -> tuple[list[Item], int]:
-        """Return the contenders and the revision. `page` is the first one, if it was read."""
+    async def _read_queue(
+        self, page: Page | None = None, own: QueuePlace | None = None
+    ) -> tuple[list[Item], int]:
+        """Return the contenders and the revision. `page` is the first one, if it was read. With
+        `own`, confirm that place, or raise `LeaseLost`."""
         kv, prefix = self._kv, self._prefix
-        page = page or (await kv.txn(then=[Do.list(prefix, full=True)], level=LEVELS[0])).results[0]
+        if page is None:
+            when = [] if own is None else [own]
+            outcome = await kv.txn(when, [Do.list(prefix, full=True)], level=LEVELS[0])
+            if not outcome:
+                raise LeaseLost(_OUT_OF_QUEUE)
+            page = outcome.results[0]
         items = [*page.items]
         if page.token:
             items += [
                 x async for x in kv.list(prefix, full=True, token=page.token, level=LEVELS[0])
             ]
-        return self._queue(items), page.revision
+        if own is not None:
+            own.confirm(next(x.version for x in items if x.key == own.key), page.revision)
+        return queue_of(self._name, items), page.revision
+
+    async def _follow(self, place: QueuePlace) -> None:
+        """Return when a contender has left the queue."""
+        async with self._kv.watch(place.key, revision=place.revision + 1) as events:
+            async for event in events:
+                if not place.outlasts(event):
+                    return
+                place.confirm(event.version, event.revision)
 
     # -- acquiring -------------------------------------------------------------------------------
     async def _acquire(self, value: Key, timeout: float | None) -> int:
@@ -118,7 +132,7 @@ class _Contender:
                 return 0
             # A cluster that this object has never reached is an error. Later outages are waited
             # out, also the one in which it has just lost the lock.
-            passing = _OUTAGE if self._token else (LeaseLost, Uncertain)
+            passing = (LeaseLost, Uncertain) if self._place is None else _OUTAGE
             while True:
                 with suppress(*passing):
                     return await self._attempt(value, end)
@@ -139,72 +153,74 @@ class _Contender:
         """Queue with a new lease. If that fails in any way, the lease is not renewed any more, so
         no key stays in the queue."""
         lease = AsyncLease(self._kv, self._ttl, self._lose)
+        lease._key = key = key_of(self._name, lease.id)
         try:
-            put = Do.put(self._key_of(lease.id), value, lease=lease)
+            put = Do.put(key, value, lease=lease)
             outcome = await lease._grant(put, Do.list(self._prefix, full=True))
-            if not await self._wait_for_turn(lease, outcome.results[2], end):
+            token = outcome.revision
+            place = QueuePlace(Item(key, None, token, token, version=1, lease=lease.id), token)
+            if not await self._wait_for_turn(lease, place, outcome.results[2], end):
                 return 0
-            self._lease, self._token = lease, outcome.revision
-            lease._run_while_held(self._guard(lease))
-            return self._token
+            self._place, self._lease = place, lease  # in this order for other threads
+            lease._run_while_held(self._guard(lease, place))
+            return token
         finally:
             if self._lease is not lease:
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(_WITHDRAW_S):
-                        await lease.revoke()
+                lease._end()
+                await lease._ended(_WITHDRAW_S)
 
-    async def _wait_for_turn(self, lease: AsyncLease, page: Page | None, end: float) -> bool:
-        """Return whether this lease became the first in time. Raises `LeaseLost`."""
+    async def _wait_for_turn(
+        self, lease: AsyncLease, place: QueuePlace, page: Page | None, end: float
+    ) -> bool:
+        """Return whether this place became the first in time. Raises `LeaseLost`."""
         clock = self._kv._clock
         while True:
             try:
-                queue, revision = await self._read_queue(page)
+                queue, revision = await self._read_queue(page, place)
                 lease.check()
-                leases = [item.lease for item in queue]
-                if lease.id not in leases:
-                    raise LeaseLost("its key was deleted")
-                if leases[0] == lease.id:
+                ahead = [item for item in queue if item.created < place.token]
+                if not ahead:
                     return True
-                # Its deletion proves nothing: it may have been a waiter that gave up.
-                before = queue[leases.index(lease.id) - 1].key
+                # That it leaves proves nothing: it may have been a waiter that gave up.
+                before = QueuePlace(ahead[-1], revision)
                 if clock() < end:
-                    await _first_of(
-                        end - clock(), self._deletion(before, revision), lease.lost.wait()
-                    )
+                    await _first_of(end - clock(), self._follow(before), lease.lost.wait())
             except (Unavailable, Compacted):
                 await asyncio.sleep(RETRY_S)
             if clock() >= end:
                 return False
             page = None
 
-    async def _deletion(self, key: bytes, after: int) -> None:
-        async with self._kv.watch(key, revision=after + 1, only="deletes") as deletions:
-            await deletions.next()
-
     # -- holding ---------------------------------------------------------------------------------
-    async def _guard(self, lease: AsyncLease) -> None:
-        """Give up when the key is deleted, for example by an operator."""
+    async def _guard(self, lease: AsyncLease, place: QueuePlace) -> None:
+        """Give up when the key leaves the queue, for example by an operator's delete or put."""
         await asyncio.sleep(_GUARD_S)
-        while True:
-            try:
-                outcome = await self._kv.txn([self.held], level=LEVELS[0])
-                if outcome:
-                    await self._deletion(self._key_of(lease.id), outcome.revision)
-                lease._lose("its key was deleted")
-                return
-            except RequestError:
-                await asyncio.sleep(_GUARD_S)
+        with suppress(LeaseLost):
+            while True:
+                try:
+                    with suppress(Compacted):
+                        await self._follow(place)
+                        break
+                    await self._read_queue(own=place)
+                except RequestError:
+                    await asyncio.sleep(_GUARD_S)
+        lease._lose(_OUT_OF_QUEUE)
+        lease._end()  # so that no put brings the key back into the queue
 
     def _lose(self, lease: AsyncLease) -> None:
-        if lease is self._lease:
-            self.lost.set()
-            if self._on_lost is not None:
-                self._on_lost(self)
+        if lease is not self._lease:
+            lease._end()  # a waiter leaves the queue, also if its client is being closed
+            return
+        self.lost.set()
+        if self._on_lost is not None:
+            self._on_lost(self)
 
     async def _release(self) -> None:
-        lease, self._lease = self._lease, None
-        if lease is not None:
-            await lease.revoke()
+        if (lease := self._lease) is not None:
+            lease._end()
+            self._lease, self._released = None, lease
+        if self._released is not None:
+            await self._released._ended()
 
 
 async def _first_of(seconds: float, *works: Any) -> None:
@@ -255,12 +271,17 @@ class AsyncElection(_Contender):
             await self.resign()
 
     async def proclaim(self, value: Key) -> None:
-        self.check()
-        lease = self._acquired()
-        put = Do.put(self._key_of(lease.id), as_bytes(value), lease=lease)
-        if not await self._kv.txn([self.held], [put]):
-            lease._lose("its key was deleted")
+        lease, place = self._acquired(), self._place
+        assert place is not None
+        put = Do.put(place.key, as_bytes(value), lease=lease)
+        while True:
             lease.check()
+            version = place.version
+            if await self._kv.txn([place], [put]):
+                place.confirm(version + 1)
+                return
+            while lease.left and place.version == version:  # the guard finds out what has happened
+                await asyncio.sleep(RETRY_S)
 
     async def leader(self) -> Item | None:
         while True:
@@ -278,6 +299,6 @@ class AsyncElection(_Contender):
                     items[event.key] = Item(*event[1:9])
                 elif event.kind == "delete":
                     del items[event.key]
-                if event.last and (first := self._queue(items.values())[:1]) != told:
+                if event.last and (first := queue_of(self._name, items.values())[:1]) != told:
                     told = first
                     yield first[0] if first else None

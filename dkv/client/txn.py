@@ -36,8 +36,12 @@ class Compare:
     def __init__(self, *fields: Any) -> None:
         self._fields = fields
 
+    def _parts(self) -> tuple[Op, ...]:
+        """Return the compares of the protocol that it stands for."""
+        return (self._fields,)
+
     def __repr__(self) -> str:
-        return f"Compare{self._fields}"
+        return " and ".join(f"Compare{part}" for part in self._parts())
 
     def __bool__(self) -> NoReturn:
         raise TypeError(
@@ -208,7 +212,7 @@ class Do:
     ) -> "Do":
         """Nest a transaction; the result is an `Outcome`. Its compares see the store as it was
         before the outermost one."""
-        compares = tuple(each._fields for each in _listed(when, Compare, "when"))
+        compares = tuple(x for each in _listed(when, Compare, "when") for x in each._parts())
         branches = _listed(then, Do, "then"), _listed(otherwise, Do, "otherwise")
 
         def read(answer: Answer) -> Outcome:

@@ -19,6 +19,7 @@ from dkv.address import Local
 from dkv.client import AsyncClient
 from dkv.client.calls import LEVELS, CallSpec
 from dkv.client.core import Core
+from dkv.client.engine import closed_error
 from dkv.client.grouping import Call, Done
 from dkv.limits import MS, SECOND
 from dkv.messages import FromClient
@@ -37,6 +38,7 @@ class SimulatedEngine:
     travel."""
 
     is_changed = is_closed = False
+    connections = True
 
     def __init__(self, world: World, loop: VirtualLoop, name: str, certificate: bytes) -> None:
         self._world, self._loop, self._name = world, loop, name
@@ -56,7 +58,10 @@ class SimulatedEngine:
         return Call(request.op, done, self.core.now_us + int(timeout_s * SECOND), *request[2:])
 
     def begin(self, call: Call) -> None:
-        self.core.begin(call)
+        if not self.is_closed:
+            self.core.begin(call)
+        elif call.done is not None:
+            call.done(None, closed_error())
 
     def cancel(self, call: Call) -> None:
         self.core.cancel(call)
@@ -76,6 +81,18 @@ class SimulatedEngine:
 
     def forked(self) -> None:
         pass
+
+    def end(self) -> None:
+        self.is_closed = True
+        self.core.end("the client is closed", for_good=True)
+
+    def leave(self, done: Done) -> None:
+        if not self.core.close_session(done, 500 * MS):
+            done(None, None)
+
+    def release(self) -> None:
+        self.connections = False
+        self.sends = self.hears = False
 
     # -- connections -----------------------------------------------------------------------------
     def send(self, endpoint: int, frame: bytes) -> bool:

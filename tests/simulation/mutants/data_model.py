@@ -3,6 +3,7 @@
 from actors.machine.watches import Watches
 from dkv.client.lease import AsyncLease
 from dkv.client.lock import _Contender
+from dkv.client.lock_queue import QueuePlace
 from dkv.kv.compaction import Compaction
 from dkv.kv.lease_list import LeaseList
 from dkv.kv.leases import LeasedKeys
@@ -160,6 +161,37 @@ DATA_MODEL = (
                 "        except (Unavailable, Compacted):",
                 "                lease.check()\n                return clock() < end\n"
                 "        except (Unavailable, Compacted):",
+            ),
+        ),
+    ),
+    Mutant(
+        "fence_ignores_the_lease",
+        "The fence of a holder whose key a put has taken from its lease still holds.",
+        to.MEDDLING,
+        (Edit(QueuePlace, "_parts", '("lease", "=", self.lease, self.key),', ""),),
+    ),
+    Mutant(
+        "fence_comes_back",
+        "The fence of a former holder holds again when its key gets its lease back.",
+        to.MEDDLING,
+        (Edit(QueuePlace, "_parts", '("version", "<", self.version + 2, self.key),', ""),),
+    ),
+    Mutant(
+        "holder_hears_only_deletes",
+        "A holder is not told that a put has taken its key from its lease.",
+        to.MEDDLING,
+        (Edit(QueuePlace, "outlasts", " and bool(lock_of(event.key, event.lease))", ""),),
+    ),
+    Mutant(
+        "waiter_hears_only_deletes",
+        "A waiter sleeps on when a put has taken the key before its own from its lease.",
+        to.MEDDLING,
+        (
+            Edit(
+                _Contender,
+                "_wait_for_turn",
+                "self._follow(before)",
+                'self._kv.watch(before.key, revision=revision + 1, only="deletes").next()',
             ),
         ),
     ),

@@ -97,3 +97,4 @@ WATCHES_BEHIND = Focus(
     ("transactor", "transactor", "watcher"), ("partition",), retention=LogRetention(2, 4, 1)
 )
 LOCKS = Focus(("contender",) * 4, size=1)
+MEDDLING = Focus((*["contender"] * 4, "meddler"), size=1)

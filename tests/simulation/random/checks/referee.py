@@ -33,6 +33,7 @@ class Referee:
         self._comparison.follow(entry, self._replica, self._replica.state.apply(entry))
         self.transactions.executed(self._comparison.executed, self.world.now_us)
         self.leases.committed(entry, self._comparison.expired)
+        self.locks.committed()
 
     def asks(self, op: Op) -> Asked:
         return Asked(op, self.world.now_us, self.world.fastest_us, self.model.revision)

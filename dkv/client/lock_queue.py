@@ -1,0 +1,60 @@
+"""Who contends for a lock. Its queue, its fence and its watches all take that from here.
+
+A contender is a key NAME/LEASE that has the lease after which it is named, in hex. The oldest one
+holds the lock. etcd's clients use the same keys.
+
+Any writer can take such a key out of the queue, by a delete or by a put without that lease. A put
+with the lease brings it back with its old age, although another client may hold the lock by then.
+So a client has its place only while its key has been a contender **without a break**.
+"""
+
+from collections.abc import Iterable
+
+from dkv.client.calls import Item
+from dkv.client.events import Event
+from dkv.client.txn import Compare
+from dkv.wire.frames import Op
+
+
+def key_of(name: bytes, lease: int) -> bytes:
+    return b"%b/%x" % (name, lease)
+
+
+def lock_of(key: bytes, lease: int) -> bytes:
+    """Return the name of the lock for which a key with this lease contends; empty if for none."""
+    name = key.rpartition(b"/")[0]
+    return name if lease and key == key_of(name, lease) else b""
+
+
+def queue_of(name: bytes, items: Iterable[Item]) -> list[Item]:
+    """Return the contenders, the oldest first. Other keys with the prefix do not count, such as
+    those of a lock with a longer name."""
+    found = [item for item in items if lock_of(item.key, item.lease) == name]
+    return sorted(found, key=lambda item: (item.created, item.key))
+
+
+class QueuePlace(Compare):
+    """A contender's place in the queue, and the compare that holds only while it has had no break.
+
+    It is known to have had none up to `revision`, and up to the key's `version`. The next put is
+    harmless if the key still has its lease afterwards, because leaving and coming back takes two.
+    A transaction takes the version that is known when it is made."""
+
+    def __init__(self, item: Item, revision: int) -> None:
+        self.key, self.lease, self.token = item.key, item.lease, item.created
+        self.version, self.revision = item.version, revision
+
+    def _parts(self) -> tuple[Op, ...]:
+        return (
+            ("created", "=", self.token, self.key),
+            ("lease", "=", self.lease, self.key),
+            ("version", "<", self.version + 2, self.key),
+        )
+
+    def confirm(self, version: int, revision: int = 0) -> None:
+        """Note that there was no break up to this version, and this revision."""
+        self.version, self.revision = max(self.version, version), max(self.revision, revision)
+
+    def outlasts(self, event: Event) -> bool:
+        """Whether the key is still a contender after its next change."""
+        return event.kind == "put" and bool(lock_of(event.key, event.lease))

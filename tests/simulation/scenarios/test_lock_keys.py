@@ -1,0 +1,100 @@
+"""Other clients write to the keys of a lock. Its contenders run the real library."""
+
+import asyncio
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from dkv.client import Do, LeaseLost
+from dkv.limits import MS, SECOND
+from tests.harness.client_process import ClientProcess
+from tests.harness.world import World
+from tests.simulation.mutants.profiles import MEDDLING
+from tests.simulation.random.runner import SeedRun
+from tests.simulation.scenarios.seeds import seeds
+
+
+class Scene:
+    """Anna leads the election "job", Ben waits, and Olga is an operator."""
+
+    def __init__(self) -> None:
+        self.world = world = World(seed=1, names=["n1"])
+        world.serve()
+        self.processes = [ClientProcess(world, name) for name in ("anna", "ben", "olga")]
+        self.anna, self.ben, self.olga = self.processes
+        self.first, self.second = (x.kv.election("job", ttl=600) for x in self.processes[:2])
+        self.anna.run(self.first.campaign("anna"))
+        self.waiting = self.ben.start(self.second.campaign("ben"))
+        world.run(SECOND)
+        self.item = self.olga.run(self.olga.kv.election("job").leader())
+        self.held = self.first.held
+
+    def do(self, *operations: Do) -> None:
+        for each in operations:
+            self.olga.run(self.olga.kv.txn(then=[each]))
+
+    def holds(self, held: Any) -> bool:
+        return bool(self.olga.run(self.olga.kv.txn([held])))
+
+    def values(self) -> set[bytes]:
+        return {item.value for item in self.olga.run(self.olga.kv.page("job/")).items}
+
+
+@pytest.fixture
+def scene() -> Iterator[Scene]:
+    yield (scene := Scene())
+    for process in scene.processes:
+        process.kill()
+
+
+@pytest.mark.parametrize("seed", seeds(3))
+def test_whatever_is_written_one_fence_holds_a_loser_is_told_and_a_waiter_wakes(seed: int) -> None:
+    assert SeedRun(MEDDLING.plan(seed)).run().checked["locks"]
+
+
+def test_a_put_without_the_lease_passes_the_lock_on_and_leaves_no_key(scene: Scene) -> None:
+    scene.do(Do.put(scene.item.key, "corrected"))
+    assert not scene.holds(scene.held)
+    scene.world.run(100 * MS)
+    with pytest.raises(LeaseLost, match="taken from its lease"):
+        scene.first.check()
+    assert scene.waiting.result() > scene.item.created
+    assert scene.values() == {b"ben"}
+
+
+@pytest.mark.parametrize("is_compacted", [False, True])
+def test_the_fence_of_a_paused_holder_does_not_come_back(scene: Scene, is_compacted: bool) -> None:
+    key, lease = scene.item.key, scene.item.lease
+    scene.anna.cut()
+    scene.do(Do.put(key, "x"))
+    scene.ben.run(scene.waiting)
+    scene.do(Do.put(key, "x", lease=lease), Do.put("later", ""), Do.put("later", ""))
+    if is_compacted:
+        scene.olga.run(scene.olga.kv.compact())
+    assert (scene.holds(scene.held), scene.holds(scene.second.held)) == (False, True)
+    scene.anna.heal()
+    scene.anna.run(scene.first.lost.wait())
+    scene.world.run(SECOND)
+    assert (scene.holds(scene.held), scene.values()) == (False, {b"ben"})
+
+
+def test_a_holder_outlasts_puts_that_keep_the_lease_and_its_own(scene: Scene) -> None:
+    async def proclaim() -> None:
+        await asyncio.gather(*[scene.first.proclaim(f"{number}") for number in range(5)])
+
+    scene.do(*[Do.put(scene.item.key, "corrected", keep_lease=True)] * 5)
+    scene.anna.run(proclaim())
+    assert scene.holds(scene.held)
+    scene.world.run(SECOND)
+    assert (scene.first.token, scene.waiting.done()) == (scene.item.created, False)
+
+
+def test_other_keys_below_the_name_neither_contend_nor_change(scene: Scene) -> None:
+    others = [Do.put(key, key, lease=7) for key in ("job/07", "job/8", "job/inner/7", "job/x")]
+    scene.do(Do.grant(7, 600), *others, Do.put("job/0", "job/0"))
+    scene.anna.run(scene.first.resign())
+    scene.ben.run(scene.waiting)
+    scene.ben.run(scene.second.resign())
+    assert scene.anna.run(scene.first.campaign("again", timeout=0))
+    assert len(scene.values()) == 6
