@@ -6,6 +6,7 @@ PYTHON ?=
 VENV := .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/.ready
+TEST := $(VENV)/.ready-test
 DEV := $(VENV)/.ready-dev
 DRAW := $(VENV)/.ready-bench
 
@@ -23,13 +24,13 @@ help:  ## Show this.
 run: $(READY)  ## Start a secured three-node cluster on this machine (Ctrl-C stops it).
 	@$(BIN)/dkv local
 
-test: $(DEV)  ## Unit tests, simulated clusters, and the main paths with real processes (3 minutes).
+test: $(TEST)  ## Unit tests, simulated clusters, and the main paths with real processes (3 minutes).
 	@sh tests/run.sh quick
 
-test-system: $(DEV)  ## What `make test` leaves out: attacks, faults, all mutants (12 minutes).
+test-system: $(TEST)  ## What `make test` leaves out: attacks, faults, all mutants (12 minutes).
 	@sh tests/run.sh system
 
-test-long: $(DEV)  ## Many more seeds, crash images and kills, and the bindings (half an hour).
+test-long: $(TEST)  ## Many more seeds, crash images and kills, and the bindings (half an hour).
 	@sh tests/run.sh long
 
 mutants: $(DEV)  ## Put seeded bugs into the tests' world, one by one, and look for each (long).
@@ -108,10 +109,15 @@ $(READY): pyproject.toml | $(VENV)/bin/pip
 	@$(BIN)/python -m compileall -q actors cli dkv
 	@touch $@
 
+$(TEST): pyproject.toml | $(VENV)/bin/pip
+	@$(BIN)/pip install --quiet --disable-pip-version-check --use-pep517 --editable '.[test,dashboard]'
+	@$(BIN)/python -m compileall -q actors cli dkv
+	@touch $@ $(READY)
+
 $(DEV): pyproject.toml | $(VENV)/bin/pip
 	@$(BIN)/pip install --quiet --disable-pip-version-check --use-pep517 --editable '.[dev]'
 	@$(BIN)/python -m compileall -q actors cli dkv
-	@touch $@ $(READY)
+	@touch $@ $(TEST) $(READY)
 
 $(DRAW): pyproject.toml | $(VENV)/bin/pip
 	@$(BIN)/pip install --quiet --disable-pip-version-check --use-pep517 --editable '.[bench]'

@@ -13,14 +13,11 @@ from tests.privileges import drop_capabilities
 from tests.sizes import IS_LONG
 
 _SYSTEM = Path(__file__).parent / "system"
-_SCENARIOS = Path(__file__).parent / "simulation" / "scenarios"
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
     if item.path.is_relative_to(_SYSTEM) and not item.get_closest_marker("main_path"):
         item.add_marker(pytest.mark.slow)
-    if item.path.is_relative_to(_SCENARIOS):  # they get more seeds
-        item.add_marker(pytest.mark.grows)
     if item.get_closest_marker("long") and not IS_LONG:
         item.add_marker(pytest.mark.skip(reason="make test-long runs it, or DKV_LONG=1"))
 

@@ -75,14 +75,14 @@ system)
     ;;
 long)
     marks="long or grows" first=21 seeds=${DKV_SIM_SEEDS:-200}
-    export DKV_LONG=1 DKV_SEEDS="${DKV_SEEDS:-12}" PYTEST_TIMEOUT=3600
+    export DKV_LONG=1 DKV_SEEDS="${DKV_SEEDS:-20}" PYTEST_TIMEOUT=3600
     echo "Running the long tests. This takes about half an hour on two cores."
     ;;
 *) echo "usage: $0 quick|system|long" >&2 && exit 2 ;;
 esac
 
 # Where Python may not write what it compiles, hundreds of processes would compile it all again.
-"$python" -m compileall -q actors cli dkv tests || exit 1
+"$python" -m compileall -q -x '/test_' actors cli dkv tests || exit 1
 units
 # A pipe, unlike `&`, lets Ctrl-C reach both sides.
 { simulations >&3 | real_processes; } 3>&1

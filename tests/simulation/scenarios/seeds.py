@@ -5,9 +5,19 @@ DKV_SEEDS=500 pytest ...     the first 500
 """
 
 import os
+from typing import Any
+
+import pytest
 
 
-def seeds(count: int) -> list[int]:
+def seeds(count: int) -> list[Any]:
+    """Return seeds as parameters of a test.
+
+    `make test` runs the first, `make test-system` the others up to `count`, and `make test-long`
+    those after them.
+    """
     if "DKV_SEED" in os.environ:
         return [int(os.environ["DKV_SEED"])]
-    return list(range(1, int(os.environ.get("DKV_SEEDS", count)) + 1))
+    others = range(2, int(os.environ.get("DKV_SEEDS", count)) + 1)
+    slow, grows = pytest.mark.slow, pytest.mark.grows
+    return [1, *(pytest.param(seed, marks=slow if seed <= count else grows) for seed in others)]

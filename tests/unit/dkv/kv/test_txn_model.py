@@ -99,7 +99,6 @@ class Pair:
 
 
 @pytest.mark.parametrize("seed", seeds(3))
-@pytest.mark.grows
 def test_a_state_does_what_the_model_does(seed: int) -> None:
     pair = Pair(seed)
     steps = {pair.transact: 25, pair.write: 6, pair.read: 4, pair.retry: 4, pair.expire: 3}
