@@ -194,9 +194,15 @@ def read_level(payload: bytes) -> int:
     return level
 
 
-def pack_opened(level: int) -> bytes:
-    """The payload of OPENED: the feature level with which the cluster begins."""
-    return pack((level,))
+def pack_opened(level: int, nonce: bytes = b"") -> bytes:
+    """The payload of OPENED: the feature level with which the cluster begins, and its nonce
+    (`dkv.kv.incarnation`). The nonce is left out below the level that knows it."""
+    return pack((level, nonce) if level >= THIRD_LEVEL else (level,))
+
+
+def read_nonce(payload: bytes) -> bytes:
+    """The nonce in the payload of OPENED; empty if it has none."""
+    return unpack(payload)[1] if read_level(payload) >= THIRD_LEVEL else b""
 
 
 def pack_agreed(index: int, state_hash: int) -> bytes:

@@ -31,6 +31,7 @@ SUB_MAX = 4096  # mutations that can share one revision
 SEQUENCE_WINDOW = 1024  # unanswered writes a session may have
 SESSION_IDLE_MS = 3_000  # one unused for longer may be dropped for a new one; retries come sooner
 CHECK_BYTES = 8
+NONCE_BYTES = 8  # of a cluster (dkv/kv/incarnation.py)
 
 # -- transactions and leases: they decide what an entry does, so they never change ---------------
 TXN_LIST_MAX = 128  # compares of one transaction, or operations of one branch

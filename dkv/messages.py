@@ -338,6 +338,12 @@ class Installed(NamedTuple):
     configuration: bytes
 
 
+class Identified(NamedTuple):
+    """The id by which clients know this cluster, once the state has its nonce. For the gateway."""
+
+    cluster: bytes
+
+
 class ProposeCompaction(NamedTuple):
     """Compaction requests that this node's retention policy asks for; () if there are none.
     Replaces the previous ProposeCompaction. Only a leader appends them, and no client waits for the
@@ -767,7 +773,7 @@ _GROUPS: tuple[tuple[int, tuple[type, ...]], ...] = (
     (40, (Saved, Fetched, HeadTrimmed, DiskSpaceChanged, OwnFrame, LogShown)),
     (50, (Apply, ReadChunk)),
     (60, (Consumed, Durable, NextExpiry, StateHashed, ChunkRead)),
-    (65, (Installed, ProposeCompaction, QuotaChanged)),
+    (65, (Installed, ProposeCompaction, QuotaChanged, Identified)),
     (70, (Read, ReadAnswered, Applied, Continue, ForgetRead, StateCommitted)),
     (76, (AwaitChanges, ChangesFound, ChangesSent)),
     (80, (Roster, Describe, Described, Stop, Stopped, LogLine, Probe, Probed)),

@@ -15,7 +15,7 @@ from dkv.errors import Code
 from dkv.ids import ClusterSeed
 from dkv.kv.answer import pack_answer
 from dkv.limits import ClusterLimits
-from dkv.messages import Described, ReadAnswered, Roster
+from dkv.messages import Described, Identified, ReadAnswered, Roster
 
 
 class LocalRequests:
@@ -37,6 +37,7 @@ class LocalRequests:
         self._pending_requests, self._answers, self._lookups = pending_requests, answers, lookups
         self._limits, self._founding, self._status = limits, founding, status
         self.roster = Roster(())
+        self._cluster = founding.cluster_id()  # unless the state machine tells another
         self._shared: dict[str, bytes] = {}  # answers that are the same for everybody in a turn
         self._tails, self._descriptions = TailRequests(node), StatusQueries()
 
@@ -99,6 +100,9 @@ class LocalRequests:
             self._answers.refuse(pending, code, words)
 
     # -- facts -----------------------------------------------------------------------------------
+    def identified(self, letter: Identified) -> None:
+        self._cluster = letter.cluster
+
     def described(self, letter: Described) -> None:
         complete = self._descriptions.take(letter)
         if complete is None:
@@ -122,7 +126,7 @@ class LocalRequests:
                 if name not in self.roster.gone
             ],
             "limits": self._limits._asdict(),
-            "cluster": self._founding.cluster_id(),
+            "cluster": self._cluster,
         }
 
     def _introduction(self) -> dict[str, Any]:

@@ -61,6 +61,7 @@ from dkv.messages import (
     Described,
     Durable,
     ForgetRead,
+    Identified,
     Installed,
     InstallSnapshot,
     LogLine,
@@ -131,6 +132,7 @@ class Machine:
         self._expiry = ExpiryReports()
         self._proposed: tuple[bytes, ...] = ()
         self._continuing = False
+        self._told_nonce = b""
 
     @property
     def deadline(self) -> int | None:
@@ -174,9 +176,17 @@ class Machine:
             self._receiver.step()
         if self.counters.get("snapshots_damaged") > damaged:
             out.append((Local.EVENT_LOOP, LogLine("warning", "snapshot_damaged", _DAMAGED)))
+        self._tell_cluster_id(out)
         self._commit_if_due(now, out)
         self._schedule_rest(out)
         return out
+
+    def _tell_cluster_id(self, out: Outbox) -> None:
+        """Tell the gateway the cluster's id, once the state has a nonce."""
+        incarnation = self._state.incarnation
+        if incarnation.nonce != self._told_nonce:
+            self._told_nonce = incarnation.nonce
+            out.append((Local.GATEWAY, Identified(incarnation.cluster)))
 
     def _step_startup_check(self, out: Outbox) -> None:
         if self._startup_check is not None and self._startup_check.step():
@@ -197,7 +207,7 @@ class Machine:
                 self._tails.add(Tailing(self._state, self._outcomes, letter, now.us))
             case Read():
                 self._reads.append((now.us + letter.ttl_ms * MS, letter))
-            case AwaitChanges() if self._startup_check is None:
+            case AwaitChanges() if self._startup_check is None and self._state.is_identified:
                 self._watches.add(letter, now.us)
             case AwaitChanges():
                 out.append(
@@ -387,7 +397,8 @@ class Machine:
     def _install(self, meta: Meta, out: Outbox) -> None:
         """Replace the state by the snapshot. Uncommitted changes of the old state are dropped."""
         found = self._receiver.key_index, self._receiver.keys, self._receiver.leased
-        self._state = State(self._receiver.install(meta), self._state.limits, self._state.cluster)
+        founded = self._state.incarnation.founded
+        self._state = State(self._receiver.install(meta), self._state.limits, founded)
         self._committing = None
         self._compaction = Compaction(self._state, self._sizes.compaction_drops)
         self._state.key_index, self._state.keys, self._state.leased = found

@@ -200,6 +200,7 @@ class Tailing:
         detail = {
             **known,
             "wall": now.wall_ms,
+            "cluster": state.incarnation.cluster if state.is_identified else b"",
             "first": shown.base + 1,
             "saved": shown.saved,
             "applied": state.applied,

@@ -35,7 +35,8 @@ class Survivor(NamedTuple):
     """The content of a sound directory. `committed` is the last entry that it knows to be
     committed; `applied` is the last one that its state had. `revision` and `keys` are those after
     the whole log was applied. `checks` has checksums by index, from the base on; `revisions` has
-    revisions by index, from `applied` on."""
+    revisions by index, from `applied` on. `cluster` is the cluster's id; empty if the log ends
+    before it is known."""
 
     hard: HardState
     cluster: bytes
@@ -103,7 +104,7 @@ def _bring_forward(folder: Path, opened: ExitStack) -> tuple[Survivor, State]:
     revisions = _apply(state, log_store, found.last.index)
     survivor = Survivor(
         found.hard,
-        state.cluster,
+        state.incarnation.cluster if state.is_identified else b"",
         found.last,
         found.watermark.index,
         found.start.commit,
@@ -134,7 +135,8 @@ def _apply(state: State, log_store: SqliteLogStore, last: int) -> dict[int, int]
 def furthest(survivors: Sequence[Survivor]) -> int:
     """The position of the survivor that has the most. Raises `Misconfigured` if they belong to
     different clusters."""
-    if len({survivor.cluster for survivor in survivors}) > 1:
+    founded = {survivor.hard.genesis_check for survivor in survivors}
+    if len(founded) > 1 or len({survivor.cluster for survivor in survivors} - {b""}) > 1:
         raise Misconfigured(
             "the directories belong to different clusters (`dkv inspect` shows the cluster id of "
             "each): name those of one cluster"

@@ -8,8 +8,8 @@ different backups, or with different salts, refuse each other.
 
 Sessions are not restored: a client that continues one gets `session_lost`. Their answers after the
 backup are lost, so nobody could tell whether a retry was executed before. New session numbers begin
-in a range that neither the old cluster nor another restored one uses; otherwise a session of
-another cluster could be mistaken for one of this cluster.
+in a range that no other cluster uses. The nonce chooses it when the cluster opens
+(`dkv.kv.incarnation`); below feature level 3 the salt does.
 
 Leases begin with their full TTL. The revision jumps ahead, because revisions are fencing tokens,
 and the old cluster may have handed out many after the backup.

@@ -52,8 +52,9 @@ class LeasePoller:
         }
 
     def _forget(self, why: str) -> Record:
-        """Forget the holders, so that no page shows an earlier one as the present one."""
-        self._locks = dict.fromkeys(self._locks)
+        """Forget the holders, so that no page shows an earlier one as the present one. Forget the
+        token too, because it may be of an earlier cluster."""
+        self._locks, self._token = dict.fromkeys(self._locks), b""
         return {"why": why} if why else {}
 
     async def _read_leases(self) -> Any:

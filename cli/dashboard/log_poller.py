@@ -51,6 +51,7 @@ class LogPoller:
     def __init__(self, model: ClusterModel, node: NodeView) -> None:
         self._model, self._node = model, node
         self._after = 0
+        self._cluster = b""  # the id of the cluster in whose log `_after` is
         self._place = (0, 0)  # the last and the applied entry in the answer before
 
     async def run(self, kv: AsyncClient) -> None:
@@ -76,6 +77,9 @@ class LogPoller:
         )
         facts = ("role", "term", "leader", "saved", "commit", "applied")
         self._model.heard(self._node, _now_ms(), denied="", **{f: page[f] for f in facts})
+        if self._is_new_cluster(page.get("cluster", b"")):
+            self._after = 0
+            return 0.0
         for item in page["items"]:
             self._take(item, page, is_source)
         if is_source and self._after and page["after"] >= page["last"]:
@@ -83,6 +87,15 @@ class LogPoller:
         return self._go_on(page)
 
     # -- where to go on --------------------------------------------------------------------------
+    def _is_new_cluster(self, cluster: bytes) -> bool:
+        """Note the id in an answer; it is empty if the node does not know it yet. Returns whether
+        the node was in another cluster before."""
+        if cluster in (b"", self._cluster):
+            return False
+        before, self._cluster = self._cluster, cluster
+        self._model.identified(cluster)
+        return bool(before)
+
     def _join(self) -> None:
         """Begin after the last known entry, because another node was the source until now. If that
         is too far back, keep the own position."""

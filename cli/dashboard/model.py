@@ -65,6 +65,7 @@ class ClusterModel:
         self.nodes: dict[str, NodeView] = {}
         self.recent_log, self.terms = RecentLog(), Terms()
         self.version = 0
+        self._cluster = b""  # the id of the cluster whose entries `recent_log` has
         self.pages = 0  # that are open
         self.leases: dict[str, Any] = {}  # see `LeasePoller`
         self.is_log_read = False  # up to its end, at least once
@@ -106,6 +107,12 @@ class ClusterModel:
             setattr(node, name, value)
         node.up = True
         self._changed(now_ms)
+
+    def identified(self, cluster: bytes) -> None:
+        """A node has told its cluster's id for the first time, or another one than before."""
+        if self._cluster not in (b"", cluster):
+            self.recent_log.clear()
+        self._cluster = cluster
 
     def surveyed(self, lags: dict[str, int | None], ill: dict[str, str]) -> None:
         """The leader reported, by member name, how many entries each lacks (None: not known), and

@@ -134,6 +134,11 @@ class RecentLog:
             self._forget(self._entries.popleft())
         return True
 
+    def clear(self) -> None:
+        """Forget all entries. Pages are told that they were replaced."""
+        self._cut(1)
+        self._early.clear()
+
     def _cut(self, index: int) -> None:
         while self._entries and self._entries[-1].index >= index:
             self._forget(self._entries.pop())

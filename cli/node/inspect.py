@@ -23,6 +23,9 @@ from actors.storage.ports import HardState
 from actors.storage.watermark import FileWatermarkStore
 from cli.typed import FOLDER
 from dkv.errors import Ending, Fault, Misconfigured
+from dkv.kv.incarnation import Incarnation
+from dkv.kv.records import Records
+from dkv.kv.store import Store
 
 _FILES = ("log.db*", "state*.db", "state*.db-wal", "watermark")  # state.N.db: of a snapshot
 
@@ -126,28 +129,30 @@ def _read(folder: Path, log_store: SqliteLogStore, report: dict[str, Any]) -> No
         "term": watermark.term,
         "promised_term": watermark.hard_term,
     }
-    meta = open_state(folder, hard.disk)[0].meta()
+    store = open_state(folder, hard.disk)[0]
+    meta = store.meta()
     report |= {
         "applied": meta.applied,
         "revision": meta.revision,
         "compacted": meta.compacted,
         "state_hash": f"{meta.state_hash & (2**64 - 1):016x}",
     }
-    report |= _cluster_of(start_checks.examine(log_store, watermark_store, meta))
+    report |= _cluster_of(start_checks.examine(log_store, watermark_store, meta), store)
     if meta.diverged:
         words = "this replica's state differs from that of the other members: it must be replaced"
         raise Fault(Ending.DIVERGED, words)
 
 
-def _cluster_of(found: start_checks.Recovered) -> dict[str, Any]:
-    """What the log says: its last entry, and the cluster that it belongs to."""
+def _cluster_of(found: start_checks.Recovered, store: Store) -> dict[str, Any]:
+    """The log's last entry, and the cluster that the directory belongs to."""
+    incarnation = Incarnation(found.founding.cluster_id(), Records(dict(store.sessions())).nonce())
     return {
         "last_entry": {
             "index": found.last.index,
             "term": found.last.term,
             "checksum": found.last.check.hex(),
         },
-        "cluster": found.founding.cluster_id().hex(),
+        "cluster": incarnation.cluster.hex(),
         "token": found.founding.token,
         "salt": found.founding.salt.hex() or None,
         "secured": bool(found.founding.authority),

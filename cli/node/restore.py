@@ -150,7 +150,6 @@ def make_member(file: Path, folder: Path, name: str, seed: ClusterSeed) -> None:
     click.echo(f"{folder}: {name}, {keys}, revision {contents.origin.revision}{words}")
     first = contents.origin.revision + REVISION_JUMP + 1
     click.echo(f"revisions   continue at {first}, so that fencing tokens do not fall")
-    click.echo(f"cluster id  {seed.cluster_id().hex()}")
     click.echo(f"salt        {seed.salt.hex()}")
 
 

@@ -7,12 +7,11 @@ the application waits for an event, so a slow application fills no memory.
 import asyncio
 from collections import deque
 from collections.abc import Generator
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 from dkv.client.calls import LEVELS, Item, Key, as_bytes, as_seconds
 from dkv.client.events import Event, event_of
-from dkv.errors import Code, Compacted, Invalid, Unavailable
+from dkv.errors import Code, Compacted, Invalid, Rejected, Unavailable
 from dkv.limits import SUB_MAX
 from dkv.wire.cursor import Cursor, read_cursor
 from dkv.wire.operations import end_of_prefix
@@ -233,10 +232,13 @@ class AsyncWatch:
             found = self._kv.list(
                 start=start, end=end, revision=cursor.through, full=True, level=LEVELS[0]
             )
-            with suppress(Compacted):
+            try:
                 if cursor.through:  # else the store is empty, and revision 0 would mean "now"
                     events += [event_of(item, last=False) async for item in found]
                 break
+            except Rejected as error:  # the revision is in the future if the cluster is a new one
+                if error.code not in (Code.COMPACTED, Code.FUTURE_REVISION):
+                    raise
         if events:
             events[-1] = events[-1]._replace(last=True)
         elif not self._progress:  # the application may wait for the end of the initial keys

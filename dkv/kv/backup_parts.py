@@ -27,7 +27,7 @@ class BackupPart:
         self._revision: int = fields["revision"]
         self._after: int = fields["after"]
         self._compacted: int = fields["compacted"]
-        if fields["cluster"] not in (b"", state.cluster):
+        if fields["cluster"] not in (b"", state.incarnation.cluster):
             raise Malformed(Code.BAD_REQUEST, "the backup began in another cluster")
         if fields["index"] > state.applied or self._revision > state.revision:
             words = f"this node has applied {state.applied}, at revision {state.revision}"
@@ -55,7 +55,7 @@ class BackupPart:
 def facts_of(state: State) -> dict[str, Any]:
     """Return the fields of a backup's `Origin`, except `wall`, for the state as it is now."""
     return {
-        "cluster": state.cluster,
+        "cluster": state.incarnation.cluster,
         "index": state.applied,
         "term": state.term,
         "revision": state.revision,

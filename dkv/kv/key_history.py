@@ -11,11 +11,11 @@ from dkv.kv.answer import pack_answer
 from dkv.kv.key_index import ABSENT, is_live, row_of
 from dkv.kv.state import State
 from dkv.kv.version import Row, Version, version_bytes
-from dkv.limits import LIST_BYTES_MAX
+from dkv.limits import LIST_BYTES_MAX, NONCE_BYTES
 from dkv.wire.operations import Malformed
 
 _TURN_VERSIONS = 200
-_TOKEN_BYTES = 8  # the row of the last version that was shown
+_ROW_BYTES = 8  # a token is the row of the last version that was shown, and the cluster's nonce
 
 
 class KeyHistory:
@@ -29,8 +29,9 @@ class KeyHistory:
 
     def _find(self, token: bytes) -> Version:
         """The row comes from a client, and `Store.version` takes a missing one for damage."""
-        state, row = self._state, int.from_bytes(token)
-        if len(token) == _TOKEN_BYTES and row:
+        state, row = self._state, int.from_bytes(token[:_ROW_BYTES])
+        if len(token) in (_ROW_BYTES, _ROW_BYTES + NONCE_BYTES) and row:
+            state.check_nonce(token[_ROW_BYTES:])
             if row <= state.floor:
                 raise Malformed(Code.COMPACTED, f"history begins at revision {state.compacted}")
             if row > state.last_row:
@@ -44,12 +45,15 @@ class KeyHistory:
         for _ in range(_TURN_VERSIONS):
             row = self._next_row()
             if not row or len(self._items) >= self._limit or self._bytes >= LIST_BYTES_MAX:
-                token = self._last.row.to_bytes(_TOKEN_BYTES) if row and self._last else b""
+                token = self._token_after(self._last) if row and self._last else b""
                 return pack_answer(self._state.revision, ((self._items, token),))
             self._last = self._state.version(row)
             self._items.append(self._last.item())
             self._bytes += version_bytes(self._last)
         return None
+
+    def _token_after(self, version: Version) -> bytes:
+        return version.row.to_bytes(_ROW_BYTES) + self._state.incarnation.nonce
 
     def _next_row(self) -> int:
         """Return the row of the next version to show, or 0."""

@@ -12,13 +12,19 @@ _ROW_WEIGHT = 8  # a lease takes as much time as sorting so many keys
 
 
 class LeaseList:
-    """`fields` are the arguments of `leases`. A token is the next lease, or the next key."""
+    """`fields` are the arguments of `leases`. A token is the next lease, or the next key, and
+    then the cluster's nonce. Raises `Malformed`."""
 
     def __init__(self, state: State, fields: dict[str, Any]) -> None:
-        self._state, self._lease, self._token = state, fields["lease"], fields["token"]
+        self._state, self._lease, self._nonce = state, fields["lease"], state.incarnation.nonce
+        token: bytes = fields["token"]
+        if token:
+            state.check_nonce(token[len(token) - len(self._nonce) :])
+        self._token = token.removesuffix(self._nonce)
 
     def step(self) -> bytes:
-        return pack_answer(self._state.revision, (self._one() if self._lease else self._all(),))
+        rows, token = self._one() if self._lease else self._all()
+        return pack_answer(self._state.revision, ((rows, token and token + self._nonce),))
 
     def _one(self) -> tuple[list[Any], bytes]:
         if self._lease not in self._state.leases.by_id:

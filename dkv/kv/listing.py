@@ -37,7 +37,8 @@ class Listing:
             last_row_of(fields["revision"]) if fields["revision"] else row or state.last_row
         )
         if fields["token"]:
-            self._through, self._next = _read_token(fields["token"], self._next, self._end)
+            self._through, self._next, nonce = _read_token(fields["token"], self._next, self._end)
+            state.check_nonce(nonce)
         self.revision = self._through // SUB_MAX
         if self.revision > state.revision:
             raise Malformed(Code.FUTURE_REVISION, f"this node is at revision {state.revision}")
@@ -63,7 +64,8 @@ class Listing:
         end_us = state.work_us + TURN_WORK_US  # it may read large values that take no room
         for key in keys:
             if not self._only_counts and (len(self.items) >= limit or self.room <= 0):
-                self._token, self._only_counts = _pack_token(self._through, key), True
+                self._token = _pack_token(self._through, key, state.incarnation.nonce)
+                self._only_counts = True
                 if not self._fields["total"]:
                     return True
             if state.work_us >= end_us or not self._add(key):
@@ -120,18 +122,21 @@ class Listing:
         return row
 
 
-def _pack_token(row: int, key: bytes) -> bytes:
-    """The place in the revision is needed only for a list inside a transaction."""
+def _pack_token(row: int, key: bytes, nonce: bytes) -> bytes:
+    """Without a nonce the token has the form that older nodes read. Then the place in the revision
+    is needed only for a list inside a transaction."""
     revision, sub = divmod(row, SUB_MAX)
+    if nonce:
+        return pack((revision, key, sub, nonce))
     return pack((revision, key) if sub == SUB_MAX - 1 else (revision, key, sub))
 
 
-def _read_token(token: bytes, start: bytes, end: bytes) -> tuple[int, bytes]:
-    """Return (row, first key) of a page token. Raises `Malformed` if it is not a page token, or is
-    one of another range."""
+def _read_token(token: bytes, start: bytes, end: bytes) -> tuple[int, bytes, Any]:
+    """Return (row, first key, nonce) of a page token. Raises `Malformed` if it is not a page token,
+    or is one of another range."""
     try:
-        fields: list[Any] = [*unpack(token, max_array_len=3, max_map_len=0), SUB_MAX - 1]
-        revision, key, sub = fields[:3]
+        fields: list[Any] = [*unpack(token, max_array_len=4, max_map_len=0)]
+        revision, key, sub, nonce = fields + [SUB_MAX - 1, b""][len(fields) - 2 :]
     except (ValueError, TypeError) as error:
         raise Malformed(Code.BAD_REQUEST, "`token` is not a page token") from error
     is_typed = type(revision) is type(sub) is int and type(key) is bytes
@@ -139,4 +144,4 @@ def _read_token(token: bytes, start: bytes, end: bytes) -> tuple[int, bytes]:
         raise Malformed(Code.BAD_REQUEST, "`token` is not a page token")
     if key < start or (end and key >= end):
         raise Malformed(Code.BAD_REQUEST, "`token` is of another range")
-    return row_id(revision, sub), key
+    return row_id(revision, sub), key, nonce

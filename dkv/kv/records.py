@@ -1,4 +1,5 @@
 """Records: the part of the state that changes in place, which is sessions and leases.
+The cluster's nonce is a record too, so that commits, checksums and snapshots cover it.
 
 Each record has a number and a packed form. This module knows which ones the next commit must write
 or delete, and the sum of their checksums. Stores and snapshots do not look into a record; they call
@@ -11,6 +12,7 @@ from zlib import crc32
 from dkv.kv.store import SUM_MASK
 from dkv.limits import LEASE_ID_MAX
 
+NONCE = 0  # the number of the cluster's nonce (dkv/kv/incarnation.py); no session has it
 FIRST_LEASE = LEASE_ID_MAX + 1  # a lease's number is this plus its id; sessions have lower ones
 
 
@@ -36,6 +38,11 @@ class Records:
     def remove(self, number: int) -> None:
         self.changed.pop(number, None)
         self._subtract(number)
+
+    def nonce(self) -> bytes:
+        """Return the cluster's nonce; empty if it has none."""
+        self._pack_changed()
+        return self._packed.get(NONCE, b"")
 
     def checksum(self) -> int:
         """Return the sum of the checksums of all records, as they are now."""

@@ -18,7 +18,7 @@ from zlib import crc32
 
 from dkv.entries import Digest, is_same_digest
 from dkv.errors import Code
-from dkv.kv.records import FIRST_LEASE, Records
+from dkv.kv.records import FIRST_LEASE, NONCE, Records
 from dkv.limits import SEQUENCE_WINDOW, SESSION_IDLE_MS, ClusterLimits
 from dkv.packing import pack, unpack
 
@@ -92,7 +92,9 @@ class Sessions:
 
     def __init__(self, limits: ClusterLimits, records: Records, given: int) -> None:
         self._limits, self._records = limits, records
-        self._sessions = {i: Session.unpack(p) for i, p in records.packed() if i < FIRST_LEASE}
+        self._sessions = {
+            i: Session.unpack(p) for i, p in records.packed() if NONCE < i < FIRST_LEASE
+        }
         self._of_owner: dict[str, set[int]] = {}
         for number, session in self._sessions.items():
             self._of_owner.setdefault(session.owner, set()).add(number)

@@ -28,7 +28,8 @@ class SpaceUsage:
         self._prefix, self._depth = fields["prefix"], fields["depth"]
         self._after, self._through = -1, floor_of(state.revision)
         if fields["token"]:
-            self._after, self._through = _read_token(fields["token"])
+            self._after, self._through, nonce = _read_token(fields["token"])
+            state.check_nonce(nonce)
         self._found: dict[bytes, list[int]] = {}  # group → keys, live bytes, bytes of history
         self._turns = SPACE_TURNS
 
@@ -47,7 +48,9 @@ class SpaceUsage:
         if not done and self._turns > 0 and len(self._found) < SPACE_NAMES_MAX:
             return None
         rows = [(name, *counts) for name, counts in sorted(self._found.items())]
-        token = b"" if done else pack((self._after, self._through))
+        token = (
+            b"" if done else _pack_token(self._after, self._through, self._state.incarnation.nonce)
+        )
         return pack_answer(self._state.revision, ((rows, token),))
 
     def _count(self, row: int, key: bytes, value: bytes | None) -> None:
@@ -66,12 +69,17 @@ class SpaceUsage:
         return group
 
 
-def _read_token(token: bytes) -> tuple[int, int]:
-    """Return (row after which the part begins, last row). Raises `Malformed`."""
+def _pack_token(after: int, through: int, nonce: bytes) -> bytes:
+    """Without a nonce the token has the form that nodes of feature level 2 read."""
+    return pack((after, through, nonce) if nonce else (after, through))
+
+
+def _read_token(token: bytes) -> tuple[int, int, Any]:
+    """Return (row after which the part begins, last row, nonce). Raises `Malformed`."""
     try:
-        after, through = unpack(token, max_array_len=2, max_map_len=0, max_ext_len=0)
+        after, through, *nonce = unpack(token, max_array_len=3, max_map_len=0, max_ext_len=0)
     except (ValueError, TypeError) as error:
         raise Malformed(Code.BAD_REQUEST, "`token` is not the token of a part") from error
     if type(after) is not int or type(through) is not int or not 0 <= after <= through <= INT_MAX:
         raise Malformed(Code.BAD_REQUEST, "`token` is not the token of a part")
-    return after, through
+    return after, through, nonce[0] if nonce else b""

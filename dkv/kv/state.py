@@ -17,14 +17,15 @@ from itertools import islice, takewhile
 from typing import Any, NamedTuple
 from zlib import crc32
 
-from dkv.entries import Entry, Kind, read_agreed, read_batch, read_level
+from dkv.entries import Entry, Kind, read_agreed, read_batch, read_level, read_nonce
 from dkv.errors import Code, Ending, Fault
 from dkv.kv.answer import OperationRefused, refusal
 from dkv.kv.get_cache import GetCache
+from dkv.kv.incarnation import Incarnation
 from dkv.kv.key_index import ABSENT, KeyIndex, is_live, pack_head, read_head, revision_of, row_of
 from dkv.kv.leases import LeasedKeys, LeaseRecord, Leases
 from dkv.kv.live_keys import LiveKeys
-from dkv.kv.records import Records
+from dkv.kv.records import NONCE, Records
 from dkv.kv.sessions import Sessions
 from dkv.kv.sorted_set import SortedSet
 from dkv.kv.state_hash import StateHashes
@@ -33,7 +34,7 @@ from dkv.kv.txn import Decision, KeyChanges
 from dkv.kv.version import Version, floor_of, last_row_of, version_hash
 from dkv.limits import INT_MAX, SUB_MAX, ClusterLimits
 from dkv.packing import new_packer
-from dkv.release import THIRD_LEVEL, TXN_LEVEL
+from dkv.release import FIRST_LEVEL, THIRD_LEVEL, TXN_LEVEL
 from dkv.wire.checking import Checker
 from dkv.wire.operations import Malformed, arguments_of
 from dkv.wire.txn import Txn, read_txn
@@ -91,15 +92,14 @@ class State:
     # Without slots, CPython is slower at objects with more than 30 attributes; every put would pay.
     __slots__ = (
         *("_author", "_base", "_beginnings", "_compared", "_handlers", "_has_amounts", "_live"),
-        *("_pack", "_wall", "applied", "changed", "check", "checker", "cluster", "compacted"),
+        *("_pack", "_wall", "applied", "changed", "check", "checker", "incarnation", "compacted"),
         *("deleting", "expanded_bytes", "floor", "get_cache", "hashes", "key_index", "keys"),
         *("leased", "leases", "limits", "records", "revision", "row_sum", "sessions"),
         *("state_hash", "store", "swept", "term", "tick", "work_us", "_begins_term"),
     )
 
-    def __init__(self, store: Store, limits: ClusterLimits, cluster: bytes = b"") -> None:
+    def __init__(self, store: Store, limits: ClusterLimits, founded: bytes = b"") -> None:
         self.store = store
-        self.cluster = cluster  # the cluster's id
         self.key_index: KeyIndex = {}
         self.keys = SortedSet(b"")  # the same keys, for range reads
         self._live: LiveKeys | None = None  # made at first use, because it slows down puts
@@ -123,6 +123,7 @@ class State:
         # has finished. After row `deleting` it has not begun.
         self.swept = self.deleting = meta.swept
         self.records = _read_records(store)
+        self.incarnation = Incarnation(founded, self.records.nonce())
         self.sessions = Sessions(limits, self.records, meta.sessions)
         self.leases = Leases(self.records)
         self.hashes = StateHashes(meta.applied, meta.state_hash)
@@ -162,7 +163,10 @@ class State:
             outcome = EntryResults(*batch[:3], answers, commands, self._has_amounts)
         elif entry.kind == Kind.TICK:
             self._expire(entry.tick)
-        elif entry.kind in (Kind.OPENED, Kind.MEMBERS):
+        elif entry.kind == Kind.OPENED:
+            self._set_level(read_level(entry.payload))
+            self._set_nonce(read_nonce(entry.payload))
+        elif entry.kind == Kind.MEMBERS:
             self._set_level(read_level(entry.payload))
         elif entry.kind == Kind.AGREED:
             self._compare(*read_agreed(entry.payload))
@@ -187,6 +191,24 @@ class State:
             self.revision = max(self.revision, self.compacted + 1)
             self._compact(self.compacted + 1)
         self.checker = Checker(self.limits, level)
+
+    def _set_nonce(self, nonce: bytes) -> None:
+        if nonce:
+            self.incarnation = self.records.changed[NONCE] = self.incarnation._replace(nonce=nonce)
+            self.sessions.given = self.incarnation.first_session
+
+    @property
+    def is_identified(self) -> bool:
+        """Whether `incarnation` is final. At the first level, OPENED may still be to come."""
+        return self.checker.level > FIRST_LEVEL
+
+    def check_nonce(self, nonce: object) -> None:
+        """Raise `Malformed` unless the nonce in a page token is this cluster's."""
+        if nonce == self.incarnation.nonce:
+            return
+        if not self.is_identified:
+            raise Malformed(Code.FUTURE_REVISION, f"this node is at revision {self.revision}")
+        raise Malformed(Code.COMPACTED, "`token` is of another cluster, or of an earlier one")
 
     def hash_to_compare(self) -> tuple[int, int] | None:
         """Return (index, state hash) if replicas compare their states at the entry just applied.

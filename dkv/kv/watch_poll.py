@@ -39,7 +39,7 @@ class WatchPoll:
             if fields["revision"]:
                 raise Malformed(Code.BAD_REQUEST, "`cursor` excludes `revision`")
             cluster, self.after = read_cursor(fields["cursor"])
-            if cluster != state.cluster:
+            if cluster != state.incarnation.cluster:
                 raise self.compacted(state)
         elif fields["revision"]:
             self.after = min(last_row_of(fields["revision"] - 1), INT_MAX)
@@ -101,7 +101,7 @@ class WatchPoll:
         return state.store.version(version.previous) if is_wanted else None
 
     def answer(self, state: State, events: list[Row]) -> bytes:
-        cursor = Cursor(state.cluster, self.after)
+        cursor = Cursor(state.incarnation.cluster, self.after)
         result = events, cursor.pack(), cursor.through, cursor.is_whole
         return pack_answer(state.revision, (result,))
 

@@ -15,6 +15,7 @@ from dkv.errors import Code
 from dkv.ids import UNKNOWN
 from dkv.limits import (
     MS,
+    NONCE_BYTES,
     UNAPPLIED_BYTES_MAX,
     UNCOMMITTED_BYTES_MAX,
     VERSION_LENGTH_MAX,
@@ -432,13 +433,14 @@ def send_chunk(raft: Raft, lead: Leader, _me: Peer, letter: ChunkRead) -> None:
 # -- the end of a turn ---------------------------------------------------------------------------
 def open_when_all_have_formed(raft: Raft, lead: Leader) -> None:
     """Append OPENED once every member has acknowledged FORMED. Clients are served from then on, at
-    the feature level that all members know."""
+    the feature level that all members know. The cluster's nonce is this node's boot id, which is
+    drawn at random at each start."""
     config = raft.config
     if config.opened_index or not lead.own_term_committed(raft):
         return
     level = leader_duties.common_level(raft, lead)
     if level and all(p.match >= config.formed_index for p in lead.progress.values()):
-        lead.append(raft, Kind.OPENED, pack_opened(level))
+        lead.append(raft, Kind.OPENED, pack_opened(level, raft.boot.to_bytes(NONCE_BYTES)))
 
 
 def missing(raft: Raft, lead: Leader) -> tuple[str, ...]:

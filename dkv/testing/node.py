@@ -1,5 +1,6 @@
 """A gateway and a state machine without Raft: every proposal is committed at once."""
 
+import os
 import time
 from collections import deque
 from typing import Any
@@ -15,7 +16,7 @@ from dkv.errors import Code
 from dkv.ids import ClusterSeed
 from dkv.kv.answer import refusal
 from dkv.kv.state import State
-from dkv.limits import INT_MAX, LEASE_TTL_MS_MAX, ClusterLimits
+from dkv.limits import INT_MAX, LEASE_TTL_MS_MAX, NONCE_BYTES, ClusterLimits
 from dkv.messages import (
     Apply,
     AskLeader,
@@ -59,7 +60,7 @@ class MemoryNode:
         self.tick = self._index = 0
         self.replies: deque[tuple[bytes, bytes]] = deque()
         self._letters: deque[tuple[Any, Any]] = deque()
-        self._append(Kind.OPENED, pack_opened(THIS.level))
+        self._append(Kind.OPENED, pack_opened(THIS.level, os.urandom(NONCE_BYTES)))
         self.run(LeaderChanged(1, _NAME, True, (), THIS.level))
 
     def idle_us(self) -> int:

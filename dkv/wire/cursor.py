@@ -1,7 +1,7 @@
 """The cursor of a watch: the cluster's id, and the row id of the last change that was passed.
 
-It means the same at every node. It names the cluster because a restored cluster has another
-history.
+It means the same at every node. It names the cluster because one that was restored or made anew has
+another history.
 """
 
 from typing import NamedTuple

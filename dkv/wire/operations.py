@@ -255,7 +255,7 @@ _OPERATIONS = (
         ),
         "{items array, marks array, after int, after_term int, settled int, compacted bool, "
         "replaced bool, role str, leader str, term int, wall int, first int, last int, saved int, "
-        "commit int, applied int}",
+        "commit int, applied int, cluster bin}",
         waits=True,
     ),
     OperationKind("member_list", "lead", Role.READER, (), _MEMBERS),

@@ -19,7 +19,8 @@ from cli.ctl.options import Choices, SharedOptions
 from cli.exit_codes import Ended, Exit
 from cli.output import Record, Table, json_text, note, shown
 from cli.typed import BYTES, WORD
-from dkv.client import AsyncClient, Denied, RequestError
+from dkv.client import AsyncClient, Denied, RequestError, Unavailable
+from dkv.errors import Code
 
 _TIMEOUT_S = 2.5
 _BACKOFF_S, _BACKOFF_S_MAX = 0.5, 5.0
@@ -158,7 +159,7 @@ async def _follow(
     while True:
         try:
             async with client_of(options, address, _TIMEOUT_S) as kv:
-                async for page in _pages(kv, printer, asked):
+                async for page in _pages(kv, name, printer, asked):
                     printer.take(name, page)
                     wait_s = _BACKOFF_S
         except Denied:
@@ -169,23 +170,45 @@ async def _follow(
             wait_s = min(2 * wait_s, _BACKOFF_S_MAX)
 
 
-async def _pages(kv: AsyncClient, printer: "Printer", asked: dict[str, Any]) -> Any:
+async def _pages(kv: AsyncClient, name: str, printer: "Printer", asked: dict[str, Any]) -> Any:
     """Pages of entries after the last printed one, so that a node does not repeat what another node
-    has already reported."""
+    has already reported. A page is left out if its position was one of an earlier cluster."""
     while True:
-        yield await kv.tail(**asked, after=printer.through, wait_ms=1_000)
+        cluster = printer.cluster
+        page = await kv.tail(**asked, after=printer.through, wait_ms=1_000)
+        printer.identify(name, page)
+        if cluster in (b"", printer.cluster):
+            yield page
 
 
 class Printer:
     """Prints new entries and events. `through`: the last entry that was printed or left out.
+    `cluster`: the id of the cluster whose entry that is; empty until a node has told it.
     `has_all`: also print entries that are no commands."""
 
     def __init__(self, form: str, *, has_all: bool) -> None:
-        self.through = 0
+        self.through, self.cluster = 0, b""
+        self._clusters: dict[str, bytes] = {}  # the id that each node has told last
         self._form, self._has_all = form, has_all
         self._table = Table(_COLUMNS)
         self._away: set[str] = set()
         self._led: tuple[int, str] = (0, "")
+
+    def identify(self, name: str, page: dict[str, Any]) -> None:
+        """Begin with the first entry if a node of the followed cluster is now in another one.
+        Raises `Unavailable` for a node that was in another one all along."""
+        told = page.get("cluster")
+        if not told:
+            return
+        before, self._clusters[name] = self._clusters.get(name), told
+        if self.cluster in (b"", told):
+            self.cluster = told
+        elif before == self.cluster:
+            self.cluster, self._led = told, (0, "")
+            self.through = max(page["first"] - 1, _FOUNDING)
+            self._event("reset", f"{name} is in a new cluster, whose log follows", node=name)
+        else:
+            raise Unavailable(Code.NOT_READY, "it belongs to another cluster")
 
     def take(self, name: str, page: dict[str, Any]) -> None:
         """Print what is new in a node's page."""

@@ -19,6 +19,7 @@ from dkv.raft.membership import address_book, configuration, leader_duties, send
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.mutants import profiles as to
 from tests.simulation.mutants.data_model import DATA_MODEL, EXPIRY_FORGOTTEN
+from tests.simulation.mutants.made_anew import MADE_ANEW
 
 _NOBODY_REMEMBERS = (
     Edit(leader.Leader, "follow_configuration", "raft.acknowledged.of(disk)", "0"),
@@ -816,6 +817,7 @@ CATALOGUE = (
         ),
     ),
     *DATA_MODEL,
+    *MADE_ANEW,
 )
 
 BY_NAME = {mutant.name: mutant for mutant in CATALOGUE}

@@ -10,6 +10,7 @@ from actors.recovery.restore import begin_log, fill, first_session
 from dkv.ids import ClusterSeed
 from dkv.kv.backup import BackupReader, BackupWriter, Contents, examine, origin_of
 from dkv.limits import SECOND
+from dkv.release import TXN_LEVEL, Release
 from tests.harness.stores import MemoryLogStore, MemoryStateStore, MemoryWatermarkStore
 from tests.harness.world import World
 
@@ -196,6 +197,7 @@ def test_a_member_of_the_original_cluster_disturbs_no_restored_cluster() -> None
 
 
 def test_sessions_of_the_original_cluster_are_lost_and_their_numbers_not_reused() -> None:
+    """An older member keeps the restored cluster from getting a nonce, so the salt must do it."""
     world = filled(8)
     session = world.open_session("n1")
     header = {"session": session, "first": 1, "lowest": 1}
@@ -204,6 +206,7 @@ def test_sessions_of_the_original_cluster_are_lost_and_their_numbers_not_reused(
     for name in world.names:
         contents = restore(world, name, data)
     assert contents.origin.sessions == 1
+    world.install("n3", Release(TXN_LEVEL, "0.3.0"))
     world.new_era()
     world.serve()
     again = world.call("n2", "put", header, key=b"once", value=b"v")

@@ -22,6 +22,13 @@ def alone(seed: int) -> World:
     return world
 
 
+def serve(world: World) -> str:
+    """Start the nodes, and return the leader once all of them take polls."""
+    leader = world.serve()
+    world.run_until(lambda: all(node.state.is_identified for node in world.nodes.values()))
+    return leader
+
+
 def prefix(start: bytes) -> dict[str, bytes]:
     return {"start": start, "end": end_of_prefix(start)}
 
@@ -60,7 +67,7 @@ def test_attack_13_thousands_of_watchers_of_one_key_delay_nobody() -> None:
 
 def test_attack_14_a_snapshot_under_a_waiting_watch_hides_no_change() -> None:
     world = World(3, retention=SHORT)
-    leader, lagging = world.serve(), follower_of(world)
+    leader, lagging = serve(world), follower_of(world)
     asked = poll(world, lagging, revision=1, **prefix(b"007"))
     world.run(SECOND)
     world.cut(lagging)
@@ -73,7 +80,7 @@ def test_attack_14_a_snapshot_under_a_waiting_watch_hides_no_change() -> None:
 
 def test_attack_15_a_node_that_lags_repeats_nothing() -> None:
     world = World(4)
-    leader, lagging = world.serve(), follower_of(world)
+    leader, lagging = serve(world), follower_of(world)
     world.cut(lagging)
     world.put(leader, b"told", b"")
     cursor = world.call(leader, "watch").result[1]
@@ -185,7 +192,7 @@ def test_a_client_that_reads_nothing_gets_no_more_events() -> None:
 
 def test_a_node_that_is_cut_off_or_stops_ends_its_watches() -> None:
     world = World(12)
-    leader, away = world.serve(), follower_of(world)
+    leader, away = serve(world), follower_of(world)
     cut_off, stopped = poll(world, away, revision=1), poll(world, leader, revision=1)
     world.cut(away)
     assert world.reply(cut_off, 4 * SECOND).code == "no_leader"

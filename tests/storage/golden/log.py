@@ -7,7 +7,16 @@ for each entry the state hash, and the answer to each request as [errors, revisi
 from collections.abc import Iterator
 from typing import Any
 
-from dkv.entries import Entry, Kind, genesis, pack_agreed, pack_batch, pack_request, read_genesis
+from dkv.entries import (
+    Entry,
+    Kind,
+    genesis,
+    pack_agreed,
+    pack_batch,
+    pack_opened,
+    pack_request,
+    read_genesis,
+)
 from dkv.ids import ClusterSeed
 from dkv.kv.answer import OperationError, read_answer
 from dkv.kv.state import EntryResults, State
@@ -275,5 +284,7 @@ def _end(log: _Log) -> None:
             for level in (THIRD_LEVEL, TXN_LEVEL)
         ],
     )
+    log.enter("the nonce of a new cluster", Kind.OPENED, pack_opened(THIS.level, b"a nonce."))
+    log.write("it chooses the ids of sessions", _request(("open_session",)))
     log.enter("replicas compare their states", Kind.AGREED, pack_agreed(*log.agreed))
     log.write("the last write", _request(_put(b"a", b"last")))

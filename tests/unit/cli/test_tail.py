@@ -8,6 +8,7 @@ from rich.console import Console
 
 from cli.ctl.commands import tail, top
 from cli.ctl.commands.tail import Printer
+from dkv.errors import Unavailable
 
 
 def item(index: int, *keys: bytes, applied_us: int | None = 1_500, late_ms: int = 0) -> Any:
@@ -40,6 +41,23 @@ def test_an_entry_that_two_nodes_report_is_printed_once(capsys: pytest.CaptureFi
         (3, "put", "c"),
     ]
     assert printer.through == 3
+
+
+def test_the_log_of_a_new_cluster_is_printed_from_its_beginning(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    printer = Printer("jsonl", has_all=False)
+    old, new = ({**page(after=9), "cluster": cluster} for cluster in (b"old", b"new"))
+    for name in ("n1", "n2"):
+        printer.identify(name, old)
+    printer.take("n1", old)
+    printer.identify("n1", new)
+    with pytest.raises(Unavailable, match="another cluster"):
+        printer.identify("n2", old)  # it was not stopped yet
+    printer.identify("n2", new)
+    printer.take("n2", page(item(4, b"k"), after=4, term=1))
+    told = [line.get("event") or line["key"] for line in printed(capsys)]
+    assert told == ["leader", "reset", "leader", "k"]
 
 
 def test_the_table_leaves_out_what_leases_write_every_second(

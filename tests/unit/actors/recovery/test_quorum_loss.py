@@ -16,7 +16,7 @@ from actors.storage.ports import DIRECTORY_FORMAT, HardState
 from cli.node.inspect import copy_of
 from cli.node.recover import recover, words_of
 from cli.node.restore import restore
-from dkv.entries import Entry, Kind, follow, genesis, pack_batch, pack_request
+from dkv.entries import Entry, Kind, follow, genesis, pack_batch, pack_opened, pack_request
 from dkv.errors import Ending, Fault, Misconfigured
 from dkv.ids import ClusterSeed
 from dkv.kv.backup import examine
@@ -40,6 +40,7 @@ class Log(NamedTuple):
     committed: int
     applied: int
     token: str = "token"
+    nonce: bytes = b""  # of an OPENED after the puts
 
     def entries(self) -> list[Entry]:
         found = [genesis(FOUNDING._replace(token=self.token), LIMITS)]
@@ -47,6 +48,9 @@ class Log(NamedTuple):
             op = ("put", b"k%d" % number, b"%d" % term) if term else ("delete", b"k2")
             payload = pack_batch("n1", 1, 1, (pack_request("", 0, 0, 0, (op,)),))
             row = (number, term or found[-1].term, Kind.COMMANDS, number, 1_000 + number, payload)
+            found.append(follow(found[-1].check, row))
+        if self.nonce:
+            row = (len(found) + 1, found[-1].term, Kind.OPENED, 9, 9, pack_opened(3, self.nonce))
             found.append(follow(found[-1].check, row))
         return found
 
@@ -196,6 +200,15 @@ def test_contradictory_options_are_refused(
 def test_directories_of_two_clusters_are_not_compared(tmp_path: Path) -> None:
     result = run(make(tmp_path / "a", SHORT), make(tmp_path / "b", SHORT._replace(token="another")))
     assert "to different clusters" in str(result.exception)
+
+
+def test_a_directory_of_the_cluster_before_a_wipe_is_not_compared(tmp_path: Path) -> None:
+    old, new, late = (
+        make(tmp_path / name, SHORT._replace(nonce=nonce))
+        for name, nonce in (("a", b"earlier."), ("b", b"present."), ("c", b""))
+    )
+    assert "to different clusters" in str(run(old, new).exception)
+    assert run(new, late).exit_code == 0  # its log ends before OPENED
 
 
 def test_a_directory_in_use_is_refused(tmp_path: Path) -> None:

@@ -53,6 +53,20 @@ def test_a_lock_among_many_leases_is_found_in_a_later_round_and_stays(
     assert {(len(each["rows"]), each["more_locks"]) for each in told} == {(LEASES_SHOWN, True)}
 
 
+def test_a_token_of_an_earlier_cluster_costs_one_round(cluster: MemoryCluster) -> None:
+    async def read(later: MemoryCluster) -> list[bool]:
+        async with cluster.async_client(timeout=30) as kv, later.async_client(timeout=30) as other:
+            poller = LeasePoller(kv)
+            await poller.read()
+            poller._kv = other
+            return ["rows" in await poller.read() for _ in range(2)]
+
+    with MemoryCluster() as later:
+        for each in (cluster, later):
+            contend(each, dict.fromkeys(range(1, 1_000), ""))
+        assert asyncio.run(read(later)) == [False, True]
+
+
 def test_many_locks_are_read_in_turns(cluster: MemoryCluster) -> None:
     contend(cluster, {lease: f"lock{lease}" for lease in range(1, 80)})
     assert [len(each["locks"]) for each in rounds(cluster, 3)] == [20, 40, LOCKS_SHOWN]

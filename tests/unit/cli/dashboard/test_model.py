@@ -233,7 +233,7 @@ class NodeLog:
 
     def __init__(self) -> None:
         self.entries: list[dict[str, Any]] = []
-        self.applied = 0
+        self.applied, self.cluster = 0, b"first"
         self.asked: list[dict[str, Any]] = []
 
     def write(self, term: int = 1) -> None:
@@ -258,7 +258,7 @@ class NodeLog:
         items = self.entries[after : after + fields["limit"]]
         term = self.entries[-1]["term"] if self.entries else 1
         facts = {"role": "leader", "term": term, "leader": "n1", "last": last, "saved": last}
-        facts |= {"commit": self.applied, "applied": self.applied}
+        facts |= {"commit": self.applied, "applied": self.applied, "cluster": self.cluster}
         return {**facts, "after": after + len(items), "items": items}
 
 
@@ -288,6 +288,21 @@ def test_an_entry_is_asked_for_again_until_it_is_applied(log: NodeLog) -> None:
     assert feed.next(2)["settled"] == [[3, 1, 1.5, [(30, "")]]]
     follow(log, model, tail, 1)
     assert log.asked[-1]["after"] == 3
+
+
+def test_the_log_of_a_new_cluster_replaces_the_longer_one_before_it(log: NodeLog) -> None:
+    model = model_of("n1")
+    model.heard(model.nodes["n1"], 1, role="leader", term=1, leader="n1")
+    tail, feed, new = LogPoller(model, model.nodes["n1"]), Feed(model, ALL, ""), NodeLog()
+    new.cluster = b"second"
+    for each, count in ((log, 9), (new, 3)):
+        for _ in range(count):
+            each.write()
+        each.apply(count)
+        follow(each, model, tail, 3)
+        news = feed.next(1)
+        assert [row[0] for row in news["rows"]] == [*range(2, count + 1)]
+    assert news["cut"] == 1
 
 
 def test_an_entry_that_was_replaced_before_it_was_applied_is_shown_anew(

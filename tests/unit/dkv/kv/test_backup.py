@@ -15,6 +15,7 @@ from dkv.kv.backup import (
     origin_of,
 )
 from dkv.kv.backup_parts import facts_of
+from dkv.kv.incarnation import Incarnation
 from dkv.kv.version import Row, Version
 from dkv.limits import ClusterLimits
 from tests.harness.replica import Replica
@@ -28,7 +29,7 @@ def replica() -> Replica:
     One value is not text, and two versions are in one revision.
     """
     made = Replica()
-    made.state.cluster = CLUSTER
+    made.state.incarnation = Incarnation(CLUSTER)
     made.tick = 70
     made.session()
     for key in (b"a", b"b", b"c", b"\xff"):

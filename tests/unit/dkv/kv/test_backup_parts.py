@@ -10,6 +10,7 @@ from actors.storage.state_db import SqliteStateStore
 from dkv.errors import Code
 from dkv.kv.backup import BackupReader, BackupWriter, examine, origin_of
 from dkv.kv.compaction import Compaction
+from dkv.kv.incarnation import Incarnation
 from dkv.kv.state import State
 from dkv.kv.store import Store
 from dkv.kv.version import row_id, version_bytes
@@ -30,7 +31,7 @@ class SqliteReplica(Replica):
 
 
 def fill(replica: Replica, first: int, last: int, size: int = 40) -> None:
-    replica.state.cluster = CLUSTER
+    replica.state.incarnation = Incarnation(CLUSTER)
     for number in range(first, last):
         replica.tick += 1
         replica.put(b"%d" % (number % 700), bytes(size))

@@ -1,0 +1,40 @@
+"""What tells a cluster from an earlier one with the same settings.
+
+Clients keep running while a cluster is wiped and started again, or restored twice from one file.
+The new cluster must not take their sessions, cursors and page tokens for its own. So its first
+leader puts a random nonce into OPENED, before any client is served. The cluster's id, its session
+ids and its page tokens all follow from that nonce.
+
+A cluster that opened below feature level 3 has no nonce and never gets one, so what its clients
+hold stays valid through an upgrade.
+"""
+
+from typing import NamedTuple
+
+from dkv.ids import CLUSTER_ID_BYTES
+
+_SESSION_BITS = 52  # with the sessions that follow, ids stay below 2^53: JSON numbers hold them
+
+
+class Incarnation(NamedTuple):
+    """`founded` is the id that follows from the settings (`ClusterSeed.cluster_id`), by which
+    members know each other. `nonce` is empty if the cluster has none, or is not open yet."""
+
+    founded: bytes
+    nonce: bytes = b""
+
+    def pack(self) -> bytes:
+        """Return it as a record of the state (`dkv.kv.records`)."""
+        return self.nonce
+
+    @property
+    def cluster(self) -> bytes:
+        """The id that clients see."""
+        return self.founded[: CLUSTER_ID_BYTES - len(self.nonce)] + self.nonce
+
+    @property
+    def first_session(self) -> int:
+        """The number after which session ids begin. It is far from 0, where those of a cluster
+        without a nonce begin."""
+        lowest = 1 << _SESSION_BITS - 1
+        return lowest + int.from_bytes(self.nonce) % lowest

@@ -1,0 +1,47 @@
+"""The mutants with which a cluster that is made anew accepts something of the one before it."""
+
+from actors.machine.machine import Machine
+from dkv.client import txn
+from dkv.kv.incarnation import Incarnation
+from dkv.kv.state import State
+from dkv.raft import leader
+from tests.simulation.mutants import Edit, Mutant
+from tests.simulation.scenarios.made_anew import check_made_anew
+
+
+def _mutant(name: str, sentence: str, edit: Edit) -> Mutant:
+    return Mutant(name, sentence, check_made_anew, (edit,))
+
+
+MADE_ANEW = (
+    _mutant(
+        "sessions_count_from_one",
+        "Session ids begin at 1 in every cluster, so an old and a new client share a session.",
+        Edit(State, "_set_nonce", "self.incarnation.first_session", "0"),
+    ),
+    _mutant(
+        "cluster_id_without_nonce",
+        "The cluster's id follows from its settings alone, so an old cursor is accepted.",
+        Edit(Incarnation, "cluster", "return ", "return self.founded or "),
+    ),
+    _mutant(
+        "page_token_of_any_cluster",
+        "The nonce in a page token is not compared, so a list has pages of two clusters.",
+        Edit(State, "check_nonce", "nonce == self.incarnation.nonce", "True"),
+    ),
+    _mutant(
+        "cursor_before_the_nonce",
+        "A node judges cursors before it has applied OPENED, by the id of its settings.",
+        Edit(Machine, "_handle_letter", " and self._state.is_identified", ""),
+    ),
+    _mutant(
+        "nonce_not_random",
+        "The nonce is the leader's term, which repeats in a new cluster.",
+        Edit(leader, "open_when_all_have_formed", "raft.boot", "raft.term"),
+    ),
+    _mutant(
+        "lease_ids_repeat",
+        "Clients begin with the same lease id, so an old fence holds for a new holder's lock.",
+        Edit(txn, "draw_lease", "return ", "return LEASE_ID_MAX or "),
+    ),
+)

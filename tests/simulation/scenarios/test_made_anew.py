@@ -1,0 +1,60 @@
+"""Clients keep running while their cluster is wiped and started again with the same settings."""
+
+import pytest
+
+from dkv.limits import SECOND, LogRetention
+from dkv.release import THIS
+from tests.harness.client_process import ClientProcess
+from tests.simulation.scenarios.made_anew import (
+    OLDER,
+    check_accepted,
+    check_made_anew,
+    fill,
+    restart_all,
+    what_clients_keep,
+    world_of,
+)
+from tests.simulation.scenarios.seeds import seeds
+
+
+@pytest.mark.parametrize("seed", seeds(4))
+def test_a_new_cluster_accepts_nothing_of_the_one_before_it(seed: int) -> None:
+    check_made_anew(seed)
+
+
+def test_founders_of_two_releases_agree_and_never_get_a_nonce() -> None:
+    world = world_of(1, THIS, THIS, OLDER)
+    world.serve()
+    assert world.open_session("n1") == 1  # as the older release counts
+    restart_all(world, THIS)
+    assert world.open_session("n3") == 2
+    assert {node.state.incarnation.nonce for node in world.nodes.values()} == {b""}
+
+
+def test_a_snapshot_brings_the_nonce_to_a_new_member() -> None:
+    world = world_of(1, THIS)
+    node = world.nodes["n1"]
+    node.plan = node.plan._replace(retention=LogRetention(tail=4, entries=8, step=4))
+    world.serve()
+    fill(world)
+    kept = what_clients_keep(world)
+    world.run(3 * SECOND)
+    world.join("n2", "n1")
+    world.run_until(lambda: world.nodes["n2"].state.meta().installed and world.is_serving())
+    world.run(SECOND)
+    check_accepted(world, "n2", kept)
+    assert len({world.call(name, "members").result["cluster"] for name in world.names}) == 1
+
+
+def test_a_mirror_outlives_a_cluster_that_ends_between_its_cursor_and_its_keys() -> None:
+    world = world_of(1, THIS)
+    world.serve()
+    assert world.put("n1", b"old", b"v").ok
+    with ClientProcess(world, "app") as app:
+        core = app.engine.core
+        first = app.start(app.kv.watch(prefix="", initial=True).next())
+        world.run_until(lambda: any(group.calls[0].name == "list" for group in core._groups))
+        world.wipe("n1")
+        world.new_era()
+        world.serve()
+        assert app.run(first).kind == "progress"  # the new cluster has no keys
