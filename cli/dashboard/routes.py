@@ -1,7 +1,8 @@
 """The dashboard's URLs: the page's files, its stream, and requests for single keys and entries.
 
-Owns: what each URL answers, how many pages may be open, and how long a page may be stuck. `Auth`
-has checked every request before.
+Owns: what each URL answers, which URLs need the secret, the security headers, how many pages may be
+open, and how long a page may be stuck. Every URL that a browser is told is relative, so that the
+dashboard works below a path of a proxy.
 """
 
 import asyncio
@@ -13,12 +14,15 @@ from contextlib import suppress
 from http import HTTPStatus
 from pathlib import Path
 from typing import Any
+from urllib.parse import parse_qsl, quote
 
 from aiohttp import web
+from aiohttp.http import HttpProcessingError
 
 from cli.ctl.records import lease_text
-from cli.dashboard.auth import Auth, refusal
+from cli.dashboard.auth import Auth, NotServed
 from cli.dashboard.feed import Feed
+from cli.dashboard.listener import Handler, admit
 from cli.dashboard.model import ClusterModel
 from cli.dashboard.recent_log import EntryFilter
 from dkv.client import AsyncClient
@@ -36,6 +40,7 @@ from dkv.limits import INT_MAX
 PAGES_MAX = 32
 VALUE_BYTES_SHOWN = 16 * 1024
 _BODY_BYTES_MAX = 8 * 1024 * 1024  # a value of 1 MiB, each byte written as \uNNNN, and its key
+_FORM_BYTES_MAX = 4 * 1024
 _OLDER_MAX = 1_000
 _VERSIONS = 20  # of a key, per request
 _DIGITS_MAX = 19
@@ -48,6 +53,20 @@ _KINDS = {
     ".js": "text/javascript",
     ".svg": "image/svg+xml",
 }
+_POLICY = (
+    "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
+    "connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'"
+)
+_HEADERS = {
+    "Content-Security-Policy": _POLICY,
+    "X-Content-Type-Options": "nosniff",
+    "Referrer-Policy": "no-referrer",
+    "Cross-Origin-Opener-Policy": "same-origin",
+    "Cross-Origin-Resource-Policy": "same-origin",
+    "Cache-Control": "no-store",
+}
+# The second header keeps nginx from collecting the stream's messages.
+_STREAM_HEADERS = _HEADERS | {"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"}
 _STATUS_OF: tuple[tuple[type[DkvError], HTTPStatus], ...] = (
     (ConditionFailed, HTTPStatus.CONFLICT),
     (Denied, HTTPStatus.FORBIDDEN),
@@ -56,12 +75,7 @@ _STATUS_OF: tuple[tuple[type[DkvError], HTTPStatus], ...] = (
     (Uncertain, HTTPStatus.GATEWAY_TIMEOUT),
 )
 
-_Facts = Callable[[web.Request], Awaitable[dict[str, Any]]]
-_Answer = Callable[[web.Request], Awaitable[web.StreamResponse]]
-
-
-class BadQuery(Exception):
-    """A request has a wrong parameter. The message is a sentence for the user."""
+_Facts = Callable[[web.BaseRequest], Awaitable[dict[str, Any]]]
 
 
 class Routes:
@@ -70,65 +84,89 @@ class Routes:
     def __init__(self, model: ClusterModel, cluster: AsyncClient, auth: Auth, writes: bool) -> None:
         self._model, self._cluster, self._auth, self._writes = model, cluster, auth, writes
         self._closing = False
+        # These tell nothing about the cluster, and need no secret.
+        self._open: dict[tuple[str, str], Handler] = {
+            ("GET", "/healthz"): self._health,
+            ("GET", "/"): self._index,
+            ("GET", "/enter"): self._form,
+            ("POST", "/enter"): self._enter,
+        }
+        for path in _FILES.iterdir():
+            if path.suffix in _KINDS.keys() - {".html"}:
+                self._open["GET", f"/page/{path.name}"] = self._file
+        self._guarded: dict[tuple[str, str], Handler] = {
+            ("GET", "/api/stream"): self._stream,
+            ("GET", "/api/log"): _asked(self._log),
+            ("GET", "/api/entry"): _asked(self._entry),
+            ("GET", "/api/key"): _asked(self._key),
+            ("GET", "/api/history"): _asked(self._history),
+        }
+        if writes:
+            self._guarded["POST", "/api/put"] = _asked(self._put)
+            self._guarded["POST", "/api/delete"] = _asked(self._delete)
 
-    def app(self) -> web.Application:
-        app = web.Application(middlewares=[self._auth.check], client_max_size=_BODY_BYTES_MAX)
-        routes = [
-            web.get("/healthz", self._health),
-            web.get("/", self._index),
-            web.get("/enter", self._ask_secret),
-            web.post("/enter", self._enter),
-            web.get("/page/{name}", self._file),
-            web.get("/api/stream", self._stream),
-            web.get("/api/log", _asked(self._log)),
-            web.get("/api/entry", _asked(self._entry)),
-            web.get("/api/key", _asked(self._key)),
-            web.get("/api/history", _asked(self._history)),
-        ]
-        if self._writes:
-            routes.append(web.post("/api/put", _asked(self._put)))
-            routes.append(web.post("/api/delete", _asked(self._delete)))
-        app.add_routes(routes)
-        return app
+    async def answer(self, request: web.BaseRequest) -> web.StreamResponse:
+        """Answer any request, and end its connection: a proxy might use that for a stranger."""
+        try:
+            response = await self._handler_of(request)(request)
+        except NotServed as error:
+            response = web.json_response({"words": str(error)}, status=error.status)
+        if not response.prepared:  # a stream has sent its headers
+            response.headers.update(_HEADERS)
+            if self._auth.in_cookie(request):  # version 0.3 left it in the browser
+                response.del_cookie(self._auth.cookie)
+        response.force_close()
+        return response
+
+    def _handler_of(self, request: web.BaseRequest) -> Handler:
+        self._auth.check_host(request)
+        method = "GET" if request.method == "HEAD" else request.method
+        if handler := self._open.get((method, request.path)):
+            return handler
+        self._auth.check_secret(request)
+        admit(request)
+        if handler := self._guarded.get((request.method, request.path)):
+            return handler
+        raise NotServed("there is no such page", HTTPStatus.NOT_FOUND)
 
     def close(self) -> None:
         """Make open streams end, within `_LOOK_S`."""
         self._closing = True
 
     # -- files -----------------------------------------------------------------------------------
-    async def _health(self, _request: web.Request) -> web.StreamResponse:
+    async def _health(self, _request: web.BaseRequest) -> web.StreamResponse:
         return web.Response(text="ok\n")
 
-    async def _index(self, _request: web.Request) -> web.StreamResponse:
-        return _sent("index.html")
+    async def _index(self, request: web.BaseRequest) -> web.StreamResponse:
+        """The page. The link hands it the secret in the fragment, which a browser never sends."""
+        if "secret" not in request.query:
+            return _sent("index.html")
+        shown = request.query["secret"]
+        return _go_to(f"./#secret={quote(shown)}" if self._auth.is_secret(shown) else "enter#wrong")
 
-    async def _ask_secret(self, _request: web.Request) -> web.StreamResponse:
+    async def _form(self, _request: web.BaseRequest) -> web.StreamResponse:
         return _sent("enter.html")
 
-    async def _enter(self, request: web.Request) -> web.StreamResponse:
-        form = await request.post()
-        return self._auth.enter(str(form.get("secret", "")))
+    async def _enter(self, request: web.BaseRequest) -> web.StreamResponse:
+        """Judge what the form has stored. This grants nothing, so any origin may ask."""
+        form = dict(parse_qsl((await _read(request, _FORM_BYTES_MAX)).decode(errors="replace")))
+        return _go_to("./" if self._auth.is_secret(form.get("secret", "")) else "enter#wrong")
 
-    async def _file(self, request: web.Request) -> web.StreamResponse:
-        return _sent(request.match_info["name"])
+    async def _file(self, request: web.BaseRequest) -> web.StreamResponse:
+        return _sent(request.path.removeprefix("/page/"))
 
     # -- the stream ------------------------------------------------------------------------------
-    async def _stream(self, request: web.Request) -> web.StreamResponse:
+    async def _stream(self, request: web.BaseRequest) -> web.StreamResponse:
         """Send what changes as server-sent events. While a page has not read the last message, no
         new one is made for it."""
-        try:
-            feed = Feed(self._model, _filter(request), self._auth.token if self._writes else "")
-        except BadQuery as error:
-            return refusal(HTTPStatus.BAD_REQUEST, str(error))
+        feed = Feed(self._model, _filter(request), self._auth.token if self._writes else "")
         if self._model.pages >= PAGES_MAX:
             words = f"{PAGES_MAX} pages are open, which is the limit: close one"
-            return refusal(HTTPStatus.SERVICE_UNAVAILABLE, words)
-        kind = {"Content-Type": "text/event-stream"}
-        response = web.StreamResponse(headers={**self._auth.headers, **kind})
+            raise NotServed(words, HTTPStatus.SERVICE_UNAVAILABLE)
+        response = web.StreamResponse(headers=_STREAM_HEADERS)
         self._model.pages += 1
         try:
             await response.prepare(request)
-            await response.write(b"retry: 1000\n\n")
             while not self._closing:
                 news = feed.next(_now_ms())
                 if news:
@@ -143,7 +181,7 @@ class Routes:
         return response
 
     # -- on demand -------------------------------------------------------------------------------
-    async def _log(self, request: web.Request) -> dict[str, Any]:
+    async def _log(self, request: web.BaseRequest) -> dict[str, Any]:
         """The rows before a given one, the oldest first."""
         index, position = _number(request, "before"), _number(request, "position")
         limit = min(_number(request, "limit"), _OLDER_MAX)
@@ -151,13 +189,13 @@ class Routes:
         end = "The dashboard has kept no older entries; dkvctl tail --from shows them."
         return {"rows": rows, "end": "" if rows else end}
 
-    async def _entry(self, request: web.Request) -> dict[str, Any]:
+    async def _entry(self, request: web.BaseRequest) -> dict[str, Any]:
         """When each node received, saved, committed and applied an entry."""
         entry = self._model.recent_log.find(_number(request, "index"), _number(request, "term"))
         sights = entry.sights if entry is not None else {}
         return {"nodes": [(name, *sight) for name, sight in sorted(sights.items())]}
 
-    async def _key(self, request: web.Request) -> dict[str, Any]:
+    async def _key(self, request: web.BaseRequest) -> dict[str, Any]:
         revision = _number(request, "revision") if "revision" in request.query else None
         item = await self._cluster.get(_bytes(request.query.get("key")), revision=revision)
         if item is None:
@@ -172,7 +210,7 @@ class Routes:
             **{f: getattr(item, f) for f in ("created", "version", "author", "wall")},
         }
 
-    async def _history(self, request: web.Request) -> dict[str, Any]:
+    async def _history(self, request: web.BaseRequest) -> dict[str, Any]:
         """Some versions of a key, the newest first, without their values."""
         key, token = _bytes(request.query.get("key")), _bytes(request.query.get("token", ""))
         rows, token, *_more = await self._cluster.ask("history", key, _VERSIONS, token)
@@ -182,15 +220,14 @@ class Routes:
         }
 
     # -- writes ----------------------------------------------------------------------------------
-    async def _put(self, request: web.Request) -> dict[str, Any]:
+    async def _put(self, request: web.BaseRequest) -> dict[str, Any]:
+        """Change a value. The key keeps its lease: it may be that of a lock or a service."""
         body = await _body(request)
-        value = body.get("value")
-        if type(value) is not str:
-            raise BadQuery("`value` must be a string")
-        done = await self._cluster.put(_bytes(body.get("key")), value, expected=_expected(body))
+        key, value, expected = _bytes(body.get("key")), _value(body), _expected(body)
+        done = await self._cluster.put(key, value, expected=expected, keep_lease=expected != 0)
         return {"revision": done.key_revision}
 
-    async def _delete(self, request: web.Request) -> dict[str, Any]:
+    async def _delete(self, request: web.BaseRequest) -> dict[str, Any]:
         body = await _body(request)
         done = await self._cluster.delete(_bytes(body.get("key")), expected=_expected(body))
         return {"deleted": done.count}
@@ -202,19 +239,17 @@ def _version(event: Event) -> dict[str, Any]:
     return facts | {"size": size, "lease": lease_text(event.lease)}
 
 
-def _asked(answer: _Facts) -> _Answer:
+def _asked(answer: _Facts) -> Handler:
     """An answer in JSON; what goes wrong is a sentence with a status."""
 
-    async def handler(request: web.Request) -> web.StreamResponse:
+    async def handler(request: web.BaseRequest) -> web.StreamResponse:
         try:
             return web.json_response(await answer(request))
-        except BadQuery as error:
-            return refusal(HTTPStatus.BAD_REQUEST, str(error))
         except ConditionFailed:
             words = "it has changed meanwhile, and nothing was done: look at it again"
-            return refusal(HTTPStatus.CONFLICT, words)
+            raise NotServed(words, HTTPStatus.CONFLICT) from None
         except DkvError as error:
-            return refusal(_status_of(error), str(error))
+            raise NotServed(str(error), _status_of(error)) from None
 
     return handler
 
@@ -226,9 +261,11 @@ def _status_of(error: DkvError) -> HTTPStatus:
 
 def _sent(name: str) -> web.Response:
     path = _FILES / name
-    if "/" in name or path.suffix not in _KINDS or not path.is_file():
-        return web.Response(status=HTTPStatus.NOT_FOUND, text="there is no such page\n")
     return web.Response(body=path.read_bytes(), content_type=_KINDS[path.suffix], charset="utf-8")
+
+
+def _go_to(url: str) -> web.Response:
+    return web.Response(status=HTTPStatus.SEE_OTHER, headers={"Location": url})
 
 
 def _now_ms() -> int:
@@ -236,34 +273,51 @@ def _now_ms() -> int:
 
 
 # -- what was asked ------------------------------------------------------------------------------
-def _filter(request: web.Request) -> EntryFilter:
+def _filter(request: web.BaseRequest) -> EntryFilter:
     return EntryFilter(_bytes(request.query.get("prefix", "")), request.query.get("author", ""))
 
 
-def _number(request: web.Request, name: str) -> int:
+def _number(request: web.BaseRequest, name: str) -> int:
     text = request.query.get(name, "")
     if text.isascii() and text.isdecimal() and len(text) <= _DIGITS_MAX and int(text) <= INT_MAX:
         return int(text)
-    raise BadQuery(f"`{name}` must be a number")
+    raise NotServed(f"`{name}` must be a number")
 
 
 def _bytes(text: Any) -> bytes:
     with suppress(ValueError):
         if isinstance(text, str):
             return b64decode(text, validate=True)
-    raise BadQuery("keys must be in base64")
+    raise NotServed("keys must be in base64")
+
+
+def _value(body: dict[str, Any]) -> bytes:
+    with suppress(UnicodeError):  # JSON can hold half of a surrogate pair
+        if isinstance(value := body.get("value"), str):
+            return value.encode()
+    raise NotServed("`value` must be a string")
 
 
 def _expected(body: dict[str, Any]) -> int:
     expected = body.get("expected")
     if type(expected) is not int or not 0 <= expected <= INT_MAX:
-        raise BadQuery("`expected` must be the revision that the page showed (0: no such key)")
+        raise NotServed("`expected` must be the revision that the page showed (0: no such key)")
     return expected
 
 
-async def _body(request: web.Request) -> dict[str, Any]:
-    with suppress(ValueError):
-        body = await request.json()
+async def _body(request: web.BaseRequest) -> dict[str, Any]:
+    with suppress(ValueError, RecursionError):
+        body = json.loads(await _read(request, _BODY_BYTES_MAX))
         if isinstance(body, dict):
             return body
-    raise BadQuery("the body must be a JSON object")
+    raise NotServed("the body must be a JSON object")
+
+
+async def _read(request: web.BaseRequest, bytes_max: int) -> bytes:
+    try:
+        return await request.clone(client_max_size=bytes_max).read()
+    except web.HTTPRequestEntityTooLarge:
+        words = f"the body may have {bytes_max:,} bytes"
+        raise NotServed(words, HTTPStatus.REQUEST_ENTITY_TOO_LARGE) from None
+    except (ConnectionError, HttpProcessingError, web.RequestPayloadError):
+        raise NotServed("the body is incomplete or malformed: send it again") from None

@@ -11,9 +11,9 @@ from typing import Any, NamedTuple
 from urllib.parse import quote
 
 import click
-from aiohttp import web
 
 from cli.dashboard.auth import Auth
+from cli.dashboard.listener import Listener
 from cli.dashboard.model import ClusterModel
 from cli.dashboard.poller import ClusterPoller
 from cli.dashboard.routes import Routes
@@ -22,8 +22,6 @@ from cli.output import note
 from dkv.client import AsyncClient
 from dkv.ids import Address
 from dkv.resolver import look_up_now
-
-_GRACE_S = 1.0  # for answers that are under way at the end
 
 
 class Orders(NamedTuple):
@@ -45,24 +43,23 @@ async def serve(options: dict[str, Any], orders: Orders) -> None:
     async with AsyncClient(**options) as cluster:
         model = ClusterModel()
         routes = Routes(model, cluster, auth, orders.writes)
-        runner = web.AppRunner(routes.app(), access_log=None, shutdown_timeout=_GRACE_S)
-        await runner.setup()
+        listener = Listener(routes.answer)
+        await _listen(listener, orders.listen)
         try:
-            await _listen(runner, orders.listen)
             _greet(orders, auth)
             await _watch(ClusterPoller(model, options), cluster, ended)
         finally:
             routes.close()
-            await runner.cleanup()
+            await listener.close()
 
 
-async def _listen(runner: web.AppRunner, address: Address) -> None:
+async def _listen(listener: Listener, address: Address) -> None:
     """Listen for browsers. Without a host, on every interface, by IPv4 and IPv6."""
     host = None if address.host in ("", "::") else address.host
     if host and not address.is_number:
         look_up_now(address)  # here, because a silent name server would block the event loop
     try:
-        await web.TCPSite(runner, host, address.port).start()
+        await listener.open(host, address.port)
     except OSError as error:
         words = f"--listen {address}: {error.strerror or error}"
         raise Ended(f"{words}: choose another, as in --listen 127.0.0.1:8081", Exit.USAGE) from None

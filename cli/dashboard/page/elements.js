@@ -1,13 +1,4 @@
-// What the tables and the dialog share: a request to the dashboard, and small elements.
-
-export async function ask (url, options) {
-  const answer = await fetch(url, options).catch(() => {
-    throw new Error('The dashboard does not answer.')
-  })
-  const body = await answer.json()
-  if (!answer.ok) throw new Error(body.words)
-  return body
-}
+// The small elements that the tables and the dialog share.
 
 export function line (kind, cells, headed = false) {
   const row = document.createElement('tr')

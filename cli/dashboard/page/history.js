@@ -1,6 +1,7 @@
 // The history of a key, in its dialog. A value is fetched only when the user asks for it.
 
-import { ask, heading, line, link, sentence, valueBox } from './elements.js'
+import { heading, line, link, sentence, valueBox } from './elements.js'
+import { ask } from './requests.js'
 import { base64, bytes, bytesOf, count, dayAndTime, readable } from './words.js'
 
 // Returns an element that fills itself. So a late answer cannot reach the dialog of another key.
@@ -11,7 +12,7 @@ export function historyOf (key) {
   async function load (token) {
     foot.replaceChildren(sentence('Asking…'))
     try {
-      const page = await ask(`/api/history?${new URLSearchParams({ key: base64(key), token })}`)
+      const page = await ask(`api/history?${new URLSearchParams({ key: base64(key), token })}`)
       const rows = page.versions.map(version => versionRow(key, version))
       if (!token && rows.length) table.append(line('th', ['Revision', 'When', 'Author', 'What']))
       table.append(...rows)
@@ -45,7 +46,7 @@ function versionRow (key, { revision, wall, author, size, lease }) {
 function valueRow (key, revision) {
   const row = line('td', ['Asking…'])
   const cell = Object.assign(row.firstChild, { colSpan: 4 })
-  ask(`/api/key?${new URLSearchParams({ key: base64(key), revision })}`)
+  ask(`api/key?${new URLSearchParams({ key: base64(key), revision })}`)
     .then(found => {
       const value = bytesOf({ base64: found.value })
       const cut = value.length < found.size

@@ -2,8 +2,9 @@
 // which is fetched only when the user asks for it. If the dashboard allows writes, the key can be
 // changed here, but only if it still has the revision that is shown.
 
-import { ask, button, heading, line, list, sentence, valueBox } from './elements.js'
+import { button, heading, line, list, sentence, valueBox } from './elements.js'
 import { historyOf } from './history.js'
+import { ask } from './requests.js'
 import { store } from './store.js'
 import { base64, bytes, bytesOf, count, dayAndTime, ms, readable, shown, timeOfDay, typed } from './words.js'
 
@@ -51,9 +52,9 @@ function showEntry (row) {
 // Asks again while the dialog is open, because a slow node reports the entry later.
 async function showNodes (row, mine) {
   if (mine !== opened || !dialog.open) return
-  const answer = await fetch(`/api/entry?index=${row.index}&term=${row.term}`).catch(() => null)
-  if (!answer?.ok) return
-  const { nodes } = await answer.json()
+  const answer = await ask(`api/entry?index=${row.index}&term=${row.term}`).catch(() => null)
+  if (!answer) return
+  const { nodes } = answer
   setTimeout(showNodes, 1000, row, mine)
   if (mine !== opened || !nodes.length) return
   const table = document.createElement('table')
@@ -74,7 +75,7 @@ async function showValue () {
   say('inspect-now', 'Asking…')
   $('inspect-history').replaceChildren(historyOf(key))
   try {
-    const found = await ask(`/api/key?${new URLSearchParams({ key: base64(key) })}`)
+    const found = await ask(`api/key?${new URLSearchParams({ key: base64(key) })}`)
     if (mine === asked) fillValue(key, found)
   } catch (error) {
     if (mine === asked) say('inspect-now', error.message, 'wrong')
@@ -149,7 +150,7 @@ async function write (what, body, words) {
   words.textContent = 'Asking…'
   words.className = ''
   try {
-    const done = await ask(`/api/${what}`, {
+    const done = await ask(`api/${what}`, {
       method: 'POST',
       headers: { 'Content-Type': 'application/json', 'X-Dkv-Token': store.token },
       body: JSON.stringify(body)

@@ -1,6 +1,7 @@
 // The list of commands, the newest on top, with pause, scrolling back and a row for the keyboard. Only
 // the visible rows have elements, which are reused, so the page never grows.
 
+import { ask } from './requests.js'
 import { newerThan, ROWS_MAX, rowOf, skippedLately, store } from './store.js'
 import { bytes, count, ms, plural, shown } from './words.js'
 
@@ -65,9 +66,7 @@ export class LogView {
       ...this.filter(), before: first.index, position: first.position, limit: OLDER
     })
     try {
-      const answer = await fetch(`/api/log?${query}`)
-      if (!answer.ok) throw new Error(await answer.text())
-      const { rows, end } = await answer.json()
+      const { rows, end } = await ask(`api/log?${query}`)
       if (this.frozen === view) view.unshift(...rows.map(rowOf))
       this.end = rows.length ? '' : end
     } catch (error) {

@@ -5,6 +5,7 @@ import { drawLeases } from './leases.js'
 import { LogView } from './log.js'
 import { drawNodes } from './nodes.js'
 import { makePlots } from './plots.js'
+import { messages, secret } from './requests.js'
 import { store, take } from './store.js'
 import { drawTerms } from './terms.js'
 import { base64, plural, typed } from './words.js'
@@ -101,34 +102,34 @@ function drawSoon () {
 
 // -- the stream ----------------------------------------------------------------------------------
 let stream = null
+let wasLetIn = false
 
-function connect () {
-  stream?.close()
-  const mine = stream = new EventSource(`/api/stream?${new URLSearchParams(filter())}`)
-  mine.onmessage = event => {
-    lose('')
-    const update = JSON.parse(event.data)
-    take(update)
-    dirty.nodes ||= 'nodes' in update
-    dirty.terms ||= 'terms' in update
-    dirty.leases ||= 'leases' in update
-    dirty.samples ||= 'samples' in update
-    drawSoon()
+async function connect () {
+  stream?.abort()
+  const mine = stream = new AbortController()
+  let words = 'This page has lost its connection to the dashboard, and tries to connect again.'
+  try {
+    for await (const update of messages(`api/stream?${new URLSearchParams(filter())}`, mine.signal)) {
+      if (stream !== mine) break
+      show(update)
+    }
+  } catch (error) {
+    if (error.status === 401 && !wasLetIn) return location.replace('enter')
+    if (error.status === 401) words = 'The dashboard was restarted: open the new link that it has printed.'
+    else if (error.status) words += ` ${error.message}`
+    mine.abort()
   }
-  mine.onerror = () => {
-    lose('This page has lost its connection to the dashboard, and tries to connect again.')
-    if (mine.readyState === EventSource.CLOSED) reopen(mine)
-  }
+  if (stream !== mine) return
+  lose(words)
+  setTimeout(() => stream === mine && connect(), RETRY_MS)
 }
 
-// The browser gives up if the answer is not a stream. The reason may be that the cookie is no longer
-// valid, because the dashboard was restarted.
-async function reopen (mine) {
-  const answer = await fetch('/api/stream', { method: 'HEAD' }).catch(() => null)
-  if (answer?.status === 401) {
-    lose('The dashboard was restarted: open the new link that it has printed.')
-  }
-  setTimeout(() => stream === mine && connect(), RETRY_MS)
+function show (update) {
+  wasLetIn = true
+  lose('')
+  take(update)
+  for (const part of Object.keys(dirty)) dirty[part] ||= part in update
+  drawSoon()
 }
 
 function lose (words) {
@@ -147,4 +148,5 @@ $('filter').addEventListener('input', () => {
   }, TYPING_MS)
 })
 $('filter').addEventListener('submit', event => event.preventDefault())
-connect()
+if (secret()) connect()
+else location.replace('enter')

@@ -80,7 +80,7 @@ def open_stuck_page(dashboard: Dashboard) -> socket.socket:
     """Open a page that requests the stream but never reads it."""
     secret = parse_qs(urlsplit(dashboard.link).query)["secret"][0]
     stuck = socket.create_connection(("127.0.0.1", dashboard.port))
-    head = f"GET /api/stream HTTP/1.1\r\nHost: localhost\r\nCookie: dkv-{dashboard.port}={secret}"
+    head = f"GET /api/stream HTTP/1.1\r\nHost: localhost\r\nX-Dkv-Secret: {secret}"
     stuck.sendall(f"{head}\r\n\r\n".encode())
     return stuck
 

@@ -5,7 +5,7 @@ The tests run in order on one cluster. The last one checks the load.
 
 import re
 import time
-from urllib.request import HTTPCookieProcessor, build_opener
+from urllib.request import Request, urlopen
 
 from dkv.errors import Ending
 from tests.system.compose.conftest import Step
@@ -198,9 +198,12 @@ def test_the_dashboard_is_served(project: Project) -> None:
     """Only with the link, which the dashboard's log shows."""
     [link] = re.findall(r"http://\S+", project.compose("logs", "--no-color", "dashboard"))
     link = re.sub(r"//[^/]+/", f"//127.0.0.1:{DASHBOARD_PORT}/", link)
-    with build_opener(HTTPCookieProcessor()).open(link) as answer:
-        assert answer.url == f"http://127.0.0.1:{DASHBOARD_PORT}/"
+    page, _, secret = link.partition("?secret=")
+    with urlopen(link) as answer:
+        assert answer.url == f"{page}#secret={secret}"
         assert b"<html" in answer.read()
+    with urlopen(Request(f"{page}api/key?key=aw==", headers={"X-Dkv-Secret": secret})) as answer:
+        assert b'"found"' in answer.read()
 
 
 def test_a_rolling_upgrade_brings_an_operation_once_every_node_knows_it(

@@ -27,6 +27,9 @@ _FLAGS = (
     "--disable-background-networking",
     "--disable-dev-shm-usage",
     "--no-first-run",
+    "--no-proxy-server",
+    "--ignore-certificate-errors",  # the tests' proxy signs its own
+    "--host-resolver-rules=MAP *.example 127.0.0.1",
     "--remote-debugging-port=0",
 )
 _KEYS = {"Tab": 9, "Enter": 13, "Escape": 27, "ArrowDown": 40, "ArrowUp": 38, " ": 32}
@@ -115,7 +118,7 @@ class Browser:
         return result
 
     def open(self, url: str, width: int = 1440, height: int = 900, *, dark: bool = False) -> "Page":
-        """Open a page in a new context, without the cookies of other pages."""
+        """Open a page in a new context, without the storage of other pages."""
         return self.wait_for(self._open(url, width, height, dark))
 
     def close(self, page: "Page") -> None:
@@ -176,10 +179,19 @@ class Page:
         return told["result"].get("value")
 
     def wait(self, script: str, patience_s: float = PATIENCE_S) -> Any:
-        """Wait until the expression is true.
+        """Wait until the expression is true, also in a document that replaces the present one.
 
         Returns its value. The page evaluates it once per frame.
         """
+        give_up = time.monotonic() + patience_s
+        while True:
+            try:
+                return self._wait_in_document(script, patience_s)
+            except AssertionError:  # the document was replaced, or the time is over
+                if time.monotonic() > give_up:
+                    raise
+
+    def _wait_in_document(self, script: str, patience_s: float) -> Any:
         return self.run(
             f"""new Promise((kept, broken) => {{
                 const end = performance.now() + {patience_s * 1000}
@@ -195,14 +207,15 @@ class Page:
         )
 
     def reload(self) -> None:
-        self.run("window.isOld = true")
-        self._ask("Page.reload")
-        give_up = time.monotonic() + PATIENCE_S
-        while time.monotonic() < give_up:
-            with suppress(AssertionError):  # it was replaced while being asked
-                if self.run("!window.isOld && document.readyState === 'complete'"):
-                    return
-        raise AssertionError("the page did not load anew")
+        self._load("Page.reload")
+
+    def go(self, url: str) -> None:
+        self._load("Page.navigate", url=url)
+
+    def _load(self, method: str, **params: Any) -> None:
+        self.wait("window.isOld = true")
+        self._ask(method, **params)
+        self.wait("!window.isOld && document.readyState === 'complete'")
 
     def text(self, selector: str) -> str:
         return str(self.run(f"document.querySelector({selector!r}).textContent"))

@@ -249,7 +249,7 @@ def test_a_click_shows_the_history_and_old_values_only_on_request(
     page.run(f"{row_of('past')}.click()")
     page.wait("document.querySelectorAll('#inspect-history tr').length === 1 + 20")
     assert page.text("#inspect-history tr:nth-child(2)").endswith("admindelete")
-    sent = page.run("fetch('/api/history?key=cGFzdA==').then(answer => answer.json())")
+    sent = page.run("import('./page/requests.js').then(m => m.ask('api/history?key=cGFzdA=='))")
     assert sent["versions"][1].keys() == {"revision", "author", "wall", "size", "lease"}
     page.click("#inspect-history div > button")
     page.wait("document.querySelectorAll('#inspect-history tr').length === 1 + 23")
@@ -293,7 +293,7 @@ def test_all_text_has_the_contrast_of_wcag_aa(page: Page, served: Cluster) -> No
         assert [c for c in contrasts if c[0] < 4.5] == []
 
 
-@pytest.mark.parametrize("width", [360, 768])
+@pytest.mark.parametrize("width", [360, 768, 1200])
 def test_the_page_never_scrolls_sideways(
     browser: Browser, dashboard: Dashboard, served: Cluster, width: int
 ) -> None:

@@ -1,104 +1,25 @@
 """The dashboard's web server: what it answers, and which requests it refuses."""
 
-import asyncio
 import json
 from base64 import b64encode
-from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
 
 pytest.importorskip("aiohttp", reason="aiohttp is not installed")
 
-from aiohttp import ClientResponse, ClientSession, web
+from aiohttp import ClientResponse
 
-from cli.dashboard.auth import Auth
-from cli.dashboard.model import ClusterModel, NodeView
 from cli.dashboard.recent_log import CommandView, EntryView
-from cli.dashboard.routes import PAGES_MAX, VALUE_BYTES_SHOWN, Routes
-from dkv.client.calls import Deleted, Item, Written
-from dkv.errors import Code, ConditionFailed, Uncertain
-
-SECRET = "a secret of the tests"
-
-
-class Keys:
-    """A cluster with one key, as far as the pages ask for it."""
-
-    def __init__(self) -> None:
-        self.value, self.revision = b"v", 7
-        self.lost = False
-
-    async def get(self, key: bytes, revision: int | None) -> Item | None:
-        if self.lost:
-            raise Uncertain(Code.TIMEOUT, "no answer came", "unknown")
-        if key != b"k" or not self.revision:
-            return None
-        return Item(key, self.value, self.revision, 3, 2, "web", 1_000)
-
-    async def put(self, key: bytes, value: str, *, expected: int) -> Written:
-        self._expect(expected)
-        self.value, self.revision = value.encode(), self.revision + 1
-        return Written(self.revision, self.revision, "n1")
-
-    async def delete(self, key: bytes, *, expected: int) -> Deleted:
-        self._expect(expected)
-        self.revision = 0
-        return Deleted(9, 1, False, "n1")
-
-    def _expect(self, expected: int) -> None:
-        if expected != self.revision:
-            raise ConditionFailed(Code.CONDITION_FAILED, "it is elsewhere")
-
-
-class Dashboard:
-    """The dashboard's server on a port of its own, and a browser that has its cookie."""
-
-    def __init__(self, writes: bool) -> None:
-        self.model, self.keys = ClusterModel(), Keys()
-        self.model.nodes["n1"] = NodeView("n1", "n1")
-        self.auth = Auth(1, SECRET, ["Dashboard.example"])
-        self.routes = Routes(self.model, self.keys, self.auth, writes)  # type: ignore[arg-type]
-
-    async def __aenter__(self) -> "Dashboard":
-        self._runner = web.AppRunner(self.routes.app(), access_log=None, shutdown_timeout=0.1)
-        await self._runner.setup()
-        site = web.TCPSite(self._runner, "127.0.0.1", 0)
-        await site.start()
-        port = self._runner.addresses[0][1]
-        self.url = f"http://127.0.0.1:{port}"
-        self.stranger = ClientSession()
-        self.browser = ClientSession(cookies={"dkv-1": SECRET})
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        self.routes.close()
-        await self.browser.close()
-        await self.stranger.close()
-        await self._runner.cleanup()
-
-    async def get(self, path: str, **headers: str) -> ClientResponse:
-        return await self.browser.get(self.url + path, headers=headers, allow_redirects=False)
-
-    async def post(self, path: str, body: object, **headers: str) -> ClientResponse:
-        return await self.browser.post(
-            self.url + path, data=json.dumps(body), headers=headers, allow_redirects=False
-        )
-
-
-def with_dashboard(test: Callable[[Dashboard], Awaitable[None]], writes: bool = True) -> None:
-    async def run() -> None:
-        async with Dashboard(writes) as dashboard:
-            await test(dashboard)
-
-    asyncio.run(run())
+from cli.dashboard.routes import PAGES_MAX, VALUE_BYTES_SHOWN
+from tests.unit.cli.dashboard.served import LINKED, SECRET, Dashboard, with_dashboard
 
 
 def told(key: bytes) -> str:
     return b64encode(key).decode()
 
 
-# -- who may ask: host names and the cookie -------------------------------------------------------
+# -- who may ask: host names and the secret -------------------------------------------------------
 @pytest.mark.parametrize(
     ("host", "status"),
     [
@@ -133,45 +54,45 @@ def test_an_unknown_host_name_is_refused(host: str, status: int) -> None:
         "/api/entry",
         "/api/key?key=aw==",
         "/api/history",
-        "/page/main.js",
         "/x",
     ],
 )
-def test_nothing_is_sent_without_the_cookie(path: str) -> None:
+def test_nothing_is_sent_without_the_secret(path: str) -> None:
     async def test(dashboard: Dashboard) -> None:
-        for cookies in ({}, {"dkv-1": "wrong"}, {"dkv-2": SECRET}):
-            answer = await dashboard.stranger.get(dashboard.url + path, cookies=cookies)
+        for headers in ({}, {"X-Dkv-Secret": "wrong"}, {"Cookie": f"dkv-2={LINKED}; dkv-1=x"}):
+            answer = await dashboard.stranger.get(dashboard.url + path, headers=headers)
             assert answer.status == 401
             assert "open the link" in (await answer.json())["words"]
 
     with_dashboard(test)
 
 
-def test_a_person_without_the_cookie_is_asked_for_the_secret() -> None:
+def test_the_link_and_the_form_lead_on_by_relative_urls_and_set_no_cookie() -> None:
     async def test(dashboard: Dashboard) -> None:
-        answer = await dashboard.stranger.get(dashboard.url + "/", allow_redirects=False)
-        assert (answer.status, answer.headers["Location"]) == (303, "/enter")
-        assert "Secret" in await (await dashboard.stranger.get(dashboard.url + "/enter")).text()
+        ask, url = dashboard.stranger.request, dashboard.url
+        how = {"allow_redirects": False, "headers": {"Origin": "null"}}  # as a browser's form
+        for answer, location in (
+            (await ask("GET", url, params={"secret": SECRET}, **how), f"./#secret={LINKED}"),
+            (await ask("GET", url, params={"secret": "wrong"}, **how), "enter#wrong"),
+            (await ask("POST", f"{url}/enter", data={"secret": SECRET}, **how), "./"),
+            (await ask("POST", f"{url}/enter", data={"secret": "wrong"}, **how), "enter#wrong"),
+        ):
+            assert (answer.status, answer.headers["Location"]) == (303, location)
+            assert "Set-Cookie" not in answer.headers
+        for path in ("/", "/enter"):
+            assert '="/' not in await (await ask("GET", url + path)).text()
 
     with_dashboard(test)
 
 
-def test_the_link_and_the_form_set_the_cookie_and_a_wrong_secret_does_not() -> None:
+def test_the_cookie_of_version_0_3_serves_scripts_and_is_deleted_from_browsers() -> None:
     async def test(dashboard: Dashboard) -> None:
-        for ask in (
-            lambda s: dashboard.stranger.get(f"{dashboard.url}/?secret={s}", allow_redirects=False),
-            lambda s: dashboard.stranger.post(
-                f"{dashboard.url}/enter", data={"secret": s}, allow_redirects=False
-            ),
-        ):
-            answer = await ask("wrong")
-            assert (answer.headers["Location"], answer.cookies) == ("/enter#wrong", {})
-            answer = await ask(SECRET)
-            assert answer.headers["Location"] == "/"
-            cookie = answer.cookies["dkv-1"]
-            assert cookie["httponly"]
-            assert cookie["samesite"] == "Lax"
-            dashboard.stranger.cookie_jar.clear()
+        cookie = {"Cookie": f"other=1; dkv-1={LINKED}"}
+        answer = await dashboard.stranger.get(dashboard.url + "/api/key?key=aw==", headers=cookie)
+        assert answer.status == 200
+        deleted = answer.cookies["dkv-1"]
+        assert (deleted.value, deleted["max-age"], deleted["path"]) == ("", "0", "/")
+        assert (await dashboard.get("/api/key?key=aw==", Cookie="dkv-1=planted")).status == 200
 
     with_dashboard(test)
 
@@ -193,7 +114,7 @@ def test_every_answer_forbids_other_sites_to_embed_or_script_the_page(path: str)
     with_dashboard(test)
 
 
-def test_health_needs_no_cookie() -> None:
+def test_health_needs_no_secret() -> None:
     async def test(dashboard: Dashboard) -> None:
         assert (await dashboard.stranger.get(dashboard.url + "/healthz")).status == 200
 
@@ -202,7 +123,13 @@ def test_health_needs_no_cookie() -> None:
 
 @pytest.mark.parametrize(
     "path",
-    ["/page/..%2Fdoor.py", "/page/%2e%2e/auth.py", "/page/auth.py", "/page/", "/page/none.js"],
+    [
+        "/page/..%2Fdoor.py",
+        "/page/%2e%2e/auth.py",
+        "/page/auth.py",
+        "/page/",
+        "/page/" + "a" * 300 + ".js",
+    ],
 )
 def test_only_the_pages_own_files_are_sent(path: str) -> None:
     async def test(dashboard: Dashboard) -> None:
@@ -218,28 +145,48 @@ def test_without_allow_writes_there_is_no_path_for_writes() -> None:
         token = {"X-Dkv-Token": dashboard.auth.token}
         for path in ("/api/put", "/api/delete"):
             answer = await dashboard.post(
-                path, {"key": told(b"k"), "value": "w", "expected": 7}, **token
+                path, {"key": told(b"k"), "value": "w", "expected": 1}, **token
             )
             assert answer.status == 404
-        assert dashboard.keys.value == b"v"
+        assert await dashboard.value() == b"v"
 
     with_dashboard(test, writes=False)
 
 
-def test_a_write_needs_the_token_and_our_own_origin() -> None:
+def test_a_write_needs_the_token() -> None:
     async def test(dashboard: Dashboard) -> None:
-        body, token = {"key": told(b"k"), "value": "w", "expected": 7}, dashboard.auth.token
-        for headers in (
-            {},
-            {"X-Dkv-Token": "wrong"},
-            {"X-Dkv-Token": token, "Origin": "http://evil.example"},
-            {"X-Dkv-Token": token, "Origin": "null"},
-        ):
+        body, token = {"key": told(b"k"), "value": "w", "expected": 1}, dashboard.auth.token
+        for headers in ({}, {"X-Dkv-Token": "wrong"}):
             assert (await dashboard.post("/api/put", body, **headers)).status == 403
-        assert dashboard.keys.value == b"v"
-        own = {"X-Dkv-Token": token, "Origin": dashboard.url}
-        assert await (await dashboard.post("/api/put", body, **own)).json() == {"revision": 8}
-        assert dashboard.keys.value == b"w"
+        assert await dashboard.value() == b"v"
+        own = {"X-Dkv-Token": token}
+        assert await (await dashboard.post("/api/put", body, **own)).json() == {"revision": 2}
+        assert await dashboard.value() == b"w"
+
+    with_dashboard(test)
+
+
+def test_a_changed_key_keeps_its_lease_and_a_new_key_has_none() -> None:
+    async def test(dashboard: Dashboard) -> None:
+        kv, token = dashboard.kv, {"X-Dkv-Token": dashboard.auth.token}
+        revision = (await kv.put("leased", "v", ttl=60)).key_revision
+        lease = (await kv.get("leased")).lease
+        for key, expected, kept in ((b"leased", revision, lease), (b"new", 0, 0)):
+            body = {"key": told(key), "value": "w", "expected": expected}
+            assert (await dashboard.post("/api/put", body, **token)).status == 200
+            item = await kv.get(key)
+            assert (item.value, item.lease or 0) == (b"w", kept)
+
+    with_dashboard(test)
+
+
+def test_a_value_may_have_1_mib_however_it_is_written() -> None:
+    async def test(dashboard: Dashboard) -> None:
+        token = {"X-Dkv-Token": dashboard.auth.token}
+        for mib, status in ((1, 200), (1.5, 413)):
+            body = {"key": told(b"k"), "value": "\0" * int(mib * 2**20), "expected": 1}
+            assert (await dashboard.post("/api/put", body, **token)).status == status
+        assert await dashboard.value() == bytes(2**20)
 
     with_dashboard(test)
 
@@ -252,7 +199,7 @@ def test_a_write_based_on_an_old_revision_changes_nothing() -> None:
             answer = await dashboard.post(path, body, **token)
             assert answer.status == 409
             assert "nothing was done" in (await answer.json())["words"]
-        body = {"key": told(b"k"), "expected": 7}
+        body = {"key": told(b"k"), "expected": 1}
         assert await (await dashboard.post("/api/delete", body, **token)).json() == {"deleted": 1}
 
     with_dashboard(test)
@@ -263,6 +210,7 @@ def test_a_write_based_on_an_old_revision_changes_nothing() -> None:
     [
         *(None, [], "x", {}, {"key": 5}, {"key": "?"}, {"key": told(b"k")}),
         {"key": told(b"k"), "value": 5, "expected": 7},
+        {"key": told(b"k"), "value": "\ud800", "expected": 1},
         {"key": told(b"k"), "value": "w"},
         {"key": told(b"k"), "value": "w", "expected": -1},
         {"key": told(b"k"), "value": "w", "expected": True},
@@ -308,14 +256,14 @@ def test_a_malformed_query_is_refused_with_a_sentence(path: str) -> None:
 
 def test_a_value_is_sent_on_request_and_a_large_one_is_cut() -> None:
     async def test(dashboard: Dashboard) -> None:
-        dashboard.keys.value = bytes(100_000)
+        await dashboard.kv.put("k", bytes(100_000))
         found = await (await dashboard.get("/api/key?key=aw==")).json()
         assert found["value"] == told(bytes(VALUE_BYTES_SHOWN))
-        assert (found["size"], found["revision"], found["author"]) == (100_000, 7, "web")
+        assert (found["size"], found["revision"], found["version"]) == (100_000, 2, 2)
         assert await (await dashboard.get("/api/key?key=eA==")).json() == {"found": False}
-        dashboard.keys.lost = True
-        answer = await dashboard.get("/api/key?key=aw==")
-        assert (answer.status, (await answer.json())["words"]) == (504, "no answer came")
+        answer = await dashboard.get("/api/key?key=aw==&revision=99")
+        assert answer.status >= 400
+        assert "revision" in (await answer.json())["words"]
 
     with_dashboard(test)
 
