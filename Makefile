@@ -74,12 +74,12 @@ compose-test: $(DEV)  ## Abuse such a cluster, of its own, step by step (needs a
 compose-down:  ## Remove the containers of compose-up; VOLUMES=1 its data and certificates, too.
 	@cd compose && $(COMPOSE) down --remove-orphans $(if $(VOLUMES),--volumes)
 
-check: $(DEV)  ## Format, lint, types, import directions.
+check: $(DEV)  ## Format, lint, types, import directions, tables and links.
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/mypy
 	$(BIN)/python -m compileall -q actors cli dkv
-	$(BIN)/python -m pytest tests/unit/project/test_imports.py
+	$(BIN)/python -m pytest tests/unit/project/test_imports.py tests/unit/project/test_markdown.py
 
 bindings: $(READY)  ## Build and test the clients in other languages: NAMES="cpp ruby rust".
 	@nice sh bindings/run.sh $(NAMES)
