@@ -38,18 +38,22 @@ def drop_capabilities() -> None:
     """
     if sys.platform != "linux" or not (permitted := capabilities("CapPrm")):
         return
-    if not _prctl(_PR_SET_SECUREBITS, _NOROOT):  # then there is only a way without return
-        _prctl(_PR_SET_NO_NEW_PRIVS, 1)
-        permitted &= DAC_OVERRIDE
+    can_return = _prctl(_PR_SET_SECUREBITS, _NOROOT)
     _set(effective=0, permitted=permitted, inheritable=0)
+    kept = permitted & DAC_OVERRIDE if _is_checkout_forbidden() else 0
+    _set(effective=kept, permitted=permitted if can_return else kept, inheritable=kept)
+    if not can_return:
+        _prctl(_PR_SET_NO_NEW_PRIVS, 1)
+    if kept:
+        _prctl(_PR_CAP_AMBIENT, _AMBIENT_RAISE, DAC_OVERRIDE.bit_length() - 1)
+
+
+def _is_checkout_forbidden() -> bool:
     try:
         tempfile.TemporaryFile(dir=_ROOT).close()
-    except PermissionError:
-        kept = permitted & DAC_OVERRIDE
-        _set(effective=kept, permitted=permitted, inheritable=kept)
-        _prctl(_PR_CAP_AMBIENT, _AMBIENT_RAISE, DAC_OVERRIDE.bit_length() - 1)
-    except OSError:  # a read-only checkout
-        pass
+    except OSError as error:
+        return isinstance(error, PermissionError)
+    return False
 
 
 @contextmanager

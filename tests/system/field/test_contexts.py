@@ -4,7 +4,9 @@ The folder of contexts may be damaged.
 """
 
 import os
-from contextlib import nullcontext
+import subprocess
+import sys
+from contextlib import nullcontext, suppress
 from pathlib import Path
 
 import pytest
@@ -14,6 +16,7 @@ from tests.privileges import privileges
 from tests.system.field.shell import Shell
 from tests.system.real.cluster import Cluster
 
+HOMELESS = 54_321  # a user that /etc/passwd does not know
 UNUSABLE = {
     "damaged": "production.json is damaged",
     "a file": "cannot be read: Not a directory",
@@ -35,9 +38,21 @@ def unusable(request: pytest.FixtureRequest, shell: Shell) -> tuple[Shell, str]:
     return shell, UNUSABLE[kind]
 
 
+def can_start_as(user: int) -> bool:
+    """Whether the tests may change to this user, and it can read the checkout."""
+    with privileges(), suppress(PermissionError):
+        line = (sys.executable, "-c", "import cli")
+        return subprocess.run(line, user=user, cwd="/", capture_output=True).returncode == 0
+    return False
+
+
 def test_contexts_are_not_read_if_all_options_are_typed(unusable: tuple[Shell, str]) -> None:
     shell, words = unusable
-    how = {"user": 54_321} if words.startswith("there is no home") and os.getuid() == 0 else {}
+    how = (
+        {"user": HOMELESS}
+        if words.startswith("there is no home") and can_start_as(HOMELESS)
+        else {}
+    )
     with privileges() if how else nullcontext():
         assert shell.ctl("put", "k", "v", **how).returncode == Exit.DONE
         shell.options = ()
