@@ -1,31 +1,37 @@
 """The HTTP server of a node, for monitoring: /metrics, /livez and /readyz.
 
-Anybody may connect, so nothing here can keep the node from its work. A request may take two seconds
-and 8 KiB, only GET is answered, and the connection ends with the answer. At most eight connections
-at a time and a hundred per second are served; the others wait in the kernel. A result is repeated
-for a quarter of a second.
+Anybody may connect, so nothing here can keep the node from its work, and no connection can keep
+another from its answer. One thread serves all, and never waits for one of them. A request may take
+two seconds and 8 KiB, only GET is answered, and the connection ends with the answer. If all places
+are taken, the oldest connection leaves for a new one. A result is repeated for a quarter of a
+second.
 
     /livez     Every actor answers, so the node need not be restarted.
     /readyz    A linearizable read is answered too, so the node can serve clients.
     ?verbose   Shows each check on a line of its own. Without it, this happens only if one fails.
 """
 
+import select
 import socket
 import threading
 import time
+import traceback
 from collections.abc import Callable
 from contextlib import suppress
 
 from dkv.address import ACTOR_NAMES
 from dkv.errors import Ending, Fault, Misconfigured
 from dkv.ids import Address, parse_address
+from dkv.limits import KIB
 from dkv.messages import Probe, Probed
 from dkv.resolver import look_up_now
 
 _HEAD_BYTES_MAX = 8_192
 _TIMEOUT_S = 2.0  # for each: reading a request, waiting for a probe, sending the answer
-_CONNECTIONS_MAX = 8
-_PACE_S = 0.01  # between two connections
+_CONNECTIONS_MAX = 16
+_BACKLOG = 4_096  # connections that wait in the kernel, where they take no descriptor
+_PACE_S = 0.005  # between two rounds, so that a flood takes little of the processor
+_SEND_BUFFER_BYTES = 128 * KIB  # so that the kernel takes a whole answer at once
 _FRESH_S = 0.25  # how long a result is repeated
 _READY = (*ACTOR_NAMES, "read")
 _TEXT = "text/plain; charset=utf-8"
@@ -47,36 +53,48 @@ class ReadinessCheck:
 
     def __init__(self, ask: Callable[[Probe], None], timeout_s: float) -> None:
         self._ask, self._timeout_s = ask, timeout_s
-        self._one = threading.Lock()
-        self._heard = threading.Condition()
         self._number = 0
         self._found: dict[str, str] = {}
-        self._last: dict[str, str] = {}
-        self._until_s = 0.0
+        self._deadline_s = self._fresh_until_s = 0.0
 
     def hear(self, letter: Probed) -> None:
-        """Take one part's answer. Answers to an older probe are ignored."""
-        with self._heard:
-            if letter.number == self._number:
-                self._found[letter.part] = letter.words
-                self._heard.notify_all()
+        """Take one part's answer, on any thread. Answers to an older probe are ignored."""
+        found = self._found  # first: a new probe changes the number before it replaces this
+        if letter.number == self._number:
+            found[letter.part] = letter.words
+            if len(found) == len(_READY):
+                self._fresh_until_s = time.monotonic() + _FRESH_S
 
-    def problems(self) -> dict[str, str]:
-        """For each check, what is wrong; empty text if nothing is."""
-        with self._one:
-            if time.monotonic() >= self._until_s:
-                self._last = self._probe()
-                self._until_s = time.monotonic() + _FRESH_S
-            return self._last
-
-    def _probe(self) -> dict[str, str]:
-        silence = f"no answer within {self._timeout_s:g} s"
-        with self._heard:
+    def problems(self, checks: tuple[str, ...]) -> dict[str, str] | None:
+        """For each check, what is wrong; empty text if nothing is. None: ask again in a moment."""
+        now_s = time.monotonic()
+        if now_s >= self._fresh_until_s:
             self._number += 1
             self._found = {}
+            self._deadline_s = now_s + self._timeout_s
+            self._fresh_until_s = self._deadline_s + _FRESH_S
             self._ask(Probe(self._number))
-            self._heard.wait_for(lambda: len(self._found) == len(_READY), self._timeout_s)
-            return {check: self._found.get(check, silence) for check in _READY}
+        if now_s < self._deadline_s and not all(check in self._found for check in checks):
+            return None
+        silence = f"no answer within {self._timeout_s:g} s"
+        return {check: self._found.get(check, silence) for check in checks}
+
+
+class _Exchange:
+    """One connection: what it has sent, and what is left of its answer (None: it has none yet)."""
+
+    def __init__(self, connection: socket.socket) -> None:
+        self.connection, self.deadline_s = connection, time.monotonic() + _TIMEOUT_S
+        self.head = b""
+        self.unsent: bytes | None = None
+
+    @property
+    def is_whole(self) -> bool:
+        return b"\r\n\r\n" in self.head
+
+    @property
+    def waits_for_node(self) -> bool:
+        return self.unsent is None and self.is_whole
 
 
 class HttpServer(threading.Thread):
@@ -94,43 +112,76 @@ class HttpServer(threading.Thread):
         super().__init__(name="monitor", daemon=True)
         self.checkup = ReadinessCheck(ask, timeout_s)
         self._render = render
-        self._rendering = threading.Lock()
         self._rendered, self._rendered_until_s = b"", 0.0
-        self._free = threading.BoundedSemaphore(_CONNECTIONS_MAX)
+        self._exchanges: list[_Exchange] = []  # the oldest first
         self._socket = _listen(address)
+        self._socket.setblocking(False)
+        # Connections inherit these. With the first, the kernel keeps a connection until it has sent
+        # something; with the second, it drops an answer that nobody takes.
+        self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, int(_TIMEOUT_S))
+        self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(_TIMEOUT_S * 1e3))
+        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
 
     def run(self) -> None:
         """Serve until `close` is called."""
-        while True:
-            self._free.acquire()
-            try:
-                connection, _who = self._socket.accept()
-            except OSError:
-                if self._socket.fileno() < 0:
-                    return
-                self._free.release()
-                time.sleep(_PACE_S)  # no file descriptor is free, or the connection was reset
-                continue
-            threading.Thread(target=self._serve, args=(connection,), daemon=True).start()
+        arrivals = select.poll()
+        arrivals.register(self._socket, select.POLLIN)
+        while self._socket.fileno() >= 0:
+            self._accept()
+            for exchange in list(self._exchanges):
+                if not self._advance(exchange):
+                    self._end(exchange)
             time.sleep(_PACE_S)
+            if not self._exchanges:
+                arrivals.poll(1_000)
+        for exchange in list(self._exchanges):
+            self._end(exchange)
 
     def close(self) -> None:
         with suppress(OSError):
-            self._socket.shutdown(socket.SHUT_RDWR)  # wakes the thread in `accept`
+            self._socket.shutdown(socket.SHUT_RDWR)  # wakes the thread
         self._socket.close()
 
-    def _serve(self, connection: socket.socket) -> None:
-        try:
-            with connection, suppress(OSError):
-                head = _read_head(connection)
-                if head is not None:
-                    connection.settimeout(_TIMEOUT_S)
-                    connection.sendall(_packed(*self.answer(head)))
-        finally:
-            self._free.release()
+    def _accept(self) -> None:
+        """Accept connections. Those of earlier rounds make room, unless they wait for the node."""
+        leaving = [each for each in self._exchanges if not each.waits_for_node]
+        with suppress(OSError):  # none waits, or no descriptor is free: the next round tries again
+            while leaving or len(self._exchanges) < _CONNECTIONS_MAX:
+                connection, _who = self._socket.accept()
+                connection.setblocking(False)
+                self._exchanges.append(_Exchange(connection))
+                if len(self._exchanges) > _CONNECTIONS_MAX:
+                    self._end(leaving.pop(0))
 
-    def answer(self, head: bytes) -> Answer:
-        """The answer to a request. Only its first line counts."""
+    def _advance(self, exchange: _Exchange) -> bool:
+        """Read, answer and send, as far as that needs no waiting. Returns whether more is to do."""
+        try:
+            if not exchange.is_whole:
+                got = exchange.connection.recv(_HEAD_BYTES_MAX - len(exchange.head))
+                exchange.head += got
+                if not got:  # the client has gone, or the request is too long
+                    return False
+            if exchange.waits_for_node:
+                answer = self.answer(exchange.head)
+                exchange.unsent = None if answer is None else _packed(*answer)
+                exchange.deadline_s = time.monotonic() + _TIMEOUT_S
+            if exchange.unsent:
+                exchange.unsent = exchange.unsent[exchange.connection.send(exchange.unsent) :]
+        except BlockingIOError:
+            pass
+        except OSError:
+            return False
+        except Exception:  # a bug in the metrics must not end the probes
+            traceback.print_exc()
+            return False
+        return exchange.unsent != b"" and time.monotonic() < exchange.deadline_s
+
+    def _end(self, exchange: _Exchange) -> None:
+        self._exchanges.remove(exchange)
+        exchange.connection.close()
+
+    def answer(self, head: bytes) -> Answer | None:
+        """The answer to a request; None while it waits for a probe. Only its first line counts."""
         words = head.partition(b"\r\n")[0].split(b" ")
         if len(words) != 3 or not words[2].startswith(b"HTTP/1."):
             return 400, _TEXT, b"This is not an HTTP/1.1 request.\n"
@@ -149,15 +200,16 @@ class HttpServer(threading.Thread):
                 return 404, _TEXT, _USAGE.encode()
 
     def _metrics(self) -> bytes:
-        with self._rendering:
-            if time.monotonic() >= self._rendered_until_s:
-                self._rendered = self._render()
-                self._rendered_until_s = time.monotonic() + _FRESH_S
-            return self._rendered
+        if time.monotonic() >= self._rendered_until_s:
+            self._rendered = self._render()
+            self._rendered_until_s = time.monotonic() + _FRESH_S
+        return self._rendered
 
-    def _health(self, name: str, checks: tuple[str, ...], verbose: bool) -> Answer:
-        problems = self.checkup.problems()
-        well = not any(problems[check] for check in checks)
+    def _health(self, name: str, checks: tuple[str, ...], verbose: bool) -> Answer | None:
+        problems = self.checkup.problems(checks)
+        if problems is None:
+            return None
+        well = not any(problems.values())
         if well and not verbose:
             return 200, _TEXT, b"ok\n"
         lines = [
@@ -175,11 +227,11 @@ def _listen(address: Address) -> socket.socket:
         if address.host in ("", "::") and socket.has_dualstack_ipv6():
             where = ("::", address.port)
             return socket.create_server(
-                where, family=socket.AF_INET6, backlog=32, dualstack_ipv6=True
+                where, family=socket.AF_INET6, backlog=_BACKLOG, dualstack_ipv6=True
             )
         host = parse_address(look_up_now(address)[0]).host if address.host else ""
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        return socket.create_server((host, address.port), family=family, backlog=32)
+        return socket.create_server((host, address.port), family=family, backlog=_BACKLOG)
     except (OSError, Misconfigured) as error:
         words = f"cannot listen on {address} for metrics: {getattr(error, 'strerror', error)}"
         raise Fault(Ending.PORT_TAKEN, words) from error

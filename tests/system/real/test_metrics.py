@@ -128,7 +128,7 @@ def test_strangers_at_the_metrics_port_block_no_one(watched: Watched) -> None:
     ):
         with socket.create_connection(address) as stranger:
             stranger.sendall(garbage)
-    assert watched.ask("n1", "/livez") == (200, "ok\n")  # after the idle connections have timed out
+    assert watched.ask("n1", "/livez") == (200, "ok\n")
     with watched.client("n1") as kv:
         kv.put(b"k", b"v")
     for connection in idle:

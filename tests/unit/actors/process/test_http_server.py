@@ -1,9 +1,10 @@
 """What the HTTP port answers, and what a probe asks of the actors."""
 
+import os
 import socket
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 
 import pytest
 
@@ -31,12 +32,12 @@ PARTS = ("gateway", "consensus", "log", "machine", "read")
 
 @contextmanager
 def serving(
-    answer: Callable[[HttpServer, Probe], None], wait_s: float = 10.0
+    answer: Callable[[HttpServer, Probe], None], wait_s: float = 10.0, metrics: bytes = b"# none\n"
 ) -> Iterator[tuple[HttpServer, int]]:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
     address = Address("127.0.0.1", port)
-    made = HttpServer(address, lambda: b"# none\n", lambda p: answer(made, p), wait_s)
+    made = HttpServer(address, lambda: metrics, lambda p: answer(made, p), wait_s)
     made.start()
     try:
         yield made, port
@@ -123,13 +124,42 @@ def test_any_other_request_is_refused_with_a_sentence(request_: bytes, status: b
         assert got.endswith(b".\n")
 
 
-def test_an_endless_request_is_cut_off_and_others_are_served() -> None:
+def test_an_endless_request_is_cut_off() -> None:
     with serving(well) as (_made, port):
-        assert ask(port, b"a" * 100_000) == b""
-        idle = [socket.create_connection(("127.0.0.1", port)) for _ in range(7)]
+        assert ask(port, b"a" * 20_000) == b""
+
+
+@pytest.mark.parametrize(
+    "said",
+    [b"", b"GET /livez HT", b"GET /metrics HTTP/1.1\r\n\r\n", b"GET /livez HTTP/1.1\r\n\r\n"],
+)
+def test_strangers_that_stop_halfway_keep_nobody_from_an_answer(said: bytes) -> None:
+    """They say nothing, or half a request, or read no answer. If each held a place for its two
+    seconds, `ask` would give up."""
+    metrics = b"#" * 1_000_000
+    with serving(well, metrics=metrics) as (_made, port), ExitStack() as stack:
+        descriptors, threads = len(os.listdir("/proc/self/fd")), threading.active_count()
+        for _ in range(200):
+            stack.enter_context(socket.create_connection(("127.0.0.1", port), 10)).sendall(said)
+        for path in (b"/livez", b"/readyz"):
+            assert ask(port, b"GET %s HTTP/1.1\r\n\r\n" % path).endswith(b"\r\n\r\nok\n")
+        assert ask(port, b"GET /metrics HTTP/1.1\r\n\r\n").endswith(metrics)
+        assert len(os.listdir("/proc/self/fd")) <= descriptors + 200 + 17
+        assert threading.active_count() <= threads + 1  # one may still answer a probe
+
+
+def test_a_request_that_waits_for_a_read_delays_no_other() -> None:
+    def all_but_the_read(made: HttpServer, probe: Probe) -> None:
+        for part in PARTS[:-1]:
+            made.checkup.hear(Probed(probe.number, part))
+
+    with (
+        serving(all_but_the_read, 60) as (_made, port),
+        socket.create_connection(("127.0.0.1", port)) as waiting,
+    ):
+        waiting.sendall(b"GET /readyz HTTP/1.1\r\n\r\n")
         assert b" 200 " in ask(port, b"GET /livez HTTP/1.1\r\n\r\n")
-        for connection in idle:
-            connection.close()
+        assert b" 200 " in ask(port, b"GET /metrics HTTP/1.1\r\n\r\n")
 
 
 def test_an_address_in_use_ends_the_start_with_a_sentence() -> None:
