@@ -36,11 +36,13 @@ class FromPeer(NamedTuple):
 
 
 class FromClient(NamedTuple):
-    """A frame that the client port received, and its sender (routing id and User-Id)."""
+    """A frame that the client port received, and its sender (routing id and User-Id).
+    `is_excess`: the port had no room to let it wait, so it must be refused."""
 
     client: bytes
     user: str
     frame: bytes
+    is_excess: bool = False
 
 
 class ToClient(NamedTuple):
@@ -491,7 +493,6 @@ Reason = Literal[
     "local_settings",
     "misfit",
     "open",
-    "paused",
     "reached",
     "reload",
     "removed",
@@ -501,7 +502,9 @@ Reason = Literal[
     "snapshot_damaged",
     "stopped",
     "stopping",
+    "unprotected",
     "unreachable",
+    "unread",
     "waiting",
 ]  # what a line of the node's log is about; docs/operations.md explains each
 

@@ -51,6 +51,7 @@ from dkv.messages import (
 )
 
 _STOP_GRACE_US = 2 * SECOND
+_SENDS_TOO_MUCH = "too many large messages wait at this node; wait for answers before you send more"
 _TAKES_NOTHING = "this connection does not read its replies"
 _CODES = frozenset(Code)  # a newer leader may refuse for a reason that this version does not know
 
@@ -157,6 +158,8 @@ class Gateway:
         parts: Iterable[Admitted | Refusal]
         if self.unsent.is_full(letter.client, UNSENT_BYTES_MAX):
             parts = self._admission.refuse(letter, Code.BUSY, _TAKES_NOTHING)
+        elif letter.is_excess:
+            parts = self._admission.refuse(letter, Code.BUSY, _SENDS_TOO_MUCH)
         else:
             parts = self._admission.read(letter, self._turn.now)
         for part in parts:

@@ -20,6 +20,11 @@ never to one that was recorded later.
 A client that has shown a certificate keeps its place. The others are guests. A guest that has sent
 nothing is *silent*, and must leave before the others: it has no handshake to lose. Otherwise the
 guest that connected first must leave first: it has had the most time to show a certificate.
+
+What an ended connection has sent stays in libzmq until the port has read it, and the kernel counts
+it no more. So a key could fill the memory with such *remains*, by one connection after another. A
+key that has left many is *barred*: its connections are ended, and new ones wait until the port has
+read all remains. Guests count as one key.
 """
 
 import os
@@ -30,7 +35,7 @@ from hmac import compare_digest
 from itertools import count
 
 from actors.net.descriptors import Places, Traffic, traffic_of
-from dkv.limits import MS, SECOND
+from dkv.limits import KIB, MS, REMAINS_FRAMES_MAX, SECOND
 
 _NUMBER_BYTES, _PROOF_BYTES = 6, 10
 ID_BYTES = _NUMBER_BYTES + _PROOF_BYTES
@@ -49,6 +54,8 @@ _SILENT_TIME_US = 300 * MS
 # one that was ended reconnects and has another one ended. With 1 s, honest newcomers waited that
 # long; now they wait 20 ms.
 _TURN_US = 20 * MS
+_HANDSHAKE_BYTES = 1 * KIB  # at most
+_FRAME_BYTES = 8 * KIB  # of remains: a larger frame counts as several
 _PLENTY = Places(2**30, 2**30)
 
 
@@ -56,18 +63,20 @@ class Connection:
     """One connection. `descriptor` is its file descriptor, which may belong to another connection
     as soon as `is_open` is false. `id` and `user` are empty until its first message. `said` counts
     its messages as a guest. `read` counts the bytes that the port has read from it, as they were on
-    the wire, or a few more. `set_aside` counts those that wait in `SetAside`."""
+    the wire, or a few more. `set_aside` counts those that wait in `SetAside`. `overhead` counts
+    those of handshake and heartbeats up to `settled_us`, when the other side had `acked` bytes."""
 
     __slots__ = (
-        *("descriptor", "id", "is_open", "is_unwanted", "number"),
-        *("read", "said", "set_aside", "since_us", "user"),
+        *("acked", "descriptor", "id", "is_open", "is_unwanted", "number", "overhead"),
+        *("read", "said", "set_aside", "settled_us", "since_us", "user"),
     )
 
     def __init__(self, descriptor: int, number: int, since_us: int) -> None:
         self.descriptor, self.number, self.since_us = descriptor, number, since_us
         self.is_open, self.is_unwanted = True, False
         self.id, self.user, self.said = b"", "", 0
-        self.read = self.set_aside = 0
+        self.read = self.set_aside = self.acked = 0
+        self.overhead, self.settled_us = _HANDSHAKE_BYTES, since_us
 
 
 class Connections:
@@ -90,6 +99,7 @@ class Connections:
         self.ended: Callable[[bytes], None] | None = None
         self.by_id: dict[bytes, Connection] = {}  # those that have shown a certificate
         self.unwanted: deque[Connection] = deque()  # the ZAP handler must end these
+        self.remains: dict[str, int] = {}  # frames that the port has read, by key; "": of guests
         self._open: dict[int, Connection] = {}  # by descriptor
         # Those of `_open` without a certificate; some may have shown one since.
         self._guests: OrderedDict[int, Connection] = OrderedDict()
@@ -102,6 +112,14 @@ class Connections:
 
     def __len__(self) -> int:
         return len(self._open)
+
+    def is_guest(self, user: str) -> bool:
+        """Whether this key has shown no certificate. Both threads may call this."""
+        return not self._knows(user)
+
+    def is_barred(self, user: str) -> bool:
+        """Whether a new connection of this key must wait. Both threads may call this."""
+        return self.remains.get(user if self._knows(user) else "", 0) > REMAINS_FRAMES_MAX
 
     # -- called by the ZAP handler's thread ------------------------------------------------------
     def enter(self, descriptor: int, now_us: int) -> bool:
@@ -206,6 +224,17 @@ class Connections:
             if not connection.is_open:  # it may just have ended, and `leave` did not see the id yet
                 del self.by_id[routing_id]
         return connection
+
+    def count_remains(self, user: str, size: int) -> list[Connection]:
+        """Count a frame of an ended connection. If that bars its key, returns the connections to
+        end: the key's, and the guests, which may have the same key and have not said so yet."""
+        key = user if self._knows(user) else ""
+        before = self.remains.get(key, 0)
+        self.remains[key] = after = before + 1 + size // _FRAME_BYTES
+        if not before <= REMAINS_FRAMES_MAX < after:
+            return []
+        everybody = list(self._open.values())  # in one step: the other thread changes it
+        return [each for each in everybody if each.user == key or self.is_guest(each.user)]
 
     def dismiss(self, connection: Connection) -> bool:
         """Ask the ZAP handler to end this connection. Returns False if that was asked before. Both

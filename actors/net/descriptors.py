@@ -3,7 +3,7 @@
 If no descriptor is free, libzmq tries to accept connections again and again, and everything that
 needs a file fails. So the ports stop well below the limit.
 
-It also reads the kernel's byte counts of a connection, and can pause or end one without a free
+It also reads the kernel's byte counts of a connection, and can end one without a free
 descriptor (`Grip`).
 """
 
@@ -11,8 +11,6 @@ import ctypes
 import os
 import resource
 import socket
-import struct
-from contextlib import suppress
 from typing import NamedTuple
 
 from dkv.ids import Address
@@ -22,20 +20,10 @@ _OWN = 64  # files, sockets and threads of a node alone (57 were counted)
 _OF_MEMBERS = 32  # links to eight others: two each, of two descriptors
 _PEERS_LEAST, _CLIENTS_LEAST = 16, 8
 _SHARE = 8  # one part in eight
-_TCP_INFO_BYTES = 136
-_ACKED_AND_RECEIVED = struct.Struct("=QQ")  # tcpi_bytes_acked, tcpi_bytes_received
-_THERE = 120
-_SO_ATTACH_FILTER, _SO_DETACH_FILTER = 26, 27  # of Linux
-# A filter of the kernel (classic BPF) that sees each segment from its TCP header on. It cuts off
-# the data, which the sender then sends again and again; what the segment acknowledges is heard. A
-# FIN would then be taken for the end of what came before: such a segment is dropped.
-_NO_DATA = struct.pack(
-    "=HBBIHBBIHBBIHBBI",
-    *(0x30, 0, 0, 13),  # load the byte with the flags
-    *(0x45, 0, 1, 0x01),  # FIN?
-    *(0x06, 0, 0, 0),  # then drop it,
-    *(0x06, 0, 0, 1),  # else keep one byte: the kernel keeps at least the header
-)
+_TcpInfo = ctypes.c_uint64 * 17  # Linux's tcp_info, up to tcpi_bytes_acked and tcpi_bytes_received
+# `PyDLL` keeps the interpreter's lock. To get it back from a busy thread would take up to 5 ms per
+# connection.
+_getsockopt = ctypes.PyDLL(None).getsockopt
 
 
 class Places(NamedTuple):
@@ -86,17 +74,24 @@ class Traffic(NamedTuple):
 
 def traffic_of(descriptor: int) -> Traffic:
     """Nothing, if it is no TCP connection (any more)."""
+    facts, size = _TcpInfo(), ctypes.c_uint32(ctypes.sizeof(_TcpInfo))
+    _getsockopt(descriptor, socket.IPPROTO_TCP, socket.TCP_INFO, facts, ctypes.byref(size))
+    return Traffic(facts[-2], facts[-1])
+
+
+def is_traffic_counted() -> bool:
+    """Whether `traffic_of` works here, as tried on loopback. A sandbox that imitates Linux may not
+    count."""
     try:
-        connection = socket.socket(socket.AF_INET, socket.SOCK_STREAM, 0, descriptor)
+        with (
+            socket.create_server(("127.0.0.1", 0)) as server,
+            socket.create_connection(server.getsockname(), 1) as connection,
+            server.accept()[0] as other,
+        ):
+            other.sendall(b"?")
+            return connection.recv(1) == b"?" and traffic_of(connection.fileno()).received > 0
     except OSError:
-        return Traffic(0, 0)
-    try:
-        facts = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_BYTES)
-        return Traffic(*_ACKED_AND_RECEIVED.unpack_from(facts, _THERE))
-    except (OSError, struct.error):
-        return Traffic(0, 0)
-    finally:
-        connection.detach()  # it is ZeroMQ's
+        return False
 
 
 class Grip:
@@ -110,24 +105,12 @@ class Grip:
         """Raises `OSError` if there is no such descriptor."""
         os.dup2(descriptor, self._hand.fileno(), inheritable=False)
 
-    def pause(self) -> None:
-        """Have the kernel take no data on the connection that is held, until `resume`."""
-        program = ctypes.create_string_buffer(_NO_DATA)
-        count = len(_NO_DATA) // 8
-        fields = struct.pack("HP", count, ctypes.addressof(program))
-        self._hand.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, fields)
-
-    def resume(self) -> None:
-        self._hand.setsockopt(socket.SOL_SOCKET, _SO_DETACH_FILTER, 0)
-
     def whose(self) -> str:
         """The address of the other side."""
         return str(Address(*self._hand.getpeername()[:2]))
 
     def end(self) -> None:
         """End the connection that is held. Both sides are notified."""
-        with suppress(OSError):
-            self.resume()
         self._hand.shutdown(socket.SHUT_RDWR)
 
     def let_go(self) -> None:

@@ -24,7 +24,7 @@ from actors.net.unsent import Unsent
 from dkv.counters import Counters
 from dkv.errors import Ending, Fault, Misconfigured
 from dkv.ids import Address, parse_address
-from dkv.limits import CLIENT_HWM, GUEST_MESSAGES_MAX, KIB, PEER_HWM, SECOND, TURN_BYTES_MAX
+from dkv.limits import CLIENT_HWM, GUEST_MESSAGES_MAX, KIB, MIB, PEER_HWM, SECOND
 from dkv.messages import FromClient, FromPeer
 from dkv.resolver import Resolver, Route, look_up_now
 
@@ -37,7 +37,8 @@ _ENDED_GUESTS_MAX = 4_096
 _CURVE_BYTES = 33  # added to each frame by encryption
 _SKIPPED_AT_ONCE = 32  # frames skipped per turn of a message with too many; others must not wait
 _SMALL_BYTES = 4 * KIB  # a larger message of a client is set aside
-_READ_ON = Budget(256, TURN_BYTES_MAX)  # per turn: messages that are set aside or ignored
+_READ_ON = Budget(256, 16 * MIB)  # per turn: messages that are set aside, refused or ignored
+_ZERO_COPY_RECV = 10  # an option of libzmq's context, for which pyzmq has no name
 _NO_MESSAGES = "a program accepts connections at this address, but takes no messages"
 _SEEK_US = 1 * SECOND  # between address look-ups for a link that takes no frames
 _LAPSE_US = 2 * SECOND  # a failure that is older than this says nothing about the link's state now
@@ -103,8 +104,11 @@ class Port:
         self._ended_guests: set[bytes] = set()  # routing ids; ended because they sent too much
         self._has_rest = False  # a message with too many frames is being skipped, in parts
         self._rest_of: Connection | None = None  # its sender
+        self._served = 0  # messages of open connections since the last one of an ended connection
         self._address, self._keys, self._bound_keys = address, keys, keys()
         self._frame_adds = 0 if self._bound_keys is None else _CURVE_BYTES
+        # Else a frame of a few bytes that arrives alone keeps a buffer of 8 KiB until it is read.
+        context.set(_ZERO_COPY_RECV, 0)
         self.socket = context.socket(zmq.ROUTER)
         _harden(self.socket, frame_bytes_max)
         self.socket.set(zmq.ROUTER_MANDATORY, 1)
@@ -112,10 +116,10 @@ class Port:
         self.socket.set(zmq.BACKLOG, min(512, connections.places.margin))
         self.socket.set(zmq.SNDHWM, CLIENT_HWM)
         peers = domain == PEER_DOMAIN
-        # No limit for clients: libzmq aborts the process (`!_io_error`) when a connection has ended
-        # while its pipe was full, and it then reads a heartbeat of that client. `Unread` limits
-        # what waits there.
-        self.socket.set(zmq.RCVHWM, PEER_HWM if peers else 0)
+        # No limit: libzmq aborts the process (`!_io_error`) when a connection has ended while its
+        # pipe was full, and it then reads a heartbeat of that connection. It would not count the
+        # parts of a message anyway. actors/net/unread.py limits what waits there.
+        self.socket.set(zmq.RCVHWM, 0)
         self.socket.set(zmq.AFFINITY, _PEER_AFFINITY if peers else _CLIENT_AFFINITY)
         self.socket.set(zmq.ZAP_DOMAIN, domain)
         self.socket.set(zmq.ZAP_ENFORCE_DOMAIN, 1)
@@ -189,9 +193,7 @@ class Port:
         part = receive(socket, NOBLOCK, False)  # a Frame's `more` is the cheapest way to ask
         frame: bytes = part.bytes
         connection = self.connections.by_id.get(routing_id) or self._identify(routing_id, part)
-        if connection is not None:
-            size = len(frame) + self._frame_adds
-            connection.read += size + (9 if size > 255 else 2)
+        self._count(connection, part)
         if part.more:
             self.counters.add("messages_with_too_many_frames")
             self._has_rest, self._rest_of = True, connection
@@ -202,12 +204,27 @@ class Port:
         """Read and ignore some more frames of a message that has too many."""
         for _ in range(_SKIPPED_AT_ONCE):
             part = receive(self.socket, NOBLOCK, False)
-            if self._rest_of is not None:
-                size = len(part) + self._frame_adds
-                self._rest_of.read += size + (9 if size > 255 else 2)
+            self._count(self._rest_of, part)
             if not part.more:
                 self._has_rest, self._rest_of = False, None
                 return
+
+    def _count(self, connection: Connection | None, part: "zmq.Frame") -> None:
+        """Count a frame as read, or as remains (see `Connections`). A ROUTER reads connections in
+        turn, so no remains are left if two rounds have had none."""
+        connections, size = self.connections, len(part) + self._frame_adds
+        if connection is not None:
+            connection.read += size + (9 if size > 255 else 2)
+        if connection is None or not connection.is_open:
+            self._served = 0
+            for each in connections.count_remains(_user_of(part), size):
+                self._end(each)
+        elif not connections.remains:
+            return
+        elif not part.more:
+            self._served += 1
+        if self._served > 2 * len(connections) or not has_more(self.socket):
+            connections.remains.clear()
 
     def _identify(self, routing_id: bytes, frame: "zmq.Frame") -> Connection | None:
         """The connection that sent this message, if it is a guest's or a connection's first one;
@@ -330,7 +347,9 @@ class ClientPort(Port):
         try:
             while True:
                 connection, frame = self.receive() or (None, b"")
-                if connection is None or self._sets_aside(connection, frame):
+                if connection is None or self._must_wait(connection, frame):
+                    if connection is not None and not self._set_aside.add(connection, frame):
+                        letters.append(FromClient(connection.id, connection.user, frame, True))
                     others, others_size = others + 1, others_size + len(frame)
                     if _READ_ON.is_spent(others, others_size):
                         return letters, True
@@ -344,14 +363,11 @@ class ClientPort(Port):
         except zmq.Again:
             return letters, False
 
-    def _sets_aside(self, connection: Connection, frame: bytes) -> bool:
-        """Set the message aside if it must wait; returns whether it must. A guest's never does,
-        because its connection is ended if many are read before its certificate is checked."""
+    def _must_wait(self, connection: Connection, frame: bytes) -> bool:
+        """Whether a message must be set aside. A guest's never is, because its connection is ended
+        if many are read before its certificate is checked."""
         is_large = len(frame) > _SMALL_BYTES and connection.id in self.connections.by_id
-        if is_large or connection.set_aside:
-            self._set_aside.add(connection, frame)
-            return True
-        return False
+        return is_large or connection.set_aside > 0
 
     def post(self, routing_id: bytes, frame: bytes) -> None:
         """Send a frame of replies. It is dropped, and counted, if the client is slow or gone."""

@@ -3,8 +3,8 @@ routing id of each connection.
 
 It answers at inproc://zeromq.zap.01 and must run before any port is bound: without a handler, a
 CURVE port admits everybody. It hears from the ports' monitors which connections open and close,
-records that in `connections`, and ends connections, or makes them wait (`Unread`). No exception may
-leave its thread: all later handshakes would hang.
+records that in `connections`, and ends connections. No exception may leave its thread: all later
+handshakes would hang.
 
 The handler sets each connection's routing id, as a property of its answer. libzmq alone would
 accept the id that the client chose, so a client could receive the replies of another one. Or it
@@ -34,17 +34,24 @@ import zmq
 from zmq.utils import z85
 
 from actors.net.connections import Connection, Connections
-from actors.net.descriptors import Grip, advice, share_out, traffic_of
+from actors.net.descriptors import Grip, advice, is_traffic_counted, share_out, traffic_of
 from actors.net.mailbox import Context, has_more
 from actors.net.refusals import Refusals
-from actors.net.resident import Resident
 from actors.net.sockets import CLIENT_DOMAIN, PEER_DOMAIN, ZAP_HANDLER
-from actors.net.unread import Unread
+from actors.net.unread import overfull
 from dkv.counters import Counters
 from dkv.messages import LogLine
 
 _KEY_BYTES = 32
-_LOOK_MS = 50  # how often to check the memory that unread messages take
+# Unread messages are checked by the processor time of the process, because nothing arrives without
+# it. A check takes 3 µs per connection.
+_LOOK_S = 0.01  # of processor time between two checks, at least
+_LOOK_SHARE = 20  # checks take at most 1/20 of it
+_BUSY_MS, _IDLE_MS = 10, 50  # how long the thread sleeps: after a check, and otherwise
+_NOT_COUNTED = (
+    "this system does not count the bytes of a TCP connection (tried on 127.0.0.1), so whoever "
+    "reaches a port can fill this node's memory; run it on Linux 4.1 or later, without a sandbox"
+)
 # The pause before an answer. If the answer comes before the I/O thread has read the end of the
 # client's handshake, the id in that handshake replaces the one in the answer. Without a pause this
 # happened to one connection in three (measured).
@@ -93,8 +100,11 @@ class ZapHandler(threading.Thread):
         }
         self.refusals = Refusals()
         self._files, self._say, self._grip = files, say, Grip()
-        self._resident = Resident()
-        self._unread, self._pauses = Unread(traffic_of, self._resident), Refusals()
+        self._overfull = Refusals()
+        self._look_s = 0.0  # processor time at which unread messages are checked next
+        self._waiting: list[list[bytes]] = []  # requests of keys that are barred (`Connections`)
+        if say is not None and not is_traffic_counted():
+            say(LogLine("warning", "unprotected", _NOT_COUNTED))
         self._arrivals: list[set[str]] = []
         self._socket = context.socket(zmq.ROUTER)
         self._socket.set(zmq.LINGER, 0)
@@ -127,20 +137,20 @@ class ZapHandler(threading.Thread):
             poller.register(each, zmq.POLLIN)
         try:
             while True:
-                if poller.poll(_LOOK_MS):
+                is_due = time.process_time() >= self._look_s
+                if is_due:
+                    self._end_overfull()
+                if poller.poll(_BUSY_MS if is_due else _IDLE_MS) or self._waiting:
                     self._serve()
-                if self._unread.is_due(_now_us()):
-                    self._watch()
         except zmq.ContextTerminated:
             for each in (self._socket, *self._monitors):
                 each.close()
             self._grip.close()
-            self._resident.close()
 
     def _serve(self) -> None:
         """Handle all waiting requests and events. New connections must be recorded before ids are
         issued (see `Connections`)."""
-        requests = []
+        requests, self._waiting = self._waiting, []
         while has_more(self._socket):
             requests.append(self._socket.recv_multipart())
         self._read_events()
@@ -163,52 +173,41 @@ class ZapHandler(threading.Thread):
                 elif event == zmq.EVENT_DISCONNECTED:
                     connections.leave(descriptor)
 
-    def _hang_up(self, connections: Connections, connection: Connection) -> None:
-        def end() -> None:
-            connections.leave(connection.descriptor)
-            self._grip.end()
-
-        self._with_grip(connection, end)
-
-    def _with_grip(self, connection: Connection, action: Callable[[], None]) -> None:
-        """Hold a connection and call `action`, if it is still open. This never affects another
-        connection that has got its descriptor since.
+    def _hang_up(self, connections: Connections, connection: Connection) -> str:
+        """End a connection, and return the address of its other side; empty if it had ended. This
+        never affects another connection that has got its descriptor since.
 
         While the descriptor is held, the system cannot reuse it. If it was reused before, the
         events show it, because libzmq reports the end of a connection before it closes it."""
-        with suppress(OSError):
+        address = ""
+        with suppress(OSError):  # it has ended by itself
             self._grip.hold(connection.descriptor)
             try:
                 self._read_events()
                 if connection.is_open:
-                    action()
+                    connections.leave(connection.descriptor)
+                    address = self._grip.whose()
+                    self._grip.end()
             finally:
                 self._grip.let_go()
+        return address
 
-    # -- clients that send more than the node reads ----------------------------------------------
-    def _watch(self) -> None:
-        """Make connections wait, so that unread messages do not fill the memory."""
-        began_us = _now_us()
-        tables = self.connections.values()
-        everybody = [each for connections in tables for each in connections.all()]
-        verdicts = self._unread.look(everybody, began_us)
-        for each in verdicts.pause:
-            self.counters.add("connections_paused")
-            self._with_grip(each, self._pause)
-        for each in verdicts.resume:
-            self._with_grip(each, self._grip.resume)
-        for each in verdicts.end:
-            self.counters.add("connections_ended_unread")
-            for connections in tables:
-                if connections.at(each.descriptor) is each:
-                    self._hang_up(connections, each)
-        self._unread.took(began_us, _now_us())
-
-    def _pause(self) -> None:
-        self._grip.pause()
-        if self._pauses.add(_now_us()) and self._say is not None:
-            words = f"{self._grip.whose()} sends faster than this node reads, and has to wait"
-            self._say(LogLine("info", "paused", words))
+    def _end_overfull(self) -> None:
+        """End connections that have too much unread, so that they do not fill the memory."""
+        began_s = time.thread_time()
+        found = [
+            (connections, each)
+            for connections in self.connections.values()
+            for each in overfull(connections, traffic_of, _now_us())
+        ]
+        pause_s = 0 if found else max(_LOOK_S, _LOOK_SHARE * (time.thread_time() - began_s))
+        self._look_s = time.process_time() + pause_s
+        for connections, each in found:
+            if address := self._hang_up(connections, each):
+                self.counters.add("connections_ended_unread")
+                if self._overfull.add(_now_us()) and self._say is not None:
+                    words = f"{address} has sent more than this node could read, and was cut off"
+                    self._say(LogLine("warning", "unread", words))
 
     # -- handshakes ------------------------------------------------------------------------------
     def _answer(self, frames: list[bytes]) -> None:
@@ -223,6 +222,9 @@ class ZapHandler(threading.Thread):
         status, text, user = b"400", b"not admitted", b""
         if version == b"1.0" and not empty:
             status, text, user = self._judge(domain, mechanism, credentials)
+        if status == b"200" and self.connections[domain].is_barred(user.decode()):
+            self._waiting.append(frames)
+            return
         is_client = status == b"200" and domain == CLIENT_DOMAIN
         if is_client and credentials != [self._trial_key] and not self._has_room(user.decode()):
             status, text, user = b"500", b"full", b""

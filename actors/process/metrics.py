@@ -140,7 +140,7 @@ TABLE = tuple(
         (
             "dkv_handshakes_total",
             "counter",
-            "Connections judged: port and ZAP status; those paused or ended for unread data.",
+            "Connections judged: port and ZAP status; those ended for unread data.",
             ("event",),
         ),
         (

@@ -153,9 +153,10 @@ class Node:
         """Find out the members and what identifies the cluster. A node that is to join, and has not
         yet, asks a member."""
         settings, authority = self._settings, self._credentials.doors.authority
-        self._disk_space = (
-            self._directory.margin()
-        )  # first, because it frees the reserve on a full disk
+        # First, because it frees the reserve on a full disk.
+        self._disk_space = self._directory.margin(
+            lambda words: self._events.put(LogLine("warning", "unprotected", words))
+        )
         self._log_store = self._directory.log_store()
         self._is_member = is_formed(self._log_store)
         self._introduced: Introduced | None = None

@@ -135,8 +135,8 @@ class DataDirectory:
         self.guard.add(self.folder / "watermark")
         return watermark_store
 
-    def margin(self) -> FileDiskSpace:
-        return FileDiskSpace(self.folder, self._unsettled, self._prepared)
+    def margin(self, warn: Callable[[str], None]) -> FileDiskSpace:
+        return FileDiskSpace(self.folder, self._unsettled, self._prepared, warn)
 
     def _unsettled(self) -> int:
         return sum(store.unsettled_bytes for store in self._stores)

@@ -45,9 +45,12 @@ class FileDiskSpace:
         folder: Path,
         unsettled: Callable[[], int] = lambda: 0,
         prepared: Callable[[], int] = lambda: 0,
+        warn: Callable[[str], None] | None = None,
     ) -> None:
         """`unsettled` returns by how many bytes the files will grow without any new command,
-        `prepared` how many bytes the files have in advance for new entries."""
+        `prepared` how many bytes the files have in advance for new entries. `warn` is told, once,
+        if the reserve file cannot be made."""
+        self._warn = warn
         self._folder, self._unsettled, self._prepared = folder, unsettled, prepared
         self._reserve = folder / "reserve"
         self._reserved = self._reserve.exists()
@@ -84,15 +87,21 @@ class FileDiskSpace:
     def _allocate(self) -> None:
         """Create the reserve file. If that fails, the node works without it, and tries again at its
         next write."""
-        with suppress(OSError):
+        try:
             handle = os.open(self._reserve, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             try:
                 os.posix_fallocate(handle, 0, self._reserve_bytes)
-                self._reserved = True
-            except OSError:
-                self._remove()
             finally:
                 os.close(handle)
+            self._reserved = True
+        except OSError as error:
+            self._remove()
+            warn, self._warn = self._warn, None
+            if warn is not None:
+                warn(
+                    f"{self._reserve} cannot be made ({error.strerror}), so this node may end if "
+                    "another program fills its disk; give it a disk of its own"
+                )
 
     def _remove(self) -> None:
         with suppress(OSError):

@@ -235,7 +235,7 @@ class Core:
             self._open_session(group.last_us)
             return False
         group.drop_ended()
-        group.first = self._session.number(len(group.calls), self.now_us)
+        group.first = self._session.number(len(group.calls), self.now_us, group.size)
         group.session = self._session.id
         return group.first > 0
 

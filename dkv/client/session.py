@@ -4,7 +4,7 @@ A client has at most one session. This module knows its id, the next sequence nu
 messages have no answer yet.
 """
 
-from dkv.limits import SEQUENCE_WINDOW
+from dkv.limits import CLIENT_WINDOW_BYTES, SEQUENCE_WINDOW
 
 
 class SessionNumbers:
@@ -13,7 +13,8 @@ class SessionNumbers:
     def __init__(self) -> None:
         self.id = 0
         self._next = 1
-        self._unanswered: dict[int, None] = {}  # the first sequence of each message, in order
+        self._unanswered: dict[int, int] = {}  # bytes by the first sequence of a message, in order
+        self._unanswered_bytes = 0
         self._used_us = 0
         self._ttl_us = 0
 
@@ -22,6 +23,7 @@ class SessionNumbers:
         self.id, self._ttl_us, self._used_us = number, ttl_us, now_us
         self._next = 1
         self._unanswered.clear()
+        self._unanswered_bytes = 0
 
     def is_usable(self, now_us: int) -> bool:
         """Whether the cluster certainly still has the session: a write has no answer yet, or it was
@@ -35,17 +37,20 @@ class SessionNumbers:
         """The lowest sequence of a message without an answer; with none, the next one."""
         return next(iter(self._unanswered), self._next)
 
-    def number(self, count: int, now_us: int) -> int:
-        """Return the first sequence of the next message, which has `count` writes, or 0 if too many
-        writes have no answer yet."""
+    def number(self, count: int, now_us: int, size: int = 0) -> int:
+        """Return the first sequence of the next message, which has `count` writes of `size` bytes
+        in all, or 0 if too many writes or bytes have no answer yet."""
         first = self._next
         if first + count - self.lowest > SEQUENCE_WINDOW:
             return 0
+        if self._unanswered and self._unanswered_bytes + size > CLIENT_WINDOW_BYTES:
+            return 0
         self._next = first + count
-        self._unanswered[first] = None
+        self._unanswered[first] = size
+        self._unanswered_bytes += size
         self._used_us = now_us
         return first
 
     def answered(self, first: int) -> None:
         """Note that a message needs no answer any more."""
-        self._unanswered.pop(first, None)
+        self._unanswered_bytes -= self._unanswered.pop(first, 0)

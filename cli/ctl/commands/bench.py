@@ -69,7 +69,8 @@ class BenchPlan(NamedTuple):
     "--outstanding",
     type=click.IntRange(1, REQUESTS_IN_FLIGHT_MAX),
     default=64,
-    help="How many operations wait for an answer at any time, on all connections together.",
+    help="How many operations wait for an answer at any time, on all connections together. "
+    "A connection has at most 16 MiB of values under way.",
 )
 @click.option(
     "--keys", type=click.IntRange(1, KEYS_MAX), default=10_000, help="How many different keys."

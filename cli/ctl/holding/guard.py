@@ -79,7 +79,8 @@ def pending_signals(pid: int) -> set[int]:
 
 
 def _prctl(option: int, value: int) -> None:
-    ctypes.CDLL(None).prctl(option, *map(ctypes.c_ulong, (value, 0, 0, 0)))
+    if ctypes.CDLL(None).prctl(option, *map(ctypes.c_ulong, (value, 0, 0, 0))):
+        os.write(2, b"dkvctl: this system refuses prctl(2), so processes may outlive the lock\n")
 
 
 # -- the program ---------------------------------------------------------------------------------

@@ -14,7 +14,7 @@ from zmq.backend import zmq_poll
 from dkv.client.connections import NodeSockets, no_sockets
 from dkv.client.node_socket import CurveKeys, NodeSocket
 from dkv.errors import Code, Misconfigured, RequestError, request_error
-from dkv.limits import MIB, MS, SECOND
+from dkv.limits import CLIENT_WINDOW_BYTES, MIB, MS, SECOND
 from dkv.tools.load.connection import SESSION_OUTSTANDING, Load, LoadConnection, LoadCounts, now_us
 from dkv.tools.load.latency import Latencies
 
@@ -99,6 +99,7 @@ class Generator:
         self._scouts = {n: self._connect(a, 0, False) for n, a in target.addresses.items()}
 
     def _connect(self, address: str, room: int, in_session: bool) -> LoadConnection:
+        room = min(room, max(CLIENT_WINDOW_BYTES // max(self._load.value_bytes, 1), 1))
         sessions = -(-room // SESSION_OUTSTANDING) if in_session else 0
         certificate = self._target.certificate
         return LoadConnection(

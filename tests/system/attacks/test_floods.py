@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import zmq
 
-from dkv.limits import KIB, MIB
+from dkv.limits import CLIENT_WINDOW_BYTES, KIB, MIB, UNREAD_BYTES_OF_A_CONNECTION_MAX
 from dkv.wire.frames import pack_message
 from dkv.wire.operations import operation
 from tests.system.real.cluster import Cluster, issue
@@ -57,7 +57,7 @@ def _unfinished(mib: int) -> Iterable[bytes]:
     return [bytes(MIB)] * mib
 
 
-def test_requests_that_come_faster_than_they_are_read_wait(node: Node) -> None:
+def test_requests_that_come_faster_than_they_are_read_fill_no_memory(node: Node) -> None:
     """A reader's puts are refused, which takes longer than to send them. Others are served."""
     puts = (operation("put", key=b"k", value=bytes(2 * KIB)),) * 125
     frame = pack_message(1, puts)
@@ -105,12 +105,43 @@ def test_small_messages_do_not_overtake_large_ones_of_their_connection(node: Nod
 
 
 def test_all_that_a_client_may_send_at_once_is_done(node: Node) -> None:
-    """It is more than may wait at a port."""
-    put = operation("put", key=b"k", value=bytes(MIB))
+    put, count = operation("put", key=b"k", value=bytes(MIB - KIB)), CLIENT_WINDOW_BYTES // MIB
     with Caller(node.cluster, "n1", "writer") as client:
-        for _ in range(64):
+        for _ in range(count):
             client.send(put, ttl_ms=60_000)
-        assert {code_of(client.hear()) for _ in range(64)} == {"ok"}
+        assert {code_of(client.hear()) for _ in range(count)} == {"ok"}
+
+
+def test_a_client_beyond_its_window_is_told_busy(node: Node) -> None:
+    """It sends less than would end it. A reader's puts take long, and are never `busy` by
+    themselves."""
+    frame = pack_message(1, (operation("put", key=b"k", value=bytes(230)),) * 1_024)
+    with Caller(node.cluster, "n1", "reader", options=_NO_BOUND) as client:
+        for _ in range(40 * MIB // len(frame)):
+            client.say(frame)
+        while code_of(client.hear()) != "busy":
+            pass
+
+
+def test_many_strangers_share_one_bound(node: Node) -> None:
+    """Each sends less than one connection may have unread."""
+    parts = _unfinished(UNREAD_BYTES_OF_A_CONNECTION_MAX // MIB - 4)
+    with ExitStack() as stack:
+        strangers = [
+            stack.enter_context(Caller(node.cluster, "n1", options=_NO_BOUND)) for _ in range(8)
+        ]
+        for stranger in strangers:
+            stranger.socket.send_multipart(parts, copy=False)
+        for stranger in strangers:
+            stranger.wait_for_the_end()
+        assert node.growth_mib < _ALLOWED_MIB
+
+
+def test_a_client_that_never_ends_a_message_is_ended(node: Node) -> None:
+    with Caller(node.cluster, "n1", "reader", options=_NO_BOUND) as reader:
+        reader.socket.send_multipart(_unfinished(_SENT_MIB), copy=False)
+        reader.wait_for_the_end()
+        assert node.growth_mib < _ALLOWED_MIB
 
 
 def test_a_stranger_that_never_ends_a_message_is_ended(node: Node) -> None:

@@ -1,6 +1,6 @@
-"""A port whose pipe is full when the connection ends.
+"""A port that does not read what arrives, also when the connection ends.
 
-Neither a stranger nor a pause may abort the process.
+Neither a stranger nor a pause may abort the process, or fill its memory.
 """
 
 import subprocess
@@ -40,12 +40,12 @@ print("alive", flush=True)
 """
 
 
-# Anyone who reaches the port can send 10,000 messages with heartbeats between them, then a reset.
-HEARTBEATS = """
-import socket, struct, time, zmq
+# A port, and `plug_in`, which connects to it by hand.
+PORT = """
+import resource, select, socket, struct, sys, time, zmq
 from actors.net.zap import ZapHandler
 from actors.net.mailbox import Budget
-from actors.net.sockets import ClientPort, CLIENT_DOMAIN
+from actors.net.sockets import ClientPort, PeerPort, CLIENT_DOMAIN, PEER_DOMAIN
 from actors.net.unsent import Unsent
 from dkv.counters import Counters
 from dkv.ids import Address
@@ -54,37 +54,92 @@ from tests.system.real.strangers import greeting
 context = zmq.Context(io_threads=2)
 handler = ZapHandler(context, {}, insecure=True)
 handler.start()
-here, connections = Address("127.0.0.1", 0), handler.connections[CLIENT_DOMAIN]
-more = Counters(), connections, Unsent()
-port = ClientPort(context, here, CLIENT_DOMAIN, lambda: None, 1 << 20, *more)
-plug = socket.create_connection(("127.0.0.1", port.bound.port))
-plug.sendall(greeting(b"NULL") + b"\\4\\x1c\\5READY\\x0bSocket-Type\\0\\0\\0\\6DEALER")
-heard = b""
-while b"READY" not in heard:
-    heard += plug.recv(1_000)
-plug.sendall((50 * b"\\0\\1x" + b"\\4\\7\\4PING\\0\\0") * 200)
+kind, domain, *more = {
+    "peer": (PeerPort, PEER_DOMAIN), "client": (ClientPort, CLIENT_DOMAIN, Unsent())
+}[sys.argv[1]]
+here, connections = Address("127.0.0.1", 0), handler.connections[domain]
+port = kind(context, here, domain, lambda: None, 1 << 20, Counters(), connections, *more)
+PING = b"\\4\\7\\4PING\\0\\0"
+
+def plug_in(waits=True):
+    plug = socket.create_connection(("127.0.0.1", port.bound.port), 30)
+    plug.sendall(greeting(b"NULL") + b"\\4\\x1c\\5READY\\x0bSocket-Type\\0\\0\\0\\6DEALER")
+    heard = b""
+    while b"READY" not in heard if waits else len(heard) < 64:
+        heard += plug.recv(1_000 if waits else 64 - len(heard))
+    return plug
+"""
+
+# Anyone who reaches the port can send 10,000 messages with heartbeats between them, then a reset.
+HEARTBEATS = """
+plug = plug_in()
+plug.sendall((50 * b"\\0\\1x" + PING) * 200)
 time.sleep(0.5)
 plug.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 plug.close()
 time.sleep(0.5)
-counters = port.counters  # nothing is read for a connection that has ended
-while counters.get("messages_of_ended_connections") < 10_000 and port.socket.poll(2_000):
-    port.drain(Budget(1_000, 1 << 20))
-print(counters.get("messages_of_ended_connections"), flush=True)
+read = 0
+while port.socket.poll(200):
+    read += len(port.drain(Budget(1_000, 1 << 20))[0])
+print(read + port.counters.get("messages_of_ended_connections"), flush=True)
+"""
+
+# Each part arrives alone, because the next one waits for the answer to a heartbeat.
+SMALL_PARTS = """
+plug, before = plug_in(), resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+for _ in range(3_000):
+    plug.sendall(b"\\1\\x40" + bytes(64) + PING)
+    plug.recv(100)
+print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before, flush=True)
+"""
+
+REMAINS = """
+bystander, plug = plug_in(), plug_in()
+plug.sendall(b"\\0\\1x" * 30_000)
+plug.close()
+while len(connections) > 1:
+    time.sleep(0.01)
+while not connections.is_barred("insecure"):
+    assert port.drain(Budget(100, 1 << 20))[1]
+assert bystander.recv(1) == b"", "it has the same key"
+late = plug_in(waits=False)
+assert not select.select([late], [], [], 0.3)[0], "it was admitted beside the remains"
+while port.drain(Budget(100, 1 << 20))[1]:
+    pass
+assert b"READY" in late.recv(100)
+print("admitted", flush=True)
 """
 
 
-def test_heartbeats_after_a_full_pipe_do_not_end_a_node() -> None:
+def _printed(script: str, kind: str) -> str:
     run = subprocess.run(
-        [sys.executable, "-c", HEARTBEATS], capture_output=True, text=True, check=False
+        [sys.executable, "-c", script, kind],
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
     )
-    assert run.stdout == "10000\n", run.stderr
+    assert run.stdout, run.stderr
+    return run.stdout.strip()
+
+
+def test_a_small_part_of_a_message_takes_little_memory() -> None:
+    """Each took more than a page, so the limit on unread bytes allowed gigabytes."""
+    new_pages = int(_printed(PORT + SMALL_PARTS, "client"))
+    assert new_pages < 1_000
+
+
+@pytest.mark.parametrize("kind", ["peer", "client"])
+def test_a_key_waits_until_the_remains_of_its_ended_connections_are_read(kind: str) -> None:
+    assert _printed(PORT + REMAINS, kind) == "admitted"
+
+
+@pytest.mark.parametrize("kind", ["peer", "client"])
+def test_heartbeats_after_a_full_pipe_do_not_end_a_node(kind: str) -> None:
+    assert _printed(PORT + HEARTBEATS, kind) == "10000"
 
 
 @pytest.mark.parametrize("kind", ["peer", "client"])
 def test_a_connection_may_end_while_its_pipe_is_full(kind: str) -> None:
     """Found by a chaos run: a node that was paused for 7 s under load aborted when it went on."""
-    run = subprocess.run(
-        [sys.executable, "-c", SCRIPT, kind], capture_output=True, text=True, check=False
-    )
-    assert run.stdout == "alive\n", run.stderr
+    assert _printed(SCRIPT, kind) == "alive"

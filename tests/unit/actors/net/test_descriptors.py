@@ -5,7 +5,7 @@ import socket
 
 import pytest
 
-from actors.net.descriptors import Grip, advice, share_out, traffic_of
+from actors.net.descriptors import Grip, advice, is_traffic_counted, share_out, traffic_of
 from dkv.limits import CONNECTIONS_MAX, PEER_CONNECTIONS_MAX
 
 
@@ -38,22 +38,15 @@ def test_a_grip_ends_a_connection_that_other_code_has_open() -> None:
     grip.close()
 
 
-def test_a_paused_connection_loses_nothing() -> None:
-    """Its data comes when it is resumed; what the other side is sent arrives meanwhile."""
+def test_the_kernel_counts_the_bytes_of_a_connection_and_of_nothing_else() -> None:
+    assert is_traffic_counted()
     with socket.create_server(("127.0.0.1", 0)) as server:
         theirs = socket.create_connection(server.getsockname())
         ours, _address = server.accept()
-    grip = Grip()
     with ours, theirs:
-        grip.hold(ours.fileno())
-        grip.pause()
-        theirs.sendall(b"question")
-        theirs.shutdown(socket.SHUT_WR)
         ours.sendall(b"news")
         assert theirs.recv(4) == b"news"
-        assert traffic_of(ours.fileno()).received == 0
-        grip.resume()
-        grip.let_go()
-        assert ours.recv(8, socket.MSG_WAITALL) == b"question"
-        assert ours.recv(1) == b""
-    grip.close()
+        theirs.sendall(b"question")
+        assert ours.recv(1) == b"q"
+        assert traffic_of(ours.fileno()) == (4, 8)
+    assert traffic_of(-1) == (0, 0)

@@ -1,119 +1,122 @@
-"""Who has to wait because the port has not read what it sent, and who is ended."""
+"""Which connections end because the port has not read what they sent, and which keys must wait."""
 
-from actors.net.connections import Connection
+import pytest
+
+from actors.net.connections import Connections
 from actors.net.descriptors import Traffic
-from actors.net.unread import Unread
-from dkv.limits import KIB, MIB, MS, SECOND, UNREAD_BYTES_MAX, UNREAD_BYTES_OF_A_CONNECTION_MAX
+from actors.net.unread import overfull
+from dkv.limits import (
+    CLIENT_WINDOW_BYTES,
+    KIB,
+    MIB,
+    MS,
+    PEER_WINDOW_BYTES,
+    REMAINS_FRAMES_MAX,
+    SECOND,
+    UNREAD_BYTES_MAX,
+    UNREAD_BYTES_OF_A_CONNECTION_MAX,
+    UNREAD_BYTES_OF_GUESTS_MAX,
+    ClusterLimits,
+    peer_frame_bytes_max,
+)
 
-_LOOK_US = 50 * MS
+_DAY_S = 24 * 3_600
 
 
 class Port:
-    """Connections with what the kernel has received and acknowledged on each."""
+    """Connections of these keys, with what the kernel has received and acknowledged on each. Keys
+    that begin with "app" have shown a certificate."""
 
-    def __init__(self, count: int = 1) -> None:
-        self.connections = [Connection(number, number, 0) for number in range(count)]
-        self.received = [0] * count
-        self.acked = [0] * count
-        self.resident = 100 * MIB
+    def __init__(self, *users: str) -> None:
+        self.table = Connections(knows=lambda user: user.startswith("app"))
+        for number in range(len(users)):
+            self.table.enter(number, 0)
+        self.connections = list(self.table.all())
+        for connection, user in zip(self.connections, users, strict=True):
+            connection.user = user
+        self.received, self.acked = [0] * len(users), [0] * len(users)
         self.now_us = 0
-        self.unread = Unread(lambda n: Traffic(self.acked[n], self.received[n]), self._resident)
 
-    def _resident(self) -> int:
-        return self.resident
-
-    def look(self, after_us: int = _LOOK_US) -> tuple[list[int], list[int], list[int]]:
-        """The descriptors of those to pause, to resume and to end."""
+    def look(self, after_us: int = 50 * MS) -> list[int]:
+        """The descriptors of those to end."""
         self.now_us += after_us
-        pause, resume, end = (
-            [connection.descriptor for connection in each]
-            for each in self.unread.look(self.connections, self.now_us)
+        found = overfull(
+            self.table, lambda n: Traffic(self.acked[n], self.received[n]), self.now_us
         )
-        return pause, resume, end
+        return [connection.descriptor for connection in found]
 
 
-def test_a_connection_waits_until_half_is_read() -> None:
-    port = Port()
+def test_a_connection_ends_when_too_much_of_it_is_unread() -> None:
+    port = Port("app")
     port.received[0] = UNREAD_BYTES_OF_A_CONNECTION_MAX
-    assert port.look() == ([], [], [])
+    assert port.look() == []
     port.received[0] += MIB
-    assert port.look() == ([0], [], [])
-    port.connections[0].read = port.received[0] // 3
-    assert port.look() == ([], [], [])
-    port.connections[0].read = port.received[0] // 2 + MIB
-    assert port.look() == ([], [0], [])
+    assert port.look() == [0]
+    port.connections[0].read = MIB
+    assert port.look() == []
 
 
-def test_who_has_sent_what_cannot_be_read_is_ended() -> None:
-    port = Port()
-    port.look()
-    port.received[0] = 2 * UNREAD_BYTES_OF_A_CONNECTION_MAX
-    assert port.look() == ([0], [], [])
-    looks = 1
-    while port.look() == ([], [], []):
-        looks += 1
-        assert looks < 1_000
-    assert looks * _LOOK_US >= 5 * SECOND
+def test_clients_and_members_within_their_windows_stay_if_nothing_is_read() -> None:
+    largest = peer_frame_bytes_max(ClusterLimits(request_bytes_max=24 * MIB))
+    port = Port("app", "app", "guest")
+    port.received = [PEER_WINDOW_BYTES + largest, largest, CLIENT_WINDOW_BYTES + MIB]
+    assert port.look() == []
 
 
-def test_who_is_read_slowly_is_not_ended() -> None:
-    port = Port()
-    port.received[0] = 2 * UNREAD_BYTES_OF_A_CONNECTION_MAX
-    assert port.look() == ([0], [], [])
-    for _ in range(1_000):
-        port.connections[0].read += 100
-        assert port.look() == ([], [], [])
+@pytest.mark.parametrize(
+    ("user", "most"), [("", UNREAD_BYTES_OF_GUESTS_MAX), ("app", UNREAD_BYTES_MAX)]
+)
+def test_many_share_a_bound_and_those_with_the_most_end(user: str, most: int) -> None:
+    port = Port(*[user] * 13)
+    port.received = [most // 10 + KIB * number for number in range(12)] + [100 * KIB]
+    assert port.look() == [11, 10, 9]
 
 
-def test_what_is_set_aside_is_unread_and_its_sender_is_not_ended() -> None:
-    port = Port()
-    connection = port.connections[0]
-    port.received[0] = connection.read = connection.set_aside = 2 * UNREAD_BYTES_OF_A_CONNECTION_MAX
-    assert port.look() == ([0], [], [])
-    for _ in range(1_000):
-        assert port.look() == ([], [], [])
-    connection.set_aside = 0
-    assert port.look() == ([], [0], [])
+def test_guests_end_no_client_that_has_shown_a_certificate() -> None:
+    port = Port("app", *["guest"] * 200)
+    port.received = [CLIENT_WINDOW_BYTES] + [MIB] * 200
+    assert sorted(port.look()) == list(range(21, 201))
 
 
-def test_heartbeats_are_not_unread() -> None:
-    """A month of them, with an answer to each."""
-    port = Port()
-    for _ in range(30):
-        port.received[0] += 24 * 3_600 * 42
-        port.acked[0] += 24 * 3_600 * 40
-        assert port.look(24 * 3_600 * SECOND) == ([], [], [])
+@pytest.mark.parametrize(("looks_per_beat", "beats"), [(20, 1), (1, _DAY_S)])
+def test_heartbeats_are_not_unread_however_often_the_node_looks(
+    looks_per_beat: int, beats: int
+) -> None:
+    port = Port("app")
+    port.received[0] = UNREAD_BYTES_OF_A_CONNECTION_MAX
+    for _ in range(100):
+        port.received[0] += beats * 42
+        port.acked[0] += beats * 40
+        for _ in range(looks_per_beat):
+            assert port.look(beats * SECOND // looks_per_beat) == []
 
 
-def test_what_is_sent_slowly_and_not_answered_is_unread() -> None:
-    port = Port()
-    days = 0
-    while port.look(24 * 3_600 * SECOND) == ([], [], []):
-        port.received[0] += 24 * 3_600 * 42
-        days += 1
-        assert days < 30
+@pytest.mark.parametrize(("received", "acked"), [(42, 0), (4_200, 4_200)])
+def test_what_is_not_answered_or_too_much_for_heartbeats_is_unread(
+    received: int, acked: int
+) -> None:
+    port = Port("app")
+    for _ in range(20):
+        port.received[0] += _DAY_S * received
+        port.acked[0] += _DAY_S * acked
+        port.look(_DAY_S * SECOND)
+    assert port.look() == [0]
 
 
-def test_all_together_have_a_bound() -> None:
-    port = Port(100)
-    port.received = [UNREAD_BYTES_MAX // 50] * 99 + [KIB]
-    assert port.look() == (list(range(99)), [], [])
-
-
-def test_connections_are_looked_at_only_when_the_memory_grows() -> None:
-    port = Port()
-    port.look()
-    assert not port.unread.is_due(SECOND)
-    port.resident += 20 * MIB
-    assert port.unread.is_due(2 * SECOND)
-    port.look()  # it was for something else
-    assert not port.unread.is_due(3 * SECOND)
-
-
-def test_thousands_of_connections_are_looked_at_more_seldom() -> None:
-    port = Port()
-    port.resident = 0  # it is not known
-    assert port.unread.is_due(SECOND)
-    port.unread.took(SECOND, SECOND + 100 * MS)
-    assert not port.unread.is_due(SECOND + 900 * MS)
-    assert port.unread.is_due(2 * SECOND)
+@pytest.mark.parametrize(
+    ("users", "ended", "barred"),
+    [
+        (["app1"], [0, 2, 3], ["app1"]),
+        (["guest", "another"], [2, 3], ["guest", "unseen"]),
+    ],
+)
+def test_a_key_that_leaves_many_remains_is_barred_and_guests_are_one_key(
+    users: list[str], ended: list[int], barred: list[str]
+) -> None:
+    table = Port("app1", "app2", "guest", "").table
+    for number in range(REMAINS_FRAMES_MAX):
+        assert not table.count_remains(users[number % len(users)], 40)
+    assert not table.is_barred(users[0])
+    assert [each.descriptor for each in table.count_remains(users[0], 40)] == ended
+    assert not table.count_remains(users[0], 40)
+    assert [user for user in ("app1", "app2", "guest", "unseen") if table.is_barred(user)] == barred

@@ -24,6 +24,16 @@ def test_the_levels_match_those_of_the_simulated_disk() -> None:
         assert MemoryDiskSpace(disk).level() == level
 
 
+def test_a_reserve_file_that_cannot_be_made_is_reported_and_tried_again(tmp_path: Path) -> None:
+    reserve, said = tmp_path / "reserve", list[str]()
+    reserve.symlink_to(tmp_path / "missing" / "reserve")
+    space = FileDiskSpace(tmp_path, warn=said.append)
+    assert space.level() == ENOUGH
+    assert reserve.is_file()
+    (words,) = said
+    assert "reserve cannot be made (No such file or directory)" in words
+
+
 def test_the_reserve_file_is_kept_and_found_again(tmp_path: Path) -> None:
     space = FileDiskSpace(tmp_path)
     reserve = tmp_path / "reserve"

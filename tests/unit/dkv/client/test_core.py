@@ -16,7 +16,7 @@ from dkv.errors import (
     Unavailable,
     Uncertain,
 )
-from dkv.limits import MS, SECOND, SEQUENCE_WINDOW
+from dkv.limits import CLIENT_WINDOW_BYTES, KIB, MIB, MS, SECOND, SEQUENCE_WINDOW
 from dkv.packing import pack
 from tests.harness.client_harness import NODES, ClientHarness, error_of, reply
 
@@ -71,6 +71,17 @@ def test_lowest_follows_the_answered_writes() -> None:
     assert table.put().numbers == (7, 3, 1)
     table.answer(first)
     assert table.put().numbers == (7, 4, 3)
+
+
+def test_large_writes_wait_for_room_in_the_window_of_bytes() -> None:
+    table = ClientHarness()
+    table.answer(table.put())
+    for _ in range(40):
+        table.start("put", value=bytes(MIB - KIB))
+    for left in range(40, 0, -1):
+        assert len(table.sent) == min(left, CLIENT_WINDOW_BYTES // MIB)
+        table.answer(table.take("put"))
+    assert [error for _answer, error in table.outcomes] == [None] * 41
 
 
 def test_the_session_window_is_not_exceeded() -> None:
@@ -204,12 +215,12 @@ def test_large_puts_are_sent_again_only_after_their_bytes_had_time() -> None:
     table = ClientHarness()
     table.answer(table.put())
     table.sent.clear()
-    for _ in range(40):
+    for _ in range(15):
         table.start("put", 60 * SECOND, value=bytes(1 << 20))
+    table.wait(3 * SECOND)
+    assert len(table.sent) < 25  # each was sent twice by then
     table.wait(5 * SECOND)
-    assert len(table.sent) < 60  # each was sent three times by then
-    table.wait(20 * SECOND)
-    assert len(table.sent) >= 80
+    assert len(table.sent) >= 30
     for sent in table.sent:
         table.answer(sent)
     table.sent.clear()
