@@ -81,7 +81,7 @@ CONNECTIONS_MAX = 16_384  # of clients to a node, if it may open so many files; 
 PEER_CONNECTIONS_MAX = 1_024  # at the peer port: of members, and of others that try and fail
 PRINCIPALS_MAX = 16_384  # verified certificates that are cached by Curve key
 UNCOMMITTED_BYTES_MAX = 128 * MIB  # entries of a leader that no majority has acknowledged
-UNAPPLIED_BYTES_MAX = 64 * MIB  # committed at the leader, but not yet applied by its state machine
+UNAPPLIED_BYTES_MAX = 64 * MIB  # committed at the leader, not yet applied; then it refuses puts
 PEER_WINDOW_LETTERS = 64  # Appends in flight to one member
 PEER_WINDOW_BYTES = 16 * MIB
 TURN_BYTES_MAX = 4 * MIB  # from one source per turn of an actor, so that heartbeats are not late
@@ -95,6 +95,8 @@ GET_CACHE_BYTES_MAX = 16 * MIB  # of the cache of get results
 STATE_HASHES_MAX = 4_096  # entries whose state hash the state machine remembers
 TAIL_BYTES_MAX = 16 * MIB  # entries that consensus keeps in memory
 LOG_TAIL_ENTRIES = 1_000  # that all members have, kept so that a short absence is cheap
+LOG_TAIL_BYTES = 64 * MIB  # the same, in bytes
+LOG_TAIL_BYTES_DISK_LOW = 2 * MIB
 LOG_KEPT_ENTRIES = 50_000  # kept for a member that lags; if it lags more, it receives a snapshot
 LOG_KEPT_BYTES = 1024 * MIB  # the same, in bytes
 CUT_ENTRIES_MIN = 256  # the log's head is deleted in steps of at least so many
@@ -201,8 +203,8 @@ class Timing(NamedTuple):
 
 class LogRetention(NamedTuple):
     """How much of its log a node keeps. `tail`: entries that all members and state.db have already.
-    `entries` and `bytes`: at most, for a member that lags. The log is cut in steps of `step`
-    entries."""
+    `entries` and `bytes`: at most, for a member that lags. `bytes` also limits the tail. Limits in
+    entries cut the log in steps of `step` entries."""
 
     tail: int = LOG_TAIL_ENTRIES
     entries: int = LOG_KEPT_ENTRIES

@@ -21,6 +21,7 @@ from dkv.errors import Ending, Fault
 from dkv.index_times import IndexTimes
 from dkv.limits import (
     FETCH_BYTES_MAX,
+    MIB,
     MS,
     SECOND,
     TAIL_ANSWER_BYTES,
@@ -51,6 +52,8 @@ from dkv.packing import pack
 from dkv.raft.membership import configuration
 
 _IDLE_US = 200 * MS
+_SHRINK_BYTES = 1 * MIB  # while so much comes per second, new entries use the free space
+_SHRINK_PACE_US = 20 * MS  # between two steps of giving it back
 
 
 class Log:
@@ -87,6 +90,8 @@ class Log:
         self._promised = (hard.term, hard.vote) != (watermark.hard_term, watermark.vote)
         self._lazy_us: int | None = None  # when to write the watermark at the latest
         self._busy_us = 0  # when the last Write came
+        self._shrink_us: int | None = 0  # when to give free space back; None: there is none
+        self._written_bytes = 0  # since that was last put off
         self._space_level = 0
         self._space_us = 0  # when the disk space was last checked
         self._sealed: list[tuple[str, bytes]] = []  # to send after the commit
@@ -100,6 +105,7 @@ class Log:
     def deadline(self) -> int | None:
         due = [self._busy_us + _IDLE_US] if self._busy_us else []
         due += [self._lazy_us] if self._lazy_us is not None else []
+        due += [self._shrink_us] if self._shrink_us is not None else []
         due += [self._space_us + SECOND] if self._space_level else []
         due += [0] if self._shows else []
         return min(due, default=None)
@@ -137,7 +143,17 @@ class Log:
             self._show_us = now.us + TAIL_SHOW_US
         self._check_space(number < self._number, now, out)
         self._log_store.tidy(idle=self._is_idle(now))
+        self._shrink(now)
         return out
+
+    def _shrink(self, now: Instant) -> None:
+        """Give the space of deleted entries back to the file system, one step at a time."""
+        if self._shrink_us is None:
+            return
+        if self._written_bytes >= _SHRINK_BYTES:
+            self._shrink_us, self._written_bytes = now.us + SECOND, 0
+        elif now.us >= self._shrink_us:
+            self._shrink_us = now.us + _SHRINK_PACE_US if self._log_store.shrink() else None
 
     def _is_idle(self, now: Instant) -> bool:
         idle = self._busy_us > 0 and now.us - self._busy_us >= _IDLE_US
@@ -157,8 +173,10 @@ class Log:
                 self._shows.append(letter)
             case TrimHead():
                 out.append((Local.CONSENSUS, self._trim_head(letter.through)))
+                self._shrink_us = self._shrink_us or now.us
             case Rebase():
                 self._rebase(letter, now)
+                self._shrink_us = self._shrink_us or now.us
             case DeclareDataLost():
                 self._declare_data_lost(letter)
             case Roster():
@@ -183,6 +201,7 @@ class Log:
             self._recent.extend(map(position_of, write.entries))
             self._configuring.extend(e.index for e in write.entries if e.kind in CONFIGURING)
             self._last = self._recent[-1]
+            self._written_bytes += sum(map(entry_bytes, write.entries))
             self.counters.add("entries", len(write.entries))
         elif write.cut_from:
             self._log_store.replace(write.cut_from, ())

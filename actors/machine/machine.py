@@ -136,9 +136,7 @@ class Machine:
 
     @property
     def deadline(self) -> int | None:
-        due = (
-            [self._compaction_us] if self._startup_check is None and self._compaction.is_due else []
-        )
+        due = [self._compaction_us] if self._may_compact else []
         due += [us for us in (self._tails.due_us, self._watches.due_us) if us is not None]
         if self._dirty_us is not None and self._committing is None:
             due.append(self._dirty_us + STATE_COMMIT_US)
@@ -321,16 +319,21 @@ class Machine:
             self._check_retention(out)  # it depends on the quota
 
     # -- space -----------------------------------------------------------------------------------
+    @property
+    def _may_compact(self) -> bool:
+        """Whether compaction has work. Like entries, it waits while the next commit is full."""
+        return self._startup_check is None and self._compaction.is_due and not self._commit_is_full
+
     def _compact(self, now: Instant) -> None:
         """Delete some superseded versions, if it is time for a step. Steps are rare while commands
         are being applied, because their answers must wait for it."""
-        if now.us < self._compaction_us or not self._compaction.is_due:
+        if now.us < self._compaction_us or not self._may_compact:
             return
         gone = self._compaction.step()
         is_idle = self._state.applied == self._applied_at_compaction
         self._applied_at_compaction = self._state.applied
         self._compaction_us = now.us + (COMPACTION_PACE_US_IDLE if is_idle else COMPACTION_PACE_US)
-        self._since_commit[0] += gone
+        self._since_commit[0] += max(gone, self._sizes.compaction_drops)  # merges count too
         self.counters.add("versions_deleted", gone)
         if self._dirty_us is None:
             self._dirty_us = now.us

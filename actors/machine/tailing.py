@@ -44,6 +44,8 @@ class EntryOutcomes:
         self._count = 0
 
     def keep(self, index: int, term: int, results: EntryResults) -> None:
+        if not results.commands:
+            return
         self._kept[index, term] = results
         self._order.append((index, term))
         self._count += results.commands

@@ -20,7 +20,8 @@ from dkv.packing import unpack
 
 _CACHE_KIB = 8 * 1024
 _IDLE_PAGES = 1_000  # dirty WAL pages from which on an idle moment is used for a checkpoint
-_VACUUM_PAGES = 512  # free pages that one call returns to the file system
+_FREE_PAGES = 512  # so many may stay free
+_VACUUM_PAGES = 256  # free pages that one step returns to the file system
 
 _SCHEMA = """
 CREATE TABLE entries (
@@ -165,8 +166,18 @@ class SqliteLogStore:
         if self._dirty_pages > (_IDLE_PAGES if idle else LOG_CHECKPOINT_PAGES):
             self._db.checkpoint()
             self._dirty_pages = 0
-        if idle and self._db.free_pages() > _VACUUM_PAGES:
-            self._db.vacuum(_VACUUM_PAGES)
+
+    def shrink(self) -> bool:
+        """See `LogStore`. Moved pages go through the WAL, so it is emptied first: then the step
+        needs no further space. The WAL also returns to its prepared size."""
+        if self._db.free_pages() <= _FREE_PAGES:
+            return False
+        self._db.check_lengths()
+        self._db.checkpoint()
+        self._db.vacuum(_VACUUM_PAGES, wal_bytes_max=self._prepared_pages * PAGE_BYTES)
+        self._db.checkpoint()  # only now does the file become shorter
+        self._dirty_pages = 0
+        return True
 
     @property
     def unsettled_bytes(self) -> int:

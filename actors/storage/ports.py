@@ -119,7 +119,11 @@ class LogStore(Protocol):
         """For `status`: bytes on disk, and the time that syncs took, if known."""
 
     def tidy(self, *, idle: bool) -> None:
-        """Checkpoint and free space if that is due. Call this only between transactions."""
+        """Run a checkpoint if that is due. Call this only between transactions."""
+
+    def shrink(self) -> bool:
+        """Give some free space back to the file system, if there is much. Returns whether it did.
+        Call this only between transactions."""
 
     def close(self) -> None: ...
 

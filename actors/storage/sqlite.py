@@ -46,6 +46,7 @@ _PRAGMAS: tuple[tuple[str, str, object], ...] = (
     ("mmap_size", "0", 0),
     ("wal_autocheckpoint", "0", 0),
     ("journal_size_limit", "-1", -1),  # otherwise some builds truncate the WAL by themselves
+    ("secure_delete", "FAST", 2),  # otherwise some builds write each freed page into the WAL
     ("temp_store", "MEMORY", 2),
 )
 
@@ -215,10 +216,14 @@ class Database:
         os.fsync(self._wal)
         self._note_lengths()
 
-    def vacuum(self, pages: int) -> None:
-        """Give up to `pages` free pages back to the file system. Only between transactions."""
+    def vacuum(self, pages: int, *, wal_bytes_max: int = -1) -> None:
+        """Give up to `pages` free pages back to the file system. Only between transactions. Right
+        after a checkpoint, this also cuts the WAL to `wal_bytes_max` (-1: it keeps its size)."""
         assert not self.connection.in_transaction, "executescript would commit what is open"
-        self.connection.executescript(f"PRAGMA incremental_vacuum({pages})")
+        self.connection.executescript(
+            f"PRAGMA journal_size_limit={wal_bytes_max}; PRAGMA incremental_vacuum({pages});"
+            "PRAGMA journal_size_limit=-1"
+        )
 
     # -- sizes -------------------------------------------------------------------------------------
     def is_empty(self) -> bool:

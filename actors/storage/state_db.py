@@ -14,26 +14,21 @@ import sqlite3
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable
 from contextlib import closing
+from heapq import heappop, heappush
 from pathlib import Path
 from zlib import crc32
 
+from actors.storage.chunks import THIN_BYTES, chunk_bytes, chunk_check, is_large, regrouped
 from actors.storage.file_guard import FileGuard
 from actors.storage.sqlite import PAGE_BYTES, Database, fault_of
-from actors.storage.state_writer import (
-    FORMAT,
-    Changes,
-    StateWriter,
-    Transaction,
-    Written,
-    chunk_check,
-)
+from actors.storage.state_writer import FORMAT, Changes, StateWriter, Transaction, Written
 from dkv.counters import Histogram
 from dkv.errors import Ending, Fault
 from dkv.kv.records import record_check
 from dkv.kv.sorted_set import SortedSet
 from dkv.kv.store import Meta
 from dkv.kv.version import Link, Row, Version, unpack_links, unpack_versions, version_bytes
-from dkv.limits import INT_MAX, SCAN_SLICE_BYTES
+from dkv.limits import COMPACTION_SLICE_BYTES, INT_MAX, SCAN_SLICE_BYTES
 from dkv.packing import unpack
 
 _CACHE_KIB = 8 * 1024  # a commit empties the reader's cache, which takes 5 ms with 64 MiB
@@ -63,7 +58,10 @@ class SqliteStateStore:
         self._new, self._given = Changes({}, {}), Changes({}, {})  # the latter: to the writer
         self._new_bytes = self._given_bytes = 0  # of the values in them
         self._writes = False  # a commit goes on
-        self._chunks = SortedSet(0)  # id and checksum of each chunk in the file, as one integer
+        # Id and checksum of each chunk, as one integer. The checksum of a changed chunk has no
+        # meaning until the chunk is in the file again.
+        self._chunks = SortedSet(0)
+        self._thinned: list[int] = []  # a heap of the ids of chunks that `merge` has to look at
         self._last_read: list[Row] = []  # the versions of one chunk
         try:
             self._writer = StateWriter(self._db, wake)
@@ -112,6 +110,8 @@ class SqliteStateStore:
                 if not sound or chunk_check(first, body) != check:
                     raise self._damaged(f"the chunk at version {first}")
                 self._chunks.add(first << _CHECK_BITS | check)
+                if len(body) < THIN_BYTES:
+                    heappush(self._thinned, first)
                 found += unpack_links(body)
                 size -= len(body)
                 if size <= 0:
@@ -140,6 +140,14 @@ class SqliteStateStore:
     def _chunk_of(self, row: int) -> int:
         """The only chunk that can hold this version; 0 if there is none."""
         return self._chunks.last_until(row << _CHECK_BITS | _CHECK_MAX) or 0
+
+    def _chunk_before(self, chunk: int) -> int:
+        """The chunk before this one; 0 if there is none."""
+        return self._chunks.last_until(chunk - 1) or 0
+
+    def _chunk_after(self, chunk: int) -> int:
+        """The next chunk; 0 if there is none."""
+        return next(self._chunks.since(chunk + 1), 0)
 
     def _content(self, chunk: int) -> list[Row]:
         """The versions of a chunk. Some may have been deleted since it was written."""
@@ -188,9 +196,76 @@ class SqliteStateStore:
         doomed = set(rows[:count])
         left = [version for version in versions if version[0] not in doomed]
         if len(left) < len(versions):
-            self._new.chunks[chunk >> _CHECK_BITS] = left
             self._last_read = []
+            first = chunk >> _CHECK_BITS
+            if left:
+                self._new.chunks[first] = left
+                heappush(self._thinned, first)
+            else:
+                self._remove(chunk)
+            if is_large(versions):  # its neighbours may be thin
+                for beside in (self._chunk_of(first), self._chunk_after(chunk)):
+                    heappush(self._thinned, beside >> _CHECK_BITS)
         return count, sum([version[0] for version in versions if version[0] in doomed])
+
+    def _remove(self, chunk: int) -> None:
+        self._chunks.remove(chunk)
+        self._new.chunks[chunk >> _CHECK_BITS] = []
+
+    # -- thin chunks -----------------------------------------------------------------------------
+    @property
+    def is_thinned(self) -> bool:
+        return bool(self._thinned)
+
+    def merge(self) -> None:
+        """See `Store`. Consecutive chunks are divided anew if one is thin, or if they have to be
+        written anyway."""
+        room = COMPACTION_SLICE_BYTES
+        while self._thinned and room > 0:
+            run, read_bytes = self._next_run(room)
+            room -= read_bytes
+            if len(run) < 2:
+                continue
+            has_changed = any(chunk >> _CHECK_BITS in self._new.chunks for chunk in run)
+            if has_changed or min(map(chunk_bytes, run.values())) < THIN_BYTES:
+                groups = regrouped([version for chunk in sorted(run) for version in run[chunk]])
+                for chunk in run:
+                    self._remove(chunk)
+                for group in groups:
+                    self._chunks.add(group[0][0] << _CHECK_BITS)
+                    self._new.chunks[group[0][0]] = group
+
+    def _next_run(self, room: int) -> tuple[dict[int, list[Row]], int]:
+        """Return consecutive chunks with their versions, and how many bytes were read for that.
+
+        These are the first thinned chunk and the thinned ones that follow it, about `room` bytes of
+        them. While all together are thin, neighbours are added. Large versions are left out."""
+        run: dict[int, list[Row]] = {}
+        size = read_bytes = 0
+        lowest = self._chunk_of(heappop(self._thinned))
+        for chunk, is_forward in ((lowest, True), (self._chunk_before(lowest), False)):
+            while chunk:
+                is_thinned = is_forward and size < room and self._take_thinned(chunk)
+                if size >= THIN_BYTES and not is_thinned:
+                    break
+                versions = self._content(chunk)
+                more = chunk_bytes(versions)
+                read_bytes += max(more, THIN_BYTES)
+                if is_large(versions):
+                    break
+                run[chunk] = versions
+                size += more
+                chunk = self._chunk_after(chunk) if is_forward else self._chunk_before(chunk)
+            if not run:
+                break
+        return run, read_bytes
+
+    def _take_thinned(self, chunk: int) -> bool:
+        """Remove the ids up to that of this chunk from the heap. Returns whether there were any."""
+        count = len(self._thinned)
+        while self._thinned and self._thinned[0] <= chunk >> _CHECK_BITS:
+            heappop(self._thinned)
+        return len(self._thinned) < count
 
     # -- commits ---------------------------------------------------------------------------------
     def commit(
@@ -213,15 +288,19 @@ class SqliteStateStore:
 
     def _note(self, written: Written) -> None:
         """A commit has ended: from now on, the file has these chunks."""
-        for first, check in written:
+        for first, check, is_thin in written:
+            if first in self._new.chunks:
+                continue  # it has changed again
             if first in self._given.chunks:
                 self._chunks.remove(self._chunk_of(first))
-            if check is not None:
-                self._chunks.add(first << _CHECK_BITS | check)
+            elif is_thin:
+                heappush(self._thinned, first)
+            self._chunks.add(first << _CHECK_BITS | check)
         self._given, self._given_bytes = Changes({}, {}), 0
         self._writes = False
 
     def mark_diverged(self, meta: Meta) -> None:
+        self.settle(wait=True)
         self._new, self._new_bytes = Changes({}, {}), 0
         self.commit(meta, (), ())
         self.settle(wait=True)

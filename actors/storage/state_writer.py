@@ -4,31 +4,30 @@ So the state machine goes on while the disk works. The thread owns the connectio
 the only one that commits or runs checkpoints. (Two that do so can corrupt a WAL file, with SQLite
 before 3.51.3.) An error ends the thread. `ended` passes it on, and it ends the node.
 
-    chunks    Each row holds consecutive versions, packed, about a page of them. Superseded versions
-              are removed from it when history is compacted.
+    chunks    Each row holds consecutive versions, packed, about a page of them (`chunks.py`).
+              Superseded versions are removed from it when history is compacted.
 """
 
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from queue import Empty, SimpleQueue
 from threading import Thread
 from typing import NamedTuple
 from zlib import crc32
 
+from actors.storage.chunks import THIN_BYTES, chunk_bytes, chunk_check, grouped
 from actors.storage.sqlite import PAGE_BYTES, Database
 from dkv.counters import Histogram
 from dkv.kv.records import record_check
 from dkv.kv.store import Meta
-from dkv.kv.version import Row, pack_versions, version_bytes
+from dkv.kv.version import Row, pack_versions
 from dkv.limits import STATE_CHECKPOINT_PAGES, STATE_CHECKPOINT_PAGES_IDLE
 from dkv.packing import pack
 
 FORMAT = 5
-_CHUNK_BYTES = 4_000  # a row of this size fits into a page; a larger version has a row of its own
 _FREE_SHARE = 4  # up to one page in four may stay free, for later writes
 _VACUUM_PAGES = 256  # free pages that one step returns to the file system
-_IDLE_S = 2.0  # without a commit; while anything is applied there is one every second
-_STEP_S = 0.5  # between two steps of returning free space
+_IDLE_S = 0.5  # without a commit, before each step; a single lease causes a commit per second
 
 _SCHEMA = """
 CREATE TABLE chunks (id INTEGER PRIMARY KEY, body BLOB NOT NULL, chk INTEGER NOT NULL);
@@ -36,12 +35,13 @@ CREATE TABLE sessions (id INTEGER PRIMARY KEY, state BLOB NOT NULL, chk INTEGER 
 CREATE TABLE meta (id INTEGER PRIMARY KEY CHECK (id = 1), state BLOB NOT NULL, chk INTEGER NOT NULL)
 """
 
-# Chunks that a commit has written: id and checksum (None: the chunk is gone).
-Written = list[tuple[int, int | None]]
+# Chunks that a commit has written: id, checksum, and whether the chunk is thin.
+Written = list[tuple[int, int, bool]]
 
 
 class Changes(NamedTuple):
-    """New versions by row id, and by chunk id what is left of chunks that have lost versions."""
+    """New versions by row id, and by chunk id the content of chunks that have changed. An empty
+    chunk is deleted."""
 
     versions: dict[int, Row]
     chunks: dict[int, list[Row]]
@@ -54,26 +54,6 @@ class Transaction(NamedTuple):
     meta: Meta
     changed: Iterable[tuple[int, bytes]] = ()  # sessions: id and packed state
     ended: Iterable[int] = ()
-
-
-def chunk_check(first: int, body: bytes) -> int:
-    """The CRC-32 of a chunk: of its id (its first version's row) and its content."""
-    return crc32(body, crc32(b"%d:" % first))
-
-
-def _grouped(versions: Iterable[Row]) -> Iterator[list[Row]]:
-    """Divide versions into chunks."""
-    group: list[Row] = []
-    room = _CHUNK_BYTES
-    for version in versions:
-        size = version_bytes(version)
-        if size > room and group:
-            yield group
-            group, room = [], _CHUNK_BYTES
-        group.append(version)
-        room -= size
-    if group:
-        yield group
 
 
 class StateWriter:
@@ -127,24 +107,25 @@ class StateWriter:
 
     def _next(self) -> Transaction | None:
         """Wait for the next commit. Returns None at the end. If none comes for a while, tidy up."""
-        wait_s = _IDLE_S
         while True:
             try:
-                return self._commits.get(timeout=wait_s)
+                return self._commits.get(timeout=_IDLE_S)
             except Empty:
                 self._tidy(STATE_CHECKPOINT_PAGES_IDLE)
                 if not self._vacuum():
                     return self._commits.get()
-                wait_s = _STEP_S
 
     def _write(self, commit: Transaction) -> Written:
         db = self._db
         db.execute("BEGIN IMMEDIATE")
-        written = list(self._write_chunks(commit.changes))
-        for number, state in commit.changed:
+        written = self._write_chunks(commit.changes)
+        changed = dict(commit.changed)
+        self._delete("sessions", changed)
+        for number, state in changed.items():
             row = (number, state, record_check(number, state))
-            db.execute("INSERT OR REPLACE INTO sessions VALUES (?, ?, ?)", row)
-        db.connection.executemany("DELETE FROM sessions WHERE id = ?", ((i,) for i in commit.ended))
+            db.execute("INSERT INTO sessions VALUES (?, ?, ?)", row)
+            self.dirty_pages += len(state) // PAGE_BYTES
+        self._delete("sessions", commit.ended)
         self._write_meta(commit.meta)
         db.check_lengths()
         began_ns = time.monotonic_ns()
@@ -155,22 +136,23 @@ class StateWriter:
         self._note_pages()
         return written
 
-    def _write_chunks(self, changes: Changes) -> Iterator[tuple[int, int | None]]:
-        for first, left in changes.chunks.items():
-            if left:
-                yield first, self._write_chunk(first, left)
-            else:
-                self._db.execute("DELETE FROM chunks WHERE id = ?", (first,))
-                yield first, None
-        for group in _grouped(changes.versions.values()):
-            yield group[0][0], self._write_chunk(group[0][0], group)
+    def _delete(self, table: str, ids: Iterable[int]) -> None:
+        """Delete rows. This also comes before rows are written anew: SQLite merges nearly empty
+        pages after a DELETE, but not after a row was replaced by a shorter one."""
+        self._db.connection.executemany(f"DELETE FROM {table} WHERE id = ?", zip(ids))
 
-    def _write_chunk(self, first: int, versions: list[Row]) -> int:
+    def _write_chunks(self, changes: Changes) -> Written:
+        self._delete("chunks", sorted(changes.chunks))
+        changed = sorted(chunk for chunk in changes.chunks.items() if chunk[1])
+        new = [(group[0][0], group) for group in grouped(changes.versions.values())]
+        return [self._write_chunk(first, versions) for first, versions in changed + new]
+
+    def _write_chunk(self, first: int, versions: list[Row]) -> tuple[int, int, bool]:
         body = pack_versions(versions)
         check = chunk_check(first, body)
         self._db.execute("INSERT OR REPLACE INTO chunks VALUES (?, ?, ?)", (first, body, check))
         self.dirty_pages += 1 + len(body) // PAGE_BYTES
-        return check
+        return first, check, len(body) < THIN_BYTES and chunk_bytes(versions) < THIN_BYTES
 
     def _write_meta(self, meta: Meta) -> None:
         packed = pack((FORMAT, *meta))

@@ -232,8 +232,8 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
     type=click.IntRange(min=1),
     default=RETENTION.bytes // MIB,
     show_default=True,
-    help="How many MiB of log are kept for a member that lags. The limit that is reached first "
-    "counts, this or --log-keep-entries.",
+    help="How many MiB of applied log entries are kept at most, also for a member that lags. The "
+    "limit that is reached first counts, this or --log-keep-entries.",
 )
 @click.option(
     "--compact-keep-revisions",

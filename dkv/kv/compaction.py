@@ -13,6 +13,8 @@ scans the last revision of the round before again.
 The rows found in one round are sorted and deleted in ascending order. So a tombstone is never
 deleted before the versions that it hides: a crash in between would bring those back. An interrupted
 round starts again, and skips what is already deleted.
+
+Each step also lets the store close the gaps between the versions that are left.
 """
 
 from typing import TYPE_CHECKING
@@ -42,15 +44,18 @@ class Compaction:
 
     @property
     def is_due(self) -> bool:
-        return self._state.swept < self._state.floor
+        return self._state.swept < self._state.floor or self._state.store.is_thinned
 
     def step(self) -> int:
         """Scan one slice, or delete some of the rows found. Returns the number of versions
         deleted."""
+        state, deleted = self._state, 0
         if self._dropping:
-            return self._drop()
-        self._find()
-        return 0
+            deleted = self._drop()
+        elif state.swept < state.floor:
+            self._find()
+        state.store.merge()
+        return deleted
 
     def _find(self) -> None:
         state = self._state

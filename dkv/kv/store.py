@@ -92,6 +92,14 @@ class Store(Protocol):
         Returns how many of `rows` are done, including those that did not exist, and the sum of the
         row ids of the deleted ones. Durable after the next commit."""
 
+    @property
+    def is_thinned(self) -> bool:
+        """Whether `merge` has work left."""
+
+    def merge(self) -> None:
+        """Move versions closer together where deletions or small commits have left gaps, in one
+        short step. No read can notice it. The space is free after the next commit."""
+
     # -- commits ---------------------------------------------------------------------------------
     def commit(
         self, meta: Meta, changed: Iterable[tuple[int, bytes]], ended: Iterable[int]

@@ -23,10 +23,13 @@ from dkv.errors import Ending, Fault
 from dkv.index_times import IndexTimes
 from dkv.limits import (
     APPEND_BYTES_MAX,
+    LOG_TAIL_BYTES,
+    LOG_TAIL_BYTES_DISK_LOW,
     MACHINE_WINDOW_BYTES,
     MS,
     RETENTION,
     TAIL_BYTES_MAX,
+    UNAPPLIED_BYTES_MAX,
     LogRetention,
     Timing,
 )
@@ -142,8 +145,7 @@ class Raft:
 
     def _begin_machine(self, applied: int) -> None:
         """What consensus knows of this node's state machine."""
-        self.handed = self._consumed = applied
-        self.durable = 0
+        self.handed = self.durable = self._consumed = applied
         self.quota_reached = False
         self.next_expiry = NextExpiry(0)  # the state machine's latest one; see `housekeeping`
         self.hashed: StateHashed | None = None  # its latest one, unless this node led then
@@ -250,7 +252,9 @@ class Raft:
         `index` on counts as saved any more."""
         if index <= self.commit:
             self.diverged(f"the leader replaces entry {index}, which is committed here")
+        held_bytes = self.tail.bytes
         self.tail.truncate(index)
+        self.log_size.truncate(index, held_bytes - self.tail.bytes)
         self.received.back_to(index - 1)
         self._configure(self.config_history.truncate(index))
         self.saved = min(self.saved, index - 1)
@@ -321,7 +325,16 @@ class Raft:
 
     @property
     def unapplied_bytes(self) -> int:
-        return self._window_bytes
+        """About how many bytes of committed entries wait for the state machine."""
+        return self.log_size.between(self._consumed, self.commit)
+
+    @property
+    def is_log_full(self) -> bool:
+        """Whether entries that wait for the state machine fill the log beyond its limit. They
+        cannot be deleted, so a follower takes no more until its state machine has applied some."""
+        if self.retention is None or self.handed >= self.commit:
+            return False
+        return self.unapplied_bytes > max(self.retention.bytes, 2 * UNAPPLIED_BYTES_MAX)
 
     def hand_to_machine(self, *, follows: bool) -> None:
         """Pass committed and saved entries to the state machine, in order, as far as its window
@@ -399,18 +412,24 @@ class Raft:
 
     # -- the log's head --------------------------------------------------------------------------
     def cut_head(self) -> None:
-        """Let the log delete entries that all members and this node's state.db have. Beyond the
-        limits of `retention` it also deletes entries that only a lagging member still needs; that
-        member receives a snapshot."""
-        keep = self.retention
-        if keep is None:
+        """Let the log delete entries that all members and this node's state.db have, except the
+        newest. Beyond the limits of `retention` it also deletes entries that only a lagging member
+        still needs; that member receives a snapshot. Limits in bytes come before those in
+        entries."""
+        keep, applied = self.retention, min(self.durable, self.handed)
+        if keep is None or applied <= self._cut:
             return
-        bound = max(self.tail.last.index - keep.entries, self.log_size.excess(keep.bytes))
-        through = max(self.min_match - keep.tail, bound)
-        through = min(through, self.durable - keep.tail, self.handed)
+        through = max(self.min_match - keep.tail, self.tail.last.index - keep.entries)
+        through = min(through, applied - keep.tail)
+        tail_bytes = LOG_TAIL_BYTES_DISK_LOW if self.space else LOG_TAIL_BYTES
+        through = max(
+            through if through - self._cut >= keep.step else 0,
+            self.log_size.excess(tail_bytes, min(self.min_match, applied)),
+            self.log_size.excess(keep.bytes, applied),
+        )
         if not 0 < self.config.opened_index <= through:
             return  # the log must not begin after an unfinished formation
-        if through - self._cut >= keep.step:
+        if through > self._cut:
             self._cut = through
             self.post(Local.LOG, TrimHead(through))
 
@@ -468,7 +487,7 @@ class Raft:
         self.committed.reach(self.commit, self.now.us)
         self.hand_to_machine(follows=leader not in ("", self.name))
         self.cut_head()
-        self.tail.shed(TAIL_BYTES_MAX, min(self.commit, self.handed, self.saved))
+        self.tail.shed(TAIL_BYTES_MAX, min(self.commit, self.saved))  # the log has them
         is_open = 0 < self.config.opened_index <= self.commit
         level = self.config_history.settled.level
         is_stale = level < self.release.level and not (leader and self.has_caught_up)

@@ -95,6 +95,9 @@ def take_append(raft: Raft, role: Follower, peer: Peer, letter: Append) -> None:
     if raft.space >= SPACE_CRITICAL and letter.rows:
         raft.counters.add("appends_refused_disk_critical")
         return
+    if letter.rows and raft.is_log_full:
+        raft.counters.add("appends_refused_log_full")
+        return
     if not _meets(raft, letter):
         _answer_mismatch(raft, peer, letter)
         return

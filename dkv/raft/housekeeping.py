@@ -25,9 +25,14 @@ class Housekeeping:
     def write(self, raft: Raft, lead: "Leader") -> None:
         """Append what is due. Called at the end of each turn, once an entry of the leader's own
         term is committed."""
+        if lead.refusal(raft, grows=False) is not None:
+            # Holders cannot renew now. A slow state machine may not have reported their leases yet.
+            self._grace_us = raft.now.us + EXPIRY_GRACE_US
+            lead.tick(raft)  # cluster time goes on
+            return
         if raft.next_expiry.tick:
             self._pass_time(raft, lead)
-        if raft.proposed_compaction != self._proposed and lead.refusal(raft, grows=False) is None:
+        if raft.proposed_compaction != self._proposed:
             self._proposed = raft.proposed_compaction
             if raft.proposed_compaction:  # without an origin: no client waits
                 lead.append(raft, Kind.COMMANDS, pack_batch("", 0, 0, raft.proposed_compaction))
@@ -37,11 +42,7 @@ class Housekeeping:
         refused all writes, get some time first."""
         expiry, tick = raft.next_expiry, lead.tick(raft)
         is_due = expiry.tick <= tick and expiry.applied >= self._ticked
-        if not (is_due or expiry.has_leases):
-            return
-        if lead.refusal(raft, grows=False) is not None:
-            self._grace_us = raft.now.us + EXPIRY_GRACE_US
-        elif is_due and raft.now.us >= self._grace_us:
+        if is_due and raft.now.us >= self._grace_us:
             lead.append(raft, Kind.TICK, b"")
             self._ticked = raft.tail.last.index
         elif expiry.has_leases and tick - raft.tick >= CLOCK_ENTRY_MS:

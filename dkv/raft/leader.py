@@ -160,15 +160,15 @@ class Leader:
         self.uncommitted_bytes += entry_bytes(entry)
 
     def refusal(self, raft: Raft, grows: bool) -> Code | None:
-        """Why a proposal cannot be taken now, or None. While the disk is only low, deletes are
-        taken."""
+        """Why a proposal cannot be taken now, or None. Deletes and renewals of leases are taken
+        while the disk is only low, and until the state machine lags by twice the limit."""
         if not 0 < raft.config.opened_index <= raft.commit:
             return Code.FORMING
         if self.transferee:
             return Code.NOT_LEADER
         if self.uncommitted_bytes > UNCOMMITTED_BYTES_MAX:
             return Code.BUSY
-        if raft.unapplied_bytes > UNAPPLIED_BYTES_MAX:
+        if raft.unapplied_bytes > UNAPPLIED_BYTES_MAX * (1 if grows else 2):
             return Code.BUSY
         level = self.space(raft)
         if level > 1 or (level and grows):

@@ -1,8 +1,7 @@
 """How many bytes the log has, and from which entry on.
 
-What is kept for a lagging member is bounded by this. The log is counted in stretches of about one
-MiB. So the numbers are rough: if a stretch was truncated or partly cut off, it still counts
-completely.
+This bounds what the log keeps, and what waits for the state machine. The log is counted in
+stretches of about one MiB. So the numbers are rough: a stretch counts completely or not at all.
 """
 
 from collections import deque
@@ -30,12 +29,30 @@ class LogSize:
         while self.stretches and self.stretches[0][0] <= through:
             self.bytes -= self.stretches.popleft()[1]
 
-    def excess(self, bytes_max: int) -> int:
-        """The index through which the log must be cut to hold at most `bytes_max`; 0 if it holds no
-        more."""
+    def truncate(self, index: int, size: int) -> None:
+        """The entries from `index` on, of `size` bytes, are gone."""
+        left = -size
+        while self.stretches and self.stretches[-1][0] >= index:
+            left += self.stretches.pop()[1]
+        self.bytes -= size + left
+        if left > 0:
+            self.add(index - 1, left)
+
+    def between(self, after: int, through: int) -> int:
+        """The bytes of the entries after `after` and up to `through`."""
+        bytes_ = 0
+        for index, size in reversed(self.stretches):
+            if index <= after:
+                break
+            bytes_ += size if index <= through else 0
+        return bytes_
+
+    def excess(self, bytes_max: int, through: int) -> int:
+        """The index through which the log must be cut to hold at most `bytes_max`, but no higher
+        one than `through`; 0 if it holds no more."""
         bytes_, last = self.bytes, 0
         for index, size in self.stretches:
-            if bytes_ <= bytes_max:
+            if bytes_ <= bytes_max or last >= through:
                 break
             bytes_, last = bytes_ - size, index
-        return last
+        return min(last, through)

@@ -12,6 +12,7 @@ class DictStore:
     """It has what a state machine needs that receives no snapshot and has no disk that can fail."""
 
     errors = ()
+    is_thinned = False
 
     def __init__(self) -> None:
         self._meta = Meta(disk=1)
@@ -48,6 +49,9 @@ class DictStore:
         for row in gone:
             self._rows.remove(row)
         return len(rows), sum(gone)
+
+    def merge(self) -> None:
+        """Deleted versions leave no gaps here."""
 
     def commit(self, meta: Meta, _changed: object, _ended: object) -> None:
         self._meta = meta

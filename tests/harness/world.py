@@ -90,6 +90,7 @@ class SimulatedActor:
         self.part = "log" if which is Local.LOG else ""  # the file that its turns write
         self.mailbox: list[Any] = []
         self.busy_until = 0
+        self.slow_us = 0  # added to each turn
         self.woken: int | None = None
 
 
@@ -381,7 +382,7 @@ class World(Members, Network):
         took = self.between(10, 80)
         if hosted.part and len(node.disk.fuse.steps) > syncs:
             took = self.between(*node.sync_us)
-        hosted.busy_until = self.now_us + took
+        hosted.busy_until = self.now_us + took + hosted.slow_us
         self.invariants.turned(node, hosted.which)
         if outbox or hosted.part:
             self.at(hosted.busy_until, self._end_turn, node, node.life, hosted.part, outbox)

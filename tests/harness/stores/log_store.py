@@ -73,6 +73,9 @@ class MemoryLogStore(Port):
         self.disk.step("log.commit", do)
         return 0
 
+    def shrink(self) -> bool:
+        return False
+
     def sizes(self) -> dict[str, int]:
         return {"log_bytes": sum(len(e.payload) for e in self.disk.entries.values())}
 

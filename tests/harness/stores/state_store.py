@@ -37,6 +37,7 @@ def _check(version: Row) -> int:
 
 class MemoryStateStore(Port):
     part = STATE
+    is_thinned = False
 
     def __init__(
         self, disk: SimDisk, number: int, shelf: Shelf | None = None, later: Later = at_once
@@ -157,6 +158,9 @@ class MemoryStateStore(Port):
         self.version(row)
         self.disk.step("state.drop", lambda: self._take(row))
         return 1, row
+
+    def merge(self) -> None:
+        """Deleted versions leave no gaps here."""
 
     def _take(self, row: int) -> None:
         self._held.remove(row)

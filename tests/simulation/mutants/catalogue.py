@@ -20,6 +20,7 @@ from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.mutants import profiles as to
 from tests.simulation.mutants.data_model import DATA_MODEL, EXPIRY_FORGOTTEN
 from tests.simulation.mutants.made_anew import MADE_ANEW
+from tests.simulation.mutants.space import SPACE
 
 _NOBODY_REMEMBERS = (
     Edit(leader.Leader, "follow_configuration", "raft.acknowledged.of(disk)", "0"),
@@ -818,6 +819,7 @@ CATALOGUE = (
     ),
     *DATA_MODEL,
     *MADE_ANEW,
+    *SPACE,
 )
 
 BY_NAME = {mutant.name: mutant for mutant in CATALOGUE}

@@ -15,7 +15,7 @@ from tests.storage.contract.steps import Step, outcome, same
 
 DISK = 7
 KEYS = (b"", b"\0", b"a", b"a\0", b"a\0b", b"ab", b"b", b"long" * 60, b"\x7f", b"\x80", b"\xff\xff")
-_SIZES = (0, 0, 10, 10, 500, 6_000)
+_SIZES = (0, 0, 10, 10, 500, 500, 2_000, 6_000, 9_000)
 
 
 def _scanned(read: Callable[[int], list[Any]]) -> list[Any]:
@@ -50,6 +50,7 @@ class StatePair:
         "version": 12,
         "span": 6,
         "drop": 8,
+        "merge": 10,
         "settle": 8,
         "tidy": 3,
         "kill": 4,
@@ -155,6 +156,10 @@ class StatePair:
         rows = [row for row in held if dice.random() < share]
         rows = sorted({*rows, *(row + dice.choice((0, 1, SUB_MAX)) for row in rows)})
         self.both(f"drop {rows}", lambda table: _dropped(table, rows))
+
+    def _merge(self, _dice: Random) -> None:
+        """Merge thin chunks, also those that the commit which goes on is writing."""
+        self.both("merge", lambda table: table.merge())
 
     def _tidy(self, dice: Random) -> None:
         """Let the real store run a checkpoint after its next commit."""

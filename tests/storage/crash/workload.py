@@ -304,7 +304,9 @@ class Life:
         if self.rng.random() < 0.3:
             self.table._writer.dirty_pages = STATE_CHECKPOINT_PAGES + 1
         if self.rng.random() < 0.05:
-            self.log_store._db.vacuum(4)
+            self.log_store._db.checkpoint()
+            self.log_store._db.vacuum(4, wal_bytes_max=8 * KIB)
+            self.log_store._db.checkpoint()
 
     def live(self) -> None:
         """Run to an orderly end, unless the recorder kills this process before."""

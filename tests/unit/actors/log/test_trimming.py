@@ -4,19 +4,21 @@ The store is the one in memory; a damaged row looks the same in SQLite's.
 """
 
 from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 
 from actors.log.log import Log
 from actors.storage import ports
+from actors.storage.log_db import SqliteLogStore
 from actors.storage.ports import DIRECTORY_FORMAT, HardState
 from dkv.address import Instant
 from dkv.counters import Counters
 from dkv.entries import Entry, Kind, Position, follow, genesis, position_of
 from dkv.errors import Ending, Fault
 from dkv.ids import ClusterSeed
-from dkv.limits import ClusterLimits
-from dkv.messages import TrimHead
+from dkv.limits import MIB, MS, ClusterLimits
+from dkv.messages import TrimHead, Write
 from dkv.raft.membership.configuration import MemberRecord, pack_change, pack_members
 from tests.harness.stores import MemoryDiskSpace, MemoryLogStore, MemoryWatermarkStore, SimDisk
 
@@ -96,3 +98,30 @@ def test_a_damaged_head_is_a_storage_fault(
     with pytest.raises(Fault) as caught:
         cut(disk, 7)
     assert caught.value.ending is Ending.STORAGE_FAULT
+
+
+@pytest.mark.parametrize("is_idle", [True, False], ids=["no more entries", "small entries"])
+def test_log_db_and_its_wal_give_the_space_back(tmp_path: Path, is_idle: bool) -> None:
+    log_store, disk, held = SqliteLogStore(tmp_path / "log.db"), SimDisk(), entries()
+    log_store.create(HARD, held)
+    log_store.prepare(MIB)
+    last = position_of(held[-1])
+    stores = log_store, MemoryWatermarkStore(disk), MemoryDiskSpace(disk)
+    log = Log(*stores, HARD, ports.Watermark(*last, 0, 0), last, (), (2, 3, 6), Counters())
+
+    def write(size: int) -> Write:
+        held.append(follow(held[-1].check, (len(held) + 1, 1, Kind.NOOP, 5, 6, bytes(size))))
+        return Write(len(held) - last.index, 0, (held[-1],), 1, 0, len(held), ())
+
+    log.handle([write(MIB) for _ in range(10)], Instant(0, 0))
+    log.handle([TrimHead(len(held) - 1)], Instant(0, 0))
+    assert 10 * MIB < log_store.sizes()["log_bytes"] < 23 * MIB
+    if is_idle:
+        while log.deadline is not None:
+            log.handle([], Instant(log.deadline, 0))
+    else:
+        for now_us in range(0, 3_000 * MS, 100 * MS):
+            log.handle([write(100)], Instant(now_us, 0))
+    assert log_store.sizes()["log_bytes"] < 5 * MIB
+    assert list(log_store.rows(1, len(held))) == held[last.index + 9 :]
+    log_store.close()

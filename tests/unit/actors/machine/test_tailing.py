@@ -228,3 +228,10 @@ def test_outcomes_are_remembered_up_to_a_bound() -> None:
     assert outcomes.of(1, 1) == []
     assert outcomes.of(99, 1) == [(8, "ok"), (9, "condition_failed"), (9, "ok")] * 1_000
     assert sum(kept.commands for kept in outcomes._kept.values()) <= OUTCOMES_MAX
+
+
+def test_entries_without_commands_take_no_memory() -> None:
+    outcomes = EntryOutcomes(0)
+    for index in range(1, OUTCOMES_MAX + 2):
+        outcomes.keep(index, 1, EntryResults("", 0, 0, (), 0))
+    assert len(outcomes._kept) <= OUTCOMES_MAX

@@ -10,8 +10,9 @@ import msgpack
 import pytest
 
 from actors.machine.startup_check import StartupCheck
+from actors.storage.chunks import chunk_check
 from actors.storage.state_db import SqliteStateStore
-from actors.storage.state_writer import FORMAT, chunk_check
+from actors.storage.state_writer import FORMAT
 from dkv.errors import Ending, Fault
 from dkv.kv.key_index import read_head
 from dkv.kv.leases import LeasedKeys
@@ -223,7 +224,7 @@ def test_closing_drops_uncommitted_versions(table: Store, crash: Open) -> None:
 
 # -- damage (SQLite's own) -----------------------------------------------------------------------
 # With such values each version has a chunk of its own.
-CHUNKS = (*(v._replace(value=None if v.value is None else bytes(4_000)) for v in VERSIONS),)
+CHUNKS = (*(v._replace(value=None if v.value is None else bytes(9_000)) for v in VERSIONS),)
 _NOT_NULL = "UPDATE sqlite_master SET sql = replace(sql, 'NOT NULL', '')"
 
 

@@ -1,9 +1,11 @@
 """Trimming the log: entries that every member has are deleted, unless the node keeps its log."""
 
+import pytest
+
 from dkv.address import Local
-from dkv.limits import CUT_ENTRIES_MIN, LOG_TAIL_ENTRIES, RETENTION, LogRetention
-from dkv.messages import Durable, Heartbeat, TrimHead
-from tests.harness.raft_harness import N1, N2, RaftHarness, log_of, to
+from dkv.limits import CUT_ENTRIES_MIN, LOG_TAIL_ENTRIES, MIB, RETENTION, LogRetention
+from dkv.messages import DiskSpaceChanged, Durable, Heartbeat, TrimHead
+from tests.harness.raft_harness import N1, N2, RaftHarness, log_of, to, writes
 
 LONG = LOG_TAIL_ENTRIES + CUT_ENTRIES_MIN + 1
 
@@ -32,11 +34,37 @@ def lagging(retention: LogRetention) -> list[TrimHead]:
 
 
 def test_entries_that_a_member_lacks_are_kept_within_limits() -> None:
-    assert lagging(RETENTION._replace(entries=LONG, bytes=10**12)) == []
-    assert lagging(LogRetention(10, 100, 1, 10**12)) == [TrimHead(LONG + 1 - 100)]
+    assert lagging(RETENTION._replace(entries=LONG, bytes=10**12))[-1] == TrimHead(3)
+    assert lagging(LogRetention(10, 100, 1, 10**12))[-1] == TrimHead(LONG + 1 - 100)
     kept = LogRetention(10, LONG, 1, 50_000_000)
-    (cut,) = lagging(kept)
+    cut = lagging(kept)[-1]
     assert LONG - 52 <= cut.through <= LONG - 44
+
+
+def heavy(count: int, retention: LogRetention = RETENTION) -> RaftHarness:
+    """A follower with so many committed entries, which count as one MiB each."""
+    desk = RaftHarness(*[1] * (count - 1), term=1, commit=count, retention=retention)
+    for index in range(1, count + 1):
+        desk.raft.log_size.add(index, MIB)
+    return desk
+
+
+@pytest.mark.parametrize(("space", "kept"), [(0, 64), (1, 2)])
+def test_few_large_entries_that_every_member_has_are_trimmed(space: int, kept: int) -> None:
+    desk = heavy(100)
+    desk.take(N2, Heartbeat(1, 1, 100, 0, 100))
+    out = desk.take(N1, DiskSpaceChanged(space), Durable(100, 1, b""))
+    assert [x for x in to(Local.LOG, out) if isinstance(x, TrimHead)] == [TrimHead(100 - kept)]
+
+
+def test_a_follower_takes_no_entries_while_unapplied_ones_fill_its_log() -> None:
+    desk = heavy(150, RETENTION._replace(bytes=8 * MIB))
+    desk.raft.handed = 16  # its window is full
+    desk.raft._window_bytes = 16 * MIB
+    append = desk.append(1, prev=150, term=1)
+    assert not any(write.entries for write in writes(desk.take(N2, append)))
+    desk.take(N1, Durable(30, 1, b""))
+    assert any(write.entries for write in writes(desk.take(N2, append)))
 
 
 def test_entries_that_are_not_in_state_db_are_never_trimmed() -> None:

@@ -19,12 +19,19 @@ def test_small_entries_share_a_stretch() -> None:
 
 def test_the_excess_over_a_limit_is_given_as_an_index() -> None:
     log_size = heavy(10, MIB)
-    assert [log_size.excess(n * MIB) for n in (11, 10, 9, 3)] == [0, 0, 1, 7]
+    assert [log_size.excess(n * MIB, 10) for n in (11, 10, 9, 3)] == [0, 0, 1, 7]
+    assert log_size.excess(3 * MIB, 5) == 5
+
+
+def test_truncated_entries_no_longer_count() -> None:
+    log_size = heavy(10, MIB // 2)
+    log_size.truncate(6, 5 * MIB // 2)
+    assert (log_size.bytes, log_size.excess(0, 10)) == (5 * MIB // 2, 5)
 
 
 def test_trimmed_entries_no_longer_count() -> None:
     log_size = heavy(10, MIB)
     log_size.cut(6)
-    assert (log_size.bytes, log_size.excess(3 * MIB)) == (4 * MIB, 7)
+    assert (log_size.bytes, log_size.excess(3 * MIB, 10)) == (4 * MIB, 7)
     log_size.cut(10)
-    assert (log_size.bytes, log_size.excess(0)) == (0, 0)
+    assert (log_size.bytes, log_size.excess(0, 10)) == (0, 0)

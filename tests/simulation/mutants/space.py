@@ -1,0 +1,49 @@
+"""The mutants of disk space and memory."""
+
+from actors.storage.state_db import SqliteStateStore
+from actors.storage.state_writer import StateWriter
+from dkv.raft.core import Raft
+from dkv.raft.leader import Leader
+from tests.simulation.mutants import Edit, Mutant
+from tests.simulation.scenarios import test_overload, test_space
+
+SPACE = (
+    Mutant(
+        "log_bounded_by_count",
+        "The log keeps its newest entries whatever their size, so it exceeds its limit in bytes.",
+        test_overload.log_obeys_its_limit,
+        (Edit(Raft, "cut_head", "(keep.bytes, applied)", "(keep.bytes, applied - keep.tail)"),),
+    ),
+    Mutant(
+        "unapplied_entries_stay_in_memory",
+        "Consensus keeps every entry in memory until the state machine has taken it.",
+        test_overload.slow_follower_has_bounded_memory,
+        (Edit(Raft, "close_turn", "min(self.commit, self.saved)", "self.handed"),),
+    ),
+    Mutant(
+        "only_the_window_counts_as_unapplied",
+        "The leader counts only the entries that its state machine has, so it is never busy.",
+        test_overload.slow_leader_refuses_puts,
+        (Edit(Leader, "refusal", "raft.unapplied_bytes", "raft._window_bytes"),),
+    ),
+    Mutant(
+        "overload_refuses_renewals",
+        "A leader whose state machine lags refuses renewals of leases as soon as puts.",
+        test_overload.slow_leader_refuses_puts,
+        (Edit(Leader, "refusal", "(1 if grows else 2)", "1"),),
+    ),
+    Mutant(
+        "thinned_chunks_keep_their_pages",
+        "A chunk that has lost versions is written back in its place, and keeps its page.",
+        test_space.space_follows_live_data,
+        (
+            Edit(SqliteStateStore, "drop", "heappush(self._thinned, first)", "pass"),
+            Edit(
+                StateWriter,
+                "_write_chunks",
+                "sorted(changes.chunks))",
+                "[first for first, left in changes.chunks.items() if not left])",
+            ),
+        ),
+    ),
+)

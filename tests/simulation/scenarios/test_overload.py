@@ -1,0 +1,135 @@
+"""Large entries and slow state machines: the log and the memory stay within their limits."""
+
+from random import Random
+
+import pytest
+
+from dkv.address import Local
+from dkv.entries import entry_bytes
+from dkv.limits import (
+    KIB,
+    MACHINE_WINDOW_BYTES,
+    MIB,
+    MS,
+    RETENTION,
+    SECOND,
+    TAIL_BYTES_MAX,
+    UNAPPLIED_BYTES_MAX,
+)
+from dkv.messages import Apply
+from tests.harness.world import Node, World
+from tests.simulation.scenarios.asking import do, follower_of, leased, txn
+from tests.simulation.scenarios.seeds import seeds
+
+_STEP_BYTES = 3 * MIB  # by which a limit may be exceeded: an entry, and what is not counted yet
+
+
+def log_bytes(node: Node) -> int:
+    return sum(map(entry_bytes, node.disk.entries.values()))
+
+
+def have_applied_all(world: World) -> bool:
+    nodes = [world.nodes[name] for name in world.running()]
+    last = max(node.raft.tail.last.index for node in nodes)
+    return all(node.state.applied == last for node in nodes)
+
+
+def log_obeys_its_limit(seed: int) -> None:
+    """Entries of any size come, perhaps while a member is away, and then no more."""
+    dice = Random(seed)
+    limit = dice.randint(1, 3) * MIB
+    world = World(seed, retention=RETENTION._replace(bytes=limit), traced=False)
+    leader, away = world.serve(), follower_of(world)
+    if seed % 2:
+        world.crash(away)
+    written = 0
+    while written < 3 * limit:
+        size = dice.choice((10, 50 * KIB, 300 * KIB, MIB))
+        assert world.put(leader, b"k", bytes(size)).ok
+        written += size
+    if dice.random() < 0.5:
+        world.restart(leader)
+    for _ in range(2):
+        world.run(5 * SECOND)
+        for name in world.running():
+            held = log_bytes(world.nodes[name])
+            assert held <= limit, f"the log of {name} has {held} bytes, and its limit is {limit}"
+        world.restart(away)
+    world.run_until(lambda: have_applied_all(world))
+
+
+@pytest.mark.parametrize("seed", seeds(2))
+def test_the_log_obeys_its_limit_in_bytes(seed: int) -> None:
+    log_obeys_its_limit(seed)
+
+
+def test_a_node_that_starts_with_a_lower_limit_cuts_its_log_without_a_new_entry() -> None:
+    world = World(1, traced=False)
+    leader, follower = world.serve(), world.nodes[follower_of(world)]
+    for _ in range(3):
+        assert world.put(leader, b"k", bytes(MIB)).ok
+    world.run(5 * SECOND)
+    follower.plan = follower.plan._replace(retention=RETENTION._replace(bytes=2 * MIB))
+    world.restart(follower.plan.name)
+    world.run(SECOND)
+    assert log_bytes(follower) <= 2 * MIB
+
+
+def entries_in_memory(node: Node) -> int:
+    """Return the bytes of the entries that consensus and the state machine hold."""
+    machine = node.hosted[Local.MACHINE]
+    held = [*node.raft.tail._entries.values(), *(entry for _us, entry in machine.actor._entries)]
+    held += [e for letter in machine.mailbox if isinstance(letter, Apply) for e in letter.entries]
+    return sum({entry.index: entry_bytes(entry) for entry in held}.values())
+
+
+def overload(seed: int, *, at_leader: bool, mib: int) -> list[str]:
+    """Put `mib` MiB while one state machine is slow, and renew a lease meanwhile and for two TTLs
+    more. Then the state machine recovers. Returns what came of the puts."""
+    dice, world = Random(seed), World(seed, traced=False)
+    leader, door = world.serve(), follower_of(world)
+    slow = world.nodes[leader if at_leader else (set(world.names) - {leader, door}).pop()]
+    term = slow.raft.term
+    assert do(world, door, txn(("grant", 7, 2_000), leased(b"held", 7))).ok
+    slow.hosted[Local.MACHINE].slow_us = dice.randint(500, 3_000) * MS
+    codes = []
+    for step in range(mib + 40):
+        if step < mib:  # its condition fails, so only the log has the value
+            codes.append(do(world, door, ("put", b"k", bytes(MIB), 1)).code)
+        world.run(10 * MS if step < mib else 100 * MS)
+        if step % 8 == 0:
+            assert do(world, door, ("renew", 7)).result == 2_000, "the lease was not renewed"
+        held = entries_in_memory(slow)
+        bound = TAIL_BYTES_MAX + MACHINE_WINDOW_BYTES + 2 * _STEP_BYTES
+        assert held <= bound, f"{held // MIB} MiB of entries are in memory"
+    slow.hosted[Local.MACHINE].slow_us = 0
+    while not have_applied_all(world):
+        assert do(world, door, ("renew", 7)).result == 2_000, "the lease was not renewed"
+        world.run(300 * MS)
+        assert world.now_us < 60 * SECOND, "the slow member does not catch up"
+    assert world.get(slow.plan.name, b"held").found
+    assert len({node.state.state_hash for node in world.nodes.values()}) == 1
+    assert {node.raft.term for node in world.nodes.values()} == {term}
+    world.run(2 * SECOND)
+    assert world.put(door, b"k", b"v").ok
+    return codes
+
+
+def slow_follower_has_bounded_memory(seed: int) -> None:
+    assert "busy" not in overload(seed, at_leader=False, mib=48)
+
+
+def slow_leader_refuses_puts(seed: int) -> None:
+    codes = overload(seed, at_leader=True, mib=(UNAPPLIED_BYTES_MAX // MIB) + 16)
+    assert "busy" in codes, "the leader took every put"
+    assert codes.index("busy") >= (UNAPPLIED_BYTES_MAX - _STEP_BYTES) // MIB
+
+
+@pytest.mark.parametrize("seed", seeds(1))
+def test_a_follower_with_a_slow_state_machine_has_bounded_memory(seed: int) -> None:
+    slow_follower_has_bounded_memory(seed)
+
+
+@pytest.mark.parametrize("seed", seeds(1))
+def test_a_leader_with_a_slow_state_machine_refuses_puts_and_takes_renewals(seed: int) -> None:
+    slow_leader_refuses_puts(seed)

@@ -1,0 +1,219 @@
+"""After compaction, the pages in use have at most twice the size of the live data, plus a constant.
+
+The simulated store has no pages, so these tests drive the real state machine on a real state.db.
+"""
+
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+from random import Random
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import pytest
+
+from actors.machine.machine import Machine
+from actors.storage.chunks import chunk_check
+from actors.storage.state_db import SqliteStateStore
+from dkv.address import Instant
+from dkv.counters import Counters
+from dkv.entries import Kind, follow, pack_batch, pack_opened, pack_request
+from dkv.kv.retention import Policy
+from dkv.kv.state import State
+from dkv.kv.store import Meta
+from dkv.kv.version import pack_versions, unpack_versions, version_bytes
+from dkv.limits import KIB, MS, SECOND, ClusterLimits
+from dkv.messages import Apply, Continue, ProposeCompaction, QuotaChanged, Stop
+from dkv.release import THIS
+from dkv.wire.frames import Op
+from dkv.wire.operations import operation
+from tests.harness.stores import MemoryStores, SimDisk
+from tests.simulation.scenarios.seeds import seeds
+
+CONSTANT_BYTES = 48 * KIB  # the tables' first pages, and the tombstones of the last revision
+
+
+class Solo:
+    """A state machine on state.db. Like a leader, it appends the compactions that it proposes."""
+
+    def __init__(self, folder: Path, quota: int = 0) -> None:
+        self.store = SqliteStateStore(folder / "state.db", 7)
+        self.state = State(self.store, ClusterLimits())
+        policy = Policy(quota=quota)
+        self._machine = Machine(self.state, MemoryStores(SimDisk()), "n1", 1, Counters(), policy)
+        self.now_us, self.is_full = self.state.tick * MS, False
+        self._turn(Continue())
+        if not self.state.applied:
+            self.enter(Kind.OPENED, pack_opened(THIS.level))
+
+    def _turn(self, *letters: Any) -> None:
+        out = self._machine.handle(list(letters), Instant(self.now_us, 0))
+        self.store.settle(wait=True)
+        for _to, letter in out:
+            match letter:
+                case Continue():
+                    self._turn(letter)
+                case QuotaChanged(is_full):
+                    self.is_full = is_full
+        for _to, letter in out:
+            if isinstance(letter, ProposeCompaction) and letter[0]:
+                self.enter(Kind.COMMANDS, pack_batch("", 0, 0, letter[0]))
+        if self._machine._committing:
+            self._turn()
+
+    def enter(self, kind: Kind, payload: bytes = b"") -> None:
+        row = (self.state.applied + 1, 1, kind, self.now_us // MS, self.now_us // MS, payload)
+        self._turn(Apply((follow(self.state.check, row),)))
+
+    def do(self, *ops: Op, session: int = 0, first: int = 0) -> None:
+        request = pack_request("anna", session, first, max(first, 1), ops)
+        self.enter(Kind.COMMANDS, pack_batch("n2", 1, 1, (request,)))
+
+    def rest(self) -> None:
+        """Let time pass until the state machine has nothing to do."""
+        while (due_us := self._machine.deadline) is not None:
+            self.now_us = max(self.now_us, due_us)
+            self._turn()
+
+    def compact(self) -> None:
+        self.do(operation("compact"))
+        self.rest()
+
+    def check_space(self, live_bytes: int) -> None:
+        in_use = self.store.sizes()["live_bytes"]
+        assert in_use <= 2 * live_bytes + CONSTANT_BYTES, f"{in_use} in use for {live_bytes} bytes"
+
+    def stop(self) -> None:
+        self._machine.handle([Stop()], Instant(self.now_us, 0))
+
+
+def put(key: bytes, value: bytes, **more: Any) -> Op:
+    return operation("put", key=key, value=value, **more)
+
+
+def live_bytes(values: dict[bytes, bytes]) -> int:
+    return sum(version_bytes((0, key, value)) for key, value in values.items())
+
+
+def space_follows_live_data(seed: int) -> None:
+    """Write, overwrite and delete keys and let leases end, in a random order. Commits, compactions
+    and restarts come in between."""
+    dice = Random(seed)
+    sizes = dice.sample((0, 40, 200, 700, 1_400, 2_050, 3_000, 4_020, 4_100, 5_400, 9_000), k=2)
+    count = min(1_500, 1_500 * KIB // (sum(sizes) + 100))
+    batch = dice.choice((count // 40, count // 8))
+    values: dict[bytes, bytes] = {}
+    leased: set[bytes] = set()
+
+    def write(solo: Solo, keys: list[bytes], *, deletes: float, leases: float) -> None:
+        for start in range(0, len(keys), batch):
+            ops = []
+            for key in keys[start : start + batch]:
+                leased.discard(key)
+                if dice.random() < deletes:
+                    values.pop(key, None)
+                    ops.append(operation("delete", key=key))
+                    continue
+                values[key] = dice.randbytes(dice.choice(sizes))
+                leased.update([key] * (dice.random() < leases))
+                ops.append(put(key, values[key], **({"lease": 1} if key in leased else {})))
+            solo.do(*ops)
+            if dice.random() < 0.3:
+                dice.choice((solo.rest, solo.compact))()
+
+    with TemporaryDirectory() as folder:
+        solo = Solo(Path(folder))
+        try:
+            solo.do(operation("grant", lease=1, ttl_ms=3_600_000))
+            keys = [b"k/%d" % number for number in range(count)]
+            write(solo, keys, deletes=0, leases=dice.choice((0, 0.5)))
+            for deletes in (0.3, 1.0):
+                some = dice.sample(list(values), k=int(len(values) * dice.uniform(0.4, 0.8)))
+                write(solo, dice.choice((some, sorted(some))), deletes=deletes, leases=0)
+                solo.compact()
+                solo.check_space(live_bytes(values))
+            solo.now_us += 3_600 * SECOND
+            solo.enter(Kind.TICK)
+            values = {key: value for key, value in values.items() if key not in leased}
+            solo.compact()
+            solo.check_space(live_bytes(values))
+        finally:
+            solo.stop()
+        check_content(Path(folder), values)
+
+
+def check_content(folder: Path, values: dict[bytes, bytes]) -> None:
+    """The file passes the startup check, and has these values and no others."""
+    solo = Solo(folder)
+    found = solo.store.scan(0, 2**40)
+    solo.stop()
+    assert {key: value for _row, key, value, *_ in found if value is not None} == values
+
+
+@pytest.mark.parametrize("seed", seeds(3))
+def test_space_follows_live_data_in_any_order(seed: int) -> None:
+    space_follows_live_data(seed)
+
+
+@pytest.mark.parametrize(("size", "every"), [(200, 6), (1, 2), (2_050, 4)])
+def test_deleting_some_keys_ends_the_quota(tmp_path: Path, size: int, every: int) -> None:
+    solo, dice, count = Solo(tmp_path, quota=256 * KIB), Random(1), 0
+    while not solo.is_full:
+        step = (10 if count else 200) * KIB // (size + 32)
+        solo.do(*[put(b"k/%d" % n, dice.randbytes(size)) for n in range(count, count + step)])
+        solo.rest()
+        count += step
+    began_us = solo.now_us
+    for start in range(0, count, 1_000):
+        numbers = range(start, min(start + 1_000, count), every)
+        solo.do(*[operation("delete", key=b"k/%d" % n) for n in numbers])
+    solo.rest()
+    solo.stop()
+    assert not solo.is_full
+    assert solo.now_us - began_us < 5 * SECOND
+
+
+def test_a_file_with_thin_chunks_is_mended_without_any_entry(tmp_path: Path) -> None:
+    """Version 0.3.0 left each thinned chunk on its page."""
+    solo, dice = Solo(tmp_path), Random(1)
+    values = {b"k/%d" % number: dice.randbytes(200) for number in range(1_000)}
+    solo.do(*[put(key, value) for key, value in values.items()])
+    solo.rest()
+    meta = solo.store.meta()
+    solo.stop()
+    with closing(sqlite3.connect(tmp_path / "state.db")) as file, file:
+        for first, body in file.execute("SELECT id, body FROM chunks").fetchall():
+            kept, *gone = unpack_versions(body)
+            meta = meta._replace(row_sum=meta.row_sum - sum(version[0] for version in gone))
+            for version in gone:
+                del values[version[1]]
+            thin = pack_versions([kept])
+            row = (first, thin, chunk_check(first, thin))
+            file.execute("INSERT OR REPLACE INTO chunks VALUES (?, ?, ?)", row)
+    commit_meta(tmp_path, meta)
+    solo = Solo(tmp_path)
+    assert solo.store.sizes()["live_bytes"] > 200 * KIB
+    solo.rest()
+    solo.check_space(live_bytes(values))
+    assert solo.store.meta() == meta
+    solo.stop()
+    check_content(tmp_path, values)
+
+
+def commit_meta(folder: Path, meta: Meta) -> None:
+    store = SqliteStateStore(folder / "state.db", meta.disk)
+    store.commit(meta, (), ())
+    store.close()
+
+
+def test_sessions_that_forget_their_answers_give_their_pages_back(tmp_path: Path) -> None:
+    solo, sessions = Solo(tmp_path), range(1, 51)
+    solo.do(*[operation("open_session") for _ in sessions])
+    refused = operation("delete", key=b"k", expected=1)
+    for first, count in ((1, 400), (401, 1)):
+        for session in sessions:
+            solo.do(*[refused] * count, session=session, first=first)
+        solo.rest()
+        assert count == 1 or solo.store.sizes()["live_bytes"] > 150 * KIB
+    solo.check_space(0)
+    solo.stop()
