@@ -23,7 +23,7 @@ from actors.storage.sqlite import fault_of
 from actors.storage.watermark import FileWatermarkStore
 from dkv.entries import Position, entry_bytes
 from dkv.errors import Ending, Fault, Misconfigured
-from dkv.kv.backup import BackupWriter, origin_of
+from dkv.kv.backup import origin_of, save_backup
 from dkv.kv.backup_parts import facts_of
 from dkv.kv.key_index import is_live
 from dkv.kv.state import State
@@ -173,8 +173,5 @@ def save(state: State, file: IO[bytes], wall: int) -> None:
             "this node had joined and not received any data yet, so there is nothing to save. Use "
             "another directory"
         )
-    writer = BackupWriter(file, origin_of(facts_of(state), wall))
     rows = VersionCursor(state.store, state.revision)
-    while versions := rows.take():
-        writer.add(versions)
-    writer.finish()
+    save_backup(file, origin_of(facts_of(state), wall), iter(rows.take, []))

@@ -148,6 +148,9 @@ def make_member(file: Path, folder: Path, name: str, seed: ClusterSeed) -> None:
     words = "" if made else " (made before; nothing was changed)"
     keys = counted(contents.keys, "key")
     click.echo(f"{folder}: {name}, {keys}, revision {contents.origin.revision}{words}")
+    if contents.orphans:
+        keys = counted(len(contents.orphans), "key")
+        click.echo(f"orphans     {keys} outlived a lease under dkv 0.3.0, and will be deleted")
     first = contents.origin.revision + REVISION_JUMP + 1
     click.echo(f"revisions   continue at {first}, so that fencing tokens do not fall")
     click.echo(f"salt        {seed.salt.hex()}")

@@ -23,9 +23,9 @@ and there were two more limits.
 """
 
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from hashlib import blake2b
-from typing import IO, Any, NamedTuple
+from typing import IO, Any, NamedTuple, cast
 from zlib import crc32
 
 from dkv.errors import Misconfigured
@@ -117,7 +117,8 @@ def _with_new_names(fields: dict[str, Any]) -> dict[str, Any]:
 
 class Contents(NamedTuple):
     """Summary of a backup that was read to its end and verified. `tick` is the cluster time (ms) of
-    its last version. `row_sum` is as in `Meta`, whatever the file's format."""
+    its last version. `row_sum` is as in `Meta`, whatever the file's format. `orphans` are the keys
+    that have outlived their lease, which 0.3.0 allowed; a restored cluster deletes them."""
 
     origin: Origin
     row_sum: int
@@ -126,6 +127,7 @@ class Contents(NamedTuple):
     tick: int
     size: int  # bytes of the file
     digest: bytes
+    orphans: tuple[bytes, ...] = ()
 
 
 # -- writing -------------------------------------------------------------------------------------
@@ -189,7 +191,9 @@ class BackupReader:
         if kind != _HEAD:
             raise self._error("its first record is not a head")
         try:
-            self.origin = origin_of(unpack(content))
+            head = unpack(content)
+            self.origin = origin_of(head)
+            self.knows_leases = "leases" in head  # dkvctl 0.2 left them out
         except (ValueError, TypeError, KeyError) as error:
             words = f"its head cannot be read ({error}); a newer version of dkv may have written it"
             raise self._error(words) from error
@@ -301,7 +305,54 @@ def examine(reader: BackupReader) -> Contents:
         raise BackupError(f"its versions cannot be those of a store: {error}") from error
     if last // SUB_MAX > origin.revision:
         raise BackupError(f"it has versions beyond its revision, {origin.revision}")
-    if {*leased.lease_of.values()} - {lease for lease, _ttl_ms, _owner in origin.leases}:
+    leases = {lease for lease, _ttl_ms, _owner in origin.leases}
+    orphans = tuple(sorted(key for key, lease in leased.lease_of.items() if lease not in leases))
+    if orphans and not reader.knows_leases:
         raise BackupError("it lacks the leases of its keys: save it with dkvctl 0.3 or newer")
     keys = sum(map(is_live, key_index.values()))
-    return Contents(origin, row_sum & SUM_MASK, versions, keys, tick, reader.offset, reader.digest)
+    size, digest = reader.offset, reader.digest
+    return Contents(origin, row_sum & SUM_MASK, versions, keys, tick, size, digest, orphans)
+
+
+# -- saving --------------------------------------------------------------------------------------
+def save_backup(file: IO[bytes], origin: Origin, parts: Iterable[list[Row]]) -> Contents:
+    """Write a backup, and `examine` its bytes meanwhile, also if `file` is a pipe. So this returns
+    only if the file can be restored; else it raises `BackupError`. No part may be empty."""
+    saving = cast(IO[bytes], _Saving(file, origin, parts))
+    try:
+        return examine(BackupReader(saving, "the backup"))
+    except BackupError as error:
+        words = f"no backup was saved, because it could not be restored ({error})"
+        raise BackupError(f"{words}. Run `dkvctl check hash`, and try another node") from error
+
+
+class _Saving:
+    """Reads as a backup, which it writes into `file` as far as it is read."""
+
+    def __init__(self, file: IO[bytes], origin: Origin, parts: Iterable[list[Row]]) -> None:
+        self._file, self._unread = file, bytearray()
+        self._steps = self._write_all(origin, parts)
+
+    def _write_all(self, origin: Origin, parts: Iterable[list[Row]]) -> Iterator[bool]:
+        writer = BackupWriter(cast(IO[bytes], self), origin)
+        for versions in parts:
+            writer.add(versions)
+            yield True
+        writer.finish()
+
+    def write(self, data: bytes) -> None:
+        self._file.write(data)
+        self._unread += data
+
+    def read(self, size: int) -> bytes:
+        while len(self._unread) < size and next(self._steps, False):
+            pass
+        data = bytes(self._unread[:size])
+        del self._unread[:size]
+        return data
+
+    def readline(self, size: int) -> bytes:
+        line = b""
+        while len(line) < size and not line.endswith(b"\n"):
+            line += self.read(1)
+        return line

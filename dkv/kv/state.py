@@ -190,6 +190,11 @@ class State:
             # the tombstones of that revision. So history now begins with the next one.
             self.revision = max(self.revision, self.compacted + 1)
             self._compact(self.compacted + 1)
+        if self.checker.level < THIRD_LEVEL <= level:
+            # In 0.3.0 a read could make keys outlive their lease. They go now, as if it expired.
+            self._author = ""
+            for lease in sorted({*self.leased.lease_of.values()} - self.leases.by_id.keys()):
+                self._write(dict.fromkeys(self.leased.keys(lease), (None, lease)))
         self.checker = Checker(self.limits, level)
 
     def _set_nonce(self, nonce: bytes) -> None:

@@ -5,19 +5,21 @@ The format of a backup is in `dkv.kv.backup`.
 """
 
 import time
+from collections.abc import Iterator
 from pathlib import Path
-from typing import IO, Any
+from typing import Any
 
 import click
 from rich.filesize import decimal
 
 from cli.ctl.options import Choices, Group
-from cli.output import Record, beside, counted, emit
+from cli.output import Record, beside, counted, emit, note
 from cli.progress import Bar
 from cli.typed import FILE
 from dkv.client import Client
 from dkv.files import is_output, name_of, reading, writing
-from dkv.kv.backup import BackupReader, BackupWriter, Contents, examine, origin_of
+from dkv.kv.backup import BackupReader, Contents, examine, origin_of, save_backup
+from dkv.kv.version import Row
 from dkv.limits import SUB_MAX
 
 
@@ -38,31 +40,43 @@ def save(run: Choices, file: Path, force: bool) -> None:
     """Save all keys, with their history, to FILE. Needs a certificate with the role admin.
 
     If FILE is -, it goes to standard output. The backup has the data of one moment, even if the
-    cluster is written to meanwhile. The file appears only when it is complete. It holds every key
-    and value, so keep it as safe as the nodes.
+    cluster is written to meanwhile. The file appears only when it is complete and has passed the
+    checks of `inspect`. It holds every key and value, so keep it as safe as the nodes.
 
     If the cluster has no majority, add --read-level serializable --pin to save the data of the one
     node in --endpoint.
     """
     with run.client() as kv, writing(file, replace=force, otherwise="use --force") as stream:
-        writer, digest = _save(kv, stream)
-    facts = {"file": str(file), "versions": writer.versions, "bytes": writer.bytes}
+        first = kv.snapshot_part()
+        origin = origin_of(first["of"], time.time_ns() // 1_000_000)
+        with Bar() as bar:
+            saved = save_backup(stream, origin, _parts(kv, first, bar))
+    facts = {"file": str(file), "versions": saved.versions, "bytes": saved.size}
     place = "standard output" if is_output(file) else file
-    words = f"{place}: {counted(writer.versions, 'version')}, {decimal(writer.bytes)}"
+    words = f"{place}: {counted(saved.versions, 'version')}, {decimal(saved.size)}"
     with beside(file):
-        emit(run.form, {**facts, "hash": digest.hex()}, f"{words}, hash {digest.hex()}")
+        emit(run.form, {**facts, "hash": saved.digest.hex()}, f"{words}, hash {saved.digest.hex()}")
+    _warn_of_orphans(saved)
 
 
-def _save(kv: Client, file: IO[bytes]) -> tuple[BackupWriter, bytes]:
-    with Bar() as bar:
-        part = kv.snapshot_part()
-        begun = {k: part["of"][k] for k in ("cluster", "index", "revision", "compacted")}
-        writer = BackupWriter(file, origin_of(part["of"], time.time_ns() // 1_000_000))
-        while part["versions"]:
-            writer.add(part["versions"])
-            bar.show(f"saving, {decimal(writer.bytes)}", part["next"] / SUB_MAX, begun["revision"])
-            part = kv.snapshot_part(**begun, after=part["next"])
-        return writer, writer.finish()
+def _parts(kv: Client, part: dict[str, Any], bar: Bar) -> Iterator[list[Row]]:
+    """Yield the versions of the first part, and of all that follow."""
+    begun = {k: part["of"][k] for k in ("cluster", "index", "revision", "compacted")}
+    count = 0
+    while part["versions"]:
+        yield part["versions"]
+        count += len(part["versions"])
+        bar.show(f"saving, {counted(count, 'version')}", part["next"] / SUB_MAX, begun["revision"])
+        part = kv.snapshot_part(**begun, after=part["next"])
+
+
+def _warn_of_orphans(contents: Contents) -> None:
+    if contents.orphans:
+        note(
+            f"warning: {counted(len(contents.orphans), 'key')} outlived a lease under dkv 0.3.0, "
+            "and will be deleted by a restore or an upgrade. `dkvctl snapshot inspect -o json` "
+            "names them; see CHANGELOG.md"
+        )
 
 
 # -- inspect -------------------------------------------------------------------------------------
@@ -76,12 +90,15 @@ def inspect(run: Choices, file: Path) -> None:
     newer format or not a backup.
     """
     with reading(file) as stream:
-        record = _record(examine(BackupReader(stream, name_of(file))))
+        contents = examine(BackupReader(stream, name_of(file)))
+    record = _record(contents)
     width = max(map(len, record))
     saved = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(record["wall"] // 1_000))
     shown = {"saved" if k == "wall" else k: saved if k == "wall" else v for k, v in record.items()}
     lines = (f"{name.replace('_', ' '):<{width}}  {value}" for name, value in shown.items())
-    emit(run.form, record, "\n".join((*lines, "\nSound: its hash was verified.")))
+    words = "\n".join((*lines, "\nSound: its hash was verified."))
+    emit(run.form, record | {"orphans": contents.orphans}, words)
+    _warn_of_orphans(contents)
 
 
 def _record(contents: Contents) -> Record:

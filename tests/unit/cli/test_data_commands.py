@@ -180,3 +180,17 @@ def test_a_missing_program_is_reported_before_any_waiting(ctl: Ctl) -> None:
     for line in ("lock k", "elect k", "watch k"):
         ctl.run(f"{line} -- no-such-program", Exit.NO_PROGRAM)
         ctl.run(f"{line} -- /etc/passwd", Exit.NOT_STARTED)
+
+
+def test_a_backup_that_inspect_refuses_is_not_saved(ctl: Ctl, tmp_path: Path) -> None:
+    file, state = tmp_path / "backup", ctl.cluster._node.state
+    ctl.kv.put("a", bytes(600_000))
+    ctl.kv.put("b", "1")
+    saved = ctl.json(f"snapshot save {file}")
+    good = file.read_bytes()
+    assert saved["hash"] == ctl.json(f"snapshot inspect {file}")["hash"]
+    assert saved["bytes"] == len(good)
+    state.key_index[b"b"] = state.key_index[b"a"]  # so the next version names a wrong predecessor
+    ctl.kv.put("b", "2")
+    assert "no backup was saved" in ctl.run(f"snapshot save {file} --force", Exit.USAGE).stderr
+    assert [path.read_bytes() for path in tmp_path.iterdir()] == [good]

@@ -13,11 +13,13 @@ from dkv.kv.backup import (
     Origin,
     examine,
     origin_of,
+    save_backup,
 )
 from dkv.kv.backup_parts import facts_of
 from dkv.kv.incarnation import Incarnation
 from dkv.kv.version import Row, Version
 from dkv.limits import ClusterLimits
+from dkv.packing import pack, unpack
 from tests.harness.replica import Replica
 
 CLUSTER = bytes(range(16))
@@ -227,6 +229,18 @@ def test_versions_beyond_its_revision_are_refused() -> None:
 def test_an_impossible_head_is_refused(head: dict[str, object]) -> None:
     with pytest.raises(BackupError, match="its head cannot be read"):
         read(forged(lambda v: v, head))
+
+
+def test_a_backup_with_leased_keys_is_refused_if_its_writer_did_not_know_leases() -> None:
+    class OldOrigin(Origin):
+        def pack(self) -> bytes:
+            return pack({k: v for k, v in unpack(super().pack()).items() if k != "leases"})
+
+    made = replica()
+    versions = [Version._make(v)._replace(lease=7) for v in made.state.store.scan(0)]
+    assert save_backup(io.BytesIO(), origin(made), [versions]).orphans == (b"a", b"b", b"\xff")
+    with pytest.raises(BackupError, match="it lacks the leases of its keys"):
+        save_backup(io.BytesIO(), OldOrigin(*origin(made)), [versions])
 
 
 def test_a_save_that_lacks_a_version_fails() -> None:
