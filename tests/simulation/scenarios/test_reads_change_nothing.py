@@ -18,6 +18,7 @@ from dkv.kv.leases import LeasedKeys, Leases
 from dkv.kv.sorted_set import SortedSet
 from dkv.kv.state import State
 from dkv.limits import MS, SECOND, ClusterLimits
+from dkv.packing import pack
 from dkv.wire.frames import Op
 from dkv.wire.operations import TABLE, arguments_of, operation
 from tests.harness.random_operations import KEYS, WRITES, RandomOperations
@@ -26,6 +27,8 @@ from tests.simulation.scenarios.asking import do, leased
 from tests.simulation.scenarios.seeds import seeds
 
 READS = tuple(name for name, kind in TABLE.items() if not kind.is_change)
+TOKENS = {"token", "cursor"}
+PAGED = [name for name in READS if TOKENS & arguments_of((name,)).keys()]
 ROUNDS, STEPS = 6, 12
 # Attributes of the state that may differ between replicas, because no result depends on them.
 LOCAL = {
@@ -63,8 +66,12 @@ class Reading(RandomOperations):
     def step(self) -> None:
         """Send reads of every kind. Some still wait or run while the next entries are applied."""
         dice, lease = self.dice, self.dice.randint(1, 3)
+        # These have a next page only after much data, so their tokens are made here.
+        state = self.world.nodes[self.reader].state
+        nonce, row = state.incarnation.nonce, dice.randint(0, state.last_row)
+        self.tokens["leases"].append(dice.choice(KEYS) + nonce)
+        self.tokens["space"].append(pack((row, state.last_row, nonce)))
         for name in READS * 3:
-            self.tokens[name].append(dice.choice(KEYS))
             self._read(self.op((name,)))
         attach = [leased(key, lease) for key in dice.sample(KEYS, 3)]
         writes = [("grant", lease, 2_000), *attach] if dice.random() < 0.3 else [self.op(WRITES)]
@@ -82,6 +89,8 @@ class Reading(RandomOperations):
             return
         name, fields = op[0], arguments_of(op)
         self.answered.add(name)
+        if any(fields.get(each) for each in TOKENS):
+            self.answered.add(f"{name} continued")
         parts = result if isinstance(result, list | tuple) else ()
         for token in [part for part in parts if isinstance(part, bytes) and part]:
             self.tokens[name].append(token)
@@ -118,7 +127,8 @@ def read_at_one_replica(seed: int) -> set[str]:
 @pytest.mark.parametrize("seed", seeds(2))
 def test_reads_change_nothing(seed: int) -> None:
     # `present` needs a real certificate, and never reaches the state.
-    assert {*READS} - read_at_one_replica(seed) <= {"present"}
+    wanted = {*READS, *[f"{name} continued" for name in PAGED]}
+    assert wanted - read_at_one_replica(seed) <= {"present"}
 
 
 def can_be_changed(hint: Any) -> bool:
