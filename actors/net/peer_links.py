@@ -5,6 +5,9 @@ There is one DEALER per member. It is replaced when the member's key or address 
 ZeroMQ tries to reach an absent node more and more rarely, at last every 2 s. A member that has just
 connected to this node is obviously running, so its link is replaced at once. Thus a restarted node
 hears from its leader without delay.
+
+A removed member keeps a link, so that it can be told. That link is replaced by a distrusted one
+(see `Link`), but not at once: the letters that complete the removal must not get lost.
 """
 
 import time
@@ -15,11 +18,12 @@ from zmq.utils import z85
 from actors.net.mailbox import Context
 from actors.net.sockets import KeyPair, Keys, Link
 from dkv.counters import Counters
-from dkv.limits import MS
+from dkv.limits import MS, SECOND
 from dkv.messages import LogLine, Roster
 from dkv.resolver import Resolver
 
 _LOOK_US, _LOOK_US_MAX = 2 * MS, 100 * MS  # how often to check address look-ups under way
+_TRUST_US = 1 * SECOND  # how long the link to a member stays as it is after its removal
 
 
 def _now_us() -> int:
@@ -54,6 +58,7 @@ class PeerLinks:
         self._told: dict[str, str] = {}  # unreachable members and why, as last logged
         self._links: dict[str, Link] = {}
         self._gone: tuple[str, ...] = ()  # former members, which may be switched off
+        self._trust_until_us: dict[str, int] = {}  # of those whose link is not distrusted yet
         self._keys_of: dict[str, KeyPair | None] = {}
 
     def introduce(self, roster: Roster) -> None:
@@ -69,14 +74,19 @@ class PeerLinks:
         for name, (address, key) in members.items():
             link = self._links.get(name)
             server_key = z85.encode(key) if key else b""
-            if link is not None and (*link.target, self._keys_of[name]) == (
-                address,
-                server_key,
-                own,
-            ):
-                continue
-            self._keys_of[name] = own
-            self._connect(name, address, server_key)
+            wanted = address, server_key, own
+            is_same = link is not None and (*link.target, self._keys_of[name]) == wanted
+            if link is None or not is_same or (link.is_distrusted and name not in self._gone):
+                self._keys_of[name] = own
+                self._connect(name, address, server_key)
+        now_us = _now_us()
+        self._trust_until_us = {
+            name: self._trust_until_us.get(name, now_us + _TRUST_US)
+            for name, link in self._links.items()
+            if name in self._gone and not link.is_distrusted
+        }
+        if self._trust_until_us:
+            self.due_us = now_us
 
     def _connect(self, name: str, address: str, server_key: bytes) -> None:
         if name in self._links:
@@ -88,6 +98,7 @@ class PeerLinks:
             self._keys_of[name],
             server_key,
             self._frame_bytes_max,
+            is_distrusted=name in self._gone,
         )
         self._look_soon(self._links[name])
 
@@ -117,15 +128,19 @@ class PeerLinks:
             self.due_us = _now_us() + _LOOK_US
 
     def look(self) -> None:
-        """Use the results of finished address look-ups, if it is time to check for them."""
+        """Use finished address look-ups, and distrust removed members, if it is time."""
         now_us = _now_us()
         if self.due_us is None or now_us < self.due_us:
             return
+        for name, until_us in list(self._trust_until_us.items()):
+            if now_us >= until_us:
+                del self._trust_until_us[name]
+                self._connect(name, *self._links[name].target)
         for link in self._links.values():
             link.look(now_us)
         self._look_us = min(2 * self._look_us, _LOOK_US_MAX)
         is_sought = any(link.is_sought for link in self._links.values())
-        self.due_us = now_us + self._look_us if is_sought else None
+        self.due_us = now_us + self._look_us if is_sought or self._trust_until_us else None
         self._tell()
 
     def unreachable(self) -> dict[str, str]:

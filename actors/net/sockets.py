@@ -387,7 +387,10 @@ class ClientPort(Port):
 
 class Link:
     """A DEALER to another node's peer port. It follows the node when its address changes, and
-    queues nothing while there is no connection."""
+    queues nothing while there is no connection.
+
+    Nothing reads what the other side sends back, so libzmq would keep it all. A member is trusted
+    not to send. If `is_distrusted`, only the newest frame of each direction is kept."""
 
     def __init__(
         self,
@@ -397,8 +400,9 @@ class Link:
         keys: KeyPair | None,
         server_key: bytes,
         frame_bytes_max: int,
+        is_distrusted: bool = False,
     ) -> None:
-        self.target = (address, server_key)
+        self.target, self.is_distrusted = (address, server_key), is_distrusted
         self.down_us = 0  # since when every frame was refused; 0: the link works
         self._missed_us = 0  # when a frame was last refused
         self._why_not = ""  # the reason, as soon as a look-up has found one
@@ -426,6 +430,7 @@ class Link:
         _harden(socket, self._frame_bytes_max)
         socket.set(zmq.AFFINITY, _PEER_AFFINITY)
         socket.set(zmq.IMMEDIATE, 1)
+        socket.set(zmq.CONFLATE, int(self.is_distrusted))
         socket.set(zmq.SNDHWM, PEER_HWM)
         socket.set(zmq.RECONNECT_IVL, 100)
         socket.set(zmq.RECONNECT_IVL_MAX, 2_000)

@@ -1,8 +1,10 @@
 """A node's links to members that were away, over real sockets."""
 
+import resource
 import socket
 from collections.abc import Iterator
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 import zmq
@@ -15,6 +17,7 @@ from actors.net.zap import ZapHandler
 from actors.net.zap_probe import draw_key_pair
 from dkv.counters import Counters
 from dkv.ids import Address
+from dkv.limits import MIB
 from dkv.messages import Roster
 from dkv.resolver import Resolver
 from tests.system.real.cluster import PATIENCE_S
@@ -48,6 +51,37 @@ def test_the_zap_handler_reports_which_member_has_connected(context: Context) ->
             links.post("n2", b"frame")
             wait_until(lambda: came, "somebody came")
     assert came == also == {"n1"}
+
+
+def test_a_removed_member_is_told_but_fills_no_memory_through_its_link(context: Context) -> None:
+    with context.socket(zmq.ROUTER) as removed:
+        removed.set(zmq.CURVE_SERVER, 1)
+        removed.set(zmq.CURVE_SECRETKEY, OTHER.secret)
+        removed.set(zmq.LINGER, 0)
+        port = removed.bind_to_random_port("tcp://127.0.0.1")
+        n2 = ("n2", f"127.0.0.1:{port}", z85.decode(OTHER.public), "")
+        with closing(
+            PeerLinks(context, "n1", lambda: OWN, MIB, Counters(), set(), Resolver())
+        ) as links:
+            links.introduce(Roster((n2,)))
+            links.introduce(Roster((n2,), gone=("n2",)))
+
+            def is_told() -> bool:
+                links.look()
+                if links.due_us is None:
+                    links.post("n2", b"removed")
+                return bool(removed.poll(0))
+
+            wait_until(is_told, "a letter on the new link")
+            link, _letter = removed.recv_multipart()
+            before, part = _resident_mib(), bytes(MIB // 2)
+            sent = removed.send_multipart([link, *[part] * 400], copy=False, track=True)
+            sent.wait(PATIENCE_S)
+            assert _resident_mib() - before < 64
+
+
+def _resident_mib() -> int:
+    return int(Path("/proc/self/statm").read_text().split()[1]) * resource.getpagesize() // MIB
 
 
 def test_a_member_that_has_returned_is_reached_by_a_new_link_at_once(context: Context) -> None:
