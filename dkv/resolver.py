@@ -6,15 +6,17 @@ gets only IP addresses ("numbers" in this module), and a look-up that hangs dela
 connection that needs it. The threads are daemons: no call, no stop and no exit of the interpreter
 waits for them.
 
-Callers decide when to look a name up again, with `Route.seek`.
+Callers decide when to look a name up again, with `Route.seek`. The module `_socket` is used
+because gevent does not patch it (`dkv/client/waiting.py`).
 """
 
+import _socket
 import signal
-import socket
 import threading
 import time
 from collections.abc import Callable, Mapping
-from typing import NamedTuple
+from contextlib import closing
+from typing import NamedTuple, TypeVar
 
 from dkv.errors import Misconfigured
 from dkv.ids import Address, parse_address
@@ -26,6 +28,8 @@ _SILENCE = "no name server answers"
 _LATE = "no answer"
 
 LookUp = Callable[[Address], tuple[str, ...]]  # raises OSError where there is no such host
+_Work = Callable[[], None]
+T = TypeVar("T")
 
 
 class Resolution(NamedTuple):
@@ -40,7 +44,7 @@ def look_up(address: Address) -> tuple[str, ...]:
     """All IP addresses, v4 and v6, of an address, in the system's order. Raises `OSError` if there
     are none."""
     numbers = []
-    for *_kind, where in socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM):
+    for *_kind, where in _socket.getaddrinfo(address.host, address.port, 0, _socket.SOCK_STREAM):
         host = str(where[0])
         if len(where) == 4 and where[3] and "%" not in host:
             host = f"{host}%{where[3]}"  # a link-local address counts on its interface only
@@ -59,7 +63,7 @@ def look_up_now(address: Address) -> tuple[str, ...]:
         except (OSError, ValueError) as error:
             errors.append(_words(error))
 
-    _start(work).join(_LOOK_UP_S)
+    _without_signals(_start, work).join(_LOOK_UP_S)
     if not numbers:
         raise Misconfigured(_unknown(address, errors[-1]))
     return tuple(numbers)
@@ -86,6 +90,7 @@ class Resolver:
 
     `former` has the results of an earlier process, for addresses that cannot be looked up now.
     After `timeout_s`, a look-up reports that no name server answers; the look-up itself continues.
+    `start` calls a function on a new thread.
     """
 
     def __init__(
@@ -93,8 +98,9 @@ class Resolver:
         former: Mapping[str, str] | None = None,
         look_up: LookUp = look_up,
         timeout_s: float = _LOOK_UP_S,
+        start: Callable[[_Work], object] | None = None,
     ) -> None:
-        self.look_up, self.timeout_s = look_up, timeout_s
+        self.look_up, self.timeout_s, self.start = look_up, timeout_s, start or _start
         self.known: dict[str, str] = {}  # the last number of each address that was looked up
         self._former = former or {}
         self._searches: dict[Address, _Search] = {}
@@ -167,7 +173,7 @@ class _Search:
 
     def begin(self) -> None:
         try:
-            _start(self._run)
+            _without_signals(self._resolver.start, self._run)
         except RuntimeError as error:  # no more threads can be had, or the interpreter is ending
             self._found = Resolution(self._last, _unknown(self._address, str(error)))
 
@@ -199,22 +205,30 @@ class _Search:
         self._found = found
 
 
-def _start(work: Callable[[], None]) -> threading.Thread:
-    """Start a daemon thread that blocks all signals. Otherwise Ctrl-C might reach this thread and
-    not wake the main thread, which handles it."""
+def _start(work: _Work) -> threading.Thread:
     thread = threading.Thread(target=work, name="resolver", daemon=True)
+    thread.start()
+    return thread
+
+
+def _without_signals(start: Callable[[_Work], T], work: _Work) -> T:
+    """Start a thread that blocks all signals. Otherwise Ctrl-C might reach this thread and not wake
+    the main thread, which handles it."""
     before = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     try:
-        thread.start()
+        return start(work)
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
-    return thread
 
 
 def _try(number: str, timeout_s: float) -> str:
     """Why no connection to this number succeeds; empty if one does."""
     try:
-        socket.create_connection(parse_address(number), timeout_s).close()
+        host, port = parse_address(number)
+        family, kind, *_more, where = _socket.getaddrinfo(host, port, 0, _socket.SOCK_STREAM)[0]
+        with closing(_socket.socket(family, kind)) as attempt:
+            attempt.settimeout(timeout_s)
+            attempt.connect(where)
     except TimeoutError:
         return _LATE
     except OSError as error:

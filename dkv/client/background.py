@@ -1,29 +1,30 @@
 """The thread on which a `Client` runs its leases, watches and locks.
 
 They are written once, as coroutines. The thread has its own event loop and `AsyncClient`, so leases
-are renewed while the application computes or waits. It starts at first use.
+are renewed while the application computes or waits. It starts at first use. It is a real
+thread also with gevent (`waiting.py`).
 """
 
 import asyncio
+import selectors
 import sys
 import weakref
+from _thread import RLock
 from collections import deque
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from functools import partial
-from queue import Empty, SimpleQueue
-from threading import RLock, Thread, current_thread
 from typing import Any, Generic, TypeVar
 
 from dkv.client.async_client import AsyncClient
 from dkv.client.engine import closed_error
 from dkv.client.forks import keep_for_parent, tell_of_forks
 from dkv.client.threads import WakePipe
+from dkv.client.waiting import SLEEP_S, SharedEvent, start_thread, thread_id, unpatched
 from dkv.client.watch import start_task
 from dkv.errors import Code, Rejected
 
 T = TypeVar("T")
-_SLEEP_S = 1.0  # a waiting thread checks this often whether the loop has ended
+_INTERRUPTED_S = 0.25  # an interrupted release is waited for so long, in case the program then ends
 _IN_FINALISER = "a finaliser cannot wait for a lease, lock or watch: use it outside of `__del__`"
 
 
@@ -37,6 +38,7 @@ class Background:
     def forked(self) -> None:
         if self._thread is not None:
             self._thread.stop.detach()
+            self._thread.ended.set()  # greenlets that wait for it outlive the fork
             keep_for_parent(self._thread)
         self._mutex, self._thread = RLock(), None
 
@@ -49,7 +51,7 @@ class Background:
             thread = self._thread = self._thread or _LoopThread(self)
         if self._is_closed:  # by a signal handler, perhaps before the thread was known
             self.close()  # type: ignore[unreachable]
-        if thread is current_thread():
+        if thread.id == thread_id():
             raise Rejected(Code.LOST, _IN_FINALISER)
         job = _Job(thread, partial(work, *values))
         try:
@@ -62,42 +64,60 @@ class Background:
         return job.result()
 
     def end(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Run a coroutine function that releases something, unless the client is closed.
+        """Run a coroutine function that releases something, unless the client is closed. An
+        interruption ends only the wait for it. It may run twice.
 
         The garbage collector may leave a `with` block on the loop's thread, which cannot wait."""
-        if (thread := self._thread) and thread is current_thread():
-            thread.call(_Job(thread, work).begin)
-        else:
-            with suppress(Rejected):
+        try:
+            if (thread := self._thread) and thread.id == thread_id():
+                thread.call(_Job(thread, work).begin)
+            else:
                 self.run(work)
+        except Rejected:
+            pass
+        except BaseException:
+            if thread := self._thread:  # it may not have got the work yet
+                job = _Job(thread, work)
+                thread.call(job.begin)
+                job.ended.wait(_INTERRUPTED_S)
+            raise
 
     def close(self) -> None:
         with self._mutex:
             self._is_closed, thread = True, self._thread
-        if thread is not None and not sys.is_finalizing() and thread.stop.detach():
+        if thread is not None and not sys.is_finalizing():
             thread.call(thread.stopping.set)
-            if thread is not current_thread():
-                thread.join()
+            thread.stop.detach()
+            if thread.id != thread_id():
+                thread.ended.wait()
 
 
-class _LoopThread(Thread):
+class _Selector(selectors.PollSelector):
+    _selector_cls = unpatched("select", "poll")
+
+
+class _LoopThread:
     """Runs a loop until `stopping` is set, or its owner is collected."""
 
     def __init__(self, owner: Background) -> None:
-        super().__init__(name="dkv client", daemon=True)
-        self._kv, self.loop, self.stopping = owner.kv, asyncio.new_event_loop(), asyncio.Event()
+        self._kv, self.stopping, self.ended = owner.kv, asyncio.Event(), SharedEvent()
+        self.id, self.loop = 0, asyncio.SelectorEventLoop(_Selector())
         self._todo: deque[Callable[[], None]] = deque()
         pipe = WakePipe()  # it is closed when the loop gives it up
         self._pipe = weakref.ref(pipe)
         self.loop.add_reader(pipe.descriptor, self._work, pipe)
         self.stop = weakref.finalize(owner, self.call, self.stopping.set)
         self.stop.atexit = False
-        self.start()
+        start_thread(self._run)
 
-    def run(self) -> None:
-        with asyncio.Runner(loop_factory=lambda: self.loop) as runner:
-            runner.run(self.stopping.wait())
-            runner.run(self._kv.close())
+    def _run(self) -> None:
+        self.id = thread_id()
+        try:
+            with asyncio.Runner(loop_factory=lambda: self.loop) as runner:
+                runner.run(self.stopping.wait())
+                runner.run(self._kv.close())
+        finally:
+            self.ended.set()
 
     def call(self, function: Callable[[], None]) -> None:
         """Have the loop call a function, unless it has ended. Any thread may do this.
@@ -114,23 +134,19 @@ class _LoopThread(Thread):
 
 
 class _Job(Generic[T]):
-    """A coroutine that runs on the loop's thread, and for which another thread waits.
-
-    Unlike with `concurrent.futures`, the two share no lock. A signal handler may interrupt the
-    waiting thread anywhere, and a lock that it held then would block the loop and all renewals."""
+    """A coroutine that runs on the loop's thread, and for which another thread waits. Unlike with
+    `concurrent.futures`, the two share no lock."""
 
     def __init__(self, thread: _LoopThread, work: Callable[[], Awaitable[T]]) -> None:
         self._thread, self._work = thread, work
         self._task: asyncio.Task[T] | None = None
-        self._has_ended = False
+        self.ended = SharedEvent()
         self._results: list[T] = []
         self._error: BaseException | None = None
-        self._woken: SimpleQueue[None] = SimpleQueue()
 
     def wait(self) -> None:
-        while not self._has_ended and not self._thread.loop.is_closed():
-            with suppress(Empty):
-                self._woken.get(timeout=_SLEEP_S)
+        while not self._thread.ended.is_set() and not self.ended.wait(SLEEP_S):
+            pass
 
     def result(self) -> T:
         if not self._results:
@@ -146,7 +162,7 @@ class _Job(Generic[T]):
             self._task.add_done_callback(self._end)
 
     def cancel(self) -> None:
-        """Cancel the task after its first step, in which a release stops the renewals."""
+        """Cancel the task after its first step, in which a release begins its revoke."""
         if self._task is None:
             self._end()
         else:
@@ -157,5 +173,5 @@ class _Job(Generic[T]):
         if task is not None and not task.cancelled():
             self._error = task.exception()
             self._results = [] if self._error else [task.result()]
-        self._task, self._has_ended = None, True
-        self._woken.put(None)
+        self._task = None
+        self.ended.set()

@@ -6,11 +6,13 @@ Each passes its calls to its asynchronous counterpart on the client's background
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
 from dkv.client.calls import Item, Key, check_on_lost
 from dkv.client.events import Event
 from dkv.client.txn import Compare
+from dkv.client.waiting import SharedEvent, callback_starter
 from dkv.errors import DkvError
 
 if TYPE_CHECKING:
@@ -74,7 +76,7 @@ class _Holder(Generic[Held]):
         on_lost: Callable[[Any], object] | None,
     ) -> None:
         check_on_lost(on_lost)
-        self.lost = threading.Event()
+        self.lost: threading.Event = SharedEvent()
         self._run, self._end, self._on_lost = background.run, background.end, on_lost
         self._inner = make(self._lose)
 
@@ -90,13 +92,13 @@ class _Holder(Generic[Held]):
     def _lose(self, _inner: object) -> None:
         self.lost.set()
         if self._on_lost is not None:  # it may block, or use the client
-            threading.Thread(
-                target=self._on_lost, args=(self,), name="dkv on_lost", daemon=False
-            ).start()
+            self._start(partial(self._on_lost, self))
 
     @contextmanager
-    def _undone_if_interrupted(self, end: Callable[[], Awaitable[None]]) -> Iterator[None]:
-        """Ctrl-C may come just after the other thread has succeeded, which would renew for ever."""
+    def _taking(self, end: Callable[[], Awaitable[None]]) -> Iterator[None]:
+        """Surround the call that takes it. Ctrl-C may come just after the other thread has
+        succeeded, which would renew for ever; then `end` undoes that."""
+        self._start = callback_starter()
         try:
             yield
         except DkvError:
@@ -113,7 +115,7 @@ class Lease(_Holder["AsyncLease"]):
     confirmed renewal was sent, or when the cluster says that the lease has ended."""
 
     def _begin(self) -> Self:
-        with self._undone_if_interrupted(self._inner.revoke):
+        with self._taking(self._inner._undo):
             self._run(self._inner.__aenter__)
         return self
 
@@ -154,7 +156,7 @@ class _Contender(_Holder[Contender]):
             self.lost.clear()  # on the thread that sets it, so no earlier loss comes afterwards
             return await self._inner._acquire(value, timeout)
 
-        with self._undone_if_interrupted(self._inner._release):
+        with self._taking(self._inner._release):
             return self._run(acquire)
 
 

@@ -14,6 +14,7 @@ import zmq
 from dkv.client.credentials import CredentialFiles
 from dkv.client.forks import keep_for_parent
 from dkv.client.node_socket import CurveKeys, NodeSocket
+from dkv.client.waiting import start_thread
 from dkv.resolver import Resolver
 
 Context = zmq.Context[zmq.Socket[bytes]]
@@ -35,7 +36,7 @@ class NodeSockets(dict[int, NodeSocket]):
         super().__init__()
         self._files = files
         self._credentials, self._bytes_max = credentials, bytes_max
-        self._resolver = Resolver()
+        self._resolver = Resolver(start=start_thread)
         self._end: weakref.finalize[[Context, NodeSockets], object] | None = None
 
     def open(self, client: object, count: int) -> None:

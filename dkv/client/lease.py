@@ -41,7 +41,7 @@ class AsyncLease:
         self.id, self.ttl = lease or draw_lease(kv._rng), ttl
         self.lost = asyncio.Event()
         self._kv, self._on_lost, self._exists = kv, on_lost, bool(lease)
-        self._process = os.getpid()
+        self._is_own, self._process = not lease, os.getpid()
         self._sent = 0.0  # when the last confirmed renewal was sent
         self._tasks: list[asyncio.Task[None]] = []  # while it is held
         self._why_not = "it was not granted yet: await it"
@@ -85,6 +85,13 @@ class AsyncLease:
         client goes on with this if the caller is cancelled."""
         self._end()
         await self._ended()
+
+    async def _undo(self) -> None:
+        """Revoke the lease if this object has granted it; else only stop the renewals."""
+        if self._is_own:
+            await self.revoke()
+        else:
+            self._stop("it was given up")
 
     def _end(self) -> None:
         """Stop the renewals, and have the client revoke the lease, unless it is doing so."""

@@ -3,7 +3,7 @@
 The threads that wait for a result form a queue. The first one drives the engine for all; no other
 thread uses it. The others append to `_todo` what the engine must do for them. A thread that leaves
 the queue wakes the new first one. A single thread is always the first, and never has to wake
-another.
+another. With gevent, greenlets take the place of threads (`waiting.py`).
 
 An exception from a signal handler (Ctrl-C) can interrupt a thread anywhere. If the engine was at
 work, its state is then unknown, so it begins anew.
@@ -16,8 +16,6 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from copy import copy
 from functools import partial
-from queue import Empty, SimpleQueue
-from threading import Lock, get_ident
 from typing import Any
 
 import zmq
@@ -27,6 +25,7 @@ from dkv.client.connections import no_sockets, open_pipe
 from dkv.client.engine import Engine
 from dkv.client.forks import tell_of_forks
 from dkv.client.grouping import Answer, Done
+from dkv.client.waiting import Bell, caller, is_hub, kind_of_poll
 from dkv.errors import Code, RequestError, Uncertain
 
 _NESTED = (
@@ -35,7 +34,6 @@ _NESTED = (
 )
 _FORKED = "the parent process began this call, and only it gets the result"
 _LOST = "the client was interrupted, and has lost the result of this call"
-_SLEEP_S = 1.0  # a waiting thread checks its state this often, even if no other thread wakes it
 
 
 class SharedEngine:
@@ -43,7 +41,7 @@ class SharedEngine:
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self._closing = Lock()  # taken once, by the thread that closes
+        self._closers: list[object] = []  # the first of these threads closes
         self._begin_anew()
         tell_of_forks(self)
 
@@ -51,7 +49,8 @@ class SharedEngine:
         self._queue: list[_Waiter] = []
         self._todo: deque[Callable[[], object]] = deque()
         self._wake_pipe: WakePipe | None = None
-        self._poll = select.poll()
+        self._kind_of_poll = kind_of_poll()
+        self._poll = self._kind_of_poll()
         self._handlers: dict[int, Callable[[], None]] = {}  # by file descriptor
 
     def forked(self) -> None:
@@ -105,13 +104,14 @@ class SharedEngine:
 
     def close(self) -> None:
         """Close the session and the connections. If another thread is closing them already, return
-        at once."""
+        at once. A thread that was interrupted in this can call it again."""
         engine = self._engine
         if self._is_nested():
             self._todo.append(engine.end)
             self._wake_driver()
             return
-        if not self._closing.acquire(blocking=False):
+        self._closers.append(caller())
+        if self._closers[0] != caller():
             return
         left: list[object] = []
         self._todo.append(engine.end)
@@ -125,7 +125,7 @@ class SharedEngine:
     def _is_nested(self) -> bool:
         """Whether this thread is waiting already. Then the caller is a signal handler or a
         finaliser that has interrupted it."""
-        return bool(self._queue) and get_ident() in [waiter.thread for waiter in self._queue]
+        return bool(self._queue) and (is_hub() or caller() in [x.thread for x in self._queue])
 
     # -- waiting ---------------------------------------------------------------------------------
     def _wait(self, queue: "list[_Waiter]", is_over: Callable[[], object]) -> None:
@@ -148,12 +148,11 @@ class SharedEngine:
                 if drives:
                     ready = self._listen()
                 else:
-                    with suppress(Empty):
-                        me.woken.get(timeout=_SLEEP_S)
+                    me.bell.sleep()
         finally:
             queue.remove(me)
             for following in queue[:1]:
-                following.woken.put(None)
+                following.bell.ring()
 
     def _work(self, ready: Iterable[tuple[int, int]] | None) -> None:
         """Do all work of the engine that is due. `ready` is the last result of `_listen`, None if
@@ -168,7 +167,7 @@ class SharedEngine:
             while self._todo:
                 self._todo[0]()  # removed afterwards, so an interruption may repeat it, not lose it
                 self._todo.popleft()
-            if engine.is_changed:
+            if engine.is_changed or self._kind_of_poll is not kind_of_poll():
                 self._register()
             while engine.core.has_ready:
                 engine.flush()
@@ -179,7 +178,7 @@ class SharedEngine:
             raise
         for waiter in self._queue[1:]:
             if waiter.is_over():
-                waiter.woken.put(None)
+                waiter.bell.ring()
 
     def _listen(self) -> Iterable[tuple[int, int]]:
         """Sleep until a socket has something, another thread wakes this one, or a timer is due.
@@ -195,7 +194,8 @@ class SharedEngine:
         """Listen to the present sockets, and read what has already arrived there."""
         engine = self._engine
         engine.is_changed = False
-        self._poll, self._handlers = select.poll(), {}
+        self._kind_of_poll = kind_of_poll()
+        self._poll, self._handlers = self._kind_of_poll(), {}
         if not engine.connections:
             self._wake_pipe = None
             return
@@ -216,14 +216,14 @@ class SharedEngine:
 
 
 class _Waiter:
-    """A thread in the queue. It sleeps on `woken` while it is not the first."""
+    """A thread in the queue. It sleeps on `bell` while it is not the first."""
 
-    __slots__ = ("is_over", "thread", "woken")
+    __slots__ = ("bell", "is_over", "thread")
 
     def __init__(self, is_over: Callable[[], object]) -> None:
         self.is_over = is_over
-        self.thread = get_ident()
-        self.woken: SimpleQueue[None] = SimpleQueue()
+        self.thread = caller()
+        self.bell = Bell()
 
 
 class WakePipe:

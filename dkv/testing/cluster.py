@@ -4,7 +4,6 @@ import asyncio
 import os
 from contextlib import suppress
 from functools import partial
-from threading import Lock, Thread
 from typing import Any, Self, TypeVar
 
 import zmq
@@ -13,6 +12,7 @@ from actors.gateway import replies
 from actors.gateway.admission import INSECURE
 from dkv.client import AsyncClient, AsyncLease, Client
 from dkv.client.calls import as_seconds
+from dkv.client.waiting import SharedEvent, start_thread, unpatched
 from dkv.errors import Code, Misconfigured
 from dkv.limits import MS
 from dkv.messages import FromClient
@@ -36,7 +36,7 @@ class MemoryCluster:
     def __init__(self) -> None:
         self._node = MemoryNode(os.urandom(8).hex())
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-        self._mutex = Lock()
+        self._mutex = unpatched("_thread", "allocate_lock")()
         # Each client has its own port, so that it can be disconnected. Only the thread uses them.
         self._ports: list[zmq.Socket[bytes]] = []
         self._clients: dict[Client | AsyncClient, int] = {}
@@ -46,8 +46,8 @@ class MemoryCluster:
         self._losing: set[tuple[bytes, int]] = set()  # connection and id of such messages
         self._is_closed = False
         self.endpoint = self._listen()
-        self._thread = Thread(target=self._serve, name="dkv MemoryCluster", daemon=True)
-        self._thread.start()
+        self._ended = SharedEvent()
+        start_thread(self._run)
 
     def __enter__(self) -> Self:
         return self
@@ -120,7 +120,7 @@ class MemoryCluster:
             if isinstance(client, Client):
                 client.close()
         self._is_closed = True
-        self._thread.join()
+        self._ended.wait()
         self._context.destroy(linger=0)
 
     def _connect(self, kind: type[AnyClient], options: dict[str, Any]) -> AnyClient:
@@ -145,6 +145,12 @@ class MemoryCluster:
         return address
 
     # -- the thread ------------------------------------------------------------------------------
+    def _run(self) -> None:
+        try:
+            self._serve()
+        finally:
+            self._ended.set()
+
     def _serve(self) -> None:
         idle_ms = 0
         while not self._is_closed:

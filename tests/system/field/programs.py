@@ -44,15 +44,15 @@ class Programs:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
 
-    def run(self, text: str, *options: str, limit_s: float = 60.0) -> list[str]:
-        """Run a program.
+    def run(self, text: str, *options: str, first: str = "", limit_s: float = 60.0) -> list[str]:
+        """Run a program. `first` runs before anything is imported.
 
         Returns the lines that it prints. It must exit with 0 and print no error.
         """
         (endpoint,) = self._cluster.endpoints()
         node = str(self._cluster.processes["n1"].pid)
         done = subprocess.run(
-            [sys.executable, *options, "-c", _BEFORE + text],
+            [sys.executable, *options, "-c", first + _BEFORE + text],
             env={**os.environ, "ENDPOINT": endpoint, "NODE": node, "PYTHONPATH": str(_ROOT)},
             capture_output=True,
             text=True,

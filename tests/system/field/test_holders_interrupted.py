@@ -151,3 +151,50 @@ asyncio.run(main())
 print(returns_to(before))
 """)
     assert said == ["True", CLOSED, "[None]", "True"]
+
+
+def test_a_cancelled_scope_of_anyio_leaves_no_lock(programs: Programs) -> None:
+    """It cancels every `await` in it. In the second run the event loop then ends at once."""
+    said = programs.run("""
+import anyio
+async def hold(kv):
+    async with kv.lock("anyio", ttl=600), kv.election("anyio/lead", ttl=600).lead("me"):
+        scope.cancel()
+        await anyio.sleep_forever()
+async def main(is_all_cancelled):
+    global scope
+    with anyio.CancelScope() as outer:
+        async with async_client() as kv:
+            with anyio.CancelScope() as inner:
+                scope = outer if is_all_cancelled else inner
+                await hold(kv)
+with client() as other:
+    for each in False, True:
+        anyio.run(main, each)
+        with other.lock("anyio"), other.lock("anyio/lead"): print("free")
+""")
+    assert said == ["free", "free"]
+
+
+def test_a_release_that_ctrl_c_interrupts_is_finished(programs: Programs) -> None:
+    """Ctrl-C comes after each call that it makes. Nobody repeats the release."""
+    said = programs.run(
+        """
+def is_interrupted(call, at):
+    def profile(frame, event, arg):
+        nonlocal at
+        if event in ("return", "c_return") and not (at := at - 1): raise KeyboardInterrupt
+    try:
+        sys.setprofile(profile)
+        call()
+    except KeyboardInterrupt: return True
+    finally: sys.setprofile(None)
+gc.disable()  # Python prints and drops an exception in a finaliser
+with client() as kv:
+    at, lock = 0, kv.lock("released", ttl=600)
+    while lock.acquire(timeout=20) and is_interrupted(lock.release, at := at + 1):
+        with kv.lock("released"): pass
+print(at > 10)
+"""
+    )
+    assert said == ["True"]

@@ -69,6 +69,7 @@ ONLY_IN = {
     "time": (
         *("actors/process/*.py", "actors/net/*.py", "actors/storage/*.py", "dkv/resolver.py"),
         *("cli/*.py", "dkv/client/engine.py", "dkv/client/connections.py", "dkv/tools/*.py"),
+        "dkv/client/waiting.py",
         "dkv/testing/node.py",
     ),
     "datetime": ("dkv/security/words.py", "actors/process/logger.py", "cli/*.py"),
@@ -84,9 +85,8 @@ ONLY_IN = {
     ),
     "threading": (
         *("actors/process/*.py", "actors/net/zap.py", "actors/storage/local_settings.py"),
-        *("actors/storage/state_writer.py", "dkv/testing/cluster.py"),
-        *("dkv/client/background.py", "dkv/client/blocking.py"),
-        *("dkv/resolver.py", "dkv/client/threads.py", "cli/*.py"),
+        *("actors/storage/state_writer.py", "dkv/client/waiting.py", "dkv/client/blocking.py"),
+        *("dkv/resolver.py", "cli/*.py"),
     ),
     "secrets": ("dkv/security/*.py", "actors/process/node.py", "cli/*.py"),
     "socket": (
