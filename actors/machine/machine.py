@@ -356,7 +356,8 @@ class Machine:
         if not quota:
             return
         limit = quota - quota // _QUOTA_HYSTERESIS if self._is_full else quota
-        is_full = self._state.store.sizes()["live_bytes"] >= limit
+        in_use = self._state.store.sizes()["live_bytes"]
+        is_full = in_use >= limit and in_use - self._compaction.held_back_bytes() >= limit
         if is_full != self._is_full:
             self._is_full = is_full
             out.append((Local.CONSENSUS, QuotaChanged(is_full)))

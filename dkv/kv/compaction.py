@@ -21,7 +21,14 @@ from typing import TYPE_CHECKING
 
 from dkv.kv.key_index import row_of
 from dkv.kv.store import SUM_MASK
-from dkv.limits import COMPACTION_ROUND_ROWS, COMPACTION_SLICE_BYTES, COMPACTION_STEP_DROPS, SUB_MAX
+from dkv.kv.version import version_bytes
+from dkv.limits import (
+    COMPACTION_ROUND_ROWS,
+    COMPACTION_SLICE_BYTES,
+    COMPACTION_STEP_DROPS,
+    INT_MAX,
+    SUB_MAX,
+)
 from dkv.release import TXN_LEVEL
 
 if TYPE_CHECKING:
@@ -45,6 +52,15 @@ class Compaction:
     @property
     def is_due(self) -> bool:
         return self._state.swept < self._state.floor or self._state.store.is_thinned
+
+    def held_back_bytes(self) -> int:
+        """Return the size of the tombstones that can only be deleted after a further revision. The
+        quota must not count them: there may be no key left whose deletion would make one."""
+        state = self._state
+        if state.compacted < state.revision:
+            return 0
+        last = state.store.scan(state.floor - SUB_MAX, INT_MAX, state.floor)
+        return sum([version_bytes(version) for version in last if version[2] is None])
 
     def step(self) -> int:
         """Scan one slice, or delete some of the rows found. Returns the number of versions

@@ -217,3 +217,19 @@ def test_sessions_that_forget_their_answers_give_their_pages_back(tmp_path: Path
         assert count == 1 or solo.store.sizes()["live_bytes"] > 150 * KIB
     solo.check_space(0)
     solo.stop()
+
+
+def test_one_delete_of_all_keys_ends_the_quota(tmp_path: Path) -> None:
+    """Its tombstones stay until the next revision, and here they alone exceed the quota."""
+    solo = Solo(tmp_path, quota=256 * KIB)
+    solo.do(*[put(b"%4000d" % number, b"") for number in range(80)])
+    solo.rest()
+    assert solo.is_full
+    solo.do(operation("delete_range", start=b" ", end=b"9"))
+    solo.rest()
+    assert not solo.is_full
+    solo.do(put(b"k", b"v"))
+    solo.rest()
+    solo.check_space(0)
+    solo.stop()
+    assert not solo.is_full

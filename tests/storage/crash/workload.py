@@ -304,9 +304,17 @@ class Life:
         if self.rng.random() < 0.3:
             self.table._writer.dirty_pages = STATE_CHECKPOINT_PAGES + 1
         if self.rng.random() < 0.05:
-            self.log_store._db.checkpoint()
-            self.log_store._db.vacuum(4, wal_bytes_max=8 * KIB)
-            self.log_store._db.checkpoint()
+            self._shrink_log()
+
+    def _shrink_log(self) -> None:
+        """Do what `shrink` does when there are hundreds of free pages."""
+        db = self.log_store._db
+        try:
+            db.checkpoint()
+            db.vacuum(4, wal_bytes_max=8 * KIB)
+            db.checkpoint()
+        except self.log_store.errors as error:
+            raise self.log_store.fault(error) from error
 
     def live(self) -> None:
         """Run to an orderly end, unless the recorder kills this process before."""
