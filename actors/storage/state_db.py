@@ -14,7 +14,6 @@ import sqlite3
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable
 from contextlib import closing
-from heapq import heappop, heappush
 from pathlib import Path
 from zlib import crc32
 
@@ -61,7 +60,7 @@ class SqliteStateStore:
         # Id and checksum of each chunk, as one integer. The checksum of a changed chunk has no
         # meaning until the chunk is in the file again.
         self._chunks = SortedSet(0)
-        self._thinned: list[int] = []  # a heap of the ids of chunks that `merge` has to look at
+        self._thinned: set[int] = set()  # ids of the chunks that `merge` has to look at
         self._last_read: list[Row] = []  # the versions of one chunk
         try:
             self._writer = StateWriter(self._db, wake)
@@ -111,7 +110,7 @@ class SqliteStateStore:
                     raise self._damaged(f"the chunk at version {first}")
                 self._chunks.add(first << _CHECK_BITS | check)
                 if len(body) < THIN_BYTES:
-                    heappush(self._thinned, first)
+                    self._thinned.add(first)
                 found += unpack_links(body)
                 size -= len(body)
                 if size <= 0:
@@ -200,16 +199,17 @@ class SqliteStateStore:
             first = chunk >> _CHECK_BITS
             if left:
                 self._new.chunks[first] = left
-                heappush(self._thinned, first)
+                self._thinned.add(first)
             else:
                 self._remove(chunk)
             if is_large(versions):  # its neighbours may be thin
-                for beside in (self._chunk_of(first), self._chunk_after(chunk)):
-                    heappush(self._thinned, beside >> _CHECK_BITS)
+                beside = self._chunk_before(chunk), self._chunk_after(chunk)
+                self._thinned.update(other >> _CHECK_BITS for other in beside if other)
         return count, sum([version[0] for version in versions if version[0] in doomed])
 
     def _remove(self, chunk: int) -> None:
         self._chunks.remove(chunk)
+        self._thinned.discard(chunk >> _CHECK_BITS)
         self._new.chunks[chunk >> _CHECK_BITS] = []
 
     # -- thin chunks -----------------------------------------------------------------------------
@@ -238,16 +238,17 @@ class SqliteStateStore:
     def _next_run(self, room: int) -> tuple[dict[int, list[Row]], int]:
         """Return consecutive chunks with their versions, and how many bytes were read for that.
 
-        These are the first thinned chunk and the thinned ones that follow it, about `room` bytes of
-        them. While all together are thin, neighbours are added. Large versions are left out."""
+        These are a thinned chunk and the thinned ones around it, about `room` bytes of them. While
+        all together are thin, other neighbours are added. Large versions are left out."""
         run: dict[int, list[Row]] = {}
         size = read_bytes = 0
-        lowest = self._chunk_of(heappop(self._thinned))
-        for chunk, is_forward in ((lowest, True), (self._chunk_before(lowest), False)):
-            while chunk:
-                is_thinned = is_forward and size < room and self._take_thinned(chunk)
-                if size >= THIN_BYTES and not is_thinned:
-                    break
+        start = self._chunk_of(self._thinned.pop())
+        sides = (start, self._chunk_after), (self._chunk_before(start), self._chunk_before)
+        for chunk, beyond in sides:
+            while chunk and (
+                size < THIN_BYTES or (size < room and chunk >> _CHECK_BITS in self._thinned)
+            ):
+                self._thinned.discard(chunk >> _CHECK_BITS)
                 versions = self._content(chunk)
                 more = chunk_bytes(versions)
                 read_bytes += max(more, THIN_BYTES)
@@ -255,17 +256,10 @@ class SqliteStateStore:
                     break
                 run[chunk] = versions
                 size += more
-                chunk = self._chunk_after(chunk) if is_forward else self._chunk_before(chunk)
+                chunk = beyond(chunk)
             if not run:
                 break
         return run, read_bytes
-
-    def _take_thinned(self, chunk: int) -> bool:
-        """Remove the ids up to that of this chunk from the heap. Returns whether there were any."""
-        count = len(self._thinned)
-        while self._thinned and self._thinned[0] <= chunk >> _CHECK_BITS:
-            heappop(self._thinned)
-        return len(self._thinned) < count
 
     # -- commits ---------------------------------------------------------------------------------
     def commit(
@@ -294,7 +288,7 @@ class SqliteStateStore:
             if first in self._given.chunks:
                 self._chunks.remove(self._chunk_of(first))
             elif is_thin:
-                heappush(self._thinned, first)
+                self._thinned.add(first)
             self._chunks.add(first << _CHECK_BITS | check)
         self._given, self._given_bytes = Changes({}, {}), 0
         self._writes = False

@@ -37,7 +37,7 @@ SPACE = (
         "A chunk that has lost versions is written back in its place, and keeps its page.",
         test_space.space_follows_live_data,
         (
-            Edit(SqliteStateStore, "drop", "heappush(self._thinned, first)", "pass"),
+            Edit(SqliteStateStore, "drop", "self._thinned.add(first)", "pass"),
             Edit(
                 StateWriter,
                 "_write_chunks",
