@@ -50,8 +50,9 @@ EXPIRED_KEYS_MAX = SUB_MAX  # per TICK entry; a lease without keys counts as one
 # -- frames -------------------------------------------------------------------------------------
 OPERATIONS_PER_MESSAGE_MAX = 1024
 MESSAGE_BYTES_MAX = 256 * KIB  # of a message with several operations
-# Of the transactions in a request that needs no space, beside the keys that they delete.
-CONDITION_BYTES_MAX = 32 * KIB
+# Of the transactions in a request that needs no space, beside the keys that they delete. The calls
+# that a client groups into one message stay below it (`dkv.client.grouping`).
+CONDITION_BYTES_MAX = 128 * KIB
 REPLIES_BYTES_MAX = 256 * KIB  # in one frame; a larger reply travels alone
 ENTRY_BYTES_MAX = 1 * MIB  # commands in one entry; a larger command gets its own entry
 ENTRY_COMMANDS_MAX = 1_000

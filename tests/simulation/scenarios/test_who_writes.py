@@ -1,18 +1,22 @@
 """Only a client that may write makes an entry, whatever its message holds. And what a writer's
 message carries into the log counts as needing space, whatever comes of it."""
 
+import asyncio
 from random import Random
 from typing import Any
 
 import pytest
 
 from dkv.address import Local
+from dkv.client import Do, If
+from dkv.client.grouping import GROUP_BYTES
 from dkv.entries import pack_request
 from dkv.errors import Code
 from dkv.limits import CONDITION_BYTES_MAX, KIB, MS, SECOND
 from dkv.messages import DiskSpaceChanged, Propose, QuotaChanged, Refused
 from dkv.release import THIS, TXN_LEVEL, Release
 from dkv.wire.frames import Op
+from tests.harness.client_process import ClientProcess
 from tests.harness.intruder import INTRUDERS, intrude
 from tests.harness.operator import ADMIN_BATCHES
 from tests.harness.outcome import outcomes
@@ -23,7 +27,7 @@ from tests.simulation.scenarios.asking import do, follower_of, txn
 from tests.simulation.scenarios.seeds import seeds
 
 OLD = Release(TXN_LEVEL, "0.3.0")
-BULK = bytes(100 * KIB)
+BULK = bytes(200 * KIB)
 DELETE = ("delete", b"k")
 UNKNOWN = ("secret", BULK), ("secret",)
 
@@ -81,7 +85,7 @@ def test_a_full_cluster_takes_deletes_but_no_other_bulk(full: Any, code: str) ->
         (("put", b"k", BULK, None, "no lease"), DELETE),
         (compare(CONDITION_BYTES_MAX),),
         (compare(CONDITION_BYTES_MAX // 2),) * 2,
-        (txn(*[("get", bytes(4 * KIB))] * 20),),
+        (txn(*[("get", bytes(4 * KIB))] * 40),),
     ):
         assert world.outcomes(node, *ops, first=1, **place)[0].code == code
     assert do(world, leader, compare(len(BULK))).code == code
@@ -91,6 +95,25 @@ def test_a_full_cluster_takes_deletes_but_no_other_bulk(full: Any, code: str) ->
     assert do(world, node, txn(*deletes)).ok
     assert do(world, node, compare(CONDITION_BYTES_MAX - 100)).ok
     assert all(told.ok for told in world.outcomes(node, *deletes, first=1, **place))
+
+
+@pytest.mark.parametrize(("count", "size"), [(256, 150), (2, GROUP_BYTES - 100)])
+def test_a_full_cluster_takes_conditional_deletes_that_a_client_has_grouped(
+    count: int, size: int
+) -> None:
+    world = World(seed=1, names=["n1"])
+    world.serve()
+    with ClientProcess(world, "app") as app:
+        app.run(app.kv.put("k", "v"))
+        world.deliver("n1", Local.CONSENSUS, QuotaChanged(True))
+
+        async def clean_up() -> list[Any]:
+            when, then = [If.value("other") == bytes(size)], [Do.delete("other")]
+            calls = [app.kv.txn(when, then) for _ in range(count)]
+            return await asyncio.gather(app.kv.delete("k"), *calls)
+
+        assert len(app.run(clean_up())) == count + 1
+        assert app.run(app.kv.get("k")) is None
 
 
 # -- members with dkv 0.3 --------------------------------------------------------------------------
