@@ -13,8 +13,6 @@ from typing import NamedTuple
 
 from dkv.ids import CLUSTER_ID_BYTES
 
-_SESSION_BITS = 52  # with the sessions that follow, ids stay below 2^53: JSON numbers hold them
-
 
 class Incarnation(NamedTuple):
     """`founded` is the id that follows from the settings (`ClusterSeed.cluster_id`), by which
@@ -31,10 +29,3 @@ class Incarnation(NamedTuple):
     def cluster(self) -> bytes:
         """The id that clients see."""
         return self.founded[: CLUSTER_ID_BYTES - len(self.nonce)] + self.nonce
-
-    @property
-    def first_session(self) -> int:
-        """The number after which session ids begin. It is far from 0, where those of a cluster
-        without a nonce begin."""
-        lowest = 1 << _SESSION_BITS - 1
-        return lowest + int.from_bytes(self.nonce) % lowest

@@ -23,6 +23,7 @@ from dkv.limits import SEQUENCE_WINDOW, SESSION_IDLE_MS, ClusterLimits
 from dkv.packing import pack, unpack
 
 _SPREAD = 1_000_003  # makes the checksums of two sessions' answers differ
+_RANGE = 2**51  # ids skip within it and its double, so they stay below 2^53: JSON numbers hold them
 
 # Of an executed request: the number of its writes, its digest, and its packed answer.
 Answered = tuple[int, Digest, bytes]
@@ -88,7 +89,7 @@ class Session:
 
 
 class Sessions:
-    """All sessions, by id. `given` is the highest id used so far."""
+    """All sessions, by id. The next one gets the id after `given`."""
 
     def __init__(self, limits: ClusterLimits, records: Records, given: int) -> None:
         self._limits, self._records = limits, records
@@ -107,6 +108,11 @@ class Sessions:
 
     def count_of(self, owner: str) -> int:
         return len(self._of_owner.get(owner, ()))
+
+    def skip_ids(self, random: bytes) -> None:
+        """Skip a random number of ids. Clients may still hold the next ones, from a history that
+        was wiped or set back. Ids that count from 1 are left behind too."""
+        self.given = _RANGE + (self.given + int.from_bytes(random)) % _RANGE
 
     def open(self, owner: str, tick: int) -> int | None:
         """Open a session and return its id, or None if there are too many in use."""

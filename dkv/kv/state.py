@@ -43,6 +43,7 @@ from dkv.wire.writes import name_of
 _VERSION_BYTES = 512  # about the memory that a version takes until it is committed
 _READ_US, _READ_BYTES_PER_US = 10, 1_024  # about the time to read a version
 _LENGTH_BYTES = 4
+_SKIP_BYTES = 4  # session ids come round after a million leaders
 _AMOUNTS = frozenset(("add", "copy", "grant", "revoke"))  # of the writes that have a sequence
 
 
@@ -163,6 +164,9 @@ class State:
             outcome = EntryResults(*batch[:3], answers, commands, self._has_amounts)
         elif entry.kind == Kind.TICK:
             self._expire(entry.tick)
+        elif entry.kind == Kind.NOOP and self.checker.level >= THIRD_LEVEL:
+            # Copies of all directories that are put back have the same nonce, but elect a leader.
+            self.sessions.skip_ids(entry.check[:_SKIP_BYTES])
         elif entry.kind == Kind.OPENED:
             self._set_level(read_level(entry.payload))
             self._set_nonce(read_nonce(entry.payload))
@@ -200,7 +204,7 @@ class State:
     def _set_nonce(self, nonce: bytes) -> None:
         if nonce:
             self.incarnation = self.records.changed[NONCE] = self.incarnation._replace(nonce=nonce)
-            self.sessions.given = self.incarnation.first_session
+            self.sessions.skip_ids(nonce)
 
     @property
     def is_identified(self) -> bool:

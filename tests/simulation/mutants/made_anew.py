@@ -3,6 +3,7 @@
 from actors.machine.machine import Machine
 from dkv.client import txn
 from dkv.kv.incarnation import Incarnation
+from dkv.kv.sessions import Sessions
 from dkv.kv.state import State
 from dkv.raft import leader
 from tests.simulation.mutants import Edit, Mutant
@@ -16,8 +17,8 @@ def _mutant(name: str, sentence: str, edit: Edit) -> Mutant:
 MADE_ANEW = (
     _mutant(
         "sessions_count_from_one",
-        "Session ids begin at 1 in every cluster, so an old and a new client share a session.",
-        Edit(State, "_set_nonce", "self.incarnation.first_session", "0"),
+        "Session ids begin alike in every cluster, so an old and a new client share a session.",
+        Edit(Sessions, "skip_ids", "int.from_bytes(random)", "0"),
     ),
     _mutant(
         "cluster_id_without_nonce",

@@ -3,7 +3,7 @@
 import pytest
 
 from dkv.limits import SECOND, LogRetention
-from dkv.release import THIS
+from dkv.release import THIS, Release
 from tests.harness.client_process import ClientProcess
 from tests.simulation.scenarios.made_anew import (
     OLDER,
@@ -22,12 +22,31 @@ def test_a_new_cluster_accepts_nothing_of_the_one_before_it(seed: int) -> None:
     check_made_anew(seed)
 
 
+@pytest.mark.parametrize(("founder", "size"), [(THIS, 1), (OLDER, 3)])
+def test_copies_that_are_put_back_give_out_no_session_again(founder: Release, size: int) -> None:
+    world = world_of(1, *[founder] * size)
+    world.serve()
+    restart_all(world, THIS)
+    for name in world.names:
+        world.stop(name)
+    copies = {name: node.disk.copy() for name, node in world.nodes.items()}
+    world.serve()
+    with ClientProcess(world, "old") as old, ClientProcess(world, "new") as new:
+        assert old.run(old.kv.add("n")) == 1
+        for name, copy in copies.items():
+            world.crash(name)
+            world.nodes[name].disk = copy
+        world.new_era()
+        world.serve()
+        assert [app.run(app.kv.add("n")) for app in (new, new, old)] == [1, 2, 3]
+
+
 def test_founders_of_two_releases_agree_and_never_get_a_nonce() -> None:
     world = world_of(1, THIS, THIS, OLDER)
     world.serve()
     assert world.open_session("n1") == 1  # as the older release counts
     restart_all(world, THIS)
-    assert world.open_session("n3") == 2
+    assert world.call("n3", "keep_alive", session=1).ok
     assert {node.state.incarnation.nonce for node in world.nodes.values()} == {b""}
 
 
