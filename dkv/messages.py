@@ -341,7 +341,7 @@ class Installed(NamedTuple):
 
 
 class Identified(NamedTuple):
-    """The id by which clients know this cluster, once the state has its nonce. For the gateway."""
+    """The id by which clients know this cluster, once it is final. For the gateway."""
 
     cluster: bytes
 

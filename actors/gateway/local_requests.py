@@ -37,7 +37,7 @@ class LocalRequests:
         self._pending_requests, self._answers, self._lookups = pending_requests, answers, lookups
         self._limits, self._founding, self._status = limits, founding, status
         self.roster = Roster(())
-        self._cluster = founding.cluster_id()  # unless the state machine tells another
+        self._cluster = b""  # until the state machine tells it
         self._shared: dict[str, bytes] = {}  # answers that are the same for everybody in a turn
         self._tails, self._descriptions = TailRequests(node), StatusQueries()
 

@@ -132,7 +132,7 @@ class Machine:
         self._expiry = ExpiryReports()
         self._proposed: tuple[bytes, ...] = ()
         self._continuing = False
-        self._told_nonce = b""
+        self._has_told_id = False
 
     @property
     def deadline(self) -> int | None:
@@ -180,11 +180,10 @@ class Machine:
         return out
 
     def _tell_cluster_id(self, out: Outbox) -> None:
-        """Tell the gateway the cluster's id, once the state has a nonce."""
-        incarnation = self._state.incarnation
-        if incarnation.nonce != self._told_nonce:
-            self._told_nonce = incarnation.nonce
-            out.append((Local.GATEWAY, Identified(incarnation.cluster)))
+        """Tell the gateway the cluster's id, once it is final."""
+        if self._state.is_identified and not self._has_told_id:
+            self._has_told_id = True
+            out.append((Local.GATEWAY, Identified(self._state.incarnation.cluster)))
 
     def _step_startup_check(self, out: Outbox) -> None:
         if self._startup_check is not None and self._startup_check.step():

@@ -41,6 +41,16 @@ def test_copies_that_are_put_back_give_out_no_session_again(founder: Release, si
         assert [app.run(app.kv.add("n")) for app in (new, new, old)] == [1, 2, 3]
 
 
+def test_a_node_that_does_not_know_the_id_yet_tells_no_other_one() -> None:
+    world = world_of(1, THIS, THIS, THIS)
+    world.start("n1")
+    assert world.call("n1", "members").result["cluster"] == b""
+    world.start("n2", "n3")
+    world.run_until(world.is_serving)
+    world.run(SECOND)
+    assert world.call("n1", "members").result["cluster"]
+
+
 def test_founders_of_two_releases_agree_and_never_get_a_nonce() -> None:
     world = world_of(1, THIS, THIS, OLDER)
     world.serve()
