@@ -179,7 +179,7 @@ class AsyncClient:
         return await self._do(calls.add(key, by))
 
     async def copy(self, prefix: Key, to: Key, *, move: bool = False) -> int:
-        return await self._do(calls.copy(prefix, to, move))
+        return await self._result_of(procedures.copy(prefix, to, move))
 
     async def update(
         self, key: Key, change: Callable[[bytes | None], Key | None], *, tries: int = 100

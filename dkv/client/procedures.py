@@ -9,11 +9,11 @@ from collections.abc import Callable, Generator
 from typing import Any
 
 from dkv.client import calls
-from dkv.client.calls import CallSpec, Item, Key, LeaseInfo, T, Written, as_bytes, may_be_old
+from dkv.client.calls import CallSpec, Item, Key, LeaseInfo, Page, T, Written, as_bytes, may_be_old
 from dkv.client.events import Event, event_of
 from dkv.client.txn import Do, If, transact
 from dkv.errors import Code, ConditionFailed, Invalid
-from dkv.limits import KIB, TXN_LIST_MAX, first_within
+from dkv.limits import KIB, TXN_KEYS_MAX, TXN_LIST_MAX, first_within
 
 Procedure = Generator[CallSpec[Any] | T, Any, None]
 Difference = tuple[Item | None, Item | None]
@@ -39,10 +39,43 @@ def revert(key: Key, revision: int) -> Procedure[Written]:
     _check_revision(revision)
     old = yield calls.get(key, _NEWEST, revision)
     item = yield calls.get(key, _NEWEST)
+    if old and item and item.lease not in (0, old.lease):
+        raise _leased(item, f"put the value that it had at revision {revision}")
     written = yield _replace(key, item, old and old.value, old.lease if old else 0)
     if not written:
         raise ConditionFailed(Code.CONDITION_FAILED, "the key has just changed: look at it again")
     yield written
+
+
+def copy(prefix: Key, to: Key, move: bool) -> Procedure[int]:
+    """Look at the keys that a copy would overwrite, then copy."""
+    request, prefix, to = calls.copy(prefix, to, move), as_bytes(prefix), as_bytes(to)
+    leases: dict[bytes, int] = {}  # that the copies will have
+    page = None
+    while page is None or (page.token and len(leases) <= TXN_KEYS_MAX):
+        page = yield _keys(prefix, token=page and page.token)
+        leases |= {to + x.key[len(prefix) :]: x.lease if move else 0 for x in page.items}
+    page = None
+    while 0 < len(leases) <= TXN_KEYS_MAX and (page is None or page.token):
+        page = yield _keys(start=min(leases), end=max(leases) + b"\0", token=page and page.token)
+        for item in page.items:
+            if item.lease and item.lease != leases.get(item.key, item.lease):
+                raise _leased(item, "use the transaction's `copy`, which overwrites it")
+    yield (yield request)
+
+
+def _keys(prefix: bytes | None = None, **options: Any) -> CallSpec[Page]:
+    options |= {"keys_only": True, "full": True, "limit": TXN_KEYS_MAX}
+    return calls.page(prefix, _NEWEST, options)
+
+
+def _leased(item: Item, instead: str) -> ConditionFailed:
+    """Return the error of a write that would take a key from its lease."""
+    key = item.key.decode(errors="backslashreplace")
+    words = f"this would take {key!r} from its lease {item.lease:x}, so nothing was changed"
+    error = ConditionFailed(Code.CONDITION_FAILED, f"{words}: delete that key first, or {instead}")
+    error.key_revision = item.key_revision
+    return error
 
 
 def _replace(

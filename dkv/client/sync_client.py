@@ -174,8 +174,11 @@ class Client:
 
     def copy(self, prefix: Key, to: Key, *, move: bool = False) -> int:
         """Copy or move all keys with a prefix in one revision, and return their number. Only a move
-        keeps leases. Raises `Invalid` beyond 4,096 keys (2,048 for a move) or 1 MiB of values."""
-        return self._do(calls.copy(prefix, to, move))
+        keeps leases. Raises `Invalid` beyond 4,096 keys (2,048 for a move) or 1 MiB of values.
+
+        It first looks at the keys that it would overwrite, and raises `ConditionFailed` if one of
+        them would lose its lease. `Do.copy` does not look."""
+        return self._result_of(procedures.copy(prefix, to, move))
 
     def update(
         self, key: Key, change: Callable[[bytes | None], Key | None], *, tries: int = 100
@@ -198,7 +201,8 @@ class Client:
 
     def revert(self, key: Key, revision: int) -> Written:
         """Make a key what it was at a revision, by a new put or delete. Raises `Compacted`, or
-        `Rejected` if the key had a lease then that has ended since."""
+        `Rejected` if the key had a lease then that has ended since, or `ConditionFailed` if the put
+        would take the key from the lease that it has now."""
         return self._result_of(procedures.revert(key, revision))
 
     def revert_prefix(self, prefix: Key, revision: int) -> int:

@@ -6,6 +6,7 @@ from cli.ctl.options import Choices, SharedOptions
 from cli.exit_codes import Ended, Exit
 from cli.output import counted, emit, shown
 from cli.typed import KEY
+from dkv.client import ConditionFailed
 
 
 @click.command(cls=SharedOptions)
@@ -15,8 +16,8 @@ from cli.typed import KEY
 def copy(run: Choices, prefix: bytes, to: bytes) -> None:
     """Copy all keys that begin with PREFIX to keys that begin with TO, in one revision.
 
-    Existing keys are overwritten. The copies have no lease. More than 4,096 keys or 1 MiB of values
-    are refused.
+    Existing keys are overwritten; if one of them has a lease, nothing is copied. The copies have no
+    lease. More than 4,096 keys or 1 MiB of values are refused.
     """
     _copy(run, prefix, to, "copied")
 
@@ -28,8 +29,8 @@ def copy(run: Choices, prefix: bytes, to: bytes) -> None:
 def move(run: Choices, prefix: bytes, to: bytes) -> None:
     """Rename all keys that begin with PREFIX to keys that begin with TO, in one revision.
 
-    Existing keys are overwritten. Keys keep their leases. More than 2,048 keys or 1 MiB of values
-    are refused.
+    Existing keys are overwritten; if one of them would lose its lease, nothing is moved. Keys keep
+    their leases. More than 2,048 keys or 1 MiB of values are refused.
     """
     _copy(run, prefix, to, "moved")
 
@@ -42,7 +43,10 @@ def _copy(run: Choices, prefix: bytes, to: bytes, done: str) -> None:
     if prefix.endswith(b"/") and to[-1:].isalnum():
         raise click.UsageError("TO would run into the rest of each key: end it with /, like PREFIX")
     with run.client() as kv:
-        count = kv.copy(prefix, to, move=done == "moved")
+        try:
+            count = kv.copy(prefix, to, move=done == "moved")
+        except ConditionFailed as error:
+            raise Ended(str(error), Exit.UNMET) from None
     if not count:
         raise Ended(f"no key begins with {shown(prefix)}", Exit.NOT_FOUND)
     emit(run.form, {done: count}, f"{done} {counted(count, 'key')}")

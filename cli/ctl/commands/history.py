@@ -87,7 +87,8 @@ def revert(run: Choices, key: bytes, revision: int, prefix: bool, dry_run: bool,
     """Make KEY what it was at REVISION, by a new put or delete.
 
     History stays, so another revert undoes it. With --prefix, keys that have or had a lease are
-    left alone, and each step of up to 128 keys is atomic. Exits with 4 if a key changes meanwhile.
+    left alone, and each step of up to 128 keys is atomic. Exits with 4 if a key changes meanwhile,
+    or if the put would take KEY from its present lease.
     """
     if not key and not prefix:
         raise click.UsageError("KEY is empty: to revert all keys, add --prefix")
@@ -113,8 +114,11 @@ def _plan_key(kv: Client, key: bytes, revision: int) -> list[Difference]:
     if not now and not then:
         words = f"there is no such key, now or at revision {revision}; for a prefix add --prefix"
         raise Ended(f"{shown(key)}: {words}", Exit.NOT_FOUND)
+    advice = f"read its value with `dkvctl get --revision {revision}`, and put that"
+    if then and now and now.lease not in (0, then.lease):
+        words = f"has the lease {lease_text(now.lease)}, which it did not have then"
+        raise Ended(f"{shown(key)} {words}: {advice}, with or without --keep-lease", Exit.UNMET)
     if then and then.lease and kv.lease_info(then.lease) is None:
-        advice = f"read its value with `dkvctl get --revision {revision}`, and put that"
         raise Ended(f"{shown(key)} had a lease then, which has ended: {advice}", Exit.UNMET)
     is_same = now and then and (now.value, now.lease) == (then.value, then.lease)
     return [] if is_same else [(now, then)]

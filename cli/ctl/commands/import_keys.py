@@ -9,6 +9,7 @@ import asyncio
 import os
 import stat
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, Any
@@ -21,13 +22,14 @@ from cli.exit_codes import Ended, Exit, exit_of, sentences
 from cli.output import counted, emit, shown
 from cli.progress import Bar
 from cli.typed import BYTES, PLACE
-from dkv.client import AsyncClient, Invalid, Uncertain
-from dkv.errors import RequestError
+from dkv.client import AsyncClient, ConditionFailed, Do, If, Invalid, Uncertain
+from dkv.errors import Code, RequestError
 from dkv.files import name_of, reading
 
 OUTSTANDING = 64
 _NAMED = 10  # keys of unknown outcome that are printed by name
 _NAME_MAX = 200  # characters of a path that are printed
+_LEASED = "the key has a lease, which a put would take from it: delete the key first"
 
 
 # -- a folder ------------------------------------------------------------------------------------
@@ -133,16 +135,31 @@ async def put_all(
 
 async def _put(kv: AsyncClient, pair: Pair, tally: ImportCounts) -> None:
     try:
-        await kv.put(pair.key, pair.value)
-        tally.put += 1
-        if tally.put % OUTSTANDING == 0:
-            words = f"importing, {counted(tally.put, 'key')}"
-            tally.bar.show(words, tally.put, tally.total)
+        if await _put_unless_leased(kv, pair):
+            tally.put += 1
+            if tally.put % OUTSTANDING == 0:
+                words = f"importing, {counted(tally.put, 'key')}"
+                tally.bar.show(words, tally.put, tally.total)
+        else:
+            tally.skip(Skip(shown(pair.key), _LEASED))
     except Invalid as error:
         tally.skip(Skip(shown(pair.key), str(error)))
     except RequestError as error:
         tally.fail(pair.key, error)
     del tally.under_way[pair.key]
+
+
+async def _put_unless_leased(kv: AsyncClient, pair: Pair) -> bool:
+    with suppress(ConditionFailed):  # most keys are new, and a put costs less than a transaction
+        await kv.put(pair.key, pair.value, expected=0)
+        return True
+    try:
+        return bool(await kv.txn([If.lease(pair.key) == 0], [Do.put(pair.key, pair.value)]))
+    except Invalid as error:
+        if error.code is not Code.UNSUPPORTED:
+            raise
+    await kv.put(pair.key, pair.value)  # feature level 1 has neither transactions nor leases
+    return True
 
 
 # -- the command ---------------------------------------------------------------------------------
@@ -160,9 +177,9 @@ def import_keys(run: Choices, path: Path, prefix: bytes) -> None:
     is -, such lines are read from standard input.
 
     What cannot be imported, for example because it is too large or unreadable, is named and
-    skipped. Links that lead out of the folder are skipped too. If an export was cut short, nothing
-    is put; from a pipe, this is noticed only at the end. It is safe to import again: the same keys
-    get the same values.
+    skipped. So are links that lead out of the folder, and keys that have a lease in the cluster. If
+    an export was cut short, nothing is put; from a pipe, this is noticed only at the end. It is
+    safe to import again: the same keys get the same values.
     """
     with Bar() as bar:
         tally = ImportCounts(bar)

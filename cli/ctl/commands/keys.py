@@ -1,6 +1,7 @@
 """The commands `dkvctl put`, `add`, `get` and `delete`: their arguments and what they print."""
 
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -8,9 +9,9 @@ import click
 
 from cli.ctl.arguments import TakesNumbers
 from cli.ctl.options import Choices, SharedOptions
-from cli.ctl.records import full_record
+from cli.ctl.records import full_record, lease_text
 from cli.exit_codes import Ended, Exit, sentences
-from cli.output import counted, emit, shown, write_raw
+from cli.output import counted, emit, note, shown, write_raw
 from cli.typed import BYTES, FILE, INTEGER, KEY, LEASE, REVISION, TTL
 from dkv.client import Client, Uncertain
 from dkv.errors import RequestError
@@ -20,6 +21,7 @@ from dkv.wire.operations import end_of_prefix
 
 _VALUE_BYTES_MAX = 16 * MIB  # the largest limit that a cluster can have
 _ALWAYS_FITS = MIB // 2  # a smaller value is sent without asking for the cluster's limits
+_LOOK_S = 1.0  # for the read that tells whether a put has taken a key from its lease
 
 
 _IF_REVISION = click.option(
@@ -58,7 +60,8 @@ def put(
     If VALUE is -, the value is read from standard input, to the last byte. Type -- before a value
     that begins with a dash and is no number: dkvctl put KEY -- -x
 
-    Without --ttl, --lease or --keep-lease the key stays for ever, even if it had a lease.
+    Without --ttl, --lease or --keep-lease the key stays for ever, even if it had a lease; a note
+    then says so.
     """
     if sum(map(bool, lifetime.values())) > 1:
         raise click.UsageError("give only one of --ttl, --lease and --keep-lease")
@@ -70,8 +73,20 @@ def put(
         if len(whole) > _ALWAYS_FITS:
             _check_size(kv, whole)
         done = kv.put(key, whole, expected=expected, **lifetime)
-    record = {"key": key, "key_revision": done.key_revision, "node": done.node}
-    emit(run.form, record, f"{shown(key)}  revision {done.key_revision}")
+        record = {"key": key, "key_revision": done.key_revision, "node": done.node}
+        emit(run.form, record, f"{shown(key)}  revision {done.key_revision}")
+        if not if_absent and not any(lifetime.values()):
+            _tell_of_lost_lease(kv, key, done.key_revision - 1)
+
+
+def _tell_of_lost_lease(kv: Client, key: bytes, before: int) -> None:
+    """`before` is the revision before the put. That has succeeded, so no error here counts."""
+    kv.timeout = min(kv.timeout, _LOOK_S)
+    with suppress(RequestError):
+        page = kv.page(start=key, end=key + b"\0", revision=before, keys_only=True, full=True)
+        for lease in [lease_text(item.lease) for item in page.items if item.lease]:
+            advice = "--keep-lease would have kept it"
+            note(f"{shown(key)} has lost its lease {lease}, and now stays for ever: {advice}")
 
 
 def _value(value: bytes | None, path: Path | None) -> bytes:

@@ -65,7 +65,10 @@ def test_nothing_is_left_whenever_a_task_is_cancelled(
                 task = anna.start(use(anna.kv))
                 world.run(after_us)
                 anna.loop.call_soon(_cancel_for_good, task)
-                world.run(30 * MS)
+                anna.cut()  # so that the clean-up must be sent again
+                world.run(MS)
+                anna.heal()
+                world.run(600 * MS)
                 assert [row[0] for row in ben.run(ben.kv.ask("leases"))[0]] == [before]
                 assert anna.engine.connections is (use is not _close)
             if not task.cancelled():

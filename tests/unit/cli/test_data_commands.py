@@ -11,6 +11,7 @@ from click.testing import CliRunner, Result
 
 from cli.ctl.main import cli
 from cli.exit_codes import Exit
+from dkv.client import ConditionFailed
 from dkv.messages import LeaderChanged
 from dkv.release import FIRST_LEVEL
 from dkv.testing import MemoryCluster
@@ -93,6 +94,32 @@ def test_a_lease_from_grant_to_revoke(ctl: Ctl) -> None:
         ctl.run(f"{line} {lease}", Exit.NOT_FOUND)
 
 
+def test_only_a_put_takes_a_key_from_its_lease_and_says_so(ctl: Ctl, tmp_path: Path) -> None:
+    for line in ("put to/b old", "put to/b 1 --ttl 1m", "put from/a 2", "put from/c 2"):
+        assert not ctl.run(line).stderr
+    lease = ctl.kv.get("to/b").lease
+    ctl.run("copy from/ to/")  # it passes `to/b` by
+    ctl.run("put from/b 2")
+    for line in ("copy from/ to/", "move from/ to/", "revert to/b 1", "revert to/b 1 --dry-run"):
+        assert f"lease {lease:x}" in ctl.run(line, Exit.UNMET).stderr
+    with pytest.raises(ConditionFailed, match="from its lease"):
+        ctl.kv.revert("to/b", 1)
+    for name in "abd":
+        (tmp_path / name).write_text("3")
+    skipped = ctl.run(f"import {tmp_path} --prefix to/", Exit.UNMET).stderr
+    assert "skipped to/b: the key has a lease" in skipped
+    assert [item.value for item in ctl.kv.list("to/")] == [b"3", b"1", b"2", b"3"]
+    ctl.run("add to/b")
+    ctl.kv.update("to/b", lambda _value: "4")
+    ctl.kv.put("from/b", "5", lease=lease)
+    ctl.run("move from/ to/")
+    item = ctl.kv.get("to/b")
+    assert (item.value, item.lease) == (b"5", lease)
+    told = ctl.run(f"put to/b 6 --if-revision {item.key_revision}").stderr
+    assert f"to/b has lost its lease {lease:x}" in told
+    assert not ctl.run("put to/b 7").stderr
+
+
 def test_an_export_leaves_out_keys_with_a_lease(ctl: Ctl, tmp_path: Path) -> None:
     ctl.run("put lock 1 --ttl 1m")
     ctl.run("put plain 2")
@@ -102,12 +129,13 @@ def test_an_export_leaves_out_keys_with_a_lease(ctl: Ctl, tmp_path: Path) -> Non
     assert [json.loads(line).get("key") for line in lines] == [None, "plain", None]
 
 
-def test_an_export_works_at_feature_level_1(ctl: Ctl, tmp_path: Path) -> None:
+def test_export_and_import_work_at_feature_level_1(ctl: Ctl, tmp_path: Path) -> None:
     ctl.run("put k v")
     with ctl.cluster._mutex:
         ctl.cluster._node.run(LeaderChanged(1, "memory", True, (), FIRST_LEVEL))
     ctl.run("history k", Exit.USAGE)
     assert ctl.run(f"export {tmp_path}/file").stderr == "exported 1 key as of revision 1\n"
+    assert ctl.lines(f"import {tmp_path}/file") == ["put 1"]
 
 
 def test_inspect_counts_the_leases_of_a_backup(ctl: Ctl, tmp_path: Path) -> None:
@@ -167,13 +195,14 @@ def test_a_prefix_is_reverted_as_the_dry_run_says_and_back(ctl: Ctl) -> None:
 
 
 def test_a_key_is_reverted_unless_its_lease_has_ended(ctl: Ctl) -> None:
-    for line in ("put k a", "put k b --ttl 5", "put k2 c"):
+    for line in ("put k a", "put k b --ttl 5", "put k c"):
         ctl.run(line)
     assert ctl.lines("revert k 1") == ["k  revision 4, as at 1"]
     assert ctl.json("revert k 1") == {"reverted": 0}
     ctl.cluster.advance(6)
     assert "get --revision 2" in ctl.run("revert k 2", Exit.UNMET).stderr
-    assert ctl.lines("revert k2 1") == ["k2  revision 5, absent as at 1"]
+    ctl.run("put k2 c")
+    assert ctl.lines("revert k2 1") == ["k2  revision 6, absent as at 1"]
 
 
 def test_a_missing_program_is_reported_before_any_waiting(ctl: Ctl) -> None:

@@ -129,7 +129,7 @@ class FakeCluster:
         self.most = self._now = 0
         self._refuse = refuse
 
-    async def put(self, key: bytes, value: bytes) -> None:
+    async def put(self, key: bytes, value: bytes, expected: int) -> None:
         self.asked += 1
         self._now += 1
         self.most = max(self.most, self._now)
