@@ -30,7 +30,7 @@ from dkv.errors import Misconfigured
 from dkv.limits import KIB, MIB, REQUESTS_IN_FLIGHT_MAX, SECOND
 from dkv.tools.load.connection import Draw, Load
 from dkv.tools.load.costs import Status
-from dkv.tools.load.generator import Generator, Shape, Target
+from dkv.tools.load.generator import Generator, Shape, Target, within_window
 from dkv.tools.load.template import KEYS_MAX, bytes_of, key_of
 
 _DRAWS = 65_536  # drawn beforehand and repeated, because drawing would slow the load down
@@ -143,6 +143,8 @@ def bench(
     share = {"put": 0, "get": 100}.get(what, 50 if gets is None else gets)
     chosen = BenchPlan(what=what, gets=share, session=not no_session, **plan)
     _check(chosen)
+    most = chosen.clients * within_window(chosen.value_size)
+    chosen = chosen._replace(outstanding=min(chosen.outstanding, most))
     scratch = prefix + token_hex(4).encode() + b"/"
     options = run.client_options()
     work = _Bench(options, chosen, scratch)

@@ -46,6 +46,11 @@ class Shape(NamedTuple):
     in_session: bool
 
 
+def within_window(value_bytes: int) -> int:
+    """How many operations with such values one connection may have under way."""
+    return max(CLIENT_WINDOW_BYTES // max(value_bytes, 1), 1)
+
+
 class Result(NamedTuple):
     """The result of a run. `seconds`, `puts`, `gets`, `thread_us` and `process_us` cover the
     measured time only. The other fields cover everything, including warm-up and the last
@@ -99,7 +104,7 @@ class Generator:
         self._scouts = {n: self._connect(a, 0, False) for n, a in target.addresses.items()}
 
     def _connect(self, address: str, room: int, in_session: bool) -> LoadConnection:
-        room = min(room, max(CLIENT_WINDOW_BYTES // max(self._load.value_bytes, 1), 1))
+        room = min(room, within_window(self._load.value_bytes))
         sessions = -(-room // SESSION_OUTSTANDING) if in_session else 0
         certificate = self._target.certificate
         return LoadConnection(
