@@ -71,6 +71,7 @@ def count(key):
     with kv.lock("busy"): kv.add(key)
 def work():
     while not stop: count("threads")
+count("first")  # it imports modules, and Python cannot fork safely during an import
 threads = [threading.Thread(target=work) for _ in range(3)]
 for each in threads: each.start()
 for _ in range(4): in_child(lambda: count("children"))
