@@ -33,7 +33,13 @@ class Listener:
     """Lets `handler` answer the requests at one address. A stranger may stay for `stranger_s`."""
 
     def __init__(self, handler: Handler, stranger_s: float = STRANGER_S) -> None:
-        self._http = web.Server(handler, access_log=None, logger=_logger, auto_decompress=False)
+        self._http = web.Server(
+            handler,
+            handler_cancellation=True,  # a request ends with its connection, and so with its limits
+            access_log=None,
+            logger=_logger,
+            auto_decompress=False,
+        )
         self._stranger_s = stranger_s
         self._strangers: dict[_Connection, asyncio.TimerHandle] = {}  # the oldest first
 

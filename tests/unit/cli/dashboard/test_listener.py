@@ -59,6 +59,23 @@ def test_the_oldest_strangers_leave_for_new_connections() -> None:
     with_dashboard(test, stranger_s=FOR_EVER_S)
 
 
+def test_nothing_waits_for_a_stranger_who_has_left() -> None:
+    """Else strangers could hold any memory, in connections that count no more."""
+
+    async def test(dashboard: Dashboard) -> None:
+        async def waiting() -> int:
+            await (await dashboard.get("/api/key?key=aw==")).read()
+            return sum("RequestHandler" in repr(task.get_coro()) for task in asyncio.all_tasks())
+
+        for _ in range(20):
+            stranger = await dashboard.send(b"GET / HTTP/1.0\r\nContent-Length: 9\r\n\r\n")
+            await stranger.readline()
+            dashboard.hang_up()
+        assert await waiting() < 10
+
+    with_dashboard(test, stranger_s=FOR_EVER_S)
+
+
 def test_a_flood_does_not_push_out_a_request_before_it_is_answered() -> None:
     async def test(dashboard: Dashboard) -> None:
         with ExitStack() as stack:  # nothing here awaits, so all wait in the kernel's queue
