@@ -9,10 +9,10 @@ import asyncio
 import logging
 import socket
 from collections.abc import Awaitable, Callable
-from typing import cast
+from typing import Any, cast
 
 from aiohttp import web
-from aiohttp.http import HttpProcessingError
+from aiohttp.http import HttpProcessingError, RawRequestMessage
 
 STRANGERS_MAX = 256
 STRANGER_BYTES_MAX = 16 * 1024  # the longest URL of a page, and other programs' cookies
@@ -35,6 +35,7 @@ class Listener:
     def __init__(self, handler: Handler, stranger_s: float = STRANGER_S) -> None:
         self._http = web.Server(
             handler,
+            request_factory=_request,
             handler_cancellation=True,  # a request ends with its connection, and so with its limits
             access_log=None,
             logger=_logger,
@@ -62,6 +63,15 @@ class Listener:
             stranger.end()
         self._http.pre_shutdown()
         await self._http.shutdown(_GRACE_S)
+
+
+def _request(message: RawRequestMessage, *rest: Any) -> web.BaseRequest:
+    """Make a request without the host in its URL. Only `Host` counts, and aiohttp would fail on a
+    name that it cannot decode."""
+    if message.url.absolute:
+        message = message._replace(url=message.url.relative())
+    payload, protocol, writer, task = rest
+    return web.BaseRequest(message, payload, protocol, writer, task, asyncio.get_running_loop())
 
 
 def admit(request: web.BaseRequest) -> None:

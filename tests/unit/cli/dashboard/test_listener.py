@@ -116,7 +116,17 @@ def test_the_secret_admits_only_its_own_request() -> None:
     with_dashboard(test, stranger_s=FOR_EVER_S)
 
 
-ODD = (b"", b"\xff", b"%ff%00", b"\xed\xa0\x80", b'"=;,[', b"0", b"9" * 18, b"AAAA" * 1_500)
+ODD = (
+    b"",
+    b"\xff",
+    b"%ff%00",
+    b"\xed\xa0\x80",
+    b'"=;,[',
+    b"0",
+    b"9" * 18,
+    b"AAAA" * 1_500,
+    b"xn--",
+)
 TARGETS = (
     *(b"/?secret=@", b"/page/@.js", b"@", b"http://@/", b"http://a:@/", b"/api/key?key=@"),
     *(b"/api/key?key=aw==&revision=@", b"/api/history?key=@", b"/api/history?key=aw==&token=@"),
