@@ -112,9 +112,11 @@ class Guard:
             return -(error.errno or 1), False, False
         self._command = process.pid
         os.setsid()
-        while self._reap() and (self._command or self._deadline < math.inf):
+        while self._reap():
             end = min(self._deadline, self._linger)
             if now() >= end:
+                if self._deadline == math.inf:  # not earlier: the command may hear Ctrl-C first
+                    break
                 is_cut_short = bool(self._command)
                 self._end_all(end + self._grace)
                 return self._code, is_cut_short, True

@@ -3,7 +3,7 @@
 import json
 import os
 from pathlib import Path
-from signal import SIGKILL, SIGTERM, SIGUSR2
+from signal import SIGCONT, SIGINT, SIGKILL, SIGSTOP, SIGTERM, SIGUSR2
 
 import pytest
 
@@ -84,6 +84,20 @@ def test_the_command_and_its_children_end_with_the_watch(
     watch = start("watch k --initial", "sleep 200 & cat; wait")
     assert watch.line() == "v"
     watch.end(Exit.INTERRUPTED if number == SIGTERM else -SIGKILL, number)
+
+
+def test_children_end_also_if_the_command_is_quicker_than_the_watch(
+    start: Start, kv: Client
+) -> None:
+    """Children in the background ignore Ctrl-C. The watch is stopped until the command is gone."""
+    kv.put("k", "v")
+    watch = start("watch k --initial", "(trap '' INT; echo $$; exec sleep 30) & wait")
+    command = Path("/proc", watch.line())
+    watch.process.send_signal(SIGSTOP)
+    os.killpg(watch.process.pid, SIGINT)
+    while command.exists():
+        os.sched_yield()
+    watch.end(Exit.INTERRUPTED, SIGCONT)
 
 
 def test_a_command_gets_the_signal_of_its_job_once(start: Start, kv: Client) -> None:
