@@ -99,7 +99,8 @@ def run(program: Callable[[], None]) -> None:
     try:
         program()
     except SystemExit as error:
-        for stream in (sys.stdout, sys.stderr):
+        is_interrupted = error.code == Exit.INTERRUPTED  # perhaps in a write to a full pipe
+        for stream in (sys.stderr,) if is_interrupted else (sys.stdout, sys.stderr):
             with suppress(OSError):  # the error was reported before, or nobody reads any more
                 stream.flush()
         os._exit(error.code if isinstance(error.code, int) else error.code is not None)

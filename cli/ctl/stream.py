@@ -2,6 +2,7 @@
 
 import os
 import select
+import signal
 import stat
 import sys
 from collections.abc import Sequence
@@ -21,6 +22,8 @@ class Stream:
     def __init__(self, form: str, columns: Sequence[str]) -> None:
         self._form = "jsonl" if form == "json" else form
         self._columns, self._table = columns, Table(columns)
+        if callable(signal.getsignal(signal.SIGINT)):  # that of asyncio cannot end a blocked write
+            signal.signal(signal.SIGINT, signal.default_int_handler)
         with suppress(OSError):  # the output is no file
             if stat.S_ISFIFO(os.fstat(sys.stdout.fileno()).st_mode):
                 Thread(target=_end_with_reader, daemon=True).start()

@@ -3,6 +3,7 @@
 import json
 import os
 from pathlib import Path
+from select import select
 from signal import SIGCONT, SIGINT, SIGKILL, SIGSTOP, SIGTERM, SIGUSR2
 
 import pytest
@@ -25,6 +26,17 @@ def test_a_pipe_gets_each_event_at_once_and_its_end_ends_the_watch(
     assert watch.process.stdout is not None
     watch.process.stdout.close()
     assert watch.end(Exit.DONE) == ""
+
+
+@pytest.mark.parametrize("number", [SIGINT, SIGTERM], ids=lambda number: number.name)
+def test_a_signal_ends_a_watch_whose_pipe_is_full(start: Start, kv: Client, number: int) -> None:
+    kv.txn(then=[Do.put(f"k/{index}", "v" * 2_000) for index in range(100)])
+    reader, writer = os.pipe()
+    with open(reader, "rb"), open(writer, "wb"):
+        watch = start("watch --prefix k/ --initial -o raw", first=lambda: os.dup2(writer, 1))
+        while select([], [writer], [], 0)[1]:
+            assert watch.process.poll() is None
+        watch.end(Exit.INTERRUPTED, number)
 
 
 def test_a_command_runs_for_each_event_even_if_it_fails(start: Start, kv: Client) -> None:
