@@ -52,7 +52,7 @@ def is_hub() -> bool:
     return gevent is not None and gevent.getcurrent() is gevent.get_hub()
 
 
-def kind_of_poll() -> Callable[[], select.poll]:
+def kind_of_poll() -> "Callable[[], select.poll]":
     """Return the `select.poll` with which the caller should wait for descriptors."""
     if _gevent() is None:
         return select.poll

@@ -183,6 +183,12 @@ DATA_MODEL = (
         (Edit(QueuePlace, "outlasts", " and bool(lock_of(event.key, event.lease))", ""),),
     ),
     Mutant(
+        "holder_is_not_told",
+        "A holder whose key has left the queue goes on renewing its lease.",
+        to.MEDDLING,
+        (Edit(_Contender, "_guard", "lease._lose(_OUT_OF_QUEUE)", "await lease.lost.wait()"),),
+    ),
+    Mutant(
         "waiter_hears_only_deletes",
         "A waiter sleeps on when a put has taken the key before its own from its lease.",
         to.MEDDLING,
