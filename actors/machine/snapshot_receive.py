@@ -41,7 +41,6 @@ class SnapshotReceiver:
     ) -> None:
         self._stores, self._limits, self._disk = stores, limits, disk
         self._counters, self._staged_bytes = counters, staged_bytes
-        self.waits_for_space = False
         self._begin(stores.staged())
         self._verifies = self.store is not None  # what was received before a restart
 
@@ -53,7 +52,7 @@ class SnapshotReceiver:
         self._row_sum = 0
         self._check = NO_CHECK
         self._bytes = 0  # since the last commit
-        self._verifies = False
+        self._verifies = self.waits_for_space = False
         self._forget_end()
 
     def _forget_end(self) -> None:

@@ -352,3 +352,23 @@ def test_a_snapshot_does_not_begin_on_a_full_disk() -> None:
     assert node.ended is None
     node.disk.space_level = 0
     becomes_equal(world)
+
+
+def test_a_member_that_the_log_brings_up_to_date_no_longer_waits_for_room() -> None:
+    world = World(3, retention=SHORT, sizes=SMALL)
+    leader = world.serve()
+    lagging, keeper = (n for n in world.names if n != leader)
+    world.nodes[keeper].plan = world.nodes[keeper].plan._replace(retention=None)
+    world.restart(keeper)
+    world.run(SECOND)
+    world.cut(lagging)
+    write(world, leader, 30)
+    world.run(3 * SECOND)
+    world.nodes[lagging].disk.space_level = 1
+    world.heal()
+    world.run(SECOND)
+    assert world.call(lagging, "status").result["machine"]["waiting_for_space"]
+    world.crash(leader)
+    world.run_until(lambda: world.leader() == keeper)
+    world.run(3 * SECOND)
+    assert not world.call(lagging, "status").result["machine"]["waiting_for_space"]
