@@ -49,16 +49,17 @@ class ReportedHashes:
         return counts.most_common(1)[0][0]
 
     def split(self, voters: Sequence[Voter]) -> tuple[str, ...]:
-        """Return the names of the voters among which hashes differ without a majority. The newest
-        index counts at which a majority agrees or two differ."""
+        """Return the names of the voters among which hashes have differed since a majority last
+        agreed."""
+        names: set[str] = set()
         for index in sorted(self._reports, reverse=True):
             hashes = self._at(index, voters)
             counts = Counter(hashes.values())
             if max(counts.values(), default=0) >= majority(len(voters)):
                 break
             if len(counts) > 1:
-                return tuple(sorted(hashes))
-        return ()
+                names.update(hashes)
+        return tuple(sorted(names))
 
     def _at(self, index: int, voters: Sequence[Voter]) -> dict[str, int]:
         reports = self._reports.get(index, {})

@@ -143,3 +143,13 @@ def test_replicas_are_still_compared_after_billions_of_writes() -> None:
         node.state.state_hash += 2**63
     spoil(world, "n1", "n2")
     assert found(world) == ["n1", "n2", "n3"]
+
+
+def test_a_difference_is_not_logged_again_at_every_comparison() -> None:
+    world = World(1, limits=LIMITS)
+    leader = world.serve()
+    spoil(world, "n1", "n2")
+    said = world.nodes[leader].said
+    before = [line for line in said if line.reason.startswith("replicas_")]
+    write(world, leader, 3 * LIMITS.state_hash_entries)
+    assert [line for line in said if line.reason.startswith("replicas_")] == before
