@@ -328,14 +328,15 @@ def _confirm_reads(raft: Raft, lead: Leader) -> None:
 
 def take_state_hash(raft: Raft, lead: Leader, peer: Peer, letter: StateHashed) -> None:
     """Collect the replicas' state hashes at an index. The hash that a majority has becomes an
-    entry, with which all replicas compare theirs."""
+    entry, with which all replicas compare theirs. A repeated report is judged again, because the
+    voters may have changed."""
     if not raft.config.counts(peer.name, peer.disk) or letter.index > raft.commit:
         return
-    if lead.state_hashes.take(letter.index, (peer.name, peer.disk), letter.state_hash):
-        agreed = lead.state_hashes.to_announce(letter.index, _voting_disks(raft))
-        if agreed is not None:
-            lead.append(raft, Kind.AGREED, pack_agreed(letter.index, agreed))
-        _tell_of_a_split(raft, lead)
+    lead.state_hashes.take(letter.index, (peer.name, peer.disk), letter.state_hash)
+    agreed = lead.state_hashes.to_announce(letter.index, _voting_disks(raft))
+    if agreed is not None:
+        lead.append(raft, Kind.AGREED, pack_agreed(letter.index, agreed))
+    _tell_of_a_split(raft, lead)
 
 
 def _voting_disks(raft: Raft) -> list[Voter]:

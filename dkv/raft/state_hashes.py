@@ -26,16 +26,14 @@ class ReportedHashes:
         self._reports: dict[int, dict[Voter, int]] = {}  # index → voter → state hash
         self._announced: set[int] = set()
 
-    def take(self, index: int, voter: Voter, state_hash: int) -> bool:
-        """Keep a report. Returns whether it is news."""
-        if index < self._first or voter in self._reports.get(index, ()):
-            return False
+    def take(self, index: int, voter: Voter, state_hash: int) -> None:
+        if index < self._first:
+            return
         self._reports.setdefault(index, {})[voter] = state_hash
         while len(self._reports) > _INDEXES_MAX:
             oldest = min(self._reports)
             del self._reports[oldest]
             self._announced.discard(oldest)
-        return True
 
     def to_announce(self, index: int, voters: Sequence[Voter]) -> int | None:
         """Return, once, the hash that a majority of the voters has; else None. At the leader's

@@ -153,3 +153,14 @@ def test_a_difference_is_not_logged_again_at_every_comparison() -> None:
     before = [line for line in said if line.reason.startswith("replicas_")]
     write(world, leader, 3 * LIMITS.state_hash_entries)
     assert [line for line in said if line.reason.startswith("replicas_")] == before
+
+
+def test_a_voter_that_a_removal_leaves_outvoted_ends() -> None:
+    world = World(1, ("n1", "n2", "n3", "n4"), limits=LIMITS)
+    leader = world.serve()
+    removed, outvoted, _sound = (name for name in world.names if name != leader)
+    spoil(world, removed, outvoted)
+    assert found(world) == [*world.names]
+    world.manage(leader, "member_remove", name=removed, force=True)
+    world.run(5 * SECOND)
+    assert (outvoted, "diverged") in world.endings

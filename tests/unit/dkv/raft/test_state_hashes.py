@@ -33,7 +33,8 @@ def test_the_hash_at_a_leaders_first_entry_is_announced_only_if_a_voter_differs(
 
 def test_a_member_that_repeats_itself_counts_once() -> None:
     hashes = ReportedHashes(1)
-    assert [hashes.take(10, N1, 5) for _ in range(3)] == [True, False, False]
+    for _ in range(3):
+        hashes.take(10, N1, 5)
     assert hashes.to_announce(10, VOTERS) is None
 
 
