@@ -500,6 +500,7 @@ Reason = Literal[
     "replicas_differ",
     "slow_request",
     "snapshot_damaged",
+    "snapshot_waits",
     "stopped",
     "stopping",
     "unprotected",

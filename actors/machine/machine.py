@@ -381,9 +381,13 @@ class Machine:
             self._ask_for_chunk(out)
 
     def _ask_for_chunk(self, out: Outbox) -> None:
+        has_waited = self._receiver.waits_for_space
         ask = self._receiver.ask()
         if ask is not None:
             out.append((Local.CONSENSUS, ask))
+        elif self._receiver.waits_for_space and not has_waited:
+            words = "this node's disk has no room for the state that it must receive: free some"
+            out.append((Local.EVENT_LOOP, LogLine("warning", "snapshot_waits", words)))
 
     def _receive_chunk(self, chunk: Chunk, out: Outbox) -> None:
         """Keep a chunk, then ask for the next one; or install the snapshot if it is complete."""

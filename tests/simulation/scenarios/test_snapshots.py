@@ -350,6 +350,7 @@ def test_a_snapshot_does_not_begin_on_a_full_disk() -> None:
     world.run(3 * SECOND)
     assert node.actors.machine._receiver.row == 0
     assert node.ended is None
+    assert [line.reason for line in node.said].count("snapshot_waits") == 1
     node.disk.space_level = 0
     becomes_equal(world)
 
