@@ -99,7 +99,7 @@ def test_a_backup_made_under_load_is_restored_with_the_same_hash(
     assert 3_000 <= found["keys"] <= 3_050
     cluster.start("n3")
     cluster.wait_serving("n3")
-    with cluster.client() as kv:  # the old cluster still remembers the hash of that entry
+    with cluster.client("n1") as kv:  # unlike the restarted n3, it remembers that entry's hash
         assert kv.state_hash(found["index"])["hash"] == found["state_hash"]
         expected = [i[:5] for i in kv.list(b"key/")]
         assert kv.page(b"load/", limit=1).revision > found["revision"]

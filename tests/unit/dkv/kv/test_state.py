@@ -163,16 +163,17 @@ def test_one_different_byte_gives_another_state_hash() -> None:
 
 
 def test_a_replica_that_differs_from_the_majority_stops_for_good() -> None:
-    replica = Replica(ClusterLimits(state_hash_entries=2))
+    replica = Replica(ClusterLimits(state_hash_entries=3))
+    replica.put(b"a", b"0")  # the first entry of a term is always compared
     replica.put(b"a", b"1")
     assert replica.state.hash_to_compare() is None
     replica.put(b"a", b"2")
     note = replica.state.hash_to_compare()
-    assert note == (2, replica.state.state_hash)
+    assert note == (3, replica.state.state_hash)
     replica.enter(Kind.AGREED, pack_agreed(*note))
     replica.enter(Kind.AGREED, pack_agreed(99, 1))  # an index that it does not remember
     with pytest.raises(Fault) as caught:
-        replica.enter(Kind.AGREED, pack_agreed(2, replica.state.state_hash + 1))
+        replica.enter(Kind.AGREED, pack_agreed(3, replica.state.state_hash + 1))
     assert caught.value.ending is Ending.DIVERGED
     assert replica.restart().state.meta().diverged
 

@@ -64,7 +64,7 @@ ELSEWHERE = {  # other actors or event loops read them
     *("FromClient", "ToClient", "LeaderChanged", "LeaderHeard", "Write", "Fetch", "TrimHead"),
     *("DeclareDataLost", "Apply", "Rebase", "ReadChunk", "ShowLog", "LogShown"),
     *("Read", "ForgetRead", "ReadAnswered", "Applied", "Continue", "Described", "Probe", "Probed"),
-    *("Stopped", "LogLine", "StateCommitted"),
+    *("Stopped", "LogLine", "StateCommitted", "Identified"),
 }
 
 
