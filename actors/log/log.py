@@ -228,9 +228,8 @@ class Log:
             self._configuring.pop()
         if self._recent:
             self._last = self._recent[-1]
-        else:
-            watermark = self._watermark
-            self._last = Position(watermark.index, watermark.term, watermark.check)
+        else:  # after a crash the watermark may be older than the base
+            self._last = max(Position(*self._watermark[:3]), self._hard.base)
         assert self._last.index == index - 1, (self._last, index)
 
     def _advance(self, commit: int, now: Instant) -> None:

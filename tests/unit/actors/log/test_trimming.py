@@ -125,3 +125,16 @@ def test_log_db_and_its_wal_give_the_space_back(tmp_path: Path, is_idle: bool) -
     assert log_store.sizes()["log_bytes"] < 5 * MIB
     assert list(log_store.rows(1, len(held))) == held[last.index + 9 :]
     log_store.close()
+
+
+@pytest.mark.parametrize("marked", [4, 6])
+def test_the_first_entry_after_the_base_can_be_replaced(disk: SimDisk, marked: int) -> None:
+    """The watermark is written lazily, so after a crash it may be older than the base."""
+    hard, held = cut(disk, 6), entries()
+    watermark = ports.Watermark(*position_of(held[marked - 1]), 0, 0)
+    stores = MemoryLogStore(disk), MemoryWatermarkStore(disk), MemoryDiskSpace(disk)
+    last = position_of(held[-1])
+    log = Log(*stores, hard, watermark, last, (last,), (), Counters())
+    other = follow(hard.base.check, (7, 2, Kind.NOOP, 5, 6, b""))
+    log.handle([Write(1, 7, (other,), 2, 0, 6, ())], Instant(0, 0))
+    assert list(disk.entries.values()) == [other]
