@@ -106,7 +106,10 @@ def take_append(raft: Raft, role: Follower, peer: Peer, letter: Append) -> None:
     role.verified = max(role.verified, index)
     raft.commit_to(min(letter.commit, role.verified))
     raft.learn_min_match(letter.min_match)
-    check = raft.tail.check_at(index) or letter.prev_check
+    if raft.tail.check_at(index) is None:
+        index = raft.commit  # only earlier entries leave the memory, and the leader has this one
+    check = raft.tail.check_at(index)
+    assert check is not None, (index, raft.tail.first)
     raft.write(
         cut_from=cut_from,
         entries=entries,
@@ -226,7 +229,7 @@ def pass_chunk(raft: Raft, role: Follower, peer: Peer, letter: Chunk) -> None:
 
 def acknowledge_committed(raft: Raft, role: Follower) -> None:
     """Acknowledge what is committed, saved and handed, although no Append has asked. (That entry is
-    in memory, except for a moment after a start.)"""
+    in memory, except after a start and while the state machine lags. The leader asks again.)"""
     index = min(raft.commit, raft.saved, raft.handed)
     check = raft.tail.check_at(index) if index >= raft.tail.base.index else None
     if role.leader and check is not None:

@@ -4,8 +4,8 @@ import pytest
 
 from dkv.address import Local
 from dkv.limits import CUT_ENTRIES_MIN, LOG_TAIL_ENTRIES, MIB, RETENTION, LogRetention
-from dkv.messages import DiskSpaceChanged, Durable, Heartbeat, TrimHead
-from tests.harness.raft_harness import N1, N2, RaftHarness, log_of, to, writes
+from dkv.messages import Appended, DiskSpaceChanged, Durable, Heartbeat, TrimHead
+from tests.harness.raft_harness import N1, N2, RaftHarness, log_of, sealed, to, writes
 
 LONG = LOG_TAIL_ENTRIES + CUT_ENTRIES_MIN + 1
 
@@ -76,3 +76,14 @@ def test_entries_that_are_not_in_state_db_are_never_trimmed() -> None:
 
 def test_a_node_that_keeps_its_log_trims_nothing() -> None:
     assert cuts(keep_log=True) == []
+
+
+@pytest.mark.parametrize("count", [0, 2])
+def test_entries_that_left_the_memory_are_acknowledged_with_a_true_checksum(count: int) -> None:
+    desk = RaftHarness(*[1] * 9, term=1, commit=8)
+    checks = {index: desk.raft.tail.check_at(index) for index in range(1, 11)}
+    repeated = desk.append(*[1] * count, prev=4, term=1)
+    desk.raft.tail.shed(0, 8)
+    ((_leader, answer),) = sealed(desk.take(N2, repeated))
+    assert answer == Appended(1, answer.index, checks[answer.index])
+    assert answer.index >= 4 + count
