@@ -3,7 +3,7 @@
 A chunk may have a page of the file to itself, and a read of one version unpacks its whole chunk. So
 a chunk should have about a page of versions. One that has much less is *thin*, and the store merges
 it with its neighbours. Only beside a large version does a thin chunk stay. Thus the pages in use
-have less than twice the size of the versions (`version_bytes`).
+have less than twice the size of the versions (`version_bytes`, plus the names of their authors).
 """
 
 from collections.abc import Iterable
