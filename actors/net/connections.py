@@ -8,10 +8,6 @@ A connection's id is a number that only rises, and a proof (a keyed hash) that t
 it. So no id is used twice, no client can guess or choose one, and the node need not remember an id
 before the first message under it arrives.
 
-About one connection in a hundred gets a number of libzmq instead, because libzmq forgets the issued
-id if the ZAP handler answers too early. That is as safe: the numbers begin at a random one
-(`seed_ids`), and no client learns which one a connection has.
-
 The system reuses a descriptor as soon as its connection has ended. The order of events tells which
 connection a message belongs to: connections are recorded before an id is issued, and both take the
 next number. An id belongs to the connection that had the descriptor when the id was issued, so
@@ -39,7 +35,6 @@ from dkv.limits import KIB, MS, REMAINS_FRAMES_MAX, SECOND
 
 _NUMBER_BYTES, _PROOF_BYTES = 6, 10
 ID_BYTES = _NUMBER_BYTES + _PROOF_BYTES
-_LIBZMQ_ID_BYTES = 5  # a zero byte and a number
 # The time that a guest has before it may be made to leave. When strangers were ended sooner, they
 # reconnected at once, and their handshakes took a whole processor (measured); after a refused
 # handshake libzmq does not try again. It must be less than a port's HANDSHAKE_IVL (3 s). Otherwise
@@ -253,8 +248,7 @@ class Connections:
         number, proof = routing_id[:_NUMBER_BYTES], routing_id[_NUMBER_BYTES:]
         if compare_digest(proof, self._prove(number)):
             return int.from_bytes(number, "big")
-        is_numbered = len(routing_id) == _LIBZMQ_ID_BYTES and routing_id[0] == 0
-        return 1 << 8 * _NUMBER_BYTES if is_numbered or self._takes_any_id else 0
+        return 1 << 8 * _NUMBER_BYTES if self._takes_any_id else 0
 
     def _prove(self, number: bytes) -> bytes:
         return blake2b(number, key=self._secret, digest_size=_PROOF_BYTES).digest()

@@ -30,6 +30,8 @@ from dkv.resolver import Resolver, Route, look_up_now
 
 PEER_DOMAIN = b"peer"
 CLIENT_DOMAIN = b"client"
+# Each port has its own I/O thread, because a flood of clients must not delay peers.
+AFFINITIES = {PEER_DOMAIN: 1, CLIENT_DOMAIN: 2}
 ZAP_HANDLER = "inproc://zeromq.zap.01"  # the name is ZeroMQ's (RFC 27)
 _OPENED_AND_CLOSED = zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED
 _REBIND_S = 2.0
@@ -43,7 +45,6 @@ _NO_MESSAGES = "a program accepts connections at this address, but takes no mess
 _SEEK_US = 1 * SECOND  # between address look-ups for a link that takes no frames
 _LAPSE_US = 2 * SECOND  # a failure that is older than this says nothing about the link's state now
 _TELL_US = 3 * SECOND  # a link that is down for longer than this is logged
-_PEER_AFFINITY, _CLIENT_AFFINITY = 1, 2  # I/O threads: a flood of clients must not delay peers
 
 
 class KeyPair(NamedTuple):
@@ -115,12 +116,11 @@ class Port:
         # libzmq accepts all that wait here before the ZAP handler can end those that are too many.
         self.socket.set(zmq.BACKLOG, min(512, connections.places.margin))
         self.socket.set(zmq.SNDHWM, CLIENT_HWM)
-        peers = domain == PEER_DOMAIN
         # No limit: libzmq aborts the process (`!_io_error`) when a connection has ended while its
         # pipe was full, and it then reads a heartbeat of that connection. It would not count the
         # parts of a message anyway. actors/net/unread.py limits what waits there.
         self.socket.set(zmq.RCVHWM, 0)
-        self.socket.set(zmq.AFFINITY, _PEER_AFFINITY if peers else _CLIENT_AFFINITY)
+        self.socket.set(zmq.AFFINITY, AFFINITIES[domain])
         self.socket.set(zmq.ZAP_DOMAIN, domain)
         self.socket.set(zmq.ZAP_ENFORCE_DOMAIN, 1)
         if domain == CLIENT_DOMAIN:
@@ -428,7 +428,7 @@ class Link:
 
     def _dial(self, socket: "zmq.Socket[bytes]", number: str) -> None:
         _harden(socket, self._frame_bytes_max)
-        socket.set(zmq.AFFINITY, _PEER_AFFINITY)
+        socket.set(zmq.AFFINITY, AFFINITIES[PEER_DOMAIN])
         socket.set(zmq.IMMEDIATE, 1)
         socket.set(zmq.CONFLATE, int(self.is_distrusted))
         socket.set(zmq.SNDHWM, PEER_HWM)

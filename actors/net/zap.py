@@ -11,6 +11,10 @@ accept the id that the client chose, so a client could receive the replies of an
 would take the next of its own numbers, and it aborts the process if a client has chosen that number
 before.
 
+libzmq keeps the id that it reads last. So the handler answers only after the I/O thread has read
+the client's (`_Barrier`). Otherwise two connections could have the same id, and libzmq would
+neither deliver the messages of the second nor ever free them.
+
     peer port     Admits the keys of verified node certificates. The User-Id is the key (Z85), not
                   the node's name, because the name that a key stands for can change while the
                   connection lasts. Other keys get status 300, after which libzmq tries again: the
@@ -37,7 +41,7 @@ from actors.net.connections import Connection, Connections
 from actors.net.descriptors import Grip, advice, is_traffic_counted, share_out, traffic_of
 from actors.net.mailbox import Context, has_more
 from actors.net.refusals import Refusals
-from actors.net.sockets import CLIENT_DOMAIN, PEER_DOMAIN, ZAP_HANDLER
+from actors.net.sockets import AFFINITIES, CLIENT_DOMAIN, PEER_DOMAIN, ZAP_HANDLER
 from actors.net.unread import overfull
 from dkv.counters import Counters
 from dkv.messages import LogLine
@@ -52,10 +56,7 @@ _NOT_COUNTED = (
     "this system does not count the bytes of a TCP connection (tried on 127.0.0.1), so whoever "
     "reaches a port can fill this node's memory; run it on Linux 4.1 or later, without a sandbox"
 )
-# The pause before an answer. If the answer comes before the I/O thread has read the end of the
-# client's handshake, the id in that handshake replaces the one in the answer. Without a pause this
-# happened to one connection in three (measured).
-_PAUSE_S = 0.0002
+_NOWHERE = "ipc:///dev/null"  # an attempt to connect fails at once
 _EVENT = struct.Struct("=HI")  # a monitor's message: the kind of event, and the descriptor
 _ID_PROPERTY = b"\x08Identity"  # a property's name after its length, as in ZMTP 3.1
 
@@ -64,6 +65,32 @@ def seed_ids() -> None:
     """Make the numbers that libzmq gives to connections start at a random value. Call this before
     the first context is created."""
     ctypes.CDLL(None).srand(int.from_bytes(os.urandom(4), "big"))
+
+
+class _Barrier:
+    """Tells when an I/O thread has finished what it is doing now. The thread gets one more job, a
+    connection that fails, and reports that."""
+
+    def __init__(self, context: Context) -> None:
+        self._socket = context.socket(zmq.PUSH)
+        self._socket.set(zmq.LINGER, 0)
+        self._socket.set(zmq.IMMEDIATE, 1)
+        self._socket.set(zmq.RECONNECT_IVL, 2**30)  # one attempt, so one report
+        self._socket.monitor("inproc://dkv/barrier", zmq.EVENT_CONNECT_RETRIED)
+        self._reports = _listen(context, "inproc://dkv/barrier")
+
+    def wait(self, affinity: int, meanwhile: Callable[[], None]) -> None:
+        """Wait for the I/O thread with this affinity. If that takes long, call `meanwhile`."""
+        self._socket.set(zmq.AFFINITY, affinity)
+        self._socket.connect(_NOWHERE)
+        while not self._reports.poll(_BUSY_MS):
+            meanwhile()
+        self._reports.recv_multipart()
+        self._socket.disconnect(_NOWHERE)
+
+    def close(self) -> None:
+        self._socket.close()
+        self._reports.close()
 
 
 class ZapHandler(threading.Thread):
@@ -109,6 +136,7 @@ class ZapHandler(threading.Thread):
         self._socket = context.socket(zmq.ROUTER)
         self._socket.set(zmq.LINGER, 0)
         self._socket.bind(ZAP_HANDLER)
+        self._barrier = _Barrier(context)
         self._monitors = {
             _listen(context, connections.events): connections
             for connections in self.connections.values()
@@ -145,6 +173,7 @@ class ZapHandler(threading.Thread):
         except zmq.ContextTerminated:
             for each in (self._socket, *self._monitors):
                 each.close()
+            self._barrier.close()
             self._grip.close()
 
     def _serve(self) -> None:
@@ -153,9 +182,10 @@ class ZapHandler(threading.Thread):
         requests, self._waiting = self._waiting, []
         while has_more(self._socket):
             requests.append(self._socket.recv_multipart())
+        for domain, affinity in AFFINITIES.items():
+            if any(domain in frames for frames in requests):
+                self._barrier.wait(affinity, self._end_overfull)
         self._read_events()
-        if requests:
-            time.sleep(_PAUSE_S)
         for frames in requests:
             self._answer(frames)
         for connections in self.connections.values():

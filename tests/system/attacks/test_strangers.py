@@ -156,7 +156,7 @@ def test_a_stranger_with_the_next_routing_id_harms_no_client(node: Cluster) -> N
 
 
 def test_a_connection_with_an_id_that_was_not_drawn_is_closed_unheard() -> None:
-    """This happens to a connection whose handshake overtakes the answer of the ZAP handler."""
+    """This would happen with a libzmq that ignores the id in the answer of the ZAP handler."""
 
     class Late(ZapHandler):
         def _draw_id(self, _domain: bytes) -> bytes:

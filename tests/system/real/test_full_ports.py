@@ -110,6 +110,37 @@ assert b"READY" in late.recv(100)
 print("admitted", flush=True)
 """
 
+# On one processor, and with a low priority, the I/O thread often stops in the midst of a handshake.
+CHOSEN_IDS = """
+import hashlib, os, threading, zmq
+from actors.net.zap import ZapHandler
+from actors.net.sockets import Port, CLIENT_DOMAIN
+from actors.net.zap_probe import draw_key_pair
+from dkv.counters import Counters
+from dkv.ids import Address
+
+os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])
+context, keys = zmq.Context(io_threads=2), draw_key_pair()
+handler = ZapHandler(context, {}, insecure=False)
+for thread in {*map(int, os.listdir("/proc/self/task"))} - {threading.get_native_id()}:
+    os.setpriority(os.PRIO_PROCESS, thread, os.getpriority(os.PRIO_PROCESS, 0) + 5)
+handler.start()
+here, connections = Address("127.0.0.1", 0), handler.connections[CLIENT_DOMAIN]
+port = Port(context, here, CLIENT_DOMAIN, lambda: keys, 1_000, Counters(), connections)
+other, chosen = zmq.Context(), 0
+for number in range(300):
+    with other.socket(zmq.DEALER) as stranger:
+        stranger.curve_publickey, stranger.curve_secretkey = keys
+        stranger.curve_serverkey, stranger.routing_id = keys.public, b"mine %d" % number
+        stranger.connect(f"tcp://{port.bound}")
+        stranger.send(b"")
+        while not port.socket.poll(0):  # busy, as a node under load is
+            hashlib.sha256(bytes(1 << 16))
+        chosen += port.socket.recv_multipart()[0] == stranger.routing_id
+print(chosen, flush=True)
+os._exit(0)
+"""
+
 
 def _printed(script: str, kind: str) -> str:
     run = subprocess.run(
@@ -121,6 +152,11 @@ def _printed(script: str, kind: str) -> str:
     )
     assert run.stdout, run.stderr
     return run.stdout.strip()
+
+
+def test_no_connection_keeps_the_id_that_it_chose() -> None:
+    """libzmq would never free the messages of a second connection with that id."""
+    assert _printed(CHOSEN_IDS, "client") == "0"
 
 
 def test_a_small_part_of_a_message_takes_little_memory() -> None:

@@ -45,16 +45,7 @@ def test_a_connection_that_has_left_is_forgotten() -> None:
     assert (connections.by_id, connections.at(7)) == ({}, None)
 
 
-def test_a_number_of_libzmq_is_an_id_too() -> None:
-    """libzmq forgets the drawn id if the ZAP handler answers too early."""
-    connections = Connections()
-    connections.enter(7, 0)
-    met = connections.meet(b"\0\x79\xe2\xa9\xe3", "anna", 7)
-    assert met is not None
-    assert (met.user, met.descriptor, met.is_open) == ("anna", 7, True)
-
-
-@pytest.mark.parametrize("chosen", [b"", b"app-1", b"\1\x79\xe2\xa9\xe3", bytes(ID_BYTES)])
+@pytest.mark.parametrize("chosen", [b"", b"app-1", b"\0\x79\xe2\xa9\xe3", bytes(ID_BYTES)])
 def test_an_id_that_was_not_drawn_belongs_to_no_connection(chosen: bytes) -> None:
     connections = Connections()
     connections.enter(7, 0)
