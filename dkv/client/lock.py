@@ -55,6 +55,8 @@ class _Contender:
         self._place: QueuePlace | None = None  # with which it was last held
         self._loop: asyncio.AbstractEventLoop | None = None  # in which it was last acquired
         self._waiting = 0  # the process that waits to acquire it
+        # One `proclaim` or read of the own key at a time: the fence allows only one unknown put.
+        self._turn = asyncio.Lock()
 
     @property
     def left(self) -> float:
@@ -145,8 +147,8 @@ class _Contender:
 
     def _clear_lost(self) -> None:
         before, self._loop = self._loop, asyncio.get_running_loop()
-        if before not in (None, self._loop):  # an event belongs to one loop
-            self.lost = asyncio.Event()
+        if before not in (None, self._loop):  # these belong to one loop
+            self.lost, self._turn = asyncio.Event(), asyncio.Lock()
         self.lost.clear()
 
     async def _attempt(self, value: Key, end: float) -> int:
@@ -201,7 +203,8 @@ class _Contender:
                     with suppress(Compacted):
                         await self._follow(place)
                         break
-                    await self._read_queue(own=place)
+                    async with self._turn:
+                        await self._read_queue(own=place)
                 except RequestError:
                     await asyncio.sleep(_GUARD_S)
         lease._lose(_OUT_OF_QUEUE)
@@ -274,12 +277,14 @@ class AsyncElection(_Contender):
         lease, place = self._acquired(), self._place
         assert place is not None
         put = Do.put(place.key, as_bytes(value), lease=lease)
+        lease.check()  # in a forked child the turn may be the parent's
         while True:
-            lease.check()
-            version = place.version
-            if await self._kv.txn([place], [put]):
-                place.confirm(version + 1)
-                return
+            async with self._turn:
+                lease.check()
+                version = place.version
+                if await self._kv.txn([place], [put]):
+                    place.confirm(version + 1)
+                    return
             while lease.left and place.version == version:  # the guard finds out what has happened
                 await asyncio.sleep(RETRY_S)
 

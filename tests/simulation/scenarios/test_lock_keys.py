@@ -90,6 +90,34 @@ def test_a_holder_outlasts_puts_that_keep_the_lease_and_its_own(scene: Scene) ->
     assert (scene.first.token, scene.waiting.done()) == (scene.item.created, False)
 
 
+def test_proclaims_that_are_under_way_fail_no_fenced_write(scene: Scene) -> None:
+    async def work() -> Any:
+        proclaims = [scene.first.proclaim(f"{number}") for number in range(3)]
+        return await asyncio.gather(*proclaims, scene.anna.kv.txn([scene.held], [Do.put("x", "")]))
+
+    assert scene.anna.run(work())[-1]
+    assert scene.values() == {b"2", b"ben"}
+
+
+def test_a_holder_that_proclaims_outlasts_a_compaction(scene: Scene) -> None:
+    """Its watch begins too late, so it reads its key while it writes it."""
+
+    async def proclaim() -> None:
+        for number in range(20):
+            await election.proclaim(f"{number}")
+
+    for after_us in range(240 * MS, 252 * MS, 1_100):
+        election = scene.anna.kv.election(f"other {after_us}", ttl=600)
+        token = scene.anna.run(election.campaign("anna"))
+        end_us = scene.world.now_us + after_us
+        scene.do(*[Do.put("later", "")] * 3)
+        scene.olga.run(scene.olga.kv.compact())
+        scene.world.run(end_us - scene.world.now_us)
+        for task in [scene.anna.start(proclaim()) for _ in range(2)]:
+            scene.anna.run(task)
+        assert election.token == token
+
+
 def test_other_keys_below_the_name_neither_contend_nor_change(scene: Scene) -> None:
     others = [Do.put(key, key, lease=7) for key in ("job/07", "job/8", "job/inner/7", "job/x")]
     scene.do(Do.grant(7, 600), *others, Do.put("job/0", "job/0"))
