@@ -14,6 +14,7 @@ from dkv.client.events import Event, event_of
 from dkv.client.txn import Do, If, transact
 from dkv.errors import Code, ConditionFailed, Invalid
 from dkv.limits import KIB, TXN_KEYS_MAX, TXN_LIST_MAX, first_within
+from dkv.wire.operations import end_of_prefix
 
 Procedure = Generator[CallSpec[Any] | T, Any, None]
 Difference = tuple[Item | None, Item | None]
@@ -57,7 +58,8 @@ def copy(prefix: Key, to: Key, move: bool) -> Procedure[int]:
         leases |= {to + x.key[len(prefix) :]: x.lease if move else 0 for x in page.items}
     page = None
     while 0 < len(leases) <= TXN_KEYS_MAX and (page is None or page.token):
-        page = yield _keys(start=min(leases), end=max(leases) + b"\0", token=page and page.token)
+        end = end_of_prefix(max(leases))  # no longer than a key may be
+        page = yield _keys(start=min(leases), end=end, token=page and page.token)
         for item in page.items:
             if item.lease and item.lease != leases.get(item.key, item.lease):
                 raise _leased(item, "use the transaction's `copy`, which overwrites it")

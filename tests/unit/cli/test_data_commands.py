@@ -12,6 +12,7 @@ from click.testing import CliRunner, Result
 from cli.ctl.main import cli
 from cli.exit_codes import Exit
 from dkv.client import ConditionFailed
+from dkv.limits import ClusterLimits
 from dkv.messages import LeaderChanged
 from dkv.release import FIRST_LEVEL
 from dkv.testing import MemoryCluster
@@ -118,6 +119,11 @@ def test_only_a_put_takes_a_key_from_its_lease_and_says_so(ctl: Ctl, tmp_path: P
     told = ctl.run(f"put to/b 6 --if-revision {item.key_revision}").stderr
     assert f"to/b has lost its lease {lease:x}" in told
     assert not ctl.run("put to/b 7").stderr
+
+
+def test_a_key_of_the_greatest_length_is_copied(ctl: Ctl) -> None:
+    ctl.kv.put("a/".ljust(ClusterLimits().key_bytes_max, "k"), "")
+    assert ctl.kv.copy("a/", "b/") == 1
 
 
 def test_an_export_leaves_out_keys_with_a_lease(ctl: Ctl, tmp_path: Path) -> None:
