@@ -19,7 +19,14 @@ from dkv.client.async_client import AsyncClient
 from dkv.client.engine import closed_error
 from dkv.client.forks import keep_for_parent, tell_of_forks
 from dkv.client.threads import WakePipe
-from dkv.client.waiting import SLEEP_S, SharedEvent, start_thread, thread_id, unpatched
+from dkv.client.waiting import (
+    SLEEP_S,
+    SharedEvent,
+    keep_hub_until,
+    start_thread,
+    thread_id,
+    unpatched,
+)
 from dkv.client.watch import start_task
 from dkv.errors import Code, Rejected
 
@@ -109,6 +116,7 @@ class _LoopThread:
         self.stop = weakref.finalize(owner, self.call, self.stopping.set)
         self.stop.atexit = False
         start_thread(self._run)
+        keep_hub_until(self.ended)
 
     def _run(self) -> None:
         self.id = thread_id()

@@ -68,6 +68,14 @@ def start_thread(work: Callable[[], object]) -> None:
     unpatched("_thread", "start_new_thread")(work, ())
 
 
+def keep_hub_until(ended: "SharedEvent") -> None:
+    """Tell gevent that a real thread may start a callback until then. Otherwise a program that
+    waits only for that callback would get a `LoopExit`."""
+    gevent = _gevent()
+    if gevent and gevent.get_hub().main_hub:
+        gevent.spawn(ended.wait)
+
+
 def callback_starter() -> Callable[[Callable[[], object]], object]:
     """Return a function with which any thread starts a callback of the caller's application: in a
     greenlet beside the caller if gevent runs that, else on a thread of its own."""

@@ -85,6 +85,23 @@ with MemoryCluster() as cluster, cluster.client().lock("job") as token: print(to
     assert said == ["True", "1", "0", "1"]
 
 
+def test_a_program_may_wait_for_nothing_but_its_on_lost(programs: Programs) -> None:
+    """gevent raises `LoopExit` if it knows of nothing that could wake a greenlet."""
+    said = programs.run(
+        """
+import gevent
+with client() as kv:
+    stop = threading.Event()
+    kv.lock("job", on_lost=lambda _: stop.set()).acquire()
+    kv.delete_prefix("job/")
+    print(stop.wait())
+print(gevent.wait())
+""",
+        first=PATCH,
+    )
+    assert said == ["True", "True"]
+
+
 def test_closed_clients_leave_nothing_and_a_child_holds_nothing(programs: Programs) -> None:
     said = programs.run(
         """
