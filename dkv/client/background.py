@@ -121,9 +121,10 @@ class _LoopThread:
     def _run(self) -> None:
         self.id = thread_id()
         try:
-            with asyncio.Runner(loop_factory=lambda: self.loop) as runner:
-                runner.run(self.stopping.wait())
-                runner.run(self._kv.close())
+            # Not the runner's `run`: it would leave this thread in `threading.enumerate` for ever.
+            with asyncio.Runner(loop_factory=lambda: self.loop):
+                self.loop.run_until_complete(self.stopping.wait())
+                self.loop.run_until_complete(self._kv.close())
         finally:
             self.ended.set()
 

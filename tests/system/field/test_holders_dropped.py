@@ -15,9 +15,9 @@ async def use_async():
     await anext(kv.election("dropped").observe())
 before = files()
 for _ in range(3): use(), asyncio.run(use_async())
-print(returns_to(before))
+print(returns_to(before), threading.active_count())
 """)
-    assert said == ["True"]
+    assert said == ["True 1"]
 
 
 def test_a_lock_stays_held_although_nothing_refers_to_it(programs: Programs) -> None:
