@@ -103,8 +103,9 @@ class _Contender:
             items += [
                 x async for x in kv.list(prefix, full=True, token=page.token, level=LEVELS[0])
             ]
-        if own is not None:
-            own.confirm(next(x.version for x in items if x.key == own.key), page.revision)
+        if own is not None:  # after a restore, the version may be lower than the known one
+            own.version = next(x.version for x in items if x.key == own.key)
+            own.revision = page.revision
         return queue_of(self._name, items), page.revision
 
     async def _follow(self, place: QueuePlace) -> None:

@@ -13,6 +13,7 @@ from tests.harness.world import World
 from tests.simulation.mutants.profiles import MEDDLING
 from tests.simulation.random.runner import SeedRun
 from tests.simulation.scenarios.seeds import seeds
+from tests.simulation.scenarios.test_restored import restore, save
 
 
 class Scene:
@@ -116,6 +117,25 @@ def test_a_holder_that_proclaims_outlasts_a_compaction(scene: Scene) -> None:
         for task in [scene.anna.start(proclaim()) for _ in range(2)]:
             scene.anna.run(task)
         assert election.token == token
+
+
+def test_a_restore_that_undoes_proclaims_does_not_widen_the_fence(scene: Scene) -> None:
+    world, key, lease = scene.world, scene.item.key, scene.item.lease
+    backup = save(world, lambda _part: "n1")
+    for number in range(5):
+        scene.anna.run(scene.first.proclaim(f"{number}"))
+    world.wipe("n1")
+    restore(world, "n1", backup)
+    world.new_era()
+    world.serve()
+    world.run(5 * SECOND)
+    assert scene.first.token
+    assert scene.holds(scene.held)
+    scene.anna.cut()
+    scene.do(Do.put(key, "x"))
+    scene.ben.run(scene.waiting)
+    scene.do(Do.put(key, "x", lease=lease))
+    assert (scene.holds(scene.held), scene.holds(scene.second.held)) == (False, True)
 
 
 def test_other_keys_below_the_name_neither_contend_nor_change(scene: Scene) -> None:
