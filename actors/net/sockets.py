@@ -33,7 +33,7 @@ CLIENT_DOMAIN = b"client"
 # Each port has its own I/O thread, because a flood of clients must not delay peers.
 AFFINITIES = {PEER_DOMAIN: 1, CLIENT_DOMAIN: 2}
 ZAP_HANDLER = "inproc://zeromq.zap.01"  # the name is ZeroMQ's (RFC 27)
-_OPENED_AND_CLOSED = zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED
+_OPENED_AND_CLOSED = zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CLOSED
 _REBIND_S = 2.0
 _ENDED_GUESTS_MAX = 4_096
 _CURVE_BYTES = 33  # added to each frame by encryption

@@ -193,15 +193,20 @@ class ZapHandler(threading.Thread):
                 self._hang_up(connections, connections.unwanted.popleft())
 
     def _read_events(self) -> None:
-        """Record which connections have opened and closed."""
+        """Record which connections have opened and closed. libzmq reports nothing of those that end
+        with their listener. (A listener that could not bind closes too, but has no endpoint.)"""
         for monitor, connections in self._monitors.items():
             while has_more(monitor):
-                event, descriptor = _EVENT.unpack(monitor.recv_multipart()[0])
+                head, endpoint = monitor.recv_multipart()
+                event, descriptor = _EVENT.unpack(head)
                 if event == zmq.EVENT_ACCEPTED:
                     if not connections.enter(descriptor, _now_us()):
                         self._turn_away()
                 elif event == zmq.EVENT_DISCONNECTED:
                     connections.leave(descriptor)
+                elif event == zmq.EVENT_CLOSED and endpoint:
+                    for each in list(connections.all()):
+                        connections.leave(each.descriptor)
 
     def _hang_up(self, connections: Connections, connection: Connection) -> str:
         """End a connection, and return the address of its other side; empty if it had ended. This

@@ -110,6 +110,15 @@ assert b"READY" in late.recv(100)
 print("admitted", flush=True)
 """
 
+# The port leaves its address, as it does for a new key.
+RENEWED = """
+plug, give_up = plug_in(), time.monotonic() + 10
+port.socket.unbind(port.socket.last_endpoint)
+while len(connections) and time.monotonic() < give_up:
+    port.socket.poll(10)
+print(len(connections), flush=True)
+"""
+
 # On one processor, and with a low priority, the I/O thread often stops in the midst of a handshake.
 CHOSEN_IDS = """
 import hashlib, os, threading, zmq
@@ -157,6 +166,11 @@ def _printed(script: str, kind: str) -> str:
 def test_no_connection_keeps_the_id_that_it_chose() -> None:
     """libzmq would never free the messages of a second connection with that id."""
     assert _printed(CHOSEN_IDS, "client") == "0"
+
+
+def test_the_connections_of_a_closed_listener_are_forgotten() -> None:
+    """Else whatever got their descriptors next would be charged to them, and ended."""
+    assert _printed(PORT + RENEWED, "peer") == "0"
 
 
 def test_a_small_part_of_a_message_takes_little_memory() -> None:
