@@ -164,7 +164,7 @@ class Write(NamedTuple):
 
 
 class Fetch(NamedTuple):
-    """Read entries from `first` to `last`: as many as fit into FETCH_BYTES_MAX, at least one."""
+    """Read entries from `first` to `last`: as many as fit into FETCH_BYTES_MAX, at least two."""
 
     first: int
     last: int

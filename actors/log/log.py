@@ -267,9 +267,10 @@ class Log:
 
     # -- reading and cutting ---------------------------------------------------------------------
     def _fetch(self, letter: Fetch) -> Fetched:
+        """Read at least two entries: the leader may need the first only for its checksum."""
         if letter.first <= self._hard.base.index:
             return Fetched(letter.first, ())
-        return Fetched(letter.first, self._read(letter.first, letter.last, FETCH_BYTES_MAX))
+        return Fetched(letter.first, self._read(letter.first, letter.last, FETCH_BYTES_MAX, 2))
 
     def _show(self, letter: ShowLog) -> LogShown:
         """Answer a `ShowLog` with the entries that exist now. Some may have been deleted or
@@ -291,9 +292,9 @@ class Log:
             entries=entries,
         )
 
-    def _read(self, first: int, last: int, bytes_max: int) -> tuple[Entry, ...]:
-        """Read and verify entries, as many as fit into `bytes_max` (at least one). The entry before
-        the first one is read too, because the checksum chain continues from it."""
+    def _read(self, first: int, last: int, bytes_max: int, least: int = 1) -> tuple[Entry, ...]:
+        """Read and verify entries: `least` of them, and more while they fit into `bytes_max`. The
+        entry before the first one is read too, because the checksum chain continues from it."""
         base = self._hard.base
         before = base.check if first == base.index + 1 else None
         found: list[Entry] = []
@@ -304,7 +305,7 @@ class Log:
                 continue
             self._verify(entry, first + len(found), before)
             size += entry_bytes(entry)
-            if found and size > bytes_max:
+            if len(found) >= least and size > bytes_max:
                 break
             found.append(entry)
             before = entry.check

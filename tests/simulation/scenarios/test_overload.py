@@ -7,6 +7,7 @@ import pytest
 from dkv.address import Local
 from dkv.entries import entry_bytes
 from dkv.limits import (
+    FETCH_BYTES_MAX,
     KIB,
     MACHINE_WINDOW_BYTES,
     MIB,
@@ -15,6 +16,7 @@ from dkv.limits import (
     SECOND,
     TAIL_BYTES_MAX,
     UNAPPLIED_BYTES_MAX,
+    ClusterLimits,
 )
 from dkv.messages import Apply
 from tests.harness.world import Node, World
@@ -73,6 +75,20 @@ def test_a_node_that_starts_with_a_lower_limit_cuts_its_log_without_a_new_entry(
     world.restart(follower.plan.name)
     world.run(SECOND)
     assert log_bytes(follower) <= 2 * MIB
+
+
+def test_a_member_catches_up_with_entries_that_are_larger_than_a_fetch() -> None:
+    limits = ClusterLimits(value_bytes_max=FETCH_BYTES_MAX, request_bytes_max=2 * FETCH_BYTES_MAX)
+    world = World(1, limits=limits, traced=False)
+    leader, away = world.serve(), follower_of(world)
+    world.crash(away)
+    for size in (1, FETCH_BYTES_MAX, 1, 1):
+        assert world.put(leader, b"k", bytes(size)).ok
+    world.run(SECOND)
+    for name in world.names:  # now the entries are only on disk
+        world.restart(name)
+        world.nodes[name].hosted[Local.LOG].slow_us = 20 * MS  # so that a failure takes few turns
+    world.run_until(lambda: have_applied_all(world), 3 * SECOND)
 
 
 def entries_in_memory(node: Node) -> int:
