@@ -28,6 +28,7 @@ neither deliver the messages of the second nor ever free them.
 
 import ctypes
 import os
+import resource
 import struct
 import threading
 import time
@@ -44,13 +45,15 @@ from actors.net.refusals import Refusals
 from actors.net.sockets import AFFINITIES, CLIENT_DOMAIN, PEER_DOMAIN, ZAP_HANDLER
 from actors.net.unread import overfull
 from dkv.counters import Counters
+from dkv.limits import MIB
 from dkv.messages import LogLine
 
 _KEY_BYTES = 32
 # Unread messages are checked by the processor time of the process, because nothing arrives without
 # it. A check takes 3 µs per connection.
 _LOOK_S = 0.01  # of processor time between two checks, at least
-_LOOK_SHARE = 20  # checks take at most 1/20 of it
+_LOOK_SHARE = 20  # checks take at most 1/20 of it,
+_LOOK_PAGES = 16 * MIB // resource.getpagesize()  # unless the process takes so much new memory
 _BUSY_MS, _IDLE_MS = 10, 50  # how long the thread sleeps: after a check, and otherwise
 _NOT_COUNTED = (
     "this system does not count the bytes of a TCP connection (tried on 127.0.0.1), so whoever "
@@ -128,7 +131,8 @@ class ZapHandler(threading.Thread):
         self.refusals = Refusals()
         self._files, self._say, self._grip = files, say, Grip()
         self._overfull = Refusals()
-        self._look_s = 0.0  # processor time at which unread messages are checked next
+        self._look_s = 0.0  # processor time at which unread messages are checked next,
+        self._look_pages = 0  # or this count of `_new_pages`
         self._waiting: list[list[bytes]] = []  # requests of keys that are barred (`Connections`)
         if say is not None and not is_traffic_counted():
             say(LogLine("warning", "unprotected", _NOT_COUNTED))
@@ -165,7 +169,7 @@ class ZapHandler(threading.Thread):
             poller.register(each, zmq.POLLIN)
         try:
             while True:
-                is_due = time.process_time() >= self._look_s
+                is_due = time.process_time() >= self._look_s or _new_pages() >= self._look_pages
                 if is_due:
                     self._end_overfull()
                 if poller.poll(_BUSY_MS if is_due else _IDLE_MS) or self._waiting:
@@ -229,7 +233,7 @@ class ZapHandler(threading.Thread):
 
     def _end_overfull(self) -> None:
         """End connections that have too much unread, so that they do not fill the memory."""
-        began_s = time.thread_time()
+        began_s, self._look_pages = time.thread_time(), _new_pages() + _LOOK_PAGES
         found = [
             (connections, each)
             for connections in self.connections.values()
@@ -243,6 +247,8 @@ class ZapHandler(threading.Thread):
                 if self._overfull.add(_now_us()) and self._say is not None:
                     words = f"{address} has sent more than this node could read, and was cut off"
                     self._say(LogLine("warning", "unread", words))
+        if found:
+            _give_back()
 
     # -- handshakes ------------------------------------------------------------------------------
     def _answer(self, frames: list[bytes]) -> None:
@@ -314,6 +320,17 @@ def _listen(context: Context, address: str) -> "zmq.Socket[bytes]":
     monitor.set(zmq.RCVHWM, 0)
     monitor.connect(address)
     return monitor
+
+
+def _new_pages() -> int:
+    """How many pages of memory this process has begun to use since its start."""
+    return resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+
+
+def _give_back() -> None:
+    """Return free memory to the system. glibc would keep it, so attacks would add up."""
+    with suppress(AttributeError):  # another C library
+        ctypes.CDLL(None).malloc_trim(0)
 
 
 def _now_us() -> int:

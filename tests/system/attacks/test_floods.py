@@ -1,17 +1,18 @@
 """Connections that send faster than a node reads: what they can make it hold."""
 
 from collections.abc import Iterable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
 import zmq
 
+from actors.net.descriptors import raise_limit
 from dkv.limits import CLIENT_WINDOW_BYTES, KIB, MIB, UNREAD_BYTES_OF_A_CONNECTION_MAX
 from dkv.wire.frames import pack_message
 from dkv.wire.operations import operation
 from tests.system.real.cluster import Cluster, issue
-from tests.system.real.strangers import Caller, Dealer, code_of, curve, pair_of
+from tests.system.real.strangers import Caller, Dealer, code_of, curve, greeting, pair_of, plugs
 
 _ALLOWED_MIB = 128
 _SENT_MIB = 300
@@ -135,6 +136,21 @@ def test_many_strangers_share_one_bound(node: Node) -> None:
         for stranger in strangers:
             stranger.wait_for_the_end()
         assert node.growth_mib < _ALLOWED_MIB
+
+
+def test_thousands_of_unfinished_handshakes_do_not_add_up(node: Node) -> None:
+    """So many connections are checked seldom, and each wave uses other pages than the last."""
+    raise_limit()
+    head = greeting(b"CURVE") + b"\6" + (4 * MIB).to_bytes(8, "big")  # of a command of this size
+    part = bytes(MIB // 2)
+    for _wave in range(3):
+        with plugs([node.cluster.clients["n1"]], 2_000) as strangers:
+            for data in (head, part, part, part):
+                for stranger in strangers:
+                    stranger.setblocking(False)
+                    with suppress(OSError):  # it was ended, or must wait
+                        stranger.send(data)
+    assert node.growth_mib < 3 * _ALLOWED_MIB
 
 
 def test_a_client_that_never_ends_a_message_is_ended(node: Node) -> None:
