@@ -75,6 +75,8 @@ def draw(seed: int, seconds: int = SECONDS) -> Plan:
     added = _harder(Random(f"thieves {seed}"), size, seconds * 1_000)
     if retention != RETENTION:
         added += _absences(more, size, seconds * 1_000)
+        if more.random() < 0.3:  # the limit in bytes lets the log keep no applied entry
+            plan = plan._replace(retention=retention._replace(bytes=1))
     return plan._replace(steps=tuple(sorted([*plan.steps, *added], key=_when)))
 
 
