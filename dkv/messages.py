@@ -493,6 +493,7 @@ Reason = Literal[
     "local_settings",
     "misfit",
     "open",
+    "quota",
     "reached",
     "reload",
     "removed",

@@ -358,8 +358,14 @@ class Machine:
         in_use = self._state.store.sizes()["live_bytes"]
         is_full = in_use >= limit and in_use - self._compaction.held_back_bytes() >= limit
         if is_full != self._is_full:
-            self._is_full = is_full
+            was_full, self._is_full = self._is_full, is_full
             out.append((Local.CONSENSUS, QuotaChanged(is_full)))
+            if is_full:
+                words = "the data has reached the quota: delete keys, or raise --quota"
+                out.append((Local.EVENT_LOOP, LogLine("warning", "quota", words)))
+            elif was_full:
+                words = "the data is below the quota again"
+                out.append((Local.EVENT_LOOP, LogLine("info", "quota", words)))
 
     # -- snapshots -------------------------------------------------------------------------------
     def _send_chunk(self, now: Instant, out: Outbox) -> None:

@@ -323,7 +323,8 @@ def save_backup(file: IO[bytes], origin: Origin, parts: Iterable[list[Row]]) -> 
         return examine(BackupReader(saving, "the backup"))
     except BackupError as error:
         words = f"no backup was saved, because it could not be restored ({error})"
-        raise BackupError(f"{words}. Run `dkvctl check hash`, and try another node") from error
+        advice = "Run `dkvctl check hash`, and save from one node with --endpoint ADDRESS --pin"
+        raise BackupError(f"{words}. {advice}") from error
 
 
 class _Saving:

@@ -14,6 +14,7 @@ from cli.exit_codes import Ended, Exit, sentences
 from cli.output import counted, emit, note, shown, write_raw
 from cli.typed import BYTES, FILE, INTEGER, KEY, LEASE, REVISION, TTL
 from dkv.client import Client, Uncertain
+from dkv.client.lock_queue import lock_of
 from dkv.errors import RequestError
 from dkv.files import name_of, reading
 from dkv.limits import MIB
@@ -84,9 +85,12 @@ def _tell_of_lost_lease(kv: Client, key: bytes, before: int) -> None:
     kv.timeout = min(kv.timeout, _LOOK_S)
     with suppress(RequestError):
         page = kv.page(start=key, end=key + b"\0", revision=before, keys_only=True, full=True)
-        for lease in [lease_text(item.lease) for item in page.items if item.lease]:
-            advice = "--keep-lease would have kept it"
-            note(f"{shown(key)} has lost its lease {lease}, and now stays for ever: {advice}")
+        for lease in [item.lease for item in page.items if item.lease]:
+            effect = (
+                "so its owner has lost the lock" if lock_of(key, lease) else "and stays for ever"
+            )
+            words = f"{shown(key)} has lost its lease {lease_text(lease)}, {effect}"
+            note(f"{words}: --keep-lease would have kept it")
 
 
 def _value(value: bytes | None, path: Path | None) -> bytes:

@@ -23,7 +23,7 @@ from dkv.kv.state import State
 from dkv.kv.store import Meta
 from dkv.kv.version import pack_versions, unpack_versions, version_bytes
 from dkv.limits import KIB, MS, SECOND, ClusterLimits
-from dkv.messages import Apply, Continue, ProposeCompaction, QuotaChanged, Stop
+from dkv.messages import Apply, Continue, LogLine, ProposeCompaction, QuotaChanged, Stop
 from dkv.release import THIS
 from dkv.wire.frames import Op
 from dkv.wire.operations import operation
@@ -37,6 +37,7 @@ class Solo:
     """A state machine on state.db. Like a leader, it appends the compactions that it proposes."""
 
     def __init__(self, folder: Path, quota: int = 0) -> None:
+        self.logged: list[str] = []  # the levels of the lines about the quota
         self.store = SqliteStateStore(folder / "state.db", 7)
         self.state = State(self.store, ClusterLimits())
         policy = Policy(quota=quota)
@@ -55,6 +56,8 @@ class Solo:
                     self._turn(letter)
                 case QuotaChanged(is_full):
                     self.is_full = is_full
+                case LogLine(level, "quota"):
+                    self.logged.append(level)
         for _to, letter in out:
             if isinstance(letter, ProposeCompaction) and letter[0]:
                 self.enter(Kind.COMMANDS, pack_batch("", 0, 0, letter[0]))
@@ -170,6 +173,7 @@ def test_deleting_some_keys_ends_the_quota(tmp_path: Path, size: int, every: int
     solo.rest()
     solo.stop()
     assert not solo.is_full
+    assert solo.logged == ["warning", "info"]
     assert solo.now_us - began_us < 5 * SECOND
 
 

@@ -119,6 +119,8 @@ def test_only_a_put_takes_a_key_from_its_lease_and_says_so(ctl: Ctl, tmp_path: P
     told = ctl.run(f"put to/b 6 --if-revision {item.key_revision}").stderr
     assert f"to/b has lost its lease {lease:x}" in told
     assert not ctl.run("put to/b 7").stderr
+    ctl.kv.put(f"job/{lease:x}", "", lease=lease)
+    assert "has lost the lock" in ctl.run(f"put job/{lease:x} 1").stderr
 
 
 def test_a_key_of_the_greatest_length_is_copied(ctl: Ctl) -> None:
