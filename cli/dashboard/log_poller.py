@@ -50,7 +50,7 @@ class LogPoller:
 
     def __init__(self, model: ClusterModel, node: NodeView) -> None:
         self._model, self._node = model, node
-        self._after = 0
+        self._after, self._was_source = 0, False
         self._cluster = b""  # the id of the cluster in whose log `_after` is
         self._place = (0, 0)  # the last and the applied entry in the answer before
 
@@ -72,6 +72,7 @@ class LogPoller:
         is_source = self._model.log_source is self._node
         if is_source:
             self._join()
+        self._was_source = is_source
         page = await kv.ask(
             "tail", after=self._after, limit=_ITEMS, wait_ms=_WAIT_MS, brief=not is_source
         )
@@ -80,7 +81,7 @@ class LogPoller:
         if self._is_new_cluster(page.get("cluster", b"")):
             self._after = 0
             return 0.0
-        for item in page["items"]:
+        for item in page["items"] if self._after else ():  # older entries must come first
             self._take(item, page, is_source)
         if is_source and self._after and page["after"] >= page["last"]:
             self._model.is_log_read = True
@@ -98,8 +99,10 @@ class LogPoller:
 
     def _join(self) -> None:
         """Begin after the last known entry, because another node was the source until now. If that
-        is too far back, keep the own position."""
+        is too far back, keep the own position. If there is none, begin as at the start."""
         last = self._model.recent_log.last
+        if not last and not self._was_source:
+            self._after = 0
         if last and 0 < self._after - last <= _FAR:
             self._after = last
 

@@ -155,9 +155,10 @@ def test_scrolling_down_pauses_and_loads_older_entries(page: Page, served: Clust
     page.wait(row_of("many/2499"))
     page.run("document.getElementById('rows').scrollTop = 1e7")
     page.wait("document.getElementById('pause').textContent === 'Resume'")
-    page.wait(
-        f"(document.getElementById('rows').scrollTop += 1e6, {row_of('many/3')})",
-    )
+    is_at_end = "document.getElementById('log-words').textContent.includes('no older entries')"
+    page.wait(f"(document.getElementById('rows').scrollTop += 1e6, {is_at_end})")
+    # The rows of earlier tests are below it.
+    page.wait(f"(document.getElementById('rows').scrollTop -= 100, {row_of('many/3')})")
     assert page.run(f"{ROWS}.length") < 80
 
 

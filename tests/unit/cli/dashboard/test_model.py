@@ -367,3 +367,25 @@ def test_only_one_node_is_asked_for_commands(log: NodeLog) -> None:
     follow(log, model, LogPoller(model, model.nodes["n2"]), 1)
     follow(log, model, LogPoller(model, model.nodes["n1"]), 1)
     assert [fields["brief"] for fields in log.asked] == [False, True]
+
+
+@pytest.mark.parametrize("questions_as_follower", [0, 1, 3])
+def test_a_busy_log_is_shown_from_before_the_start(questions_as_follower: int) -> None:
+    class BusyLog(NodeLog):
+        async def ask(self, op: str, **fields: Any) -> dict[str, Any]:
+            after = fields["after"] or len(self.entries)
+            self.write()
+            self.apply(len(self.entries))
+            return await super().ask(op, **fields | {"after": after})
+
+    log, model = BusyLog(), model_of("n1", "n2")
+    for _ in range(5):
+        log.write()
+    model.heard(model.nodes["n1"], 0, role="leader", term=2)  # its own poller has no answer yet
+    model.heard(model.nodes["n2"], 0, role="follower", term=2)
+    tail = LogPoller(model, model.nodes["n2"])
+    follow(log, model, tail, questions_as_follower)
+    model.silent(model.nodes["n1"], "no answer", 0)
+    follow(log, model, tail, 3)
+    rows, _left_out = model.recent_log.newest(0, ALL, 100)
+    assert [row[0] for row in rows] == [*range(2, len(log.entries) + 1)]
