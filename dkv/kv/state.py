@@ -155,6 +155,7 @@ class State:
         its state differs from the majority's, or the entry is of a newer version."""
         assert entry.index == self.applied + 1, (entry.index, self.applied)
         self.tick, self._wall = entry.tick, entry.wall
+        self._begins_term = entry.term != self.term
         outcome = NO_RESULTS
         if entry.kind == Kind.COMMANDS:
             batch = read_batch(entry.payload)
@@ -164,7 +165,7 @@ class State:
             outcome = EntryResults(*batch[:3], answers, commands, self._has_amounts)
         elif entry.kind == Kind.TICK:
             self._expire(entry.tick)
-        elif entry.kind == Kind.NOOP and self.checker.level >= THIRD_LEVEL:
+        elif entry.kind == Kind.NOOP and self._begins_term and self.checker.level >= THIRD_LEVEL:
             # Copies of all directories that are put back have the same nonce, but elect a leader.
             self.sessions.skip_ids(entry.check[:_SKIP_BYTES])
         elif entry.kind == Kind.OPENED:
@@ -183,7 +184,6 @@ class State:
         self.row_sum &= SUM_MASK
         self.state_hash = (self.state_hash + self.sessions.answers_hash) & SUM_MASK
         self.sessions.answers_hash = 0
-        self._begins_term = entry.term != self.term
         self.applied, self.term, self.check = entry.index, entry.term, entry.check
         self.hashes.add(self.applied, self.state_hash)
         return outcome

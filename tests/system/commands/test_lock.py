@@ -96,8 +96,10 @@ def test_a_command_gets_a_signal_once_whoever_was_sent_it(
     holder.line()
     dkvctl, job = holder.process.pid, -holder.process.pid
     for targets in ([job], [dkvctl], [dkvctl, job]):  # the last as `timeout` does
+        holder.process.send_signal(SIGSTOP)  # so that a pause of this test does not part them
         for target in targets:
             os.kill(target, number)
+        holder.process.send_signal(SIGCONT)
         assert holder.line() == number.name
         holder.process.send_signal(SIGINT)  # it is passed on after all earlier ones
         assert holder.line() == "SIGINT"

@@ -2,11 +2,12 @@
 
 import pytest
 
-from dkv.entries import Kind
+from dkv.entries import Kind, follow, pack_opened
 from dkv.errors import Code
 from dkv.kv.records import Records
 from dkv.kv.sessions import Sessions
 from dkv.limits import SEQUENCE_WINDOW, SESSION_IDLE_MS, ClusterLimits
+from dkv.release import THIS
 from tests.harness.replica import Answer, Replica
 
 LIMITS = ClusterLimits()
@@ -274,3 +275,15 @@ def test_recorded_answers_are_part_of_the_state_hash() -> None:
         put(replica, replica.session(), sequence, b"1")
     assert replicas[0].state.row_sum == replicas[1].state.row_sum
     assert replicas[0].state.state_hash != replicas[1].state.state_hash
+
+
+def test_ids_skip_only_at_the_first_entry_of_a_leader() -> None:
+    """A leader also writes a NOOP every second while leases exist."""
+    replica = Replica()
+    replica.enter(Kind.OPENED, pack_opened(THIS.level))
+    first = replica.session()
+    replica.enter(Kind.NOOP)
+    assert replica.session() == first + 1
+    state = replica.state
+    state.apply(follow(state.check, (state.applied + 1, 2, Kind.NOOP, 0, 0, b"")))
+    assert replica.session() > first + 2
