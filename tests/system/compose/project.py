@@ -154,8 +154,12 @@ class Project:
         command = [*self._compose, *tar]
         done = subprocess.run(command, cwd=FOLDER, env=self._environment, capture_output=True)
         with tarfile.open(fileobj=BytesIO(done.stdout)) as archive:
-            known = hasattr(tarfile, "data_filter")  # Python 3.11.2 of Debian lacks it
-            archive.extractall(self._certs.name, **({"filter": "data"} if known else {}))
+            # Not `extractall`: if root may not change a file's owner, that leaves its mode too.
+            for member in archive:
+                if content := archive.extractfile(member):
+                    file = Path(self._certs.name, Path(member.name).name)
+                    file.touch(member.mode)
+                    file.write_bytes(content.read())
 
     def close(self) -> None:
         self.files = ["compose.yaml", "five.yaml"]
