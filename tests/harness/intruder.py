@@ -24,11 +24,11 @@ _JUNK = (None, True, 0, -1, INT_MAX, "", "x", b"", b"put", bytes(5_000), (), ("p
 
 
 def verify(certificate: bytes, _user: str, _wall_s: int) -> Principal:
-    """A certificate without a role is an admin's."""
-    name, _, role = certificate.decode().partition(":")
+    """A text without a role, such as an intruder's junk, gives no rights."""
+    name, _, role = certificate.decode(errors="replace").partition(":")
     if role == "node":
         return Principal(name, Role.GUEST, INT_MAX, True, key_of(name))
-    return Principal(name, Role[role.upper() or "ADMIN"], INT_MAX)
+    return Principal(name, Role.__members__.get(role.upper(), Role.GUEST), INT_MAX)
 
 
 def intrude(world: Any, node: str, certificate: str, dice: Random, count: int) -> list[bytes]:

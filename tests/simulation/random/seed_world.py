@@ -22,4 +22,4 @@ class SeedWorld(World):
 
     def start_node(self, name: str, plan: Plan | None = None) -> None:
         super().start_node(name, (plan or self.nodes[name].plan)._replace(verify=verify))
-        self.send(name, ("present", INSECURE.encode()))  # for all later calls of `send`
+        self.send(name, ("present", f"{INSECURE}:admin".encode()))  # for all later calls of `send`

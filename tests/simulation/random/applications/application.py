@@ -73,7 +73,11 @@ class Application:
         self._starts += 1
         name, rate = f"{self.name}.{self._starts}", self.dice.choice((0.95, 1.0, 1.05))
         self.process = ClientProcess(
-            self.world, name, kind=CheckedClient, certificate=name.encode(), clock_rate=rate
+            self.world,
+            name,
+            kind=CheckedClient,
+            certificate=f"{name}:admin".encode(),
+            clock_rate=rate,
         )
         self.kv = self.process.kv
         self.kv.referee, self.kv.timeout = self.referee, self.dice.choice((2.0, 5.0))
