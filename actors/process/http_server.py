@@ -237,22 +237,6 @@ def _listen(address: Address) -> socket.socket:
         raise Fault(Ending.PORT_TAKEN, words) from error
 
 
-def _read_head(connection: socket.socket) -> bytes | None:
-    """Read a request's head. Returns None if it is too slow or too long, or the client has gone."""
-    end_s = time.monotonic() + _TIMEOUT_S
-    head = b""
-    while b"\r\n\r\n" not in head:
-        left_s = end_s - time.monotonic()
-        if left_s <= 0 or len(head) > _HEAD_BYTES_MAX:
-            return None
-        connection.settimeout(left_s)
-        got = connection.recv(4_096)
-        if not got:
-            return None
-        head += got
-    return head
-
-
 def _packed(status: int, kind: str, body: bytes) -> bytes:
     lines = (
         f"HTTP/1.1 {status} {_REASONS[status]}",
