@@ -6,7 +6,7 @@ from typing import Any
 
 from actors.gateway.answers import Answers
 from actors.gateway.lookups import Lookups
-from actors.gateway.pending import NEVER_US, Pending, PendingBatch, PendingRequests
+from actors.gateway.pending import Pending, PendingBatch, PendingRequests
 from actors.gateway.status import StatusQueries, TailRequests
 from actors.gateway.turn import Turn
 from dkv.address import Local
@@ -14,7 +14,7 @@ from dkv.counters import Counters
 from dkv.errors import Code
 from dkv.ids import ClusterSeed
 from dkv.kv.answer import pack_answer
-from dkv.limits import ClusterLimits
+from dkv.limits import NEVER_US, ClusterLimits
 from dkv.messages import Described, Identified, ReadAnswered, Roster
 
 
