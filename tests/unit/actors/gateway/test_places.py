@@ -7,7 +7,6 @@ from dkv.limits import (
     KIB,
     MS,
     OPERATIONS_PER_MESSAGE_MAX,
-    REQUEST_BYTES_OF_A_NAME_MAX,
     REQUESTS_OF_A_CLIENT_MAX,
     REQUESTS_OF_A_NAME_MAX,
     SECOND,
@@ -44,7 +43,7 @@ def end(front: GatewayHarness, client: bytes) -> None:
 # -- shares ----------------------------------------------------------------------------------------
 @pytest.mark.parametrize(
     ("op", "count"),
-    [(GET, REQUESTS_OF_A_NAME_MAX), (LARGE, REQUEST_BYTES_OF_A_NAME_MAX // (512 * KIB))],
+    [(GET, REQUESTS_OF_A_NAME_MAX), (LARGE, REQUESTS_OF_A_NAME_MAX // 129 + 1)],
     ids=["requests", "bytes"],
 )
 def test_the_connections_of_one_name_leave_places_to_others(op: Op, count: int) -> None:

@@ -1,0 +1,42 @@
+"""Shares something that a node has little of between its clients.
+
+One connection, and all connections of one certificate name, may hold only a part of what the node
+has, so that others always find some.
+"""
+
+
+class Shares:
+    """Counts what each connection, each name and all clients together hold.
+
+    `what` names the thing in refusals, such as "watches". `connection`, `name` and `node` are the
+    limits, in the unit of the costs. A holder below its limit may take once more, whatever that
+    costs. The name "" has no limit: without security, all clients have it. `total` is what all
+    hold; any thread may read it.
+    """
+
+    def __init__(self, what: str, *, connection: int, name: int, node: int) -> None:
+        self.total = 0
+        self._what = what
+        self._connection_max, self._name_max, self._node_max = connection, name, node
+        self._by_connection: dict[bytes, int] = {}
+        self._by_name: dict[str, int] = {}
+
+    def obstacle(self, client: bytes, name: str) -> str:
+        """Why this connection may take no more, as a sentence for it; empty if it may."""
+        if self._by_connection.get(client, 0) >= self._connection_max:
+            return f"this connection has too many {self._what}"
+        if name and self._by_name.get(name, 0) >= self._name_max:
+            return f"{name} has too many {self._what} at this node"
+        return f"this node has too many {self._what}" if self.total >= self._node_max else ""
+
+    def add(self, client: bytes, name: str, cost: int) -> None:
+        """Count `cost` more for a connection and its name. A negative cost gives some back."""
+        self.total += cost
+        if held := self._by_connection.pop(client, 0) + cost:
+            self._by_connection[client] = held
+        if held := self._by_name.pop(name, 0) + cost:
+            self._by_name[name] = held
+
+    def held_by(self, client: bytes) -> int:
+        """What a connection holds."""
+        return self._by_connection.get(client, 0)
