@@ -107,8 +107,8 @@ def test_a_reply_made_of_a_packed_answer_reads_like_any_other(
 ) -> None:
     address = ReplyAddress(b"c", number, place)
     packed = pack_answer(revision, answers)
-    _to, plain = replies.answered(address, packed)
-    _to, old = replies.answered_with_lag(address, packed, 7)
+    plain = replies.answered(address, packed)
+    old = replies.with_lag(plain, 7)
     expected = Reply(number, place, None, revision, answers)
     assert [*read_replies(b"\x93\x02" + plain + old)] == [expected, expected._replace(lag_ms=7)]
 
