@@ -13,7 +13,7 @@ from dkv.kv.answer import pack_answer
 from dkv.kv.key_index import read_head
 from dkv.kv.state import State
 from dkv.kv.version import last_row_of, row_id
-from dkv.limits import INT_MAX, LIST_BYTES_MAX, SUB_MAX, TURN_WORK_US
+from dkv.limits import INT_MAX, LIST_BYTES_MAX, MS, SUB_MAX
 from dkv.packing import pack, unpack
 from dkv.wire.operations import Malformed, check_range
 
@@ -61,7 +61,7 @@ class Listing:
         keys = list(islice(state.keys_between(self._next, self._end, self._through), _TURN_KEYS))
         self._walks, limit = _TURN_WALKS, self._fields["limit"]
         state.work_us += len(keys)
-        end_us = state.work_us + TURN_WORK_US  # it may read large values that take no room
+        end_us = state.work_us + MS  # it may read large values that take no room
         for key in keys:
             if not self._only_counts and (len(self.items) >= limit or self.room <= 0):
                 self._token = _pack_token(self._through, key, state.incarnation.nonce)

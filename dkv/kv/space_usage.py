@@ -36,6 +36,7 @@ class SpaceUsage:
     def step(self) -> bytes | None:
         """Read one slice. Returns the packed answer if this part is complete, else None."""
         slice_ = self._state.store.scan(self._after, COMPACTION_SLICE_BYTES)
+        self._state.work_us += 1_000
         done = not slice_
         for row, key, value, *_rest in slice_:
             if row > self._through:

@@ -20,7 +20,7 @@ from dkv.address import Instant
 from dkv.counters import Counters
 from dkv.kv.state import State
 from dkv.limits import MS, SECOND, ClusterLimits
-from dkv.messages import Apply, Continue, Read, StateCommitted
+from dkv.messages import Apply, Read, StateCommitted
 from dkv.packing import pack
 from tests.performance.bars.apply import Feed, key_of
 
@@ -52,11 +52,11 @@ def measure(folder: Path, seconds: int, rate: int) -> None:
             batch.append(StateCommitted())
         due = begin + number * _PUTS * SECOND // rate
         time.sleep(max(due - time.monotonic_ns() // 1_000, 0) / SECOND)
-        while batch:
+        while batch or machine.deadline == 0:
             began = now()
-            out = machine.handle(batch, began)
+            machine.handle(batch, began)
             took.append(now().us - began.us)
-            batch = [letter for _to, letter in out if isinstance(letter, Continue)]
+            batch = []
     took.sort()
     parts = {"half": 0.5, "99 %": 0.99, "99.9 %": 0.999}
     words = [f"{name} {took[int(len(took) * part)] / MS:.2f}" for name, part in parts.items()]

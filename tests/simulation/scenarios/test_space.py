@@ -22,8 +22,15 @@ from dkv.kv.retention import Policy
 from dkv.kv.state import State
 from dkv.kv.store import Meta
 from dkv.kv.version import pack_versions, unpack_versions, version_bytes
-from dkv.limits import KIB, MS, SECOND, ClusterLimits
-from dkv.messages import Apply, Continue, LogLine, ProposeCompaction, QuotaChanged, Stop
+from dkv.limits import KIB, MS, NEVER_US, SECOND, ClusterLimits
+from dkv.messages import (
+    Apply,
+    LogLine,
+    ProposeCompaction,
+    QuotaChanged,
+    StateCommitted,
+    Stop,
+)
 from dkv.release import THIS
 from dkv.wire.frames import Op
 from dkv.wire.operations import operation
@@ -43,7 +50,7 @@ class Solo:
         policy = Policy(quota=quota)
         self._machine = Machine(self.state, MemoryStores(SimDisk()), "n1", 1, Counters(), policy)
         self.now_us, self.is_full = self.state.tick * MS, False
-        self._turn(Continue())
+        self._turn()
         if not self.state.applied:
             self.enter(Kind.OPENED, pack_opened(THIS.level))
 
@@ -52,8 +59,6 @@ class Solo:
         self.store.settle(wait=True)
         for _to, letter in out:
             match letter:
-                case Continue():
-                    self._turn(letter)
                 case QuotaChanged(is_full):
                     self.is_full = is_full
                 case LogLine(level, "quota"):
@@ -62,6 +67,8 @@ class Solo:
             if isinstance(letter, ProposeCompaction) and letter[0]:
                 self.enter(Kind.COMMANDS, pack_batch("", 0, 0, letter[0]))
         if self._machine._committing:
+            self._turn(StateCommitted())
+        elif self._machine.deadline == 0:
             self._turn()
 
     def enter(self, kind: Kind, payload: bytes = b"") -> None:
@@ -74,7 +81,7 @@ class Solo:
 
     def rest(self) -> None:
         """Let time pass until the state machine has nothing to do."""
-        while (due_us := self._machine.deadline) is not None:
+        while (due_us := self._machine.deadline) != NEVER_US:
             self.now_us = max(self.now_us, due_us)
             self._turn()
 

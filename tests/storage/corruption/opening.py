@@ -25,7 +25,7 @@ from dkv.kv.reads import OpenRead
 from dkv.kv.store import Store
 from dkv.kv.version import Row
 from dkv.limits import Timing
-from dkv.messages import Apply, Continue, DeclareDataLost, Heartbeat, Read, ReadAnswered
+from dkv.messages import Apply, DeclareDataLost, Heartbeat, Read, ReadAnswered
 from dkv.packing import pack
 from dkv.raft import dispatch
 from dkv.raft.core import Raft
@@ -121,13 +121,13 @@ class Node:
         self, origin: Origin, reached: int, *letters: Any, reads: tuple[bytes, ...] = READS
     ) -> None:
         """Compare the answers at entry `reached` with those of the model."""
-        batch = [*letters, Read(1, reached, 60_000, reads), Continue()]
-        while batch:
+        batch = [*letters, Read(1, reached, 60_000, reads)]
+        while batch or self.actors.machine.deadline == 0:
             out = self.actors.machine.handle(batch, _NOW)
             for _to, letter in out:
                 if isinstance(letter, ReadAnswered) and reached >= origin.handed:
                     self._compare_answer(origin, letter, reads)
-            batch = [letter for _to, letter in out if isinstance(letter, Continue)]
+            batch = []
 
     @staticmethod
     def _compare_answer(origin: Origin, found: ReadAnswered, reads: tuple[bytes, ...]) -> None:

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import msgpack
 
 from dkv.limits import MS, WATERMARK_LAZY_US
-from dkv.messages import Apply, Continue, Stop, Write
+from dkv.messages import Apply, Stop, Write
 from tests.storage.crash.history import History
 from tests.storage.crash.marks import Applying, unpack
 from tests.storage.crash.workload import Life
@@ -37,7 +37,7 @@ def make(place: Path, seed: int, kind: str) -> Origin:
         folder = Path(found)
         life = Life(folder, seed, 1)
         life.begin()
-        life.machine_turn(Continue())
+        life.machine_turn()
         for _ in range(_TURNS):
             life.turn()
         older = read(folder)

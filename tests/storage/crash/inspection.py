@@ -15,7 +15,6 @@ from actors.storage.state_db import SqliteStateStore
 from dkv.address import Instant
 from dkv.entries import Entry, position_of
 from dkv.errors import Fault
-from dkv.messages import Continue
 from tests.harness.stores import MemoryDiskSpace, SimDisk
 from tests.storage.crash.history import History, alive
 from tests.storage.crash.marks import Promise
@@ -59,10 +58,8 @@ class _Found:
 
     def _scan(self) -> None:
         """Let the state machine read all its rows, as it does before anything else."""
-        batch: list[Any] = [Continue()]
-        while batch:
-            out = self.actors.machine.handle(batch, _NOW)
-            batch = [letter for _to, letter in out if isinstance(letter, Continue)]
+        while self.actors.machine.deadline == 0:
+            self.actors.machine.handle([], _NOW)
 
     def compare(self, history: History) -> str:
         if history.promised is None:

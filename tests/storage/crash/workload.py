@@ -37,7 +37,6 @@ from dkv.ids import ClusterSeed
 from dkv.limits import KIB, LOG_CHECKPOINT_PAGES, MS, STATE_CHECKPOINT_PAGES, ClusterLimits, Timing
 from dkv.messages import (
     Apply,
-    Continue,
     Durable,
     Roster,
     StateCommitted,
@@ -277,8 +276,8 @@ class Life:
                 if isinstance(letter, Durable):
                     self.durable = letter.index
                     self.mark(Kept(letter.index))
-            batch = [letter for _to, letter in out if isinstance(letter, Continue)]
-            if not batch:
+            batch = []
+            if self.machine.deadline:
                 return
 
     # -- a life ----------------------------------------------------------------------------------
@@ -319,7 +318,7 @@ class Life:
     def live(self) -> None:
         """Run to an orderly end, unless the recorder kills this process before."""
         self.begin()
-        self.machine_turn(Continue())
+        self.machine_turn()
         for _ in range(TURNS):
             self.turn()
         self.machine_turn(Stop())

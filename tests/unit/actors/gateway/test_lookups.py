@@ -1,6 +1,6 @@
 """Values are read only as fast as clients take them: a gateway and a state machine, without I/O."""
 
-from collections import Counter, deque
+from collections import Counter
 from random import Random
 from typing import Any
 
@@ -20,7 +20,7 @@ from dkv.limits import (
     UNSENT_BYTES_MAX,
     UNSENT_BYTES_OF_A_CLIENT_MAX,
 )
-from dkv.messages import Continue, ForgetRead, Read, ReadAnswered, ReadAt, ReadIndex
+from dkv.messages import ForgetRead, Read, ReadAnswered, ReadAt, ReadIndex
 from dkv.wire.frames import Op
 from dkv.wire.operations import arguments_of, operation
 from tests.harness.gateway_harness import GatewayHarness
@@ -31,7 +31,8 @@ from tests.sizes import IS_LONG
 
 TTL_MS = 60_000
 SEEDS = range(8 if IS_LONG else 2)
-BIG, SMALL, COUNT = ("get", b"big"), ("get", b"small"), operation("list", count_only=True)
+BIG, SMALL = ("get", b"big"), ("get", b"small")
+COUNT = operation("list", start=b"k", end=b"l", revision=2)  # it passes every key, and finds none
 LARGEST = MIB + KIB  # of one answer
 
 
@@ -51,7 +52,6 @@ class House(GatewayHarness):
             replica.put(b"k%06d" % number, b"")
         self._machine = Machine(replica.state, MemoryStores(replica.disk), "n1", 1, Counters())
         self._machine._startup_check = None  # nothing to check: this replica was never closed
-        self._continue: list[Any] = []
 
     def ask(
         self, client: bytes, op: Op, count: int = 1, *, old: bool = False, ttl_ms: int = TTL_MS
@@ -77,8 +77,7 @@ class House(GatewayHarness):
         self.now_us += 100
         inside, self.inside = self.inside, []
         lookups = [x for x in inside if isinstance(x, Read | ForgetRead)]
-        out = self._machine.handle([*self._continue, *lookups], Instant(self.now_us, 1))
-        self._continue = [letter for _to, letter in out if isinstance(letter, Continue)]
+        out = self._machine.handle(lookups, Instant(self.now_us, 1))
         found = [letter for _to, letter in out if isinstance(letter, ReadAnswered)]
         size = sum(len(answer) for letter in found for answer in letter.answers)
         self.letters_max = max(self.letters_max, size)
@@ -182,14 +181,14 @@ def test_long_reads_are_forgotten_after_their_deadline() -> None:
     house.ask(b"long", COUNT, 3, ttl_ms=2)
     house.run(50)
     assert [error["applied"] for error in house.errors] == ["no"] * 3
-    assert (house._machine._open_reads, house.gateway._reads.lookups._long) == (deque(), {})
+    assert (len(house._machine._runner), house.gateway._reads.lookups._long) == (0, {})
 
 
 def test_many_long_reads_of_one_client_delay_only_that_client() -> None:
     house = House(keys=20_000)
     house.ask(b"long", COUNT, 50)
     house.run(20)
-    assert len(house._machine._open_reads) == LONG_READS_OF_A_CLIENT_MAX
+    assert len(house._machine._runner) == LONG_READS_OF_A_CLIENT_MAX
     house.ask(b"other", SMALL)
     house.run(3)
     assert house.answered == {b"other": 1}
@@ -271,4 +270,4 @@ def test_nothing_stays_of_connections_that_end_at_any_moment(seed: int) -> None:
     lookups = house.gateway._reads.lookups
     assert (lookups._open, lookups._long, house.gateway._pending_requests.count) == ({}, {}, 0)
     assert [(level.under_way, level.queues) for level in lookups._levels] == [(0, {})] * 2
-    assert (house._machine._open_reads, house._machine._reads) == (deque(), [])
+    assert (len(house._machine._runner), house._machine._reads) == (0, [])

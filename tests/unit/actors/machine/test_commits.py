@@ -10,8 +10,8 @@ from dkv.address import Instant
 from dkv.counters import Counters
 from dkv.entries import NO_CHECK, Entry, Kind, follow, pack_batch, pack_request
 from dkv.errors import Ending, Fault
-from dkv.limits import SECOND, STATE_COMMIT_COMMANDS, STATE_COMMIT_US
-from dkv.messages import Apply, Continue, Durable, Read, ReadAnswered, StateCommitted, Stop, Stopped
+from dkv.limits import NEVER_US, SECOND, STATE_COMMIT_COMMANDS, STATE_COMMIT_US
+from dkv.messages import Apply, Durable, Read, ReadAnswered, StateCommitted, Stop, Stopped
 from dkv.packing import pack
 from tests.harness.replica import Replica
 from tests.harness.stores import MemoryStateStore, MemoryStores, SimDisk
@@ -49,8 +49,8 @@ class Running:
         for _ in range(50):
             out = [x for _to, x in self.machine.handle(batch, Instant(self.now_us, 0))]
             found += out
-            batch = [x for x in out if isinstance(x, Continue)]
-            if not batch:
+            batch = []
+            if self.machine.deadline > self.now_us:
                 return found
         raise AssertionError("it is never idle")
 
@@ -71,7 +71,8 @@ def test_an_entry_is_durable_when_the_commit_that_has_it_has_ended() -> None:
     assert durable(running.turn(after_us=STATE_COMMIT_US)) == []
     assert durable(running.turn(Apply(running.entries([1, 1, 1])), after_us=STATE_COMMIT_US)) == []
     assert (running.state.applied, len(running.ends)) == (5, 1)
-    assert running.machine.deadline is None  # the end of the commit brings the next turn
+    running.turn(after_us=STATE_COMMIT_US)
+    assert running.machine.deadline == NEVER_US  # the end of the commit brings the next turn
     assert running.end_commit() == [2]
     assert durable(running.turn(after_us=STATE_COMMIT_US)) == []
     assert running.end_commit() == [5]
@@ -84,7 +85,7 @@ def test_entries_wait_for_a_slow_disk_and_reads_do_not() -> None:
     assert (running.state.applied, len(running.ends)) == (4, 1)
     read = Read(1, 4, 1_000, (pack((("get", b"k"),)),))
     assert [type(x) for x in running.turn(read)] == [ReadAnswered]
-    assert running.machine.deadline is None
+    assert running.machine.deadline == NEVER_US
     assert running.end_commit() == [2]
     assert running.state.applied == 6
     reported = []

@@ -10,7 +10,7 @@ from dkv.counters import Counters
 from dkv.errors import Code
 from dkv.kv.reads import OpenRead
 from dkv.limits import KIB, READ_ANSWERS_BYTES_MAX, READ_BYTES_MAX
-from dkv.messages import Continue, Read, ReadAnswered
+from dkv.messages import Read, ReadAnswered
 from dkv.packing import pack
 from tests.harness.replica import Replica, answers_of
 from tests.harness.stores import MemoryStores
@@ -22,10 +22,10 @@ def ask(replica: Replica, reads: list[bytes]) -> list[ReadAnswered]:
     machine._startup_check = None  # nothing to check: this replica was never closed
     found: list[ReadAnswered] = []
     batch: list[Any] = [Read(7, 0, 1_000, tuple(reads))]
-    while batch:
+    while machine.deadline == 0:
         out = [letter for _to, letter in machine.handle(batch, Instant(1, 1))]
         found += [x for x in out if isinstance(x, ReadAnswered)]
-        batch = [x for x in out if isinstance(x, Continue)]
+        batch = []
     return found
 
 

@@ -63,7 +63,7 @@ ELSEWHERE = {  # other actors or event loops read them
     *("AwaitChanges", "ChangesFound", "ChangesSent"),
     *("FromClient", "ToClient", "LeaderChanged", "LeaderHeard", "Write", "Fetch", "TrimHead"),
     *("DeclareDataLost", "Apply", "Rebase", "ReadChunk", "ShowLog", "LogShown"),
-    *("Read", "ForgetRead", "ReadAnswered", "Applied", "Continue", "Described", "Probe", "Probed"),
+    *("Read", "ForgetRead", "ReadAnswered", "Applied", "Described", "Probe", "Probed"),
     *("Stopped", "LogLine", "StateCommitted", "Identified"),
 }
 

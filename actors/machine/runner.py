@@ -1,0 +1,81 @@
+"""Runs the state machine's long work in steps, so that no turn lasts long.
+
+A job is a generator. It yields after each step, which should take about a millisecond, and adds
+what the step took to `State.work_us`. That is an estimate and no clock, so a simulation repeats
+itself. Entries are applied between two steps: after each `yield` a job must seek again by key, and
+check that compaction has not passed it.
+"""
+
+from collections import OrderedDict
+from collections.abc import Callable, Iterator
+
+from dkv.address import Outbox
+from dkv.kv.state import State
+from dkv.limits import MS, NEVER_US
+
+# It yields None to go on as soon as possible, or the time in us until which it sleeps.
+Job = Iterator[int | None]
+
+TURN_WORK_US = 10 * MS  # of `State.work_us` per turn: for entries, new reads and jobs each
+_STEP_US = 50  # what a step counts as, beside the work that it adds
+
+
+class Runner:
+    """A state and its jobs. A job finds the time of the present turn in `now_us`, and appends its
+    letters to `out`. `deadline` is when `run` has work; it may be early."""
+
+    def __init__(self, state: State) -> None:
+        self.state = state
+        self.now_us = 0
+        self.out: Outbox = []
+        self.deadline = NEVER_US
+        self._begins: dict[int | str, Callable[[State], Job]] = {}
+        self._ready: OrderedDict[int | str, Job] = OrderedDict()
+        self._asleep: dict[int | str, tuple[int, Job]] = {}  # with the time at which each wakes
+
+    def __contains__(self, name: int | str) -> bool:
+        return name in self._begins
+
+    def __len__(self) -> int:
+        return len(self._begins)
+
+    def start(self, name: int | str, begin: Callable[[State], Job]) -> None:
+        """Start the job `begin(state)`, in place of any that has this name. A job for the gateway
+        has the number of its batch as its name."""
+        self.cancel(name)
+        self._begins[name] = begin
+        self._ready[name] = begin(self.state)
+        self.deadline = 0
+
+    def cancel(self, name: int | str) -> None:
+        """Drop the job with this name, if there is one."""
+        if self._begins.pop(name, None) is not None:
+            self._ready.pop(name, None)
+            self._asleep.pop(name, None)
+
+    def replace(self, state: State) -> None:
+        """Go on with the state of a snapshot. Every job begins again, so none sees two states."""
+        self.state = state
+        for name, begin in list(self._begins.items()):
+            self.start(name, begin)
+
+    def run(self) -> None:
+        """Give each job one step in turn, until all have ended or sleep, or the turn's work is
+        done. A job may start and cancel jobs, also itself."""
+        ready, asleep, work_us = self._ready, self._asleep, 0
+        for name in [name for name, (wake_us, _job) in asleep.items() if wake_us <= self.now_us]:
+            ready[name] = asleep.pop(name)[1]
+        while ready and work_us < TURN_WORK_US:
+            name, job = next(iter(ready.items()))
+            ready.move_to_end(name)
+            state = self.state
+            began_us = state.work_us
+            until_us = next(job, NEVER_US)
+            work_us += _STEP_US + state.work_us - began_us
+            if until_us is None or ready.get(name) is not job:
+                continue
+            if until_us == NEVER_US:
+                self.cancel(name)
+            else:
+                asleep[name] = until_us, ready.pop(name)
+        self.deadline = 0 if ready else min([us for us, _job in asleep.values()], default=NEVER_US)
