@@ -1,4 +1,4 @@
-"""An event loop's links to the other nodes, by member name. Logs which nodes cannot be reached.
+"""The links to the other nodes, by member name. Logs which nodes cannot be reached.
 
 There is one DEALER per member. It is replaced when the member's key or address changes.
 
@@ -18,7 +18,7 @@ from zmq.utils import z85
 from actors.net.mailbox import Context
 from actors.net.sockets import KeyPair, Keys, Link
 from dkv.counters import Counters
-from dkv.limits import MS, SECOND
+from dkv.limits import MS, NEVER_US, SECOND
 from dkv.messages import LogLine, Roster
 from dkv.resolver import Resolver
 
@@ -31,7 +31,7 @@ def _now_us() -> int:
 
 
 class PeerLinks:
-    """The links of one event loop."""
+    """The links. Only the event loop's thread may use them."""
 
     def __init__(
         self,
@@ -47,7 +47,7 @@ class PeerLinks:
         """`came` has the members that have just connected to this node; the ZAP handler's thread
         adds them. `say` takes log lines about members that cannot be reached."""
         self.counters = counters
-        self.due_us: int | None = None  # when to call `look`
+        self.due_us = NEVER_US  # when to call `look`
         self._keys = keys
         self._context = context
         self._node = node
@@ -123,14 +123,14 @@ class PeerLinks:
 
     # -- address look-ups ------------------------------------------------------------------------
     def _look_soon(self, link: Link) -> None:
-        if link.is_sought and self.due_us is None:
+        if link.is_sought and self.due_us == NEVER_US:
             self._look_us = _LOOK_US
             self.due_us = _now_us() + _LOOK_US
 
     def look(self) -> None:
         """Use finished address look-ups, and distrust removed members, if it is time."""
         now_us = _now_us()
-        if self.due_us is None or now_us < self.due_us:
+        if now_us < self.due_us:
             return
         for name, until_us in list(self._trust_until_us.items()):
             if now_us >= until_us:
@@ -140,7 +140,7 @@ class PeerLinks:
             link.look(now_us)
         self._look_us = min(2 * self._look_us, _LOOK_US_MAX)
         is_sought = any(link.is_sought for link in self._links.values())
-        self.due_us = now_us + self._look_us if is_sought or self._trust_until_us else None
+        self.due_us = now_us + self._look_us if is_sought or self._trust_until_us else NEVER_US
         self._tell()
 
     def unreachable(self) -> dict[str, str]:

@@ -4,10 +4,10 @@ limits."""
 from collections.abc import Iterable
 from typing import Any
 
-from dkv.codec import encode
 from dkv.entries import Kind, read_batch
 from dkv.limits import ENTRY_BYTES_MAX, FRAME_MARGIN_BYTES, KIB, MIB, SECOND, peer_frame_bytes_max
 from dkv.messages import Append
+from dkv.packing import pack
 from tests.harness.world import World
 
 
@@ -26,7 +26,7 @@ def test_five_mebibytes_of_commands_become_entries_that_fit_into_frames() -> Non
 
     def measure(_sender: str, _receiver: str, letter: Any) -> bool:
         if isinstance(letter, Append):
-            frames.append(len(encode([letter])))
+            frames.append(len(pack(letter)))
         return True
 
     world.peer_filter = measure

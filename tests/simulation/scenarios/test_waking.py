@@ -12,7 +12,7 @@ import pytest
 
 from dkv.address import Local
 from dkv.limits import MS, SECOND
-from dkv.messages import Apply, Commit, Heartbeat, LeaderHeard, OwnFrame, Saved
+from dkv.messages import Apply, Commit, Heartbeat, LeaderHeard
 from tests.harness.world import World
 from tests.simulation.scenarios.seeds import seeds
 
@@ -178,31 +178,6 @@ def test_a_lone_node_handles_its_own_acknowledgement_at_once() -> None:
     world.serve()
     quick_disks(world)
     assert slowest_put(world, "n1") <= 2 * MS
-
-
-def test_a_leaders_own_acknowledgement_causes_no_turn() -> None:
-    """This holds if the acknowledgement of a follower comes later."""
-    world = World(seed=10)
-    leader = world.serve()
-    for name, node in world.nodes.items():
-        node.sync_us = (100, 120) if name == leader else (5 * MS, 6 * MS)
-    world.run(SECOND)
-    kept: list[int] = []
-
-    def within(name: str, _actor: Local, letter: Any) -> bool:
-        if name == leader and isinstance(letter, OwnFrame):
-            kept.append(world.now_us)
-        return True
-
-    world.letter_filter = within
-    request = world.ask(leader, "put", key=b"k", value=b"v")
-    world.run_until(lambda: bool(kept))
-    node = world.nodes[leader]
-    turn_us = node.raft.now.us
-    world.run(2 * MS)  # less than the others' disks take
-    assert [type(x) for x in node.hosted[Local.CONSENSUS].mailbox] == [Saved, OwnFrame]
-    assert node.raft.now.us == turn_us
-    assert world.reply(request).ok
 
 
 def test_rounds_for_reads_do_not_wake_a_followers_gateway() -> None:

@@ -6,15 +6,16 @@ It records the letters since the stanza began, the clients' requests and the tim
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
+from dkv import messages
 from dkv.address import Local
 from dkv.codec import seal, unseal
 from dkv.limits import RETENTION, STEP_SIZES, ClusterLimits, LogRetention, StepSizes, Timing
-from dkv.messages import CATALOGUE, PreVote, Saved, Write
+from dkv.messages import PreVote, Saved, Write
 from dkv.wire.frames import Op
 from tests.harness.outcome import Outcome
 from tests.harness.world import World
 
-KINDS = {kind.__name__: kind for kind in CATALOGUE.values()}
+KINDS = {name: kind for name, kind in vars(messages).items() if hasattr(kind, "_fields")}
 
 
 class Spoken(NamedTuple):

@@ -102,7 +102,6 @@ def test_the_metrics_of_three_nodes_agree(watched: Watched) -> None:
         assert "never-told" not in told
         assert "nor-this" not in told
         assert watched.value(name, "dkv_log_sync_seconds_count") > 0
-        assert watched.value(name, 'dkv_actor_mailbox_letters{actor="log"}') >= 0
 
 
 def test_promtool_finds_no_fault_in_the_metrics(watched: Watched) -> None:

@@ -8,13 +8,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dkv import messages
-from dkv.codec import TAGS, Garbled, decode, encode, seal, unseal
+from dkv.codec import TAGS, Garbled, seal, unseal
 from dkv.ids import CLUSTER_ID_BYTES
 from dkv.limits import CHECK_BYTES, INT_MAX
 from dkv.messages import CATALOGUE, FROM_PEERS, LETTER_VERSION, Append, Envelope, Voted
 
-LETTERS = sorted(CATALOGUE.values(), key=lambda letter: TAGS[letter])
 SEALED: list[Any] = sorted(FROM_PEERS, key=lambda letter: TAGS[letter])
 ENVELOPE = Envelope(bytes(CLUSTER_ID_BYTES), bytes(CHECK_BYTES), "n1", 7, 8, 0, 0, bytes(8))
 VOTE = Voted(3, True)
@@ -40,25 +38,8 @@ def values(hint: Any) -> st.SearchStrategy[Any]:
     return st.tuples(*map(values, get_type_hints(hint).values())).map(lambda v: hint(*v))
 
 
-def test_every_letter_in_messages_has_its_own_tag() -> None:
-    written = {
-        kind
-        for kind in vars(messages).values()
-        if isinstance(kind, type) and kind.__module__ == messages.__name__
-    }
-    assert written - {Envelope} == set(CATALOGUE.values())
+def test_every_letter_between_nodes_has_its_own_tag() -> None:
     assert len(TAGS) == len(CATALOGUE)
-
-
-@pytest.mark.parametrize("letter", LETTERS, ids=lambda letter: letter.__name__)
-def test_a_letter_is_unchanged_between_actors(letter: type) -> None:
-    @settings(max_examples=25)
-    @given(st.lists(values(letter), min_size=1, max_size=2))
-    def check(sent: list[Any]) -> None:
-        received = decode(encode(sent))
-        assert repr(received) == repr(sent)  # `repr` also compares the types
-
-    check()
 
 
 @pytest.mark.parametrize("letter", SEALED, ids=lambda letter: letter.__name__)
@@ -91,10 +72,10 @@ def test_a_field_of_another_type_is_refused(letter: type) -> None:
     check()
 
 
-@pytest.mark.parametrize("letter", [x for x in LETTERS if x not in FROM_PEERS])
-def test_a_letter_for_actors_only_is_refused_from_a_peer(letter: type) -> None:
+@pytest.mark.parametrize("tag", [0, 22, 200, 255])
+def test_an_unknown_tag_is_refused(tag: int) -> None:
     with pytest.raises(Garbled, match="peer_letter_unknown"):
-        unseal(msgpack.packb((LETTER_VERSION, ENVELOPE, [(TAGS[letter],)])))
+        unseal(msgpack.packb((LETTER_VERSION, ENVELOPE, [(tag,)])))
 
 
 @pytest.mark.parametrize("more", [(), (1,), (1, 2), (1, 2, 3)])

@@ -3,7 +3,7 @@
 from dataclasses import replace
 from typing import Any
 
-from dkv.address import Peer
+from dkv.address import Instant, Peer
 from dkv.ids import ClusterSeed
 from dkv.limits import ClusterLimits
 from dkv.messages import DiskReplaced, Envelope, PreVoted, Removed, RequestVote
@@ -78,7 +78,7 @@ def test_answers_go_to_the_run_of_a_node_that_was_heard_last() -> None:
             assert admitted(peer_filter, other, [LETTER]) == []  # two at a time: one is a copy
             assert desk.raft.peer("n2").boot == life.boot
         now = desk.raft.now
-        desk.raft.now = now._replace(us=now.us + desk.raft.timing.election_us_min)
+        desk.raft.now = Instant(now.us + desk.raft.timing.election_us_min, now.wall_ms)
 
 
 def test_letters_for_an_earlier_run_of_this_node_are_never_admitted() -> None:

@@ -450,7 +450,7 @@ def test_a_follower_checks_its_log_only_while_committed_entries_wait_for_it() ->
     assert dispatch.deadline(raft) == raft.role.deadline  # entry 3 is not known to be committed
     desk.take(N2, Commit(1, 3))
     assert dispatch.deadline(raft) == raft.now.us + MS
-    raft.now = raft.now._replace(us=raft.now.us + 40 * MS)
+    raft.now = Instant(raft.now.us + 40 * MS, 0)
     assert (
         dispatch.deadline(raft) == raft.now.us + 10 * MS
     )  # a slow disk is checked after a quarter of the time waited so far
