@@ -448,6 +448,28 @@ def test_reads_are_spread_over_the_nodes() -> None:
     assert sorted(s.endpoint for s in table.sent) == [0, 0, 1, 1, 2, 2]
 
 
+@pytest.mark.parametrize(("is_serializable", "nodes"), [(False, {"n2"}), (True, set(NODES))])
+def test_only_a_linearizable_get_prefers_the_leader(is_serializable: bool, nodes: set[str]) -> None:
+    table = ClientHarness()
+    table.core.nodes.leader = "n2"
+    for _ in range(6):
+        table.core.start(("get", b"k", is_serializable), lambda *_: None, 5 * SECOND)
+        table.flush()
+    assert {NODES[sent.endpoint] for sent in table.sent} == nodes
+
+
+def test_a_leader_that_gave_no_answer_is_not_preferred() -> None:
+    table = ClientHarness()
+    table.core.nodes.leader = "n2"
+    table.start("get")
+    assert NODES[table.take("get").endpoint] == "n2"
+    table.wait(2 * SECOND)
+    table.answer(table.take("get"), None)
+    for _ in range(3):
+        table.start("get")
+    assert {NODES[sent.endpoint] for sent in table.sent} == set(NODES)
+
+
 def test_a_request_for_one_node_goes_only_there() -> None:
     table = ClientHarness()
     table.disconnect(1)
