@@ -45,7 +45,7 @@ chaos: $(DEV)  ## Harm real processes: RUNS=5 SECONDS=30 SEED=… KIND=… (need
 	@$(BIN)/python -m tests.system.chaos --runs $(RUNS) --seconds $(SECONDS) \
 		$(if $(SEED),--seed $(SEED)) $(if $(KIND),--kind $(KIND))
 
-bench: $(READY)  ## Beside etcd and ZooKeeper, where installed: ROUNDS=5 BENCH="--seconds 5 …".
+bench: $(READY)  ## Both builds beside etcd (5 minutes): ROUNDS=5 BENCH="--only dkv zookeeper …".
 	@$(BIN)/python -m tests.performance.bench.compare --rounds $(ROUNDS) $(BENCH)
 
 ROUNDS ?= 5

@@ -76,8 +76,7 @@ def started(nodes: Dkv, stack: ExitStack) -> Dkv:
 def cost_us(nodes: Dkv, seconds: float, every_s: float) -> float:
     ports = list(nodes.ports.values()) if isinstance(nodes, Watched) else []
     with Scraper(ports, every_s):
-        record = one_run(nodes, nodes.clients()[0], _WORK, seconds)
-    assert record is not None
+        record = one_run(nodes, "python", _WORK, seconds)
     assert not record["errors"], record
     return float(record["cpu_us"])
 
@@ -85,7 +84,7 @@ def cost_us(nodes: Dkv, seconds: float, every_s: float) -> float:
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.performance.bars.metrics")
     parser.add_argument("--rounds", type=int, default=9)
-    parser.add_argument("--seconds", type=float, default=3.0, help="of each run, after 1 s")
+    parser.add_argument("--seconds", type=float, default=3.0, help="of each run")
     parser.add_argument("--every", type=float, default=5.0, help="seconds between two scrapes")
     parser.add_argument("--base", default="", help="a commit")
     given = parser.parse_args()

@@ -2,12 +2,12 @@
 
     work       the kinds of load, and the result of one measured run
     machine    describes this machine; its counters of disk flushes and CPU time
-    meter      samples these counters during a run
+    meter      what a run costs, by these counters
     orderly    the scratch folder, and cleaning up
     processes  the processes of one system
     sockets    a closed loop over plain sockets, for stores whose protocol is spoken here
     etcd (with http2, h2load), zookeeper, dkv    the systems
-    figures    from rounds to medians, ratios and tables; which rounds are void
+    figures    from rounds to medians, ratios and tables
     compare    `make bench`
     check      `make bench-check`
     scale      `make bench-scale`

@@ -80,8 +80,7 @@ class Pairs:
 
     def _cost_us(self, tree: str, work: Work) -> float:
         nodes = self._trees[tree]
-        record = one_run(nodes, nodes.clients()[0], work, self._seconds)
-        assert record is not None
+        record = one_run(nodes, "python", work, self._seconds)
         if record["errors"]:
             raise Broken(f"{tree}: {record['errors']} errors at {work.name}")
         return float(record["cpu_us"])
@@ -110,7 +109,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.performance.bench.check")
     parser.add_argument("base", help="a commit")
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--seconds", type=float, default=3.0, help="of each run, after 1 s")
+    parser.add_argument("--seconds", type=float, default=3.0, help="of each run")
     parser.add_argument("--allow", type=float, default=10.0, help="per cent")
     given = parser.parse_args()
     if given.rounds < 1 or given.seconds < 1:

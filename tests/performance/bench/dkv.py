@@ -1,25 +1,25 @@
 """A cluster of dkv with CURVE and certificates, and the load on it.
 
-`Dkv.load` alone decides what makes the load: `dkvctl bench` if this tree has it, otherwise
-`AsyncClient` in this process. The nodes may run another tree's code (`source`); the load is always
-this tree's.
+The load is the generator of `dkvctl bench`, in this process. The nodes may run another tree's code
+(`source`); the load is always this tree's.
 """
 
 import asyncio
-import gc
-import json
-import subprocess
-import sys
-import threading
 import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
+from itertools import count
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from cli.ctl.main import cli as commands
 from dkv.client import AsyncClient
+from dkv.client.credentials import CredentialFiles
+from dkv.client.grouping import GROUP_CALLS
 from dkv.errors import DkvError, RequestError
+from dkv.limits import SECOND
+from dkv.tools.load import connection
+from dkv.tools.load.generator import Generator, Shape, Target
+from dkv.tools.load.template import bytes_of
 from tests.performance.bench import machine
 from tests.performance.bench.processes import NotStarted
 from tests.performance.bench.sockets import Broken
@@ -29,17 +29,15 @@ from tests.performance.bench.work import (
     Measured,
     Work,
     key,
-    measured,
+    scattered,
+    warmup_s,
 )
 from tests.system.real.cluster import Cluster, command_in
 
-_CONNECTIONS = 8
-_WARMUP_S = 1.0
+COMPILED = machine.ROOT / "build" / "compiled"  # `make compiled` makes this tree
 _FILLING = 256  # pending puts
-_PATIENCE_S = 300.0  # for `dkvctl bench` besides its run: it first puts up to a million keys
-_LOAD_BEGINS = "measuring"  # what it prints after that
-_COMMAND_LINES_MAX = 256
-_COMMAND_KEYS_MAX = 1_000_000
+_CONNECTING_US = 60 * SECOND
+_TTL_MS = 5_000
 
 
 class Load(NamedTuple):
@@ -48,11 +46,6 @@ class Load(NamedTuple):
     work: Work
     keys: int = KEYS
     value_bytes: int = VALUE_BYTES
-    connections: int = 0  # 0: as for all systems, 8, or 1 for fewer than 8 outstanding
-
-    @property
-    def lines(self) -> int:
-        return self.connections or (1 if self.work.outstanding < _CONNECTIONS else _CONNECTIONS)
 
 
 class Nodes(Cluster):
@@ -69,15 +62,9 @@ class Nodes(Cluster):
 class Dkv:
     name = "dkv"
 
-    def __init__(
-        self,
-        folder: Path,
-        route: str = "leader",
-        *,
-        source: Path = machine.ROOT,
-        size: int = 3,
-    ) -> None:
-        self.folder, self._route = folder, route
+    def __init__(self, folder: Path, *, source: Path = machine.ROOT, size: int = 3) -> None:
+        self.folder = folder
+        self._turns = count()
         self.cluster = Nodes(folder, source, size)
 
     @staticmethod
@@ -88,9 +75,8 @@ class Dkv:
     def can_run() -> bool:
         return True
 
-    @staticmethod
-    def clients() -> list[str]:
-        return ["dkvctl bench" if has_command() else "AsyncClient"]
+    def clients(self, _work: Work) -> list[str]:
+        return ["python"]
 
     @property
     def pids(self) -> list[int]:
@@ -115,21 +101,41 @@ class Dkv:
             self.close()
             raise NotStarted(f"dkv does not serve ({error}). Last lines: {last}") from error
 
-    def run(self, _client: str, work: Work, seconds: float) -> Measured | None:
-        """Run one work. None: this work needs `dkvctl bench`."""
+    def run(self, _client: str, work: Work, seconds: float) -> Measured:
         return self.load(Load(work), seconds)
 
-    def load(self, load: Load, seconds: float) -> Measured | None:
-        """Run a load. None: this load needs `dkvctl bench`, which is missing. Broken: the cluster
-        does not answer."""
+    def load(self, load: Load, seconds: float) -> Measured:
+        """Run a load on keys that `fill` has put. Broken: the cluster does not answer."""
         try:
-            if commands_load(load):
-                return self._by_command(load, seconds)
-            if load.work.pipelined:
-                return None
-            return asyncio.run(self._by_client(load, seconds))
+            generator = self._generator(load)
         except (DkvError, AssertionError) as error:  # the latter: the cluster has no leader
             raise Broken(f"dkv, at {load.work.name}: {error}") from error
+        generator.wait_ready(_CONNECTING_US)
+        done = generator.run(warmup_s(seconds), seconds)
+        waits = done.puts if load.work.operation == "put" else done.gets
+        if done.fatal or not waits.count:
+            raise Broken(f"dkv, at {load.work.name}: {done.fatal or done.errors} {done.why_not}")
+        p50, p90, p99, most = (waits.percentile_us(share) / 1000 for share in (0.5, 0.9, 0.99, 1))
+        errors, answered = sum(done.errors.values()), done.puts_all + done.gets_all
+        return Measured(waits.count, done.seconds, p50, p90, p99, most, errors, answered)
+
+    def _generator(self, load: Load) -> Generator:
+        cluster, work, turns = self.cluster, load.work, self._turns
+        leader, is_put = cluster.leader(), work.operation == "put"
+        name = next(name for name in cluster.names if (name != leader) == work.at_follower)
+        files = CredentialFiles(**cluster.client_options(), insecure=False, passphrase=None)
+        keys, certificate = files.load(int(time.time()))
+        sent = connection.Load(
+            draw=lambda: (is_put, key(scattered(next(turns), load.keys))),
+            give_back=lambda _draw: None,
+            put=bytes_of("put", key(0), value=bytes(load.value_bytes)),
+            get=bytes_of("get", key(0), serializable=work.level == "serializable"),
+            value_bytes=load.value_bytes,
+            together=GROUP_CALLS if work.pipelined else 1,
+            ttl_ms=_TTL_MS,
+        )
+        target = Target({name: cluster.endpoints(name)[0]}, "", keys, certificate)
+        return Generator(target, Shape(work.lines, work.outstanding, in_session=is_put), sent)
 
     def close(self) -> None:
         for name in list(self.cluster.processes):
@@ -139,11 +145,10 @@ class Dkv:
         """Put every key of the load once."""
         asyncio.run(self._fill(load))
 
-    # -- by AsyncClient --------------------------------------------------------------------------
     async def _fill(self, load: Load) -> None:
         value = bytes(load.value_bytes)
         numbers = iter(range(load.keys))
-        async with self.clients_of(load.lines) as clients:
+        async with self.clients_of(load.work.lines) as clients:
 
             async def work(client: AsyncClient) -> None:
                 for number in numbers:
@@ -155,130 +160,30 @@ class Dkv:
             except RequestError as error:
                 raise Broken(f"dkv, while keys were put: {error}") from error
 
-    async def _by_client(self, load: Load, seconds: float) -> Measured:
-        waits: list[float] = []
-        errors = turns = 0
-        value = bytes(load.value_bytes)
-        is_put, level = load.work.operation == "put", load.work.level
-        async with self.clients_of(load.lines) as clients:
-            from_s = time.perf_counter() + _WARMUP_S
-            to_s = from_s + seconds
-
-            async def work(client: AsyncClient) -> None:
-                nonlocal errors, turns
-                while (began := time.perf_counter()) < to_s:
-                    turns += 1
-                    asked = key(turns * 7919 % load.keys)
-                    try:
-                        if is_put:
-                            await client.put(asked, value)
-                        else:
-                            item = await client.get(asked, level=level)
-                            if item is None or len(item.value or b"") != load.value_bytes:
-                                raise Broken(f"dkv: not the value that was put at {asked!r}")
-                    except RequestError:
-                        errors += 1
-                        continue
-                    if from_s <= (now := time.perf_counter()) < to_s:
-                        waits.append(now - began)
-
-            gc.collect()
-            gc.disable()  # the client would wait for a collection
-            try:
-                slots = range(load.work.outstanding)
-                await asyncio.gather(*[work(clients[s % len(clients)]) for s in slots])
-            finally:
-                gc.enable()
-        return measured("AsyncClient", waits, seconds, errors, to_s)
-
     @asynccontextmanager
-    async def clients_of(self, count: int) -> AsyncIterator[list[AsyncClient]]:
-        """Return connected clients, all at the leader, or spread over the nodes."""
-        names = self._target()
+    async def clients_of(self, lines: int) -> AsyncIterator[list[AsyncClient]]:
+        """Return connected clients, all at the leader."""
+        leader = self.cluster.leader()
         async with AsyncExitStack() as stack:
-            made = [self.cluster.async_client(names[i % len(names)]) for i in range(count)]
+            made = [self.cluster.async_client(leader) for _ in range(lines)]
             for client in made:
                 await stack.enter_async_context(client)
             await asyncio.gather(*[client.members() for client in made])
             yield made
 
-    def _target(self) -> list[str]:
-        return self.cluster.names if self._route == "spread" else [self.cluster.leader()]
 
-    # -- by `dkvctl bench` -----------------------------------------------------------------------
-    def _by_command(self, load: Load, seconds: float) -> Measured:
-        """Run `dkvctl bench`, and read its figures from its JSON."""
-        work, target = load.work, self._target()
-        route = "spread" if len(target) > 1 else "leader"
-        who = [f"--{name}={path}" for name, path in self.cluster.client_options().items()]
-        argv = [
-            *(sys.executable, "-m", "cli.ctl.main", "bench", work.operation),
-            *(f"--endpoint={e}" for e in self.cluster.endpoints()),
-            *who,
-            *(f"--clients={load.lines}", f"--outstanding={work.outstanding}"),
-            *(f"--keys={load.keys}", f"--value-size={load.value_bytes}"),
-            *(f"--seconds={seconds:g}", f"--warmup={_WARMUP_S:g}", f"--route={route}"),
-            f"--read-level={work.level}",
-            *(() if work.pipelined else ("--single",)),
-            *("--keep", "--output=json"),
-        ]
-        printed = self.folder / "dkvctl.json"
-        began_s, ended_s, words = _follow(argv, printed, seconds + _PATIENCE_S)
-        if began_s:
-            ended_s = began_s + _WARMUP_S + seconds
-        return read_report(printed.read_text(), work.operation, ended_s, words)
+class Compiled(Dkv):
+    """The compiled build of this tree."""
 
+    name = "compiled"
 
-def _follow(argv: list[str], printed: Path, patience_s: float) -> tuple[float, float, str]:
-    """Run `dkvctl bench`. Returns when its load began (0: it did not say so), when it ended, and
-    its notes. It puts keys first, which must not count as load. Broken: it failed or hung."""
-    began_s, notes = 0.0, []
-    with printed.open("wb") as stdout:
-        process = subprocess.Popen(
-            argv, cwd=machine.ROOT, stdout=stdout, stderr=subprocess.PIPE, text=True
-        )
-    patience = threading.Timer(patience_s, process.kill)
-    patience.start()
-    try:
-        assert process.stderr is not None
-        for line in process.stderr:
-            notes.append(line.strip())
-            if line.startswith(_LOAD_BEGINS):
-                began_s = time.perf_counter()
-        code = process.wait()
-    finally:
-        patience.cancel()
-        process.kill()
-        process.wait()
-    if code:
-        raise Broken(f"dkvctl bench ended with {code}: {' | '.join(notes)[-400:]}")
-    return began_s, time.perf_counter(), " | ".join(notes)
+    def __init__(self, folder: Path) -> None:
+        super().__init__(folder, source=COMPILED)
 
+    @staticmethod
+    def absent() -> list[str]:
+        return [] if Compiled.can_run() else ["gcc", "python3-dev"]
 
-def has_command() -> bool:
-    """Return whether this tree's `dkvctl` has `bench`."""
-    return "bench" in commands.commands
-
-
-def commands_load(load: Load) -> bool:
-    """Return whether `dkvctl bench` exists and supports so many connections and keys. It puts the
-    keys for gets itself, under a prefix of its own."""
-    within = load.lines <= _COMMAND_LINES_MAX and load.keys <= _COMMAND_KEYS_MAX
-    return has_command() and within
-
-
-def read_report(text: str, operation: str, ended_s: float, notes: str = "") -> Measured:
-    """Parse the JSON of `dkvctl bench`. Broken: a figure is missing, or nothing was answered;
-    `notes` then say why."""
-    try:
-        found: dict[str, Any] = json.loads(text)
-        done = found[f"{operation}s"]
-        waits = [done[f"{name}_us"] / 1000 for name in ("p50", "p90", "p99", "max")]
-        count, seconds = int(done["count"]), float(found["seconds"])
-        errors = sum(found["errors"].values())
-    except (ValueError, KeyError, TypeError, AttributeError) as error:
-        raise Broken(f"not a report of dkvctl bench ({error!r}): {text[:200]!r}") from error
-    if not count or seconds <= 0:
-        raise Broken(f"dkvctl bench: nothing was answered, {errors} errors. {notes}")
-    p50_ms, p90_ms, p99_ms, max_ms = waits
-    return Measured("dkvctl bench", count, seconds, p50_ms, p90_ms, p99_ms, max_ms, errors, ended_s)
+    @staticmethod
+    def can_run() -> bool:
+        return COMPILED.is_dir()

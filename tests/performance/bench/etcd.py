@@ -16,20 +16,18 @@ from typing import Any
 from tests.performance.bench import h2load, http2
 from tests.performance.bench.processes import Processes
 from tests.performance.bench.sockets import Broken, Loop
-from tests.performance.bench.work import KEYS, Measured, Work
+from tests.performance.bench.work import KEYS, Measured, Work, warmup_s
 from tests.system.real.ports import free_ports
 
 _NODES = 3
 _QUOTA_BYTES = 8 * 2**30
-# Works for the Python client if h2load exists, too: as a check, and for the wait of one client.
-_PYTHON_WORKS = tuple(Work(operation, n) for operation in ("put", "get") for n in (1, 64))
 
 
 class Etcd:
     name = "etcd"
 
-    def __init__(self, folder: Path, route: str = "leader") -> None:
-        self.folder, self._route = folder, route
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
         self._processes = Processes(folder)
         ports = free_ports(2 * _NODES)
         self._clients, self._peers = ports[:_NODES], ports[_NODES:]
@@ -44,8 +42,12 @@ class Etcd:
     def can_run() -> bool:
         return shutil.which("etcd") is not None
 
-    def clients(self) -> list[str]:
-        return ["h2load", "python"] if h2load.is_here() else ["python"]
+    def clients(self, work: Work) -> list[str]:
+        """h2load runs for whole seconds, so it takes no part in the short rounds of waits. etcd
+        needs no pipelining, because calls share a connection anyway."""
+        if work.pipelined:
+            return []
+        return ["h2load", "python"] if h2load.is_here() and work.outstanding > 1 else ["python"]
 
     @property
     def pids(self) -> list[int]:
@@ -69,20 +71,16 @@ class Etcd:
             ])  # fmt: skip
         self._processes.wait_until(self._all_follow, "leader of etcd")
         fill = partial(http2.Calls, Work("put", 64))
-        Loop("etcd's filling", fill, self._ports(), 64, lambda turn: turn).run_turns(KEYS)
+        Loop("etcd's filling", fill, [self._port()], 64, lambda turn: turn).run_turns(KEYS)
 
-    def run(self, client: str, work: Work, seconds: float) -> Measured | None:
-        """Run one work. None: this client does not do it. etcd needs no pipelining here, because
-        calls share a connection anyway."""
-        if work.pipelined or (client == "python" and work not in _PYTHON_WORKS):
-            return None
-        before = self._revision()
-        ports = self._ports()
+    def run(self, client: str, work: Work, seconds: float) -> Measured:
+        before, port = self._revision(), self._port(work.at_follower)
         if client == "h2load":
-            done = h2load.run(work, ports, seconds, self.folder)
+            done = h2load.run(work, port, seconds, self.folder)
         else:
             make = partial(http2.Calls, work)
-            done = Loop("python", make, ports, work.outstanding).run(seconds)
+            loop = Loop("python", make, [port], work.outstanding, connections=work.lines)
+            done = loop.run(seconds, warmup_s(seconds))
         grown = self._revision() - before
         if work.operation == "put" and grown < done.operations:
             raise Broken(f"etcd: {done.operations} puts were counted, and {grown} took place")
@@ -92,14 +90,12 @@ class Etcd:
         self._processes.kill()
 
     # -- the nodes -------------------------------------------------------------------------------
-    def _ports(self) -> list[int]:
-        """Return the ports for the load: the leader's, or all."""
-        if self._route == "spread":
-            return self._clients
+    def _port(self, at_follower: bool = False) -> int:
+        """Return the leader's port, or that of a follower."""
         leader = self._leader()
         if leader is None:
             raise Broken("etcd has lost its leader")
-        return [leader]
+        return next(port for port in self._clients if (port != leader) == at_follower)
 
     def _leader(self) -> int | None:
         for port in self._clients:
@@ -113,7 +109,7 @@ class Etcd:
         return all(_status(port).get("leader") for port in self._clients)
 
     def _revision(self) -> int:
-        return int(_status(self._ports()[0])["header"]["revision"])
+        return int(_status(self._port())["header"]["revision"])
 
 
 def _url(port: int) -> str:

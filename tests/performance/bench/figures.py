@@ -1,7 +1,7 @@
-"""From rounds to what is printed: medians, void rounds, ratios, and the table.
+"""From rounds to what is printed: medians, ratios and tables.
 
-`rounds` is a list of rounds. Each maps a work to "system/client" to a record, which is
-`Measured.record()` with the figures of the meter.
+`rounds` is a list of rounds. Each maps a work to "system/client" to a record, which `metered` made.
+A ratio is taken within each round, and then its median, so that a slow second decides nothing.
 """
 
 from collections.abc import Mapping, Sequence
@@ -10,140 +10,96 @@ from typing import Any
 
 Record = dict[str, Any]
 Round = Mapping[str, Mapping[str, Record]]
-Known = Mapping[str, Mapping[str, float]]  # work → contestant → usual operations a second
+Ratios = dict[str, dict[str, Record]]  # work → build → "figure", "p99" and "rounds"
 
-VOID_BELOW = 0.8  # of etcd's usual figure
-YARDSTICK = "etcd"
+BUILDS = ("dkv", "compiled")
 FLUSHES_A_PUT_MIN = 1.0  # at one outstanding: a put on a majority of the disks needs at least this
-
-# In the order of the last line: (name, dkv's work, the others' work).
-RATIOS = (
-    ("put@1", "put@1", "put@1"),
-    ("put@64", "put@64", "put@64"),
-    ("put@256", "put@256", "put@256"),
-    ("get@1", "get@1", "get@1"),
-    ("get@64", "get@64", "get@64"),
-    ("get@256", "get@256", "get@256"),
-    ("pipelined", "pipelined put@256", "put@256"),
-    ("pipelined-get", "pipelined get@256", "get@256"),
-)
 
 
 def system_of(contestant: str) -> str:
     return contestant.partition("/")[0]
 
 
-def usual(rounds: Sequence[Round], work: str) -> dict[str, float]:
-    """Return the operations per second of each of etcd's clients: the median of all rounds."""
-    found: dict[str, list[float]] = {}
+def is_wait(work: str) -> bool:
+    """Return whether a work is judged by its median wait, and not by its rate."""
+    return work.partition("/")[0].endswith("@1")
+
+
+def medians(rounds: Sequence[Round]) -> dict[str, dict[str, Record]]:
+    """Return, by work and contestant, the median of each figure. `rounds` is their number, `range`
+    the lowest and the highest operations per second, `errors` the sum."""
+    found: dict[str, dict[str, list[Record]]] = {}
     for each in rounds:
-        for contestant, record in each.get(work, {}).items():
-            if system_of(contestant) == YARDSTICK:
-                found.setdefault(contestant, []).append(record["per_second"])
-    return {contestant: median(rates) for contestant, rates in found.items()}
-
-
-def is_void(each: Round, work: str, usually: Mapping[str, float]) -> bool:
-    """Return whether any of etcd's clients was so slow at this work in this round that the machine
-    must have been busy. Then the figures of all systems are void."""
-    return any(
-        each[work][contestant]["per_second"] < VOID_BELOW * rate
-        for contestant, rate in usually.items()
-        if contestant in each.get(work, {})
-    )
-
-
-def valid(rounds: Sequence[Round], work: str, known: Known | None = None) -> list[Round]:
-    """Return the rounds that have this work and are not void. The usual figures come from these
-    rounds, unless they are `known` from earlier ones."""
-    usually = usual(rounds, work)
-    earlier = (known or {}).get(work, {})
-    usually |= {c: rate for c, rate in earlier.items() if c in usually}
-    return [r for r in rounds if r.get(work) and not is_void(r, work, usually)]
-
-
-def medians(rounds: Sequence[Round], known: Known | None = None) -> dict[str, dict[str, Record]]:
-    """Return, by work and contestant, the median of each figure over the valid rounds. `rounds` is
-    their number, `range` the lowest and the highest operations per second."""
-    works = dict.fromkeys(work for each in rounds for work in each)
-    found: dict[str, dict[str, Record]] = {}
-    for work in works:
-        good = valid(rounds, work, known)
-        for contestant in dict.fromkeys(c for each in good for c in each[work]):
-            records = [each[work][contestant] for each in good if contestant in each[work]]
-            found.setdefault(work, {})[contestant] = _fold(records)
-    return found
+        for work, contestants in each.items():
+            for contestant, record in contestants.items():
+                found.setdefault(work, {}).setdefault(contestant, []).append(record)
+    return {work: {c: _fold(r) for c, r in each.items()} for work, each in found.items()}
 
 
 def _fold(records: Sequence[Record]) -> Record:
     folded: Record = {}
     for name in records[0]:
         values = [r[name] for r in records if r.get(name) is not None]
-        numbers = [v for v in values if isinstance(v, int | float)]
-        folded[name] = median(numbers) if numbers else (values[0] if values else None)
-    rates = [r["per_second"] for r in records]
-    return folded | {"rounds": len(records), "range": [min(rates), max(rates)]}
+        folded[name] = median(values) if values else None
+    rates, errors = [r["per_second"] for r in records], sum(r["errors"] for r in records)
+    return folded | {"rounds": len(records), "range": [min(rates), max(rates)], "errors": errors}
 
 
-def unsynced(middle: Mapping[str, Mapping[str, Record]]) -> list[str]:
+def unsynced(middle: Round) -> list[str]:
     """Return the systems that made fewer disk flushes than puts, one put at a time. They answer
     before the data is on disk, so they do not count. Empty if flushes are not counted here."""
-    found = []
-    for contestant, record in middle.get("put@1", {}).items():
-        flushes = record.get("flushes_per_second")
-        if flushes is not None and flushes < FLUSHES_A_PUT_MIN * record["per_second"]:
-            found.append(system_of(contestant))
-    return sorted(set(found))
+    flushes = {c: record.get("flushes") for c, record in middle.get("put@1", {}).items()}
+    few = (c for c, count in flushes.items() if count is not None and count < FLUSHES_A_PUT_MIN)
+    return sorted(set(map(system_of, few)))
 
 
-def best(middle: Mapping[str, Mapping[str, Record]], system: str, work: str) -> Record | None:
-    """Return a system's record at a work. Of several clients it is the best one: with the shorter
-    wait at one outstanding, otherwise with more operations."""
-    records = [r for c, r in middle.get(work, {}).items() if system_of(c) == system]
-    if not records:
-        return None
-    if work.endswith("@1"):
-        return min(records, key=lambda r: float(r["p50_ms"]))
-    return max(records, key=lambda r: float(r["per_second"]))
+def best(middle: Round, system: str, work: str) -> str | None:
+    """Return a system's best client at a work: with the shorter wait, or the higher rate."""
+    found = {c: r for c, r in middle.get(work, {}).items() if system_of(c) == system}
+    if is_wait(work):
+        return min(found, key=lambda c: found[c]["p50_ms"], default=None)
+    return max(found, key=lambda c: found[c]["per_second"], default=None)
 
 
-def ratio(
-    middle: Mapping[str, Mapping[str, Record]], ours: str, other: str, theirs: str
-) -> float | None:
-    """Return dkv's figure divided by the other's: of the median waits at one outstanding (less is
-    better), otherwise of the operations per second (more is better). None: one of them was not
-    measured, or does not sync."""
-    mine, its = best(middle, "dkv", ours), best(middle, other, theirs)
-    if mine is None or its is None or {"dkv", other} & set(unsynced(middle)):
-        return None
-    name = "p50_ms" if ours.endswith("@1") else "per_second"
-    return float(mine[name]) / float(its[name])
+def ratios(rounds: Sequence[Round], other: str) -> Ratios:
+    """Return the figures of dkv's builds divided by those of the system `other`. "figure" is the
+    median wait (less is better) or the rate (more is better)."""
+    middle = medians(rounds)
+    found: Ratios = {}
+    for work in middle:
+        for build in BUILDS:
+            ours, theirs = best(middle, build, work), best(middle, other, work)
+            pairs = [r[work] for r in rounds if {ours, theirs} <= r.get(work, {}).keys()]
+            if not pairs or {build, other} & set(unsynced(middle)):
+                continue
+            names = {"figure": "p50_ms" if is_wait(work) else "per_second", "p99": "p99_ms"}
+            found.setdefault(work, {})[build] = {
+                shown: round(median(pair[ours][name] / pair[theirs][name] for pair in pairs), 3)
+                for shown, name in names.items()
+            } | {"rounds": len(pairs)}
+    return found
 
 
-def ratios(middle: Mapping[str, Mapping[str, Record]]) -> dict[str, dict[str, float | None]]:
-    return {
-        name: {other: ratio(middle, ours, other, theirs) for other in ("etcd", "zookeeper")}
-        for name, ours, theirs in RATIOS
-    }
-
-
-def line(found: Mapping[str, Mapping[str, float | None]]) -> str:
-    """Return `ratios put@1 1.30/1.71 …`: relative to etcd, then to ZooKeeper; `-`: not measured."""
-
-    def words(value: float | None) -> str:
-        return "-" if value is None else f"{value:.2f}"
-
-    parts = (f"{n} {words(r['etcd'])}/{words(r['zookeeper'])}" for n, r in found.items())
-    return " ".join(("ratios", *parts))
+def ratio_table(found: Ratios, other: str) -> str:
+    rows = [[f"over {other}", "", "plain", "p99", "compiled", "p99", "rounds"]]
+    for work, builds in found.items():
+        cells = [
+            f"{builds[build][name]:.2f}" if build in builds else "-"
+            for build in BUILDS
+            for name in ("figure", "p99")
+        ]
+        rounds = min(each["rounds"] for each in builds.values())
+        rows.append([work, "wait" if is_wait(work) else "rate", *cells, str(rounds)])
+    return columns(rows, left=2)
 
 
 _COLUMNS = (
     *("work", "who", "ops/s", "least..most", "p50 ms", "p99 ms", "max ms"),
-    *("CPU us/op", "client", "flushes/s", "errors", "rounds"),
+    *("CPU us/op", "client", "flushes/op", "errors", "rounds"),
 )
 
 
-def table(middle: Mapping[str, Mapping[str, Record]]) -> str:
+def table(middle: Round) -> str:
     rows = [
         (
             work,
@@ -155,8 +111,8 @@ def table(middle: Mapping[str, Mapping[str, Record]]) -> str:
             f"{r['max_ms']:.1f}",
             f"{r['cpu_us']:.0f}",
             f"{r['client_cpu_us']:.0f}",
-            "-" if r.get("flushes_per_second") is None else f"{r['flushes_per_second']:,.0f}",
-            f"{r['errors']:.0f}",
+            "-" if r["flushes"] is None else f"{r['flushes']:.2f}",
+            f"{r['errors']}",
             f"{r['rounds']}",
         )
         for work, contestants in middle.items()

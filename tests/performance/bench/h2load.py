@@ -7,7 +7,6 @@ every answer of gRPC as a success, so the bytes of the answers are checked.
 import re
 import shutil
 import subprocess
-import time
 from pathlib import Path
 from typing import NamedTuple
 
@@ -76,12 +75,12 @@ def check_answers(summary: Summary, work: Work) -> None:
 
 
 def split(outstanding: int) -> tuple[int, int]:
-    """Return the number of processes, each with one connection, and of streams per process."""
+    """Return the number of processes, and of streams per process."""
     processes = min(outstanding, _PROCESSES_MAX)
     return processes, outstanding // processes
 
 
-def run(work: Work, ports: list[int], seconds: float, folder: Path) -> Measured:
+def run(work: Work, port: int, seconds: float, folder: Path) -> Measured:
     """Run h2load, which counts whole seconds: `seconds` is rounded up. Broken: it or etcd
     failed."""
     whole_s = max(int(-(-seconds // 1)), 1)
@@ -92,7 +91,7 @@ def run(work: Work, ports: list[int], seconds: float, folder: Path) -> Measured:
         data.write_bytes(http2.message(work, place * (KEYS // processes)))
         log.unlink(missing_ok=True)
         logs.append(log)
-        argv = _argv(work, ports[place % len(ports)], whole_s, streams, data, log)
+        argv = _argv(work, port, whole_s, streams, data, log)
         started.append(subprocess.Popen(argv, stdout=subprocess.PIPE, text=True))
     try:
         printed = [p.communicate(timeout=whole_s + _PATIENCE_S)[0] for p in started]
@@ -102,7 +101,6 @@ def run(work: Work, ports: list[int], seconds: float, folder: Path) -> Measured:
         for process in started:
             process.kill()
             process.wait()
-    ended_s = time.perf_counter()
     summaries = [read_summary(text) for text in printed]
     waits = []
     for summary, log in zip(summaries, logs, strict=True):
@@ -110,12 +108,14 @@ def run(work: Work, ports: list[int], seconds: float, folder: Path) -> Measured:
         waits += read_waits(log.read_text())
         log.unlink()
     failed = sum(s.failed for s in summaries)
-    return measured("h2load", waits, whole_s, failed, ended_s)
+    answered = len(waits) * (whole_s + _WARMUP_S) // whole_s  # h2load does not count its warm-up
+    return measured("h2load", waits, whole_s, failed, answered)
 
 
 def _argv(work: Work, port: int, seconds: int, streams: int, data: Path, log: Path) -> list[str]:
     address = f"http://127.0.0.1:{port}{http2.path(work)}"
     time_and_warmup = ["-D", str(seconds), "--warm-up-time", str(_WARMUP_S)]
     headers = ["-H", "content-type: application/grpc", "-H", "te: trailers"]
-    load = ["-c", "1", "-t", "1", "-m", str(streams), "-d", str(data)]
+    lines = max(work.lines // _PROCESSES_MAX, 1)
+    load = ["-c", str(lines), "-t", "1", "-m", str(streams // lines), "-d", str(data)]
     return ["h2load", *time_and_warmup, *load, *headers, f"--log-file={log}", address]

@@ -22,7 +22,8 @@ from matplotlib.axes import Axes
 from tests.performance.bench import figures, machine
 
 _OUT = machine.ROOT / "docs" / "plots"
-_COLOURS = {"dkv": "#1f6f8b", "etcd": "#c97b2e", "zookeeper": "#7a7a7a"}
+_COLOURS = {"dkv": "#6fb1c7", "compiled": "#1f6f8b", "etcd": "#c97b2e", "zookeeper": "#7a7a7a"}
+_BUILDS = {"dkv": "dkv, plain", "compiled": "dkv, compiled"}
 _SERIES = {
     "keys": "keys in the store",
     "values": "bytes per value",
@@ -44,13 +45,13 @@ def _bars(told: Told, name: str, words: str, figure: str, *, alone: bool) -> Pat
     """Draw groups of bars, one per system, for works with one outstanding (`alone`) or all
     others."""
     middle = told["medians"]
-    works = [w for w in middle if w.endswith("@1") == alone]
+    works = [w for w in middle if figures.is_wait(w) == alone]
     systems = [s for s in _COLOURS if any(figures.best(middle, s, w) for w in works)]
     axes = _axes(7.5, 3.5)
     width = 0.8 / max(len(systems), 1)
     for place, system in enumerate(systems):
         found = [(x, figures.best(middle, system, work)) for x, work in enumerate(works)]
-        shown = [(x + place * width, r) for x, r in found if r is not None]
+        shown = [(x + place * width, middle[works[x]][client]) for x, client in found if client]
         ranges = None
         if figure == "per_second":
             below = [r[figure] - r["range"][0] for _, r in shown]
@@ -60,12 +61,12 @@ def _bars(told: Told, name: str, words: str, figure: str, *, alone: bool) -> Pat
             [r[figure] for _, r in shown],
             width,
             yerr=ranges,
-            label=f"{system} {told['versions'][system]}",
+            label=_BUILDS.get(system) or f"{system} {told['versions'][system]}",
             color=_COLOURS[system],
             error_kw={"linewidth": 0.8},
         )
     middle_of_group = 0.4 - width / 2
-    axes.set_xticks([x + middle_of_group for x in range(len(works))], works, rotation=20)
+    axes.set_xticks([x + middle_of_group for x in range(len(works))], works)
     axes.set_ylabel(words)
     axes.legend(frameon=False)
     return _save(told, f"compare-{name}")

@@ -19,9 +19,9 @@ import zmq
 
 from dkv.errors import DkvError
 from tests.performance.bench import figures, machine, orderly
-from tests.performance.bench.dkv import Dkv, Load, commands_load
+from tests.performance.bench.dkv import Dkv, Load
 from tests.performance.bench.machine import Unfit
-from tests.performance.bench.meter import Meter
+from tests.performance.bench.meter import metered
 from tests.performance.bench.processes import NotStarted
 from tests.performance.bench.sockets import Broken
 from tests.performance.bench.work import KEYS, VALUE_BYTES, Work
@@ -49,12 +49,8 @@ class Scale:
         """Let one cluster grow. Also measure its size, and how long a node takes to start."""
         with self._cluster() as nodes:
             for count in (c for c in KEY_COUNTS if c <= most):
-                gets = Load(GETS, keys=count)
-                if commands_load(gets):  # it puts that many keys each time, so run it once
-                    self._point(nodes, "keys", count, gets, rounds=1)
-                else:
-                    nodes.fill(Load(Work("put", 256), keys=count))
-                    self._point(nodes, "keys", count, gets)
+                nodes.fill(Load(Work("put", 256), keys=count))
+                self._point(nodes, "keys", count, Load(GETS, keys=count))
                 self._point(nodes, "keys", count, Load(PUTS, keys=count))
                 self._note("keys", count, "size", _sizes(nodes))
 
@@ -80,7 +76,7 @@ class Scale:
             nodes.fill(Load(PUTS))
             for count in CONNECTION_COUNTS:
                 for operation in ("put", "get"):
-                    load = Load(Work(operation, max(64, count)), connections=count)
+                    load = Load(Work(operation, max(64, count), connections=count))
                     self._point(nodes, "connections", count, load)
 
     # -- a point ---------------------------------------------------------------------------------
@@ -97,10 +93,9 @@ class Scale:
         finally:
             nodes.close()
 
-    def _point(self, nodes: Dkv, series: str, at: int, load: Load, rounds: int = 0) -> None:
-        """Measure one point. `rounds` 0: the number given on the command line."""
+    def _point(self, nodes: Dkv, series: str, at: int, load: Load) -> None:
         try:
-            runs = [_run(nodes, load, self._seconds) for _ in range(rounds or self._rounds)]
+            runs = [_run(nodes, load, self._seconds) for _ in range(self._rounds)]
         except _FAILURES as error:
             self._failed(f"{series} {at:,}, {load.work.name}", error)
             return
@@ -118,18 +113,9 @@ class Scale:
 
 
 def _run(nodes: Dkv, load: Load, seconds: float) -> dict[str, float]:
-    with Meter(nodes.pids, nodes.folder) as meter:
-        done = nodes.load(load, seconds)
-    assert done is not None
-    spent = meter.spent(done.ended_s, done.seconds)
-    return {
-        "per_second": round(done.per_second, 1),
-        "mib_per_second": round(done.per_second * load.value_bytes / 2**20, 3),
-        "p50_ms": done.p50_ms,
-        "p99_ms": done.p99_ms,
-        "cpu_us": round(spent.servers * 1e6 / done.per_second, 2),
-        "errors": done.errors,
-    }
+    done = metered(nodes.pids, nodes.folder, lambda: nodes.load(load, seconds))
+    shown = {name: done[name] for name in ("per_second", "p50_ms", "p99_ms", "cpu_us", "errors")}
+    return shown | {"mib_per_second": round(done["per_second"] * load.value_bytes / 2**20, 3)}
 
 
 def _sizes(nodes: Dkv) -> Record:

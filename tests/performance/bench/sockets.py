@@ -55,9 +55,10 @@ class Loop:
         ports: list[int],
         outstanding: int,
         order: Callable[[int], int] = scattered,
+        connections: int = 0,
     ) -> None:
         self._client, self._order = client, order
-        count = 1 if outstanding < _CONNECTIONS else _CONNECTIONS
+        count = connections or (1 if outstanding < _CONNECTIONS else _CONNECTIONS)
         self._each = outstanding // count
         self._lines: dict[int, _Line] = {}
         for place in range(count):
@@ -65,11 +66,11 @@ class Loop:
             self._lines[line.sock.fileno()] = line
         self._turns = self._answered = self._errors = 0
 
-    def run(self, seconds: float, warmup_s: float = 1.0) -> Measured:
+    def run(self, seconds: float, warmup_s: float) -> Measured:
         """Run for some time. Errors include those of the warm-up. Broken: a server has failed."""
         from_s = time.perf_counter() + warmup_s
         waits = self._go(from_s, from_s + seconds, None)
-        return measured(self._client, waits, seconds, self._errors, from_s + seconds)
+        return measured(self._client, waits, seconds, self._errors, self._answered)
 
     def run_turns(self, turns: int) -> None:
         """Run each turn once. Broken: a request was refused."""

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 KEYS = 10_000
 VALUE = b"dkv bench value " * 16
 VALUE_BYTES = len(VALUE)
+_CONNECTIONS = 8
 
 
 class Work(NamedTuple):
@@ -17,27 +18,53 @@ class Work(NamedTuple):
     outstanding: int
     level: str = "linearizable"  # of a get
     pipelined: bool = False  # operations that are ready at the same time share a message
+    connections: int = 0  # 0: eight, or one for fewer than eight outstanding
+    at_follower: bool = False  # otherwise at the leader
 
     @property
     def name(self) -> str:
-        level = "" if self.level == "linearizable" else f" {self.level}"
-        return f"{'pipelined ' if self.pipelined else ''}{self.operation}@{self.outstanding}{level}"
+        marks = {
+            "serializable": self.level != "linearizable",
+            "pipelined": self.pipelined,
+            f"c{self.connections}": self.connections,
+            "follower": self.at_follower,
+        }
+        return "/".join([f"{self.operation}@{self.outstanding}", *filter(marks.get, marks)])
+
+    @property
+    def lines(self) -> int:
+        """The number of connections."""
+        return self.connections or (1 if self.outstanding < _CONNECTIONS else _CONNECTIONS)
 
 
 WORKS = (
-    *(Work("put", n) for n in (1, 64, 256)),
-    *(Work("get", n) for n in (1, 64, 256)),
+    Work("put", 1),
+    Work("get", 1),
+    Work("put", 1, at_follower=True),
+    Work("get", 1, at_follower=True),
+    Work("put", 64),
+    Work("put", 256),
+    Work("put", 64, connections=64),
+    Work("get", 64),
+)
+FURTHER_WORKS = (  # on request
+    Work("get", 256),
+    Work("get", 64, connections=64),
     Work("get", 64, "serializable"),
+    Work("put", 64, at_follower=True),
     Work("put", 256, pipelined=True),
     Work("get", 256, pipelined=True),
 )
 
 
-class Measured(NamedTuple):
-    """The result of one run. Waits are in milliseconds. `ended_s` is the end of the measured part,
-    by `time.perf_counter`."""
+def warmup_s(seconds: float) -> float:
+    """Return how long a load runs before the `seconds` that are measured."""
+    return min(seconds / 4, 1.0)
 
-    client: str
+
+class Measured(NamedTuple):
+    """The result of one run. Waits are in milliseconds. `answered` includes the warm-up."""
+
     operations: int
     seconds: float
     p50_ms: float
@@ -45,28 +72,27 @@ class Measured(NamedTuple):
     p99_ms: float
     max_ms: float
     errors: int
-    ended_s: float
+    answered: int
 
     @property
     def per_second(self) -> float:
         return self.operations / self.seconds
 
     def record(self) -> dict[str, Any]:
-        facts = {k: v for k, v in self._asdict().items() if k != "ended_s"}
-        facts |= {k: round(v, 4) for k, v in facts.items() if isinstance(v, float)}
+        facts = {name: round(value, 4) for name, value in self._asdict().items()}
         return facts | {"per_second": round(self.per_second, 1)}
 
 
 def measured(
-    client: str, waits_s: Iterable[float], seconds: float, errors: int, ended_s: float
+    client: str, waits_s: Iterable[float], seconds: float, errors: int, answered: int
 ) -> Measured:
-    """Compute the result from the waits of all answered operations. ValueError: none was
+    """Compute the result from the waits of the measured operations. ValueError: none was
     answered."""
     waits_ms = sorted(w * 1000 for w in waits_s)
     if not waits_ms:
         raise ValueError(f"{client}: nothing was answered in {seconds:.1f} s ({errors} errors)")
     p50, p90, p99 = (percentile(waits_ms, share) for share in (0.5, 0.9, 0.99))
-    return Measured(client, len(waits_ms), seconds, p50, p90, p99, waits_ms[-1], errors, ended_s)
+    return Measured(len(waits_ms), seconds, p50, p90, p99, waits_ms[-1], errors, answered)
 
 
 def percentile(ordered: list[float], share: float) -> float:
@@ -79,6 +105,6 @@ def key(number: int) -> bytes:
     return b"bench/%010d" % number
 
 
-def scattered(turn: int) -> int:
+def scattered(turn: int, keys: int = KEYS) -> int:
     """Return the key number of a turn. All keys occur, in an order that no cache likes."""
-    return turn * 7919 % KEYS
+    return turn * 7919 % keys

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from tests.performance.bench.processes import Processes
 from tests.performance.bench.sockets import Broken, Loop
-from tests.performance.bench.work import KEYS, VALUE, Measured, Work
+from tests.performance.bench.work import KEYS, VALUE, Measured, Work, warmup_s
 from tests.system.real.ports import free_ports
 
 _NODES = 3
@@ -29,8 +29,8 @@ _REPLY_HEAD_BYTES = 16  # xid, zxid, error
 class ZooKeeper:
     name = "zookeeper"
 
-    def __init__(self, folder: Path, route: str = "leader") -> None:
-        self.folder, self._route = folder, route
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
         self._processes = Processes(folder)
         ports = free_ports(3 * _NODES)
         self._clients, self._quorum, self._election = ports[:3], ports[3:6], ports[6:]
@@ -45,8 +45,9 @@ class ZooKeeper:
     def can_run() -> bool:
         return not ZooKeeper.absent()
 
-    def clients(self) -> list[str]:
-        return ["python"]
+    def clients(self, work: Work) -> list[str]:
+        """Every work is pipelined on its connections anyway."""
+        return [] if work.pipelined else ["python"]
 
     @property
     def pids(self) -> list[int]:
@@ -83,30 +84,27 @@ class ZooKeeper:
         for work in (Work("put", 64), Work("get", 64)):
             self.run("python", work, _WARMUP_S)
 
-    def run(self, _client: str, work: Work, seconds: float) -> Measured | None:
-        """Run one work. None for a pipelined one: every work is pipelined on its connections
-        anyway."""
-        if work.pipelined:
-            return None
+    def run(self, _client: str, work: Work, seconds: float) -> Measured:
         make = {"put": Put, "get": SyncAndGet}[work.operation]
         if work.level == "serializable":
             make = Get
-        return Loop("python", make, self._ports(), work.outstanding).run(seconds)
+        ports = [self._port(work.at_follower)]
+        loop = Loop("python", make, ports, work.outstanding, connections=work.lines)
+        return loop.run(seconds, warmup_s(seconds))
 
     def close(self) -> None:
         self._processes.kill()
 
     def _turns(self, make: "type[Talk]", outstanding: int, turns: int) -> None:
-        filling = Loop("ZooKeeper's filling", make, self._ports(), outstanding, lambda turn: turn)
+        filling = Loop("ZooKeeper's filling", make, [self._port()], outstanding, lambda turn: turn)
         filling.run_turns(turns)
 
-    def _ports(self) -> list[int]:
-        if self._route == "spread":
-            return self._clients
+    def _port(self, at_follower: bool = False) -> int:
+        """Return the leader's port, or that of a follower."""
         leader = self._leader()
         if leader is None:
             raise Broken("ZooKeeper has lost its leader")
-        return [leader]
+        return next(port for port in self._clients if (port != leader) == at_follower)
 
     def _leader(self) -> int | None:
         for port in self._clients:

@@ -1,4 +1,4 @@
-"""The arithmetic of benchmarks: output of clients, void rounds, the final line of ratios.
+"""The arithmetic of benchmarks: output of clients, medians and ratios.
 
 Readers trust a table of figures, so the code behind it is tested like the store.
 """
@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 from tests.performance.bench import check, figures, h2load, http2, zookeeper
-from tests.performance.bench.dkv import read_report
 from tests.performance.bench.etcd import Etcd
 from tests.performance.bench.h2load import (
     Summary,
@@ -19,7 +18,6 @@ from tests.performance.bench.h2load import (
     read_waits,
     split,
 )
-from tests.performance.bench.meter import Sample, span
 from tests.performance.bench.sockets import Broken
 from tests.performance.bench.tail import Watch
 from tests.performance.bench.work import KEYS, VALUE, Work, key, measured, percentile, scattered
@@ -71,107 +69,65 @@ def test_h2load_has_as_many_requests_under_way_as_requested() -> None:
         assert processes * streams == outstanding
 
 
-# -- void rounds ---------------------------------------------------------------------------------
-def record(rate: float, p50_ms: float = 1.0, **more: Any) -> dict[str, Any]:
-    return {"per_second": rate, "p50_ms": p50_ms, **more}
-
-
-def rounds_of(work: str, etcd: list[float], dkv: list[float]) -> list[figures.Round]:
-    return [
-        {work: {"etcd/h2load": record(e), "dkv/client": record(d)}}
-        for e, d in zip(etcd, dkv, strict=True)
-    ]
-
-
-def test_a_round_is_void_when_etcd_stays_below_four_fifths_of_its_median() -> None:
-    rounds = rounds_of("put@64", [1000, 1010, 799, 990, 1000], [2000, 2000, 500, 2100, 2100])
-    assert figures.valid(rounds, "put@64") == [rounds[0], rounds[1], rounds[3], rounds[4]]
-    assert figures.medians(rounds)["put@64"]["dkv/client"]["per_second"] == 2050
-    assert figures.medians(rounds)["put@64"]["dkv/client"]["rounds"] == 4
-
-
-def test_exactly_four_fifths_is_not_below_them() -> None:
-    rounds = rounds_of("put@64", [1000, 1000, 800], [1, 1, 1])
-    assert len(figures.valid(rounds, "put@64")) == 3
-
-
-def test_any_client_of_etcd_may_show_that_a_round_was_disturbed() -> None:
-    rounds: list[figures.Round] = [
-        {"get@1": {"etcd/h2load": record(100), "etcd/python": record(rate)}} for rate in (90, 90, 9)
-    ]
-    assert figures.valid(rounds, "get@1") == rounds[:2]
-
-
-def test_the_usual_rate_may_come_from_an_earlier_report() -> None:
-    rounds = rounds_of("put@64", [500, 500, 500], [1, 1, 1])
-    assert len(figures.valid(rounds, "put@64")) == 3
-    known = {"put@64": {"etcd/h2load": 1000.0, "dkv/client": 9e9}}
-    assert figures.valid(rounds, "put@64", known) == []
-
-
-def test_without_etcd_no_round_is_void() -> None:
-    rounds: list[figures.Round] = [{"put@64": {"dkv/client": record(r)}} for r in (1000, 1)]
-    assert figures.valid(rounds, "put@64") == rounds
-
-
-def test_each_work_is_judged_separately() -> None:
-    rounds = rounds_of("put@64", [1000, 1000, 1], [7, 7, 7])
-    for each in rounds:
-        each["get@64"] = {"etcd/h2load": record(50)}  # type: ignore[index]
-    assert len(figures.valid(rounds, "put@64")) == 2
-    assert len(figures.valid(rounds, "get@64")) == 3
-
-
 # -- ratios --------------------------------------------------------------------------------------
-def middle(**changes: Any) -> dict[str, dict[str, Any]]:
-    found: dict[str, dict[str, Any]] = {
+def record(rate: float, p50_ms: float = 1.0, **more: Any) -> dict[str, Any]:
+    return {"per_second": rate, "p50_ms": p50_ms, "p99_ms": 4 * p50_ms, "errors": 0, **more}
+
+
+def one_round() -> dict[str, dict[str, Any]]:
+    return {
         "put@1": {
-            "dkv/client": record(500, 2.0, flushes_per_second=1500),
-            "etcd/h2load": record(1000, 1.0, flushes_per_second=3000),
-            "etcd/python": record(900, 0.8, flushes_per_second=3000),
-            "zookeeper/python": record(1000, 4.0, flushes_per_second=1000),
+            "dkv/python": record(500, 2.0, flushes=3),
+            "compiled/python": record(500, 1.6, flushes=3),
+            "etcd/h2load": record(1000, 1.0, flushes=3),
+            "etcd/python": record(900, 0.8, flushes=3),
         },
         "put@256": {
-            "dkv/client": record(3000),
+            "dkv/python": record(3000),
             "etcd/h2load": record(1000),
             "etcd/python": record(1500),
-            "zookeeper/python": record(6000),
         },
-        "pipelined put@256": {"dkv/client": record(9000)},
     }
-    return found | changes
 
 
-def test_ratios_compare_waits_at_one_outstanding_and_rates_otherwise() -> None:
-    found = figures.ratios(middle())
-    assert found["put@1"] == {"etcd": 2.5, "zookeeper": 0.5}
-    assert found["put@256"] == {"etcd": 2.0, "zookeeper": 0.5}
+def test_waits_and_rates_are_divided_by_those_of_the_others_best_client() -> None:
+    found = figures.ratios([one_round()], "etcd")
+    assert figures.ratio_table(found, "etcd").splitlines() == [
+        "over etcd        plain   p99  compiled   p99  rounds",
+        "put@1      wait   2.50  2.50      2.00  2.00       1",
+        "put@256    rate   2.00  1.00         -     -       1",
+    ]
 
 
-def test_pipelined_rates_are_compared_with_the_same_number_outstanding() -> None:
-    assert figures.ratios(middle())["pipelined"] == {"etcd": 6.0, "zookeeper": 1.5}
+def test_a_ratio_is_taken_within_each_round() -> None:
+    rounds: list[figures.Round] = [
+        {"get@64": {"dkv/python": record(ours), "etcd/python": record(theirs)}}
+        for ours, theirs in ((200, 100), (300, 600), (2000, 1000))
+    ]
+    rounds.append({"get@64": {"dkv/python": record(9000)}})  # etcd's run has failed
+    assert figures.ratios(rounds, "etcd")["get@64"]["dkv"] == {"figure": 2, "p99": 1, "rounds": 3}
 
 
-def test_the_line_has_every_ratio_in_order_and_marks_missing_ones() -> None:
-    assert figures.line(figures.ratios(middle())) == (
-        "ratios put@1 2.50/0.50 put@64 -/- put@256 2.00/0.50 get@1 -/- get@64 -/- get@256 -/- "
-        "pipelined 6.00/1.50 pipelined-get -/-"
-    )
+def test_the_errors_of_one_round_are_not_hidden_by_the_median() -> None:
+    rounds: list[figures.Round] = [
+        {"put@1": {"dkv/python": record(1, errors=n)}} for n in (0, 7, 0)
+    ]
+    assert figures.medians(rounds)["put@1"]["dkv/python"]["errors"] == 7
 
 
 def test_a_store_that_answers_before_its_disk_flushes_does_not_count() -> None:
-    found = middle()
-    found["put@1"]["zookeeper/python"]["flushes_per_second"] = 999
-    assert figures.unsynced(found) == ["zookeeper"]
-    assert figures.ratios(found)["put@256"] == {"etcd": 2.0, "zookeeper": None}
-    found["put@1"]["dkv/client"]["flushes_per_second"] = 0
-    assert figures.ratios(found)["put@256"] == {"etcd": None, "zookeeper": None}
+    found = one_round()
+    found["put@1"]["compiled/python"]["flushes"] = 0.99
+    assert figures.unsynced(found) == ["compiled"]
+    assert list(figures.ratios([found], "etcd")["put@1"]) == ["dkv"]
+    found["put@1"]["etcd/python"]["flushes"] = 0
+    assert figures.ratios([found], "etcd") == {}
 
 
 def test_a_disk_without_flush_counts_accuses_no_store() -> None:
-    found = middle()
+    found = one_round()
     for each in found["put@1"].values():
-        each["flushes_per_second"] = None
+        each["flushes"] = None
     assert figures.unsynced(found) == []
 
 
@@ -195,24 +151,14 @@ def test_percentiles_are_values_that_occurred() -> None:
 
 def test_a_run_without_answers_is_no_measurement() -> None:
     with pytest.raises(ValueError, match="nothing was answered"):
-        measured("client", [], 1.0, 3, 0.0)
-    assert measured("client", [0.002, 0.001], 0.5, 0, 9.0).per_second == 4.0
+        measured("client", [], 1.0, 3, 0)
+    assert measured("client", [0.002, 0.001], 0.5, 0, 2).per_second == 4.0
 
 
 def test_every_key_is_used() -> None:
     assert {scattered(turn) for turn in range(KEYS)} == set(range(KEYS))
     assert len(key(7)) == len(zookeeper.path(7)) == 16
     assert len(VALUE) == 256
-
-
-def test_the_meter_covers_only_the_measured_part() -> None:
-    samples = [Sample(float(s), 10.0 * s, 20.0 * s, s) for s in range(10)]
-    first, last = span(samples, 3.5, 7.2)
-    assert (first.now_s, last.now_s) == (4.0, 7.0)
-    first, last = span(samples, 3.1, 3.2)
-    assert (first.now_s, last.now_s) == (3.0, 4.0)
-    first, last = span(samples[:2], -9.0, -8.0)
-    assert first.now_s < last.now_s
 
 
 def test_the_longest_stall_is_found_even_at_the_end() -> None:
@@ -289,31 +235,6 @@ def test_a_get_of_zookeeper_counts_only_with_the_value_that_was_put() -> None:
     assert zookeeper.Put().answers(answer(2, -101))[0] == [(2, False)]
     with pytest.raises(Broken, match="refused a sync"):
         talk.answers(answer(7, -1))
-
-
-# -- dkvctl bench --------------------------------------------------------------------------------
-REPORT = (
-    '{"seconds": 2.0, "errors": {"busy": 2, "timeout": 1}, "gets": {"count": 0}, "puts": '
-    '{"count": 10, "p50_us": 1500, "p90_us": 2000, "p99_us": 3000, "max_us": 3500}}'
-)
-
-
-def test_a_report_of_dkvctl_bench_is_read() -> None:
-    found = read_report(REPORT, "put", 7.0)
-    assert (found.operations, found.seconds, found.errors) == (10, 2.0, 3)
-    assert (found.p50_ms, found.p99_ms, found.max_ms, found.ended_s) == (1.5, 3.0, 3.5, 7.0)
-
-
-@pytest.mark.parametrize("text", ["", "[]", "{}", '{"puts": {}, "seconds": 1, "errors": {}}'])
-def test_a_malformed_report_of_dkvctl_bench_is_refused(text: str) -> None:
-    with pytest.raises(Broken, match="not a report"):
-        read_report(text, "put", 0.0)
-
-
-def test_a_report_without_answers_is_refused_with_the_notes() -> None:
-    nothing = REPORT.replace('"count": 10', '"count": 0')
-    with pytest.raises(Broken, match=r"3 errors\. no leader"):
-        read_report(nothing, "put", 0.0, "no leader")
 
 
 def test_missing_tools_are_named_as_packages(monkeypatch: pytest.MonkeyPatch) -> None:
