@@ -35,8 +35,8 @@ class Client:
     - `timeout`: the deadline of each call, in seconds.
     - `read_level`: "linearizable", or "serializable": any node answers reads from its own state,
       which may be older.
-    - `pin`: use only the nodes in `endpoints`. Otherwise the client finds the others, spreads reads
-      over all of them, and sends writes to the leader.
+    - `pin`: use only the nodes in `endpoints`. Otherwise the client finds the others, sends writes
+      and lone linearizable gets to the leader, and spreads other reads over all nodes.
     - `pipeline`: False sends one operation per message, also in a `pipeline()`, for comparison.
     - `role`: "node" if the certificate is a node's, which may only join its cluster.
 
