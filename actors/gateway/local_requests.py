@@ -1,25 +1,29 @@
-"""Answers what a gateway can say itself, or with the other actors of its node: `members`,
-`introduce`, `present`, `status` and `tail`. This needs no leader."""
+"""Answers what a node can say about itself: `members`, `introduce`, `present`, `status` and `tail`.
+This needs no leader, and no letter to another actor.
+
+A `tail` is a poll: it waits until an entry was applied. The gateway looks for one in each turn, and
+has a turn at each heartbeat.
+"""
 
 from collections.abc import Callable
 from typing import Any
 
 from actors.gateway.answers import Answers
-from actors.gateway.lookups import Lookups
 from actors.gateway.pending import Pending, PendingBatch, PendingRequests
-from actors.gateway.status import StatusQueries, TailRequests
 from actors.gateway.turn import Turn
-from dkv.address import Local
-from dkv.counters import Counters
+from actors.net.unsent import Unsent
 from dkv.errors import Code
 from dkv.ids import ClusterSeed
 from dkv.kv.answer import pack_answer
-from dkv.limits import NEVER_US, ClusterLimits
-from dkv.messages import Described, Identified, ReadAnswered, Roster
+from dkv.kv.applied_entries import AppliedEntries, TailQuery
+from dkv.limits import MS, NEVER_US, WATCH_MARGIN_MS, ClusterLimits
+from dkv.messages import Identified, Roster
+from dkv.wire.operations import arguments_of
 
 
 class LocalRequests:
-    """`status` returns what the gateway and the node say of themselves."""
+    """`status` returns the facts of the node and its actors. `due_us` is when `end_turn` has work
+    even if nothing happens; None: never."""
 
     def __init__(
         self,
@@ -27,28 +31,29 @@ class LocalRequests:
         turn: Turn,
         pending_requests: PendingRequests,
         answers: Answers,
-        lookups: Lookups,
-        counters: Counters,
+        unsent: Unsent,
+        applied: AppliedEntries,
         limits: ClusterLimits,
         founding: ClusterSeed,
         status: Callable[[], dict[str, Any]],
     ) -> None:
-        self._node, self._turn, self._counters = node, turn, counters
-        self._pending_requests, self._answers, self._lookups = pending_requests, answers, lookups
+        self._node, self._turn, self._applied = node, turn, applied
+        self._pending_requests, self._answers, self._unsent = pending_requests, answers, unsent
         self._limits, self._founding, self._status = limits, founding, status
         self.roster = Roster(())
         self._cluster = b""  # until the state machine tells it
         self._shared: dict[str, bytes] = {}  # answers that are the same for everybody in a turn
-        self._tails, self._descriptions = TailRequests(node), StatusQueries()
+        self._tails: dict[int, tuple[int, Pending, TailQuery]] = {}  # by batch; with the wait's end
+        self._statuses: list[Pending] = []
+        self.due_us: int | None = None
 
     def add(self, pending: Pending) -> None:
         match pending.operation.name:
-            case "status":
+            case "status":  # open until the turn ends, so that one message cannot ask for many
                 self._pending_requests.open(pending)
-                number = self._pending_requests.hold(self, [pending], NEVER_US)
-                self._descriptions.add(pending, number)
+                self._statuses.append(pending)
             case "tail":
-                self._observe(pending)
+                self._add_tail(pending)
             case "present":
                 self._answers.reply(pending, pack_answer(0, (_facts_of(pending),)))
             case "introduce" if pending.principal.name in self.roster.gone:
@@ -62,9 +67,26 @@ class LocalRequests:
                 self._answers.reply(pending, self._shared[name])
 
     def end_turn(self) -> None:
-        """Ask the other actors for what `status` needs."""
+        """Answer each `status`, and the oldest `tail` that is ready. Other tails wait a turn."""
         self._shared.clear()
-        self._turn.out += self._descriptions.begin(self._pending_requests.draw)
+        if self._statuses:
+            status = pack_answer(0, (self._status(),))
+            for pending in self._statuses:
+                self._answers.answer(pending, status)
+            self._statuses.clear()
+        self.due_us = None
+        is_answered = False
+        for number, (until_us, pending, query) in list(self._tails.items()):
+            if query.after < self._applied.last:
+                until_us = 0
+            if not pending.done and (is_answered or until_us > self._turn.now.us):
+                self.due_us = until_us if self.due_us is None else min(self.due_us, until_us)
+                continue
+            del self._tails[number]
+            self._pending_requests.take(number)
+            if not pending.done:
+                self._answer_tail(pending, query)
+                is_answered = True
 
     def retry(self, number: int, batch: PendingBatch, waiting: list[Pending]) -> None:
         raise AssertionError(f"letters inside a node are not lost: {number}, {batch}, {waiting}")
@@ -73,46 +95,50 @@ class LocalRequests:
         raise AssertionError(f"nobody refuses these: {batch}, {code}")
 
     # -- following the log -----------------------------------------------------------------------
-    def _observe(self, pending: Pending) -> None:
-        words = self._lookups.obstacle(pending.reply_to.client)
-        words = words or self._tails.obstacle(pending.principal.name)
-        if words:
-            self._counters.add("refused_busy")
-            self._answers.refuse(pending, Code.BUSY, words)
-            return
-        pending.refused_code = Code.TIMEOUT
-        pending.refused_words = "the node's log or state machine has not answered in time"
+    def _add_tail(self, pending: Pending) -> None:
+        fields, now_us = arguments_of(pending.op), self._turn.now.us
+        query = TailQuery(
+            after=fields["after"] or self._applied.last,
+            limit=fields["limit"],
+            prefix=fields["prefix"] or b"",
+            author=fields["author"] or "",
+            brief=fields["brief"],
+        )
+        until_us = min(now_us + fields["wait_ms"] * MS, pending.deadline_us - WATCH_MARGIN_MS * MS)
+        pending.refused_code, pending.refused_words = Code.TIMEOUT, "this node is too busy"
         self._pending_requests.open(pending)
         number = self._pending_requests.hold(self, [pending], NEVER_US)
-        self._turn.out.append((Local.CONSENSUS, self._tails.begin(pending, number)))
+        self._tails[number] = until_us, pending, query
 
-    def answered(self, letter: ReadAnswered) -> None:
-        """Answer a `tail`."""
-        batch = self._pending_requests.take(letter.batch)
-        for pending, answer in zip(batch.members if batch else (), letter.answers, strict=False):
-            if not pending.done:
-                self._answers.answer(pending, answer)
+    def _answer_tail(self, pending: Pending, query: TailQuery) -> None:
+        self._pending_requests.close(pending)
+        if self._unsent.is_full(pending.client):
+            words = "this connection has not read its earlier replies"
+            self._answers.refuse(pending, Code.BUSY, words)
+            return
+        items, after = self._applied.describe(query, self._turn.now)
+        status = self._status()
+        page = {
+            "items": items,
+            "after": after,
+            "first": self._applied.first,
+            "applied": self._applied.last,
+            "cluster": self._cluster,
+        }
+        for fact in ("role", "leader", "term", "last", "saved", "commit"):
+            page[fact] = status["consensus"][fact]
+        self._answers.reply(pending, pack_answer(status["machine"]["revision"], (page,)))
 
     def end_tails(self, code: Code, words: str) -> None:
         """Refuse those that wait for news: they would only delay the node's stop."""
-        for pending in self._tails.open():
-            self._pending_requests.close(pending)
-            self._answers.refuse(pending, code, words)
+        for _until_us, pending, _query in self._tails.values():
+            if not pending.done:
+                self._pending_requests.close(pending)
+                self._answers.refuse(pending, code, words)
 
     # -- facts -----------------------------------------------------------------------------------
     def identified(self, letter: Identified) -> None:
         self._cluster = letter.cluster
-
-    def described(self, letter: Described) -> None:
-        complete = self._descriptions.take(letter)
-        if complete is None:
-            return
-        asked, gathered = complete
-        packed = pack_answer(0, ({**self._status(), **gathered},))
-        for number, pending in asked:
-            self._pending_requests.take(number)
-            if not pending.done:
-                self._answers.answer(pending, packed)
 
     def _members(self) -> dict[str, Any]:
         led = self._turn.led

@@ -6,7 +6,7 @@ two seconds and 8 KiB, only GET is answered, and the connection ends with the an
 are taken, the oldest connection leaves for a new one. A result is repeated for a quarter of a
 second.
 
-    /livez     Every actor answers, so the node need not be restarted.
+    /livez     The event loop turns and the log does not hang, so the node need not be restarted.
     /readyz    A linearizable read is answered too, so the node can serve clients.
     ?verbose   Shows each check on a line of its own. Without it, this happens only if one fails.
 """
@@ -18,12 +18,13 @@ import time
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
+from typing import Any
 
-from dkv.address import ACTOR_NAMES
+from actors.gateway.readiness import ReadinessProbe
 from dkv.errors import Ending, Fault, Misconfigured
 from dkv.ids import Address, parse_address
-from dkv.limits import KIB
-from dkv.messages import Probe, Probed
+from dkv.limits import KIB, SECOND
+from dkv.messages import Probe
 from dkv.resolver import look_up_now
 
 _HEAD_BYTES_MAX = 8_192
@@ -33,7 +34,8 @@ _BACKLOG = 4_096  # connections that wait in the kernel, where they take no desc
 _PACE_S = 0.005  # between two rounds, so that a flood takes little of the processor
 _SEND_BUFFER_BYTES = 128 * KIB  # so that the kernel takes a whole answer at once
 _FRESH_S = 0.25  # how long a result is repeated
-_READY = (*ACTOR_NAMES, "read")
+_LIVE = ("loop", "log")
+_READY = (*_LIVE, "read")
 _TEXT = "text/plain; charset=utf-8"
 _METRICS = "text/plain; version=0.0.4; charset=utf-8"
 _REASONS = {
@@ -48,36 +50,46 @@ _USAGE = "There are /metrics, /livez and /readyz, the last two with ?verbose too
 Answer = tuple[int, str, bytes]  # status, content type, body
 
 
-class ReadinessCheck:
-    """Runs probes of the node, one at a time. A result is repeated for a quarter of a second."""
+class HealthCheck:
+    """Probes the node, one probe at a time. A result is repeated for a quarter of a second. `ask`
+    sends a probe to the gateway, whose `readiness` shows the result.
 
-    def __init__(self, ask: Callable[[Probe], None], timeout_s: float) -> None:
-        self._ask, self._timeout_s = ask, timeout_s
+        loop   The event loop has given the gateway a turn.
+        log    The log, which may run on another thread, has ended the turn that it was in.
+        read   A linearizable read was answered.
+    """
+
+    def __init__(
+        self,
+        ask: Callable[[Probe], None],
+        readiness: ReadinessProbe,
+        log_facts: Callable[[], dict[str, Any]],
+        timeout_s: float = _TIMEOUT_S,
+    ) -> None:
+        self._ask, self._readiness, self._log_facts = ask, readiness, log_facts
+        self._timeout_s = timeout_s
         self._number = 0
-        self._found: dict[str, str] = {}
-        self._deadline_s = self._fresh_until_s = 0.0
-
-    def hear(self, letter: Probed) -> None:
-        """Take one part's answer, on any thread. Answers to an older probe are ignored."""
-        found = self._found  # first: a new probe changes the number before it replaces this
-        if letter.number == self._number:
-            found[letter.part] = letter.words
-            if len(found) == len(_READY):
-                self._fresh_until_s = time.monotonic() + _FRESH_S
+        self._began_s = self._awaited_s = 0.0  # the second: when a request last had to wait
 
     def problems(self, checks: tuple[str, ...]) -> dict[str, str] | None:
         """For each check, what is wrong; empty text if nothing is. None: ask again in a moment."""
         now_s = time.monotonic()
-        if now_s >= self._fresh_until_s:
-            self._number += 1
-            self._found = {}
-            self._deadline_s = now_s + self._timeout_s
-            self._fresh_until_s = self._deadline_s + _FRESH_S
+        is_over = now_s >= self._began_s + self._timeout_s + _FRESH_S
+        if is_over or now_s >= max(self._began_s, self._awaited_s) + _FRESH_S:
+            self._number, self._began_s = self._number + 1, now_s
             self._ask(Probe(self._number))
-        if now_s < self._deadline_s and not all(check in self._found for check in checks):
+        number, read = self._readiness.result
+        found: dict[str, str] = {}
+        if number == self._number:
+            found = {"loop": ""} if read is None else {"loop": "", "read": read}
+        if not 0 < self._log_facts()["turn_began_us"] < self._began_s * SECOND:
+            found["log"] = ""
+        is_early = now_s < self._began_s + self._timeout_s
+        if is_early and not all(check in found for check in checks):
+            self._awaited_s = now_s
             return None
         silence = f"no answer within {self._timeout_s:g} s"
-        return {check: self._found.get(check, silence) for check in checks}
+        return {check: found.get(check, silence) for check in checks}
 
 
 class _Exchange:
@@ -99,18 +111,11 @@ class _Exchange:
 
 class HttpServer(threading.Thread):
     """The server's thread. The constructor opens the port, and raises `Fault` if it cannot.
-    `render` returns the metrics. `ask` sends a probe to the node; its answers must go to
-    `checkup.hear`."""
+    `render` returns the metrics."""
 
-    def __init__(
-        self,
-        address: Address,
-        render: Callable[[], bytes],
-        ask: Callable[[Probe], None],
-        timeout_s: float = _TIMEOUT_S,
-    ) -> None:
+    def __init__(self, address: Address, render: Callable[[], bytes], check: HealthCheck) -> None:
         super().__init__(name="monitor", daemon=True)
-        self.checkup = ReadinessCheck(ask, timeout_s)
+        self._check = check
         self._render = render
         self._rendered, self._rendered_until_s = b"", 0.0
         self._exchanges: list[_Exchange] = []  # the oldest first
@@ -193,7 +198,7 @@ class HttpServer(threading.Thread):
             case b"/metrics":
                 return 200, _METRICS, self._metrics()
             case b"/livez":
-                return self._health("livez", ACTOR_NAMES, verbose)
+                return self._health("livez", _LIVE, verbose)
             case b"/readyz":
                 return self._health("readyz", _READY, verbose)
             case _:
@@ -206,7 +211,7 @@ class HttpServer(threading.Thread):
         return self._rendered
 
     def _health(self, name: str, checks: tuple[str, ...], verbose: bool) -> Answer | None:
-        problems = self.checkup.problems(checks)
+        problems = self._check.problems(checks)
         if problems is None:
             return None
         well = not any(problems.values())

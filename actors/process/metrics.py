@@ -1,7 +1,7 @@
 """The metrics of a node: their names, types and meanings, and how they become Prometheus' text.
 
-This runs on a thread of its own and sends no letter to an actor. It reads integers that one thread
-writes, and which may be a moment old. So a scrape costs the actors nothing, and works even while
+This runs on a thread of its own and sends no letter to an actor. It reads their facts,
+which may be a moment old. So a scrape costs the actors nothing, and works even while
 one of them hangs, which is when it is needed most. File sizes and free space are read directly.
 Metrics never contain keys or values.
 """
@@ -152,6 +152,35 @@ TABLE = tuple(
     )
 )
 
+# Where gauges come from: by source and metric, the name of a fact, or a function of all facts.
+_GAUGES: dict[str, dict[str, str | Callable[[dict[str, Any]], int]]] = {
+    "consensus": {
+        "dkv_raft_term": "term",
+        "dkv_raft_is_leader": lambda facts: facts["role"] == "leader",
+        "dkv_raft_has_leader": lambda facts: facts["leader"] != "",
+        "dkv_raft_members": lambda facts: len(facts["members"]),
+        "dkv_raft_differing_members": lambda facts: len(facts.get("differing", ())),
+        **{f"dkv_raft_{fact}_index": fact for fact in ("last", "saved", "commit")},
+    },
+    "log": {
+        "dkv_log_base_index": "base",
+        "dkv_log_last_index": "last",
+        "dkv_log_space_level": "space_level",
+    },
+    "machine": {
+        "dkv_state_applied_index": "applied",
+        "dkv_state_compacted_revision": "compacted",
+        **{f"dkv_state_{fact}": fact for fact in ("revision", "keys", "sessions", "leases")},
+        **{f"dkv_state_{fact}": fact for fact in ("watches", "checking", "quota_reached")},
+    },
+    "gateway": {
+        "dkv_gateway_in_flight_requests": "in_flight",
+        "dkv_gateway_in_flight_bytes": "in_flight_bytes",
+    },
+    "connections": {
+        f"dkv_connections_{fact}": fact for fact in ("clients", "clients_max", "full", "peers")
+    },
+}
 # Counters that have a metric of their own: (actor, name).
 _NAMED = {
     ("consensus", "pre_elections"): "dkv_raft_pre_elections_total",
@@ -173,7 +202,7 @@ class Sources(NamedTuple):
 
     node: str
     counters: Mapping[str, Counters]  # by actor
-    gauges: Mapping[str, Callable[[], dict[str, int]]]  # by the metric's prefix
+    facts: Mapping[str, Callable[[], dict[str, Any]]]  # by actor, and of the "connections"
     histograms: Mapping[str, Callable[[], Histogram]]  # by metric
     requests: RequestStats
     handshakes: Counters
@@ -206,9 +235,10 @@ class Exposition(Collector):
     def _samples(self) -> Iterator[tuple[str, list[str], float]]:
         sources = self._sources
         yield "dkv_build_info", [__version__, sources.node], 1
-        for prefix, gauges in sources.gauges.items():
-            for gauge, value in gauges().items():
-                yield f"dkv_{prefix}_{gauge}", [], value
+        for source, read in sources.facts.items():
+            facts = read()
+            for name, fact in _GAUGES[source].items():
+                yield name, [], int(facts[fact]) if isinstance(fact, str) else int(fact(facts))
         for actor, counters in sources.counters.items():
             yield from _counts(actor, counters.facts())
         for actor, letters in sources.mailboxes().items():

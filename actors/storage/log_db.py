@@ -141,13 +141,13 @@ class SqliteLogStore:
             self._db.execute(_INSERT, entry)
         self._added.clear()
 
-    def commit(self) -> int:
+    def commit(self) -> None:
         """See `LogStore`. A single entry, the most frequent case, is written by one statement that
         is its own transaction, because each statement releases the interpreter's lock and must wait
         for it again."""
         if not self._added and not self._db.connection.in_transaction:
             self._db.check_names()  # entries that were saved earlier may be acknowledged now
-            return 0
+            return
         self._db.check_lengths()
         began_ns = time.monotonic_ns()
         if len(self._added) == 1 and not self._db.connection.in_transaction:
@@ -160,7 +160,6 @@ class SqliteLogStore:
         self.syncs.add(self._last_sync_us)
         self._dirty_pages += 2
         self._db.check_names()
-        return self._last_sync_us
 
     def tidy(self, *, idle: bool) -> None:
         if self._dirty_pages > (_IDLE_PAGES if idle else LOG_CHECKPOINT_PAGES):

@@ -109,9 +109,8 @@ class LogStore(Protocol):
         """Delete the entries up to this index. (The caller must `keep` the new base in the same
         transaction.)"""
 
-    def commit(self) -> int:
-        """Make everything durable, with one transaction and one sync. Returns how many microseconds
-        it took (0 if unknown)."""
+    def commit(self) -> None:
+        """Make everything durable, with one transaction and one sync."""
 
     def fault(self, error: Exception) -> Fault: ...
 

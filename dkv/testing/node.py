@@ -14,20 +14,15 @@ from dkv.counters import Counters
 from dkv.entries import NO_CHECK, Entry, Kind, pack_batch, pack_opened, pack_request
 from dkv.errors import Code
 from dkv.ids import ClusterSeed
-from dkv.kv.answer import refusal
 from dkv.kv.state import State
 from dkv.limits import INT_MAX, LEASE_TTL_MS_MAX, NONCE_BYTES, ClusterLimits
 from dkv.messages import (
     Apply,
     AskLeader,
-    Describe,
-    Described,
     LeaderAnswered,
     LeaderChanged,
     LeaderHeard,
-    Observe,
     Propose,
-    ReadAnswered,
     ReadAt,
     ReadIndex,
 )
@@ -51,12 +46,18 @@ class MemoryNode:
         seed, counters = ClusterSeed(b"", token, (_NAME,)), Counters()
         self.state = State(store, _LIMITS, seed.cluster_id())
         admission = Admission(_LIMITS, None, "", counters)
-        self._actors: dict[Any, Gateway | Machine] = {
-            Local.GATEWAY: Gateway(
-                _NAME, _LIMITS, admission, dict, counters, seed, no_certificates
-            ),
-            Local.MACHINE: Machine(self.state, store, _NAME, 1, Counters()),
-        }
+        self._machine = machine = Machine(self.state, store, _NAME, 1, Counters())
+        gateway = Gateway(
+            _NAME,
+            _LIMITS,
+            admission,
+            self._facts,
+            machine.applied_entries,
+            counters,
+            seed,
+            no_certificates,
+        )
+        self._actors: dict[Any, Gateway | Machine] = {gateway.name: gateway, machine.name: machine}
         self.tick = self._index = 0
         self.replies: deque[tuple[bytes, bytes]] = deque()
         self._letters: deque[tuple[Any, Any]] = deque()
@@ -94,6 +95,12 @@ class MemoryNode:
             self._append(Kind.TICK, b"")
             self.run()
 
+    def _facts(self) -> dict[str, Any]:
+        indexes = dict.fromkeys(("last", "saved", "commit"), self._index)
+        consensus = {"role": "leader", "leader": _NAME, "term": 1, **indexes}
+        machine = self._machine.facts()
+        return {"node": {"name": _NAME}, "consensus": consensus, "log": {}, "machine": machine}
+
     def _append(self, kind: Kind, payload: bytes) -> None:
         self._index += 1
         entry = Entry(self._index, 1, kind, self.tick, _now().wall_ms, payload, NO_CHECK)
@@ -106,12 +113,8 @@ class MemoryNode:
                 self._append(Kind.COMMANDS, pack_batch(_NAME, 1, letter.batch, letter.requests))
             case ReadIndex():
                 return ReadAt(letter.batch, self._index)
-            case Describe():
-                return Described(letter.batch, to.value, pack({}))
             case AskLeader():
                 return LeaderAnswered(letter.batch, Code.UNSUPPORTED, pack(_NO_RAFT))
-            case Observe():
-                return ReadAnswered(letter.batch, 0, (refusal(Code.UNSUPPORTED, 0, _NO_RAFT),))
         return None
 
 

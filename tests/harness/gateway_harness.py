@@ -9,6 +9,7 @@ from dkv.counters import Counters
 from dkv.errors import Code
 from dkv.ids import ClusterSeed
 from dkv.kv.answer import pack_answer, refusal
+from dkv.kv.applied_entries import AppliedEntries
 from dkv.limits import MS, ClusterLimits
 from dkv.messages import Applied, FromClient, LeaderChanged, LogLine, Propose, Read, ReadIndex
 from dkv.release import THIS
@@ -46,13 +47,26 @@ class Told(NamedTuple):
     outcome: Outcome
 
 
+def other_facts() -> dict[str, Any]:
+    consensus = {"role": "leader", "leader": "n1", "term": 1, "last": 0, "saved": 0, "commit": 0}
+    return {"node": {"name": "n1"}, "consensus": consensus, "log": {}, "machine": {"revision": 0}}
+
+
 class GatewayHarness:
     def __init__(self, *, secure: bool = False, limits: ClusterLimits | None = None) -> None:
         self.limits = limits or ClusterLimits()
         self.counters = Counters()
         self.admission = Admission(self.limits, verify if secure else None, "", self.counters)
+        self.applied = AppliedEntries(self.limits, 0)
         self.gateway = Gateway(
-            "n1", self.limits, self.admission, dict, self.counters, FOUNDING, no_key
+            "n1",
+            self.limits,
+            self.admission,
+            other_facts,
+            self.applied,
+            self.counters,
+            FOUNDING,
+            no_key,
         )
         self.now_us = 1_000_000
         self.inside: list[Any] = []  # letters to the other actors

@@ -62,16 +62,15 @@ class MemoryLogStore(Port):
     def _changed(self, what: str, number: int, before: object) -> None:
         self.disk.undo.append(Change(what, number, before))
 
-    def commit(self) -> int:
+    def commit(self) -> None:
         if not self.disk.undo:
-            return 0
+            return
 
         def do() -> None:
             self.disk.committed(LOG, self.disk.undo)
             self.disk.undo.clear()
 
         self.disk.step("log.commit", do)
-        return 0
 
     def shrink(self) -> bool:
         return False

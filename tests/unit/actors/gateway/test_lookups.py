@@ -119,7 +119,7 @@ def test_a_read_that_waits_for_its_client_ends_at_its_deadline() -> None:
     assert len(house.errors) >= 10
     assert {(e["code"], e["applied"]) for e in house.errors} == {("busy", "no")}
     assert "other large or long replies" in house.errors[0]["words"]
-    assert house.gateway.gauges()["in_flight_requests"] == 0
+    assert house.gateway.facts()["in_flight"] == 0
 
 
 @pytest.mark.slow

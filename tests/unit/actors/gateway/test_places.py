@@ -11,8 +11,7 @@ from dkv.limits import (
     REQUESTS_OF_A_NAME_MAX,
     SECOND,
 )
-from dkv.messages import Describe, Described, ForgetRead, Propose, Read, ReadAnswered
-from dkv.packing import pack
+from dkv.messages import ForgetRead, Propose, Read, ReadAnswered
 from dkv.wire.frames import Op
 from dkv.wire.operations import operation
 from tests.harness.gateway_harness import DONE, GatewayHarness
@@ -32,7 +31,7 @@ def secured() -> GatewayHarness:
 
 
 def in_flight(front: GatewayHarness) -> int:
-    return front.gateway.gauges()["in_flight_requests"]
+    return front.gateway.facts()["in_flight"]
 
 
 def end(front: GatewayHarness, client: bytes) -> None:
@@ -71,13 +70,13 @@ def test_every_operation_of_a_message_counts(op: Op) -> None:
     assert in_flight(front) == 0
 
 
-@pytest.mark.parametrize("op", [STATUS, LIST])
+@pytest.mark.parametrize("op", [STATUS, LIST, ("tail", 0, 0, 0, 1, 1_000)])
 def test_few_costly_requests_of_a_connection_are_under_way(op: Op) -> None:
     front = secured()
     front.send(*[op] * 1_000, user="a")
-    assert front.codes() == ["busy"] * (1_000 - PER_CONNECTION)
-    front.send(op, user="b", client=b"bert")
-    assert front.codes() == []
+    assert front.codes().count("busy") == 1_000 - PER_CONNECTION
+    front.send(op, user="a", client=b"other")
+    assert "busy" not in front.codes()
 
 
 def test_what_costs_little_is_answered_on_a_full_connection() -> None:
@@ -89,36 +88,10 @@ def test_what_costs_little_is_answered_on_a_full_connection() -> None:
 
 
 # -- status ----------------------------------------------------------------------------------------
-def describe(front: GatewayHarness) -> None:
-    """Let the other actors answer what they were asked."""
-    asked = {x.batch for x in front.inside if isinstance(x, Describe)}
-    front.inside.clear()
-    (number,) = asked
-    for actor in ("consensus", "log", "machine"):
-        front.handle(Described(number, actor, pack({"of": actor})))
-
-
-def test_actors_are_asked_once_for_all_who_want_the_status() -> None:
-    front = secured()
-    front.send(*[STATUS] * 5, user="a")
-    assert len(front.inside) == 3
-    front.send(STATUS, user="b", client=b"bert")  # its facts must be newer than it is
-    assert len(front.inside) == 3
-    describe(front)
-    assert [(x.client, x.place, x.outcome.result["log"]) for x in front.told] == [
-        (b"c1", place, {"of": "log"}) for place in range(5)
-    ]
-    front.told.clear()
-    describe(front)
-    assert [(told.client, told.outcome.ok) for told in front.told] == [(b"bert", True)]
-    assert in_flight(front) == 0
-
-
-def test_a_status_is_refused_at_its_deadline_if_an_actor_does_not_answer() -> None:
+def test_a_status_is_answered_in_its_turn() -> None:
     front = secured()
     front.send(STATUS, STATUS, user="a")
-    front.wait(6 * SECOND)
-    assert (len(front.codes()), in_flight(front)) == (2, 0)
+    assert (front.codes(), in_flight(front), front.inside) == (["ok", "ok"], 0, [])
 
 
 # -- connections that have ended -------------------------------------------------------------------

@@ -12,7 +12,7 @@ from dkv.counters import Counters
 from dkv.limits import MS
 from dkv.messages import Applied, LeaderChanged, LogLine, Stop
 from dkv.wire.operations import operation
-from tests.harness.gateway_harness import DONE, FOUNDING, GatewayHarness, no_key
+from tests.harness.gateway_harness import DONE, FOUNDING, GatewayHarness, no_key, other_facts
 
 PUT = ("put", b"the-key", b"the-value")
 
@@ -27,8 +27,8 @@ class SlowFront(GatewayHarness):
         super().__init__()
         counters = Counters()
         self.gateway = Gateway(
-            *("n1", self.limits, Admission(self.limits, None, "", counters), dict, counters),
-            *(FOUNDING, no_key),
+            *("n1", self.limits, Admission(self.limits, None, "", counters), other_facts),
+            *(self.applied, counters, FOUNDING, no_key),
             slow_us=100 * MS,
         )
         self.said: list[LogLine] = []

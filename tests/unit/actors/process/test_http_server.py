@@ -8,16 +8,13 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from actors.process.http_server import HttpServer
-from dkv.address import Local
+from actors.gateway.readiness import ReadinessProbe
+from actors.process.http_server import HealthCheck, HttpServer
 from dkv.errors import Code, Ending, Fault
 from dkv.ids import Address
 from dkv.messages import (
-    Describe,
-    Described,
     LeaderChanged,
     Probe,
-    Probed,
     Read,
     ReadAnswered,
     ReadAt,
@@ -27,17 +24,20 @@ from dkv.messages import (
 )
 from tests.harness.gateway_harness import GatewayHarness
 
-PARTS = ("gateway", "consensus", "log", "machine", "read")
-
 
 @contextmanager
 def serving(
-    answer: Callable[[HttpServer, Probe], None], wait_s: float = 10.0, metrics: bytes = b"# none\n"
+    answer: Callable[[ReadinessProbe, Probe], None],
+    wait_s: float = 10.0,
+    metrics: bytes = b"# none\n",
+    log_turn_us: int = 0,
 ) -> Iterator[tuple[HttpServer, int]]:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
     address = Address("127.0.0.1", port)
-    made = HttpServer(address, lambda: metrics, lambda p: answer(made, p), wait_s)
+    readiness, log = ReadinessProbe(), {"turn_began_us": log_turn_us}
+    check = HealthCheck(lambda probe: answer(readiness, probe), readiness, lambda: log, wait_s)
+    made = HttpServer(address, lambda: metrics, check)
     made.start()
     try:
         yield made, port
@@ -57,18 +57,9 @@ def ask(port: int, request: bytes) -> bytes:
         return got
 
 
-def well(made: HttpServer, probe: Probe) -> None:
-    hears(made, probe, {})
-
-
-def hears(made: HttpServer, probe: Probe, matters: dict[str, str]) -> None:
-    """Answer a probe from another thread, as in a node. `matters`: what is wrong, by part."""
-
-    def say() -> None:
-        for part in PARTS:
-            made.checkup.hear(Probed(probe.number, part, matters.get(part, "")))
-
-    threading.Thread(target=say).start()
+def well(readiness: ReadinessProbe, probe: Probe, read: str | None = "") -> None:
+    """Answer a probe from another thread, as in a node."""
+    threading.Thread(target=setattr, args=(readiness, "result", (probe.number, read))).start()
 
 
 def test_a_healthy_node_answers_ok() -> None:
@@ -83,28 +74,29 @@ def test_a_healthy_node_answers_ok() -> None:
 
 
 def test_a_verbose_answer_has_one_line_per_check() -> None:
-    with serving(lambda m, p: hears(m, p, {"read": "n1 knows no leader"})) as (_made, port):
+    with serving(lambda m, p: well(m, p, "n1 knows no leader")) as (_made, port):
         got = ask(port, b"GET /readyz?verbose HTTP/1.1\r\n\r\n").decode()
         assert got.startswith("HTTP/1.1 503 ")
-        assert "[+] log: ok\n[+] machine: ok\n[-] read: n1 knows no leader\nreadyz: failed\n" in got
+        assert "[+] loop: ok\n[+] log: ok\n[-] read: n1 knows no leader\nreadyz: failed\n" in got
         assert (
             "\nok\n" in ask(port, b"GET /livez HTTP/1.1\r\n\r\n").decode()
         )  # it does not depend on the leader
 
 
-def test_an_actor_that_does_not_answer_is_named() -> None:
-    def all_but_the_log(made: HttpServer, probe: Probe) -> None:
-        for part in PARTS:
-            if part != "log":
-                made.checkup.hear(Probed(probe.number, part))
-                made.checkup.hear(
-                    Probed(probe.number - 1, "log")
-                )  # answers an older probe: ignored
-
-    with serving(all_but_the_log, 0.01) as (_made, port):
+def test_a_log_that_hangs_is_named() -> None:
+    with serving(well, 0.01, log_turn_us=1) as (_made, port):
         got = ask(port, b"GET /livez HTTP/1.1\r\n\r\n")
         assert b" 503 " in got
         assert b"[-] log: no answer within 0.01 s\n" in got
+
+
+def test_an_event_loop_that_hangs_is_named_and_metrics_are_still_served() -> None:
+    with serving(lambda m, p: well(m, Probe(p.number - 1)), 0.01) as (_made, port):
+        for path in (b"/livez", b"/readyz"):
+            got = ask(port, b"GET %s HTTP/1.1\r\n\r\n" % path)
+            assert b" 503 " in got
+            assert b"[-] loop: no answer within 0.01 s\n[+] log: ok" in got
+        assert b" 200 " in ask(port, b"GET /metrics HTTP/1.1\r\n\r\n")
 
 
 @pytest.mark.parametrize(
@@ -149,12 +141,8 @@ def test_strangers_that_stop_halfway_keep_nobody_from_an_answer(said: bytes) -> 
 
 
 def test_a_request_that_waits_for_a_read_delays_no_other() -> None:
-    def all_but_the_read(made: HttpServer, probe: Probe) -> None:
-        for part in PARTS[:-1]:
-            made.checkup.hear(Probed(probe.number, part))
-
     with (
-        serving(all_but_the_read, 60) as (_made, port),
+        serving(lambda m, p: well(m, p, None), 60) as (_made, port),
         socket.create_connection(("127.0.0.1", port)) as waiting,
     ):
         waiting.sendall(b"GET /readyz HTTP/1.1\r\n\r\n")
@@ -166,49 +154,44 @@ def test_an_address_in_use_ends_the_start_with_a_sentence() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = Address("127.0.0.1", taken.getsockname()[1])
         with pytest.raises(Fault, match="for metrics: Address already in use") as caught:
-            HttpServer(address, bytes, lambda _probe: None)
+            HttpServer(address, bytes, HealthCheck(print, ReadinessProbe(), dict))
     assert caught.value.ending is Ending.PORT_TAKEN
 
 
 # -- the gateway's part --------------------------------------------------------------------------
-def parts(front: GatewayHarness) -> dict[str, str]:
-    """What the gateway has reported so far, by part."""
-    told = [x for x in front.inside if isinstance(x, Probed)]
-    front.inside = [x for x in front.inside if not isinstance(x, Probed)]
-    assert {p.number for p in told} <= {4}
-    return {p.part: p.words for p in told}
+def failure(front: GatewayHarness) -> str | None:
+    number, words = front.gateway.readiness.result
+    assert number == 4
+    return words
 
 
 def test_a_probe_takes_the_way_of_a_read() -> None:
     front = GatewayHarness()
     front.handle(Probe(4))
-    assert parts(front) == {"gateway": ""}
-    *asked, read = front.inside
-    assert [type(x) for x in asked] == 3 * [Describe]
+    read = front.inside.pop()
     assert isinstance(read, ReadIndex)
-    front.inside.clear()
-    front.handle(Described(read.batch, "log", b""), ReadAt(read.batch, 9))
-    assert parts(front) == {"log": ""}
+    front.handle(ReadAt(read.batch, 9))
     (lookup,) = front.inside
     assert isinstance(lookup, Read)
+    assert (lookup.index, failure(front)) == (9, None)
     front.handle(ReadAnswered(lookup.batch, 0, (b"",)))
-    assert parts(front) == {"read": ""}
+    assert failure(front) == ""
 
 
 def test_a_probe_says_why_no_read_would_be_answered() -> None:
     front = GatewayHarness()
     front.lead("", 2)
     front.handle(Probe(4))
-    assert parts(front)["read"] == "it knows no leader: one is being elected"
+    assert failure(front) == "it knows no leader: one is being elected"
     front.lead("n2", 3)
     front.handle(Probe(4))
     (read,) = [x for x in front.inside if isinstance(x, ReadIndex)]
     front.handle(Refused(read.batch, Code.NO_LEADER))
-    assert "leader" in parts(front)["read"]
+    assert "leader" in (failure(front) or "")
     front.handle(LeaderChanged(3, "n2", False, ("n3",)), Probe(4))
-    assert parts(front)["read"] == "it waits for n3"
+    assert failure(front) == "it waits for n3"
     front.handle(Stop(), Probe(4))
-    assert parts(front)["read"] == "n1 is stopping"
+    assert failure(front) == "n1 is stopping"
 
 
 def test_only_the_latest_probe_is_answered() -> None:
@@ -217,7 +200,5 @@ def test_only_the_latest_probe_is_answered() -> None:
     first = front.inside[-1].batch
     front.inside.clear()
     front.handle(Probe(4))
-    assert parts(front) == {"gateway": ""}
-    front.handle(Described(first, "log", b""), ReadAt(first, 9), Refused(first, Code.BUSY))
-    assert parts(front) == {}
-    assert Local.NODE
+    front.handle(ReadAt(first, 9), Refused(first, Code.BUSY))
+    assert failure(front) is None

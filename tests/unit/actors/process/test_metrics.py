@@ -9,7 +9,7 @@ from actors.gateway.request_stats import EDGES
 from actors.process.metrics import TABLE, Exposition, Sources
 from dkv.counters import Counters, Histogram
 from dkv.messages import Applied
-from tests.harness.gateway_harness import DONE, GatewayHarness
+from tests.harness.gateway_harness import DONE, GatewayHarness, other_facts
 
 PAGE = Path(__file__).resolve().parents[4] / "docs" / "operations.md"
 
@@ -21,10 +21,11 @@ def sources(folder: Path, front: GatewayHarness | None = None) -> Sources:
         syncs.add(took_us)
     handshakes = Counters()
     handshakes.add("zap_peer_300", 2)
+    consensus = {**other_facts()["consensus"], "term": 7, "members": {}}
     return Sources(
         "n1",
         {"gateway": front.counters},
-        {"gateway": front.gateway.gauges, "raft": lambda: {"term": 7}},
+        {"gateway": front.gateway.facts, "consensus": lambda: consensus},
         {"dkv_log_sync_seconds": lambda: syncs},
         front.gateway.stats,
         handshakes,

@@ -9,7 +9,6 @@ from dkv.messages import (
     ChunkRead,
     ClusterMismatched,
     Consumed,
-    Describe,
     DiskReplaced,
     DiskSpaceChanged,
     Durable,
@@ -19,7 +18,6 @@ from dkv.messages import (
     Hello,
     Installed,
     NextExpiry,
-    Observe,
     OwnFrame,
     Propose,
     ProposeCompaction,
@@ -37,8 +35,6 @@ READ_BY_THE_ACTOR = {
     FromPeer,
     OwnFrame,
     Roster,
-    Describe,
-    Observe,
     Stop,
 }  # the actor around Raft reads them
 READ_BY_THE_FILTER = {Hello, ClusterMismatched, DiskReplaced, Removed}  # the peer filter reads them
@@ -62,8 +58,8 @@ OF_OTHERS = FROM_PEERS - READ_BY_THE_FILTER
 ELSEWHERE = {  # other actors or event loops read them
     *("AwaitChanges", "ChangesFound", "ChangesSent"),
     *("FromClient", "ToClient", "LeaderChanged", "LeaderHeard", "Write", "Fetch", "TrimHead"),
-    *("DeclareDataLost", "Apply", "Rebase", "ReadChunk", "ShowLog", "LogShown"),
-    *("Read", "ForgetRead", "ReadAnswered", "Applied", "Described", "Probe", "Probed"),
+    *("DeclareDataLost", "Apply", "Rebase", "ReadChunk"),
+    *("Read", "ForgetRead", "ReadAnswered", "Applied", "Probe"),
     *("Stopped", "LogLine", "StateCommitted", "Identified"),
 }
 

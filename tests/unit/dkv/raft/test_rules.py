@@ -238,7 +238,7 @@ def test_the_state_machine_gets_committed_and_saved_entries_once() -> None:
     out = desk.take(N2, desk.append(1, prev=3, term=1, commit=4))
     assert [[e.index for e in x.entries] for x in to(Local.MACHINE, out)] == [[2, 3]]
     out = desk.save()
-    assert to(Local.MACHINE, out) == [Apply((log_of(1, 1, 1)[3],))]
+    assert to(Local.MACHINE, out) == [Apply((log_of(1, 1, 1)[3],), ((0, 0),))]
     assert to(Local.MACHINE, desk.take(N2, Commit(1, 4))) == []
 
 

@@ -1,0 +1,157 @@
+"""The entries that this node has applied last, and what `tail` says about them.
+
+Keeping an entry costs a few references. It is only read when somebody asks. A description never
+contains the value of a key, and names only operations of the table.
+"""
+
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+from dkv.address import Instant
+from dkv.entries import Entry, Kind, read_batch
+from dkv.errors import Code
+from dkv.kv.answer import read_answer
+from dkv.kv.state import EntryResults
+from dkv.limits import INT_MAX, MS, TAIL_HISTORY_BYTES, ClusterLimits
+from dkv.messages import EntryTimes
+from dkv.wire.checking import Checker
+from dkv.wire.operations import Malformed
+from dkv.wire.txn import READS, read_txn
+from dkv.wire.writes import UNKNOWN, name_of
+
+_OBJECT_BYTES = 128  # about the memory of a small object; an entry keeps six, each command one
+
+
+class TailQuery(NamedTuple):
+    """Asks for at most `limit` entries after `after`. With `prefix` or `author` (empty: any), only
+    for the commands that match. `brief` leaves the commands out."""
+
+    after: int
+    limit: int
+    prefix: bytes
+    author: str
+    brief: bool
+
+
+class AppliedEntries:
+    """Holds the entries from `first` to `last`, as many as fit into TAIL_HISTORY_BYTES. The state
+    machine adds them; the gateway reads them."""
+
+    def __init__(self, limits: ClusterLimits, applied: int) -> None:
+        self._checker, self._key_bytes_max = Checker(limits, INT_MAX), limits.key_bytes_max
+        # By index: size, entry, results, times at consensus, when it was committed and applied.
+        self._kept: dict[int, tuple[int, Entry, EntryResults, EntryTimes, int, int]] = {}
+        self.begin(applied)
+
+    def begin(self, applied: int) -> None:
+        """Forget all entries. The next one follows `applied`."""
+        self.first, self.last, self._bytes = applied + 1, applied, 0
+        self._kept.clear()
+
+    def add(
+        self, entry: Entry, results: EntryResults, times: EntryTimes, taken_us: int, now_us: int
+    ) -> None:
+        """Keep the entry that was applied at `now_us`. It was handed over at `taken_us`."""
+        size = len(entry.payload) + sum(map(len, results.answers))
+        size += (6 + results.commands) * _OBJECT_BYTES
+        self._kept[entry.index] = size, entry, results, times, taken_us, now_us
+        self.last = entry.index
+        self._bytes += size
+        while self._bytes > TAIL_HISTORY_BYTES and self.first < self.last:
+            self._bytes -= self._kept.pop(self.first)[0]
+            self.first += 1
+
+    def describe(self, query: TailQuery, now: Instant) -> tuple[list[dict[str, Any]], int]:
+        """Return the `items` of an answer (docs/protocol.md), and the last entry that was looked
+        at. It looks at a small part of all, so that it takes a few milliseconds."""
+        index = max(query.after, self.first - 1)
+        end, room = index + query.limit, TAIL_HISTORY_BYTES // 64
+        items = []
+        while index < end and room > 0 and (kept := self._kept.get(index + 1)):
+            size, entry, results, (received_us, saved_us), committed_us, applied_us = kept
+            index, room = index + 1, room - size
+            is_filtered = bool(query.prefix or query.author)
+            rows = (
+                [*self._commands(entry, results, query)] if is_filtered or not query.brief else []
+            )
+            if is_filtered and not rows:
+                continue
+            item: dict[str, Any] = {
+                "index": index,
+                "term": entry.term,
+                "kind": Kind(entry.kind).name.lower(),
+                "origin": results.node,
+                "bytes": len(entry.payload),
+                "proposed": entry.wall,
+                "received": now.wall_ms - (now.us - received_us) // MS if received_us else None,
+                "saved_us": saved_us - received_us if received_us else None,
+                "committed_us": max(committed_us - received_us, 0) if received_us else None,
+                "applied_us": max(applied_us - received_us, 0) if received_us else None,
+                "count": results.commands,
+            }
+            if not query.brief:
+                item["commands"] = rows
+            items.append(item)
+        return items, index
+
+    def _commands(
+        self, entry: Entry, results: EntryResults, query: TailQuery
+    ) -> Iterator[tuple[Any, ...]]:
+        """(op, key, author, revision, bytes of values, session, code) of each matching command"""
+        requests = read_batch(entry.payload).requests if results.commands else ()
+        for (author, session, *_numbers, ops), answer in zip(
+            requests, results.answers, strict=False
+        ):
+            if query.author not in ("", author):
+                continue
+            outcomes = _outcomes(answer, results.has_amounts)
+            for op, (revision, code) in zip(ops, outcomes, strict=False):
+                name, key, size = self._summary(op, query.prefix)
+                if key.startswith(query.prefix):
+                    yield name, key, author, revision, size, session, code
+
+    def _summary(self, op: Any, prefix: bytes) -> tuple[str, bytes, int]:
+        """Name, key and bytes of values. The key of a transaction is the first one that it may
+        change, preferably one with the prefix."""
+        name, key = _subject(op)
+        if name not in ("txn", "read"):
+            return name, key if len(key) <= self._key_bytes_max else b"", _value_bytes(op)
+        try:
+            parts = [*read_txn(key, self._checker).parts()]
+        except Malformed:
+            parts = []
+        keys = [key for kind, key in map(_subject, parts) if key and kind not in READS]
+        keys.sort(key=lambda key: not key.startswith(prefix))
+        return name, keys[0] if keys else b"", sum(map(_value_bytes, parts))
+
+
+def _subject(op: Any) -> tuple[str, bytes]:
+    """The name of an operation, and its key or the start of its range. Unsound operations are in
+    the log, too."""
+    name = name_of(op)
+    has_key = name != UNKNOWN and len(op) > 1 and type(op[1]) is bytes
+    return name, op[1] if has_key else b""
+
+
+def _value_bytes(op: Any) -> int:
+    match op:
+        case ("put", _key, bytes(value), *_values):
+            return len(value)
+        case _:
+            return 0
+
+
+def _outcomes(answer: bytes, has_amounts: bool) -> Iterator[tuple[int, str]]:
+    """The revision and code of each command of a request. A change has its own revision, the others
+    that of the whole answer. `has_amounts`: a result that is a number may be no revision."""
+    errors, revision, results = read_answer(answer)
+    codes = {error.place: Code(error.code).name.lower() for error in errors}
+    for place, result in enumerate(results):
+        code = codes.get(place) or codes.get(None, "ok")
+        match result:
+            case int(own) if 0 < own <= revision and not has_amounts:
+                yield own, code
+            case (bool(), tuple(), int(own), *_changes):
+                yield own, code
+            case _:
+                yield revision, code
