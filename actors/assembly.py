@@ -144,6 +144,7 @@ def _assemble(
             "machine": machine.facts(),
         },
         machine.applied_entries,
+        machine.unsent,
         counters[3],
         found.founding,
         plan.read_key or no_certificates,

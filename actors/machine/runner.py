@@ -7,7 +7,7 @@ check that compaction has not passed it.
 """
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 
 from dkv.address import Outbox
 from dkv.kv.state import State
@@ -29,17 +29,17 @@ class Runner:
         self.now_us = 0
         self.out: Outbox = []
         self.deadline = NEVER_US
-        self._begins: dict[int | str, Callable[[State], Job]] = {}
-        self._ready: OrderedDict[int | str, Job] = OrderedDict()
-        self._asleep: dict[int | str, tuple[int, Job]] = {}  # with the time at which each wakes
+        self._begins: dict[Hashable, Callable[[State], Job]] = {}
+        self._ready: OrderedDict[Hashable, Job] = OrderedDict()
+        self._asleep: dict[Hashable, tuple[int, Job]] = {}  # with the time at which each wakes
 
-    def __contains__(self, name: int | str) -> bool:
+    def __contains__(self, name: Hashable) -> bool:
         return name in self._begins
 
     def __len__(self) -> int:
         return len(self._begins)
 
-    def start(self, name: int | str, begin: Callable[[State], Job]) -> None:
+    def start(self, name: Hashable, begin: Callable[[State], Job]) -> None:
         """Start the job `begin(state)`, in place of any that has this name. A job for the gateway
         has the number of its batch as its name."""
         self.cancel(name)
@@ -47,7 +47,7 @@ class Runner:
         self._ready[name] = begin(self.state)
         self.deadline = 0
 
-    def cancel(self, name: int | str) -> None:
+    def cancel(self, name: Hashable) -> None:
         """Drop the job with this name, if there is one."""
         if self._begins.pop(name, None) is not None:
             self._ready.pop(name, None)

@@ -1,8 +1,8 @@
 """A cache of packed `get` results, so that a key that is read often is read from disk once. A
 second one holds the beginnings of values for transactions. Reads use the first, entries the second.
 
-Each result is stored with the row of its version. The caller says at which row the key is now, and
-a result of another row does not count. So a write needs no invalidation: versions never change.
+Each result is stored with a number that names its version: its row or its head. The caller says
+which the key has now, and another does not count. So a write needs no invalidation.
 When the cache is full it is emptied.
 """
 

@@ -53,6 +53,7 @@ class MemoryNode:
             admission,
             self._facts,
             machine.applied_entries,
+            machine.unsent,
             counters,
             seed,
             no_certificates,

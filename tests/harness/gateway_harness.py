@@ -4,6 +4,7 @@ from typing import Any, NamedTuple
 
 from actors.gateway.admission import Admission, Principal
 from actors.gateway.gateway import Gateway
+from actors.net.unsent import Unsent
 from dkv.address import ClientConnection, Instant, Local
 from dkv.counters import Counters
 from dkv.errors import Code
@@ -53,7 +54,13 @@ def other_facts() -> dict[str, Any]:
 
 
 class GatewayHarness:
-    def __init__(self, *, secure: bool = False, limits: ClusterLimits | None = None) -> None:
+    def __init__(
+        self,
+        *,
+        secure: bool = False,
+        limits: ClusterLimits | None = None,
+        unsent: Unsent | None = None,
+    ) -> None:
         self.limits = limits or ClusterLimits()
         self.counters = Counters()
         self.admission = Admission(self.limits, verify if secure else None, "", self.counters)
@@ -64,6 +71,7 @@ class GatewayHarness:
             self.admission,
             other_facts,
             self.applied,
+            unsent or Unsent(),
             self.counters,
             FOUNDING,
             no_key,

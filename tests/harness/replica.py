@@ -10,7 +10,6 @@ from dkv.kv.compaction import Compaction
 from dkv.kv.reads import OpenRead
 from dkv.kv.state import EntryResults, State
 from dkv.limits import ClusterLimits
-from dkv.packing import pack
 from dkv.wire.frames import Op
 from dkv.wire.operations import operation
 from tests.harness.stores import MemoryStateStore, SimDisk
@@ -82,7 +81,7 @@ class Replica:
 
     def read(self, op: str, **values: Any) -> Answer:
         """Execute a read, in as many steps as it needs."""
-        reading = OpenRead(self.state, pack((operation(op, **values),)))
+        reading = OpenRead(self.state, (operation(op, **values),))
         while True:
             packed = reading.step()
             if packed is not None:

@@ -26,7 +26,6 @@ from dkv.kv.answer import read_answer
 from dkv.kv.reads import OpenRead
 from dkv.kv.state import State
 from dkv.limits import STATE_COMMIT_COMMANDS, ClusterLimits
-from dkv.packing import pack
 from dkv.release import THIS
 from dkv.wire.operations import operation
 
@@ -111,16 +110,16 @@ def stages(entries: list[Entry]) -> None:
 
 
 def gets(state: State, keys: list[bytes]) -> None:
-    packed = [pack((operation("get", key=key),)) for key in keys]
+    asked = [(operation("get", key=key),) for key in keys]
     began = time.thread_time()
-    for ops in packed:
+    for ops in asked:
         assert OpenRead(state, ops).answer is not None
     spent = time.thread_time() - began
     print(f"a get: {spent / len(keys) * 1e6:.2f} us")
 
 
 def lists(state: State, fields: dict[str, Any]) -> None:
-    reading = OpenRead(state, pack((operation("list", limit=10_000, **fields),)))
+    reading = OpenRead(state, (operation("list", limit=10_000, **fields),))
     began, turns = time.thread_time(), 0
     packed = None
     while packed is None:

@@ -19,7 +19,7 @@ from actors.storage.data_dir import DataDirectory
 from dkv.address import Instant
 from dkv.counters import Counters
 from dkv.kv.state import State
-from dkv.limits import MS, SECOND, ClusterLimits
+from dkv.limits import MS, NEVER_US, SECOND, ClusterLimits
 from dkv.messages import Apply, Read, StateCommitted
 from dkv.packing import pack
 from tests.performance.bars.apply import Feed, key_of
@@ -44,9 +44,9 @@ def measure(folder: Path, seconds: int, rate: int) -> None:
     cpu = time.process_time()
     for number in range(seconds * rate // _PUTS):
         keys = [key_of(rng.randrange(_KEYS)) for _ in range(_PUTS + _GETS)]
-        reads = (pack(tuple(("get", key) for key in keys[_PUTS:])),)
+        reads = ((b"", NEVER_US, pack([("get", key) for key in keys[_PUTS:]])),)
         (entry,) = feed.puts(keys[:_PUTS])
-        batch: list[Any] = [Apply((entry,)), Read(number, 0, 1_000, reads)]
+        batch: list[Any] = [Apply((entry,)), Read(number, 0, reads)]
         while not ended.empty():
             ended.get()
             batch.append(StateCommitted())

@@ -24,9 +24,9 @@ from dkv.kv.compaction import Compaction
 from dkv.kv.reads import OpenRead
 from dkv.kv.store import Store
 from dkv.kv.version import Row
-from dkv.limits import Timing
+from dkv.limits import NEVER_US, Timing
 from dkv.messages import Apply, DeclareDataLost, Heartbeat, Read, ReadAnswered
-from dkv.packing import pack
+from dkv.packing import pack, unpack_fast
 from dkv.raft import dispatch
 from dkv.raft.core import Raft
 from dkv.wire.operations import operation
@@ -121,7 +121,7 @@ class Node:
         self, origin: Origin, reached: int, *letters: Any, reads: tuple[bytes, ...] = READS
     ) -> None:
         """Compare the answers at entry `reached` with those of the model."""
-        batch = [*letters, Read(1, reached, 60_000, reads)]
+        batch = [*letters, Read(1, reached, tuple((b"", NEVER_US, read) for read in reads))]
         while batch or self.actors.machine.deadline == 0:
             out = self.actors.machine.handle(batch, _NOW)
             for _to, letter in out:
@@ -131,8 +131,8 @@ class Node:
 
     @staticmethod
     def _compare_answer(origin: Origin, found: ReadAnswered, reads: tuple[bytes, ...]) -> None:
-        for position, answer in enumerate(found.answers, found.position):
-            reading = OpenRead(origin.history.model, reads[position])
+        for position, answer in zip(found.places, found.answers, strict=True):
+            reading = OpenRead(origin.history.model, unpack_fast(reads[position], use_list=False))
             expected = next(x for x in iter(reading.step, 0) if x is not None)
             if answer != expected:
                 raise Wrong(f"read {position}: {answer!r:.300}, not {expected!r:.300}")

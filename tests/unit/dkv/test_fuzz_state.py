@@ -51,7 +51,7 @@ def write(replica: Replica, op: Op) -> bytes:
 
 def read(replica: Replica, op: Op) -> bytes:
     if op[0] != "watch":
-        reading = OpenRead(replica.state, pack((op,)))
+        reading = OpenRead(replica.state, (op,))
         return next(filter(None, (reading.step() for _ in range(1_000))))
     replica.state.changed = None
     watches = Watches(replica.state)

@@ -6,6 +6,7 @@ import pytest
 
 from actors.gateway.admission import Admission
 from actors.gateway.gateway import Gateway
+from actors.net.unsent import Unsent
 from actors.process.logger import Logger
 from dkv.address import Local
 from dkv.counters import Counters
@@ -28,7 +29,7 @@ class SlowFront(GatewayHarness):
         counters = Counters()
         self.gateway = Gateway(
             *("n1", self.limits, Admission(self.limits, None, "", counters), other_facts),
-            *(self.applied, counters, FOUNDING, no_key),
+            *(self.applied, Unsent(), counters, FOUNDING, no_key),
             slow_us=100 * MS,
         )
         self.said: list[LogLine] = []

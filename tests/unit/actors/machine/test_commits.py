@@ -83,7 +83,7 @@ def test_entries_wait_for_a_slow_disk_and_reads_do_not() -> None:
     half = STATE_COMMIT_COMMANDS // 2
     running.turn(Apply(running.entries([half] * 10)))
     assert (running.state.applied, len(running.ends)) == (4, 1)
-    read = Read(1, 4, 1_000, (pack((("get", b"k"),)),))
+    read = Read(1, 4, ((b"", NEVER_US, pack([("get", b"k")])),))
     assert [type(x) for x in running.turn(read)] == [ReadAnswered]
     assert running.machine.deadline == NEVER_US
     assert running.end_commit() == [2]

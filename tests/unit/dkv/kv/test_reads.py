@@ -9,7 +9,6 @@ from dkv.errors import Code
 from dkv.kv.reads import OpenRead
 from dkv.kv.version import Version
 from dkv.limits import LIST_BYTES_MAX
-from dkv.packing import pack
 from dkv.wire.operations import operation
 from tests.harness.replica import Replica, answers_of
 from tests.harness.stores import MemoryStateStore
@@ -85,7 +84,7 @@ def test_a_page_token_pins_the_first_pages_revision() -> None:
 
 def test_a_list_shows_one_revision_although_writes_come_between_its_turns() -> None:
     replica = holding(*[b"%03d" % i for i in range(450)])
-    reading = OpenRead(replica.state, pack((operation("list", count_only=True),)))
+    reading = OpenRead(replica.state, (operation("list", count_only=True),))
     assert reading.step() is None
     replica.do("delete", key=b"449")
     replica.put(b"zzz", b"")
@@ -144,7 +143,7 @@ def test_walking_back_to_an_older_revision_takes_several_turns(size: int) -> Non
         replica.put(b"c", b"%d" % number)
     store, walked = _Counting(replica.disk, 1), []
     replica.state.store = store
-    reading = OpenRead(replica.state, pack((operation("list", token=token),)))
+    reading = OpenRead(replica.state, (operation("list", token=token),))
     packed = None
     while packed is None:
         store.read_bytes = store.read = 0
@@ -161,7 +160,7 @@ def test_walking_back_to_an_older_revision_takes_several_turns(size: int) -> Non
 
 def test_a_key_that_comes_up_while_the_list_walks_back_is_not_on_its_page() -> None:
     replica = holding(*[b"k"] * 1_000)
-    reading = OpenRead(replica.state, pack((operation("list", revision=1),)))
+    reading = OpenRead(replica.state, (operation("list", revision=1),))
     assert reading.step() is None
     replica.put(b"j", b"new")
     packed = None
@@ -191,7 +190,7 @@ def test_a_deleted_key_is_neither_found_nor_listed() -> None:
 def test_a_list_that_compaction_has_overtaken_fails_and_is_not_short() -> None:
     replica = holding(*[b"%03d" % i for i in range(450)])
     token = replica.read("list", limit=1).result[2]
-    reading = OpenRead(replica.state, pack((("list",),)))
+    reading = OpenRead(replica.state, (("list",),))
     assert reading.step() is None
     replica.put(b"k", b"v")
     replica.do("compact", revision=451)

@@ -10,7 +10,6 @@ from dkv.entries import Kind, follow, pack_batch, pack_opened, pack_request
 from dkv.errors import Code
 from dkv.kv.reads import OpenRead
 from dkv.kv.txn_reads import FILL
-from dkv.packing import pack
 from dkv.release import TXN_LEVEL
 from tests.harness.model.comparison import Comparison
 from tests.harness.model.drawing import Drawing
@@ -48,7 +47,7 @@ class Pair:
         return self._enter(Kind.COMMANDS, pack_batch("n1", 1, 1, (request,)))[0]
 
     def _read_for(self, body: bytes, answer: bytes, result: Any, *, may_drop: bool) -> None:
-        reading = OpenRead(self.replica.state, pack(((FILL, body, answer),)))
+        reading = OpenRead(self.replica.state, ((FILL, body, answer),))
         while (packed := reading.step()) is None:
             pass
         (told,) = answers_of(packed)

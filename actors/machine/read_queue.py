@@ -1,0 +1,144 @@
+"""The one place where reads wait: for their index, for their turn, and for a client that is slow.
+
+A request of 60 bytes may have an answer of a megabyte, and nobody knows before it is read. So a
+read begins only while its connection has few unsent bytes (`Unsent`), and an answer's size counts
+as work of the turn.
+
+Each connection has a line for each kind of read, and the lines take turns. So a read waits for one
+step of other connections, and a get does not wait for a count of its own connection. Gets are
+answered here. Every other line is a job of the runner while it can go on.
+"""
+
+from collections import defaultdict, deque
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from actors.machine.runner import TURN_WORK_US, Job, Runner
+from actors.net.unsent import Unsent
+from dkv.address import GATEWAY
+from dkv.kv.reads import ANSWER_BYTES_PER_US, OpenRead, get
+from dkv.kv.state import State
+from dkv.limits import MS, NEVER_US
+from dkv.messages import Read, ReadAnswered
+from dkv.packing import unpack_fast
+
+_LOOK_US = 20 * MS  # how often to look for passed deadlines, and for clients that have read on
+_GETS = ""  # the kind of gets from the present state; other kinds are names of operations
+
+# The connection, the kind, and whether it needs an index: serializable reads wait for no entry.
+_Line = tuple[bytes, str, bool]
+# The index, deadline in us, batch, place in the batch, and the operations that are not answered.
+_Waiting = tuple[int, int, int, int, tuple[Any, ...]]
+
+
+class ReadQueue:
+    """`lines` is empty if no read waits. `keep_history` is called while a backup is being read."""
+
+    def __init__(self, runner: Runner, unsent: Unsent, keep_history: Callable[[], None]) -> None:
+        self._runner, self._unsent, self._keep_history = runner, unsent, keep_history
+        self.lines: defaultdict[_Line, deque[_Waiting]] = defaultdict(deque)
+        self._look_us = 0
+
+    def __len__(self) -> int:
+        return sum(map(len, self.lines.values()))
+
+    def add(self, letter: Read) -> None:
+        batch, index, reads = letter
+        for place, (client, deadline_us, packed) in enumerate(reads):
+            ops = unpack_fast(packed, use_list=False)
+            kind = ops[0][0]
+            if kind == "get" and not any(ops[0][3:]):
+                kind = _GETS
+            self.lines[client, kind, index > 0].append((index, deadline_us, batch, place, ops))
+
+    def forget(self, clients: frozenset[bytes]) -> None:
+        """Drop the reads of these connections, without an answer."""
+        for line in [line for line in self.lines if line[0] in clients]:
+            del self.lines[line]
+            self._runner.cancel(line)
+
+    def serve(self, applied: int) -> int:
+        """Go on with the reads whose index is at most `applied` (-1: the state cannot be read yet).
+        Returns when to call this again at the latest; call it also after each entry."""
+        runner, lines = self._runner, self.lines
+        if runner.now_us >= self._look_us:
+            self._look_us = runner.now_us + _LOOK_US
+            self._drop_late(applied)
+        ready: deque[_Line] = deque()
+        for line, reads in lines.items():
+            if reads[0][0] > applied or self._unsent.is_full(line[0]):
+                continue
+            if line[1] == _GETS:
+                ready.append(line)
+            elif line not in runner:
+                runner.start(line, partial(self._read_in_steps, line))
+        if ready:
+            self._get(ready, applied)
+        return 0 if ready else self._look_us if lines else NEVER_US
+
+    def _get(self, ready: deque[_Line], applied: int) -> None:
+        """Answer one request of each line in turn, until the turn's work is done. Lines that could
+        go on stay in `ready`."""
+        state, lines = self._runner.state, self.lines
+        end_us = state.work_us + TURN_WORK_US
+        found: dict[int, tuple[list[int], list[bytes]]] = {}  # places and answers, by batch
+        batch = left = 0
+        while ready and state.work_us < end_us:
+            line = ready.popleft()
+            reads = lines.pop(line)  # to be the last in the next turn
+            index, deadline_us, batch, place, ops = reads.popleft()
+            answer, left = get(state, ops, end_us)
+            if left:
+                reads.appendleft((index, deadline_us, batch, place, ops[-left:]))
+            if reads:
+                lines[line] = reads
+                if reads[0][0] <= applied:
+                    ready.append(line)
+            places, answers = found.setdefault(batch, ([], []))
+            places.append(place)
+            answers.append(answer)
+        for number, (places, answers) in found.items():
+            lacks = left if number == batch else 0
+            letter = ReadAnswered(number, tuple(places), tuple(answers), applied, lacks)
+            self._runner.out.append((GATEWAY, letter))
+
+    def _read_in_steps(self, line: _Line, state: State) -> Job:
+        """Answer the reads of a line, one after the other, until one has to wait."""
+        reads = self.lines[line]
+        while reads[0][0] <= state.applied and not self._unsent.is_full(line[0]):
+            _index, _deadline_us, batch, place, ops = reads[0]
+            applied, open_read = state.applied, OpenRead(state, ops)
+            while True:
+                if open_read.needs_history:
+                    self._keep_history()
+                if (answer := open_read.step()) is not None:
+                    break
+                yield None
+            state.work_us += len(answer) // ANSWER_BYTES_PER_US
+            self._runner.out.append((GATEWAY, ReadAnswered(batch, (place,), (answer,), applied)))
+            reads.popleft()
+            if not reads:
+                del self.lines[line]
+                return
+            yield None
+
+    def _drop_late(self, applied: int) -> None:
+        """Tell the gateway of the reads whose deadline has passed."""
+        runner, now_us = self._runner, self._runner.now_us
+        late: defaultdict[int, list[int]] = defaultdict(list)  # places, by batch
+        for line, reads in list(self.lines.items()):
+            if min([read[1] for read in reads]) > now_us:
+                continue
+            if reads[0][1] <= now_us:
+                runner.cancel(line)
+            for _ in range(len(reads)):
+                _index, deadline_us, batch, place, _ops = read = reads.popleft()
+                if deadline_us > now_us:
+                    reads.append(read)
+                else:
+                    late[batch].append(place)
+            if not reads:
+                del self.lines[line]
+        for batch, places in late.items():
+            runner.out.append((GATEWAY, ReadAnswered(batch, tuple(places), (), applied)))
