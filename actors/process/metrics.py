@@ -72,24 +72,16 @@ TABLE = tuple(
             "As leader: from an entry's creation until a majority has it.",
         ),
         # actors
-        ("dkv_actor_mailbox_letters", "gauge", "Letters that wait for an actor.", ("actor",)),
-        ("dkv_actor_letters_total", "counter", "Letters it has handled.", ("actor",)),
+        ("dkv_actor_letters_total", "counter", "Letters that an actor has handled.", ("actor",)),
         ("dkv_actor_turns_total", "counter", "Turns it had.", ("actor",)),
         ("dkv_actor_busy_seconds_total", "counter", "Time in its turns.", ("actor",)),
         ("dkv_actor_turn_max_seconds", "gauge", "Its longest turn since the start.", ("actor",)),
-        (
-            "dkv_actor_wait_seconds",
-            "histogram",
-            "How long the oldest letter of each turn can have waited.",
-            ("actor",),
-        ),
         (
             "dkv_actor_events_total",
             "counter",
             "Whatever else an actor counts, by name: mostly what was dropped, and why.",
             ("actor", "event"),
         ),
-        ("dkv_thread_cpu_seconds_total", "counter", "Processor time of a thread.", ("thread",)),
         # storage
         ("dkv_log_sync_seconds", "histogram", "Transactions of log.db, each with a sync."),
         ("dkv_log_base_index", "gauge", "The log begins after this entry."),
@@ -190,10 +182,7 @@ _NAMED = {
     ("gateway", "batches"): "dkv_raft_proposals_total",
     ("gateway", "commands"): "dkv_raft_proposed_commands_total",
 }
-_OF_TURNS = (
-    *("turns", "letters", "busy_us", "turn_us_max", "wait_us_max"),
-    *("turn_letters", "turn_letters_max"),
-)
+_OF_TURNS = ("turns", "letters", "busy_us", "turn_letters", "turn_us_max")
 _REFUSED = "refused_"  # prefix of the gateway's counters
 
 
@@ -206,8 +195,6 @@ class Sources(NamedTuple):
     histograms: Mapping[str, Callable[[], Histogram]]  # by metric
     requests: RequestStats
     handshakes: Counters
-    mailboxes: Callable[[], dict[str, int]]
-    threads: Callable[[], dict[str, int]]  # microseconds of processor
     ends: Callable[[], dict[str, int]]
     folder: Path
 
@@ -241,10 +228,6 @@ class Exposition(Collector):
                 yield name, [], int(facts[fact]) if isinstance(fact, str) else int(fact(facts))
         for actor, counters in sources.counters.items():
             yield from _counts(actor, counters.facts())
-        for actor, letters in sources.mailboxes().items():
-            yield "dkv_actor_mailbox_letters", [actor], letters
-        for thread, used_us in sources.threads().items():
-            yield "dkv_thread_cpu_seconds_total", [thread], used_us / _MICRO
         for (op, outcome), count in sources.requests.counts().items():
             yield "dkv_gateway_requests_total", [op, outcome], count
         yield "dkv_gateway_slow_requests_total", [], sources.requests.slow
@@ -257,8 +240,6 @@ class Exposition(Collector):
     def _histograms(self) -> Iterator[tuple[str, list[str], Histogram]]:
         for name, find in self._sources.histograms.items():
             yield name, [], find()
-        for actor, counters in self._sources.counters.items():
-            yield "dkv_actor_wait_seconds", [actor], counters.waits
         for edge, histogram in self._sources.requests.durations.items():
             yield "dkv_gateway_request_seconds", [edge], histogram
 

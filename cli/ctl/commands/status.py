@@ -27,7 +27,7 @@ _STATUS = (
     *("node", "address", "role", "leader", "term", "commit", "applied", "lag"),
     *("log", "state", "version"),
 )
-_OF_ACTORS = ("node", "actor", "waiting", "busy", "longest_turn", "longest_wait", "last_sync")
+_OF_ACTORS = ("node", "actor", "busy", "longest_turn", "last_sync")
 
 
 @click.command(cls=SharedOptions)
@@ -42,10 +42,9 @@ def status(run: Choices, actors: bool) -> None:
     its files. Exits with 8 if a node cannot be reached or has a problem, by the same rules as
     `dkvctl health`.
 
-    With --actors, a line for each of the four parts (actors) of a node: how many messages are
-    WAITING for it, the share of time in which it was BUSY since the node's start, the longest time
-    it worked without a pause (LONGEST TURN) and for which a message may have waited (LONGEST WAIT),
-    and the log's last sync to disk.
+    With --actors, a line for each of the four parts (actors) of a node: the share of time in
+    which it was BUSY since the node's start, the longest time it worked without a pause (LONGEST
+    TURN), and the log's last sync to disk.
     """
     rows = asyncio.run(_look(run.client_options()))
     busy = [actor for row in rows for actor in row.pop("actors")]
@@ -181,7 +180,7 @@ def _row(name: str, address: str, error: str, facts: dict[str, Any] | None = Non
 def _actors(facts: dict[str, Any]) -> list[Record]:
     """A row for each actor of a node. An older node does not report all fields."""
     node = facts["node"]
-    waiting, up_us = node.get("mailboxes", {}), node.get("up_us")
+    up_us = node.get("up_us")
     rows = []
     for actor in ACTOR_NAMES:
         found = facts[actor]["counters"]
@@ -189,10 +188,8 @@ def _actors(facts: dict[str, Any]) -> list[Record]:
             {
                 "node": node["name"],
                 "actor": actor,
-                "waiting": waiting.get(actor),
                 "busy": round(found.get("busy_us", 0) / up_us, 4) if up_us else None,
                 "turn_us_max": found.get("turn_us_max"),
-                "wait_us_max": found.get("wait_us_max"),
                 **{name: facts[actor].get(name) for name in ("last_sync_us", "last_sync_ago_ms")},
             }
         )
@@ -210,7 +207,6 @@ def _actor_cells(row: Record) -> Record:
         **row,
         "busy": None if row["busy"] is None else f"{row['busy']:.1%}",
         "longest_turn": _ms(row["turn_us_max"]),
-        "longest_wait": _ms(row["wait_us_max"]),
         "last_sync": f"{_ms(row['last_sync_us'])}, {row['last_sync_ago_ms'] / 1_000:.1f} s ago"
         if synced
         else None,

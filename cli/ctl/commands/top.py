@@ -216,8 +216,7 @@ def _work(actor: str, then: Status, now: Status, seconds: float) -> Record:
         "turns_per_s": turns / seconds if seconds else None,
         "turn_us": _share(busy_us, turns),
         "letters_per_turn": _share(letters, turns),
-        "turn_letters_max": counters.get("turn_letters_max", 0),
-        "wait_us_max": counters.get("wait_us_max", 0),
+        "turn_us_max": counters.get("turn_us_max", 0),
     }
 
 
@@ -285,7 +284,7 @@ def _nodes(present: list[Record]) -> Table:
 
 
 def _actors(present: list[Record]) -> Table:
-    table = _table("node", "actor", "busy", "", "turns/s", "per turn", "letters", "oldest, max")
+    table = _table("node", "actor", "busy", "", "turns/s", "per turn", "letters", "longest")
     table.columns[1].justify = table.columns[3].justify = "left"
     for r in present:
         for actor, work in r["actors"].items():
@@ -298,7 +297,7 @@ def _actors(present: list[Record]) -> Table:
                 _figure(work["turns_per_s"]),
                 "" if work["turn_us"] is None else time_words(work["turn_us"]),
                 "" if work["letters_per_turn"] is None else f"{work['letters_per_turn']:.1f}",
-                time_words(work["wait_us_max"]),
+                time_words(work["turn_us_max"]),
             )
     return table
 

@@ -84,6 +84,7 @@ class SimDisk:
     def __init__(self) -> None:
         self.fuse = Fuse()
         self.space_level = 0
+        self.sync_us = 0  # what a commit of the log reports as its duration
         self.full = False  # every write fails, though the node should have noticed before
         self.undo: list[Change] = []  # uncommitted changes of the log
         self._flying: dict[str, list[list[Change]]] = {}  # committed in a turn that has not ended

@@ -71,6 +71,7 @@ class MemoryLogStore(Port):
             self.disk.undo.clear()
 
         self.disk.step("log.commit", do)
+        return self.disk.sync_us
 
     def shrink(self) -> bool:
         return False

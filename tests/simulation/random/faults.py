@@ -159,6 +159,13 @@ class Faults:
         self._later(ms, lambda: setattr(node, "sync_us", CALM_SYNC_US))
         return True
 
+    def stalled_sync(self, who: int, ms: int, inline: bool) -> bool:
+        """Let the log's next sync take so long. With `inline` the node follows the event loop's rule
+        from now on, so it stands still if that sync was expected to be quick."""
+        node = self.world.nodes[self._name(who)]
+        node.stall_us, node.syncs_inline = ms * MS, inline
+        return True
+
     def failing_sync(self, who: int, part: str, done: bool, down_ms: int) -> bool:
         """Let a sync fail. The node ends, because nobody knows what has reached the disk."""
         name = self._name(who)
@@ -297,7 +304,7 @@ class Faults:
         self._cuts.clear()
         self.calm()
         for name, node in self.world.nodes.items():
-            node.sync_us = CALM_SYNC_US
+            node.sync_us, node.stall_us = CALM_SYNC_US, 0
             node.disk.space_level, node.disk.full = 0, False
             node.disk.fuse.blow_at, node.disk.fuse.fail_next = None, ""
             self.world.set_clock_rate(name, 1.0)

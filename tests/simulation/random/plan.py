@@ -73,6 +73,7 @@ def draw(seed: int, seconds: int = SECONDS) -> Plan:
         seconds,
     )
     added = _harder(Random(f"thieves {seed}"), size, seconds * 1_000)
+    added += _stalls(Random(f"stalls {seed}"), size, seconds * 1_000)
     if retention != RETENTION:
         added += _absences(more, size, seconds * 1_000)
         if more.random() < 0.3:  # the limit in bytes lets the log keep no applied entry
@@ -95,6 +96,19 @@ def _harder(dice: Random, size: int, ms: int) -> list[Step]:
         for _ in range(dice.choice((0, 0, 1, 3)))
     ]
     return rolled + [Step(dice.randint(0, ms), "thief", ()) for _ in range(dice.choice((0, 1, 4)))]
+
+
+def _stalls(dice: Random, size: int, ms: int) -> list[Step]:
+    """Draw syncs that stall: most of them on the event loop's thread, the others on the second."""
+    draw_one = _Draw(dice, size)
+    return [
+        Step(
+            dice.randint(0, ms - 5_000),
+            "stalled_sync",
+            (draw_one.who(), draw_one.ms(200, 5_000), dice.random() < 0.7),
+        )
+        for _ in range(dice.choice((0, 1, 3)))
+    ]
 
 
 def _absences(dice: Random, size: int, ms: int) -> list[Step]:

@@ -87,7 +87,7 @@ class SeedRun:
     def _begin(self) -> None:
         world = self.world
         for node in world.nodes.values():
-            node.sync_us = self.plan.sync_us
+            node.sync_us, node.syncs_inline = self.plan.sync_us, self.plan.seed % 2 == 0
         if self.plan.upgrades:
             world.install("n1", Release(FIRST_LEVEL, "0.2.0"))
         world.start()

@@ -3,7 +3,7 @@
 import pytest
 
 from dkv.errors import Ending, Fault
-from dkv.limits import SECOND
+from dkv.limits import MS, SECOND
 from tests.harness.world import World
 from tests.simulation.scenarios.seeds import seeds
 
@@ -157,3 +157,42 @@ def test_a_leader_with_a_stalled_disk_is_replaced(seed: int) -> None:
     world.run_until(lambda: world.is_serving(other))
     assert world.put(other, b"k", b"x").ok
     assert "disk_stalled" in [line.reason for line in world.nodes[leader].said]
+
+
+def with_quick_disks(seed: int) -> tuple[World, str, str]:
+    """Return a world whose nodes sync inline, its leader and a follower."""
+    world = World(seed)
+    for node in world.nodes.values():
+        node.sync_us, node.syncs_inline = (200, 500), True
+    leader = world.serve()
+    for _ in range(10):
+        assert world.put(leader, b"k", b"old").ok
+    return world, leader, next(n for n in world.names if n != leader)
+
+
+@pytest.mark.parametrize("seed", seeds(3))
+def test_a_leader_that_stood_still_in_a_sync_answers_no_stale_read(seed: int) -> None:
+    world, leader, other = with_quick_disks(seed)
+    world.nodes[leader].stall_us = 5 * SECOND
+    world.ask(leader, "put", key=b"stalls", value=b"")
+    world.run_until(lambda: world.leader() != leader and world.is_serving(other))
+    assert world.nodes[leader].leads  # it has had no turn since
+    assert world.put(other, b"k", b"new").ok
+    asked = world.ask(leader, "get", key=b"k")
+    reply = world.reply(asked)
+    assert not reply.ok or reply.result == world.get(other, b"k").result
+    world.run_until(world.is_serving)
+
+
+def test_reads_do_not_wait_for_a_disk_that_has_become_slow() -> None:
+    world, leader, _other = with_quick_disks(1)
+    for node in world.nodes.values():
+        node.sync_us = (10 * MS, 10 * MS)
+    assert world.put(leader, b"k", b"the first slow sync").ok
+    for _ in range(20):
+        world.run(20 * MS)
+        world.ask(leader, "put", key=b"other", value=b"")
+        world.run(1 * MS)
+        began_us = world.now_us
+        assert world.get(leader, b"k").found
+        assert world.now_us - began_us < 5 * MS

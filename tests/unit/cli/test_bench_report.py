@@ -39,10 +39,10 @@ put: operations by latency
 get: operations by latency
     50 us – 51 us            10  ████████████████████████████████████████
 
-CPU, us per operation   all  gateway_consensus  log  machine    io
-this client            10.0                8.0                 2.0
-n1 leader              50.0               25.0  5.0     10.0  10.0
-n2                        ?                  ?    ?        ?     ?
+CPU, us per operation   all  event_loop    io
+this client            10.0         8.0   2.0
+n1 leader              50.0        25.0  25.0
+n2                        ?           ?     ?
 
 no costs are known for n2: it was away, or was restarted during the run
 """

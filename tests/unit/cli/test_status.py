@@ -4,7 +4,7 @@ from typing import Any
 
 from cli.ctl.commands.status import _actor_cells, _actors
 
-COUNTERS = {"busy_us": 250_000, "turn_us_max": 1_500, "wait_us_max": 900}
+COUNTERS = {"busy_us": 250_000, "turn_us_max": 1_500}
 
 
 def facts(**node: Any) -> dict[str, Any]:
@@ -14,16 +14,14 @@ def facts(**node: Any) -> dict[str, Any]:
 
 
 def test_each_actor_has_a_row_and_the_log_its_last_sync() -> None:
-    told = facts(up_us=1_000_000, mailboxes={"log": 3})
+    told = facts(up_us=1_000_000)
     told["log"] |= {"last_sync_us": 1_250, "last_sync_ago_ms": 2_300}
     rows = {row["actor"]: row for row in _actors(told)}
     assert rows["log"] == {
         "node": "n1",
         "actor": "log",
-        "waiting": 3,
         "busy": 0.25,
         "turn_us_max": 1_500,
-        "wait_us_max": 900,
         "last_sync_us": 1_250,
         "last_sync_ago_ms": 2_300,
     }
@@ -34,12 +32,12 @@ def test_the_table_of_actors_has_words_with_units() -> None:
     told = facts(up_us=1_000_000)
     told["log"] |= {"last_sync_us": 1_250, "last_sync_ago_ms": 2_300}
     rows = {row["actor"]: _actor_cells(row) for row in _actors(told)}
-    columns = ("busy", "longest_turn", "longest_wait", "last_sync")
-    assert [rows["log"][c] for c in columns] == ["25.0%", "1.5 ms", "0.9 ms", "1.2 ms, 2.3 s ago"]
+    columns = ("busy", "longest_turn", "last_sync")
+    assert [rows["log"][c] for c in columns] == ["25.0%", "1.5 ms", "1.2 ms, 2.3 s ago"]
     assert rows["machine"]["last_sync"] is None
 
 
 def test_facts_that_an_older_node_does_not_report_are_left_empty() -> None:
     (gateway, *_others) = _actors(facts())
-    assert (gateway["waiting"], gateway["busy"]) == (None, None)
+    assert gateway["busy"] is None
     assert gateway["turn_us_max"] == 1_500

@@ -9,7 +9,7 @@ BEFORE: dict[str, Any] = {
     "node": {
         "name": "n1",
         "pid": 5,
-        "cpu": {"process_us": 1_000, "gateway_consensus_us": 500, "log_us": 100, "machine_us": 200},
+        "cpu": {"process_us": 1_000, "event_loop_us": 500},
     },
     "gateway": {"counters": {"turns": 10}},
     "consensus": {"role": "leader", "counters": {"turns": 10}},
@@ -20,12 +20,7 @@ AFTER: dict[str, Any] = {
     "node": {
         "name": "n1",
         "pid": 5,
-        "cpu": {
-            "process_us": 3_000,
-            "gateway_consensus_us": 1_500,
-            "log_us": 300,
-            "machine_us": 600,
-        },
+        "cpu": {"process_us": 3_000, "event_loop_us": 1_500},
     },
     "gateway": {"counters": {"turns": 50}},
     "consensus": {"role": "leader", "counters": {"turns": 30}},
@@ -37,7 +32,7 @@ AFTER: dict[str, Any] = {
 def test_costs_are_the_growth_divided_by_the_operations() -> None:
     cost = cost_of(BEFORE, AFTER, 100)
     assert cost is not None
-    assert cost.us == {"process": 20, "gateway_consensus": 10, "log": 2, "machine": 4, "io": 4}
+    assert cost.us == {"process": 20, "event_loop": 10, "io": 10}
     assert cost.entries == 10
     assert cost.commands_per_entry == 100 / 8
     assert cost.turns_per_entry == {"gateway": 4, "consensus": 2, "log": 2, "machine": 0.5}

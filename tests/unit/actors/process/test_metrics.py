@@ -29,8 +29,6 @@ def sources(folder: Path, front: GatewayHarness | None = None) -> Sources:
         {"dkv_log_sync_seconds": lambda: syncs},
         front.gateway.stats,
         handshakes,
-        lambda: {"log": 3},
-        lambda: {"log": 1_500_000},
         lambda: {"n1.cert": 1_800_000_000},
         folder,
     )
@@ -76,7 +74,6 @@ def test_every_sample_belongs_to_a_row_of_the_table(tmp_path: Path) -> None:
     found = samples(Exposition(sources(tmp_path)).text())
     assert found["dkv_storage_file_bytes", (("file", "log.db-wal"),)] == 4
     assert found["dkv_raft_term", ()] == 7
-    assert found["dkv_thread_cpu_seconds_total", (("thread", "log"),)] == 1.5
 
 
 def test_names_follow_the_conventions() -> None:
