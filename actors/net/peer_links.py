@@ -22,7 +22,7 @@ from dkv.limits import MS, NEVER_US, SECOND
 from dkv.messages import LogLine, Roster
 from dkv.resolver import Resolver
 
-_LOOK_US, _LOOK_US_MAX = 2 * MS, 100 * MS  # how often to check address look-ups under way
+_LOOK_US = 10 * MS  # how often to check address look-ups under way
 _TRUST_US = 1 * SECOND  # how long the link to a member stays as it is after its removal
 
 
@@ -42,7 +42,7 @@ class PeerLinks:
         counters: Counters,
         came: set[str],
         resolver: Resolver,
-        say: Callable[[LogLine], None] | None = None,
+        say: Callable[[LogLine], None],
     ) -> None:
         """`came` has the members that have just connected to this node; the ZAP handler's thread
         adds them. `say` takes log lines about members that cannot be reached."""
@@ -54,7 +54,6 @@ class PeerLinks:
         self._frame_bytes_max = frame_bytes_max
         self._came = came
         self._resolver, self._say = resolver, say
-        self._look_us = _LOOK_US
         self._told: dict[str, str] = {}  # unreachable members and why, as last logged
         self._links: dict[str, Link] = {}
         self._gone: tuple[str, ...] = ()  # former members, which may be switched off
@@ -118,29 +117,25 @@ class PeerLinks:
                 self._came.discard(member)
             if link.down_us:
                 link.down_us = 0
-                if self._told.pop(member, "") and self._say is not None:
+                if self._told.pop(member, ""):
                     self._say(LogLine("info", "reached", f"{member} can be reached again"))
 
     # -- address look-ups ------------------------------------------------------------------------
     def _look_soon(self, link: Link) -> None:
         if link.is_sought and self.due_us == NEVER_US:
-            self._look_us = _LOOK_US
             self.due_us = _now_us() + _LOOK_US
 
     def look(self) -> None:
-        """Use finished address look-ups, and distrust removed members, if it is time."""
+        """Use finished address look-ups, and distrust removed members. Call this at `due_us`."""
         now_us = _now_us()
-        if now_us < self.due_us:
-            return
         for name, until_us in list(self._trust_until_us.items()):
             if now_us >= until_us:
                 del self._trust_until_us[name]
                 self._connect(name, *self._links[name].target)
         for link in self._links.values():
             link.look(now_us)
-        self._look_us = min(2 * self._look_us, _LOOK_US_MAX)
         is_sought = any(link.is_sought for link in self._links.values())
-        self.due_us = now_us + self._look_us if is_sought or self._trust_until_us else NEVER_US
+        self.due_us = now_us + _LOOK_US if is_sought or self._trust_until_us else NEVER_US
         self._tell()
 
     def unreachable(self) -> dict[str, str]:
@@ -152,7 +147,7 @@ class PeerLinks:
     def _tell(self) -> None:
         """Log the unreachable members if anything has changed."""
         found = self.unreachable()
-        if self._say is not None and not found.items() <= self._told.items():
+        if not found.items() <= self._told.items():
             words = "; ".join(f"{name} at {why}" for name, why in found.items())
             self._say(LogLine("warning", "unreachable", words))
             self._told |= found

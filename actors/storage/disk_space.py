@@ -8,9 +8,11 @@ that it can finish what it has accepted.
 Pages in SQLite's WALs count as used twice, because a checkpoint copies them into the files. Space
 that log.db's WAL has in advance counts as free for levels 0 and 1, because entries can use it.
 
+The reserve file has a quarter of the low-water mark.
+
     free >= mark       0 enough
     free <  mark       1 low: writes that need space are refused
-    free <  mark / 4   2 critical: no entries are accepted; the reserve file is deleted
+    free <  reserve    2 critical: no entries are accepted; the reserve file is deleted
 """
 
 import os
@@ -18,7 +20,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from dkv.limits import LOW_WATER_BYTES_MAX, LOW_WATER_SHARE, PREPARED_SHARE, RESERVE_SHARE
+from dkv.limits import LOW_WATER_BYTES_MAX, LOW_WATER_SHARE
 
 ENOUGH, LOW, CRITICAL = 0, 1, 2
 
@@ -55,28 +57,31 @@ class FileDiskSpace:
         self._reserve = folder / "reserve"
         self._reserved = self._reserve.exists()
         self.mark = mark_of(os.statvfs(folder))
-        self._reserve_bytes = max(self.mark // RESERVE_SHARE, 1)
         self.level()
 
+    @property
+    def _reserve_bytes(self) -> int:
+        return max(self.mark // 4, 1)
+
     def level(self) -> int:
-        """The space level: 0, 1 or 2 (see above). This runs after each write, so it costs only one
+        """The space level: 0, 1 or 2 (see above). It costs only one
         system call as long as there is enough space."""
         try:
             disk = os.statvfs(self._folder)
         except OSError:  # as above
             return CRITICAL
         free = disk.f_bavail * disk.f_frsize - self._unsettled()
-        if free < self.mark // 4:
+        if free < self._reserve_bytes:
             self._release()
             return CRITICAL
-        if not self._reserved and free > 2 * self._reserve_bytes + self.mark // 4:
+        if not self._reserved and free > 3 * self._reserve_bytes:
             self._allocate()
         return LOW if free + self._prepared() < self.mark else ENOUGH
 
     def to_prepare(self, size: int) -> int:
         """How many of `size` bytes may be written in advance. On a small disk these are fewer, and
         none if the free space would fall below the mark."""
-        size = min(size, self.mark // PREPARED_SHARE)
+        size = min(size, self._reserve_bytes)
         return size if has_room(self._folder, size + self._unsettled()) else 0
 
     def _release(self) -> None:
@@ -85,8 +90,8 @@ class FileDiskSpace:
             self._remove()
 
     def _allocate(self) -> None:
-        """Create the reserve file. If that fails, the node works without it, and tries again at its
-        next write."""
+        """Create the reserve file. If that fails, the node works without it, and tries again at the
+        next check."""
         try:
             handle = os.open(self._reserve, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             try:

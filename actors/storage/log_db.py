@@ -15,12 +15,10 @@ from actors.storage.sqlite import PAGE_BYTES, Database, fault_of
 from dkv.counters import Histogram
 from dkv.entries import Entry, Position, chain
 from dkv.errors import Ending, Fault
-from dkv.limits import LOG_CHECKPOINT_PAGES
 from dkv.packing import unpack
 
 _CACHE_KIB = 8 * 1024
-_IDLE_PAGES = 1_000  # dirty WAL pages from which on an idle moment is used for a checkpoint
-_FREE_PAGES = 512  # so many may stay free
+CHECKPOINT_PAGES = 4_000  # dirty ones in the WAL; acknowledgements then wait 30 to 40 ms
 _VACUUM_PAGES = 256  # free pages that one step returns to the file system
 
 _SCHEMA = """
@@ -41,6 +39,8 @@ backup.dkv --name NAME --data-dir NEW --initial-cluster … --initial-cluster-to
 
 _INSERT = "INSERT INTO entries VALUES (?, ?, ?, ?, ?, ?, ?)"
 _ROWS = "SELECT idx, term, kind, tick, wall, payload, chk FROM entries WHERE"
+# The WAL's size from the start. A small entry writes about one page, and counts as four dirty ones.
+WAL_BYTES = CHECKPOINT_PAGES // 3 * PAGE_BYTES
 
 
 class SqliteLogStore:
@@ -141,13 +141,13 @@ class SqliteLogStore:
             self._db.execute(_INSERT, entry)
         self._added.clear()
 
-    def commit(self) -> None:
+    def commit(self) -> int:
         """See `LogStore`. A single entry, the most frequent case, is written by one statement that
         is its own transaction, because each statement releases the interpreter's lock and must wait
         for it again."""
         if not self._added and not self._db.connection.in_transaction:
             self._db.check_names()  # entries that were saved earlier may be acknowledged now
-            return
+            return 0
         self._db.check_lengths()
         began_ns = time.monotonic_ns()
         if len(self._added) == 1 and not self._db.connection.in_transaction:
@@ -160,16 +160,17 @@ class SqliteLogStore:
         self.syncs.add(self._last_sync_us)
         self._dirty_pages += 2
         self._db.check_names()
+        return self._last_sync_us
 
     def tidy(self, *, idle: bool) -> None:
-        if self._dirty_pages > (_IDLE_PAGES if idle else LOG_CHECKPOINT_PAGES):
+        if self._dirty_pages > (CHECKPOINT_PAGES // 4 if idle else CHECKPOINT_PAGES):
             self._db.checkpoint()
             self._dirty_pages = 0
 
     def shrink(self) -> bool:
         """See `LogStore`. Moved pages go through the WAL, so it is emptied first: then the step
         needs no further space. The WAL also returns to its prepared size."""
-        if self._db.free_pages() <= _FREE_PAGES:
+        if self._db.free_pages() <= 2 * _VACUUM_PAGES:
             return False
         self._db.check_lengths()
         self._db.checkpoint()

@@ -109,8 +109,9 @@ class LogStore(Protocol):
         """Delete the entries up to this index. (The caller must `keep` the new base in the same
         transaction.)"""
 
-    def commit(self) -> None:
-        """Make everything durable, with one transaction and one sync."""
+    def commit(self) -> int:
+        """Make everything durable, with one transaction and one sync. Returns how many microseconds
+        that took; 0 if there was nothing to write."""
 
     def fault(self, error: Exception) -> Fault: ...
 

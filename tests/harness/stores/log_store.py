@@ -62,9 +62,9 @@ class MemoryLogStore(Port):
     def _changed(self, what: str, number: int, before: object) -> None:
         self.disk.undo.append(Change(what, number, before))
 
-    def commit(self) -> None:
+    def commit(self) -> int:
         if not self.disk.undo:
-            return
+            return 0
 
         def do() -> None:
             self.disk.committed(LOG, self.disk.undo)

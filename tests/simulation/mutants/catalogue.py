@@ -40,10 +40,10 @@ CATALOGUE = (
             Edit(
                 log.Log,
                 "_turn",
-                "    out: Outbox = []\n    number = self._number\n",
-                "    out: Outbox = []\n    number = self._number\n    self._log_store.commit()\n",
+                "    out: Outbox = []\n",
+                "    out: Outbox = []\n    self._log_store.commit()\n",
             ),
-            Edit(log.Log, "_turn", "now.us + self._log_store.commit()", "now.us"),
+            Edit(log.Log, "_turn", "took_us = self._log_store.commit()", "took_us = 0"),
         ),
     ),
     Mutant(
@@ -63,7 +63,14 @@ CATALOGUE = (
         "vote_before_its_watermark",
         "A vote leaves the node before the watermark has it: a log rolled back votes again.",
         to.DUELS,
-        (Edit(log.Log, "_write_watermark", "if self._promised or lazy:", "if lazy:"),),
+        (
+            Edit(
+                log.Log,
+                "_turn",
+                "hard.term != watermark.hard_term or hard.vote != watermark.vote or ",
+                "",
+            ),
+        ),
     ),
     Mutant(
         "vote_request_unsealed",

@@ -160,8 +160,8 @@ class Faults:
         return True
 
     def stalled_sync(self, who: int, ms: int, inline: bool) -> bool:
-        """Let the log's next sync take so long. With `inline` the node follows the event loop's rule
-        from now on, so it stands still if that sync was expected to be quick."""
+        """Let the log's next sync take so long. With `inline` the node stands still meanwhile, if
+        the log expects that sync to be quick."""
         node = self.world.nodes[self._name(who)]
         node.stall_us, node.syncs_inline = ms * MS, inline
         return True

@@ -4,10 +4,10 @@ from random import Random
 
 import pytest
 
+from actors.log.log import FETCH_BYTES_MAX
 from dkv.address import Local
 from dkv.entries import entry_bytes
 from dkv.limits import (
-    FETCH_BYTES_MAX,
     KIB,
     MACHINE_WINDOW_BYTES,
     MIB,

@@ -6,12 +6,12 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from actors.storage.log_db import SqliteLogStore
+from actors.storage.log_db import CHECKPOINT_PAGES, SqliteLogStore
 from actors.storage.ports import DIRECTORY_FORMAT, HardState, Watermark
 from actors.storage.watermark import FileWatermarkStore
 from dkv.entries import Entry, Kind, Position, follow, genesis, position_of
 from dkv.ids import ClusterSeed
-from dkv.limits import LOG_CHECKPOINT_PAGES, ClusterLimits
+from dkv.limits import ClusterLimits
 from dkv.raft.membership.configuration import pack_members
 from tests.harness.stores import MemoryLogStore, MemoryWatermarkStore, SimDisk
 from tests.storage.contract.steps import Step, outcome, same
@@ -168,7 +168,7 @@ class LogPair:
         """Tidy up between transactions, as the log does. The real store is told that it is due."""
         idle = dice.random() < 0.5
         self.both("sync", _commit)
-        self.real._dirty_pages += dice.choice((0, LOG_CHECKPOINT_PAGES + 1))
+        self.real._dirty_pages += dice.choice((0, CHECKPOINT_PAGES + 1))
         self.both("tidy", lambda log_store: log_store.tidy(idle=idle))
 
     def _kill(self, _dice: Random) -> None:

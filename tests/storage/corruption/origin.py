@@ -11,7 +11,8 @@ from typing import NamedTuple
 
 import msgpack
 
-from dkv.limits import MS, WATERMARK_LAZY_US
+from actors.log.log import CHORES_US
+from dkv.limits import MS
 from dkv.messages import Apply, Stop, Write
 from tests.storage.crash.history import History
 from tests.storage.crash.marks import Applying, unpack
@@ -63,7 +64,7 @@ def _settle(life: Life) -> None:
         life.machine_turn(Apply(entries))
     life.number += 1
     life.log_turn(Write(life.number, 0, (), life.term, life.vote, life.commit, ()))
-    life.now_us += 2 * WATERMARK_LAZY_US + 100 * MS
+    life.now_us += 2 * CHORES_US + 100 * MS
     life.log_turn()
 
 

@@ -21,6 +21,7 @@ from typing import Any
 
 from actors.assembly import Plan, assemble
 from actors.storage.data_dir import DataDirectory
+from actors.storage.log_db import CHECKPOINT_PAGES
 from dkv.address import Instant
 from dkv.entries import (
     Entry,
@@ -34,7 +35,7 @@ from dkv.entries import (
 )
 from dkv.errors import Fault
 from dkv.ids import ClusterSeed
-from dkv.limits import KIB, LOG_CHECKPOINT_PAGES, MS, STATE_CHECKPOINT_PAGES, ClusterLimits, Timing
+from dkv.limits import KIB, MS, STATE_CHECKPOINT_PAGES, ClusterLimits, Timing
 from dkv.messages import (
     Apply,
     Durable,
@@ -299,7 +300,7 @@ class Life:
     def _make_tidy(self) -> None:
         """Let checkpoints come sooner. Normally they are due after thousands of pages."""
         if self.rng.random() < 0.1:
-            self.log_store._dirty_pages = LOG_CHECKPOINT_PAGES + 1
+            self.log_store._dirty_pages = CHECKPOINT_PAGES + 1
         if self.rng.random() < 0.3:
             self.table._writer.dirty_pages = STATE_CHECKPOINT_PAGES + 1
         if self.rng.random() < 0.05:

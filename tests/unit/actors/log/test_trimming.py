@@ -17,7 +17,7 @@ from dkv.counters import Counters
 from dkv.entries import Entry, Kind, Position, follow, genesis, position_of
 from dkv.errors import Ending, Fault
 from dkv.ids import ClusterSeed
-from dkv.limits import MIB, MS, ClusterLimits
+from dkv.limits import MIB, MS, NEVER_US, ClusterLimits
 from dkv.messages import TrimHead, Write
 from dkv.raft.membership.configuration import MemberRecord, pack_change, pack_members
 from tests.harness.stores import MemoryDiskSpace, MemoryLogStore, MemoryWatermarkStore, SimDisk
@@ -117,7 +117,7 @@ def test_log_db_and_its_wal_give_the_space_back(tmp_path: Path, is_idle: bool) -
     log.handle([TrimHead(len(held) - 1)], Instant(0, 0))
     assert 10 * MIB < log_store.sizes()["log_bytes"] < 23 * MIB
     if is_idle:
-        while log.deadline is not None:
+        while log.deadline < NEVER_US:
             log.handle([], Instant(log.deadline, 0))
     else:
         for now_us in range(0, 3_000 * MS, 100 * MS):

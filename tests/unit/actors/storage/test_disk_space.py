@@ -7,7 +7,7 @@ import pytest
 
 from actors.storage.disk_space import CRITICAL, ENOUGH, LOW, FileDiskSpace
 from actors.storage.ports import DiskSpace
-from dkv.limits import LOW_WATER_BYTES_MAX, RESERVE_SHARE
+from dkv.limits import LOW_WATER_BYTES_MAX
 from tests.harness.stores import MemoryDiskSpace, SimDisk
 
 
@@ -38,7 +38,7 @@ def test_the_reserve_file_is_kept_and_found_again(tmp_path: Path) -> None:
     space = FileDiskSpace(tmp_path)
     reserve = tmp_path / "reserve"
     assert space.mark <= LOW_WATER_BYTES_MAX
-    assert reserve.stat().st_size == space.mark // RESERVE_SHARE
+    assert reserve.stat().st_size == space.mark // 4
     made = reserve.stat().st_mtime_ns
     assert FileDiskSpace(tmp_path).level() == ENOUGH
     assert reserve.stat().st_mtime_ns == made
