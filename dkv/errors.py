@@ -101,7 +101,9 @@ RULES: dict[Code, Rule] = {
     Code.NO_SUCH_LEASE: Rule("never", "The lease has ended or was not granted; grant a new one."),
     Code.LEASE_EXISTS: Rule("never", "A lease with this id exists; draw another id."),
     Code.LEASES_FULL: Rule(
-        "never", "A cluster has at most 50,000 leases of 4,096 keys each: revoke or delete some."
+        "never",
+        "A cluster has at most 50,000 leases of 4,096 keys each, and one name at most as many "
+        "leases as are free: revoke some (see `dkvctl lease list`), or delete keys.",
     ),
     Code.TXN_TOO_LARGE: Rule("never", "Divide the work among several transactions."),
     Code.NOT_READY: Rule(

@@ -17,6 +17,7 @@ UNKNOWN = 0
 CLUSTER_ID_BYTES = 16
 
 _WITHOUT_MARKS = str.maketrans("", "", "._-")
+INSECURE_NAME = "insecure"  # of every client of a cluster without certificates
 
 
 def is_name(text: object) -> bool:

@@ -9,6 +9,7 @@ start.
 """
 
 from bisect import bisect_left, insort
+from collections import Counter
 from collections.abc import Iterator
 from itertools import takewhile
 from types import MappingProxyType
@@ -63,7 +64,7 @@ class LeasedKeys:
 
 
 class Leases:
-    """All leases, by id and by deadline."""
+    """All leases, by id and by deadline, and how many each owner has."""
 
     def __init__(self, records: Records) -> None:
         self._records = records
@@ -73,21 +74,30 @@ class Leases:
             if number >= FIRST_LEASE
         }
         self.by_id = MappingProxyType(self._by_id)
+        self._counts = Counter(record.owner for record in self._by_id.values())
         self.ids, self._deadlines = SortedSet(0), SortedSet(0)
         self.ids.extend(self.by_id)
         self._deadlines.extend(sorted(_ordered(*lease) for lease in self.by_id.items()))
 
+    def count_of(self, owner: str) -> int:
+        return self._counts[owner]
+
     def set(self, lease: int, record: LeaseRecord) -> None:
-        """Grant or renew a lease."""
+        """Grant or renew a lease. A renewal keeps the owner."""
         if lease in self.by_id:
             self._deadlines.remove(_ordered(lease, self.by_id[lease]))
         else:
             self.ids.add(lease)
+            self._counts[record.owner] += 1
         self._by_id[lease] = self._records.changed[FIRST_LEASE + lease] = record
         self._deadlines.add(_ordered(lease, record))
 
     def remove(self, lease: int) -> None:
-        self._deadlines.remove(_ordered(lease, self._by_id.pop(lease)))
+        record = self._by_id.pop(lease)
+        self._deadlines.remove(_ordered(lease, record))
+        self._counts[record.owner] -= 1
+        if not self._counts[record.owner]:
+            del self._counts[record.owner]
         self.ids.remove(lease)
         self._records.remove(FIRST_LEASE + lease)
 

@@ -119,5 +119,5 @@ def read_only(state: State, fields: dict[str, Any]) -> TxnReads:
     txn = read_txn(fields["body"], state.checker)
     if traits_of(txn).writes:
         raise Malformed(Code.BAD_REQUEST, "`read` cannot write: send it as `txn`")
-    outcome = [*Decision(state, state.beginning).decide(txn), state.revision, 0]
+    outcome = [*Decision(state, state.beginning, "").decide(txn), state.revision, 0]
     return TxnReads(state, txn, outcome, is_executed=False)

@@ -1,0 +1,60 @@
+"""One certificate name cannot take all leases."""
+
+from dkv.entries import Kind, pack_opened
+from dkv.errors import Code
+from dkv.ids import INSECURE_NAME
+from dkv.limits import LEASES_MAX
+from dkv.release import THIRD_LEVEL, TXN_LEVEL
+from dkv.wire.operations import operation
+from dkv.wire.txn import Txn, pack_txn
+from tests.harness.replica import Replica
+
+HALF = LEASES_MAX // 2
+
+
+def replica_at(level: int) -> Replica:
+    replica = Replica()
+    replica.enter(Kind.OPENED, pack_opened(level, b"nonce"))
+    return replica
+
+
+def granted(replica: Replica, author: str, count: int = 1) -> int:
+    """Ask for so many new leases, and return how many were granted."""
+    first = max(replica.state.leases.by_id, default=0) + 1
+    grants = [("grant", lease, 5_000) for lease in range(first, first + count)]
+    codes = [answer.code for answer in replica.request(*grants, author=author)]
+    assert set(codes) <= {Code.OK, Code.LEASES_FULL}
+    return codes.count(Code.OK)
+
+
+def test_a_name_gets_half_of_the_leases_that_others_have_left() -> None:
+    replica = replica_at(THIRD_LEVEL)
+    assert granted(replica, "greedy", HALF - 1) == HALF - 1
+    two = pack_txn(Txn((), (("grant", LEASES_MAX, 5_000), ("grant", LEASES_MAX + 1, 5_000)), ()))
+    assert replica.request(operation("txn", body=two), author="greedy")[0].code == Code.LEASES_FULL
+    assert granted(replica, "greedy", 2) == 1
+    replica.request(("renew", 1), author="anna")  # it stays the owner's
+    replica.state.commit()
+    replica.state.store.settle(wait=True)
+    replica = replica.restart()
+    assert granted(replica, "greedy") == 0
+    replica.request(("revoke", 1), author="anna")
+    assert granted(replica, "greedy", 2) == 1
+    assert granted(replica, "second", HALF // 2 + 1) == HALF // 2
+    assert granted(replica, "anna") == 1
+    replica.tick = 5_000
+    while replica.state.leases.by_id:
+        replica.enter(Kind.TICK)
+    assert replica.state.leases.count_of("greedy") == 0
+
+
+def test_leases_from_before_the_third_level_stay_and_count() -> None:
+    replica = replica_at(TXN_LEVEL)
+    assert granted(replica, "greedy", HALF + 9) == HALF + 9
+    replica.enter(Kind.MEMBERS, pack_opened(THIRD_LEVEL))
+    assert (granted(replica, "greedy"), granted(replica, "anna")) == (0, 1)
+    assert replica.request(("renew", HALF + 9), author="greedy")[0].result == 5_000
+
+
+def test_without_certificates_the_only_name_gets_all_leases() -> None:
+    assert granted(replica_at(THIRD_LEVEL), INSECURE_NAME, LEASES_MAX + 1) == LEASES_MAX
