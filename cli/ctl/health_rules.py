@@ -10,6 +10,7 @@ from typing import Any
 from cli.output import counted
 
 LAG_MAX = 1_000  # log entries by which a member may lag under load (measured: 10)
+_HANGS_US = 2_000_000  # as long as `/livez` waits
 _SPACE = {
     1: "has a disk that is nearly full: free some space",
     2: "has a full disk: free some space",
@@ -40,6 +41,8 @@ def seen_by_leader(member: dict[str, Any]) -> str:
 def said_by_itself(status: dict[str, Any]) -> str:
     """The problem that a node's own `status` shows. An older node does not report all fields."""
     consensus, machine = status["consensus"], status["machine"]
+    if words := log_problem(status):
+        return words
     waits = status["gateway"].get("waits", "")
     if waits or not consensus["leader"]:
         words = str(waits).removeprefix("it ") or "knows no leader"
@@ -57,6 +60,13 @@ def said_by_itself(status: dict[str, Any]) -> str:
     if machine.get("quota_reached"):
         return "has reached its quota: delete keys, or raise --quota"
     return ""
+
+
+def log_problem(status: dict[str, Any]) -> str:
+    """The problem of a node whose log is stuck in a turn. A node of 0.3 would not have answered."""
+    began_us = status["log"].get("turn_began_us", 0)
+    hangs = began_us and status["gateway"]["now_us"] - began_us > _HANGS_US
+    return "has waited for its disk for seconds: check the disk" if hangs else ""
 
 
 def lag_problem(lag: int) -> str:

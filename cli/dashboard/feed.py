@@ -59,9 +59,7 @@ class Feed:
             return news
         self._arrival = recent_log.arrivals
         rows, left_out = recent_log.newest(after, self._wanted, ROWS_MAX)
-        settled = list(recent_log.settled_since(after))
-        cut = recent_log.cut_since(after)
-        parts = {"rows": rows, "settled": settled, "cut": cut, "skipped": left_out}
+        parts = {"rows": rows, "cleared": recent_log.cleared > after, "skipped": left_out}
         return news | {name: part for name, part in parts.items() if part}
 
     def _news_of_samples(self) -> dict[str, Any]:

@@ -2,10 +2,8 @@
 
 Owns: where the next request begins, and what an item of an answer means.
 
-An entry is requested again until it is applied at that node, because only then all its times and
-revisions are known. So the next request begins after the last applied entry, and nothing else has
-to be remembered. Only one node, the model's `log_source`, is asked for the commands in the entries:
-the leader, if there is one. The others are asked for times only.
+A node shows an entry once it has applied it. Only one node, the model's `log_source`, is asked for
+the commands in the entries: the leader, if there is one. The others are asked for times only.
 
 Renewals of leases get no rows, nor does the NOOP that a leader writes each second while leases
 exist: they would push all writes off the page.
@@ -19,12 +17,9 @@ from cli.dashboard.model import ClusterModel, NodeView
 from cli.dashboard.recent_log import CommandView, EntryView, Sight
 from dkv.client import AsyncClient, Denied, RequestError
 
-_ITEMS = 256  # per answer
 _WAIT_MS = 1_500  # how long a node waits for a new entry; less than the client's timeout
-_PACE_S = 0.05  # between two requests while entries are not applied yet
-_STALLED_S = 0.25  # the same while nothing moves, for example without a leader
+_PACE_S = 0.05  # between two requests, so that a busy node sends many entries in each answer
 _AGAIN_S = 1.0  # after a node did not answer
-_UNDER_WAY_MAX = 128  # entries that are requested again
 _HISTORY = 500  # entries from before the start
 _FAR = 4_096  # entries by which the dashboard may lag before it leaves some out
 
@@ -52,7 +47,6 @@ class LogPoller:
         self._model, self._node = model, node
         self._after, self._was_source = 0, False
         self._cluster = b""  # the id of the cluster in whose log `_after` is
-        self._place = (0, 0)  # the last and the applied entry in the answer before
 
     async def run(self, kv: AsyncClient) -> None:
         while True:
@@ -73,17 +67,16 @@ class LogPoller:
         if is_source:
             self._join()
         self._was_source = is_source
-        page = await kv.ask(
-            "tail", after=self._after, limit=_ITEMS, wait_ms=_WAIT_MS, brief=not is_source
-        )
-        facts = ("role", "term", "leader", "saved", "commit", "applied")
+        wait_ms = _WAIT_MS if self._after else 0
+        page = await kv.tail(after=self._after, wait_ms=wait_ms, brief=not is_source)
+        facts = ("role", "term", "leader", "last", "saved", "commit", "applied")
         self._model.heard(self._node, _now_ms(), denied="", **{f: page[f] for f in facts})
         if self._is_new_cluster(page.get("cluster", b"")):
             self._after = 0
             return 0.0
         for item in page["items"] if self._after else ():  # older entries must come first
             self._take(item, page, is_source)
-        if is_source and self._after and page["after"] >= page["last"]:
+        if is_source and self._after and page["after"] >= page["applied"]:
             self._model.is_log_read = True
         return self._go_on(page)
 
@@ -108,19 +101,12 @@ class LogPoller:
 
     def _go_on(self, page: dict[str, Any]) -> float:
         """Set where the next request begins. Returns the seconds until then."""
-        begun = self._after > 0
-        place, self._place = self._place, (page["last"], page["applied"])
-        if not begun or page["last"] - page["after"] > _FAR:
-            self._after = max(page["last"] - _HISTORY, 1)
+        behind = page["applied"] - page["after"]
+        if not self._after or behind > _FAR:
+            self._after = max(page["applied"] - _HISTORY, 1)
             return 0.0
-        under_way = [i["index"] for i in page["items"] if i["index"] > page["applied"]]
-        behind = page["after"] < page["last"]
         self._after = page["after"]
-        if under_way:
-            self._after = max(under_way[0] - 1, page["after"] - _UNDER_WAY_MAX)
-        if not under_way or behind:
-            return 0.0  # the request itself waits for new entries
-        return _STALLED_S if place == self._place else _PACE_S
+        return 0.0 if behind > 0 else _PACE_S
 
     # -- what an item means ----------------------------------------------------------------------
     def _take(self, item: dict[str, Any], page: dict[str, Any], is_source: bool) -> None:
@@ -129,25 +115,14 @@ class LogPoller:
         times = (_ms(item[f"{what}_us"]) for what in ("saved", "committed", "applied"))
         sight = Sight(item["received"], *times)
         if is_source:
-            entry = recent_log.find(index, term)
-            is_first = bool(entry.rows) if entry else recent_log.begins_term(index, term)
-            commands = _commands(item) if is_first or item["kind"] != "noop" else []
-            if entry is None:
-                entry = EntryView(index, term, item["proposed"], commands)
-                if not recent_log.add(entry):
-                    return
-            if index <= page["applied"] and not entry.settled:
-                led = page["role"] == "leader" and page["term"] == term
-                self._settle(entry, commands, sight.applied if led else None)
+            is_shown = item["kind"] != "noop" or recent_log.begins_term(index, term)
+            commands = _commands(item) if is_shown else []
+            # The time from proposal to application at the leader is how long its clients waited.
+            latency = sight.applied if (page["role"], page["term"]) == ("leader", term) else None
+            is_new = recent_log.add(EntryView(index, term, item["proposed"], commands, latency))
+            if is_new and latency is not None:
+                self._model.took(latency, sum(c.key is not None for c in commands))
         recent_log.see(index, term, self._node.name, sight)
-
-    def _settle(self, entry: EntryView, commands: list[CommandView], latency: float | None) -> None:
-        """Store the results of an applied entry. `latency`: the time from proposal to application
-        at the leader, which is how long its clients waited."""
-        self._model.recent_log.settle(entry, commands, latency)
-        asked = sum(c.key is not None for c in commands)
-        if latency is not None and asked:
-            self._model.took(latency, asked)
 
 
 def _ms(microseconds: int | None) -> float | None:

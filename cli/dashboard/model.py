@@ -36,6 +36,7 @@ class NodeView:
     role: str = ""
     term: int = 0
     leader: str = ""
+    last: int = 0
     saved: int = 0
     commit: int = 0
     applied: int = 0
@@ -55,7 +56,12 @@ class NodeView:
         )
         actors = [(depth, round(busy, 3)) for depth, busy in self.actors]
         why = (self.seen or self.why) if self.up else self.why
-        return {name: getattr(self, name) for name in names} | {"actors": actors, "why": why}
+        return {name: getattr(self, name) for name in names} | {
+            "actors": actors,
+            "why": why,
+            "uncommitted": max(self.last - self.commit, 0),
+            "unapplied": max(self.commit - self.applied, 0),
+        }
 
 
 class ClusterModel:

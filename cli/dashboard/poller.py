@@ -66,6 +66,7 @@ class NodePoller:
             role=consensus["role"],
             term=consensus["term"],
             leader=consensus["leader"],
+            last=consensus["last"],
             saved=consensus["saved"],
             commit=consensus["commit"],
             applied=machine["applied"],

@@ -1,30 +1,26 @@
-"""The newest log entries, in order, with what each node has reported about them.
+"""The newest applied entries, in order, with what each node has reported about them.
 
-Owns: how much is kept, and what happens when another leader replaces entries. Readers are not
-known here: each remembers the last arrival that it has read.
+Owns: how much is kept. Readers are not known here: each remembers the last arrival that it has
+read.
 
 A row is a command as a page shows it: [index, term, position, op, key, author, revision, size,
 wall, latency, refused]. It is made once, and shared by all pages.
 """
 
 from collections import deque
-from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from cli.output import as_json
 
 COMMANDS_MAX = 50_000
 BYTES_MAX = 32 * 1024 * 1024  # of keys and authors
-_NEWS_MAX = 4_096  # remembered replacements, and remembered latencies
 _EARLY_MAX = 4_096
-
-_REVISION, _LATENCY, _REFUSED = 6, 9, 10  # where in a row
 
 
 class CommandView(NamedTuple):
     """One command. `key` None: an entry that is no client's command. `size`: bytes of the value;
-    None: it has no value. `revision` 0: not known (yet). `refused`: the error code if the command
-    was refused; empty: it was applied, or may be."""
+    None: it has no value. `revision` 0: not known. `refused`: the error code if the command
+    was refused; empty: it was applied."""
 
     op: str
     key: bytes | None
@@ -36,7 +32,7 @@ class CommandView(NamedTuple):
 
 class Sight(NamedTuple):
     """An entry at one node: when it arrived there (Unix ms by that node's clock), and how many ms
-    later it was saved, committed and applied. None: not yet, or no longer known."""
+    later it was saved, committed and applied. None: not known."""
 
     received: int | None = None
     saved: float | None = None
@@ -45,19 +41,37 @@ class Sight(NamedTuple):
 
 
 class EntryView:
-    """A log entry with its rows. `settled`: it was applied, so its results are known."""
+    """A log entry with its rows. `latency` is in ms; None: not known."""
 
-    __slots__ = ("arrival", "index", "keys", "rows", "settled", "sights", "term", "wall")
+    __slots__ = ("arrival", "index", "keys", "rows", "sights", "term", "wall")
 
-    def __init__(self, index: int, term: int, wall: int, commands: list[CommandView]) -> None:
+    def __init__(
+        self,
+        index: int,
+        term: int,
+        wall: int,
+        commands: list[CommandView],
+        latency: float | None = None,
+    ) -> None:
         self.index, self.term, self.wall = index, term, wall
         self.keys = [c.key for c in commands]
         self.rows: list[list[Any]] = [
-            [index, term, i, c.op, as_json(c.key), c.author, c.revision, c.size, wall, None, ""]
+            [
+                index,
+                term,
+                i,
+                c.op,
+                as_json(c.key),
+                c.author,
+                c.revision,
+                c.size,
+                wall,
+                latency,
+                c.refused,
+            ]
             for i, c in enumerate(commands)
         ]
         self.sights: dict[str, Sight] = {}  # by the node's name
-        self.settled = False
         self.arrival = 0
 
     @property
@@ -91,10 +105,9 @@ class RecentLog:
         self._entries: deque[EntryView] = deque()
         self._by_index: dict[int, EntryView] = {}
         self._commands = self._bytes = 0
-        self.arrivals = 0  # counts entries, replacements and latencies together
+        self.arrivals = 0  # counts entries and clearings together
         self._early: dict[tuple[int, int], dict[str, Sight]] = {}  # reported before the entry
-        self._cuts: deque[tuple[int, int]] = deque(maxlen=_NEWS_MAX)  # (arrival, index)
-        self._settled: deque[tuple[int, int, int]] = deque(maxlen=_NEWS_MAX)  # …, index, term
+        self.cleared = 0  # the arrival at which all entries were last forgotten
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -114,13 +127,9 @@ class RecentLog:
         return bool(self._entries) and index <= self.last + 1 and term > self._entries[-1].term
 
     def add(self, entry: EntryView) -> bool:
-        """Add an entry, unless the newest one is as new. Returns whether it was added. An entry of
-        a newer term replaces all entries from its index on, as it did in the log."""
-        last = self._entries[-1] if self._entries else None
-        if last is not None and entry.index <= last.index:
-            if entry.term <= last.term:
-                return False
-            self._cut(entry.index)
+        """Add an entry, unless the newest one is as new. Returns whether it was added."""
+        if entry.index <= self.last:
+            return False
         if self._entries and not self._entries[-1].rows:  # it only marked the end of the log
             self._forget(self._entries.pop())
         self.arrivals += 1
@@ -135,15 +144,11 @@ class RecentLog:
         return True
 
     def clear(self) -> None:
-        """Forget all entries. Pages are told that they were replaced."""
-        self._cut(1)
-        self._early.clear()
-
-    def _cut(self, index: int) -> None:
-        while self._entries and self._entries[-1].index >= index:
+        """Forget all entries, because they are those of an earlier cluster."""
+        while self._entries:
             self._forget(self._entries.pop())
-        self.arrivals += 1
-        self._cuts.append((self.arrivals, index))
+        self._early.clear()
+        self.cleared = self.arrivals = self.arrivals + 1
 
     def _forget(self, entry: EntryView) -> None:
         del self._by_index[entry.index]
@@ -159,16 +164,6 @@ class RecentLog:
         if len(self._early) >= _EARLY_MAX:
             del self._early[next(iter(self._early))]
         self._early.setdefault((index, term), {})[node] = sight
-
-    def settle(self, entry: EntryView, commands: list[CommandView], latency: float | None) -> None:
-        """Store the results of an applied entry, and its latency (ms; None: not known). Called once
-        per entry."""
-        entry.settled = True
-        for row, command in zip(entry.rows, commands, strict=True):
-            row[_REVISION], row[_LATENCY] = command.revision, latency
-            row[_REFUSED] = command.refused
-        self.arrivals += 1
-        self._settled.append((self.arrivals, entry.index, entry.term))
 
     # -- what pages ask --------------------------------------------------------------------------
     def newest(self, after: int, wanted: EntryFilter, limit: int) -> tuple[list[list[Any]], int]:
@@ -198,18 +193,3 @@ class RecentLog:
             if len(found) >= limit:
                 break
         return list(found)[-limit:]
-
-    def cut_since(self, after: int) -> int | None:
-        """The lowest index that was replaced since that arrival; None if none was."""
-        return min((index for arrival, index in self._cuts if arrival > after), default=None)
-
-    def settled_since(self, after: int) -> Iterator[list[Any]]:
-        """The results of entries that had arrived by then and were applied since, each as [index,
-        term, latency, [[revision, refused] of each command]]."""
-        for arrival, index, term in reversed(self._settled):
-            if arrival <= after:
-                return
-            entry = self.find(index, term)
-            if entry is not None and entry.arrival <= after and entry.rows:
-                results = [(row[_REVISION], row[_REFUSED]) for row in entry.rows]
-                yield [index, term, entry.rows[0][_LATENCY], results]

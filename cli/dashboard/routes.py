@@ -186,7 +186,7 @@ class Routes:
         index, position = _number(request, "before"), _number(request, "position")
         limit = min(_number(request, "limit"), _OLDER_MAX)
         rows = self._model.recent_log.before(index, position, _filter(request), limit)
-        end = "The dashboard has kept no older entries; dkvctl tail --from shows them."
+        end = "The dashboard has kept no older entries."
         return {"rows": rows, "end": "" if rows else end}
 
     async def _entry(self, request: web.BaseRequest) -> dict[str, Any]:

@@ -300,15 +300,10 @@ def status(endpoint: int | None) -> CallSpec[dict[str, Any]]:
 
 
 def tail(fields: dict[str, Any]) -> CallSpec[dict[str, Any]]:
-    """Read new entries of a node's log. `fields` are the arguments of `tail` in
-    docs/protocol.md."""
+    """Read the entries that a node has applied. `fields` are the arguments of `tail` in
+    docs/protocol.md. Without `committed`, a node of 0.3 would show other entries too."""
     known = {k: as_bytes(v) if k == "prefix" else v for k, v in fields.items()}
-    return CallSpec(operation("tail", **known), _result)
-
-
-def tail_on(fields: dict[str, Any], page: dict[str, Any]) -> dict[str, Any]:
-    """Return the fields for the next `tail` after this page."""
-    return {**fields, **{name: page[name] for name in ("after", "after_term", "settled")}}
+    return CallSpec(operation("tail", **{"committed": True, **known}), _result)
 
 
 def _result(answer: Answer) -> Any:

@@ -354,8 +354,8 @@ class Client:
         return self._do(calls.snapshot_part(fields, level or self.read_level))
 
     def tail(self, **fields: Any) -> dict[str, Any]:
-        """Return new entries in the log of the node that answers. Needs the role admin. The fields
-        and the result are those of `tail` in docs/protocol.md.
+        """Return entries that the answering node applied last. Needs the role admin. The
+        fields and the result are those of `tail` in docs/protocol.md.
 
         To follow one node, use a client with one endpoint and `pin`. `wait_ms` should be at most
         1,000, because the client asks again after 1.5 s without an answer."""
@@ -365,13 +365,13 @@ class Client:
         """Yield the results of `tail` one after the other, each continuing after the last one. If
         there is nothing new for a second, the result has no items.
 
-        Raises `RequestError` if a call fails. To continue, call it again with `after`, `after_term`
-        and `settled` of the last result."""
+        Raises `RequestError` if a call fails. To continue, call it again with `after` of the last
+        result."""
         fields = {"wait_ms": calls.TAIL_WAIT_MS, **fields}
         while True:
             page = self.tail(**fields)
             yield page
-            fields = calls.tail_on(fields, page)
+            fields["after"] = page["after"]
 
     def close(self) -> None:
         """Close the session and the connections. Calls in other threads, and later calls, end with

@@ -32,7 +32,7 @@ from dkv.testing.store import DictStore
 from dkv.wire.frames import Op
 
 _NAME = "memory"
-_NO_RAFT = "a MemoryCluster has no members and no log"
+_NO_RAFT = "a MemoryCluster has no members"
 # Clients judge the age of their sessions by the real clock, so these must not expire.
 _LIMITS = ClusterLimits(session_ttl_ms=LEASE_TTL_MS_MAX)
 

@@ -245,6 +245,7 @@ _OPERATIONS = (
     OperationKind(
         *("tail", "here", Role.ADMIN),
         (
+            # Only nodes of 0.3 read `after_term`, `settled` and `committed`.
             *[Argument(name, int, default=0) for name in ("after", "after_term", "settled")],
             Argument("limit", int, TAIL_ENTRIES_MAX, TAIL_ENTRIES_MAX, 1),
             Argument("wait_ms", int, TAIL_WAIT_MS_MAX, 0),
@@ -253,9 +254,8 @@ _OPERATIONS = (
             Argument("brief", bool, default=False),
             Argument("committed", bool, default=False),
         ),
-        "{items array, marks array, after int, after_term int, settled int, compacted bool, "
-        "replaced bool, role str, leader str, term int, wall int, first int, last int, saved int, "
-        "commit int, applied int, cluster bin}",
+        "{items array, after int, first int, applied int, cluster bin, role str, leader str, "
+        "term int, last int, saved int, commit int}",
         waits=True,
     ),
     OperationKind("member_list", "lead", Role.READER, (), _MEMBERS),

@@ -56,7 +56,10 @@ def health(run: Choices, live: bool, ready: bool) -> None:
 
 
 def _live(kv: Client) -> tuple[str, dict[str, Any], list[str]]:
-    name = kv.status()["node"]["name"]
+    status = kv.status()
+    name = status["node"]["name"]
+    if problem := health_rules.log_problem(status):
+        raise Ended(f"{name} {problem}", Exit.UNHEALTHY)
     return f"{name} is alive", {"node": name, "live": True}, []
 
 

@@ -23,6 +23,7 @@ from dkv.client import AsyncClient, Denied, RequestError, Unavailable
 from dkv.errors import Code
 
 _TIMEOUT_S = 2.5
+_PACE_S = 0.05  # so that a busy node sends few answers with many entries each
 _BACKOFF_S, _BACKOFF_S_MAX = 0.5, 5.0
 _FOUNDING = 1  # the first entry, which is no client's command
 _ROUTINE = ("noop", "renew")  # while leases exist, these come every second
@@ -50,7 +51,8 @@ _COLUMNS = ("time", "index", "term", "op", "author", "revision", "size", "took",
     "first",
     type=click.IntRange(1),
     metavar="INDEX",
-    help="Begin with this log entry.  [default: the first new one]",
+    help="Begin with this log entry, if a node still has it in memory.  "
+    "[default: the first new one]",
 )
 @click.pass_obj
 def tail(
@@ -70,7 +72,7 @@ def tail(
     """
     if run.form == "raw":
         raise click.UsageError("`tail` has no output format raw: use table, json or jsonl")
-    asked = {"prefix": prefix, "author": author, "committed": True}
+    asked = {"prefix": prefix, "author": author}
     try:
         asyncio.run(_tail(run, nodes, first, {k: v for k, v in asked.items() if v}))
     except RequestError as error:
@@ -86,7 +88,12 @@ async def _tail(
     printer = Printer(run.form, has_all=not asked.keys() & {"prefix", "author"})
     async with NodeSet(options, nodes) as node_set:
         names = node_set.names
-        printer.through = max(first - 1, _FOUNDING) if first else await _end(options, names)
+        pages = await _first_pages(options, names)
+        printer.ranges = {
+            names[address] or address: (p["first"], p["applied"]) for address, p in pages.items()
+        }
+        end = max(page["after"] for page in pages.values())
+        printer.through = max(first - 1, _FOUNDING) if first else end
         followers = Followers(options, printer, asked)
         try:
             followers.begin(names)
@@ -138,17 +145,13 @@ class Followers:
             task.cancel()
 
 
-async def _end(options: dict[str, Any], names: dict[str, str]) -> int:
-    """The last entry that any node has applied. Raises the first node's error if none answers."""
-
-    async def ask(kv: AsyncClient) -> int:
-        return int((await kv.tail(committed=True))["after"])
-
-    found = (await ask_each(options, names, ask, _TIMEOUT_S)).values()
-    known = [index for index in found if isinstance(index, int)]
-    if not known:
-        raise next(error for error in found if isinstance(error, RequestError))
-    return max(known)
+async def _first_pages(options: dict[str, Any], names: dict[str, str]) -> dict[str, Any]:
+    """How far each node has come, by address. Raises the first node's error if none answers."""
+    found = await ask_each(options, names, AsyncClient.tail, _TIMEOUT_S)
+    pages = {address: page for address, page in found.items() if isinstance(page, dict)}
+    if not pages:
+        raise next(error for error in found.values() if isinstance(error, RequestError))
+    return pages
 
 
 async def _follow(
@@ -179,15 +182,19 @@ async def _pages(kv: AsyncClient, name: str, printer: "Printer", asked: dict[str
         printer.identify(name, page)
         if cluster in (b"", printer.cluster):
             yield page
+        if page["after"] >= page["applied"] or printer.through < page["after"]:
+            await asyncio.sleep(_PACE_S)
 
 
 class Printer:
     """Prints new entries and events. `through`: the last entry that was printed or left out.
     `cluster`: the id of the cluster whose entry that is; empty until a node has told it.
-    `has_all`: also print entries that are no commands."""
+    `ranges`: the first and last entry that each answering node can show. `has_all`: also print
+    entries that are no commands."""
 
     def __init__(self, form: str, *, has_all: bool) -> None:
         self.through, self.cluster = 0, b""
+        self.ranges: dict[str, tuple[int, int]] = {}
         self._clusters: dict[str, bytes] = {}  # the id that each node has told last
         self._form, self._has_all = form, has_all
         self._table = Table(_COLUMNS)
@@ -204,7 +211,7 @@ class Printer:
         if self.cluster in (b"", told):
             self.cluster = told
         elif before == self.cluster:
-            self.cluster, self._led = told, (0, "")
+            self.cluster, self._led, self.ranges = told, (0, ""), {}
             self.through = max(page["first"] - 1, _FOUNDING)
             self._event("reset", f"{name} is in a new cluster, whose log follows", node=name)
         else:
@@ -219,9 +226,12 @@ class Printer:
         if page["leader"] and led > self._led:
             self._led = led
             self._event("leader", f"{led[1]} leads, term {led[0]}", leader=led[1], term=led[0])
+        self.ranges[name] = page["first"], page["applied"]
         if page["first"] - 1 > self.through:
+            if any(a < page["first"] and z > self.through for a, z in self.ranges.values()):
+                return  # another node can show some of the entries between
             gone = f"entries {self.through + 1} to {page['first'] - 1}"
-            self._event("compacted", f"{gone} are no longer in the log of {name}", node=name)
+            self._event("compacted", f"no node can show {gone} any more", node=name)
         rows = [
             row
             for item in page["items"]
@@ -232,6 +242,7 @@ class Printer:
         self._print(rows)
 
     def miss(self, name: str, words: str) -> None:
+        self.ranges.pop(name, None)
         if name not in self._away:
             self._away.add(name)
             self._event("away", f"{name} does not answer, and is asked again: {words}", node=name)
@@ -241,6 +252,7 @@ class Printer:
 
     def leave(self, name: str) -> None:
         self._away.discard(name)
+        self.ranges.pop(name, None)
         self._event("left", f"{name} is no longer a member", node=name)
 
     def _print(self, rows: list[Record]) -> None:

@@ -57,7 +57,7 @@ export class LogView {
     const view = this.frozen
     if (this.fetching || this.end || !view.length) return
     if (view.length >= VIEW_MAX) {
-      this.end = `The page shows at most ${count(VIEW_MAX)} rows; dkvctl tail --from shows older ones.`
+      this.end = `The page shows at most ${count(VIEW_MAX)} rows.`
       return
     }
     this.fetching = true

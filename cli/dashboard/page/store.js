@@ -31,10 +31,9 @@ export function take (update) {
   if (update.leases) store.leases = update.leases
   if (update.log_read) store.isLogRead = true
   if (update.marks) store.marks = update.marks
-  if (update.cut) cutFrom(update.cut)
+  if (update.cleared) store.rows = [] // the cluster was made anew
   if (update.rows) addRows(update.rows)
   if (update.skipped) noteSkipped(update.skipped)
-  if (update.settled) update.settled.forEach(settle)
   if (update.samples) addSamples(update.samples)
 }
 
@@ -58,21 +57,6 @@ export const skippedLately = () => (Date.now() - store.skippedAt < LATELY_MS ? s
 
 // How many rows belong to newer entries than this one.
 export const newerThan = index => store.rows.length - firstAt(index + 1)
-
-// Delete the entries from this one on, because another leader has replaced them.
-function cutFrom (index) {
-  store.rows.length = firstAt(index)
-}
-
-// Store the results of an applied entry.
-function settle ([index, term, ms, results]) {
-  for (let at = firstAt(index); at < store.rows.length && store.rows[at].index === index; at++) {
-    const row = store.rows[at]
-    if (row.term !== term) continue
-    const [revision, refused] = results[row.position]
-    Object.assign(row, { ms, revision, refused })
-  }
-}
 
 function firstAt (index) {
   let low = 0

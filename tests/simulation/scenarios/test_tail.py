@@ -1,11 +1,10 @@
-"""`tail` shows a node's log: each entry while it is replicated, and in the end exactly the log that
-the node has, whatever happened meanwhile."""
+"""`tail` shows the entries that a node has applied lately, each once and in order."""
 
 from typing import Any
 
 import pytest
 
-from dkv.limits import MS, SECOND, LogRetention
+from dkv.limits import MS, SECOND, TAIL_HISTORY_BYTES, LogRetention
 from tests.harness.outcome import Outcome
 from tests.harness.world import World
 from tests.simulation.scenarios.seeds import seeds
@@ -19,7 +18,7 @@ class Reader:
     def __init__(self, world: World, node: str, **fields: Any) -> None:
         self.world, self.node, self.fields = world, node, fields
         self.entries: dict[int, dict[str, Any]] = {}
-        self.next = {"after": 0, "after_term": 0, "settled": 0}
+        self.next = {"after": 0}
         self.page: dict[str, Any] = {}
 
     def ask(self, **more: Any) -> int:
@@ -27,16 +26,8 @@ class Reader:
 
     def take(self, reply: Outcome) -> dict[str, Any]:
         page = self.page = reply.result
-        if page["replaced"]:
-            settled = self.next["settled"]
-            self.entries = {i: e for i, e in self.entries.items() if i <= settled}
         for item in page["items"]:
             self.entries[item["index"]] = item
-        for index, term, *reached, _outcomes in page["marks"]:
-            if index in self.entries:
-                assert self.entries[index]["term"] == term
-                times = zip(("saved_us", "committed_us", "applied_us"), reached, strict=True)
-                self.entries[index].update(times)
         self.next = {name: page[name] for name in self.next}
         return page
 
@@ -56,11 +47,12 @@ def indexes(page: dict[str, Any]) -> list[int]:
     return [item["index"] for item in page["items"]]
 
 
-# -- entries while they are replicated -------------------------------------------------------------
+# -- new entries -------------------------------------------------------------
 def test_a_put_is_shown_at_every_node_with_its_author_and_times() -> None:
     world = World(seed=1)
     leader = world.serve()
     asked = others(world, leader)[0]
+    world.run(SECOND)
     readers = [Reader(world, name) for name in world.names]
     for reader in readers:
         reader.read()
@@ -96,7 +88,6 @@ def test_a_waiting_request_is_answered_when_an_entry_comes_or_its_wait_ends() ->
     assert world.put(leader, b"k", b"v").ok
     assert len(reader.take(world.reply(waits))["items"]) == 1
     assert world.now_us - began_us < 100 * MS
-    reader.read(wait_ms=100)  # the entry may have been shown before it was committed
     began_us = world.now_us
     assert reader.read(wait_ms=2_000)["items"] == ()
     assert 2_000 * MS <= world.now_us - began_us < 2_100 * MS
@@ -111,63 +102,17 @@ def test_a_request_never_waits_longer_than_its_deadline() -> None:
     assert 1_000 * MS <= world.now_us - began_us < 1_100 * MS
 
 
-def test_a_busy_node_answers_a_few_times_a_second_with_many_entries() -> None:
-    world = World(seed=5)
-    leader = world.serve()
-    reader = Reader(world, leader)
-    reader.read()
-    pages = 0
-    end_us = world.now_us + SECOND
-    while world.now_us < end_us:
-        waits = reader.ask(wait_ms=1_000)
-        while world.told_of(waits) is None:
-            assert world.put(leader, b"k", b"v").ok
-        reader.take(world.reply(waits, 0))
-        pages += 1
-    assert pages <= 21 < len(reader.entries)
-
-
-def test_an_entry_shown_before_its_commit_is_marked_when_it_is_committed() -> None:
-    world = World(seed=6)
-    leader = world.serve()
-    reader = Reader(world, leader)
-    assert world.put(leader, b"before", b"").ok
-    reader.read()
-    world.cut(leader)
-    put = world.ask(leader, "put", key=b"k", value=b"v")
-    (item,) = reader.read(wait_ms=500)["items"]
-    assert (item["saved_us"] is None, item["committed_us"], item["applied_us"]) == (
-        False,
-        None,
-        None,
-    )
-    assert item["commands"] == (("put", b"k", "insecure", None, 1, 0, None),)
-    assert reader.page["commit"] < item["index"] == reader.page["saved"]
-    brief = Reader(world, leader, brief=True)
-    brief.next = dict(reader.next)
-    world.heal()
-    assert world.reply(put).ok
-    began_us = world.now_us
-    page = reader.read(wait_ms=1_000)
-    assert world.now_us - began_us < 100 * MS
-    ((index, term, *reached, outcomes),) = page["marks"]
-    assert outcomes == ((2, "ok"),)
-    assert (index, term, page["items"]) == (item["index"], item["term"], ())
-    assert None not in reached
-    assert brief.read()["marks"] == ((index, term, *reached, None),)
-    assert reader.read(wait_ms=100)["marks"] == ()
-
-
-def test_a_reader_of_committed_entries_gets_each_once_and_complete() -> None:
+def test_an_entry_that_is_not_committed_is_only_counted() -> None:
     world = World(seed=17)
     leader = world.serve()
-    reader = Reader(world, leader, committed=True)
+    reader = Reader(world, leader)
     reader.read()
     world.cut(leader)
     put = world.ask(leader, "put", key=b"k", value=b"v")
     began_us = world.now_us
     assert reader.read(wait_ms=300)["items"] == ()
     assert world.now_us - began_us >= 300 * MS
+    assert reader.page["last"] == reader.page["commit"] + 1
     world.heal()
     assert world.reply(put).ok
     assert reader.read(wait_ms=1_000)["applied"] == reader.page["after"]
@@ -179,19 +124,18 @@ def test_a_request_beyond_the_end_of_the_log_waits_for_the_log() -> None:
     leader = world.serve()
     reader = Reader(world, leader)
     last = reader.read()["last"]
-    reader.next = {"after": last + 2, "after_term": 0, "settled": 0}
+    reader.next = {"after": last + 2}
     waits = reader.ask(wait_ms=1_000)
     world.run(200 * MS)
     began_us = world.now_us
     for key in (b"1", b"2", b"3"):
         assert world.put(leader, key, b"").ok
     assert indexes(reader.take(world.reply(waits))) == [last + 3]
-    assert not reader.page["replaced"]
     assert world.now_us - began_us < 100 * MS
 
 
 # -- the log changes -------------------------------------------------------------------------------
-def test_a_replaced_entry_is_reported_and_the_new_one_is_shown() -> None:
+def test_an_entry_that_is_replaced_is_never_shown() -> None:
     world = World(seed=7)
     old = world.serve()
     reader = Reader(world, old)
@@ -203,7 +147,7 @@ def test_a_replaced_entry_is_reported_and_the_new_one_is_shown() -> None:
         world.ask(old, "put", {"ttl_ms": 1_000}, key=b"lost %d" % n, value=b"v")
         world.run(50 * MS)
     reader.read(wait_ms=500)
-    assert [c[1] for c in reader.commands] == [b"before", b"lost 0", b"lost 1", b"lost 2"]
+    assert [c[1] for c in reader.commands] == [b"before"]
     rest = others(world, old)
     world.run_until(lambda: any(world.nodes[n].leads for n in rest))
     new = next(n for n in rest if world.nodes[n].leads)
@@ -211,45 +155,23 @@ def test_a_replaced_entry_is_reported_and_the_new_one_is_shown() -> None:
     world.heal()
     world.run(SECOND)
     page = reader.read()
-    assert page["replaced"]
     assert [c[1] for c in reader.commands] == [b"before", b"kept"]
     kept = reader.entries[page["items"][-1]["index"]]
     assert kept["received"] >= kept["proposed"]
     assert kept["saved_us"] > 0
-    assert not reader.read()["replaced"]
 
 
-def test_an_entry_that_was_never_shown_is_reported_as_replaced_too() -> None:
-    """A reader that begins at the end is told the last index, whose entry may be replaced."""
-    world = World(seed=19)
-    old = world.serve()
-    world.cut(old)
-    world.ask(old, "put", {"ttl_ms": 1_000}, key=b"lost", value=b"")
-    world.run(50 * MS)
-    reader = Reader(world, old)
-    last = reader.read()["last"]
-    reader.read()  # there is nothing new, and the position stays
-    world.run_until(lambda: any(world.nodes[n].leads for n in others(world, old)))
-    world.heal()
-    world.run(SECOND)
-    page = reader.read()
-    assert page["replaced"]
-    assert last in indexes(page)
-
-
-def test_a_reader_is_told_if_the_entries_it_asks_for_were_deleted() -> None:
-    world = World(seed=8, retention=SHORT)
-    leader = world.serve()
-    for n in range(40):
-        assert world.put(leader, b"%d" % n, b"").ok
-    world.run(3 * SECOND)
-    page = Reader(world, leader).read(after=2)
-    assert page["compacted"]
-    assert page["first"] > 3
-    assert indexes(page) == list(range(page["first"], page["last"] + 1))
-    base = page["first"] - 1
-    assert not Reader(world, leader).read(after=base)["compacted"]
-    assert Reader(world, leader).read(after=base - 1)["compacted"]
+def test_a_node_keeps_as_many_entries_as_fit_and_says_which_is_the_first() -> None:
+    world = World(8, ["n1"])
+    world.serve()
+    for _ in range(20):
+        assert world.put("n1", b"k", bytes(TAIL_HISTORY_BYTES // 16)).ok
+    reader = Reader(world, "n1")
+    page = reader.read(after=2)
+    while reader.read()["items"]:
+        pass
+    assert [*reader.entries] == list(range(page["first"], page["last"] + 1))
+    assert len(reader.commands) == 15
 
 
 def test_a_node_that_got_a_snapshot_reports_the_entries_that_it_lacks() -> None:
@@ -269,35 +191,28 @@ def test_a_node_that_got_a_snapshot_reports_the_entries_that_it_lacks() -> None:
     assert world.put(leader, b"after", b"").ok
     world.run(200 * MS)
     page = reader.read()
-    assert page["compacted"]
+    assert page["first"] > 30
     assert indexes(page) == list(range(page["first"], page["last"] + 1))
     assert reader.commands[-1][1] == b"after"
 
 
-def test_a_restarted_node_shows_its_log_without_unknown_times() -> None:
+def test_a_restarted_node_shows_what_it_has_applied_since() -> None:
     world = World(seed=10)
     leader = world.serve()
     asked = others(world, leader)[0]
-    reader = Reader(world, asked)
-    assert world.put(asked, b"k", b"v").ok
+    assert world.put(asked, b"before", b"v").ok
     world.run(3 * SECOND)  # state.db has it
-    reader.read(after=1)
-    told = dict(reader.entries)
     world.restart(asked)
     world.run(SECOND)
-    reader.read(wait_ms=0)
-    assert not reader.page["replaced"]
-    again = Reader(world, asked).read(after=1)["items"]
-    assert [i["index"] for i in again][: len(told)] == sorted(told)
-    of_put = next(i for i in again if i["count"])
-    assert [of_put[name] for name in ("received", "saved_us", "applied_us")] == [None] * 3
-    assert of_put["commands"] == (("put", b"k", "insecure", None, 1, 0, None),)
-    assert reader.page["applied"] >= of_put["index"]
+    assert world.put(asked, b"after", b"v").ok
+    reader = Reader(world, asked)
+    reader.read(after=1)
+    assert [command[1] for command in reader.commands] == [b"after"]
 
 
 @pytest.mark.parametrize("seed", seeds(6))
 def test_a_reader_ends_with_the_log_that_the_node_has(seed: int) -> None:
-    """Leaders change, nodes crash and are cut off. The reader may see entries that are replaced."""
+    """Leaders change, nodes crash and are cut off."""
     world = World(seed=seed, retention=SHORT)
     world.serve()
     readers = [Reader(world, name) for name in world.names]
@@ -318,9 +233,8 @@ def test_a_reader_ends_with_the_log_that_the_node_has(seed: int) -> None:
     world.run_until(world.is_serving)
     world.run(2 * SECOND)
     for reader in readers:
-        while True:
-            if not reader.read(wait_ms=0)["items"]:
-                break
+        while reader.read(wait_ms=0)["items"]:
+            pass
         _compare(world, reader)
 
 
@@ -353,8 +267,8 @@ def _go_on(world: World, reader: Reader, waiting: dict[str, int]) -> None:
 
 def _compare(world: World, reader: Reader) -> None:
     entries, base = world.nodes[reader.node].disk.entries, reader.page["first"] - 1
-    told = {i: e["term"] for i, e in reader.entries.items() if i > base}
-    assert told == {i: e.term for i, e in entries.items() if i >= min(told, default=0)}
+    told = {i: e["term"] for i, e in reader.entries.items() if i > max(base, min(entries) - 1)}
+    assert told == {i: e.term for i, e in entries.items() if i > max(base, 1)}
     assert all(e["applied_us"] is None or e["applied_us"] >= 0 for e in reader.entries.values())
 
 
@@ -439,12 +353,3 @@ def test_a_stopping_node_answers_waiting_requests_at_once() -> None:
     world.stop(leader)
     assert world.reply(waits).code == "stopping"
     assert world.now_us - began_us < 2 * SECOND
-
-
-def test_numbers_beyond_the_log_are_no_harm() -> None:
-    world = World(seed=1)
-    name = world.serve()
-    for more in ({}, {"after_term": 9}, {"committed": True}):
-        reply = world.call(name, "tail", after=1_000_001, settled=1_000_000, **more)
-        assert reply.ok
-    assert world.put(name, b"k", b"v").ok

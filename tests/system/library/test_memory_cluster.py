@@ -69,6 +69,5 @@ def test_a_write_whose_answers_are_lost_is_executed_once(memory: MemoryCluster) 
 
 
 def test_what_needs_members_is_refused_in_words(memory: MemoryCluster) -> None:
-    for op in ("member_list", "tail"):
-        with pytest.raises(Invalid, match="MemoryCluster"):
-            memory.client().ask(op)
+    with pytest.raises(Invalid, match="MemoryCluster"):
+        memory.client().ask("member_list")

@@ -71,3 +71,12 @@ def test_a_node_is_also_judged_by_its_own_status() -> None:
         assert said_by_itself(status(**change)).startswith(words)
     full = {**status(), "node": {"connections": {"full": 1}}}
     assert said_by_itself(full).startswith("refuses new clients")
+
+
+def test_a_log_that_is_in_one_turn_for_seconds_is_a_problem() -> None:
+    def problem(began_us: int) -> str:
+        others = {"consensus": {"leader": "n1"}, "machine": {}, "gateway": {"now_us": 9_000_000}}
+        return said_by_itself({**others, "log": {"turn_began_us": began_us}})
+
+    assert problem(0) == problem(8_000_000) == ""
+    assert "check the disk" in problem(6_000_000)

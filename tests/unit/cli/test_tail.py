@@ -20,7 +20,8 @@ def item(index: int, *keys: bytes, applied_us: int | None = 1_500, late_ms: int 
 
 
 def page(*items: Any, after: int, first: int = 1, leader: str = "n1", term: int = 2) -> Any:
-    return {"items": [*items], "after": after, "first": first, "leader": leader, "term": term}
+    indexes = {"after": after, "first": first, "applied": after}
+    return {"items": [*items], **indexes, "leader": leader, "term": term}
 
 
 def printed(capsys: pytest.CaptureFixture[str]) -> list[Any]:
@@ -84,8 +85,21 @@ def test_entries_that_are_no_longer_in_the_log_are_mentioned(
     printer = Printer("jsonl", has_all=False)
     printer.take("n1", page(item(9, b"k"), after=9, first=9))
     _leader, gone, row = printed(capsys)
-    assert gone["words"] == "entries 1 to 8 are no longer in the log of n1"
+    assert gone["words"] == "no node can show entries 1 to 8 any more"
     assert row["index"] == 9
+
+
+def test_entries_that_a_restarted_node_lacks_are_taken_from_another(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    printer = Printer("jsonl", has_all=False)
+    printer.ranges["n2"] = 1, 7  # it is cut off, and gets no further
+    restarted = page(item(9, b"b"), after=9, first=9)
+    printer.take("n1", restarted)
+    printer.take("n2", page(item(7, b"a"), after=7))
+    printer.take("n1", restarted)
+    told = [line.get("event") or line["key"] for line in printed(capsys)]
+    assert told == ["leader", "a", "compacted", "b"]
 
 
 def test_a_silent_node_is_mentioned_when_it_goes_and_when_it_is_back(

@@ -60,14 +60,6 @@ def test_an_older_or_repeated_entry_is_ignored() -> None:
     assert len(recent) == 2
 
 
-def test_a_new_leaders_entry_replaces_old_ones_and_pages_learn_from_which_index() -> None:
-    recent = recent_log_of(entry(1, b"a"), entry(2, b"lost"), entry(3, b"lost"))
-    assert recent.add(entry(2, b"b", term=2))
-    assert keys(recent.newest(0, ALL, 9)[0]) == ["a", "b"]
-    assert recent.cut_since(3) == 2
-    assert recent.cut_since(4) is None
-
-
 def test_the_recent_log_is_bounded_in_commands_and_bytes() -> None:
     recent = RecentLog()
     for index in range(1, COMMANDS_MAX // 100 + 20):
@@ -85,10 +77,7 @@ def test_entries_that_have_left_the_recent_log_are_freed() -> None:
     commands = [put(b"k")] * 100
     for index in range(1, COMMANDS_MAX // 100 + 400):
         recent.add(EntryView(index, 1, 1_000, commands))
-        latest = recent.find(index, 1)
-        assert latest is not None
         recent.see(index, 1, "n1", Sight(1_000, 1.0, 2.0, 3.0))
-        recent.settle(latest, commands, 3.0)
     assert _entries_alive() - others == len(recent)
 
 
@@ -191,21 +180,6 @@ def test_a_slow_page_gets_the_newest_rows_and_the_number_of_skipped_ones() -> No
     assert feed.next(3) == {}
 
 
-def test_the_outcome_of_an_entry_is_sent_once_it_is_applied() -> None:
-    model = model_of()
-    feed = Feed(model, ALL, "")
-    one = entry(1, b"a", b"b")
-    model.recent_log.add(one)
-    assert feed.next(1)["rows"][0][6] == 0
-    done = [put(b"a", revision=7), CommandView("put", b"b", "web", 7, 5, "condition_failed")]
-    model.recent_log.settle(one, done, 2.5)
-    assert feed.next(2)["settled"] == [[1, 1, 2.5, [(7, ""), (7, "condition_failed")]]]
-    assert feed.next(3) == {}
-    late = Feed(model, ALL, "").next(4)
-    assert late["rows"][0][6:10] == [7, 5, 1_000, 2.5]
-    assert "settled" not in late
-
-
 def test_samples_are_bounded_and_a_silent_cluster_has_no_throughput() -> None:
     model = model_of("n1")
     for second in range(SAMPLES_MAX + 50):
@@ -250,12 +224,11 @@ class NodeLog:
             item["commands"][0][3] = item["index"] * 10
             item["commands"][0][6] = "ok"
 
-    async def ask(self, op: str, **fields: Any) -> dict[str, Any]:
-        assert op == "tail"
+    async def tail(self, **fields: Any) -> dict[str, Any]:
         self.asked.append(fields)
         last = len(self.entries)
-        after = fields["after"] or last
-        items = self.entries[after : after + fields["limit"]]
+        after = fields["after"] or self.applied
+        items = self.entries[after : min(after + 256, self.applied)]
         term = self.entries[-1]["term"] if self.entries else 1
         facts = {"role": "leader", "term": term, "leader": "n1", "last": last, "saved": last}
         facts |= {"commit": self.applied, "applied": self.applied, "cluster": self.cluster}
@@ -272,7 +245,7 @@ def follow(log: NodeLog, model: ClusterModel, tail: LogPoller, questions: int) -
         asyncio.run(tail.ask(log))  # type: ignore[arg-type]
 
 
-def test_an_entry_is_asked_for_again_until_it_is_applied(log: NodeLog) -> None:
+def test_an_entry_is_only_counted_until_it_is_applied(log: NodeLog) -> None:
     model = model_of("n1")
     model.heard(model.nodes["n1"], 1, role="leader", term=1, leader="n1")
     tail = LogPoller(model, model.nodes["n1"])
@@ -281,11 +254,13 @@ def test_an_entry_is_asked_for_again_until_it_is_applied(log: NodeLog) -> None:
     log.apply(2)
     follow(log, model, tail, 2)
     feed = Feed(model, ALL, "")
-    assert [row[6] for row in feed.next(1)["rows"]] == [20, 0]
+    news = feed.next(1)
+    assert [row[6] for row in news["rows"]] == [20]
+    assert (news["nodes"][0]["uncommitted"], news["nodes"][0]["unapplied"]) == (1, 0)
     log.apply(3)
     follow(log, model, tail, 1)
     assert log.asked[-1]["after"] == 2
-    assert feed.next(2)["settled"] == [[3, 1, 1.5, [(30, "")]]]
+    assert feed.next(2)["rows"] == [[3, 1, 0, "put", "k3", "web", 30, 3, 5, 1.5, ""]]
     follow(log, model, tail, 1)
     assert log.asked[-1]["after"] == 3
 
@@ -302,28 +277,7 @@ def test_the_log_of_a_new_cluster_replaces_the_longer_one_before_it(log: NodeLog
         follow(each, model, tail, 3)
         news = feed.next(1)
         assert [row[0] for row in news["rows"]] == [*range(2, count + 1)]
-    assert news["cut"] == 1
-
-
-def test_an_entry_that_was_replaced_before_it_was_applied_is_shown_anew(
-    log: NodeLog,
-) -> None:
-    model = model_of("n1")
-    model.heard(model.nodes["n1"], 1, role="leader", term=1, leader="n1")
-    tail = LogPoller(model, model.nodes["n1"])
-    log.write()
-    log.write()
-    log.write()
-    log.apply(2)
-    follow(log, model, tail, 2)
-    feed = Feed(model, ALL, "")
-    feed.next(1)
-    del log.entries[2:]
-    log.write(term=2)
-    follow(log, model, tail, 1)
-    news = feed.next(2)
-    assert news["cut"] == 3
-    assert [row[:2] for row in news["rows"]] == [[3, 2]]
+    assert news["cleared"]
 
 
 def test_what_leases_write_every_second_takes_no_rows_and_no_memory(log: NodeLog) -> None:
@@ -372,11 +326,11 @@ def test_only_one_node_is_asked_for_commands(log: NodeLog) -> None:
 @pytest.mark.parametrize("questions_as_follower", [0, 1, 3])
 def test_a_busy_log_is_shown_from_before_the_start(questions_as_follower: int) -> None:
     class BusyLog(NodeLog):
-        async def ask(self, op: str, **fields: Any) -> dict[str, Any]:
+        async def tail(self, **fields: Any) -> dict[str, Any]:
             after = fields["after"] or len(self.entries)
             self.write()
             self.apply(len(self.entries))
-            return await super().ask(op, **fields | {"after": after})
+            return await super().tail(**fields | {"after": after})
 
     log, model = BusyLog(), model_of("n1", "n2")
     for _ in range(5):
