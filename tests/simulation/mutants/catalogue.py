@@ -1,6 +1,7 @@
 """The mutants. A new feature that keeps a promise adds the bugs that would break it."""
 
 from actors.gateway import admission, pending
+from actors.gateway.reads import ClientReads
 from actors.log import log
 from actors.machine import machine, snapshot_receive, snapshot_send
 from actors.recovery import start_checks
@@ -413,7 +414,54 @@ CATALOGUE = (
         "read_before_applied",
         "A read is answered before the state machine has applied the confirmed index.",
         to.LATE,
-        (Edit(machine.Machine, "_answer", "read.index > self._state.applied", "False"),),
+        (Edit(ClientReads, "confirmed", "reads, letter.index)", "reads, 0)"),),
+    ),
+    Mutant(
+        "early_answer_unconfirmed",
+        "A leader sends the answer that it has read early before its round has confirmed it.",
+        to.READS,
+        (Edit(ClientReads, "send", "reads, None)", "reads, 0)"),),
+    ),
+    Mutant(
+        "early_answer_too_old",
+        "An answer that was read early is sent although its state lacked the confirmed index.",
+        to.SLOW_READS,
+        (Edit(ClientReads, "answered", "elif applied < index:", "elif False:"),),
+    ),
+    Mutant(
+        "early_answer_outlives_refusal",
+        "A leader that has lost its office sends the answer that it has read early.",
+        to.READS,
+        (
+            Edit(
+                ClientReads,
+                "refused",
+                "    held = [",
+                "    early = self._reading.get(self._early)\n"
+                "    if early and early.held and early.reads.get(0) in batch.members:\n"
+                "        early.index = 0\n"
+                "        self.answered(early.held)\n"
+                "    held = [",
+            ),
+        ),
+    ),
+    Mutant(
+        "read_joins_an_earlier_batch",
+        "A read takes the index of a batch that began before the read arrived.",
+        to.SLOW_READS,
+        (
+            Edit(
+                ClientReads,
+                "send",
+                "    number = self._pending_requests.post(",
+                "    if earlier := self._pending_requests.get(getattr(self, 'last', 0)):\n"
+                "        earlier.members += reads\n"
+                "        self._reading.pop(self.last, None)\n"
+                "        self.new = []\n"
+                "        return\n"
+                "    number = self.last = self._pending_requests.post(",
+            ),
+        ),
     ),
     # -- clients ---------------------------------------------------------------------------------
     Mutant(

@@ -41,6 +41,7 @@ SLUMBER = Profile(
     delays=("30us 300us",),
 )
 READS = Profile(("sleepy_leader", "island"), reads=0.6)
+SLOW_READS = Profile(("hold", "slow", "crash", "pause"), reads=0.6, slow_syncs=True)
 LATE = Profile(("hold", "cut", "crash", "pause"), reads=0.3)
 CRASHES = Profile(("crash", "power_cut", "fuse"), gap_ms=(100, 700))
 KEPT_SHORT = Profile(("crash", "power_cut"), gap_ms=(100, 700), settings="log_entries=4")

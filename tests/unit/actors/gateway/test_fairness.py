@@ -10,7 +10,7 @@ from dkv.limits import (
     REQUESTS_OF_A_CLIENT_MAX,
     SECOND,
 )
-from dkv.messages import Applied, FromClient, Propose, ReadAt, ReadIndex
+from dkv.messages import Applied, FromClient, Propose
 from dkv.wire.frames import Op, pack_message
 from tests.harness.gateway_harness import DONE, GatewayHarness
 
@@ -98,22 +98,6 @@ def test_large_commands_of_a_lone_client_share_a_batch() -> None:
     assert (len(large.requests), len(rest.requests)) == (1, 3)
     applied(front, first)
     assert proposed(front) == []
-
-
-def test_reads_take_turns_too() -> None:
-    front = GatewayHarness()
-    ask(front, GET, 1, GENTLE)
-    ask(front, GET, 1_000, FLOOD)
-    ask(front, GET, 1, GENTLE)
-    (first,) = [x for x in front.inside if isinstance(x, ReadIndex)]
-    front.inside.clear()
-    front.wait(90 * MS)
-    assert front.inside == []
-    front.wait(60 * MS)  # the first may be lost: the gateway waits only a moment
-    second = front.posted()
-    front.handle(ReadAt(second.batch, 9))
-    assert len(front.posted().reads) == FAIR_SHARE_OPERATIONS + 1
-    assert second.batch > first.batch
 
 
 def test_full_messages_of_many_clients_take_turns() -> None:

@@ -17,11 +17,9 @@ from dkv.messages import (
     Read,
     ReadAnswered,
     ReadAt,
-    ReadIndex,
     Refused,
     Stop,
 )
-from dkv.packing import pack
 from dkv.wire.frames import pack_message
 from tests.harness.gateway_harness import DONE, TTL_US, GatewayHarness
 
@@ -219,7 +217,7 @@ def test_a_full_gateway_refuses_definitely_and_has_room_again_after_answers() ->
     front.inside.clear()
     front.send(OLD_GET)
     assert front.error() == ("busy", "no")
-    front.handle(ReadAnswered(lookups[0], 0, (DONE,)))
+    front.handle(ReadAnswered(lookups[0], (0,), (DONE,)))
     front.told.clear()
     front.send(OLD_GET)
     assert front.told == []
@@ -233,18 +231,6 @@ def test_a_refusal_before_the_cluster_opens_names_the_missing_members() -> None:
     assert front.error() == ("forming", "no")
 
 
-def test_a_linearizable_read_asks_for_an_index_first() -> None:
-    front = GatewayHarness()
-    front.send(GET)
-    asked = front.posted()
-    assert isinstance(asked, ReadIndex)
-    front.handle(ReadAt(asked.batch, 77))
-    found = front.posted()
-    assert (found.index, found.reads) == (77, (pack([GET]),))
-    front.handle(ReadAnswered(found.batch, 0, (DONE,)))
-    assert (front.told[0].outcome.revision, front.told[0].outcome.lag_ms) == (5, None)
-
-
 def test_a_serializable_read_asks_no_other_node_and_says_how_old_it_may_be() -> None:
     front = GatewayHarness()
     front.send(OLD_GET)
@@ -252,7 +238,7 @@ def test_a_serializable_read_asks_no_other_node_and_says_how_old_it_may_be() -> 
     assert (found.index, type(found)) == (0, Read)
     front.handle(LeaderHeard(1))
     front.now_us += 7 * MS
-    front.handle(ReadAnswered(found.batch, 0, (DONE,)))
+    front.handle(ReadAnswered(found.batch, (0,), (DONE,)))
     assert front.told[0].outcome.lag_ms == 7
 
 
@@ -260,12 +246,13 @@ def test_an_answer_to_an_unknown_batch_is_dropped() -> None:
     front = GatewayHarness()
     front.handle(
         Applied(99, 1, (DONE,)),
-        ReadAnswered(99, 0, (b"",)),
+        ReadAnswered(99, (0,), (b"",)),
         ReadAt(99, 1),
         Refused(99, Code.BUSY),
     )
     assert (front.told, front.inside) == ([], [])
     front.handle(ReadAt(99, 2**60))
+    front.lead("n2", 2)
     front.send(GET)
     front.handle(ReadAt(front.posted().batch, 7))
     assert front.posted().index == 7

@@ -11,10 +11,10 @@ from dkv.limits import (
     REQUESTS_OF_A_NAME_MAX,
     SECOND,
 )
-from dkv.messages import ForgetRead, Propose, Read, ReadAnswered
+from dkv.messages import Propose
 from dkv.wire.frames import Op
 from dkv.wire.operations import operation
-from tests.harness.gateway_harness import DONE, GatewayHarness
+from tests.harness.gateway_harness import GatewayHarness
 
 GET, PUT, LARGE = ("get", b"k"), ("put", b"k", b"v"), ("put", b"k", bytes(512 * KIB))
 STATUS, LIST = ("status",), ("member_list",)
@@ -144,24 +144,3 @@ def test_connections_that_come_and_go_are_looked_at_ten_times_a_second() -> None
     assert in_flight(front) == 10
     front.wait(100 * MS)
     assert in_flight(front) == 0
-
-
-@pytest.mark.parametrize("is_known_to_be_long", [True, False])
-def test_the_long_reads_of_an_ended_connection_stop(is_known_to_be_long: bool) -> None:
-    front = secured()
-    front.send(COUNT, user="a", client=b"gone")
-    (lookup,) = front.inside
-    assert isinstance(lookup, Read)
-    front.inside.clear()
-    takes_long = ReadAnswered(lookup.batch, 1, ())
-    if is_known_to_be_long:
-        front.handle(takes_long)
-        end(front, b"gone")
-    else:
-        end(front, b"gone")
-        front.handle(takes_long)
-    assert front.inside == [ForgetRead(lookup.batch)]
-    lookups = front.gateway._reads.lookups
-    assert lookups._open == lookups._long == {}
-    front.handle(ReadAnswered(lookup.batch, 0, (DONE,)))
-    assert (front.told, in_flight(front)) == ([], 0)

@@ -60,24 +60,18 @@ def test_neighbours_of_one_kind_are_answered_together_and_others_by_themselves()
     front.handle(Applied(propose.batch, 9, (pack_answer(6, (5, 6)),)))
     for lookup in reads:
         assert isinstance(lookup, Read)
-        assert lookup.reads == (pack([GET, GET]), pack([GET]))
-        front.handle(ReadAnswered(lookup.batch, 0, (pack_answer(6, (None, None)), DONE)))
+        assert [read[2] for read in lookup.reads] == [pack([GET, GET]), pack([GET])]
+        front.handle(ReadAnswered(lookup.batch, (0, 1), (pack_answer(6, (None, None)), DONE)))
     assert [told.place for told in front.told] == [0, 1, 3, 4, 6]
 
 
 def test_a_long_answer_comes_in_pieces() -> None:
-    """The state machine hands back the last gets of a request; the gateway asks for them again."""
     front = GatewayHarness()
     front.send(*[GET] * 5)
     first = front.posted()
-    front.handle(
-        ReadAnswered(first.batch, 0, (pack_answer(5, (b"a", b"b")),), left=3),
-        ReadAnswered(first.batch, 0, ()),
-    )
+    front.handle(ReadAnswered(first.batch, (0,), (pack_answer(5, (b"a", b"b")),), left=3))
     assert [told.outcome.result for told in front.told] == [b"a", b"b"]
-    second = front.posted()
-    assert second.reads == (pack([GET] * 3),)
-    front.handle(ReadAnswered(second.batch, 0, (pack_answer(5, (b"c", b"d", b"e")),)))
+    front.handle(ReadAnswered(first.batch, (0,), (pack_answer(5, (b"c", b"d", b"e")),)))
     assert [(told.place, told.outcome.result) for told in front.told] == [
         *enumerate([b"a", b"b", b"c", b"d", b"e"])
     ]

@@ -174,7 +174,7 @@ def test_a_probe_takes_the_way_of_a_read() -> None:
     (lookup,) = front.inside
     assert isinstance(lookup, Read)
     assert (lookup.index, failure(front)) == (9, None)
-    front.handle(ReadAnswered(lookup.batch, 0, (b"",)))
+    front.handle(ReadAnswered(lookup.batch, (0,), (b"",)))
     assert failure(front) == ""
 
 

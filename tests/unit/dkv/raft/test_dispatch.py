@@ -59,7 +59,7 @@ ELSEWHERE = {  # other actors or event loops read them
     *("AwaitChanges", "ChangesFound", "ChangesSent"),
     *("FromClient", "ToClient", "LeaderChanged", "LeaderHeard", "Write", "Fetch", "TrimHead"),
     *("DeclareDataLost", "Apply", "Rebase", "ReadChunk"),
-    *("Read", "ForgetRead", "ReadAnswered", "Applied", "Probe"),
+    *("Read", "ForgetReads", "ForgetRead", "ReadAnswered", "Applied", "Probe"),
     *("Stopped", "LogLine", "StateCommitted", "Identified"),
 }
 

@@ -11,17 +11,15 @@ from dkv.address import Instant
 from dkv.counters import Counters
 from dkv.limits import (
     KIB,
-    LONG_READS_OF_A_CLIENT_MAX,
     MIB,
     MS,
     OPERATIONS_PER_MESSAGE_MAX,
-    READ_BYTES_MAX,
     SECOND,
     UNSENT_BYTES_MAX,
     UNSENT_BYTES_OF_A_CLIENT_MAX,
 )
-from dkv.messages import ForgetRead, Read, ReadAnswered, ReadAt, ReadIndex
-from dkv.wire.frames import Op
+from dkv.messages import ForgetReads, FromClient, Read, ReadAnswered, ReadAt, ReadIndex
+from dkv.wire.frames import Op, pack_message
 from dkv.wire.operations import arguments_of, operation
 from tests.harness.gateway_harness import GatewayHarness
 from tests.harness.pipes import Pipe
@@ -33,6 +31,7 @@ TTL_MS = 60_000
 SEEDS = range(8 if IS_LONG else 2)
 BIG, SMALL = ("get", b"big"), ("get", b"small")
 COUNT = operation("list", start=b"k", end=b"l", revision=2)  # it passes every key, and finds none
+TURN_BYTES = MIB  # of answers in one turn, beyond the last one
 LARGEST = MIB + KIB  # of one answer
 
 
@@ -44,7 +43,8 @@ class House(GatewayHarness):
         self.answered: Counter[bytes] = Counter()  # replies, by connection
         self.errors: list[dict[str, Any]] = []
         self.letters_max = self.turns = 0  # most bytes of answers in one turn
-        super().__init__()
+        self.results: dict[tuple[bytes, int | None], Any] = {}  # the last, by connection and place
+        self.index = 1  # that reads need
         replica = Replica()
         replica.put(b"big", bytes(MIB))
         replica.put(b"small", b"v")
@@ -52,6 +52,13 @@ class House(GatewayHarness):
             replica.put(b"k%06d" % number, b"")
         self._machine = Machine(replica.state, MemoryStores(replica.disk), "n1", 1, Counters())
         self._machine._startup_check = None  # nothing to check: this replica was never closed
+        super().__init__(unsent=self._machine.unsent)
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether nothing is left of any read."""
+        is_reading = self._machine._reads.lines or self.gateway._reads._reading
+        return not is_reading and self.gateway.facts()["in_flight"] == 0
 
     def ask(
         self, client: bytes, op: Op, count: int = 1, *, old: bool = False, ttl_ms: int = TTL_MS
@@ -68,6 +75,7 @@ class House(GatewayHarness):
             self.pipes.setdefault(client, Pipe(self.gateway.unsent, client)).post(len(frame))
         self.answered.update(told.client for told in self.told)
         self.errors += [told.outcome.error for told in self.told if told.outcome.error]
+        self.results |= {(told.client, told.place): told.outcome.result for told in self.told}
         self.frames.clear()
         self.told.clear()
 
@@ -76,12 +84,14 @@ class House(GatewayHarness):
         self.turns += 1
         self.now_us += 100
         inside, self.inside = self.inside, []
-        lookups = [x for x in inside if isinstance(x, Read | ForgetRead)]
+        lookups = [x for x in inside if isinstance(x, Read | ForgetReads)]
         out = self._machine.handle(lookups, Instant(self.now_us, 1))
         found = [letter for _to, letter in out if isinstance(letter, ReadAnswered)]
         size = sum(len(answer) for letter in found for answer in letter.answers)
         self.letters_max = max(self.letters_max, size)
-        self.handle(*[ReadAt(x.batch, 1) for x in inside if isinstance(x, ReadIndex)], *found)
+        self.handle(
+            *[ReadAt(x.batch, self.index) for x in inside if isinstance(x, ReadIndex)], *found
+        )
 
     def run(self, turns: int) -> None:
         for _ in range(turns):
@@ -95,8 +105,8 @@ def test_a_client_that_takes_no_replies_gets_the_rest_once_it_does(old: bool) ->
     house.run(200)
     pipe = house.pipes[b"slow"]
     assert pipe.size >= UNSENT_BYTES_OF_A_CLIENT_MAX
-    assert pipe.size <= UNSENT_BYTES_OF_A_CLIENT_MAX + READ_BYTES_MAX + LARGEST
-    assert house.letters_max <= READ_BYTES_MAX + LARGEST
+    assert pipe.size <= UNSENT_BYTES_OF_A_CLIENT_MAX + TURN_BYTES + LARGEST
+    assert house.letters_max <= TURN_BYTES + LARGEST
     house.ask(b"other", SMALL, old=old)
     house.run(3)
     assert house.answered[b"other"] == 1
@@ -113,8 +123,10 @@ def test_a_read_that_waits_for_its_client_ends_at_its_deadline() -> None:
     house.ask(b"slow", BIG, 20, ttl_ms=1_000)
     house.run(100)
     house.wait(900 * MS)
+    house.turn()
     assert house.errors == []
     house.wait(200 * MS)
+    house.turn()
     assert house.answered[b"slow"] == 20
     assert len(house.errors) >= 10
     assert {(e["code"], e["applied"]) for e in house.errors} == {("busy", "no")}
@@ -148,7 +160,7 @@ def test_a_state_machine_answers_so_many_gets_per_turn() -> None:
     while house.answered.total() < total:
         before = house.answered.total()
         house.turn()
-        assert 0 < house.answered.total() - before <= READ_BYTES_MAX // 100 + 1
+        assert 0 < house.answered.total() - before <= TURN_BYTES // 100 + 1
     assert house.errors == []
 
 
@@ -164,36 +176,65 @@ def test_large_values_for_one_client_delay_no_other() -> None:
         assert house.answered[b"other"] == before + 1
 
 
-def test_long_reads_delay_neither_others_nor_quick_reads_of_their_connection() -> None:
-    house = House(keys=20_000)
-    house.ask(b"long", COUNT, LONG_READS_OF_A_CLIENT_MAX - 1)
+def test_many_long_reads_delay_neither_others_nor_other_reads_of_their_connection() -> None:
+    house = House(keys=10_000)
+    house.ask(b"long", COUNT, 50)
     house.run(3)
     house.ask(b"long", SMALL)
-    house.ask(b"other", SMALL)
+    house.ask(b"long", operation("history", key=b"small"))
+    house.ask(b"other", operation("list", limit=1))
     house.run(3)
-    assert house.answered == {b"other": 1}
-    house.run(10)  # one long read is begun per turn
-    assert house.answered == {b"long": 1, b"other": 1}
+    assert house.answered[b"other"] == 1
+    assert 2 <= house.answered[b"long"] < 10
+    house.run(1_000)
+    assert (house.answered[b"long"], house.errors) == (52, [])
 
 
 def test_long_reads_are_forgotten_after_their_deadline() -> None:
-    house = House(keys=20_000)
-    house.ask(b"long", COUNT, 3, ttl_ms=2)
-    house.run(50)
-    assert [error["applied"] for error in house.errors] == ["no"] * 3
-    assert (len(house._machine._runner), house.gateway._reads.lookups._long) == (0, {})
-
-
-def test_many_long_reads_of_one_client_delay_only_that_client() -> None:
-    house = House(keys=20_000)
-    house.ask(b"long", COUNT, 50)
-    house.run(20)
-    assert len(house._machine._runner) == LONG_READS_OF_A_CLIENT_MAX
-    house.ask(b"other", SMALL)
+    house = House(keys=10_000)
+    house.ask(b"long", COUNT, 30, ttl_ms=2)
     house.run(3)
-    assert house.answered == {b"other": 1}
-    house.run(10 * 20_000 // 200)
-    assert house.answered[b"long"] == 50
+    house.now_us += 20 * MS
+    house.run(2)
+    assert house.answered[b"long"] == 30
+    assert [error["applied"] for error in house.errors[:25]] == ["no"] * 25
+    assert house.is_empty
+
+
+def test_a_message_of_many_large_gets_is_read_only_as_fast_as_it_is_taken() -> None:
+    house = House()
+    house.send(*[BIG] * OPERATIONS_PER_MESSAGE_MAX, client=b"slow", ttl_ms=TTL_MS)
+    house.run(100)
+    assert house.answered[b"slow"] == UNSENT_BYTES_OF_A_CLIENT_MAX // MIB
+    house.pipes[b"slow"].take_all()
+    house.run(100)
+    assert house.answered[b"slow"] == 2 * UNSENT_BYTES_OF_A_CLIENT_MAX // MIB
+
+
+def test_each_read_of_a_batch_gets_its_own_answer() -> None:
+    """Although lines take turns, and answers come in pieces."""
+    house, absent, first = House(), ("get", b"absent"), operation("list", limit=1, keys_only=True)
+    messages = {b"a": [BIG, SMALL, BIG, absent], b"b": [SMALL, first, absent], b"c": [first, BIG]}
+    house.handle(*[FromClient(c, "insecure", pack_message(1, ops)) for c, ops in messages.items()])
+    house.run(10)
+    starts = {BIG: bytes(MIB), SMALL: b"v", absent: None, first: ((b"big", None, 1, 1, 1),)}
+    assert {at: result and result[0] for at, result in house.results.items()} == {
+        (client, place): starts[op]
+        for client, ops in messages.items()
+        for place, op in enumerate(ops)
+    }
+
+
+def test_a_get_after_a_put_is_not_answered_from_the_cache() -> None:
+    replica = Replica()
+    replica.put(b"a", b"1")
+    for value in (b"1", b"2", None, b"3"):
+        if value is None:
+            replica.do("delete", key=b"a")
+        else:
+            replica.put(b"a", value)
+        for _ in range(2):
+            assert replica.value(b"a") == value
 
 
 def test_a_client_with_unread_replies_may_not_tail_the_log() -> None:
@@ -204,16 +245,19 @@ def test_a_client_with_unread_replies_may_not_tail_the_log() -> None:
     assert [error["code"] for error in house.errors] == ["busy"]
 
 
-def test_serializable_reads_do_not_wait_for_unapplied_entries() -> None:
-    front = GatewayHarness()
-    for _ in range(3):
-        front.send(SMALL)
-        (asked,) = [x for x in front.inside if isinstance(x, ReadIndex)]
-        front.inside.clear()
-        front.handle(ReadAt(asked.batch, 10**6))
-    front.inside.clear()
-    front.send((*SMALL, True))
-    assert front.posted().index == 0
+def test_reads_wait_for_their_index_until_their_deadline_and_serializable_ones_do_not() -> None:
+    house = House()
+    house.index = 10**6
+    for op in (SMALL, COUNT):
+        house.ask(b"c", op, ttl_ms=100)
+        house.run(3)
+        house.ask(b"c", op, old=True)
+    house.run(3)
+    assert (house.answered[b"c"], house.errors) == (2, [])
+    house.wait(100 * MS)
+    house.run(2)
+    assert [error["code"] for error in house.errors] == ["no_leader"] * 2
+    assert house.is_empty
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -235,7 +279,7 @@ def test_each_read_is_answered_once_in_any_order_of_events(seed: int) -> None:
         if dice.random() < 0.3 and house.pipes:
             dice.choice([*house.pipes.values()]).take(dice.randrange(10))
         for pipe in house.pipes.values():
-            assert pipe.size <= UNSENT_BYTES_OF_A_CLIENT_MAX + 4 * (READ_BYTES_MAX + LARGEST)
+            assert pipe.size <= UNSENT_BYTES_OF_A_CLIENT_MAX + 4 * (TURN_BYTES + LARGEST)
     while house.answered.total() < asked:
         assert house.now_us < 50 * SECOND
         for pipe in house.pipes.values():
@@ -245,9 +289,7 @@ def test_each_read_is_answered_once_in_any_order_of_events(seed: int) -> None:
     house.run(10)
     assert house.answered.total() == asked
     assert {error["applied"] for error in house.errors} == {"no"}
-    lookups = house.gateway._reads.lookups
-    assert (lookups._open, lookups._long, house.gateway._pending_requests.count) == ({}, {}, 0)
-    assert [(level.under_way, level.queues) for level in lookups._levels] == [(0, {})] * 2
+    assert house.is_empty
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -267,7 +309,4 @@ def test_nothing_stays_of_connections_that_end_at_any_moment(seed: int) -> None:
         house.run(dice.randrange(3))
     house.now_us += 100 * MS  # it looks at ended connections ten times a second
     house.run(10)
-    lookups = house.gateway._reads.lookups
-    assert (lookups._open, lookups._long, house.gateway._pending_requests.count) == ({}, {}, 0)
-    assert [(level.under_way, level.queues) for level in lookups._levels] == [(0, {})] * 2
-    assert (len(house._machine._runner), house._machine._reads) == (0, [])
+    assert house.is_empty

@@ -1,0 +1,80 @@
+"""An answer leaves only when its index is known, and the state that gave it had applied that."""
+
+import pytest
+
+from dkv.errors import Code
+from dkv.limits import MS
+from dkv.messages import Read, ReadAnswered, ReadAt, ReadIndex, Refused
+from tests.harness.gateway_harness import DONE, GatewayHarness
+
+GET = ("get", b"k")
+
+
+def read_early(front: GatewayHarness) -> int:
+    """Send a lone get to the leader; returns its batch."""
+    front.send(GET)
+    asked, read = front.inside
+    front.inside.clear()
+    assert (type(asked), type(read), read.batch, read.index) == (ReadIndex, Read, asked.batch, 0)
+    return int(read.batch)
+
+
+def found(batch: int, applied: int) -> ReadAnswered:
+    return ReadAnswered(batch, (0,), (DONE,), applied)
+
+
+@pytest.mark.parametrize("order", [1, -1], ids=["read first", "confirmed first"])
+@pytest.mark.parametrize("applied", [6, 7, 8])
+def test_an_early_answer_counts_if_its_state_had_the_index(order: int, applied: int) -> None:
+    front = GatewayHarness()
+    batch = read_early(front)
+    first, second = [found(batch, applied), ReadAt(batch, 7)][::order]
+    front.handle(first)
+    assert (front.told, front.inside) == ([], [])
+    front.handle(second)
+    if applied < 7:
+        again = front.posted()
+        assert (front.told, again.index) == ([], 7)
+        front.handle(found(again.batch, 7))
+    assert (front.codes(), front.inside) == (["ok"], [])
+
+
+def test_an_early_answer_is_worthless_after_a_refusal() -> None:
+    front = GatewayHarness()
+    batch = read_early(front)
+    front.handle(found(batch, 9), Refused(batch, Code.NOT_LEADER), ReadAt(batch, 7))
+    front.wait(100 * MS)
+    front.handle(ReadAt(front.posted().batch, 8))
+    assert (front.told, front.posted().index) == ([], 8)
+
+
+def test_batches_do_not_wait_for_each_other_and_one_answer_at_most_is_held() -> None:
+    front = GatewayHarness()
+    read_early(front)
+    for number in range(100):
+        front.send(GET, client=b"%d" % number)
+        assert isinstance(front.posted(), ReadIndex)
+
+
+@pytest.mark.parametrize(
+    ("leader", "ops"), [("n2", [GET]), ("n1", [GET, GET]), ("n1", [("list",)])]
+)
+def test_all_but_a_lone_get_at_the_leader_is_read_after_its_confirmation(
+    leader: str, ops: list[tuple[object, ...]]
+) -> None:
+    front = GatewayHarness()
+    front.lead(leader, 2)
+    front.send(*ops)
+    front.handle(ReadAt(front.posted().batch, 7))
+    assert front.posted().index == 7
+
+
+def test_reads_that_waited_for_a_leader_share_one_batch() -> None:
+    front = GatewayHarness()
+    front.lead("", 2)
+    for _ in range(10):
+        front.send(GET)
+        front.handle(Refused(front.posted().batch, Code.NO_LEADER))
+    front.lead("n2", 3)
+    front.handle(ReadAt(front.posted().batch, 7))
+    assert len(front.posted().reads) == 10
