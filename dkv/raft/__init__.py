@@ -7,7 +7,7 @@ simulator and in a node.
 
     core          the state that every role has (Figure 2), writes, entries for the state machine
     follower candidate leader     one class per role: its state and its handlers
-    dispatch      table: (role, letter) → handler; changes of role; what ends a turn
+    dispatch      table: (role, letter) → handler; changes of role; the end of a turn; chores
     quorum progress reads     majorities; replication to one member; linearizable reads
     log_tail log_size         the newest entries in memory; how many bytes of log are kept
     transfer      leadership transfer

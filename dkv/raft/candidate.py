@@ -79,7 +79,7 @@ def ask_for_votes(raft: Raft, role: Candidate) -> None:
     last = raft.tail.last
     request = RequestVote(raft.term, last.index, last.term, role.transfer, raft.known_acknowledged)
     sealed = [(peer, request) for peer in raft.other_voters]
-    raft.write(sealed=[*sealed, (raft.me, Voted(raft.term, True))])
+    raft.write(sealed=(*sealed, (raft.me, Voted(raft.term, True))))
 
 
 def refuse_vote(raft: Raft, _role: object, peer: Peer, _letter: RequestVote) -> None:

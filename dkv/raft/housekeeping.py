@@ -23,8 +23,8 @@ class Housekeeping:
         self._proposed: tuple[bytes, ...] = ()
 
     def write(self, raft: Raft, lead: "Leader") -> None:
-        """Append what is due. Called at the end of each turn, once an entry of the leader's own
-        term is committed."""
+        """Append what is due. This is a chore, once an entry of the leader's own term is
+        committed."""
         if lead.refusal(raft, grows=False) is not None:
             # Holders cannot renew now. A slow state machine may not have reported their leases yet.
             self._grace_us = raft.now.us + EXPIRY_GRACE_US

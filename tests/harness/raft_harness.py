@@ -77,7 +77,9 @@ class RaftHarness:
         return self.end()
 
     def end(self) -> list[tuple[Any, Any]]:
-        return dispatch.end_turn(self.raft)
+        dispatch.end_turn(self.raft)
+        out, self.raft.out = self.raft.out, []
+        return out
 
     def wait(self, us: int) -> list[tuple[Any, Any]]:
         self.raft.now = Instant(self.raft.now.us + us, 0)

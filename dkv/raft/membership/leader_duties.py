@@ -11,24 +11,20 @@ from typing import TYPE_CHECKING, Any
 from dkv.address import Local, Peer
 from dkv.entries import Kind
 from dkv.errors import Code, Ending, Fault
-from dkv.limits import MS, PROMOTE_GAP_ENTRIES, SECOND
+from dkv.limits import MS, PROMOTE_GAP_ENTRIES
 from dkv.messages import AskLeader, LeaderAnswered, RelayAsk
 from dkv.packing import pack
 from dkv.raft import transfer
-from dkv.raft.core import Raft
+from dkv.raft.core import Asker, Raft
 from dkv.raft.membership import admin_requests, changes
 from dkv.raft.membership.changes import Change, Impossible, voters
 from dkv.raft.membership.configuration import MemberRecord, pack_change
 from dkv.raft.membership.key_age import was_replaced
 from dkv.raft.quorum import majority
-from dkv.raft.reads import Asker
 
 if TYPE_CHECKING:
     from dkv.raft.leader import Leader
     from dkv.raft.progress import Progress
-
-_ANNOUNCE_EVERY_US = 1 * SECOND
-_LEAVING_US = 200 * MS  # a removed node runs on for so long, so that its last letters are sent
 
 
 # -- answers -------------------------------------------------------------------------------------
@@ -152,7 +148,7 @@ def _promote(
     name, force = request.fields["name"], request.fields["force"]
     change = changes.promote(raft.config, name)
     if not force and not _is_close(raft, lead.progress[name]):
-        lag = raft.tail.last.index - lead.progress[name].match
+        lag = raft.commit - lead.progress[name].match
         raise Impossible(Code.NOT_CAUGHT_UP, f"{name} lags by {lag:,} entries")
     _check_quorum(raft, lead, change, force=force)
     _make(raft, lead, asker, change)
@@ -306,7 +302,7 @@ def withdraw_replacements(raft: Raft, lead: "Leader") -> None:
             try:
                 _make(raft, lead, None, changes.withdraw_replacement(config, progress.name))
             except Impossible:
-                return  # it is not the time; the next turn looks again
+                return  # it is not the time; the next chores look again
             return
 
 
@@ -334,12 +330,12 @@ def raise_level(raft: Raft, lead: "Leader") -> None:
     try:
         _make(raft, lead, None, Change(config.records, config.removed), level)
     except Impossible:
-        return  # it is not the time; the next turn looks again
+        return  # it is not the time; the next chores look again
 
 
 def announce(raft: Raft, leader: Peer | None, lead: "Leader | None") -> None:
     """Tell the leader this node's new address or key, if the configuration has another one."""
-    is_first, raft.announce_us = not raft.announce_us, raft.now.us + _ANNOUNCE_EVERY_US
+    is_first, raft.announce_us = not raft.announce_us, raft.now.us + raft.timing.election_us_max
     record = raft.config.record(raft.name)
     if is_first or leader is None or record is None or record.disk != raft.disk:
         return  # at first, wait: the log may be about to bring the new address
@@ -364,7 +360,7 @@ def end_if_removed(raft: Raft) -> None:
         if raft.now.us >= raft.leaving_us:
             raise Fault(Ending.REMOVED, removed_words(raft.name, raft.config_history.settled.index))
     elif raft.config_history.settled.removed and raft.config_history.settled.has_removed(raft.disk):
-        raft.leaving_us = raft.now.us + _LEAVING_US
+        raft.leaving_us = raft.now.us + 2 * raft.timing.heartbeat_us  # to send its last letters
 
 
 def removed_words(name: str, index: int) -> str:
@@ -381,7 +377,7 @@ def _is_alive(raft: Raft, progress: "Progress") -> bool:
 
 
 def _is_close(raft: Raft, progress: "Progress") -> bool:
-    lag = raft.tail.last.index - progress.match
+    lag = raft.commit - progress.match  # voters lack the entries under way too
     return progress.match > 0 and _is_alive(raft, progress) and lag <= PROMOTE_GAP_ENTRIES
 
 

@@ -8,14 +8,13 @@ from actors.log.log import FETCH_BYTES_MAX
 from dkv.address import Local
 from dkv.entries import entry_bytes
 from dkv.limits import (
+    BACKLOG_BYTES_MAX,
     KIB,
-    MACHINE_WINDOW_BYTES,
     MIB,
     MS,
     RETENTION,
     SECOND,
-    TAIL_BYTES_MAX,
-    UNAPPLIED_BYTES_MAX,
+    WINDOW_BYTES,
     ClusterLimits,
 )
 from dkv.messages import Apply
@@ -116,7 +115,7 @@ def overload(seed: int, *, at_leader: bool, mib: int) -> list[str]:
         if step % 8 == 0:
             assert do(world, door, ("renew", 7)).result == 2_000, "the lease was not renewed"
         held = entries_in_memory(slow)
-        bound = TAIL_BYTES_MAX + MACHINE_WINDOW_BYTES + 2 * _STEP_BYTES
+        bound = 2 * WINDOW_BYTES + 2 * _STEP_BYTES
         assert held <= bound, f"{held // MIB} MiB of entries are in memory"
     slow.hosted[Local.MACHINE].slow_us = 0
     while not have_applied_all(world):
@@ -136,9 +135,9 @@ def slow_follower_has_bounded_memory(seed: int) -> None:
 
 
 def slow_leader_refuses_puts(seed: int) -> None:
-    codes = overload(seed, at_leader=True, mib=(UNAPPLIED_BYTES_MAX // MIB) + 16)
+    codes = overload(seed, at_leader=True, mib=(BACKLOG_BYTES_MAX // MIB) + 16)
     assert "busy" in codes, "the leader took every put"
-    assert codes.index("busy") >= (UNAPPLIED_BYTES_MAX - _STEP_BYTES) // MIB
+    assert codes.index("busy") >= (BACKLOG_BYTES_MAX - _STEP_BYTES) // MIB
 
 
 @pytest.mark.parametrize("seed", seeds(1))

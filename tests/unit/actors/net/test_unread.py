@@ -10,12 +10,12 @@ from dkv.limits import (
     KIB,
     MIB,
     MS,
-    PEER_WINDOW_BYTES,
     REMAINS_FRAMES_MAX,
     SECOND,
     UNREAD_BYTES_MAX,
     UNREAD_BYTES_OF_A_CONNECTION_MAX,
     UNREAD_BYTES_OF_GUESTS_MAX,
+    WINDOW_BYTES,
     ClusterLimits,
     peer_frame_bytes_max,
 )
@@ -59,7 +59,7 @@ def test_a_connection_ends_when_too_much_of_it_is_unread() -> None:
 def test_clients_and_members_within_their_windows_stay_if_nothing_is_read() -> None:
     largest = peer_frame_bytes_max(ClusterLimits(request_bytes_max=24 * MIB))
     port = Port("app", "app", "guest")
-    port.received = [PEER_WINDOW_BYTES + largest, largest, CLIENT_WINDOW_BYTES + MIB]
+    port.received = [WINDOW_BYTES + largest, largest, CLIENT_WINDOW_BYTES + MIB]
     assert port.look() == []
 
 

@@ -8,7 +8,6 @@ from dkv.messages import (
     AskLeader,
     ChunkRead,
     ClusterMismatched,
-    Consumed,
     DiskReplaced,
     DiskSpaceChanged,
     Durable,
@@ -18,7 +17,6 @@ from dkv.messages import (
     Hello,
     Installed,
     NextExpiry,
-    OwnFrame,
     Propose,
     ProposeCompaction,
     QuotaChanged,
@@ -33,7 +31,6 @@ from dkv.raft.dispatch import HANDLERS, ROLES, TERMED
 
 READ_BY_THE_ACTOR = {
     FromPeer,
-    OwnFrame,
     Roster,
     Stop,
 }  # the actor around Raft reads them
@@ -47,7 +44,6 @@ OF_THIS_NODE = {
         Fetched,
         HeadTrimmed,
         DiskSpaceChanged,
-        Consumed,
         Durable,
         NextExpiry,
         StateHashed,
@@ -78,9 +74,8 @@ def test_every_letter_of_the_catalogue_has_its_reader() -> None:
 
 
 def test_every_letter_with_its_senders_term_passes_the_check_of_terms() -> None:
-    """PreVote names a term that has not begun, and PreVoted names two.
-
-    Their handlers check terms themselves.
+    """PreVote names a term that has not begun, and PreVoted names two. A RelayRead is served
+    whatever its term is. Their handlers check terms themselves.
     """
     stating = {x for x in OF_OTHERS if "term" in getattr(x, "_fields", ())}
-    assert {x.__name__ for x in stating - set(TERMED)} == {"PreVote", "PreVoted"}
+    assert {x.__name__ for x in stating - set(TERMED)} == {"PreVote", "PreVoted", "RelayRead"}

@@ -3,11 +3,11 @@
 import pytest
 
 from dkv.address import Local
-from dkv.limits import CUT_ENTRIES_MIN, LOG_TAIL_ENTRIES, MIB, RETENTION, LogRetention
+from dkv.limits import MIB, RETENTION, LogRetention
 from dkv.messages import Appended, DiskSpaceChanged, Durable, Heartbeat, TrimHead
 from tests.harness.raft_harness import N1, N2, RaftHarness, log_of, sealed, to, writes
 
-LONG = LOG_TAIL_ENTRIES + CUT_ENTRIES_MIN + 1
+LONG = RETENTION.tail + RETENTION.step + 1
 
 
 def cuts(*, keep_log: bool) -> list[TrimHead]:
@@ -20,7 +20,7 @@ def cuts(*, keep_log: bool) -> list[TrimHead]:
 
 
 def test_entries_that_every_member_has_are_trimmed_except_the_newest() -> None:
-    assert cuts(keep_log=False) == [TrimHead(LONG - LOG_TAIL_ENTRIES)]
+    assert cuts(keep_log=False) == [TrimHead(LONG - RETENTION.tail)]
 
 
 def lagging(retention: LogRetention) -> list[TrimHead]:
@@ -49,7 +49,7 @@ def heavy(count: int, retention: LogRetention = RETENTION) -> RaftHarness:
     return desk
 
 
-@pytest.mark.parametrize(("space", "kept"), [(0, 64), (1, 2)])
+@pytest.mark.parametrize(("space", "kept"), [(0, 16), (1, 1)])
 def test_few_large_entries_that_every_member_has_are_trimmed(space: int, kept: int) -> None:
     desk = heavy(100)
     desk.take(N2, Heartbeat(1, 1, 100, 0, 100))
@@ -59,8 +59,7 @@ def test_few_large_entries_that_every_member_has_are_trimmed(space: int, kept: i
 
 def test_a_follower_takes_no_entries_while_unapplied_ones_fill_its_log() -> None:
     desk = heavy(150, RETENTION._replace(bytes=8 * MIB))
-    desk.raft.handed = 16  # its window is full
-    desk.raft._window_bytes = 16 * MIB
+    desk.raft.handed = 17  # its window is full
     append = desk.append(1, prev=150, term=1)
     assert not any(write.entries for write in writes(desk.take(N2, append)))
     desk.take(N1, Durable(30, 1, b""))

@@ -2,8 +2,8 @@
 
 import pytest
 
-from dkv.limits import PEER_WINDOW_BYTES, PEER_WINDOW_LETTERS
-from dkv.raft.progress import Progress
+from dkv.limits import WINDOW_BYTES
+from dkv.raft.progress import WINDOW_LETTERS, Progress
 
 DISK = 7
 
@@ -19,14 +19,14 @@ def test_only_one_probe_is_under_way() -> None:
     assert progress.open
     progress.sent(15, 100, 0)
     assert (progress.open, progress.waiting, progress.next) == (False, True, 11)
-    assert progress.acknowledged(DISK, 15)
+    assert progress.acknowledged(DISK, 15) == 0
     assert (progress.open, progress.waiting, progress.next) == (True, False, 16)
 
 
 def test_match_never_falls() -> None:
     progress = replicating(10)
-    assert not progress.acknowledged(DISK, 4)
-    assert not progress.acknowledged(DISK, 10)
+    progress.acknowledged(DISK, 4)
+    progress.acknowledged(DISK, 10)
     assert (progress.match, progress.next) == (10, 11)
     progress.probe_from(3)
     assert (progress.match, progress.next) == (10, 11)
@@ -34,7 +34,7 @@ def test_match_never_falls() -> None:
 
 def test_the_window_closes_by_letters_and_opens_with_acknowledgements() -> None:
     progress = replicating(10)
-    for index in range(11, 11 + PEER_WINDOW_LETTERS):
+    for index in range(11, 11 + WINDOW_LETTERS):
         assert progress.open
         progress.sent(index, 1, 0)
     assert not progress.open
@@ -44,7 +44,7 @@ def test_the_window_closes_by_letters_and_opens_with_acknowledgements() -> None:
 
 def test_the_window_closes_by_bytes_however_few_letters() -> None:
     progress = replicating(10)
-    progress.sent(11, PEER_WINDOW_BYTES - 1, 0)
+    progress.sent(11, WINDOW_BYTES - 1, 0)
     states = [progress.open]
     progress.sent(12, 1, 0)
     states.append(progress.open)
@@ -55,7 +55,7 @@ def test_the_window_closes_by_bytes_however_few_letters() -> None:
 def test_probing_again_forgets_the_letters_in_flight() -> None:
     progress = replicating(10)
     for index in range(11, 20):
-        progress.sent(index, PEER_WINDOW_BYTES, 0)
+        progress.sent(index, WINDOW_BYTES, 0)
     assert (progress.open, progress.next) == (False, 20)
     progress.probe_from(15)
     assert (progress.open, progress.waiting, progress.next) == (True, False, 15)

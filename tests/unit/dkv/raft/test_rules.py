@@ -7,7 +7,7 @@ import pytest
 from dkv.address import Instant, Local, Peer
 from dkv.entries import position_of
 from dkv.errors import Code, Ending, Fault
-from dkv.limits import MS, PEER_WINDOW_LETTERS, TERM_MAX
+from dkv.limits import MS, TERM_MAX
 from dkv.messages import (
     Append,
     Appended,
@@ -24,9 +24,11 @@ from dkv.messages import (
     PreVote,
     PreVoted,
     Propose,
+    ReadAt,
     ReadIndex,
     Refused,
     Relay,
+    RelayRead,
     RequestVote,
     Saved,
     Voted,
@@ -35,6 +37,7 @@ from dkv.raft import dispatch
 from dkv.raft.candidate import Candidate, PreCandidate
 from dkv.raft.follower import Follower
 from dkv.raft.leader import Leader
+from dkv.raft.progress import WINDOW_LETTERS
 from dkv.release import THIS
 from tests.harness.raft_harness import N1, N2, N3, RaftHarness, log_of, row_of, sealed, to, writes
 
@@ -287,11 +290,10 @@ def test_an_entry_of_an_earlier_term_is_not_committed_by_counting() -> None:
     desk = RaftHarness(1)
     desk.lead()
     desk.take(N2, Appended(2, 2, log_of(1)[1].check))
-    desk.take(N1, Appended(2, 2, log_of(1)[1].check))
     assert desk.raft.commit == 1
     last = desk.raft.tail.last
     desk.take(N2, Appended(2, 3, last.check))
-    desk.take(N1, Appended(2, 3, last.check))
+    desk.save()
     assert desk.raft.commit == 3
 
 
@@ -341,15 +343,25 @@ def test_a_rejection_at_or_below_match_is_stale() -> None:
 def test_a_read_waits_for_an_entry_of_the_leaders_own_term() -> None:
     desk = RaftHarness(1)
     desk.lead()
-    out = desk.take(N1, ReadIndex(1))
-    assert not any(isinstance(x, Heartbeat) for x in to(N2, out))
-    desk.take(N2, HeartbeatAcked(2, 1, 0))
-    desk.wait(101 * MS)  # a round of heartbeats begins without the read
-    assert not desk.raft.role.reads.under_way  # type: ignore[union-attr]
-    last = desk.raft.tail.last
-    desk.take(N1, Appended(2, 3, last.check))
-    out = desk.take(N2, Appended(2, 3, last.check))
-    assert [x.round for x in to(N2, out) if isinstance(x, Heartbeat)] == [3]
+    desk.take(N1, ReadIndex(1))
+    assert not to(Local.GATEWAY, desk.take(N2, HeartbeatAcked(2, 2, 0)))
+    desk.save()
+    out = desk.take(N2, Appended(2, 3, desk.raft.tail.last.check))
+    assert ReadAt(1, 3) in to(Local.GATEWAY, out)
+
+
+def test_rounds_overlap_and_each_confirms_only_the_reads_before_it() -> None:
+    desk = a_leader_of_three()
+    (first,), (second,) = (to(N2, desk.take(N1, ReadIndex(batch))) for batch in (1, 2))
+    for batch, heartbeat in enumerate((first, second), 1):
+        out = desk.take(N2, HeartbeatAcked(desk.raft.term, heartbeat.round, 0))
+        assert to(Local.GATEWAY, out) == [ReadAt(batch, desk.raft.commit)]
+
+
+def test_a_relayed_read_needs_a_round_only_if_it_does_not_name_the_term() -> None:
+    desk = a_leader_of_three()
+    assert desk.take(N3, RelayRead(1, desk.raft.term)) == [(N3, ReadAt(1, desk.raft.commit))]
+    assert [type(x) for x in to(N3, desk.take(N3, RelayRead(2)))] == [Heartbeat]
 
 
 def test_a_leader_that_hears_no_majority_steps_down_and_refuses_its_reads() -> None:
@@ -412,7 +424,7 @@ def test_the_member_that_relayed_a_command_hears_of_its_commit_at_once_the_other
     assert desk.raft.commit == desk.raft.tail.last.index
     assert (to(N2, out), to(N3, out)) == ([], [told])
     out = desk.wait(desk.raft.timing.commit_tick_us)
-    assert (to(N2, out), to(N3, out)) == ([told], [told])
+    assert (to(N2, out), to(N3, out)) == ([told], [])
     assert not to(N2, desk.wait(desk.raft.timing.commit_tick_us))
 
 
@@ -442,27 +454,7 @@ def test_an_append_made_before_the_commit_does_not_replace_its_announcement() ->
     assert Commit(raft.term, entry.index) in to(N3, out)
 
 
-# -- when a follower wakes -------------------------------------------------------------------------
-def test_a_follower_checks_its_log_only_while_committed_entries_wait_for_it() -> None:
-    desk = RaftHarness(1)
-    raft = desk.raft
-    desk.take(N2, desk.append(1, prev=2, term=1, commit=2))
-    assert dispatch.deadline(raft) == raft.role.deadline  # entry 3 is not known to be committed
-    desk.take(N2, Commit(1, 3))
-    assert dispatch.deadline(raft) == raft.now.us + MS
-    raft.now = Instant(raft.now.us + 40 * MS, 0)
-    assert (
-        dispatch.deadline(raft) == raft.now.us + 10 * MS
-    )  # a slow disk is checked after a quarter of the time waited so far
-    assert not [
-        x for _who, x in desk.save() if isinstance(x, Apply)
-    ]  # delayed: no client uses this node
-    assert dispatch.deadline(raft) == raft.now.us + raft.timing.commit_tick_us
-    out = desk.wait(raft.timing.commit_tick_us)
-    assert next(x for _who, x in out if isinstance(x, Apply)).entries[-1].index == 3
-    assert dispatch.deadline(raft) == raft.role.deadline
-
-
+# -- what a follower does besides -----------------------------------------------------------------
 def test_heartbeats_for_reads_are_answered_without_waking_log_or_gateway() -> None:
     """A heartbeat makes the node check log and gateway at most twice per period, not each time."""
     desk = RaftHarness(1, 1, commit=2)
@@ -501,7 +493,7 @@ def test_a_member_gets_a_snapshot_although_its_next_entry_is_still_in_memory() -
     desk.lead()
     last = desk.raft.tail.last
     desk.take(N3, Appended(desk.raft.term, last.index, last.check))
-    for batch in range(PEER_WINDOW_LETTERS + 4):
+    for batch in range(WINDOW_LETTERS + 4):
         desk.take(N1, Propose(batch, 1_000, True, (b"x",)))
     last = desk.raft.tail.last
     desk.raft.now = Instant(desk.raft.now.us + 500 * MS, 0)
