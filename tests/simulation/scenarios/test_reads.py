@@ -3,13 +3,17 @@
 CheckQuorum would hide most mistakes here, so these leaders do not step down for a minute.
 """
 
+from collections.abc import Callable
 from typing import Any
 
 import pytest
 
+from dkv.address import Peer
+from dkv.codec import seal, unseal
 from dkv.limits import MS, SECOND, Timing
-from dkv.messages import Append, Commit, Heartbeat, HeartbeatAcked
+from dkv.messages import Append, Commit, Heartbeat, HeartbeatAcked, RelayRead
 from tests.harness.world import World
+from tests.simulation.scenarios.asking import follower_of
 from tests.simulation.scenarios.seeds import seeds
 
 STUBBORN = Timing(step_down_us=60 * SECOND)
@@ -122,9 +126,9 @@ def test_a_leader_that_slept_through_an_election_returns_no_stale_value(
     assert any(world.reply(r, 0).ok for r in asked)
 
 
-def test_a_new_leader_reads_only_after_committing_an_entry_of_its_own_term() -> None:
+def read_under_a_new_leader(seed: int, *, is_relayed: bool) -> None:
     """Its log has the acknowledged write, but it does not know yet that this is committed."""
-    world = World(seed=6)
+    world = World(seed)
     old = world.serve()
     assert world.put(old, b"k", b"old").ok
     world.run(SECOND)
@@ -141,12 +145,85 @@ def test_a_new_leader_reads_only_after_committing_an_entry_of_its_own_term() -> 
     world.peer_filter = only_heartbeats
     world.run_until(lambda: world.leader() in followers)
     new = world.leader() or ""
-    asked = world.ask(new, "get", {"ttl_ms": 60_000}, key=b"k")
+    reader = next(name for name in followers if (name != new) == is_relayed)
+    asked = world.ask(reader, "get", {"ttl_ms": 60_000}, key=b"k")
     world.run(SECOND)
     assert world.nodes[new].raft.commit == known
     assert world.told_of(asked) is None
     world.release()
     assert world.reply(asked).found.value == b"new"
+
+
+def read_at_a_new_leader(seed: int) -> None:
+    read_under_a_new_leader(seed, is_relayed=False)
+
+
+def read_relayed_to_a_new_leader(seed: int) -> None:
+    read_under_a_new_leader(seed, is_relayed=True)
+
+
+def read_beside_a_deposed_leader(world: World, old: str, reader: str) -> None:
+    """The two are cut off together, and the others take a write."""
+    assert world.put(old, b"k", b"old").ok
+    world.cut(old, reader)
+    world.run_until(lambda: world.leader() != old)
+    assert world.put(world.leader() or "", b"k", b"new").ok
+    asked = world.ask(reader, "get", {"ttl_ms": 60_000}, key=b"k")
+    world.run(SECOND)
+    world.heal()
+    never_stale(world, asked)
+
+
+def read_relayed_by_one_of_five(seed: int) -> None:
+    world = World(seed, names=("n1", "n2", "n3", "n4", "n5"), timing=STUBBORN)
+    old = world.serve()
+    read_beside_a_deposed_leader(world, old, follower_of(world))
+
+
+def read_relayed_by_a_learner(seed: int) -> None:
+    world = World(seed, timing=STUBBORN)
+    old = world.serve()
+    LEARNER
+    read_beside_a_deposed_leader(world, old, "n4")
+
+
+def read_of_a_later_term(seed: int) -> None:
+    """A read for the new leader reaches the deposed one, as if the two had one address. Its sender
+    has acknowledged the new write, and does not know yet that it is committed."""
+    world = World(seed, timing=STUBBORN)
+    old = world.serve()
+    assert world.put(old, b"k", b"old").ok
+    new = deposed(world, old)
+    reader = next(name for name in world.names if name not in (old, new))
+    world.peer_filter = lambda _a, _b, x: not isinstance(x, Commit | Heartbeat | RelayRead)
+    assert world.put(new, b"k", b"newest").ok
+    asked = world.ask(reader, "get", {"ttl_ms": 60_000}, key=b"k")
+    world.run(5 * MS)
+    (relayed,) = [x for *_, frame in world.held for x in unseal(frame)[1] if type(x) is RelayRead]
+    envelope = world.nodes[reader].actors.consensus._peer_filter.envelope(Peer(old, 0, 0))  # type: ignore[union-attr]
+    world.blocked.discard((old, reader))
+    world.receive(reader, old, seal(envelope, [relayed]))
+    world.run(5 * MS)
+    world.heal()
+    world.release()
+    assert world.reply(asked).found.value == b"newest"
+
+
+@pytest.mark.parametrize("seed", seeds(2))
+@pytest.mark.parametrize(
+    "story",
+    [
+        read_at_a_new_leader,
+        read_relayed_to_a_new_leader,
+        read_relayed_by_one_of_five,
+        read_relayed_by_a_learner,
+        read_of_a_later_term,
+    ],
+)
+def test_a_read_that_needs_more_than_its_sender_is_not_stale(
+    story: Callable[[int], None], seed: int
+) -> None:
+    story(seed)
 
 
 @pytest.mark.parametrize("seed", seeds(3))
