@@ -16,12 +16,14 @@ from dkv.raft import (
     progress,
     quorum,
 )
+from dkv.raft import reads as read_index
 from dkv.raft.membership import address_book, configuration, leader_duties, sender_status
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.mutants import profiles as to
 from tests.simulation.mutants.data_model import DATA_MODEL, EXPIRY_FORGOTTEN
 from tests.simulation.mutants.made_anew import MADE_ANEW
 from tests.simulation.mutants.space import SPACE
+from tests.simulation.scenarios import test_reads
 
 _NOBODY_REMEMBERS = (
     Edit(leader.Leader, "follow_configuration", "raft.acknowledged.of(disk)", "0"),
@@ -96,11 +98,11 @@ CATALOGUE = (
             Edit(
                 follower,
                 "take_append",
-                "    raft.write(\n",
+                "    raft.write(",
                 "    if not letter.rows:\n"
                 "        raft.post(peer, Appended(raft.term, index, check))\n"
                 "        return\n"
-                "    raft.write(\n",
+                "    raft.write(",
             ),
         ),
     ),
@@ -278,10 +280,10 @@ CATALOGUE = (
             Edit(
                 follower,
                 "_take_rows",
-                "    return cut_from, added\n",
-                "    if not added and letter.rows and index < tail.last.index:\n"
+                "    return cut_from\n",
+                "    if not raft.unwritten and letter.rows and index < tail.last.index:\n"
                 "        cut_from = index + 1\n        raft.truncate(cut_from)\n"
-                "    return cut_from, added\n",
+                "    return cut_from\n",
             ),
         ),
     ),
@@ -320,9 +322,9 @@ CATALOGUE = (
         (
             Edit(
                 leader,
-                "tell_commit",
-                "raft.post(raft.peer(name), Commit(raft.term, raft.commit))",
-                "raft.post(raft.peer(name), Commit(raft.term, raft.tail.last.index))",
+                "replicate",
+                "Commit(raft.term, commit)",
+                "Commit(raft.term, last)",
             ),
         ),
     ),
@@ -353,11 +355,11 @@ CATALOGUE = (
         (
             Edit(
                 leader,
-                "write_unwritten",
-                "        last = raft.tail.last\n",
-                "        last = raft.tail.last\n"
-                "        if lead.progress[raft.name].acknowledged(raft.disk, last.index):\n"
-                "            _count(raft, lead)\n",
+                "replicate",
+                "    is_due, holds_back =",
+                "    if lead.own is not None:\n"
+                "        lead.own.acknowledged(raft.disk, last)\n"
+                "    is_due, holds_back =",
             ),
         ),
     ),
@@ -365,37 +367,44 @@ CATALOGUE = (
     Mutant(
         "read_before_own_commit",
         "A new leader answers reads before an entry of its own term is committed (thesis 6.4).",
-        to.CRASHES,
-        (Edit(leader.Leader, "own_term_committed", "raft.commit >= self.first", "True"),),
+        test_reads.read_at_a_new_leader,
+        (Edit(read_index, "take_read", "max(raft.commit, lead.first)", "raft.commit"),),
     ),
     Mutant(
         "read_without_a_round",
         "A leader answers reads at once, without checking that it still leads.",
         to.READS,
-        (
-            Edit(
-                leader,
-                "read",
-                "lead.reads.waiting.append((None if peer == raft.me else peer, letter.batch))\n",
-                "asker = None if peer == raft.me else peer\n"
-                "    raft.post(asker or Local.GATEWAY, ReadAt(letter.batch, raft.commit))\n",
-            ),
-        ),
+        (Edit(read_index, "take_read", "witnesses >= lead.others_needed", "True"),),
     ),
     Mutant(
         "read_joins_the_round_under_way",
         "A read is confirmed by a round of heartbeats that began before the read.",
         to.SLUMBER,
-        (
-            Edit(
-                leader,
-                "read",
-                "letter.batch))\n",
-                "letter.batch))\n"
-                "    if lead.own_term_committed(raft):\n"
-                "        lead.reads.join(lead.round, raft.commit)\n",
-            ),
-        ),
+        (Edit(read_index, "take_read", "lead.round + 1", "lead.round"),),
+    ),
+    Mutant(
+        "learner_confirms_its_read",
+        "A learner that relays a read makes a majority with the leader.",
+        test_reads.read_relayed_by_a_learner,
+        (Edit(read_index, "take_read", "raft.config.counts(", "raft.config.holds("),),
+    ),
+    Mutant(
+        "read_of_another_term_confirms",
+        "A relayed read confirms the leader although its sender is in another term.",
+        test_reads.read_of_a_later_term,
+        (Edit(read_index, "take_read", "letter.term == raft.term", "letter.term"),),
+    ),
+    Mutant(
+        "relayed_read_before_own_commit",
+        "A new leader answers a relayed read before an entry of its own term is committed.",
+        test_reads.read_relayed_to_a_new_leader,
+        (Edit(read_index, "take_read", " and index <= raft.commit", ""),),
+    ),
+    Mutant(
+        "two_of_five_confirm_a_read",
+        "The leader and the sender of a relayed read are taken for a majority of any cluster.",
+        test_reads.read_relayed_by_one_of_five,
+        (Edit(read_index, "take_read", ">= lead.others_needed", ">= min(lead.others_needed, 1)"),),
     ),
     Mutant(
         "old_round_counts",
@@ -734,9 +743,7 @@ CATALOGUE = (
                 "    if not disks and envelope.formed == raft.config.formed:\n"
                 "        return SenderStatus.MEMBER\n",
             ),
-            Edit(
-                peer_filter.PeerFilter, "is_closed_to", "if key not in register.former:", "if True:"
-            ),
+            Edit(peer_filter.PeerFilter, "read", "if key in register.former:", "if False:"),
         ),
     ),
     Mutant(

@@ -2,6 +2,7 @@
 
 from actors.storage.state_db import SqliteStateStore
 from actors.storage.state_writer import StateWriter
+from dkv.raft import dispatch
 from dkv.raft.core import Raft
 from dkv.raft.leader import Leader
 from tests.simulation.mutants import Edit, Mutant
@@ -18,13 +19,19 @@ SPACE = (
         "unapplied_entries_stay_in_memory",
         "Consensus keeps every entry in memory until the state machine has taken it.",
         test_overload.slow_follower_has_bounded_memory,
-        (Edit(Raft, "close_turn", "min(self.commit, self.saved)", "self.handed"),),
+        (Edit(dispatch, "end_turn", "min(raft.commit, raft.saved)", "raft.handed"),),
+    ),
+    Mutant(
+        "machine_gets_every_entry",
+        "Consensus hands entries to a slow state machine without a limit.",
+        test_overload.slow_follower_has_bounded_memory,
+        (Edit(Raft, "hand_to_machine", "self.durable, self.handed", "0, 0"),),
     ),
     Mutant(
         "only_the_window_counts_as_unapplied",
         "The leader counts only the entries that its state machine has, so it is never busy.",
         test_overload.slow_leader_refuses_puts,
-        (Edit(Leader, "refusal", "raft.unapplied_bytes", "raft._window_bytes"),),
+        (Edit(Leader, "refusal", "raft.tail.last.index", "raft.handed"),),
     ),
     Mutant(
         "overload_refuses_renewals",

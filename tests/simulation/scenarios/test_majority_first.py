@@ -162,7 +162,8 @@ def test_rounds_for_reads_do_not_wake_a_followers_gateway() -> None:
     """It learns that there is a leader at most twice per heartbeat interval, and often enough."""
     world = World(seed=7)
     leader = world.serve()
-    follower = next(n for n in world.names if n != leader)
+    follower, other = (n for n in world.names if n != leader)
+    world.crash(other)
     world.run(SECOND)
     rounds: list[int] = []
     heard: list[int] = []
@@ -184,7 +185,7 @@ def test_rounds_for_reads_do_not_wake_a_followers_gateway() -> None:
     began_us = world.now_us
     while world.now_us < began_us + SECOND:
         assert world.get(leader, b"k").ok
-    assert len(rounds) > 50
+    assert len(rounds) > 500
     half_us = world.timing.heartbeat_us // 2
     gaps = [b - a for a, b in pairwise(heard)]
     assert min(gaps) >= half_us - 1 * MS  # turns and deliveries vary in length

@@ -93,7 +93,7 @@ def test_a_member_catches_up_with_entries_that_are_larger_than_a_fetch() -> None
 def entries_in_memory(node: Node) -> int:
     """Return the bytes of the entries that consensus and the state machine hold."""
     machine = node.hosted[Local.MACHINE]
-    held = [*node.raft.tail._entries.values(), *(entry for _us, entry in machine.actor._entries)]
+    held = [*node.raft.tail._entries.values(), *(held[1] for held in machine.actor._entries)]
     held += [e for letter in machine.mailbox if isinstance(letter, Apply) for e in letter.entries]
     return sum({entry.index: entry_bytes(entry) for entry in held}.values())
 
@@ -148,3 +148,14 @@ def test_a_follower_with_a_slow_state_machine_has_bounded_memory(seed: int) -> N
 @pytest.mark.parametrize("seed", seeds(1))
 def test_a_leader_with_a_slow_state_machine_refuses_puts_and_takes_renewals(seed: int) -> None:
     slow_leader_refuses_puts(seed)
+
+
+def test_a_leader_whose_state_db_hangs_lets_another_member_lead() -> None:
+    world = World(1, traced=False)
+    leader, follower = world.serve(), follower_of(world)
+    world.letter_filter = lambda name, _actor, letter: name != leader or type(letter) is not Apply
+    assert world.put(follower, b"k", b"v").ok
+    world.run(9 * world.timing.stall_us)
+    assert world.leader() == leader
+    world.run(2 * world.timing.stall_us)
+    assert world.leader() not in (None, leader)

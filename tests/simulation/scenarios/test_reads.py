@@ -183,7 +183,8 @@ def read_relayed_by_one_of_five(seed: int) -> None:
 def read_relayed_by_a_learner(seed: int) -> None:
     world = World(seed, timing=STUBBORN)
     old = world.serve()
-    LEARNER
+    world.join("n4", old, learner=True)
+    world.run_until(world.is_serving)
     read_beside_a_deposed_leader(world, old, "n4")
 
 

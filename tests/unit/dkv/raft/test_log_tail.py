@@ -62,10 +62,10 @@ def test_a_hint_is_the_last_index_with_no_newer_term(
 
 def test_a_slice_has_at_least_one_entry_and_no_more_than_its_bytes() -> None:
     tail = tail_of(1, 1, 1, 1, payload=b"x" * 36)  # 100 bytes each
-    assert [e.index for e in tail.slice(2, 9, 250)] == [2, 3]
-    assert [e.index for e in tail.slice(2, 3, 1_000)] == [2, 3]
-    assert [e.index for e in tail.slice(2, 9, 1)] == [2]
-    assert tail.slice(5, 9, 1_000) == ()
+    assert [e.index for e in tail.slice(2, 9, 250)[0]] == [2, 3]
+    assert [e.index for e in tail.slice(2, 3, 1_000)[0]] == [2, 3]
+    assert [e.index for e in tail.slice(2, 9, 1)[0]] == [2]
+    assert tail.slice(5, 9, 1_000)[0] == ()
 
 
 def test_the_term_of_an_entry_is_known_after_it_has_left_memory() -> None:
@@ -75,7 +75,7 @@ def test_the_term_of_an_entry_is_known_after_it_has_left_memory() -> None:
     assert tail.get(2) is None
     assert tail.check_at(2) is None
     assert tail.term_at(2) == 1
-    assert tail.slice(2, 4, 1_000) == ()
+    assert tail.slice(2, 4, 1_000)[0] == ()
 
 
 def test_entries_that_may_still_be_truncated_stay_in_memory() -> None:

@@ -4,6 +4,7 @@ from dataclasses import replace
 from typing import Any
 
 from dkv.address import Instant, Peer
+from dkv.codec import seal
 from dkv.ids import ClusterSeed
 from dkv.limits import ClusterLimits
 from dkv.messages import DiskReplaced, Envelope, PreVoted, Removed, RequestVote
@@ -29,8 +30,7 @@ def envelope(sender: Peer, formed: bytes = FORMED, to_boot: int = 101) -> Envelo
 
 def admitted(peer_filter: PeerFilter, envelope: Envelope, letters: list[Any]) -> list[Any]:
     """The letters that the filter admits on a connection without security."""
-    assert not peer_filter.is_closed_to(b"")
-    return peer_filter.admit(b"", envelope, letters)
+    return peer_filter.read(b"", seal(envelope, letters))[1]
 
 
 def configure(desk: RaftHarness, config: Configuration) -> None:
@@ -103,6 +103,8 @@ def test_a_removed_member_is_told_once_and_never_if_its_name_is_a_member_again()
     without_us = tuple(record for record in CONFIGURED.records if record.name != "n1")
     configure(desk, replace(CONFIGURED, records=without_us, removed=gone, index=7))
     for _ in range(2):
-        assert all(peer_filter.is_closed_to(key) for key in keys.values())
+        for key in keys.values():
+            peer_filter.read(key, b"not decoded")
     assert desk.raft.out == [(Peer("n4", 0, 0), Removed(7, 90))]
-    assert not peer_filter.is_closed_to(b"n3" * 16)
+    peer_filter.read(b"n3" * 16, b"decoded")
+    assert [desk.counters.get(x) for x in ("peer_was_removed", "peer_frame_unreadable")] == [6, 1]
