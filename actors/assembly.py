@@ -51,7 +51,6 @@ class Plan(NamedTuple):
     folder: str
     joining: bool = False
     verify: Verifier | None = None
-    probe: str = ""
     facts: Callable[[], dict[str, Any]] = dict
     retention: LogRetention | None = RETENTION
     serial_of: SerialReader = no_serial
@@ -132,7 +131,7 @@ def _assemble(
     )
     state = State(store, limits, cluster)
     machine = Machine(state, stores, plan.name, boot, counters[2], plan.policy, plan.sizes)
-    admission = Admission(limits, plan.verify, plan.probe, counters[3])
+    admission = Admission(limits, plan.verify, counters[3])
     gateway = Gateway(
         plan.name,
         limits,

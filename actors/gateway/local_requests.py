@@ -22,8 +22,8 @@ from dkv.wire.operations import arguments_of
 
 
 class LocalRequests:
-    """`status` returns the facts of the node and its actors. `due_us` is when `end_turn` has work
-    even if nothing happens; None: never."""
+    """`status` returns the facts of the node and its actors. Unless `due_us` is None, call
+    `end_turn` in every turn, and at that time at the latest."""
 
     def __init__(
         self,
@@ -48,6 +48,7 @@ class LocalRequests:
         self.due_us: int | None = None
 
     def add(self, pending: Pending) -> None:
+        self.due_us = 0
         match pending.operation.name:
             case "status":  # open until the turn ends, so that one message cannot ask for many
                 self._pending_requests.open(pending)

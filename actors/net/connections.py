@@ -13,9 +13,12 @@ connection a message belongs to: connections are recorded before an id is issued
 next number. An id belongs to the connection that had the descriptor when the id was issued, so
 never to one that was recorded later.
 
-A client that has shown a certificate keeps its place. The others are guests. A guest that has sent
-nothing is *silent*, and must leave before the others: it has no handshake to lose. Otherwise the
-guest that connected first must leave first: it has had the most time to show a certificate.
+A client that has shown a certificate keeps its place, within its name's share: half of the places.
+An eighth is nobody's share, so that an admin, who needs none, always gets in. A node's certificate
+has no share: it only joins, and may never have been invited. All other connections are guests, and
+stay until a newcomer needs the place. A guest that has sent nothing is *silent*, and must leave
+before the others: it has no handshake to lose. Otherwise the guest that connected first must leave
+first: it has had the most time to show a certificate.
 
 What an ended connection has sent stays in libzmq until the port has read it, and the kernel counts
 it no more. So a key could fill the memory with such *remains*, by one connection after another. A
@@ -29,7 +32,9 @@ from collections.abc import Callable, Iterable
 from hashlib import blake2b
 from hmac import compare_digest
 from itertools import count
+from typing import NamedTuple
 
+from actors.gateway.shares import Shares
 from actors.net.descriptors import Places, Traffic, traffic_of
 from dkv.limits import KIB, MS, REMAINS_FRAMES_MAX, SECOND
 
@@ -54,29 +59,38 @@ _FRAME_BYTES = 8 * KIB  # of remains: a larger frame counts as several
 _PLENTY = Places(2**30, 2**30)
 
 
+class Holder(NamedTuple):
+    """Who has shown a certificate for a key. The name "" needs no share."""
+
+    name: str
+    is_node: bool = False
+
+
+def trust_all(user: str) -> Holder | None:
+    """The holder of a key at a port whose handshake admits only trusted ones."""
+    return Holder("") if user else None
+
+
 class Connection:
     """One connection. `descriptor` is its file descriptor, which may belong to another connection
     as soon as `is_open` is false. `id` and `user` are empty until its first message. `said` counts
     its messages as a guest. `read` counts the bytes that the port has read from it, as they were on
-    the wire, or a few more. `set_aside` counts those that wait in `SetAside`. `overhead` counts
-    those of handshake and heartbeats up to `settled_us`, when the other side had `acked` bytes."""
-
-    __slots__ = (
-        *("acked", "descriptor", "id", "is_open", "is_unwanted", "number", "overhead"),
-        *("read", "said", "set_aside", "settled_us", "since_us", "user"),
-    )
+    the wire, or a few more. `overhead` counts those of handshake and heartbeats up to `settled_us`,
+    when the other side had `acked` bytes. `name` is set if it keeps its place by that name's
+    share."""
 
     def __init__(self, descriptor: int, number: int, since_us: int) -> None:
         self.descriptor, self.number, self.since_us = descriptor, number, since_us
         self.is_open, self.is_unwanted = True, False
         self.id, self.user, self.said = b"", "", 0
-        self.read = self.set_aside = self.acked = 0
+        self.read = self.acked = 0
+        self.name = ""
         self.overhead, self.settled_us = _HANDSHAKE_BYTES, since_us
 
 
 class Connections:
-    """The connections of one port. `knows` tells whether a key (a User-Id) has shown a certificate.
-    `traffic` returns the kernel's counts for a descriptor.
+    """The connections of one port. `holder_of` tells who has shown a certificate for a key (a
+    User-Id). `traffic` returns the kernel's counts for a descriptor.
     `takes_any_id`: without security, clients may choose their ids. `events` is the endpoint where
     the ZAP handler hears which connections open and close; empty if it does not listen. `ended`, if
     set, is called with the id of each connection that has ended after a message of it was read."""
@@ -84,7 +98,7 @@ class Connections:
     def __init__(
         self,
         places: Places = _PLENTY,
-        knows: Callable[[str], bool] = bool,
+        holder_of: Callable[[str], Holder | None] = trust_all,
         *,
         traffic: Callable[[int], Traffic] = traffic_of,
         takes_any_id: bool = False,
@@ -96,11 +110,13 @@ class Connections:
         self.unwanted: deque[Connection] = deque()  # the ZAP handler must end these
         self.remains: dict[str, int] = {}  # frames that the port has read, by key; "": of guests
         self._open: dict[int, Connection] = {}  # by descriptor
-        # Those of `_open` without a certificate; some may have shown one since.
+        # Those of `_open` that keep no place; this is checked only when the port is full.
         self._guests: OrderedDict[int, Connection] = OrderedDict()
         # Those of `_open` that were silent when last checked; some may have spoken since.
         self._silent: OrderedDict[int, Connection] = OrderedDict()
-        self._knows, self._takes_any_id, self._traffic = knows, takes_any_id, traffic
+        self._holder_of, self._takes_any_id, self._traffic = holder_of, takes_any_id, traffic
+        half, most = (places.taken + 1) // 2, places.taken - (places.taken + 7) // 8
+        self._shares = Shares("connections", connection=1, name=half, node=most)
         self._secret = os.urandom(32)
         self._numbers = count(1)
         self._turned_us = 0  # when a guest last had to leave for a newcomer
@@ -110,11 +126,11 @@ class Connections:
 
     def is_guest(self, user: str) -> bool:
         """Whether this key has shown no certificate. Both threads may call this."""
-        return not self._knows(user)
+        return self._holder_of(user) is None
 
     def is_barred(self, user: str) -> bool:
         """Whether a new connection of this key must wait. Both threads may call this."""
-        return self.remains.get(user if self._knows(user) else "", 0) > REMAINS_FRAMES_MAX
+        return self.remains.get("" if self.is_guest(user) else user, 0) > REMAINS_FRAMES_MAX
 
     # -- called by the ZAP handler's thread ------------------------------------------------------
     def enter(self, descriptor: int, now_us: int) -> bool:
@@ -131,16 +147,14 @@ class Connections:
 
     def find_place(self, user: str, now_us: int) -> bool:
         """Whether one more client may connect. If the port is full, a guest must leave for it. A
-        client that has shown a certificate before need not wait until a guest's time is over."""
+        client that would keep its place need not wait until a guest's time is over."""
         if self._count <= self.places.taken:
             return True
         guest = self._silent_to_go(now_us)
         if guest is None:
-            if self._knows(user):
-                guest = self._first_guest()
-            elif now_us - self._turned_us >= _TURN_US:
-                guest = self._guest_to_go(now_us)
-            if guest is None:
+            guest = self._first_guest()
+            is_time = now_us - self._turned_us >= _TURN_US and self._guest_to_go(now_us)
+            if guest is None or not (is_time or self._may_keep(self._holder_of(user))):
                 return False
             self._turned_us = now_us
         self._turn_out(guest)
@@ -179,10 +193,20 @@ class Connections:
     def _first_guest(self) -> Connection | None:
         while self._guests:
             descriptor, guest = next(iter(self._guests.items()))
-            if not self._knows(guest.user):
+            holder = self._holder_of(guest.user)
+            if holder is None or not self._may_keep(holder):
                 return guest
             del self._guests[descriptor]
+            if holder.name:
+                guest.name = holder.name
+                self._shares.add(b"%d" % guest.number, holder.name, 1)
         return None
+
+    def _may_keep(self, holder: Holder | None) -> bool:
+        """Whether one more connection of this holder would keep its place."""
+        if holder is None or holder.is_node:
+            return False
+        return not holder.name or not self._shares.obstacle(b"", holder.name)
 
     def leave(self, descriptor: int) -> None:
         """Record that a connection has ended. Its messages may still be waiting at the port."""
@@ -191,6 +215,8 @@ class Connections:
             self._guests.pop(descriptor, None)
             self._silent.pop(descriptor, None)
             connection.is_open = False
+            if connection.name:
+                self._shares.add(b"%d" % connection.number, connection.name, -1)
             self.by_id.pop(connection.id, None)
             if connection.id and self.ended is not None:  # last: its messages are ignored by now
                 self.ended(connection.id)
@@ -214,7 +240,7 @@ class Connections:
             connection.is_open = False
         connection.id, connection.user = routing_id, user
         connection.said += 1
-        if self._knows(user):
+        if not self.is_guest(user):
             self.by_id[routing_id] = connection
             if not connection.is_open:  # it may just have ended, and `leave` did not see the id yet
                 del self.by_id[routing_id]
@@ -223,7 +249,7 @@ class Connections:
     def count_remains(self, user: str, size: int) -> list[Connection]:
         """Count a frame of an ended connection. If that bars its key, returns the connections to
         end: the key's, and the guests, which may have the same key and have not said so yet."""
-        key = user if self._knows(user) else ""
+        key = "" if self.is_guest(user) else user
         before = self.remains.get(key, 0)
         self.remains[key] = after = before + 1 + size // _FRAME_BYTES
         if not before <= REMAINS_FRAMES_MAX < after:

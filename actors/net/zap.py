@@ -38,7 +38,7 @@ from contextlib import suppress
 import zmq
 from zmq.utils import z85
 
-from actors.net.connections import Connection, Connections
+from actors.net.connections import Connection, Connections, Holder, trust_all
 from actors.net.descriptors import Grip, advice, is_traffic_counted, share_out, traffic_of
 from actors.net.mailbox import Context, has_more
 from actors.net.refusals import Refusals
@@ -108,12 +108,12 @@ class ZapHandler(threading.Thread):
         insecure: bool,
         trial_key: bytes = b"",
         files: int = 1_024,
-        knows: Callable[[str], bool] = bool,
+        holder_of: Callable[[str], Holder | None] = trust_all,
         say: Callable[[LogLine], None] | None = None,
     ) -> None:
         """`trial_key`: the unknown key with which the node tests its own ports; there is always
-        room for it. `files`: how many files this process may open. `knows` tells whether a client's
-        key has shown a certificate. `say` takes lines for the node's log."""
+        room for it. `files`: how many files this process may open. `holder_of` tells who has
+        shown a key's certificate. `say` takes lines for the node's log."""
         super().__init__(name="zap", daemon=True)
         self.peers = peers
         self.counters = Counters()
@@ -125,7 +125,7 @@ class ZapHandler(threading.Thread):
                 of_peers, takes_any_id=insecure, events="inproc://dkv/peer/events"
             ),
             CLIENT_DOMAIN: Connections(
-                of_clients, knows, takes_any_id=insecure, events="inproc://dkv/client/events"
+                of_clients, holder_of, takes_any_id=insecure, events="inproc://dkv/client/events"
             ),
         }
         self.refusals = Refusals()

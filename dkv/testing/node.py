@@ -45,7 +45,7 @@ class MemoryNode:
         store: Any = DictStore()
         seed, counters = ClusterSeed(b"", token, (_NAME,)), Counters()
         self.state = State(store, _LIMITS, seed.cluster_id())
-        admission = Admission(_LIMITS, None, "", counters)
+        admission = Admission(_LIMITS, None, counters)
         self._machine = machine = Machine(self.state, store, _NAME, 1, Counters())
         gateway = Gateway(
             _NAME,

@@ -74,6 +74,7 @@ class OperationKind(NamedTuple):
     nodes: bool = False  # allowed with a node's certificate, and with an admin's
     waits: bool = False  # it may wait for news, so a long duration does not count as slow
     level: int = FIRST_LEVEL
+    weight: int = 0  # work that its size does not show, in operations: part of a request's cost
 
     @property
     def is_change(self) -> bool:
@@ -91,6 +92,7 @@ class Malformed(Exception):
         self.words = words
 
 
+_COSTLY = 255  # the leader works on it, it checks a signature, or its answer is large
 _KEY = Argument("key", bytes, "key_bytes_max", least=1, required=True)
 _VALUE = Argument("value", bytes, "value_bytes_max", required=True)
 _EXPECTED = Argument("expected", int)
@@ -116,7 +118,7 @@ _MEMBERS = (
 
 
 def _admin(name: str, *arguments: Argument, returns: str = _MEMBERS) -> OperationKind:
-    return OperationKind(name, "lead", Role.ADMIN, arguments, returns)
+    return OperationKind(name, "lead", Role.ADMIN, arguments, returns, weight=_COSTLY)
 
 
 def _flags(*names: str) -> list[Argument]:
@@ -241,6 +243,7 @@ _OPERATIONS = (
     OperationKind(
         *("status", "here", Role.READER, ()),
         "{node map, gateway map, consensus map, log map, machine map}",
+        weight=_COSTLY,
     ),
     OperationKind(
         *("tail", "here", Role.ADMIN),
@@ -257,8 +260,9 @@ _OPERATIONS = (
         "{items array, after int, first int, applied int, cluster bin, role str, leader str, "
         "term int, last int, saved int, commit int}",
         waits=True,
+        weight=_COSTLY,
     ),
-    OperationKind("member_list", "lead", Role.READER, (), _MEMBERS),
+    OperationKind("member_list", "lead", Role.READER, (), _MEMBERS, weight=_COSTLY),
     _admin("member_add", _NAME, _PEER, _CLIENT, Argument("learner", bool, default=False)),
     _admin("member_remove", _NAME, _FORCE),
     _admin("member_promote", _NAME, _FORCE),
@@ -275,6 +279,7 @@ _OPERATIONS = (
         ),
         _MEMBERS,
         nodes=True,
+        weight=16 * _COSTLY,  # the key of a node that was never invited may ask for it
     ),
     OperationKind(
         *("introduce", "here", Role.GUEST, ()),
@@ -285,6 +290,7 @@ _OPERATIONS = (
         *("present", "here", Role.GUEST),
         (Argument("certificate", bytes, 4096, least=1, required=True),),
         "{name str, role str, not_after int}",
+        weight=_COSTLY,
     ),
 )
 TABLE: dict[str, OperationKind] = {operation.name: operation for operation in _OPERATIONS}

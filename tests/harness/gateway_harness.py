@@ -2,8 +2,9 @@
 
 from typing import Any, NamedTuple
 
-from actors.gateway.admission import Admission, Principal
+from actors.gateway.admission import Admission
 from actors.gateway.gateway import Gateway
+from actors.gateway.pending import Principal
 from actors.net.unsent import Unsent
 from dkv.address import ClientConnection, Instant, Local
 from dkv.counters import Counters
@@ -63,7 +64,7 @@ class GatewayHarness:
     ) -> None:
         self.limits = limits or ClusterLimits()
         self.counters = Counters()
-        self.admission = Admission(self.limits, verify if secure else None, "", self.counters)
+        self.admission = Admission(self.limits, verify if secure else None, self.counters)
         self.applied = AppliedEntries(self.limits, 0)
         self.gateway = Gateway(
             "n1",

@@ -17,6 +17,7 @@ class Pipe:
 
     def __init__(self, unsent: Unsent, client: bytes) -> None:
         self._unsent, self._client = unsent, client
+        unsent.names.setdefault(client, "")
         self._messages: deque[tuple[int, Mark]] = deque()
         self.size = 0
 

@@ -584,7 +584,7 @@ CATALOGUE = (
                 admission.Admission,
                 "_check_numbered",
                 "check(ops[0])",
-                "return Admitted(whole, principal, message, TABLE['put'], ops, _PLAIN, False)",
+                "return Pending(whole, principal, message, TABLE['put'], ops, _PLAIN, now_us, 1)",
             ),
         ),
     ),

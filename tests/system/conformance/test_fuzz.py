@@ -18,7 +18,8 @@ from random import Random
 
 import pytest
 
-from actors.gateway.admission import Admission, Admitted, Refusal
+from actors.gateway.admission import Admission, Refusal
+from actors.gateway.pending import Pending
 from dkv.address import Instant
 from dkv.counters import Counters
 from dkv.errors import Code
@@ -90,8 +91,8 @@ def _stranger(_text: bytes, _user: str, _wall_s: int) -> None:
 
 def _admissions() -> list[Admission]:
     """One without security, which reads everything, and one that treats every client as a guest."""
-    insecure = Admission(_LIMITS, None, "", Counters())
-    closed = Admission(_LIMITS, _stranger, "probe", Counters())  # type: ignore[arg-type]
+    insecure = Admission(_LIMITS, None, Counters())
+    closed = Admission(_LIMITS, _stranger, Counters())  # type: ignore[arg-type]
     insecure.rise(THIS.level)
     return [insecure, closed]
 
@@ -103,7 +104,7 @@ def _enter(admission: Admission, frame: bytes) -> float:
     found = list(admission.read(message, _NOW))
     took = time.thread_time() - began
     for each in found:
-        assert isinstance(each, Admitted | Refusal)
+        assert isinstance(each, Pending | Refusal)
     return took
 
 
@@ -201,7 +202,7 @@ def test_no_large_body_of_a_transaction_needs_much(item: bytes, width: int) -> N
 @pytest.mark.parametrize("version", [0, 1, 3, 127])
 def test_another_version_gets_no_answer_and_is_counted(version: int) -> None:
     counters = Counters()
-    admission, sound = Admission(_LIMITS, None, "", counters), _sound()
+    admission, sound = Admission(_LIMITS, None, counters), _sound()
     for frame in sound:
         other = frame[:1] + bytes((version,)) + frame[2:]
         assert frame[1] == PROTOCOL

@@ -2,7 +2,7 @@
 
 import pytest
 
-from actors.net.connections import Connections
+from actors.net.connections import Connections, Holder
 from actors.net.descriptors import Traffic
 from actors.net.unread import overfull
 from dkv.limits import (
@@ -28,7 +28,9 @@ class Port:
     that begin with "app" have shown a certificate."""
 
     def __init__(self, *users: str) -> None:
-        self.table = Connections(knows=lambda user: user.startswith("app"))
+        self.table = Connections(
+            holder_of=lambda user: Holder(user) if user.startswith("app") else None
+        )
         for number in range(len(users)):
             self.table.enter(number, 0)
         self.connections = list(self.table.all())

@@ -1,0 +1,123 @@
+"""Decides when the gateway reads a client's message.
+
+A turn reads messages as they come, until their cost has used up its budget. The others wait in a
+`FairQueue`, unread: the first bytes of a frame say how many operations it has. Renewals of leases
+have lines and shares of their own there, so that they wait for no flood, not even for one of their
+own connection.
+
+A message that finds no room to wait is refused with `busy`, which costs next to nothing. So the
+client port reads as fast as clients send, and one that ignores its window is slowed down, not ended
+(actors/net/unread.py).
+"""
+
+from collections.abc import Callable
+
+from actors.gateway.admission import Admission
+from actors.gateway.answers import Answers
+from actors.gateway.fair_queue import FairQueue
+from actors.gateway.pending import Pending
+from actors.gateway.shares import Shares
+from actors.gateway.turn import Turn
+from actors.net.unsent import Unsent
+from dkv.errors import Code
+from dkv.limits import (
+    CLIENT_WINDOW_BYTES,
+    COST_BYTES,
+    OPERATIONS_PER_MESSAGE_MAX,
+    REQUESTS_OF_A_CLIENT_MAX,
+    WAITING_BYTES_MAX,
+)
+from dkv.messages import FromClient
+from dkv.wire.frames import read_head
+
+TURN_COST = 256  # some milliseconds, here and in the state machine
+_MESSAGE_BYTES = 512  # memory that a waiting message takes beside its frame
+_RENEWALS_BYTES = 20 * OPERATIONS_PER_MESSAGE_MAX  # a message that is full of renewals has less
+_TAKES_NOTHING = "this connection does not read its replies"
+
+_Waiting = tuple[FromClient, bytes, str]  # with its line and name
+
+
+class Intake:
+    """`accept` takes each request that admission has let pass, and returns what it has cost. The
+    gateway sets `budget` to TURN_COST at the start of each turn, and serves `queue` with what is
+    left of it."""
+
+    def __init__(
+        self,
+        turn: Turn,
+        admission: Admission,
+        answers: Answers,
+        unsent: Unsent,
+        accept: Callable[[Pending], int],
+    ) -> None:
+        self.budget = 0
+        self.queue: FairQueue[_Waiting] = FairQueue(self._read_waiting)
+        self._turn, self._admission, self._answers = turn, admission, answers
+        self._unsent, self._accept = unsent, accept
+        self._room = Shares(
+            "messages waiting",
+            connection=CLIENT_WINDOW_BYTES + REQUESTS_OF_A_CLIENT_MAX * _MESSAGE_BYTES,
+            name=WAITING_BYTES_MAX // 2,
+            node=WAITING_BYTES_MAX,
+        )
+
+    def receive(self, letter: FromClient) -> None:
+        """Read a message now, let it wait, or refuse it. A line may always have one small message
+        waiting, so that floods keep nobody out."""
+        line, user, frame = letter
+        name = self._unsent.names[line] = self._admission.account_of(user)
+        if self.budget > 0 and not self.queue.lines:
+            self.budget -= self._read(letter)
+            return
+        operations, renews = read_head(frame)
+        if renews:
+            line, name = line + b" renews", name and f"the renewing of {name}"
+        needs_room = line in self.queue.lines or len(frame) > _RENEWALS_BYTES
+        if needs_room and (words := self._room.obstacle(line, name)):
+            self._refuse(letter, words)
+            return
+        self._room.add(line, name, len(frame) + _MESSAGE_BYTES)
+        self.queue.add(line, name, (letter, line, name), operations + len(frame) // COST_BYTES)
+
+    def drop(self, clients: set[bytes]) -> None:
+        """Forget connections that have ended, with their messages."""
+        lines = clients | {client + b" renews" for client in clients}
+        for line in lines:
+            self.queue.debts.pop(line, 0)
+
+        def is_wanted(waiting: _Waiting) -> bool:
+            letter, line, name = waiting
+            if line in lines:
+                self._room.add(line, name, -len(letter.frame) - _MESSAGE_BYTES)
+            return line not in lines
+
+        if not lines.isdisjoint(self.queue.lines):
+            self.queue.keep(is_wanted)
+
+    def _read_waiting(self, waiting: _Waiting) -> int:
+        letter, line, name = waiting
+        self._room.add(line, name, -len(letter.frame) - _MESSAGE_BYTES)
+        return self._read(letter)
+
+    def _read(self, letter: FromClient) -> int:
+        """Pass on the requests in a message, and return what it has cost. Requests are small, so
+        also their refusals could fill the memory if nobody reads them."""
+        unsent = self._unsent
+        if unsent.is_crowded and unsent.takes_nothing(letter.client):
+            self._refuse(letter, _TAKES_NOTHING)
+            return 1
+        cost, is_refused = 0, False
+        for part in self._admission.read(letter, self._turn.now):
+            if isinstance(part, Pending):
+                cost += self._accept(part)
+            else:
+                self._answers.refuse_unread(part)
+                is_refused = True
+        if is_refused or not cost:
+            cost += read_head(letter.frame)[0] + len(letter.frame) // COST_BYTES
+        return cost
+
+    def _refuse(self, letter: FromClient, words: str) -> None:
+        for refusal in self._admission.refuse(letter, Code.BUSY, words):
+            self._answers.refuse_unread(refusal)
