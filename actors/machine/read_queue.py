@@ -24,6 +24,7 @@ from dkv.messages import Read, ReadAnswered
 from dkv.packing import unpack_fast
 
 _LOOK_US = 20 * MS  # how often to look for passed deadlines, and for clients that have read on
+_REQUEST_US = 10  # of work for each answer, mostly the gateway's
 _GETS = ""  # the kind of gets from the present state; other kinds are names of operations
 
 # The connection, the kind, and whether it needs an index: serializable reads wait for no entry.
@@ -63,8 +64,7 @@ class ReadQueue:
         Returns when to call this again at the latest; call it also after each entry."""
         runner, lines = self._runner, self.lines
         if runner.now_us >= self._look_us:
-            self._look_us = runner.now_us + _LOOK_US
-            self._drop_late(applied)
+            self._look_us = runner.now_us + _LOOK_US if self._drop_late(applied) else 0
         ready: deque[_Line] = deque()
         for line, reads in lines.items():
             if reads[0][0] > applied or self._unsent.is_full(line[0]):
@@ -88,6 +88,7 @@ class ReadQueue:
             line = ready.popleft()
             reads = lines.pop(line)  # to be the last in the next turn
             index, deadline_us, batch, place, ops = reads.popleft()
+            state.work_us += _REQUEST_US
             answer, left = get(state, ops, end_us)
             if left:
                 reads.appendleft((index, deadline_us, batch, place, ops[-left:]))
@@ -123,22 +124,26 @@ class ReadQueue:
                 return
             yield None
 
-    def _drop_late(self, applied: int) -> None:
-        """Tell the gateway of the reads whose deadline has passed."""
+    def _drop_late(self, applied: int) -> bool:
+        """Tell the gateway of the reads whose deadline has passed. Returns whether all of them
+        fitted into this turn."""
         runner, now_us = self._runner, self._runner.now_us
         late: defaultdict[int, list[int]] = defaultdict(list)  # places, by batch
+        room = TURN_WORK_US // _REQUEST_US
         for line, reads in list(self.lines.items()):
-            if min([read[1] for read in reads]) > now_us:
+            if not room or min([read[1] for read in reads]) > now_us:
                 continue
             if reads[0][1] <= now_us:
                 runner.cancel(line)
             for _ in range(len(reads)):
                 _index, deadline_us, batch, place, _ops = read = reads.popleft()
-                if deadline_us > now_us:
+                if deadline_us > now_us or not room:
                     reads.append(read)
                 else:
                     late[batch].append(place)
+                    room -= 1
             if not reads:
                 del self.lines[line]
         for batch, places in late.items():
             runner.out.append((GATEWAY, ReadAnswered(batch, tuple(places), (), applied)))
+        return room > 0

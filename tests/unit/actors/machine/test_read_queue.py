@@ -164,6 +164,24 @@ def test_a_state_machine_answers_so_many_gets_per_turn() -> None:
     assert house.errors == []
 
 
+@pytest.mark.parametrize("is_late", [False, True])
+def test_thousands_of_reads_that_are_due_at_once_take_several_turns(is_late: bool) -> None:
+    """The gateway's work for each request is several times that of a get."""
+    house = House()
+    house.index = 10**6 if is_late else 1
+    message = pack_message(1, [SMALL], ttl_ms=1_000)
+    for start in range(0, 2_500, 50):
+        house.handle(*[FromClient(b"%d" % start, "insecure", message)] * 50)
+    house.now_us += is_late * 900 * MS
+    house.turn()
+    house.now_us += is_late * 200 * MS
+    for _ in range(3):
+        before = house.answered.total()
+        house.turn()
+        assert 0 < house.answered.total() - before <= 1_000
+    assert house.is_empty
+
+
 def test_large_values_for_one_client_delay_no_other() -> None:
     """Even if that client takes them as fast as it can, and however many it asks for."""
     house = House()
