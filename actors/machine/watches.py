@@ -1,41 +1,31 @@
 """Holds the polls of watches until they have events or their time is over.
 
-Each poll is in one of three places:
-
-    ready     It is looked at next, with the recent changes in memory, or the keys of a small range.
-    waiting   It has seen everything. The next change in its range makes it ready.
-    lagging   It needs older changes. One slice of history is read per step, for all that need it.
-
-A step does a bounded amount of work and is followed by a pause in proportion, so that watches
-cannot take the node from writers. Changes collect meanwhile, and then share an answer. The work is
-only an estimate, so the next step also waits until the gateway has sent the answers. Certificate
-names take turns, so that the polls of one cannot keep events from the others.
+A poll is *waiting* if it has seen everything. A change in its range makes it *catch up*: it looks
+for its changes in steps, until it is answered or waits again. Each certificate name has one job for
+that, so the polls of one name cannot keep events from another. Changes that come meanwhile share
+an answer.
 """
 
 from bisect import bisect_left
-from collections import Counter, OrderedDict
-from itertools import takewhile
+from collections import OrderedDict
+from functools import partial
 
+from actors.machine.runner import Job, Runner
+from dkv.address import Local
 from dkv.errors import Code
 from dkv.kv.answer import OperationRefused, refusal
 from dkv.kv.range_index import ALL_KEYS, KeyRange, RangeIndex
 from dkv.kv.sorted_set import SortedSet
 from dkv.kv.state import State
-from dkv.kv.watch_poll import WatchPoll
-from dkv.limits import KIB, MS, WATCH_MARGIN_MS
+from dkv.kv.watch_poll import FEW, WatchPoll
+from dkv.limits import MS, NEVER_US, SUB_MAX, WATCH_ANSWER_BYTES, WATCH_MARGIN_MS
 from dkv.messages import AwaitChanges, ChangesFound
 from dkv.packing import unpack_fast
 from dkv.wire.operations import Malformed, arguments_of
 
-_RECENT_MIN = 2_048  # changes that are kept in memory; up to twice as many
-_NEAR = 128  # so many are searched faster than the keys of a range
-_SLICE_BYTES = 64 * KIB
-_STEP_US = 5 * MS  # of work per step, as the next four numbers estimate it
-_LOOK_US, _BYTES_PER_US, _SKIPPED_PER_US = 10, 32, 8
-# The gateway must send the answer and read the next poll. If answers came faster than that, those
-# to writers would queue after them.
-_ANSWER_US = 400
-_LAG_US = WATCH_MARGIN_MS * MS // 2  # a lagging poll may read for so long after its time is over
+# What an answer costs the node, with the poll that follows it. A turn must not make more answers
+# than the gateway can send, or the next polls pile up before the requests of writers.
+_ANSWER_US, _BYTES_PER_US = 200, 32
 _BATCH_BITS = 64
 _LATE = "this node has more events to tell than it could within the request's time"
 
@@ -48,294 +38,230 @@ class _Poll(WatchPoll):
         self.batch, self.until_us = letter.batch, now_us + letter.wait_ms * MS
         self.name, self.deadline_us = letter.name, now_us + letter.ttl_ms * MS
         self.awaited = self.range  # a change of these keys wakes it
-        self.timer = self.until_us << _BATCH_BITS | self.batch
-        self.slice: tuple[_Changes, int] | None = None  # of history, for it; and its last row
+        self.timer = 0  # its element of `_timers`, if it has one
 
 
-_Turns = OrderedDict[KeyRange, OrderedDict[int, _Poll]]  # the ready polls of a name, by batch
+class _Group:
+    """The polls of one name that await the same keys, by batch. They are woken together."""
+
+    def __init__(self) -> None:
+        self.waiting: dict[int, _Poll] = {}
+        self.behind: OrderedDict[int, _Poll] = OrderedDict()
 
 
 class Watches:
-    def __init__(self, state: State) -> None:
-        self._state = state
+    """Call `wake` when `State.changed` has changes. The answers go to the runner's outbox."""
+
+    def __init__(self, runner: Runner) -> None:
+        self._runner = runner
         self._polls: dict[int, _Poll] = {}  # by batch
-        # By name and range. Both take turns: thousands of watchers of one key do not delay others.
-        self._ready: OrderedDict[str, _Turns] = OrderedDict()
-        self._waiting: dict[KeyRange, dict[int, _Poll]] = {}
-        self._ranges, self._timers = RangeIndex(), SortedSet(0)  # of those that wait
-        self._lagging: list[_Poll] = []
-        self._slices = 0  # how many were read
-        # By name; few, for the authority has signed each.
-        self._last_slice: Counter[str] = Counter()  # the number of the last one in its turn
-        self._with_slice: Counter[str] = Counter()  # its ready polls that hold one
+        self._groups: dict[KeyRange, dict[str, _Group]] = {}  # by awaited keys and name
+        self._ranges = RangeIndex()  # the keys of `_groups`
+        self._behind: dict[str, OrderedDict[KeyRange, _Group]] = {}  # by name, for its job
+        self._timers = SortedSet(0)  # when a wait ends, and the batch in the low bits
+        self._timer_us = NEVER_US  # until when the job of the timers sleeps
         self._recent: _Changes = []  # all changes after the row `_recent_after`
         self._recent_after = 0
         self._was_used = False  # since `_recent` was last shortened
-        self._answers: list[tuple[int, bytes]] = []
-        self._pause_us = 0  # no step before this time
-        self._awaits_gateway = False
 
     def __len__(self) -> int:
         return len(self._polls)
 
-    @property
-    def due_us(self) -> int | None:
-        """When `step` has something to do although nothing has changed."""
-        if self._awaits_gateway:
-            return None
-        if self._ready or self._lagging:
-            return self._pause_us
-        return next(self._timers.since(0)) >> _BATCH_BITS if self._waiting else None
-
-    def add(self, letter: AwaitChanges, now_us: int) -> None:
-        state = self._state
+    def add(self, letter: AwaitChanges) -> None:
+        state = self._runner.state
         try:
-            poll = self._polls[letter.batch] = _Poll(state, letter, now_us)
+            poll = self._polls[letter.batch] = _Poll(state, letter, self._runner.now_us)
         except Malformed as error:
-            self._answers.append((letter.batch, refusal(error.code, state.revision, error.words)))
+            return self._answer(letter.batch, refusal(error.code, state.revision, error.words))
         except OperationRefused as refused:
-            self._answers.append((letter.batch, refused.answer(state.revision)))
-        else:
-            if state.changed is None:
-                self._begin_recording()
-            self._was_used = True
-            self._make_ready(poll)
+            return self._answer(letter.batch, refused.answer(state.revision))
+        if state.changed is None:
+            self._begin_recording(state)
+        self._was_used = True
+        # Without room in the index, any change wakes the poll. A refusal would let one client,
+        # which fills the index, end the watches of others.
+        if poll.range not in self._groups and not self._ranges.add(poll.range):
+            poll.awaited = ALL_KEYS
+            if ALL_KEYS not in self._groups:
+                self._ranges.add(ALL_KEYS)
+        groups = self._groups.setdefault(poll.awaited, {})
+        group = groups.get(poll.name) or groups.setdefault(poll.name, _Group())
+        if poll.after >= state.last_row:
+            return self._wait(poll, group)
+        group.behind[poll.batch] = poll
+        return self._schedule(poll.name, poll.awaited, group)
 
     def forget(self, batch: int) -> None:
-        """Drop a poll, if this batch is one. One that lags is left out by the next step."""
+        """Drop a poll, if it has no answer yet."""
         poll = self._polls.pop(batch, None)
         if poll is None:
             return
-        if batch in self._waiting.get(poll.awaited, ()):
-            self._stop_waiting(poll)
-        elif batch in self._ready.get(poll.name, _Turns()).get(poll.range, ()):
-            self._take_ready(poll)
-
-    def go_on(self) -> None:
-        """Allow the next step, because the gateway has sent the answers of the last one."""
-        self._awaits_gateway = False
+        if poll.timer:
+            self._timers.remove(poll.timer)
+        groups = self._groups[poll.awaited]
+        group = groups[poll.name]
+        if group.waiting.pop(batch, None) is None:
+            self._unschedule(poll, group)
+        if not group.waiting and not group.behind:
+            del groups[poll.name]
+            if not groups:
+                del self._groups[poll.awaited]
+                self._ranges.remove(poll.awaited)
 
     def replace_state(self, state: State) -> None:
-        """Continue after a snapshot was installed. Its changes were never applied here, so the
-        waiting polls must read them from history."""
-        self._take_changes()
-        for poll in [poll for polls in self._waiting.values() for poll in polls.values()]:
-            self._wake(poll, self._state.last_row)
-        self._state = state
-        self._begin_recording()
+        """Call this before the runner gets the state of a snapshot. Its changes were never applied
+        here, so the waiting polls must read them from history."""
+        self.wake()
+        for keys in self._groups:
+            self._wake_range(keys, self._runner.state.last_row)
+        self._begin_recording(state)
 
-    def step(self, now_us: int) -> ChangesFound | None:
-        """Work on the polls after entries were applied. Returns the answers that are complete."""
-        self._take_changes()
-        if self._awaits_gateway:
-            return None
-        if self._waiting:
-            due = takewhile(lambda timer: timer >> _BATCH_BITS <= now_us, self._timers.since(0))
-            for timer in list(due):
-                self._wake(self._polls[timer % (1 << _BATCH_BITS)], self._state.last_row)
-        if (self._ready or self._lagging) and now_us >= self._pause_us:
-            work_us = self._read_history(now_us) + self._look_at_ready(now_us)
-            # Unused time counts for one step, so a few polls never pause.
-            self._pause_us = max(self._pause_us, now_us - _STEP_US) + work_us
-        if not self._answers:
-            return None
-        answers, self._answers = self._answers, []
-        self._awaits_gateway = bool(self._ready)
-        return ChangesFound(tuple(answers), self._awaits_gateway)
+    def _answer(self, batch: int, answer: bytes) -> None:
+        self.forget(batch)
+        self._runner.state.work_us += _ANSWER_US
+        self._runner.out.append((Local.GATEWAY, ChangesFound(batch, answer)))
 
-    # -- recent changes --------------------------------------------------------------------------
-    def _begin_recording(self) -> None:
-        self._state.changed, self._recent, self._recent_after = [], [], self._state.last_row
+    # -- waiting ---------------------------------------------------------------------------------
+    def _begin_recording(self, state: State) -> None:
+        state.changed, self._recent, self._recent_after = [], [], state.last_row
 
-    def _take_changes(self) -> None:
-        state = self._state
+    def wake(self) -> None:
+        """Take the changes from the state, and wake the polls that wait for them. Memory keeps at
+        least as many as the largest revision has. Without polls, the state stops recording."""
+        state = self._runner.state
         if not state.changed:
             return
-        for row, key in state.changed if self._waiting else ():
+        woken: set[KeyRange] = set()
+        for row, key in state.changed if self._groups else ():
             for keys in self._ranges.containing(key):
-                for poll in list(self._waiting[keys].values()):
-                    self._wake(poll, row - 1)
+                if keys not in woken:
+                    woken.add(keys)
+                    self._wake_range(keys, row - 1)
         self._recent += state.changed
         state.changed = []
-        if len(self._recent) > 2 * _RECENT_MIN:
-            self._recent_after = self._recent[-_RECENT_MIN - 1][0]
-            del self._recent[:-_RECENT_MIN]
+        if len(self._recent) > 2 * SUB_MAX:
+            self._recent_after = self._recent[-SUB_MAX - 1][0]
+            del self._recent[:-SUB_MAX]
             if not (self._polls or self._was_used):
-                state.changed = None
+                state.changed, self._recent = None, []
             self._was_used = False
 
-    # -- ready -----------------------------------------------------------------------------------
-    def _make_ready(self, poll: _Poll) -> None:
-        ranges = self._ready.setdefault(poll.name, OrderedDict())
-        ranges.setdefault(poll.range, OrderedDict())[poll.batch] = poll
-        if poll.slice:
-            self._with_slice[poll.name] += 1
+    def _wake_range(self, keys: KeyRange, row: int) -> None:
+        """None of these keys has changed up to this row since their polls began to wait."""
+        for name, group in self._groups[keys].items():
+            if group.waiting:
+                for poll in group.waiting.values():
+                    if poll.after < row:
+                        poll.after = row
+                group.behind.update(group.waiting)
+                group.waiting = {}
+                self._schedule(name, keys, group)
 
-    def _take_ready(self, poll: _Poll) -> None:
-        ranges = self._ready[poll.name]
-        del ranges[poll.range][poll.batch]
-        if not ranges[poll.range]:
-            del ranges[poll.range]
-        if not ranges:
-            del self._ready[poll.name]
-        if poll.slice:
-            self._with_slice[poll.name] -= 1
+    def _wait(self, poll: _Poll, group: _Group) -> None:
+        group.waiting[poll.batch] = poll
+        if not poll.timer:
+            poll.timer = poll.until_us << _BATCH_BITS | poll.batch
+            self._timers.add(poll.timer)
+            if poll.until_us < self._timer_us:
+                self._timer_us = poll.until_us
+                self._runner.start("timers of watches", self._end_waits)
 
-    def _look_at_ready(self, now_us: int) -> int:
-        work_us = 0
-        while self._ready and work_us < _STEP_US:
-            name, ranges = next(iter(self._ready.items()))
-            self._ready.move_to_end(name)
-            work_us += self._look_at_ranges(ranges, now_us)
-        return work_us
+    def _end_waits(self, state: State) -> Job:
+        """Answer the waiting polls whose time is over. The others see to that themselves."""
+        while timer := next(self._timers.since(0), 0):
+            self._timer_us, batch = divmod(timer, 1 << _BATCH_BITS)
+            if self._timer_us <= self._runner.now_us:
+                self.wake()
+                poll = self._polls[batch]
+                self._timers.remove(timer)
+                poll.timer = 0
+                if batch in self._groups[poll.awaited][poll.name].waiting:
+                    poll.after = max(poll.after, state.last_row)
+                    self._answer(batch, poll.answer(state, []))
+            yield self._timer_us if self._timer_us > self._runner.now_us else None
+        self._timer_us = NEVER_US
 
-    def _look_at_ranges(self, ranges: _Turns, now_us: int) -> int:
-        work_us = 0
-        while ranges and work_us < _STEP_US:
-            keys, polls = next(iter(ranges.items()))
-            ranges.move_to_end(keys)
-            poll = next(iter(polls.values()))
-            self._take_ready(poll)
-            work_us += self._look_at(poll, now_us)
-        return work_us
+    # -- catching up -----------------------------------------------------------------------------
+    def _schedule(self, name: str, keys: KeyRange, group: _Group) -> None:
+        if name not in self._behind:
+            self._behind[name] = OrderedDict()
+            self._runner.start(f"watches of {name}", partial(self._catch_up, name))
+        self._behind[name][keys] = group
 
-    def _look_at(self, poll: _Poll, now_us: int) -> int:
-        """Answer a poll, or put it where it belongs. Returns the work, in microseconds."""
-        state, began_us = self._state, self._state.work_us
-        try:
-            found = self._find(poll)
-        except OperationRefused as refused:
-            return self._answer(poll, refused.answer(state.revision))
-        work_us = _LOOK_US + state.work_us - began_us
-        if found is None:
-            self._lagging.append(poll)
-            return work_us
-        if found[0] and now_us > poll.deadline_us:  # or all time would go to unwanted answers
-            return work_us + self._answer(poll, refusal(Code.BUSY, state.revision, _LATE))
-        events, size = poll.read(state, *found)
-        work_us += size // _BYTES_PER_US
+    def _unschedule(self, poll: _Poll, group: _Group) -> None:
+        del group.behind[poll.batch]
+        if not group.behind:
+            del self._behind[poll.name][poll.awaited]
+
+    def _catch_up(self, name: str, state: State) -> Job:
+        """Groups take turns, so thousands of watchers of one key do not delay other watches."""
+        groups = self._behind[name]
+        while groups:
+            self.wake()
+            keys, group = next(iter(groups.items()))
+            poll = next(iter(group.behind.values()))
+            groups.move_to_end(keys)
+            group.behind.move_to_end(poll.batch)
+            try:
+                self._step(state, poll, group)
+            except OperationRefused as refused:
+                self._answer(poll.batch, refused.answer(state.revision))
+            yield None
+        del self._behind[name]
+
+    def _step(self, state: State, poll: _Poll, group: _Group) -> None:
+        now_us = self._runner.now_us
+        rows, through = self._find(state, poll)
+        if rows and now_us > poll.deadline_us:  # or all time would go to unwanted answers
+            self._answer(poll.batch, refusal(Code.BUSY, state.revision, _LATE))
+            return
+        events, size = poll.read(state, rows, through)
+        state.work_us += size // _BYTES_PER_US
         has_seen_all = poll.after >= state.last_row
-        if events or now_us >= poll.until_us + (0 if has_seen_all else _LAG_US):
-            return work_us + self._answer(poll, poll.answer(state, events))
-        if has_seen_all:
-            self._wait(poll)
-        else:
-            self._make_ready(poll)
-        return work_us
+        extra_us = 0 if has_seen_all else WATCH_MARGIN_MS * MS // 2  # or it would never catch up
+        if events or now_us >= poll.until_us + extra_us:
+            self._answer(poll.batch, poll.answer(state, events))
+        elif has_seen_all:
+            self._unschedule(poll, group)
+            self._wait(poll, group)
 
-    def _find(self, poll: _Poll) -> tuple[list[int], int] | None:
-        """Return the next changes of a poll and the row up to which there are no others, or None if
-        it needs a slice of history. Raises `OperationRefused` if they are compacted."""
-        state, (start, end) = self._state, poll.range
-        is_recent = poll.after >= self._recent_after
-        found, poll.slice = (self._recent, state.last_row) if is_recent else poll.slice, None
-        changes, through = found or ([], 0)
-        first = bisect_left(changes, (poll.after + 1,))
-        is_near = is_recent and len(changes) - first <= _NEAR
+    def _find(self, state: State, poll: _Poll) -> tuple[list[int], int]:
+        """Return the next changes of a poll, and the row up to which there are no others. Raises
+        `OperationRefused` if they are compacted."""
+        recent, is_recent = self._recent, poll.after >= self._recent_after
+        first = bisect_left(recent, (poll.after + 1,))
+        is_near = is_recent and len(recent) - first <= FEW
         if not is_near and (rows := poll.rows_by_keys(state)) is not None:
             return rows, state.last_row
-        if found is None:
-            return None
-        state.work_us += (len(changes) - first) // _SKIPPED_PER_US
-        rows = [row for row, key in changes[first:] if start <= key and (not end or key < end)]
+        if is_recent:
+            last = first + SUB_MAX
+            changes = recent[first:last]
+            through = recent[last][0] - 1 if last < len(recent) else state.last_row
+            state.work_us += len(changes) // 8
+        elif poll.is_before_history(state, poll.after + 1):
+            raise poll.compacted(state)
+        else:
+            changes, through = self._read_history(state, poll.after)
+        start, end = poll.range
+        rows = [row for row, key in changes if start <= key and (not end or key < end)]
         # A recent change is told even after a compaction, if this replica has not deleted it yet.
-        may_be_deleted = rows and (not is_recent or rows[0] <= state.deleting)
-        if may_be_deleted and poll.is_before_history(state, rows[0]):
+        if rows and rows[0] <= state.deleting and poll.is_before_history(state, rows[0]):
             raise poll.compacted(state)
         return rows, through
 
-    def _answer(self, poll: _Poll, answer: bytes) -> int:
-        del self._polls[poll.batch]
-        self._answers.append((poll.batch, answer))
-        return _ANSWER_US
-
-    # -- waiting ---------------------------------------------------------------------------------
-    def _wait(self, poll: _Poll) -> None:
-        """If the index has no room for its range, any change wakes the poll. A refusal would let
-        one client, which fills the index, end the watches of others."""
-        poll.awaited = next(
-            keys
-            for keys in (poll.range, ALL_KEYS)
-            if keys in self._waiting or self._ranges.add(keys)
-        )
-        self._waiting.setdefault(poll.awaited, {})[poll.batch] = poll
-        self._timers.add(poll.timer)
-
-    def _wake(self, poll: _Poll, row: int) -> None:
-        """Nothing in the range of a waiting poll has changed up to this row."""
-        self._stop_waiting(poll)
-        poll.after = max(poll.after, row)
-        self._make_ready(poll)
-
-    def _stop_waiting(self, poll: _Poll) -> None:
-        self._timers.remove(poll.timer)
-        polls = self._waiting[poll.awaited]
-        del polls[poll.batch]
-        if not polls:
-            del self._waiting[poll.awaited]
-            self._ranges.remove(poll.awaited)
-
-    # -- lagging ---------------------------------------------------------------------------------
-    def _read_history(self, now_us: int) -> int:
-        """Read one slice for all lagging polls that are in it. Returns the work, in
-        microseconds."""
-        state, lagging = self._state, self._drop_compacted()
-        after = self._choose_slice(lagging)
-        if after is None:
-            self._lagging = lagging
-            return len(lagging) // _SKIPPED_PER_US
-        self._lagging = []
-        changes, through = _read_slice(state, after)
-        keys, passed = sorted([key for _row, key in changes]), []
-        for poll in lagging:
-            if not after <= poll.after < through:
-                self._lagging.append(poll)
-            elif _has_key(poll.range, keys):
-                poll.slice = changes, through
-                self._make_ready(poll)
-            elif through >= self._recent_after or now_us >= poll.until_us + _LAG_US:
-                poll.after, poll.slice = through, ([], through)
-                self._make_ready(poll)
-            else:
+    def _read_history(self, state: State, after: int) -> tuple[_Changes, int]:
+        """Return the next changes, and the row before the one after them. All polls that are among
+        these changes and want none of them move on too: when a node dies, thousands come here."""
+        size = WATCH_ANSWER_BYTES // 4
+        changes = [(version[0], version[1]) for version in state.store.scan(after, size)]
+        following = changes and state.store.scan(changes[-1][0], 1)
+        through = following[0][0] - 1 if following else state.last_row
+        keys = sorted([key for _row, key in changes])
+        among = [poll for poll in self._polls.values() if after <= poll.after < through]
+        for poll in among:
+            start, end = poll.range
+            place = bisect_left(keys, start)
+            if place == len(keys) or (end and keys[place] >= end):
                 poll.after = through
-                passed.append(poll)
-        self._lagging += passed
-        return 2 * len(changes) + len(lagging)
-
-    def _choose_slice(self, lagging: list[_Poll]) -> int | None:
-        """Return the row after which to read. A name gets no slice before it has used its last one,
-        or slices would fill the memory.
-
-        Every other slice is for the next name's poll that has waited longest. The others are for
-        the one that lags most, so that it catches up with more polls and shares their slices."""
-        polls = [poll for poll in lagging if not self._with_slice.get(poll.name)]
-        if not polls:
-            return None
-        self._slices += 1
-        if not self._slices % 2:
-            return min([poll.after for poll in polls])
-        first = min(polls, key=lambda poll: self._last_slice[poll.name])
-        self._last_slice[first.name] = self._slices
-        return first.after
-
-    def _drop_compacted(self) -> list[_Poll]:
-        """Refuse the lagging polls whose next changes may be deleted, and return the others."""
-        state = self._state
-        for poll in [poll for poll in self._lagging if poll.after < state.floor]:
-            if poll.batch in self._polls and poll.is_before_history(state, poll.after + 1):
-                self._answer(poll, poll.compacted(state).answer(state.revision))
-        return [poll for poll in self._lagging if poll.batch in self._polls]
-
-
-def _read_slice(state: State, after: int) -> tuple[_Changes, int]:
-    """Return the next changes, and the row before the one after them. That row ends a revision,
-    unless the revision has more changes."""
-    changes = [(version[0], version[1]) for version in state.store.scan(after, _SLICE_BYTES)]
-    following = changes and state.store.scan(changes[-1][0], 1)
-    return changes, following[0][0] - 1 if following else state.last_row
-
-
-def _has_key(keys: KeyRange, ordered: list[bytes]) -> bool:
-    start, end = keys
-    place = bisect_left(ordered, start)
-    return place < len(ordered) and (not end or ordered[place] < end)
+        state.work_us += size // _BYTES_PER_US + len(self._polls) // 8 + len(among)
+        return changes, through

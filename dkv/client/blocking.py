@@ -55,8 +55,15 @@ class Watch:
             self._run(self._inner._wait, timeout)
         return self._inner._take()
 
+    def batch(self, timeout: float | None = None) -> list[Event]:
+        """Like `next`, but return all events that have arrived: whole revisions, in order. The list
+        is empty after `timeout` seconds or if the watch is closed.
+
+        With `prefix=""` this is a feed of all changes of the store."""
+        return self._run(self._inner.batch, timeout)
+
     def close(self) -> None:
-        """End the iteration, also of another thread."""
+        """End the iteration, also of another thread, and free the watch's place at the node."""
         self._end(self._inner.close)
 
     def __enter__(self) -> Self:

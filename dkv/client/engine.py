@@ -171,6 +171,7 @@ class Engine:
 
     def cancel(self, call: Call) -> None:
         """Forget a call. If it was sent it may still be executed."""
+        self.core.now_us = _now_us()
         self.core.cancel(call)
 
     # -- for the driver --------------------------------------------------------------------------

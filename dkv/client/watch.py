@@ -38,8 +38,17 @@ class Watched(NamedTuple):
 
 # The events, each with the row before it, and the cursor after them.
 _Polled = tuple[list[tuple[int, Event]], Cursor]
-# A client's polls that are under way. Its watches of the same keys share them.
-SharedPolls = dict[Watched, dict[Cursor, asyncio.Task[_Polled]]]
+
+
+class _SharedPoll:
+    """A poll that is under way, and how many watches wait for it."""
+
+    def __init__(self, task: asyncio.Task[_Polled]) -> None:
+        self.task, self.watches = task, 0
+
+
+# A client's polls, by their cursor. Its watches of the same keys share them.
+SharedPolls = dict[Watched, dict[Cursor, _SharedPoll]]
 
 
 class AsyncWatch:
@@ -118,8 +127,14 @@ class AsyncWatch:
             await self._wait(timeout)
         return self._take()
 
+    async def batch(self, timeout: float | None = None) -> list[Event]:
+        """Like `next`, but return all events that have arrived; see `Watch.batch`."""
+        if not self._events:
+            await self._wait(timeout)
+        return [*iter(self._take, None)]
+
     async def close(self) -> None:
-        """End the iteration, also of another task."""
+        """End the iteration, also of another task, and free the watch's place at the node."""
         self._is_closed = True
         if self._fetching is not None and self._fetching.get_loop() is asyncio.get_running_loop():
             self._fetching.cancel()
@@ -177,31 +192,36 @@ class AsyncWatch:
             self._add([each for each in events if each[0] >= position.row], cursor)
 
     async def _poll_shared(self, position: Cursor) -> _Polled:
-        """Join the earliest poll that begins shortly before this position, or start one."""
+        """Join the earliest poll that begins shortly before this position, or start one. The last
+        watch that leaves a poll withdraws it."""
         shared = self._kv._polls
         polls = shared.setdefault(self._watched, {})
-        lowest = position._replace(row=position.row - _SHARED_ROWS)
-        first = min((each for each in polls if lowest <= each <= position), default=position)
+        first = position
+        for each in polls:
+            if each < first and each >= (position.cluster, position.row - _SHARED_ROWS):
+                first = each
         if first not in polls:
-
-            def forget(_task: object) -> None:
-                del polls[first]
-                if not polls:
-                    del shared[self._watched]
-
             # Watches that began together must not all poll again at the same moment.
             wait_ms = int(self._watched.wait_ms * self._kv._rng.uniform(0.6, 1))
-            polls[first] = start_task(self._poll(cursor=first.pack(), wait_ms=wait_ms))
-            polls[first].add_done_callback(forget)
+            polls[first] = _SharedPoll(start_task(self._poll(cursor=first.pack(), wait_ms=wait_ms)))
         poll = polls[first]
-        # Not `asyncio.shield`: Python 3.14 logs the poll's error if this watch was closed before.
-        await asyncio.wait([poll])
+        poll.watches += 1
         try:
-            return poll.result()
+            # Not `asyncio.shield`: Python 3.14 logs the poll's error if this watch was closed.
+            await asyncio.wait([poll.task])
+            return poll.task.result()
         except Compacted:
             if first == position:
                 raise
             return [], first
+        finally:
+            poll.watches -= 1
+            if polls.get(first) is poll and (poll.task.done() or not poll.watches):
+                del polls[first]
+                if not polls:
+                    del shared[self._watched]
+                if not poll.task.get_loop().is_closed():
+                    poll.task.cancel()
 
     async def _poll(self, **fields: Any) -> _Polled:
         rows, cursor, *_more = await self._kv.ask("watch", **self._watched._asdict() | fields)
@@ -226,15 +246,11 @@ class AsyncWatch:
 
     async def _read_present(self, events: list[Event]) -> None:
         """Pass on `events` and the keys as of one revision, and continue after that revision."""
-        start, end = self._watched[:2]
         while True:
             _none, cursor = await self._poll(wait_ms=0)
-            found = self._kv.list(
-                start=start, end=end, revision=cursor.through, full=True, level=LEVELS[0]
-            )
             try:
                 if cursor.through:  # else the store is empty, and revision 0 would mean "now"
-                    events += [event_of(item, last=False) async for item in found]
+                    events += [event_of(x, last=False) for x in await self._items(cursor.through)]
                 break
             except Rejected as error:  # the revision is in the future if the cluster is a new one
                 if error.code not in (Code.COMPACTED, Code.FUTURE_REVISION):
@@ -246,6 +262,15 @@ class AsyncWatch:
         self._events += [(0, event) for event in events]
         self._partial = []
         self._add([], cursor)
+
+    async def _items(self, revision: int) -> list[Item]:
+        """Return the watched keys as of a revision."""
+        kv, start, end = self._kv, self._watched.start, self._watched.end
+        if start and end == start + b"\0":  # after the longest key, `list` refuses this `end`
+            item = await kv.get(start, revision=revision, level=LEVELS[0])
+            return [item] if item else []
+        found = kv.list(start=start, end=end, revision=revision, full=True, level=LEVELS[0])
+        return [item async for item in found]
 
 
 def start_task(work: Any) -> asyncio.Task[Any]:

@@ -12,11 +12,11 @@ from dkv.kv.answer import OperationRefused, pack_answer
 from dkv.kv.key_index import ABSENT, row_of
 from dkv.kv.state import State
 from dkv.kv.version import Row, Version, last_row_of, version_bytes
-from dkv.limits import INT_MAX, SUB_MAX, WATCH_ANSWER_BYTES
+from dkv.limits import INT_MAX, MS, SUB_MAX, WATCH_ANSWER_BYTES
 from dkv.wire.cursor import Cursor, read_cursor
 from dkv.wire.operations import Malformed, check_range
 
-_FEW, _FOLLOW_US = 32, 200  # keys, and work, up to which following versions beats reading history
+FEW = 256  # so many keys or recent changes are searched faster than a slice of history
 _ONLY = ("", "puts", "deletes")
 
 
@@ -34,6 +34,7 @@ class WatchPoll:
         check_range(*self.range)
         if self._only not in _ONLY:
             raise Malformed(Code.BAD_REQUEST, "`only` must be puts or deletes")
+        self._has_many = False  # keys or changes, so `rows_by_keys` has failed
         self.after = state.last_row
         if fields["cursor"]:
             if fields["revision"]:
@@ -66,13 +67,18 @@ class WatchPoll:
                 end == start + b"\0" and 0 < row_of(index.get(start, ABSENT)) <= self.after
             )
             return [] if is_unchanged else None
-        keys = [*islice(state.keys_between(start, end, self.after), _FEW + 1)]
-        if len(keys) > _FEW:
+        if self._has_many:
+            return None
+        keys = [*islice(state.keys_between(start, end, self.after), FEW + 1)]
+        state.work_us += len(keys) // 2
+        if len(keys) > FEW:
+            self._has_many = True
             return None
         rows = [row for key in keys if (row := row_of(index[key])) > self.after]
-        end_us = state.work_us + _FOLLOW_US
+        end_us = state.work_us + MS
         for row in rows:  # it grows meanwhile
             if state.work_us > end_us:
+                self._has_many = True
                 return None
             if (previous := state.version(row).previous) > self.after:
                 rows.append(previous)

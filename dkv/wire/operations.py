@@ -27,7 +27,7 @@ from dkv.limits import (
     WATCH_EVENTS_MAX,
     WATCH_WAIT_MS_MAX,
 )
-from dkv.release import FIRST_LEVEL, TXN_LEVEL
+from dkv.release import FIRST_LEVEL, THIRD_LEVEL, TXN_LEVEL
 
 
 class Role(IntEnum):
@@ -200,6 +200,16 @@ _OPERATIONS = (
         *_flags("previous"),
         returns="[events array, cursor bin, through int, whole bool]",
         waits=True,
+    ),
+    # It writes no entry, but a message of a session may carry it into the log, where all members
+    # must refuse it with the same code. So it has a level.
+    OperationKind(
+        name="withdraw",
+        edge="here",
+        role=Role.READER,
+        arguments=(Argument("id", int, required=True),),
+        returns="bool",
+        level=THIRD_LEVEL,
     ),
     _read(
         *(

@@ -111,6 +111,7 @@ SERVER: dict[str, str] = {
     "S53": "`only` leaves out other events; `previous` adds the version that was replaced.",
     "S54": "A watch of compacted history is `compacted`, and `first` is where one can begin.",
     "S55": "`history` has all versions, the newest first; `get` reads each by its revision.",
+    "S56": "`withdraw` ends a poll of its own connection, which then gets no answer.",
 }
 
 ADVISED = frozenset(("C43", "C44", "C71", "C81"))

@@ -115,7 +115,7 @@ DATA_MODEL = (
         "recent_changes_survive_a_snapshot",
         "Watches trust the changes in memory after a snapshot was installed, and miss its changes.",
         to.WATCHES_BEHIND,
-        (Edit(Watches, "replace_state", "self._begin_recording()", "state.changed = []"),),
+        (Edit(Watches, "replace_state", "self._begin_recording(state)", "state.changed = []"),),
     ),
     Mutant(
         "deletion_at_compacted_dropped",

@@ -2,7 +2,7 @@
 numbers."""
 
 from dkv.kv.answer import pack_answer
-from dkv.limits import KIB, MIB, SECOND, WATCHES_OF_A_CLIENT_MAX
+from dkv.limits import KIB, MIB, MS, SECOND, WATCHES_OF_A_CLIENT_MAX
 from dkv.messages import ChangesFound, LeaderHeard
 from dkv.release import FIRST_LEVEL, THIS, Release
 from dkv.wire.operations import end_of_prefix, operation
@@ -35,22 +35,29 @@ def prefix(start: bytes) -> dict[str, bytes]:
 
 def test_attack_12_watches_that_come_from_another_node_share_the_reading() -> None:
     world = alone(1)
-    do_all(world, "n1", [("put", b"other/%d" % number, b"") for number in range(3_000)])
-    do_all(world, "n1", [("put", b"%d/%d" % divmod(number, 40), b"") for number in range(2_000)])
+    do_all(world, "n1", [("put", b"other/%d" % number, bytes(300)) for number in range(3_000)])
+    do_all(world, "n1", [("put", b"%d/%d" % divmod(number, 300), b"") for number in range(1_500)])
+    state = world.nodes["n1"].state
+    began_us = state.work_us
+    assert keys_of(world.reply(poll(world, "n1", revision=1, limit=1, **prefix(b"0/"))))
+    alone_us, began_us = state.work_us - began_us, state.work_us
     asked = [
-        poll(world, "n1", revision=1 + n % 20, **prefix(b"%d/" % (n % 50))) for n in range(500)
+        poll(world, "n1", revision=1 + n % 20, limit=1, **prefix(b"%d/" % (n % 5)))
+        for n in range(500)
     ]
-    assert [keys_of(world.reply(x))[0] for x in asked] == [b"%d/0" % (n % 50) for n in range(500)]
-    assert 0 < world.nodes["n1"].actors.machine._watches._slices < 40
+    assert [keys_of(world.reply(x)) for x in asked] == [[b"%d/0" % (n % 5)] for n in range(500)]
+    assert state.work_us - began_us < 500 * alone_us / 3
 
 
 def test_a_watch_of_few_keys_reads_no_other_history() -> None:
     world = alone(1)
     world.outcomes("n1", ("put", b"k/b", b""), ("put", b"k/a", b""), ("delete", b"k/b"))
     do_all(world, "n1", [("put", b"other/%d" % number, b"") for number in range(300)])
+    state = world.nodes["n1"].state
+    began_us = state.work_us
     told = world.reply(poll(world, "n1", revision=1, **prefix(b"k/")))
     assert keys_of(told) == [b"k/b", b"k/a", b"k/b"]
-    assert world.nodes["n1"].actors.machine._watches._slices == 0
+    assert state.work_us - began_us < MS  # a slice of history takes longer
 
 
 def test_attack_13_thousands_of_watchers_of_one_key_delay_nobody() -> None:
@@ -160,7 +167,7 @@ def test_attack_26_ranges_that_every_change_pays_for_are_limited() -> None:
     asked = [poll(world, "n1", revision=1, **prefix(b"k" * size)) for size in range(1, 101)]
     asked += [poll(world, "n1", revision=1, start=b"%d" % number) for number in range(300)]
     world.run(SECOND)
-    assert len(world.nodes["n1"].actors.machine._watches._waiting) == 64 + 256 + 1
+    assert len(world.nodes["n1"].actors.machine._watches._groups) == 64 + 256 + 1
     world.put("n1", b"!", b"")  # in no range, but it wakes those for which there was no room
     world.run(SECOND)
     world.put("n1", b"k" * 100, b"")
@@ -178,7 +185,35 @@ def test_attack_26_polls_are_limited_and_end_with_their_connection() -> None:
     assert front.codes() == ["busy"]
     front.gateway.connection_ended(b"c1")
     front.handle()
-    assert len(front.gateway._watches._polls) == 1
+    assert len(front.gateway._watches.polls) > WATCHES_OF_A_CLIENT_MAX // 2  # turns stay short
+    while front.gateway.deadline == 0:
+        front.handle()
+    assert len(front.gateway._watches.polls) == 1
+
+
+def test_a_withdrawn_poll_frees_its_place_and_gets_no_answer() -> None:
+    world = alone(13)
+    withdrawn, kept = poll(world, "n1", revision=1), poll(world, "n1", revision=1)
+    world.run(SECOND)
+    assert world.call("n1", "withdraw", id=withdrawn).result is True
+    assert len(world.nodes["n1"].actors.machine._watches) == 1
+    world.put("n1", b"k", b"")
+    assert keys_of(world.reply(kept)) == [b"k"]
+    assert world.call("n1", "withdraw", id=kept).result is False
+    assert world.told_of(withdrawn) is None
+
+
+def test_a_feed_of_all_changes_keeps_up_with_few_polls() -> None:
+    world = alone(14)
+    cursor = world.call("n1", "watch").result[1]
+    for turn in range(5):
+        asked = poll(world, "n1", cursor=cursor, limit=10_000)
+        keys = [b"%d/%d" % (turn, number) for number in range(2_000)]
+        do_all(world, "n1", [("put", key, b"") for key in keys])
+        first = world.reply(asked)
+        rest = world.call("n1", "watch", cursor=first.result[1], limit=10_000)
+        told, (_events, cursor, through, whole) = keys_of(first) + keys_of(rest), rest.result
+        assert (told, through, whole) == (keys, world.nodes["n1"].state.revision, True)
 
 
 def test_a_client_that_reads_nothing_gets_no_more_events() -> None:
@@ -186,7 +221,7 @@ def test_a_client_that_reads_nothing_gets_no_more_events() -> None:
     front.handle(LeaderHeard(1))
     front.send(operation("watch", revision=1))
     Pipe(front.gateway.unsent, b"c1").post(9 * MIB)
-    front.handle(ChangesFound(((front.inside[0].batch, pack_answer(1, (bytes(MIB),))),)))
+    front.handle(ChangesFound(front.inside[0].batch, pack_answer(1, (bytes(MIB),))))
     assert front.codes() == ["busy"]
 
 

@@ -195,6 +195,7 @@ ANSWERS: dict[str, Change] = {
     "S52": results_of("watch", lambda result: [*result[:2], 0, True]),
     "S54": every_error(first=3),
     "S55": results_of("history", reversed_list),
+    "S56": results_of("withdraw", lambda _was_waiting: False),
 }
 MESSAGES: dict[str, Callable[[Values], None]] = {
     "S3": lambda message: message.__setitem__(0, 2),

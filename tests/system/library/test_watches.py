@@ -111,3 +111,33 @@ def test_a_cursor_from_among_the_initial_keys_leads_to_a_reset(memory: MemoryClu
         watch = kv.watch(prefix="", initial=True, cursor=watch.cursor)
     assert next(watch).kind == "reset"
     assert next(watch).key == b"b"
+
+
+def test_the_last_watch_that_is_closed_withdraws_the_poll(memory: MemoryCluster) -> None:
+    async def main() -> None:
+        async with memory.async_client() as kv:
+            watches = [await kv.watch("k"), await kv.watch("k")]
+            assert not any(await asyncio.gather(*[watch.next(0.05) for watch in watches]))
+            for watch, left in zip(watches, (1, 0), strict=True):
+                await watch.close()
+                await kv.put("other", "")  # by its end, a withdrawal has arrived
+                assert (await kv.status())["machine"]["watches"] == left
+
+    asyncio.run(main())
+
+
+def test_a_batch_has_whole_revisions(kv: Client) -> None:
+    for key in "abcd":
+        kv.put(key, key * 300_000)
+    with kv.watch(prefix="", previous=True) as feed:
+        kv.delete_prefix("")
+        assert [event.key for event in feed.batch()] == [b"a", b"b", b"c", b"d"]
+        assert feed.batch(0.01) == []
+
+
+def test_the_longest_key_can_be_watched(kv: Client) -> None:
+    key = b"k" * 4_096
+    kv.put(key, "1")
+    with kv.watch(key, initial=True) as watch:
+        kv.put(key, "2")
+        assert [event.value for event in islice(watch, 2)] == [b"1", b"2"]

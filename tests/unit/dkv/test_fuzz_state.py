@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from actors.machine.runner import Runner
 from actors.machine.watches import Watches
 from dkv.entries import Kind, digest_of, pack_batch, pack_opened, pack_request
 from dkv.errors import Code
@@ -54,9 +55,11 @@ def read(replica: Replica, op: Op) -> bytes:
         reading = OpenRead(replica.state, (op,))
         return next(filter(None, (reading.step() for _ in range(1_000))))
     replica.state.changed = None
-    watches = Watches(replica.state)
-    watches.add(AwaitChanges(1, 0, pack((op,)), "", 60_000), 0)
-    return next(filter(None, map(watches.step, range(0, 1_000_000, 1_000)))).answers[0][1]
+    runner = Runner(replica.state)
+    Watches(runner).add(AwaitChanges(1, 0, pack((op,)), "", 60_000))
+    while not runner.out:
+        runner.run()
+    return runner.out[0][1].answer
 
 
 def without_pages(value: Any) -> Any:

@@ -8,7 +8,7 @@ import msgpack
 from dkv.limits import (
     REQUEST_TTL_MS_MAX,
 )
-from dkv.release import TXN_LEVEL
+from dkv.release import THIRD_LEVEL, TXN_LEVEL
 from dkv.tools.conformance.case import expect
 from dkv.tools.conformance.driver import Broken
 from dkv.tools.conformance.raw_client import Caller, RawClient
@@ -132,3 +132,17 @@ def the_versions_of_a_key(client: RawClient, caller: Caller) -> None:
     for value, revision in wanted:
         found = done(caller.ask("get", key=key, revision=revision))
         same(f"the value as of {revision!r}", found and found[0], value)
+
+
+@server_case("S56", level=THIRD_LEVEL)
+def a_poll_is_withdrawn(client: RawClient, caller: Caller) -> None:
+    key, number = client.name + b"withdrawn", 2**40
+    poll = _poll(key, cursor=done(caller.send(_poll(key)))[1], wait_ms=60_000)
+    with client.caller() as watcher:
+        watcher.say(msgpack.packb((PROTOCOL, number, 0, 0, 0, REQUEST_TTL_MS_MAX, (poll,))))
+        done(watcher.send(("get", key)))  # the poll has arrived
+        same("the result at another connection", done(caller.send(("withdraw", number))), False)
+        same("the result", done(watcher.send(("withdraw", number))), True)
+        same("the result of a second one", done(watcher.send(("withdraw", number))), False)
+        done(caller.send(("put", key, b"v")))
+        done(watcher.send(("get", key)))  # an answer to the poll would come first

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from actors.machine.machine import Machine
+from actors.machine.runner import Runner
 from actors.machine.watches import Watches
 from dkv.address import Instant
 from dkv.counters import Counters
@@ -124,73 +125,82 @@ def test_a_copy_cannot_make_megabytes_of_keys() -> None:
     assert replica.do("copy", prefix=b"k", to=bytes(3_000)).result == 300
 
 
-def ask(watches: Watches, batch: int, name: str, revision: int) -> None:
-    """Add a poll of all keys, with a range of its own."""
-    poll = operation("watch", end=b"z%d" % batch, revision=revision)
-    watches.add(AwaitChanges(batch, 60_000, pack([poll]), name, 60_000), 0)
+class Watched:
+    """The watches of a replica, and their runner."""
+
+    def __init__(self, replica: Replica) -> None:
+        self.runner = Runner(replica.state)
+        self.watches = Watches(self.runner)
+
+    def ask(self, batch: int, name: str, revision: int, end: bytes = b"") -> None:
+        """Add a poll of all keys, with a range of its own unless `end` is given."""
+        poll = operation("watch", end=end or b"z%d" % batch, revision=revision)
+        self.watches.add(AwaitChanges(batch, 1_000, pack([poll]), name, 60_000))
+
+    def turn(self) -> dict[int, bytes]:
+        """Return the answers of one turn, by batch."""
+        self.runner.out = []
+        self.watches.wake()
+        self.runner.run()
+        return dict(letter for _to, letter in self.runner.out)
 
 
-def answered(watches: Watches, steps: int) -> list[int]:
-    found = []
-    for _ in range(steps):
-        watches.go_on()
-        found.append(watches.step(watches.due_us or 0))
-    return [batch for letter in found if letter for batch, _answer in letter.answers]
-
-
-def test_answers_do_not_pile_up_at_a_slow_gateway() -> None:
+@pytest.mark.parametrize("end", [b"z", b""], ids=["one range", "separate ranges"])
+@pytest.mark.parametrize("cause", ["a put", "time"])
+def test_thousands_of_polls_that_end_together_take_many_short_turns(cause: str, end: bytes) -> None:
     """Each answer brings another poll, and a put would queue after thousands of them."""
-    replica, _store = filled(1, b"")
-    watches = Watches(replica.state)
-    for batch in range(1_000):
-        ask(watches, batch, "crowd", 1)
-    first = watches.step(0)
-    assert first is not None
-    assert first.has_more
-    assert (watches.step(10 * SECOND), watches.due_us) == (None, None)
-    assert len(first.answers) + len(answered(watches, 1_000)) == 1_000
+    replica, _store = filled(0, b"")
+    node, profile = Watched(replica), Profile()
+    for batch in range(1, 5_001):
+        node.ask(batch, "crowd", 1, end)
+    assert not node.turn()
+    if cause == "time":
+        node.runner.now_us = SECOND
+    else:
+        replica.put(b"k", b"")
+    counts = [len(profile.runcall(node.turn))]
+    assert sum(entry.callcount for entry in profile.getstats()) < 10_000
+    while node.runner.deadline <= node.runner.now_us:
+        counts.append(len(node.turn()))
+    assert max(counts) <= 100
+    assert (sum(counts), len(node.watches), node.watches._groups) == (5_000, 0, {})
+
+
+def test_a_turn_makes_few_large_answers() -> None:
+    node = Watched(filled(1, bytes(MIB))[0])
+    for batch in range(1, 100):
+        node.ask(batch, "crowd", 1)
+    assert len(node.turn()) == 1
 
 
 def test_no_value_is_read_for_a_poll_whose_client_has_given_up() -> None:
-    replica, _store = filled(1, bytes(MIB))
-    watches, poll = Watches(replica.state), pack([operation("watch", revision=1)])
-    watches.add(AwaitChanges(1, 0, poll, "early", ttl_ms=1_000), 0)
-    watches.add(AwaitChanges(2, 0, poll, "late", ttl_ms=1_000), 2 * SECOND)
-    found = watches.step(2 * SECOND)
-    assert found is not None
-    (_one, refused), (_two, told) = found.answers
-    assert read_answer(refused)[0][0].code == Code.BUSY
-    assert len(told) > MIB
+    node = Watched(filled(1, bytes(MIB))[0])
+    node.ask(1, "early", 1)
+    node.runner.now_us = 61 * SECOND
+    node.ask(2, "late", 1)
+    answers = node.turn()
+    assert read_answer(answers[1])[0][0].code == Code.BUSY
+    assert len(answers[2]) > MIB
 
 
 def test_forgotten_polls_take_no_memory_while_others_keep_the_node_busy() -> None:
-    replica, _store = filled(1, b"")
-    watches = Watches(replica.state)
-    for batch in range(100):
-        ask(watches, batch, "reader", 1)
-    gone = weakref.ref(watches._polls[50])
+    node = Watched(filled(1, b"")[0])
     for batch in range(1, 100):
-        watches.forget(batch)
-    assert gone() is None
-    assert answered(watches, 3) == [0]
+        node.ask(batch, "reader", 1 + batch % 2)
+    gone = [weakref.ref(node.watches._polls[batch]) for batch in (50, 51)]
+    for batch in range(3, 100):
+        node.watches.forget(batch)
+    assert [poll() for poll in gone] == [None, None]
+    assert [*node.turn()] == [2]
 
 
 @pytest.mark.parametrize("revision", [30, 31], ids=["in history", "recent"])
 def test_the_polls_of_one_name_do_not_keep_events_from_another(revision: int) -> None:
     replica, _store = filled(30, bytes(MIB // 4))
-    watches = Watches(replica.state)
+    node = Watched(replica)
     for batch in range(1, 100):
-        ask(watches, batch, "greedy", 1 + batch % 20)
-    answered(watches, 10)
+        node.ask(batch, "greedy", 1 + batch % 20)
+    node.turn()
     replica.put(b"k", b"")
-    ask(watches, 100, "modest", revision)
-    assert 100 in answered(watches, 4)
-
-
-def test_slices_of_history_do_not_pile_up_while_polls_wait_for_their_turn() -> None:
-    replica, _store = filled(30, bytes(MIB // 4))
-    watches = Watches(replica.state)
-    for batch in range(60):
-        ask(watches, batch, "greedy", max(batch - 30, 1))
-    answered(watches, 20)
-    assert len({poll.slice[1] for poll in watches._polls.values() if poll.slice}) == 1
+    node.ask(100, "modest", revision)
+    assert 100 in node.turn() | node.turn()

@@ -52,10 +52,10 @@ OF_THIS_NODE = {
 }
 OF_OTHERS = FROM_PEERS - READ_BY_THE_FILTER
 ELSEWHERE = {  # other actors or event loops read them
-    *("AwaitChanges", "ChangesFound", "ChangesSent"),
+    *("AwaitChanges", "ChangesFound", "ForgetPoll"),
     *("FromClient", "ToClient", "LeaderChanged", "LeaderHeard", "Write", "Fetch", "TrimHead"),
     *("DeclareDataLost", "Apply", "Rebase", "ReadChunk"),
-    *("Read", "ForgetReads", "ForgetRead", "ReadAnswered", "Applied", "Probe"),
+    *("Read", "ForgetReads", "ReadAnswered", "Applied", "Probe"),
     *("Stopped", "LogLine", "StateCommitted", "Identified"),
 }
 
