@@ -1,10 +1,10 @@
 """Delay of events, and the highest put rate, with 10,000 watches on 100 connections.
 
-    python -m tests.performance.bars.watches prefixes|iterators [--watches 10000]
-                        [--connections 100] [--rate 1000] [--every 1] [--seconds 15]
+    python -m tests.performance.bars.watches prefixes|iterators|feed [--watches 10000]
+                        [--connections 100] [--rate 1000] [--every 1] [--seconds 12]
 
 `prefixes`: each watch has its own prefix. `iterators`: all have the same one, so each put is an
-event for each watch. With `--every N`, only one put in N goes to a watched key.
+event for each watch. `feed`: one watch has all keys. With `--every N`, only one put in N goes to a watched key.
 
 All watchers are in one process, which may be the limit, so its CPU time is shown. The delay counts
 from the moment at which the put was due.
@@ -36,7 +36,9 @@ class Plan(NamedTuple):
     seconds: int
 
     def prefix(self, number: int) -> bytes:
-        return b"w/%05d/" % (number % self.watches) if self.kind == "prefixes" else b"w/"
+        if self.kind == "prefixes":
+            return b"w/%05d/" % (number % self.watches)
+        return b"" if self.kind == "feed" else b"w/"
 
     @property
     def events(self) -> int:
@@ -128,13 +130,15 @@ def measure(cluster: Cluster, plan: Plan) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser()
-    parser.add_argument("kind", choices=("prefixes", "iterators"))
+    parser.add_argument("kind", choices=("prefixes", "iterators", "feed"))
     parser.add_argument("--watches", type=int, default=10_000)
     parser.add_argument("--connections", type=int, default=100)
     parser.add_argument("--rate", type=int, default=1_000)
     parser.add_argument("--every", type=int, default=1)
-    parser.add_argument("--seconds", type=int, default=15)
+    parser.add_argument("--seconds", type=int, default=12)
     plan = Plan(**vars(parser.parse_args()))
+    if plan.kind == "feed":
+        plan = plan._replace(watches=1, connections=1)
     with running_cluster() as cluster:
         measure(cluster, plan)
 

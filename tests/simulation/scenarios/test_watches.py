@@ -65,8 +65,7 @@ def test_attack_13_thousands_of_watchers_of_one_key_delay_nobody() -> None:
     crowd = [poll(world, "n1", revision=1, **prefix(b"hot")) for _ in range(2_000)]
     single = poll(world, "n1", revision=1, **prefix(b"other"))
     world.run(SECOND)
-    assert world.put("n1", b"hot", b"").ok
-    assert world.put("n1", b"other", b"").ok
+    world.outcomes("n1", ("put", b"hot", b""), ("put", b"other", b""))
     assert keys_of(world.reply(single)) == [b"other"]
     assert sum(world.told_of(number) is not None for number in crowd) < 500
     assert all(keys_of(world.reply(number)) == [b"hot"] for number in crowd)
@@ -196,6 +195,7 @@ def test_a_withdrawn_poll_frees_its_place_and_gets_no_answer() -> None:
     withdrawn, kept = poll(world, "n1", revision=1), poll(world, "n1", revision=1)
     world.run(SECOND)
     assert world.call("n1", "withdraw", id=withdrawn).result is True
+    world.run(MS)
     assert len(world.nodes["n1"].actors.machine._watches) == 1
     world.put("n1", b"k", b"")
     assert keys_of(world.reply(kept)) == [b"k"]
