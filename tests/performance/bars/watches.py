@@ -4,7 +4,8 @@
                         [--connections 100] [--rate 1000] [--every 1] [--seconds 12]
 
 `prefixes`: each watch has its own prefix. `iterators`: all have the same one, so each put is an
-event for each watch. `feed`: one watch has all keys. With `--every N`, only one put in N goes to a watched key.
+event for each watch. `feed`: one watch has all keys. With `--every N`, only one put in N goes to a
+watched key. A run takes about 40 seconds.
 
 All watchers are in one process, which may be the limit, so its CPU time is shown. The delay counts
 from the moment at which the put was due.

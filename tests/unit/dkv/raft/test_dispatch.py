@@ -52,7 +52,7 @@ OF_THIS_NODE = {
 }
 OF_OTHERS = FROM_PEERS - READ_BY_THE_FILTER
 ELSEWHERE = {  # other actors or event loops read them
-    *("AwaitChanges", "ChangesFound", "ForgetPoll", "ForgetReads"),
+    *("AwaitChanges", "ChangesFound", "ForgetPoll"),
     *("FromClient", "ToClient", "LeaderChanged", "LeaderHeard", "Write", "Fetch", "TrimHead"),
     *("DeclareDataLost", "Apply", "Rebase", "ReadChunk"),
     *("Read", "ForgetReads", "ReadAnswered", "Applied", "Probe"),
