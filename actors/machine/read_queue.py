@@ -21,7 +21,7 @@ from dkv.kv.reads import ANSWER_BYTES_PER_US, OpenRead, get
 from dkv.kv.state import State
 from dkv.limits import MS, NEVER_US
 from dkv.messages import Read, ReadAnswered
-from dkv.packing import unpack_fast
+from dkv.packing import new, unpack_fast
 
 _LOOK_US = 20 * MS  # how often to look for passed deadlines, and for clients that have read on
 _REQUEST_US = 10  # of work for each answer, mostly the gateway's
@@ -101,7 +101,7 @@ class ReadQueue:
             answers.append(answer)
         for number, (places, answers) in found.items():
             lacks = left if number == batch else 0
-            letter = ReadAnswered(number, tuple(places), tuple(answers), applied, lacks)
+            letter = new(ReadAnswered, (number, tuple(places), tuple(answers), applied, lacks))
             self._runner.out.append((GATEWAY, letter))
 
     def _read_in_steps(self, line: _Line, state: State) -> Job:

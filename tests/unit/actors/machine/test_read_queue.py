@@ -15,7 +15,6 @@ from dkv.limits import (
     MS,
     OPERATIONS_PER_MESSAGE_MAX,
     SECOND,
-    UNSENT_BYTES_MAX,
     UNSENT_BYTES_OF_A_CLIENT_MAX,
 )
 from dkv.messages import ForgetReads, FromClient, Read, ReadAnswered, ReadAt, ReadIndex
@@ -141,7 +140,7 @@ def test_refusals_that_nobody_reads_do_not_fill_the_memory() -> None:
     for _ in range(400):
         house.send(*[("",)] * OPERATIONS_PER_MESSAGE_MAX, client=b"slow")
     pipe = house.pipes[b"slow"]
-    assert abs(pipe.size - UNSENT_BYTES_MAX) < MIB
+    assert abs(pipe.size - 2 * UNSENT_BYTES_OF_A_CLIENT_MAX) < MIB
     assert {error["code"] for error in house.errors[-10:]} == {"busy"}
     pipe.take_all()
     house.errors.clear()
