@@ -1,9 +1,12 @@
 """The interface of an actor: it takes a batch of letters, and returns the letters to send.
 
-An event loop calls it in a node, and the simulator in tests. An actor has no socket, clock or
+The event loop calls it in a node, and the simulator in tests. An actor has no socket, clock or
 thread: `now` and a seeded `Random` are passed in, so the same inputs give the same letters. These
 are sent only after `handle` has returned. So an actor that stores data makes it durable before it
 returns. An exception in `handle` ends the node.
+
+All actors share one thread, so a turn should take at most 10 ms. Letters pass by reference, so they
+hold only immutable values.
 """
 
 from typing import Any, Protocol

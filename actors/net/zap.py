@@ -136,7 +136,7 @@ class ZapHandler(threading.Thread):
         self._waiting: list[list[bytes]] = []  # requests of keys that are barred (`Connections`)
         if say is not None and not is_traffic_counted():
             say(LogLine("warning", "unprotected", _NOT_COUNTED))
-        self._arrivals: list[set[str]] = []
+        self.arrivals: set[str] = set()  # members that have connected; their links remove them
         self._socket = context.socket(zmq.ROUTER)
         self._socket.set(zmq.LINGER, 0)
         self._socket.bind(ZAP_HANDLER)
@@ -145,12 +145,6 @@ class ZapHandler(threading.Thread):
             _listen(context, connections.events): connections
             for connections in self.connections.values()
         }
-
-    def arrivals(self) -> set[str]:
-        """A new set, to which this thread adds the name of each member that connects from now on.
-        The caller removes the names that it has read."""
-        self._arrivals.append(set())
-        return self._arrivals[-1]
 
     def facts(self) -> dict[str, int]:
         """The numbers of connections, for `status` and metrics. Any thread may call this."""
@@ -307,8 +301,7 @@ class ZapHandler(threading.Thread):
         name = self.peers.get(key) if domain == PEER_DOMAIN else None
         if name is None:
             return b"400" if key == self._trial_key else b"300", b"not a member's key, for now", b""
-        for each in self._arrivals:
-            each.add(name)
+        self.arrivals.add(name)
         return b"200", b"OK", user
 
 

@@ -3,27 +3,29 @@
 The file has mode 0600, because it contains keys and values. (Log lines never do.)
 """
 
+import textwrap
 import time
 import traceback
+from enum import Enum
 from pathlib import Path
 from typing import Any
 
 from dkv.files import FileError, writing
 
-_TEXT = '''"""{node}: the {actor} actor failed on {when}.
-
-{trace}
-The letters contain keys and values of clients: check them before you pass this file on. To see the
-failure again, build the actors on a copy of the data directory {folder}
-(see actors/assembly.py), and call the {actor} actor's `handle` with BATCH.
-"""
+_TEXT = """\
+# {node}: the {actor} actor failed on {when}.
+#
+{trace}#
+# The letters contain keys and values of clients: check them before you pass this file on. To see
+# the failure again, build the actors on a copy of the data directory {folder}
+# (see actors/assembly.py), and call the {actor} actor's `handle` with BATCH.
 
 from dkv.entries import *  # noqa: F403
 from dkv.messages import *  # noqa: F403
 
 BATCH = [
 {letters}]
-'''
+"""
 
 
 def write_crash(
@@ -36,8 +38,8 @@ def write_crash(
         node=node,
         actor=actor,
         when=when,
-        trace="".join(traceback.format_exception(error)),
-        letters="".join(f"    {letter!r},\n" for letter in batch),
+        trace=textwrap.indent("".join(traceback.format_exception(error)), "# "),
+        letters="".join(f"    {_source(letter)},\n" for letter in batch),
         folder=folder,
     )
     try:
@@ -46,3 +48,11 @@ def write_crash(
     except FileError:
         return None
     return path
+
+
+def _source(value: Any) -> str:
+    """Like `repr`, which gives no valid source for the member of an enum."""
+    if isinstance(value, tuple):
+        kind = "" if type(value) is tuple else type(value).__name__
+        return f"{kind}({''.join(f'{_source(field)}, ' for field in value)})"
+    return repr(value.value if isinstance(value, Enum) else value)

@@ -34,14 +34,14 @@ def context() -> Iterator[Context]:
 
 
 def to_n2(context: Context, port: int, came: set[str]) -> PeerLinks:
-    links = PeerLinks(context, "n1", lambda: OWN, 1_000, Counters(), came, Resolver())
+    links = PeerLinks(context, "n1", lambda: OWN, 1_000, Counters(), came, Resolver(), print)
     links.introduce(Roster((("n2", f"127.0.0.1:{port}", z85.decode(OTHER.public), ""),)))
     return links
 
 
 def test_the_zap_handler_reports_which_member_has_connected(context: Context) -> None:
     handler = ZapHandler(context, {z85.decode(OWN.public): "n1"}, insecure=False)
-    came, also = handler.arrivals(), handler.arrivals()
+    came = handler.arrivals
     handler.start()
     at, connections = Address("127.0.0.1", 0), handler.connections[PEER_DOMAIN]
     made = PeerPort(context, at, PEER_DOMAIN, lambda: OTHER, 1_000, Counters(), connections)
@@ -50,7 +50,7 @@ def test_the_zap_handler_reports_which_member_has_connected(context: Context) ->
         with closing(to_n2(context, port, set())) as links:
             links.post("n2", b"frame")
             wait_until(lambda: came, "somebody came")
-    assert came == also == {"n1"}
+    assert came == {"n1"}
 
 
 def test_a_removed_member_is_told_but_fills_no_memory_through_its_link(context: Context) -> None:
@@ -61,7 +61,7 @@ def test_a_removed_member_is_told_but_fills_no_memory_through_its_link(context: 
         port = removed.bind_to_random_port("tcp://127.0.0.1")
         n2 = ("n2", f"127.0.0.1:{port}", z85.decode(OTHER.public), "")
         with closing(
-            PeerLinks(context, "n1", lambda: OWN, MIB, Counters(), set(), Resolver())
+            PeerLinks(context, "n1", lambda: OWN, MIB, Counters(), set(), Resolver(), print)
         ) as links:
             links.introduce(Roster((n2,)))
             links.introduce(Roster((n2,), gone=("n2",)))

@@ -1,0 +1,72 @@
+"""When the log does its chores, and which of its turns it expects to be slow."""
+
+from typing import Any
+
+import pytest
+
+from actors.log.log import CHORES_US, Log
+from actors.storage.ports import Watermark
+from dkv.address import Instant
+from dkv.counters import Counters
+from dkv.entries import Kind, follow, position_of
+from dkv.limits import KIB, MS, NEVER_US
+from dkv.messages import DiskSpaceChanged, Fetch, Write
+from tests.harness.stores import MemoryDiskSpace, MemoryLogStore, MemoryWatermarkStore, SimDisk
+from tests.unit.actors.log.test_trimming import FIRST, HARD
+
+
+class Running:
+    """A log on a quick disk, which has just done its chores."""
+
+    def __init__(self) -> None:
+        self.disk, self._last, self.now_us = SimDisk(), FIRST, 0
+        self.disk.sync_us = 300
+        store, last = MemoryLogStore(self.disk), position_of(FIRST)
+        store.create(HARD, [FIRST])
+        stores = store, MemoryWatermarkStore(self.disk), MemoryDiskSpace(self.disk)
+        self.log = Log(*stores, HARD, Watermark(*last, 0, 0), last, (), (), Counters())
+        self.turn(self.write())
+
+    def write(self, size: int = 0) -> Write:
+        index = self._last.index + 1
+        self._last = follow(self._last.check, (index, 1, Kind.NOOP, 5, 6, bytes(size)))
+        return Write(index - 1, 0, (self._last,), 0, 0, index, ())
+
+    def turn(self, *letters: Any) -> list[Any]:
+        return [x for _to, x in self.log.handle(list(letters), Instant(self.now_us, 0))]
+
+
+def test_the_watermark_follows_in_a_chore_and_then_the_log_rests() -> None:
+    running = Running()
+    running.turn(running.write())
+    assert (running.log.facts()["watermark"], running.log.deadline) == (2, CHORES_US)
+    for _ in range(2):
+        running.now_us = running.log.deadline
+        running.turn()
+    assert (running.log.facts()["watermark"], running.log.deadline) == (3, NEVER_US)
+
+
+@pytest.mark.parametrize(("size", "writes"), [(0, 17), (128 * KIB, 1)])
+def test_a_full_disk_is_noticed_before_the_chores_if_much_is_written(
+    size: int, writes: int
+) -> None:
+    running = Running()
+    running.disk.space_level = 1
+    said = [x for _ in range(writes) for x in running.turn(running.write(size))]
+    assert type(said[-1]) is DiskSpaceChanged
+
+
+def test_only_small_writes_to_a_quick_disk_are_expected_to_be_quick() -> None:
+    running = Running()
+    log, small = running.log, running.write(KIB)
+    assert not log.may_be_slow([small], 0)
+    assert log.may_be_slow([small], CHORES_US)
+    assert log.may_be_slow([small] * 129, 0)
+    assert log.may_be_slow([small, Fetch(1, 2)], 0)
+    running.disk.sync_us = 10 * MS
+    running.turn(small)
+    assert log.may_be_slow([small], 0)
+    running.disk.sync_us = 300
+    for _ in range(3):
+        running.turn(running.write())
+    assert not log.may_be_slow([small], 0)
