@@ -20,8 +20,9 @@ class Actor(Protocol):
     counters: Counters
 
     @property
-    def deadline(self) -> int | None:
-        """When to call `handle` even if no letter has arrived (monotonic us); None: never."""
+    def deadline(self) -> int:
+        """When to call `handle` even if no letter has arrived (monotonic us). 0: at once; NEVER_US:
+        never. It may be early, and only a turn changes it."""
 
     def handle(self, batch: list[Any], now: Instant) -> Outbox:
         """Handle all waiting letters, in order. Returns the letters to send."""

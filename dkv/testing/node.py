@@ -15,7 +15,7 @@ from dkv.entries import NO_CHECK, Entry, Kind, pack_batch, pack_opened, pack_req
 from dkv.errors import Code
 from dkv.ids import ClusterSeed
 from dkv.kv.state import State
-from dkv.limits import INT_MAX, LEASE_TTL_MS_MAX, NONCE_BYTES, ClusterLimits
+from dkv.limits import LEASE_TTL_MS_MAX, NONCE_BYTES, ClusterLimits
 from dkv.messages import (
     Apply,
     AskLeader,
@@ -67,8 +67,7 @@ class MemoryNode:
 
     def idle_us(self) -> int:
         """Return how long nothing is due."""
-        times = [actor.deadline for actor in self._actors.values()]
-        return max(min([us for us in times if us is not None], default=INT_MAX) - _now().us, 0)
+        return max(min([actor.deadline for actor in self._actors.values()]) - _now().us, 0)
 
     def run(self, *letters: Any) -> None:
         """Give the gateway these letters, and do everything that follows or is due."""

@@ -98,7 +98,7 @@ class GatewayHarness:
 
     def wait(self, us: int) -> None:
         end = self.now_us + us
-        while self.gateway.deadline is not None and self.gateway.deadline <= end:
+        while self.gateway.deadline <= end:
             self.now_us = max(self.now_us + 1, self.gateway.deadline)
             self.handle()
         self.now_us = end

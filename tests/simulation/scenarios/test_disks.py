@@ -3,7 +3,7 @@
 import pytest
 
 from dkv.errors import Ending, Fault
-from dkv.limits import MS, SECOND
+from dkv.limits import APPEND_BYTES_MAX, MIB, MS, SECOND, WINDOW_BYTES
 from tests.harness.world import World
 from tests.simulation.scenarios.seeds import seeds
 
@@ -196,3 +196,17 @@ def test_reads_do_not_wait_for_a_disk_that_has_become_slow() -> None:
         began_us = world.now_us
         assert world.get(leader, b"k").found
         assert world.now_us - began_us < 5 * MS
+
+
+def test_the_log_keeps_a_bounded_tail_and_a_shorter_one_on_a_low_disk() -> None:
+    world = World(seed=1, names=["n1"], traced=False)
+    world.serve()
+    disk = world.nodes["n1"].disk
+    for _ in range(WINDOW_BYTES // MIB + 6):
+        assert world.put("n1", b"k", bytes(MIB)).ok
+    for level, bytes_max in ((0, WINDOW_BYTES), (LOW, APPEND_BYTES_MAX)):
+        fill(world, level)
+        assert world.call("n1", "delete", key=b"k").ok
+        world.run(5 * SECOND)
+        kept = sum(len(entry.payload) for entry in disk.entries.values())
+        assert bytes_max - 2 * MIB < kept <= bytes_max

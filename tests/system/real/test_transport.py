@@ -17,7 +17,7 @@ from actors.net.zap import ZapHandler
 from actors.net.zap_probe import draw_key_pair
 from dkv.counters import Counters
 from dkv.ids import Address
-from dkv.limits import MIB
+from dkv.limits import MIB, NEVER_US
 from dkv.messages import Roster
 from dkv.resolver import Resolver
 from tests.system.real.cluster import PATIENCE_S
@@ -68,7 +68,7 @@ def test_a_removed_member_is_told_but_fills_no_memory_through_its_link(context: 
 
             def is_told() -> bool:
                 links.look()
-                if links.due_us is None:
+                if links.due_us == NEVER_US:
                     links.post("n2", b"removed")
                 return bool(removed.poll(0))
 
