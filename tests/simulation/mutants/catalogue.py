@@ -124,7 +124,7 @@ CATALOGUE = (
         "applied_before_saved",
         "The state machine receives committed entries that this node's own log has not saved.",
         to.SYNCS,
-        (Edit(core.Raft, "hand_to_machine", "min(self.commit, self.saved)", "self.commit"),),
+        (Edit(dispatch, "end_turn", "min(raft.commit, raft.saved)", "raft.commit"),),
     ),
     Mutant(
         "watermark_ignored",
@@ -701,12 +701,6 @@ CATALOGUE = (
                 "        self.progress.setdefault(raft.name, mine)\n"
                 "    names = dict.fromkeys((*config.voters, raft.name))\n"
                 "    self.voters = [self.progress[n] for n in names if n in self.progress]\n",
-            ),
-            Edit(
-                leader,
-                "_progress_of",
-                "if not raft.config.holds(peer.name, peer.disk):",
-                "if not raft.config.holds(peer.name, peer.disk) and peer != raft.me:",
             ),
         ),
     ),

@@ -19,7 +19,7 @@ SPACE = (
         "unapplied_entries_stay_in_memory",
         "Consensus keeps every entry in memory until the state machine has taken it.",
         test_overload.slow_follower_has_bounded_memory,
-        (Edit(dispatch, "end_turn", "min(raft.commit, raft.saved)", "raft.handed"),),
+        (Edit(dispatch, "end_turn", "WINDOW_BYTES, ready", "WINDOW_BYTES, raft.handed"),),
     ),
     Mutant(
         "machine_gets_every_entry",
