@@ -60,7 +60,9 @@ class Watch:
         is empty after `timeout` seconds or if the watch is closed.
 
         With `prefix=""` this is a feed of all changes of the store."""
-        return self._run(self._inner.batch, timeout)
+        if not self._inner._events:
+            self._run(self._inner._wait, timeout)
+        return [*iter(self._inner._take, None)]
 
     def close(self) -> None:
         """End the iteration, also of another thread, and free the watch's place at the node."""

@@ -6,7 +6,8 @@ the application waits for an event, so a slow application fills no memory.
 
 import asyncio
 from collections import deque
-from collections.abc import Generator
+from collections.abc import Callable, Coroutine, Generator
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 from dkv.client.calls import LEVELS, Item, Key, as_bytes, as_seconds
@@ -40,15 +41,37 @@ class Watched(NamedTuple):
 _Polled = tuple[list[tuple[int, Event]], Cursor]
 
 
-class _SharedPoll:
-    """A poll that is under way, and how many watches wait for it."""
+class _Fetch:
+    """A task that fetches events for its `watches`. If they may share it, it is a poll from
+    `cursor`, and `forget` is called when it has ended.
 
-    def __init__(self, task: asyncio.Task[_Polled]) -> None:
-        self.task, self.watches = task, 0
+    Each event passes here, so waiting makes no further task, and few turns of the event loop."""
+
+    def __init__(self, work: Coroutine[Any, Any, Any]) -> None:
+        self.task = asyncio.create_task(work)
+        self.task.add_done_callback(self._ended)
+        self.cursor: Cursor | None = None
+        self.forget: Callable[[_Fetch], None] | None = None
+        self.watches = 0
+        self.sleepers: dict[asyncio.Future[None], AsyncWatch] = {}  # by what wakes each
+
+    def _ended(self, task: asyncio.Task[Any]) -> None:
+        if not task.cancelled():
+            task.exception()  # so that it is not logged if nobody waits for it any more
+        if self.forget is not None:
+            self.forget(self)
+        for bell in self.sleepers:
+            _ring(bell)
 
 
-# A client's polls, by their cursor. Its watches of the same keys share them.
-SharedPolls = dict[Watched, dict[Cursor, _SharedPoll]]
+# A client's polls that are under way. Its watches of the same keys share them.
+SharedPolls = dict[Watched, list[_Fetch]]
+
+
+def _forget(shared: SharedPolls, watched: Watched, poll: _Fetch) -> None:
+    shared[watched].remove(poll)
+    if not shared[watched]:
+        del shared[watched]
 
 
 class AsyncWatch:
@@ -86,7 +109,7 @@ class AsyncWatch:
         self._partial: list[tuple[int, Event]] = []  # of a revision whose rest has not come yet
         # Each with the row before it; 0 for the initial keys, where no watch can continue.
         self._events: deque[tuple[int, Event]] = deque()
-        self._fetching: asyncio.Task[None] | None = None
+        self._fetching: _Fetch | None = None
         self._is_closed = False
 
     @property
@@ -106,7 +129,7 @@ class AsyncWatch:
 
     async def __aenter__(self) -> Self:
         if self._position is None:
-            await self._fetch()
+            await self._start()
         return self
 
     async def __aexit__(self, *_error: object) -> None:
@@ -136,8 +159,12 @@ class AsyncWatch:
     async def close(self) -> None:
         """End the iteration, also of another task, and free the watch's place at the node."""
         self._is_closed = True
-        if self._fetching is not None and self._fetching.get_loop() is asyncio.get_running_loop():
-            self._fetching.cancel()
+        fetch = self._fetching
+        if fetch is not None and fetch.task.get_loop() is asyncio.get_running_loop():
+            self._leave(fetch)
+            for bell, watch in fetch.sleepers.items():
+                if watch is self:
+                    _ring(bell)
 
     def _take(self) -> Event | None:
         if not self._events or self._is_closed:
@@ -150,78 +177,93 @@ class AsyncWatch:
         loop = asyncio.get_running_loop()
         end = None if timeout is None else loop.time() + as_seconds("timeout", timeout)
         while not self._events and not self._is_closed:
-            if self._fetching is None or self._fetching.get_loop() is not loop:
-                self._fetching = start_task(self._fetch())
-            task = self._fetching
-            await asyncio.wait([task], timeout=None if end is None else end - loop.time())
-            if not task.done():
-                return
-            if self._fetching is task:
-                self._fetching = None
-            if not task.cancelled():
-                task.result()
+            fetch = self._fetching
+            if fetch is None or fetch.task.get_loop() is not loop:
+                fetch = self._join(self._next_fetch())
+            if not fetch.task.done():
+                bell = loop.create_future()
+                fetch.sleepers[bell] = self
+                timer = None if end is None else loop.call_at(end, _ring, bell)
+                try:
+                    await bell
+                finally:
+                    del fetch.sleepers[bell]
+                    if timer is not None:
+                        timer.cancel()
+                if not fetch.task.done():
+                    return
+            if self._fetching is fetch:  # else another task has taken its result
+                self._leave(fetch)
+                self._use(fetch)
 
     # -- polls -----------------------------------------------------------------------------------
-    async def _fetch(self) -> None:
-        """Poll once. Only the first poll fails if no node answers."""
-        try:
-            try:
-                await (self._begin() if self._position is None else self._go_on(self._position))
-            except Compacted:
-                if not self._initial:
-                    raise
-                self._has_told = True
-                await self._read_present([Event("reset", last=False)])
-        except Unavailable:
-            if self._position is None:
-                raise
-            await asyncio.sleep(RETRY_S)
-
-    async def _begin(self) -> None:
-        if self._initial and not self._given:
-            await self._read_present([])
-        else:
-            self._add(*await self._poll(wait_ms=0, revision=self._revision, cursor=self._given))
-
-    async def _go_on(self, position: Cursor) -> None:
+    def _next_fetch(self) -> _Fetch:
+        """Return a poll that begins shortly before this watch's position, or start one."""
+        position = self._position
+        if position is None:
+            return _Fetch(self._start())
         if self._partial:
-            events, cursor = await self._poll(wait_ms=_WAIT_MS_REST, cursor=position.pack())
-        else:
-            events, cursor = await self._poll_shared(position)
-        if cursor.row >= position.row:
-            self._add([each for each in events if each[0] >= position.row], cursor)
+            return _Fetch(self._poll(wait_ms=_WAIT_MS_REST, cursor=position.pack()))
+        polls = self._kv._polls.setdefault(self._watched, [])
+        lowest = position.cluster, position.row - _SHARED_ROWS
+        for poll in polls:
+            is_near = poll.cursor is not None and lowest <= poll.cursor <= position
+            if is_near and poll.watches and not poll.task.done():
+                return poll
+        # Watches that began together must not all poll again at the same moment.
+        wait_ms = int(self._watched.wait_ms * self._kv._rng.uniform(0.6, 1))
+        poll = _Fetch(self._poll(cursor=position.pack(), wait_ms=wait_ms))
+        poll.cursor, poll.forget = position, partial(_forget, self._kv._polls, self._watched)
+        polls.append(poll)
+        return poll
 
-    async def _poll_shared(self, position: Cursor) -> _Polled:
-        """Join the earliest poll that begins shortly before this position, or start one. The last
-        watch that leaves a poll withdraws it."""
-        shared = self._kv._polls
-        polls = shared.setdefault(self._watched, {})
-        first = position
-        for each in polls:
-            if each < first and each >= (position.cluster, position.row - _SHARED_ROWS):
-                first = each
-        if first not in polls:
-            # Watches that began together must not all poll again at the same moment.
-            wait_ms = int(self._watched.wait_ms * self._kv._rng.uniform(0.6, 1))
-            polls[first] = _SharedPoll(start_task(self._poll(cursor=first.pack(), wait_ms=wait_ms)))
-        poll = polls[first]
-        poll.watches += 1
+    def _join(self, fetch: _Fetch) -> _Fetch:
+        self._fetching = fetch
+        fetch.watches += 1
+        return fetch
+
+    def _leave(self, fetch: _Fetch) -> None:
+        """The last watch that leaves a poll withdraws it."""
+        self._fetching = None
+        fetch.watches -= 1
+        if not fetch.watches:
+            fetch.task.cancel()
+
+    def _use(self, fetch: _Fetch) -> None:
+        """Take the outcome of an ended task. Only the first poll fails if no node answers."""
+        position = self._position
+        if fetch.task.cancelled():
+            return
         try:
-            # Not `asyncio.shield`: Python 3.14 logs the poll's error if this watch was closed.
-            await asyncio.wait([poll.task])
-            return poll.task.result()
+            polled: _Polled | None = fetch.task.result()
         except Compacted:
-            if first == position:
+            if fetch.cursor not in (None, position):
+                return  # the poll began before this watch's position
+            if not self._initial:
                 raise
-            return [], first
-        finally:
-            poll.watches -= 1
-            if polls.get(first) is poll and (poll.task.done() or not poll.watches):
-                del polls[first]
-                if not polls:
-                    del shared[self._watched]
-                if not poll.task.get_loop().is_closed():
-                    poll.task.cancel()
+            self._join(_Fetch(self._reset()))
+        except Unavailable:
+            if position is None:
+                raise
+            self._join(_Fetch(asyncio.sleep(RETRY_S)))
+        else:
+            if polled and position and polled[1].row >= position.row:
+                self._add([each for each in polled[0] if each[0] >= position.row], polled[1])
+
+    async def _start(self) -> None:
+        if self._initial and not self._given:
+            return await self._read_present([])
+        try:
+            self._add(*await self._poll(wait_ms=0, revision=self._revision, cursor=self._given))
+        except Compacted:
+            if not self._initial:
+                raise
+            await self._reset()
+        return None
+
+    async def _reset(self) -> None:
+        self._has_told = True
+        await self._read_present([Event("reset", last=False)])
 
     async def _poll(self, **fields: Any) -> _Polled:
         rows, cursor, *_more = await self._kv.ask("watch", **self._watched._asdict() | fields)
@@ -234,10 +276,10 @@ class AsyncWatch:
 
     def _add(self, events: list[tuple[int, Event]], cursor: Cursor) -> None:
         """Pass on the events of whole revisions, and hold back the rest."""
-        partial, through = self._partial, cursor.through
-        if partial and events and events[0][1].revision == partial[-1][1].revision:
-            partial[-1] = partial[-1][0], partial[-1][1]._replace(last=False)
-        events = partial + events
+        held, through = self._partial, cursor.through
+        if held and events and events[0][1].revision == held[-1][1].revision:
+            held[-1] = held[-1][0], held[-1][1]._replace(last=False)
+        events = held + events
         if self._progress and not events and cursor.is_whole:  # else later events may be known
             events = [(cursor.row, Event("progress", revision=through))]
         self._events += [each for each in events if each[1].revision <= through]
@@ -271,6 +313,11 @@ class AsyncWatch:
             return [item] if item else []
         found = kv.list(start=start, end=end, revision=revision, full=True, level=LEVELS[0])
         return [item async for item in found]
+
+
+def _ring(bell: asyncio.Future[None]) -> None:
+    if not bell.done():
+        bell.set_result(None)
 
 
 def start_task(work: Any) -> asyncio.Task[Any]:

@@ -162,7 +162,7 @@ def test_thousands_of_polls_that_end_together_take_many_short_turns(cause: str, 
     assert sum(entry.callcount for entry in profile.getstats()) < 10_000
     while node.runner.deadline <= node.runner.now_us:
         counts.append(len(node.turn()))
-    assert max(counts) <= 100
+    assert max(counts) <= 50
     assert (sum(counts), len(node.watches), node.watches._groups) == (5_000, 0, {})
 
 
