@@ -5,7 +5,7 @@
     2       0.3.0: transactions, leases, watches and history
     3       0.4.0: open until that release is cut; builds before it need not agree with each other
             the nonce in OPENED; session ids skip at a leader's first entry;
-            a name's share of leases
+            a name's share of leases; the operation `withdraw`
 
 The configuration holds the cluster's level (`dkv.raft.membership.configuration`); its leader raises
 the level when the software of all members knows it (`dkv.raft.membership.leader_duties`). Anything
