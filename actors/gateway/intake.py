@@ -29,6 +29,7 @@ from dkv.limits import (
 )
 from dkv.messages import FromClient
 from dkv.wire.frames import read_head
+from dkv.wire.operations import TABLE
 
 TURN_COST = 256  # some milliseconds, here and in the state machine
 _MESSAGE_BYTES = 512  # memory that a waiting message takes beside its frame
@@ -70,8 +71,8 @@ class Intake:
         if self.budget > 0 and not self.queue.lines:
             self.budget -= self._read(letter)
             return
-        operations, renews = read_head(frame)
-        if renews:
+        operations, first = read_head(frame)
+        if first == "renew":
             line, name = line + b" renews", name and f"the renewing of {name}"
         needs_room = line in self.queue.lines or len(frame) > _RENEWALS_BYTES
         if needs_room and (words := self._room.obstacle(line, name)):
@@ -115,7 +116,9 @@ class Intake:
                 self._answers.refuse_unread(part)
                 is_refused = True
         if is_refused or not cost:
-            cost += read_head(letter.frame)[0] + len(letter.frame) // COST_BYTES
+            operations, first = read_head(letter.frame)
+            cost += operations + len(letter.frame) // COST_BYTES
+            cost += TABLE[first].weight if first in TABLE else 0
         return cost
 
     def _refuse(self, letter: FromClient, words: str) -> None:

@@ -36,7 +36,7 @@ def traits_of_writes(ops: tuple[Op, ...], newest: Checker) -> Traits:
     has an unsound operation, or transactions that carry much more than the keys that they
     delete."""
     grows = revokes = False
-    carried = 0
+    carried = parts = 0
     for op in ops:
         if op[0] == "put" and len(op) < 5:
             grows = True
@@ -60,8 +60,9 @@ def traits_of_writes(ops: tuple[Op, ...], newest: Checker) -> Traits:
         if traits.is_alone:
             raise Malformed(Code.BAD_REQUEST, _ALONE)
         revokes |= traits.revokes
-    if revokes:
-        return Traits(grows=grows, revokes=True)
+        parts += traits.parts
+    if parts:
+        return Traits(grows=grows, revokes=revokes, parts=parts)
     return _GROWING if grows else _PLAIN
 
 

@@ -1,4 +1,7 @@
-"""Large entries and slow state machines: the log and the memory stay within their limits."""
+"""Large entries and slow state machines: the log and the memory stay within their limits.
+
+An overload never ends a lease.
+"""
 
 from random import Random
 
@@ -17,7 +20,8 @@ from dkv.limits import (
     WINDOW_BYTES,
     ClusterLimits,
 )
-from dkv.messages import Apply
+from dkv.messages import Apply, FromClient
+from dkv.wire.frames import Op, pack_message
 from tests.harness.world import Node, World
 from tests.simulation.scenarios.asking import do, follower_of, leased, txn
 from tests.simulation.scenarios.seeds import seeds
@@ -159,3 +163,42 @@ def test_a_leader_whose_state_db_hangs_lets_another_member_lead() -> None:
     assert world.leader() == leader
     world.run(2 * world.timing.stall_us)
     assert world.leader() not in (None, leader)
+
+
+_FLOODS: tuple[tuple[Op, ...], ...] = (
+    (("members",),),
+    (("get", b"held"),),
+    (("put", b"k", b"v"),),
+    (("put", b"k", b"v"),) * 1_024,
+    (("put", b"k", bytes(200 * KIB)),),
+    (("copy", b"a", b"b"),) * 100,
+    ((),) * 1_024,
+    (("status",),) * 100,
+)
+
+
+def flood_ends_no_lease(seed: int) -> None:
+    """Clients ask a slow gateway for more than it can do, also on the connection that renews."""
+    dice, world = Random(seed), World(seed, traced=False)
+    leader = world.serve()
+    door = dice.choice((leader, follower_of(world)))
+    assert do(world, door, txn(("grant", 7, 2_000), leased(b"held", 7))).ok
+    gateway = world.nodes[door].hosted[Local.GATEWAY]
+    gateway.slow_us = dice.randint(50, 150) * MS
+    clients = [b"client", *[b"%d" % number for number in range(dice.randint(1, 40))]]
+    world.connections |= dict.fromkeys(clients[1:], lambda _frame: None)
+    for _ in range(8):
+        for client in clients:
+            ops = _FLOODS[0] if client == b"client" else dice.choice(_FLOODS)
+            letter = FromClient(client, "insecure", pack_message(2**40, ops, ttl_ms=60_000))
+            for _ in range(1_000 if client == b"client" else 10):
+                world.deliver(door, Local.GATEWAY, letter)
+        assert do(world, door, ("renew", 7)).result == 2_000, "the lease was not renewed"
+        world.run(500 * MS)
+    assert gateway.actor.deadline == 0, "the flood has ended too early"
+    assert world.get(min(set(world.names) - {door}), b"held").found
+
+
+@pytest.mark.parametrize("seed", seeds(2))
+def test_a_flood_ends_no_lease(seed: int) -> None:
+    flood_ends_no_lease(seed)

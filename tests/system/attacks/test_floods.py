@@ -9,7 +9,7 @@ import zmq
 
 from actors.net.descriptors import raise_limit
 from dkv.limits import CLIENT_WINDOW_BYTES, KIB, MIB, UNREAD_BYTES_OF_A_CONNECTION_MAX
-from dkv.wire.frames import pack_message
+from dkv.wire.frames import Op, pack_message
 from dkv.wire.operations import operation
 from tests.system.real.cluster import Cluster, issue
 from tests.system.real.strangers import Caller, Dealer, code_of, curve, greeting, pair_of, plugs
@@ -71,9 +71,11 @@ def test_requests_that_come_faster_than_they_are_read_fill_no_memory(node: Node)
         assert node.growth_mib < _ALLOWED_MIB
 
 
-def test_a_small_message_does_not_wait_for_the_large_ones_of_all_others(node: Node) -> None:
-    """It did: beside a hundred bulk writers, single puts ended after 5 s without an answer."""
-    frame = pack_message(1, (operation("put", key=b"k", value=b"v"),) * 1_024)
+@pytest.mark.parametrize("op", [operation("put", key=b"k", value=b"v"), ()], ids=["put", "empty"])
+def test_a_small_message_does_not_wait_for_the_large_ones_of_all_others(node: Node, op: Op) -> None:
+    """It did: beside a hundred bulk writers, single puts ended after 5 s without an answer. A
+    message of empty operations has only 1 KiB, and costs as much."""
+    frame = pack_message(1, (op,) * 1_024)
     with ExitStack() as stack:
         modest, *bulk = (
             stack.enter_context(Caller(node.cluster, "n1", "reader")) for _ in range(41)

@@ -99,7 +99,7 @@ def _admissions() -> list[Admission]:
 
 def _enter(admission: Admission, frame: bytes) -> float:
     """Read a message, which must give requests or refusals. Returns the seconds of this thread."""
-    message = FromClient(b"client", "probe", frame)  # the limits for guests do not apply to it
+    message = FromClient(b"client", "guest", frame)
     began = time.thread_time()
     found = list(admission.read(message, _NOW))
     took = time.thread_time() - began

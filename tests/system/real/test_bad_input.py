@@ -572,11 +572,11 @@ def test_row_31_repeated_handshakes_are_tolerated(site: Site) -> None:
         site.do_good()
 
 
-def test_a_guest_that_goes_on_is_ignored_and_others_are_served(site: Site) -> None:
+def test_a_guest_that_goes_on_is_refused_and_others_are_served(site: Site) -> None:
     with (
         site.unharmed(),
         Caller(site.cluster, site.target) as guest,
-        site.counted(site.target, "gateway", "guests_unheard"),
+        site.counted(site.target, "gateway", "refused_certificate_needed"),
     ):
         for _ in range(100):
             guest.send(GET)

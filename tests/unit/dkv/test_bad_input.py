@@ -342,14 +342,6 @@ def test_a_guest_is_only_told_to_show_a_certificate() -> None:
     assert front.error() == ("certificate_refused", "no")
 
 
-def test_a_guest_that_goes_on_is_ignored() -> None:
-    front = GatewayHarness(secure=True)
-    for _ in range(1_000):
-        front.send(GET, user="key")
-    assert len(front.told) == 20
-    assert front.counters.get("guests_unheard") == 980
-
-
 @pytest.mark.parametrize(("role", "ok"), [("reader", False), ("writer", True), ("admin", True)])
 def test_a_role_allows_what_it_includes(role: str, ok: bool) -> None:
     front = GatewayHarness(secure=True)

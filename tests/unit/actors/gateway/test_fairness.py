@@ -1,21 +1,36 @@
-"""Fairness: a flood delays only its own client; others are in the next batch."""
+"""Whose turn it is at a gateway: a flood delays only its sender, and batches overlap."""
 
-from actors.net.mailbox import Budget
-from actors.process.event_loop import AdaptiveBudget
+import pytest
+
+from actors.gateway.intake import TURN_COST
+from actors.gateway.writes import FEW, GATHER_US, WINDOW_COST
+from dkv.errors import Code
 from dkv.limits import (
-    FAIR_SHARE_OPERATIONS,
+    CLIENT_WINDOW_BYTES,
     KIB,
+    MIB,
     MS,
     OPERATIONS_PER_MESSAGE_MAX,
     REQUESTS_OF_A_CLIENT_MAX,
     SECOND,
+    UNSENT_BYTES_OF_A_CLIENT_MAX,
+    WAITING_BYTES_MAX,
 )
-from dkv.messages import Applied, FromClient, Propose
+from dkv.messages import Applied, FromClient, Propose, Refused
 from dkv.wire.frames import Op, pack_message
 from tests.harness.gateway_harness import DONE, GatewayHarness
+from tests.harness.pipes import Pipe
+from tests.simulation.scenarios.asking import txn
 
-PUT, GET, LARGE = ("put", b"k", b"v"), ("get", b"k"), ("put", b"k", bytes(256 * KIB))
+PUT, COPY, MEMBERS = ("put", b"k", b"v"), ("copy", b"a", b"b"), ("members",)
+LARGE = ("put", b"k", bytes(MIB))
 FLOOD, GENTLE = b"flood", b"gentle"
+
+
+def messages(
+    *ops: Op, count: int = 1, client: bytes = FLOOD, user: str = "insecure", ttl_ms: int = 60_000
+) -> list[FromClient]:
+    return [FromClient(client, user, pack_message(1, ops, ttl_ms=ttl_ms))] * count
 
 
 def proposed(front: GatewayHarness) -> list[Propose]:
@@ -24,158 +39,203 @@ def proposed(front: GatewayHarness) -> list[Propose]:
     return found
 
 
-def applied(front: GatewayHarness, letter: Propose) -> None:
+def count_proposed(front: GatewayHarness) -> int:
+    return sum(len(letter.requests) for letter in proposed(front))
+
+
+def apply(front: GatewayHarness, letter: Propose) -> None:
     front.handle(Applied(letter.batch, 9, (DONE,) * len(letter.requests)))
 
 
-def ask(front: GatewayHarness, op: Op, count: int, client: bytes, ttl_ms: int = 60_000) -> None:
-    """Send an operation many times, each in a message of its own, which arrive in one turn."""
-    frame = pack_message(1, (op,), ttl_ms=ttl_ms)
-    front.handle(*[FromClient(client, "insecure", frame)] * count)
+def secured() -> GatewayHarness:
+    front = GatewayHarness(secure=True)
+    front.present("anna", "reader", "a")
+    front.present("bert", "writer", "b")
+    return front
 
 
-def test_all_requests_of_a_lone_client_share_a_batch() -> None:
+# -- messages --------------------------------------------------------------------------------------
+def test_a_turn_reads_messages_within_its_budget_and_the_next_one_follows_at_once() -> None:
     front = GatewayHarness()
-    ask(front, PUT, 1, FLOOD)
+    front.handle(*messages(MEMBERS, count=TURN_COST + 5))
+    assert (len(front.codes()), front.gateway.deadline) == (TURN_COST, 0)
+    front.handle()
+    assert len(front.codes()) == 5
+    assert front.gateway.deadline > front.now_us
+
+
+@pytest.mark.parametrize("user", ["a", "guest"])
+@pytest.mark.parametrize(
+    "ops",
+    [[()] * OPERATIONS_PER_MESSAGE_MAX, [("present", b"anna:reader:other")], [MEMBERS]],
+    ids=["empty", "present", "cheap"],
+)
+def test_many_connections_of_others_delay_a_put_by_a_turn(user: str, ops: list[Op]) -> None:
+    front = secured()
+    for number in range(0, 300, 100):
+        flood = [
+            messages(*ops, count=9, client=b"%d" % (number + n), user=user) for n in range(100)
+        ]
+        front.handle(*[letter for some in flood for letter in some])
+    front.send(PUT, user="b", client=GENTLE)
+    front.handle()
+    assert count_proposed(front) == 1
+    assert front.gateway.deadline == 0, "the flood has ended too early"
+
+
+@pytest.mark.parametrize("user", ["a", "guest"])
+def test_a_turn_reads_few_messages_that_prove_costly(user: str) -> None:
+    """A signature is checked for each."""
+    front = secured()
+    front.handle(*messages(("present", b"anna:reader:other"), count=100, user=user))
+    assert len(front.told) <= 2
+
+
+def test_a_turn_reads_few_transactions_of_many_parts() -> None:
+    front = GatewayHarness()
+    front.handle(*messages(txn(*[("delete", b"%d" % n) for n in range(128)]), count=100))
+    assert count_proposed(front) <= 8
+
+
+def test_a_renewal_passes_the_messages_of_its_own_connection() -> None:
+    front = GatewayHarness()
+    front.handle(*messages(MEMBERS, count=20 * TURN_COST), *messages(("renew", 7)))
+    front.handle()
+    assert count_proposed(front) == 1
+
+
+def test_a_connection_may_have_its_window_waiting_and_not_much_more() -> None:
+    front = GatewayHarness()
+    front.handle(*messages(LARGE, count=CLIENT_WINDOW_BYTES // MIB))
+    assert front.codes() == []
+    front.handle(*messages(LARGE, count=CLIENT_WINDOW_BYTES // MIB))
+    assert set(front.codes()) == {"busy"}
+
+
+def test_a_name_has_half_of_the_room_to_wait_and_a_small_message_needs_none() -> None:
+    front = secured()
+    flood = [
+        messages(LARGE, client=b"%d" % n, user="b")[0] for n in range(WAITING_BYTES_MAX // MIB)
+    ]
+    front.handle(*flood, *messages(LARGE, user="a"), *messages(PUT, client=GENTLE, user="b"))
+    refused = [told.client for told in front.told if told.outcome.code == "busy"]
+    assert len(refused) == WAITING_BYTES_MAX // MIB // 2 - 1
+    assert {FLOOD, GENTLE}.isdisjoint(refused)
+
+
+def test_the_waiting_messages_of_an_ended_connection_are_dropped() -> None:
+    front = GatewayHarness()
+    front.gateway.connection_ended(FLOOD)
+    front.handle(*messages(MEMBERS, count=5 * TURN_COST), *messages(("renew", 7)))
+    front.wait(SECOND)
+    assert (len(front.told), front.inside) == (TURN_COST, [])
+    assert (front.gateway._intake._room.total, front.gateway.unsent.names) == (0, {})
+
+
+def test_a_connection_that_reads_no_replies_is_refused_unread() -> None:
+    front = GatewayHarness()
+    pipe = Pipe(front.gateway.unsent, b"c1")
+    pipe.post(2 * UNSENT_BYTES_OF_A_CLIENT_MAX)
+    front.send(MEMBERS, MEMBERS)
+    assert front.error() == ("busy", "no")
+    pipe.take_all()
+    front.send(MEMBERS)
+    assert front.codes() == ["ok"]
+
+
+# -- batches ---------------------------------------------------------------------------------------
+def test_with_few_requests_under_way_each_starts_at_once() -> None:
+    front = GatewayHarness()
+    for _ in range(FEW):
+        front.send(PUT)
+        assert count_proposed(front) == 1
+
+
+def test_under_load_a_batch_grows_until_the_last_one_is_applied() -> None:
+    front = GatewayHarness()
+    front.handle(*messages(PUT, count=20))
     (first,) = proposed(front)
-    ask(front, PUT, 900, FLOOD)
-    assert proposed(front) == []  # one is under way
-    applied(front, first)
-    assert [len(x.requests) for x in proposed(front)] == [900]
-
-
-def test_a_flood_delays_itself_and_another_client_is_in_the_next_batch() -> None:
-    front = GatewayHarness()
-    ask(front, PUT, 1, GENTLE)
-    (first,) = proposed(front)
-    ask(front, PUT, 2_000, FLOOD)
-    ask(front, PUT, 1, GENTLE)
-    applied(front, first)
-    (second,) = proposed(front)
-    assert len(second.requests) == FAIR_SHARE_OPERATIONS + 1
-    front.wait(90 * MS)
-    assert proposed(front) == []  # the next would queue behind it
-    applied(front, second)
-    front.told.clear()
-    (third,) = proposed(front)
-    assert len(third.requests) == FAIR_SHARE_OPERATIONS
-    ask(front, PUT, 1, GENTLE)
-    applied(front, third)
-    (fourth,) = proposed(front)
-    applied(front, fourth)
-    assert [told.client for told in front.told].count(GENTLE) == 1
-
-
-def small_and_large(front: GatewayHarness, who: bytes, count: int) -> tuple[Propose, Propose]:
-    """Twenty small puts by `who`, then `count` large ones by the flood. Returns both batches."""
-    ask(front, PUT, 20, who)
-    (small,) = proposed(front)
-    for _ in range(count):
-        ask(front, LARGE, 1, FLOOD)
-    (large,) = proposed(front)
-    return small, large
-
-
-def test_small_commands_do_not_wait_for_the_bytes_of_large_ones() -> None:
-    front = GatewayHarness()
-    first, large = small_and_large(front, GENTLE, 20)
-    assert len(large.requests) == 1  # the others wait for it
-    ask(front, PUT, 20, GENTLE)
+    for _ in range(30):
+        front.send(PUT)
     assert proposed(front) == []
-    applied(front, first)
-    (small,) = proposed(front)
-    assert len(small.requests) == 20
-    applied(front, large)
-    (after,) = proposed(front)
-    assert after.requests == large.requests
+    apply(front, first)
+    assert [len(letter.requests) for letter in proposed(front)] == [30]
 
 
-def test_large_commands_of_a_lone_client_share_a_batch() -> None:
+def test_a_batch_does_not_wait_for_a_distant_majority() -> None:
     front = GatewayHarness()
-    first, large = small_and_large(front, FLOOD, 4)
-    applied(front, large)
-    (rest,) = proposed(front)
-    assert (len(large.requests), len(rest.requests)) == (1, 3)
-    applied(front, first)
+    front.handle(*messages(PUT, count=20))
+    proposed(front)
+    for number in range(20):
+        front.send(PUT, client=b"%d" % number)
+        front.wait(GATHER_US)
+        assert count_proposed(front) == 1
+
+
+@pytest.mark.parametrize("op", [PUT, COPY, ("put", b"k", bytes(100 * KIB))])
+def test_a_write_waits_for_one_batch_of_a_flood_that_fills_the_window(op: Op) -> None:
+    front = GatewayHarness()
+    front.handle(*messages(op, count=3_000 if op is PUT else 200))
+    front.wait(10 * MS)
+    first = proposed(front)[0]
+    front.send(("put", b"gentle", b""), client=GENTLE)
+    front.wait(10 * MS)
     assert proposed(front) == []
+    apply(front, first)
+    assert any(b"gentle" in request for x in proposed(front) for request in x.requests)
 
 
-def test_full_messages_of_many_clients_take_turns() -> None:
-    """A client with a small one is always in the next batch."""
+def test_a_renewal_passes_a_full_window() -> None:
     front = GatewayHarness()
-    ask(front, PUT, 1, GENTLE)
+    front.send(*[COPY] * 9)
+    proposed(front)
+    front.send(("renew", 7))
+    assert count_proposed(front) == 1
+
+
+@pytest.mark.parametrize("ops", [[COPY] * 9, [txn(("revoke", 1))]], ids=["copy", "revoke"])
+def test_short_deadlines_do_not_let_a_client_pile_up_heavy_writes(ops: list[Op]) -> None:
+    front = GatewayHarness()
+    for _ in range(20):
+        front.send(*ops, ttl_ms=10)
+        front.wait(20 * MS)
+    assert count_proposed(front) == 4
+
+
+@pytest.mark.parametrize("end", ["applied", "refused", "new leader", "lost"])
+def test_batches_leave_the_window_although_their_clients_have_given_up(end: str) -> None:
+    front = GatewayHarness()
+    front.send(*[COPY] * 4, ttl_ms=10)
+    front.wait(20 * MS)
     under_way = proposed(front)
-    crowd = {b"%d" % number for number in range(12)}
-    for client in crowd:
-        front.send(*[PUT] * OPERATIONS_PER_MESSAGE_MAX, client=client)
-    for _ in range(3):
-        ask(front, PUT, 1, GENTLE)
-        for letter in under_way:
-            applied(front, letter)
-        under_way = proposed(front)
-        assert sum(len(letter.requests) for letter in under_way) == 4 + 1
-    for letter in under_way:
-        applied(front, letter)
-    assert {told.client for told in front.told} == {GENTLE, *crowd}
-
-
-def test_a_request_that_has_waited_too_long_is_refused_and_not_proposed() -> None:
-    front = GatewayHarness()
-    ask(front, PUT, 1, GENTLE)
-    (first,) = proposed(front)
-    ask(front, PUT, 600, FLOOD, ttl_ms=50)
-    front.wait(60 * MS)
-    applied(front, first)
+    front.send(*[COPY] * 9, ttl_ms=60_000)
     assert proposed(front) == []
-    assert {told.outcome.code for told in front.told if told.client == FLOOD} == {"no_leader"}
+    if end == "applied":
+        front.handle(*[Applied(letter.batch, 9, ()) for letter in under_way])
+    elif end == "refused":
+        front.handle(*[Refused(letter.batch, Code.QUOTA) for letter in under_way])
+    elif end == "new leader":
+        front.lead("n2", 2)
+    else:
+        front.wait(SECOND + 100 * MS)
+    assert count_proposed(front) == 4
+
+
+def test_a_write_that_has_waited_too_long_is_refused_and_not_proposed() -> None:
+    front = GatewayHarness()
+    front.handle(*messages(PUT, count=WINDOW_COST + 100, ttl_ms=50))
+    front.wait(200 * MS)
+    assert count_proposed(front) == WINDOW_COST
+    outcomes = [(told.outcome.code, told.outcome.applied) for told in front.told]
+    assert outcomes.count(("busy", "no")) == 100
 
 
 def test_one_connection_cannot_take_all_the_room() -> None:
     front = GatewayHarness()
-    ask(front, PUT, REQUESTS_OF_A_CLIENT_MAX + 1, FLOOD)
+    front.handle(*messages(PUT, count=REQUESTS_OF_A_CLIENT_MAX + 1))
+    front.wait(MS)
     (told,) = front.told
     assert (told.client, told.outcome.code, told.outcome.applied) == (FLOOD, "busy", "no")
     assert "this connection" in told.outcome.error["words"]  # type: ignore[index]
-    ask(front, PUT, 1, GENTLE)
+    front.send(PUT, client=GENTLE)
     assert len(front.told) == 1
-
-
-def test_a_client_that_was_silent_for_two_seconds_is_not_active() -> None:
-    front = GatewayHarness()
-    ask(front, PUT, 1, GENTLE)
-    for letter in proposed(front):
-        applied(front, letter)
-    front.now_us += 2 * SECOND + 1
-    ask(front, PUT, 1, FLOOD)
-    front.now_us += SECOND + 1
-    ask(front, PUT, 20, FLOOD)
-    for letter in proposed(front):
-        applied(front, letter)
-    ask(front, PUT, 20, FLOOD)
-    (under_way,) = proposed(front)
-    ask(front, PUT, 500, FLOOD)
-    applied(front, under_way)
-    assert [len(x.requests) for x in proposed(front)] == [500]
-
-
-def test_large_values_count_by_their_bytes() -> None:
-    front = GatewayHarness()
-    large = ("put", b"k", bytes(50 * KIB))
-    ask(front, PUT, 1, GENTLE)
-    (first,) = proposed(front)
-    for _ in range(10):
-        ask(front, large, 10, FLOOD)
-    applied(front, first)
-    assert [len(x.requests) for x in proposed(front)] == [2]
-
-
-def test_the_client_budget_shrinks_with_long_turns_and_grows_with_short_ones() -> None:
-    budget = AdaptiveBudget(None, Budget(256, 64 * KIB))  # type: ignore[arg-type]
-    for _ in range(20):
-        budget.turn(50 * MS)
-    assert budget.budget == Budget(8, 2 * KIB)
-    budget.turn(3 * MS)
-    assert budget.budget == Budget(8, 2 * KIB)
-    for _ in range(20):
-        budget.turn(1 * MS)
-    assert budget.budget == Budget(256, 64 * KIB)

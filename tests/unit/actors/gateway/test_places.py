@@ -3,7 +3,6 @@
 import pytest
 
 from dkv.limits import (
-    COSTLY_REQUEST_WEIGHT,
     KIB,
     MS,
     OPERATIONS_PER_MESSAGE_MAX,
@@ -13,14 +12,14 @@ from dkv.limits import (
 )
 from dkv.messages import Propose
 from dkv.wire.frames import Op
-from dkv.wire.operations import operation
+from dkv.wire.operations import TABLE, operation
 from tests.harness.gateway_harness import GatewayHarness
 
 GET, PUT, LARGE = ("get", b"k"), ("put", b"k", b"v"), ("put", b"k", bytes(512 * KIB))
 STATUS, LIST = ("status",), ("member_list",)
 COUNT = operation("list", count_only=True, serializable=True)
 LONG = 600_000  # ms
-PER_CONNECTION = REQUESTS_OF_A_CLIENT_MAX // COSTLY_REQUEST_WEIGHT
+PER_CONNECTION = REQUESTS_OF_A_CLIENT_MAX // (1 + TABLE["status"].weight)
 
 
 def secured() -> GatewayHarness:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from actors.net.connections import ID_BYTES, Connection, Connections
+from actors.net.connections import ID_BYTES, Connection, Connections, Holder
 from actors.net.descriptors import Places, Traffic
 from dkv.limits import MS, SECOND
 
@@ -75,9 +75,11 @@ class Silence:
         return Traffic(0, 10 if descriptor in self.spoken else 0)
 
 
-def crowd(places: Places, known: set[str]) -> Connections:
-    """Connections that fill all places: guests that came a second apart, on descriptors 0, 1, …"""
-    connections = Connections(places, known.__contains__, traffic=Silence(*range(20)))
+def crowd(places: Places, known: set[str] | dict[str, Holder]) -> Connections:
+    """Connections that fill all places: they came a second apart, on descriptors 0, 1, … The keys
+    in a set are those of admins."""
+    holders = known if isinstance(known, dict) else dict.fromkeys(known, Holder(""))
+    connections = Connections(places, holders.get, traffic=Silence(*range(20)))
     for number in range(places.taken + 1):
         connections.enter(number, number * SECOND)
         connections.meet(connections.draw_id(), f"key {number}", number)
@@ -125,11 +127,33 @@ def test_guests_give_way_at_once_to_a_key_that_has_shown_a_certificate() -> None
     assert turned_out(connections) == [1]
 
 
-def test_there_is_no_place_if_all_clients_have_shown_a_certificate() -> None:
+def test_there_is_no_place_if_all_clients_are_admins() -> None:
     connections = crowd(Places(5, 5), {f"key {number}" for number in range(6)})
     assert not connections.find_place("new", 100 * SECOND)
     connections.leave(0)
     assert connections.find_place("new", 100 * SECOND)
+
+
+@pytest.mark.parametrize(
+    ("names", "is_node", "kept"), [("a", False, 8), ("ab", False, 14), ("a", True, 0)]
+)
+def test_names_keep_only_their_shares_of_the_places(names: str, is_node: bool, kept: int) -> None:
+    holders = {f"key {n}": Holder(names[n % len(names)], is_node) for n in range(17)}
+    connections = crowd(Places(16, 5), holders)
+    assert connections.find_place("new", 100 * SECOND)
+    assert turned_out(connections) == [kept]
+    connections.enter(19, 100 * SECOND)
+    assert not connections.find_place("key 0", 100 * SECOND)  # it takes turns like a stranger
+
+
+def test_a_place_goes_back_to_the_share_of_its_name() -> None:
+    connections = crowd(Places(16, 5), {f"key {n}": Holder("anna") for n in range(17)})
+    assert connections.find_place("new", 100 * SECOND)
+    connections.leave(0)
+    for descriptor in (18, 19):
+        connections.enter(descriptor, 100 * SECOND)
+    assert connections.find_place("new", 101 * SECOND)
+    assert turned_out(connections) == [8, 10]
 
 
 def test_a_flood_of_connections_ends_before_descriptors_run_out() -> None:

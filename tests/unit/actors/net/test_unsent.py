@@ -3,21 +3,20 @@
 They are counted with marks: messages whose release ZeroMQ reports.
 """
 
-from random import Random
-
-from actors.net.unsent import Unsent
-from dkv.limits import CONNECTIONS_MAX, KIB, UNSENT_BYTES_OF_A_CLIENT_MAX, UNSENT_MARK_BYTES
+from actors.net.unsent import MARK_BYTES, Unsent
+from dkv.limits import KIB, MIB, UNSENT_BYTES_MAX, UNSENT_BYTES_OF_A_CLIENT_MAX
 from tests.harness.pipes import Mark, Pipe
 
 
-def test_the_first_message_is_marked_and_then_one_per_64_kib() -> None:
+def test_one_message_per_64_kib_is_marked() -> None:
     unsent = Unsent()
+    unsent.names[b"c"] = ""
     marks = []
     for number in range(100):
         marks.append(unsent.add(b"c", 8 * KIB))
         if marks[-1]:
             unsent.mark(b"c", Mark())
-        assert marks[-1] == (number % 8 == 0)
+        assert marks[-1] == (number % 8 == 7)
 
 
 def test_small_replies_to_many_connections_are_no_marks() -> None:
@@ -37,7 +36,7 @@ def test_a_connection_is_full_until_it_has_taken_something() -> None:
         quick.post(100 * KIB)
         quick.take(1)
     assert not unsent.is_full(b"quick")
-    assert abs(slow.size - UNSENT_BYTES_OF_A_CLIENT_MAX) <= 2 * UNSENT_MARK_BYTES + 100 * KIB
+    assert abs(slow.size - UNSENT_BYTES_OF_A_CLIENT_MAX) <= 2 * MARK_BYTES + 100 * KIB
     slow.take(2)
     assert not unsent.is_full(b"slow")
 
@@ -45,34 +44,43 @@ def test_a_connection_is_full_until_it_has_taken_something() -> None:
 def test_small_replies_fill_a_connection_too() -> None:
     unsent = Unsent()
     pipe = Pipe(unsent, b"c")
-    for _ in range(UNSENT_BYTES_OF_A_CLIENT_MAX // 256):
+    for _ in range(UNSENT_BYTES_OF_A_CLIENT_MAX // 256 + MARK_BYTES // 256):
         pipe.post(0)
     assert unsent.is_full(b"c")
 
 
-def test_only_closed_connections_are_forgotten() -> None:
-    """A connection may be forgotten with less than one mark unsent.
+def crowd(unsent: Unsent, name: str) -> list[Pipe]:
+    """Connections of a name that get a MiB each, until they may get no more."""
+    pipes: list[Pipe] = []
+    while True:
+        client = f"{name} {len(pipes)}".encode()
+        unsent.names[client] = name
+        if unsent.is_full(client):
+            return pipes
+        pipes.append(Pipe(unsent, client))
+        pipes[-1].post(MIB)
 
-    It is counted again from its next message.
-    """
-    unsent, dice = Unsent(), Random(1)
-    slow = Pipe(unsent, b"slow")
-    lazy = Pipe(unsent, b"lazy")
-    for number in range(20_000):
-        visitor = Pipe(unsent, b"%d" % number)
-        visitor.post(dice.randrange(2 * UNSENT_MARK_BYTES))
-        visitor.take_all()
-        if number % 100 == 0:
-            slow.post(100 * KIB)
-            lazy.take_all()  # what it is sent next is less than a mark
-            lazy.post(10 * KIB)
-    assert len(unsent._lines) <= CONNECTIONS_MAX
-    assert unsent.is_full(b"slow")
-    assert not unsent.is_full(b"lazy")
-    lazy.take_all()
-    for _ in range(1 + UNSENT_BYTES_OF_A_CLIENT_MAX // (100 * KIB)):
-        lazy.post(100 * KIB)
-    assert unsent.is_full(b"lazy")
+
+def test_a_name_has_a_quarter_of_what_the_node_may_have_unsent() -> None:
+    unsent, quarter = Unsent(), UNSENT_BYTES_MAX // 4 // MIB
+    assert [len(crowd(unsent, name)) for name in "abcde"] == [quarter] * 4 + [0]
+
+
+def test_a_name_has_room_again_when_its_other_connections_have_taken_their_replies() -> None:
+    unsent = Unsent()
+    for pipe in crowd(unsent, "anna"):
+        pipe.take_all()
+    unsent.look()
+    unsent.names[b"new"] = "anna"
+    assert not unsent.is_full(b"new")
+
+
+def test_many_connections_of_a_full_name_get_fewer_small_replies() -> None:
+    unsent = Unsent()
+    pipes = crowd(unsent, "anna")
+    assert not unsent.takes_nothing(b"anna 0")
+    pipes[0].post(MIB)
+    assert unsent.takes_nothing(b"anna 0")
 
 
 def test_a_closed_connection_is_not_full() -> None:
@@ -81,3 +89,4 @@ def test_a_closed_connection_is_not_full() -> None:
     assert unsent.is_full(b"c")
     unsent.drop(b"c")
     assert not unsent.is_full(b"c")
+    assert not unsent.add(b"c", MIB)
