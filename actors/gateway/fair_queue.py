@@ -4,8 +4,9 @@ This is weighted fair queuing. Each connection has a line. The certificate names
 waiting share the node equally, and the lines of a name share its part. So a flood delays only its
 sender, a name gains nothing by many connections, and what costs little hardly waits.
 
-The queue's clock counts the cost that it has served. The first item of a line is due when it would
-have been served with the line's part of the node, and the item that is due first is served first.
+The first item of a line is due when it would have been served with the line's part of the node, and
+the item that is due first is served first. The queue's clock counts the cost that it has served,
+but never passes an item that waits: a newcomer is not put behind all whose cost was underrated.
 """
 
 from collections import deque
@@ -47,12 +48,14 @@ class FairQueue(Generic[T]):
             cost = self._serve(item)
             debt = max(cost - expected, 0)
             if items:
-                self._schedule(line, name, max(due, self._clock), items[0][1] + debt)
+                self._schedule(line, name, due, items[0][1] + debt)
             else:
                 self._close(line, name)
                 if debt:
                     self.debts[line] = debt
             self._clock += cost
+            if self._due:
+                self._clock = min(self._clock, self._due[0][0])
             budget -= cost
 
     def keep(self, is_wanted: Callable[[T], bool]) -> None:

@@ -92,7 +92,7 @@ class Malformed(Exception):
         self.words = words
 
 
-_COSTLY = 255  # the leader works on it, it checks a signature, or its answer is large
+_COSTLY = 255  # the leader works on it, or its answer is large
 _KEY = Argument("key", bytes, "key_bytes_max", least=1, required=True)
 _VALUE = Argument("value", bytes, "value_bytes_max", required=True)
 _EXPECTED = Argument("expected", int)
@@ -300,7 +300,7 @@ _OPERATIONS = (
         *("present", "here", Role.GUEST),
         (Argument("certificate", bytes, 4096, least=1, required=True),),
         "{name str, role str, not_after int}",
-        weight=_COSTLY,
+        weight=31,  # a signature is checked
     ),
 )
 TABLE: dict[str, OperationKind] = {operation.name: operation for operation in _OPERATIONS}

@@ -1,5 +1,6 @@
 """The mutants of disk space and memory."""
 
+from actors.gateway.intake import Intake
 from actors.storage.state_db import SqliteStateStore
 from actors.storage.state_writer import StateWriter
 from dkv.raft import dispatch
@@ -32,6 +33,12 @@ SPACE = (
         "The leader counts only the entries that its state machine has, so it is never busy.",
         test_overload.slow_leader_refuses_puts,
         (Edit(Leader, "refusal", "raft.tail.last.index", "raft.handed"),),
+    ),
+    Mutant(
+        "renewals_wait_behind_a_flood",
+        "A renewal of a lease waits behind the other messages of its connection.",
+        test_overload.flood_ends_no_lease,
+        (Edit(Intake, "receive", 'first == "renew"', "False"),),
     ),
     Mutant(
         "overload_refuses_renewals",

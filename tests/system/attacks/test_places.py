@@ -4,6 +4,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -11,7 +12,7 @@ import zmq
 
 from dkv.limits import MIB, OPERATIONS_PER_MESSAGE_MAX, REQUESTS_IN_FLIGHT_MAX
 from dkv.wire.operations import operation
-from tests.system.real.cluster import Cluster
+from tests.system.real.cluster import Cluster, issue
 from tests.system.real.strangers import Caller, code_of, wait_until
 
 _FEW = 100
@@ -83,3 +84,19 @@ def test_few_requests_of_a_message_may_be_costly(
         ask_many(caller, 1, op, **fields)
         codes = Counter(code_of(caller.hear()) for _ in range(OPERATIONS_PER_MESSAGE_MAX))
         assert codes["busy"] > OPERATIONS_PER_MESSAGE_MAX - _FEW
+
+
+@pytest.mark.parametrize("who", ["reader", "former"])
+def test_one_key_cannot_keep_an_admin_from_connecting(tmp_path: Path, who: str) -> None:
+    """`former` is the certificate of a node that was never invited."""
+    with Cluster(tmp_path, size=1) as cluster, ExitStack() as held:
+        issue(cluster.authority, tmp_path / "certs", "former", "node")
+        cluster.ulimit = "-n 200"
+        cluster.start()
+        with Caller(cluster, "n1", "writer") as first:
+            places = first.ask("status").results[0]["node"]["connections"]["clients_max"]
+            for _ in range(places - 1):
+                held.enter_context(Caller(cluster, "n1", who))
+            with cluster.client(timeout=8.0) as kv:
+                kv.put(b"k", b"v")
+            assert code_of(first.ask("members")) == "ok"

@@ -72,11 +72,8 @@ def test_a_turn_reads_messages_within_its_budget_and_the_next_one_follows_at_onc
 )
 def test_many_connections_of_others_delay_a_put_by_a_turn(user: str, ops: list[Op]) -> None:
     front = secured()
-    for number in range(0, 300, 100):
-        flood = [
-            messages(*ops, count=9, client=b"%d" % (number + n), user=user) for n in range(100)
-        ]
-        front.handle(*[letter for some in flood for letter in some])
+    clients = [b"%d" % number for number in range(300)]
+    front.handle(*[messages(*ops, client=each, user=user)[0] for each in clients * 9])
     front.send(PUT, user="b", client=GENTLE)
     front.handle()
     assert count_proposed(front) == 1
@@ -88,7 +85,7 @@ def test_a_turn_reads_few_messages_that_prove_costly(user: str) -> None:
     """A signature is checked for each."""
     front = secured()
     front.handle(*messages(("present", b"anna:reader:other"), count=100, user=user))
-    assert len(front.told) <= 2
+    assert len(front.told) <= 8
 
 
 def test_a_turn_reads_few_transactions_of_many_parts() -> None:
@@ -114,9 +111,8 @@ def test_a_connection_may_have_its_window_waiting_and_not_much_more() -> None:
 
 def test_a_name_has_half_of_the_room_to_wait_and_a_small_message_needs_none() -> None:
     front = secured()
-    flood = [
-        messages(LARGE, client=b"%d" % n, user="b")[0] for n in range(WAITING_BYTES_MAX // MIB)
-    ]
+    clients = [b"%d" % number for number in range(WAITING_BYTES_MAX // MIB)]
+    flood = [messages(LARGE, client=each, user="b")[0] for each in clients]
     front.handle(*flood, *messages(LARGE, user="a"), *messages(PUT, client=GENTLE, user="b"))
     refused = [told.client for told in front.told if told.outcome.code == "busy"]
     assert len(refused) == WAITING_BYTES_MAX // MIB // 2 - 1

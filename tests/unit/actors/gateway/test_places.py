@@ -106,9 +106,7 @@ def test_an_ended_connection_holds_no_places(op: Op, leader: str) -> None:
     front.wait(2 * SECOND)  # what consensus had been given keeps its place for a moment
     assert in_flight(front) == 1
     assert {told.client for told in front.told} <= {b"gone"}
-    assert [
-        b for b in front.gateway._pending_requests._batches.values() if len(b.members) > 1
-    ] == []
+    assert [b for b in front.gateway._pending_requests.batches.values() if len(b.members) > 1] == []
 
 
 def test_a_write_that_was_proposed_keeps_its_place_for_a_second() -> None:
