@@ -191,7 +191,7 @@ def flood_ends_no_lease(seed: int) -> None:
         for client in clients:
             ops = _FLOODS[0] if client == b"client" else dice.choice(_FLOODS)
             letter = FromClient(client, "insecure", pack_message(2**40, ops, ttl_ms=60_000))
-            for _ in range(1_000 if client == b"client" else 10):
+            for _ in range(3_000 if client == b"client" else 10):
                 world.deliver(door, Local.GATEWAY, letter)
         assert do(world, door, ("renew", 7)).result == 2_000, "the lease was not renewed"
         world.run(500 * MS)

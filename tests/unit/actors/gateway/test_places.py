@@ -72,9 +72,10 @@ def test_every_operation_of_a_message_counts(op: Op) -> None:
 @pytest.mark.parametrize("op", [STATUS, LIST, ("tail", 0, 0, 0, 1, 1_000)])
 def test_few_costly_requests_of_a_connection_are_under_way(op: Op) -> None:
     front = secured()
-    front.send(*[op] * 1_000, user="a")
+    front.present("anna", "admin", "root")
+    front.send(*[op] * 1_000, user="root")
     assert front.codes().count("busy") == 1_000 - PER_CONNECTION
-    front.send(op, user="a", client=b"other")
+    front.send(op, user="root", client=b"other")
     assert "busy" not in front.codes()
 
 
