@@ -276,3 +276,18 @@ def test_an_uncommitted_write_is_invisible_and_may_still_be_committed(seed: int)
     assert again.code == "condition_failed"
     found = world.get(leader, b"k").found
     assert (found.value, found.version) == (b"late", 2)
+
+
+@pytest.mark.parametrize("at_leader", [True, False])
+def test_a_read_waits_one_round_trip_however_many_are_under_way(at_leader: bool) -> None:
+    world = World(1)
+    leader = world.serve()
+    node = leader if at_leader else next(name for name in world.nodes if name != leader)
+    world.delay_us = (30 * MS, 30 * MS)
+    world.run(SECOND)
+    asked: list[int] = []
+    for _ in range(200):
+        asked.append(world.ask(node, "get", key=b"k"))
+        world.run(MS)
+        if len(asked) >= 66:
+            assert world.reply(asked[-66], 0).ok
