@@ -14,11 +14,12 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from actors.machine.runner import TURN_WORK_US, Job, Runner
+from actors.machine.runner import Job, Runner
 from actors.net.unsent import Unsent
 from dkv.address import GATEWAY
-from dkv.kv.reads import ANSWER_BYTES_PER_US, OpenRead, get
+from dkv.kv.reads import ANSWER_BYTES_PER_US, answer_read, get
 from dkv.kv.state import State
+from dkv.kv.steps import TURN_WORK_US
 from dkv.limits import MS, NEVER_US
 from dkv.messages import Read, ReadAnswered
 from dkv.packing import new, unpack_fast
@@ -109,13 +110,10 @@ class ReadQueue:
         reads = self.lines[line]
         while reads[0][0] <= state.applied and not self._unsent.is_full(line[0]):
             _index, _deadline_us, batch, place, ops = reads[0]
-            applied, open_read = state.applied, OpenRead(state, ops)
-            while True:
-                if open_read.needs_history:
-                    self._keep_history()
-                if (answer := open_read.step()) is not None:
-                    break
-                yield None
+            if line[1] == "snapshot":
+                self._keep_history()
+            applied = state.applied
+            answer = yield from answer_read(state, ops)
             state.work_us += len(answer) // ANSWER_BYTES_PER_US
             self._runner.out.append((GATEWAY, ReadAnswered(batch, (place,), (answer,), applied)))
             reads.popleft()

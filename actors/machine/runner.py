@@ -1,9 +1,7 @@
 """Runs the state machine's long work in steps, so that no turn lasts long.
 
-A job is a generator. It yields after each step, which should take about a millisecond, and adds
-what the step took to `State.work_us`. That is an estimate and no clock, so a simulation repeats
-itself. Entries are applied between two steps: after each `yield` a job must seek again by key, and
-check that compaction has not passed it.
+A job is a generator that yields after each step (`dkv/kv/steps.py`). A step counts as what it adds
+to `State.work_us`, and as STEP_US at least unless the job ends or sleeps.
 """
 
 from collections import OrderedDict
@@ -11,13 +9,11 @@ from collections.abc import Callable, Hashable, Iterator
 
 from dkv.address import Outbox
 from dkv.kv.state import State
-from dkv.limits import MS, NEVER_US
+from dkv.kv.steps import OPERATION_US, STEP_US, TURN_WORK_US
+from dkv.limits import NEVER_US
 
 # It yields None to go on as soon as possible, or the time in us until which it sleeps.
 Job = Iterator[int | None]
-
-TURN_WORK_US = 10 * MS  # of `State.work_us` per turn: for entries, new reads and jobs each
-_STEP_US = 50  # what a step counts as, beside the work that it adds
 
 
 class Runner:
@@ -40,8 +36,7 @@ class Runner:
         return len(self._begins)
 
     def start(self, name: Hashable, begin: Callable[[State], Job]) -> None:
-        """Start the job `begin(state)`, in place of any that has this name. A job for the gateway
-        has the number of its batch as its name."""
+        """Start the job `begin(state)`, in place of any that has this name."""
         self.cancel(name)
         self._begins[name] = begin
         self._ready[name] = begin(self.state)
@@ -71,7 +66,7 @@ class Runner:
             state = self.state
             began_us = state.work_us
             until_us = next(job, NEVER_US)
-            work_us += _STEP_US + state.work_us - began_us
+            work_us += max(state.work_us - began_us, STEP_US if until_us is None else OPERATION_US)
             if until_us is None or ready.get(name) is not job:
                 continue
             if until_us == NEVER_US:

@@ -10,49 +10,53 @@ its disk, and continues after that.
                match what was received; otherwise all of it is dropped and requested again.
 """
 
+from collections.abc import Generator, Iterator
+
+from actors.machine.runner import Runner
+from actors.machine.startup_check import load_keys
 from dkv.counters import Counters
 from dkv.entries import NO_CHECK
 from dkv.errors import Fault
-from dkv.kv.key_index import KeyIndex, Unfollowed, follow
-from dkv.kv.leases import LeasedKeys, Leases
+from dkv.kv.key_index import Unfollowed
+from dkv.kv.keys import Keys
+from dkv.kv.leases import Leases
 from dkv.kv.records import Records
 from dkv.kv.sessions import Sessions
 from dkv.kv.snapshot import read_head, running_check
-from dkv.kv.sorted_set import SortedSet
-from dkv.kv.store import SUM_MASK, Meta, Store, Stores
-from dkv.kv.version import Link, link_of, unpack_versions
-from dkv.limits import INT_MAX, STAGED_BYTES, ClusterLimits
+from dkv.kv.state import State
+from dkv.kv.steps import STEP_US, Steps
+from dkv.kv.store import Meta, Store, Stores
+from dkv.kv.version import link_of, unpack_versions
+from dkv.limits import INT_MAX, STEP_SIZES, ClusterLimits
 from dkv.messages import AskChunk, Chunk
 
 _NOT_A_CHUNK = (Unfollowed, ValueError, TypeError, LookupError, OverflowError)
-
-# Needed on disk until the next commit: rows, their keys, and both again in the WAL.
-_ROOM_BYTES = 3 * STAGED_BYTES
+# Versions that compaction deleted leave gaps anywhere in a key's chain. So whether any is missing
+# shows only in the sum at the end.
+_ANY_FLOOR = INT_MAX
 
 
 class SnapshotReceiver:
+    """Nothing else may be called while `verify`, `save` or `install` has steps left."""
+
     def __init__(
         self,
         stores: Stores,
         limits: ClusterLimits,
         disk: int,
         counters: Counters,
-        staged_bytes: int = STAGED_BYTES,
+        staged_bytes: int = STEP_SIZES.staged_bytes,
     ) -> None:
         self._stores, self._limits, self._disk = stores, limits, disk
         self._counters, self._staged_bytes = counters, staged_bytes
         self._begin(stores.staged())
-        self._verifies = self.store is not None  # what was received before a restart
 
     def _begin(self, store: Store | None) -> None:
         self.store = store
-        self.key_index: KeyIndex = {}
-        self.keys, self.leased = SortedSet(b""), LeasedKeys()
-        self.row = 0
-        self._row_sum = 0
+        self.keys = Keys()
         self._check = NO_CHECK
         self._bytes = 0  # since the last commit
-        self._verifies = self.waits_for_space = False
+        self.waits_for_space = False
         self._forget_end()
 
     def _forget_end(self) -> None:
@@ -61,9 +65,9 @@ class SnapshotReceiver:
         self.sessions: list[tuple[int, bytes]] = []
 
     @property
-    def busy(self) -> bool:
-        """Whether `step` must be called again."""
-        return self._verifies
+    def row(self) -> int:
+        """The last row that was received."""
+        return self.keys.followed
 
     def begin(self, base: int) -> None:
         """Start to receive a snapshot, or continue with one. If there is no store for it yet, a new
@@ -71,33 +75,24 @@ class SnapshotReceiver:
         if self.store is None:
             self._begin(self._stores.stage(base))
 
-    def step(self) -> None:
-        """Verify one slice of what was received before a restart. If it is damaged, drop everything
-        and receive it again."""
-        assert self.store is not None
+    def verify(self) -> Steps[None]:
+        """Verify what was received before a restart. If it is damaged, it is received again."""
+        if self.store is None:
+            return
         try:
-            slice_ = self.store.load(self.row or -1)
-            self._verifies = bool(slice_)
-            self._follow(slice_)
+            yield from load_keys(self.store, self.keys, _ANY_FLOOR)
         except (Unfollowed, Fault, self.store.errors):
             self._counters.add("snapshots_damaged")
             self.discard()
-
-    def _follow(self, links: list[Link]) -> None:
-        """Add versions to the key index and their sum. Versions that compaction deleted leave gaps
-        in a key's chain; so whether any is missing shows only in the sum at the end."""
-        self.row, new = follow(self.key_index, self.leased, links, self.row, INT_MAX)
-        for key in new:
-            self.keys.add(key)
-        self._row_sum = (self._row_sum + sum([link[0] for link in links])) & SUM_MASK
 
     def ask(self) -> AskChunk | None:
         """The request for the next chunk; None if there is nothing to ask for, or the disk has no
         room. The leader offers the snapshot again and again, and each time the room is checked
         anew. (Nothing else checks the disk now, because the log is not written meanwhile.)"""
-        if self.store is None or self._verifies:
+        if self.store is None:
             return None
-        self.waits_for_space = not self._stores.has_room(_ROOM_BYTES)
+        # Needed until the next commit: rows, their keys, and both again in the WAL.
+        self.waits_for_space = not self._stores.has_room(3 * self._staged_bytes)
         if self.waits_for_space:
             self._counters.add("snapshot_waits_for_space")
             return None
@@ -106,7 +101,7 @@ class SnapshotReceiver:
     def take(self, chunk: Chunk) -> Meta | None:
         """Add a chunk. Returns the new state's metadata once the snapshot is complete, else None.
         A late chunk, or one that was not asked for, changes nothing."""
-        if self.store is None or self._verifies or chunk.row != self.row:
+        if self.store is None or chunk.row != self.row:
             return None
         again = chunk.head != self._head  # the end begins, or begins again with another entry
         if chunk.place != (0 if again else len(self.sessions)):
@@ -139,11 +134,15 @@ class SnapshotReceiver:
     def _add(self, packed: bytes) -> None:
         assert self.store is not None
         versions = unpack_versions(packed)
-        self._follow(list(map(link_of, versions)))
+        self.keys.follow(list(map(link_of, versions)), _ANY_FLOOR)
         for version in versions:
             self.store.add(version)
         self._bytes += len(packed)
-        if self._bytes >= self._staged_bytes:
+
+    def save(self, runner: Runner) -> Iterator[int]:
+        """Begin a commit if enough was received, after the one before has ended."""
+        if self.store is not None and self._bytes >= self._staged_bytes:
+            yield from _until_settled(self.store, runner)
             self._bytes = 0
             self.store.commit(Meta(self._disk), (), ())
 
@@ -151,22 +150,27 @@ class SnapshotReceiver:
         records = Records(dict(self.sessions))
         Sessions(self._limits, records, meta.sessions)  # both raise if a record cannot be read
         Leases(records)
-        if (self._row_sum, records.checksum()) != (meta.row_sum, meta.remembered):
+        if (self.keys.row_sum, records.checksum()) != (meta.row_sum, meta.remembered):
             raise ValueError("the checksums differ from those of what was received")
         return meta._replace(swept=0)
 
-    def install(self, meta: Meta) -> Store:
-        """Make the snapshot this node's state and return its store. The commit decides: after it, a
-        restart uses the snapshot. (This waits for the disk, because there is nothing to do before:
-        the old state lacks entries that the log no longer has.)"""
-        store = self.store
+    def install(self, meta: Meta, runner: Runner) -> Generator[int, None, State]:
+        """Make the snapshot this node's state and return it; `keys` must be sorted. The commit
+        decides: after it, a restart uses the snapshot."""
+        store, keys = self.store, self.keys
         assert store is not None
+        yield from _until_settled(store, runner)
         store.commit(meta, self.sessions, ())
-        store.settle(wait=True)
+        yield from _until_settled(store, runner)
         self._stores.adopt()
         self._begin(None)
-        return store
+        return State(store, self._limits, runner.state.incarnation.founded, keys)
 
     def discard(self) -> None:
         self._stores.discard()
         self._begin(None)
+
+
+def _until_settled(store: Store, runner: Runner) -> Iterator[int]:
+    while not store.settle():
+        yield runner.now_us + STEP_US

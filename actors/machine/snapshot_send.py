@@ -11,7 +11,7 @@ from typing import NamedTuple
 from dkv.kv.snapshot import Sessions, pack_head, running_check
 from dkv.kv.state import State
 from dkv.kv.version import Row, pack_versions, version_bytes
-from dkv.limits import CHUNK_BYTES, COPIES_MAX, COPY_US, SUB_MAX, first_within
+from dkv.limits import CHUNK_BYTES, COPY_US, SUB_MAX, first_within
 from dkv.messages import ChunkRead, ReadChunk
 
 
@@ -36,26 +36,18 @@ class SnapshotSender:
             return self._rest(asked, copy._replace(asked_us=now_us), ())
         if asked.row // SUB_MAX > state.revision:
             return None  # the member has more than this replica
-        found = state.store.scan(asked.row)
+        found = state.store.scan(asked.row, self._chunk_bytes)
         versions = first_within(self._chunk_bytes, found, version_bytes)
         last = versions[-1][0] if versions else asked.row
         if len(versions) < len(found) or state.store.scan(last, 1):
             return _chunk(asked, 0, versions, (), b"", more=True)
-        if not self._has_room(asked.member, now_us):
-            return None
+        self._copies = {n: c for n, c in self._copies.items() if now_us - c.asked_us < COPY_US}
         head = pack_head(state, asked.configuration)
         sessions = state.records.packed()
         copy = _Copy(state.applied, head, sessions, now_us)
         # Sessions that the member has are of use only if they are of the same entry.
         place = asked.place if asked.copy == copy.applied else 0
         return self._rest(asked._replace(place=place), copy, versions)
-
-    def _has_room(self, member: str, now_us: int) -> bool:
-        """Whether one more copy may be kept. Copies take memory, so there are few of them, and one
-        that its member no longer asks for is dropped."""
-        self._copies.pop(member, None)
-        self._copies = {n: c for n, c in self._copies.items() if now_us - c.asked_us < COPY_US}
-        return len(self._copies) < COPIES_MAX
 
     def _rest(self, asked: ReadChunk, copy: _Copy, versions: tuple[Row, ...]) -> ChunkRead:
         """A chunk of the last versions, if any are left, and as many sessions as fit (at least

@@ -14,7 +14,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import IO, NamedTuple
 
-from actors.machine.startup_check import StartupCheck
+from actors.machine.startup_check import check_store
 from actors.recovery import start_checks
 from actors.storage.data_dir import open_state
 from actors.storage.log_db import SqliteLogStore
@@ -27,6 +27,7 @@ from dkv.kv.backup import origin_of, save_backup
 from dkv.kv.backup_parts import facts_of
 from dkv.kv.key_index import is_live
 from dkv.kv.state import State
+from dkv.kv.steps import finish
 from dkv.kv.version_cursor import VersionCursor
 from dkv.limits import STATE_COMMIT_BYTES
 
@@ -95,9 +96,8 @@ def _bring_forward(folder: Path, opened: ExitStack) -> tuple[Survivor, State]:
     applied = table.meta().applied
     found = start_checks.examine(log_store, watermark_store, table.meta())
     state = State(table, found.limits, found.founding.cluster_id())
-    scan = StartupCheck(table, state.key_index, state.keys, state.leased) if applied else None
-    while scan is not None and not scan.step():
-        pass
+    if not state.is_checked:
+        finish(check_store(table, state.keys))
     base = found.hard.base
     checks = {base.index: base.check}
     checks |= {e.index: e.check for e in log_store.rows(base.index + 1, found.last.index)}

@@ -38,7 +38,7 @@ def grouped(versions: Iterable[Row], full_bytes: int = _FULL_BYTES) -> list[list
     thin_bytes = max(THIN_BYTES, full_bytes * THIN_BYTES // _FULL_BYTES)
     held = full_bytes  # by the last group
     for version in versions:
-        size = version_bytes(version)
+        size = len(version[1]) + len(version[2] or b"") + 32  # as `version_bytes`, without a call
         if size > _LARGE_BYTES or (held >= thin_bytes and held + size > full_bytes):
             groups.append([])
             held = 0

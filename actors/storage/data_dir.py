@@ -10,6 +10,7 @@ The lock keeps a second process out. These files may be there:
 import fcntl
 import os
 from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
 from actors.storage.disk_space import FileDiskSpace, has_room
@@ -84,6 +85,8 @@ class DataDirectory:
         self.folder, self._tell, self._wake = folder, tell, wake
         self.guard = FileGuard(folder)
         self._stores: list[SqliteLogStore | SqliteStateStore] = []
+        self._deleter = ThreadPoolExecutor(1, "deleting")  # a large file takes longer than a turn
+        self._deletions: list[Future[None]] = []
         self._log_store: SqliteLogStore | None = None
         try:
             self._make()
@@ -161,6 +164,7 @@ class DataDirectory:
         for table in others:
             if table is not self._staged:
                 self._delete(table)
+        self._await_deletions()
         return self._state
 
     def _set_aside(self, path: Path, fault: Fault) -> None:
@@ -179,6 +183,7 @@ class DataDirectory:
 
     def stage(self, number: int) -> SqliteStateStore:
         self.discard()
+        self._await_deletions()  # one may be of this name
         path = self.folder / f"state.{number}.db"
         self._staged = SqliteStateStore(path, self._disk, self.guard, self._wake)
         self._stores.append(self._staged)
@@ -195,12 +200,21 @@ class DataDirectory:
             self._staged = None
 
     def _delete(self, table: SqliteStateStore) -> None:
-        table.close(orderly=False)
         if table in self._stores:
             self._stores.remove(table)
+        self._deletions.append(self._deleter.submit(self._close_and_unlink, table))
+
+    def _close_and_unlink(self, table: SqliteStateStore) -> None:
+        table.close(orderly=False)
         for path in (table.path.with_name(f"{table.path.name}-wal"), table.path):
             path.unlink(missing_ok=True)
         sync_folder(self.folder)
 
+    def _await_deletions(self) -> None:
+        """Raises what one of them has raised. A file that is left is deleted at the next start."""
+        while self._deletions:
+            self._deletions.pop().result()
+
     def close(self) -> None:
+        self._deleter.shutdown()
         os.close(self._lock)

@@ -27,7 +27,7 @@ from dkv.kv.records import record_check
 from dkv.kv.sorted_set import SortedSet
 from dkv.kv.store import Meta
 from dkv.kv.version import Link, Row, Version, unpack_links, unpack_versions, version_bytes
-from dkv.limits import COMPACTION_SLICE_BYTES, INT_MAX, SCAN_SLICE_BYTES
+from dkv.limits import INT_MAX, SLICE_BYTES
 from dkv.packing import unpack
 
 _CACHE_KIB = 8 * 1024  # a commit empties the reader's cache, which takes 5 ms with 64 MiB
@@ -102,7 +102,7 @@ class SqliteStateStore:
         """See `Store`. Column types are checked, because SQLite does not enforce them: in a damaged
         row a number may be a text, or NULL."""
         found: list[Link] = []
-        size = SCAN_SLICE_BYTES
+        size = SLICE_BYTES
         with closing(self._read(_CHUNKS, (after,))) as cursor:
             for first, body, check in cursor:
                 sound = type(first) is int and type(body) is bytes
@@ -161,7 +161,7 @@ class SqliteStateStore:
             raise self._damaged(f"the chunk at version {first}")
         return unpack_versions(found[0])
 
-    def scan(self, after: int, size: int = SCAN_SLICE_BYTES, through: int = INT_MAX) -> list[Row]:
+    def scan(self, after: int, size: int = SLICE_BYTES, through: int = INT_MAX) -> list[Row]:
         found: list[Row] = []
         for versions in self._contents(after, through):
             for version in versions:
@@ -184,8 +184,8 @@ class SqliteStateStore:
     def drop(self, rows: list[int]) -> tuple[int, int]:
         """See `Store`. What is left of a chunk keeps its id, even if the first version is deleted,
         because searches rely on it."""
-        if rows[0] in self._given.versions:
-            self.settle(wait=True)  # then it is in a chunk
+        if rows[0] in self._given.versions and not self.settle():
+            return 0, 0  # until it is in a chunk
         new = self._new.versions
         if rows[0] in new:  # then the others are not written yet either
             return len(rows), sum([row for row in rows if new.pop(row, None)])
@@ -220,7 +220,7 @@ class SqliteStateStore:
     def merge(self) -> None:
         """See `Store`. Consecutive chunks are divided anew if one is thin, or if they have to be
         written anyway."""
-        room = COMPACTION_SLICE_BYTES
+        room = SLICE_BYTES
         while self._thinned and room > 0:
             run, read_bytes = self._next_run(room)
             room -= read_bytes

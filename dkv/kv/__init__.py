@@ -8,8 +8,9 @@
     watch_poll      one poll of a watch; range_index.py finds the watched ranges of a key
     version         one revision of a key, its packed form and its checksum
     store           the interface behind which versions and sessions are kept
-    key_index       the newest version of each key, in memory; sorted_set.py keeps keys in order
-    live_keys       the keys that exist, for ranges that are full of deleted ones
+    key_index       the newest version of each key, in memory
+    keys            keys in order (sorted_set.py), and their counts
+    steps           long work as a generator, and how work is measured
     state_hash      checksums of the state after each recent entry, to compare replicas
     compaction      deletes superseded versions; retention.py says when history should end
     backup          the format of a backup file; backup_parts.py reads a running replica in parts

@@ -299,7 +299,7 @@ def examine(reader: BackupReader) -> Contents:
         for found in reader.versions():
             row_sum += sum([version[0] for version in found])
             versions += len(found)
-            last, _new = follow(key_index, leased, map(link_of, found), last, floor)
+            last = follow(key_index, leased, map(link_of, found), last, floor)
             tick = found[-1][7]
     except (Unfollowed, ValueError, TypeError) as error:
         raise BackupError(f"its versions cannot be those of a store: {error}") from error

@@ -11,45 +11,32 @@ added to them.
 from typing import Any
 
 from dkv.errors import Code
-from dkv.kv.answer import pack_answer, refusal
+from dkv.kv.answer import pack_answer
 from dkv.kv.state import State
+from dkv.kv.steps import TURN_WORK_US
 from dkv.kv.store import SUM_MASK
-from dkv.kv.version import floor_of
-from dkv.kv.version_cursor import VersionCursor
+from dkv.kv.version import floor_of, last_row_of
+from dkv.limits import CHUNK_BYTES
 from dkv.wire.operations import Malformed
 
 
-class BackupPart:
-    """One `snapshot` request. Raises `Malformed` if this replica cannot continue the backup."""
-
-    def __init__(self, state: State, fields: dict[str, Any]) -> None:
-        self._state = state
-        self._revision: int = fields["revision"]
-        self._after: int = fields["after"]
-        self._compacted: int = fields["compacted"]
-        if fields["cluster"] not in (b"", state.incarnation.cluster):
-            raise Malformed(Code.BAD_REQUEST, "the backup began in another cluster")
-        if fields["index"] > state.applied or self._revision > state.revision:
-            words = f"this node has applied {state.applied}, at revision {state.revision}"
-            raise Malformed(Code.FUTURE_REVISION, words)
-
-    def step(self) -> bytes:
-        """Return the packed answer."""
-        state = self._state
-        of = None
-        if not self._revision:
-            of = facts_of(state)
-            self._revision, self._after = state.revision, 0
-        elif self._has_lost_rows():
-            words = "versions that the backup still needs were compacted: start it again"
-            return refusal(Code.COMPACTED, state.revision, words)
-        rows = VersionCursor(state.store, self._revision, self._after)
-        versions = rows.take()
-        return pack_answer(state.revision, ((versions, rows.after if versions else 0, of),))
-
-    def _has_lost_rows(self) -> bool:
-        """Whether this replica has deleted versions that the backup still needs."""
-        return self._state.deleting > max(floor_of(self._compacted), self._after)
+def backup_part(state: State, fields: dict[str, Any]) -> bytes:
+    """Return the packed answer to `snapshot`. Raises `Malformed` if this replica cannot continue
+    the backup."""
+    revision, after, facts = fields["revision"], fields["after"], None
+    if fields["cluster"] not in (b"", state.incarnation.cluster):
+        raise Malformed(Code.BAD_REQUEST, "the backup began in another cluster")
+    if fields["index"] > state.applied or revision > state.revision:
+        words = f"this node has applied {state.applied}, at revision {state.revision}"
+        raise Malformed(Code.FUTURE_REVISION, words)
+    if not revision:
+        revision, after, facts = state.revision, 0, facts_of(state)
+    elif state.deleting > max(floor_of(fields["compacted"]), after):
+        words = "versions that the backup still needs were compacted: start it again"
+        raise Malformed(Code.COMPACTED, words)
+    versions = state.store.scan(after, CHUNK_BYTES, last_row_of(revision))
+    state.work_us += len(versions) + (TURN_WORK_US if facts else 0)
+    return pack_answer(state.revision, ((versions, versions[-1][0] if versions else 0, facts),))
 
 
 def facts_of(state: State) -> dict[str, Any]:

@@ -61,21 +61,17 @@ def _may_be_compacted(previous: int, head: int, floor: int) -> bool:
 
 def follow(
     index: KeyIndex, leased: LeasedKeys, links: Iterable[Link], last: int, floor: int
-) -> tuple[int, list[bytes]]:
-    """Add versions to the index and to `leased`. Returns the last row added, and the new keys.
+) -> int:
+    """Add versions to the index and to `leased`. Returns the last row added.
 
     They must come after row `last`. Raises `Unfollowed` if a version is out of order, or does not
     name its key's previous version. Compaction covers the rows up to `floor`. A previous version
     there may have been deleted already, and a tombstone there counts as deleted even if it still
     exists."""
-    new: list[bytes] = []
     for row, key, created, version, lease, previous in links:
         if row <= last:
             raise Unfollowed(f"version {row} is out of order")
-        head = index.get(key)
-        if head is None:
-            new.append(key)
-            head = ABSENT
+        head = index.get(key, ABSENT)
         if previous != head >> _ROW and not _may_be_compacted(previous, head, floor):
             raise Unfollowed(f"version {row} does not follow the previous version of its key")
         # As `pack_head`, written out: a call per version would take a third more time.
@@ -83,4 +79,4 @@ def follow(
         if lease or key in leased.lease_of:
             leased.attach(key, lease if version else 0)
         last = row
-    return last, new
+    return last

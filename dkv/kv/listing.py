@@ -1,125 +1,114 @@
 """One page of a list, as of a revision.
 
-It runs in steps, and no SQL statement stays open between two steps. Each step seeks by key again
-and checks the compacted revision. So a compaction ends the page with the error `compacted`, and
-never makes it too short.
+No SQL statement stays open between two steps, and each step checks the compacted revision. So a
+compaction ends the page with the error `compacted`, and never makes it too short.
 """
 
+from collections.abc import Iterator
 from itertools import islice
-from typing import Any
+from typing import Any, NamedTuple
 
 from dkv.errors import Code
 from dkv.kv.answer import pack_answer
-from dkv.kv.key_index import read_head
+from dkv.kv.key_index import ABSENT, read_head
 from dkv.kv.state import State
+from dkv.kv.steps import OPERATION_US, STEP_US, Steps
 from dkv.kv.version import last_row_of, row_id
-from dkv.limits import INT_MAX, LIST_BYTES_MAX, MS, SUB_MAX
+from dkv.limits import INT_MAX, LIST_BYTES_MAX, SUB_MAX
 from dkv.packing import pack, unpack
 from dkv.wire.operations import Malformed, check_range
 
-_TURN_KEYS = 200  # keys per step
-_TURN_WALKS = 200  # older versions read per step; a large value counts as several
-_WALK_BYTES = 4_096  # of a value that count as one more version
+
+class Page(NamedTuple):
+    """`result` is that of `list`. `room` is the number of bytes that are left of the answer."""
+
+    revision: int
+    result: tuple[Any, ...]
+    room: int
 
 
-class Listing:
-    """All pages are as of the first one's place in history, which the page token carries.
+def list_keys(state: State, fields: dict[str, Any]) -> Steps[bytes]:
+    """Return the packed answer to `list`. Raises `Malformed`."""
+    page = yield from read_page(state, fields, state.last_row, LIST_BYTES_MAX)
+    return pack_answer(page.revision, (page.result,))
 
-    `fields` are the arguments of `list`. `row` is the place if they name none (0: the present).
-    `room` is the number of bytes that the page may still take. Raises `Malformed`, also in a step.
-    """
 
-    def __init__(self, state: State, fields: dict[str, Any], row: int = 0) -> None:
-        self._state, self._fields = state, fields
-        self._next, self._end = fields["start"], fields["end"]
-        check_range(self._next, self._end)
-        self._through = (
-            last_row_of(fields["revision"]) if fields["revision"] else row or state.last_row
-        )
-        if fields["token"]:
-            self._through, self._next, nonce = _read_token(fields["token"], self._next, self._end)
-            state.check_nonce(nonce)
-        self.revision = self._through // SUB_MAX
-        if self.revision > state.revision:
-            raise Malformed(Code.FUTURE_REVISION, f"this node is at revision {state.revision}")
-        self.items: list[tuple[Any, ...]] = []
-        self.room = LIST_BYTES_MAX
-        self._count, self._token = 0, b""
-        self._only_counts: bool = fields["count_only"]
-        self._walks = 0  # older versions that this step may still read
-        self._walked = (b"", 0)  # the key and row at which `_walk` was interrupted
-
-    def step(self) -> bytes | None:
-        """Return the packed answer, or None if another step is needed."""
-        return pack_answer(self.revision, (self.result(),)) if self.advance() else None
-
-    def advance(self) -> bool:
-        """Go through up to _TURN_KEYS keys. Returns whether the page is complete."""
-        state = self._state
-        if self._through < state.floor:
-            raise Malformed(Code.COMPACTED, f"history begins at revision {state.compacted}")
-        keys = list(islice(state.keys_between(self._next, self._end, self._through), _TURN_KEYS))
-        self._walks, limit = _TURN_WALKS, self._fields["limit"]
-        state.work_us += len(keys)
-        end_us = state.work_us + MS  # it may read large values that take no room
-        for key in keys:
-            if not self._only_counts and (len(self.items) >= limit or self.room <= 0):
-                self._token = _pack_token(self._through, key, state.incarnation.nonce)
-                self._only_counts = True
-                if not self._fields["total"]:
-                    return True
-            if state.work_us >= end_us or not self._add(key):
-                self._next = key  # a lower key that is new by the next step is not of this page
-                return False
-            self._next = key + b"\0"
-        return len(keys) < _TURN_KEYS
-
-    def result(self) -> tuple[Any, ...]:
-        count = self._count if self._fields["count_only"] else len(self.items)
-        page = self.items, count, self._token
-        return (*page, self._count, self._state.revision) if self._fields["total"] else page
-
-    def _add(self, key: bytes) -> bool:
-        """Add the key to the page, if it existed at the page's revision. Returns False if that
-        version is too far back for this step; the next step continues the search."""
-        state = self._state
-        row, created, count = read_head(state.key_index[key])
+def read_page(state: State, fields: dict[str, Any], through: int, room: int) -> Steps[Page]:
+    """`fields` are the arguments of `list`. The page is as of the row `through`, unless they name
+    a revision or have a token: all pages are as of the first one. Raises `Malformed`."""
+    start, end = fields["start"], fields["end"]
+    check_range(start, end)
+    if fields["revision"]:
+        through = last_row_of(fields["revision"])
+    if fields["token"]:
+        through, start, nonce = _read_token(fields["token"], start, end)
+        state.check_nonce(nonce)
+    if through // SUB_MAX > state.revision:
+        raise Malformed(Code.FUTURE_REVISION, f"this node is at revision {state.revision}")
+    end_us = _begin_step(state, through)
+    items: list[tuple[Any, ...]] = []
+    token = b""
+    for key in () if fields["count_only"] else _keys(state, start, end, through):
+        if len(items) >= fields["limit"] or room <= 0:
+            token = _pack_token(through, key, state.incarnation.nonce)
+            break
+        row, created, count = read_head(state.key_index.get(key, ABSENT))
         is_leased = key in state.leased.lease_of
-        if row > self._through:
-            row = self._walk(key, row)
-            if row > self._through:
-                return False
-            if not row:
-                return True  # it did not exist yet
-            found = state.version(row)
-            created, count, is_leased = found.created, found.version, found.lease > 0
-        if not count:
-            return True  # it was deleted
-        self._count += 1
-        if self._only_counts:
-            return True
-        value = None if self._fields["keys_only"] else state.version(row).value
-        more = state.version(row).item()[5:] if is_leased or self._fields["full"] else ()
-        self.items.append((key, value, row // SUB_MAX, created, count, *more))
-        self.room -= len(key) + len(value or b"") + 32
-        return True
+        while row > through:  # versions do not change, so writes meanwhile do not disturb the walk
+            newer = state.version(row)
+            row = newer.previous
+            if row <= through and newer.version == 1:
+                count = 0  # at most a tombstone precedes version 1, and that may be gone already
+            elif row <= through:
+                found = state.version(row)
+                created, count, is_leased = found.created, found.version, found.lease > 0
+            elif state.work_us >= end_us:
+                yield
+                end_us = _begin_step(state, through)
+        if count:
+            value = None if fields["keys_only"] else state.version(row).value
+            more = state.version(row).item()[5:] if is_leased or fields["full"] else ()
+            items.append((key, value, row // SUB_MAX, created, count, *more))
+            room -= len(key) + len(value or b"") + 32
+        state.work_us += 2
+        if state.work_us >= end_us:
+            yield
+            end_us = _begin_step(state, through)
+    total = len(items)
+    if fields["count_only"] or (fields["total"] and token):
+        total = yield from _count(state, start, end, through)
+    result = items, total if fields["count_only"] else len(items), token
+    more = (total, state.revision) if fields["total"] else ()
+    return Page(through // SUB_MAX, (*result, *more), room)
 
-    def _walk(self, key: bytes, head: int) -> int:
-        """Walk back through a key's versions to the newest one as of the page's revision. Returns
-        its row, or 0 if there is none.
 
-        If this step may read no more versions, the row returned is still beyond the page's
-        revision. Versions do not change, so the next step continues there, even if the key was
-        written meanwhile."""
-        row = self._walked[1] if self._walked[0] == key else head
-        while row > self._through and self._walks > 0:
-            found = self._state.version(row)
-            self._walks -= 1 + len(found.value or b"") // _WALK_BYTES
-            row = found.previous
-            if found.version == 1 and row <= self._through:
-                row = 0  # at most a tombstone precedes version 1, and that may be deleted already
-        self._walked = key, row
-        return row
+def _begin_step(state: State, through: int) -> int:
+    """Return the `work_us` at which a step ends. Raises `Malformed` if the row is compacted."""
+    if through < state.floor:
+        raise Malformed(Code.COMPACTED, f"history begins at revision {state.compacted}")
+    return state.work_us + STEP_US
+
+
+def _keys(state: State, start: bytes, end: bytes, through: int) -> Iterator[bytes]:
+    """As `Keys.between`, but entries may be applied between any two keys."""
+    count = STEP_US // OPERATION_US
+    while True:
+        keys = list(islice(state.keys.between(start, end, through), count))
+        yield from keys
+        if len(keys) < count:
+            return
+        start = keys[-1] + b"\0"
+
+
+def _count(state: State, start: bytes, end: bytes, through: int) -> Steps[int]:
+    steps = state.keys.count(start, end, through)
+    state.work_us += len(state.key_index) // STEP_US
+    try:
+        while True:
+            yield next(steps)
+            _begin_step(state, through)
+    except StopIteration as last:
+        return int(last.value)
 
 
 def _pack_token(row: int, key: bytes, nonce: bytes) -> bytes:

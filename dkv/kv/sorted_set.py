@@ -60,6 +60,23 @@ class SortedSet(Generic[T]):
         for later in range(place + 1, len(self._blocks)):
             yield from self._blocks[later]
 
+    def count(self, start: T, end: T | None) -> int:
+        """Return the number of values from `start` to before `end`, which must not be lower; None
+        is no end. With a million values this takes a millisecond."""
+        first = bisect_right(self._begins, start) - 1
+        count = -bisect_left(self._blocks[first], start)
+        last = len(self._blocks)
+        if end is not None:
+            last = bisect_right(self._begins, end) - 1
+            count += bisect_left(self._blocks[last], end)
+        return count + sum(map(len, self._blocks[first:last]))
+
+    def drop_last(self, count: int) -> bool:
+        """Remove about so many of the highest values. Returns whether many are left."""
+        first = max(len(self._blocks) - count // _BLOCK, 1)
+        del self._blocks[first:], self._begins[first:]
+        return first > 1
+
     def last_until(self, value: T) -> T | None:
         """Return the highest value <= `value`, or None."""
         for place in range(bisect_right(self._begins, value) - 1, -1, -1):

@@ -2,7 +2,7 @@
 
 Keys are grouped by the first levels of their names (`a/b/`). All versions are read in the order in
 which they were written, one slice per step. A part of the answer ends after a limited number of
-slices or groups, and its token says where the next part begins. So no request keeps the state
+bytes or groups, and its token says where the next part begins. So no request keeps the state
 machine busy for long, and nothing is remembered between two parts.
 
 Keys that are written meanwhile may be counted partly or not at all: the answer is for people.
@@ -14,60 +14,39 @@ from dkv.errors import Code
 from dkv.kv.answer import pack_answer
 from dkv.kv.key_index import ABSENT, row_of
 from dkv.kv.state import State
+from dkv.kv.steps import STEP_US, Steps
 from dkv.kv.version import floor_of
-from dkv.limits import COMPACTION_SLICE_BYTES, INT_MAX, SPACE_NAMES_MAX, SPACE_TURNS
+from dkv.limits import INT_MAX, LIST_BYTES_MAX, SLICE_BYTES, SPACE_NAMES_MAX
 from dkv.packing import pack, unpack
 from dkv.wire.operations import Malformed
 
 _SEPARATOR = b"/"
 
 
-class SpaceUsage:
-    def __init__(self, state: State, fields: dict[str, Any]) -> None:
-        self._state = state
-        self._prefix, self._depth = fields["prefix"], fields["depth"]
-        self._after, self._through = -1, floor_of(state.revision)
-        if fields["token"]:
-            self._after, self._through, nonce = _read_token(fields["token"])
-            state.check_nonce(nonce)
-        self._found: dict[bytes, list[int]] = {}  # group → keys, live bytes, bytes of history
-        self._turns = SPACE_TURNS
-
-    def step(self) -> bytes | None:
-        """Read one slice. Returns the packed answer if this part is complete, else None."""
-        slice_ = self._state.store.scan(self._after, COMPACTION_SLICE_BYTES)
-        self._state.work_us += 1_000
-        done = not slice_
-        for row, key, value, *_rest in slice_:
-            if row > self._through:
-                done = True
-                break
-            self._after = row
-            if key.startswith(self._prefix):
-                self._count(row, key, value)
-        self._turns -= 1
-        if not done and self._turns > 0 and len(self._found) < SPACE_NAMES_MAX:
-            return None
-        rows = [(name, *counts) for name, counts in sorted(self._found.items())]
-        token = (
-            b"" if done else _pack_token(self._after, self._through, self._state.incarnation.nonce)
-        )
-        return pack_answer(self._state.revision, ((rows, token),))
-
-    def _count(self, row: int, key: bytes, value: bytes | None) -> None:
-        counts = self._found.setdefault(self._group(key), [0, 0, 0])
-        size = len(key) + len(value or b"")
-        if value is not None and row_of(self._state.key_index.get(key, ABSENT)) == row:
-            counts[0] += 1
-            counts[1] += size
-        else:
-            counts[2] += size
-
-    def _group(self, key: bytes) -> bytes:
-        """Return the prefix, and up to `depth` levels of the key's name after it."""
-        levels = key[len(self._prefix) :].split(_SEPARATOR)[:-1][: self._depth]
-        group: bytes = self._prefix + b"".join(level + _SEPARATOR for level in levels)
-        return group
+def space_usage(state: State, fields: dict[str, Any]) -> Steps[bytes]:
+    """Return the packed answer to `space`. Raises `Malformed`."""
+    prefix, after, through = fields["prefix"], -1, floor_of(state.revision)
+    if fields["token"]:
+        after, through, nonce = _read_token(fields["token"])
+        state.check_nonce(nonce)
+    found: dict[bytes, list[int]] = {}  # group → keys, live bytes, bytes of history
+    token, room = b"", 2 * LIST_BYTES_MAX
+    while versions := state.store.scan(after, through=through):
+        state.work_us += STEP_US
+        if room <= 0 or len(found) >= SPACE_NAMES_MAX:
+            token = _pack_token(after, through, state.incarnation.nonce)
+            break
+        for row, key, value, *_rest in versions:
+            if key.startswith(prefix):
+                levels = key[len(prefix) :].split(_SEPARATOR)[:-1][: fields["depth"]]
+                counts = found.setdefault(prefix + _SEPARATOR.join([*levels, b""]), [0, 0, 0])
+                is_live = value is not None and row_of(state.key_index.get(key, ABSENT)) == row
+                counts[0] += is_live
+                counts[1 if is_live else 2] += len(key) + len(value or b"")
+        after, room = versions[-1][0], room - SLICE_BYTES
+        yield
+    rows = [(name, *counts) for name, counts in sorted(found.items())]
+    return pack_answer(state.revision, ((rows, token),))
 
 
 def _pack_token(after: int, through: int, nonce: bytes) -> bytes:

@@ -13,7 +13,7 @@ from typing import NamedTuple, Protocol
 
 from dkv.errors import Fault
 from dkv.kv.version import Link, Row, Version
-from dkv.limits import INT_MAX, SCAN_SLICE_BYTES
+from dkv.limits import INT_MAX, SLICE_BYTES
 from dkv.release import FIRST_LEVEL
 
 SUM_MASK = 2**64 - 1
@@ -78,7 +78,7 @@ class Store(Protocol):
     def version(self, row: int) -> Version:
         """Return the version with this row id. Raises `Fault` if it is missing or damaged."""
 
-    def scan(self, after: int, size: int = SCAN_SLICE_BYTES, through: int = INT_MAX) -> list[Row]:
+    def scan(self, after: int, size: int = SLICE_BYTES, through: int = INT_MAX) -> list[Row]:
         """Return the next versions after row `after` and up to row `through`, about `size` bytes of
         them, or an empty list if there are no more.
 
@@ -87,7 +87,7 @@ class Store(Protocol):
 
     def drop(self, rows: list[int]) -> tuple[int, int]:
         """Delete the first of these versions, as many as are in one chunk. `rows` are in ascending
-        order, at least one. If the commit that goes on has the first one, this waits for its end.
+        order, at least one. While the commit that goes on has the first one, this deletes nothing.
 
         Returns how many of `rows` are done, including those that did not exist, and the sum of the
         row ids of the deleted ones. Durable after the next commit."""

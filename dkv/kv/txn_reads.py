@@ -5,14 +5,14 @@ client does it afterwards, also for a retry. So answers that sessions remember s
 read that fails on one node cannot make replicas differ.
 """
 
-from collections import deque
 from collections.abc import Iterator
 from typing import Any
 
 from dkv.errors import Code
 from dkv.kv.answer import pack_answer
-from dkv.kv.listing import Listing
+from dkv.kv.listing import Page, read_page
 from dkv.kv.state import State
+from dkv.kv.steps import OPERATION_US, STEP_US, Steps
 from dkv.kv.txn import Decision
 from dkv.kv.version import last_row_of, row_id
 from dkv.limits import TXN_READ_BYTES_MAX
@@ -22,74 +22,45 @@ from dkv.wire.operations import Malformed, arguments_of
 from dkv.wire.txn import READS, Txn, read_txn, traits_of
 
 FILL = "fill"  # the gateway's own read: (FILL, body of a transaction, its packed answer)
-_STEP_READS = 4
-_PART_US = 10  # about the time to check and prepare a compare or an operation
 _OF_ANOTHER = "another write had this sequence number"
+_Read = tuple[Op, list[Any], int]  # a read, the results of its branch, and its place in them
 _ONE_KEY = arguments_of(("list",)) | {"full": True}
 
 
-class OlderGet(Listing):
-    """A get as of a revision or row: the list of one key."""
-
-    def __init__(self, state: State, fields: dict[str, Any], row: int = 0) -> None:
-        key = fields["key"]
-        one = {"start": key, "end": key + b"\0", "revision": fields["revision"]}
-        super().__init__(state, _ONE_KEY | one, row)
-
-    def result(self) -> Any:
-        return self.items[0][1:] if self.items else None
+def older_get(state: State, fields: dict[str, Any]) -> Steps[bytes]:
+    """Return the packed answer to a get as of a revision. Raises `Malformed`."""
+    page = yield from read_page(state, _as_list(fields), state.last_row, TXN_READ_BYTES_MAX)
+    return pack_answer(page.revision, (_item_of(page),))
 
 
-class TxnReads:
-    """Replaces the placeholders in `outcome`, the result of a transaction, by what its reads
-    see."""
+def _as_list(get: dict[str, Any]) -> dict[str, Any]:
+    return _ONE_KEY | {"start": get["key"], "end": get["key"] + b"\0", "revision": get["revision"]}
 
-    def __init__(self, state: State, txn: Txn, outcome: list[Any], *, is_executed: bool) -> None:
-        self._state, self._outcome, self._is_executed = state, outcome, is_executed
-        # Gets come first: a list can end early if the answer is full, a get cannot.
-        reads = sorted(_reads(txn, outcome), key=lambda read: read[0][0] != "get")
-        self._revision, self._changes = outcome[2:]
-        self._reads = deque((self._begin(op, found[at]), found, at) for op, found, at in reads)
-        self._room = TXN_READ_BYTES_MAX
-        state.work_us += sum(_PART_US for _part in txn.parts())
 
-    def _begin(self, op: Op, changes_before: int) -> Listing:
-        row = last_row_of(self._revision)
-        if changes_before < self._changes:
-            row = row_id(self._revision, changes_before) - 1
-        if op[0] == "get":
-            return OlderGet(self._state, arguments_of(op), row)
-        self._state.index_live_keys()  # the ranges of locks and queues are full of deleted keys
-        return Listing(self._state, arguments_of(op), row)
+def _item_of(page: Page) -> Any:
+    return page.result[0][0][1:] if page.result[0] else None
 
-    def step(self) -> bytes | None:
-        try:
-            for _ in range(min(len(self._reads), _STEP_READS)):
-                if not self._advance():
-                    break
-        except Malformed as error:
-            if self._is_executed:
-                branch = "held" if self._outcome[0] else "did not hold"
-                words = f"the compares {branch}, but the reads cannot be answered: {error.words}"
-                raise Malformed(Code.ANSWER_DROPPED, words) from error
-            raise
-        return None if self._reads else pack_answer(self._revision, (self._outcome,))
 
-    def _advance(self) -> bool:
-        """Continue the first read. Returns whether it has ended."""
-        listing, results, place = self._reads[0]
-        if self._room <= 0 and isinstance(listing, OlderGet):
+def _fill(state: State, reads: list[_Read], outcome: list[Any]) -> Steps[bytes]:
+    """Replace the placeholders in `outcome`, the result of a transaction, by what its reads see."""
+    revision, changes = outcome[2:]
+    room, end_us = TXN_READ_BYTES_MAX, state.work_us + STEP_US
+    # Gets come first: a list can end early if the answer is full, a get cannot.
+    for op, results, place in sorted(reads, key=lambda read: read[0][0] != "get"):
+        is_get, fields, before = op[0] == "get", arguments_of(op), results[place]
+        if is_get and room <= 0:
             raise Malformed(Code.TXN_TOO_LARGE, "the gets of a transaction return 1 MiB at most")
-        listing.room = self._room
-        has_ended = listing.advance()
-        self._room = listing.room
-        if has_ended:
-            results[place] = listing.result()
-            self._reads.popleft()
-        return has_ended
+        if state.work_us >= end_us:
+            yield
+            end_us = state.work_us + STEP_US
+        row = row_id(revision, before) - 1 if before < changes else last_row_of(revision)
+        page = yield from read_page(state, _as_list(fields) if is_get else fields, row, room)
+        results[place], room = _item_of(page) if is_get else page.result, page.room
+        state.work_us += OPERATION_US
+    return pack_answer(revision, (outcome,))
 
 
-def _reads(txn: Txn, outcome: Any) -> Iterator[tuple[Op, list[Any], int]]:
+def _reads(txn: Txn, outcome: Any) -> Iterator[_Read]:
     """Yield each read of the branches that were taken, and where its result belongs. Raises
     `Malformed` if the outcome is that of another write (see `Session.judge`)."""
     match outcome:
@@ -108,16 +79,30 @@ def _reads(txn: Txn, outcome: Any) -> Iterator[tuple[Op, list[Any], int]]:
             yield op, results, place
 
 
-def of_executed(state: State, body: bytes, answer: bytes) -> TxnReads:
-    """Begin the reads of a transaction that this replica has applied. Raises `Malformed`."""
+def _checked(state: State, body: bytes) -> Txn:
+    txn = read_txn(body, state.checker)
+    state.work_us += sum(OPERATION_US for _part in txn.parts())
+    return txn
+
+
+def of_executed(state: State, body: bytes, answer: bytes) -> Steps[bytes]:
+    """Return the whole answer to a transaction that this replica has applied. Raises
+    `Malformed`."""
     _errors, _revision, (outcome,) = unpack_fast(answer)
-    return TxnReads(state, read_txn(body, state.checker), outcome, is_executed=True)
+    reads = list(_reads(_checked(state, body), outcome))
+    try:
+        return (yield from _fill(state, reads, outcome))
+    except Malformed as error:
+        branch = "held" if outcome[0] else "did not hold"
+        words = f"the compares {branch}, but the reads cannot be answered: {error.words}"
+        raise Malformed(Code.ANSWER_DROPPED, words) from error
 
 
-def read_only(state: State, fields: dict[str, Any]) -> TxnReads:
-    """Begin a transaction without writes. Raises `Malformed` or `OperationRefused`."""
-    txn = read_txn(fields["body"], state.checker)
+def read_only(state: State, fields: dict[str, Any]) -> Steps[bytes]:
+    """Return the answer to a transaction without writes. Raises `Malformed` or
+    `OperationRefused`."""
+    txn = _checked(state, fields["body"])
     if traits_of(txn).writes:
         raise Malformed(Code.BAD_REQUEST, "`read` cannot write: send it as `txn`")
     outcome = [*Decision(state, state.beginning, "").decide(txn), state.revision, 0]
-    return TxnReads(state, txn, outcome, is_executed=False)
+    return (yield from _fill(state, list(_reads(txn, outcome)), outcome))

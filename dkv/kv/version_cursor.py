@@ -6,6 +6,7 @@ The position is a row id, which means the same on every replica.
 
 from dkv.kv.store import Store
 from dkv.kv.version import Row, last_row_of
+from dkv.limits import CHUNK_BYTES
 
 
 class VersionCursor:
@@ -18,7 +19,7 @@ class VersionCursor:
 
     def take(self) -> list[Row]:
         """Return the next versions, about 256 KiB of them, or an empty list after the last."""
-        found = self._store.scan(self.after, through=self._through)
+        found = self._store.scan(self.after, CHUNK_BYTES, self._through)
         if found:
             self.after = found[-1][0]
         return found

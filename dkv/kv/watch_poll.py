@@ -69,7 +69,7 @@ class WatchPoll:
             return [] if is_unchanged else None
         if self._has_many:
             return None
-        keys = [*islice(state.keys_between(start, end, self.after), FEW + 1)]
+        keys = [*islice(state.keys.between(start, end, self.after), FEW + 1)]
         state.work_us += len(keys) // 2
         if len(keys) > FEW:
             self._has_many = True

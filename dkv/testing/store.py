@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from dkv.kv.sorted_set import SortedSet
 from dkv.kv.store import Meta
 from dkv.kv.version import Row, Version, version_bytes
-from dkv.limits import INT_MAX, SCAN_SLICE_BYTES
+from dkv.limits import INT_MAX, SLICE_BYTES
 
 
 class DictStore:
@@ -35,7 +35,7 @@ class DictStore:
     def version(self, row: int) -> Version:
         return Version._make(self._versions[row])
 
-    def scan(self, after: int, size: int = SCAN_SLICE_BYTES, through: int = INT_MAX) -> list[Row]:
+    def scan(self, after: int, size: int = SLICE_BYTES, through: int = INT_MAX) -> list[Row]:
         found = []
         for row in self._rows.since(after + 1):
             if row > through or size <= 0:

@@ -2,13 +2,14 @@
 
 from typing import Any, NamedTuple
 
-from actors.machine.startup_check import StartupCheck
+from actors.machine.startup_check import check_store
 from dkv.entries import NO_CHECK, Kind, follow, pack_batch, pack_request
 from dkv.errors import Code
 from dkv.kv.answer import read_answer
-from dkv.kv.compaction import Compaction
-from dkv.kv.reads import OpenRead
+from dkv.kv.compaction import compact
+from dkv.kv.reads import answer_read
 from dkv.kv.state import EntryResults, State
+from dkv.kv.steps import finish
 from dkv.limits import ClusterLimits
 from dkv.wire.frames import Op
 from dkv.wire.operations import operation
@@ -38,6 +39,20 @@ def answers_of(packed: bytes) -> list[Answer]:
             rest = error.key_revision, error.words
             answers.append(Answer(Code(error.code), revision, None, *rest))
     return answers
+
+
+class OpenRead:
+    """A read that a test advances step by step."""
+
+    def __init__(self, state: State, ops: tuple[Op, ...]) -> None:
+        self._steps = answer_read(state, ops)
+
+    def step(self) -> bytes | None:
+        """Return the packed answer, or None if another step is needed."""
+        try:
+            return next(self._steps)
+        except StopIteration as end:
+            return bytes(end.value)
 
 
 class Replica:
@@ -93,10 +108,7 @@ class Replica:
 
     def sweep(self) -> int:
         """Run compaction to its end, and return how many versions it deleted."""
-        sweep, gone = Compaction(self.state), 0
-        while sweep.is_due:
-            gone += sweep.step()
-        return gone
+        return sum(compact(self.state))
 
     def restart(self) -> "Replica":
         """Return a replica with what the disk holds. Uncommitted changes are lost."""
@@ -108,8 +120,5 @@ class Replica:
 
     def scan(self) -> None:
         """Run the startup check, which comes before the first entry and read."""
-        scan = StartupCheck(
-            self.state.store, self.state.key_index, self.state.keys, self.state.leased
-        )
-        while not scan.step():
-            pass
+        finish(check_store(self.state.store, self.state.keys))
+        self.state.is_checked = True

@@ -19,15 +19,15 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from actors.machine.startup_check import StartupCheck
+from actors.machine.startup_check import check_store
 from actors.storage.state_db import SqliteStateStore
 from dkv.entries import NO_CHECK, Entry, Kind, follow, pack_batch, pack_request, read_batch
 from dkv.kv.answer import read_answer
-from dkv.kv.reads import OpenRead
 from dkv.kv.state import State
 from dkv.limits import STATE_COMMIT_COMMANDS, ClusterLimits
 from dkv.release import THIS
 from dkv.wire.operations import operation
+from tests.harness.replica import OpenRead
 
 _LIMITS = ClusterLimits()
 _VALUE = bytes(range(256))
@@ -113,7 +113,7 @@ def gets(state: State, keys: list[bytes]) -> None:
     asked = [(operation("get", key=key),) for key in keys]
     began = time.thread_time()
     for ops in asked:
-        assert OpenRead(state, ops).answer is not None
+        assert OpenRead(state, ops).step() is not None
     spent = time.thread_time() - began
     print(f"a get: {spent / len(keys) * 1e6:.2f} us")
 
@@ -184,11 +184,11 @@ def resident_mib() -> float:
 def opened(folder: Path) -> None:
     before, began, cpu = resident_mib(), time.monotonic(), time.thread_time()
     state = State(SqliteStateStore(folder / "state.db", 7), _LIMITS)
-    scan = StartupCheck(state.store, state.key_index, state.keys, state.leased)
+    scan = check_store(state.store, state.keys)
     longest, turns = 0.0, 0
     while True:
         turn = time.thread_time()
-        done = scan.step()
+        done = next(scan, True)
         longest, turns = max(longest, time.thread_time() - turn), turns + 1
         if done:
             break

@@ -5,7 +5,7 @@ from actors.gateway.reads import ClientReads
 from actors.log import log
 from actors.machine import machine, snapshot_receive, snapshot_send
 from actors.recovery import start_checks
-from dkv.kv import compaction, reads, sessions, state
+from dkv.kv import compaction, listing, sessions, state
 from dkv.raft import (
     candidate,
     core,
@@ -495,9 +495,9 @@ CATALOGUE = (
         (
             Edit(
                 machine.Machine,
-                "__init__",
-                "StartupCheck(state.store, state.key_index, ",
-                "StartupCheck(state.store, {}, ",
+                "_check",
+                "check_store(state.store, state.keys)",
+                "check_store(state.store, type(state.keys)())",
             ),
         ),
     ),
@@ -627,7 +627,7 @@ CATALOGUE = (
             Edit(
                 machine.Machine,
                 "_apply",
-                "(outcome.node, outcome.boot) == (self._node, self._boot)",
+                "outcome.node == self._node and outcome.boot == self._boot",
                 "outcome.node == self._node",
             ),
         ),
@@ -833,11 +833,7 @@ CATALOGUE = (
         "deletion_goes_first",
         "A deletion is removed before the versions that it hides: a crash in between revives them.",
         to.HISTORY,
-        (
-            Edit(
-                compaction.Compaction, "_find", "self._dead.sort(reverse=True)", "self._dead.sort()"
-            ),
-        ),
+        (Edit(compaction, "_round", "dead.sort(reverse=True)", "dead.sort()"),),
     ),
     Mutant(
         "list_ends_short",
@@ -845,10 +841,11 @@ CATALOGUE = (
         to.HISTORY,
         (
             Edit(
-                reads.Listing,
-                "advance",
-                "if self._through < state.floor:\n",
-                "if self._through < state.floor:\n        return True\n",
+                listing,
+                "read_page",
+                "    end_us = _begin_step(state, through)\n    items",
+                "    end_us, end = 0, end if through >= state.floor else start + bytes(1)\n"
+                "    _begin_step = lambda state, _row: state.work_us + STEP_US\n    items",
             ),
         ),
     ),
@@ -866,10 +863,10 @@ CATALOGUE = (
         to.HISTORY,
         (
             Edit(
-                compaction.Compaction,
-                "_find",
-                "    self._scanned = scanned\n",
-                "    self._scanned = self._state.swept = scanned\n",
+                compaction,
+                "_round",
+                "    dead.sort(",
+                "    state.swept = scanned\n    dead.sort(",
             ),
         ),
     ),

@@ -4,8 +4,7 @@ from actors.machine.watches import Watches
 from dkv.client.lease import AsyncLease
 from dkv.client.lock import _Contender
 from dkv.client.lock_queue import QueuePlace
-from dkv.kv.compaction import Compaction
-from dkv.kv.lease_list import LeaseList
+from dkv.kv import compaction, lease_list
 from dkv.kv.leases import LeasedKeys
 from dkv.kv.state import State
 from dkv.kv.txn import Decision
@@ -102,11 +101,11 @@ DATA_MODEL = (
         read_at_one_replica,
         (
             Edit(
-                LeaseList,
+                lease_list,
                 "_one",
                 "    count = ",
-                "    for key in {*self._state.leased.keys(self._lease)} - {*keys}:\n"
-                "        self._state.leased.attach(key, 0)\n    count = ",
+                "    for key in {*state.leased.keys(lease)} - {*keys}:\n"
+                "        state.leased.attach(key, 0)\n    count = ",
             ),
         ),
     ),
@@ -121,7 +120,7 @@ DATA_MODEL = (
         "deletion_at_compacted_dropped",
         "Compaction deletes the tombstones of the revision where a watch may begin (etcd #18089).",
         to.WATCHES,
-        (Edit(Compaction, "_find", " and row <= self._kept_after", ""),),
+        (Edit(compaction, "_find", " and row <= kept_after", ""),),
     ),
     Mutant(
         "through_told_before_apply",

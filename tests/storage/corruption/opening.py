@@ -20,8 +20,7 @@ from dkv.address import Instant, Local, Peer
 from dkv.counters import Counters
 from dkv.entries import Entry, position_of
 from dkv.errors import Fault, Misconfigured
-from dkv.kv.compaction import Compaction
-from dkv.kv.reads import OpenRead
+from dkv.kv.compaction import compact
 from dkv.kv.store import Store
 from dkv.kv.version import Row
 from dkv.limits import NEVER_US, Timing
@@ -30,6 +29,7 @@ from dkv.packing import pack, unpack_fast
 from dkv.raft import dispatch
 from dkv.raft.core import Raft
 from dkv.wire.operations import operation
+from tests.harness.replica import OpenRead
 from tests.harness.stores import MemoryDiskSpace, SimDisk
 from tests.storage.corruption.origin import Files, Origin, write
 from tests.storage.crash.history import alive
@@ -140,10 +140,8 @@ class Node:
     def sweep(self, origin: Origin) -> None:
         """Finish compaction in both, because nobody promises how far it has come."""
         for state in (self.actors.machine._state, origin.history.model):
-            sweep = Compaction(state)
             try:
-                while sweep.is_due:
-                    sweep.step()
+                sum(compact(state))
             except state.store.errors as error:  # as the state machine does
                 raise state.store.fault(error) from error
 
@@ -158,7 +156,9 @@ class Node:
             raise Wrong("a key's newest version is another than was written")
         if alive(state) != alive(model):
             raise Wrong("the leases or their keys are others than were written")
-        if list(state.keys.since(b"")) != sorted(model.key_index):
+        if sorted([*state.keys.live.since(b""), *state.keys.deleted.since(b"")]) != sorted(
+            model.key_index
+        ):
             raise Wrong("the keys are not in order, or not all there")
         self.compare_versions(origin)
 

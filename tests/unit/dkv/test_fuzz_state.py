@@ -14,7 +14,6 @@ from actors.machine.watches import Watches
 from dkv.entries import Kind, digest_of, pack_batch, pack_opened, pack_request
 from dkv.errors import Code
 from dkv.kv.answer import read_answer
-from dkv.kv.reads import OpenRead
 from dkv.kv.txn_reads import FILL
 from dkv.limits import (
     CHUNK_BYTES,
@@ -30,7 +29,7 @@ from dkv.release import THIS
 from dkv.wire.frames import Op
 from dkv.wire.operations import Malformed, arguments_of, operation
 from tests.harness.random_operations import WRITES, RandomOperations
-from tests.harness.replica import Replica
+from tests.harness.replica import OpenRead, Replica
 from tests.sizes import IS_LONG
 
 SEEDS = 100 if IS_LONG else 2

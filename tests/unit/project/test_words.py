@@ -22,7 +22,7 @@ FORBIDDEN = {
     "journal": "log_store, or log_db for the file",
     "notebook": "local_settings",
     "Margin": "DiskSpace",
-    "Scan": "StartupCheck",
+    "Scan": "check_store",
     "Staging": "SnapshotReceiver",
     "Copying": "SnapshotSender",
     # event loops, network, process
@@ -54,8 +54,8 @@ FORBIDDEN = {
     "Notes": "ReportedHashes",
     "Noted": "StateHashed",
     "Sums": "StateHashes",
-    "Sweep": "Compaction",
-    "Spread": "SpaceUsage",
+    "Sweep": "compact",
+    "Spread": "space_usage",
     # letters
     "Condemn": "DeclareDataLost",
     "Misfit": "ClusterMismatched",

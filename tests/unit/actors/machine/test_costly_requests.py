@@ -55,7 +55,6 @@ def filled(keys: int, value: bytes) -> tuple[Replica, CountingStore]:
 def one_turn(replica: Replica, read: Op) -> list[Any]:
     """Return the answers that two batches of this read get in one turn."""
     machine = Machine(replica.state, MemoryStores(replica.disk), "n1", 1, Counters())
-    machine._startup_check = None
     batches = [Read(batch, 0, ((b"%d" % batch, 2, pack([read])),) * 20) for batch in (1, 2)]
     out = machine.handle(batches, Instant(1, 1))
     return [answer for _to, letter in out for answer in getattr(letter, "answers", ())]

@@ -50,7 +50,6 @@ class House(GatewayHarness):
         for number in range(keys):
             replica.put(b"k%06d" % number, b"")
         self._machine = Machine(replica.state, MemoryStores(replica.disk), "n1", 1, Counters())
-        self._machine._startup_check = None  # nothing to check: this replica was never closed
         super().__init__(unsent=self._machine.unsent)
 
     @property

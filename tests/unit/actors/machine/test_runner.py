@@ -2,8 +2,9 @@
 
 from functools import partial
 
-from actors.machine.runner import TURN_WORK_US, Job, Runner
+from actors.machine.runner import Job, Runner
 from dkv.kv.state import State
+from dkv.kv.steps import TURN_WORK_US
 from dkv.limits import NEVER_US
 from tests.harness.replica import Replica
 

@@ -7,15 +7,17 @@ from typing import Any, NamedTuple
 import msgpack
 import pytest
 
+from actors.machine.runner import Runner
 from actors.machine.snapshot_receive import SnapshotReceiver
 from actors.machine.snapshot_send import SnapshotSender
 from actors.storage.data_dir import DataDirectory
 from dkv.counters import Counters
 from dkv.kv.snapshot import running_check
 from dkv.kv.state import State
+from dkv.kv.steps import finish
 from dkv.kv.store import Meta, Store, Stores
 from dkv.kv.version import row_id
-from dkv.limits import COPIES_MAX, COPY_US, SUB_MAX
+from dkv.limits import COPY_US, SUB_MAX
 from dkv.messages import AskChunk, Chunk, ReadChunk
 from tests.harness.replica import Replica
 from tests.harness.stores import MemoryStores, SimDisk
@@ -79,12 +81,13 @@ class Receiver:
     def __init__(self, replica: Replica, stores: Stores) -> None:
         self.replica, self.counters = replica, Counters()
         self.staging = SnapshotReceiver(stores, replica.limits, DISK, self.counters, STAGED_BYTES)
-        while self.staging.busy:
-            self.staging.step()
+        finish(self.staging.verify())
+        self.runner = Runner(replica.state)
         self.copying = SnapshotSender(CHUNK_BYTES)
 
     def chunk(self) -> Chunk:
         self.staging.begin(5)
+        list(self.staging.save(self.runner))
         ask = self.staging.ask()
         assert isinstance(ask, AskChunk)
         copied = self.copying.answer(self.replica.state, ReadChunk("n9", b"config", *ask), 1)
@@ -117,14 +120,12 @@ def test_a_received_state_equals_the_original(
         source.state.applied,
         b"config",
     )
-    heads, keys = receiver.staging.key_index, receiver.staging.keys
-    state = State(receiver.staging.install(meta), source.limits)
-    state.key_index, state.keys = heads, keys
+    keys = receiver.staging.keys
+    state = finish(receiver.staging.install(meta, receiver.runner))  # type: ignore[arg-type]
     assert is_like(state, source.state)
     again = reopen()
     assert again.stores.staged() is None
-    state = State(again.table, source.limits)
-    state.key_index = heads
+    state = State(again.table, source.limits, keys=keys)
     assert is_like(state, source.state)
 
 
@@ -228,7 +229,7 @@ def test_a_replica_that_has_less_than_the_member_does_not_answer(source: Replica
     assert SnapshotSender(CHUNK_BYTES).answer(source.state, asked._replace(row=0), 1) is not None
 
 
-def test_copies_of_sessions_are_few_and_do_not_last(source: Replica) -> None:
+def test_copies_of_sessions_do_not_last(source: Replica) -> None:
     copier = SnapshotSender(CHUNK_BYTES)
 
     def ask(member: str, now_us: int) -> bool:
@@ -238,6 +239,7 @@ def test_copies_of_sessions_are_few_and_do_not_last(source: Replica) -> None:
             is not None
         )
 
-    assert [ask(f"n{i}", 1) for i in range(COPIES_MAX + 1)] == [True] * COPIES_MAX + [False]
-    assert ask("n0", 2)
-    assert ask("n7", COPY_US + 2)
+    assert ask("n0", 1)
+    assert ask("n1", 2)
+    assert ask("n7", COPY_US + 1)
+    assert [*copier._copies] == ["n1", "n7"]

@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from actors.machine.startup_check import StartupCheck
+from actors.machine.startup_check import check_store
 from actors.recovery import start_checks
 from actors.recovery.restore import base_of, restore
 from actors.storage.data_dir import DataDirectory
@@ -18,6 +18,7 @@ from dkv.ids import ClusterSeed
 from dkv.kv.backup import BackupError, BackupReader, BackupWriter, Contents, examine, origin_of
 from dkv.kv.backup_parts import facts_of
 from dkv.kv.state import State
+from dkv.kv.steps import finish
 from dkv.kv.version import Row
 from dkv.limits import ClusterLimits
 from tests.harness.replica import Replica
@@ -78,9 +79,7 @@ def test_a_node_accepts_the_directory_and_finds_everything(tmp_path: Path) -> No
     assert not found.start.config_history[-1].is_formed
     assert found.start.config_history[-1].names == ("n1", "n2")
     state = State(table, LIMITS)
-    scan = StartupCheck(table, state.key_index, state.keys, state.leased)
-    while not scan.step():
-        pass
+    finish(check_store(table, state.keys))
     assert state.key_index == made.state.key_index
     assert (state.applied, state.revision) == (made.state.applied, made.state.revision + 10**9)
     assert (state.state_hash, state.row_sum) == (made.state.state_hash, made.state.row_sum)

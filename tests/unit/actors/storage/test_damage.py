@@ -12,15 +12,15 @@ from typing import Any
 
 import pytest
 
-from actors.machine.startup_check import StartupCheck
+from actors.machine.startup_check import check_store
 from actors.storage.log_db import SqliteLogStore
 from actors.storage.ports import DIRECTORY_FORMAT, HardState
 from actors.storage.state_db import SqliteStateStore
 from dkv.entries import Entry, Kind, follow, genesis, is_sound
 from dkv.errors import Ending, Fault
 from dkv.ids import ClusterSeed
-from dkv.kv.leases import LeasedKeys
-from dkv.kv.sorted_set import SortedSet
+from dkv.kv.keys import Keys
+from dkv.kv.steps import finish
 from dkv.kv.store import Meta
 from dkv.kv.version import row_id
 from dkv.limits import ClusterLimits
@@ -73,9 +73,7 @@ def read_state(path: Path) -> bool:
     table = SqliteStateStore(path, 7)
     try:
         list(table.sessions())
-        scan = StartupCheck(table, {}, SortedSet(b""), LeasedKeys())
-        while not scan.step():
-            pass
+        finish(check_store(table, Keys()))
         for number in range(70, 80):
             table.version(row_id(number, 0))
         return True

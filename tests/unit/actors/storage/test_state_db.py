@@ -9,14 +9,14 @@ from zlib import crc32
 import msgpack
 import pytest
 
-from actors.machine.startup_check import StartupCheck
+from actors.machine.startup_check import check_store
 from actors.storage.chunks import chunk_check
 from actors.storage.state_db import SqliteStateStore
 from actors.storage.state_writer import FORMAT
 from dkv.errors import Ending, Fault
 from dkv.kv.key_index import read_head
-from dkv.kv.leases import LeasedKeys
-from dkv.kv.sorted_set import SortedSet
+from dkv.kv.keys import Keys
+from dkv.kv.steps import finish
 from dkv.kv.store import Meta, Store
 from dkv.kv.version import Link, Version, pack_versions, row_id, unpack_versions
 from tests.harness.stores import MemoryStateStore, SimDisk
@@ -71,12 +71,10 @@ def loaded(table: Store) -> Store:
 
 def whole(table: Store) -> dict[bytes, int]:
     """The key index that a startup check builds. It fails unless the check finds all in order."""
-    heads, keys = dict[bytes, int](), SortedSet(b"")
-    scan = StartupCheck(table, heads, keys, LeasedKeys())
-    while not scan.step():
-        pass
-    assert list(keys.since(b"")) == sorted(heads)
-    return heads
+    keys = Keys()
+    finish(check_store(table, keys))
+    assert sorted([*keys.live.since(b""), *keys.deleted.since(b"")]) == sorted(keys.heads)
+    return keys.heads
 
 
 @pytest.fixture(params=["memory", "sqlite"])

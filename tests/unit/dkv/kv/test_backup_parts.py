@@ -9,7 +9,6 @@ import pytest
 from actors.storage.state_db import SqliteStateStore
 from dkv.errors import Code
 from dkv.kv.backup import BackupReader, BackupWriter, examine, origin_of
-from dkv.kv.compaction import Compaction
 from dkv.kv.incarnation import Incarnation
 from dkv.kv.state import State
 from dkv.kv.store import Store
@@ -122,9 +121,7 @@ def test_a_backup_ends_with_compacted_if_its_versions_were_compacted_meanwhile()
     assert replica.do("compact", revision=20).code is Code.OK
     for revision in (5, 20, 21):  # nothing is gone yet
         assert replica.read("snapshot", **of, after=row_id(revision, 0)).code is Code.OK
-    compaction = Compaction(replica.state)
-    while compaction.is_due:
-        compaction.step()
+    replica.sweep()
     for revision, code in ((5, Code.COMPACTED), (20, Code.COMPACTED), (21, Code.OK)):
         answer = replica.read("snapshot", **of, after=row_id(revision, 0))
         assert answer.code is code, revision

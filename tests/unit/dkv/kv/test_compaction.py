@@ -11,7 +11,7 @@ import pytest
 
 from actors.storage.state_db import SqliteStateStore
 from dkv.errors import Code
-from dkv.kv.compaction import Compaction
+from dkv.kv.compaction import compact
 from dkv.kv.state import State
 from dkv.limits import ClusterLimits
 from dkv.wire.frames import Op
@@ -61,7 +61,7 @@ def test_superseded_versions_and_deletions_are_removed(
     assert replica.do("compact", revision=revision).result == (revision,)
     replica.sweep()
     assert [*rows(replica)] == kept
-    assert [*replica.state.keys.since(b"")] == sorted({*rows(replica).values()})
+    assert known_keys(replica) == sorted({*rows(replica).values()})
     assert replica.read("list").result == listed
     replica.state.commit()
     assert replica.restart().read("list").result == listed
@@ -87,9 +87,9 @@ def test_replicas_at_any_progress_of_compaction_have_the_same_state_hash(seed: i
         command = _draw(dice, replicas[0].state.revision)
         for number, chance in enumerate(eagerness):
             replicas[number].request(command)
-            compaction = Compaction(replicas[number].state)
-            while compaction.is_due and dice.random() < chance:
-                compaction.step()
+            steps = compact(replicas[number].state)
+            while dice.random() < chance and next(steps, None) is not None:
+                pass
             replicas[number].state.commit()
             if dice.random() < 0.1:
                 replicas[number] = replicas[number].restart()
@@ -98,7 +98,12 @@ def test_replicas_at_any_progress_of_compaction_have_the_same_state_hash(seed: i
     for replica in replicas:
         replica.sweep()
         assert replica.state.row_sum == sum(replica.disk.versions)
-    assert len({(r.state.row_sum, *rows(r), *r.state.keys.since(b"")) for r in replicas}) == 1
+    assert len({(r.state.row_sum, *rows(r), *known_keys(r)) for r in replicas}) == 1
+
+
+def known_keys(replica: Replica) -> list[bytes]:
+    keys = replica.state.keys
+    return sorted([*keys.live.since(b""), *keys.deleted.since(b"")])
 
 
 def _draw(dice: Random, revision: int) -> Op:
@@ -121,9 +126,9 @@ def test_a_crash_during_compaction_brings_no_deleted_key_back(steps: int) -> Non
     """The rest of the work is done after the restart."""
     replica = written(*["a", "b", "-a", "c", "-b", "a", "-a", "c"] * 10)
     replica.do("compact")
-    compaction = Compaction(replica.state)
+    compaction = compact(replica.state)
     for _ in range(steps):
-        compaction.step()
+        next(compaction)
     assert replica.state.swept == 0  # the work is not finished
     replica.state.commit()
     again = replica.restart()
@@ -152,9 +157,7 @@ def test_a_list_as_of_the_compacted_revision_is_complete() -> None:
 def test_compaction_is_done_in_small_steps() -> None:
     replica = written(*["a"] * 2_000)
     replica.do("compact")
-    compaction, steps = Compaction(replica.state), []
-    while compaction.is_due:
-        steps.append(compaction.step())
+    steps = list(compact(replica.state))
     assert sum(steps) == 1_999
     assert max(steps) <= 16
 

@@ -1,16 +1,16 @@
 """Reads: ranges are in order, pages show one revision, and no page is short without saying so."""
 
+from random import Random
 from typing import Any
 
 import msgpack
 import pytest
 
 from dkv.errors import Code
-from dkv.kv.reads import OpenRead
 from dkv.kv.version import Version
 from dkv.limits import LIST_BYTES_MAX
 from dkv.wire.operations import operation
-from tests.harness.replica import Replica, answers_of
+from tests.harness.replica import OpenRead, Replica, answers_of
 from tests.harness.stores import MemoryStateStore
 
 
@@ -84,14 +84,13 @@ def test_a_page_token_pins_the_first_pages_revision() -> None:
 
 def test_a_list_shows_one_revision_although_writes_come_between_its_turns() -> None:
     replica = holding(*[b"%03d" % i for i in range(450)])
-    reading = OpenRead(replica.state, (operation("list", count_only=True),))
+    reading = OpenRead(replica.state, (operation("list", total=True, limit=449),))
     assert reading.step() is None
-    replica.do("delete", key=b"449")
-    replica.put(b"zzz", b"")
-    assert reading.step() is None
-    packed = reading.step()
-    assert packed is not None
-    assert answers_of(packed)[0][1:3] == (450, ((), 450, b""))
+    replica.do("delete", key=b"448")
+    while (packed := reading.step()) is None:
+        replica.put(b"z%d" % replica.state.revision, b"")
+    _code, revision, (items, count, _token, total, _now), *_ = answers_of(packed)[0]
+    assert (revision, items[-1][0], count, total) == (450, b"448", 449, 450)
 
 
 def test_a_page_of_an_older_revision_shows_the_keys_of_that_revision() -> None:
@@ -230,3 +229,38 @@ def test_a_malformed_token_or_one_of_another_range_is_refused(token: bytes) -> N
 @pytest.mark.parametrize("end", [b"a", b"b"])
 def test_a_range_that_ends_before_it_begins_is_refused(end: bytes) -> None:
     assert holding(b"a").read("list", start=b"b", end=end).code is Code.BAD_REQUEST
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_count_of_any_range_at_any_revision_is_the_number_of_its_keys(seed: int) -> None:
+    """Also after restarts and compactions, and if keys change between its steps."""
+    dice, replica = Random(seed), Replica()
+    names = [b"%03d" % number for number in range(400)]
+    existed: dict[int, set[bytes]] = {0: set()}
+
+    def write() -> None:
+        key, now = dice.choice(names), existed[replica.state.revision]
+        if dice.random() < 0.4:
+            existed[replica.do("delete", key=key).revision] = now - {key}
+        else:
+            existed[replica.put(key, b"").revision] = now | {key}
+
+    for _ in range(60):
+        for _ in range(20):
+            write()
+        if dice.random() < 0.2:
+            replica.do("compact", keep=dice.randint(0, 100))
+            replica.sweep()
+        if dice.random() < 0.2:
+            replica.state.commit()
+            replica = replica.restart()
+        revision = dice.randint(max(replica.state.compacted, 1), replica.state.revision)
+        start, end = sorted(dice.sample(names, 2))
+        end = dice.choice((end, b""))
+        count = operation("list", start=start, end=end, revision=revision, count_only=True)
+        reading = OpenRead(replica.state, (count,))
+        while (packed := reading.step()) is None:
+            write()
+        expected = sorted(key for key in existed[revision] if start <= key < (end or b"z"))
+        assert answers_of(packed)[0].result[1] == len(expected)
+        assert keys(replica, start=start, end=end, revision=revision) == expected

@@ -8,13 +8,12 @@ import pytest
 
 from dkv.entries import Kind, follow, pack_batch, pack_opened, pack_request
 from dkv.errors import Code
-from dkv.kv.reads import OpenRead
 from dkv.kv.txn_reads import FILL
 from dkv.release import TXN_LEVEL
 from tests.harness.model.comparison import Comparison
 from tests.harness.model.drawing import Drawing
 from tests.harness.model.interpreter import CONFLICT, Refused, agrees
-from tests.harness.replica import Replica, answers_of
+from tests.harness.replica import OpenRead, Replica, answers_of
 from tests.simulation.scenarios.seeds import seeds
 
 OUTCOMES = {

@@ -1,0 +1,28 @@
+"""Long work is a generator that yields after each step, and returns its result.
+
+Work is measured in `State.work_us`. That is an estimate and no clock, so a simulation repeats
+itself. Entries are applied between two steps: after each `yield` a reader must seek again by key,
+and check that compaction has not passed it.
+"""
+
+from collections.abc import Generator
+from typing import TypeVar
+
+from dkv.limits import MS
+
+T = TypeVar("T")
+Steps = Generator[None, None, T]
+
+OPERATION_US = 10  # about the time of one operation, or to read or write one version
+STEP_US = 1 * MS  # of one step. In memory it may pass as many keys
+TURN_WORK_US = 10 * STEP_US  # of a turn of the state machine: for entries, reads and jobs each
+
+
+def finish(steps: Steps[T]) -> T:
+    """Do all steps at once, and return the result."""
+    try:
+        while True:
+            next(steps)
+    except StopIteration as end:
+        result: T = end.value
+        return result
