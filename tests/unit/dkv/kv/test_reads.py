@@ -154,7 +154,7 @@ def test_walking_back_to_an_older_revision_takes_several_turns(size: int) -> Non
     assert items == ((b"b", b"of b", 2, 2, 1), (b"c", b"of c", 3, 3, 1))
     assert len(walked) >= 5
     assert max(read for read, _bytes in walked) <= 205
-    assert max(read_bytes for _read, read_bytes in walked) <= 1_000_000
+    assert max(read_bytes for _read, read_bytes in walked) <= LIST_BYTES_MAX
 
 
 def test_a_key_that_comes_up_while_the_list_walks_back_is_not_on_its_page() -> None:
