@@ -1,7 +1,7 @@
 """Runs the state machine's long work in steps, so that no turn lasts long.
 
-A job is a generator that yields after each step (`dkv/kv/steps.py`). A step counts as what it adds
-to `State.work_us`, and as STEP_US at least unless the job ends or sleeps.
+A job is a generator that yields after each step (`dkv/kv/steps.py`). It adds the work of a step
+to `State.work_us`.
 """
 
 from collections import OrderedDict
@@ -9,7 +9,7 @@ from collections.abc import Callable, Hashable, Iterator
 
 from dkv.address import Outbox
 from dkv.kv.state import State
-from dkv.kv.steps import OPERATION_US, STEP_US, TURN_WORK_US
+from dkv.kv.steps import OPERATION_US, STEP_US, TURN_WORK_US, Steps
 from dkv.limits import NEVER_US
 
 # It yields None to go on as soon as possible, or the time in us until which it sleeps.
@@ -54,6 +54,12 @@ class Runner:
         for name, begin in list(self._begins.items()):
             self.start(name, begin)
 
+    def counted(self, steps: Steps[None]) -> Job:
+        """Return a job of steps that do not count their work."""
+        for _ in steps:
+            self.state.work_us += STEP_US
+            yield None
+
     def run(self) -> None:
         """Give each job one step in turn, until all have ended or sleep, or the turn's work is
         done. A job may start and cancel jobs, also itself."""
@@ -66,7 +72,7 @@ class Runner:
             state = self.state
             began_us = state.work_us
             until_us = next(job, NEVER_US)
-            work_us += max(state.work_us - began_us, STEP_US if until_us is None else OPERATION_US)
+            work_us += state.work_us - began_us + 5 * OPERATION_US  # with the cost of a switch
             if until_us is None or ready.get(name) is not job:
                 continue
             if until_us == NEVER_US:

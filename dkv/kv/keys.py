@@ -59,7 +59,7 @@ class Keys:
         heads = iter(self.heads.items())
         live: list[tuple[bytes, ...]] = []
         deleted: list[tuple[bytes, ...]] = []
-        while run := list(islice(heads, TURN_WORK_US // 4)):  # fewer runs are merged faster
+        while run := list(islice(heads, 2 * STEP_US)):
             live.append(tuple(sorted([key for key, head in run if is_live(head)])))
             deleted.append(tuple(sorted([key for key, head in run if not is_live(head)])))
             yield

@@ -105,7 +105,9 @@ def _count(state: State, start: bytes, end: bytes, through: int) -> Steps[int]:
     state.work_us += len(state.key_index) // STEP_US
     try:
         while True:
-            yield next(steps)
+            next(steps)
+            state.work_us += STEP_US
+            yield
             _begin_step(state, through)
     except StopIteration as last:
         return int(last.value)

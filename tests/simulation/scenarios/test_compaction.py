@@ -154,8 +154,8 @@ def test_puts_at_the_quota_are_refused_until_there_is_room(through: str) -> None
     facts = world.call(leader, "status").result["machine"]
     assert facts["quota_reached"] is True
     assert world.get(node, b"big0").ok
-    deleted, _more = world.call(node, "delete_range", start=b"big", limit=10).result
-    assert deleted == 10
+    deleted, _more = world.call(node, "delete_range", start=b"big", limit=written - 15).result
+    assert deleted == written - 15
     world.run_until(lambda: big(world, node, 99).ok)
     assert world.call(leader, "status").result["machine"]["quota_reached"] is False
 
