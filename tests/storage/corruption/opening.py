@@ -198,8 +198,8 @@ class Node:
         dispatch.begin(raft)
         heartbeat = Heartbeat(promised.term, 1, 0, match=promised.index, min_match=0)
         dispatch.receive(raft, leader, heartbeat)
-        out = dispatch.end_turn(raft)
-        letters = [x for to, x in out if to == Local.LOG and isinstance(x, DeclareDataLost)]
+        dispatch.end_turn(raft)
+        letters = [x for to, x in raft.out if to == Local.LOG and isinstance(x, DeclareDataLost)]
         if not letters:
             raise Wrong(f"the log has {short}, and the leader's match does not tell")
         try:
