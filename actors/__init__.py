@@ -5,5 +5,5 @@ gateway/ consensus/ log/ machine/   one folder per actor
 storage/                the files of a data directory
 recovery/               checks at start, restoring a backup, loss of the majority
 net/                    sockets, and who may connect
-process/                start and stop, event loops, logging, metrics
+process/                start and stop, event loop, logging, metrics
 """
