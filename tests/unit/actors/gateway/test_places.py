@@ -132,7 +132,7 @@ def test_queued_writes_of_an_ended_connection_are_not_proposed() -> None:
     assert [x for x in front.inside if isinstance(x, Propose)] == []
 
 
-def test_connections_that_come_and_go_are_looked_at_ten_times_a_second() -> None:
+def test_connections_that_come_and_go_are_looked_at_twenty_times_a_second() -> None:
     front = secured()
     front.lead("", 2)
     for client in (b"first", b"second"):
@@ -140,5 +140,5 @@ def test_connections_that_come_and_go_are_looked_at_ten_times_a_second() -> None
             front.send(PUT, user="a", client=client, ttl_ms=LONG)
         end(front, client)
     assert in_flight(front) == 10
-    front.wait(100 * MS)
+    front.wait(50 * MS)
     assert in_flight(front) == 0
