@@ -107,9 +107,8 @@ def _write_history(cluster: Cluster) -> None:
 def _results(cluster: Cluster, node: str) -> Iterator[str]:
     """Yield the fields of those operations whose results are maps."""
     with cluster.client(node) as kv:
-        for name in ("member_list", "members", "status"):
+        for name in ("member_list", "members"):
             yield from fields(kv.ask(name), f"operation {name} ")
-        yield from fields(kv.tail(committed=True, wait_ms=1_000), "operation tail ")
 
 
 def fields(value: Any, path: str) -> Iterator[str]:

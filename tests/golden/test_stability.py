@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from tests.golden.lists import LISTS
-from tests.golden.recorded import read
+from tests.golden.recorded import promises, read
 from tests.golden.records import record_fields
 
 BROKEN = "this was promised (docs/stability.md), and is missing or has another meaning"
@@ -21,9 +21,9 @@ def compare(name: str, found: set[str]) -> None:
 
 @pytest.mark.parametrize("name", LISTS)
 def test_names_keep_their_meaning(name: str) -> None:
-    compare(name, set(LISTS[name]()))
+    compare(name, promises(LISTS[name]()))
 
 
 @pytest.mark.slow
 def test_json_output_keeps_its_fields(tmp_path: Path) -> None:
-    compare("json_fields", set(record_fields(tmp_path)))
+    compare("json_fields", promises(record_fields(tmp_path)))

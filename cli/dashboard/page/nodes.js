@@ -65,7 +65,7 @@ function makeCard () {
   why.className = 'why'
   inside.append(facts, why)
   const values = {}
-  for (const fact of ['Term', 'Applied', 'Not applied', 'Not committed', 'Behind', 'Log', 'State']) {
+  for (const fact of ['Term', 'Applied', 'Unapplied', 'Uncommitted', 'Behind', 'Log', 'State']) {
     const [row, term, value] = ['div', 'dt', 'dd'].map(n => document.createElement(n))
     term.textContent = fact
     row.append(term, value)
@@ -116,8 +116,8 @@ function fill (card, node) {
   if (!node.up) return
   say(card.values.Term, count(node.term))
   say(card.values.Applied, count(node.applied))
-  say(card.values['Not applied'], count(node.unapplied))
-  say(card.values['Not committed'], count(node.uncommitted))
+  say(card.values.Unapplied, count(node.unapplied))
+  say(card.values.Uncommitted, count(node.uncommitted))
   say(card.values.Behind, count(node.behind))
   say(card.values.Log, bytes(node.log_bytes))
   say(card.values.State, bytes(node.state_bytes))
