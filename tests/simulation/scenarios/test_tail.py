@@ -266,9 +266,9 @@ def _go_on(world: World, reader: Reader, waiting: dict[str, int]) -> None:
 
 
 def _compare(world: World, reader: Reader) -> None:
-    entries, base = world.nodes[reader.node].disk.entries, reader.page["first"] - 1
-    told = {i: e["term"] for i, e in reader.entries.items() if i > max(base, min(entries) - 1)}
-    assert told == {i: e.term for i, e in entries.items() if i > max(base, 1)}
+    entries, page = world.nodes[reader.node].disk.entries, reader.page
+    assert {*range(max(page["first"], 2), page["last"] + 1)} <= reader.entries.keys()
+    assert all(e["term"] == entries[i].term for i, e in reader.entries.items() if i in entries)
     assert all(e["applied_us"] is None or e["applied_us"] >= 0 for e in reader.entries.values())
 
 

@@ -70,3 +70,17 @@ def test_only_small_writes_to_a_quick_disk_are_expected_to_be_quick() -> None:
     for _ in range(3):
         running.turn(running.write())
     assert not log.may_be_slow([small], 0)
+
+
+def test_the_facts_say_since_when_a_turn_waits_for_the_disk() -> None:
+    seen = []
+
+    class WatchedStore(MemoryLogStore):
+        def commit(self) -> None:
+            seen.append(log.facts()["turn_began_us"])
+
+    disk, last = SimDisk(), position_of(FIRST)
+    stores = WatchedStore(disk), MemoryWatermarkStore(disk), MemoryDiskSpace(disk)
+    log = Log(*stores, HARD, Watermark(*last, 0, 0), last, (), (), Counters())
+    log.handle([Write(1, 0, (), 0, 0, 0, ())], Instant(77, 0))
+    assert (seen, log.facts()["turn_began_us"]) == ([77], 0)
