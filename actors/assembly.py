@@ -33,6 +33,7 @@ from dkv.limits import (
     Timing,
 )
 from dkv.messages import Roster
+from dkv.raft.core import Raft
 from dkv.raft.membership.key_age import SerialReader, no_serial
 from dkv.raft.peer_filter import ClusterIdentity
 from dkv.release import THIS, Release
@@ -117,14 +118,19 @@ def _assemble(
     cluster = found.founding.cluster_id()
     identity = ClusterIdentity(found.founding, limits, cluster, hard.genesis_check, plan.folder)
     counters = [Counters() for _ in range(4)]
-    told = (plan.timing, plan.told(found.start.config_history[-1].is_formed), rng, counters[0])
-    consensus = Consensus(
-        *(found.start, boot, identity, *told),
+    raft = Raft(
+        found.start,
+        boot,
+        plan.timing,
+        rng,
+        counters[0],
         retention=plan.retention,
+        told=plan.told(found.start.config_history[-1].is_formed),
         serial_of=plan.serial_of,
         release=plan.release,
         append_bytes=plan.sizes.append_bytes,
     )
+    consensus = Consensus(raft, identity)
     log = Log(
         *(log_store, watermark_store, margin, found.hard, found.watermark),
         *(found.last, found.recent, found.configuring, counters[1]),

@@ -12,7 +12,7 @@ from dkv.kv.snapshot import Sessions, pack_head, running_check
 from dkv.kv.state import State
 from dkv.kv.version import Row, pack_versions, version_bytes
 from dkv.limits import CHUNK_BYTES, COPY_US, SUB_MAX, first_within
-from dkv.messages import ChunkRead, ReadChunk
+from dkv.messages import Chunk, ChunkRead, ReadChunk
 
 
 class _Copy(NamedTuple):
@@ -77,4 +77,4 @@ def _chunk(
 ) -> ChunkRead:
     packed = pack_versions(versions) if versions else b""
     check = running_check(asked.check, asked.row, packed, sessions, head)
-    return ChunkRead(asked.member, asked.row, place, check, packed, sessions, head, more)
+    return ChunkRead(asked.member, Chunk(asked.row, place, check, packed, sessions, head, more))

@@ -18,6 +18,7 @@ from dkv.messages import (
     FromPeer,
     Heartbeat,
     Hello,
+    RelayRead,
     Removed,
     Roster,
 )
@@ -290,6 +291,18 @@ def forged(world: World, by: str) -> tuple[MemberRecord, ...]:
 
 def as_told(seats: tuple[MemberRecord, ...]) -> list[DiskMember]:
     return [(seat.disk, (seat.name, seat.peer, seat.key, seat.client)) for seat in seats]
+
+
+def test_a_key_that_only_a_thief_has_named_confirms_no_read() -> None:
+    world = World(seed=6)
+    leader = world.serve()
+    victim, other = (n for n in world.names if n != leader)
+    introduce(world, leader, introduction(world, victim, leader, *as_told(forged(world, victim))))
+    consensus = world.nodes[other].actors.consensus  # type: ignore[union-attr]
+    envelope = consensus._peer_filter.envelope(Peer(leader, 0, 0))
+    frame = seal(envelope, [RelayRead(1, world.nodes[leader].raft.term)])
+    peer_filter = world.nodes[leader].actors.consensus._peer_filter  # type: ignore[union-attr]
+    assert peer_filter.read(key_of(other, 9), frame)[1] == [RelayRead(1, 0)]
 
 
 def test_a_thiefs_claims_about_members_are_forgotten_with_it() -> None:

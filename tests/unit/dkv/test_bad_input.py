@@ -32,6 +32,7 @@ from dkv.messages import (
     Write,
 )
 from dkv.packing import pack
+from dkv.raft.core import Raft
 from dkv.raft.membership import admin_requests
 from dkv.raft.membership.admin_requests import AdminRequest
 from dkv.raft.peer_filter import ClusterIdentity
@@ -124,7 +125,7 @@ class Peering:
         start = start_of(1, 1, term=3)
         timing = Timing()
         rng = Random(1)
-        self.actor = Consensus(start, 101, CHARTER, timing, roster, rng, self.counters)
+        self.actor = Consensus(Raft(start, 101, timing, rng, self.counters, told=roster), CHARTER)
         self.handle([])
         self.before = self.facts()
 

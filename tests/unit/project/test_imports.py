@@ -157,7 +157,7 @@ def test_cli_imports_actors_and_actors_import_dkv_never_the_reverse() -> None:
 def test_raft_imports_only_messages_values_and_itself() -> None:
     letters = (
         *("address", "counters", "entries", "errors", "ids", "limits", "messages"),
-        *("packing", "release"),
+        *("codec", "packing", "release"),
     )
     allowed = {f"dkv.{name}" for name in letters}
     strangers = [

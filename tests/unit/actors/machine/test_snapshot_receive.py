@@ -92,7 +92,7 @@ class Receiver:
         assert isinstance(ask, AskChunk)
         copied = self.copying.answer(self.replica.state, ReadChunk("n9", b"config", *ask), 1)
         assert copied is not None
-        return Chunk(*copied[1:])
+        return copied.chunk
 
     def go_on(self, chunks: int = 1_000) -> Meta | None:
         for _ in range(chunks):

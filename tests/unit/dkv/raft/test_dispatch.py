@@ -54,7 +54,7 @@ OF_OTHERS = FROM_PEERS - READ_BY_THE_FILTER
 ELSEWHERE = {  # other actors or event loops read them
     *("AwaitChanges", "ChangesFound", "ForgetPoll"),
     *("FromClient", "ToClient", "LeaderChanged", "LeaderHeard", "Write", "Fetch", "TrimHead"),
-    *("DeclareDataLost", "Apply", "Rebase", "ReadChunk"),
+    *("DeclareDataLost", "Apply", "ReadChunk"),
     *("Read", "ForgetReads", "ReadAnswered", "Applied", "Probe"),
     *("Stopped", "LogLine", "StateCommitted", "Identified"),
 }
