@@ -5,7 +5,15 @@ from collections.abc import Iterable
 from typing import Any
 
 from dkv.entries import Kind, read_batch
-from dkv.limits import ENTRY_BYTES_MAX, FRAME_MARGIN_BYTES, KIB, MIB, SECOND, peer_frame_bytes_max
+from dkv.limits import (
+    ENTRY_BYTES_MAX,
+    FRAME_MARGIN_BYTES,
+    KIB,
+    MIB,
+    MS,
+    SECOND,
+    peer_frame_bytes_max,
+)
 from dkv.messages import Append
 from dkv.packing import pack
 from tests.harness.world import World
@@ -59,3 +67,20 @@ def test_small_commands_that_wait_together_become_one_entry() -> None:
     asked = [world.ask(leader, "put", key=b"%d" % n, value=b"") for n in range(200)]
     assert [world.reply(r).result for r in asked] == list(range(1, 201))
     assert [count for count, _size in sizes(world, leader)] == [200]
+
+
+def test_writes_wait_one_round_trip_between_distant_members_also_under_load() -> None:
+    world, round_trip_us = World(seed=4, traced=False), 60 * MS
+    leader = world.serve()
+    world.delay_us = (round_trip_us // 2, round_trip_us // 2 + 100)
+    waits: list[int] = []
+    for _ in range(300):
+
+        def answered(_outcomes: object, since_us: int = world.now_us) -> None:
+            waits.append(world.now_us - since_us)
+
+        world.then(world.ask(leader, "put", key=b"k", value=b""), 1, answered)
+        world.run(round_trip_us // 48)
+    world.run_until(lambda: len(waits) == 300)
+    assert sorted(waits)[150] <= 1.15 * round_trip_us
+    assert len(sizes(world, leader)) <= 150
