@@ -189,6 +189,16 @@ def test_a_renewal_passes_a_full_window() -> None:
     assert count_proposed(front) == 1
 
 
+def test_renewals_leave_the_window_to_other_writes() -> None:
+    """Between distant members some are always under way."""
+    front = GatewayHarness()
+    front.handle(*messages(*[("renew", 7)] * 1_000, count=3))
+    front.wait(300 * MS)
+    assert count_proposed(front) == 3
+    front.send(PUT, client=GENTLE)
+    assert count_proposed(front) == 1
+
+
 @pytest.mark.parametrize("ops", [[COPY] * 9, [txn(("revoke", 1))]], ids=["copy", "revoke"])
 def test_short_deadlines_do_not_let_a_client_pile_up_heavy_writes(ops: list[Op]) -> None:
     front = GatewayHarness()
