@@ -150,12 +150,12 @@ def test_puts_at_the_quota_are_refused_until_there_is_room(through: str) -> None
         written += 1
         world.run(100 * MS)
     assert (reply.code, reply.applied) == ("quota", "no")
-    assert 25 <= written <= 40
+    assert 25 <= written <= 60  # a commit begins after a second, and may take two
     facts = world.call(leader, "status").result["machine"]
     assert facts["quota_reached"] is True
     assert world.get(node, b"big0").ok
-    deleted, _more = world.call(node, "delete_range", start=b"big", limit=written - 15).result
-    assert deleted == written - 15
+    deleted, _more = world.call(node, "delete_range", start=b"big", limit=20).result
+    assert deleted == 20
     world.run_until(lambda: big(world, node, 99).ok)
     assert world.call(leader, "status").result["machine"]["quota_reached"] is False
 
