@@ -15,7 +15,7 @@ from itertools import groupby, islice, takewhile
 
 from dkv.kv.key_index import KeyIndex, follow, is_live
 from dkv.kv.leases import LeasedKeys
-from dkv.kv.sorted_set import SortedSet
+from dkv.kv.sorted_set import SortedSet, untracked
 from dkv.kv.steps import STEP_US, TURN_WORK_US, Steps
 from dkv.kv.store import SUM_MASK
 from dkv.kv.version import Link
@@ -60,13 +60,18 @@ class Keys:
         live: list[tuple[bytes, ...]] = []
         deleted: list[tuple[bytes, ...]] = []
         while run := list(islice(heads, 2 * STEP_US)):
-            live.append(tuple(sorted([key for key, head in run if is_live(head)])))
-            deleted.append(tuple(sorted([key for key, head in run if not is_live(head)])))
+            live.append(untracked(tuple(sorted([key for key, head in run if is_live(head)]))))
+            deleted.append(
+                untracked(tuple(sorted([key for key, head in run if not is_live(head)])))
+            )
             yield
         for keys, runs in (self.live, live), (self.deleted, deleted):
             merged = merge(*runs)
             while block := list(islice(merged, STEP_US)):
                 keys.extend(block)
+                yield
+            while runs:
+                runs.pop()  # it touches each key, so not all at once
                 yield
 
     def free(self) -> Steps[None]:

@@ -19,7 +19,7 @@ from dkv.packing import pack, unpack
 from dkv.wire.operations import Malformed, check_range
 
 
-class Page(NamedTuple):
+class PageRead(NamedTuple):
     """`result` is that of `list`. `room` is the number of bytes that are left of the answer."""
 
     revision: int
@@ -33,7 +33,7 @@ def list_keys(state: State, fields: dict[str, Any]) -> Steps[bytes]:
     return pack_answer(page.revision, (page.result,))
 
 
-def read_page(state: State, fields: dict[str, Any], through: int, room: int) -> Steps[Page]:
+def read_page(state: State, fields: dict[str, Any], through: int, room: int) -> Steps[PageRead]:
     """`fields` are the arguments of `list`. The page is as of the row `through`, unless they name
     a revision or have a token: all pages are as of the first one. Raises `Malformed`."""
     start, end = fields["start"], fields["end"]
@@ -79,7 +79,7 @@ def read_page(state: State, fields: dict[str, Any], through: int, room: int) -> 
         total = yield from _count(state, start, end, through)
     result = items, total if fields["count_only"] else len(items), token
     more = (total, state.revision) if fields["total"] else ()
-    return Page(through // SUB_MAX, (*result, *more), room)
+    return PageRead(through // SUB_MAX, (*result, *more), room)
 
 
 def _begin_step(state: State, through: int) -> int:

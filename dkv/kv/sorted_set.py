@@ -3,11 +3,11 @@
 Adding or removing a value takes a few microseconds, wherever it is and however many there are
 (measured with a million: `tests/performance/bars/apply.py`).
 
-The values are in blocks of 32 to 64. Blocks are tuples because the garbage collector does not look
-into tuples of plain values. With lists, each full collection stopped a node with a million keys for
-a tenth of a second.
+The values are in blocks of 32 to 64. Blocks are tuples, and hidden from the garbage collector. If
+it looked into all of them, it would stop a node with a million keys for a tenth of a second.
 """
 
+import ctypes
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 from itertools import islice
@@ -16,6 +16,14 @@ from typing import Generic, TypeVar
 T = TypeVar("T", bytes, int)
 
 _BLOCK = 32  # a block has up to twice as many values; each change copies one block
+_UNTRACK = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("PyObject_GC_UnTrack", ctypes.pythonapi))
+
+
+def untracked(block: tuple[T, ...]) -> tuple[T, ...]:
+    """Hide a tuple of plain values from the garbage collector. It would do that itself, but only
+    after a look at each value, and for all new tuples in one pause."""
+    _UNTRACK(block)
+    return block
 
 
 class SortedSet(Generic[T]):
@@ -30,16 +38,16 @@ class SortedSet(Generic[T]):
         block = self._blocks[place]
         at = bisect_left(block, value)
         block = block[:at] + (value,) + block[at:]  # noqa: RUF005 (mypy loses its type)
-        self._blocks[place] = block
+        self._blocks[place] = untracked(block)
         if len(block) > 2 * _BLOCK:
-            self._blocks[place : place + 1] = block[:_BLOCK], block[_BLOCK:]
+            self._blocks[place : place + 1] = untracked(block[:_BLOCK]), untracked(block[_BLOCK:])
             self._begins.insert(place + 1, block[_BLOCK])
 
     def extend(self, values: Iterable[T]) -> None:
         """Add values in ascending order, all higher than those in the set."""
         values = iter(values)
         while block := tuple(islice(values, _BLOCK)):
-            self._blocks.append(block)
+            self._blocks.append(untracked(block))
             self._begins.append(block[0])
 
     def remove(self, value: T) -> None:
@@ -48,7 +56,7 @@ class SortedSet(Generic[T]):
         block = self._blocks[place]
         at = bisect_left(block, value)
         assert block[at] == value, value
-        self._blocks[place] = block[:at] + block[at + 1 :]
+        self._blocks[place] = untracked(block[:at] + block[at + 1 :])
         if len(block) == 1 and place:
             del self._blocks[place], self._begins[place]
 

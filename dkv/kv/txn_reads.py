@@ -10,7 +10,7 @@ from typing import Any
 
 from dkv.errors import Code
 from dkv.kv.answer import pack_answer
-from dkv.kv.listing import Page, read_page
+from dkv.kv.listing import PageRead, read_page
 from dkv.kv.state import State
 from dkv.kv.steps import OPERATION_US, STEP_US, Steps
 from dkv.kv.txn import Decision
@@ -37,7 +37,7 @@ def _as_list(get: dict[str, Any]) -> dict[str, Any]:
     return _ONE_KEY | {"start": get["key"], "end": get["key"] + b"\0", "revision": get["revision"]}
 
 
-def _item_of(page: Page) -> Any:
+def _item_of(page: PageRead) -> Any:
     return page.result[0][0][1:] if page.result[0] else None
 
 

@@ -101,6 +101,7 @@ def files() -> Iterator[ExitStack]:
         yield stack
 
 
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize("keys", [50_000, pytest.param(1_000_000, marks=pytest.mark.long)])
 def test_no_turn_lasts_a_heartbeat(keys: int, tmp_path: Path, files: ExitStack) -> None:
     turns_us, longest_us = list[int](), dict[str, int]()

@@ -1,5 +1,6 @@
 """A sorted set: it always equals a sorted list, whatever is added and removed."""
 
+import gc
 from bisect import bisect_right
 from itertools import islice
 from random import Random
@@ -39,3 +40,12 @@ def test_a_sorted_set_can_become_empty_again() -> None:
     assert (list(keys.since(b"")), keys.last_until(b"z")) == ([], None)
     keys.add(b"")
     assert list(keys.since(b"")) == [b""]
+
+
+def test_the_garbage_collector_never_looks_into_a_block() -> None:
+    values = SortedSet(0)
+    values.extend(range(0, 1_000, 10))
+    for value in range(1, 1_000, 5):
+        values.add(value)
+    values.remove(500)
+    assert not any(map(gc.is_tracked, values._blocks))
