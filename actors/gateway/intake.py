@@ -16,9 +16,7 @@ from actors.gateway.admission import Admission
 from actors.gateway.answers import Answers
 from actors.gateway.fair_queue import FairQueue
 from actors.gateway.pending import Pending
-from actors.gateway.shares import Shares
 from actors.gateway.turn import Turn
-from actors.net.unsent import Unsent
 from dkv.errors import Code
 from dkv.limits import (
     CLIENT_WINDOW_BYTES,
@@ -28,6 +26,8 @@ from dkv.limits import (
     WAITING_BYTES_MAX,
 )
 from dkv.messages import FromClient
+from dkv.shares import Shares
+from dkv.unsent import Unsent
 from dkv.wire.frames import read_head
 from dkv.wire.operations import TABLE
 

@@ -15,7 +15,6 @@ from functools import partial
 from typing import Any
 
 from actors.machine.runner import Job, Runner
-from actors.net.unsent import Unsent
 from dkv.address import GATEWAY
 from dkv.kv.reads import ANSWER_BYTES_PER_US, answer_read, get
 from dkv.kv.state import State
@@ -23,6 +22,7 @@ from dkv.kv.steps import TURN_WORK_US
 from dkv.limits import MS, NEVER_US
 from dkv.messages import Read, ReadAnswered
 from dkv.packing import new, unpack_fast
+from dkv.unsent import Unsent
 
 _LOOK_US = 20 * MS  # how often to look for passed deadlines, and for clients that have read on
 _REQUEST_US = 10  # of work for each answer, mostly the gateway's

@@ -34,9 +34,9 @@ from hmac import compare_digest
 from itertools import count
 from typing import NamedTuple
 
-from actors.gateway.shares import Shares
 from actors.net.descriptors import Places, Traffic, traffic_of
 from dkv.limits import KIB, MS, REMAINS_FRAMES_MAX, SECOND
+from dkv.shares import Shares
 
 _NUMBER_BYTES, _PROOF_BYTES = 6, 10
 ID_BYTES = _NUMBER_BYTES + _PROOF_BYTES
@@ -59,16 +59,16 @@ _FRAME_BYTES = 8 * KIB  # of remains: a larger frame counts as several
 _PLENTY = Places(2**30, 2**30)
 
 
-class Holder(NamedTuple):
+class KeyHolder(NamedTuple):
     """Who has shown a certificate for a key. The name "" needs no share."""
 
     name: str
     is_node: bool = False
 
 
-def trust_all(user: str) -> Holder | None:
+def trust_all(user: str) -> KeyHolder | None:
     """The holder of a key at a port whose handshake admits only trusted ones."""
-    return Holder("") if user else None
+    return KeyHolder("") if user else None
 
 
 class Connection:
@@ -98,7 +98,7 @@ class Connections:
     def __init__(
         self,
         places: Places = _PLENTY,
-        holder_of: Callable[[str], Holder | None] = trust_all,
+        holder_of: Callable[[str], KeyHolder | None] = trust_all,
         *,
         traffic: Callable[[int], Traffic] = traffic_of,
         takes_any_id: bool = False,
@@ -202,7 +202,7 @@ class Connections:
                 self._shares.add(b"%d" % guest.number, holder.name, 1)
         return None
 
-    def _may_keep(self, holder: Holder | None) -> bool:
+    def _may_keep(self, holder: KeyHolder | None) -> bool:
         """Whether one more connection of this holder would keep its place."""
         if holder is None or holder.is_node:
             return False

@@ -38,7 +38,7 @@ from contextlib import suppress
 import zmq
 from zmq.utils import z85
 
-from actors.net.connections import Connection, Connections, Holder, trust_all
+from actors.net.connections import Connection, Connections, KeyHolder, trust_all
 from actors.net.descriptors import Grip, advice, is_traffic_counted, share_out, traffic_of
 from actors.net.mailbox import Context, has_more
 from actors.net.refusals import Refusals
@@ -108,7 +108,7 @@ class ZapHandler(threading.Thread):
         insecure: bool,
         trial_key: bytes = b"",
         files: int = 1_024,
-        holder_of: Callable[[str], Holder | None] = trust_all,
+        holder_of: Callable[[str], KeyHolder | None] = trust_all,
         say: Callable[[LogLine], None] | None = None,
     ) -> None:
         """`trial_key`: the unknown key with which the node tests its own ports; there is always

@@ -5,7 +5,6 @@ from typing import Any, NamedTuple
 from actors.gateway.admission import Admission
 from actors.gateway.gateway import Gateway
 from actors.gateway.pending import Principal
-from actors.net.unsent import Unsent
 from dkv.address import ClientConnection, Instant, Local
 from dkv.counters import Counters
 from dkv.errors import Code
@@ -15,6 +14,7 @@ from dkv.kv.applied_entries import AppliedEntries
 from dkv.limits import MS, ClusterLimits
 from dkv.messages import Applied, FromClient, LeaderChanged, LogLine, Propose, Read, ReadIndex
 from dkv.release import THIS
+from dkv.unsent import Unsent
 from dkv.wire.frames import Op, pack_message
 from dkv.wire.operations import Malformed, Role
 from tests.harness.outcome import Outcome, outcomes

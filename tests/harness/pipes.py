@@ -2,7 +2,7 @@
 
 from collections import deque
 
-from actors.net.unsent import Unsent
+from dkv.unsent import Unsent
 
 
 class Mark:

@@ -13,13 +13,13 @@ import zmq
 
 from actors.net.mailbox import Budget, Context
 from actors.net.sockets import CLIENT_DOMAIN, ClientPort
-from actors.net.unsent import Unsent
 from actors.net.zap import ZapHandler
 from actors.net.zap_probe import draw_key_pair
 from dkv.counters import Counters
 from dkv.ids import Address
 from dkv.limits import GUEST_MESSAGES_MAX
 from dkv.security.secrets import draw_curve_pair
+from dkv.unsent import Unsent
 from dkv.wire.frames import pack_message
 from dkv.wire.operations import operation
 from tests.system.real.cluster import PATIENCE_S, Cluster, issue

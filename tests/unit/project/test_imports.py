@@ -31,6 +31,7 @@ ACTORS = {
 # The standard library that the pure part may use: nothing that waits, reads files or draws numbers.
 PURE = {
     *(
+        "array",
         "bisect",
         "collections",
         "dataclasses",
@@ -86,6 +87,7 @@ ONLY_IN = {
     "threading": (
         *("actors/process/*.py", "actors/net/zap.py", "actors/storage/local_settings.py"),
         *("actors/storage/state_writer.py", "dkv/client/waiting.py", "dkv/client/blocking.py"),
+        "actors/net/mailbox.py",  # the log may send letters from the second thread
         *("dkv/resolver.py", "cli/*.py"),
     ),
     "secrets": ("dkv/security/*.py", "actors/process/node.py", "cli/*.py"),

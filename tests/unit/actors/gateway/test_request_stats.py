@@ -6,12 +6,12 @@ import pytest
 
 from actors.gateway.admission import Admission
 from actors.gateway.gateway import Gateway
-from actors.net.unsent import Unsent
 from actors.process.logger import Logger
 from dkv.address import Local
 from dkv.counters import Counters
 from dkv.limits import MS
 from dkv.messages import Applied, LeaderChanged, LogLine, Stop
+from dkv.unsent import Unsent
 from dkv.wire.operations import operation
 from tests.harness.gateway_harness import DONE, FOUNDING, GatewayHarness, no_key, other_facts
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from actors.net.connections import ID_BYTES, Connection, Connections, Holder
+from actors.net.connections import ID_BYTES, Connection, Connections, KeyHolder
 from actors.net.descriptors import Places, Traffic
 from dkv.limits import MS, SECOND
 
@@ -75,10 +75,10 @@ class Silence:
         return Traffic(0, 10 if descriptor in self.spoken else 0)
 
 
-def crowd(places: Places, known: set[str] | dict[str, Holder]) -> Connections:
+def crowd(places: Places, known: set[str] | dict[str, KeyHolder]) -> Connections:
     """Connections that fill all places: they came a second apart, on descriptors 0, 1, … The keys
     in a set are those of admins."""
-    holders = known if isinstance(known, dict) else dict.fromkeys(known, Holder(""))
+    holders = known if isinstance(known, dict) else dict.fromkeys(known, KeyHolder(""))
     connections = Connections(places, holders.get, traffic=Silence(*range(20)))
     for number in range(places.taken + 1):
         connections.enter(number, number * SECOND)
@@ -138,7 +138,7 @@ def test_there_is_no_place_if_all_clients_are_admins() -> None:
     ("names", "is_node", "kept"), [("a", False, 8), ("ab", False, 14), ("a", True, 0)]
 )
 def test_names_keep_only_their_shares_of_the_places(names: str, is_node: bool, kept: int) -> None:
-    holders = {f"key {n}": Holder(names[n % len(names)], is_node) for n in range(17)}
+    holders = {f"key {n}": KeyHolder(names[n % len(names)], is_node) for n in range(17)}
     connections = crowd(Places(16, 5), holders)
     assert connections.find_place("new", 100 * SECOND)
     assert turned_out(connections) == [kept]
@@ -147,7 +147,7 @@ def test_names_keep_only_their_shares_of_the_places(names: str, is_node: bool, k
 
 
 def test_a_place_goes_back_to_the_share_of_its_name() -> None:
-    connections = crowd(Places(16, 5), {f"key {n}": Holder("anna") for n in range(17)})
+    connections = crowd(Places(16, 5), {f"key {n}": KeyHolder("anna") for n in range(17)})
     assert connections.find_place("new", 100 * SECOND)
     connections.leave(0)
     for descriptor in (18, 19):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from actors.net.connections import Connections, Holder
+from actors.net.connections import Connections, KeyHolder
 from actors.net.descriptors import Traffic
 from actors.net.unread import overfull
 from dkv.limits import (
@@ -29,7 +29,7 @@ class Port:
 
     def __init__(self, *users: str) -> None:
         self.table = Connections(
-            holder_of=lambda user: Holder(user) if user.startswith("app") else None
+            holder_of=lambda user: KeyHolder(user) if user.startswith("app") else None
         )
         for number in range(len(users)):
             self.table.enter(number, 0)

@@ -9,8 +9,8 @@ messages are released.
 from collections import deque
 from typing import Protocol
 
-from actors.gateway.shares import Shares
 from dkv.limits import KIB, UNSENT_BYTES_MAX, UNSENT_BYTES_OF_A_CLIENT_MAX
+from dkv.shares import Shares
 
 MARK_BYTES = 64 * KIB  # between two marks; a mark costs several times as much as a plain message
 _MESSAGE_BYTES = 256  # memory that a message takes beside its last frame
