@@ -13,7 +13,7 @@ DRAW := $(VENV)/.ready-bench
 .PHONY: help run test test-system test-long sim mutants chaos check certs format clean
 .PHONY: compose-up compose-test compose-down
 .PHONY: bindings
-.PHONY: bench bench-check bench-scale bench-tail bench-plots wheel
+.PHONY: bench bench-check bench-scale bench-tail bench-plots wheel compiled
 
 FROM ?= 1
 SEEDS ?= 300
@@ -30,7 +30,8 @@ test: $(TEST)  ## Unit tests, simulated clusters, and the main paths with real p
 test-system: $(TEST)  ## What `make test` leaves out: attacks, faults, all mutants (12 minutes).
 	@sh tests/run.sh system
 
-test-long: $(TEST)  ## Many more seeds, crash images and kills, and the bindings (half an hour).
+test-long: $(TEST)  ## Many more seeds, crash images and kills, the bindings, the compiled build (40 minutes).
+	@if $(CAN_COMPILE); then $(MAKE) -s compiled; fi
 	@sh tests/run.sh long
 
 mutants: $(DEV)  ## Put seeded bugs into the tests' world, one by one, and look for each (long).
@@ -46,6 +47,7 @@ chaos: $(DEV)  ## Harm real processes: RUNS=5 SECONDS=30 SEED=… KIND=… (need
 		$(if $(SEED),--seed $(SEED)) $(if $(KIND),--kind $(KIND))
 
 bench: $(READY)  ## Both builds beside etcd (5 minutes): ROUNDS=5 BENCH="--only dkv zookeeper …".
+	@if $(CAN_COMPILE); then $(MAKE) -s compiled; fi
 	@$(BIN)/python -m tests.performance.bench.compare --rounds $(ROUNDS) $(BENCH)
 
 ROUNDS ?= 5
@@ -87,11 +89,35 @@ bindings: $(READY)  ## Build and test the clients in other languages: NAMES="cpp
 certs: $(READY)  ## Make an authority and certificates for n1, n2, n3 and an admin in certs/.
 	@$(BIN)/dkvctl certs cluster n1 n2 n3
 
-wheel: $(READY)  ## Build dist/*.whl: dkv and all it needs, for machines without an index.
-	@rm -rf dist build/lib
+wheel: $(READY)  ## Build dist/*.whl: dkv, plain and compiled, and all that it needs.
+	@rm -rf dist build/lib build/bdist.*
 	@$(BIN)/pip wheel --quiet --disable-pip-version-check --use-pep517 --wheel-dir dist .
 	@rm -rf build/lib
+	@if $(CAN_COMPILE); then $(MAKE) -s $(COMPILED) && cp build/compiled/*.whl dist; fi
 	@ls dist
+
+OPTIMIZE ?= 2
+COMPILED := build/compiled/.ready-O$(OPTIMIZE)
+CAN_COMPILE = { command -v $${CC:-gcc} >/dev/null && test -f "$$($(BIN)/python -c \
+	'import sysconfig; print(sysconfig.get_path("include"))')/Python.h"; } || { echo >&2 \
+	"No compiled build: it needs a C compiler and Python's headers (apt-get install gcc python3-dev)."; \
+	rm -rf build/compiled; false; }
+
+compiled: $(COMPILED)  ## Unpack the compiled build into build/compiled/, with the tests (minutes).
+	@rm -rf build/compiled/tests build/compiled/docs
+	@cp -R tests docs pyproject.toml build/compiled
+
+$(COMPILED): setup.py pyproject.toml $(shell find actors cli dkv -name '*.py') | $(READY)
+	@$(CAN_COMPILE)
+	@echo "Compiling with mypyc. This takes some minutes."
+	@rm -rf build/compiled build/mypyc build/lib.* build/temp.* build/bdist.*
+	@DKV_COMPILE=1 DKV_COMPILE_OPTIMIZE=$(OPTIMIZE) $(BIN)/pip wheel --quiet --no-deps \
+		--disable-pip-version-check --use-pep517 --wheel-dir build/compiled .
+	@rm -rf build/mypyc build/lib.* build/temp.*
+	@cd build/compiled && $(abspath $(BIN))/python -m zipfile --extract *.whl . \
+		&& $(abspath $(BIN))/python -m compileall -q actors cli dkv \
+		&& $(abspath $(BIN))/python -c 'import actors.process.node'
+	@touch $@
 
 format: $(DEV)  ## Rewrite the code in its one format.
 	$(BIN)/ruff format .

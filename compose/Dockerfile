@@ -1,26 +1,33 @@
 # A node of dkv, and its command line. Build from the project's folder:
 #   docker build -f compose/Dockerfile -t dkv .
 # Any base of the Debian family with python3 (3.11 or newer) will do; the packages come from an index.
+# The node is compiled, which takes minutes; --build-arg COMPILE=0 leaves it plain.
 # No BuildKit is needed. The image has no init of its own: run it with --init.
 ARG BASE_IMAGE=python:3.12-slim-bookworm
 
 FROM ${BASE_IMAGE} AS build
 ARG PIP_INDEX_URL=https://pypi.org/simple
+ARG COMPILE=1
+# The compiler stays in this stage. Debian's Python has its headers in a package of their own.
+RUN test "$COMPILE" != 1 || { apt-get update \
+    && apt-get install --yes --no-install-recommends gcc libc6-dev \
+       $(test "$(command -v python3)" != /usr/bin/python3 || echo python3-dev); }
 # What dkv needs first, for that changes seldom; then dkv; then without pip, which nobody calls.
 COPY pyproject.toml /src/
 RUN python3 -m venv /opt/dkv \
     && python3 -c "import tomllib; p = tomllib.load(open('/src/pyproject.toml', 'rb'))['project']; \
        print(*p['dependencies'], *p['optional-dependencies']['dashboard'], sep='\n')" >/src/needs \
     && /opt/dkv/bin/pip install --no-cache-dir --index-url "$PIP_INDEX_URL" -r /src/needs
-COPY README.md LICENSE /src/
+COPY setup.py README.md LICENSE /src/
 COPY dkv /src/dkv
 COPY actors /src/actors
 COPY cli /src/cli
 # Compiled files must not depend on the time of their source: a layer may change it by a second.
-RUN /opt/dkv/bin/pip install --no-cache-dir --index-url "$PIP_INDEX_URL" --no-deps /src \
+RUN DKV_COMPILE=$COMPILE /opt/dkv/bin/pip install --no-cache-dir --index-url "$PIP_INDEX_URL" --no-deps /src \
     && /opt/dkv/bin/pip uninstall --yes --quiet setuptools pip \
     && python3 -m compileall -q -f --invalidation-mode checked-hash /opt/dkv/lib \
-    && /opt/dkv/bin/dkvctl --version
+    && /opt/dkv/bin/python -c 'import actors.process.node' \
+    && /opt/dkv/bin/dkv --version
 
 FROM ${BASE_IMAGE}
 LABEL org.opencontainers.image.title="dkv" \

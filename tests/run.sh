@@ -3,7 +3,7 @@
 # tests/conftest.py says which these are. A step prints one line, or all its output if it fails.
 set -u
 cd "$(dirname "$0")/.."
-python=.venv/bin/python
+python=$PWD/.venv/bin/python
 priority="" # a command that lowers it
 start=$(date +%s)
 logs=$(mktemp -d)
@@ -52,6 +52,18 @@ real_processes() {
     suite "real processes under faults" 0 tests/system/chaos
 }
 
+# What meets input from outside, again with the tree of `make compiled`. Compiled code raises
+# TypeError where a value does not fit its annotation, which would end a node.
+compiled() (
+    cd build/compiled 2>/dev/null || return
+    export PYTHONPATH="$PWD" PYTEST_TIMEOUT=600
+    unset DKV_LONG DKV_SEEDS
+    marks="not long"
+    suite "compiled: fuzzing" auto tests/unit/dkv/test_fuzz*.py tests/system/conformance/test_fuzz.py
+    step "compiled: random clusters" -m tests.simulation.random --from 1 --seeds 10
+    suite "compiled: attacks" 2 tests/system/attacks tests/system/real/test_bad_input.py
+)
+
 # These know no real time, so they can use the cores while the real processes wait.
 simulations() {
     priority="chrt --idle 0"
@@ -76,7 +88,7 @@ system)
 long)
     marks="long or grows" first=21 seeds=${DKV_SIM_SEEDS:-200}
     export DKV_LONG=1 DKV_SEEDS="${DKV_SEEDS:-20}" PYTEST_TIMEOUT=3600
-    echo "Running the long tests. This takes about half an hour on two cores."
+    echo "Running the long tests. This takes about 40 minutes on two cores."
     ;;
 *) echo "usage: $0 quick|system|long" >&2 && exit 2 ;;
 esac
@@ -86,6 +98,7 @@ esac
 units
 # A pipe, unlike `&`, lets Ctrl-C reach both sides.
 { simulations >&3 | real_processes; } 3>&1
+[ "$target" != long ] || compiled
 if [ -s "$logs/failed" ]; then
     echo "FAILED after $(($(date +%s) - start)) s: $(paste -s -d , "$logs/failed" | sed 's/,/, /g')"
     exit 1

@@ -22,7 +22,7 @@ from dkv.wire.operations import arguments_of
 
 
 class LocalRequests:
-    """`status` returns the facts of the node and its actors. Unless `due_us` is None, call
+    """`status` returns the facts of the node and its actors. Unless `due_us` is NEVER_US, call
     `end_turn` in every turn, and at that time at the latest."""
 
     def __init__(
@@ -45,7 +45,7 @@ class LocalRequests:
         self._shared: dict[str, bytes] = {}  # answers that are the same for everybody in a turn
         self._tails: dict[int, tuple[int, Pending, TailQuery]] = {}  # by batch; with the wait's end
         self._statuses: list[Pending] = []
-        self.due_us: int | None = None
+        self.due_us = NEVER_US
 
     def add(self, pending: Pending) -> None:
         self.due_us = 0
@@ -75,13 +75,13 @@ class LocalRequests:
             for pending in self._statuses:
                 self._answers.answer(pending, status)
             self._statuses.clear()
-        self.due_us = None
+        self.due_us = NEVER_US
         is_answered = False
         for number, (until_us, pending, query) in list(self._tails.items()):
             if query.after < self._applied.last:
                 until_us = 0
             if not pending.done and (is_answered or until_us > self._turn.now.us):
-                self.due_us = until_us if self.due_us is None else min(self.due_us, until_us)
+                self.due_us = min(self.due_us, until_us)
                 continue
             del self._tails[number]
             self._pending_requests.take(number)

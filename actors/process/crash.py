@@ -8,7 +8,7 @@ import time
 import traceback
 from enum import Enum
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from dkv.files import FileError, writing
 
@@ -26,6 +26,14 @@ from dkv.messages import *  # noqa: F403
 BATCH = [
 {letters}]
 """
+
+
+class Failed(NamedTuple):
+    """An actor raised an exception while it handled this batch."""
+
+    actor: str
+    batch: list[Any]
+    error: BaseException
 
 
 def write_crash(

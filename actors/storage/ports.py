@@ -48,10 +48,10 @@ class HardState(NamedTuple):
         """The configuration as of `base`; one without members if no entry had defined one."""
         if not self.formed_index:
             return founders(())
-        seats, removed = (
+        seats, removed = [
             read_records(unpack(rows, use_list=False)) if rows else ()
             for rows in (self.members, self.removed)
-        )
+        ]
         index = max(self.formed_index, self.opened_index, self.changed_index)
         return Configuration(
             *(seats, self.formed_index, self.formed, self.opened_index, index, removed, self.level)

@@ -98,7 +98,7 @@ class FileWatermarkStore:
 
 
 def _packed_acknowledged(body: bytes, acknowledged: tuple[Held, ...]) -> bytes:
-    packed = bytes((len(acknowledged),)) + b"".join(_HELD.pack(*held) for held in acknowledged)
+    packed = bytes((len(acknowledged),)) + b"".join([_HELD.pack(*held) for held in acknowledged])
     return packed + _sum(body + packed)
 
 

@@ -9,6 +9,7 @@ import os
 import sys
 import time
 from collections.abc import Callable
+from importlib.util import find_spec
 from io import StringIO
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -52,6 +53,7 @@ _PEM = (
     *("peer_cert_file", "peer_key_file", "peer_trusted_ca_file"),
     *("cert_file", "key_file", "trusted_ca_file"),
 )
+_BUILD = "compiled" if find_spec("dkv_compiled__mypyc") else "plain"  # see setup.py
 _LIMITS = ClusterLimits()
 _TIMING = Timing()
 _POLICY = Policy()
@@ -287,7 +289,7 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
     show_default=True,
     help="The least severe lines that are logged.",
 )
-@click.version_option(__version__, prog_name="dkv")
+@click.version_option(f"{__version__} ({_BUILD})", prog_name="dkv")
 @click.pass_context
 def dkv(ctx: click.Context, /, **given: Any) -> None:
     """Run a node of a dkv cluster.

@@ -12,6 +12,7 @@ from bisect import bisect_right
 from collections.abc import Iterator
 from heapq import merge
 from itertools import groupby, islice, takewhile
+from operator import itemgetter
 
 from dkv.kv.key_index import KeyIndex, follow, is_live
 from dkv.kv.leases import LeasedKeys
@@ -109,7 +110,7 @@ class Keys:
         if len(log.keys) - first > STEP_US:
             keys = merge(keys, self.deleted.since(start))
         elif gone := sorted([key for key in log.keys[first:] if key >= start]):
-            keys = (key for key, _same in groupby(merge(keys, gone)))
+            keys = map(itemgetter(0), groupby(merge(keys, gone)))
         return takewhile(end.__gt__, keys) if end else keys
 
     def count(self, start: bytes, end: bytes, row: int) -> Steps[int]:

@@ -74,7 +74,7 @@ class Leases:
             if number >= FIRST_LEASE
         }
         self.by_id = MappingProxyType(self._by_id)
-        self._counts = Counter(record.owner for record in self._by_id.values())
+        self._counts = Counter([record.owner for record in self._by_id.values()])
         self.ids, self._deadlines = SortedSet(0), SortedSet(0)
         self.ids.extend(self.by_id)
         self._deadlines.extend(sorted(_ordered(*lease) for lease in self.by_id.items()))

@@ -30,12 +30,14 @@ _METRICS_PORT = 9464  # of each node, in their network
 DASHBOARD_PORT = 24_080
 FOUNDERS = ("n1", "n2", "n3")
 ALL = (*FOUNDERS, "n4", "n5")
+# The next release is plain: its additions are appended to the source.
 _NEXT = """\
 FROM {image}
 USER root
 COPY source /source
 RUN installed=$(python3 -c "import dkv; print(dkv.__path__[0])") && cd /source/dkv \\
     && for file in $(find . -name '*.py'); do cat "$file" >>"$installed/$file"; done \\
+    && find "$installed"/.. -regex '.*/\\.\\./\\(dkv\\|actors\\).*\\.so' -delete \\
     && python3 -m compileall -q "$installed"
 USER dkv
 """
