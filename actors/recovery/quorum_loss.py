@@ -28,8 +28,8 @@ from dkv.kv.backup_parts import facts_of
 from dkv.kv.key_index import is_live
 from dkv.kv.state import State
 from dkv.kv.steps import finish
-from dkv.kv.version_cursor import VersionCursor
-from dkv.limits import STATE_COMMIT_BYTES
+from dkv.kv.version import Row
+from dkv.limits import CHUNK_BYTES, STATE_COMMIT_BYTES
 
 
 class Survivor(NamedTuple):
@@ -173,5 +173,11 @@ def save(state: State, file: IO[bytes], wall: int) -> None:
             "this node had joined and not received any data yet, so there is nothing to save. Use "
             "another directory"
         )
-    rows = VersionCursor(state.store, state.revision)
-    save_backup(file, origin_of(facts_of(state), wall), iter(rows.take, []))
+    save_backup(file, origin_of(facts_of(state), wall), _all_versions(state))
+
+
+def _all_versions(state: State) -> Iterator[list[Row]]:
+    after = 0
+    while versions := state.store.scan(after, CHUNK_BYTES):
+        after = versions[-1][0]
+        yield versions

@@ -11,12 +11,10 @@
     key_index       the newest version of each key, in memory
     keys            keys in order (sorted_set.py), and their counts
     steps           long work as a generator, and how work is measured
-    state_hash      checksums of the state after each recent entry, to compare replicas
     compaction      deletes superseded versions; retention.py says when history should end
     backup          the format of a backup file; backup_parts.py reads a running replica in parts
     snapshot        the state as it is sent to a member that lags too far behind
     space_usage     how many bytes the keys take, by prefix
-    version_cursor  the place of a reader that goes through all versions
 
 Nothing here reads a clock, draws a random number, or depends on the order of a dict that did not
 come from the log: the cluster compares its members' states and stops a member that differs.

@@ -16,35 +16,31 @@ from dkv.limits import SUB_MAX
 KeyIndex = dict[bytes, int]
 
 # A head is row (63 bits), created (51), version (51). A row id is a revision and 12 bits below it.
-_PART = 51
-_ROW = 2 * _PART
-_MASK = (1 << _PART) - 1
+PART_BITS = 51
+ROW_SHIFT = 2 * PART_BITS
+PART_MASK = (1 << PART_BITS) - 1
 
 ABSENT = 0  # never written
 
 
-def pack_head(row: int, created: int, version: int) -> int:
-    """Pack a head. `created` and `version` are as in `Version`; both are 0 for a deleted key."""
-    return (row << _PART | created) << _PART | version
-
-
 def read_head(head: int) -> tuple[int, int, int]:
-    """Return (row, created, version); all are 0 if the key was never written."""
-    return head >> _ROW, head >> _PART & _MASK, head & _MASK
+    """Return (row, created, version); all are 0 if the key was never written. `created` and
+    `version` are as in `Version`; both are 0 for a deleted key."""
+    return head >> ROW_SHIFT, head >> PART_BITS & PART_MASK, head & PART_MASK
 
 
 def row_of(head: int) -> int:
-    return head >> _ROW
+    return head >> ROW_SHIFT
 
 
 def is_live(head: int) -> bool:
     """Whether the key exists, that is, its newest version is not a tombstone."""
-    return head & _MASK != 0
+    return head & PART_MASK != 0
 
 
 def revision_of(head: int) -> int:
     """Return the key's revision, 0 if it does not exist. `expected` is compared with this."""
-    return (head >> _ROW) // SUB_MAX if head & _MASK else 0
+    return (head >> ROW_SHIFT) // SUB_MAX if head & PART_MASK else 0
 
 
 class Unfollowed(Exception):
@@ -56,7 +52,7 @@ def _may_be_compacted(previous: int, head: int, floor: int) -> bool:
     `floor`."""
     if head == ABSENT:
         return previous <= floor
-    return previous == 0 and not is_live(head) and head >> _ROW <= floor
+    return previous == 0 and not is_live(head) and head >> ROW_SHIFT <= floor
 
 
 def follow(
@@ -72,10 +68,9 @@ def follow(
         if row <= last:
             raise Unfollowed(f"version {row} is out of order")
         head = index.get(key, ABSENT)
-        if previous != head >> _ROW and not _may_be_compacted(previous, head, floor):
+        if previous != head >> ROW_SHIFT and not _may_be_compacted(previous, head, floor):
             raise Unfollowed(f"version {row} does not follow the previous version of its key")
-        # As `pack_head`, written out: a call per version would take a third more time.
-        index[key] = row << _ROW | created << _PART | version
+        index[key] = row << ROW_SHIFT | created << PART_BITS | version
         if lease or key in leased.lease_of:
             leased.attach(key, lease if version else 0)
         last = row

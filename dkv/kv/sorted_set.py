@@ -38,7 +38,8 @@ class SortedSet(Generic[T]):
         block = self._blocks[place]
         at = bisect_left(block, value)
         block = block[:at] + (value,) + block[at:]  # noqa: RUF005 (mypy loses its type)
-        self._blocks[place] = untracked(block)
+        _UNTRACK(block)
+        self._blocks[place] = block
         if len(block) > 2 * _BLOCK:
             self._blocks[place : place + 1] = untracked(block[:_BLOCK]), untracked(block[_BLOCK:])
             self._begins.insert(place + 1, block[_BLOCK])

@@ -53,7 +53,7 @@ FORBIDDEN = {
     # the state and its hash
     "Notes": "ReportedHashes",
     "Noted": "StateHashed",
-    "Sums": "StateHashes",
+    "Sums": "State.hashes",
     "Sweep": "compact",
     "Spread": "space_usage",
     # letters

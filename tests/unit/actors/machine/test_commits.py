@@ -10,6 +10,7 @@ from dkv.address import Instant
 from dkv.counters import Counters
 from dkv.entries import NO_CHECK, Entry, Kind, follow, pack_batch, pack_request
 from dkv.errors import Ending, Fault
+from dkv.kv.answer import read_answer
 from dkv.limits import NEVER_US, SECOND, STATE_COMMIT_COMMANDS, STATE_COMMIT_US
 from dkv.messages import Apply, Durable, Read, ReadAnswered, StateCommitted, Stop, Stopped
 from dkv.packing import pack
@@ -116,3 +117,21 @@ def test_a_failed_commit_ends_the_node_at_the_next_turn() -> None:
     with pytest.raises(Fault) as caught:
         running.end_commit()
     assert caught.value.ending is Ending.DISK_UNWRITABLE
+
+
+def test_a_long_entry_takes_several_turns_and_no_read_or_commit_sees_a_part_of_it() -> None:
+    running = Running()
+    read = Read(1, 0, ((b"client", NEVER_US, pack((("get", b"k"),))),))
+    out = running.machine.handle([Apply(running.entries([5_000, 1])), read], Instant(SECOND, 0))
+    assert (out, running.state.applied, running.machine.deadline) == ([], 0, 0)
+    assert 0 < running.state.revision < 5_000
+    (found,) = [x for x in running.turn(after_us=STATE_COMMIT_US) if isinstance(x, ReadAnswered)]
+    assert read_answer(found.answers[0]).revision == 5_000
+    assert running.end_commit() == [1]
+
+
+def test_a_stop_in_the_middle_of_an_entry_commits_all_of_it() -> None:
+    running = Running()
+    running.machine.handle([Apply(running.entries([5_000]))], Instant(SECOND, 0))
+    assert durable(running.turn(Stop())) == [1]
+    assert running.state.store.meta().revision == 5_000

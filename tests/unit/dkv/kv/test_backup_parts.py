@@ -13,10 +13,8 @@ from dkv.kv.incarnation import Incarnation
 from dkv.kv.state import State
 from dkv.kv.store import Store
 from dkv.kv.version import row_id, version_bytes
-from dkv.kv.version_cursor import VersionCursor
 from dkv.limits import INT_MAX, KIB, ClusterLimits
 from tests.harness.replica import Replica
-from tests.harness.stores import MemoryStateStore, SimDisk
 
 CLUSTER = b"c" * 16
 
@@ -152,25 +150,6 @@ def test_a_backup_can_continue_after_any_version(tmp_path: Path, committed: bool
         assert [version[0] for version in store.scan(rows[place] - 1, through=rows[place])] == [
             rows[place]
         ]
-
-
-def test_the_cursor_stops_at_the_end_of_its_revision() -> None:
-    table = MemoryStateStore(SimDisk(), 1)
-    replica = Replica()
-    fill(replica, 0, 1_200)
-    replica.do("delete_range", start=b"4", end=b"5")
-    last = replica.state.revision
-    rows = VersionCursor(replica.state.store, last, row_id(last - 1, 4_095))
-    assert len(rows.take()) > 50  # everything that one command deleted
-    assert rows.take() == []
-    rows = VersionCursor(replica.state.store, revision=1_000)
-    found = []
-    while taken := rows.take():
-        found += taken
-    assert found[-1][0] == rows.after
-    assert rows.after // 4096 == 1_000
-    assert VersionCursor(table, 5).take() == []
-    assert sum(version[0] for version in found) != replica.state.row_sum
 
 
 def test_a_file_made_of_parts_is_accepted() -> None:

@@ -7,11 +7,24 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dkv.kv.key_index import ABSENT, KeyIndex, is_live, pack_head, read_head, revision_of, row_of
+from dkv.kv.key_index import (
+    ABSENT,
+    PART_BITS,
+    ROW_SHIFT,
+    KeyIndex,
+    is_live,
+    read_head,
+    revision_of,
+    row_of,
+)
 from dkv.kv.version import row_id
 from dkv.limits import INT_MAX, SUB_MAX
 
 REVISIONS = st.integers(1, INT_MAX // SUB_MAX - 1)
+
+
+def pack_head(row: int, created: int, version: int) -> int:
+    return row << ROW_SHIFT | created << PART_BITS | version
 
 
 @given(REVISIONS, st.integers(0, SUB_MAX - 1), REVISIONS, REVISIONS)

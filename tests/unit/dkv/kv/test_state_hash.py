@@ -7,7 +7,6 @@ import pytest
 from cli.ctl.commands.check_hash import _end, _judged
 from cli.exit_codes import Ended, Exit
 from dkv.errors import Code
-from dkv.kv.state_hash import StateHashes
 from dkv.limits import STATE_HASHES_MAX
 from tests.harness.replica import Answer, Replica
 
@@ -51,9 +50,15 @@ def test_hashes_of_future_and_forgotten_entries_are_refused() -> None:
 
 
 def test_a_replica_knows_the_hash_of_the_entry_it_starts_from() -> None:
-    hashes = StateHashes(700, 5)
-    hashes.add(701, 6)
-    assert [hashes.at(n) for n in (699, 700, 701, 702)] == [None, 5, 6, None]
+    replica = Replica()
+    for _ in range(3):
+        replica.put(b"k", b"v")
+    replica.state.commit()
+    again = replica.restart()
+    again.put(b"k", b"v")
+    assert ask(again, 3).result == ask(replica, 3).result
+    codes = [ask(again, index).code for index in (2, 4, 5)]
+    assert codes == [Code.COMPACTED, Code.OK, Code.FUTURE_REVISION]
 
 
 def rows(*hashes: str | None) -> list[dict[str, Any]]:
