@@ -39,7 +39,6 @@ from dkv.limits import KIB, MS, REMAINS_FRAMES_MAX, SECOND
 from dkv.shares import Shares
 
 _NUMBER_BYTES, _PROOF_BYTES = 6, 10
-ID_BYTES = _NUMBER_BYTES + _PROOF_BYTES
 # The time that a guest has before it may be made to leave. When strangers were ended sooner, they
 # reconnected at once, and their handshakes took a whole processor (measured); after a refused
 # handshake libzmq does not try again. It must be less than a port's HANDSHAKE_IVL (3 s). Otherwise

@@ -47,11 +47,10 @@ from actors.net.unread import overfull
 from dkv.counters import Counters
 from dkv.limits import MIB
 from dkv.messages import LogLine
+from dkv.security.certificate import PUBLIC_KEY_BYTES
 
-_KEY_BYTES = 32
 # Unread messages are checked by the processor time of the process, because nothing arrives without
 # it. A check takes 3 µs per connection.
-_LOOK_S = 0.01  # of processor time between two checks, at least
 _LOOK_SHARE = 20  # checks take at most 1/20 of it,
 _LOOK_PAGES = 16 * MIB // resource.getpagesize()  # unless the process takes so much new memory
 _BUSY_MS, _IDLE_MS = 10, 50  # how long the thread sleeps: after a check, and otherwise
@@ -233,8 +232,8 @@ class ZapHandler(threading.Thread):
             for connections in self.connections.values()
             for each in overfull(connections, traffic_of, _now_us())
         ]
-        pause_s = 0 if found else max(_LOOK_S, _LOOK_SHARE * (time.thread_time() - began_s))
-        self._look_s = time.process_time() + pause_s
+        pause_s = max(_BUSY_MS / 1_000, _LOOK_SHARE * (time.thread_time() - began_s))
+        self._look_s = time.process_time() + (0 if found else pause_s)
         for connections, each in found:
             if address := self._hang_up(connections, each):
                 self.counters.add("connections_ended_unread")
@@ -292,7 +291,7 @@ class ZapHandler(threading.Thread):
         if self._insecure:
             good = mechanism == b"NULL"
             return (b"200", b"OK", b"insecure") if good else (b"400", b"no security here", b"")
-        if mechanism != b"CURVE" or len(credentials) != 1 or len(credentials[0]) != _KEY_BYTES:
+        if mechanism != b"CURVE" or [len(each) for each in credentials] != [PUBLIC_KEY_BYTES]:
             return b"400", b"CURVE is required", b""
         key = credentials[0]
         user = bytes(z85.encode(key))

@@ -7,7 +7,6 @@ notice.
     client port   A random key passes the handshake, and must then get `certificate_needed`.
 """
 
-import time
 from struct import Struct
 from typing import NamedTuple
 
@@ -19,9 +18,7 @@ from dkv.errors import Ending, Fault
 from dkv.ids import EVERYWHERE, Address
 from dkv.wire.frames import pack_message, read_replies
 
-_HANDSHAKE_S = 15.0  # long, because the machine may be busy
-_ANSWER_S = 5.0
-_HANDSHAKE_MS = 5_000
+_ANSWER_S = 15.0  # long, because the machine may be busy
 _EVENT = Struct("=H")  # how a monitor's message begins (zmq_socket_monitor(3))
 _VERDICTS = (
     zmq.EVENT_HANDSHAKE_SUCCEEDED
@@ -66,7 +63,6 @@ def _connect(
 ) -> "zmq.Socket[bytes]":
     socket = context.socket(zmq.DEALER)
     socket.set(zmq.LINGER, 0)
-    socket.set(zmq.HANDSHAKE_IVL, _HANDSHAKE_MS)
     socket.set(zmq.CURVE_SERVERKEY, server_key)
     socket.set(zmq.CURVE_PUBLICKEY, keys.public)
     socket.set(zmq.CURVE_SECRETKEY, keys.secret)
@@ -87,10 +83,10 @@ def _shakes_hands(context: Context, to: Address, server_key: bytes, keys: KeyPai
     monitor = socket.get_monitor_socket(_VERDICTS)
     try:
         socket.connect(f"tcp://{_here(to)}")
-        if not monitor.poll(int(_HANDSHAKE_S * 1000)):
+        if not monitor.poll(int(_ANSWER_S * 1000)):
             raise Fault(
                 Ending.PORT_OPEN,
-                f"the peer port {to} answers no handshake within {_HANDSHAKE_S:.0f} s",
+                f"the peer port {to} answers no handshake within {_ANSWER_S:.0f} s",
             )
         what, _endpoint = monitor.recv_multipart()  # zmq.utils.monitor would load asyncio
         (event,) = _EVENT.unpack_from(what)
@@ -106,11 +102,9 @@ def _answer_to_a_stranger(context: Context, ports: ProbeTargets, stranger: KeyPa
     try:
         socket.connect(f"tcp://{_here(ports.client)}")
         socket.send(pack_message(1, (("members",),)))
-        give_up = time.monotonic() + _ANSWER_S
-        while time.monotonic() < give_up:
-            if socket.poll(100):
-                for reply in read_replies(socket.recv()):
-                    return str(reply.errors[0]["code"]) if reply.errors else "with a result"
+        if socket.poll(int(_ANSWER_S * 1000)):
+            for reply in read_replies(socket.recv()):
+                return str(reply.errors[0]["code"]) if reply.errors else "with a result"
         return "nothing"
     finally:
         socket.close(0)

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from actors.storage.file_guard import FileGuard
 from actors.storage.ports import DIRECTORY_FORMAT, HardState
-from actors.storage.sqlite import PAGE_BYTES, Database, fault_of
+from actors.storage.sqlite import PAGE_BYTES, VACUUM_PAGES, Database, fault_of
 from dkv.counters import Histogram
 from dkv.entries import Entry, Position, chain
 from dkv.errors import Ending, Fault
@@ -19,7 +19,6 @@ from dkv.packing import unpack
 
 _CACHE_KIB = 8 * 1024
 CHECKPOINT_PAGES = 4_000  # dirty ones in the WAL; acknowledgements then wait 30 to 40 ms
-_VACUUM_PAGES = 256  # free pages that one step returns to the file system
 
 _SCHEMA = """
 CREATE TABLE entries (
@@ -170,11 +169,11 @@ class SqliteLogStore:
     def shrink(self) -> bool:
         """See `LogStore`. Moved pages go through the WAL, so it is emptied first: then the step
         needs no further space. The WAL also returns to its prepared size."""
-        if self._db.free_pages() <= 2 * _VACUUM_PAGES:
+        if self._db.free_pages() <= 2 * VACUUM_PAGES:
             return False
         self._db.check_lengths()
         self._db.checkpoint()
-        self._db.vacuum(_VACUUM_PAGES, wal_bytes_max=self._prepared_pages * PAGE_BYTES)
+        self._db.vacuum(VACUUM_PAGES, wal_bytes_max=self._prepared_pages * PAGE_BYTES)
         self._db.checkpoint()  # only now does the file become shorter
         self._dirty_pages = 0
         return True

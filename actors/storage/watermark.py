@@ -20,7 +20,7 @@ from pathlib import Path
 from actors.storage.ports import Watermark
 from actors.storage.sqlite import fault_of
 from dkv.files import has_name, sync_folder
-from dkv.limits import CHECK_BYTES, MEMBERS_MAX
+from dkv.limits import CHECK_BYTES
 from dkv.messages import Held
 
 SLOT_BYTES = 4096
@@ -28,7 +28,6 @@ _MAGIC = b"dkvwitn1"
 _SLOT = struct.Struct(f">8sQqqqq{CHECK_BYTES}s")  # magic, sequence, index, term, hard term, vote
 _SUM_BYTES = 16
 _HELD = struct.Struct(">qq")
-_ACKNOWLEDGED_BYTES_MAX = 1 + MEMBERS_MAX * _HELD.size + _SUM_BYTES
 
 
 class FileWatermarkStore:
@@ -61,7 +60,7 @@ class FileWatermarkStore:
 
     def _read_slot(self, number: int) -> tuple[int, Watermark] | None:
         size = _SLOT.size + _SUM_BYTES
-        raw = os.pread(self._file, size + _ACKNOWLEDGED_BYTES_MAX, number * SLOT_BYTES)
+        raw = os.pread(self._file, SLOT_BYTES, number * SLOT_BYTES)
         body, digest = raw[: _SLOT.size], raw[_SLOT.size : size]
         if len(body) < _SLOT.size or _sum(body) != digest:
             return None

@@ -31,7 +31,7 @@ PREFIX = b"dkv certificate 1\0"
 LABEL = "DKV CERTIFICATE"
 TEXT_BYTES_MAX = 4_096
 _SIGNATURE_BYTES = 64
-_KEY_BYTES = 32
+PUBLIC_KEY_BYTES = 32  # of Ed25519 and of Curve25519
 
 
 class Certificate(NamedTuple):
@@ -124,7 +124,7 @@ def _is_sound(fields: list[object]) -> bool:
     return (
         is_name(name)
         and type(key) is bytes
-        and len(key) == _KEY_BYTES
+        and len(key) == PUBLIC_KEY_BYTES
         and role in ROLES
         and all(type(n) is int and 0 <= n <= INT_MAX for n in numbers)
     )

@@ -14,7 +14,13 @@ from dkv.errors import Code
 from dkv.limits import INT_MAX
 from dkv.packing import unpack
 from dkv.security.armor import armored, unarmored
-from dkv.security.certificate import LABEL, Certificate, open_certificate, read_certificate
+from dkv.security.certificate import (
+    LABEL,
+    PUBLIC_KEY_BYTES,
+    Certificate,
+    open_certificate,
+    read_certificate,
+)
 from dkv.security.files import read_file
 from dkv.security.refusal import CertificateError, Damaged
 from dkv.security.words import day
@@ -22,7 +28,6 @@ from dkv.security.words import day
 AUTHORITY_PREFIX = b"dkv authority 1\0"
 AUTHORITY_LABEL = "DKV AUTHORITY"
 _BYTES_MAX = 64 * 1024
-_KEY_BYTES = 32
 _SIGNATURE_BYTES = 64
 
 
@@ -95,7 +100,7 @@ def read_trust(text: bytes, where: str) -> Trust:
         )
     except Exception as error:
         raise Damaged(f"{where} is damaged: its authority cannot be read") from error
-    if version != 1 or not sound or len(key) != _KEY_BYTES:
+    if version != 1 or not sound or len(key) != PUBLIC_KEY_BYTES:
         raise CertificateError(f"{where} is damaged, or made by a newer dkv")
     try:
         VerifyKey(key).verify(AUTHORITY_PREFIX + body, signature)

@@ -184,6 +184,20 @@ def test_a_leader_that_stood_still_in_a_sync_answers_no_stale_read(seed: int) ->
     world.run_until(world.is_serving)
 
 
+def test_a_disk_that_stalls_again_and_again_stops_its_node_only_once() -> None:
+    world, leader, _other = with_quick_disks(1)
+    for stalls in range(3):
+        world.nodes[leader].stall_us = 200 * MS
+        world.ask(leader, "put", key=b"stalls", value=b"")
+        world.run(5 * MS)
+        began_us = world.now_us
+        assert world.call(leader, "status").ok
+        assert world.now_us - began_us < 5 * MS or not stalls
+        world.run(200 * MS)
+        for _ in range(40):  # the average is low again after these
+            assert world.put(leader, b"k", b"quick").ok
+
+
 def test_reads_do_not_wait_for_a_disk_that_has_become_slow() -> None:
     world, leader, _other = with_quick_disks(1)
     for node in world.nodes.values():

@@ -181,7 +181,7 @@ def test_a_connection_with_an_id_that_was_not_drawn_is_closed_unheard() -> None:
         assert dealer.is_let_in()
         dealer.socket.send(b"hello")
         assert port.socket.poll(5_000)
-        assert port.drain(Budget(10, 1_000)) == ([], False)
+        assert port.drain(Budget(10, 1_000)) == []
         dealer.wait_for_the_end()
     wait_until(lambda: counters.get("messages_under_a_foreign_id"), "it was counted")
     ending = threading.Thread(target=context.term, daemon=True)

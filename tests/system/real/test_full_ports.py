@@ -80,7 +80,7 @@ plug.close()
 time.sleep(0.5)
 read = 0
 while port.socket.poll(200):
-    read += len(port.drain(Budget(1_000, 1 << 20))[0])
+    read += len(port.drain(Budget(1_000, 1 << 20)))
 print(read + port.counters.get("messages_of_ended_connections"), flush=True)
 """
 
@@ -100,12 +100,13 @@ plug.close()
 while len(connections) > 1:
     time.sleep(0.01)
 while not connections.is_barred("insecure"):
-    assert port.drain(Budget(100, 1 << 20))[1]
+    port.drain(Budget(100, 1 << 20))
+    assert port.socket.poll(0)
 assert bystander.recv(1) == b"", "it has the same key"
 late = plug_in(waits=False)
 assert not select.select([late], [], [], 0.3)[0], "it was admitted beside the remains"
-while port.drain(Budget(100, 1 << 20))[1]:
-    pass
+while port.socket.poll(0):
+    port.drain(Budget(100, 1 << 20))
 assert b"READY" in late.recv(100)
 print("admitted", flush=True)
 """

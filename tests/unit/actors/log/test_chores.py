@@ -76,8 +76,9 @@ def test_the_facts_say_since_when_a_turn_waits_for_the_disk() -> None:
     seen = []
 
     class WatchedStore(MemoryLogStore):
-        def commit(self) -> None:
+        def commit(self) -> int:
             seen.append(log.facts()["turn_began_us"])
+            return 0
 
     disk, last = SimDisk(), position_of(FIRST)
     stores = WatchedStore(disk), MemoryWatermarkStore(disk), MemoryDiskSpace(disk)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from actors.net.connections import ID_BYTES, Connection, Connections, KeyHolder
+from actors.net.connections import Connection, Connections, KeyHolder
 from actors.net.descriptors import Places, Traffic
 from dkv.limits import MS, SECOND
 
@@ -45,7 +45,9 @@ def test_a_connection_that_has_left_is_forgotten() -> None:
     assert (connections.by_id, connections.at(7)) == ({}, None)
 
 
-@pytest.mark.parametrize("chosen", [b"", b"app-1", b"\0\x79\xe2\xa9\xe3", bytes(ID_BYTES)])
+@pytest.mark.parametrize(
+    "chosen", [b"", b"app-1", b"\0\x79\xe2\xa9\xe3", bytes(len(Connections().draw_id()))]
+)
 def test_an_id_that_was_not_drawn_belongs_to_no_connection(chosen: bytes) -> None:
     connections = Connections()
     connections.enter(7, 0)

@@ -23,8 +23,8 @@ PATIENCE_S = 10
 class Port(Mailbox):
     """Stands for a port. What is posted to it has arrived from outside."""
 
-    def drain(self, _budget: Budget) -> tuple[list[Any], bool]:
-        return self.take() if self.letters else [], False
+    def drain(self, _budget: Budget) -> list[Any]:
+        return self.take() if self.letters else []
 
 
 class Scripted:
