@@ -115,7 +115,7 @@ CATALOGUE = (
             Edit(
                 core.Raft,
                 "truncate",
-                "deque((n, min(last, index - 1), us) for n, last, us in self._unsaved)",
+                "deque([(n, min(last, index - 1), us) for n, last, us in self._unsaved])",
                 "self._unsaved",
             ),
         ),
