@@ -3,7 +3,7 @@
 import pytest
 
 from actors.gateway.intake import TURN_COST
-from actors.gateway.writes import FEW, GATHER_US, WINDOW_COST
+from actors.gateway.writes import FAR_WINDOW, FEW, GATHER_US, NEAR_WINDOW
 from dkv.errors import Code
 from dkv.limits import (
     CLIENT_WINDOW_BYTES,
@@ -177,8 +177,29 @@ def test_a_write_waits_for_one_batch_of_a_flood_that_fills_the_window(op: Op) ->
     front.send(("put", b"gentle", b""), client=GENTLE)
     front.wait(10 * MS)
     assert proposed(front) == []
+    front.wait(60 * MS)
     apply(front, first)
     assert any(b"gentle" in request for x in proposed(front) for request in x.requests)
+
+
+@pytest.mark.parametrize(
+    ("commits_ms", "window"), [([1], NEAR_WINDOW), ([100], FAR_WINDOW), ([1, 100], FAR_WINDOW)]
+)
+def test_the_window_follows_the_time_of_a_commit_and_a_backlog_does_not_widen_it(
+    commits_ms: list[int], window: int
+) -> None:
+    front = GatewayHarness()
+    for took_ms in commits_ms:
+        front.send(PUT)
+        front.wait(took_ms * MS)
+        apply(front, front.posted())
+    front.handle(*messages(PUT, count=3 * FAR_WINDOW))
+    for _ in range(2):
+        front.wait(100 * MS)
+        under_way = proposed(front)
+        assert sum(len(letter.requests) for letter in under_way) == window
+        for letter in under_way:
+            apply(front, letter)
 
 
 def test_a_renewal_passes_a_full_window() -> None:
@@ -205,18 +226,19 @@ def test_short_deadlines_do_not_let_a_client_pile_up_heavy_writes(ops: list[Op])
     for _ in range(20):
         front.send(*ops, ttl_ms=10)
         front.wait(20 * MS)
-    assert count_proposed(front) == 4
+    assert count_proposed(front) == 8
 
 
 @pytest.mark.parametrize("end", ["applied", "refused", "new leader", "lost"])
 def test_batches_leave_the_window_although_their_clients_have_given_up(end: str) -> None:
     front = GatewayHarness()
-    front.send(*[COPY] * 4, ttl_ms=10)
+    front.send(*[COPY] * 8, ttl_ms=10)
     front.wait(20 * MS)
     under_way = proposed(front)
     front.send(*[COPY] * 9, ttl_ms=60_000)
     assert proposed(front) == []
     if end == "applied":
+        front.wait(100 * MS)
         front.handle(*[Applied(letter.batch, 9, ()) for letter in under_way])
     elif end == "refused":
         front.handle(*[Refused(letter.batch, Code.QUOTA) for letter in under_way])
@@ -224,14 +246,14 @@ def test_batches_leave_the_window_although_their_clients_have_given_up(end: str)
         front.lead("n2", 2)
     else:
         front.wait(SECOND + 100 * MS)
-    assert count_proposed(front) == 4
+    assert count_proposed(front) == 8
 
 
 def test_a_write_that_has_waited_too_long_is_refused_and_not_proposed() -> None:
     front = GatewayHarness()
-    front.handle(*messages(PUT, count=WINDOW_COST + 100, ttl_ms=50))
+    front.handle(*messages(PUT, count=FAR_WINDOW + 100, ttl_ms=50))
     front.wait(200 * MS)
-    assert count_proposed(front) == WINDOW_COST
+    assert count_proposed(front) == FAR_WINDOW
     outcomes = [(told.outcome.code, told.outcome.applied) for told in front.told]
     assert outcomes.count(("busy", "no")) == 100
 
