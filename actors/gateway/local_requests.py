@@ -119,12 +119,14 @@ class LocalRequests:
             return
         items, after = self._applied.describe(query, self._turn.now)
         status = self._status()
-        page = {
+        page: dict[str, Any] = {
             "items": items,
             "after": after,
             "first": self._applied.first,
             "applied": self._applied.last,
             "cluster": self._cluster,
+            "after_term": 0,  # a client of 0.3 sends these two back
+            "settled": 0,
         }
         for fact in ("role", "leader", "term", "last", "saved", "commit"):
             page[fact] = status["consensus"][fact]

@@ -63,7 +63,7 @@ class AppliedEntries:
 
     def describe(self, query: TailQuery, now: Instant) -> tuple[list[dict[str, Any]], int]:
         """Return the `items` of an answer (docs/protocol.md), and the last entry that was looked
-        at. It looks at a small part of all, so that it takes a few milliseconds."""
+        at. It looks at a small part of all, so that the turn is short, but at whole entries."""
         index = max(query.after, self.first - 1)
         end, room = index + query.limit, TAIL_HISTORY_BYTES // 64
         items = []

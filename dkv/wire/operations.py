@@ -268,7 +268,7 @@ _OPERATIONS = (
             Argument("committed", bool, default=False),
         ),
         "{items array, after int, first int, applied int, cluster bin, role str, leader str, "
-        "term int, last int, saved int, commit int}",
+        "term int, last int, saved int, commit int, after_term int, settled int}",
         waits=True,
         weight=_COSTLY,
     ),

@@ -5,13 +5,14 @@ from dkv.client.lease import AsyncLease
 from dkv.client.lock import _Contender
 from dkv.client.lock_queue import QueuePlace
 from dkv.kv import compaction, lease_list
-from dkv.kv.leases import LeasedKeys
+from dkv.kv.leases import LeasedKeys, Leases
 from dkv.kv.state import State
 from dkv.kv.txn import Decision
 from dkv.kv.watch_poll import WatchPoll
 from dkv.raft.housekeeping import Housekeeping
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.mutants import profiles as to
+from tests.simulation.scenarios.test_lease_share import grant_near_the_share
 from tests.simulation.scenarios.test_reads_change_nothing import read_at_one_replica
 
 EXPIRY_FORGOTTEN = Edit(
@@ -59,6 +60,12 @@ DATA_MODEL = (
         (Edit(State, "_execute", "self.checker.check", "Checker(self.limits, TXN_LEVEL).check"),),
     ),
     # -- leases ----------------------------------------------------------------------------------
+    Mutant(
+        "lease_share_forgotten",
+        "A replica that restarts does not count the leases that each name has already.",
+        grant_near_the_share,
+        (Edit(Leases, "__init__", "record.owner for record in self._by_id.values()", ""),),
+    ),
     Mutant(
         "due_cleared_at_append",
         "A leader forgets what is due when it appends a TICK. If that entry is lost and the same "

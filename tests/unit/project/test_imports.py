@@ -34,6 +34,7 @@ PURE = {
         "array",
         "bisect",
         "collections",
+        "ctypes",  # see ONLY_IN
         "dataclasses",
         "enum",
         "functools",
@@ -96,6 +97,8 @@ ONLY_IN = {
         *("dkv/client/*.py", "dkv/tools/*.py", "cli/*.py"),
     ),
     "prometheus_client": ("actors/process/metrics.py",),
+    # In the pure part, it only hides tuples from the garbage collector.
+    "ctypes": ("dkv/kv/sorted_set.py", "actors/*.py", "cli/*.py"),
     "uuid": (),
     "pickle": (),
 }

@@ -1,0 +1,44 @@
+"""Near the limit, each replica grants a name a lease exactly while the name has fewer than are
+free, whether it has counted all along or has restarted."""
+
+from random import Random
+
+import pytest
+
+from dkv.entries import Kind, pack_opened
+from dkv.errors import Code
+from dkv.limits import LEASES_MAX
+from dkv.release import THIRD_LEVEL
+from tests.harness.replica import Replica
+from tests.simulation.scenarios.seeds import seeds
+
+
+def grant_near_the_share(seed: int) -> None:
+    dice, replica = Random(seed), Replica()
+    replica.enter(Kind.OPENED, pack_opened(THIRD_LEVEL, b"nonce"))
+    lasting = LEASES_MAX // 2 - 4  # the ids up to 20 come and go
+    replica.request(*[("grant", 100 + n, 10**9) for n in range(lasting)], author="greedy")
+    seen = set()
+    for step in range(300):
+        author, lease = dice.choice(("greedy", "greedy", "anna")), dice.randint(1, 20)
+        leases = replica.state.leases.by_id
+        if lease in leases:
+            replica.request((dice.choice(("renew", "revoke")), lease), author=author)
+        else:
+            owners = [leases[n].owner for n in range(1, 21) if n in leases]
+            held = owners.count(author) + (lasting if author == "greedy" else 0)
+            due = Code.OK if held < LEASES_MAX - len(leases) else Code.LEASES_FULL
+            assert replica.request(("grant", lease, 5_000), author=author)[0].code == due
+            seen.add((author, due))
+        replica.tick += dice.randrange(300)
+        replica.enter(Kind.TICK)
+        if step == 150:
+            replica.state.commit()
+            replica.state.store.settle(wait=True)
+            replica = replica.restart()
+    assert seen == {("greedy", Code.OK), ("greedy", Code.LEASES_FULL), ("anna", Code.OK)}
+
+
+@pytest.mark.parametrize("seed", seeds(2))
+def test_a_name_gets_a_lease_while_it_has_fewer_than_are_free(seed: int) -> None:
+    grant_near_the_share(seed)
