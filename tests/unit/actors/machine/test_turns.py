@@ -26,7 +26,6 @@ from dkv.limits import LEASE_KEYS_MAX, MS, NEVER_US, ClusterLimits, Timing
 from dkv.messages import (
     Apply,
     AskChunk,
-    Chunk,
     ChunkRead,
     InstallSnapshot,
     Read,
@@ -87,7 +86,7 @@ class Timed:
         out = self.run(InstallSnapshot(1, sender.machine._state.applied))
         while asks := [letter for letter in out if isinstance(letter, AskChunk)]:
             sent = sender.run(ReadChunk("n2", b"", *asks[0]))
-            out = self.run(*[Chunk(*x[1:]) for x in sent if isinstance(x, ChunkRead)])
+            out = self.run(*[x.chunk for x in sent if isinstance(x, ChunkRead)])
 
 
 @pytest.fixture
