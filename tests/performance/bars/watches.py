@@ -16,6 +16,7 @@ import asyncio
 import gc
 import time
 from collections import Counter
+from collections.abc import Callable
 from multiprocessing.connection import Connection
 from threading import Thread
 from typing import NamedTuple
@@ -97,10 +98,16 @@ async def put_steadily(cluster: Cluster, plan: Plan) -> None:
             group.create_task(plan.put(kv, number, due))
 
 
-async def highest_rate(cluster: Cluster, plan: Plan) -> float:
+async def highest_rate(cluster: Cluster, plan: Plan, cpu_s: Callable[[], float]) -> float:
+    """Also show the CPU time per put, which a crowded machine distorts less than the rate. `cpu_s`
+    is that of the watchers."""
     async with cluster.async_client(cluster.leader()) as kv:
         await load(kv, 256, 1.0, plan.put)
-        return (await load(kv, 256, plan.seconds / 2, plan.put))[0]
+        began_s = cpu_s() + nodes_cpu_s(cluster) + time.process_time()
+        rate = (await load(kv, 256, plan.seconds / 2, plan.put))[0]
+        used_s = cpu_s() + nodes_cpu_s(cluster) + time.process_time() - began_s
+    show(f"CPU of all per put at {rate:,.0f}/s", f"{used_s / rate / plan.seconds * 2e6:.0f} us")
+    return rate
 
 
 def delay_of(delays_ms: dict[int, int], events: float) -> str:
@@ -113,7 +120,7 @@ def delay_of(delays_ms: dict[int, int], events: float) -> str:
 
 
 def measure(cluster: Cluster, plan: Plan) -> None:
-    without = asyncio.run(highest_rate(cluster, plan))
+    without = asyncio.run(highest_rate(cluster, plan, lambda: 0.0))
     with forked(watchers, cluster, plan) as pipe:
         own_s, nodes_s = ask(pipe)[0], nodes_cpu_s(cluster)
         asyncio.run(put_steadily(cluster, plan))
@@ -124,7 +131,7 @@ def measure(cluster: Cluster, plan: Plan) -> None:
         show("cores", f"nodes {nodes_s / plan.seconds:.2f}, watchers {own_s / plan.seconds:.2f}")
         show("events' p50", delay_of(delays, 0.5 * plan.events))
         show("events' p99", delay_of(delays, 0.99 * plan.events), "at most 100 ms")
-        rate = asyncio.run(highest_rate(cluster, plan))
+        rate = asyncio.run(highest_rate(cluster, plan, lambda: ask(pipe)[0]))
     rates = f"{rate:,.0f}/s, without watches {without:,.0f}/s: {rate / without:.2f} times"
     show("highest put rate", rates, "at least 0.5")
 
