@@ -159,10 +159,25 @@ def test_thousands_of_polls_that_end_together_take_many_short_turns(cause: str, 
         replica.put(b"k", b"")
     counts = [len(profile.runcall(node.turn))]
     assert sum(entry.callcount for entry in profile.getstats()) < 10_000
-    while node.runner.deadline <= node.runner.now_us:
+    while node.watches:
+        node.runner.now_us = max(node.runner.now_us, node.runner.deadline)
         counts.append(len(node.turn()))
     assert max(counts) <= 50
     assert (sum(counts), len(node.watches), node.watches._groups) == (5_000, 0, {})
+
+
+@pytest.mark.parametrize(("puts", "fewest", "most"), [(1_000, 3_000, 3_000), (10_000, 600, 800)])
+def test_answers_per_second_give_way_only_to_many_writes(puts: int, fewest: int, most: int) -> None:
+    replica, _store = filled(0, b"")
+    node, told = Watched(replica), 0
+    for batch in range(1, 3_001):
+        node.ask(batch, "crowd", 1, b"z")
+    for ms in range(1_000):
+        node.runner.now_us = ms * SECOND // 1_000
+        if ms % 10 == 0:  # only the first keys are watched
+            replica.request(*[("put", b"z" if ms else b"k", b"")] * (puts // 100))
+        told += len(node.turn())
+    assert fewest <= told <= most
 
 
 def test_a_turn_makes_few_large_answers() -> None:
