@@ -30,7 +30,8 @@ from dkv.wire.operations import Malformed, arguments_of
 # What an answer costs the node, with the poll that follows it. A turn must not make more answers
 # than the gateway can send, or the next polls pile up before the requests of writers.
 _ANSWER_US, _BYTES_PER_US = 200, 32
-_SLOWER = 7  # while writes keep the node busy, a job makes a step in the time of so many answers
+# A change keeps the node busy for so long. Meanwhile a job makes a step in the time of a few.
+_CHANGE_US, _CHANGES_PER_STEP = 400, 4
 _BATCH_BITS = 64
 _LATE = "this node has more events to tell than it could within the request's time"
 
@@ -138,8 +139,8 @@ class Watches:
         if not state.changed:
             return
         now_us = self._runner.now_us
-        busy_us = max(self._busy_us - now_us, 0) + len(state.changed) * _ANSWER_US
-        self._busy_us = now_us + min(busy_us, FEW * _ANSWER_US)
+        busy_us = max(self._busy_us - now_us, 0) + len(state.changed) * _CHANGE_US
+        self._busy_us = now_us + min(busy_us, FEW * _CHANGE_US)
         woken: set[KeyRange] = set()
         for row, key in state.changed if self._groups else ():
             for keys in self._ranges.containing(key):
@@ -216,7 +217,8 @@ class Watches:
             except OperationRefused as refused:
                 self._answer(poll.batch, refused.answer(state.revision))
             if runner.now_us < self._busy_us:  # it may make up for the time of a turn
-                next_us = max(next_us, runner.now_us - TURN_WORK_US) + _SLOWER * _ANSWER_US
+                next_us = max(next_us, runner.now_us - TURN_WORK_US)
+                next_us += _CHANGES_PER_STEP * _CHANGE_US
             wake_us = min(next_us, self._busy_us)
             yield wake_us if wake_us > runner.now_us else None
         del self._behind[name]

@@ -166,7 +166,7 @@ def test_thousands_of_polls_that_end_together_take_many_short_turns(cause: str, 
     assert (sum(counts), len(node.watches), node.watches._groups) == (5_000, 0, {})
 
 
-@pytest.mark.parametrize(("puts", "fewest", "most"), [(1_000, 3_000, 3_000), (10_000, 600, 800)])
+@pytest.mark.parametrize(("puts", "fewest", "most"), [(1_000, 3_000, 3_000), (3_000, 500, 700)])
 def test_answers_per_second_give_way_only_to_many_writes(puts: int, fewest: int, most: int) -> None:
     replica, _store = filled(0, b"")
     node, told = Watched(replica), 0
