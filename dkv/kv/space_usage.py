@@ -33,9 +33,6 @@ def space_usage(state: State, fields: dict[str, Any]) -> Steps[bytes]:
     token, room = b"", 2 * LIST_BYTES_MAX
     while versions := state.store.scan(after, through=through):
         state.work_us += STEP_US
-        if room <= 0 or len(found) >= SPACE_NAMES_MAX:
-            token = _pack_token(after, through, state.incarnation.nonce)
-            break
         for row, key, value, *_rest in versions:
             if key.startswith(prefix):
                 levels = key[len(prefix) :].split(_SEPARATOR)[:-1][: fields["depth"]]
@@ -44,6 +41,9 @@ def space_usage(state: State, fields: dict[str, Any]) -> Steps[bytes]:
                 counts[0] += is_live
                 counts[1 if is_live else 2] += len(key) + len(value or b"")
         after, room = versions[-1][0], room - SLICE_BYTES
+        if room <= 0 or len(found) >= SPACE_NAMES_MAX:
+            token = _pack_token(after, through, state.incarnation.nonce)
+            break
         yield
     rows = [(name, *counts) for name, counts in sorted(found.items())]
     return pack_answer(state.revision, ((rows, token),))
