@@ -6,8 +6,9 @@ attribute of the state. So a new read and a new attribute are tested without a l
 """
 
 import inspect
+from array import array
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Generator, Iterator, Mapping
 from random import Random
 from types import NoneType, UnionType
 from typing import Any, get_args, get_origin, get_type_hints
@@ -32,7 +33,7 @@ PAGED = [name for name in READS if TOKENS & arguments_of((name,)).keys()]
 ROUNDS, STEPS = 6, 12
 # Attributes of the state that may differ between replicas, because no result depends on them.
 LOCAL = {
-    *("get_cache", "_live", "changed", "work_us"),  # they make reads faster, or measure them
+    *("get_cache", "changed", "work_us", "_pause_us"),  # they make reads faster, or measure them
     *("_base", "_unwritten"),  # what was committed
     *("store", "_handlers", "_pack", "checker"),  # tools
 }
@@ -44,7 +45,7 @@ def plain(value: Any) -> Any:
         return value
     if isinstance(value, Mapping):
         return {key: plain(each) for key, each in value.items()}
-    if isinstance(value, list | tuple | deque | set):
+    if isinstance(value, list | tuple | deque | set | array):
         return [*map(plain, sorted(value) if isinstance(value, set) else value)]
     if isinstance(value, SortedSet):
         return [each for block in value._blocks for each in block]
@@ -132,11 +133,11 @@ def test_reads_change_nothing(seed: int) -> None:
 
 
 def can_be_changed(hint: Any) -> bool:
-    if get_origin(hint) in (tuple, Iterator, UnionType):
+    if get_origin(hint) in (tuple, Iterator, Generator, UnionType):
         return any(map(can_be_changed, get_args(hint)))
     if hasattr(hint, "_fields"):
         return any(map(can_be_changed, get_type_hints(hint).values()))
-    return hint not in (int, bool, bytes, str, NoneType, ...)
+    return hint not in (int, bool, bytes, str, None, NoneType, ...)
 
 
 @pytest.mark.parametrize("kind", [State, LeasedKeys, Leases])
