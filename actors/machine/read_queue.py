@@ -7,6 +7,9 @@ as work of the turn.
 Each connection has a line for each kind of read, and the lines take turns. So a read waits for one
 step of other connections, and a get does not wait for a count of its own connection. Gets are
 answered here. Every other line is a job of the runner while it can go on.
+
+A read that needs several steps collects its answer where `Unsent` does not see it. So only a few
+such reads go on at once. The others drop what their first step has found, and begin again later.
 """
 
 from collections import defaultdict, deque
@@ -18,7 +21,7 @@ from actors.machine.runner import Job, Runner
 from dkv.address import GATEWAY
 from dkv.kv.reads import ANSWER_BYTES_PER_US, answer_read, get
 from dkv.kv.state import State
-from dkv.kv.steps import TURN_WORK_US
+from dkv.kv.steps import STEP_US, TURN_WORK_US
 from dkv.limits import MS, NEVER_US
 from dkv.messages import Read, ReadAnswered
 from dkv.packing import new, unpack_fast
@@ -26,6 +29,7 @@ from dkv.unsent import Unsent
 
 _LOOK_US = 20 * MS  # how often to look for passed deadlines, and for clients that have read on
 _REQUEST_US = 10  # of work for each answer, mostly the gateway's
+_LONG_READS_MAX = 64  # that go on at once; of one name a quarter
 _GETS = ""  # the kind of gets from the present state; other kinds are names of operations
 
 # The connection, the kind, and whether it needs an index: serializable reads wait for no entry.
@@ -40,6 +44,9 @@ class ReadQueue:
     def __init__(self, runner: Runner, unsent: Unsent, keep_history: Callable[[], None]) -> None:
         self._runner, self._unsent, self._keep_history = runner, unsent, keep_history
         self.lines: defaultdict[_Line, deque[_Waiting]] = defaultdict(deque)
+        # The lines that `serve` looks at, in their order. Full connections wait for `_look_us`.
+        self._awake: dict[_Line, deque[_Waiting]] = {}
+        self._long: dict[_Line, str] = {}  # lines whose read may take several steps, with the name
         self._look_us = 0
 
     def __len__(self) -> int:
@@ -52,27 +59,33 @@ class ReadQueue:
             kind = ops[0][0]
             if kind == "get" and not any(ops[0][3:]):
                 kind = _GETS
-            self.lines[client, kind, index > 0].append((index, deadline_us, batch, place, ops))
+            line = client, kind, index > 0
+            waiting = self._awake[line] = self.lines[line]
+            waiting.append((index, deadline_us, batch, place, ops))
 
     def forget(self, clients: frozenset[bytes]) -> None:
         """Drop the reads of these connections, without an answer."""
         for line in [line for line in self.lines if line[0] in clients]:
-            del self.lines[line]
+            self.lines.pop(line).clear()
             self._runner.cancel(line)
 
     def serve(self, applied: int) -> int:
         """Go on with the reads whose index is at most `applied` (-1: the state cannot be read yet).
         Returns when to call this again at the latest; call it also after each entry."""
-        runner, lines = self._runner, self.lines
+        runner, lines, awake = self._runner, self.lines, self._awake
         if runner.now_us >= self._look_us:
-            self._look_us = runner.now_us + _LOOK_US if self._drop_late(applied) else 0
+            pause_us = _LOOK_US + len(lines) * _REQUEST_US  # looks never take most of the time
+            self._look_us = runner.now_us + pause_us if self._drop_late(applied) else 0
+            awake.update(lines)
         ready: deque[_Line] = deque()
-        for line, reads in lines.items():
-            if reads[0][0] > applied or self._unsent.is_full(line[0]):
+        for line, reads in list(awake.items()):
+            if reads and reads[0][0] > applied:
                 continue
-            if line[1] == _GETS:
+            if not reads or (line[1] and line in runner) or self._unsent.is_full(line[0]):
+                del awake[line]
+            elif line[1] == _GETS:
                 ready.append(line)
-            elif line not in runner:
+            else:
                 runner.start(line, partial(self._read_in_steps, line))
         if ready:
             self._get(ready, applied)
@@ -81,20 +94,22 @@ class ReadQueue:
     def _get(self, ready: deque[_Line], applied: int) -> None:
         """Answer one request of each line in turn, until the turn's work is done. Lines that could
         go on stay in `ready`."""
-        state, lines = self._runner.state, self.lines
+        state, awake = self._runner.state, self._awake
         end_us = state.work_us + TURN_WORK_US
         found: dict[int, tuple[list[int], list[bytes]]] = {}  # places and answers, by batch
         batch = left = 0
         while ready and state.work_us < end_us:
             line = ready.popleft()
-            reads = lines.pop(line)  # to be the last in the next turn
+            reads = awake.pop(line)  # to be the last in the next turn
             index, deadline_us, batch, place, ops = reads.popleft()
             state.work_us += _REQUEST_US
             answer, left = get(state, ops, end_us)
             if left:
                 reads.appendleft((index, deadline_us, batch, place, ops[-left:]))
-            if reads:
-                lines[line] = reads
+            if not reads:
+                del self.lines[line]
+            else:
+                awake[line] = reads
                 if reads[0][0] <= applied:
                     ready.append(line)
             places, answers = found.setdefault(batch, ([], []))
@@ -107,20 +122,41 @@ class ReadQueue:
 
     def _read_in_steps(self, line: _Line, state: State) -> Job:
         """Answer the reads of a line, one after the other, until one has to wait."""
-        reads = self.lines[line]
+        runner, reads = self._runner, self.lines[line]
         while reads[0][0] <= state.applied and not self._unsent.is_full(line[0]):
             _index, _deadline_us, batch, place, ops = reads[0]
             if line[1] == "snapshot":
                 self._keep_history()
-            applied = state.applied
-            answer = yield from answer_read(state, ops)
+            applied, steps = state.applied, answer_read(state, ops)
+            try:
+                next(steps)
+            except StopIteration as end:
+                answer: bytes = end.value
+            else:
+                if not self._may_be_long(line):
+                    steps = answer_read(state, ops)  # this frees what the first one has found
+                    while not self._may_be_long(line):
+                        yield runner.now_us + len(runner) * STEP_US // 4
+                    continue
+                yield None
+                answer = yield from steps
+            self._long.pop(line, "")
             state.work_us += len(answer) // ANSWER_BYTES_PER_US
-            self._runner.out.append((GATEWAY, ReadAnswered(batch, (place,), (answer,), applied)))
+            runner.out.append((GATEWAY, ReadAnswered(batch, (place,), (answer,), applied)))
             reads.popleft()
             if not reads:
                 del self.lines[line]
                 return
             yield None
+        self._awake[line] = reads
+
+    def _may_be_long(self, line: _Line) -> bool:
+        """Whether this line has a place among the long reads, or gets one now."""
+        self._long = {each: name for each, name in self._long.items() if each in self._runner}
+        name, names = self._unsent.names.get(line[0], ""), list(self._long.values())
+        if len(names) < _LONG_READS_MAX and (not name or names.count(name) < _LONG_READS_MAX // 4):
+            self._long[line] = name
+        return line in self._long
 
     def _drop_late(self, applied: int) -> bool:
         """Tell the gateway of the reads whose deadline has passed. Returns whether all of them

@@ -78,3 +78,15 @@ def test_reads_that_waited_for_a_leader_share_one_batch() -> None:
     front.lead("n2", 3)
     front.handle(ReadAt(front.posted().batch, 7))
     assert len(front.posted().reads) == 10
+
+
+def test_thousands_of_unconfirmed_reads_that_expire_at_once_take_several_turns() -> None:
+    front = GatewayHarness()
+    for _ in range(2_000):
+        front.send(GET, ttl_ms=100)
+    front.now_us += 200 * MS
+    while before := front.gateway.facts()["in_flight"]:
+        assert front.gateway.deadline <= front.now_us
+        front.handle()
+        assert 0 < before - front.gateway.facts()["in_flight"] <= 500
+    assert front.codes() == ["no_leader"] * 2_000

@@ -37,7 +37,7 @@ LARGEST = MIB + KIB  # of one answer
 class House(GatewayHarness):
     """A gateway, a state machine, and the connections that replies go to."""
 
-    def __init__(self, keys: int = 0) -> None:
+    def __init__(self, keys: int = 0, value: bytes = b"") -> None:
         self.pipes: dict[bytes, Pipe] = {}
         self.answered: Counter[bytes] = Counter()  # replies, by connection
         self.errors: list[dict[str, Any]] = []
@@ -48,7 +48,7 @@ class House(GatewayHarness):
         replica.put(b"big", bytes(MIB))
         replica.put(b"small", b"v")
         for number in range(keys):
-            replica.put(b"k%06d" % number, b"")
+            replica.put(b"k%06d" % number, value)
         self._machine = Machine(replica.state, MemoryStores(replica.disk), "n1", 1, Counters())
         super().__init__(unsent=self._machine.unsent)
 
@@ -223,7 +223,7 @@ def test_a_message_of_many_large_gets_is_read_only_as_fast_as_it_is_taken() -> N
     house.run(100)
     assert house.answered[b"slow"] == UNSENT_BYTES_OF_A_CLIENT_MAX // MIB
     house.pipes[b"slow"].take_all()
-    house.run(100)
+    house.run(300)
     assert house.answered[b"slow"] == 2 * UNSENT_BYTES_OF_A_CLIENT_MAX // MIB
 
 
@@ -326,3 +326,43 @@ def test_nothing_stays_of_connections_that_end_at_any_moment(seed: int) -> None:
     house.now_us += 100 * MS  # it looks at ended connections ten times a second
     house.run(10)
     assert house.is_empty
+
+
+def test_pages_that_many_connections_ask_for_at_once_do_not_fill_the_memory() -> None:
+    """Each takes several steps, and nobody reads the replies. A short list still gets through."""
+    house = House(keys=100, value=bytes(10 * KIB))
+    page, short = [pack_message(1, [operation("list", start=b"k", limit=n)]) for n in (100, 1)]
+    house.handle(*[FromClient(b"%d" % number, "insecure", page) for number in range(200)])
+    house.handle(FromClient(b"other", "insecure", short))
+    house.gateway.unsent.names.update(dict.fromkeys(house.gateway.unsent.names, "anna"))
+    house.run(30)
+    assert house.answered[b"other"] == 1
+    for _ in range(300):
+        house.wait(10 * MS)
+        house.turn()
+    assert sum(pipe.size for pipe in house.pipes.values()) <= 85 * MIB
+    while house.answered.total() < 201:
+        for pipe in house.pipes.values():
+            pipe.take_all()
+        house.wait(10 * MS)
+        house.turn()
+    assert (house.errors, house.is_empty) == ([], True)
+
+
+def test_connections_that_take_no_replies_cost_nothing_in_most_turns() -> None:
+    house = House()
+    house.ask(b"slow", BIG, 20)
+    house.run(50)
+    unsent = house.gateway.unsent
+    mark = unsent._marks[b"slow"][0][0]
+    looks: list[int] = []
+
+    class Watched:
+        @property
+        def done(self) -> bool:
+            looks.append(house.turns)
+            return mark.done
+
+    unsent._marks[b"slow"][0] = (Watched(), *unsent._marks[b"slow"][0][1:])
+    house.run(100)
+    assert len(looks) <= 2
