@@ -167,13 +167,13 @@ class Thief(Dealer):
     def __init__(self, cluster: Cluster, name: str, target: str, envelope: Envelope) -> None:
         keys = curve(pair_of(cluster, name), pair_of(cluster, target).public)
         super().__init__(cluster.peers[target], keys)
-        self._envelope = envelope
+        self.envelope = envelope
 
     def __enter__(self) -> "Thief":
         return self
 
     def post(self, *letters: Any, **changes: Any) -> None:
-        self.say(seal(self._envelope._replace(**changes), letters))
+        self.say(seal(self.envelope._replace(**changes), letters))
 
     def say(self, *frames: bytes) -> None:
         self.socket.send_multipart(frames)

@@ -21,7 +21,7 @@ from dkv.limits import (
     client_frame_bytes_max,
     peer_frame_bytes_max,
 )
-from dkv.messages import Append, HeadTrimmed, ReadAt, Refused, RequestVote, Saved, Stop, Write
+from dkv.messages import CATALOGUE, LETTER_VERSION, Append, ReadAt, Refused, RequestVote
 from dkv.packing import pack
 from dkv.security.z85 import z85
 from dkv.wire.frames import PROTOCOL, Message, Op, Reply, pack_message, read_message
@@ -288,15 +288,16 @@ def test_row_19_a_letter_with_a_field_of_another_type_or_range_is_malformed(site
             thief.post(sound._replace(**lie))
 
 
-def test_letters_between_actors_are_refused_from_a_member(site: Site) -> None:
-    evil = (Saved(2**40), Write(2**40, 1, (), 2**40, 0, 0, ()), HeadTrimmed(2**40, 1, b""), Stop())
+def test_a_member_can_send_only_the_letters_of_peers(site: Site) -> None:
+    """Letters between actors have no tag."""
+    evil = [tag for tag in range(max(CATALOGUE) + 2) if tag not in CATALOGUE]
     with (
         site.unharmed(),
         site.steal(site.target) as thief,
         site.counted(site.target, "consensus", "peer_letter_unknown", len(evil)),
     ):
-        for letter in evil:
-            thief.post(letter)
+        for tag in evil:
+            thief.say(pack((LETTER_VERSION, thief.envelope, [(tag, 2**40)])))
 
 
 def test_row_24_answers_without_a_question_are_dropped(site: Site) -> None:
