@@ -140,22 +140,24 @@ def big(world: World, node: str, number: int) -> Any:
     return world.put(node, b"big%d" % number, bytes(2_000))
 
 
+@pytest.mark.parametrize("seed", seeds(2))
 @pytest.mark.parametrize("through", ["leader", "follower"])
-def test_puts_at_the_quota_are_refused_until_there_is_room(through: str) -> None:
-    world = under(Policy(100_000, 600_000, quota=50_000), seed=5)
+def test_puts_at_the_quota_are_refused_until_there_is_room(through: str, seed: int) -> None:
+    """The quota counts what the leader's state.db has saved, however long it takes for that."""
+    world = under(Policy(100_000, 600_000, quota=15_000), seed)
     leader = world.serve()
     node = leader if through == "leader" else next(n for n in world.names if n != leader)
-    written = 0
-    while (reply := big(world, node, written % 40)).ok:
+    raft, written = world.nodes[leader].raft, 0
+    while (reply := big(world, node, written)).ok and written < 10:
         written += 1
-        world.run(100 * MS)
+        world.run_until(lambda: raft.durable >= raft.commit)
     assert (reply.code, reply.applied) == ("quota", "no")
-    assert 25 <= written <= 60  # a commit begins after a second, and may take two
+    assert written == 8  # the eighth value crosses the quota
     facts = world.call(leader, "status").result["machine"]
     assert facts["quota_reached"] is True
     assert world.get(node, b"big0").ok
-    deleted, _more = world.call(node, "delete_range", start=b"big", limit=20).result
-    assert deleted == 20
+    deleted, _more = world.call(node, "delete_range", start=b"big", limit=2).result
+    assert deleted == 2
     world.run_until(lambda: big(world, node, 99).ok)
     assert world.call(leader, "status").result["machine"]["quota_reached"] is False
 
