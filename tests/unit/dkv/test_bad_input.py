@@ -27,6 +27,7 @@ from dkv.messages import (
     Heartbeat,
     Hello,
     LogLine,
+    RelayRead,
     RequestVote,
     Roster,
     Write,
@@ -158,6 +159,12 @@ def test_a_correct_letter_is_accepted() -> None:
     peering = Peering()
     assert peering.take(LEADER, Heartbeat(3, 1, 1, 0, 0)) != []
     assert peering.counters.facts() == {}
+
+
+def test_more_answers_than_a_frame_may_hold_are_sent_in_several() -> None:
+    """One round can confirm thousands of batches of reads, and one step-down refuse them."""
+    asked = [FromPeer(key_of("n2"), seal(LEADER, [RelayRead(n)])) for n in range(5_000)]
+    assert [refused.batch for refused in answers(Peering().handle(asked))] == [*range(5_000)]
 
 
 def test_row_16_another_cluster_is_told_the_difference_once_per_second() -> None:

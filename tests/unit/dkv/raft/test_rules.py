@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from dkv.address import Instant, Local, Peer
-from dkv.entries import position_of
+from dkv.entries import Kind, position_of
 from dkv.errors import Code, Ending, Fault
 from dkv.limits import MS, TERM_MAX
 from dkv.messages import (
@@ -37,6 +37,7 @@ from dkv.raft import dispatch
 from dkv.raft.candidate import Candidate, PreCandidate
 from dkv.raft.follower import Follower
 from dkv.raft.leader import Leader
+from dkv.raft.membership.configuration import pack_change
 from dkv.raft.progress import WINDOW_LETTERS
 from dkv.release import THIS
 from tests.harness.raft_harness import N1, N2, N3, RaftHarness, log_of, row_of, sealed, to, writes
@@ -329,6 +330,22 @@ def test_an_acknowledgement_of_another_disk_does_not_count() -> None:
     desk.lead()
     desk.take(Peer("n2", 99, 5), Appended(2, 3, desk.raft.tail.last.check))
     assert desk.raft.role.progress["n2"].match == 0  # type: ignore[union-attr]
+
+
+def test_a_leaders_log_does_not_count_for_the_disk_that_replaces_it() -> None:
+    """It may lead with that entry in its log, until the entry is committed."""
+    desk = RaftHarness(1)
+    old, *others = desk.raft.config.records
+    new = old._replace(disk=99, voting=False, promote=True)
+    change = (1, Kind.MEMBERS, 0, 0, pack_change((new, *others), (old,)))
+    desk.take(N2, desk.append(prev=2, term=1)._replace(rows=(change,)))
+    desk.wait(2_000 * MS)
+    for letter in (PreVoted(1, 2, True), Voted(2, True)):
+        for peer in (N2, N3):
+            desk.take(peer, letter)
+    assert not to(Peer("n1", 99, 0), desk.save() + desk.wait(100 * MS))
+    acknowledge_last(desk, N2, N3)
+    assert (desk.raft.commit, desk.raft.config.voters) == (4, ("n2", "n3"))
 
 
 def test_a_rejection_at_or_below_match_is_stale() -> None:
