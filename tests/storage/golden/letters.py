@@ -9,10 +9,10 @@ import types
 from collections.abc import Iterator
 from typing import Any, get_args, get_origin, get_type_hints
 
-from dkv.codec import TAGS, seal
+from dkv.codec import seal
 from dkv.ids import CLUSTER_ID_BYTES
 from dkv.limits import CHECK_BYTES
-from dkv.messages import CATALOGUE, FROM_PEERS, Envelope
+from dkv.messages import CATALOGUE, Envelope
 
 ENVELOPE = Envelope(
     bytes(range(CLUSTER_ID_BYTES)), b"\1" * CHECK_BYTES, "n1", 2**62, 3, 4, 0, b"\2" * CHECK_BYTES
@@ -23,7 +23,7 @@ _NUMBERS = (0, 127, 128, 255, 256, 65_535, 65_536, 2**32 - 1, 2**32, 2**63 - 1)
 
 def records() -> list[dict[str, Any]]:
     """Return the letters in the order of their tags."""
-    letters = (CATALOGUE[tag] for tag in sorted(TAGS[letter] for letter in FROM_PEERS))
+    letters = (CATALOGUE[tag] for tag in sorted(CATALOGUE))
     return [_record(letter) for letter in letters]
 
 

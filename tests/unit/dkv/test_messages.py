@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from dkv.codec import TAGS, Garbled, seal, unseal
 from dkv.ids import CLUSTER_ID_BYTES
 from dkv.limits import CHECK_BYTES, INT_MAX
-from dkv.messages import CATALOGUE, FROM_PEERS, LETTER_VERSION, Append, Envelope, Voted
+from dkv.messages import CATALOGUE, LETTER_VERSION, Append, Envelope, Voted
 
-SEALED: list[Any] = sorted(FROM_PEERS, key=lambda letter: TAGS[letter])
+SEALED: list[Any] = sorted(CATALOGUE.values(), key=lambda letter: TAGS[letter])
 ENVELOPE = Envelope(bytes(CLUSTER_ID_BYTES), bytes(CHECK_BYTES), "n1", 7, 8, 0, 0, bytes(8))
 VOTE = Voted(3, True)
 

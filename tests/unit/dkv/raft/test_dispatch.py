@@ -4,7 +4,7 @@ import pytest
 
 from dkv import messages
 from dkv.messages import (
-    FROM_PEERS,
+    CATALOGUE,
     AskLeader,
     ChunkRead,
     ClusterMismatched,
@@ -50,7 +50,7 @@ OF_THIS_NODE = {
     ),
     *(ChunkRead, Installed, ProposeCompaction, QuotaChanged),
 }
-OF_OTHERS = FROM_PEERS - READ_BY_THE_FILTER
+OF_OTHERS = frozenset(CATALOGUE.values()) - READ_BY_THE_FILTER
 ELSEWHERE = {  # other actors or event loops read them
     *("AwaitChanges", "ChangesFound", "ForgetPoll"),
     *("FromClient", "ToClient", "LeaderChanged", "LeaderHeard", "Write", "Fetch", "TrimHead"),
