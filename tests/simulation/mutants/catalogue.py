@@ -323,8 +323,8 @@ CATALOGUE = (
             Edit(
                 leader,
                 "replicate",
-                "Commit(raft.term, commit)",
-                "Commit(raft.term, last)",
+                "(raft.term, commit)",
+                "(raft.term, last)",
             ),
         ),
     ),
