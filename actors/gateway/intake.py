@@ -2,8 +2,8 @@
 
 A turn reads messages as they come, until their cost has used up its budget. The others wait in a
 `FairQueue`, unread: the first bytes of a frame say how many operations it has. Renewals of leases
-have lines and shares of their own there, so that they wait for no flood, not even for one of their
-own connection.
+have lines and turns of their own there, so that they wait for no flood, not even for one of their
+own connection. But they take the room of their name: anybody can begin a message with one.
 
 A message that finds no room to wait is refused with `busy`, which costs next to nothing. So the
 client port reads as fast as clients send, and one that ignores its window is slowed down, not ended
@@ -30,10 +30,12 @@ from dkv.shares import Shares
 from dkv.unsent import Unsent
 from dkv.wire.frames import read_head
 from dkv.wire.operations import TABLE
+from dkv.wire.txn import parts_within
 
 TURN_COST = 256  # some milliseconds, here and in the state machine
 _MESSAGE_BYTES = 512  # memory that a waiting message takes beside its frame
 _RENEWALS_BYTES = 20 * OPERATIONS_PER_MESSAGE_MAX  # a message that is full of renewals has less
+_RENEWS = " renews"  # ends the line and the name of renewals
 _TAKES_NOTHING = "this connection does not read its replies"
 
 _Waiting = tuple[FromClient, bytes, str]  # with its line and name
@@ -72,18 +74,19 @@ class Intake:
             self.budget -= self._read(letter)
             return
         operations, first = read_head(frame)
-        if first == "renew":
-            line, name = line + b" renews", name and f"the renewing of {name}"
+        suffix = _RENEWS if first == "renew" else ""
+        line += suffix.encode()
         needs_room = line in self.queue.lines or len(frame) > _RENEWALS_BYTES
         if needs_room and (words := self._room.obstacle(line, name)):
             self._refuse(letter, words)
             return
         self._room.add(line, name, len(frame) + _MESSAGE_BYTES)
-        self.queue.add(line, name, (letter, line, name), operations + len(frame) // COST_BYTES)
+        cost = operations + len(frame) // COST_BYTES
+        self.queue.add(line, name + suffix, (letter, line, name), cost)
 
     def drop(self, clients: set[bytes]) -> None:
         """Forget connections that have ended, with their messages."""
-        lines = clients | {client + b" renews" for client in clients}
+        lines = clients | {client + _RENEWS.encode() for client in clients}
         for line in lines:
             self.queue.debts.pop(line, 0)
 
@@ -103,7 +106,8 @@ class Intake:
 
     def _read(self, letter: FromClient) -> int:
         """Pass on the requests in a message, and return what it has cost. Requests are small, so
-        also their refusals could fill the memory if nobody reads them."""
+        also their refusals could fill the memory if nobody reads them. A message with a refusal may
+        have been full of transactions, up to its fault."""
         unsent = self._unsent
         if unsent.is_crowded and unsent.takes_nothing(letter.client):
             self._refuse(letter, _TAKES_NOTHING)
@@ -117,7 +121,7 @@ class Intake:
                 is_refused = True
         if is_refused or not cost:
             operations, first = read_head(letter.frame)
-            cost += operations + len(letter.frame) // COST_BYTES
+            cost += operations + parts_within(letter.frame) // 4
             cost += TABLE[first].weight if first in TABLE else 0
         return cost
 

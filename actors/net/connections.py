@@ -115,7 +115,7 @@ class Connections:
         self._silent: OrderedDict[int, Connection] = OrderedDict()
         self._holder_of, self._takes_any_id, self._traffic = holder_of, takes_any_id, traffic
         half, most = (places.taken + 1) // 2, places.taken - (places.taken + 7) // 8
-        self._shares = Shares("connections", connection=1, name=half, node=most)
+        self._shares = Shares("connections", connection=most, name=half, node=most)
         self._secret = os.urandom(32)
         self._numbers = count(1)
         self._turned_us = 0  # when a guest last had to leave for a newcomer
@@ -198,7 +198,7 @@ class Connections:
             del self._guests[descriptor]
             if holder.name:
                 guest.name = holder.name
-                self._shares.add(b"%d" % guest.number, holder.name, 1)
+                self._shares.add(b"", holder.name, 1)
         return None
 
     def _may_keep(self, holder: KeyHolder | None) -> bool:
@@ -215,7 +215,7 @@ class Connections:
             self._silent.pop(descriptor, None)
             connection.is_open = False
             if connection.name:
-                self._shares.add(b"%d" % connection.number, connection.name, -1)
+                self._shares.add(b"", connection.name, -1)
             self.by_id.pop(connection.id, None)
             if connection.id and self.ended is not None:  # last: its messages are ignored by now
                 self.ended(connection.id)

@@ -11,7 +11,7 @@ from dkv.limits import CONDITION_BYTES_MAX
 from dkv.wire.checking import Checker
 from dkv.wire.frames import Op
 from dkv.wire.operations import TABLE, Malformed
-from dkv.wire.txn import Traits, Txn, copies, read_txn, traits_of
+from dkv.wire.txn import Traits, Txn, copies, parts_within, read_txn, traits_of
 
 UNKNOWN = "unknown"  # the name of every operation that the table does not have
 _PLAIN, _GROWING = Traits(), Traits(grows=True)
@@ -41,9 +41,11 @@ def traits_of_writes(ops: tuple[Op, ...], newest: Checker) -> Traits:
         if op[0] == "put" and len(op) < 5:
             grows = True
             continue
+        unread = 0
         try:
             row = newest.check(op)
             if row.name == "txn":
+                unread = parts_within(op[1])
                 txn = read_txn(op[1], newest)
                 traits = traits_of(txn)
                 carried += 0 if traits.grows else len(op[1]) - _deleted_key_bytes(txn)
@@ -52,7 +54,7 @@ def traits_of_writes(ops: tuple[Op, ...], newest: Checker) -> Traits:
         except Malformed:
             if len(ops) == 1:
                 raise
-            grows = True
+            grows, parts = True, parts + unread
             continue
         grows |= traits.grows or carried > CONDITION_BYTES_MAX
         if len(ops) == 1:

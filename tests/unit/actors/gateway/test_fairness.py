@@ -88,10 +88,15 @@ def test_a_turn_reads_few_messages_that_prove_costly(user: str) -> None:
     assert len(front.told) <= 8
 
 
-def test_a_turn_reads_few_transactions_of_many_parts() -> None:
+@pytest.mark.parametrize("last", [PUT, ("unknown",)], ids=["sound", "unsound"])
+@pytest.mark.parametrize("session", [0, 7])
+def test_a_turn_reads_few_transactions_of_many_parts(last: Op, session: int) -> None:
+    """An unsound one is refused, but in a session it goes into the log with its neighbours."""
     front = GatewayHarness()
-    front.handle(*messages(txn(*[("delete", b"%d" % n) for n in range(128)]), count=100))
-    assert count_proposed(front) <= 8
+    ops = [txn(*[("delete", b"%d" % n) for n in range(127)], last), *[PUT] * bool(session)]
+    frame = pack_message(1, ops, session=session, first=1, lowest=1)
+    front.handle(*[FromClient(FLOOD, "insecure", frame)] * 100)
+    assert 0 < count_proposed(front) + len(front.told) <= 12
 
 
 def test_a_renewal_passes_the_messages_of_its_own_connection() -> None:
@@ -99,6 +104,25 @@ def test_a_renewal_passes_the_messages_of_its_own_connection() -> None:
     front.handle(*messages(MEMBERS, count=20 * TURN_COST), *messages(("renew", 7)))
     front.handle()
     assert count_proposed(front) == 1
+
+
+def test_without_security_many_renewals_wait_for_no_round_of_all_connections() -> None:
+    front = GatewayHarness()
+    flood = [messages(*[MEMBERS] * 10, client=b"%d" % number)[0] for number in range(100)]
+    front.handle(*flood * 20, *messages(*[("renew", 7)] * 200, client=GENTLE))
+    for _ in range(3):
+        front.handle()
+    assert count_proposed(front) == 1
+
+
+@pytest.mark.parametrize("user", ["a", "guest"])
+def test_what_begins_like_a_renewal_gets_no_second_share_of_the_room_to_wait(user: str) -> None:
+    front = secured()
+    frames = [pack_message(1, [first, LARGE]) for first in (PUT, ("renew", 7))]
+    clients = [b"%d" % number for number in range(WAITING_BYTES_MAX // MIB)]
+    flood = [FromClient(each, user, frame) for each in clients for frame in frames]
+    front.handle(*flood, *messages(LARGE, client=GENTLE, user="b"))
+    assert GENTLE not in [told.client for told in front.told]
 
 
 def test_a_connection_may_have_its_window_waiting_and_not_much_more() -> None:
