@@ -27,6 +27,7 @@ from types import CodeType, FrameType
 from tests.system.real.cluster import Cluster
 
 _OPERATIONS = 1_000
+_WARMUP = 1_200  # operations; what came before them has effects for a second
 _KEYS = 100
 _OPERATION_NS = 1_000_000
 _SLOWED = 1_000  # the clock also creeps on by itself, so that no operation waits for ever
@@ -103,7 +104,7 @@ def measure(folder: Path) -> dict[str, Calls]:
             works = {"put": lambda key: kv.put(key, bytes(256)), "get": kv.get}
             clock[0] = time.monotonic_ns() + 10 * _OPERATION_NS  # no clock may go back
             for work, operation in works.items():
-                for number in range(-_KEYS, _OPERATIONS):  # each key once, before the count
+                for number in range(-_WARMUP, _OPERATIONS):
                     if number == 0:
                         before = cluster.counts()
                     clock[1] += 1

@@ -137,7 +137,7 @@ def main() -> None:
     series = ("keys", "values", "nodes", "connections")
     parser = argparse.ArgumentParser(prog="python -m tests.performance.bench.scale")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=float, default=4.0, help="of each run, after 1 s")
+    parser.add_argument("--seconds", type=float, default=4.0, help="of each run")
     parser.add_argument("--series", nargs="+", choices=series, default=series)
     parser.add_argument(
         "--most-keys", type=int, default=1_000_000, help="10000000 takes an hour and 20 GB"
