@@ -4,9 +4,6 @@ A poll is *waiting* if it has seen everything. A change in its range makes it *c
 for its changes in steps, until it is answered or waits again. Each certificate name has one job for
 that, so the polls of one name cannot keep events from another. Changes that come meanwhile share
 an answer.
-
-Writers come first. An answer costs about three times as much as a put, so while writes keep the
-node busy, a job sleeps between its steps. Its events are then late, but none is lost.
 """
 
 from bisect import bisect_left
@@ -20,7 +17,6 @@ from dkv.kv.answer import OperationRefused, refusal
 from dkv.kv.range_index import ALL_KEYS, KeyRange, RangeIndex
 from dkv.kv.sorted_set import SortedSet
 from dkv.kv.state import State
-from dkv.kv.steps import TURN_WORK_US
 from dkv.kv.watch_poll import FEW, WatchPoll
 from dkv.limits import MS, NEVER_US, SUB_MAX, WATCH_ANSWER_BYTES, WATCH_MARGIN_MS
 from dkv.messages import AwaitChanges, ChangesFound
@@ -30,8 +26,6 @@ from dkv.wire.operations import Malformed, arguments_of
 # What an answer costs the node, with the poll that follows it. A turn must not make more answers
 # than the gateway can send, or the next polls pile up before the requests of writers.
 _ANSWER_US, _BYTES_PER_US = 200, 32
-# A change keeps the node busy for so long. Meanwhile a job makes a step in the time of a few.
-_CHANGE_US, _CHANGES_PER_STEP = 400, 4
 _BATCH_BITS = 64
 _LATE = "this node has more events to tell than it could within the request's time"
 
@@ -68,7 +62,6 @@ class Watches:
         self._timer_us = NEVER_US  # until when the job of the timers sleeps
         self._recent: _Changes = []  # all changes after the row `_recent_after`
         self._recent_after = 0
-        self._busy_us = 0  # until when writes keep the node busy
         self._was_used = False  # since `_recent` was last shortened
 
     def __len__(self) -> int:
@@ -138,9 +131,6 @@ class Watches:
         state = self._runner.state
         if not state.changed:
             return
-        now_us = self._runner.now_us
-        busy_us = max(self._busy_us - now_us, 0) + len(state.changed) * _CHANGE_US
-        self._busy_us = now_us + min(busy_us, FEW * _CHANGE_US)
         woken: set[KeyRange] = set()
         for row, key in state.changed if self._groups else ():
             for keys in self._ranges.containing(key):
@@ -205,7 +195,7 @@ class Watches:
 
     def _catch_up(self, name: str, state: State) -> Job:
         """Groups take turns, so thousands of watchers of one key do not delay other watches."""
-        groups, runner, next_us = self._behind[name], self._runner, 0
+        groups = self._behind[name]
         while groups:
             self.wake()
             keys, group = next(iter(groups.items()))
@@ -216,11 +206,7 @@ class Watches:
                 self._step(state, poll, group)
             except OperationRefused as refused:
                 self._answer(poll.batch, refused.answer(state.revision))
-            if runner.now_us < self._busy_us:  # it may make up for the time of a turn
-                next_us = max(next_us, runner.now_us - TURN_WORK_US)
-                next_us += _CHANGES_PER_STEP * _CHANGE_US
-            wake_us = min(next_us, self._busy_us)
-            yield wake_us if wake_us > runner.now_us else None
+            yield None
         del self._behind[name]
 
     def _step(self, state: State, poll: _Poll, group: _Group) -> None:

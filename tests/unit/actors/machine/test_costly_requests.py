@@ -166,18 +166,13 @@ def test_thousands_of_polls_that_end_together_take_many_short_turns(cause: str, 
     assert (sum(counts), len(node.watches), node.watches._groups) == (5_000, 0, {})
 
 
-@pytest.mark.parametrize(("puts", "fewest", "most"), [(1_000, 3_000, 3_000), (3_000, 500, 700)])
-def test_answers_per_second_give_way_only_to_many_writes(puts: int, fewest: int, most: int) -> None:
+def test_many_writes_do_not_make_events_wait_for_the_clock() -> None:
     replica, _store = filled(0, b"")
-    node, told = Watched(replica), 0
-    for batch in range(1, 3_001):
+    node = Watched(replica)
+    for batch in range(1, 301):
         node.ask(batch, "crowd", 1, b"z")
-    for ms in range(1_000):
-        node.runner.now_us = ms * SECOND // 1_000
-        if ms % 10 == 0:  # only the first keys are watched
-            replica.request(*[("put", b"z" if ms else b"k", b"")] * (puts // 100))
-        told += len(node.turn())
-    assert fewest <= told <= most
+    replica.request(("put", b"k", b""), *[("put", b"z", b"")] * 99)
+    assert sum(len(node.turn()) for _ in range(10)) == 300
 
 
 def test_a_turn_makes_few_large_answers() -> None:
