@@ -62,7 +62,7 @@ class Watch:
         With `prefix=""` this is a feed of all changes of the store."""
         if not self._inner._events:
             self._run(self._inner._wait, timeout)
-        return [*iter(self._inner._take, None)]
+        return self._inner._take_all()
 
     def close(self) -> None:
         """End the iteration, also of another thread, and free the watch's place at the node."""

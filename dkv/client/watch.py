@@ -154,7 +154,7 @@ class AsyncWatch:
         """Like `next`, but return all events that have arrived; see `Watch.batch`."""
         if not self._events:
             await self._wait(timeout)
-        return [*iter(self._take, None)]
+        return self._take_all()
 
     async def close(self) -> None:
         """End the iteration, also of another task, and free the watch's place at the node."""
@@ -171,6 +171,13 @@ class AsyncWatch:
             return None
         self._has_told = True
         return self._events.popleft()[1]
+
+    def _take_all(self) -> list[Event]:
+        """If another thread closes the watch meanwhile, the last revision is whole all the same."""
+        events = [first] if (first := self._take()) else []
+        while events and self._events:
+            events.append(self._events.popleft()[1])
+        return events
 
     async def _wait(self, timeout: float | None) -> None:
         """Wait for events. The poll goes on after a timeout, so that short ones miss nothing."""
@@ -208,7 +215,8 @@ class AsyncWatch:
         lowest = position.cluster, position.row - _SHARED_ROWS
         for poll in polls:
             is_near = poll.cursor is not None and lowest <= poll.cursor <= position
-            if is_near and poll.watches and not poll.task.done():
+            is_running = not poll.task.done() and poll.task.get_loop() is asyncio.get_running_loop()
+            if is_near and poll.watches and is_running:
                 return poll
         # Watches that began together must not all poll again at the same moment.
         wait_ms = int(self._watched.wait_ms * self._kv._rng.uniform(0.6, 1))

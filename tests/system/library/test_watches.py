@@ -1,6 +1,7 @@
 """Watches of the library: cursors, whole revisions, compaction, shared polls."""
 
 import asyncio
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 
@@ -133,6 +134,41 @@ def test_a_batch_has_whole_revisions(kv: Client) -> None:
         kv.delete_prefix("")
         assert [event.key for event in feed.batch()] == [b"a", b"b", b"c", b"d"]
         assert feed.batch(0.01) == []
+
+
+def test_closing_does_not_cut_a_batch(kv: Client) -> None:
+    feed = kv.watch(prefix="")
+    kv.txn(then=[Do.put(key, "") for key in "abcd"])
+    assert next(feed).key == b"a"
+
+    def close_after_one(_frame: object, event: str, function: object) -> None:
+        if event == "c_return" and getattr(function, "__name__", "") == "popleft":
+            feed.close()  # as another thread may
+
+    sys.setprofile(close_after_one)
+    try:
+        events = feed.batch()
+    finally:
+        sys.setprofile(None)
+    assert [event.key for event in events] == [b"b", b"c", b"d"]
+
+
+def test_a_watch_does_not_wait_for_the_poll_of_a_loop_that_stands(memory: MemoryCluster) -> None:
+    kv, first = memory.async_client(), asyncio.new_event_loop()
+    watch = kv.watch("k")
+    first.run_until_complete(watch.__aenter__())
+    assert first.run_until_complete(watch.next(0.05)) is None
+    memory.client().put("k", "v")
+
+    async def go_on() -> None:
+        async with kv:
+            assert await watch.next(PATIENCE_S)
+
+    asyncio.run(go_on())
+    for task in asyncio.all_tasks(first):
+        task.cancel()
+    first.run_until_complete(asyncio.sleep(0))
+    first.close()
 
 
 def test_the_longest_key_can_be_watched(kv: Client) -> None:
