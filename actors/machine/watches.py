@@ -7,14 +7,14 @@ an answer.
 """
 
 from bisect import bisect_left
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from functools import partial
 
 from actors.machine.runner import Job, Runner
 from dkv.address import Local
 from dkv.errors import Code
 from dkv.kv.answer import OperationRefused, refusal
-from dkv.kv.range_index import ALL_KEYS, KeyRange, RangeIndex
+from dkv.kv.range_index import ALL_KEYS, KeyRange, RangeIndex, contains_any
 from dkv.kv.sorted_set import SortedSet
 from dkv.kv.state import State
 from dkv.kv.watch_poll import FEW, WatchPoll
@@ -26,6 +26,7 @@ from dkv.wire.operations import Malformed, arguments_of
 # What an answer costs the node, with the poll that follows it. A turn must not make more answers
 # than the gateway can send, or the next polls pile up before the requests of writers.
 _ANSWER_US, _BYTES_PER_US = 200, 32
+_SLICES = 16  # of history, that are kept; each takes about as much memory as an answer
 _BATCH_BITS = 64
 _LATE = "this node has more events to tell than it could within the request's time"
 
@@ -62,6 +63,7 @@ class Watches:
         self._timer_us = NEVER_US  # until when the job of the timers sleeps
         self._recent: _Changes = []  # all changes after the row `_recent_after`
         self._recent_after = 0
+        self._slices: deque[tuple[int, _Changes, int]] = deque(maxlen=_SLICES)  # between two rows
         self._was_used = False  # since `_recent` was last shortened
 
     def __len__(self) -> int:
@@ -131,12 +133,10 @@ class Watches:
         state = self._runner.state
         if not state.changed:
             return
-        woken: set[KeyRange] = set()
-        for row, key in state.changed if self._groups else ():
-            for keys in self._ranges.containing(key):
-                if keys not in woken:
-                    woken.add(keys)
-                    self._wake_range(keys, row - 1)
+        if self._groups:
+            changed = sorted([key for _row, key in state.changed])
+            for keys in dict.fromkeys(self._ranges.containing(changed)):
+                self._wake_range(keys, state.changed[0][0] - 1)
         self._recent += state.changed
         state.changed = []
         if len(self._recent) > 2 * SUB_MAX:
@@ -237,11 +237,11 @@ class Watches:
             last = first + SUB_MAX
             changes = recent[first:last]
             through = recent[last][0] - 1 if last < len(recent) else state.last_row
-            state.work_us += len(changes) // 8
         elif poll.is_before_history(state, poll.after + 1):
             raise poll.compacted(state)
         else:
-            changes, through = self._read_history(state, poll.after)
+            changes, through = self._slice_after(state, poll.after)
+        state.work_us += len(changes) // 8
         start, end = poll.range
         rows = [row for row, key in changes if start <= key and (not end or key < end)]
         # A recent change is told even after a compaction, if this replica has not deleted it yet.
@@ -249,9 +249,16 @@ class Watches:
             raise poll.compacted(state)
         return rows, through
 
+    def _slice_after(self, state: State, after: int) -> tuple[_Changes, int]:
+        """Return the next changes, and the row before the one after them. When a node dies,
+        thousands of polls come here, so they share what was read."""
+        for first, changes, through in self._slices:
+            if first <= after < through:
+                return changes[bisect_left(changes, (after + 1,)) :], through
+        return self._read_history(state, after)
+
     def _read_history(self, state: State, after: int) -> tuple[_Changes, int]:
-        """Return the next changes, and the row before the one after them. All polls that are among
-        these changes and want none of them move on too: when a node dies, thousands come here."""
+        """Read a slice. All polls that are in it and want none of its changes move on at once."""
         size = WATCH_ANSWER_BYTES // 4
         changes = [(version[0], version[1]) for version in state.store.scan(after, size)]
         following = changes and state.store.scan(changes[-1][0], 1)
@@ -259,9 +266,8 @@ class Watches:
         keys = sorted([key for _row, key in changes])
         among = [poll for poll in self._polls.values() if after <= poll.after < through]
         for poll in among:
-            start, end = poll.range
-            place = bisect_left(keys, start)
-            if place == len(keys) or (end and keys[place] >= end):
+            if not contains_any(poll.range, keys):
                 poll.after = through
         state.work_us += size // _BYTES_PER_US + len(self._polls) // 8 + len(among)
+        self._slices.appendleft((after, changes, through))
         return changes, through

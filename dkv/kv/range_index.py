@@ -1,8 +1,10 @@
-"""Finds the watched ranges that contain a key.
+"""Finds the watched ranges that contain changed keys.
 
-A key costs one look-up for the ranges of single keys, one per length of the prefixes, and one
-comparison per other range. The last two are limited, because every change pays for them.
+A key costs one look-up for the ranges of single keys, and one per length of the prefixes. Each
+other range costs one search among all keys. The last two are limited, because writes pay for them.
 """
+
+from bisect import bisect_left
 
 from dkv.limits import WATCHED_PREFIX_LENGTHS_MAX, WATCHED_RANGES_MAX
 from dkv.wire.operations import end_of_prefix
@@ -44,11 +46,18 @@ class RangeIndex:
             if not self._prefixes[len(start)]:
                 del self._prefixes[len(start)]
 
-    def containing(self, key: bytes) -> list[KeyRange]:
-        found = [self._keys[key]] if key in self._keys else []
+    def containing(self, keys: list[bytes]) -> list[KeyRange]:
+        """Return the ranges that contain any of these sorted keys. Some may be repeated."""
+        found = [self._keys[key] for key in keys if key in self._keys]
         for length, prefixes in self._prefixes.items():
-            if keys := prefixes.get(key[:length]):
-                found.append(keys)
+            found += [prefixes[start] for key in keys if (start := key[:length]) in prefixes]
         if self._others:
-            found += [(a, b) for a, b in self._others if a <= key and (not b or key < b)]
+            found += [other for other in self._others if contains_any(other, keys)]
         return found
+
+
+def contains_any(key_range: KeyRange, keys: list[bytes]) -> bool:
+    """Whether one of these sorted keys is in the range."""
+    start, end = key_range
+    place = bisect_left(keys, start)
+    return place < len(keys) and (not end or keys[place] < end)

@@ -1,6 +1,8 @@
 """Watches tell each change once. docs/decisions/data-model.md lists the attacks by their
 numbers."""
 
+from cProfile import Profile
+
 from dkv.kv.answer import pack_answer
 from dkv.limits import KIB, MIB, MS, SECOND, WATCHES_OF_A_CLIENT_MAX
 from dkv.messages import ChangesFound, LeaderHeard
@@ -37,16 +39,15 @@ def test_attack_12_watches_that_come_from_another_node_share_the_reading() -> No
     world = alone(1)
     do_all(world, "n1", [("put", b"other/%d" % number, bytes(300)) for number in range(3_000)])
     do_all(world, "n1", [("put", b"%d/%d" % divmod(number, 300), b"") for number in range(1_500)])
-    state = world.nodes["n1"].state
-    began_us = state.work_us
-    assert keys_of(world.reply(poll(world, "n1", revision=1, limit=1, **prefix(b"0/"))))
-    alone_us, began_us = state.work_us - began_us, state.work_us
     asked = [
         poll(world, "n1", revision=1 + n % 20, limit=1, **prefix(b"%d/" % (n % 5)))
         for n in range(500)
     ]
-    assert [keys_of(world.reply(x)) for x in asked] == [[b"%d/0" % (n % 5)] for n in range(500)]
-    assert state.work_us - began_us < 500 * alone_us / 3
+    with Profile() as profile:
+        told = [keys_of(world.reply(number)) for number in asked]
+    assert told == [[b"%d/0" % (n % 5)] for n in range(500)]
+    calls = {getattr(x.code, "co_name", ""): x.callcount for x in profile.getstats()}
+    assert 0 < calls["_read_history"] < 40
 
 
 def test_a_watch_of_few_keys_reads_no_other_history() -> None:

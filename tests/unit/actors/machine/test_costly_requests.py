@@ -175,6 +175,17 @@ def test_many_writes_do_not_make_events_wait_for_the_clock() -> None:
     assert sum(len(node.turn()) for _ in range(10)) == 300
 
 
+def test_a_large_revision_does_not_pay_for_each_key_in_each_range() -> None:
+    replica, _store = filled(0, b"")
+    node, profile = Watched(replica), Profile()
+    for batch in range(1, 257):
+        node.ask(batch, "crowd", 1)
+    for first in range(0, 4_000, 100):
+        replica.request(*[("put", b"%d" % (first + number), b"") for number in range(100)])
+    profile.runcall(node.watches.wake)
+    assert sum(entry.callcount for entry in profile.getstats()) < 4_000
+
+
 def test_a_turn_makes_few_large_answers() -> None:
     node = Watched(filled(1, bytes(MIB))[0])
     for batch in range(1, 100):
