@@ -16,7 +16,7 @@ from operator import itemgetter
 
 from dkv.kv.key_index import KeyIndex, follow, is_live
 from dkv.kv.leases import LeasedKeys
-from dkv.kv.sorted_set import SortedSet, untracked
+from dkv.kv.sorted_set import SortedSet, new_block
 from dkv.kv.steps import STEP_US, TURN_WORK_US, Steps
 from dkv.kv.store import SUM_MASK
 from dkv.kv.version import Link
@@ -58,15 +58,12 @@ class Keys:
     def sort(self) -> Steps[None]:
         """Put the keys that were followed in order."""
         heads = iter(self.heads.items())
-        live: list[tuple[bytes, ...]] = []
-        deleted: list[tuple[bytes, ...]] = []
+        sets: dict[bool, list[tuple[bytes, ...]]] = {True: [], False: []}  # by whether they exist
         while run := list(islice(heads, 2 * STEP_US)):
-            live.append(untracked(tuple(sorted([key for key, head in run if is_live(head)]))))
-            deleted.append(
-                untracked(tuple(sorted([key for key, head in run if not is_live(head)])))
-            )
+            for exists, runs in sets.items():
+                runs.append(new_block(tuple(sorted([k for k, h in run if is_live(h) is exists]))))
             yield
-        for keys, runs in (self.live, live), (self.deleted, deleted):
+        for keys, runs in (self.live, sets[True]), (self.deleted, sets[False]):
             merged = merge(*runs)
             while block := list(islice(merged, STEP_US)):
                 keys.extend(block)
@@ -91,13 +88,13 @@ class Keys:
 
     def create(self, key: bytes, row: int, *, was_deleted: bool) -> None:
         if was_deleted:
-            self.deleted.remove(key)
+            key = self.deleted.remove(key)
         self.live.add(key)
         self.creations.rows.append(row)
         self.creations.keys.append(key)
 
     def delete(self, key: bytes, row: int) -> None:
-        self.live.remove(key)
+        key = self.live.remove(key)  # so the logs hold no copies of it
         self.deleted.add(key)
         self.deletions.rows.append(row)
         self.deletions.keys.append(key)
@@ -109,8 +106,8 @@ class Keys:
         first = bisect_right(log.rows, row)
         if len(log.keys) - first > STEP_US:
             keys = merge(keys, self.deleted.since(start))
-        elif gone := sorted([key for key in log.keys[first:] if key >= start]):
-            keys = map(itemgetter(0), groupby(merge(keys, gone)))
+        elif gone := {key for key in log.keys[first:] if start <= key and (key < end or not end)}:
+            keys = map(itemgetter(0), groupby(merge(keys, sorted(gone))))
         return takewhile(end.__gt__, keys) if end else keys
 
     def count(self, start: bytes, end: bytes, row: int) -> Steps[int]:

@@ -4,6 +4,7 @@ No SQL statement stays open between two steps, and each step checks the compacte
 compaction ends the page with the error `compacted`, and never makes it too short.
 """
 
+from bisect import bisect_right
 from collections.abc import Iterator
 from itertools import islice
 from typing import Any, NamedTuple
@@ -93,6 +94,8 @@ def _keys(state: State, start: bytes, end: bytes, through: int) -> Iterator[byte
     """As `Keys.between`, but entries may be applied between any two keys."""
     count = STEP_US // OPERATION_US
     while True:
+        deletions = state.keys.deletions.rows  # `between` may search the recent ones
+        state.work_us += min(len(deletions) - bisect_right(deletions, through), STEP_US) // 8
         keys = list(islice(state.keys.between(start, end, through), count))
         yield from keys
         if len(keys) < count:

@@ -3,11 +3,12 @@
 Adding or removing a value takes a few microseconds, wherever it is and however many there are
 (measured with a million: `tests/performance/bars/apply.py`).
 
-The values are in blocks of 32 to 64. Blocks are tuples, and hidden from the garbage collector. If
-it looked into all of them, it would stop a node with a million keys for a tenth of a second.
+The values are in blocks of up to 64. Blocks are tuples, which the garbage collector looks into once
+and then forgets. It counts objects, though, and a changed block only replaces one. So it would come
+late, and read a million keys in one pause of a tenth of a second. `new_block` calls it in time.
 """
 
-import ctypes
+import gc
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 from itertools import islice
@@ -16,13 +17,17 @@ from typing import Generic, TypeVar
 T = TypeVar("T", bytes, int)
 
 _BLOCK = 32  # a block has up to twice as many values; each change copies one block
-_UNTRACK = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("PyObject_GC_UnTrack", ctypes.pythonapi))
+_COLLECT = 50_000  # values that the collector reads in a few milliseconds
+_unseen = _collections = 0
 
 
-def untracked(block: tuple[T, ...]) -> tuple[T, ...]:
-    """Hide a tuple of plain values from the garbage collector. It would do that itself, but only
-    after a look at each value, and for all new tuples in one pause."""
-    _UNTRACK(block)
+def new_block(block: tuple[T, ...]) -> tuple[T, ...]:
+    """Return a new tuple of plain values, and let the collector see such tuples a few at a time."""
+    global _unseen, _collections
+    _unseen += len(block)
+    if _unseen > _COLLECT and gc.isenabled():
+        _unseen, _collections = 0, _collections + 1
+        gc.collect(0 if _collections % 2_000 else 2)  # this puts off its own runs, also full ones
     return block
 
 
@@ -37,29 +42,28 @@ class SortedSet(Generic[T]):
         place = bisect_right(self._begins, value) - 1
         block = self._blocks[place]
         at = bisect_left(block, value)
-        block = block[:at] + (value,) + block[at:]  # noqa: RUF005 (mypy loses its type)
-        _UNTRACK(block)
-        self._blocks[place] = block
+        block = self._blocks[place] = new_block(block[:at] + (value,) + block[at:])  # noqa: RUF005
         if len(block) > 2 * _BLOCK:
-            self._blocks[place : place + 1] = untracked(block[:_BLOCK]), untracked(block[_BLOCK:])
+            self._blocks[place : place + 1] = block[:_BLOCK], block[_BLOCK:]
             self._begins.insert(place + 1, block[_BLOCK])
 
     def extend(self, values: Iterable[T]) -> None:
         """Add values in ascending order, all higher than those in the set."""
         values = iter(values)
         while block := tuple(islice(values, _BLOCK)):
-            self._blocks.append(untracked(block))
+            self._blocks.append(new_block(block))
             self._begins.append(block[0])
 
-    def remove(self, value: T) -> None:
-        """Remove a value that is in the set."""
+    def remove(self, value: T) -> T:
+        """Remove a value that is in the set, and return the object that the set had."""
         place = bisect_right(self._begins, value) - 1
         block = self._blocks[place]
         at = bisect_left(block, value)
         assert block[at] == value, value
-        self._blocks[place] = untracked(block[:at] + block[at + 1 :])
+        self._blocks[place] = new_block(block[:at] + block[at + 1 :])
         if len(block) == 1 and place:
             del self._blocks[place], self._begins[place]
+        return block[at]
 
     def since(self, value: T) -> Iterator[T]:
         """Yield the values >= `value`. The set must not be changed meanwhile."""

@@ -38,6 +38,7 @@ PURE = {
         "dataclasses",
         "enum",
         "functools",
+        "gc",
         "hashlib",
         "heapq",
         "ipaddress",
@@ -97,8 +98,7 @@ ONLY_IN = {
         *("dkv/client/*.py", "dkv/tools/*.py", "cli/*.py"),
     ),
     "prometheus_client": ("actors/process/metrics.py",),
-    # In the pure part, it only hides tuples from the garbage collector.
-    "ctypes": ("dkv/kv/sorted_set.py", "actors/*.py", "cli/*.py"),
+    "ctypes": ("actors/*.py", "cli/*.py"),
     "uuid": (),
     "pickle": (),
 }

@@ -11,14 +11,14 @@ from actors.machine.runner import Runner
 from actors.machine.watches import Watches
 from dkv.address import Instant
 from dkv.counters import Counters
-from dkv.entries import Kind, pack_opened
+from dkv.entries import Kind, follow, pack_batch, pack_opened, pack_request
 from dkv.errors import Code
 from dkv.kv.answer import read_answer
 from dkv.kv.get_cache import GetCache
 from dkv.kv.state import State
 from dkv.kv.version import Row, Version
 from dkv.limits import INT_MAX, MIB, SECOND
-from dkv.messages import AwaitChanges, Read
+from dkv.messages import Apply, AwaitChanges, Read, Stop
 from dkv.packing import pack
 from dkv.release import THIS
 from dkv.wire.frames import Op
@@ -224,3 +224,53 @@ def test_the_polls_of_one_name_do_not_keep_events_from_another(revision: int) ->
     replica.put(b"k", b"")
     node.ask(100, "modest", revision)
     assert 100 in node.turn() | node.turn()
+
+
+def calls_per_turn(machine: Machine, *letters: Any) -> list[int]:
+    """Run turns while there is work, and return the number of calls in each."""
+    counts: list[int] = []
+    while not counts or not machine.deadline:
+        profile = Profile()
+        profile.runcall(machine.handle, [] if counts else [*letters], Instant(1, 1))
+        counts.append(sum(entry.callcount for entry in profile.getstats()))
+    return counts
+
+
+def applying(replica: Replica, *ops: Op) -> tuple[Machine, Apply]:
+    """Return a machine for the replica, and a letter with an entry of these operations."""
+    state, batch = replica.state, pack_batch("n1", 1, 1, (pack_request("", 0, 0, 0, ops),))
+    entry = follow(state.check, (state.applied + 1, state.term, Kind.COMMANDS, 0, 0, batch))
+    return Machine(state, MemoryStores(replica.disk), "n1", 1, Counters()), Apply((entry,))
+
+
+def test_a_turn_searches_a_full_table_of_sessions_only_a_few_times() -> None:
+    replica, _store = filled(0, b"")
+    for _ in range(replica.limits.sessions_per_name_max):
+        replica.state.sessions.open("", 0)
+    assert max(calls_per_turn(*applying(replica, *[("open_session",)] * 300))) < 60_000
+
+
+def test_nobody_sees_a_part_of_an_entry_and_a_stop_does_not_wait_for_the_rest() -> None:
+    replica, _store = filled(4_000, b"")
+    replica.state.commit()
+    machine, letter = applying(replica, *[operation("delete_range", limit=1_000)] * 4)
+    before = machine.facts()
+    machine.handle([letter], Instant(1, 1))
+    assert machine.facts()["state_hash"] == before["state_hash"]
+    machine.handle([Stop()], Instant(1, 1))
+    assert (replica.state.applied, replica.state.store.meta().revision) == (4_001, 4_000)
+
+
+def test_a_key_that_is_put_and_deleted_again_and_again_is_in_memory_once() -> None:
+    replica, _store = filled(0, b"")
+    replica.request(*[("put", bytes(4_000), b""), ("delete", bytes(4_000))] * 10)
+    keys = replica.state.keys
+    assert len({id(key) for key in keys.creations.keys + keys.deletions.keys}) == 1
+
+
+def test_a_search_through_recent_deletions_counts_as_work() -> None:
+    replica, _store = filled(1_000, b"")
+    replica.do("delete_range", limit=1_000)
+    began_us = replica.state.work_us
+    assert replica.read("get", key=b"a", revision=1).result is None
+    assert replica.state.work_us - began_us > 50

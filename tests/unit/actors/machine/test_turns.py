@@ -1,7 +1,8 @@
 """No turn of the state machine lasts as long as a heartbeat, however large the state is.
 
 All actors share a thread, so a long turn would delay heartbeats. Turns are measured in CPU time of
-this thread, which other processes hardly change. With `-s` the longest ones are printed.
+this thread. A busy machine can still stretch one, so work counts as too slow only if it is so in
+each of three runs. With `-s` the longest turns are printed.
 """
 
 import gc
@@ -64,7 +65,7 @@ class Timed:
         out = self.turn(*letters)
         while self.machine._committing or self.machine.deadline != NEVER_US:
             if self.machine.deadline and (self.machine._committing or self.machine._installs):
-                self._committed.wait()
+                self._committed.wait(0.01)
             self._committed.clear()
             self.now_us = max(self.now_us, self.machine.deadline % NEVER_US)
             out += self.turn(StateCommitted())
@@ -103,15 +104,23 @@ def files() -> Iterator[ExitStack]:
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("keys", [50_000, pytest.param(1_000_000, marks=pytest.mark.long)])
 def test_no_turn_lasts_a_heartbeat(keys: int, tmp_path: Path, files: ExitStack) -> None:
-    turns_us, longest_us = list[int](), dict[str, int]()
+    slow = too_slow(keys, tmp_path / "first", files)
+    for run in ("second", "third"):
+        slow = slow and slow & too_slow(keys, tmp_path / run, files)
+    assert not slow
+
+
+def too_slow(keys: int, tmp_path: Path, files: ExitStack) -> set[str]:
+    """Return the kinds of work that had a turn as long as a heartbeat, or took too long in all."""
+    turns_us, slow = list[int](), set[str]()
 
     @contextmanager
     def doing(what: str, all_us_max: int = NEVER_US) -> Iterator[None]:
         turns_us.clear()
         yield
-        longest_us[what] = max(turns_us)
         print(f"{what}: {sum(turns_us) // MS} ms, the longest turn {max(turns_us) // MS} ms")
-        assert sum(turns_us) < all_us_max, what
+        if max(turns_us) >= Timing().heartbeat_us or sum(turns_us) >= all_us_max:
+            slow.add(what)
 
     first, second = (Timed(tmp_path / name, turns_us, files) for name in ("n1", "n2"))
     with doing("puts"):
@@ -144,4 +153,4 @@ def test_no_turn_lasts_a_heartbeat(keys: int, tmp_path: Path, files: ExitStack) 
         again = Timed(tmp_path / "n1", turns_us, files)
         assert again.read("list", count_only=True)[1] == keys - 40_000
     again.turn(Stop())
-    assert max(longest_us.values()) < Timing().heartbeat_us, longest_us
+    return slow

@@ -42,10 +42,13 @@ def test_a_sorted_set_can_become_empty_again() -> None:
     assert list(keys.since(b"")) == [b""]
 
 
-def test_the_garbage_collector_never_looks_into_a_block() -> None:
-    values = SortedSet(0)
-    values.extend(range(0, 1_000, 10))
-    for value in range(1, 1_000, 5):
-        values.add(value)
-    values.remove(500)
-    assert not any(map(gc.is_tracked, values._blocks))
+def test_the_garbage_collector_never_has_many_blocks_to_look_into() -> None:
+    values, thresholds = SortedSet(0), gc.get_threshold()
+    gc.set_threshold(0)  # it does not run by itself
+    try:
+        values.extend(range(0, 1_000_000, 4))
+        for value in range(1, 1_000_000, 128):
+            values.add(value)
+        assert sum(map(len, filter(gc.is_tracked, values._blocks))) < 60_000
+    finally:
+        gc.set_threshold(*thresholds)
