@@ -6,8 +6,10 @@ which the key has now, and another does not count. So a write needs no invalidat
 When the cache is full it is emptied.
 """
 
-from dkv.limits import CACHED_GET_BYTES_MAX, GET_CACHE_BYTES_MAX
+from dkv.limits import KIB, MIB
 
+CACHED_GET_BYTES_MAX = 16 * KIB  # a larger result of a get is not cached
+GET_CACHE_BYTES_MAX = 16 * MIB  # of the cache of get results
 _OVERHEAD_BYTES = 200  # of the dict entry, tuple and bytes object for one key
 
 

@@ -7,9 +7,10 @@ from random import Random
 from typing import Any
 
 from actors.storage.state_db import SqliteStateStore
+from actors.storage.state_writer import STATE_CHECKPOINT_PAGES
 from dkv.kv.store import Meta
 from dkv.kv.version import Row, row_id
-from dkv.limits import STATE_CHECKPOINT_PAGES, SUB_MAX
+from dkv.limits import SUB_MAX
 from tests.harness.stores import MemoryStateStore, SimDisk
 from tests.storage.contract.steps import Step, outcome, same
 

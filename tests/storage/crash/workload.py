@@ -22,6 +22,7 @@ from typing import Any
 from actors.assembly import Plan, assemble
 from actors.storage.data_dir import DataDirectory
 from actors.storage.log_db import CHECKPOINT_PAGES
+from actors.storage.state_writer import STATE_CHECKPOINT_PAGES
 from dkv.address import Instant
 from dkv.entries import (
     Entry,
@@ -35,7 +36,7 @@ from dkv.entries import (
 )
 from dkv.errors import Fault
 from dkv.ids import ClusterSeed
-from dkv.limits import KIB, MS, STATE_CHECKPOINT_PAGES, ClusterLimits, Timing
+from dkv.limits import KIB, MS, ClusterLimits, Timing
 from dkv.messages import (
     Apply,
     Durable,

@@ -130,8 +130,8 @@ def test_a_long_entry_takes_several_turns_and_no_read_or_commit_sees_a_part_of_i
     assert running.end_commit() == [1]
 
 
-def test_a_stop_in_the_middle_of_an_entry_commits_all_of_it() -> None:
+def test_a_stop_in_the_middle_of_an_entry_commits_none_of_it() -> None:
     running = Running()
     running.machine.handle([Apply(running.entries([5_000]))], Instant(SECOND, 0))
-    assert durable(running.turn(Stop())) == [1]
-    assert running.state.store.meta().revision == 5_000
+    assert durable(running.turn(Stop())) == []
+    assert running.state.store.meta().revision == 0

@@ -18,7 +18,7 @@ from dkv.kv.get_cache import GetCache
 from dkv.kv.state import State
 from dkv.kv.version import Row, Version
 from dkv.limits import INT_MAX, MIB, SECOND
-from dkv.messages import Apply, AwaitChanges, Read, Stop
+from dkv.messages import Apply, AwaitChanges, Read
 from dkv.packing import pack
 from dkv.release import THIS
 from dkv.wire.frames import Op
@@ -250,15 +250,12 @@ def test_a_turn_searches_a_full_table_of_sessions_only_a_few_times() -> None:
     assert max(calls_per_turn(*applying(replica, *[("open_session",)] * 300))) < 60_000
 
 
-def test_nobody_sees_a_part_of_an_entry_and_a_stop_does_not_wait_for_the_rest() -> None:
+def test_the_facts_show_no_hash_of_a_part_of_an_entry() -> None:
     replica, _store = filled(4_000, b"")
-    replica.state.commit()
     machine, letter = applying(replica, *[operation("delete_range", limit=1_000)] * 4)
     before = machine.facts()
     machine.handle([letter], Instant(1, 1))
     assert machine.facts()["state_hash"] == before["state_hash"]
-    machine.handle([Stop()], Instant(1, 1))
-    assert (replica.state.applied, replica.state.store.meta().revision) == (4_001, 4_000)
 
 
 def test_a_key_that_is_put_and_deleted_again_and_again_is_in_memory_once() -> None:

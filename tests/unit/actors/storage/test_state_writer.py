@@ -9,9 +9,9 @@ import pytest
 
 from actors.storage.data_dir import DataDirectory
 from actors.storage.state_db import SqliteStateStore
+from actors.storage.state_writer import STATE_CHECKPOINT_PAGES
 from dkv.errors import Ending, Fault
 from dkv.kv.store import Meta
-from dkv.limits import STATE_CHECKPOINT_PAGES
 
 META = Meta(7, 1, revision=1)
 
