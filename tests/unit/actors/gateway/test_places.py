@@ -2,6 +2,7 @@
 
 import pytest
 
+from actors.gateway.writes import FAR_WINDOW
 from dkv.limits import (
     KIB,
     MS,
@@ -104,21 +105,19 @@ def test_an_ended_connection_holds_no_places(op: Op, leader: str) -> None:
         front.send(op, user="a", client=b"gone", ttl_ms=LONG)
     front.send(GET, user="b", client=b"stays", ttl_ms=LONG)
     end(front, b"gone")
-    front.wait(2 * SECOND)  # what consensus had been given keeps its place for a moment
+    front.wait(50 * MS)
     assert in_flight(front) == 1
     assert {told.client for told in front.told} <= {b"gone"}
     assert [b for b in front.gateway._pending_requests.batches.values() if len(b.members) > 1] == []
 
 
-def test_a_write_that_was_proposed_keeps_its_place_for_a_second() -> None:
-    """Else a client could have any number under way, by connecting again and again."""
+def test_a_client_has_no_more_writes_proposed_by_connecting_again_and_again() -> None:
     front = secured()
-    for _ in range(10):
-        front.send(PUT, user="a", client=b"gone", ttl_ms=LONG)
-    end(front, b"gone")
-    front.wait(SECOND // 2)
-    assert in_flight(front) == 10
-    front.wait(SECOND)
+    for number in range(10):
+        front.send(*[PUT] * (FAR_WINDOW // 4), user="a", client=b"%d" % number, ttl_ms=LONG)
+        end(front, b"%d" % number)
+        front.wait(50 * MS)
+    assert len([x for x in front.inside if isinstance(x, Propose)]) == 4
     assert in_flight(front) == 0
 
 
