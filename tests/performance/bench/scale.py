@@ -165,7 +165,6 @@ def main() -> None:
             "rounds": given.rounds,
             "seconds": given.seconds,
             "value_bytes": VALUE_BYTES,
-            "client": Dkv.clients()[0],
         },
         "points": scale.points,
         "failures": scale.failures,
