@@ -4,6 +4,7 @@ pyproject.toml describes the package. DKV_COMPILE_OPTIMIZE is the C compiler's l
 docs/decisions/packaging.md has the reasons, CONTRIBUTING.md the rules for compiled code.
 """
 
+import ast
 import io
 import os
 import sys
@@ -55,6 +56,11 @@ def modules() -> list[str]:
 def extensions() -> list[Extension]:
     """Translate the modules to C. Exits if mypyc would change what the code does."""
     from mypyc.build import mypycify
+
+    for file in modules():
+        for node in ast.walk(ast.parse(Path(file).read_text())):
+            if isinstance(node, ast.MatchStar) and node.name:
+                sys.exit(f"{file}:{node.lineno}: compiled, this fails for a tuple. Write `*_`.")
 
     # pyproject.toml names packages to check, and mypy takes either those or files.
     options = ["--config-file=", "--ignore-missing-imports", "--disable-error-code=assignment"]

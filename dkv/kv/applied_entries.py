@@ -135,7 +135,7 @@ def _subject(op: Any) -> tuple[str, bytes]:
 
 def _value_bytes(op: Any) -> int:
     match op:
-        case ("put", _key, bytes(value), *_values):
+        case ("put", _key, bytes(value), *_):
             return len(value)
         case _:
             return 0
@@ -151,7 +151,7 @@ def _outcomes(answer: bytes, has_amounts: bool) -> Iterator[tuple[int, str]]:
         match result:
             case int(own) if 0 < own <= revision and not has_amounts:
                 yield own, code
-            case (bool(), tuple(), int(own), *_changes):
+            case (bool(), tuple(), int(own), *_):
                 yield own, code
             case _:
                 yield revision, code
