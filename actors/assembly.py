@@ -22,16 +22,9 @@ from dkv.errors import Code, Ending, Fault, Misconfigured
 from dkv.ids import ClusterSeed, draw_id
 from dkv.kv.retention import Policy
 from dkv.kv.state import State
+from dkv.kv.steps import STEP_SIZES, StepSizes
 from dkv.kv.store import Stores
-from dkv.limits import (
-    INT_MAX,
-    RETENTION,
-    STEP_SIZES,
-    ClusterLimits,
-    LogRetention,
-    StepSizes,
-    Timing,
-)
+from dkv.limits import INT_MAX, RETENTION, ClusterLimits, LogRetention, Timing
 from dkv.messages import Roster
 from dkv.raft.core import Raft
 from dkv.raft.membership.key_age import SerialReader, no_serial

@@ -164,7 +164,7 @@ class Ending(IntEnum):
     STORAGE_FAULT = 17
     DIVERGED = 18
     NEWER_NEEDED = 19
-    PORT_OPEN = 20
+    PORT_OPEN = 20  # no node ends with it any more; the number is not given out again
     REMOVED = 21
     NOT_JOINED = 22
     FILES_CHANGED = 23

@@ -14,6 +14,7 @@ from dkv.limits import INT_MAX, MEMBERS_MAX, NAME_BYTES_MAX
 from dkv.packing import pack
 
 UNKNOWN = 0
+NONCE_BYTES = 8  # of a cluster (dkv/kv/incarnation.py)
 CLUSTER_ID_BYTES = 16
 
 _WITHOUT_MARKS = str.maketrans("", "", "._-")

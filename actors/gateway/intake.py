@@ -15,12 +15,11 @@ from collections.abc import Callable
 from actors.gateway.admission import Admission
 from actors.gateway.answers import Answers
 from actors.gateway.fair_queue import FairQueue
-from actors.gateway.pending import Pending
+from actors.gateway.pending import COST_BYTES, Pending
 from actors.gateway.turn import Turn
 from dkv.errors import Code
 from dkv.limits import (
     CLIENT_WINDOW_BYTES,
-    COST_BYTES,
     OPERATIONS_PER_MESSAGE_MAX,
     REQUESTS_OF_A_CLIENT_MAX,
     WAITING_BYTES_MAX,

@@ -24,10 +24,10 @@ from dkv.kv.records import Records
 from dkv.kv.sessions import Sessions
 from dkv.kv.snapshot import read_head, running_check
 from dkv.kv.state import State
-from dkv.kv.steps import STEP_US, Steps
+from dkv.kv.steps import STEP_SIZES, STEP_US, Steps
 from dkv.kv.store import Meta, Store, Stores
 from dkv.kv.version import link_of, unpack_versions
-from dkv.limits import INT_MAX, STEP_SIZES, ClusterLimits
+from dkv.limits import INT_MAX, ClusterLimits
 from dkv.messages import AskChunk, Chunk
 
 _NOT_A_CHUNK = (Unfollowed, ValueError, TypeError, LookupError, OverflowError)

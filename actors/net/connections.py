@@ -1,7 +1,7 @@
 """The open connections of one port: their ids, and which one must leave when there are too many.
 
 Two threads use a `Connections` without locks. The ZAP handler's thread records which connections
-open and close; the port's thread looks up the sender of each message. Each thread writes only its
+open and close; the event loop looks up the sender of each message. Each thread writes only its
 own part, in the order that the methods state.
 
 A connection's id is a number that only rises, and a proof (a keyed hash) that this node has issued
@@ -226,7 +226,7 @@ class Connections:
         number = next(self._numbers).to_bytes(_NUMBER_BYTES, "big")
         return number + self._prove(number)
 
-    # -- called by the port's thread -------------------------------------------------------------
+    # -- called by the event loop's thread -------------------------------------------------------
     def meet(self, routing_id: bytes, user: str, descriptor: int) -> Connection | None:
         """The connection that sent a message under an id that is not in `by_id`: a guest, or a
         client that has just shown its certificate. None if this node did not issue the id."""

@@ -2,9 +2,9 @@
 routing id of each connection.
 
 It answers at inproc://zeromq.zap.01 and must run before any port is bound: without a handler, a
-CURVE port admits everybody. It hears from the ports' monitors which connections open and close,
-records that in `connections`, and ends connections. No exception may leave its thread: all later
-handshakes would hang.
+port admits nobody (`ZAP_ENFORCE_DOMAIN`). It hears from the ports' monitors which connections open
+and close, records that in `connections`, and ends connections. No exception may leave its thread:
+all later handshakes would hang.
 
 The handler sets each connection's routing id, as a property of its answer. libzmq alone would
 accept the id that the client chose, so a client could receive the replies of another one. Or it
@@ -19,8 +19,6 @@ neither deliver the messages of the second nor ever free them.
                   the node's name, because the name that a key stands for can change while the
                   connection lasts. Other keys get status 300, after which libzmq tries again: the
                   key may be admitted later. (After a 400 it would never try again.)
-                  libzmq may report a 300 only when it gives up the handshake, after 3 s. So the key
-                  with which the node tests its own ports gets 400, which is reported at once.
     client port   Admits any key; the User-Id is the key. A client that has not shown a certificate
                   for its key yet is a guest, and may do nothing but show one.
     insecure      Both ports admit everybody, with the NULL mechanism and the User-Id "insecure".
@@ -105,19 +103,16 @@ class ZapHandler(threading.Thread):
         peers: Mapping[bytes, str],
         *,
         insecure: bool,
-        trial_key: bytes = b"",
         files: int = 1_024,
         holder_of: Callable[[str], KeyHolder | None] = trust_all,
         say: Callable[[LogLine], None] | None = None,
     ) -> None:
-        """`trial_key`: the unknown key with which the node tests its own ports; there is always
-        room for it. `files`: how many files this process may open. `holder_of` tells who has
-        shown a key's certificate. `say` takes lines for the node's log."""
+        """`files`: how many files this process may open. `holder_of` tells who has shown a key's
+        certificate. `say` takes lines for the node's log."""
         super().__init__(name="zap", daemon=True)
         self.peers = peers
         self.counters = Counters()
         self._insecure = insecure
-        self._trial_key = trial_key
         of_peers, of_clients = share_out(files)
         self.connections = {
             PEER_DOMAIN: Connections(
@@ -260,7 +255,7 @@ class ZapHandler(threading.Thread):
             self._waiting.append(frames)
             return
         is_client = status == b"200" and domain == CLIENT_DOMAIN
-        if is_client and credentials != [self._trial_key] and not self._has_room(user.decode()):
+        if is_client and not self._has_room(user.decode()):
             status, text, user = b"500", b"full", b""
         properties = self._draw_id(domain) if status == b"200" else b""
         self.counters.add(f"zap_{domain.decode('ascii', 'replace')}_{status.decode()}")
@@ -299,7 +294,7 @@ class ZapHandler(threading.Thread):
             return b"200", b"OK", user
         name = self.peers.get(key) if domain == PEER_DOMAIN else None
         if name is None:
-            return b"400" if key == self._trial_key else b"300", b"not a member's key, for now", b""
+            return b"300", b"not a member's key, for now", b""
         self.arrivals.add(name)
         return b"200", b"OK", user
 

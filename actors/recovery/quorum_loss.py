@@ -28,8 +28,9 @@ from dkv.kv.backup_parts import facts_of
 from dkv.kv.key_index import is_live
 from dkv.kv.state import State
 from dkv.kv.steps import finish
+from dkv.kv.store import STATE_COMMIT_BYTES
 from dkv.kv.version import Row
-from dkv.limits import CHUNK_BYTES, STATE_COMMIT_BYTES
+from dkv.messages import CHUNK_BYTES
 
 
 class Survivor(NamedTuple):

@@ -35,9 +35,8 @@ from dkv.ids import ClusterSeed, draw_id
 from dkv.kv.backup import Contents
 from dkv.kv.leases import LeaseRecord, Leases
 from dkv.kv.records import Records
-from dkv.kv.store import Meta, Store
+from dkv.kv.store import STATE_COMMIT_BYTES, Meta, Store
 from dkv.kv.version import Row, version_bytes
-from dkv.limits import STATE_COMMIT_BYTES
 
 REVISION_JUMP = 10**9
 _UNFINISHED = "unfinished"

@@ -25,9 +25,9 @@ from dkv.counters import Histogram
 from dkv.errors import Ending, Fault
 from dkv.kv.records import record_check
 from dkv.kv.sorted_set import SortedSet
-from dkv.kv.store import Meta
+from dkv.kv.store import SLICE_BYTES, Meta
 from dkv.kv.version import Link, Row, Version, unpack_links, unpack_versions, version_bytes
-from dkv.limits import INT_MAX, SLICE_BYTES
+from dkv.limits import INT_MAX
 from dkv.packing import unpack
 
 _CACHE_KIB = 8 * 1024  # a commit empties the reader's cache, which takes 5 ms with 64 MiB

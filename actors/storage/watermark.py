@@ -19,8 +19,8 @@ from pathlib import Path
 
 from actors.storage.ports import Watermark
 from actors.storage.sqlite import fault_of
+from dkv.entries import CHECK_BYTES
 from dkv.files import has_name, sync_folder
-from dkv.limits import CHECK_BYTES
 from dkv.messages import Held
 
 SLOT_BYTES = 4096

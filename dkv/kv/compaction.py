@@ -21,9 +21,10 @@ from collections.abc import Generator, Iterator
 
 from dkv.kv.key_index import ABSENT, row_of
 from dkv.kv.state import State
+from dkv.kv.steps import STEP_SIZES
 from dkv.kv.store import SUM_MASK
 from dkv.kv.version import version_bytes
-from dkv.limits import INT_MAX, STEP_SIZES, SUB_MAX
+from dkv.limits import INT_MAX, SUB_MAX
 from dkv.release import TXN_LEVEL
 
 _DROP_ROWS = 64  # rows passed to the store in one call

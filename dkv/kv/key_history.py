@@ -1,21 +1,22 @@
 """One page of a key's versions, the newest first.
 
 History ends with the value that the key had at the compacted revision. Older versions are not shown
-even if this replica has not deleted them yet, so that all nodes give the same answer.
+even if this replica has not deleted them yet, so that all nodes give the same answer. A page token
+is the row of the last version that was shown, and the cluster's nonce.
 """
 
 from typing import Any
 
 from dkv.errors import Code
+from dkv.ids import NONCE_BYTES
 from dkv.kv.answer import pack_answer
 from dkv.kv.key_index import ABSENT, is_live, row_of
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_US, Steps
 from dkv.kv.version import Row, Version, version_bytes
-from dkv.limits import LIST_BYTES_MAX, NONCE_BYTES
+from dkv.limits import LIST_BYTES_MAX
+from dkv.wire.cursor import ROW_BYTES
 from dkv.wire.operations import Malformed
-
-_ROW_BYTES = 8  # a token is the row of the last version that was shown, and the cluster's nonce
 
 
 def key_history(state: State, fields: dict[str, Any]) -> Steps[bytes]:
@@ -26,7 +27,7 @@ def key_history(state: State, fields: dict[str, Any]) -> Steps[bytes]:
     room, end_us = LIST_BYTES_MAX, state.work_us + STEP_US
     while row := _next_row(state, key, last):
         if last and (len(items) >= fields["limit"] or room <= 0):
-            token = last.row.to_bytes(_ROW_BYTES) + state.incarnation.nonce
+            token = last.row.to_bytes(ROW_BYTES) + state.incarnation.nonce
             break
         last = state.version(row)
         items.append(last.item())
@@ -39,9 +40,9 @@ def key_history(state: State, fields: dict[str, Any]) -> Steps[bytes]:
 
 def _last_shown(state: State, key: bytes, token: bytes) -> Version:
     """The row comes from a client, and `Store.version` takes a missing one for damage."""
-    row = int.from_bytes(token[:_ROW_BYTES])
-    if len(token) in (_ROW_BYTES, _ROW_BYTES + NONCE_BYTES) and row:
-        state.check_nonce(token[_ROW_BYTES:])
+    row = int.from_bytes(token[:ROW_BYTES])
+    if len(token) in (ROW_BYTES, ROW_BYTES + NONCE_BYTES) and row:
+        state.check_nonce(token[ROW_BYTES:])
         if row <= state.floor:
             raise Malformed(Code.COMPACTED, f"history begins at revision {state.compacted}")
         if row > state.last_row:

@@ -17,9 +17,10 @@ from typing import NamedTuple
 
 from dkv.kv.records import FIRST_LEASE, Records
 from dkv.kv.sorted_set import SortedSet
-from dkv.limits import EXPIRED_KEYS_MAX, LEASE_ID_MAX
+from dkv.limits import LEASE_ID_MAX, SUB_MAX
 from dkv.packing import pack, unpack
 
+EXPIRED_KEYS_MAX = SUB_MAX  # per TICK entry; a lease without keys counts as one
 _ID_BITS = LEASE_ID_MAX.bit_length()
 
 

@@ -15,8 +15,9 @@ from dkv.kv.answer import pack_answer
 from dkv.kv.key_index import ABSENT, row_of
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_US, Steps
+from dkv.kv.store import SLICE_BYTES
 from dkv.kv.version import floor_of
-from dkv.limits import INT_MAX, LIST_BYTES_MAX, SLICE_BYTES, SPACE_NAMES_MAX
+from dkv.limits import INT_MAX, LIST_BYTES_MAX, SPACE_NAMES_MAX
 from dkv.packing import pack, unpack
 from dkv.wire.operations import Malformed
 

@@ -6,9 +6,10 @@ and check that compaction has not passed it.
 """
 
 from collections.abc import Generator
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
-from dkv.limits import MS
+from dkv.limits import MIB, MS
+from dkv.messages import APPEND_BYTES_MAX, CHUNK_BYTES
 
 T = TypeVar("T")
 Steps = Generator[None, None, T]
@@ -16,6 +17,19 @@ Steps = Generator[None, None, T]
 OPERATION_US = 10  # about the time of one operation, or to read or write one version
 STEP_US = 1 * MS  # of one step. In memory it may pass as many keys
 TURN_WORK_US = 10 * STEP_US  # of a turn of the state machine: for entries, reads and jobs each
+
+
+class StepSizes(NamedTuple):
+    """How much a node does in one step. Tests choose small sizes, so that little data needs many
+    steps."""
+
+    append_bytes: int = APPEND_BYTES_MAX
+    chunk_bytes: int = CHUNK_BYTES
+    staged_bytes: int = 4 * MIB  # of a snapshot, received between two commits
+    compaction_drops: int = 16  # places of the file that a step changes, in about a millisecond
+
+
+STEP_SIZES = StepSizes()
 
 
 def finish(steps: Steps[T]) -> T:

@@ -11,11 +11,14 @@ and the store wakes the state machine then, with a `StateCommitted` letter.
 from collections.abc import Iterable
 from typing import NamedTuple, Protocol
 
+from dkv.entries import WINDOW_BYTES
 from dkv.errors import Fault
 from dkv.kv.version import Link, Row, Version
-from dkv.limits import INT_MAX, SLICE_BYTES
+from dkv.limits import INT_MAX, KIB
 from dkv.release import FIRST_LEVEL
 
+SLICE_BYTES = 64 * KIB  # of versions that one step of long work reads
+STATE_COMMIT_BYTES = WINDOW_BYTES // 2  # one half is written while the other is applied
 SUM_MASK = 2**64 - 1
 
 

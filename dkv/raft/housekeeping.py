@@ -9,11 +9,13 @@ them again.
 from typing import TYPE_CHECKING
 
 from dkv.entries import Kind, pack_batch
-from dkv.limits import CLOCK_ENTRY_MS, EXPIRY_GRACE_US
+from dkv.limits import EXPIRY_GRACE_US
 from dkv.raft.core import Raft
 
 if TYPE_CHECKING:
     from dkv.raft.leader import Leader
+
+CLOCK_ENTRY_MS = 1_000  # while leases exist, cluster time is written to the log this often
 
 
 class Housekeeping:

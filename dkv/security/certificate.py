@@ -22,6 +22,7 @@ from dkv.ids import is_name
 from dkv.limits import INT_MAX
 from dkv.packing import unpack
 from dkv.security.armor import armored, unarmored
+from dkv.security.files import FILE_BYTES_MAX
 from dkv.security.refusal import CertificateError, Damaged
 from dkv.security.words import day
 
@@ -29,8 +30,7 @@ ROLES = ("node", "server", "admin", "writer", "reader")
 CLIENT_ROLES = ("admin", "writer", "reader")
 PREFIX = b"dkv certificate 1\0"
 LABEL = "DKV CERTIFICATE"
-TEXT_BYTES_MAX = 4_096
-_SIGNATURE_BYTES = 64
+SIGNATURE_BYTES = 64
 PUBLIC_KEY_BYTES = 32  # of Ed25519 and of Curve25519
 
 
@@ -77,7 +77,7 @@ class Certificate(NamedTuple):
 def read_certificate(text: bytes, authority: bytes, where: str = "certificate") -> Certificate:
     """Read the certificate in the text of a file or message, and verify its signature, but not its
     dates. Raises `CertificateError`."""
-    if len(text) > TEXT_BYTES_MAX:
+    if len(text) > FILE_BYTES_MAX:
         raise CertificateError(f"{where} is too long to be a certificate")
     blobs = unarmored(LABEL, text, where)
     if len(blobs) != 1:
@@ -89,7 +89,7 @@ def serial_of(text: bytes) -> int:
     """The serial of a certificate whose signature was checked before; 0 if it is none."""
     try:
         (blob,) = unarmored(LABEL, text, "certificate")
-        serial = unpack(blob[_SIGNATURE_BYTES:])[-1]
+        serial = unpack(blob[SIGNATURE_BYTES:])[-1]
     except Exception:  # another node may have passed it on unchecked
         return 0
     return serial if type(serial) is int else 0
@@ -98,7 +98,7 @@ def serial_of(text: bytes) -> int:
 def open_certificate(blob: bytes, authority: bytes, where: str) -> Certificate:
     """Verify and unpack a certificate. Raises `CertificateError` unless this authority signed it
     and it is well formed. `where` names it in errors."""
-    signature, body = blob[:_SIGNATURE_BYTES], blob[_SIGNATURE_BYTES:]
+    signature, body = blob[:SIGNATURE_BYTES], blob[SIGNATURE_BYTES:]
     try:
         VerifyKey(authority).verify(PREFIX + body, signature)
     except (BadSignatureError, ValueError) as error:

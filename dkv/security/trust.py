@@ -17,6 +17,7 @@ from dkv.security.armor import armored, unarmored
 from dkv.security.certificate import (
     LABEL,
     PUBLIC_KEY_BYTES,
+    SIGNATURE_BYTES,
     Certificate,
     open_certificate,
     read_certificate,
@@ -28,7 +29,6 @@ from dkv.security.words import day
 AUTHORITY_PREFIX = b"dkv authority 1\0"
 AUTHORITY_LABEL = "DKV AUTHORITY"
 _BYTES_MAX = 64 * 1024
-_SIGNATURE_BYTES = 64
 
 
 class Trust(NamedTuple):
@@ -92,7 +92,7 @@ def read_trust(text: bytes, where: str) -> Trust:
     blobs = unarmored(AUTHORITY_LABEL, text, where)
     if len(blobs) != 1:
         raise Damaged(f"{where} is not a trust file of dkv")
-    signature, body = blobs[0][:_SIGNATURE_BYTES], blobs[0][_SIGNATURE_BYTES:]
+    signature, body = blobs[0][:SIGNATURE_BYTES], blobs[0][SIGNATURE_BYTES:]
     try:
         version, key, not_before, not_after = unpack(body)
         sound = type(key) is bytes and all(

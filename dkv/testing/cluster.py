@@ -9,11 +9,11 @@ from typing import Any, Self, TypeVar
 import zmq
 
 from actors.gateway import replies
-from actors.gateway.admission import INSECURE
 from dkv.client import AsyncClient, AsyncLease, Client
 from dkv.client.calls import as_seconds
 from dkv.client.waiting import SharedEvent, start_thread, unpatched
 from dkv.errors import Code, Misconfigured
+from dkv.ids import INSECURE_NAME
 from dkv.limits import MS
 from dkv.messages import FromClient
 from dkv.packing import pack
@@ -173,7 +173,7 @@ class MemoryCluster:
             if isinstance(message, Message) and message.session:
                 self._to_lose -= 1
                 self._losing.add((connection, message.id))
-        return FromClient(connection, INSECURE, frame)
+        return FromClient(connection, INSECURE_NAME, frame)
 
     def _send(self, connection: bytes, frame: bytes) -> None:
         number, receiver = int.from_bytes(connection[:4]), connection[4:]

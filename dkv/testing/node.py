@@ -13,9 +13,9 @@ from dkv.address import ClientConnection, Instant, Local
 from dkv.counters import Counters
 from dkv.entries import NO_CHECK, Entry, Kind, pack_batch, pack_opened, pack_request
 from dkv.errors import Code
-from dkv.ids import ClusterSeed
+from dkv.ids import NONCE_BYTES, ClusterSeed
 from dkv.kv.state import State
-from dkv.limits import LEASE_TTL_MS_MAX, NONCE_BYTES, ClusterLimits
+from dkv.limits import LEASE_TTL_MS_MAX, ClusterLimits
 from dkv.messages import (
     Apply,
     AskLeader,

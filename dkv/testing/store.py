@@ -3,9 +3,9 @@
 from collections.abc import Iterable
 
 from dkv.kv.sorted_set import SortedSet
-from dkv.kv.store import Meta
+from dkv.kv.store import SLICE_BYTES, Meta
 from dkv.kv.version import Row, Version, version_bytes
-from dkv.limits import INT_MAX, SLICE_BYTES
+from dkv.limits import INT_MAX
 
 
 class DictStore:

@@ -10,7 +10,7 @@ from dkv.errors import Code
 from dkv.limits import INT_MAX, SUB_MAX
 from dkv.wire.operations import Malformed
 
-_ROW_BYTES = 8
+ROW_BYTES = 8  # of a row id, in a cursor or a page token
 
 
 class Cursor(NamedTuple):
@@ -28,12 +28,12 @@ class Cursor(NamedTuple):
         return (self.row + 1) % SUB_MAX == 0
 
     def pack(self) -> bytes:
-        return self.cluster + self.row.to_bytes(_ROW_BYTES)
+        return self.cluster + self.row.to_bytes(ROW_BYTES)
 
 
 def read_cursor(packed: bytes) -> Cursor:
     """Read a cursor from untrusted bytes. Raises `Malformed`."""
-    row = int.from_bytes(packed[-_ROW_BYTES:])
-    if len(packed) < _ROW_BYTES or not SUB_MAX - 1 <= row <= INT_MAX:
+    row = int.from_bytes(packed[-ROW_BYTES:])
+    if len(packed) < ROW_BYTES or not SUB_MAX - 1 <= row <= INT_MAX:
         raise Malformed(Code.BAD_REQUEST, "`cursor` is not the cursor of a watch")
-    return Cursor(packed[:-_ROW_BYTES], row)
+    return Cursor(packed[:-ROW_BYTES], row)

@@ -152,4 +152,4 @@ class GatewayHarness:
     def apply(self, batch: int, code: Code = Code.OK) -> None:
         """Have the state machine answer the only request of a batch, which has one operation."""
         answer = DONE if code is Code.OK else refusal(code, 5)
-        self.handle(Applied(batch, 9, (answer,)))
+        self.handle(Applied(batch, (answer,)))

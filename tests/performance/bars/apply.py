@@ -19,12 +19,13 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from actors.machine.machine import STATE_COMMIT_COMMANDS
 from actors.machine.startup_check import check_store
 from actors.storage.state_db import SqliteStateStore
 from dkv.entries import NO_CHECK, Entry, Kind, follow, pack_batch, pack_request, read_batch
 from dkv.kv.answer import read_answer
 from dkv.kv.state import State
-from dkv.limits import STATE_COMMIT_COMMANDS, ClusterLimits
+from dkv.limits import ClusterLimits
 from dkv.release import THIS
 from dkv.wire.operations import operation
 from tests.harness.replica import OpenRead

@@ -3,7 +3,8 @@
 from random import Random
 from typing import NamedTuple
 
-from dkv.limits import CHUNK_BYTES, RETENTION, LogRetention
+from dkv.limits import RETENTION, LogRetention
+from dkv.messages import CHUNK_BYTES
 from tests.simulation.random.plan import Plan, draw, draw_faults
 
 

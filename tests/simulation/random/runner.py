@@ -12,7 +12,8 @@ from random import Random
 from dkv.address import Local
 from dkv.entries import pack_request
 from dkv.errors import Ending
-from dkv.limits import MS, SECOND, StepSizes
+from dkv.kv.steps import StepSizes
+from dkv.limits import MS, SECOND
 from dkv.messages import Propose
 from dkv.release import FIRST_LEVEL, THIS, Release
 from tests.harness.operator import ADMIN_BATCHES

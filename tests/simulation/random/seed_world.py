@@ -1,7 +1,7 @@
 """The world of a seed: its clients have names, and it knows how fast any clock has run."""
 
 from actors.assembly import Plan
-from actors.gateway.admission import INSECURE
+from dkv.ids import INSECURE_NAME
 from tests.harness.intruder import verify
 from tests.harness.world import World
 
@@ -22,4 +22,6 @@ class SeedWorld(World):
 
     def start_node(self, name: str, plan: Plan | None = None) -> None:
         super().start_node(name, (plan or self.nodes[name].plan)._replace(verify=verify))
-        self.send(name, ("present", f"{INSECURE}:admin".encode()))  # for all later calls of `send`
+        self.send(
+            name, ("present", f"{INSECURE_NAME}:admin".encode())
+        )  # for all later calls of `send`

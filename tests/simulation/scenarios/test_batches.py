@@ -4,16 +4,9 @@ limits."""
 from collections.abc import Iterable
 from typing import Any
 
-from dkv.entries import Kind, read_batch
-from dkv.limits import (
-    ENTRY_BYTES_MAX,
-    FRAME_MARGIN_BYTES,
-    KIB,
-    MIB,
-    MS,
-    SECOND,
-    peer_frame_bytes_max,
-)
+from dkv.codec import peer_frame_bytes_max
+from dkv.entries import ENTRY_BYTES_MAX, Kind, read_batch
+from dkv.limits import FRAME_MARGIN_BYTES, KIB, MIB, MS, SECOND
 from dkv.messages import Append
 from dkv.packing import pack
 from tests.harness.world import World

@@ -9,17 +9,8 @@ import pytest
 
 from actors.log.log import FETCH_BYTES_MAX
 from dkv.address import Local
-from dkv.entries import entry_bytes
-from dkv.limits import (
-    BACKLOG_BYTES_MAX,
-    KIB,
-    MIB,
-    MS,
-    RETENTION,
-    SECOND,
-    WINDOW_BYTES,
-    ClusterLimits,
-)
+from dkv.entries import WINDOW_BYTES, entry_bytes
+from dkv.limits import BACKLOG_BYTES_MAX, KIB, MIB, MS, RETENTION, SECOND, ClusterLimits
 from dkv.messages import Apply, FromClient
 from dkv.wire.frames import Op, pack_message
 from tests.harness.world import Node, World

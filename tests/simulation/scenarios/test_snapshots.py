@@ -8,7 +8,8 @@ import pytest
 
 from dkv.address import Local
 from dkv.codec import unseal
-from dkv.limits import MS, SECOND, LogRetention, StepSizes
+from dkv.kv.steps import StepSizes
+from dkv.limits import MS, SECOND, LogRetention
 from dkv.messages import Append, Chunk
 from tests.harness.stores import Fuse
 from tests.harness.world import World, everything

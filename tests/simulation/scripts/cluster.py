@@ -9,7 +9,8 @@ from typing import Any, NamedTuple
 from dkv import messages
 from dkv.address import Local
 from dkv.codec import seal, unseal
-from dkv.limits import RETENTION, STEP_SIZES, ClusterLimits, LogRetention, StepSizes, Timing
+from dkv.kv.steps import STEP_SIZES, StepSizes
+from dkv.limits import RETENTION, ClusterLimits, LogRetention, Timing
 from dkv.messages import PreVote, Saved, Write
 from dkv.wire.frames import Op
 from tests.harness.outcome import Outcome

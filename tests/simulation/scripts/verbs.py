@@ -8,6 +8,7 @@ from random import Random
 from typing import Any
 
 from dkv.address import Local
+from dkv.kv.steps import StepSizes
 from dkv.limits import (
     MS,
     REQUEST_TTL_MS_DEFAULT,
@@ -15,7 +16,6 @@ from dkv.limits import (
     SECOND,
     ClusterLimits,
     LogRetention,
-    StepSizes,
     Timing,
 )
 from dkv.wire.operations import operation

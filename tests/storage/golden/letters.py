@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from typing import Any, get_args, get_origin, get_type_hints
 
 from dkv.codec import seal
+from dkv.entries import CHECK_BYTES
 from dkv.ids import CLUSTER_ID_BYTES
-from dkv.limits import CHECK_BYTES
 from dkv.messages import CATALOGUE, Envelope
 
 ENVELOPE = Envelope(

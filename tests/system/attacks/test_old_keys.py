@@ -3,8 +3,9 @@
 import signal
 from typing import Any
 
+from zmq.utils import z85
+
 from dkv.release import THIS
-from dkv.security.z85 import z85
 from tests.system.real.cluster import Cluster, issue
 from tests.system.real.strangers import Caller, code_of, pair_of, text_of, wait_until
 
@@ -38,6 +39,6 @@ def test_a_replaced_key_does_not_take_the_members_place_back(cluster: Cluster) -
 
         wait_until(is_refused, "the old key is refused")
         answer = thief.ask("join", name=name, disk=before["disk"], level=THIS.level, **place)
-        assert code_of(answer) == "certificate_refused", z85(stolen.public)
+        assert code_of(answer) == "certificate_refused", z85.encode(stolen.public)
     cluster.wait_serving()
     assert members(cluster)[name]["peer_address"] == before["peer_address"]

@@ -12,9 +12,8 @@ import pytest
 import zmq
 
 from actors.net.mailbox import Budget, Context
-from actors.net.sockets import CLIENT_DOMAIN, ClientPort
+from actors.net.sockets import CLIENT_DOMAIN, ClientPort, KeyPair
 from actors.net.zap import ZapHandler
-from actors.net.zap_probe import draw_key_pair
 from dkv.counters import Counters
 from dkv.ids import Address
 from dkv.limits import GUEST_MESSAGES_MAX
@@ -163,21 +162,22 @@ def test_a_connection_with_an_id_that_was_not_drawn_is_closed_unheard() -> None:
             return b""
 
     context: Context = zmq.Context(io_threads=2)
-    keys, counters = draw_key_pair(), Counters()
+    keys, counters = KeyPair(*zmq.curve_keypair()), Counters()
     handler = Late(context, {}, insecure=False)
     handler.start()
     connections = handler.connections[CLIENT_DOMAIN]
     here = Address("127.0.0.1", 0)
     more = counters, connections, Unsent()
     port = ClientPort(context, here, CLIENT_DOMAIN, lambda: keys, 1_000, *more)
-    stranger = draw_key_pair()
+    stranger = KeyPair(*zmq.curve_keypair())
     options = [
         (zmq.CURVE_PUBLICKEY, stranger.public),
         (zmq.CURVE_SECRETKEY, stranger.secret),
         (zmq.CURVE_SERVERKEY, keys.public),
         (zmq.ROUTING_ID, b"app-1"),
     ]
-    with closing(port), Dealer(port.bound.port, options) as dealer:
+    number = int(port.socket.get_string(zmq.LAST_ENDPOINT).rpartition(":")[2])
+    with closing(port), Dealer(number, options) as dealer:
         assert dealer.is_let_in()
         dealer.socket.send(b"hello")
         assert port.socket.poll(5_000)

@@ -14,6 +14,7 @@ from types import TracebackType
 from typing import Any
 
 import zmq
+from zmq.utils import z85
 from zmq.utils.monitor import recv_monitor_message
 
 from dkv.codec import seal, unseal
@@ -21,7 +22,6 @@ from dkv.limits import REQUEST_TTL_MS_DEFAULT
 from dkv.messages import Envelope
 from dkv.security.identity import KIND
 from dkv.security.secrets import CurvePair, curve_pair, draw_curve_pair, read_secret
-from dkv.security.z85 import z85
 from dkv.wire.frames import Op, Reply, pack_message, read_replies
 from dkv.wire.operations import operation
 from tests.system.real.cluster import PATIENCE_S, Cluster
@@ -93,9 +93,9 @@ class Dealer:
 def curve(pair: CurvePair, server_key: bytes) -> list[tuple[int, Any]]:
     """The socket options of a Curve client."""
     return [
-        (zmq.CURVE_PUBLICKEY, z85(pair.public)),
-        (zmq.CURVE_SECRETKEY, z85(pair.secret)),
-        (zmq.CURVE_SERVERKEY, z85(server_key)),
+        (zmq.CURVE_PUBLICKEY, z85.encode(pair.public)),
+        (zmq.CURVE_SECRETKEY, z85.encode(pair.secret)),
+        (zmq.CURVE_SERVERKEY, z85.encode(server_key)),
     ]
 
 
@@ -190,7 +190,7 @@ def overhear(cluster: Cluster, name: str) -> Envelope:
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     port = context.socket(zmq.ROUTER)
     port.set(zmq.CURVE_SERVER, 1)
-    port.set(zmq.CURVE_SECRETKEY, z85(pair_of(cluster, name).secret))
+    port.set(zmq.CURVE_SECRETKEY, z85.encode(pair_of(cluster, name).secret))
     port.bind(f"tcp://127.0.0.1:{cluster.peers[name]}")
     assert port.poll(int(PATIENCE_S * 1_000)), "nobody writes to it"
     envelope, _letters = unseal(port.recv_multipart()[-1])

@@ -10,20 +10,20 @@ from typing import Any
 
 import pytest
 import zmq
+from zmq.utils import z85
 
+from dkv.codec import peer_frame_bytes_max
 from dkv.entries import Kind
 from dkv.limits import (
     MIB,
     OPERATIONS_PER_MESSAGE_MAX,
     REQUESTS_IN_FLIGHT_MAX,
-    TERM_MAX,
     ClusterLimits,
     client_frame_bytes_max,
-    peer_frame_bytes_max,
 )
 from dkv.messages import CATALOGUE, LETTER_VERSION, Append, ReadAt, Refused, RequestVote
 from dkv.packing import pack
-from dkv.security.z85 import z85
+from dkv.raft.dispatch import TERM_MAX
 from dkv.wire.frames import PROTOCOL, Message, Op, Reply, pack_message, read_message
 from dkv.wire.operations import operation
 from tests.system.real.cluster import Cluster
@@ -368,7 +368,7 @@ def test_row_24_a_client_accepts_only_the_answer_to_its_request(site: Site) -> N
     liar = context.socket(zmq.ROUTER)
     liar.set(zmq.LINGER, 500)
     liar.set(zmq.CURVE_SERVER, 1)
-    liar.set(zmq.CURVE_SECRETKEY, z85(pair_of(site.cluster, "server").secret))
+    liar.set(zmq.CURVE_SECRETKEY, z85.encode(pair_of(site.cluster, "server").secret))
     liar.bind(f"tcp://127.0.0.1:{port}")
     answering = threading.Thread(target=_lie, args=(liar,))
     answering.start()

@@ -4,9 +4,9 @@ import os
 import signal
 import subprocess
 import sys
-import threading
 import time
 from collections.abc import Iterator
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -18,12 +18,10 @@ from zmq.utils import z85
 from actors.net.connections import Connections
 from actors.net.mailbox import Context
 from actors.net.sockets import CLIENT_DOMAIN, PEER_DOMAIN, KeyPair, Port
-from actors.net.zap import ZapHandler
-from actors.net.zap_probe import ProbeTargets, draw_key_pair, probe
 from cli.exit_codes import Exit
 from dkv.client import Client, Denied, Unavailable
 from dkv.counters import Counters
-from dkv.errors import DkvError, Ending, Fault
+from dkv.errors import DkvError
 from dkv.ids import Address
 from dkv.release import THIS
 from dkv.security.authority import DAY_S, Authority, create_authority
@@ -320,107 +318,18 @@ def test_an_insecure_client_is_told_that_it_needs_a_certificate(
     assert "it requires a certificate" in str(error)
 
 
-# -- a faulty ZAP handler --------------------------------------------------------------------------
-class Ports:
-    """Two ports in this process. Each test adds its own ZAP handler."""
-
-    def __init__(self) -> None:
-        self.context: Context = zmq.Context(io_threads=2)
-        self.ports: list[Port] = []
-        self.keys, self.server, self.stranger = (draw_key_pair() for _ in range(3))
-        peer, client = free_ports(2)
-        self.targets = ProbeTargets(
-            Address("127.0.0.1", peer),
-            self.keys.public,
-            Address("127.0.0.1", client),
-            self.server.public,
-        )
-
-    def port(self, address: Address, domain: bytes, keys: KeyPair) -> None:
-        made = Port(self.context, address, domain, lambda: keys, 1_000, Counters(), Connections())
-        self.ports.append(made)
-
-    def open(self, domain: bytes = PEER_DOMAIN) -> None:
-        self.port(self.targets.peer, domain, self.keys)
-        self.port(self.targets.client, CLIENT_DOMAIN, self.server)
-
-    def close(self) -> None:
-        """Close as a node does: a handshake without a verdict may hold the context for ever."""
-        for port in self.ports:
-            port.close()
-        ending = threading.Thread(target=self.context.term, daemon=True)
-        ending.start()
-        ending.join(1.0)
-
-    def probed(self) -> Fault:
-        with pytest.raises(Fault) as caught:
-            probe(self.context, self.targets, self.keys, self.stranger)
-        assert caught.value.ending is Ending.PORT_OPEN
-        return caught.value
-
-
-@pytest.fixture
-def ports() -> Iterator[Ports]:
-    made = Ports()
-    yield made
-    made.close()
-
-
-def test_without_a_zap_handler_a_port_refuses_everyone_and_the_node_does_not_start(
-    ports: Ports,
-) -> None:
+# -- without a ZAP handler -------------------------------------------------------------------------
+@pytest.mark.parametrize("domain", [PEER_DOMAIN, CLIENT_DOMAIN])
+def test_without_a_zap_handler_a_port_refuses_everyone(domain: bytes) -> None:
     """The port fails closed because of `ZAP_ENFORCE_DOMAIN`."""
-    ports.open()
-    assert "refuses this node's own key" in str(ports.probed())
-
-
-def test_a_zap_handler_that_accepts_every_key_prevents_the_start(ports: Ports) -> None:
-    class Asleep(ZapHandler):
-        def _judge(self, *_asked: Any) -> tuple[bytes, bytes, bytes]:
-            return b"200", b"OK", b"anybody"
-
-    Asleep(ports.context, {}, insecure=False).start()
-    ports.open()
-    assert "admits an unknown key" in str(ports.probed())
-
-
-def test_a_peer_port_with_the_domain_of_clients_prevents_the_start(ports: Ports) -> None:
-    """In the domain of clients any key is accepted."""
-    ZapHandler(ports.context, {}, insecure=False).start()
-    ports.open(domain=CLIENT_DOMAIN)
-    assert "admits an unknown key" in str(ports.probed())
-
-
-def test_a_node_that_does_not_know_its_own_key_does_not_start(ports: Ports) -> None:
-    ZapHandler(ports.context, {}, insecure=False).start()
-    ports.open()
-    assert "refuses this node's own key" in str(ports.probed())
-
-
-def test_a_client_port_that_does_not_answer_a_stranger_prevents_the_start(
-    ports: Ports,
-) -> None:
-    ZapHandler(ports.context, {z85.decode(ports.keys.public): "n1"}, insecure=False).start()
-    ports.open()
-    assert "answers 'nothing' to an unknown key" in str(ports.probed())
-
-
-def test_the_refusal_of_the_nodes_own_test_key_is_noticed_at_once(ports: Ports) -> None:
-    """If libzmq is busy when a refusal (300) comes, it reports it only 3 s later, when it gives up.
-
-    Two of the first four starts waited for that, and were not ready meanwhile.
-    """
-
-    class Slow(ZapHandler):
-        def _judge(self, *asked: Any) -> tuple[bytes, bytes, bytes]:
-            time.sleep(0.05)
-            return super()._judge(*asked)
-
-    Slow(ports.context, {}, insecure=False, trial_key=z85.decode(ports.stranger.public)).start()
-    ports.open()
-    own = curve(CurvePair(*map(z85.decode, ports.stranger)), z85.decode(ports.keys.public))
-    with Dealer(ports.targets.peer.port, own) as dealer:
-        assert dealer.event() == zmq.EVENT_HANDSHAKE_FAILED_AUTH
+    context: Context = zmq.Context(io_threads=2)
+    own, here = draw_curve_pair(), Address("127.0.0.1", free_ports(1)[0])
+    keys = KeyPair(*map(z85.encode, own))
+    port = Port(context, here, domain, lambda: keys, 1_000, Counters(), Connections())
+    with context, closing(port):
+        for pair in (own, draw_curve_pair()):
+            with Dealer(here.port, curve(pair, own.public)) as dealer:
+                assert not dealer.is_let_in()
 
 
 # -- new keys without a restart ------------------------------------------------------------------

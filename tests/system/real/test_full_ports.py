@@ -62,7 +62,8 @@ port = kind(context, here, domain, lambda: None, 1 << 20, Counters(), connection
 PING = b"\\4\\7\\4PING\\0\\0"
 
 def plug_in(waits=True):
-    plug = socket.create_connection(("127.0.0.1", port.bound.port), 30)
+    number = int(port.socket.last_endpoint.split(b":")[-1])
+    plug = socket.create_connection(("127.0.0.1", number), 30)
     plug.sendall(greeting(b"NULL") + b"\\4\\x1c\\5READY\\x0bSocket-Type\\0\\0\\0\\6DEALER")
     heard = b""
     while b"READY" not in heard if waits else len(heard) < 64:
@@ -124,13 +125,12 @@ print(len(connections), flush=True)
 CHOSEN_IDS = """
 import hashlib, os, threading, zmq
 from actors.net.zap import ZapHandler
-from actors.net.sockets import Port, CLIENT_DOMAIN
-from actors.net.zap_probe import draw_key_pair
+from actors.net.sockets import Port, CLIENT_DOMAIN, KeyPair
 from dkv.counters import Counters
 from dkv.ids import Address
 
 os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])
-context, keys = zmq.Context(io_threads=2), draw_key_pair()
+context, keys = zmq.Context(io_threads=2), KeyPair(*zmq.curve_keypair())
 handler = ZapHandler(context, {}, insecure=False)
 for thread in {*map(int, os.listdir("/proc/self/task"))} - {threading.get_native_id()}:
     os.setpriority(os.PRIO_PROCESS, thread, os.getpriority(os.PRIO_PROCESS, 0) + 5)
@@ -142,7 +142,7 @@ for number in range(300):
     with other.socket(zmq.DEALER) as stranger:
         stranger.curve_publickey, stranger.curve_secretkey = keys
         stranger.curve_serverkey, stranger.routing_id = keys.public, b"mine %d" % number
-        stranger.connect(f"tcp://{port.bound}")
+        stranger.connect(port.socket.last_endpoint.decode())
         stranger.send(b"")
         while not port.socket.poll(0):  # busy, as a node under load is
             hashlib.sha256(bytes(1 << 16))

@@ -12,9 +12,8 @@ from zmq.utils import z85
 
 from actors.net.mailbox import Context
 from actors.net.peer_links import PeerLinks
-from actors.net.sockets import PEER_DOMAIN, PeerPort
+from actors.net.sockets import PEER_DOMAIN, KeyPair, PeerPort
 from actors.net.zap import ZapHandler
-from actors.net.zap_probe import draw_key_pair
 from dkv.counters import Counters
 from dkv.ids import Address
 from dkv.limits import MIB, NEVER_US
@@ -23,7 +22,7 @@ from dkv.resolver import Resolver
 from tests.system.real.cluster import PATIENCE_S
 from tests.system.real.strangers import wait_until
 
-OWN, OTHER = draw_key_pair(), draw_key_pair()
+OWN, OTHER = KeyPair(*zmq.curve_keypair()), KeyPair(*zmq.curve_keypair())
 
 
 @pytest.fixture

@@ -64,7 +64,7 @@ def test_new_certificates_are_loaded_by_a_node_and_by_a_client(folder: Folder) -
         files = (path / f"{name}.cert", path / f"{name}.key", path / "trust")
         identity = load_identity(*files, now_s, roles=(role,))
         assert identity.certificate.name == name
-        assert len(identity.server_keys_z85(now_s)) == 1
+        assert len(identity.trust.servers(now_s)) == 1
 
 
 def test_secrets_are_readable_by_their_owner_alone_and_the_rest_by_all(folder: Folder) -> None:

@@ -12,9 +12,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dkv.codec import Garbled, seal, unseal
-from dkv.entries import Kind, pack_batch
+from dkv.entries import CHECK_BYTES, Kind, pack_batch
 from dkv.errors import CODE_BY_NAME
-from dkv.limits import CHECK_BYTES, INT_MAX, ClusterLimits
+from dkv.limits import INT_MAX, ClusterLimits
 from dkv.messages import Append, Envelope, Propose
 from dkv.packing import pack
 from dkv.release import THIS

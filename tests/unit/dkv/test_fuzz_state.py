@@ -11,19 +11,13 @@ import pytest
 
 from actors.machine.runner import Runner
 from actors.machine.watches import Watches
+from dkv.codec import peer_frame_bytes_max
 from dkv.entries import Kind, digest_of, pack_batch, pack_opened, pack_request
 from dkv.errors import Code
 from dkv.kv.answer import read_answer
 from dkv.kv.txn_reads import FILL
-from dkv.limits import (
-    CHUNK_BYTES,
-    INT_MAX,
-    SEQUENCE_WINDOW,
-    TXN_LIST_MAX,
-    ClusterLimits,
-    peer_frame_bytes_max,
-)
-from dkv.messages import AwaitChanges
+from dkv.limits import INT_MAX, SEQUENCE_WINDOW, TXN_LIST_MAX, ClusterLimits
+from dkv.messages import CHUNK_BYTES, AwaitChanges
 from dkv.packing import pack
 from dkv.release import THIS
 from dkv.wire.frames import Op

@@ -9,8 +9,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dkv.codec import TAGS, Garbled, seal, unseal
+from dkv.entries import CHECK_BYTES
 from dkv.ids import CLUSTER_ID_BYTES
-from dkv.limits import CHECK_BYTES, INT_MAX
+from dkv.limits import INT_MAX
 from dkv.messages import CATALOGUE, LETTER_VERSION, Append, Envelope, Voted
 
 SEALED: list[Any] = sorted(CATALOGUE.values(), key=lambda letter: TAGS[letter])

@@ -44,7 +44,7 @@ def count_proposed(front: GatewayHarness) -> int:
 
 
 def apply(front: GatewayHarness, letter: Propose) -> None:
-    front.handle(Applied(letter.batch, 9, (DONE,) * len(letter.requests)))
+    front.handle(Applied(letter.batch, (DONE,) * len(letter.requests)))
 
 
 def secured() -> GatewayHarness:
@@ -263,7 +263,7 @@ def test_batches_leave_the_window_although_their_clients_have_given_up(end: str)
     assert proposed(front) == []
     if end == "applied":
         front.wait(100 * MS)
-        front.handle(*[Applied(letter.batch, 9, ()) for letter in under_way])
+        front.handle(*[Applied(letter.batch, ()) for letter in under_way])
     elif end == "refused":
         front.handle(*[Refused(letter.batch, Code.QUOTA) for letter in under_way])
     elif end == "new leader":

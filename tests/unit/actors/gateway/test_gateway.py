@@ -50,7 +50,7 @@ def test_the_writes_of_a_message_stay_together() -> None:
     front.send(PUT, ("delete", b"k"), PUT, **PLACE)
     letter = front.posted()
     assert (letter.grows, len(letter.requests)) == (True, 1)
-    front.handle(Applied(letter.batch, 9, (pack_answer(7, (5, 6, 7)),)))
+    front.handle(Applied(letter.batch, (pack_answer(7, (5, 6, 7)),)))
     assert [(x.place, x.outcome.result) for x in front.told] == [(0, 5), (1, 6), (2, 7)]
 
 
@@ -245,7 +245,7 @@ def test_a_serializable_read_asks_no_other_node_and_says_how_old_it_may_be() -> 
 def test_an_answer_to_an_unknown_batch_is_dropped() -> None:
     front = GatewayHarness()
     front.handle(
-        Applied(99, 1, (DONE,)),
+        Applied(99, (DONE,)),
         ReadAnswered(99, (0,), (b"",)),
         ReadAt(99, 1),
         Refused(99, Code.BUSY),

@@ -4,8 +4,9 @@ from typing import Any
 
 import pytest
 
+from actors.gateway.replies import REPLIES_BYTES_MAX
 from dkv.kv.answer import pack_answer
-from dkv.limits import KIB, MESSAGE_BYTES_MAX, REPLIES_BYTES_MAX
+from dkv.limits import KIB, MESSAGE_BYTES_MAX
 from dkv.messages import Applied, FromClient, Read, ReadAnswered
 from dkv.packing import pack
 from dkv.wire.frames import pack_message, read_replies
@@ -18,7 +19,7 @@ def apply(front: GatewayHarness, *sizes: int) -> None:
     """Answer each request of the only Propose; the answers have about these sizes, in bytes."""
     batch = front.posted().batch
     answers = tuple(pack_answer(5, (bytes(size),)) for size in sizes)
-    front.handle(Applied(batch, 9, answers))
+    front.handle(Applied(batch, answers))
 
 
 def places(front: GatewayHarness) -> list[tuple[bytes, int, int | None, str]]:
@@ -30,7 +31,7 @@ def test_replies_of_one_turn_share_a_frame_per_connection() -> None:
     front.send(PUT, client=b"c1")
     front.send(PUT, client=b"c1")
     front.send(PUT, client=b"c2")
-    front.handle(*[Applied(x.batch, 9, (DONE,)) for x in front.inside])
+    front.handle(*[Applied(x.batch, (DONE,)) for x in front.inside])
     assert [client for client, _frame in front.frames] == [b"c1", b"c2"]
     assert places(front) == [(b"c1", 1, 0, "ok"), (b"c1", 2, 0, "ok"), (b"c2", 3, 0, "ok")]
 
@@ -57,7 +58,7 @@ def test_neighbours_of_one_kind_are_answered_together_and_others_by_themselves()
         (b"c1", 1, 7, "unsupported"),
     ]
     front.told.clear()
-    front.handle(Applied(propose.batch, 9, (pack_answer(6, (5, 6)),)))
+    front.handle(Applied(propose.batch, (pack_answer(6, (5, 6)),)))
     for lookup in reads:
         assert isinstance(lookup, Read)
         assert [read[2] for read in lookup.reads] == [pack([GET, GET]), pack([GET])]
@@ -108,7 +109,7 @@ def test_an_unsound_write_among_others_is_refused_when_they_are_applied() -> Non
     front.send(PUT, ("put", b""), ("nope", 7), **PLACE)
     letter = front.posted()
     errors = ((1, 20, 0), (2, 21, 0))
-    front.handle(Applied(letter.batch, 9, (pack((errors, 5, (5, None, None))),)))
+    front.handle(Applied(letter.batch, (pack((errors, 5, (5, None, None))),)))
     assert [told.outcome.code for told in front.told] == ["ok", "bad_request", "unsupported"]
     words = [told.outcome.error["words"] for told in front.told[1:]]  # type: ignore[index]
     assert "`key` must be at least 1 bytes" in words[0]

@@ -49,7 +49,7 @@ def test_a_slow_put_is_logged_with_its_stages_and_neither_key_nor_value() -> Non
     number = front.posted().batch
     taken_us = front.now_us + 150 * MS
     front.now_us += 180 * MS
-    front.handle(Applied(number, 9, (DONE,), taken_us))
+    front.handle(Applied(number, (DONE,), taken_us))
     (say,) = front.said
     assert (say.severity, say.reason, say.request_id) == ("warning", "slow_request", b"1")
     assert say.words == (
@@ -75,7 +75,7 @@ def test_quick_requests_are_not_logged_and_slow_ones_at_most_once_a_second() -> 
         front.send(PUT)
         number = front.posted().batch
         front.now_us += took_ms * MS
-        front.handle(Applied(number, 9, (DONE,), front.now_us))
+        front.handle(Applied(number, (DONE,), front.now_us))
     first, last = front.said
     assert "took 101 ms" in first.words
     assert last.words.endswith("(and 2 more since the last such line)")

@@ -5,13 +5,13 @@ from typing import Any
 
 import pytest
 
-from actors.machine.machine import Machine
+from actors.machine.machine import STATE_COMMIT_COMMANDS, STATE_COMMIT_US, Machine
 from dkv.address import Instant
 from dkv.counters import Counters
 from dkv.entries import NO_CHECK, Entry, Kind, follow, pack_batch, pack_request
 from dkv.errors import Ending, Fault
 from dkv.kv.answer import read_answer
-from dkv.limits import NEVER_US, SECOND, STATE_COMMIT_COMMANDS, STATE_COMMIT_US
+from dkv.limits import NEVER_US, SECOND
 from dkv.messages import Apply, Durable, Read, ReadAnswered, StateCommitted, Stop, Stopped
 from dkv.packing import pack
 from tests.harness.replica import Replica

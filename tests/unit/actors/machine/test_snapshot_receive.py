@@ -9,7 +9,7 @@ import pytest
 
 from actors.machine.runner import Runner
 from actors.machine.snapshot_receive import SnapshotReceiver
-from actors.machine.snapshot_send import SnapshotSender
+from actors.machine.snapshot_send import COPY_US, SnapshotSender
 from actors.storage.data_dir import DataDirectory
 from dkv.counters import Counters
 from dkv.kv.snapshot import running_check
@@ -17,7 +17,7 @@ from dkv.kv.state import State
 from dkv.kv.steps import finish
 from dkv.kv.store import Meta, Store, Stores
 from dkv.kv.version import row_id
-from dkv.limits import COPY_US, SUB_MAX
+from dkv.limits import SUB_MAX
 from dkv.messages import AskChunk, Chunk, ReadChunk
 from tests.harness.replica import Replica
 from tests.harness.stores import MemoryStores, SimDisk

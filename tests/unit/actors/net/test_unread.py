@@ -5,6 +5,8 @@ import pytest
 from actors.net.connections import Connections, KeyHolder
 from actors.net.descriptors import Traffic
 from actors.net.unread import overfull
+from dkv.codec import peer_frame_bytes_max
+from dkv.entries import WINDOW_BYTES
 from dkv.limits import (
     CLIENT_WINDOW_BYTES,
     KIB,
@@ -15,9 +17,7 @@ from dkv.limits import (
     UNREAD_BYTES_MAX,
     UNREAD_BYTES_OF_A_CONNECTION_MAX,
     UNREAD_BYTES_OF_GUESTS_MAX,
-    WINDOW_BYTES,
     ClusterLimits,
-    peer_frame_bytes_max,
 )
 
 _DAY_S = 24 * 3_600

@@ -89,7 +89,7 @@ def test_requests_are_counted_by_op_and_outcome(tmp_path: Path) -> None:
     front.send(("put", b"k", b"secret-value"))
     number = front.posted().batch
     front.now_us += 5_000
-    front.handle(Applied(number, 9, (DONE,)))
+    front.handle(Applied(number, (DONE,)))
     front.send(("put", b"k", bytes(2 * 1024 * 1024)))  # refused at admission
     front.send(("put", b"k", b"v"))
     front.wait(10_000_000)  # no answer comes before its deadline

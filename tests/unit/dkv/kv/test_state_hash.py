@@ -7,7 +7,7 @@ import pytest
 from cli.ctl.commands.check_hash import _end, _judged
 from cli.exit_codes import Ended, Exit
 from dkv.errors import Code
-from dkv.limits import STATE_HASHES_MAX
+from dkv.kv.state import STATE_HASHES_MAX
 from tests.harness.replica import Answer, Replica
 
 

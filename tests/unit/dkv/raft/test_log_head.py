@@ -15,7 +15,7 @@ def cuts(*, keep_log: bool) -> list[TrimHead]:
     retention = None if keep_log else RETENTION
     desk = RaftHarness(*[1] * LONG, term=1, commit=LONG, retention=retention)
     out = desk.take(N2, Heartbeat(1, 1, LONG, 0, LONG))
-    out += desk.take(N1, Durable(LONG, 1, desk.raft.tail.last.check))
+    out += desk.take(N1, Durable(LONG))
     return [letter for letter in to(Local.LOG, out) if isinstance(letter, TrimHead)]
 
 
@@ -29,7 +29,7 @@ def lagging(retention: LogRetention) -> list[TrimHead]:
     for entry in log_of(*[1] * LONG):
         desk.raft.log_size.add(entry.index, 1_000_000)
     out = desk.take(N2, Heartbeat(1, 1, LONG, 0, 3))
-    out += desk.take(N1, Durable(LONG, 1, desk.raft.tail.last.check))
+    out += desk.take(N1, Durable(LONG))
     return [letter for letter in to(Local.LOG, out) if isinstance(letter, TrimHead)]
 
 
@@ -53,7 +53,7 @@ def heavy(count: int, retention: LogRetention = RETENTION) -> RaftHarness:
 def test_few_large_entries_that_every_member_has_are_trimmed(space: int, kept: int) -> None:
     desk = heavy(100)
     desk.take(N2, Heartbeat(1, 1, 100, 0, 100))
-    out = desk.take(N1, DiskSpaceChanged(space), Durable(100, 1, b""))
+    out = desk.take(N1, DiskSpaceChanged(space), Durable(100))
     assert [x for x in to(Local.LOG, out) if isinstance(x, TrimHead)] == [TrimHead(100 - kept)]
 
 
@@ -62,14 +62,14 @@ def test_a_follower_takes_no_entries_while_unapplied_ones_fill_its_log() -> None
     desk.raft.handed = 17  # its window is full
     append = desk.append(1, prev=150, term=1)
     assert not any(write.entries for write in writes(desk.take(N2, append)))
-    desk.take(N1, Durable(30, 1, b""))
+    desk.take(N1, Durable(30))
     assert any(write.entries for write in writes(desk.take(N2, append)))
 
 
 def test_entries_that_are_not_in_state_db_are_never_trimmed() -> None:
     desk = RaftHarness(*[1] * LONG, term=1, commit=LONG, retention=LogRetention(10, 20, 1))
     desk.take(N2, Heartbeat(1, 1, LONG, 0, 3))
-    out = desk.take(N1, Durable(50, 1, b""))
+    out = desk.take(N1, Durable(50))
     assert [x for x in to(Local.LOG, out) if isinstance(x, TrimHead)] == [TrimHead(40)]
 
 

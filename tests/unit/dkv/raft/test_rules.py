@@ -7,7 +7,7 @@ import pytest
 from dkv.address import Instant, Local, Peer
 from dkv.entries import Kind, position_of
 from dkv.errors import Code, Ending, Fault
-from dkv.limits import MS, TERM_MAX
+from dkv.limits import MS
 from dkv.messages import (
     Append,
     Appended,
@@ -35,6 +35,7 @@ from dkv.messages import (
 )
 from dkv.raft import dispatch
 from dkv.raft.candidate import Candidate, PreCandidate
+from dkv.raft.dispatch import TERM_MAX
 from dkv.raft.follower import Follower
 from dkv.raft.leader import Leader
 from dkv.raft.membership.configuration import pack_change
