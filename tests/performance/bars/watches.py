@@ -5,7 +5,7 @@
 
 `prefixes`: each watch has its own prefix. `iterators`: all have the same one, so each put is an
 event for each watch. `feed`: one watch has all keys. With `--every N`, only one put in N goes to a
-watched key. A run takes about 40 seconds.
+watched key. A run takes about 45 seconds.
 
 All watchers are in one process, which may be the limit, so its CPU time is shown. The delay counts
 from the moment at which the put was due.
@@ -48,6 +48,7 @@ class Plan(NamedTuple):
         return puts if self.kind == "prefixes" else puts * self.watches
 
     async def put(self, kv: AsyncClient, number: int, due: float = 0.0) -> None:
+        due = due or time.monotonic()
         prefix = b"other/" if number % self.every else self.prefix(number * 7919)
         await kv.put(b"%b%d" % (prefix, number % 10_000), (b"%f" % due).ljust(256))
 
@@ -132,6 +133,9 @@ def measure(cluster: Cluster, plan: Plan) -> None:
         show("events' p50", delay_of(delays, 0.5 * plan.events))
         show("events' p99", delay_of(delays, 0.99 * plan.events), "at most 100 ms")
         rate = asyncio.run(highest_rate(cluster, plan, lambda: ask(pipe)[0]))
+        time.sleep(_SETTLE_S)
+        later = Counter(ask(pipe)[1]) - Counter(delays)
+        show(f"p99 of the {later.total():,} events told", delay_of(later, 0.99 * later.total()))
     rates = f"{rate:,.0f}/s, without watches {without:,.0f}/s: {rate / without:.2f} times"
     show("highest put rate", rates, "at least 0.5")
 
