@@ -42,7 +42,7 @@ class NodeView:
     applied: int = 0
     behind: int | None = None
     rate: float = 0.0  # commands applied per second
-    actors: list[tuple[int, float]] = field(default_factory=lambda: [(0, 0.0)] * len(ACTOR_NAMES))
+    actors: list[float] = field(default_factory=lambda: [0.0] * len(ACTOR_NAMES))  # how busy
     log_bytes: int | None = None
     state_bytes: int | None = None
     leases: int = 0
@@ -54,7 +54,7 @@ class NodeView:
             *("name", "address", "up", "denied", "role", "term", "applied", "behind"),
             *("log_bytes", "state_bytes", "leases"),
         )
-        actors = [(depth, round(busy, 3)) for depth, busy in self.actors]
+        actors = [round(busy, 3) for busy in self.actors]
         why = (self.seen or self.why) if self.up else self.why
         return {name: getattr(self, name) for name in names} | {
             "actors": actors,

@@ -73,13 +73,7 @@ class NodePoller:
             log_bytes=log["log_bytes"],
             state_bytes=machine["state_bytes"],
             leases=machine.get("leases", 0),
-            actors=[
-                (
-                    self._counts[a].get("turn_letters", 0),
-                    self._grown(before, a, "busy_us") / passed_s / 1e6,
-                )
-                for a in ACTOR_NAMES
-            ],
+            actors=[self._grown(before, a, "busy_us") / passed_s / 1e6 for a in ACTOR_NAMES],
             rate=self._grown(before, "machine", "commands") / passed_s,
         )
 

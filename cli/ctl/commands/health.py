@@ -9,6 +9,7 @@ Owns: which node is asked what, and the exit code. What counts as a problem is i
 """
 
 import asyncio
+import time
 from collections.abc import Iterable
 from typing import Any
 
@@ -23,6 +24,7 @@ from cli.output import emit
 from dkv.client import Client, RequestError
 
 _TIMEOUT_S = 2.0  # for each node's own status
+_POLL_S = 0.05  # between two questions to the leader
 
 
 @click.command(cls=SharedOptions)
@@ -70,7 +72,7 @@ def _ready(kv: Client) -> tuple[str, dict[str, Any], list[str]]:
 
 def _whole(run: Choices, kv: Client) -> tuple[str, dict[str, Any], list[str]]:
     """The leader's view of all members, and the own status of those that it sees as healthy."""
-    survey = kv.ask("member_list")
+    survey = _fresh_survey(kv, run.client_options()["timeout"])
     up = change_preview.votes(survey)
     step = change_preview.Step("now", tuple(up), sum(up.values()))
     seen = {m["name"]: health_rules.seen_by_leader(m) for m in survey["members"]}
@@ -92,6 +94,32 @@ def _whole(run: Choices, kv: Client) -> tuple[str, dict[str, Any], list[str]]:
         f"{max(step.spare, 0)} more may fail"
     )
     return words, record, ill
+
+
+def _fresh_survey(kv: Client, timeout_s: float) -> dict[str, Any]:
+    """The answer to `member_list`, in which only members that the leader has heard during this call
+    are alive.
+
+    A leader calls a member alive for seconds after its last word, and a new leader begins as if it
+    had just heard everybody. So the leader is asked until it has heard each member again, which
+    takes a heartbeat, or has given it up, or `timeout_s` have passed."""
+    survey: dict[str, Any] = kv.ask("member_list")
+    since_s = asked_s = time.monotonic()
+    give_up_s = since_s + timeout_s
+    while True:
+        passed_ms = int((asked_s - since_s) * 1_000)
+        others = (m for m in survey["members"] if m["alive"] and m["heard_ms"] is not None)
+        unheard = [m for m in others if m["heard_ms"] >= passed_ms]
+        if not unheard or asked_s > give_up_s:
+            break
+        time.sleep(_POLL_S)
+        before, asked_s = survey, time.monotonic()
+        survey = kv.ask("member_list")
+        if (survey["leader"], survey["term"]) != (before["leader"], before["term"]):
+            since_s = asked_s = time.monotonic()
+    for member in unheard:
+        member["alive"] = False
+    return survey
 
 
 def _own_problems(run: Choices, addresses: Iterable[str]) -> list[str]:

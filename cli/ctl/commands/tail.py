@@ -231,7 +231,8 @@ class Printer:
             if any(a < page["first"] and z > self.through for a, z in self.ranges.values()):
                 return  # another node can show some of the entries between
             gone = f"entries {self.through + 1} to {page['first'] - 1}"
-            self._event("compacted", f"no node can show {gone} any more", node=name)
+            words = f"{gone} are left out: no node that was asked has them in memory"
+            self._event("compacted", words, node=name)
         rows = [
             row
             for item in page["items"]

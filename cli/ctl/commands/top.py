@@ -5,6 +5,7 @@ growth of a counter, divided by the time between the two statuses.
 """
 
 import asyncio
+import sys
 import time
 from itertools import zip_longest
 from typing import Any
@@ -57,9 +58,10 @@ def top(run: Choices, nodes: tuple[str, ...], interval: float, once: bool) -> No
     The first table has a line per node: its role, its lag in log entries, and how many writes it
     applies. The second has a line for each of a node's four parts (actors): how BUSY it is, how
     often it works (TURNS/S) and for how long (PER TURN), how many messages (LETTERS) it takes each
-    time, and the longest wait of a message since the node's start (OLDEST, MAX).
+    time, and its LONGEST turn since the node's start.
 
-    With -o json or jsonl, each line is a record of all nodes.
+    A pipe or file gets the tables of each interval, one after the other. With -o json or jsonl,
+    each line is a record of all nodes.
     """
     if run.form == "raw":
         raise click.UsageError("`top` has no output format raw: use table, json or jsonl")
@@ -72,7 +74,7 @@ async def _top(run: Choices, nodes: tuple[str, ...], interval: float, once: bool
         watch = TopView(options, node_set, max(_TIMEOUT_S, interval))
         try:
             await watch.ask()
-            if run.form != "table" or once:
+            if run.form != "table" or once or not sys.stdout.isatty():
                 await _print(run.form, watch, interval, once)
             else:
                 await _show(watch, interval)
@@ -97,6 +99,8 @@ async def _print(form: str, watch: "TopView", interval: float, once: bool) -> No
             if not console.is_terminal:
                 console.width = _PIPE_CELLS
             console.print(frame(found))
+            if not once:
+                console.line()
         else:
             click.echo(json_text({"wall": time.time_ns() // 1_000_000, "nodes": found}))
         if once:

@@ -8,11 +8,11 @@ const ACTORS = ['gateway', 'consensus', 'log', 'machine'] // in the order in whi
 const RADIUS = 44
 const [X, Y] = [150, 80]
 const GAP = 9 // degrees free at each end of an arc
-const PLACES = [ // where the text of each actor is: its name, then its numbers
-  { at: -90, x: 150, name: 8, numbers: 23, anchor: 'middle' },
-  { at: 0, x: 208, name: 75, numbers: 92, anchor: 'start' },
-  { at: 90, x: 150, name: 142, numbers: 157, anchor: 'middle' },
-  { at: 180, x: 92, name: 75, numbers: 92, anchor: 'end' }
+const PLACES = [ // where the text of each actor is: its name, then how busy it is
+  { at: -90, x: 150, name: 8, share: 23, anchor: 'middle' },
+  { at: 0, x: 208, name: 75, share: 92, anchor: 'start' },
+  { at: 90, x: 150, name: 142, share: 157, anchor: 'middle' },
+  { at: 180, x: 92, name: 75, share: 92, anchor: 'end' }
 ]
 const cards = new Map()
 
@@ -89,10 +89,8 @@ function drawActor (svg, place) {
   })
   const words = { x: place.x, 'text-anchor': place.anchor }
   const name = draw(svg, 'text', { ...words, y: place.name, class: 'actor' })
-  const numbers = draw(svg, 'text', { ...words, y: place.numbers })
-  const depth = draw(numbers, 'tspan', { class: 'depth' })
-  const share = draw(numbers, 'tspan', { class: 'busy-words', dx: 5 })
-  return { busy, name, depth, share }
+  const share = draw(svg, 'text', { ...words, y: place.share, class: 'busy-words' })
+  return { busy, name, share }
 }
 
 // -- filling -------------------------------------------------------------------------------------
@@ -124,11 +122,10 @@ function fill (card, node) {
 }
 
 function fillActor (parts, name, told) {
-  const [depth, busy] = told ?? [null, 0]
+  const busy = told ?? 0
   parts.busy.setAttribute('stroke-dasharray', `${Math.min(100, busy * 100).toFixed(1)} 200`)
   const share = busy > 0 && busy < 0.01 ? '<1 %' : `${Math.round(busy * 100)} %`
   say(parts.name, name)
-  say(parts.depth, depth === null ? '–' : count(depth))
-  say(parts.share, depth === null ? '' : share)
-  return `${name}: mailbox ${count(depth)}, busy ${share}`
+  say(parts.share, told === null ? '–' : share)
+  return `${name}: busy ${parts.share.textContent}`
 }

@@ -9,7 +9,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from click.testing import CliRunner
 
+from cli.ctl.main import cli
 from cli.exit_codes import Exit
 from dkv.errors import Ending
 from tests.system.real.cluster import Cluster
@@ -171,11 +173,8 @@ def test_health_names_a_silent_member_and_another_one_cannot_be_removed(cluster:
     lost, other = (n for n in cluster.names if n != leader)
     assert admin.type("health")[0] == Exit.DONE
     cluster.kill(lost)
-    give_up = time.monotonic() + _PATIENCE_S
-    while admin.type("health")[0] != Exit.UNHEALTHY:
-        assert time.monotonic() < give_up
-    _code, found, said = admin.type("health")
-    assert (found["alive"], found["survives"]) == (2, 0)
+    code, found, said = admin.type("health")
+    assert (code, found["alive"], found["survives"]) == (Exit.UNHEALTHY, 2, 0)
     assert f"{lost} is silent" in said
     for words in (("--dry-run",), ()):
         code, _out, said = admin.type("member", "remove", other, *words)
@@ -185,6 +184,29 @@ def test_health_names_a_silent_member_and_another_one_cannot_be_removed(cluster:
     assert admin.type("health", "--live")[0] == Exit.DONE
     assert admin.type("health", "--ready", "--timeout=2")[0] == Exit.UNHEALTHY
     assert admin.type("health", "--timeout=2")[0] == Exit.UNHEALTHY
+
+
+@pytest.mark.parametrize("pin", [(), ("--pin",)], ids=["all", "pinned"])
+def test_health_never_counts_a_member_that_died_before_it_began(
+    cluster: Cluster, pin: tuple[str, ...]
+) -> None:
+    """It runs in this process, so that it asks while the leader still calls the member alive."""
+    leader = cluster.leader()
+    files = [f"--{name}={path}" for name, path in cluster.client_options().items()]
+    words = [f"--endpoint={cluster.endpoints(leader)[0]}", *files, *pin, "health"]
+    assert "3 of 3 voters are up" in CliRunner().invoke(cli, words).output
+    cluster.kill(next(n for n in cluster.names if n != leader))
+    done = CliRunner().invoke(cli, words)
+    assert "2 of 3 voters are up; 0 more may fail" in done.output
+    assert done.exit_code != Exit.DONE
+
+
+def test_health_counts_a_member_that_only_the_leader_reaches(cluster: Cluster) -> None:
+    admin = AdminShell(cluster)
+    hidden = next(n for n in cluster.names if n != cluster.leader())
+    assert admin.type("member", "update", hidden, "--client-address=127.0.0.1:1")[0] == Exit.DONE
+    code, found, said = admin.type("health")
+    assert (code, found["alive"]) == (Exit.DONE, 3), said
 
 
 def test_leadership_is_shown_and_transferred(cluster: Cluster) -> None:

@@ -6,6 +6,7 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -107,6 +108,17 @@ def test_top_shows_the_progress_of_every_node_and_the_work_of_its_actors(
     assert " does not answer: " in words
     for head in ("role", "cmd/s", "p99", "sync", "busy", "letters"):
         assert head in words
+
+
+def test_top_prints_a_table_per_interval_into_a_pipe(cluster: Cluster, tmp_path: Path) -> None:
+    with Ctl(cluster, tmp_path).start("top", "--interval=0.2") as top:
+        assert top.stdout is not None
+        give_up = threading.Timer(PATIENCE_S, top.kill)
+        give_up.start()
+        heads = list(islice((line for line in top.stdout if " leads, term " in line), 2))
+        give_up.cancel()
+        top.kill()
+    assert len(heads) == 2
 
 
 def test_running_tails_follow_members_that_join_and_leave(cluster: Cluster, tmp_path: Path) -> None:

@@ -85,7 +85,7 @@ def test_entries_that_are_no_longer_in_the_log_are_mentioned(
     printer = Printer("jsonl", has_all=False)
     printer.take("n1", page(item(9, b"k"), after=9, first=9))
     _leader, gone, row = printed(capsys)
-    assert gone["words"] == "no node can show entries 1 to 8 any more"
+    assert gone["words"] == "entries 1 to 8 are left out: no node that was asked has them in memory"
     assert row["index"] == 9
 
 
