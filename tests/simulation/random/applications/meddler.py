@@ -1,7 +1,5 @@
 """Writes to the keys of a lock in every way, and then often tries to undo that."""
 
-from contextlib import suppress
-
 from dkv.client import Do, Rejected
 from dkv.client.txn import draw_lease
 from tests.simulation.random.applications.application import Application
@@ -40,10 +38,13 @@ async def meddle(app: Application) -> None:
         ([Do.grant(other, 2), Do.put(foreign, value, lease=other)], [Do.put(foreign, value)]),
         ([Do.grant(other, 2), Do.put(_QUEUE + b"%x" % other, value, lease=other)],),
     )
-    for step in dice.choice(stories):
-        with suppress(Rejected):  # a lease or key has gone meanwhile
+    for number, step in enumerate(dice.choice(stories)):
+        try:
             # The first write makes the transaction unique.
             await app.kv.txn(then=[Do.put(_SCRATCH, app.unique()), *step])
+        except Rejected:  # a disk is full, or a lease or key has gone meanwhile
+            if not number:
+                return  # the key is still in the queue, so nothing would excuse its holder
         if dice.random() < 0.25:
             return
         await app.rest(dice.choice((0.0, 0.3)))
