@@ -702,6 +702,12 @@ CATALOGUE = (
                 "    names = dict.fromkeys((*config.voters, raft.name))\n"
                 "    self.voters = [self.progress[n] for n in names if n in self.progress]\n",
             ),
+            Edit(
+                leader.Leader,
+                "follow_configuration",
+                "self.progress[raft.name] if config.holds(raft.name, raft.disk) else None",
+                "self.progress.get(raft.name)",
+            ),
         ),
     ),
     Mutant(

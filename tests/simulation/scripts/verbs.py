@@ -375,13 +375,16 @@ class Interpreter:
         world = self._world
         if self._members() != list(world.names):
             world.run(2 * SECOND)  # removed nodes learn of it; invited ones do not join any more
-        well = [n for n in self._members() if n not in self.cluster.damaged]
-        world.run_until(lambda: world.is_serving(*well), LIVE_WITHIN_US)
+
+        def well() -> list[str]:  # perhaps only a leader that has ended knew of its own removal
+            return [n for n in self._members() if n not in self.cluster.damaged]
+
+        world.run_until(lambda: world.is_serving(*well()), LIVE_WITHIN_US)
         asked = world.ask(world.leader(), "put", {"ttl_ms": 10_000}, key=b"alive", value=b"alive")
         assert world.reply(asked, LIVE_WITHIN_US).ok, world.describe()
         commit = world.nodes[world.leader()].raft.commit
         world.run_until(
-            lambda: all(world.nodes[n].state.applied >= commit for n in well), LIVE_WITHIN_US
+            lambda: all(world.nodes[n].state.applied >= commit for n in well()), LIVE_WITHIN_US
         )
         world.run(3 * SECOND)
 
