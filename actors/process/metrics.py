@@ -182,7 +182,7 @@ _NAMED = {
     ("gateway", "batches"): "dkv_raft_proposals_total",
     ("gateway", "commands"): "dkv_raft_proposed_commands_total",
 }
-_OF_TURNS = ("turns", "letters", "busy_us", "turn_letters", "turn_us_max")
+_OF_TURNS = ("turns", "letters", "busy_us", "turn_us_max")
 _REFUSED = "refused_"  # prefix of the gateway's counters
 
 
