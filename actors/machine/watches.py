@@ -4,9 +4,6 @@ A poll is *waiting* if it has seen everything. A change in its range makes it *c
 for its changes in steps, until it is answered or waits again. Each certificate name has one job for
 that, so the polls of one name cannot keep events from another. Changes that come meanwhile share
 an answer.
-
-Writers come first. Writes that must wait gather in large batches, so while turn after turn applies
-many changes, a job sleeps between its steps. Its events are then late, but none is lost.
 """
 
 from bisect import bisect_left
@@ -20,9 +17,8 @@ from dkv.kv.answer import OperationRefused, refusal
 from dkv.kv.range_index import ALL_KEYS, KeyRange, RangeIndex, contains_any
 from dkv.kv.sorted_set import SortedSet
 from dkv.kv.state import State
-from dkv.kv.steps import STEP_US
 from dkv.kv.watch_poll import FEW, WatchPoll
-from dkv.limits import MS, NEVER_US, SECOND, SUB_MAX, WATCH_ANSWER_BYTES, WATCH_MARGIN_MS
+from dkv.limits import MS, NEVER_US, SUB_MAX, WATCH_ANSWER_BYTES, WATCH_MARGIN_MS
 from dkv.messages import AwaitChanges, ChangesFound
 from dkv.packing import unpack_fast
 from dkv.wire.operations import Malformed, arguments_of
@@ -30,11 +26,6 @@ from dkv.wire.operations import Malformed, arguments_of
 # What an answer costs the node, with the poll that follows it. A turn must not make more answers
 # than the gateway can send, or the next polls pile up before the requests of writers.
 _ANSWER_US, _BYTES_PER_US = 200, 32
-# Each change of a turn beyond the first few takes a STEP_US from the jobs. They have a reserve, so
-# that a burst delays nothing, and never owe more than that.
-_FREE_CHANGES, _RESERVE_US = 32, 100 * MS
-# Meanwhile a job still comes to each poll in this time, or the polls would time out unanswered.
-_LAP_US, _LAP_POLLS = 12 * SECOND, 3_000  # fewer polls take less time
 _SLICES = 16  # of history, that are kept; each takes about as much memory as an answer
 _BATCH_BITS = 64
 _LATE = "this node has more events to tell than it could within the request's time"
@@ -73,7 +64,6 @@ class Watches:
         self._recent: _Changes = []  # all changes after the row `_recent_after`
         self._recent_after = 0
         self._slices: deque[tuple[int, _Changes, int]] = deque(maxlen=_SLICES)  # between two rows
-        self._busy_us = -_RESERVE_US  # until then, the jobs give way to writers
         self._was_used = False  # since `_recent` was last shortened
 
     def __len__(self) -> int:
@@ -143,10 +133,6 @@ class Watches:
         state = self._runner.state
         if not state.changed:
             return
-        if (excess := len(state.changed) - _FREE_CHANGES) > 0:
-            now_us = self._runner.now_us
-            busy_us = max(self._busy_us, now_us - _RESERVE_US) + excess * STEP_US
-            self._busy_us = min(busy_us, now_us + _RESERVE_US)
         if self._groups:
             changed = sorted([key for _row, key in state.changed])
             for keys in dict.fromkeys(self._ranges.containing(changed)):
@@ -209,7 +195,7 @@ class Watches:
 
     def _catch_up(self, name: str, state: State) -> Job:
         """Groups take turns, so thousands of watchers of one key do not delay other watches."""
-        groups, runner, next_us = self._behind[name], self._runner, 0
+        groups = self._behind[name]
         while groups:
             self.wake()
             keys, group = next(iter(groups.items()))
@@ -220,10 +206,7 @@ class Watches:
                 self._step(state, poll, group)
             except OperationRefused as refused:
                 self._answer(poll.batch, refused.answer(state.revision))
-            if runner.now_us < self._busy_us:
-                pause_us = _LAP_US // max(len(self._polls), _LAP_POLLS)
-                next_us = max(next_us, runner.now_us - _RESERVE_US) + pause_us
-            yield next_us if next_us > runner.now_us else None
+            yield None
         del self._behind[name]
 
     def _step(self, state: State, poll: _Poll, group: _Group) -> None:

@@ -17,7 +17,7 @@ from dkv.kv.answer import read_answer
 from dkv.kv.get_cache import GetCache
 from dkv.kv.state import State
 from dkv.kv.version import Row, Version
-from dkv.limits import INT_MAX, MIB, MS, SECOND
+from dkv.limits import INT_MAX, MIB, SECOND
 from dkv.messages import Apply, AwaitChanges, Read
 from dkv.packing import pack
 from dkv.release import THIS
@@ -173,28 +173,6 @@ def test_many_writes_do_not_make_events_wait_for_the_clock() -> None:
         node.ask(batch, "crowd", 1, b"z")
     replica.request(("put", b"k", b""), *[("put", b"z", b"")] * 99)
     assert sum(len(node.turn()) for _ in range(10)) == 300
-
-
-@pytest.mark.parametrize(
-    ("polls", "puts", "turn_ms", "fewest", "most"),
-    [(3_000, 30, 5, 3_000, 3_000), (3_000, 120, 20, 250, 400), (15_000, 120, 20, 1_200, 1_500)],
-    ids=["small batches", "large batches", "more polls get more steps"],
-)
-def test_answers_give_way_only_while_writes_come_in_large_batches(
-    polls: int, puts: int, turn_ms: int, fewest: int, most: int
-) -> None:
-    """Each case has 6,000 puts in one second."""
-    replica, _store = filled(0, b"")
-    node, told = Watched(replica), 0
-    for batch in range(1, polls + 1):
-        node.ask(batch, "crowd", 1, b"z")
-    for ms in range(0, 1_000, turn_ms):
-        node.runner.now_us = ms * MS
-        replica.request(("put", b"z" if ms else b"k", b""), *[("put", b"z", b"")] * (puts - 1))
-        told += len(node.turn())
-    assert fewest <= told <= most
-    node.runner.now_us += SECOND // 5
-    assert told + sum(len(node.turn()) for _ in range(polls // 30)) == polls
 
 
 def test_a_large_revision_does_not_pay_for_each_key_in_each_range() -> None:
