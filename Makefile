@@ -46,7 +46,7 @@ chaos: $(DEV)  ## Harm real processes: RUNS=5 SECONDS=30 SEED=… KIND=… (need
 	@$(BIN)/python -m tests.system.chaos --runs $(RUNS) --seconds $(SECONDS) \
 		$(if $(SEED),--seed $(SEED)) $(if $(KIND),--kind $(KIND))
 
-bench: $(READY)  ## Both builds beside etcd (5 minutes): ROUNDS=5 BENCH="--only dkv zookeeper …".
+bench: $(READY)  ## Both builds beside etcd (8 minutes): ROUNDS=5 BENCH="--only dkv zookeeper …".
 	@if $(CAN_COMPILE); then $(MAKE) -s compiled; fi
 	@$(BIN)/python -m tests.performance.bench.compare --rounds $(ROUNDS) $(BENCH)
 
