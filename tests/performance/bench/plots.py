@@ -68,7 +68,7 @@ def _bars(told: Told, name: str, words: str, figure: str, *, alone: bool) -> Pat
     middle_of_group = 0.4 - width / 2
     axes.set_xticks([x + middle_of_group for x in range(len(works))], works)
     axes.set_ylabel(words)
-    axes.legend(frameon=False)
+    axes.legend(frameon=False, ncols=3, loc="lower left", bbox_to_anchor=(0, 1))
     return _save(told, f"compare-{name}")
 
 
