@@ -205,7 +205,9 @@ CATALOGUE = (
                 machine.Machine,
                 "handle",
                 "        raise self._state.store.fault(error) from error\n",
-                "        self._state.store.shelf.forget()\n        return []\n",
+                "        self._state.store.shelf.forget()\n"
+                "        self._applying = None\n"
+                "        return []\n",
             ),
         ),
     ),

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from cli.exit_codes import Exit
+from dkv.errors import Ending
 from tests.system.real.cluster import Cluster
 from tests.system.real.strangers import wait_until
 from tests.system.real.test_member_commands import AdminShell
@@ -89,4 +90,7 @@ def test_every_membership_change_can_be_repeated(cluster: Cluster) -> None:
     ):
         code, _out, said = admin.type(*words)
         assert code == Exit.DONE, (words, said)
+        if gone in words and gone in cluster.processes:
+            # Until it ends it takes requests, and no leader answers them.
+            assert cluster.wait(gone) == Ending.REMOVED
     assert len(admin.roles()) == 3
