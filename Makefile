@@ -115,8 +115,8 @@ $(COMPILED): setup.py pyproject.toml $(shell find actors cli dkv -name '*.py') |
 		--disable-pip-version-check --use-pep517 --wheel-dir build/compiled .
 	@rm -rf build/mypyc build/lib.* build/temp.*
 	@cd build/compiled && $(abspath $(BIN))/python -m zipfile --extract *.whl . \
-		&& $(abspath $(BIN))/python -m compileall -q actors cli dkv \
-		&& $(abspath $(BIN))/python -c 'import actors.process.node'
+		&& $(abspath $(BIN))/python -m compileall -q dkv \
+		&& $(abspath $(BIN))/python -c 'import dkv.actors.process.node'
 	@touch $@
 
 format: $(DEV)  ## Rewrite the code in its one format.

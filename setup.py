@@ -21,17 +21,16 @@ COMPILER = "mypy==2.5.*"  # another version makes other code: run `make test-lon
 # Letters and the client protocol (dkv/wire) are not here: their annotations drive validation, and
 # clients shall load no compiled code.
 COMPILED = (
-    "actors/consensus/*.py",
-    "actors/gateway/*.py",
-    "actors/log/*.py",
-    "actors/machine/*.py",
-    "actors/net/*.py",
-    "actors/process/event_loop.py",
-    "actors/storage/*.py",
+    "dkv/actors/consensus/*.py",
+    "dkv/actors/gateway/*.py",
+    "dkv/actors/log/*.py",
+    "dkv/actors/machine/*.py",
+    "dkv/actors/net/*.py",
+    "dkv/actors/process/event_loop.py",
+    "dkv/actors/storage/*.py",
     "dkv/address.py",
     "dkv/codec.py",
     "dkv/counters.py",
-    "dkv/index_times.py",
     "dkv/kv/*.py",
     "dkv/raft/*.py",
 )
@@ -40,10 +39,10 @@ PLAIN = (
     # Their annotations drive validation, and mypyc erases those.
     "dkv/kv/backup*.py",
     # They judge what strangers and operators give, outside the path of a request.
-    "actors/net/credentials.py",
-    "actors/net/zap*.py",
-    "actors/storage/data_dir.py",
-    "actors/storage/local_settings.py",
+    "dkv/actors/net/credentials.py",
+    "dkv/actors/net/zap*.py",
+    "dkv/actors/storage/data_dir.py",
+    "dkv/actors/storage/local_settings.py",
 )
 
 

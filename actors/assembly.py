@@ -8,14 +8,20 @@ from random import Random
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
-from actors.consensus.consensus import Consensus
-from actors.gateway.admission import Admission, Verifier
-from actors.gateway.gateway import Gateway
-from actors.gateway.leader_requests import KeyReader
-from actors.log.log import Log
-from actors.machine.machine import Machine
-from actors.recovery import start_checks
-from actors.storage.ports import DIRECTORY_FORMAT, DiskSpace, HardState, LogStore, WatermarkStore
+from dkv.actors.consensus.consensus import Consensus
+from dkv.actors.gateway.admission import Admission, Verifier
+from dkv.actors.gateway.gateway import Gateway
+from dkv.actors.gateway.leader_requests import KeyReader
+from dkv.actors.log.log import Log
+from dkv.actors.machine.machine import Machine
+from dkv.actors.recovery import start_checks
+from dkv.actors.storage.ports import (
+    DIRECTORY_FORMAT,
+    DiskSpace,
+    HardState,
+    LogStore,
+    WatermarkStore,
+)
 from dkv.counters import Counters
 from dkv.entries import CONFIGURING, genesis
 from dkv.errors import Code, Ending, Fault, Misconfigured

@@ -16,7 +16,7 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from cli.exit_codes import Ended, Exit
+from dkv.cli.exit_codes import Ended, Exit
 from dkv.errors import DkvError
 from dkv.text import printable
 

@@ -7,7 +7,7 @@ import sys
 from types import TracebackType
 from typing import TYPE_CHECKING
 
-from cli.output import note
+from dkv.cli.output import note
 from dkv.text import printable
 
 if TYPE_CHECKING:

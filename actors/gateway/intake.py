@@ -12,11 +12,11 @@ client port reads as fast as clients send, and one that ignores its window is sl
 
 from collections.abc import Callable
 
-from actors.gateway.admission import Admission
-from actors.gateway.answers import Answers
-from actors.gateway.fair_queue import FairQueue
-from actors.gateway.pending import COST_BYTES, Pending
-from actors.gateway.turn import Turn
+from dkv.actors.gateway.admission import Admission
+from dkv.actors.gateway.answers import Answers
+from dkv.actors.gateway.fair_queue import FairQueue
+from dkv.actors.gateway.pending import COST_BYTES, Pending
+from dkv.actors.gateway.turn import Turn
 from dkv.errors import Code
 from dkv.limits import (
     CLIENT_WINDOW_BYTES,

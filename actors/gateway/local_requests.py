@@ -8,9 +8,9 @@ has a turn at each heartbeat.
 from collections.abc import Callable
 from typing import Any
 
-from actors.gateway.answers import Answers
-from actors.gateway.pending import Pending, PendingBatch, PendingRequests
-from actors.gateway.turn import Turn
+from dkv.actors.gateway.answers import Answers
+from dkv.actors.gateway.pending import Pending, PendingBatch, PendingRequests
+from dkv.actors.gateway.turn import Turn
 from dkv.errors import Code
 from dkv.ids import ClusterSeed
 from dkv.kv.answer import pack_answer

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from actors.machine.runner import Job, Runner
+from dkv.actors.machine.runner import Job, Runner
 from dkv.address import GATEWAY
 from dkv.kv.reads import ANSWER_BYTES_PER_US, answer_read, get
 from dkv.kv.state import State

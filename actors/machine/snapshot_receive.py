@@ -12,8 +12,8 @@ its disk, and continues after that.
 
 from collections.abc import Generator, Iterator
 
-from actors.machine.runner import Runner
-from actors.machine.startup_check import load_keys
+from dkv.actors.machine.runner import Runner
+from dkv.actors.machine.startup_check import load_keys
 from dkv.counters import Counters
 from dkv.entries import NO_CHECK
 from dkv.errors import Fault

@@ -10,7 +10,7 @@ from bisect import bisect_left
 from collections import OrderedDict, deque
 from functools import partial
 
-from actors.machine.runner import Job, Runner
+from dkv.actors.machine.runner import Job, Runner
 from dkv.address import Local
 from dkv.errors import Code
 from dkv.kv.answer import OperationRefused, refusal

@@ -34,7 +34,7 @@ from hmac import compare_digest
 from itertools import count
 from typing import NamedTuple
 
-from actors.net.descriptors import Places, Traffic, traffic_of
+from dkv.actors.net.descriptors import Places, Traffic, traffic_of
 from dkv.limits import KIB, MS, REMAINS_FRAMES_MAX, SECOND
 from dkv.shares import Shares
 

@@ -15,8 +15,8 @@ from collections.abc import Callable
 
 from zmq.utils import z85
 
-from actors.net.mailbox import Context
-from actors.net.sockets import KeyPair, Keys, Link
+from dkv.actors.net.mailbox import Context
+from dkv.actors.net.sockets import KeyPair, Keys, Link
 from dkv.counters import Counters
 from dkv.limits import MS, NEVER_US, SECOND
 from dkv.messages import LogLine, Roster

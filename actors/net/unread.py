@@ -10,8 +10,8 @@ All of this runs on the ZAP handler's thread, and needs no privilege.
 
 from collections.abc import Callable
 
-from actors.net.connections import Connection, Connections
-from actors.net.descriptors import Traffic
+from dkv.actors.net.connections import Connection, Connections
+from dkv.actors.net.descriptors import Traffic
 from dkv.limits import (
     SECOND,
     UNREAD_BYTES_MAX,

@@ -36,12 +36,12 @@ from contextlib import suppress
 import zmq
 from zmq.utils import z85
 
-from actors.net.connections import Connection, Connections, KeyHolder, trust_all
-from actors.net.descriptors import Grip, advice, is_traffic_counted, share_out, traffic_of
-from actors.net.mailbox import Context, has_more
-from actors.net.refusals import Refusals
-from actors.net.sockets import AFFINITIES, CLIENT_DOMAIN, PEER_DOMAIN, ZAP_HANDLER
-from actors.net.unread import overfull
+from dkv.actors.net.connections import Connection, Connections, KeyHolder, trust_all
+from dkv.actors.net.descriptors import Grip, advice, is_traffic_counted, share_out, traffic_of
+from dkv.actors.net.mailbox import Context, has_more
+from dkv.actors.net.refusals import Refusals
+from dkv.actors.net.sockets import AFFINITIES, CLIENT_DOMAIN, PEER_DOMAIN, ZAP_HANDLER
+from dkv.actors.net.unread import overfull
 from dkv.counters import Counters
 from dkv.limits import MIB
 from dkv.messages import LogLine

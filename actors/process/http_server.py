@@ -20,7 +20,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from actors.gateway.readiness import ReadinessProbe
+from dkv.actors.gateway.readiness import ReadinessProbe
 from dkv.errors import Ending, Fault, Misconfigured
 from dkv.ids import Address, parse_address
 from dkv.limits import KIB, SECOND

@@ -1,6 +1,6 @@
 """The interface through which a new node joins a running cluster.
 
-`cli.node.join` implements it, as a client that uses the node's certificate at a member's client
+`dkv.cli.node.join` implements it, as a client that uses the node's certificate at a member's client
 port. There are two steps:
 
     introduce   Before the node has a data directory: get the cluster's identity and its members.
@@ -8,7 +8,7 @@ port. There are two steps:
 
 Both may be repeated, so a node that dies in between is started again with the same command. A node
 that is a member already only asks for the addresses of the others
-(`actors.process.member_lookup`).
+(`dkv.actors.process.member_lookup`).
 """
 
 from typing import NamedTuple, Protocol

@@ -8,7 +8,7 @@ until there is a leader, because it may itself learn the addresses only later.
 import threading
 from collections.abc import Callable
 
-from actors.process.joining import Introduced, Joining
+from dkv.actors.process.joining import Introduced, Joining
 
 _PAUSE_S = 2.0  # longer than an election takes
 

@@ -20,8 +20,8 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector
 
-from actors.gateway.request_stats import RequestStats
 from dkv import __version__
+from dkv.actors.gateway.request_stats import RequestStats
 from dkv.counters import Counters, Histogram
 
 _FIRST, _LAST = 6, 25  # the buckets that are exported: 64 us to 34 s

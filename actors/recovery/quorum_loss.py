@@ -14,13 +14,13 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import IO, NamedTuple
 
-from actors.machine.startup_check import check_store
-from actors.recovery import start_checks
-from actors.storage.data_dir import open_state
-from actors.storage.log_db import SqliteLogStore
-from actors.storage.ports import HardState
-from actors.storage.sqlite import fault_of
-from actors.storage.watermark import FileWatermarkStore
+from dkv.actors.machine.startup_check import check_store
+from dkv.actors.recovery import start_checks
+from dkv.actors.storage.data_dir import open_state
+from dkv.actors.storage.log_db import SqliteLogStore
+from dkv.actors.storage.ports import HardState
+from dkv.actors.storage.sqlite import fault_of
+from dkv.actors.storage.watermark import FileWatermarkStore
 from dkv.entries import Position, entry_bytes
 from dkv.errors import Ending, Fault, Misconfigured
 from dkv.kv.backup import origin_of, save_backup

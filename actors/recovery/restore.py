@@ -24,10 +24,16 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from random import Random
 
-from actors.storage.data_dir import DataDirectory, check_vacant, written_in
-from actors.storage.ports import DIRECTORY_FORMAT, HardState, LogStore, Watermark, WatermarkStore
-from actors.storage.sqlite import fault_of
-from actors.storage.state_db import SqliteStateStore
+from dkv.actors.storage.data_dir import DataDirectory, check_vacant, written_in
+from dkv.actors.storage.ports import (
+    DIRECTORY_FORMAT,
+    HardState,
+    LogStore,
+    Watermark,
+    WatermarkStore,
+)
+from dkv.actors.storage.sqlite import fault_of
+from dkv.actors.storage.state_db import SqliteStateStore
 from dkv.entries import Position, genesis
 from dkv.errors import Fault
 from dkv.files import sync_folder

@@ -13,7 +13,7 @@ fault. It must not vote, campaign or acknowledge, because it may have forgotten 
 
 from typing import NamedTuple
 
-from actors.storage.ports import HardState, LogStore, Watermark, WatermarkStore, rebased
+from dkv.actors.storage.ports import HardState, LogStore, Watermark, WatermarkStore, rebased
 from dkv.entries import (
     CONFIGURING,
     NO_CHECK,

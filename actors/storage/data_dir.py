@@ -13,11 +13,11 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
-from actors.storage.disk_space import FileDiskSpace, has_room
-from actors.storage.file_guard import FileGuard
-from actors.storage.log_db import FROM_0_1, SqliteLogStore
-from actors.storage.state_db import SqliteStateStore
-from actors.storage.watermark import FileWatermarkStore
+from dkv.actors.storage.disk_space import FileDiskSpace, has_room
+from dkv.actors.storage.file_guard import FileGuard
+from dkv.actors.storage.log_db import FROM_0_1, SqliteLogStore
+from dkv.actors.storage.state_db import SqliteStateStore
+from dkv.actors.storage.watermark import FileWatermarkStore
 from dkv.errors import Ending, Fault, Misconfigured
 from dkv.files import sync_folder
 

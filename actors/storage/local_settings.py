@@ -24,7 +24,7 @@ from zlib import crc32
 import sqlitedict
 from sqlitedict import SqliteDict
 
-from actors.storage.sqlite import damage_in, fault_of
+from dkv.actors.storage.sqlite import damage_in, fault_of
 from dkv.errors import Ending, Fault
 from dkv.packing import pack, unpack
 

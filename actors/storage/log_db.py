@@ -9,9 +9,9 @@ import time
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from actors.storage.file_guard import FileGuard
-from actors.storage.ports import DIRECTORY_FORMAT, HardState
-from actors.storage.sqlite import PAGE_BYTES, VACUUM_PAGES, Database, fault_of
+from dkv.actors.storage.file_guard import FileGuard
+from dkv.actors.storage.ports import DIRECTORY_FORMAT, HardState
+from dkv.actors.storage.sqlite import PAGE_BYTES, VACUUM_PAGES, Database, fault_of
 from dkv.counters import Histogram
 from dkv.entries import Entry, Position, chain
 from dkv.errors import Ending, Fault

@@ -152,4 +152,4 @@ class WatermarkStore(Protocol):
 
 class DiskSpace(Protocol):
     def level(self) -> int:
-        """0 enough, 1 low, 2 critical; see `actors.storage.disk_space`."""
+        """0 enough, 1 low, 2 critical; see `dkv.actors.storage.disk_space`."""

@@ -17,10 +17,10 @@ from contextlib import closing
 from pathlib import Path
 from zlib import crc32
 
-from actors.storage.chunks import THIN_BYTES, chunk_bytes, chunk_check, is_large, regrouped
-from actors.storage.file_guard import FileGuard
-from actors.storage.sqlite import PAGE_BYTES, Database, fault_of
-from actors.storage.state_writer import FORMAT, Changes, StateWriter, Transaction, Written
+from dkv.actors.storage.chunks import THIN_BYTES, chunk_bytes, chunk_check, is_large, regrouped
+from dkv.actors.storage.file_guard import FileGuard
+from dkv.actors.storage.sqlite import PAGE_BYTES, Database, fault_of
+from dkv.actors.storage.state_writer import FORMAT, Changes, StateWriter, Transaction, Written
 from dkv.counters import Histogram
 from dkv.errors import Ending, Fault
 from dkv.kv.records import record_check

@@ -17,8 +17,8 @@ from errno import ENOSPC
 from hashlib import blake2b
 from pathlib import Path
 
-from actors.storage.ports import Watermark
-from actors.storage.sqlite import fault_of
+from dkv.actors.storage.ports import Watermark
+from dkv.actors.storage.sqlite import fault_of
 from dkv.entries import CHECK_BYTES
 from dkv.files import has_name, sync_folder
 from dkv.messages import Held

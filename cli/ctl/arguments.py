@@ -5,8 +5,8 @@ import re
 
 import click
 
-from cli.ctl.options import SharedOptions
-from cli.exit_codes import Ended, Exit, sentences
+from dkv.cli.ctl.options import SharedOptions
+from dkv.cli.exit_codes import Ended, Exit, sentences
 
 
 class TakesNumbers(SharedOptions):

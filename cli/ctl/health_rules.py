@@ -7,7 +7,7 @@ reports about a member (does it take part?), and the member's own status (can it
 
 from typing import Any
 
-from cli.output import counted
+from dkv.cli.output import counted
 
 LAG_MAX = 1_000  # log entries by which a member may lag under load (measured: 10)
 _HANGS_US = 2_000_000  # as long as `/livez` waits

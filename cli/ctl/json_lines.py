@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from hashlib import blake2b
 from typing import IO, Any, NamedTuple
 
-from cli.output import from_json, json_text
+from dkv.cli.output import from_json, json_text
 
 _BEGIN, _END = "dkv_export", "dkv_export_end"
 _FORMAT = 1

@@ -8,10 +8,10 @@ from typing import Any
 
 import click
 
-from cli.ctl.options import Group, SharedOptions, add_options
-from cli.exit_codes import ended
-from cli.program import Deferred, Program, run
 from dkv import __version__
+from dkv.cli.ctl.options import Group, SharedOptions, add_options
+from dkv.cli.exit_codes import ended
+from dkv.cli.program import Deferred, Program, run
 from dkv.errors import DkvError
 
 # What users of other stores type, and what they find here.
@@ -57,61 +57,67 @@ def cli() -> None:
 
 add_options(cli)
 for deferred in (
-    Deferred("put", "Set a key.", "cli.ctl.commands.keys"),
-    Deferred("set", "The same as put.", "cli.ctl.commands.keys", "put"),
-    Deferred("get", "Print the value of a key.", "cli.ctl.commands.keys"),
-    Deferred("delete", "Delete a key, or all keys with a prefix.", "cli.ctl.commands.keys"),
+    Deferred("put", "Set a key.", "dkv.cli.ctl.commands.keys"),
+    Deferred("set", "The same as put.", "dkv.cli.ctl.commands.keys", "put"),
+    Deferred("get", "Print the value of a key.", "dkv.cli.ctl.commands.keys"),
+    Deferred("delete", "Delete a key, or all keys with a prefix.", "dkv.cli.ctl.commands.keys"),
     Deferred(
         "list",
         "List keys in order: all, a prefix, or a range.",
-        "cli.ctl.commands.list_keys",
+        "dkv.cli.ctl.commands.list_keys",
         "list_keys",
     ),
-    Deferred("add", "Add to a value that is a number.", "cli.ctl.commands.keys"),
-    Deferred("copy", "Copy all keys with a prefix, atomically.", "cli.ctl.commands.copy_keys"),
-    Deferred("move", "Rename all keys with a prefix, atomically.", "cli.ctl.commands.copy_keys"),
-    Deferred("txn", "Compare, then change several keys atomically.", "cli.ctl.commands.txn"),
+    Deferred("add", "Add to a value that is a number.", "dkv.cli.ctl.commands.keys"),
+    Deferred("copy", "Copy all keys with a prefix, atomically.", "dkv.cli.ctl.commands.copy_keys"),
     Deferred(
-        "watch", "Print each change of keys, or run a command for it.", "cli.ctl.commands.watch"
+        "move", "Rename all keys with a prefix, atomically.", "dkv.cli.ctl.commands.copy_keys"
     ),
-    Deferred("lease", "Grant, renew, revoke and show leases.", "cli.ctl.commands.lease"),
-    Deferred("lock", "Hold a lock while a command runs.", "cli.ctl.commands.lock"),
-    Deferred("elect", "Lead while a command runs, or see who leads.", "cli.ctl.commands.lock"),
-    Deferred("history", "Print the earlier values of a key.", "cli.ctl.commands.history"),
-    Deferred("diff", "Print how keys differ between two revisions.", "cli.ctl.commands.history"),
-    Deferred("revert", "Make keys what they were at a revision.", "cli.ctl.commands.history"),
+    Deferred("txn", "Compare, then change several keys atomically.", "dkv.cli.ctl.commands.txn"),
+    Deferred(
+        "watch", "Print each change of keys, or run a command for it.", "dkv.cli.ctl.commands.watch"
+    ),
+    Deferred("lease", "Grant, renew, revoke and show leases.", "dkv.cli.ctl.commands.lease"),
+    Deferred("lock", "Hold a lock while a command runs.", "dkv.cli.ctl.commands.lock"),
+    Deferred("elect", "Lead while a command runs, or see who leads.", "dkv.cli.ctl.commands.lock"),
+    Deferred("history", "Print the earlier values of a key.", "dkv.cli.ctl.commands.history"),
+    Deferred(
+        "diff", "Print how keys differ between two revisions.", "dkv.cli.ctl.commands.history"
+    ),
+    Deferred("revert", "Make keys what they were at a revision.", "dkv.cli.ctl.commands.history"),
     Deferred(
         "import",
         "Put many keys from a folder or a file.",
-        "cli.ctl.commands.import_keys",
+        "dkv.cli.ctl.commands.import_keys",
         "import_keys",
     ),
     Deferred(
-        "export", "Write keys and values to a file.", "cli.ctl.commands.export", "export_keys"
+        "export", "Write keys and values to a file.", "dkv.cli.ctl.commands.export", "export_keys"
     ),
     Deferred(
-        "snapshot", "Back up a running cluster; verify a backup.", "cli.ctl.commands.snapshot"
+        "snapshot", "Back up a running cluster; verify a backup.", "dkv.cli.ctl.commands.snapshot"
     ),
-    Deferred("member", "List, add, replace and remove members.", "cli.ctl.commands.member"),
-    Deferred("leader", "Show or transfer leadership.", "cli.ctl.commands.leader"),
-    Deferred("health", "Check whether the cluster is healthy.", "cli.ctl.commands.health"),
-    Deferred("status", "Show the state of every node.", "cli.ctl.commands.status"),
-    Deferred("tail", "Print each write as it happens.", "cli.ctl.commands.tail"),
-    Deferred("top", "Show the load of every node, live.", "cli.ctl.commands.top"),
-    Deferred("compact", "Delete old versions of keys.", "cli.ctl.commands.space"),
-    Deferred("df", "Show how much space keys take.", "cli.ctl.commands.space"),
-    Deferred("certs", "Make and check certificates and keys.", "cli.ctl.commands.certs"),
-    Deferred("context", "Save clusters by name, and choose one.", "cli.ctl.commands.context"),
+    Deferred("member", "List, add, replace and remove members.", "dkv.cli.ctl.commands.member"),
+    Deferred("leader", "Show or transfer leadership.", "dkv.cli.ctl.commands.leader"),
+    Deferred("health", "Check whether the cluster is healthy.", "dkv.cli.ctl.commands.health"),
+    Deferred("status", "Show the state of every node.", "dkv.cli.ctl.commands.status"),
+    Deferred("tail", "Print each write as it happens.", "dkv.cli.ctl.commands.tail"),
+    Deferred("top", "Show the load of every node, live.", "dkv.cli.ctl.commands.top"),
+    Deferred("compact", "Delete old versions of keys.", "dkv.cli.ctl.commands.space"),
+    Deferred("df", "Show how much space keys take.", "dkv.cli.ctl.commands.space"),
+    Deferred("certs", "Make and check certificates and keys.", "dkv.cli.ctl.commands.certs"),
+    Deferred("context", "Save clusters by name, and choose one.", "dkv.cli.ctl.commands.context"),
     Deferred(
-        "check", "Check a history or a running cluster for correctness.", "cli.ctl.commands.check"
+        "check",
+        "Check a history or a running cluster for correctness.",
+        "dkv.cli.ctl.commands.check",
     ),
     Deferred(
         "conformance",
         "Test a client or a server against the protocol.",
-        "cli.ctl.commands.conformance",
+        "dkv.cli.ctl.commands.conformance",
     ),
-    Deferred("bench", "Measure how fast the cluster is.", "cli.ctl.commands.bench"),
-    Deferred("dashboard", "Watch the cluster in a browser.", "cli.dashboard.command"),
+    Deferred("bench", "Measure how fast the cluster is.", "dkv.cli.ctl.commands.bench"),
+    Deferred("dashboard", "Watch the cluster in a browser.", "dkv.cli.dashboard.command"),
 ):
     cli.add_command(deferred)
 

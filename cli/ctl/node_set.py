@@ -11,9 +11,9 @@ from functools import cache
 from types import TracebackType
 from typing import Any, TypeVar
 
-from cli.ctl.health_rules import seen_by_leader
-from cli.exit_codes import Ended, Exit
-from cli.output import note
+from dkv.cli.ctl.health_rules import seen_by_leader
+from dkv.cli.exit_codes import Ended, Exit
+from dkv.cli.output import note
 from dkv.client import AsyncClient, Denied, RequestError
 from dkv.errors import Code, Misconfigured
 from dkv.ids import parse_address

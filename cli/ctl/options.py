@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
-from cli.ctl.contexts import Context, current_context, find_context
-from cli.output import FORMATS
-from cli.precedence import settle
-from cli.typed import FILE, WORD, Duration, variable
+from dkv.cli.ctl.contexts import Context, current_context, find_context
+from dkv.cli.output import FORMATS
+from dkv.cli.precedence import settle
+from dkv.cli.typed import FILE, WORD, Duration, variable
 from dkv.files import is_stream, memory_file, reading
 from dkv.ids import parse_address
 

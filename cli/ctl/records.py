@@ -1,6 +1,6 @@
 """How `dkvctl` prints items, events and the ids of leases."""
 
-from cli.output import Record
+from dkv.cli.output import Record
 from dkv.client import Event, Item
 
 

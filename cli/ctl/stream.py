@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from threading import Thread
 
-from cli.exit_codes import Exit
-from cli.output import Record, Table, emit_rows
+from dkv.cli.exit_codes import Exit
+from dkv.cli.output import Record, Table, emit_rows
 
 
 class Stream:

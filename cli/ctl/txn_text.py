@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 
 import click
 
-from cli.output import shown
-from cli.typed import INTEGER, LEASE
+from dkv.cli.output import shown
+from dkv.cli.typed import INTEGER, LEASE
 from dkv.client import Compare, Do, If
 from dkv.limits import LIST_LIMIT_MAX
 

@@ -8,9 +8,9 @@ import asyncio
 
 import click
 
-from cli.ctl.options import Choices, SharedOptions
-from cli.exit_codes import Ended, Exit
-from cli.typed import WORD, variable
+from dkv.cli.ctl.options import Choices, SharedOptions
+from dkv.cli.exit_codes import Ended, Exit
+from dkv.cli.typed import WORD, variable
 from dkv.ids import parse_address
 
 _LISTEN = "127.0.0.1:8080"
@@ -50,7 +50,7 @@ def dashboard(run: Choices, listen: str, names: tuple[str, ...], allow_writes: b
         raise click.UsageError(words)
     options = run.client_options()
     try:
-        from cli.dashboard.server import Orders, serve
+        from dkv.cli.dashboard.server import Orders, serve
     except ModuleNotFoundError as error:
         if error.name != "aiohttp":
             raise

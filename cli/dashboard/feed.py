@@ -7,8 +7,8 @@ were left out.
 
 from typing import Any
 
-from cli.dashboard.model import ClusterModel
-from cli.dashboard.recent_log import EntryFilter
+from dkv.cli.dashboard.model import ClusterModel
+from dkv.cli.dashboard.recent_log import EntryFilter
 
 ROWS_MAX = 1_000  # per message
 

@@ -8,9 +8,9 @@ leases and one further page, and reads the queues of some locks. No values are r
 import asyncio
 from typing import Any
 
-from cli.ctl.records import lease_text
-from cli.dashboard.model import ClusterModel
-from cli.output import Record, as_json
+from dkv.cli.ctl.records import lease_text
+from dkv.cli.dashboard.model import ClusterModel
+from dkv.cli.output import Record, as_json
 from dkv.client import AsyncClient, Invalid, Item, Page, RequestError
 from dkv.client.lock_queue import lock_of, queue_of
 

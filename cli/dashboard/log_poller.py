@@ -13,8 +13,8 @@ import asyncio
 import time
 from typing import Any
 
-from cli.dashboard.model import ClusterModel, NodeView
-from cli.dashboard.recent_log import CommandView, EntryView, Sight
+from dkv.cli.dashboard.model import ClusterModel, NodeView
+from dkv.cli.dashboard.recent_log import CommandView, EntryView, Sight
 from dkv.client import AsyncClient, Denied, RequestError
 
 _WAIT_MS = 1_500  # how long a node waits for a new entry; less than the client's timeout

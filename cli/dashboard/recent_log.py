@@ -10,7 +10,7 @@ wall, latency, refused]. It is made once, and shared by all pages.
 from collections import deque
 from typing import Any, NamedTuple
 
-from cli.output import as_json
+from dkv.cli.output import as_json
 
 COMMANDS_MAX = 50_000
 BYTES_MAX = 32 * 1024 * 1024  # of keys and authors

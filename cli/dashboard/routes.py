@@ -19,12 +19,12 @@ from urllib.parse import parse_qsl, quote
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
-from cli.ctl.records import lease_text
-from cli.dashboard.auth import Auth, NotServed
-from cli.dashboard.feed import Feed
-from cli.dashboard.listener import Handler, admit
-from cli.dashboard.model import ClusterModel
-from cli.dashboard.recent_log import EntryFilter
+from dkv.cli.ctl.records import lease_text
+from dkv.cli.dashboard.auth import Auth, NotServed
+from dkv.cli.dashboard.feed import Feed
+from dkv.cli.dashboard.listener import Handler, admit
+from dkv.cli.dashboard.model import ClusterModel
+from dkv.cli.dashboard.recent_log import EntryFilter
 from dkv.client import AsyncClient
 from dkv.client.events import Event, event_of
 from dkv.errors import (

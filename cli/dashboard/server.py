@@ -12,13 +12,13 @@ from urllib.parse import quote
 
 import click
 
-from cli.dashboard.auth import Auth
-from cli.dashboard.listener import Listener
-from cli.dashboard.model import ClusterModel
-from cli.dashboard.poller import ClusterPoller
-from cli.dashboard.routes import Routes
-from cli.exit_codes import Ended, Exit
-from cli.output import note
+from dkv.cli.dashboard.auth import Auth
+from dkv.cli.dashboard.listener import Listener
+from dkv.cli.dashboard.model import ClusterModel
+from dkv.cli.dashboard.poller import ClusterPoller
+from dkv.cli.dashboard.routes import Routes
+from dkv.cli.exit_codes import Ended, Exit
+from dkv.cli.output import note
 from dkv.client import AsyncClient
 from dkv.ids import Address
 from dkv.resolver import look_up_now

@@ -16,12 +16,12 @@ from typing import Any
 
 import click
 
-from actors.recovery import start_checks
-from actors.storage.data_dir import open_state
-from actors.storage.log_db import SqliteLogStore
-from actors.storage.ports import HardState
-from actors.storage.watermark import FileWatermarkStore
-from cli.typed import FOLDER
+from dkv.actors.recovery import start_checks
+from dkv.actors.storage.data_dir import open_state
+from dkv.actors.storage.log_db import SqliteLogStore
+from dkv.actors.storage.ports import HardState
+from dkv.actors.storage.watermark import FileWatermarkStore
+from dkv.cli.typed import FOLDER
 from dkv.errors import Ending, Fault, Misconfigured
 from dkv.kv.incarnation import Incarnation
 from dkv.kv.records import Records

@@ -1,14 +1,14 @@
 """Joining a running cluster (`--join`): a new node asks at a member's client port to become one.
 
 It uses its own certificate. Between the two requests, `introduce` and `join`, the node makes its
-data directory (`actors.process.joining`).
+data directory (`dkv.actors.process.joining`).
 """
 
 import time
 from typing import Any, NoReturn
 
-from actors.process.joining import Introduced
-from actors.process.logger import Logger
+from dkv.actors.process.joining import Introduced
+from dkv.actors.process.logger import Logger
 from dkv.client import Client
 from dkv.config import Settings
 from dkv.errors import Code, Denied, DkvError, Ending, Fault, Misconfigured, RequestError

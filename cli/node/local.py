@@ -18,9 +18,9 @@ from typing import Any
 
 import click
 
-from cli.ctl.commands.certs import complete_certificates
-from cli.ctl.contexts import Context, offer_context
-from cli.typed import FOLDER, WORD
+from dkv.cli.ctl.commands.certs import complete_certificates
+from dkv.cli.ctl.contexts import Context, offer_context
+from dkv.cli.typed import FOLDER, WORD
 from dkv.client import Client
 from dkv.errors import DkvError, Ending, Fault
 from dkv.ids import check_name
@@ -194,7 +194,7 @@ class _Cluster:
         }
         flags = [f"--{option}={value}" for option, value in options.items()]
         return subprocess.Popen(
-            [sys.executable, "-P", "-m", "cli.node.main", "--env-file=/dev/null", *flags],
+            [sys.executable, "-P", "-m", "dkv.cli.node.main", "--env-file=/dev/null", *flags],
             stdin=subprocess.DEVNULL,
             start_new_session=True,
             preexec_fn=partial(_end_with, os.getpid()),

@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from cli.precedence import settle
-from cli.program import Deferred, Program, end_at_once, run
-from cli.typed import DURATION, FILE, FOLDER, SIZE, WORD
 from dkv import __version__
+from dkv.cli.precedence import settle
+from dkv.cli.program import Deferred, Program, end_at_once, run
+from dkv.cli.typed import DURATION, FILE, FOLDER, SIZE, WORD
 from dkv.config import CertificateFiles, Settings
 from dkv.errors import DkvError, Ending, Misconfigured
 from dkv.files import reading
@@ -30,9 +30,9 @@ from dkv.security.refusal import CertificateError
 from dkv.text import printable
 
 if TYPE_CHECKING:
-    from actors.process.joining import Joining
-    from actors.process.logger import Logger
-    from actors.process.node import Crashed
+    from dkv.actors.process.joining import Joining
+    from dkv.actors.process.logger import Logger
+    from dkv.actors.process.node import Crashed
 
 WAYS = """\
 dkv starts a node. Three ways to begin:
@@ -306,8 +306,8 @@ def dkv(ctx: click.Context, /, **given: Any) -> None:
     if all(ctx.get_parameter_source(name) is _DEFAULT for name in given):
         click.echo(WAYS, nl=False)
         return
-    from actors.process.logger import Logger  # here, because only a node needs most of dkv
-    from actors.process.node import Crashed, Node
+    from dkv.actors.process.logger import Logger  # here, because only a node needs most of dkv
+    from dkv.actors.process.node import Crashed, Node
 
     settle(given, ctx.get_parameter_source, ("insecure",), _PEM)
     settle(given, ctx.get_parameter_source, ("log_keep_all",), ("log_keep_entries", "log_keep_mib"))
@@ -323,10 +323,10 @@ def dkv(ctx: click.Context, /, **given: Any) -> None:
 
 
 for deferred in (
-    Deferred("inspect", "Show what is in a data directory.", "cli.node.inspect"),
-    Deferred("local", "Run three secured nodes on this machine, to try dkv.", "cli.node.local"),
-    Deferred("recover", "Save the data when a majority is lost for good.", "cli.node.recover"),
-    Deferred("restore", "Make the nodes of a new cluster from a backup.", "cli.node.restore"),
+    Deferred("inspect", "Show what is in a data directory.", "dkv.cli.node.inspect"),
+    Deferred("local", "Run three secured nodes on this machine, to try dkv.", "dkv.cli.node.local"),
+    Deferred("recover", "Save the data when a majority is lost for good.", "dkv.cli.node.recover"),
+    Deferred("restore", "Make the nodes of a new cluster from a backup.", "dkv.cli.node.restore"),
 ):
     dkv.add_command(deferred)
 
@@ -350,7 +350,7 @@ def _joining(settings: Settings, logger: "Logger") -> "Joining | None":
     """What asks a running cluster to take this node in; None without --join."""
     if not settings.join:
         return None
-    from cli.node.join import Joiner
+    from dkv.cli.node.join import Joiner
 
     return Joiner(settings, logger)
 

@@ -12,12 +12,12 @@ from typing import Any
 
 import click
 
-from actors.recovery.quorum_loss import Loss, Survivor, forwarded, furthest, loss, save
-from actors.storage.data_dir import check_vacant
-from cli.node.inspect import copy_of
-from cli.node.restore import cluster_options, draw_salt, make_member, restore_options
-from cli.output import beside, counted
-from cli.typed import FILE, FOLDER
+from dkv.actors.recovery.quorum_loss import Loss, Survivor, forwarded, furthest, loss, save
+from dkv.actors.storage.data_dir import check_vacant
+from dkv.cli.node.inspect import copy_of
+from dkv.cli.node.restore import cluster_options, draw_salt, make_member, restore_options
+from dkv.cli.output import beside, counted
+from dkv.cli.typed import FILE, FOLDER
 from dkv.errors import Ending, Fault, Misconfigured
 from dkv.files import is_output, writing
 

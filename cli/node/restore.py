@@ -15,11 +15,11 @@ from typing import IO, Any, NamedTuple
 
 import click
 
-from actors.recovery.restore import REVISION_JUMP
-from actors.recovery.restore import restore as make_directory
-from cli.output import counted
-from cli.precedence import settle
-from cli.typed import FILE, FOLDER, WORD
+from dkv.actors.recovery.restore import REVISION_JUMP
+from dkv.actors.recovery.restore import restore as make_directory
+from dkv.cli.output import counted
+from dkv.cli.precedence import settle
+from dkv.cli.typed import FILE, FOLDER, WORD
 from dkv.errors import Misconfigured
 from dkv.files import name_of, reading
 from dkv.ids import ClusterSeed, check_name, parse_members

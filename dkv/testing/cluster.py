@@ -8,7 +8,7 @@ from typing import Any, Self, TypeVar
 
 import zmq
 
-from actors.gateway import replies
+from dkv.actors.gateway import replies
 from dkv.client import AsyncClient, AsyncLease, Client
 from dkv.client.calls import as_seconds
 from dkv.client.waiting import SharedEvent, start_thread, unpatched

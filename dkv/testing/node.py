@@ -5,10 +5,10 @@ import time
 from collections import deque
 from typing import Any
 
-from actors.assembly import no_certificates
-from actors.gateway.admission import Admission
-from actors.gateway.gateway import Gateway
-from actors.machine.machine import Machine
+from dkv.actors.assembly import no_certificates
+from dkv.actors.gateway.admission import Admission
+from dkv.actors.gateway.gateway import Gateway
+from dkv.actors.machine.machine import Machine
 from dkv.address import ClientConnection, Instant, Local
 from dkv.counters import Counters
 from dkv.entries import NO_CHECK, Entry, Kind, pack_batch, pack_opened, pack_request

@@ -15,12 +15,12 @@ import click
 
 import dkv.client
 import dkv.testing
-from actors.process import metrics
-from actors.process.logger import Logger
-from cli.ctl.main import cli
-from cli.exit_codes import Exit
-from cli.node.main import dkv as node
-from cli.program import Deferred
+from dkv.actors.process import metrics
+from dkv.actors.process.logger import Logger
+from dkv.cli.ctl.main import cli
+from dkv.cli.exit_codes import Exit
+from dkv.cli.node.main import dkv as node
+from dkv.cli.program import Deferred
 from dkv.errors import RULES, Code, DkvError, Ending
 from dkv.messages import Reason
 from dkv.wire.operations import TABLE

@@ -2,9 +2,9 @@
 
 from typing import Any, NamedTuple
 
-from actors.gateway.admission import Admission
-from actors.gateway.gateway import Gateway
-from actors.gateway.pending import Principal
+from dkv.actors.gateway.admission import Admission
+from dkv.actors.gateway.gateway import Gateway
+from dkv.actors.gateway.pending import Principal
 from dkv.address import ClientConnection, Instant, Local
 from dkv.counters import Counters
 from dkv.errors import Code

@@ -6,7 +6,7 @@ Their certificates are texts that `verify` reads: a name, and after a colon a ro
 from random import Random
 from typing import Any
 
-from actors.gateway.pending import Principal
+from dkv.actors.gateway.pending import Principal
 from dkv.address import Local
 from dkv.limits import INT_MAX
 from dkv.messages import FromClient

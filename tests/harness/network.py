@@ -12,7 +12,7 @@ import heapq
 from collections.abc import Callable, Iterable
 from random import Random
 
-from actors.net.sockets import PEER_HWM
+from dkv.actors.net.sockets import PEER_HWM
 
 Link = tuple[str, str]  # sender, receiver
 

@@ -18,7 +18,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-import actors.assembly
+from dkv.actors.assembly import Actors
 from dkv.release import THIS, Release
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -69,15 +69,15 @@ def write(folder: Path) -> None:
 
 
 # -- for the simulator -----------------------------------------------------------------------------
-def assemble(*settings: Any) -> actors.assembly.Actors:
-    """Build the actors of a node, as `actors.assembly.assemble` does. The plan has the release."""
-    made: actors.assembly.Actors = _assembly().assemble(*settings)
+def assemble(*settings: Any) -> Actors:
+    """Build the actors of a node, as `dkv.actors.assembly.assemble` does. The plan has the release."""
+    made: Actors = _assembly().assemble(*settings)
     return made
 
 
 @cache
 def _assembly() -> ModuleType:
-    """Import `actors.assembly` once more, with `_importers`. All other modules, such as those with
+    """Import `dkv.actors.assembly` once more, with `_importers`. All other modules, such as those with
     letters and errors, are shared."""
     own = {name: sys.modules[name] for name in _importers()}
     finder = _Finder()
@@ -85,7 +85,7 @@ def _assembly() -> ModuleType:
         _take_out(name)
     sys.meta_path.insert(0, finder)
     try:
-        return import_module("actors.assembly")
+        return import_module("dkv.actors.assembly")
     finally:
         sys.meta_path.remove(finder)
         for name, module in own.items():
@@ -104,7 +104,7 @@ def _importers() -> set[str]:
     """Return the names of the modules with additions, and of those modules of a node that import
     them, directly or not."""
     imports: dict[str, set[str]] = {}
-    found, more = set[str](), {"actors.assembly"}
+    found, more = set[str](), {"dkv.actors.assembly"}
     while more:
         imports |= {name: _imports_of(name) for name in more}
         more = {name for wanted in imports.values() for name in wanted} - imports.keys()
@@ -123,7 +123,7 @@ def _imports_of(module: str) -> set[str]:
     for node in ast.walk(ast.parse(Path(file).read_text())):
         if isinstance(node, ast.ImportFrom) and node.module:
             names |= {node.module, *(f"{node.module}.{alias.name}" for alias in node.names)}
-    return {n for n in names & sys.modules.keys() if n.partition(".")[0] in ("dkv", "actors")}
+    return {n for n in names & sys.modules.keys() if n.partition(".")[0] == "dkv"}
 
 
 class _Loader(SourceFileLoader):
@@ -137,7 +137,7 @@ class _Finder(MetaPathFinder):
         self, fullname: str, path: Any, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         spec = PathFinder.find_spec(fullname, path, target)
-        if spec is not None and fullname.partition(".")[0] in ("dkv", "actors"):
+        if spec is not None and fullname.partition(".")[0] == "dkv":
             assert spec.origin is not None
             spec.loader = _Loader(fullname, spec.origin)
         return spec

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgpack
 
-from actors.assembly import assemble
+from dkv.actors.assembly import assemble
 from dkv.address import Local
 from dkv.errors import Code
 from dkv.limits import MS, SECOND

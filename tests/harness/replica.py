@@ -2,7 +2,7 @@
 
 from typing import Any, NamedTuple
 
-from actors.machine.startup_check import check_store
+from dkv.actors.machine.startup_check import check_store
 from dkv.entries import NO_CHECK, Kind, follow, pack_batch, pack_request
 from dkv.errors import Code
 from dkv.kv.answer import read_answer

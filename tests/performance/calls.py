@@ -72,7 +72,7 @@ def run_node() -> None:
     time.monotonic_ns = monotonic_ns
     threading.setprofile(count)
     sys.setprofile(count)
-    runpy.run_module("cli.node.main", run_name="__main__")
+    runpy.run_module("dkv.cli.node.main", run_name="__main__")
 
 
 class _Counting(Cluster):

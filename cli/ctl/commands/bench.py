@@ -17,12 +17,12 @@ from typing import Any, NamedTuple
 
 import click
 
-from cli.ctl.commands import bench_report
-from cli.ctl.node_set import ask_each, client_address
-from cli.ctl.options import Choices, SharedOptions
-from cli.exit_codes import Ended, Exit
-from cli.output import emit, note, shown
-from cli.typed import BYTES, Duration, Size
+from dkv.cli.ctl.commands import bench_report
+from dkv.cli.ctl.node_set import ask_each, client_address
+from dkv.cli.ctl.options import Choices, SharedOptions
+from dkv.cli.exit_codes import Ended, Exit
+from dkv.cli.output import emit, note, shown
+from dkv.cli.typed import BYTES, Duration, Size
 from dkv.client import Client, Denied, RequestError
 from dkv.client.credentials import CredentialFiles
 from dkv.client.grouping import GROUP_BYTES, GROUP_CALLS

@@ -8,7 +8,7 @@ answer to `member_list`) tells.
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
-from cli.output import Record
+from dkv.cli.output import Record
 from dkv.limits import MEMBERS_MAX
 
 

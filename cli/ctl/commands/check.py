@@ -8,12 +8,12 @@ from pathlib import Path
 
 import click
 
-from cli.ctl.commands.check_hash import compare_hashes
-from cli.ctl.commands.check_linearizable import linearizable
-from cli.ctl.options import Choices, Group, SharedOptions
-from cli.exit_codes import Ended, Exit
-from cli.output import Record, emit, shown
-from cli.typed import FILE
+from dkv.cli.ctl.commands.check_hash import compare_hashes
+from dkv.cli.ctl.commands.check_linearizable import linearizable
+from dkv.cli.ctl.options import Choices, Group, SharedOptions
+from dkv.cli.exit_codes import Ended, Exit
+from dkv.cli.output import Record, emit, shown
+from dkv.cli.typed import FILE
 from dkv.errors import Misconfigured
 from dkv.files import name_of, reading
 from dkv.tools.history import KeyVerdict, Operation, Report, read_history

@@ -13,10 +13,10 @@ from typing import Any, NamedTuple
 
 import click
 
-from cli.ctl.node_set import ask_each, names_of
-from cli.ctl.options import Choices, SharedOptions
-from cli.exit_codes import Ended, Exit
-from cli.output import Record, emit_rows, note
+from dkv.cli.ctl.node_set import ask_each, names_of
+from dkv.cli.ctl.options import Choices, SharedOptions
+from dkv.cli.exit_codes import Ended, Exit
+from dkv.cli.output import Record, emit_rows, note
 from dkv.client import AsyncClient, RequestError
 from dkv.errors import Code
 

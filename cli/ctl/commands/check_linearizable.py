@@ -14,11 +14,11 @@ from typing import Any, NamedTuple
 
 import click
 
-from cli.ctl.node_set import client_of, names_of
-from cli.ctl.options import Choices, SharedOptions
-from cli.exit_codes import Ended, Exit
-from cli.output import beside, counted, emit, note, shown
-from cli.typed import FILE, Duration
+from dkv.cli.ctl.node_set import client_of, names_of
+from dkv.cli.ctl.options import Choices, SharedOptions
+from dkv.cli.exit_codes import Ended, Exit
+from dkv.cli.output import beside, counted, emit, note, shown
+from dkv.cli.typed import FILE, Duration
 from dkv.client import AsyncClient, RequestError
 from dkv.errors import Code
 from dkv.files import writing

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import click
 
-from cli.ctl.options import Choices, Group, SharedOptions
-from cli.exit_codes import Ended, Exit
-from cli.output import Record, emit_rows, shown
+from dkv.cli.ctl.options import Choices, Group, SharedOptions
+from dkv.cli.exit_codes import Ended, Exit
+from dkv.cli.output import Record, emit_rows, shown
 from dkv.security.identity import load_identity
 from dkv.tools.conformance import rules
 from dkv.tools.conformance.driver import Broken

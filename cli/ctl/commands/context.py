@@ -1,6 +1,6 @@
 """`dkvctl context`: save clusters by name, and choose the current one.
 
-Owns: the commands and what they print. The files are in `cli.ctl.contexts`.
+Owns: the commands and what they print. The files are in `dkv.cli.ctl.contexts`.
 """
 
 from pathlib import Path
@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from cli.ctl.contexts import (
+from dkv.cli.ctl.contexts import (
     Context,
     all_contexts,
     current_context,
@@ -17,8 +17,8 @@ from cli.ctl.contexts import (
     save_context,
     use_context,
 )
-from cli.ctl.options import Choices, Group
-from cli.output import Record, emit, emit_rows
+from dkv.cli.ctl.options import Choices, Group
+from dkv.cli.output import Record, emit, emit_rows
 from dkv.errors import Misconfigured
 from dkv.files import is_stream
 

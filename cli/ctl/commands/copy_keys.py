@@ -2,10 +2,10 @@
 
 import click
 
-from cli.ctl.options import Choices, SharedOptions
-from cli.exit_codes import Ended, Exit
-from cli.output import counted, emit, shown
-from cli.typed import KEY
+from dkv.cli.ctl.options import Choices, SharedOptions
+from dkv.cli.exit_codes import Ended, Exit
+from dkv.cli.output import counted, emit, shown
+from dkv.cli.typed import KEY
 from dkv.client import ConditionFailed
 
 

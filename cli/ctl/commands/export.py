@@ -9,11 +9,11 @@ from typing import IO, Any
 
 import click
 
-from cli.ctl.json_lines import JsonLinesWriter
-from cli.ctl.options import Choices, SharedOptions
-from cli.output import counted, note
-from cli.progress import Bar
-from cli.typed import BYTES, FILE
+from dkv.cli.ctl.json_lines import JsonLinesWriter
+from dkv.cli.ctl.options import Choices, SharedOptions
+from dkv.cli.output import counted, note
+from dkv.cli.progress import Bar
+from dkv.cli.typed import BYTES, FILE
 from dkv.client import Client, Invalid, Page
 from dkv.files import writing
 

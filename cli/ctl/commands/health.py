@@ -15,12 +15,12 @@ from typing import Any
 
 import click
 
-from cli.ctl import health_rules
-from cli.ctl.commands import change_preview
-from cli.ctl.commands.status import problem_of, rows_of
-from cli.ctl.options import Choices, SharedOptions
-from cli.exit_codes import Ended, Exit
-from cli.output import emit
+from dkv.cli.ctl import health_rules
+from dkv.cli.ctl.commands import change_preview
+from dkv.cli.ctl.commands.status import problem_of, rows_of
+from dkv.cli.ctl.options import Choices, SharedOptions
+from dkv.cli.exit_codes import Ended, Exit
+from dkv.cli.output import emit
 from dkv.client import Client, RequestError
 
 _TIMEOUT_S = 2.0  # for each node's own status

@@ -6,12 +6,12 @@ from itertools import islice
 
 import click
 
-from cli.ctl.commands.keys import confirm
-from cli.ctl.options import Choices, SharedOptions
-from cli.ctl.records import event_record, full_record, lease_text, value_cell
-from cli.exit_codes import Ended, Exit, sentences
-from cli.output import Record, counted, emit, emit_rows, note, shown
-from cli.typed import BYTES, COUNT, KEY, REVISION
+from dkv.cli.ctl.commands.keys import confirm
+from dkv.cli.ctl.options import Choices, SharedOptions
+from dkv.cli.ctl.records import event_record, full_record, lease_text, value_cell
+from dkv.cli.exit_codes import Ended, Exit, sentences
+from dkv.cli.output import Record, counted, emit, emit_rows, note, shown
+from dkv.cli.typed import BYTES, COUNT, KEY, REVISION
 from dkv.client import Client, ConditionFailed, Denied, Item, Rejected
 from dkv.client.procedures import Difference
 

@@ -16,12 +16,12 @@ from typing import IO, Any
 
 import click
 
-from cli.ctl.json_lines import Flaw, Limits, Pair, Skip, read_lines
-from cli.ctl.options import Choices, SharedOptions
-from cli.exit_codes import Ended, Exit, exit_of, sentences
-from cli.output import counted, emit, shown
-from cli.progress import Bar
-from cli.typed import BYTES, PLACE
+from dkv.cli.ctl.json_lines import Flaw, Limits, Pair, Skip, read_lines
+from dkv.cli.ctl.options import Choices, SharedOptions
+from dkv.cli.exit_codes import Ended, Exit, exit_of, sentences
+from dkv.cli.output import counted, emit, shown
+from dkv.cli.progress import Bar
+from dkv.cli.typed import BYTES, PLACE
 from dkv.client import AsyncClient, ConditionFailed, Do, If, Invalid, Uncertain
 from dkv.errors import Code, RequestError
 from dkv.files import name_of, reading

@@ -4,9 +4,9 @@ import time
 
 import click
 
-from cli.ctl.options import Choices, Group
-from cli.exit_codes import Ended, Exit
-from cli.output import emit
+from dkv.cli.ctl.options import Choices, Group
+from dkv.cli.exit_codes import Ended, Exit
+from dkv.cli.output import emit
 from dkv.client import Client, RequestError
 
 _LOOK_S = 0.05

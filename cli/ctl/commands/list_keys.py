@@ -9,10 +9,10 @@ from typing import Any
 
 import click
 
-from cli.ctl.options import Choices, SharedOptions
-from cli.ctl.records import record_of
-from cli.output import Record, Table, emit, json_text, note, write_raw
-from cli.typed import BYTES
+from dkv.cli.ctl.options import Choices, SharedOptions
+from dkv.cli.ctl.records import record_of
+from dkv.cli.output import Record, Table, emit, json_text, note, write_raw
+from dkv.cli.typed import BYTES
 from dkv.client import Client, Page
 from dkv.limits import LIST_LIMIT_DEFAULT
 

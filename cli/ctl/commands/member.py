@@ -12,13 +12,13 @@ from typing import Any, NamedTuple
 
 import click
 
-from cli.ctl.commands import change_preview
-from cli.ctl.commands.change_preview import Step
-from cli.ctl.options import Choices, Group
-from cli.exit_codes import Ended, Exit
-from cli.output import Record, counted, emit_rows, note
-from cli.progress import Bar
-from cli.typed import FILE, Duration
+from dkv.cli.ctl.commands import change_preview
+from dkv.cli.ctl.commands.change_preview import Step
+from dkv.cli.ctl.options import Choices, Group
+from dkv.cli.exit_codes import Ended, Exit
+from dkv.cli.output import Record, counted, emit_rows, note
+from dkv.cli.progress import Bar
+from dkv.cli.typed import FILE, Duration
 from dkv.client import Client, RequestError
 from dkv.errors import Code
 from dkv.ids import parse_address

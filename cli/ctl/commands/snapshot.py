@@ -12,10 +12,10 @@ from typing import Any
 import click
 from rich.filesize import decimal
 
-from cli.ctl.options import Choices, Group
-from cli.output import Record, beside, counted, emit, note
-from cli.progress import Bar
-from cli.typed import FILE
+from dkv.cli.ctl.options import Choices, Group
+from dkv.cli.output import Record, beside, counted, emit, note
+from dkv.cli.progress import Bar
+from dkv.cli.typed import FILE
 from dkv.client import Client
 from dkv.files import is_output, name_of, reading, writing
 from dkv.kv.backup import BackupReader, Contents, examine, origin_of, save_backup

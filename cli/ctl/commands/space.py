@@ -5,9 +5,9 @@ from typing import Any
 import click
 from rich.filesize import decimal
 
-from cli.ctl.options import Choices, SharedOptions
-from cli.output import Record, emit, emit_rows, note
-from cli.typed import BYTES
+from dkv.cli.ctl.options import Choices, SharedOptions
+from dkv.cli.output import Record, emit, emit_rows, note
+from dkv.cli.typed import BYTES
 from dkv.limits import INT_MAX, SPACE_DEPTH_MAX
 
 _COLUMNS = ("prefix", "keys", "live", "history")

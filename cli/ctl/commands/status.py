@@ -12,12 +12,12 @@ from typing import Any
 import click
 from rich.filesize import decimal
 
-from cli.ctl import health_rules
-from cli.ctl.node_set import ask_each, client_address
-from cli.ctl.options import Choices, SharedOptions
-from cli.exit_codes import Ended, Exit
-from cli.output import Record, emit_rows, note
 from dkv.address import ACTOR_NAMES
+from dkv.cli.ctl import health_rules
+from dkv.cli.ctl.node_set import ask_each, client_address
+from dkv.cli.ctl.options import Choices, SharedOptions
+from dkv.cli.exit_codes import Ended, Exit
+from dkv.cli.output import Record, emit_rows, note
 from dkv.client import AsyncClient, RequestError
 from dkv.errors import Code
 from dkv.security.words import end_in_words

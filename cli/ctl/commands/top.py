@@ -16,13 +16,13 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from cli.ctl.commands.bench_report import time_words
-from cli.ctl.health_rules import lag_problem, said_by_itself
-from cli.ctl.node_set import NodeSet, client_of
-from cli.ctl.options import Choices, SharedOptions
-from cli.output import Record, json_text
-from cli.typed import WORD, Duration
 from dkv.address import ACTOR_NAMES
+from dkv.cli.ctl.commands.bench_report import time_words
+from dkv.cli.ctl.health_rules import lag_problem, said_by_itself
+from dkv.cli.ctl.node_set import NodeSet, client_of
+from dkv.cli.ctl.options import Choices, SharedOptions
+from dkv.cli.output import Record, json_text
+from dkv.cli.typed import WORD, Duration
 from dkv.client import AsyncClient, Denied, RequestError
 from dkv.counters import percentile_us
 

@@ -11,13 +11,13 @@ from typing import Any, TypeVar
 
 import click
 
-from cli.ctl.commands.list_keys import token_text
-from cli.ctl.options import Choices, SharedOptions
-from cli.ctl.records import full_record
-from cli.ctl.txn_text import TypedOperation, read_compare, read_operation
-from cli.exit_codes import Ended, Exit, exit_of
-from cli.output import Record, counted, emit, shown
-from cli.typed import BYTES
+from dkv.cli.ctl.commands.list_keys import token_text
+from dkv.cli.ctl.options import Choices, SharedOptions
+from dkv.cli.ctl.records import full_record
+from dkv.cli.ctl.txn_text import TypedOperation, read_compare, read_operation
+from dkv.cli.exit_codes import Ended, Exit, exit_of
+from dkv.cli.output import Record, counted, emit, shown
+from dkv.cli.typed import BYTES
 from dkv.client import Outcome, Rejected
 
 T = TypeVar("T")

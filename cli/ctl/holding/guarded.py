@@ -9,11 +9,11 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 
-from cli.ctl.arguments import not_started
-from cli.ctl.holding import guard
-from cli.ctl.holding.signals import Bystander
-from cli.exit_codes import Ended, Exit
-from cli.output import note
+from dkv.cli.ctl.arguments import not_started
+from dkv.cli.ctl.holding import guard
+from dkv.cli.ctl.holding.signals import Bystander
+from dkv.cli.exit_codes import Ended, Exit
+from dkv.cli.output import note
 from dkv.files import memory_file
 
 _SENDER_S = 0.05  # `timeout` and systemd signal one process after the other

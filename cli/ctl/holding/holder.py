@@ -9,10 +9,10 @@ from typing import Any, NamedTuple
 
 import click
 
-from cli.ctl.holding.guarded import Guarded
-from cli.ctl.holding.signals import receive_signals
-from cli.exit_codes import Ended, Exit
-from cli.output import emit, note, shown
+from dkv.cli.ctl.holding.guarded import Guarded
+from dkv.cli.ctl.holding.signals import receive_signals
+from dkv.cli.exit_codes import Ended, Exit
+from dkv.cli.output import emit, note, shown
 from dkv.client import AsyncClient, AsyncElection, LeaseLost
 
 # The library gives a lock up after 90 % of its TTL. It lasts for this much longer even if clocks

@@ -8,11 +8,11 @@ from typing import Any
 
 import click
 
-from cli.ctl.holding import guard
-from cli.ctl.holding.guarded import Guarded
-from cli.ctl.holding.signals import receive_signals
-from cli.ctl.records import lease_text, watched_record
-from cli.output import json_text, note, shown
+from dkv.cli.ctl.holding import guard
+from dkv.cli.ctl.holding.guarded import Guarded
+from dkv.cli.ctl.holding.signals import receive_signals
+from dkv.cli.ctl.records import lease_text, watched_record
+from dkv.cli.output import json_text, note, shown
 from dkv.client import Event
 
 _CLEAN_UP_S = 5.0  # for the command, after the signal that ends the watch

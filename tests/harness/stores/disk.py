@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from random import Random
 from typing import Any, NamedTuple
 
-from actors.storage.ports import HardState, Watermark
+from dkv.actors.storage.ports import HardState, Watermark
 from dkv.entries import Entry
 from dkv.kv.store import Meta
 from dkv.kv.version import Version

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator
 
-from actors.storage.ports import HardState
+from dkv.actors.storage.ports import HardState
 from dkv.entries import Entry
 from dkv.errors import Ending, Fault
 from tests.harness.stores.disk import LOG, Change

@@ -3,7 +3,7 @@
 from pathlib import Path
 from typing import Any
 
-from actors.storage.sqlite import fault_of
+from dkv.actors.storage.sqlite import fault_of
 from dkv.errors import Fault
 from tests.harness.stores.disk import SimDisk
 from tests.harness.stores.fuse import DiskError

@@ -19,9 +19,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from actors.machine.machine import STATE_COMMIT_COMMANDS
-from actors.machine.startup_check import check_store
-from actors.storage.state_db import SqliteStateStore
+from dkv.actors.machine.machine import STATE_COMMIT_COMMANDS
+from dkv.actors.machine.startup_check import check_store
+from dkv.actors.storage.state_db import SqliteStateStore
 from dkv.entries import NO_CHECK, Entry, Kind, follow, pack_batch, pack_request, read_batch
 from dkv.kv.answer import read_answer
 from dkv.kv.state import State

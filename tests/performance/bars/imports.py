@@ -30,7 +30,7 @@ def files_of(folder: Path) -> dict[str, Path]:
 
 def run_import(cluster: Cluster, folder: Path, node: str) -> "subprocess.Popen[bytes]":
     options = cluster.client_options()
-    command = [sys.executable, "-m", "cli.ctl.main", "--timeout", "30", "--pin"]
+    command = [sys.executable, "-m", "dkv.cli.ctl.main", "--timeout", "30", "--pin"]
     command += ["--endpoint", cluster.endpoints(node)[0]]
     command += [f"--{name}={path}" for name, path in options.items()]
     return subprocess.Popen([*command, "import", str(folder)])

@@ -14,8 +14,8 @@ from queue import SimpleQueue
 from random import Random
 from typing import Any
 
-from actors.machine.machine import Machine
-from actors.storage.data_dir import DataDirectory
+from dkv.actors.machine.machine import Machine
+from dkv.actors.storage.data_dir import DataDirectory
 from dkv.address import Instant
 from dkv.counters import Counters
 from dkv.kv.state import State

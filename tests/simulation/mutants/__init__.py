@@ -93,7 +93,7 @@ def _places(edit: Edit, before: Any) -> list[Callable[[Any], None]]:
     table."""
     owners = [edit.owner]
     if inspect.ismodule(edit.owner):
-        ours = [m for n, m in sys.modules.items() if n.split(".")[0] in ("dkv", "actors")]
+        ours = [m for n, m in sys.modules.items() if n.split(".")[0] == "dkv"]
         owners = [m for m in ours if m.__dict__.get(edit.name) is before]
     places: list[Callable[[Any], None]] = [
         lambda what, owner=owner: setattr(owner, edit.name, what) for owner in owners

@@ -1,10 +1,10 @@
 """The mutants. A new feature that keeps a promise adds the bugs that would break it."""
 
-from actors.gateway import admission, pending
-from actors.gateway.reads import ClientReads
-from actors.log import log
-from actors.machine import machine, snapshot_receive, snapshot_send
-from actors.recovery import start_checks
+from dkv.actors.gateway import admission, pending
+from dkv.actors.gateway.reads import ClientReads
+from dkv.actors.log import log
+from dkv.actors.machine import machine, snapshot_receive, snapshot_send
+from dkv.actors.recovery import start_checks
 from dkv.kv import compaction, listing, sessions, state
 from dkv.raft import (
     candidate,

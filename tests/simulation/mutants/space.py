@@ -1,8 +1,8 @@
 """The mutants of disk space and memory."""
 
-from actors.gateway.intake import Intake
-from actors.storage.state_db import SqliteStateStore
-from actors.storage.state_writer import StateWriter
+from dkv.actors.gateway.intake import Intake
+from dkv.actors.storage.state_db import SqliteStateStore
+from dkv.actors.storage.state_writer import StateWriter
 from dkv.raft import dispatch
 from dkv.raft.core import Raft
 from dkv.raft.leader import Leader

@@ -1,6 +1,6 @@
 """The world of a seed: its clients have names, and it knows how fast any clock has run."""
 
-from actors.assembly import Plan
+from dkv.actors.assembly import Plan
 from dkv.ids import INSECURE_NAME
 from tests.harness.intruder import verify
 from tests.harness.world import World

@@ -3,7 +3,7 @@ majority all continue, and people are told."""
 
 import pytest
 
-from cli.ctl.health_rules import seen_by_leader
+from dkv.cli.ctl.health_rules import seen_by_leader
 from dkv.errors import Ending, Fault
 from dkv.limits import SECOND, ClusterLimits
 from dkv.messages import StateHashed

@@ -7,7 +7,7 @@ import io
 
 import pytest
 
-from actors.recovery import quorum_loss
+from dkv.actors.recovery import quorum_loss
 from dkv.kv.backup import BackupReader, examine
 from dkv.limits import RETENTION, SECOND, ClusterLimits, LogRetention
 from dkv.release import THIS, TXN_LEVEL, Release

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from actors.log.log import FETCH_BYTES_MAX
+from dkv.actors.log.log import FETCH_BYTES_MAX
 from dkv.address import Local
 from dkv.entries import WINDOW_BYTES, entry_bytes
 from dkv.limits import BACKLOG_BYTES_MAX, KIB, MIB, MS, RETENTION, SECOND, ClusterLimits

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from actors.recovery.restore import begin_log, fill, first_session
+from dkv.actors.recovery.restore import begin_log, fill, first_session
 from dkv.ids import ClusterSeed
 from dkv.kv.backup import BackupReader, BackupWriter, Contents, examine, origin_of
 from dkv.limits import SECOND

@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from actors.machine.machine import Machine
-from actors.storage.chunks import chunk_check
-from actors.storage.state_db import SqliteStateStore
+from dkv.actors.machine.machine import Machine
+from dkv.actors.storage.chunks import chunk_check
+from dkv.actors.storage.state_db import SqliteStateStore
 from dkv.address import Instant
 from dkv.counters import Counters
 from dkv.entries import Kind, follow, pack_batch, pack_opened, pack_request

@@ -6,9 +6,9 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from actors.storage.log_db import CHECKPOINT_PAGES, SqliteLogStore
-from actors.storage.ports import DIRECTORY_FORMAT, HardState, Watermark
-from actors.storage.watermark import FileWatermarkStore
+from dkv.actors.storage.log_db import CHECKPOINT_PAGES, SqliteLogStore
+from dkv.actors.storage.ports import DIRECTORY_FORMAT, HardState, Watermark
+from dkv.actors.storage.watermark import FileWatermarkStore
 from dkv.entries import Entry, Kind, Position, follow, genesis, position_of
 from dkv.ids import ClusterSeed
 from dkv.limits import ClusterLimits

@@ -6,8 +6,8 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from actors.storage.state_db import SqliteStateStore
-from actors.storage.state_writer import STATE_CHECKPOINT_PAGES
+from dkv.actors.storage.state_db import SqliteStateStore
+from dkv.actors.storage.state_writer import STATE_CHECKPOINT_PAGES
 from dkv.kv.store import Meta
 from dkv.kv.version import Row, row_id
 from dkv.limits import SUB_MAX

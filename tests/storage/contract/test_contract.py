@@ -12,9 +12,9 @@ from multiprocessing import Pool
 
 import pytest
 
-from actors.storage.log_db import SqliteLogStore
-from actors.storage.ports import HardState
-from actors.storage.state_db import SqliteStateStore
+from dkv.actors.storage.log_db import SqliteLogStore
+from dkv.actors.storage.ports import HardState
+from dkv.actors.storage.state_db import SqliteStateStore
 from dkv.kv.version import Row, Version
 from tests.harness.stores import MemoryLogStore, MemoryStateStore
 from tests.simulation.random.pool import cores

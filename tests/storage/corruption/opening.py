@@ -12,10 +12,10 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any
 
-from actors.assembly import assemble
-from actors.recovery import start_checks
-from actors.storage.data_dir import DataDirectory
-from actors.storage.state_db import SqliteStateStore
+from dkv.actors.assembly import assemble
+from dkv.actors.recovery import start_checks
+from dkv.actors.storage.data_dir import DataDirectory
+from dkv.actors.storage.state_db import SqliteStateStore
 from dkv.address import Instant, Local, Peer
 from dkv.counters import Counters
 from dkv.entries import Entry, position_of

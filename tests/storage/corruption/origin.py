@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import msgpack
 
-from actors.log.log import CHORES_US
+from dkv.actors.log.log import CHORES_US
 from dkv.limits import MS
 from dkv.messages import Apply, Stop, Write
 from tests.storage.crash.history import History

@@ -16,7 +16,7 @@ from random import Random
 
 import pytest
 
-from actors.storage.state_db import SqliteStateStore
+from dkv.actors.storage.state_db import SqliteStateStore
 from dkv.errors import Fault
 from dkv.packing import pack
 from dkv.wire.operations import operation

@@ -9,9 +9,9 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any
 
-from actors.assembly import assemble
-from actors.storage.data_dir import DataDirectory
-from actors.storage.state_db import SqliteStateStore
+from dkv.actors.assembly import assemble
+from dkv.actors.storage.data_dir import DataDirectory
+from dkv.actors.storage.state_db import SqliteStateStore
 from dkv.address import Instant
 from dkv.entries import Entry, position_of
 from dkv.errors import Fault

@@ -14,7 +14,7 @@ from random import Random
 
 import pytest
 
-from actors.storage.sqlite import PAGE_BYTES
+from dkv.actors.storage.sqlite import PAGE_BYTES
 from tests.sizes import IS_LONG
 from tests.storage.crash.disk import CUTS, Disk
 from tests.storage.crash.history import History

@@ -19,10 +19,10 @@ from threading import Event
 from types import SimpleNamespace
 from typing import Any
 
-from actors.assembly import Plan, assemble
-from actors.storage.data_dir import DataDirectory
-from actors.storage.log_db import CHECKPOINT_PAGES
-from actors.storage.state_writer import STATE_CHECKPOINT_PAGES
+from dkv.actors.assembly import Plan, assemble
+from dkv.actors.storage.data_dir import DataDirectory
+from dkv.actors.storage.log_db import CHECKPOINT_PAGES
+from dkv.actors.storage.state_writer import STATE_CHECKPOINT_PAGES
 from dkv.address import Instant
 from dkv.entries import (
     Entry,

@@ -9,8 +9,8 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
-from actors.recovery import start_checks
-from actors.storage.data_dir import DataDirectory
+from dkv.actors.recovery import start_checks
+from dkv.actors.storage.data_dir import DataDirectory
 from dkv.client import Client
 from dkv.tools.conformance.raw_client import Caller, RawClient
 from dkv.tools.conformance.server_case import done, open_session, txn
@@ -185,5 +185,5 @@ def unpack(file: Path, folder: Path) -> None:
 
 def ctl(cluster: Cluster, *words: str) -> None:
     flags = (f"--endpoint={cluster.endpoints()[0]}", "--insecure")
-    command = [sys.executable, "-m", "cli.ctl.main", *flags, *words]
+    command = [sys.executable, "-m", "dkv.cli.ctl.main", *flags, *words]
     subprocess.run(command, capture_output=True, text=True, check=True)

@@ -141,7 +141,13 @@ def test_a_backup_and_an_export_bring_back_the_same_keys(release: Path, tmp_path
     with Cluster(tmp_path, size=1, secure=False) as cluster:
         options = ("--name", "--data-dir", "--initial-cluster=", "--insecure")
         flags = [flag for flag in cluster.flags("n1") if flag.startswith(options)]
-        command = [sys.executable, "-m", "cli.node.main", "restore", str(release / "backup.dkv")]
+        command = [
+            sys.executable,
+            "-m",
+            "dkv.cli.node.main",
+            "restore",
+            str(release / "backup.dkv"),
+        ]
         subprocess.run([*command, *flags], check=True)
         cluster.start()
         with cluster.client() as kv:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import zmq
 
-from actors.net.descriptors import raise_limit
+from dkv.actors.net.descriptors import raise_limit
 from dkv.limits import CLIENT_WINDOW_BYTES, KIB, MIB, UNREAD_BYTES_OF_A_CONNECTION_MAX
 from dkv.wire.frames import Op, pack_message
 from dkv.wire.operations import operation

@@ -15,8 +15,8 @@ from typing import Any
 import msgpack
 import pytest
 
-from actors.storage.local_settings import LocalSettings
-from actors.storage.log_db import SqliteLogStore
+from dkv.actors.storage.local_settings import LocalSettings
+from dkv.actors.storage.log_db import SqliteLogStore
 from dkv.client import Client, RequestError
 from dkv.entries import CONFIGURING, read_genesis
 from dkv.errors import Code

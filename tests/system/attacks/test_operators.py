@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from cli.exit_codes import Exit
+from dkv.cli.exit_codes import Exit
 from dkv.errors import Ending
 from tests.system.real.cluster import Cluster
 from tests.system.real.strangers import wait_until

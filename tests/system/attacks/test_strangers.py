@@ -11,9 +11,9 @@ from contextlib import ExitStack, closing, suppress
 import pytest
 import zmq
 
-from actors.net.mailbox import Budget, Context
-from actors.net.sockets import CLIENT_DOMAIN, ClientPort, KeyPair
-from actors.net.zap import ZapHandler
+from dkv.actors.net.mailbox import Budget, Context
+from dkv.actors.net.sockets import CLIENT_DOMAIN, ClientPort, KeyPair
+from dkv.actors.net.zap import ZapHandler
 from dkv.counters import Counters
 from dkv.ids import Address
 from dkv.limits import GUEST_MESSAGES_MAX

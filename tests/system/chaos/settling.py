@@ -15,7 +15,7 @@ from collections import Counter, defaultdict
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from actors.storage.log_db import SqliteLogStore
+from dkv.actors.storage.log_db import SqliteLogStore
 from dkv.entries import NO_CHECK, Entry, is_sound, read_genesis
 from dkv.kv.state import State
 from dkv.kv.version import Version

@@ -22,7 +22,7 @@ from signal import (
 
 import pytest
 
-from cli.exit_codes import Exit
+from dkv.cli.exit_codes import Exit
 from dkv.client import Client
 from tests.system.commands.conftest import Start, counting
 from tests.system.field.shell import Shell

@@ -8,7 +8,7 @@ from signal import SIGCONT, SIGINT, SIGKILL, SIGSTOP, SIGTERM, SIGUSR2
 
 import pytest
 
-from cli.exit_codes import Exit
+from dkv.cli.exit_codes import Exit
 from dkv.client import Client, Do
 from tests.system.commands.conftest import Start, counting
 from tests.system.real.cluster import PATIENCE_S

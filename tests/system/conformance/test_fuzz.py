@@ -18,8 +18,8 @@ from random import Random
 
 import pytest
 
-from actors.gateway.admission import Admission, Refusal
-from actors.gateway.pending import Pending
+from dkv.actors.gateway.admission import Admission, Refusal
+from dkv.actors.gateway.pending import Pending
 from dkv.address import Instant
 from dkv.counters import Counters
 from dkv.errors import Code

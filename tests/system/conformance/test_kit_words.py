@@ -7,8 +7,8 @@ import msgpack
 import pytest
 from click.testing import CliRunner
 
-from cli.ctl.commands import conformance as command
-from cli.ctl.main import cli
+from dkv.cli.ctl.commands import conformance as command
+from dkv.cli.ctl.main import cli
 from dkv.tools.conformance import runner
 from dkv.tools.conformance.case import CLIENT_CASES
 from dkv.tools.conformance.fake_node import FakeNode

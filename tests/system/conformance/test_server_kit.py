@@ -42,7 +42,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 def judge(*options: str) -> tuple[int, list[dict[str, str]]]:
     """Returns the exit code and the verdicts of dkvctl."""
-    command = (sys.executable, "-m", "cli.ctl.main", "conformance", "server", "-o", "json")
+    command = (sys.executable, "-m", "dkv.cli.ctl.main", "conformance", "server", "-o", "json")
     run = subprocess.run([*command, *options], capture_output=True, text=True, check=False)
     return run.returncode, json.loads(run.stdout or "[]")
 

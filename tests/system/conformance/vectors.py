@@ -14,7 +14,7 @@ from typing import Any
 
 import msgpack
 
-from actors.gateway.replies import error
+from dkv.actors.gateway.replies import error
 from dkv.errors import Code
 from dkv.tools.conformance.server_case import parts_of
 from dkv.wire.frames import PROTOCOL

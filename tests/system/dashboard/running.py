@@ -28,7 +28,7 @@ class Dashboard:
         self.lines_file = cluster.folder / f"dashboard-{self.port}.out"
         with self.lines_file.open("ab") as lines:
             self.process = subprocess.Popen(
-                [sys.executable, "-m", "cli.ctl.main", *named, *credentials, *own],
+                [sys.executable, "-m", "dkv.cli.ctl.main", *named, *credentials, *own],
                 stdin=subprocess.DEVNULL,
                 stdout=lines,
                 stderr=lines,

@@ -88,7 +88,7 @@ class NamedCluster(Cluster):
 
 
 def dkvctl(*words: str, timeout: float = 30) -> "subprocess.CompletedProcess[str]":
-    line = [sys.executable, "-m", "cli.ctl.main", "--insecure", *words]
+    line = [sys.executable, "-m", "dkv.cli.ctl.main", "--insecure", *words]
     return subprocess.run(line, capture_output=True, text=True, timeout=timeout, check=False)
 
 

@@ -12,10 +12,10 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from actors.storage.local_settings import LocalSettings
-from actors.storage.log_db import SqliteLogStore
-from cli.ctl.main import cli
-from cli.node.main import dkv
+from dkv.actors.storage.local_settings import LocalSettings
+from dkv.actors.storage.log_db import SqliteLogStore
+from dkv.cli.ctl.main import cli
+from dkv.cli.node.main import dkv
 from dkv.client import Client
 from dkv.entries import CONFIGURING, Kind, follow
 from dkv.raft.membership.configuration import Configuration, MemberRecord, after, pack_change
@@ -25,7 +25,7 @@ UNREADABLE = "$HOST:2380"
 
 
 def dkvctl(*words: str) -> "subprocess.CompletedProcess[str]":
-    line = [sys.executable, "-m", "cli.ctl.main", "--insecure", *words]
+    line = [sys.executable, "-m", "dkv.cli.ctl.main", "--insecure", *words]
     return subprocess.run(line, capture_output=True, text=True, timeout=60, check=False)
 
 

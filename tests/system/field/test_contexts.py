@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from cli.exit_codes import Exit
+from dkv.cli.exit_codes import Exit
 from tests.privileges import privileges
 from tests.system.field.shell import Shell
 from tests.system.real.cluster import Cluster

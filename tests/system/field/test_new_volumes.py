@@ -28,12 +28,19 @@ def test_every_command_treats_a_new_volume_as_an_empty_directory(tmp_path: Path)
             kv.put(b"k", b"v")
         place = ("--insecure", "--endpoint", *cluster.endpoints())
         backup = tmp_path / "backup.dkv"
-        assert command("cli.ctl.main", *place, "snapshot", "save", backup)[0] == 0
+        assert command("dkv.cli.ctl.main", *place, "snapshot", "save", backup)[0] == 0
         cluster.stop()
         told = ("--insecure", "--name", "n1", "--initial-cluster", f"n1=h:{cluster.peers['n1']}")
         restored, recovered = new_volume(tmp_path / "restored"), new_volume(tmp_path / "recovered")
-        restore = ("cli.node.main", "restore", backup, "--data-dir", restored, *told)
-        recover = ("cli.node.main", "recover", cluster.data_dir("n1"), "--make", recovered, *told)
+        restore = ("dkv.cli.node.main", "restore", backup, "--data-dir", restored, *told)
+        recover = (
+            "dkv.cli.node.main",
+            "recover",
+            cluster.data_dir("n1"),
+            "--make",
+            recovered,
+            *told,
+        )
         for words in (restore, recover):
             assert command(*words)[0] == 0
             code, said = command(*words)  # now the directory has data

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from cli.exit_codes import Exit
+from dkv.cli.exit_codes import Exit
 from tests.system.field.shell import Shell
 
 # Each of these takes milliseconds to load, or loads many others.
@@ -17,9 +17,9 @@ HEAVY = {
     *("asyncio", "concurrent", "dataclasses", "dotenv", "hashlib", "logging", "prometheus_client"),
     *("rich", "shutil", "sqlite3", "sqlitedict", "ssl", "subprocess", "tempfile", "textwrap"),
     *(
-        "actors",
-        "cli.ctl.json_lines",
-        "cli.progress",
+        "dkv.actors",
+        "dkv.cli.ctl.json_lines",
+        "dkv.cli.progress",
         "dkv.tools.history",
         "dkv.kv",
         "dkv.tools.load",
@@ -47,7 +47,7 @@ def test_a_get_with_a_saved_context_loads_only_what_it_needs(shell: Shell) -> No
     assert shell.ctl("context", "save", "here").returncode == Exit.DONE
     assert shell.ctl("put", "k", "v").returncode == Exit.DONE
     found = _loaded(shell, "dkvctl", "get", "k")
-    assert found >= {"dkv.client", "cli.ctl.contexts"}
+    assert found >= {"dkv.client", "dkv.cli.ctl.contexts"}
     assert found & HEAVY == set()
 
 
@@ -72,4 +72,4 @@ def test_help_and_completion_load_no_client(
 
 def test_the_modules_of_a_node_are_loaded_only_to_run_one(shell: Shell) -> None:
     for words in ((), ("--help",), ("restore", "--help")):
-        assert _loaded(shell, "dkv", *words) & {"actors.process.node", "rich", "zmq"} == set()
+        assert _loaded(shell, "dkv", *words) & {"dkv.actors.process.node", "rich", "zmq"} == set()

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from cli.exit_codes import Exit
+from dkv.cli.exit_codes import Exit
 from dkv.errors import Ending
 from tests.system.field.shell import Shell
 from tests.system.real.cluster import PATIENCE_S, Cluster

@@ -23,13 +23,13 @@ from dkv.security.secrets import draw_curve_pair, write_secret
 from tests.system.real.ports import free_ports
 
 PATIENCE_S = 20.0
-_NODE = "cli.node.main"
+_NODE = "dkv.cli.node.main"
 
 
 def command_in(source: Path, command: list[str]) -> list[str]:
-    """The same command for the code of another tree, which may be from before `cli/node/`."""
-    is_older = not (source / "cli" / "node").is_dir()
-    return ["cli.server" if is_older and word == _NODE else word for word in command]
+    """The same command for the code of another tree. In 0.3, `cli` is a package of its own."""
+    is_older = not (source / "dkv" / "cli").exists()
+    return ["cli.node.main" if is_older and word == _NODE else word for word in command]
 
 
 def make_certificates(folder: Path, names: Iterable[str]) -> Authority:

@@ -7,7 +7,7 @@ from tests.system.real.cluster import Cluster
 _NODE = """
 from dkv import release
 release.THIS = release.THIS._replace(level=release.FIRST_LEVEL)
-from cli.node.main import main
+from dkv.cli.node.main import main
 main()
 """
 

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from actors.recovery.restore import REVISION_JUMP
-from cli.exit_codes import Exit
+from dkv.actors.recovery.restore import REVISION_JUMP
+from dkv.cli.exit_codes import Exit
 from dkv.client import Client
 from dkv.errors import DkvError, Ending
 from tests.system.real.cluster import Cluster
@@ -57,7 +57,7 @@ def restore(cluster: Cluster, file: Path, name: str, *more: str, folder: Path | 
     flags = [f for f in cluster.flags(name) if f.startswith(_ALSO_OF_A_RESTORE)]
     if folder is not None:
         flags = [f for f in flags if not f.startswith("--data-dir")] + [f"--data-dir={folder}"]
-    command = [sys.executable, "-m", "cli.node.main", "restore", str(file), *flags, *more]
+    command = [sys.executable, "-m", "dkv.cli.node.main", "restore", str(file), *flags, *more]
     env = {k: v for k, v in os.environ.items() if not k.startswith("DKV_")}
     return subprocess.run(command, capture_output=True, text=True, env=env, check=False)
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from cli.exit_codes import Exit
+from dkv.cli.exit_codes import Exit
 from tests.system.real.cluster import PATIENCE_S, Cluster
 from tests.system.real.test_checks import Ctl
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from cli.exit_codes import Exit
+from dkv.cli.exit_codes import Exit
 from tests.performance.bench.dkv import COMPILED
 from tests.system.conformance.test_server_kit import flags, judge
 from tests.system.real.cluster import Cluster

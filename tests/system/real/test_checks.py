@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from cli.exit_codes import Exit
+from dkv.cli.exit_codes import Exit
 from dkv.tools.history import KeyVerdict, check, read_history, write_line
 from dkv.tools.history_client import Recorder
 from tests.system.real.cluster import PATIENCE_S, Cluster
@@ -30,7 +30,7 @@ class Ctl:
         }
 
     def start(self, *words: str) -> subprocess.Popen[str]:
-        command = [sys.executable, "-m", "cli.ctl.main", *self._options, *words]
+        command = [sys.executable, "-m", "dkv.cli.ctl.main", *self._options, *words]
         return subprocess.Popen(command, **self._how)
 
     def run(self, *words: str) -> tuple[int, str]:

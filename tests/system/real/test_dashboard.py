@@ -415,7 +415,7 @@ def test_the_dashboard_stops_normally_while_a_page_is_open(
 
 def run_ctl(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [sys.executable, "-m", "cli.ctl.main", *arguments],
+        [sys.executable, "-m", "dkv.cli.ctl.main", *arguments],
         capture_output=True,
         text=True,
         timeout=30,
@@ -433,7 +433,14 @@ def test_a_port_in_use_is_reported_in_a_sentence(dashboard: Dashboard, served: C
 def test_without_aiohttp_the_command_says_what_to_install(tmp_path: Path) -> None:
     (tmp_path / "aiohttp.py").write_text("raise ModuleNotFoundError(name='aiohttp')\n")
     done = subprocess.run(
-        [sys.executable, "-m", "cli.ctl.main", "--insecure", "--endpoint=127.0.0.1:1", "dashboard"],
+        [
+            sys.executable,
+            "-m",
+            "dkv.cli.ctl.main",
+            "--insecure",
+            "--endpoint=127.0.0.1:1",
+            "dashboard",
+        ],
         capture_output=True,
         text=True,
         timeout=30,

@@ -15,10 +15,10 @@ import pytest
 import zmq
 from zmq.utils import z85
 
-from actors.net.connections import Connections
-from actors.net.mailbox import Context
-from actors.net.sockets import CLIENT_DOMAIN, PEER_DOMAIN, KeyPair, Port
-from cli.exit_codes import Exit
+from dkv.actors.net.connections import Connections
+from dkv.actors.net.mailbox import Context
+from dkv.actors.net.sockets import CLIENT_DOMAIN, PEER_DOMAIN, KeyPair, Port
+from dkv.cli.exit_codes import Exit
 from dkv.client import Client, Denied, Unavailable
 from dkv.counters import Counters
 from dkv.errors import DkvError
@@ -103,7 +103,7 @@ def ctl(endpoint: str, files: Files, home: Path) -> tuple[int, str]:
     options = [f"--{name}={path}" for name, path in files.items()]
     options += [f"--endpoint={endpoint}", "--timeout=2"]
     done = subprocess.run(
-        [sys.executable, "-m", "cli.ctl.main", *options, "--pin", "get", "k"],
+        [sys.executable, "-m", "dkv.cli.ctl.main", *options, "--pin", "get", "k"],
         capture_output=True,
         text=True,
         check=False,

@@ -72,7 +72,7 @@ def test_a_data_directory_in_use_is_refused(used: Cluster) -> None:
     used.start()
     used.wait_serving()
     other = subprocess.run(
-        [sys.executable, "-m", "cli.node.main", *used.flags("n1")],
+        [sys.executable, "-m", "dkv.cli.node.main", *used.flags("n1")],
         capture_output=True,
         text=True,
         check=False,
@@ -98,7 +98,7 @@ def _as_n9(used: Cluster, certs: Path) -> tuple[int, str]:
 
 def run(flags: list[str], **env: str) -> tuple[int, str]:
     done = subprocess.run(
-        [sys.executable, "-m", "cli.node.main", *flags],
+        [sys.executable, "-m", "dkv.cli.node.main", *flags],
         capture_output=True,
         text=True,
         check=False,
@@ -204,7 +204,7 @@ def test_limits_that_contradict_each_other_are_refused(single: Cluster) -> None:
 def test_options_can_come_from_the_environment_and_dotenv(single: Cluster, tmp_path: Path) -> None:
     (tmp_path / ".env").write_text("DKV_INITIAL_CLUSTER=broken\nDKV_NAME=from-dotenv\n")
     done = subprocess.run(
-        [sys.executable, "-m", "cli.node.main", "--insecure"],
+        [sys.executable, "-m", "dkv.cli.node.main", "--insecure"],
         capture_output=True,
         text=True,
         check=False,
@@ -217,7 +217,7 @@ def test_options_can_come_from_the_environment_and_dotenv(single: Cluster, tmp_p
 
 def test_dkv_without_options_shows_three_ways_to_start(tmp_path: Path) -> None:
     done = subprocess.run(
-        [sys.executable, "-m", "cli.node.main"],
+        [sys.executable, "-m", "dkv.cli.node.main"],
         capture_output=True,
         text=True,
         check=False,

@@ -147,7 +147,7 @@ def test_a_node_with_a_wiped_disk_stays_out_and_says_what_to_do(cluster: Cluster
 
 def inspect(folder: object, *options: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [sys.executable, "-m", "cli.node.main", "inspect", str(folder), *options],
+        [sys.executable, "-m", "dkv.cli.node.main", "inspect", str(folder), *options],
         capture_output=True,
         text=True,
         check=False,

@@ -46,7 +46,7 @@ class Local:
         self.wait_for("The cluster is up")
 
     def launch(self, said: IO[bytes]) -> "subprocess.Popen[bytes]":
-        command = [sys.executable, "-m", "cli.node.main", "local", *self.ports]
+        command = [sys.executable, "-m", "dkv.cli.node.main", "local", *self.ports]
         how: dict[str, Any] = {"cwd": self.folder, "env": self.environment}
         return subprocess.Popen(command, stdout=said, stderr=said, **how)
 
@@ -64,7 +64,7 @@ class Local:
 
     def ctl(self, *words: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
-            [sys.executable, "-m", "cli.ctl.main", *words],
+            [sys.executable, "-m", "dkv.cli.ctl.main", *words],
             cwd=self.folder,
             env=self.environment,
             capture_output=True,

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from click.testing import CliRunner
 
-from cli.node.inspect import inspect
+from dkv.cli.node.inspect import inspect
 from tests.system.real.cluster import Cluster
 from tests.system.real.test_checks import Ctl
 from tests.system.real.test_tail import is_put, lines_until

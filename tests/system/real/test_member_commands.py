@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from cli.ctl.main import cli
-from cli.exit_codes import Exit
+from dkv.cli.ctl.main import cli
+from dkv.cli.exit_codes import Exit
 from dkv.errors import Ending
 from tests.system.real.cluster import Cluster
 
@@ -33,7 +33,7 @@ class AdminShell:
         running = [n for n in self._cluster.names if n in self._cluster.processes]
         endpoints = ",".join(self._cluster.endpoints(*running))
         shared = [f"--endpoint={endpoints}", *self._options, "--timeout=10", "-o", "json"]
-        return [sys.executable, "-m", "cli.ctl.main", *shared, *words]
+        return [sys.executable, "-m", "dkv.cli.ctl.main", *shared, *words]
 
     def type(self, *words: str) -> tuple[int, Any, str]:
         """Run a command. Returns the exit code, the JSON output and the text on standard error."""

@@ -63,7 +63,7 @@ class Told(Watched):
     """One node that logs its imports."""
 
     def launcher(self, name: str) -> list[str]:
-        return [sys.executable, "-X", "importtime", "-m", "cli.node.main"]
+        return [sys.executable, "-X", "importtime", "-m", "dkv.cli.node.main"]
 
     def loaded(self) -> set[str]:
         """The packages that its process has imported so far."""
@@ -80,7 +80,7 @@ def test_a_node_is_ready_before_it_imports_optional_libraries(tmp_path: Path) ->
         told.start()
         told.wait_serving()
         told.until("n1", "/readyz", 200)
-        assert told.loaded() >= {"actors", "zmq", "click", "nacl"}
+        assert told.loaded() >= {"dkv", "zmq", "click", "nacl"}
         needless = {"asyncio", "aiohttp", "rich", "dotenv", "prometheus_client"}
         assert told.loaded().isdisjoint(needless)
         assert "dkv_raft_term" in told.ask("n1", "/metrics")[1]

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from actors.recovery.restore import REVISION_JUMP
+from dkv.actors.recovery.restore import REVISION_JUMP
 from dkv.client import Client
 from dkv.errors import DkvError, Ending
 from tests.system.real.cluster import Cluster
@@ -17,7 +17,7 @@ from tests.system.real.test_backup import _wait, restore
 
 
 def recover(cluster: Cluster, *words: object) -> "subprocess.CompletedProcess[str]":
-    command = [sys.executable, "-m", "cli.node.main", "recover", *map(str, words)]
+    command = [sys.executable, "-m", "dkv.cli.node.main", "recover", *map(str, words)]
     env = {k: v for k, v in os.environ.items() if not k.startswith("DKV_")}
     return subprocess.run(command, capture_output=True, text=True, env=env, check=False)
 

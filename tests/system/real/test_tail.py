@@ -10,7 +10,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from cli.exit_codes import Exit
+from dkv.cli.exit_codes import Exit
 from tests.system.real.churn import Operator
 from tests.system.real.cluster import PATIENCE_S, Cluster
 from tests.system.real.test_checks import Ctl

@@ -10,10 +10,10 @@ import pytest
 import zmq
 from zmq.utils import z85
 
-from actors.net.mailbox import Context
-from actors.net.peer_links import PeerLinks
-from actors.net.sockets import PEER_DOMAIN, KeyPair, PeerPort
-from actors.net.zap import ZapHandler
+from dkv.actors.net.mailbox import Context
+from dkv.actors.net.peer_links import PeerLinks
+from dkv.actors.net.sockets import PEER_DOMAIN, KeyPair, PeerPort
+from dkv.actors.net.zap import ZapHandler
 from dkv.counters import Counters
 from dkv.ids import Address
 from dkv.limits import MIB, NEVER_US

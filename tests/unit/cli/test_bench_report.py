@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
-from cli.ctl.commands import bench_report
-from cli.ctl.commands.bench_report import Measured, bars, time_words
+from dkv.cli.ctl.commands import bench_report
+from dkv.cli.ctl.commands.bench_report import Measured, bars, time_words
 from dkv.tools.load.generator import Result
 from dkv.tools.load.latency import Latencies
 from tests.unit.tools.test_load_costs import AFTER, BEFORE

@@ -8,8 +8,8 @@ from typing import NamedTuple
 import pytest
 from click.testing import CliRunner
 
-from cli.ctl.main import cli
-from cli.exit_codes import Exit
+from dkv.cli.ctl.main import cli
+from dkv.cli.exit_codes import Exit
 from dkv.security.certificate import Certificate
 from dkv.security.files import read_file
 from dkv.security.identity import load_identity

@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
-from cli.ctl.commands import change_preview
-from cli.ctl.commands.member import starting
+from dkv.cli.ctl.commands import change_preview
+from dkv.cli.ctl.commands.member import starting
 
 THREE = {"n1": "leader", "n2": "voter", "n3": "voter"}
 

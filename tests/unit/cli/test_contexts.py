@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from cli.ctl.contexts import (
+from dkv.cli.ctl.contexts import (
     Context,
     all_contexts,
     current_name,

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
-from cli.ctl.main import cli
-from cli.exit_codes import Exit
+from dkv.cli.ctl.main import cli
+from dkv.cli.exit_codes import Exit
 from dkv.client import ConditionFailed
 from dkv.limits import ClusterLimits
 from dkv.messages import LeaderChanged

@@ -12,7 +12,7 @@ from typing import NamedTuple, get_args
 
 import pytest
 
-from cli.exit_codes import ended, sentences
+from dkv.cli.exit_codes import ended, sentences
 from dkv.errors import RULES, Applied, Code, request_error
 
 ROOT = Path(__file__).resolve().parents[3]

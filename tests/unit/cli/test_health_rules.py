@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from cli.ctl.health_rules import LAG_MAX, said_by_itself, seen_by_leader
+from dkv.cli.ctl.health_rules import LAG_MAX, said_by_itself, seen_by_leader
 
 
 def member(role: str = "voter", **more: Any) -> dict[str, Any]:

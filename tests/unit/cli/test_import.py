@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from cli.ctl.commands.import_keys import OUTSTANDING, ImportCounts, put_all, walk
-from cli.ctl.json_lines import Flaw, Limits, Pair, Skip, read_lines
-from cli.progress import Bar
+from dkv.cli.ctl.commands.import_keys import OUTSTANDING, ImportCounts, put_all, walk
+from dkv.cli.ctl.json_lines import Flaw, Limits, Pair, Skip, read_lines
+from dkv.cli.progress import Bar
 from dkv.errors import Code, RequestError, request_error
 
 LIMITS = Limits(key_bytes=20, value_bytes=10)

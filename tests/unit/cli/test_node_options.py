@@ -2,7 +2,7 @@
 
 import pytest
 
-from cli.node.main import _settings, _typed, dkv
+from dkv.cli.node.main import _settings, _typed, dkv
 from dkv.config import Settings, check_settings
 from dkv.ids import Address
 

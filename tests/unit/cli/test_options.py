@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from cli.ctl.main import cli
-from cli.ctl.options import Choices
+from dkv.cli.ctl.main import cli
+from dkv.cli.ctl.options import Choices
 from dkv.client.credentials import CredentialFiles
 from tests.system.real.cluster import make_certificates
 

@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from cli.ctl.commands import tail, top
-from cli.ctl.commands.tail import Printer
+from dkv.cli.ctl.commands import tail, top
+from dkv.cli.ctl.commands.tail import Printer
 from dkv.errors import Unavailable
 
 

@@ -5,8 +5,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cli.ctl.txn_text import read_compare, read_operation
-from cli.output import shown
+from dkv.cli.ctl.txn_text import read_compare, read_operation
+from dkv.cli.output import shown
 from dkv.client import Compare, Do, If
 
 

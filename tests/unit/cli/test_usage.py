@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
-from cli.ctl.main import cli
-from cli.exit_codes import Exit, ended
+from dkv.cli.ctl.main import cli
+from dkv.cli.exit_codes import Exit, ended
 from dkv.errors import Code, DkvError, Misconfigured, request_error
 
 Run = Callable[..., Result]

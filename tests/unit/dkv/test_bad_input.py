@@ -10,8 +10,8 @@ from typing import Any
 import msgpack
 import pytest
 
-from actors.consensus.consensus import Consensus
-from actors.process.logger import Logger
+from dkv.actors.consensus.consensus import Consensus
+from dkv.actors.process.logger import Logger
 from dkv.address import Instant, Member
 from dkv.codec import seal, unseal
 from dkv.counters import Counters

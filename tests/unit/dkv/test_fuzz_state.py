@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from actors.machine.runner import Runner
-from actors.machine.watches import Watches
+from dkv.actors.machine.runner import Runner
+from dkv.actors.machine.watches import Watches
 from dkv.codec import peer_frame_bytes_max
 from dkv.entries import Kind, digest_of, pack_batch, pack_opened, pack_request
 from dkv.errors import Code

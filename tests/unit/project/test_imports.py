@@ -111,7 +111,9 @@ class Import(NamedTuple):
 
     @property
     def top(self) -> str:
-        return self.module.partition(".")[0]
+        """The package, or for dkv's own modules the folder at the top of the project."""
+        parts = self.module.split(".")
+        return parts[1] if parts[:2] in (["dkv", "actors"], ["dkv", "cli"]) else parts[0]
 
 
 def _imports_of(path: Path) -> Iterator[Import]:
@@ -150,6 +152,12 @@ def _own(imports: list[Import]) -> list[Import]:
 def test_the_scan_sees_the_source() -> None:
     assert {i.top for i in IMPORTS} >= {"dkv", "actors", "zmq", "sqlite3", "msgpack"}
     assert Import("actors/log/log.py", "dkv.raft.membership.configuration", ()) in IMPORTS
+
+
+def test_actors_and_cli_are_imported_as_parts_of_dkv() -> None:
+    """Under their short names they exist only in a checkout, and would be loaded a second time."""
+    tests = [found for path in (ROOT / "tests").rglob("*.py") for found in _imports_of(path)]
+    assert [i for i in IMPORTS + tests if i.module.split(".")[0] in ("actors", "cli")] == []
 
 
 def test_cli_imports_actors_and_actors_import_dkv_never_the_reverse() -> None:
@@ -219,18 +227,18 @@ def test_few_files_use_each_resource(module: str) -> None:
 @pytest.mark.parametrize("folder", ACTORS)
 def test_each_folder_of_actors_imports_only_the_allowed_ones(folder: str) -> None:
     """Actors exchange letters. `assembly.py` builds them, and `process/` runs what it built."""
-    imported = {i.module.split(".")[1] for i in _in(f"actors/{folder}/") if i.top == "actors"}
+    imported = {i.module.split(".")[2] for i in _in(f"actors/{folder}/") if i.top == "actors"}
     assert imported - {folder, "actor", "assembly"} <= ACTORS[folder]
 
 
 def test_the_client_imports_neither_the_server_nor_its_parts() -> None:
-    server = ("actors", "cli", "dkv.raft", "dkv.kv", "dkv.codec", "dkv.messages")
+    server = ("dkv.actors", "dkv.cli", "dkv.raft", "dkv.kv", "dkv.codec", "dkv.messages")
     assert [i for i in _in("dkv/client/") if i.module.startswith(server)] == []
 
 
 def test_the_load_generator_imports_no_part_of_the_server() -> None:
     """It measures the server from outside. The client does not import the load generator."""
-    server = ("actors", "cli", "dkv.raft", "dkv.kv", "dkv.codec", "dkv.messages")
+    server = ("dkv.actors", "dkv.cli", "dkv.raft", "dkv.kv", "dkv.codec", "dkv.messages")
     assert [i for i in _in("dkv/tools/load/") if i.module.startswith(server)] == []
     assert [i for i in _in("dkv/client/") if i.module.startswith("dkv.tools.load")] == []
 
@@ -238,7 +246,15 @@ def test_the_load_generator_imports_no_part_of_the_server() -> None:
 def test_the_conformance_kit_imports_neither_server_nor_client() -> None:
     """It tests both against the protocol page. A mistake in shared code would hide in both."""
     inside = _own(_in("dkv/tools/conformance/"))
-    judged = ("actors", "cli", "dkv.raft", "dkv.kv", "dkv.codec", "dkv.messages", "dkv.client")
+    judged = (
+        "dkv.actors",
+        "dkv.cli",
+        "dkv.raft",
+        "dkv.kv",
+        "dkv.codec",
+        "dkv.messages",
+        "dkv.client",
+    )
     assert [i for i in inside if i.module.startswith(judged)] == []
 
 
@@ -249,9 +265,9 @@ def test_an_application_that_imports_the_client_loads_little() -> None:
     )
     loaded = set(run.stdout.split())
     unwanted = (
-        "actors",
+        "dkv.actors",
         "asyncio",
-        "cli",
+        "dkv.cli",
         "dkv.tools.load",
         "dkv.raft",
         "dkv.kv",

@@ -11,8 +11,8 @@ from random import Random
 import pytest
 from click.testing import CliRunner
 
-from cli.ctl.main import cli
-from cli.exit_codes import Exit
+from dkv.cli.ctl.main import cli
+from dkv.cli.exit_codes import Exit
 from dkv.tools.history import KeyVerdict, check, read_history, write_line
 from tests.harness.registers import KINDS, MUTATIONS, record, spoil
 

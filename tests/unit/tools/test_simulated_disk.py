@@ -5,8 +5,8 @@ from random import Random
 
 import pytest
 
-from actors.storage import ports
-from actors.storage.ports import DIRECTORY_FORMAT, HardState
+from dkv.actors.storage import ports
+from dkv.actors.storage.ports import DIRECTORY_FORMAT, HardState
 from dkv.entries import Kind, follow, genesis
 from dkv.errors import Ending, Fault
 from dkv.ids import ClusterSeed

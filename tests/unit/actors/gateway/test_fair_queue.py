@@ -2,7 +2,7 @@
 
 from collections import Counter
 
-from actors.gateway.fair_queue import FairQueue
+from dkv.actors.gateway.fair_queue import FairQueue
 
 
 class Table:

@@ -2,8 +2,8 @@
 
 import pytest
 
-from actors.gateway.intake import TURN_COST
-from actors.gateway.writes import FAR_WINDOW, FEW, GATHER_US, NEAR_WINDOW
+from dkv.actors.gateway.intake import TURN_COST
+from dkv.actors.gateway.writes import FAR_WINDOW, FEW, GATHER_US, NEAR_WINDOW
 from dkv.errors import Code
 from dkv.limits import (
     CLIENT_WINDOW_BYTES,

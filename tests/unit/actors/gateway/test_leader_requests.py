@@ -5,7 +5,7 @@ from typing import Any
 import msgpack
 import pytest
 
-from actors.gateway.pending import Principal
+from dkv.actors.gateway.pending import Principal
 from dkv.errors import Code
 from dkv.messages import AskLeader, LeaderAnswered, Propose, Roster
 from dkv.raft.membership.admin_requests import AdminRequest, read_request

@@ -2,7 +2,7 @@
 
 import pytest
 
-from actors.gateway.writes import FAR_WINDOW
+from dkv.actors.gateway.writes import FAR_WINDOW
 from dkv.limits import (
     KIB,
     MS,

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from actors.gateway.replies import REPLIES_BYTES_MAX
+from dkv.actors.gateway.replies import REPLIES_BYTES_MAX
 from dkv.kv.answer import pack_answer
 from dkv.limits import KIB, MESSAGE_BYTES_MAX
 from dkv.messages import Applied, FromClient, Read, ReadAnswered

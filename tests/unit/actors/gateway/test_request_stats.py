@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from actors.gateway.admission import Admission
-from actors.gateway.gateway import Gateway
-from actors.process.logger import Logger
+from dkv.actors.gateway.admission import Admission
+from dkv.actors.gateway.gateway import Gateway
+from dkv.actors.process.logger import Logger
 from dkv.address import Local
 from dkv.counters import Counters
 from dkv.limits import MS

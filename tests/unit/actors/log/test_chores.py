@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
-from actors.log.log import CHORES_US, Log
-from actors.storage.ports import Watermark
+from dkv.actors.log.log import CHORES_US, Log
+from dkv.actors.storage.ports import Watermark
 from dkv.address import Instant
 from dkv.counters import Counters
 from dkv.entries import Kind, follow, position_of

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from actors.log.log import Log
-from actors.storage import ports
-from actors.storage.log_db import SqliteLogStore
-from actors.storage.ports import DIRECTORY_FORMAT, HardState
+from dkv.actors.log.log import Log
+from dkv.actors.storage import ports
+from dkv.actors.storage.log_db import SqliteLogStore
+from dkv.actors.storage.ports import DIRECTORY_FORMAT, HardState
 from dkv.address import Instant
 from dkv.counters import Counters
 from dkv.entries import Entry, Kind, Position, follow, genesis, position_of

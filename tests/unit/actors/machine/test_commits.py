@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from actors.machine.machine import STATE_COMMIT_COMMANDS, STATE_COMMIT_US, Machine
+from dkv.actors.machine.machine import STATE_COMMIT_COMMANDS, STATE_COMMIT_US, Machine
 from dkv.address import Instant
 from dkv.counters import Counters
 from dkv.entries import NO_CHECK, Entry, Kind, follow, pack_batch, pack_request

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from actors.machine.machine import Machine
-from actors.machine.runner import Runner
-from actors.machine.watches import Watches
+from dkv.actors.machine.machine import Machine
+from dkv.actors.machine.runner import Runner
+from dkv.actors.machine.watches import Watches
 from dkv.address import Instant
 from dkv.counters import Counters
 from dkv.entries import Kind, follow, pack_batch, pack_opened, pack_request

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from actors.machine.machine import Machine
+from dkv.actors.machine.machine import Machine
 from dkv.address import Instant
 from dkv.counters import Counters
 from dkv.limits import (

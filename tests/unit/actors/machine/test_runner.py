@@ -2,7 +2,7 @@
 
 from functools import partial
 
-from actors.machine.runner import Job, Runner
+from dkv.actors.machine.runner import Job, Runner
 from dkv.kv.state import State
 from dkv.kv.steps import TURN_WORK_US
 from dkv.limits import NEVER_US

@@ -7,10 +7,10 @@ from typing import Any, NamedTuple
 import msgpack
 import pytest
 
-from actors.machine.runner import Runner
-from actors.machine.snapshot_receive import SnapshotReceiver
-from actors.machine.snapshot_send import COPY_US, SnapshotSender
-from actors.storage.data_dir import DataDirectory
+from dkv.actors.machine.runner import Runner
+from dkv.actors.machine.snapshot_receive import SnapshotReceiver
+from dkv.actors.machine.snapshot_send import COPY_US, SnapshotSender
+from dkv.actors.storage.data_dir import DataDirectory
 from dkv.counters import Counters
 from dkv.kv.snapshot import running_check
 from dkv.kv.state import State

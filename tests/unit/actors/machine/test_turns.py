@@ -16,9 +16,9 @@ from typing import Any
 
 import pytest
 
-from actors.machine.machine import Machine
-from actors.process.gc_settings import GcSettings
-from actors.storage.data_dir import DataDirectory
+from dkv.actors.machine.machine import Machine
+from dkv.actors.process.gc_settings import GcSettings
+from dkv.actors.storage.data_dir import DataDirectory
 from dkv.address import Instant
 from dkv.counters import Counters
 from dkv.entries import Kind, follow, pack_batch, pack_opened, pack_request

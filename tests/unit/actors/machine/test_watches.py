@@ -4,8 +4,8 @@ from random import Random
 
 import pytest
 
-from actors.machine.runner import Runner
-from actors.machine.watches import Watches
+from dkv.actors.machine.runner import Runner
+from dkv.actors.machine.watches import Watches
 from dkv.kv.answer import read_answer
 from dkv.kv.range_index import KeyRange
 from dkv.limits import MS, SUB_MAX

@@ -2,8 +2,8 @@
 
 import pytest
 
-from actors.net.connections import Connection, Connections, KeyHolder
-from actors.net.descriptors import Places, Traffic
+from dkv.actors.net.connections import Connection, Connections, KeyHolder
+from dkv.actors.net.descriptors import Places, Traffic
 from dkv.limits import MS, SECOND
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from actors.net.credentials import NodeCredentials
+from dkv.actors.net.credentials import NodeCredentials
 from dkv.config import CertificateFiles, Settings
 from dkv.ids import Address
 from dkv.limits import ClusterLimits, Timing

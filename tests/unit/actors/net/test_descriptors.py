@@ -5,7 +5,7 @@ import socket
 
 import pytest
 
-from actors.net.descriptors import Grip, advice, is_traffic_counted, share_out, traffic_of
+from dkv.actors.net.descriptors import Grip, advice, is_traffic_counted, share_out, traffic_of
 from dkv.limits import CONNECTIONS_MAX, PEER_CONNECTIONS_MAX
 
 

@@ -1,6 +1,6 @@
 """The log says that a node is full: at once, and every ten seconds as long as it lasts."""
 
-from actors.net.refusals import Refusals
+from dkv.actors.net.refusals import Refusals
 from dkv.limits import SECOND
 
 

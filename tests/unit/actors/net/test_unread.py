@@ -2,9 +2,9 @@
 
 import pytest
 
-from actors.net.connections import Connections, KeyHolder
-from actors.net.descriptors import Traffic
-from actors.net.unread import overfull
+from dkv.actors.net.connections import Connections, KeyHolder
+from dkv.actors.net.descriptors import Traffic
+from dkv.actors.net.unread import overfull
 from dkv.codec import peer_frame_bytes_max
 from dkv.entries import WINDOW_BYTES
 from dkv.limits import (

@@ -3,7 +3,7 @@
 import runpy
 from pathlib import Path
 
-from actors.process.crash import write_crash
+from dkv.actors.process.crash import write_crash
 from dkv.entries import Entry, Kind
 from dkv.errors import Code
 from dkv.messages import Fetched, Refused, Stop

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 import zmq
 
-from actors.net.mailbox import Budget, Context, Mailbox
-from actors.process.event_loop import EventLoop, Failed
+from dkv.actors.net.mailbox import Budget, Context, Mailbox
+from dkv.actors.process.event_loop import EventLoop, Failed
 from dkv.address import CONSENSUS, GATEWAY, LOG, MACHINE, Instant, Local, Member, Outbox
 from dkv.counters import Counters
 from dkv.limits import NEVER_US

@@ -8,8 +8,8 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from actors.gateway.readiness import ReadinessProbe
-from actors.process.http_server import HealthCheck, HttpServer
+from dkv.actors.gateway.readiness import ReadinessProbe
+from dkv.actors.process.http_server import HealthCheck, HttpServer
 from dkv.errors import Code, Ending, Fault
 from dkv.ids import Address
 from dkv.messages import (

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from actors.gateway.request_stats import EDGES
-from actors.process.metrics import TABLE, Exposition, Sources
+from dkv.actors.gateway.request_stats import EDGES
+from dkv.actors.process.metrics import TABLE, Exposition, Sources
 from dkv.counters import Counters, Histogram
 from dkv.messages import Applied
 from tests.harness.gateway_harness import DONE, GatewayHarness, other_facts

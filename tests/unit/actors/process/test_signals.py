@@ -8,7 +8,7 @@ import sys
 SCRIPT = """
 import signal, socket, threading
 from queue import SimpleQueue
-from actors.process.signals import SignalThread
+from dkv.actors.process.signals import SignalThread
 
 heard = SimpleQueue()
 SignalThread((signal.SIGHUP,), heard.put).start()

@@ -8,14 +8,14 @@ from typing import NamedTuple
 import pytest
 from click.testing import CliRunner, Result
 
-from actors.recovery import start_checks
-from actors.recovery.quorum_loss import Loss, forwarded, furthest, loss
-from actors.storage import ports
-from actors.storage.data_dir import DataDirectory
-from actors.storage.ports import DIRECTORY_FORMAT, HardState
-from cli.node.inspect import copy_of
-from cli.node.recover import recover, words_of
-from cli.node.restore import restore
+from dkv.actors.recovery import start_checks
+from dkv.actors.recovery.quorum_loss import Loss, forwarded, furthest, loss
+from dkv.actors.storage import ports
+from dkv.actors.storage.data_dir import DataDirectory
+from dkv.actors.storage.ports import DIRECTORY_FORMAT, HardState
+from dkv.cli.node.inspect import copy_of
+from dkv.cli.node.recover import recover, words_of
+from dkv.cli.node.restore import restore
 from dkv.entries import Entry, Kind, follow, genesis, pack_batch, pack_opened, pack_request
 from dkv.errors import Ending, Fault, Misconfigured
 from dkv.ids import ClusterSeed

@@ -9,10 +9,10 @@ from random import Random
 
 import pytest
 
-from actors.machine.startup_check import check_store
-from actors.recovery import start_checks
-from actors.recovery.restore import base_of, restore
-from actors.storage.data_dir import DataDirectory
+from dkv.actors.machine.startup_check import check_store
+from dkv.actors.recovery import start_checks
+from dkv.actors.recovery.restore import base_of, restore
+from dkv.actors.storage.data_dir import DataDirectory
 from dkv.errors import Ending, Fault, Misconfigured
 from dkv.ids import ClusterSeed
 from dkv.kv.backup import BackupError, BackupReader, BackupWriter, Contents, examine, origin_of

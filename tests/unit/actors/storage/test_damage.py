@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
-from actors.machine.startup_check import check_store
-from actors.storage.log_db import SqliteLogStore
-from actors.storage.ports import DIRECTORY_FORMAT, HardState
-from actors.storage.state_db import SqliteStateStore
+from dkv.actors.machine.startup_check import check_store
+from dkv.actors.storage.log_db import SqliteLogStore
+from dkv.actors.storage.ports import DIRECTORY_FORMAT, HardState
+from dkv.actors.storage.state_db import SqliteStateStore
 from dkv.entries import Entry, Kind, follow, genesis, is_sound
 from dkv.errors import Ending, Fault
 from dkv.ids import ClusterSeed

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from actors.storage.file_guard import FileGuard
+from dkv.actors.storage.file_guard import FileGuard
 from dkv.errors import Ending, Fault
 from dkv.limits import MIB
 from tests.system.chaos.enclosure import why_not

@@ -8,8 +8,8 @@ from random import Random
 
 import pytest
 
-from actors.storage import local_settings
-from actors.storage.local_settings import LocalSettings
+from dkv.actors.storage import local_settings
+from dkv.actors.storage.local_settings import LocalSettings
 from dkv.errors import Fault
 
 NOTES = {"members": {"n1": ["10.0.0.1", 2380]}, "joined": True}

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from actors.recovery import start_checks
-from actors.storage import ports
-from actors.storage.log_db import SqliteLogStore
-from actors.storage.ports import DIRECTORY_FORMAT, HardState, LogStore
-from actors.storage.sqlite import PAGE_BYTES
+from dkv.actors.recovery import start_checks
+from dkv.actors.storage import ports
+from dkv.actors.storage.log_db import SqliteLogStore
+from dkv.actors.storage.ports import DIRECTORY_FORMAT, HardState, LogStore
+from dkv.actors.storage.sqlite import PAGE_BYTES
 from dkv.entries import Entry, Kind, follow, genesis, position_of
 from dkv.errors import Ending, Fault
 from dkv.ids import ClusterSeed

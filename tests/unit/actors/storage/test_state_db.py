@@ -9,10 +9,10 @@ from zlib import crc32
 import msgpack
 import pytest
 
-from actors.machine.startup_check import check_store
-from actors.storage.chunks import chunk_check
-from actors.storage.state_db import SqliteStateStore
-from actors.storage.state_writer import FORMAT
+from dkv.actors.machine.startup_check import check_store
+from dkv.actors.storage.chunks import chunk_check
+from dkv.actors.storage.state_db import SqliteStateStore
+from dkv.actors.storage.state_writer import FORMAT
 from dkv.errors import Ending, Fault
 from dkv.kv.key_index import read_head
 from dkv.kv.keys import Keys

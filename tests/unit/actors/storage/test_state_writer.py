@@ -7,9 +7,9 @@ from queue import SimpleQueue
 
 import pytest
 
-from actors.storage.data_dir import DataDirectory
-from actors.storage.state_db import SqliteStateStore
-from actors.storage.state_writer import STATE_CHECKPOINT_PAGES
+from dkv.actors.storage.data_dir import DataDirectory
+from dkv.actors.storage.state_db import SqliteStateStore
+from dkv.actors.storage.state_writer import STATE_CHECKPOINT_PAGES
 from dkv.errors import Ending, Fault
 from dkv.kv.store import Meta
 

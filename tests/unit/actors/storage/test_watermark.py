@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from actors.log.log import Log
-from actors.recovery import start_checks
-from actors.storage import ports
-from actors.storage.ports import DIRECTORY_FORMAT, HardState, WatermarkStore
-from actors.storage.watermark import SLOT_BYTES, FileWatermarkStore
+from dkv.actors.log.log import Log
+from dkv.actors.recovery import start_checks
+from dkv.actors.storage import ports
+from dkv.actors.storage.ports import DIRECTORY_FORMAT, HardState, WatermarkStore
+from dkv.actors.storage.watermark import SLOT_BYTES, FileWatermarkStore
 from dkv.address import Instant
 from dkv.counters import Counters
 from dkv.entries import Position, genesis, position_of

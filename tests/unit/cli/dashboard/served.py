@@ -8,10 +8,10 @@ from urllib.parse import quote
 
 from aiohttp import ClientResponse, ClientSession
 
-from cli.dashboard.auth import Auth
-from cli.dashboard.listener import STRANGER_S, Listener
-from cli.dashboard.model import ClusterModel, NodeView
-from cli.dashboard.routes import Routes
+from dkv.cli.dashboard.auth import Auth
+from dkv.cli.dashboard.listener import STRANGER_S, Listener
+from dkv.cli.dashboard.model import ClusterModel, NodeView
+from dkv.cli.dashboard.routes import Routes
 from dkv.client import AsyncClient
 from dkv.testing import MemoryCluster
 

@@ -10,8 +10,8 @@ pytest.importorskip("aiohttp", reason="aiohttp is not installed")
 
 from aiohttp import ClientResponse
 
-from cli.dashboard.recent_log import CommandView, EntryView
-from cli.dashboard.routes import PAGES_MAX, VALUE_BYTES_SHOWN
+from dkv.cli.dashboard.recent_log import CommandView, EntryView
+from dkv.cli.dashboard.routes import PAGES_MAX, VALUE_BYTES_SHOWN
 from tests.unit.cli.dashboard.served import LINKED, SECRET, Dashboard, with_dashboard
 
 

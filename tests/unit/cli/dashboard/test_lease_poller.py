@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from cli.dashboard.lease_poller import LEASES_SHOWN, LOCKS_SHOWN, QUEUE_KEYS_MAX, LeasePoller
+from dkv.cli.dashboard.lease_poller import LEASES_SHOWN, LOCKS_SHOWN, QUEUE_KEYS_MAX, LeasePoller
 from dkv.client import Do
 from dkv.testing import MemoryCluster
 

@@ -9,7 +9,7 @@ import pytest
 
 pytest.importorskip("aiohttp", reason="aiohttp is not installed")
 
-from cli.dashboard.listener import STRANGER_BYTES_MAX, STRANGERS_MAX
+from dkv.cli.dashboard.listener import STRANGER_BYTES_MAX, STRANGERS_MAX
 from tests.unit.cli.dashboard.served import LINKED, Dashboard, with_dashboard
 
 FOR_EVER_S = 3_600.0

@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from cli.dashboard.feed import ROWS_MAX, Feed
-from cli.dashboard.log_poller import LogPoller
-from cli.dashboard.model import SAMPLES_MAX, ClusterModel, NodeView
-from cli.dashboard.recent_log import (
+from dkv.cli.dashboard.feed import ROWS_MAX, Feed
+from dkv.cli.dashboard.log_poller import LogPoller
+from dkv.cli.dashboard.model import SAMPLES_MAX, ClusterModel, NodeView
+from dkv.cli.dashboard.recent_log import (
     BYTES_MAX,
     COMMANDS_MAX,
     CommandView,
@@ -18,7 +18,7 @@ from cli.dashboard.recent_log import (
     RecentLog,
     Sight,
 )
-from cli.dashboard.terms import Terms
+from dkv.cli.dashboard.terms import Terms
 
 ALL = EntryFilter()
 

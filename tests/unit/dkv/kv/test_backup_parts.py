@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from actors.storage.state_db import SqliteStateStore
+from dkv.actors.storage.state_db import SqliteStateStore
 from dkv.errors import Code
 from dkv.kv.backup import BackupReader, BackupWriter, examine, origin_of
 from dkv.kv.incarnation import Incarnation

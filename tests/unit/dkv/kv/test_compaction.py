@@ -9,7 +9,7 @@ from random import Random
 import msgpack
 import pytest
 
-from actors.storage.state_db import SqliteStateStore
+from dkv.actors.storage.state_db import SqliteStateStore
 from dkv.errors import Code
 from dkv.kv.compaction import compact
 from dkv.kv.state import State

@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
-from cli.ctl.commands.check_hash import _end, _judged
-from cli.exit_codes import Ended, Exit
+from dkv.cli.ctl.commands.check_hash import _end, _judged
+from dkv.cli.exit_codes import Ended, Exit
 from dkv.errors import Code
 from dkv.kv.state import STATE_HASHES_MAX
 from tests.harness.replica import Answer, Replica

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from actors.gateway import replies
-from actors.gateway.pending import ReplyAddress
+from dkv.actors.gateway import replies
+from dkv.actors.gateway.pending import ReplyAddress
 from dkv.errors import Code
 from dkv.kv.answer import pack_answer
 from dkv.limits import INT_MAX, MIB, OPERATIONS_PER_MESSAGE_MAX, REQUEST_TTL_MS_MAX
