@@ -11,8 +11,8 @@ hold only immutable values.
 
 from typing import Any, Protocol
 
-from dkv.address import Instant, Local, Outbox
 from dkv.counters import Counters
+from dkv.letters.address import Instant, Local, Outbox
 
 
 class Actor(Protocol):

@@ -22,19 +22,19 @@ from dkv.actors.storage.ports import (
     LogStore,
     WatermarkStore,
 )
+from dkv.cluster.key_age import SerialReader, no_serial
+from dkv.cluster.peer_filter import ClusterIdentity
 from dkv.counters import Counters
-from dkv.entries import CONFIGURING, genesis
 from dkv.errors import Code, Ending, Fault, Misconfigured
 from dkv.ids import ClusterSeed, draw_id
 from dkv.kv.retention import Policy
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_SIZES, StepSizes
 from dkv.kv.store import Stores
+from dkv.letters.entries import CONFIGURING, genesis
+from dkv.letters.messages import Roster
 from dkv.limits import INT_MAX, RETENTION, ClusterLimits, LogRetention, Timing
-from dkv.messages import Roster
 from dkv.raft.core import Raft
-from dkv.raft.membership.key_age import SerialReader, no_serial
-from dkv.raft.peer_filter import ClusterIdentity
 from dkv.release import THIS, Release
 from dkv.wire.operations import Malformed
 

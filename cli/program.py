@@ -18,7 +18,7 @@ from click.core import ParameterSource
 
 from dkv.cli.exit_codes import Ended, Exit
 from dkv.errors import DkvError
-from dkv.text import printable
+from dkv.host.text import printable
 
 
 class Deferred(click.Command):

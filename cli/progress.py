@@ -8,7 +8,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING
 
 from dkv.cli.output import note
-from dkv.text import printable
+from dkv.host.text import printable
 
 if TYPE_CHECKING:
     from rich.progress import Progress

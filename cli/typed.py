@@ -12,8 +12,8 @@ from typing import Any
 import click
 
 from dkv.errors import Misconfigured
+from dkv.host.text import control_in
 from dkv.limits import INT_MAX, LEASE_ID_MAX, LEASE_TTL_MS_MIN
-from dkv.text import control_in
 
 _UNITS_S = {"ms": 0.001, "s": 1, "m": 60, "h": 3_600, "d": 86_400}
 _UNITS_BYTES = {"KiB": 2**10, "MiB": 2**20, "GiB": 2**30, "TiB": 2**40}
@@ -83,7 +83,9 @@ class _Path(click.Path):
 BYTES = Bytes()
 KEY = Bytes(least=1)
 WORD = Word()
-FILE = _Path(dir_okay=False, readable=False, allow_dash=True, path_type=Path)  # see dkv/files.py
+FILE = _Path(
+    dir_okay=False, readable=False, allow_dash=True, path_type=Path
+)  # see dkv/host/files.py
 FOLDER = _Path(file_okay=False, readable=False, path_type=Path)
 PLACE = _Path(readable=False, allow_dash=True, path_type=Path)  # a file or a folder
 

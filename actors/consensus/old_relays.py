@@ -4,8 +4,8 @@ Such a gateway checks no rights if a request has only unknown operations, and sa
 operations need no space. From feature level 3 on no member has such a gateway.
 """
 
-from dkv.entries import Request, pack_request
-from dkv.messages import Relay
+from dkv.letters.entries import Request, pack_request
+from dkv.letters.messages import Relay
 from dkv.packing import unpack
 from dkv.wire.checking import Checker
 from dkv.wire.operations import Malformed

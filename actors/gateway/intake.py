@@ -17,16 +17,16 @@ from dkv.actors.gateway.answers import Answers
 from dkv.actors.gateway.fair_queue import FairQueue
 from dkv.actors.gateway.pending import COST_BYTES, Pending
 from dkv.actors.gateway.turn import Turn
+from dkv.actors.shares import Shares
+from dkv.actors.unsent import Unsent
 from dkv.errors import Code
+from dkv.letters.messages import FromClient
 from dkv.limits import (
     CLIENT_WINDOW_BYTES,
     OPERATIONS_PER_MESSAGE_MAX,
     REQUESTS_OF_A_CLIENT_MAX,
     WAITING_BYTES_MAX,
 )
-from dkv.messages import FromClient
-from dkv.shares import Shares
-from dkv.unsent import Unsent
 from dkv.wire.frames import read_head
 from dkv.wire.operations import TABLE
 from dkv.wire.txn import parts_within

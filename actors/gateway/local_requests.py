@@ -11,13 +11,13 @@ from typing import Any
 from dkv.actors.gateway.answers import Answers
 from dkv.actors.gateway.pending import Pending, PendingBatch, PendingRequests
 from dkv.actors.gateway.turn import Turn
+from dkv.actors.unsent import Unsent
 from dkv.errors import Code
 from dkv.ids import ClusterSeed
 from dkv.kv.answer import pack_answer
 from dkv.kv.applied_entries import AppliedEntries, TailQuery
+from dkv.letters.messages import Identified, Roster
 from dkv.limits import MS, NEVER_US, WATCH_MARGIN_MS, ClusterLimits
-from dkv.messages import Identified, Roster
-from dkv.unsent import Unsent
 from dkv.wire.operations import arguments_of
 
 

@@ -5,10 +5,10 @@ A change of leader takes only a moment and is not logged as a problem. A node th
 logs the reason, and repeats it at growing intervals.
 """
 
+from dkv.actors.reminder import Reminder
 from dkv.errors import Code
+from dkv.letters.messages import LeaderChanged, LogLine
 from dkv.limits import SECOND
-from dkv.messages import LeaderChanged, LogLine
-from dkv.reminder import Reminder
 
 
 class Serving:

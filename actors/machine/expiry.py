@@ -1,7 +1,7 @@
 """Tells consensus when the next session or lease expires, so that the leader appends a TICK."""
 
 from dkv.kv.state import State
-from dkv.messages import NextExpiry
+from dkv.letters.messages import NextExpiry
 
 
 class ExpiryReports:

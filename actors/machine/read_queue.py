@@ -18,14 +18,14 @@ from functools import partial
 from typing import Any
 
 from dkv.actors.machine.runner import Job, Runner
-from dkv.address import GATEWAY
+from dkv.actors.unsent import Unsent
 from dkv.kv.reads import ANSWER_BYTES_PER_US, answer_read, get
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_US, TURN_WORK_US
+from dkv.letters.address import GATEWAY
+from dkv.letters.messages import Read, ReadAnswered
 from dkv.limits import MS, NEVER_US
-from dkv.messages import Read, ReadAnswered
 from dkv.packing import new, unpack_fast
-from dkv.unsent import Unsent
 
 _LOOK_US = 20 * MS  # how often to look for passed deadlines, and for clients that have read on
 _REQUEST_US = 10  # of work for each answer, mostly the gateway's

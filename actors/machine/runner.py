@@ -7,9 +7,9 @@ to `State.work_us`.
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterator
 
-from dkv.address import Outbox
 from dkv.kv.state import State
 from dkv.kv.steps import OPERATION_US, STEP_US, TURN_WORK_US, Steps
+from dkv.letters.address import Outbox
 from dkv.limits import NEVER_US
 
 # It yields None to go on as soon as possible, or the time in us until which it sleeps.

@@ -15,7 +15,6 @@ from collections.abc import Generator, Iterator
 from dkv.actors.machine.runner import Runner
 from dkv.actors.machine.startup_check import load_keys
 from dkv.counters import Counters
-from dkv.entries import NO_CHECK
 from dkv.errors import Fault
 from dkv.kv.key_index import Unfollowed
 from dkv.kv.keys import Keys
@@ -27,8 +26,9 @@ from dkv.kv.state import State
 from dkv.kv.steps import STEP_SIZES, STEP_US, Steps
 from dkv.kv.store import Meta, Store, Stores
 from dkv.kv.version import link_of, unpack_versions
+from dkv.letters.entries import NO_CHECK
+from dkv.letters.messages import AskChunk, Chunk
 from dkv.limits import INT_MAX, ClusterLimits
-from dkv.messages import AskChunk, Chunk
 
 _NOT_A_CHUNK = (Unfollowed, ValueError, TypeError, LookupError, OverflowError)
 # Versions that compaction deleted leave gaps anywhere in a key's chain. So whether any is missing

@@ -11,8 +11,8 @@ from typing import NamedTuple
 from dkv.kv.snapshot import Sessions, pack_head, running_check
 from dkv.kv.state import State
 from dkv.kv.version import Row, pack_versions, version_bytes
+from dkv.letters.messages import CHUNK_BYTES, Chunk, ChunkRead, ReadChunk
 from dkv.limits import SUB_MAX, first_within
-from dkv.messages import CHUNK_BYTES, Chunk, ChunkRead, ReadChunk
 
 COPY_US = 5_000_000  # how long such a copy is held after the last request for it
 

@@ -35,8 +35,8 @@ from itertools import count
 from typing import NamedTuple
 
 from dkv.actors.net.descriptors import Places, Traffic, traffic_of
+from dkv.actors.shares import Shares
 from dkv.limits import KIB, MS, REMAINS_FRAMES_MAX, SECOND
-from dkv.shares import Shares
 
 _NUMBER_BYTES, _PROOF_BYTES = 6, 10
 # The time that a guest has before it may be made to leave. When strangers were ended sooner, they

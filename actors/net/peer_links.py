@@ -18,9 +18,9 @@ from zmq.utils import z85
 from dkv.actors.net.mailbox import Context
 from dkv.actors.net.sockets import KeyPair, Keys, Link
 from dkv.counters import Counters
+from dkv.host.resolver import Resolver
+from dkv.letters.messages import LogLine, Roster
 from dkv.limits import MS, NEVER_US, SECOND
-from dkv.messages import LogLine, Roster
-from dkv.resolver import Resolver
 
 _LOOK_US = 10 * MS  # how often to check address look-ups under way
 _TRUST_US = 1 * SECOND  # how long the link to a member stays as it is after its removal

@@ -1,7 +1,7 @@
 """Counts clients that were refused because the node has too many, and decides when to log it."""
 
+from dkv.actors.reminder import Reminder
 from dkv.limits import SECOND
-from dkv.reminder import Reminder
 
 _PAUSE_US = 10 * SECOND
 

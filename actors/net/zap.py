@@ -43,8 +43,8 @@ from dkv.actors.net.refusals import Refusals
 from dkv.actors.net.sockets import AFFINITIES, CLIENT_DOMAIN, PEER_DOMAIN, ZAP_HANDLER
 from dkv.actors.net.unread import overfull
 from dkv.counters import Counters
+from dkv.letters.messages import LogLine
 from dkv.limits import MIB
-from dkv.messages import LogLine
 from dkv.security.certificate import PUBLIC_KEY_BYTES
 
 # Unread messages are checked by the processor time of the process, because nothing arrives without

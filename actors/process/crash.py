@@ -10,7 +10,7 @@ from enum import Enum
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from dkv.files import FileError, writing
+from dkv.host.files import FileError, writing
 
 _TEXT = """\
 # {node}: the {actor} actor failed on {when}.
@@ -20,8 +20,8 @@ _TEXT = """\
 # the failure again, build the actors on a copy of the data directory {folder}
 # (see actors/assembly.py), and call the {actor} actor's `handle` with BATCH.
 
-from dkv.entries import *  # noqa: F403
-from dkv.messages import *  # noqa: F403
+from dkv.letters.entries import *  # noqa: F403
+from dkv.letters.messages import *  # noqa: F403
 
 BATCH = [
 {letters}]

@@ -22,10 +22,10 @@ from typing import Any
 
 from dkv.actors.gateway.readiness import ReadinessProbe
 from dkv.errors import Ending, Fault, Misconfigured
+from dkv.host.resolver import look_up_now
 from dkv.ids import Address, parse_address
+from dkv.letters.messages import Probe
 from dkv.limits import KIB, SECOND
-from dkv.messages import Probe
-from dkv.resolver import look_up_now
 
 _HEAD_BYTES_MAX = 8_192
 _TIMEOUT_S = 2.0  # for each: reading a request, waiting for a probe, sending the answer

@@ -13,8 +13,8 @@ import json
 import sys
 from datetime import UTC, datetime
 
-from dkv.messages import Reason
-from dkv.text import printable
+from dkv.host.text import printable
+from dkv.letters.messages import Reason
 
 _LEVELS = ("debug", "info", "warning", "error")
 _PER_REASON_S = 1.0

@@ -21,7 +21,6 @@ from dkv.actors.storage.log_db import SqliteLogStore
 from dkv.actors.storage.ports import HardState
 from dkv.actors.storage.sqlite import fault_of
 from dkv.actors.storage.watermark import FileWatermarkStore
-from dkv.entries import Position, entry_bytes
 from dkv.errors import Ending, Fault, Misconfigured
 from dkv.kv.backup import origin_of, save_backup
 from dkv.kv.backup_parts import facts_of
@@ -30,7 +29,8 @@ from dkv.kv.state import State
 from dkv.kv.steps import finish
 from dkv.kv.store import STATE_COMMIT_BYTES
 from dkv.kv.version import Row
-from dkv.messages import CHUNK_BYTES
+from dkv.letters.entries import Position, entry_bytes
+from dkv.letters.messages import CHUNK_BYTES
 
 
 class Survivor(NamedTuple):

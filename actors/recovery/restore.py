@@ -34,15 +34,15 @@ from dkv.actors.storage.ports import (
 )
 from dkv.actors.storage.sqlite import fault_of
 from dkv.actors.storage.state_db import SqliteStateStore
-from dkv.entries import Position, genesis
 from dkv.errors import Fault
-from dkv.files import sync_folder
+from dkv.host.files import sync_folder
 from dkv.ids import ClusterSeed, draw_id
 from dkv.kv.backup import Contents
 from dkv.kv.leases import LeaseRecord, Leases
 from dkv.kv.records import Records
 from dkv.kv.store import STATE_COMMIT_BYTES, Meta, Store
 from dkv.kv.version import Row, version_bytes
+from dkv.letters.entries import Position, genesis
 
 REVISION_JUMP = 10**9
 _UNFINISHED = "unfinished"

@@ -14,7 +14,10 @@ fault. It must not vote, campaign or acknowledge, because it may have forgotten 
 from typing import NamedTuple
 
 from dkv.actors.storage.ports import HardState, LogStore, Watermark, WatermarkStore, rebased
-from dkv.entries import (
+from dkv.errors import Ending, Fault
+from dkv.ids import ClusterSeed
+from dkv.kv.store import Meta
+from dkv.letters.entries import (
     CONFIGURING,
     NO_CHECK,
     Entry,
@@ -24,14 +27,11 @@ from dkv.entries import (
     position_of,
     read_genesis,
 )
-from dkv.errors import Ending, Fault
-from dkv.ids import ClusterSeed
-from dkv.kv.store import Meta
 from dkv.limits import ClusterLimits
+from dkv.raft import configuration
+from dkv.raft.configuration import founders
 from dkv.raft.core import Start
 from dkv.raft.log_size import LogSize
-from dkv.raft.membership import configuration
-from dkv.raft.membership.configuration import founders
 
 NOTHING = Watermark(0, 0, NO_CHECK, 0, 0)
 

@@ -19,7 +19,7 @@ from dkv.actors.storage.log_db import FROM_0_1, SqliteLogStore
 from dkv.actors.storage.state_db import SqliteStateStore
 from dkv.actors.storage.watermark import FileWatermarkStore
 from dkv.errors import Ending, Fault, Misconfigured
-from dkv.files import sync_folder
+from dkv.host.files import sync_folder
 
 # Without the lock file: it does not show that there is data, and exists before this is checked.
 _WRITTEN = ("watermark", "log.db*", "state*.db*", "reserve", "local_settings.db*", "crash-*.py")

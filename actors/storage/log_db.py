@@ -13,8 +13,8 @@ from dkv.actors.storage.file_guard import FileGuard
 from dkv.actors.storage.ports import DIRECTORY_FORMAT, HardState
 from dkv.actors.storage.sqlite import PAGE_BYTES, VACUUM_PAGES, Database, fault_of
 from dkv.counters import Histogram
-from dkv.entries import Entry, Position, chain
 from dkv.errors import Ending, Fault
+from dkv.letters.entries import Entry, Position, chain
 from dkv.packing import unpack
 
 _CACHE_KIB = 8 * 1024

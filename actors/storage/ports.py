@@ -7,12 +7,12 @@ loses what was not synced. One contract test runs against both.
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple, Protocol
 
-from dkv.entries import NO_CHECK, Entry, Position
 from dkv.errors import Fault
-from dkv.messages import Held
+from dkv.letters.entries import NO_CHECK, Entry, Position
+from dkv.letters.messages import Held
 from dkv.packing import pack, unpack
-from dkv.raft.membership import configuration
-from dkv.raft.membership.configuration import Configuration, founders, read_records
+from dkv.raft import configuration
+from dkv.raft.configuration import Configuration, founders, read_records
 from dkv.release import FIRST_LEVEL
 
 DIRECTORY_FORMAT = 2  # of log.db and the hard state in it; 1 was that of dkv 0.1

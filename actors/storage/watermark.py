@@ -19,9 +19,9 @@ from pathlib import Path
 
 from dkv.actors.storage.ports import Watermark
 from dkv.actors.storage.sqlite import fault_of
-from dkv.entries import CHECK_BYTES
-from dkv.files import has_name, sync_folder
-from dkv.messages import Held
+from dkv.host.files import has_name, sync_folder
+from dkv.letters.entries import CHECK_BYTES
+from dkv.letters.messages import Held
 
 SLOT_BYTES = 4096
 _MAGIC = b"dkvwitn1"

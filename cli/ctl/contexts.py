@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from dkv.cli.typed import variable
 from dkv.errors import Misconfigured
-from dkv.files import writing
+from dkv.host.files import writing
 from dkv.ids import check_name
 
 _ELSEWHERE = "give --endpoint and certificates instead, or set XDG_CONFIG_HOME to another folder"

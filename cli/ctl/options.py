@@ -17,7 +17,7 @@ from dkv.cli.ctl.contexts import Context, current_context, find_context
 from dkv.cli.output import FORMATS
 from dkv.cli.precedence import settle
 from dkv.cli.typed import FILE, WORD, Duration, variable
-from dkv.files import is_stream, memory_file, reading
+from dkv.host.files import is_stream, memory_file, reading
 from dkv.ids import parse_address
 
 if TYPE_CHECKING:

@@ -14,9 +14,9 @@ from dataclasses import dataclass, field
 from statistics import quantiles
 from typing import Any
 
-from dkv.address import ACTOR_NAMES
 from dkv.cli.dashboard.recent_log import RecentLog
 from dkv.cli.dashboard.terms import Terms
+from dkv.letters.address import ACTOR_NAMES
 
 SAMPLES_MAX = 300
 _LATENCIES_MAX = 20_000

@@ -10,13 +10,13 @@ import time
 from contextlib import suppress
 from typing import Any
 
-from dkv.address import ACTOR_NAMES
 from dkv.cli.ctl.health_rules import said_by_itself, seen_by_leader
 from dkv.cli.ctl.node_set import client_address
 from dkv.cli.dashboard.lease_poller import LeasePoller
 from dkv.cli.dashboard.log_poller import LogPoller
 from dkv.cli.dashboard.model import ClusterModel, NodeView
 from dkv.client import AsyncClient, Denied, RequestError
+from dkv.letters.address import ACTOR_NAMES
 
 _STATUS_S = 1.0
 _TIMEOUT_S = 2.0

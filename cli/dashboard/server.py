@@ -20,8 +20,8 @@ from dkv.cli.dashboard.routes import Routes
 from dkv.cli.exit_codes import Ended, Exit
 from dkv.cli.output import note
 from dkv.client import AsyncClient
+from dkv.host.resolver import look_up_now
 from dkv.ids import Address
-from dkv.resolver import look_up_now
 
 
 class Orders(NamedTuple):

@@ -9,13 +9,13 @@ from typing import Any, NoReturn
 
 from dkv.actors.process.joining import Introduced
 from dkv.actors.process.logger import Logger
+from dkv.actors.reminder import Reminder
+from dkv.actors.settings import Settings
 from dkv.client import Client
-from dkv.config import Settings
 from dkv.errors import Code, Denied, DkvError, Ending, Fault, Misconfigured, RequestError
 from dkv.ids import EVERYWHERE, Address, ClusterSeed
 from dkv.limits import ClusterLimits
 from dkv.release import THIS
-from dkv.reminder import Reminder
 
 _TIMEOUT_S = 5.0
 _PAUSE_S = 1.0

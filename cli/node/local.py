@@ -18,13 +18,13 @@ from typing import Any
 
 import click
 
+from dkv.actors.reminder import Reminder
 from dkv.cli.ctl.commands.certs import complete_certificates
 from dkv.cli.ctl.contexts import Context, offer_context
 from dkv.cli.typed import FOLDER, WORD
 from dkv.client import Client
 from dkv.errors import DkvError, Ending, Fault
 from dkv.ids import check_name
-from dkv.reminder import Reminder
 from dkv.security.identity import AUTHORITY_KEY
 from dkv.security.refusal import CertificateError
 

@@ -17,17 +17,17 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dkv import __version__
+from dkv.actors.settings import CertificateFiles, Settings
 from dkv.cli.precedence import settle
 from dkv.cli.program import Deferred, Program, end_at_once, run
 from dkv.cli.typed import DURATION, FILE, FOLDER, SIZE, WORD
-from dkv.config import CertificateFiles, Settings
 from dkv.errors import DkvError, Ending, Misconfigured
-from dkv.files import reading
+from dkv.host.files import reading
+from dkv.host.text import printable
 from dkv.ids import Address, parse_address, parse_members
 from dkv.kv.retention import Policy
 from dkv.limits import MIB, MS, RETENTION, ClusterLimits, LogRetention, Timing
 from dkv.security.refusal import CertificateError
-from dkv.text import printable
 
 if TYPE_CHECKING:
     from dkv.actors.process.joining import Joining

@@ -19,7 +19,7 @@ from dkv.cli.node.restore import cluster_options, draw_salt, make_member, restor
 from dkv.cli.output import beside, counted
 from dkv.cli.typed import FILE, FOLDER
 from dkv.errors import Ending, Fault, Misconfigured
-from dkv.files import is_output, writing
+from dkv.host.files import is_output, writing
 
 
 @click.command()

@@ -21,7 +21,7 @@ from dkv.cli.output import counted
 from dkv.cli.precedence import settle
 from dkv.cli.typed import FILE, FOLDER, WORD
 from dkv.errors import Misconfigured
-from dkv.files import name_of, reading
+from dkv.host.files import name_of, reading
 from dkv.ids import ClusterSeed, check_name, parse_members
 from dkv.kv.backup import BackupReader, examine
 from dkv.security.trust import load_trust

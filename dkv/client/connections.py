@@ -15,7 +15,7 @@ from dkv.client.credentials import CredentialFiles
 from dkv.client.forks import keep_for_parent
 from dkv.client.node_socket import CurveKeys, NodeSocket
 from dkv.client.waiting import start_thread
-from dkv.resolver import Resolver
+from dkv.host.resolver import Resolver
 
 Context = zmq.Context[zmq.Socket[bytes]]
 

@@ -7,13 +7,13 @@ contains the value of a key, and names only operations of the table.
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from dkv.address import Instant
-from dkv.entries import Entry, Kind, read_batch
 from dkv.errors import Code
 from dkv.kv.answer import read_answer
 from dkv.kv.state import EntryResults
+from dkv.letters.address import Instant
+from dkv.letters.entries import Entry, Kind, read_batch
+from dkv.letters.messages import EntryTimes
 from dkv.limits import INT_MAX, MS, TAIL_HISTORY_BYTES, ClusterLimits
-from dkv.messages import EntryTimes
 from dkv.wire.checking import Checker
 from dkv.wire.operations import Malformed
 from dkv.wire.txn import READS, read_txn

@@ -16,7 +16,7 @@ from dkv.kv.state import State
 from dkv.kv.steps import TURN_WORK_US
 from dkv.kv.store import SUM_MASK
 from dkv.kv.version import floor_of, last_row_of
-from dkv.messages import CHUNK_BYTES
+from dkv.letters.messages import CHUNK_BYTES
 from dkv.wire.operations import Malformed
 
 

@@ -6,9 +6,9 @@ state's metadata at one entry) and the sessions at that entry.
 
 from hashlib import blake2b
 
-from dkv.entries import CHECK_BYTES
 from dkv.kv.state import State
 from dkv.kv.store import Meta
+from dkv.letters.entries import CHECK_BYTES
 from dkv.packing import pack, unpack
 
 Sessions = tuple[tuple[int, bytes], ...]

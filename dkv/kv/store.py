@@ -11,9 +11,9 @@ and the store wakes the state machine then, with a `StateCommitted` letter.
 from collections.abc import Iterable
 from typing import NamedTuple, Protocol
 
-from dkv.entries import WINDOW_BYTES
 from dkv.errors import Fault
 from dkv.kv.version import Link, Row, Version
+from dkv.letters.entries import WINDOW_BYTES
 from dkv.limits import INT_MAX, KIB
 from dkv.release import FIRST_LEVEL
 

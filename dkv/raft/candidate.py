@@ -6,9 +6,9 @@
 Until the cluster has formed, all initial members must vote (see `membership/configuration.py`).
 """
 
-from dkv.address import Local, Peer
 from dkv.errors import Code
-from dkv.messages import (
+from dkv.letters.address import Local, Peer
+from dkv.letters.messages import (
     AskLeader,
     PreVote,
     PreVoted,
@@ -18,9 +18,9 @@ from dkv.messages import (
     RequestVote,
     Voted,
 )
+from dkv.raft import leader_duties
 from dkv.raft.core import Raft
 from dkv.raft.follower import draw_timeout, is_fit, may_choose
-from dkv.raft.membership import leader_duties
 from dkv.raft.quorum import VoteResult, tally
 
 

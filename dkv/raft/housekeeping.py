@@ -8,7 +8,7 @@ them again.
 
 from typing import TYPE_CHECKING
 
-from dkv.entries import Kind, pack_batch
+from dkv.letters.entries import Kind, pack_batch
 from dkv.limits import EXPIRY_GRACE_US
 from dkv.raft.core import Raft
 

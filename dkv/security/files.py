@@ -7,7 +7,7 @@ import os
 import stat
 from pathlib import Path
 
-from dkv.files import FileError, reading, writing
+from dkv.host.files import FileError, reading, writing
 from dkv.security.refusal import CertificateError
 
 FILE_BYTES_MAX = 4_096

@@ -14,8 +14,8 @@ from dkv.client.calls import as_seconds
 from dkv.client.waiting import SharedEvent, start_thread, unpatched
 from dkv.errors import Code, Misconfigured
 from dkv.ids import INSECURE_NAME
+from dkv.letters.messages import FromClient
 from dkv.limits import MS
-from dkv.messages import FromClient
 from dkv.packing import pack
 from dkv.testing.node import MemoryNode
 from dkv.wire.frames import PROTOCOL, Message, Unanswerable, read_message, read_replies

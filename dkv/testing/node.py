@@ -9,14 +9,13 @@ from dkv.actors.assembly import no_certificates
 from dkv.actors.gateway.admission import Admission
 from dkv.actors.gateway.gateway import Gateway
 from dkv.actors.machine.machine import Machine
-from dkv.address import ClientConnection, Instant, Local
 from dkv.counters import Counters
-from dkv.entries import NO_CHECK, Entry, Kind, pack_batch, pack_opened, pack_request
 from dkv.errors import Code
 from dkv.ids import NONCE_BYTES, ClusterSeed
 from dkv.kv.state import State
-from dkv.limits import LEASE_TTL_MS_MAX, ClusterLimits
-from dkv.messages import (
+from dkv.letters.address import ClientConnection, Instant, Local
+from dkv.letters.entries import NO_CHECK, Entry, Kind, pack_batch, pack_opened, pack_request
+from dkv.letters.messages import (
     Apply,
     AskLeader,
     LeaderAnswered,
@@ -26,6 +25,7 @@ from dkv.messages import (
     ReadAt,
     ReadIndex,
 )
+from dkv.limits import LEASE_TTL_MS_MAX, ClusterLimits
 from dkv.packing import pack
 from dkv.release import THIS
 from dkv.testing.store import DictStore

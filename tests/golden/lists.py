@@ -22,7 +22,7 @@ from dkv.cli.exit_codes import Exit
 from dkv.cli.node.main import dkv as node
 from dkv.cli.program import Deferred
 from dkv.errors import RULES, Code, DkvError, Ending
-from dkv.messages import Reason
+from dkv.letters.messages import Reason
 from dkv.wire.operations import TABLE
 
 

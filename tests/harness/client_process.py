@@ -15,14 +15,14 @@ from functools import partial
 from random import Random
 from typing import Any, Self, TypeVar
 
-from dkv.address import Local
 from dkv.client import AsyncClient
 from dkv.client.calls import LEVELS, CallSpec
 from dkv.client.core import Core
 from dkv.client.engine import closed_error
 from dkv.client.grouping import Call, Done
+from dkv.letters.address import Local
+from dkv.letters.messages import FromClient
 from dkv.limits import MS, SECOND
-from dkv.messages import FromClient
 from tests.harness.virtual_loop import VirtualLoop
 from tests.harness.world import World
 

@@ -5,16 +5,24 @@ from typing import Any, NamedTuple
 from dkv.actors.gateway.admission import Admission
 from dkv.actors.gateway.gateway import Gateway
 from dkv.actors.gateway.pending import Principal
-from dkv.address import ClientConnection, Instant, Local
+from dkv.actors.unsent import Unsent
 from dkv.counters import Counters
 from dkv.errors import Code
 from dkv.ids import ClusterSeed
 from dkv.kv.answer import pack_answer, refusal
 from dkv.kv.applied_entries import AppliedEntries
+from dkv.letters.address import ClientConnection, Instant, Local
+from dkv.letters.messages import (
+    Applied,
+    FromClient,
+    LeaderChanged,
+    LogLine,
+    Propose,
+    Read,
+    ReadIndex,
+)
 from dkv.limits import MS, ClusterLimits
-from dkv.messages import Applied, FromClient, LeaderChanged, LogLine, Propose, Read, ReadIndex
 from dkv.release import THIS
-from dkv.unsent import Unsent
 from dkv.wire.frames import Op, pack_message
 from dkv.wire.operations import Malformed, Role
 from tests.harness.outcome import Outcome, outcomes

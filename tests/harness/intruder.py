@@ -7,9 +7,9 @@ from random import Random
 from typing import Any
 
 from dkv.actors.gateway.pending import Principal
-from dkv.address import Local
+from dkv.letters.address import Local
+from dkv.letters.messages import FromClient
 from dkv.limits import INT_MAX
-from dkv.messages import FromClient
 from dkv.packing import pack
 from dkv.wire.frames import pack_message
 from dkv.wire.operations import TABLE, Argument, Role

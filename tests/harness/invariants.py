@@ -21,10 +21,10 @@ slow. Disks that were tampered with (`distrusted`) are not checked, but their le
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from dkv.address import Local
-from dkv.codec import TAGS
-from dkv.entries import CONFIGURING, Entry, Kind, Request, read_batch
-from dkv.messages import (
+from dkv.letters.address import Local
+from dkv.letters.codec import TAGS
+from dkv.letters.entries import CONFIGURING, Entry, Kind, Request, read_batch
+from dkv.letters.messages import (
     Append,
     Appended,
     Commit,
@@ -35,7 +35,7 @@ from dkv.messages import (
     Voted,
     Write,
 )
-from dkv.raft.membership.configuration import Configuration, after, founders
+from dkv.raft.configuration import Configuration, after, founders
 from tests.harness.thief import AUTHOR
 
 _SPOKEN_BY_LEADERS = {TAGS[x]: x for x in (Append, Heartbeat, Commit)}

@@ -70,15 +70,15 @@ def write(folder: Path) -> None:
 
 # -- for the simulator -----------------------------------------------------------------------------
 def assemble(*settings: Any) -> Actors:
-    """Build the actors of a node, as `dkv.actors.assembly.assemble` does. The plan has the release."""
+    """Build the actors of a node, as `assembly.assemble` does. The plan has the release."""
     made: Actors = _assembly().assemble(*settings)
     return made
 
 
 @cache
 def _assembly() -> ModuleType:
-    """Import `dkv.actors.assembly` once more, with `_importers`. All other modules, such as those with
-    letters and errors, are shared."""
+    """Import `dkv.actors.assembly` once more, with `_importers`. All other modules, such as those
+    with letters and errors, are shared."""
     own = {name: sys.modules[name] for name in _importers()}
     finder = _Finder()
     for name in own:

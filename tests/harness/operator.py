@@ -10,11 +10,11 @@ from typing import Any
 import msgpack
 
 from dkv.actors.assembly import assemble
-from dkv.address import Local
+from dkv.cluster.admin_requests import AdminRequest, pack_request
 from dkv.errors import Code
+from dkv.letters.address import Local
+from dkv.letters.messages import AskLeader, LeaderAnswered, Roster
 from dkv.limits import MS, SECOND
-from dkv.messages import AskLeader, LeaderAnswered, Roster
-from dkv.raft.membership.admin_requests import AdminRequest, pack_request
 from dkv.release import THIS, Release
 from tests.harness import next_release
 from tests.harness.next_release import NEXT

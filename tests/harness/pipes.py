@@ -2,7 +2,7 @@
 
 from collections import deque
 
-from dkv.unsent import Unsent
+from dkv.actors.unsent import Unsent
 
 
 class Mark:

@@ -6,7 +6,7 @@ remember must be too few to form a majority together with it.
 
 from typing import Any
 
-from dkv.raft.membership.configuration import Configuration, after
+from dkv.raft.configuration import Configuration, after
 from dkv.raft.quorum import majority
 from tests.harness.stores import SimDisk
 

@@ -3,15 +3,15 @@
 from random import Random
 from typing import Any
 
-from dkv.address import Instant, Local, Peer
 from dkv.counters import Counters
-from dkv.entries import Entry, Kind, Position, follow
+from dkv.letters.address import Instant, Local, Peer
+from dkv.letters.entries import Entry, Kind, Position, follow
+from dkv.letters.messages import Append, Heartbeat, Held, PreVoted, Saved, Voted, Write
 from dkv.limits import MS, RETENTION, LogRetention, Timing
-from dkv.messages import Append, Heartbeat, Held, PreVoted, Saved, Voted, Write
 from dkv.raft import dispatch
+from dkv.raft.configuration import Configuration, MemberRecord, founders
 from dkv.raft.core import Raft, Start
 from dkv.raft.leader import Leader
-from dkv.raft.membership.configuration import Configuration, MemberRecord, founders
 
 N1, N2, N3 = Peer("n1", 11, 101), Peer("n2", 12, 102), Peer("n3", 13, 103)
 MEMBERS = (("n1", 11), ("n2", 12), ("n3", 13))

@@ -3,13 +3,13 @@
 from typing import Any, NamedTuple
 
 from dkv.actors.machine.startup_check import check_store
-from dkv.entries import NO_CHECK, Kind, follow, pack_batch, pack_request
 from dkv.errors import Code
 from dkv.kv.answer import read_answer
 from dkv.kv.compaction import compact
 from dkv.kv.reads import answer_read
 from dkv.kv.state import EntryResults, State
 from dkv.kv.steps import finish
+from dkv.letters.entries import NO_CHECK, Kind, follow, pack_batch, pack_request
 from dkv.limits import ClusterLimits
 from dkv.wire.frames import Op
 from dkv.wire.operations import operation

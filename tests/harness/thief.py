@@ -9,11 +9,12 @@ from collections.abc import Iterator
 from random import Random
 from typing import Any
 
-from dkv.codec import seal
-from dkv.entries import Kind, pack_batch
-from dkv.entries import pack_request as pack_request_of_writes
+from dkv.cluster.admin_requests import AdminRequest, pack_request
 from dkv.ids import draw_id
-from dkv.messages import (
+from dkv.letters.codec import seal
+from dkv.letters.entries import Kind, pack_batch
+from dkv.letters.entries import pack_request as pack_request_of_writes
+from dkv.letters.messages import (
     Append,
     Appended,
     AskChunk,
@@ -42,8 +43,7 @@ from dkv.messages import (
     TakeOver,
     Voted,
 )
-from dkv.raft.membership.admin_requests import AdminRequest, pack_request
-from dkv.raft.membership.configuration import MemberRecord
+from dkv.raft.configuration import MemberRecord
 from tests.harness.operator import key_of
 
 AUTHOR = "thief"

@@ -1,7 +1,7 @@
 """`dkvctl bench`: measure how fast the cluster answers a load, and what that costs its nodes.
 
 Owns: the options and which combinations make no sense, the scratch keys and their removal, the
-order of a run. The load itself is in `dkv/tools/load`, the printed figures in `bench_report`.
+order of a run. The load itself is in `cli/bench`, the printed figures in `bench_report`.
 """
 
 import asyncio
@@ -17,6 +17,10 @@ from typing import Any, NamedTuple
 
 import click
 
+from dkv.cli.bench.connection import Draw, Load
+from dkv.cli.bench.costs import Status
+from dkv.cli.bench.generator import Generator, Shape, Target, within_window
+from dkv.cli.bench.template import KEYS_MAX, bytes_of, key_of
 from dkv.cli.ctl.commands import bench_report
 from dkv.cli.ctl.node_set import ask_each, client_address
 from dkv.cli.ctl.options import Choices, SharedOptions
@@ -28,10 +32,6 @@ from dkv.client.credentials import CredentialFiles
 from dkv.client.grouping import GROUP_BYTES, GROUP_CALLS
 from dkv.errors import Misconfigured
 from dkv.limits import KIB, MIB, REQUESTS_IN_FLIGHT_MAX, SECOND
-from dkv.tools.load.connection import Draw, Load
-from dkv.tools.load.costs import Status
-from dkv.tools.load.generator import Generator, Shape, Target, within_window
-from dkv.tools.load.template import KEYS_MAX, bytes_of, key_of
 
 _DRAWS = 65_536  # drawn beforehand and repeated, because drawing would slow the load down
 _STATUS_S = 2.0

@@ -1,13 +1,15 @@
 """`dkvctl check`: check recorded histories and a running cluster for correctness.
 
 Owns: the names of the checks, and how a verdict becomes text and an exit code. The verdict itself
-comes from `dkv/tools/history`.
+comes from `cli/check/history`.
 """
 
 from pathlib import Path
 
 import click
 
+from dkv.cli.check.history import KeyVerdict, Operation, Report, read_history
+from dkv.cli.check.history import check as judge
 from dkv.cli.ctl.commands.check_hash import compare_hashes
 from dkv.cli.ctl.commands.check_linearizable import linearizable
 from dkv.cli.ctl.options import Choices, Group, SharedOptions
@@ -15,9 +17,7 @@ from dkv.cli.exit_codes import Ended, Exit
 from dkv.cli.output import Record, emit, shown
 from dkv.cli.typed import FILE
 from dkv.errors import Misconfigured
-from dkv.files import name_of, reading
-from dkv.tools.history import KeyVerdict, Operation, Report, read_history
-from dkv.tools.history import check as judge
+from dkv.host.files import name_of, reading
 
 
 @click.group(cls=Group)

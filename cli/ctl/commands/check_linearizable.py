@@ -1,7 +1,7 @@
 """`dkvctl check linearizable`: run a small recorded workload on the cluster, and check its history.
 
 Owns: the workload, its scratch keys and their removal, and the text that says what was proven. The
-verdict comes from `dkv/tools/history`.
+verdict comes from `cli/check/history`.
 """
 
 import asyncio
@@ -14,6 +14,9 @@ from typing import Any, NamedTuple
 
 import click
 
+from dkv.cli.check.history import KeyVerdict, Operation, Report, write_line
+from dkv.cli.check.history import check as judge
+from dkv.cli.check.recorder import AsyncRecorder, merged
 from dkv.cli.ctl.node_set import client_of, names_of
 from dkv.cli.ctl.options import Choices, SharedOptions
 from dkv.cli.exit_codes import Ended, Exit
@@ -21,10 +24,7 @@ from dkv.cli.output import beside, counted, emit, note, shown
 from dkv.cli.typed import FILE, Duration
 from dkv.client import AsyncClient, RequestError
 from dkv.errors import Code
-from dkv.files import writing
-from dkv.tools.history import KeyVerdict, Operation, Report, write_line
-from dkv.tools.history import check as judge
-from dkv.tools.history_client import AsyncRecorder, merged
+from dkv.host.files import writing
 
 _PREFIX = b"dkvctl-check/"
 _PAUSE_S = 0.004  # the longest pause between two operations of a client, to keep the load low

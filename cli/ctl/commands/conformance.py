@@ -1,7 +1,7 @@
 """`dkvctl conformance`: test whether a client or a server follows docs/protocol.md.
 
 Owns: how a verdict becomes text and an exit code. The verdict itself comes from
-`dkv/tools/conformance`.
+`cli/conformance`.
 """
 
 import os
@@ -12,16 +12,16 @@ from pathlib import Path
 
 import click
 
+from dkv.cli.conformance import rules
+from dkv.cli.conformance.driver import Broken
+from dkv.cli.conformance.raw_client import RawClient
+from dkv.cli.conformance.runner import judge_client
+from dkv.cli.conformance.server_runner import judge_server
+from dkv.cli.conformance.verdicts import ADVICE, BROKEN, SKIPPED, Verdict
 from dkv.cli.ctl.options import Choices, Group, SharedOptions
 from dkv.cli.exit_codes import Ended, Exit
 from dkv.cli.output import Record, emit_rows, shown
 from dkv.security.identity import load_identity
-from dkv.tools.conformance import rules
-from dkv.tools.conformance.driver import Broken
-from dkv.tools.conformance.raw_client import RawClient
-from dkv.tools.conformance.runner import judge_client
-from dkv.tools.conformance.server_runner import judge_server
-from dkv.tools.conformance.verdicts import ADVICE, BROKEN, SKIPPED, Verdict
 
 _COLUMNS = ("rule", "outcome", "play", "words")
 

@@ -20,7 +20,7 @@ from dkv.cli.ctl.contexts import (
 from dkv.cli.ctl.options import Choices, Group
 from dkv.cli.output import Record, emit, emit_rows
 from dkv.errors import Misconfigured
-from dkv.files import is_stream
+from dkv.host.files import is_stream
 
 
 @click.group(cls=Group)

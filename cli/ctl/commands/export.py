@@ -15,7 +15,7 @@ from dkv.cli.output import counted, note
 from dkv.cli.progress import Bar
 from dkv.cli.typed import BYTES, FILE
 from dkv.client import Client, Invalid, Page
-from dkv.files import writing
+from dkv.host.files import writing
 
 
 @click.command(name="export", cls=SharedOptions)

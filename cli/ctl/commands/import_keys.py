@@ -24,7 +24,7 @@ from dkv.cli.progress import Bar
 from dkv.cli.typed import BYTES, PLACE
 from dkv.client import AsyncClient, ConditionFailed, Do, If, Invalid, Uncertain
 from dkv.errors import Code, RequestError
-from dkv.files import name_of, reading
+from dkv.host.files import name_of, reading
 
 OUTSTANDING = 64
 _NAMED = 10  # keys of unknown outcome that are printed by name

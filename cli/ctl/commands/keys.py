@@ -16,7 +16,7 @@ from dkv.cli.typed import BYTES, FILE, INTEGER, KEY, LEASE, REVISION, TTL
 from dkv.client import Client, Uncertain
 from dkv.client.lock_queue import lock_of
 from dkv.errors import RequestError
-from dkv.files import name_of, reading
+from dkv.host.files import name_of, reading
 from dkv.limits import MIB
 from dkv.wire.operations import end_of_prefix
 

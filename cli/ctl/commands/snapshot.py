@@ -17,7 +17,7 @@ from dkv.cli.output import Record, beside, counted, emit, note
 from dkv.cli.progress import Bar
 from dkv.cli.typed import FILE
 from dkv.client import Client
-from dkv.files import is_output, name_of, reading, writing
+from dkv.host.files import is_output, name_of, reading, writing
 from dkv.kv.backup import BackupReader, Contents, examine, origin_of, save_backup
 from dkv.kv.version import Row
 from dkv.limits import SUB_MAX

@@ -12,7 +12,6 @@ from typing import Any
 import click
 from rich.filesize import decimal
 
-from dkv.address import ACTOR_NAMES
 from dkv.cli.ctl import health_rules
 from dkv.cli.ctl.node_set import ask_each, client_address
 from dkv.cli.ctl.options import Choices, SharedOptions
@@ -20,6 +19,7 @@ from dkv.cli.exit_codes import Ended, Exit
 from dkv.cli.output import Record, emit_rows, note
 from dkv.client import AsyncClient, RequestError
 from dkv.errors import Code
+from dkv.letters.address import ACTOR_NAMES
 from dkv.security.words import end_in_words
 
 _SURVEY_S = 2.0  # how long the leader is asked about the members

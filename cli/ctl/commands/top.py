@@ -16,7 +16,6 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from dkv.address import ACTOR_NAMES
 from dkv.cli.ctl.commands.bench_report import time_words
 from dkv.cli.ctl.health_rules import lag_problem, said_by_itself
 from dkv.cli.ctl.node_set import NodeSet, client_of
@@ -25,6 +24,7 @@ from dkv.cli.output import Record, json_text
 from dkv.cli.typed import WORD, Duration
 from dkv.client import AsyncClient, Denied, RequestError
 from dkv.counters import percentile_us
+from dkv.letters.address import ACTOR_NAMES
 
 _TIMEOUT_S = 1.0
 _BAR_CELLS = 10

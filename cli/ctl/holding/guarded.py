@@ -14,7 +14,7 @@ from dkv.cli.ctl.holding import guard
 from dkv.cli.ctl.holding.signals import Bystander
 from dkv.cli.exit_codes import Ended, Exit
 from dkv.cli.output import note
-from dkv.files import memory_file
+from dkv.host.files import memory_file
 
 _SENDER_S = 0.05  # `timeout` and systemd signal one process after the other
 

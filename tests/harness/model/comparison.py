@@ -6,10 +6,10 @@ session still exists; the model itself recognises retries.
 
 from typing import Any
 
-from dkv.entries import Entry, Kind, Request, read_batch, read_level
 from dkv.errors import Code
 from dkv.kv.answer import is_refusal, read_answer
 from dkv.kv.state import EntryResults
+from dkv.letters.entries import Entry, Kind, Request, read_batch, read_level
 from dkv.limits import SUB_MAX
 from tests.harness.model.interpreter import Refused, agrees
 from tests.harness.model.store import ModelStore

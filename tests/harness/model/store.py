@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from dkv.entries import Entry
+from dkv.letters.entries import Entry
 from dkv.wire.operations import arguments_of
 from tests.harness.model.interpreter import Interpreter, Item, Refused, refuse_if
 

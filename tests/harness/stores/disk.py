@@ -8,9 +8,9 @@ from random import Random
 from typing import Any, NamedTuple
 
 from dkv.actors.storage.ports import HardState, Watermark
-from dkv.entries import Entry
 from dkv.kv.store import Meta
 from dkv.kv.version import Version
+from dkv.letters.entries import Entry
 from tests.harness.stores import rot
 from tests.harness.stores.fuse import DiskError, Fuse
 

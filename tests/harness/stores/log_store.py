@@ -3,8 +3,8 @@
 from collections.abc import Iterable, Iterator
 
 from dkv.actors.storage.ports import HardState
-from dkv.entries import Entry
 from dkv.errors import Ending, Fault
+from dkv.letters.entries import Entry
 from tests.harness.stores.disk import LOG, Change
 from tests.harness.stores.port import Port
 from tests.harness.stores.rot import Place

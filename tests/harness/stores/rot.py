@@ -10,8 +10,8 @@ from collections.abc import Callable
 from random import Random
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from dkv.entries import Entry
 from dkv.kv.version import Version
+from dkv.letters.entries import Entry
 
 if TYPE_CHECKING:
     from tests.harness.stores.disk import SimDisk

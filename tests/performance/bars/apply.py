@@ -22,9 +22,9 @@ from typing import Any
 from dkv.actors.machine.machine import STATE_COMMIT_COMMANDS
 from dkv.actors.machine.startup_check import check_store
 from dkv.actors.storage.state_db import SqliteStateStore
-from dkv.entries import NO_CHECK, Entry, Kind, follow, pack_batch, pack_request, read_batch
 from dkv.kv.answer import read_answer
 from dkv.kv.state import State
+from dkv.letters.entries import NO_CHECK, Entry, Kind, follow, pack_batch, pack_request, read_batch
 from dkv.limits import ClusterLimits
 from dkv.release import THIS
 from dkv.wire.operations import operation

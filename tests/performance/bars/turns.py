@@ -16,11 +16,11 @@ from typing import Any
 
 from dkv.actors.machine.machine import Machine
 from dkv.actors.storage.data_dir import DataDirectory
-from dkv.address import Instant
 from dkv.counters import Counters
 from dkv.kv.state import State
+from dkv.letters.address import Instant
+from dkv.letters.messages import Apply, Read, StateCommitted
 from dkv.limits import MS, NEVER_US, SECOND, ClusterLimits
-from dkv.messages import Apply, Read, StateCommitted
 from dkv.packing import pack
 from tests.performance.bars.apply import Feed, key_of
 

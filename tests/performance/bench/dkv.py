@@ -12,14 +12,14 @@ from itertools import count
 from pathlib import Path
 from typing import NamedTuple
 
+from dkv.cli.bench import connection
+from dkv.cli.bench.generator import Generator, Shape, Target
+from dkv.cli.bench.template import bytes_of
 from dkv.client import AsyncClient
 from dkv.client.credentials import CredentialFiles
 from dkv.client.grouping import GROUP_CALLS
 from dkv.errors import DkvError, RequestError
 from dkv.limits import SECOND
-from dkv.tools.load import connection
-from dkv.tools.load.generator import Generator, Shape, Target
-from dkv.tools.load.template import bytes_of
 from tests.performance.bench import machine
 from tests.performance.bench.processes import NotStarted
 from tests.performance.bench.sockets import Broken

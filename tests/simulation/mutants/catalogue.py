@@ -5,19 +5,20 @@ from dkv.actors.gateway.reads import ClientReads
 from dkv.actors.log import log
 from dkv.actors.machine import machine, snapshot_receive, snapshot_send
 from dkv.actors.recovery import start_checks
+from dkv.cluster import address_book, peer_filter, sender_status
 from dkv.kv import compaction, listing, sessions, state
 from dkv.raft import (
     candidate,
+    configuration,
     core,
     dispatch,
     follower,
     leader,
-    peer_filter,
+    leader_duties,
     progress,
     quorum,
 )
 from dkv.raft import reads as read_index
-from dkv.raft.membership import address_book, configuration, leader_duties, sender_status
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.mutants import profiles as to
 from tests.simulation.mutants.data_model import DATA_MODEL, EXPIRY_FORGOTTEN

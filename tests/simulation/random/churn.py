@@ -13,9 +13,9 @@ from typing import Any
 import msgpack
 
 from dkv.errors import Code
+from dkv.letters.messages import LeaderAnswered
 from dkv.limits import MS
-from dkv.messages import LeaderAnswered
-from dkv.raft.membership.configuration import Configuration, founders
+from dkv.raft.configuration import Configuration, founders
 from tests.harness.world import World
 
 _LOOK_US = 50 * MS

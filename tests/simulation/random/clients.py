@@ -8,8 +8,8 @@ repeated whole.
 
 from random import Random
 
+from dkv.cli.check.history import Operation
 from dkv.limits import MS, SECOND
-from dkv.tools.history import Operation
 from dkv.wire.frames import Op
 from dkv.wire.operations import arguments_of, end_of_prefix, operation
 from tests.harness.outcome import Outcome

@@ -9,12 +9,12 @@ the end    nodes with lost disks have ended for a known reason; the clients' his
 
 from random import Random
 
-from dkv.address import Local
-from dkv.entries import pack_request
 from dkv.errors import Ending
 from dkv.kv.steps import StepSizes
+from dkv.letters.address import Local
+from dkv.letters.entries import pack_request
+from dkv.letters.messages import Propose
 from dkv.limits import MS, SECOND
-from dkv.messages import Propose
 from dkv.release import FIRST_LEVEL, THIS, Release
 from tests.harness.operator import ADMIN_BATCHES
 from tests.simulation.random.applications import KINDS

@@ -10,8 +10,8 @@ from contextlib import ExitStack
 from random import Random
 from typing import Any
 
-from dkv.address import Local
 from dkv.client import Do
+from dkv.letters.address import Local
 from dkv.limits import LEASE_KEYS_MAX, MS, SECOND, SPACE_NAMES_MAX
 from dkv.release import THIS, TXN_LEVEL, Release
 from dkv.wire.frames import Op

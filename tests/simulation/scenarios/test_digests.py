@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from dkv.address import Local
-from dkv.entries import Request, digest_at, digest_of
 from dkv.errors import Code
+from dkv.letters.address import Local
+from dkv.letters.entries import Request, digest_at, digest_of
+from dkv.letters.messages import Propose
 from dkv.limits import INT_MAX, MS, RETENTION, LogRetention
-from dkv.messages import Propose
 from dkv.packing import pack, unpack
 from dkv.release import THIS, TXN_LEVEL, Release
 from dkv.wire.frames import Op

@@ -2,10 +2,10 @@
 
 import pytest
 
-from dkv.entries import WINDOW_BYTES
 from dkv.errors import Ending, Fault
+from dkv.letters.entries import WINDOW_BYTES
+from dkv.letters.messages import APPEND_BYTES_MAX
 from dkv.limits import MIB, MS, SECOND
-from dkv.messages import APPEND_BYTES_MAX
 from tests.harness.world import World
 from tests.simulation.scenarios.seeds import seeds
 

@@ -5,8 +5,8 @@ import pytest
 
 from dkv.cli.ctl.health_rules import seen_by_leader
 from dkv.errors import Ending, Fault
+from dkv.letters.messages import StateHashed
 from dkv.limits import SECOND, ClusterLimits
-from dkv.messages import StateHashed
 from dkv.wire.checking import Checker
 from tests.harness.world import World, everything
 from tests.simulation.scenarios.seeds import seeds

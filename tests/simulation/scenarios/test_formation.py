@@ -3,8 +3,8 @@
 import pytest
 
 from dkv.errors import Ending, Fault
+from dkv.letters.messages import Append, PreVote
 from dkv.limits import SECOND
-from dkv.messages import Append, PreVote
 from tests.harness.world import Node, World
 from tests.simulation.scenarios.seeds import seeds
 

@@ -6,9 +6,9 @@ the others        1 .. k  e1 e2 e3 ...    committed under a new leader
 
 from typing import Any
 
-from dkv.address import Local
+from dkv.letters.address import Local
+from dkv.letters.messages import Append, Saved, Write
 from dkv.limits import SECOND
-from dkv.messages import Append, Saved, Write
 from tests.harness.world import World
 
 JUNK = [b"junk/%d" % i for i in range(3)]

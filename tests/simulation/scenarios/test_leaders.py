@@ -2,8 +2,8 @@
 
 import pytest
 
+from dkv.letters.messages import Relay
 from dkv.limits import MS, SECOND
-from dkv.messages import Relay
 from tests.harness.world import World, everything
 from tests.simulation.scenarios.seeds import seeds
 

@@ -5,8 +5,8 @@ from random import Random
 
 import pytest
 
-from dkv.entries import Kind, pack_opened
 from dkv.errors import Code
+from dkv.letters.entries import Kind, pack_opened
 from dkv.limits import LEASES_MAX
 from dkv.release import THIRD_LEVEL
 from tests.harness.replica import Replica

@@ -2,9 +2,9 @@
 
 import pytest
 
-from dkv.entries import Kind
+from dkv.letters.entries import Kind
+from dkv.letters.messages import Append
 from dkv.limits import LEASES_MAX, MS, SECOND
-from dkv.messages import Append
 from tests.harness.gateway_harness import GatewayHarness
 from tests.harness.world import World, everything
 from tests.simulation.scenarios.asking import do, do_all, follower_of, keys_of, leased, poll, txn

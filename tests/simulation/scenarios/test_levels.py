@@ -8,7 +8,7 @@ import pytest
 from dkv.actors.storage.ports import DIRECTORY_FORMAT, HardState
 from dkv.errors import Code, Ending, Fault
 from dkv.limits import SECOND
-from dkv.raft.membership.configuration import pack_configuration, unpack_configuration
+from dkv.raft.configuration import pack_configuration, unpack_configuration
 from dkv.release import THIS, Release
 from tests.harness.next_release import NEXT
 from tests.harness.world import World

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from dkv.address import Local
+from dkv.letters.address import Local
+from dkv.letters.messages import Append, Commit, Heartbeat, LeaderHeard
 from dkv.limits import MS, SECOND
-from dkv.messages import Append, Commit, Heartbeat, LeaderHeard
 from tests.harness.world import World
 from tests.simulation.scenarios.seeds import seeds
 

@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
-from dkv.address import Local
+from dkv.cluster.admin_requests import AdminRequest, pack_request
 from dkv.errors import Code, Ending, Fault
-from dkv.limits import MS, SECOND
-from dkv.messages import (
+from dkv.letters.address import Local
+from dkv.letters.messages import (
     Append,
     Appended,
     Heartbeat,
@@ -18,7 +18,7 @@ from dkv.messages import (
     Roster,
     TakeOver,
 )
-from dkv.raft.membership.admin_requests import AdminRequest, pack_request
+from dkv.limits import MS, SECOND
 from tests.harness.operator import ADMIN_BATCHES
 from tests.harness.world import World, everything
 from tests.simulation.scenarios.seeds import seeds

@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
+from dkv.letters.messages import Append, PreVote, Relay
 from dkv.limits import MS, SECOND, ClusterLimits
-from dkv.messages import Append, PreVote, Relay
 from tests.harness.clients import LoadClient, settle
 from tests.harness.world import World
 from tests.simulation.scenarios.seeds import seeds

@@ -8,10 +8,10 @@ from random import Random
 import pytest
 
 from dkv.actors.log.log import FETCH_BYTES_MAX
-from dkv.address import Local
-from dkv.entries import WINDOW_BYTES, entry_bytes
+from dkv.letters.address import Local
+from dkv.letters.entries import WINDOW_BYTES, entry_bytes
+from dkv.letters.messages import Apply, FromClient
 from dkv.limits import BACKLOG_BYTES_MAX, KIB, MIB, MS, RETENTION, SECOND, ClusterLimits
-from dkv.messages import Apply, FromClient
 from dkv.wire.frames import Op, pack_message
 from tests.harness.world import Node, World
 from tests.simulation.scenarios.asking import do, follower_of, leased, txn

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from dkv.address import Local
+from dkv.letters.address import Local
+from dkv.letters.messages import Append, Appended, PreVote, RequestVote, Voted, Write
 from dkv.limits import MS, SECOND
-from dkv.messages import Append, Appended, PreVote, RequestVote, Voted, Write
 from dkv.raft.candidate import Candidate
 from tests.harness.world import World
 

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from dkv.address import Peer
-from dkv.codec import seal, unseal
+from dkv.letters.address import Peer
+from dkv.letters.codec import seal, unseal
+from dkv.letters.messages import Append, Commit, Heartbeat, HeartbeatAcked, RelayRead
 from dkv.limits import MS, SECOND, Timing
-from dkv.messages import Append, Commit, Heartbeat, HeartbeatAcked, RelayRead
 from tests.harness.world import World
 from tests.simulation.scenarios.asking import follower_of
 from tests.simulation.scenarios.seeds import seeds

@@ -9,10 +9,10 @@ from typing import NamedTuple
 
 import pytest
 
-from dkv.entries import Position
 from dkv.errors import Code, Ending, Fault
+from dkv.letters.entries import Position
+from dkv.letters.messages import Append, Heartbeat, InstallSnapshot, PreVote
 from dkv.limits import SECOND, ClusterLimits, LogRetention
-from dkv.messages import Append, Heartbeat, InstallSnapshot, PreVote
 from tests.harness.stores import SimDisk
 from tests.harness.world import World, everything
 from tests.simulation.scenarios.seeds import seeds

@@ -6,11 +6,11 @@ Chunks are small here, so that few values need many of them.
 
 import pytest
 
-from dkv.address import Local
-from dkv.codec import unseal
 from dkv.kv.steps import StepSizes
+from dkv.letters.address import Local
+from dkv.letters.codec import unseal
+from dkv.letters.messages import Append, Chunk
 from dkv.limits import MS, SECOND, LogRetention
-from dkv.messages import Append, Chunk
 from tests.harness.stores import Fuse
 from tests.harness.world import World, everything
 from tests.simulation.scenarios.seeds import seeds

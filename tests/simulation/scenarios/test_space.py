@@ -15,15 +15,14 @@ import pytest
 from dkv.actors.machine.machine import Machine
 from dkv.actors.storage.chunks import chunk_check
 from dkv.actors.storage.state_db import SqliteStateStore
-from dkv.address import Instant
 from dkv.counters import Counters
-from dkv.entries import Kind, follow, pack_batch, pack_opened, pack_request
 from dkv.kv.retention import Policy
 from dkv.kv.state import State
 from dkv.kv.store import Meta
 from dkv.kv.version import pack_versions, unpack_versions, version_bytes
-from dkv.limits import KIB, MS, NEVER_US, SECOND, ClusterLimits
-from dkv.messages import (
+from dkv.letters.address import Instant
+from dkv.letters.entries import Kind, follow, pack_batch, pack_opened, pack_request
+from dkv.letters.messages import (
     Apply,
     LogLine,
     ProposeCompaction,
@@ -31,6 +30,7 @@ from dkv.messages import (
     StateCommitted,
     Stop,
 )
+from dkv.limits import KIB, MS, NEVER_US, SECOND, ClusterLimits
 from dkv.release import THIS
 from dkv.wire.frames import Op
 from dkv.wire.operations import operation

@@ -3,8 +3,8 @@
 If it said `unsupported`, clients would give up their watches and locks whenever a member joins.
 """
 
+from dkv.letters.messages import Append
 from dkv.limits import SECOND
-from dkv.messages import Append
 from dkv.release import FIRST_LEVEL, THIS, Release
 from tests.harness.world import World
 

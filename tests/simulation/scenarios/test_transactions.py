@@ -2,8 +2,8 @@
 
 import pytest
 
-from dkv.entries import Kind, pack_opened
 from dkv.errors import Code
+from dkv.letters.entries import Kind, pack_opened
 from dkv.limits import KIB, SECOND
 from dkv.release import FIRST_LEVEL, THIS, Release
 from dkv.wire.frames import Op

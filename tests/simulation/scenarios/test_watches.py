@@ -4,8 +4,8 @@ numbers."""
 from cProfile import Profile
 
 from dkv.kv.answer import pack_answer
+from dkv.letters.messages import ChangesFound, LeaderHeard
 from dkv.limits import KIB, MIB, MS, SECOND, WATCHES_OF_A_CLIENT_MAX
-from dkv.messages import ChangesFound, LeaderHeard
 from dkv.release import FIRST_LEVEL, THIS, Release
 from dkv.wire.operations import end_of_prefix, operation
 from tests.harness.gateway_harness import GatewayHarness

@@ -5,11 +5,11 @@ from typing import Any
 
 import pytest
 
-from dkv.address import Local, Peer
-from dkv.codec import seal, unseal
+from dkv.cluster.admin_requests import AdminRequest, pack_request
 from dkv.errors import Code, Ending, Fault
-from dkv.limits import MS, SECOND
-from dkv.messages import (
+from dkv.letters.address import Local, Peer
+from dkv.letters.codec import seal, unseal
+from dkv.letters.messages import (
     Append,
     Appended,
     AskLeader,
@@ -22,8 +22,8 @@ from dkv.messages import (
     Removed,
     Roster,
 )
-from dkv.raft.membership.admin_requests import AdminRequest, pack_request
-from dkv.raft.membership.configuration import MemberRecord
+from dkv.limits import MS, SECOND
+from dkv.raft.configuration import MemberRecord
 from dkv.release import THIS
 from tests.harness.operator import certificate_of, key_of
 from tests.harness.thief import lie_to_everybody

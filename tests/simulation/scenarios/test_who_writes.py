@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from dkv.address import Local
 from dkv.client import Do, If
 from dkv.client.grouping import GROUP_BYTES
-from dkv.entries import pack_request
 from dkv.errors import Code
+from dkv.letters.address import Local
+from dkv.letters.entries import pack_request
+from dkv.letters.messages import DiskSpaceChanged, Propose, QuotaChanged, Refused
 from dkv.limits import CONDITION_BYTES_MAX, KIB, MS, SECOND
-from dkv.messages import DiskSpaceChanged, Propose, QuotaChanged, Refused
 from dkv.release import THIS, TXN_LEVEL, Release
 from dkv.wire.frames import Op
 from tests.harness.client_process import ClientProcess

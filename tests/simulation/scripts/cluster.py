@@ -6,12 +6,12 @@ It records the letters since the stanza began, the clients' requests and the tim
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
-from dkv import messages
-from dkv.address import Local
-from dkv.codec import seal, unseal
 from dkv.kv.steps import STEP_SIZES, StepSizes
+from dkv.letters import messages
+from dkv.letters.address import Local
+from dkv.letters.codec import seal, unseal
+from dkv.letters.messages import PreVote, Saved, Write
 from dkv.limits import RETENTION, ClusterLimits, LogRetention, Timing
-from dkv.messages import PreVote, Saved, Write
 from dkv.wire.frames import Op
 from tests.harness.outcome import Outcome
 from tests.harness.world import World

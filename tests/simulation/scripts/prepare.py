@@ -8,7 +8,8 @@ FORMED and OPENED, so entry k of a figure has the index k + 1.
 """
 
 from dkv.actors.storage.ports import DIRECTORY_FORMAT, HardState, Watermark
-from dkv.entries import (
+from dkv.ids import draw_id
+from dkv.letters.entries import (
     NO_CHECK,
     Entry,
     Kind,
@@ -18,8 +19,7 @@ from dkv.entries import (
     pack_opened,
     pack_request,
 )
-from dkv.ids import draw_id
-from dkv.raft.membership.configuration import MemberRecord, pack_members
+from dkv.raft.configuration import MemberRecord, pack_members
 from dkv.release import THIS
 from dkv.wire.operations import operation
 from tests.harness.operator import certificate_of, key_of

@@ -7,8 +7,8 @@ shrunk script has gaps. Recorded steps use the same commands (see `steps`).
 from random import Random
 from typing import Any
 
-from dkv.address import Local
 from dkv.kv.steps import StepSizes
+from dkv.letters.address import Local
 from dkv.limits import (
     MS,
     REQUEST_TTL_MS_DEFAULT,

@@ -9,10 +9,10 @@ from typing import Any
 from dkv.actors.storage.log_db import CHECKPOINT_PAGES, SqliteLogStore
 from dkv.actors.storage.ports import DIRECTORY_FORMAT, HardState, Watermark
 from dkv.actors.storage.watermark import FileWatermarkStore
-from dkv.entries import Entry, Kind, Position, follow, genesis, position_of
 from dkv.ids import ClusterSeed
+from dkv.letters.entries import Entry, Kind, Position, follow, genesis, position_of
 from dkv.limits import ClusterLimits
-from dkv.raft.membership.configuration import pack_members
+from dkv.raft.configuration import pack_members
 from tests.harness.stores import MemoryLogStore, MemoryWatermarkStore, SimDisk
 from tests.storage.contract.steps import Step, outcome, same
 

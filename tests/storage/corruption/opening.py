@@ -16,15 +16,15 @@ from dkv.actors.assembly import assemble
 from dkv.actors.recovery import start_checks
 from dkv.actors.storage.data_dir import DataDirectory
 from dkv.actors.storage.state_db import SqliteStateStore
-from dkv.address import Instant, Local, Peer
 from dkv.counters import Counters
-from dkv.entries import Entry, position_of
 from dkv.errors import Fault, Misconfigured
 from dkv.kv.compaction import compact
 from dkv.kv.store import Store
 from dkv.kv.version import Row
+from dkv.letters.address import Instant, Local, Peer
+from dkv.letters.entries import Entry, position_of
+from dkv.letters.messages import Apply, DeclareDataLost, Heartbeat, Read, ReadAnswered
 from dkv.limits import NEVER_US, Timing
-from dkv.messages import Apply, DeclareDataLost, Heartbeat, Read, ReadAnswered
 from dkv.packing import pack, unpack_fast
 from dkv.raft import dispatch
 from dkv.raft.core import Raft

@@ -1,10 +1,10 @@
 """Collects the marks before a power cut, and says which states of the directory are allowed."""
 
 from dkv.actors.storage.ports import Watermark
-from dkv.entries import Entry
 from dkv.kv.key_index import is_live
 from dkv.kv.state import State
 from dkv.kv.store import Meta
+from dkv.letters.entries import Entry
 from dkv.limits import ClusterLimits
 from tests.harness.stores import MemoryStateStore, SimDisk
 from tests.storage.crash.marks import Applying, Faulted, Intended, Kept, Mark, Promise, Promised

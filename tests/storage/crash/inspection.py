@@ -12,9 +12,9 @@ from typing import Any
 from dkv.actors.assembly import assemble
 from dkv.actors.storage.data_dir import DataDirectory
 from dkv.actors.storage.state_db import SqliteStateStore
-from dkv.address import Instant
-from dkv.entries import Entry, position_of
 from dkv.errors import Fault
+from dkv.letters.address import Instant
+from dkv.letters.entries import Entry, position_of
 from tests.harness.stores import MemoryDiskSpace, SimDisk
 from tests.storage.crash.history import History, alive
 from tests.storage.crash.marks import Promise

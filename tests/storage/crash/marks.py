@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dkv import packing
-from dkv.entries import Entry
+from dkv.letters.entries import Entry
 
 
 class Promise(NamedTuple):

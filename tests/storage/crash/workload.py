@@ -23,8 +23,11 @@ from dkv.actors.assembly import Plan, assemble
 from dkv.actors.storage.data_dir import DataDirectory
 from dkv.actors.storage.log_db import CHECKPOINT_PAGES
 from dkv.actors.storage.state_writer import STATE_CHECKPOINT_PAGES
-from dkv.address import Instant
-from dkv.entries import (
+from dkv.cli.conformance.server_case import txn
+from dkv.errors import Fault
+from dkv.ids import ClusterSeed
+from dkv.letters.address import Instant
+from dkv.letters.entries import (
     Entry,
     Kind,
     Position,
@@ -34,10 +37,7 @@ from dkv.entries import (
     pack_request,
     position_of,
 )
-from dkv.errors import Fault
-from dkv.ids import ClusterSeed
-from dkv.limits import KIB, MS, ClusterLimits, Timing
-from dkv.messages import (
+from dkv.letters.messages import (
     Apply,
     Durable,
     Roster,
@@ -46,9 +46,9 @@ from dkv.messages import (
     TrimHead,
     Write,
 )
-from dkv.raft.membership.configuration import pack_members
+from dkv.limits import KIB, MS, ClusterLimits, Timing
+from dkv.raft.configuration import pack_members
 from dkv.release import THIS
-from dkv.tools.conformance.server_case import txn
 from dkv.wire.frames import Op
 from dkv.wire.operations import operation
 from tests.harness.stores import MemoryDiskSpace, SimDisk

@@ -9,10 +9,10 @@ import types
 from collections.abc import Iterator
 from typing import Any, get_args, get_origin, get_type_hints
 
-from dkv.codec import seal
-from dkv.entries import CHECK_BYTES
 from dkv.ids import CLUSTER_ID_BYTES
-from dkv.messages import CATALOGUE, Envelope
+from dkv.letters.codec import seal
+from dkv.letters.entries import CHECK_BYTES
+from dkv.letters.messages import CATALOGUE, Envelope
 
 ENVELOPE = Envelope(
     bytes(range(CLUSTER_ID_BYTES)), b"\1" * CHECK_BYTES, "n1", 2**62, 3, 4, 0, b"\2" * CHECK_BYTES

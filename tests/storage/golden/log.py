@@ -7,7 +7,10 @@ for each entry the state hash, and the answer to each request as [errors, revisi
 from collections.abc import Iterator
 from typing import Any
 
-from dkv.entries import (
+from dkv.ids import ClusterSeed
+from dkv.kv.answer import OperationError, read_answer
+from dkv.kv.state import EntryResults, State
+from dkv.letters.entries import (
     Entry,
     Kind,
     genesis,
@@ -17,12 +20,9 @@ from dkv.entries import (
     pack_request,
     read_genesis,
 )
-from dkv.ids import ClusterSeed
-from dkv.kv.answer import OperationError, read_answer
-from dkv.kv.state import EntryResults, State
 from dkv.limits import SEQUENCE_WINDOW, SESSION_IDLE_MS, ClusterLimits
 from dkv.packing import pack, unpack
-from dkv.raft.membership.configuration import MemberRecord, pack_change, pack_members
+from dkv.raft.configuration import MemberRecord, pack_change, pack_members
 from dkv.release import FIRST_LEVEL, THIRD_LEVEL, THIS, TXN_LEVEL
 from dkv.wire.frames import Op
 from dkv.wire.operations import operation

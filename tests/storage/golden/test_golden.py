@@ -15,11 +15,11 @@ from typing import Any
 import msgpack
 import pytest
 
-from dkv.codec import seal, unseal
-from dkv.entries import Entry, Kind, read_batch
 from dkv.errors import Code, Compacted
 from dkv.kv import sessions, state, txn
-from dkv.messages import CATALOGUE
+from dkv.letters.codec import seal, unseal
+from dkv.letters.entries import Entry, Kind, read_batch
+from dkv.letters.messages import CATALOGUE
 from dkv.packing import unpack
 from dkv.wire import checking
 from dkv.wire import txn as bodies

@@ -18,9 +18,11 @@ import pytest
 from dkv.actors.storage.local_settings import LocalSettings
 from dkv.actors.storage.log_db import SqliteLogStore
 from dkv.client import Client, RequestError
-from dkv.entries import CONFIGURING, read_genesis
+from dkv.cluster import admin_requests
+from dkv.cluster.admin_requests import AdminRequest
 from dkv.errors import Code
-from dkv.messages import (
+from dkv.letters.entries import CONFIGURING, read_genesis
+from dkv.letters.messages import (
     DiskReplaced,
     Envelope,
     Heartbeat,
@@ -30,9 +32,7 @@ from dkv.messages import (
     Removed,
     RequestVote,
 )
-from dkv.raft.membership import admin_requests
-from dkv.raft.membership.admin_requests import AdminRequest
-from dkv.raft.membership.configuration import after
+from dkv.raft.configuration import after
 from tests.system.real.churn import Operator
 from tests.system.real.cluster import Cluster
 from tests.system.real.strangers import Thief, wait_until

@@ -15,10 +15,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv.tools.conformance.case import SILENCE
-from dkv.tools.conformance.credentials import TestCredentials
-from dkv.tools.conformance.fake_node import FakeReply, Seen
-from dkv.tools.conformance.harness import Harness
+from dkv.cli.conformance.case import SILENCE
+from dkv.cli.conformance.credentials import TestCredentials
+from dkv.cli.conformance.fake_node import FakeReply, Seen
+from dkv.cli.conformance.harness import Harness
 
 _STEP = b"3"
 _ENDS_S = 60

@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from dkv.actors.storage.log_db import SqliteLogStore
-from dkv.entries import NO_CHECK, Entry, is_sound, read_genesis
 from dkv.kv.state import State
 from dkv.kv.version import Version
+from dkv.letters.entries import NO_CHECK, Entry, is_sound, read_genesis
 from tests.harness.stores import MemoryStateStore, SimDisk
 
 Line = dict[str, Any]

@@ -9,10 +9,10 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
+from dkv.cli.check.history import KeyVerdict as Order
+from dkv.cli.check.history import check
+from dkv.cli.check.history.operation import read_line
 from dkv.errors import DkvError
-from dkv.tools.history import KeyVerdict as Order
-from dkv.tools.history import check
-from dkv.tools.history.operation import read_line
 from tests.system.chaos.lab import Lab, Unexpected
 from tests.system.chaos.settling import Line, read_log, replay, settle
 

@@ -16,10 +16,10 @@ from pathlib import Path
 from typing import Any
 from urllib.request import urlopen
 
+from dkv.cli.conformance.raw_client import MessageAnswer, RawClient
 from dkv.client import Client
 from dkv.errors import DkvError
 from dkv.security.identity import load_identity
-from dkv.tools.conformance.raw_client import MessageAnswer, RawClient
 from tests.harness import next_release
 
 FOLDER = Path(__file__).resolve().parents[3] / "compose"

@@ -12,9 +12,9 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from dkv.tools.conformance.rules import CLIENT
-from dkv.tools.conformance.runner import judge_client
-from dkv.tools.conformance.verdicts import ADVICE, BROKEN, PASSED, SKIPPED, Verdict
+from dkv.cli.conformance.rules import CLIENT
+from dkv.cli.conformance.runner import judge_client
+from dkv.cli.conformance.verdicts import ADVICE, BROKEN, PASSED, SKIPPED, Verdict
 
 JOBS, JOBS_EACH = 5, 4
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from dkv.tools.conformance.runner import judge_client
-from dkv.tools.conformance.verdicts import BROKEN
+from dkv.cli.conformance.runner import judge_client
+from dkv.cli.conformance.verdicts import BROKEN
 from tests.system.real.cluster import Cluster
 
 PAGE = (Path(__file__).parents[3] / "docs" / "protocol.md").read_text()

@@ -20,11 +20,11 @@ import pytest
 
 from dkv.actors.gateway.admission import Admission, Refusal
 from dkv.actors.gateway.pending import Pending
-from dkv.address import Instant
 from dkv.counters import Counters
 from dkv.errors import Code
+from dkv.letters.address import Instant
+from dkv.letters.messages import FromClient
 from dkv.limits import MIB, ClusterLimits, client_frame_bytes_max
-from dkv.messages import FromClient
 from dkv.release import THIS
 from dkv.wire.frames import PROTOCOL, pack_message
 from dkv.wire.operations import Malformed

@@ -7,16 +7,16 @@ import msgpack
 import pytest
 from click.testing import CliRunner
 
+from dkv.cli.conformance import runner
+from dkv.cli.conformance.case import CLIENT_CASES
+from dkv.cli.conformance.fake_node import FakeNode
+from dkv.cli.conformance.fake_store import FakeStore
+from dkv.cli.conformance.rules import ADVISED
+from dkv.cli.conformance.runner import judge_client
+from dkv.cli.conformance.transcript import why_no_message
+from dkv.cli.conformance.verdicts import BROKEN
 from dkv.cli.ctl.commands import conformance as command
 from dkv.cli.ctl.main import cli
-from dkv.tools.conformance import runner
-from dkv.tools.conformance.case import CLIENT_CASES
-from dkv.tools.conformance.fake_node import FakeNode
-from dkv.tools.conformance.fake_store import FakeStore
-from dkv.tools.conformance.rules import ADVISED
-from dkv.tools.conformance.runner import judge_client
-from dkv.tools.conformance.transcript import why_no_message
-from dkv.tools.conformance.verdicts import BROKEN
 from tests.system.conformance.test_client_kit import judge
 
 PUT = ("put", b"k", b"v")

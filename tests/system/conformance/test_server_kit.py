@@ -12,14 +12,14 @@ from typing import Any
 import msgpack
 import pytest
 
+from dkv.cli.conformance import raw_client
+from dkv.cli.conformance.driver import Broken
+from dkv.cli.conformance.raw_client import Caller, RawClient
+from dkv.cli.conformance.rules import SERVER
+from dkv.cli.conformance.server_runner import ALL_CASES
+from dkv.cli.conformance.verdicts import PASSED, SKIPPED
 from dkv.limits import SUB_MAX
 from dkv.security.identity import load_identity
-from dkv.tools.conformance import raw_client
-from dkv.tools.conformance.driver import Broken
-from dkv.tools.conformance.raw_client import Caller, RawClient
-from dkv.tools.conformance.rules import SERVER
-from dkv.tools.conformance.server_runner import ALL_CASES
-from dkv.tools.conformance.verdicts import PASSED, SKIPPED
 from dkv.wire.cursor import read_cursor
 from dkv.wire.operations import TABLE
 from tests.system.real.cluster import PATIENCE_S, Cluster

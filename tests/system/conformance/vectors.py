@@ -15,8 +15,8 @@ from typing import Any
 import msgpack
 
 from dkv.actors.gateway.replies import error
+from dkv.cli.conformance.server_case import parts_of
 from dkv.errors import Code
-from dkv.tools.conformance.server_case import parts_of
 from dkv.wire.frames import PROTOCOL
 from dkv.wire.operations import TABLE
 

@@ -17,8 +17,8 @@ from dkv.actors.storage.log_db import SqliteLogStore
 from dkv.cli.ctl.main import cli
 from dkv.cli.node.main import dkv
 from dkv.client import Client
-from dkv.entries import CONFIGURING, Kind, follow
-from dkv.raft.membership.configuration import Configuration, MemberRecord, after, pack_change
+from dkv.letters.entries import CONFIGURING, Kind, follow
+from dkv.raft.configuration import Configuration, MemberRecord, after, pack_change
 from tests.system.real.cluster import Cluster
 
 UNREADABLE = "$HOST:2380"

@@ -77,8 +77,9 @@ old.close()
 def test_a_benchmark_with_more_connections_than_descriptors_says_so(programs: Programs) -> None:
     said = programs.run("""
 import resource, subprocess
-line = [sys.executable, "-m", "dkv.cli.ctl.main", "--insecure", "--endpoint", ENDPOINT, "bench", "get"]
-line += ["--keys", "5", "--seconds", "0.1", "--clients", "60", "--outstanding", "60"]
+line = [sys.executable, "-m", "dkv.cli.ctl.main", "--insecure", "--endpoint", ENDPOINT]
+line += ["bench", "get", "--keys", "5", "--seconds", "0.1"]
+line += ["--clients", "60", "--outstanding", "60"]
 resource.setrlimit(resource.RLIMIT_NOFILE, (120, 120))
 done = subprocess.run(line, capture_output=True, text=True)
 print(done.returncode, done.stderr.splitlines()[-1])

@@ -20,9 +20,9 @@ HEAVY = {
         "dkv.actors",
         "dkv.cli.ctl.json_lines",
         "dkv.cli.progress",
-        "dkv.tools.history",
+        "dkv.cli.check.history",
         "dkv.kv",
-        "dkv.tools.load",
+        "dkv.cli.bench",
         "dkv.raft",
     ),
 }

@@ -12,8 +12,9 @@ import pytest
 import zmq
 from zmq.utils import z85
 
-from dkv.codec import peer_frame_bytes_max
-from dkv.entries import Kind
+from dkv.letters.codec import peer_frame_bytes_max
+from dkv.letters.entries import Kind
+from dkv.letters.messages import CATALOGUE, LETTER_VERSION, Append, ReadAt, Refused, RequestVote
 from dkv.limits import (
     MIB,
     OPERATIONS_PER_MESSAGE_MAX,
@@ -21,7 +22,6 @@ from dkv.limits import (
     ClusterLimits,
     client_frame_bytes_max,
 )
-from dkv.messages import CATALOGUE, LETTER_VERSION, Append, ReadAt, Refused, RequestVote
 from dkv.packing import pack
 from dkv.raft.dispatch import TERM_MAX
 from dkv.wire.frames import PROTOCOL, Message, Op, Reply, pack_message, read_message

@@ -9,9 +9,9 @@ import time
 from pathlib import Path
 from typing import Any
 
+from dkv.cli.check.history import KeyVerdict, check, read_history, write_line
+from dkv.cli.check.recorder import Recorder
 from dkv.cli.exit_codes import Exit
-from dkv.tools.history import KeyVerdict, check, read_history, write_line
-from dkv.tools.history_client import Recorder
 from tests.system.real.cluster import PATIENCE_S, Cluster
 
 

@@ -13,7 +13,7 @@ SCRIPT = """
 import sys, time, zmq
 from dkv.actors.net.zap import ZapHandler
 from dkv.actors.net.sockets import PeerPort, ClientPort, CLIENT_DOMAIN, PEER_DOMAIN
-from dkv.unsent import Unsent
+from dkv.actors.unsent import Unsent
 from dkv.counters import Counters
 from dkv.ids import Address
 from tests.system.real.ports import free_ports
@@ -46,7 +46,7 @@ import resource, select, socket, struct, sys, time, zmq
 from dkv.actors.net.zap import ZapHandler
 from dkv.actors.net.mailbox import Budget
 from dkv.actors.net.sockets import ClientPort, PeerPort, CLIENT_DOMAIN, PEER_DOMAIN
-from dkv.unsent import Unsent
+from dkv.actors.unsent import Unsent
 from dkv.counters import Counters
 from dkv.ids import Address
 from tests.system.real.strangers import greeting

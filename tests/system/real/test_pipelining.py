@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
+from dkv.cli.check.history import KeyVerdict, Operation, check
+from dkv.cli.check.recorder import AsyncRecorder, merged
 from dkv.client import AsyncClient, ConditionFailed, RequestError, Written
 from dkv.client.pipeline import PendingResult
-from dkv.tools.history import KeyVerdict, Operation, check
-from dkv.tools.history_client import AsyncRecorder, merged
 from tests.system.real.cluster import Cluster
 
 COUNT = 10_000

@@ -15,10 +15,10 @@ from dkv.actors.net.peer_links import PeerLinks
 from dkv.actors.net.sockets import PEER_DOMAIN, KeyPair, PeerPort
 from dkv.actors.net.zap import ZapHandler
 from dkv.counters import Counters
+from dkv.host.resolver import Resolver
 from dkv.ids import Address
+from dkv.letters.messages import Roster
 from dkv.limits import MIB, NEVER_US
-from dkv.messages import Roster
-from dkv.resolver import Resolver
 from tests.system.real.cluster import PATIENCE_S
 from tests.system.real.strangers import wait_until
 

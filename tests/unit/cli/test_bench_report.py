@@ -4,10 +4,10 @@ from typing import Any
 
 import pytest
 
+from dkv.cli.bench.generator import Result
+from dkv.cli.bench.latency import Latencies
 from dkv.cli.ctl.commands import bench_report
 from dkv.cli.ctl.commands.bench_report import Measured, bars, time_words
-from dkv.tools.load.generator import Result
-from dkv.tools.load.latency import Latencies
 from tests.unit.tools.test_load_costs import AFTER, BEFORE
 
 PLAN: dict[str, Any] = {"outstanding": 4, "clients": 2, "single": True}

@@ -12,8 +12,8 @@ from click.testing import CliRunner, Result
 from dkv.cli.ctl.main import cli
 from dkv.cli.exit_codes import Exit
 from dkv.client import ConditionFailed
+from dkv.letters.messages import LeaderChanged
 from dkv.limits import ClusterLimits
-from dkv.messages import LeaderChanged
 from dkv.release import FIRST_LEVEL
 from dkv.testing import MemoryCluster
 

@@ -2,8 +2,8 @@
 
 import pytest
 
+from dkv.actors.settings import Settings, check_settings
 from dkv.cli.node.main import _settings, _typed, dkv
-from dkv.config import Settings, check_settings
 from dkv.ids import Address
 
 OLD = "n1=10.0.0.1:2380,n2=10.0.0.2:2380"

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from dkv.cli.precedence import settle
 from dkv.cli.typed import DURATION, FILE, FOLDER, SIZE, WORD, Duration, Size, variable
 from dkv.errors import Misconfigured
-from dkv.text import control_in, printable
+from dkv.host.text import control_in, printable
 
 
 def _refused(kind: click.ParamType[Any], text: str) -> str:

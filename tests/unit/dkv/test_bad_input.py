@@ -12,13 +12,15 @@ import pytest
 
 from dkv.actors.consensus.consensus import Consensus
 from dkv.actors.process.logger import Logger
-from dkv.address import Instant, Member
-from dkv.codec import seal, unseal
+from dkv.cluster import admin_requests
+from dkv.cluster.admin_requests import AdminRequest
+from dkv.cluster.peer_filter import ClusterIdentity
 from dkv.counters import Counters
 from dkv.errors import Misconfigured
 from dkv.ids import ClusterSeed, check_name, parse_members
-from dkv.limits import INT_MAX, KIB, ClusterLimits, Timing
-from dkv.messages import (
+from dkv.letters.address import Instant, Member
+from dkv.letters.codec import seal, unseal
+from dkv.letters.messages import (
     LETTER_VERSION,
     Append,
     ClusterMismatched,
@@ -32,11 +34,9 @@ from dkv.messages import (
     Roster,
     Write,
 )
+from dkv.limits import INT_MAX, KIB, ClusterLimits, Timing
 from dkv.packing import pack
 from dkv.raft.core import Raft
-from dkv.raft.membership import admin_requests
-from dkv.raft.membership.admin_requests import AdminRequest
-from dkv.raft.peer_filter import ClusterIdentity
 from dkv.wire.operations import TABLE
 from tests.harness.gateway_harness import GatewayHarness
 from tests.harness.operator import key_of

@@ -9,7 +9,7 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from dkv.errors import Misconfigured
-from dkv.files import FileError, _give_name, is_output, name_of, reading, writing
+from dkv.host.files import FileError, _give_name, is_output, name_of, reading, writing
 
 
 def _write(path: Path, content: bytes, **how: bool) -> None:

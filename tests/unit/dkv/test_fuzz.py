@@ -11,11 +11,11 @@ import msgpack
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dkv.codec import Garbled, seal, unseal
-from dkv.entries import CHECK_BYTES, Kind, pack_batch
 from dkv.errors import CODE_BY_NAME
+from dkv.letters.codec import Garbled, seal, unseal
+from dkv.letters.entries import CHECK_BYTES, Kind, pack_batch
+from dkv.letters.messages import Append, Envelope, Propose
 from dkv.limits import INT_MAX, ClusterLimits
-from dkv.messages import Append, Envelope, Propose
 from dkv.packing import pack
 from dkv.release import THIS
 from dkv.wire.checking import Checker

@@ -11,13 +11,13 @@ import pytest
 
 from dkv.actors.machine.runner import Runner
 from dkv.actors.machine.watches import Watches
-from dkv.codec import peer_frame_bytes_max
-from dkv.entries import Kind, digest_of, pack_batch, pack_opened, pack_request
 from dkv.errors import Code
 from dkv.kv.answer import read_answer
 from dkv.kv.txn_reads import FILL
+from dkv.letters.codec import peer_frame_bytes_max
+from dkv.letters.entries import Kind, digest_of, pack_batch, pack_opened, pack_request
+from dkv.letters.messages import CHUNK_BYTES, AwaitChanges
 from dkv.limits import INT_MAX, SEQUENCE_WINDOW, TXN_LIST_MAX, ClusterLimits
-from dkv.messages import CHUNK_BYTES, AwaitChanges
 from dkv.packing import pack
 from dkv.release import THIS
 from dkv.wire.frames import Op

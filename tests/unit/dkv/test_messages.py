@@ -8,11 +8,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dkv.codec import TAGS, Garbled, seal, unseal
-from dkv.entries import CHECK_BYTES
 from dkv.ids import CLUSTER_ID_BYTES
+from dkv.letters.codec import TAGS, Garbled, seal, unseal
+from dkv.letters.entries import CHECK_BYTES
+from dkv.letters.messages import CATALOGUE, LETTER_VERSION, Append, Envelope, Voted
 from dkv.limits import INT_MAX
-from dkv.messages import CATALOGUE, LETTER_VERSION, Append, Envelope, Voted
 
 SEALED: list[Any] = sorted(CATALOGUE.values(), key=lambda letter: TAGS[letter])
 ENVELOPE = Envelope(bytes(CLUSTER_ID_BYTES), bytes(CHECK_BYTES), "n1", 7, 8, 0, 0, bytes(8))

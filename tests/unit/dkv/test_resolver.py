@@ -10,8 +10,8 @@ from contextlib import contextmanager
 
 import pytest
 
+from dkv.host.resolver import LookUp, Resolver, Route
 from dkv.ids import Address
-from dkv.resolver import LookUp, Resolver, Route
 
 
 @contextmanager

@@ -3,8 +3,8 @@
 They are counted with marks: messages whose release ZeroMQ reports.
 """
 
+from dkv.actors.unsent import MARK_BYTES, Unsent
 from dkv.limits import KIB, MIB, UNSENT_BYTES_MAX, UNSENT_BYTES_OF_A_CLIENT_MAX
-from dkv.unsent import MARK_BYTES, Unsent
 from tests.harness.pipes import Mark, Pipe
 
 

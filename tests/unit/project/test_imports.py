@@ -14,6 +14,7 @@ from typing import NamedTuple
 import pytest
 
 ROOT = Path(__file__).resolve().parents[3]
+SERVER = ("dkv.actors", "dkv.cluster", "dkv.kv", "dkv.letters", "dkv.raft")
 OWN = ("cli", "actors", "dkv", "tests")
 
 # Folder of actors/ → the folders there that it may import. An actor never imports another one.
@@ -54,8 +55,8 @@ PURE = {
 ONLY_IN = {
     "zmq": (
         *("actors/net/*.py", "actors/process/event_loop.py", "actors/process/node.py"),
-        *("dkv/client/*.py", "dkv/tools/load/connection.py", "dkv/tools/load/generator.py"),
-        *("dkv/tools/conformance/harness.py", "dkv/tools/conformance/raw_client.py"),
+        *("dkv/client/*.py", "cli/bench/connection.py", "cli/bench/generator.py"),
+        *("cli/conformance/harness.py", "cli/conformance/raw_client.py"),
         "dkv/testing/cluster.py",
     ),
     "sqlite3": (
@@ -64,19 +65,19 @@ ONLY_IN = {
         "actors/storage/state_db.py",
     ),
     "sqlitedict": ("actors/storage/local_settings.py",),
-    "msgpack": ("dkv/packing.py", "dkv/tools/conformance/*.py"),
+    "msgpack": ("dkv/packing.py", "cli/conformance/*.py"),
     "nacl": ("dkv/security/*.py",),
     "aiohttp": ("cli/dashboard/*.py",),
     "click": ("cli/*.py",),
     "rich": ("cli/*.py",),
     "time": (
-        *("actors/process/*.py", "actors/net/*.py", "actors/storage/*.py", "dkv/resolver.py"),
-        *("cli/*.py", "dkv/client/engine.py", "dkv/client/connections.py", "dkv/tools/*.py"),
+        *("actors/process/*.py", "actors/net/*.py", "actors/storage/*.py", "dkv/host/resolver.py"),
+        *("cli/*.py", "dkv/client/engine.py", "dkv/client/connections.py"),
         "dkv/client/waiting.py",
         "dkv/testing/node.py",
     ),
     "datetime": ("dkv/security/words.py", "actors/process/logger.py", "cli/*.py"),
-    "signal": ("actors/process/*.py", "dkv/resolver.py", "cli/*.py"),
+    "signal": ("actors/process/*.py", "dkv/host/resolver.py", "cli/*.py"),
     "logging": ("actors/process/*.py", "cli/*.py"),
     "asyncio": (
         "dkv/testing/cluster.py",
@@ -90,12 +91,12 @@ ONLY_IN = {
         *("actors/process/*.py", "actors/net/zap.py", "actors/storage/local_settings.py"),
         *("actors/storage/state_writer.py", "dkv/client/waiting.py", "dkv/client/blocking.py"),
         "actors/net/mailbox.py",  # the log may send letters from the second thread
-        *("dkv/resolver.py", "cli/*.py"),
+        *("dkv/host/resolver.py", "cli/*.py"),
     ),
     "secrets": ("dkv/security/*.py", "actors/process/node.py", "cli/*.py"),
     "socket": (
-        *("actors/process/http_server.py", "actors/net/descriptors.py", "dkv/resolver.py"),
-        *("dkv/client/*.py", "dkv/tools/*.py", "cli/*.py"),
+        *("actors/process/http_server.py", "actors/net/descriptors.py", "dkv/host/resolver.py"),
+        *("dkv/client/*.py", "cli/*.py"),
     ),
     "prometheus_client": ("actors/process/metrics.py",),
     "ctypes": ("actors/*.py", "cli/*.py"),
@@ -151,7 +152,7 @@ def _own(imports: list[Import]) -> list[Import]:
 
 def test_the_scan_sees_the_source() -> None:
     assert {i.top for i in IMPORTS} >= {"dkv", "actors", "zmq", "sqlite3", "msgpack"}
-    assert Import("actors/log/log.py", "dkv.raft.membership.configuration", ()) in IMPORTS
+    assert Import("actors/log/log.py", "dkv.raft.configuration", ()) in IMPORTS
 
 
 def test_actors_and_cli_are_imported_as_parts_of_dkv() -> None:
@@ -168,15 +169,14 @@ def test_cli_imports_actors_and_actors_import_dkv_never_the_reverse() -> None:
 
 
 def test_raft_imports_only_messages_values_and_itself() -> None:
-    letters = (
-        *("address", "counters", "entries", "errors", "ids", "limits", "messages"),
-        *("codec", "packing", "release"),
-    )
-    allowed = {f"dkv.{name}" for name in letters}
+    allowed = {
+        f"dkv.{name}" for name in ("counters", "errors", "ids", "limits", "packing", "release")
+    }
     strangers = [
         i
         for i in _own(_in("dkv/raft/"))
-        if i.module not in allowed and not i.module.startswith("dkv.raft")
+        if i.module not in allowed
+        and not i.module.startswith(("dkv.raft", "dkv.letters", "dkv.cluster"))
     ]
     assert strangers == []
 
@@ -187,8 +187,8 @@ def test_the_state_machine_does_not_import_raft() -> None:
 
 def test_the_core_has_no_io() -> None:
     impure_on_purpose = (
-        *("dkv/client/", "dkv/security/", "dkv/tools/", "dkv/testing/"),
-        *("dkv/config.py", "dkv/files.py", "dkv/resolver.py"),
+        *("dkv/client/", "dkv/security/", "dkv/testing/"),
+        *("actors/settings.py", "dkv/host/files.py", "dkv/host/resolver.py"),
     )
     impure = [i for i in _in("dkv/", *impure_on_purpose) if i.top not in PURE and i.top != "dkv"]
     assert impure == []
@@ -196,10 +196,10 @@ def test_the_core_has_no_io() -> None:
 
 def test_the_history_checker_does_not_import_the_store_that_it_checks() -> None:
     """Nor does it need a package: text in, a verdict out."""
-    inside = _in("dkv/tools/history/")
+    inside = _in("cli/check/history/")
     allowed = (PURE - {"msgpack", "random"}) | {"json", "base64"}
-    assert [i for i in inside if i.top not in allowed and i.top != "dkv"] == []
-    own = [i.module for i in _own(inside) if not i.module.startswith("dkv.tools.history")]
+    assert [i for i in inside if i.top not in allowed and i.top not in OWN] == []
+    own = [i.module for i in _own(inside) if not i.module.startswith("dkv.cli.check.history")]
     assert set(own) == {"dkv.errors"}
 
 
@@ -228,34 +228,23 @@ def test_few_files_use_each_resource(module: str) -> None:
 def test_each_folder_of_actors_imports_only_the_allowed_ones(folder: str) -> None:
     """Actors exchange letters. `assembly.py` builds them, and `process/` runs what it built."""
     imported = {i.module.split(".")[2] for i in _in(f"actors/{folder}/") if i.top == "actors"}
-    assert imported - {folder, "actor", "assembly"} <= ACTORS[folder]
+    assert imported - {folder} - {f.stem for f in (ROOT / "actors").glob("*.py")} <= ACTORS[folder]
 
 
 def test_the_client_imports_neither_the_server_nor_its_parts() -> None:
-    server = ("dkv.actors", "dkv.cli", "dkv.raft", "dkv.kv", "dkv.codec", "dkv.messages")
-    assert [i for i in _in("dkv/client/") if i.module.startswith(server)] == []
+    assert [i for i in _in("dkv/client/") if i.module.startswith((*SERVER, "dkv.cli."))] == []
 
 
 def test_the_load_generator_imports_no_part_of_the_server() -> None:
     """It measures the server from outside. The client does not import the load generator."""
-    server = ("dkv.actors", "dkv.cli", "dkv.raft", "dkv.kv", "dkv.codec", "dkv.messages")
-    assert [i for i in _in("dkv/tools/load/") if i.module.startswith(server)] == []
-    assert [i for i in _in("dkv/client/") if i.module.startswith("dkv.tools.load")] == []
+    assert [i for i in _in("cli/bench/") if i.module.startswith(SERVER)] == []
+    assert [i for i in _in("dkv/client/") if i.module.startswith("dkv.cli.bench")] == []
 
 
 def test_the_conformance_kit_imports_neither_server_nor_client() -> None:
     """It tests both against the protocol page. A mistake in shared code would hide in both."""
-    inside = _own(_in("dkv/tools/conformance/"))
-    judged = (
-        "dkv.actors",
-        "dkv.cli",
-        "dkv.raft",
-        "dkv.kv",
-        "dkv.codec",
-        "dkv.messages",
-        "dkv.client",
-    )
-    assert [i for i in inside if i.module.startswith(judged)] == []
+    inside = _own(_in("cli/conformance/"))
+    assert [i for i in inside if i.module.startswith((*SERVER, "dkv.client"))] == []
 
 
 def test_an_application_that_imports_the_client_loads_little() -> None:
@@ -268,7 +257,7 @@ def test_an_application_that_imports_the_client_loads_little() -> None:
         "dkv.actors",
         "asyncio",
         "dkv.cli",
-        "dkv.tools.load",
+        "dkv.cli.bench",
         "dkv.raft",
         "dkv.kv",
         "sqlite3",

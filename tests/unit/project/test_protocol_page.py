@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from dkv import limits as fixed
+from dkv.cli.conformance.rules import CLIENT
+from dkv.cli.conformance.server_case import parts_of
 from dkv.errors import RULES, Code
 from dkv.limits import INT_MAX, MIB, ClusterLimits
-from dkv.tools.conformance.rules import CLIENT
-from dkv.tools.conformance.server_case import parts_of
 from dkv.wire.operations import TABLE, Argument, OperationKind, Role
 
 DOCS = Path(__file__).parents[3] / "docs"

@@ -11,9 +11,9 @@ from random import Random
 import pytest
 from click.testing import CliRunner
 
+from dkv.cli.check.history import KeyVerdict, check, read_history, write_line
 from dkv.cli.ctl.main import cli
 from dkv.cli.exit_codes import Exit
-from dkv.tools.history import KeyVerdict, check, read_history, write_line
 from tests.harness.registers import KINDS, MUTATIONS, record, spoil
 
 FOLDER = Path(__file__).resolve().with_name("histories")

@@ -7,13 +7,13 @@ from typing import Any
 import pytest
 import zmq
 
+from dkv.cli.bench.connection import Draw, Load, LoadConnection, LoadCounts, now_us
+from dkv.cli.bench.template import bytes_of, key_of
 from dkv.client.node_socket import NodeSocket
 from dkv.errors import Code, Denied
+from dkv.host.resolver import Resolver
 from dkv.limits import SECOND
 from dkv.packing import pack
-from dkv.resolver import Resolver
-from dkv.tools.load.connection import Draw, Load, LoadConnection, LoadCounts, now_us
-from dkv.tools.load.template import bytes_of, key_of
 from dkv.wire.frames import PROTOCOL, Message, read_message
 
 KEY = key_of(b"k", 1)

@@ -3,7 +3,7 @@
 from copy import deepcopy
 from typing import Any
 
-from dkv.tools.load.costs import cost_of, revision_of
+from dkv.cli.bench.costs import cost_of, revision_of
 
 BEFORE: dict[str, Any] = {
     "node": {

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dkv.tools.load.latency import Latencies, bucket_of, floor_of
+from dkv.cli.bench.latency import Latencies, bucket_of, floor_of
 
 TIMES = st.one_of(st.integers(0, 300), st.integers(0, 2**40))
 SHARES = (0.0, 0.001, 0.5, 0.9, 0.99, 0.999, 1.0)

@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dkv.cli.bench.template import bytes_of, key_of
 from dkv.limits import INT_MAX, ClusterLimits
 from dkv.release import THIS
-from dkv.tools.load.template import bytes_of, key_of
 from dkv.wire.checking import Checker
 from dkv.wire.frames import Message, read_message
 

@@ -4,9 +4,9 @@ from collections.abc import Callable
 
 import pytest
 
+from dkv.cli.check.history import Operation
+from dkv.cli.check.recorder import _Attempt, _Book
 from dkv.errors import Code, RequestError, request_error
-from dkv.tools.history import Operation
-from dkv.tools.history_client import _Attempt, _Book
 
 MAKE: dict[str, Callable[[_Book], _Attempt]] = {
     "get": lambda book: book._get(b"k"),

@@ -7,11 +7,11 @@ import pytest
 
 from dkv.actors.storage import ports
 from dkv.actors.storage.ports import DIRECTORY_FORMAT, HardState
-from dkv.entries import Kind, follow, genesis
 from dkv.errors import Ending, Fault
 from dkv.ids import ClusterSeed
 from dkv.kv.store import Meta
 from dkv.kv.version import Version, row_id
+from dkv.letters.entries import Kind, follow, genesis
 from dkv.limits import ClusterLimits
 from tests.harness.stores import (
     DiskError,

@@ -14,7 +14,7 @@ from typing import Any
 
 import msgpack
 
-from dkv.entries import Entry
+from dkv.letters.entries import Entry
 from dkv.limits import MS, SECOND
 from tests.harness.model.store import ModelStore
 from tests.simulation.random.checks.transactions import Asked

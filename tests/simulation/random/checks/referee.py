@@ -3,8 +3,8 @@
 from collections import Counter
 from typing import Any
 
-from dkv.entries import Entry
 from dkv.errors import RequestError
+from dkv.letters.entries import Entry
 from dkv.wire.frames import Op
 from tests.harness.model.comparison import Comparison
 from tests.harness.replica import Replica

@@ -5,6 +5,7 @@ import pytest
 from dkv.actors.gateway.intake import TURN_COST
 from dkv.actors.gateway.writes import FAR_WINDOW, FEW, GATHER_US, NEAR_WINDOW
 from dkv.errors import Code
+from dkv.letters.messages import Applied, FromClient, Propose, Refused
 from dkv.limits import (
     CLIENT_WINDOW_BYTES,
     KIB,
@@ -16,7 +17,6 @@ from dkv.limits import (
     UNSENT_BYTES_OF_A_CLIENT_MAX,
     WAITING_BYTES_MAX,
 )
-from dkv.messages import Applied, FromClient, Propose, Refused
 from dkv.wire.frames import Op, pack_message
 from tests.harness.gateway_harness import DONE, GatewayHarness
 from tests.harness.pipes import Pipe

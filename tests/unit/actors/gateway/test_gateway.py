@@ -4,11 +4,10 @@ from typing import Any
 
 import pytest
 
-from dkv.entries import pack_request
 from dkv.errors import Code
 from dkv.kv.answer import pack_answer
-from dkv.limits import MS, REQUESTS_IN_FLIGHT_MAX
-from dkv.messages import (
+from dkv.letters.entries import pack_request
+from dkv.letters.messages import (
     Applied,
     FromClient,
     LeaderChanged,
@@ -20,6 +19,7 @@ from dkv.messages import (
     Refused,
     Stop,
 )
+from dkv.limits import MS, REQUESTS_IN_FLIGHT_MAX
 from dkv.wire.frames import pack_message
 from tests.harness.gateway_harness import DONE, TTL_US, GatewayHarness
 

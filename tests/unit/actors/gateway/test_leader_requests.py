@@ -6,9 +6,9 @@ import msgpack
 import pytest
 
 from dkv.actors.gateway.pending import Principal
+from dkv.cluster.admin_requests import AdminRequest, read_request
 from dkv.errors import Code
-from dkv.messages import AskLeader, LeaderAnswered, Propose, Roster
-from dkv.raft.membership.admin_requests import AdminRequest, read_request
+from dkv.letters.messages import AskLeader, LeaderAnswered, Propose, Roster
 from dkv.wire.frames import Op
 from dkv.wire.operations import TABLE, Malformed, Role, operation
 from tests.harness.gateway_harness import TTL_US, GatewayHarness

@@ -3,6 +3,7 @@
 import pytest
 
 from dkv.actors.gateway.writes import FAR_WINDOW
+from dkv.letters.messages import Propose
 from dkv.limits import (
     KIB,
     MS,
@@ -11,7 +12,6 @@ from dkv.limits import (
     REQUESTS_OF_A_NAME_MAX,
     SECOND,
 )
-from dkv.messages import Propose
 from dkv.wire.frames import Op
 from dkv.wire.operations import TABLE, operation
 from tests.harness.gateway_harness import GatewayHarness

@@ -3,8 +3,8 @@
 import pytest
 
 from dkv.errors import Code
+from dkv.letters.messages import Read, ReadAnswered, ReadAt, ReadIndex, Refused
 from dkv.limits import MS
-from dkv.messages import Read, ReadAnswered, ReadAt, ReadIndex, Refused
 from tests.harness.gateway_harness import DONE, GatewayHarness
 
 GET = ("get", b"k")

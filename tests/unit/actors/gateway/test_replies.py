@@ -6,8 +6,8 @@ import pytest
 
 from dkv.actors.gateway.replies import REPLIES_BYTES_MAX
 from dkv.kv.answer import pack_answer
+from dkv.letters.messages import Applied, FromClient, Read, ReadAnswered
 from dkv.limits import KIB, MESSAGE_BYTES_MAX
-from dkv.messages import Applied, FromClient, Read, ReadAnswered
 from dkv.packing import pack
 from dkv.wire.frames import pack_message, read_replies
 from tests.harness.gateway_harness import DONE, GatewayHarness

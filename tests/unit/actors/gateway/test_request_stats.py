@@ -7,11 +7,11 @@ import pytest
 from dkv.actors.gateway.admission import Admission
 from dkv.actors.gateway.gateway import Gateway
 from dkv.actors.process.logger import Logger
-from dkv.address import Local
+from dkv.actors.unsent import Unsent
 from dkv.counters import Counters
+from dkv.letters.address import Local
+from dkv.letters.messages import Applied, LeaderChanged, LogLine, Stop
 from dkv.limits import MS
-from dkv.messages import Applied, LeaderChanged, LogLine, Stop
-from dkv.unsent import Unsent
 from dkv.wire.operations import operation
 from tests.harness.gateway_harness import DONE, FOUNDING, GatewayHarness, no_key, other_facts
 

@@ -6,11 +6,11 @@ import pytest
 
 from dkv.actors.log.log import CHORES_US, Log
 from dkv.actors.storage.ports import Watermark
-from dkv.address import Instant
 from dkv.counters import Counters
-from dkv.entries import Kind, follow, position_of
+from dkv.letters.address import Instant
+from dkv.letters.entries import Kind, follow, position_of
+from dkv.letters.messages import DiskSpaceChanged, Fetch, Write
 from dkv.limits import KIB, MS, NEVER_US
-from dkv.messages import DiskSpaceChanged, Fetch, Write
 from tests.harness.stores import MemoryDiskSpace, MemoryLogStore, MemoryWatermarkStore, SimDisk
 from tests.unit.actors.log.test_trimming import FIRST, HARD
 

@@ -12,14 +12,14 @@ from dkv.actors.log.log import Log
 from dkv.actors.storage import ports
 from dkv.actors.storage.log_db import SqliteLogStore
 from dkv.actors.storage.ports import DIRECTORY_FORMAT, HardState
-from dkv.address import Instant
 from dkv.counters import Counters
-from dkv.entries import Entry, Kind, Position, follow, genesis, position_of
 from dkv.errors import Ending, Fault
 from dkv.ids import ClusterSeed
+from dkv.letters.address import Instant
+from dkv.letters.entries import Entry, Kind, Position, follow, genesis, position_of
+from dkv.letters.messages import TrimHead, Write
 from dkv.limits import MIB, MS, NEVER_US, ClusterLimits
-from dkv.messages import TrimHead, Write
-from dkv.raft.membership.configuration import MemberRecord, pack_change, pack_members
+from dkv.raft.configuration import MemberRecord, pack_change, pack_members
 from tests.harness.stores import MemoryDiskSpace, MemoryLogStore, MemoryWatermarkStore, SimDisk
 
 FIRST = genesis(ClusterSeed(b"", "", ("n1",)), ClusterLimits())

@@ -6,13 +6,13 @@ from typing import Any
 import pytest
 
 from dkv.actors.machine.machine import STATE_COMMIT_COMMANDS, STATE_COMMIT_US, Machine
-from dkv.address import Instant
 from dkv.counters import Counters
-from dkv.entries import NO_CHECK, Entry, Kind, follow, pack_batch, pack_request
 from dkv.errors import Ending, Fault
 from dkv.kv.answer import read_answer
+from dkv.letters.address import Instant
+from dkv.letters.entries import NO_CHECK, Entry, Kind, follow, pack_batch, pack_request
+from dkv.letters.messages import Apply, Durable, Read, ReadAnswered, StateCommitted, Stop, Stopped
 from dkv.limits import NEVER_US, SECOND
-from dkv.messages import Apply, Durable, Read, ReadAnswered, StateCommitted, Stop, Stopped
 from dkv.packing import pack
 from tests.harness.replica import Replica
 from tests.harness.stores import MemoryStateStore, MemoryStores, SimDisk

@@ -9,16 +9,16 @@ import pytest
 from dkv.actors.machine.machine import Machine
 from dkv.actors.machine.runner import Runner
 from dkv.actors.machine.watches import Watches
-from dkv.address import Instant
 from dkv.counters import Counters
-from dkv.entries import Kind, follow, pack_batch, pack_opened, pack_request
 from dkv.errors import Code
 from dkv.kv.answer import read_answer
 from dkv.kv.get_cache import GetCache
 from dkv.kv.state import State
 from dkv.kv.version import Row, Version
+from dkv.letters.address import Instant
+from dkv.letters.entries import Kind, follow, pack_batch, pack_opened, pack_request
+from dkv.letters.messages import Apply, AwaitChanges, Read
 from dkv.limits import INT_MAX, MIB, SECOND
-from dkv.messages import Apply, AwaitChanges, Read
 from dkv.packing import pack
 from dkv.release import THIS
 from dkv.wire.frames import Op

@@ -7,8 +7,9 @@ from typing import Any
 import pytest
 
 from dkv.actors.machine.machine import Machine
-from dkv.address import Instant
 from dkv.counters import Counters
+from dkv.letters.address import Instant
+from dkv.letters.messages import ForgetReads, FromClient, Read, ReadAnswered, ReadAt, ReadIndex
 from dkv.limits import (
     KIB,
     MIB,
@@ -17,7 +18,6 @@ from dkv.limits import (
     SECOND,
     UNSENT_BYTES_OF_A_CLIENT_MAX,
 )
-from dkv.messages import ForgetReads, FromClient, Read, ReadAnswered, ReadAt, ReadIndex
 from dkv.wire.frames import Op, pack_message
 from dkv.wire.operations import arguments_of, operation
 from tests.harness.gateway_harness import GatewayHarness

@@ -17,8 +17,8 @@ from dkv.kv.state import State
 from dkv.kv.steps import finish
 from dkv.kv.store import Meta, Store, Stores
 from dkv.kv.version import row_id
+from dkv.letters.messages import AskChunk, Chunk, ReadChunk
 from dkv.limits import SUB_MAX
-from dkv.messages import AskChunk, Chunk, ReadChunk
 from tests.harness.replica import Replica
 from tests.harness.stores import MemoryStores, SimDisk
 

@@ -19,12 +19,11 @@ import pytest
 from dkv.actors.machine.machine import Machine
 from dkv.actors.process.gc_settings import GcSettings
 from dkv.actors.storage.data_dir import DataDirectory
-from dkv.address import Instant
 from dkv.counters import Counters
-from dkv.entries import Kind, follow, pack_batch, pack_opened, pack_request
 from dkv.kv.state import State
-from dkv.limits import LEASE_KEYS_MAX, MS, NEVER_US, ClusterLimits, Timing
-from dkv.messages import (
+from dkv.letters.address import Instant
+from dkv.letters.entries import Kind, follow, pack_batch, pack_opened, pack_request
+from dkv.letters.messages import (
     Apply,
     AskChunk,
     ChunkRead,
@@ -35,6 +34,7 @@ from dkv.messages import (
     StateCommitted,
     Stop,
 )
+from dkv.limits import LEASE_KEYS_MAX, MS, NEVER_US, ClusterLimits, Timing
 from dkv.packing import pack
 from dkv.release import THIS
 from dkv.wire.frames import Op

@@ -8,8 +8,8 @@ from dkv.actors.machine.runner import Runner
 from dkv.actors.machine.watches import Watches
 from dkv.kv.answer import read_answer
 from dkv.kv.range_index import KeyRange
+from dkv.letters.messages import AwaitChanges
 from dkv.limits import MS, SUB_MAX
-from dkv.messages import AwaitChanges
 from dkv.packing import pack
 from dkv.wire.cursor import Cursor, read_cursor
 from dkv.wire.operations import end_of_prefix, operation

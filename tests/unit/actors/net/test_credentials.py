@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from dkv.actors.net.credentials import NodeCredentials
-from dkv.config import CertificateFiles, Settings
+from dkv.actors.settings import CertificateFiles, Settings
 from dkv.ids import Address
 from dkv.limits import ClusterLimits, Timing
 from dkv.security.authority import DAY_S

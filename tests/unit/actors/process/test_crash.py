@@ -4,9 +4,9 @@ import runpy
 from pathlib import Path
 
 from dkv.actors.process.crash import write_crash
-from dkv.entries import Entry, Kind
 from dkv.errors import Code
-from dkv.messages import Fetched, Refused, Stop
+from dkv.letters.entries import Entry, Kind
+from dkv.letters.messages import Fetched, Refused, Stop
 
 
 def test_the_file_is_python_that_gives_the_same_letters(tmp_path: Path) -> None:

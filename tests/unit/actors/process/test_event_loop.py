@@ -12,10 +12,10 @@ import zmq
 
 from dkv.actors.net.mailbox import Budget, Context, Mailbox
 from dkv.actors.process.event_loop import EventLoop, Failed
-from dkv.address import CONSENSUS, GATEWAY, LOG, MACHINE, Instant, Local, Member, Outbox
 from dkv.counters import Counters
+from dkv.letters.address import CONSENSUS, GATEWAY, LOG, MACHINE, Instant, Local, Member, Outbox
+from dkv.letters.messages import Stop, Stopped
 from dkv.limits import NEVER_US
-from dkv.messages import Stop, Stopped
 
 PATIENCE_S = 10
 

@@ -12,7 +12,7 @@ from dkv.actors.gateway.readiness import ReadinessProbe
 from dkv.actors.process.http_server import HealthCheck, HttpServer
 from dkv.errors import Code, Ending, Fault
 from dkv.ids import Address
-from dkv.messages import (
+from dkv.letters.messages import (
     LeaderChanged,
     Probe,
     Read,

@@ -8,7 +8,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from dkv.actors.gateway.request_stats import EDGES
 from dkv.actors.process.metrics import TABLE, Exposition, Sources
 from dkv.counters import Counters, Histogram
-from dkv.messages import Applied
+from dkv.letters.messages import Applied
 from tests.harness.gateway_harness import DONE, GatewayHarness, other_facts
 
 PAGE = Path(__file__).resolve().parents[4] / "docs" / "operations.md"

@@ -16,11 +16,11 @@ from dkv.actors.storage.ports import DIRECTORY_FORMAT, HardState
 from dkv.cli.node.inspect import copy_of
 from dkv.cli.node.recover import recover, words_of
 from dkv.cli.node.restore import restore
-from dkv.entries import Entry, Kind, follow, genesis, pack_batch, pack_opened, pack_request
 from dkv.errors import Ending, Fault, Misconfigured
 from dkv.ids import ClusterSeed
 from dkv.kv.backup import examine
 from dkv.kv.state import State
+from dkv.letters.entries import Entry, Kind, follow, genesis, pack_batch, pack_opened, pack_request
 from dkv.limits import ClusterLimits
 from tests.unit.actors.recovery.test_restore import reader
 

@@ -16,13 +16,13 @@ from dkv.actors.machine.startup_check import check_store
 from dkv.actors.storage.log_db import SqliteLogStore
 from dkv.actors.storage.ports import DIRECTORY_FORMAT, HardState
 from dkv.actors.storage.state_db import SqliteStateStore
-from dkv.entries import Entry, Kind, follow, genesis, is_sound
 from dkv.errors import Ending, Fault
 from dkv.ids import ClusterSeed
 from dkv.kv.keys import Keys
 from dkv.kv.steps import finish
 from dkv.kv.store import Meta
 from dkv.kv.version import row_id
+from dkv.letters.entries import Entry, Kind, follow, genesis, is_sound
 from dkv.limits import ClusterLimits
 
 FIRST = genesis(ClusterSeed(b"", "dkv", ("n1",)), ClusterLimits())

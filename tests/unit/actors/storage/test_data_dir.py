@@ -81,7 +81,8 @@ def test_a_copy_by_hard_links_cannot_run_beside_the_original(opened: Opened, fol
     copy = folder.with_name("copy")
     shutil.copytree(folder, copy, copy_function=lambda a, b: Path(b).hardlink_to(a))
     (copy / "lock").unlink()
-    code = "import sys; from pathlib import Path; from dkv.actors.storage.data_dir import DataDirectory; "
+    code = "import sys; from pathlib import Path; "
+    code += "from dkv.actors.storage.data_dir import DataDirectory; "
     code += "DataDirectory(Path(sys.argv[1])).log_store()"
     words = [sys.executable, "-c", code, str(copy)]
     assert "open in another process" in subprocess.run(words, capture_output=True, text=True).stderr

@@ -12,12 +12,12 @@ from dkv.actors.storage import ports
 from dkv.actors.storage.log_db import SqliteLogStore
 from dkv.actors.storage.ports import DIRECTORY_FORMAT, HardState, LogStore
 from dkv.actors.storage.sqlite import PAGE_BYTES
-from dkv.entries import Entry, Kind, follow, genesis, position_of
 from dkv.errors import Ending, Fault
 from dkv.ids import ClusterSeed
 from dkv.kv.store import Meta
+from dkv.letters.entries import Entry, Kind, follow, genesis, position_of
 from dkv.limits import ClusterLimits
-from dkv.raft.membership.configuration import pack_members
+from dkv.raft.configuration import pack_members
 from tests.harness.stores import MemoryLogStore, MemoryWatermarkStore, SimDisk
 
 FIRST = genesis(ClusterSeed(b"", "", ("n1",)), ClusterLimits())

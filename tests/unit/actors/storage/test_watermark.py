@@ -10,14 +10,14 @@ from dkv.actors.recovery import start_checks
 from dkv.actors.storage import ports
 from dkv.actors.storage.ports import DIRECTORY_FORMAT, HardState, WatermarkStore
 from dkv.actors.storage.watermark import SLOT_BYTES, FileWatermarkStore
-from dkv.address import Instant
 from dkv.counters import Counters
-from dkv.entries import Position, genesis, position_of
 from dkv.errors import Ending, Fault
 from dkv.ids import ClusterSeed
 from dkv.kv.store import Meta
+from dkv.letters.address import Instant
+from dkv.letters.entries import Position, genesis, position_of
+from dkv.letters.messages import DeclareDataLost
 from dkv.limits import ClusterLimits
-from dkv.messages import DeclareDataLost
 from tests.harness.stores import (
     Crash,
     MemoryDiskSpace,

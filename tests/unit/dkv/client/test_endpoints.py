@@ -11,8 +11,8 @@ import zmq
 
 from dkv.client.engine import Engine
 from dkv.client.node_socket import NodeSocket
+from dkv.host.resolver import Resolver
 from dkv.ids import Address
-from dkv.resolver import Resolver
 
 PATIENCE_S = 20.0
 

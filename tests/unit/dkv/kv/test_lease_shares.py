@@ -1,8 +1,8 @@
 """One certificate name cannot take all leases."""
 
-from dkv.entries import Kind, pack_opened
 from dkv.errors import Code
 from dkv.ids import INSECURE_NAME
+from dkv.letters.entries import Kind, pack_opened
 from dkv.limits import LEASES_MAX
 from dkv.release import THIRD_LEVEL, TXN_LEVEL
 from dkv.wire.operations import operation

@@ -2,10 +2,10 @@
 
 import pytest
 
-from dkv.entries import Kind, follow, pack_opened
 from dkv.errors import Code
 from dkv.kv.records import Records
 from dkv.kv.sessions import Sessions
+from dkv.letters.entries import Kind, follow, pack_opened
 from dkv.limits import SEQUENCE_WINDOW, SESSION_IDLE_MS, ClusterLimits
 from dkv.release import THIS
 from tests.harness.replica import Answer, Replica

@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dkv.entries import Entry, Kind, pack_agreed
 from dkv.errors import Code, Ending, Fault
+from dkv.letters.entries import Entry, Kind, pack_agreed
 from dkv.limits import ClusterLimits
 from dkv.wire.frames import Op
 from tests.harness.replica import Replica

@@ -2,8 +2,8 @@
 
 from dataclasses import replace
 
-from dkv.entries import NO_CHECK, Entry, Kind, follow
-from dkv.raft.membership.configuration import (
+from dkv.letters.entries import NO_CHECK, Entry, Kind, follow
+from dkv.raft.configuration import (
     Configuration,
     ConfigurationHistory,
     MemberRecord,

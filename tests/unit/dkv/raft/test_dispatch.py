@@ -2,8 +2,8 @@
 
 import pytest
 
-from dkv import messages
-from dkv.messages import (
+from dkv.letters import messages
+from dkv.letters.messages import (
     CATALOGUE,
     AskLeader,
     ChunkRead,

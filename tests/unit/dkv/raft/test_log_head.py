@@ -2,9 +2,9 @@
 
 import pytest
 
-from dkv.address import Local
+from dkv.letters.address import Local
+from dkv.letters.messages import Appended, DiskSpaceChanged, Durable, Heartbeat, TrimHead
 from dkv.limits import MIB, RETENTION, LogRetention
-from dkv.messages import Appended, DiskSpaceChanged, Durable, Heartbeat, TrimHead
 from tests.harness.raft_harness import N1, N2, RaftHarness, log_of, sealed, to, writes
 
 LONG = RETENTION.tail + RETENTION.step + 1

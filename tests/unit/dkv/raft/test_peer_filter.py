@@ -3,13 +3,13 @@
 from dataclasses import replace
 from typing import Any
 
-from dkv.address import Instant, Peer
-from dkv.codec import seal
+from dkv.cluster.peer_filter import ClusterIdentity, PeerFilter
 from dkv.ids import ClusterSeed
+from dkv.letters.address import Instant, Peer
+from dkv.letters.codec import seal
+from dkv.letters.messages import DiskReplaced, Envelope, PreVoted, Removed, RequestVote
 from dkv.limits import ClusterLimits
-from dkv.messages import DiskReplaced, Envelope, PreVoted, Removed, RequestVote
-from dkv.raft.membership.configuration import Configuration, ConfigurationHistory, MemberRecord
-from dkv.raft.peer_filter import ClusterIdentity, PeerFilter
+from dkv.raft.configuration import Configuration, ConfigurationHistory, MemberRecord
 from tests.harness.raft_harness import CONFIGURED, FORMED, N2, RaftHarness
 
 CLUSTER, GENESIS = b"c" * 16, b"g" * 8

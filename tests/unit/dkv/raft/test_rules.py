@@ -4,11 +4,10 @@ from typing import Any
 
 import pytest
 
-from dkv.address import Instant, Local, Peer
-from dkv.entries import Kind, position_of
 from dkv.errors import Code, Ending, Fault
-from dkv.limits import MS
-from dkv.messages import (
+from dkv.letters.address import Instant, Local, Peer
+from dkv.letters.entries import Kind, position_of
+from dkv.letters.messages import (
     Append,
     Appended,
     Apply,
@@ -33,12 +32,13 @@ from dkv.messages import (
     Saved,
     Voted,
 )
+from dkv.limits import MS
 from dkv.raft import dispatch
 from dkv.raft.candidate import Candidate, PreCandidate
+from dkv.raft.configuration import pack_change
 from dkv.raft.dispatch import TERM_MAX
 from dkv.raft.follower import Follower
 from dkv.raft.leader import Leader
-from dkv.raft.membership.configuration import pack_change
 from dkv.raft.progress import WINDOW_LETTERS
 from dkv.release import THIS
 from tests.harness.raft_harness import N1, N2, N3, RaftHarness, log_of, row_of, sealed, to, writes

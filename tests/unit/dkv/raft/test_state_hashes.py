@@ -1,6 +1,6 @@
 """State hashes of members: the majority of all voters decides, and is announced once."""
 
-from dkv.raft.state_hashes import ReportedHashes
+from dkv.cluster.state_hashes import ReportedHashes
 
 VOTERS = N1, N2, N3 = ("n1", 1), ("n2", 2), ("n3", 3)
 

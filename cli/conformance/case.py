@@ -1,0 +1,119 @@
+"""What test cases are written with: their declaration, and what they expect of an answer."""
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from dkv.cli.conformance.driver import Broken
+from dkv.cli.conformance.fake_node import FakeReply, Seen, refusal
+from dkv.cli.conformance.harness import Harness
+
+CLASSES = ("rejected", "uncertain")
+_SHOWN = 160  # characters of a driver's words
+
+Fields = dict[str, Any]
+React = Callable[[Seen], list[FakeReply] | None]
+
+
+class Case(NamedTuple):
+    """A test case of one rule. It needs `size` nodes, and a driver that works on `outstanding`
+    lines at once. `sessionless`: the binding must offer writes without a session."""
+
+    rule: str
+    go: Callable[[Harness], None]
+    size: int
+    outstanding: int
+    sessionless: bool
+
+    @property
+    def name(self) -> str:
+        return self.go.__name__
+
+
+CLIENT_CASES: list[Case] = []
+
+
+def client_case(
+    rule: str, *, size: int = 1, outstanding: int = 1, sessionless: bool = False
+) -> Callable[[Callable[[Harness], None]], Callable[[Harness], None]]:
+    """Declare a test case of a rule."""
+
+    def declare(go: Callable[[Harness], None]) -> Callable[[Harness], None]:
+        CLIENT_CASES.append(Case(rule, go, size, outstanding, sessionless))
+        return go
+
+    return declare
+
+
+# -- what is expected ----------------------------------------------------------------------------
+def expect(holds: object, words: str) -> None:
+    if not holds:
+        raise Broken(words)
+
+
+def done(harness: Harness, number: int, what: str = "the call") -> Fields:
+    """Return the `ok` of a line's answer, for which a node must have been asked."""
+    line = harness.answer(number)
+    found = line.get("ok")
+    if type(found) is not dict:
+        raise Broken(f"{what} should have succeeded and ended as {_error(line)}")
+    op = harness.ops[number]
+    words = f"{what} is said to have succeeded: no operation `{op}` arrived"
+    expect(harness.asked(op), words)
+    return found
+
+
+def _failed(harness: Harness, number: int, kind: str, what: str) -> Fields:
+    line = harness.answer(number)
+    error = line.get("error")
+    if type(error) is not dict:
+        raise Broken(f"{what} should be {kind} and ended as {str(line)[:200]}")
+    expect(error.get("class") == kind, f"{what} should be {kind} and ended as {_error(line)}")
+    is_definite = error.get("applied") == "no"
+    expect(is_definite == (kind == "rejected"), f"class and `applied` differ: {_error(line)}")
+    return error
+
+
+def rejected(harness: Harness, number: int, what: str = "the call") -> Fields:
+    """Return the error of a line that must have failed definitely: nothing was executed."""
+    return _failed(harness, number, "rejected", what)
+
+
+def uncertain(harness: Harness, number: int, what: str = "the call") -> Fields:
+    """Return the error of a line whose outcome must be unknown."""
+    return _failed(harness, number, "uncertain", what)
+
+
+def _error(line: Fields) -> str:
+    error = line.get("error")
+    if type(error) is not dict:
+        return str(line)[:200]
+    if error.get("class") not in CLASSES:
+        return f"an error whose class is {error.get('class')!r}, not one of {', '.join(CLASSES)}"
+    how = f"{error['class']}, {error.get('code')}, applied {error.get('applied')}"
+    return f"{how} ({str(error.get('words')).strip()[:_SHOWN]})"
+
+
+# -- what nodes do -------------------------------------------------------------------------------
+SILENCE: list[FakeReply] = []
+
+
+def refuse(code: str, applied: str = "no", leader: str = "", **more: Any) -> list[FakeReply]:
+    """Refuse the whole message with this error."""
+    return [FakeReply(errors=(refusal(code, applied, leader, **more),))]
+
+
+def first(name: str, count: int, react: React) -> React:
+    """Let `react` answer the first `count` of these operations, and the node all others."""
+    left = [count]
+
+    def decide(seen: Seen) -> list[FakeReply] | None:
+        if seen.name != name or left[0] == 0:
+            return None
+        left[0] -= 1
+        return react(seen)
+
+    return decide
+
+
+def always(name: str, react: React) -> React:
+    return first(name, 1_000_000, react)

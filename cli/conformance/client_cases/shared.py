@@ -1,0 +1,101 @@
+"""Test cases about calls that share a message (rules C3, C6, C56, C74): its limits, and calls that
+end before the others.
+
+A client that sends each operation alone passes.
+"""
+
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+
+from dkv.cli.conformance.case import SILENCE, always, client_case, done, expect, refuse
+from dkv.cli.conformance.harness import Harness
+from dkv.limits import KIB, OPERATIONS_PER_MESSAGE_MAX, SEQUENCE_WINDOW
+
+_READING_S = 0.3  # how long a driver may need to read its lines
+_SHORT_MS, _LONG_MS, _PATIENT_MS = 1_800, 9_000, 60_000
+_TOO_MANY = OPERATIONS_PER_MESSAGE_MAX + 76
+_TOO_LARGE = 512 * KIB  # all together
+_STUCK_S = 2.0  # if no call ends for so long, they all wait
+
+
+@contextmanager
+def _together(harness: Harness) -> Iterator[None]:
+    """Start the node only after the calls of this block, so that they may share a message."""
+    harness.shut("n1")
+    yield
+    harness.run(lambda: False, _READING_S)
+    harness.listen("n1")
+
+
+def _all_succeed(harness: Harness, numbers: Iterable[int]) -> None:
+    failed = [line for n in numbers if "ok" not in (line := harness.answer(n))]
+    expect(not failed, f"{len(failed)} calls failed, such as {failed[:1]}"[:300])
+
+
+@client_case("C3", outstanding=_TOO_MANY)
+def more_operations_than_a_message_takes(harness: Harness) -> None:
+    with _together(harness):
+        numbers = [
+            harness.tell("get", key=b"%d" % n, timeout_ms=_LONG_MS) for n in range(_TOO_MANY)
+        ]
+    _all_succeed(harness, numbers)
+
+
+@client_case("C3", outstanding=2)
+def more_bytes_than_a_message_takes(harness: Harness) -> None:
+    count = min(64, harness.outstanding)
+    value = bytes(_TOO_LARGE // count)
+    with _together(harness):
+        numbers = [
+            harness.tell("put", key=b"%d" % n, value=value, timeout_ms=_LONG_MS)
+            for n in range(count)
+        ]
+    _all_succeed(harness, numbers)
+
+
+@client_case("C6", outstanding=2)
+def more_writes_than_the_window_takes(harness: Harness) -> None:
+    """One put gets no answer while others are made. At some point, all must wait for it."""
+    done(harness, harness.tell("put", key=b"k", value=b"before"), "a put")
+    harness.react = lambda seen: (
+        SILENCE if seen.name == "put" and seen.arguments["key"] == b"slow" else None
+    )
+    numbers = [harness.tell("put", key=b"slow", value=b"v", timeout_ms=_PATIENT_MS)]
+    harness.run(lambda: len(harness.asked("put")) > 1, 3.0)
+    left = SEQUENCE_WINDOW + 76
+    while left and harness.run(lambda: len(harness.ops) - len(harness.answers) == 1, _STUCK_S):
+        count = min(left, harness.outstanding - 1)
+        numbers += [
+            harness.tell("put", key=b"k", value=b"v", timeout_ms=_PATIENT_MS) for _ in range(count)
+        ]
+        left -= count
+    harness.run(lambda: False, _READING_S)
+    harness.react = lambda _seen: None
+    _all_succeed(harness, numbers)
+
+
+@client_case("C56", outstanding=2)
+def the_longest_deadline(harness: Harness) -> None:
+    with _together(harness):
+        harness.tell("put", key=b"short", value=b"v", timeout_ms=_SHORT_MS)
+        long = harness.tell("put", key=b"long", value=b"v", timeout_ms=_LONG_MS)
+    done(harness, long, "a put")
+    (seen, *_more) = [s for s in harness.asked("put") if s.arguments["key"] == b"long"]
+    ttl_ms = seen.message.ttl_ms
+    words = f"a call with {_LONG_MS} ms was sent with a ttl_ms of {ttl_ms}, that of another call"
+    expect(ttl_ms > _SHORT_MS, words)
+
+
+@client_case("C74", outstanding=2)
+def one_of_two_gives_up(harness: Harness) -> None:
+    """The node is busy until the first call's deadline. The other one goes on."""
+    harness.react = always("put", lambda _seen: refuse("busy"))
+    with _together(harness):
+        short = harness.tell("put", key=b"short", value=b"v", timeout_ms=_SHORT_MS)
+        long = harness.tell("put", key=b"long", value=b"v", timeout_ms=_LONG_MS)
+    error = harness.answer(short).get("error", {})
+    harness.react = lambda _seen: None
+    done(harness, long, "a put whose message was refused as busy at first")
+    is_executed = any(op[1] == b"short" for op in harness.store.executed)
+    words = "a put that had ended as rejected was executed later, with another one of its message"
+    expect(not (is_executed and error.get("class") == "rejected"), words)

@@ -1,0 +1,1 @@
+"""Who the members are outside Raft: their addresses and certificates, and who is believed."""

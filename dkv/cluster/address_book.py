@@ -1,0 +1,201 @@
+"""Addresses and keys of the members, also of those that this node's own log does not know yet.
+
+Each source counts until a better one replaces it:
+
+    this node's settings       at start, or when its files are read again (command line, local
+                               settings, certificates), until a configuration says otherwise: all
+                               addresses may have changed since the log was written
+    its configurations         what a new configuration changes is newer than all before
+    a member, about itself     it has moved; until a configuration changes its record
+    a member, about others     `newer`, see below
+
+A node that was away does not know which members have joined meanwhile. One of them may lead by now,
+but its own word does not count: anybody with a certificate could claim it. So a node that hears no
+leader sends Hello to all members that it knows, with the index of its last committed configuration.
+A member that knows a later one answers with its members and their addresses. Their letters are then
+accepted like those of members, until this node's own log says who the members are. Only the log
+says who votes.
+
+What one member says about others must not outlive that member: its key may have been stolen, and it
+may have been removed for that. So this is kept apart, not saved, not passed on, and forgotten as a
+whole. Nor does it hide what others say: a node is accepted if any member names it. If two members
+state different addresses, the one that spoke last counts; each speaks about once per second.
+"""
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from dkv.ids import is_address, is_name
+from dkv.letters.messages import Hello, Member, Roster
+from dkv.limits import MEMBERS_MAX
+from dkv.raft.configuration import Configuration, ConfigurationHistory, MemberRecord
+
+
+class Statement(NamedTuple):
+    """What one member says about who the members are. `teller` is that member, or the one that
+    introduced it."""
+
+    teller: MemberRecord
+    members: Configuration
+
+
+class AddressBook:
+    """`own` is this node's name and disk."""
+
+    def __init__(self, told: Iterable[Member], config: Configuration, own: tuple[str, int]) -> None:
+        self._own = own
+        self._said: dict[str, Member] = {}  # from settings and configurations
+        self._moved: dict[str, Member] = {}  # from members, about themselves
+        self.newer: tuple[Statement, ...] = ()  # one per member, the latest first
+        self.changes = 0
+        for record in (*config.removed, *config.records):
+            self._say(_place(record))
+        self.tell(told, config)
+
+    def tell(self, told: Iterable[Member], config: Configuration) -> None:
+        """Take addresses and keys from this node's settings. An empty value changes nothing. Nor
+        does a removed member's key, whose certificate may still be among the files."""
+        for name, peer, key, client in told:
+            self._say((name, peer, b"" if key in config.spent_keys else key, client))
+
+    def _say(self, member: Member) -> None:
+        known = self._said.get(member[0])
+        self._said[member[0]] = said = _over(known, member)
+        self.changes += said != known
+
+    # -- what is known ---------------------------------------------------------------------------
+    def known(self, name: str) -> Member:
+        """A member's address and key, without what other members say about it."""
+        said = self._said.get(name, (name, "", b"", ""))
+        return _over(said, self._moved.get(name, said))
+
+    def of(self, name: str) -> Member:
+        """The address to write to and the key to accept, also from what other members say."""
+        record = next(filter(None, (word.members.record(name) for word in self.newer)), None)
+        if record is None:
+            return self.known(name)
+        said = _over(self._said.get(name), _place(record))
+        return _over(said, self._moved.get(name, said))
+
+    def key_of(self, name: str) -> bytes:
+        return self.of(name)[2]
+
+    def has_key(self, name: str, key: bytes, config: Configuration) -> bool:
+        """Whether this is the member's key by our log or our settings, and not only by another
+        member's word."""
+        record = config.record(name)
+        return key in (record.key if record else b"", self.known(name)[2])
+
+    def is_new(self, config: Configuration) -> bool:
+        """Whether this node's log does not know it as a member yet. Then the members are those in
+        its settings, from joining or from the cluster's first start. A removed member is not new:
+        its log knows the others' disks, and it may lead until its removal is committed."""
+        is_known = config.holds(*self._own) or config.has_removed(self._own[1])
+        return not (config.is_formed and is_known)
+
+    def names(self, config: Configuration) -> tuple[str, ...]:
+        """The names of the members, as far as this node knows."""
+        newer = (name for word in self.newer for name in word.members.names)
+        told = tuple(self._said) if self.is_new(config) else ()
+        return tuple(dict.fromkeys((*config.names, *newer, *told)))
+
+    def roster(self, config: Configuration) -> Roster:
+        """The members, and the removed ones, which are told so when they connect."""
+        names = self.names(config)
+        gone = tuple(
+            dict.fromkeys(record.name for record in config.removed if record.name not in names)
+        )
+        known = tuple(self.of(name) for name in (*names, *gone) if self.of(name)[1])
+        return Roster(known, gone, unconfirmed=bool(self.newer))
+
+    # -- the log ---------------------------------------------------------------------------------
+    def follow(self, before: Configuration, now: Configuration) -> None:
+        """A new configuration has replaced `before`."""
+        for record in now.records:
+            then = before.record(record.name)
+            if then is None or (record.disk, _place(record)) != (then.disk, _place(then)):
+                self._moved.pop(record.name, None)
+                self._say(_place(record))
+        if self.newer:
+            self.newer = tuple(
+                word
+                for word in self.newer
+                if word.members.index > now.index and not _is_outdated(word, before, now)
+            )
+
+    def confirm(self) -> None:
+        """This node has everything that its leader knows to be committed, or leads itself. So a
+        configuration that its log does not hold is not valid."""
+        self.newer = ()
+
+    # -- what members tell each other ------------------------------------------------------------
+    def hear_of_move(self, teller: MemberRecord, letter: Hello, config: Configuration) -> None:
+        """A member states its own new address. For a node that is known only from another member,
+        the address in that member's word counts."""
+        if (letter.peer or letter.client) and self._who_answers_for(teller, config) is teller:
+            before = self._moved.get(teller.name)
+            said = _over(before, (teller.name, letter.peer, b"", letter.client))
+            self.changes += said != before
+            self._moved[teller.name] = said
+
+    def hear(
+        self, teller: MemberRecord, letter: Hello, config_history: ConfigurationHistory
+    ) -> None:
+        """A member answers a Hello with the members of a later configuration than ours."""
+        teller = self._who_answers_for(teller, config_history.now)
+        before = next((w for w in self.newer if w.teller.name == teller.name), None)
+        if letter.index <= config_history.settled.index or config_history.now.has_removed(
+            teller.disk
+        ):
+            return
+        if before is not None and letter.index < before.members.index:
+            return
+        records = tuple(
+            MemberRecord(name, disk, peer=peer, client=client, key=key)
+            for disk, (name, peer, key, client) in letter.members[:MEMBERS_MAX]
+            if is_name(name) and is_address(peer) and (not client or is_address(client))
+        )
+        word = Statement(
+            teller, Configuration(records, formed_index=letter.index, index=letter.index)
+        )
+        if self.newer[:1] != (word,):
+            self.newer = (word, *(w for w in self.newer if w is not before))
+
+    def _who_answers_for(self, teller: MemberRecord, config: Configuration) -> MemberRecord:
+        """The member whose word this is. A member by our log speaks for itself. For a node that
+        another member introduced, it is that other member, so that both are forgotten together."""
+        name, disk = teller.name, teller.disk
+        if config.holds(name, disk) and self.has_key(name, teller.key, config):
+            return teller
+        return next((w.teller for w in self.newer if w.members.holds(name, disk)), teller)
+
+    def told(self, settled: Configuration) -> Hello:
+        """The answer to a member that knows only an older configuration."""
+        members = []
+        for record in settled.records:
+            name, peer, key, client = self.known(record.name)
+            if record.disk:
+                members.append((record.disk, (name, peer, record.key or key, client)))
+        return Hello(settled.index, tuple(members))
+
+
+def _is_outdated(word: Statement, before: Configuration, now: Configuration) -> bool:
+    """Whether the member whose word this is was removed, or has another key or disk now."""
+    teller = word.teller
+    then, record = before.record(teller.name), now.record(teller.name)
+    if then is None or record is None:
+        return then is not None or now.has_removed(teller.disk)
+    may_be = (then.disk, then.key), (teller.disk, teller.key)  # its new key may be new here too
+    return (record.disk, record.key) not in may_be
+
+
+def _place(record: MemberRecord) -> Member:
+    return record.name, record.peer, record.key, record.client
+
+
+def _over(known: Member | None, said: Member) -> Member:
+    """`said` over `known`: an empty value keeps the known one."""
+    if known is None:
+        return said
+    name, peer, key, client = said
+    return name, peer or known[1], key or known[2], client or known[3]

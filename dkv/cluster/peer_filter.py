@@ -1,0 +1,373 @@
+"""Decides which letters of other nodes consensus may read, and answers some of the others.
+
+The filter never looks at a term, because a node that is no member must not change one. It checks:
+
+    cluster, first entry   of another cluster, or with other limits: answered with our settings
+    name, key, disk        all three must be those of one member (`membership/sender_status.py`)
+    to_disk, to_boot       if meant for another disk or boot of this node: answered with Hello
+    boot                   a second process with the disk of one that is active is not heard
+    formed                 once open, a node takes letters of leaders and candidates only if
+                           they know the same first configuration
+
+A sender that this node does not know is never believed, even if it may be a new member: a former
+member knows as much about the cluster, and anybody with a certificate could claim it. Other members
+introduce a new one (`membership/address_book.py`). Two senders are told why they are refused:
+
+    Removed        its disk was a member's; or its key was, and no member has that key now
+    DiskReplaced   it has a member's name and key, but another disk and no knowledge of our FORMED
+
+Both letters end the node that receives them, so one member's word is not enough. Removed counts
+from a majority of the other voters, because so many can have decided it; DiskReplaced from a
+majority of all.
+
+Where a majority is counted, a node whose key is known only from another member does not count: one
+stolen key could introduce many.
+"""
+
+from hashlib import blake2b
+from typing import Any, NamedTuple
+
+from dkv.cluster.sender_status import MemberRegister, SenderStatus
+from dkv.errors import Ending, Fault
+from dkv.ids import ClusterSeed
+from dkv.letters.address import Local, Peer
+from dkv.letters.codec import Garbled, unseal
+from dkv.letters.messages import (
+    Append,
+    Appended,
+    Chunk,
+    ClusterMismatched,
+    Commit,
+    DiskReplaced,
+    Envelope,
+    Heartbeat,
+    HeartbeatAcked,
+    Hello,
+    InstallSnapshot,
+    LogLine,
+    PreVote,
+    PreVoted,
+    RelayRead,
+    Removed,
+    RequestVote,
+    TakeOver,
+    Voted,
+)
+from dkv.limits import ClusterLimits
+from dkv.raft.configuration import MemberRecord
+from dkv.raft.core import Raft
+from dkv.raft.leader_duties import removed_words
+from dkv.raft.quorum import majority
+
+_FOR_THIS_FILTER = frozenset(
+    (Hello, ClusterMismatched, DiskReplaced, Removed)
+)  # this filter handles them itself
+_OF_LEADERS = frozenset(
+    (
+        *(Append, Heartbeat, Commit, InstallSnapshot, Chunk),
+        *(TakeOver, RequestVote, PreVote),
+    )
+)
+_COUNTED = frozenset((Appended, HeartbeatAcked, PreVoted, Voted))  # count for a majority
+REJOIN = (
+    "If it is lost: run `dkvctl member replace NAME NAME` against the other members, then start "
+    "this node with an empty directory and --join"
+)
+
+_RESTORED_APART = "one of the two was restored from a backup, or each from another one"
+
+
+class ClusterIdentity(NamedTuple):
+    """This node's cluster: its seed and limits, and the cluster id and first checksum that prove
+    them."""
+
+    founding: ClusterSeed
+    limits: ClusterLimits
+    cluster: bytes
+    genesis: bytes
+    folder: str  # the data directory, for messages
+
+
+class PeerFilter:
+    def __init__(self, raft: Raft, identity: ClusterIdentity) -> None:
+        self.raft = raft
+        self.identity = identity
+        self._register = MemberRegister(raft)
+        self._heard: dict[str, tuple[Envelope, bytes, Peer]] = {}  # the last accepted, with keys
+        self._answered_us: dict[tuple[str, type], int] = {}
+        self._replaced: dict[str, int] = {}  # name -> a disk that claims it and is no member's
+        self._disowned_by: set[str] = set()  # members that know another disk under our name
+        self._removed_by: set[str] = set()  # members that say this node was removed
+
+    # -- out -------------------------------------------------------------------------------------
+    def envelope(self, to: Peer) -> Envelope:
+        """The envelope of a frame to this member."""
+        raft = self.raft
+        return Envelope(
+            self.identity.cluster,
+            self.identity.genesis,
+            raft.name,
+            raft.disk,
+            raft.boot,
+            to.disk,
+            to.boot,
+            raft.config.formed,
+        )
+
+    # -- in --------------------------------------------------------------------------------------
+    def read(self, key: bytes, frame: bytes) -> tuple[Peer, list[Any]]:
+        """The sender of a frame, and the letters that consensus may read. The others are counted,
+        and answered if that helps. `key` is the connection's; it is empty for this node's own
+        letters, and without security. A frame with a removed member's key is not even decoded."""
+        raft, register = self.raft, self._register
+        if register.is_old():
+            register.renew()
+            self._heard.clear()
+        if key in register.former:
+            owner = register.former[key]
+            if raft.config.record(owner.name) is None and owner.name != raft.name:  # no successor
+                removed = Removed(raft.config_history.settled.index, owner.disk)
+                self._answer(Peer(owner.name, 0, 0), removed)
+            return raft.me, self._drop("peer_was_removed")
+        try:
+            envelope, letters = unseal(frame)
+        except Garbled as error:
+            return raft.me, self._drop(str(error))
+        heard = self._heard.get(envelope.name)
+        if heard is not None and heard[0] is envelope and heard[1] == key:
+            raft.heard_us[envelope.name] = raft.now.us
+            return heard[2], self._read(envelope, key, letters)  # nothing has changed
+        sender = Peer(envelope.name, envelope.disk, envelope.boot)
+        return sender, self._admit(key, sender, envelope, letters)
+
+    def _admit(self, key: bytes, sender: Peer, envelope: Envelope, letters: list[Any]) -> list[Any]:
+        """Judge an envelope that is not the last accepted one of its sender."""
+        raft = self.raft
+        if envelope.name == raft.name:
+            is_own = sender == raft.me and not key
+            return letters if is_own else self._drop("peer_has_our_name")
+        if (envelope.cluster, envelope.genesis) != (self.identity.cluster, self.identity.genesis):
+            self._compare(sender, letters)
+            return self._drop("peer_of_another_cluster")
+        status = self._register.of(key, envelope)
+        if status is SenderStatus.REMOVED:
+            self._answer(sender, Removed(raft.config_history.settled.index))
+            return self._drop("peer_was_removed")
+        if status is SenderStatus.STRANGER:
+            return self._drop("peer_is_no_member")
+        if envelope.to_disk not in (0, raft.disk):
+            self._answer(sender, raft.hello())
+            return self._drop("letter_for_another_disk")
+        if envelope.to_boot not in (0, raft.boot):
+            self._answer(sender, raft.hello())
+            return self._drop("letter_for_another_boot")
+        if status is not SenderStatus.MEMBER:
+            self._heard.pop(envelope.name, None)
+            return self._refuse(status, sender, envelope, letters)
+        if self._is_second_process(sender):
+            return self._drop("peer_runs_twice")
+        self._replaced.pop(envelope.name, None)
+        raft.peers[envelope.name], raft.is_steady = sender, False
+        raft.heard_us[envelope.name] = raft.now.us
+        if raft.address_book.has_key(envelope.name, key, raft.config):
+            self._heard[envelope.name] = envelope, key, sender
+        else:
+            letters = [x for x in letters if type(x) not in _COUNTED]
+            letters = [RelayRead(x.batch) if type(x) is RelayRead else x for x in letters]
+        return self._read(envelope, key, letters)
+
+    def _is_second_process(self, sender: Peer) -> bool:
+        """Whether another process with this disk was heard a moment ago. Then this one runs on a
+        copy of the disk, or the node was restarted and must wait for that moment. If a copy that
+        lacks nothing could take the place, the original would miss entries, and end for that."""
+        heard = self._heard.get(sender.name)
+        if heard is None or heard[0].disk != sender.disk or heard[0].boot == sender.boot:
+            return False
+        silent_us = self.raft.now.us - self.raft.heard_us[sender.name]
+        return silent_us < self.raft.timing.election_us_min
+
+    def _read(self, envelope: Envelope, key: bytes, letters: list[Any]) -> list[Any]:
+        """The letters of a member that are for consensus. Some are for this filter. Those of
+        leaders and candidates count only with our FORMED."""
+        config = self.raft.config
+        is_of_ours = envelope.formed == config.formed or not config.opened_index
+        if is_of_ours and _FOR_THIS_FILTER.isdisjoint(map(type, letters)):
+            return letters  # as nearly always
+        found, self.raft.is_steady = [], False
+        for letter in letters:
+            kind = type(letter)
+            if kind in _FOR_THIS_FILTER:
+                self._take(envelope, key, letter)
+            elif is_of_ours or kind not in _OF_LEADERS:
+                found.append(letter)
+            else:
+                self.raft.counters.add("letter_of_another_formation")
+        return found
+
+    def _take(self, envelope: Envelope, key: bytes, letter: Any) -> None:
+        raft, name = self.raft, envelope.name
+        teller = MemberRecord(name, envelope.disk, key=key)
+        if isinstance(letter, DiskReplaced | Removed):
+            if not raft.address_book.has_key(name, key, raft.config):
+                raft.counters.add("ended_by_who_was_introduced")  # a stolen key could make many
+            elif isinstance(letter, Removed):
+                self._told_removed(name, letter)
+            else:
+                self._disowned(name, letter)
+        elif isinstance(letter, Hello) and letter.members:
+            raft.address_book.hear(teller, letter, raft.config_history)
+        elif isinstance(letter, Hello):
+            raft.address_book.hear_of_move(teller, letter, raft.config)
+            if letter.index < raft.config_history.settled.index:
+                sender = Peer(name, envelope.disk, envelope.boot)
+                self._answer(sender, raft.address_book.told(raft.config_history.settled))
+
+    def _told_removed(self, by: str, letter: Removed) -> None:
+        """Count a member that says that this node was removed; at a majority, end the node. (The
+        node's own log hardly ever says so if it was away at that time.) If the name has joined
+        again since, a lagging member or a late letter may say this wrongly."""
+        raft = self.raft
+        settled = raft.config_history.settled
+        if settled.is_formed and settled.holds(raft.name, raft.disk):
+            is_outdated = letter.index < settled.index
+        else:
+            is_outdated = raft.joining and letter.disk not in (0, raft.disk)
+        if is_outdated:
+            raft.counters.add("removed_by_who_lags")
+            return
+        others = {name for name in raft.config.voters if name != raft.name}
+        if by in others and by not in self._removed_by:
+            self._removed_by.add(by)
+            words = f"{by} says that {raft.name} was removed from the cluster"
+            raft.post(Local.EVENT_LOOP, LogLine("warning", "removed", words))
+        if len(self._removed_by & others) >= majority(len(others)):
+            raise Fault(Ending.REMOVED, removed_words(raft.name, letter.index))
+
+    def _refuse(
+        self, status: SenderStatus, sender: Peer, envelope: Envelope, letters: list[Any]
+    ) -> list[Any]:
+        """Refuse a member's name and key with a disk that is not the member's."""
+        if status is SenderStatus.INVITED:
+            return self._drop("peer_is_only_invited")
+        if envelope.formed == self.raft.config.formed:  # it may be a later disk of that member
+            return self._drop("peer_disk_unknown")
+        return self._turn_away(sender, letters)
+
+    def _turn_away(self, sender: Peer, letters: list[Any]) -> list[Any]:
+        """The sender's disk was replaced or emptied, or belongs to an earlier formation: tell it
+        so."""
+        for letter in letters:
+            if isinstance(letter, DiskReplaced):
+                self._disowned(sender.name, letter)
+        if self._replaced.get(sender.name) != sender.disk:
+            self._replaced[sender.name] = sender.disk
+            self._say_replaced(sender)
+        opened = self.raft.config.opened_index > 0
+        self._answer(sender, DiskReplaced(opened))
+        return self._drop("peer_disk_replaced")
+
+    def _say_replaced(self, sender: Peer) -> None:
+        raft = self.raft
+        size = len(raft.config.voters)
+        words = f"{sender.name} has come with another disk than the cluster's member {sender.name}"
+        severity = "warning"
+        if size - len(self._replaced) < majority(size):
+            severity = "error"  # never left out, however soon after another line of this reason
+            words += (
+                f". QUORUM LOST: the disks of {', '.join(sorted(self._replaced))} were members and "
+                f"are gone; this disk holds what it had. Put the old data directories back"
+            )
+            if not raft.config.opened_index:
+                words += ", or, as the cluster never opened and nothing was acknowledged, empty all"
+        raft.post(Local.EVENT_LOOP, LogLine(severity, "disk_replaced", words))
+
+    def _disowned(self, by: str, letter: DiskReplaced) -> None:
+        """Another node knows another disk under our name. An empty disk ends its node at once; one
+        that has a configuration only when a majority of the members says so."""
+        raft = self.raft
+        if raft.joining and not raft.config.is_formed:
+            raft.counters.add("disowned_by_who_lags")  # the leader has already let this node join
+            return
+        self._disowned_by.add(by)
+        size = len(raft.config.voters)
+        if raft.config.is_formed and len(self._disowned_by) < majority(size):
+            return
+        if raft.config.is_formed:
+            what = (
+                f"{self.identity.folder} holds an earlier or another formation of this cluster: "
+                f"{', '.join(sorted(self._disowned_by))} know another disk as {raft.name}. "
+                f"Put today's data directory back. {REJOIN}"
+            )
+        else:
+            what = (
+                f"DiskReplaced: {raft.name} is a member of this cluster with another disk than "
+                f"the empty one in {self.identity.folder}. Put the old data directory back. "
+                f"{REJOIN}"
+            )
+            if not letter.opened:
+                what += (
+                    ". If the cluster never opened (its nodes say so), nothing was acknowledged: "
+                    "stop all nodes and empty all data directories"
+                )
+        raise Fault(Ending.DISK_REPLACED, what)
+
+    # -- other clusters, in words ----------------------------------------------------------------
+    def _compare(self, sender: Peer, letters: list[Any]) -> None:
+        """A node of another cluster: log what differs, or send it our settings so that it can."""
+        for letter in letters:
+            if isinstance(letter, ClusterMismatched):
+                words = f"{sender.name} belongs to another cluster than this node: "
+                words += "; ".join(self._differences(letter)) or _RESTORED_APART
+                self.raft.post(Local.EVENT_LOOP, LogLine("error", "misfit", words))
+                return
+        self._answer(sender, self._misfit())
+
+    def _misfit(self) -> ClusterMismatched:
+        founding, limits = self.identity.founding, self.identity.limits
+        names = tuple(sorted(founding.names))
+        return ClusterMismatched(
+            names, _token_check(founding), founding.authority[:8], tuple(limits)
+        )
+
+    def _differences(self, theirs: ClusterMismatched) -> list[str]:
+        ours = self._misfit()
+        found = []
+        if theirs.names != ours.names:
+            found.append(
+                f"its --initial-cluster names {', '.join(theirs.names)}, "
+                f"ours {', '.join(ours.names)}"
+            )
+        if theirs.token_check != ours.token_check:
+            found.append("its --initial-cluster-token differs")
+        if theirs.authority_check != ours.authority_check:
+            found.append("its certificates are of another authority")
+        for name, our, their in zip(
+            ClusterLimits._fields, ours.limits, theirs.limits, strict=False
+        ):
+            if our != their:
+                found.append(f"its --{name.replace('_', '-')} is {their}, ours {our}")
+        return found
+
+    # -- answers ---------------------------------------------------------------------------------
+    def _answer(self, to: Peer, letter: Any) -> None:
+        """Send each kind of answer once per election timeout and member, so that two nodes do not
+        answer each other for ever. Kinds are counted apart: a Hello must not suppress a
+        DiskReplaced."""
+        now, answer = self.raft.now.us, (to.name, type(letter))
+        pause_us = self.raft.timing.election_us_max
+        if now - self._answered_us.get(answer, -pause_us) >= pause_us:
+            self._answered_us[answer], self.raft.is_steady = now, False
+            self.raft.post(to, letter)
+
+    def _drop(self, reason: str) -> list[Any]:
+        self.raft.counters.add(reason)
+        return []
+
+    def facts(self) -> dict[str, Any]:
+        """For `status`: members whose disks were replaced, as far as this node has seen."""
+        return {"replaced": sorted(self._replaced)}
+
+
+def _token_check(founding: ClusterSeed) -> bytes:
+    """A hash that is enough to compare two tokens, but not to learn one."""
+    return blake2b(founding.token.encode(), digest_size=8, person=b"dkv token").digest()

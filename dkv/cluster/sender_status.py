@@ -1,0 +1,70 @@
+"""Whether the sender of a letter is a member, by its name, key and disk.
+
+The configuration in force counts, the last committed one, and newer ones that members have told
+this node about. A member must match in all three. The key alone is not enough: after `member
+replace n2 n2`, a copy of the old n2's key may be as good as the new one's. The disk alone is not
+enough: it is only a number that the sender states. And a node that is no member may know everything
+that members know, because it may have been one.
+"""
+
+from enum import Enum, auto
+
+from dkv.ids import UNKNOWN
+from dkv.letters.messages import Envelope
+from dkv.raft.core import Raft
+
+
+class SenderStatus(Enum):
+    MEMBER = auto()
+    REMOVED = auto()  # its disk was a member's
+    INVITED = auto()  # the member with this name has no disk yet
+    OTHER_DISK = auto()  # a member's name and key, but not its disk
+    STRANGER = auto()  # no member of this name has this key
+
+
+class MemberRegister:
+    """`former`: keys that removed members had and no member has now, each with its last owner."""
+
+    def __init__(self, raft: Raft) -> None:
+        self._raft = raft
+        self.renew()
+
+    def is_old(self) -> bool:
+        """Whether a configuration has changed since `renew`. (Called for every frame.)"""
+        raft = self._raft
+        return (
+            raft.config is not self._config
+            or raft.config_history.settled is not self._settled
+            or raft.address_book.newer is not self._newer
+        )
+
+    def renew(self) -> None:
+        """Read the configurations again."""
+        raft = self._raft
+        config, settled, newer = raft.config, raft.config_history.settled, raft.address_book.newer
+        self._config, self._settled, self._newer = config, settled, newer
+        self._known = [c for c in (config, settled) if c.is_formed]
+        self._known += [w.members for w in newer if w.members.index > settled.index]
+        present = {record.key for c in self._known for record in c.records}
+        self.former = {k: owner for k, owner in settled.spent_keys.items() if k not in present}
+
+    def of(self, key: bytes, envelope: Envelope) -> SenderStatus:
+        """The status of a sender with this connection key and envelope."""
+        raft, name = self._raft, envelope.name
+        told = raft.address_book.key_of(name)
+        if raft.config_history.settled.has_removed(envelope.disk):
+            return SenderStatus.REMOVED
+        found = [config.record(name) for config in self._known]
+        disks = {record.disk for record in found if record and key in (record.key, told)}
+        if envelope.disk in disks:
+            return SenderStatus.MEMBER
+        if raft.address_book.is_new(raft.config):  # it knows no disks yet
+            is_told = name in raft.address_book.names(raft.config) and key == told
+            return SenderStatus.MEMBER if is_told else SenderStatus.STRANGER
+        if not disks:
+            return SenderStatus.STRANGER
+        if not raft.address_book.has_key(name, key, raft.config):
+            return (
+                SenderStatus.STRANGER
+            )  # only another member has named this key, with another disk
+        return SenderStatus.INVITED if disks == {UNKNOWN} else SenderStatus.OTHER_DISK

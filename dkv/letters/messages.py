@@ -1,0 +1,694 @@
+"""Every letter that the actors of a node, and the nodes, send to each other.
+
+Read this first. A new feature usually begins with a new letter or a new field here. Each letter is
+a NamedTuple of immutable values; they are grouped by sender and receiver. Requests are verbs,
+reports are past participles. The most significant field comes first. Inside a node letters pass by
+reference. Those between nodes have a tag (`codec.py`), and new fields go last, with a default.
+
+    client ─1 Put─▶ gateway ─2 Propose─▶ consensus ─3 Write─▶ log ─4 Appended─▶ consensus
+       ▲               ▲                  │  └─3' Append─▶ peers ─▶ their logs ─4' Appended─┘
+       └──7 reply──────┴─6 Applied─ state machine ◀─5 Apply─┘
+
+Units: `_ms` is milliseconds, `_us` microseconds. Each gateway numbers its batches, from 1 at each
+boot. An index, term or disk of 0 means "none".
+"""
+
+from typing import Literal, NamedTuple
+
+from dkv.letters.entries import Entry
+from dkv.limits import KIB, MIB
+from dkv.release import FIRST_LEVEL
+
+APPEND_BYTES_MAX = 1 * MIB  # entries in one Append; a larger entry travels alone
+CHUNK_BYTES = 256 * KIB  # of a snapshot in one letter, beyond one version
+LETTER_VERSION = 2  # version 1 was that of dkv 0.1
+
+Row = tuple[int, int, int, int, bytes]  # an entry in an Append: term, kind, tick, wall, payload
+Member = tuple[str, str, bytes, str]  # name, peer address, peer Curve key, client address
+Held = tuple[int, int]  # disk id, and the highest committed index that this disk has acknowledged
+DiskMember = tuple[int, Member]  # a member and its disk id
+EntryTimes = tuple[int, int]  # when an entry reached this node, and was saved (us); 0: unknown
+
+
+# == event loop ↔ consensus and gateway: what the ports receive and send =========================
+class FromPeer(NamedTuple):
+    """A frame that the peer port received, or one that this node's own log sent to it."""
+
+    key: bytes  # the connection's Curve key; empty for the node's own frames, and without security
+    frame: bytes
+
+
+class FromClient(NamedTuple):
+    """A frame that the client port received, and its sender (routing id and User-Id)."""
+
+    client: bytes
+    user: str
+    frame: bytes
+
+
+class ToClient(NamedTuple):
+    """A frame with replies of the gateway."""
+
+    frame: bytes
+
+
+# == gateway → consensus =========================================================================
+class Propose(NamedTuple):
+    """Append these requests as one entry. A consensus actor that does not lead relays them to the
+    leader, once."""
+
+    batch: int
+    ttl_ms: int
+    grows: bool  # the requests need space, so they are refused while the disk is low
+    requests: tuple[bytes, ...]
+
+
+class ReadIndex(NamedTuple):
+    """Ask which index the state must have applied before it can answer these reads linearizably
+    (thesis §6.4)."""
+
+    batch: int
+
+
+class AskLeader(NamedTuple):
+    """A request about the cluster itself, for the leader (`dkv.cluster.admin_requests`).
+    The answer is LeaderAnswered. A consensus actor that does not lead relays it to the leader,
+    once."""
+
+    batch: int
+    ttl_ms: int
+    question: bytes  # packed AdminRequest
+
+
+# == consensus → gateway (and, for what was relayed, leader's consensus → origin's consensus) ====
+class Refused(NamedTuple):
+    """This consensus actor neither appended nor relayed the batch."""
+
+    batch: int
+    code: int
+
+
+class ReadAt(NamedTuple):
+    """The reads of this batch may be answered once `index` is applied."""
+
+    batch: int
+    index: int
+
+
+class LeaderAnswered(NamedTuple):
+    """The answer to an AskLeader: code OK and a packed map, or another code and a packed sentence.
+    `applied` says whether the change was made: "no", "yes" or "unknown"."""
+
+    batch: int
+    code: int
+    answer: bytes
+    applied: str = "no"
+
+
+class LeaderChanged(NamedTuple):
+    """The leader, as far as this node knows. `waiting` names the members that must still come
+    before the cluster opens; or, while no leader is known, the members that this node does not
+    hear."""
+
+    term: int
+    leader: str
+    opened: bool
+    waiting: tuple[str, ...]
+    level: int = FIRST_LEVEL  # the cluster's feature level, as far as it is committed
+    is_level_stale: bool = False  # the level may have risen without this node's knowledge
+
+
+class LeaderHeard(NamedTuple):
+    """Sent at each heartbeat: the cluster has a leader. This node leads, or has just heard the
+    leader. `commit` is the leader's; this node's state machine lacks `lag` of these entries."""
+
+    commit: int
+    lag: int = 0
+
+
+# == consensus → log =============================================================================
+class Write(NamedTuple):
+    """Delete the rows from `cut_from` on, add `entries`, save term and vote; after the commit, send
+    the sealed letters.
+
+    Every letter that promises durability is sealed in a Write, so it cannot leave before its
+    promise is true. `commit` lets the log raise its watermark. A sealed letter is addressed to a
+    member's name. If `acknowledged` has changed, it is saved with the next write of the watermark.
+    """
+
+    number: int
+    cut_from: int
+    entries: tuple[Entry, ...]
+    term: int
+    vote: int
+    commit: int
+    sealed: tuple[tuple[str, bytes], ...]
+    acknowledged: tuple[Held, ...] = ()
+
+
+class Fetch(NamedTuple):
+    """Read entries from `first` to `last`: as many as fit into 4 MiB, at least two."""
+
+    first: int
+    last: int
+
+
+class TrimHead(NamedTuple):
+    """Delete the log's entries through this index."""
+
+    through: int
+
+
+class DeclareDataLost(NamedTuple):
+    """This disk has lost entries that it had acknowledged, through `index`. Record that in the
+    watermark, then end the node."""
+
+    index: int
+    words: str
+
+
+# == log → consensus =============================================================================
+class Saved(NamedTuple):
+    """Every Write through `number` is on disk. For a leader this is its own acknowledgement."""
+
+    number: int
+
+
+class Fetched(NamedTuple):
+    """The entries that a Fetch asked for, from `first` on."""
+
+    first: int
+    entries: tuple[Entry, ...]
+
+
+class HeadTrimmed(NamedTuple):
+    """This entry is now the log's base: the log holds only what follows it."""
+
+    index: int
+    term: int
+    check: bytes
+
+
+class DiskSpaceChanged(NamedTuple):
+    """How full the disk is: 0 enough space, 1 low (refuse what needs space), 2 critical (accept no
+    entries)."""
+
+    level: int
+
+
+# == consensus → state machine ===================================================================
+class Apply(NamedTuple):
+    """Apply these entries: they are committed, and this node's own log has saved them. `times`
+    are those of each entry, for `tail`."""
+
+    entries: tuple[Entry, ...]
+    times: tuple[EntryTimes, ...] = ()
+
+
+class ReadChunk(NamedTuple):
+    """Read one chunk of the state for `member`; see AskChunk. `configuration` is the committed one,
+    packed."""
+
+    member: str
+    configuration: bytes
+    row: int
+    copy: int
+    place: int
+    check: bytes
+
+
+# == state machine → consensus ===================================================================
+class Durable(NamedTuple):
+    """state.db has saved everything through this entry. So the log may delete it, and the state
+    machine can take more."""
+
+    index: int
+
+
+class NextExpiry(NamedTuple):
+    """Something expires at this tick (0: nothing does). Replaces the previous NextExpiry. `applied`
+    is the last entry that the state machine had applied then."""
+
+    tick: int
+    applied: int = 0
+    has_leases: bool = False
+
+
+class StateHashed(NamedTuple):
+    """The hash of this replica's state at `index`. Consensus passes it on to the leader."""
+
+    index: int
+    state_hash: int
+
+
+class ChunkRead(NamedTuple):
+    """The answer to a ReadChunk, to be sent to `member`."""
+
+    member: str
+    chunk: "Chunk"
+
+
+class Installed(NamedTuple):
+    """state.db now holds a snapshot at this entry. The gateway hears it too, because entries up to
+    there were not applied one by one and have no results. If the log does not hold the entry,
+    consensus passes this on, and the log begins anew after it. `configuration` is the one at that
+    entry, packed."""
+
+    index: int
+    term: int
+    check: bytes
+    tick: int
+    configuration: bytes
+
+
+class Identified(NamedTuple):
+    """The id by which clients know this cluster, once it is final. For the gateway."""
+
+    cluster: bytes
+
+
+class ProposeCompaction(NamedTuple):
+    """Compaction requests that this node's retention policy asks for; () if there are none.
+    Replaces the previous ProposeCompaction. Only a leader appends them, and no client waits for the
+    result."""
+
+    requests: tuple[bytes, ...]
+
+
+class QuotaChanged(NamedTuple):
+    """Whether state.db has reached its quota, so that what needs space is refused. Sent at each
+    change."""
+
+    full: bool
+
+
+# == gateway ↔ state machine =====================================================================
+class Read(NamedTuple):
+    """Answer these reads once `index` is applied (0: from any state). Each is a connection, a
+    deadline (monotonic us) and the packed operations of a request: any number of gets, or one other
+    read. Each gets its answer in a ReadAnswered, in any order."""
+
+    batch: int
+    index: int
+    reads: tuple[tuple[bytes, int, bytes], ...]
+
+
+class ForgetReads(NamedTuple):
+    """Drop the reads of these connections: they have ended."""
+
+    clients: frozenset[bytes]
+
+
+class AwaitChanges(NamedTuple):
+    """Answer this poll of a watch when it has events, or after `wait_ms`. `read` is packed as in
+    Read. The answer comes in a ChangesFound. `name` is that of the client's certificate.
+    After `ttl_ms` the client no longer waits."""
+
+    batch: int
+    wait_ms: int
+    read: bytes
+    name: str
+    ttl_ms: int
+
+
+class ChangesFound(NamedTuple):
+    """The packed answer to an AwaitChanges."""
+
+    batch: int
+    answer: bytes
+
+
+class ForgetPoll(NamedTuple):
+    """Nobody waits for the answer to this AwaitChanges any more."""
+
+    batch: int
+
+
+class ReadAnswered(NamedTuple):
+    """The packed answers to the reads at `places` of a batch, from a state that had applied the
+    entry `applied`. Without answers, their deadlines have passed. The last answer lacks the last
+    `left` gets of its request, which come in later letters."""
+
+    batch: int
+    places: tuple[int, ...]
+    answers: tuple[bytes, ...]
+    applied: int = 0
+    left: int = 0
+
+
+class Applied(NamedTuple):
+    """The packed answers to the requests of a batch that this node proposed, in their order.
+    `taken_us` says when the state machine received the committed entry (monotonic)."""
+
+    batch: int
+    answers: tuple[bytes, ...]
+    taken_us: int = 0
+
+
+class StateCommitted(NamedTuple):
+    """The thread that writes state.db to the state machine: a commit has ended, or has failed."""
+
+
+# == every actor =================================================================================
+class Roster(NamedTuple):
+    """Names, addresses and keys of the members. Consensus sends it to the event loop and the
+    gateway. `gone` names those that were removed; they are told so when they connect.
+    `unconfirmed`: a part of it comes from a single member, so use it for connections only; do not
+    save it or pass it on. `certificates` (name, text) are those in this node's settings, for
+    consensus."""
+
+    members: tuple[Member, ...]
+    gone: tuple[str, ...] = ()
+    unconfirmed: bool = False
+    certificates: tuple[tuple[str, bytes], ...] = ()
+
+
+class Probe(NamedTuple):
+    """The HTTP server asks the gateway to try a linearizable read. Only the latest counts."""
+
+    number: int
+
+
+Reason = Literal[
+    "certificate",
+    "connections_full",
+    "disk_replaced",
+    "disk_stalled",
+    "ended",
+    "file_damaged",
+    "forming",
+    "insecure",
+    "joining",
+    "leader",
+    "level",
+    "listening",
+    "local_settings",
+    "misfit",
+    "open",
+    "quota",
+    "reached",
+    "reload",
+    "removed",
+    "replicas_agree",
+    "replicas_differ",
+    "slow_request",
+    "snapshot_damaged",
+    "snapshot_waits",
+    "stopped",
+    "stopping",
+    "unprotected",
+    "unreachable",
+    "unread",
+    "waiting",
+]  # what a line of the node's log is about; docs/operations.md explains each
+
+
+class LogLine(NamedTuple):
+    """A line for the node's log output, which the event loop writes. `severity` is debug, info,
+    warning or error; `request_id` names the request that the line is about, if there is one."""
+
+    severity: str
+    reason: Reason
+    words: str
+    request_id: bytes = b""
+
+
+class Stop(NamedTuple):
+    """Take no new work, finish what can be finished, close files, then answer Stopped."""
+
+
+class Stopped(NamedTuple):
+    """This actor has stopped."""
+
+    actor: str
+
+
+# == consensus ↔ consensus of another node =======================================================
+class Envelope(NamedTuple):
+    """Sender and receiver of a frame between nodes. `to_disk` and `to_boot` are 0 while the sender
+    does not know them.
+
+    `formed` is the checksum of the FORMED entry that the sender knows (NO_CHECK: none), `genesis`
+    that of its first entry. In an answer, `to_boot` is the boot that the request came from.
+    """
+
+    cluster: bytes
+    genesis: bytes
+    name: str
+    disk: int
+    boot: int
+    to_disk: int
+    to_boot: int
+    formed: bytes
+
+
+class Hello(NamedTuple):
+    """Tells another node this one's disk and boot (in the envelope) and the index of the newest
+    configuration that this node knows to be committed. It is also the answer to a letter for
+    another disk or boot. A member that knows a later configuration answers with its members; see
+    `dkv.cluster.address_book`. `peer` and `client` are the sender's own addresses; they
+    replace what it said earlier."""
+
+    index: int = 0
+    members: tuple[DiskMember, ...] = ()
+    peer: str = ""
+    client: str = ""
+
+
+class ClusterMismatched(NamedTuple):
+    """Tells a node of another cluster, or with other limits, the settings of this one, so that it
+    can name the differences."""
+
+    names: tuple[str, ...]
+    token_check: bytes
+    authority_check: bytes
+    limits: tuple[int, ...]
+
+
+class DiskReplaced(NamedTuple):
+    """Tells a node that the member of its name has another disk."""
+
+    opened: bool
+
+
+class Removed(NamedTuple):
+    """Tells a node that its disk was a member's and is none any more, by the committed entry
+    `index`. `disk` is the removed one; it is 0 if the envelope names it, and up to 0.3.0."""
+
+    index: int
+    disk: int = 0
+
+
+class PreVote(NamedTuple):
+    """Ask whether the receiver would vote for the sender in `term`. No term changes (thesis §9.6).
+    `acknowledged`, here and in other letters, is what the sender knows of the members' disks
+    (`dkv.cluster.rollback_detection`)."""
+
+    term: int
+    last_index: int
+    last_term: int
+    acknowledged: tuple[Held, ...] = ()
+
+
+class PreVoted(NamedTuple):
+    """The answer to a PreVote. `term` is the voter's own, `asked` the one in the question."""
+
+    term: int
+    asked: int
+    granted: bool
+    acknowledged: tuple[Held, ...] = ()
+
+
+class RequestVote(NamedTuple):
+    """Ask for a vote. Sealed: the candidate's own term and vote are on its disk (thesis §3.4).
+    `transfer`: the leader told the candidate to take over, so voters must not ignore it although
+    they hear that leader (§3.10)."""
+
+    term: int
+    last_index: int
+    last_term: int
+    transfer: bool = False
+    acknowledged: tuple[Held, ...] = ()
+
+
+class Voted(NamedTuple):
+    """The answer to a RequestVote. A granted vote is sealed, a refusal is not."""
+
+    term: int
+    granted: bool
+
+
+class Append(NamedTuple):
+    """The entries after (prev_index, prev_term, prev_check). Without entries it asks whether the
+    receiver's log matches there (thesis §3.5).
+
+    `match` is the index through which the receiver's disk must hold the log, as the leader knows:
+    acknowledged in this term, or committed and acknowledged before. `min_match` is the lowest match
+    of all members.
+    """
+
+    term: int
+    prev_index: int
+    prev_term: int
+    prev_check: bytes
+    rows: tuple[Row, ...]
+    commit: int
+    match: int
+    min_match: int
+
+
+class Appended(NamedTuple):
+    """Sealed: this disk holds the leader's log of `term` through `index`, whose checksum is
+    `check`."""
+
+    term: int
+    index: int
+    check: bytes
+
+
+class Mismatched(NamedTuple):
+    """The receiver of an Append has no entry (prev_index, prev_term). The hint is its largest index
+    up to there whose term is not newer, with that term. So finding the common part of two diverged
+    logs costs one round trip per term (§5.3)."""
+
+    term: int
+    prev_index: int
+    last_index: int
+    hint_term: int
+    hint_index: int
+
+
+class Heartbeat(NamedTuple):
+    """The leader is alive. `round` numbers the heartbeats, so that answers can confirm that it
+    still leads. Regular heartbeats carry `acknowledged`, those for reads do not."""
+
+    term: int
+    round: int
+    commit: int
+    match: int
+    min_match: int
+    acknowledged: tuple[Held, ...] = ()
+
+
+class HeartbeatAcked(NamedTuple):
+    """The answer to a Heartbeat; it never waits for the log. `space` is the level of the member's
+    disk, as in DiskSpaceChanged. `level` and `version` are those of its software
+    (`dkv.release`)."""
+
+    term: int
+    round: int
+    space: int
+    level: int = FIRST_LEVEL
+    version: str = ""
+
+
+class Commit(NamedTuple):
+    """The commit index. Members whose clients wait for it get it at once; the others only if no
+    Append or heartbeat has told them within 10 ms (`Timing.commit_tick_us`)."""
+
+    term: int
+    commit: int
+
+
+class TakeOver(NamedTuple):
+    """From the leader of `term` to a voter that holds its whole log: start an election now (thesis
+    §3.10)."""
+
+    term: int
+
+
+class Relay(NamedTuple):
+    """A Propose from another member's gateway, relayed once, with its deadline. `round` is the
+    leader's last heartbeat that the relaying node had heard. From it the leader knows the letter's
+    minimum age."""
+
+    batch: int
+    ttl_ms: int
+    round: int
+    grows: bool
+    requests: tuple[bytes, ...]
+
+
+class RelayRead(NamedTuple):
+    """A ReadIndex from another member's gateway, relayed once. `term` is the sender's, which
+    thereby confirms the leader for these reads; 0 confirms nothing."""
+
+    batch: int
+    term: int = 0
+
+
+class RelayAsk(NamedTuple):
+    """An AskLeader from another member's gateway, relayed once, like Relay."""
+
+    batch: int
+    ttl_ms: int
+    round: int
+    question: bytes
+
+
+class InstallSnapshot(NamedTuple):
+    """The leader's log holds only entries after `base`, and the member needs earlier ones. Its
+    state machine must ask for the state with AskChunk, or ask again (thesis §5.3). `level` is the
+    cluster's feature level, which the state may need."""
+
+    term: int
+    base: int
+    level: int = FIRST_LEVEL
+
+
+class AskChunk(NamedTuple):
+    """From the receiving state machine to the leader's consensus actor: send the versions after
+    `row`. When it has all versions, it asks for the sessions from `place` on, of the copy made at
+    entry `copy`. `check` is the running checksum of everything received so far. Any member that has
+    applied as much can answer."""
+
+    row: int
+    copy: int
+    place: int
+    check: bytes
+
+
+class Chunk(NamedTuple):
+    """One part of a snapshot: the versions after `row`, in order. The last part also has the
+    metadata (`head`) and the sessions from `place` on; `more` says that further sessions follow.
+    `check` continues the checksum in AskChunk. The letter has no term, because all members apply
+    the same entries."""
+
+    row: int
+    place: int
+    check: bytes
+    versions: bytes
+    sessions: tuple[tuple[int, bytes], ...]
+    head: bytes
+    more: bool
+
+
+# The letters that may come from another node, by their tags on the wire. A tag never changes its
+# meaning. Any other letter in a peer's frame is dropped and counted.
+CATALOGUE: dict[int, type] = {
+    20: Refused,
+    21: ReadAt,
+    24: LeaderAnswered,
+    63: StateHashed,
+    90: Hello,
+    91: ClusterMismatched,
+    92: DiskReplaced,
+    93: Removed,
+    100: PreVote,
+    101: PreVoted,
+    102: RequestVote,
+    103: Voted,
+    110: Append,
+    111: Appended,
+    112: Mismatched,
+    113: Heartbeat,
+    114: HeartbeatAcked,
+    115: Commit,
+    116: TakeOver,
+    120: Relay,
+    121: RelayRead,
+    122: RelayAsk,
+    130: InstallSnapshot,
+    131: AskChunk,
+    132: Chunk,
+}

@@ -1,0 +1,136 @@
+"""Membership changes as values: each function returns the members after a change.
+
+`Impossible` is raised for a change that no leader could make. `leader_duties` decides whether now
+is the time for one.
+"""
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from dkv.errors import Code
+from dkv.ids import is_name
+from dkv.limits import MEMBERS_MAX
+from dkv.raft.configuration import REMOVED_MAX, Configuration, MemberRecord
+
+
+class Impossible(Exception):
+    """A change that cannot be made. Has an error code and a sentence for people."""
+
+    def __init__(self, code: Code, words: str) -> None:
+        super().__init__(words)
+        self.code, self.words = code, words
+
+
+class Change(NamedTuple):
+    """The members after a change, and those that were removed."""
+
+    records: tuple[MemberRecord, ...]
+    removed: tuple[MemberRecord, ...]
+
+
+def _with(config: Configuration, record: MemberRecord) -> Change:
+    others = tuple(s for s in config.records if s.name != record.name)
+    return Change((*others, record), config.removed)
+
+
+def _record(config: Configuration, name: str) -> MemberRecord:
+    record = config.record(name)
+    if record is None:
+        known = ", ".join(config.names)
+        raise Impossible(Code.NO_SUCH_MEMBER, f"{name} is no member; the members are {known}")
+    return record
+
+
+def invite(config: Configuration, record: MemberRecord) -> Change:
+    """Add a member that has not come yet: without a disk and a vote."""
+    if not is_name(record.name):
+        raise Impossible(Code.BAD_REQUEST, f"{record.name!r} cannot be a node's name")
+    if config.record(record.name) is not None:
+        raise Impossible(Code.ALREADY_MEMBER, f"{record.name} is a member already")
+    if len(config.records) >= MEMBERS_MAX:
+        words = f"a cluster has at most {MEMBERS_MAX} members, and this one has them"
+        raise Impossible(Code.MEMBERS_FULL, words)
+    return _with(config, record._replace(disk=0, voting=False))
+
+
+def join(config: Configuration, came: MemberRecord, *, is_heard: bool = False) -> Change | None:
+    """An invited node has come with its disk, or a member states a new address or key. Returns None
+    if nothing changes. `is_heard`: the member's present disk is still active."""
+    record = config.record(came.name)
+    if record is None:
+        words = f"{came.name} is no member and was not invited"
+        raise Impossible(Code.NOT_INVITED, f"{words}: `dkvctl member add {came.name}`")
+    if config.has_removed(came.disk):
+        words = f"the disk of {came.name} was removed from this cluster: it must begin empty"
+        raise Impossible(Code.ANOTHER_DISK, words)
+    gone: tuple[MemberRecord, ...] = ()
+    if record.disk not in (0, came.disk):
+        if record.voting and not record.is_replaceable:
+            words = (
+                f"{came.name} is a member with another disk than the one that has come now. If the "
+                f"old one is lost: `dkvctl member replace {came.name} {came.name}`"
+            )
+            raise Impossible(Code.ANOTHER_DISK, words)
+        if is_heard:
+            raise Impossible(Code.CHANGE_PENDING, f"another disk of {came.name} is still at work")
+        gone, record = (record,), record._replace(voting=False)
+    new = record._replace(
+        disk=came.disk,
+        peer=came.peer or record.peer,
+        client=came.client or record.client,
+        key=came.key or record.key,
+        certificate=came.certificate or record.certificate,
+    )
+    if gone:
+        return Change(_with(config, new).records, (*config.removed, *gone)[-REMOVED_MAX:])
+    return None if new == record else _with(config, new)
+
+
+def allow_replacement(config: Configuration, name: str) -> Change | None:
+    """Let another disk take the place of this member's, which may be lost. The member keeps its old
+    disk until a new one has come, because the old one may yet be found. Returns None if nothing
+    changes: the disk of a learner can always be replaced, because its vote does not count."""
+    record = _record(config, name)
+    if not record.voting or record.is_replaceable:
+        return None
+    return _with(config, record._replace(promote=True))
+
+
+def withdraw_replacement(config: Configuration, name: str) -> Change:
+    """Keep the member's disk, because it was heard again after all."""
+    return _with(config, _record(config, name)._replace(promote=False))
+
+
+def promote(config: Configuration, name: str) -> Change:
+    record = _record(config, name)
+    if record.voting or not record.disk:
+        what = "votes already" if record.voting else "has not come yet"
+        raise Impossible(Code.NOT_A_LEARNER, f"{name} {what}")
+    return _with(config, record._replace(voting=True, promote=False))
+
+
+def remove(config: Configuration, name: str) -> Change:
+    """Remove a member. Its disk never counts again, but its name may be invited anew."""
+    gone = _record(config, name)
+    records = tuple(record for record in config.records if record is not gone)
+    if not any(record.voting for record in records):
+        raise Impossible(Code.QUORUM_AT_RISK, f"{name} is the last voter: nobody would be left")
+    removed = (*config.removed, gone) if gone.disk else config.removed
+    return Change(records, removed[-REMOVED_MAX:])
+
+
+def update(config: Configuration, said: MemberRecord) -> Change | None:
+    """Change a member's address, key or certificate; empty values stay as they are. Returns None if
+    nothing changes."""
+    record = _record(config, said.name)
+    new = record._replace(
+        peer=said.peer or record.peer,
+        client=said.client or record.client,
+        key=said.key or record.key,
+        certificate=said.certificate or record.certificate,
+    )
+    return None if new == record else _with(config, new)
+
+
+def voters(records: Iterable[MemberRecord]) -> tuple[str, ...]:
+    return tuple(record.name for record in records if record.voting)
