@@ -35,6 +35,7 @@ from dkv.letters.entries import CONFIGURING, genesis
 from dkv.letters.messages import Roster
 from dkv.limits import INT_MAX, RETENTION, ClusterLimits, LogRetention, Timing
 from dkv.raft.core import Raft
+from dkv.raft.settings import RaftSettings
 from dkv.release import THIS, Release
 from dkv.wire.operations import Malformed
 
@@ -116,27 +117,17 @@ def _assemble(
     boot, limits = draw_id(rng), found.limits
     cluster = found.founding.cluster_id()
     identity = ClusterIdentity(found.founding, limits, cluster, hard.genesis_check, plan.folder)
-    counters = [Counters() for _ in range(4)]
-    raft = Raft(
-        found.start,
-        boot,
-        plan.timing,
-        rng,
-        counters[0],
-        retention=plan.retention,
-        told=plan.told(found.start.config_history[-1].is_formed),
-        serial_of=plan.serial_of,
-        release=plan.release,
-        append_bytes=plan.sizes.append_bytes,
-    )
-    consensus = Consensus(raft, identity)
+    counters = [Counters() for _ in range(3)]
+    settings = RaftSettings(plan.timing, plan.retention, plan.release, plan.sizes.append_bytes)
+    raft = Raft(found.start, boot, settings, rng)
+    consensus = Consensus(raft, identity, plan.told(raft.config.is_formed), plan.serial_of)
     log = Log(
         *(log_store, watermark_store, margin, found.hard, found.watermark),
-        *(found.last, found.recent, found.configuring, counters[1]),
+        *(found.last, found.recent, found.configuring, counters[0]),
     )
     state = State(store, limits, cluster)
-    machine = Machine(state, stores, plan.name, boot, counters[2], plan.policy, plan.sizes)
-    admission = Admission(limits, plan.verify, counters[3])
+    machine = Machine(state, stores, plan.name, boot, counters[1], plan.policy, plan.sizes)
+    admission = Admission(limits, plan.verify, counters[2])
     gateway = Gateway(
         plan.name,
         limits,
@@ -149,7 +140,7 @@ def _assemble(
         },
         machine.applied_entries,
         machine.unsent,
-        counters[3],
+        counters[2],
         found.founding,
         plan.read_key or no_certificates,
         plan.slow_us,

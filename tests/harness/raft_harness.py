@@ -3,15 +3,15 @@
 from random import Random
 from typing import Any
 
-from dkv.counters import Counters
 from dkv.letters.address import Instant, Local, Peer
 from dkv.letters.entries import Entry, Kind, Position, follow
 from dkv.letters.messages import Append, Heartbeat, Held, PreVoted, Saved, Voted, Write
-from dkv.limits import MS, RETENTION, LogRetention, Timing
+from dkv.limits import MS, RETENTION, LogRetention
 from dkv.raft import dispatch
 from dkv.raft.configuration import Configuration, MemberRecord, founders
 from dkv.raft.core import Raft, Start
 from dkv.raft.leader import Leader
+from dkv.raft.settings import RaftSettings
 
 N1, N2, N3 = Peer("n1", 11, 101), Peer("n2", 12, 102), Peer("n3", 13, 103)
 MEMBERS = (("n1", 11), ("n2", 12), ("n3", 13))
@@ -64,8 +64,8 @@ class RaftHarness:
         retention: LogRetention | None = RETENTION,
     ) -> None:
         start = start_of(*terms, term=term, commit=commit, formed=formed)
-        self.counters = Counters()
-        self.raft = Raft(start, 101, Timing(), Random(1), self.counters, retention=retention)
+        self.raft = Raft(start, 101, RaftSettings(retention=retention), Random(1))
+        self.counters = self.raft.counters
         self.raft.peers = {"n2": N2, "n3": N3}  # as the peer filter remembers them
         dispatch.begin(self.raft)
         self.end()

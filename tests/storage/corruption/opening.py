@@ -16,7 +16,6 @@ from dkv.actors.assembly import assemble
 from dkv.actors.recovery import start_checks
 from dkv.actors.storage.data_dir import DataDirectory
 from dkv.actors.storage.state_db import SqliteStateStore
-from dkv.counters import Counters
 from dkv.errors import Fault, Misconfigured
 from dkv.kv.compaction import compact
 from dkv.kv.store import Store
@@ -24,10 +23,11 @@ from dkv.kv.version import Row
 from dkv.letters.address import Instant, Local, Peer
 from dkv.letters.entries import Entry, position_of
 from dkv.letters.messages import Apply, DeclareDataLost, Heartbeat, Read, ReadAnswered
-from dkv.limits import NEVER_US, Timing
+from dkv.limits import NEVER_US
 from dkv.packing import pack, unpack_fast
 from dkv.raft import dispatch
 from dkv.raft.core import Raft
+from dkv.raft.settings import RaftSettings
 from dkv.wire.operations import operation
 from tests.harness.replica import OpenRead
 from tests.harness.stores import MemoryDiskSpace, SimDisk
@@ -193,7 +193,7 @@ class Node:
         assert promised is not None
         start = start_checks.examine(self.log_store, self.watermark_store, self.table.meta()).start
         leader = Peer("n2", 7, 102)
-        raft = Raft(start, 101, Timing(), Random(1), Counters())
+        raft = Raft(start, 101, RaftSettings(), Random(1))
         raft.peers = {"n2": leader}
         dispatch.begin(raft)
         heartbeat = Heartbeat(promised.term, 1, 0, match=promised.index, min_match=0)

@@ -15,7 +15,6 @@ from dkv.actors.process.logger import Logger
 from dkv.cluster import admin_requests
 from dkv.cluster.admin_requests import AdminRequest
 from dkv.cluster.peer_filter import ClusterIdentity
-from dkv.counters import Counters
 from dkv.errors import Misconfigured
 from dkv.ids import ClusterSeed, check_name, parse_members
 from dkv.letters.address import Instant, Member
@@ -37,6 +36,7 @@ from dkv.letters.messages import (
 from dkv.limits import INT_MAX, KIB, ClusterLimits, Timing
 from dkv.packing import pack
 from dkv.raft.core import Raft
+from dkv.raft.settings import RaftSettings
 from dkv.wire.operations import TABLE
 from tests.harness.gateway_harness import GatewayHarness
 from tests.harness.operator import key_of
@@ -121,12 +121,12 @@ class Peering:
     """The consensus actor of n1. It is given frames of other nodes."""
 
     def __init__(self) -> None:
-        self.counters = Counters()
         roster = Roster(tuple((n, f"{n}:1", key_of(n), f"{n}:2") for n in FOUNDING.names))
         start = start_of(1, 1, term=3)
         timing = Timing()
         rng = Random(1)
-        self.actor = Consensus(Raft(start, 101, timing, rng, self.counters, told=roster), CHARTER)
+        self.actor = Consensus(Raft(start, 101, RaftSettings(timing), rng), CHARTER, roster)
+        self.counters = self.actor.counters
         self.handle([])
         self.before = self.facts()
 

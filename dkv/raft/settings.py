@@ -1,0 +1,16 @@
+"""What Raft is told at its start and never changes."""
+
+from typing import NamedTuple
+
+from dkv.letters.messages import APPEND_BYTES_MAX
+from dkv.limits import RETENTION, LogRetention, Timing
+from dkv.release import THIS, Release
+
+
+class RaftSettings(NamedTuple):
+    """The defaults are those of a real node. Tests choose others."""
+
+    timing: Timing = Timing()
+    retention: LogRetention | None = RETENTION  # None: the log keeps every entry
+    release: Release = THIS
+    append_bytes: int = APPEND_BYTES_MAX  # of the entries in one Append; a larger entry has its own
