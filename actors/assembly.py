@@ -25,7 +25,7 @@ from dkv.actors.storage.ports import (
 from dkv.cluster.key_age import SerialReader, no_serial
 from dkv.cluster.peer_filter import ClusterIdentity
 from dkv.counters import Counters
-from dkv.errors import Code, Ending, Fault, Misconfigured
+from dkv.errors import Code, ExitCode, Fault, Misconfigured
 from dkv.ids import ClusterSeed, draw_id
 from dkv.kv.retention import Policy
 from dkv.kv.state import State
@@ -182,14 +182,14 @@ def _compare(plan: Plan, found: start_checks.Recovered) -> None:
     folder = plan.folder
     if found.hard.name != plan.name:
         raise Fault(
-            Ending.WRONG_DIRECTORY,
+            ExitCode.WRONG_DIRECTORY,
             f"{folder} is the data directory of {found.hard.name}, not of {plan.name}: "
             "check --name and --data-dir",
         )
     ours, theirs = plan.founding, found.founding
     if ours.authority != theirs.authority:
         raise Fault(
-            Ending.WRONG_DIRECTORY,
+            ExitCode.WRONG_DIRECTORY,
             f"{folder} belongs to a cluster with another authority, or only one of the two uses "
             "--insecure: check --peer-trusted-ca-file and --data-dir",
         )
@@ -197,7 +197,7 @@ def _compare(plan: Plan, found: start_checks.Recovered) -> None:
         return  # a node that joins gets everything else from its cluster
     if ours.token != theirs.token:
         raise Fault(
-            Ending.WRONG_DIRECTORY,
+            ExitCode.WRONG_DIRECTORY,
             f"{folder} belongs to a cluster with another --initial-cluster-token "
             f"({theirs.token!r}, not {ours.token!r})",
         )

@@ -4,7 +4,7 @@
 
     DkvError
     ├── Misconfigured          an operator's mistake, found before anything runs
-    ├── Fault                  this node must end; carries its `Ending` (an exit code)
+    ├── Fault                  this node must end; carries its `ExitCode` (an exit code)
     ├── LeaseLost              a lease, and so a lock or leadership, may have ended
     └── RequestError           what a client sees; carries `code`, `applied`, `leader`
         ├── Rejected           definite: the request was not applied and will not be
@@ -150,7 +150,7 @@ RULES: dict[Code, Rule] = {
 CODE_BY_NAME = {code.name.lower(): code for code in Code}
 
 
-class Ending(IntEnum):
+class ExitCode(IntEnum):
     """The exit code of a node that ended by itself. 0 is an orderly stop, 1 a bug, 2 wrong
     usage."""
 
@@ -177,15 +177,15 @@ class DkvError(Exception):
 class Misconfigured(DkvError):
     """An operator's mistake. The text says what to change."""
 
-    ending = Ending.MISCONFIGURED
+    exit_code = ExitCode.MISCONFIGURED
 
 
 class Fault(DkvError):
     """This node must end, and must not vote again until a person has looked at it."""
 
-    def __init__(self, ending: Ending, words: str) -> None:
+    def __init__(self, exit_code: ExitCode, words: str) -> None:
         super().__init__(words)
-        self.ending = ending
+        self.exit_code = exit_code
 
 
 class LeaseLost(DkvError):

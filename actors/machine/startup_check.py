@@ -7,7 +7,7 @@ equal the one that was committed with them, and each version must name the one b
 key, unless compaction has deleted that. Afterwards the store itself knows what it must contain.
 """
 
-from dkv.errors import Ending, Fault
+from dkv.errors import ExitCode, Fault
 from dkv.kv.key_index import Unfollowed
 from dkv.kv.keys import Keys
 from dkv.kv.steps import Steps
@@ -39,6 +39,6 @@ def load_keys(store: Store, keys: Keys, floor: int) -> Steps[None]:
 
 def _damaged(words: str) -> Fault:
     return Fault(
-        Ending.STORAGE_FAULT,
+        ExitCode.STORAGE_FAULT,
         f"state.db is damaged: {words}. Keep the data directory for inspection",
     )

@@ -21,7 +21,7 @@ from contextlib import suppress
 from typing import Any
 
 from dkv.actors.gateway.readiness import ReadinessProbe
-from dkv.errors import Ending, Fault, Misconfigured
+from dkv.errors import ExitCode, Fault, Misconfigured
 from dkv.host.resolver import look_up_now
 from dkv.ids import Address, parse_address
 from dkv.letters.messages import Probe
@@ -239,7 +239,7 @@ def _listen(address: Address) -> socket.socket:
         return socket.create_server((host, address.port), family=family, backlog=_BACKLOG)
     except (OSError, Misconfigured) as error:
         words = f"cannot listen on {address} for metrics: {getattr(error, 'strerror', error)}"
-        raise Fault(Ending.PORT_TAKEN, words) from error
+        raise Fault(ExitCode.PORT_TAKEN, words) from error
 
 
 def _packed(status: int, kind: str, body: bytes) -> bytes:

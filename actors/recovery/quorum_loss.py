@@ -21,7 +21,7 @@ from dkv.actors.storage.log_db import SqliteLogStore
 from dkv.actors.storage.ports import HardState
 from dkv.actors.storage.sqlite import fault_of
 from dkv.actors.storage.watermark import FileWatermarkStore
-from dkv.errors import Ending, Fault, Misconfigured
+from dkv.errors import ExitCode, Fault, Misconfigured
 from dkv.kv.backup import origin_of, save_backup
 from dkv.kv.backup_parts import facts_of
 from dkv.kv.key_index import is_live
@@ -90,7 +90,7 @@ def _bring_forward(folder: Path, opened: ExitStack) -> tuple[Survivor, State]:
     hard = log_store.hard()
     if hard is None:
         words = "this directory has no data, because its creation was never finished"
-        raise Fault(Ending.STORAGE_FAULT, words)
+        raise Fault(ExitCode.STORAGE_FAULT, words)
     table, others, _damaged = open_state(folder, hard.disk)
     for each in (table, *others):
         opened.callback(each.close, orderly=False)

@@ -14,7 +14,7 @@ fault. It must not vote, campaign or acknowledge, because it may have forgotten 
 from typing import NamedTuple
 
 from dkv.actors.storage.ports import HardState, LogStore, Watermark, WatermarkStore, rebased
-from dkv.errors import Ending, Fault
+from dkv.errors import ExitCode, Fault
 from dkv.ids import ClusterSeed
 from dkv.kv.store import Meta
 from dkv.letters.entries import (
@@ -214,7 +214,7 @@ def _check_state(hard: HardState, meta: Meta, held: Position | None) -> None:
         raise _fault("state.db and log.db come from different data directories")
     if meta.diverged:
         raise Fault(
-            Ending.DIVERGED,
+            ExitCode.DIVERGED,
             "this node's state differs from that of the majority, so it must not be used any more. "
             "Keep its data directory for inspection",
         )
@@ -232,7 +232,7 @@ def _check_state(hard: HardState, meta: Meta, held: Position | None) -> None:
 
 def _fault(words: str) -> Fault:
     return Fault(
-        Ending.STORAGE_FAULT,
+        ExitCode.STORAGE_FAULT,
         f"{words}. This disk may have lost data that it acknowledged, so the node does not start. "
         "The other nodes continue. Keep the data directory for inspection",
     )

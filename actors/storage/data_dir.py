@@ -18,7 +18,7 @@ from dkv.actors.storage.file_guard import FileGuard
 from dkv.actors.storage.log_db import FROM_0_1, SqliteLogStore
 from dkv.actors.storage.state_db import SqliteStateStore
 from dkv.actors.storage.watermark import FileWatermarkStore
-from dkv.errors import Ending, Fault, Misconfigured
+from dkv.errors import ExitCode, Fault, Misconfigured
 from dkv.host.files import sync_folder
 
 # Without the lock file: it does not show that there is data, and exists before this is checked.
@@ -58,7 +58,7 @@ def open_state(
         try:
             tables.append(SqliteStateStore(path, disk, guard, wake))
         except Fault as fault:
-            if fault.ending is not Ending.STORAGE_FAULT:
+            if fault.exit_code is not ExitCode.STORAGE_FAULT:
                 raise
             damaged[path] = fault
     whole = [t for t in tables if t.meta().installed or t.path.name == "state.db"]
@@ -93,13 +93,13 @@ class DataDirectory:
             self._lock = os.open(folder / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             self._lock_it()
             if (folder / "witness").exists():  # now called `watermark`
-                raise Fault(Ending.WRONG_DIRECTORY, FROM_0_1.format(folder=folder))
+                raise Fault(ExitCode.WRONG_DIRECTORY, FROM_0_1.format(folder=folder))
             os.ftruncate(self._lock, 0)
             os.pwrite(self._lock, f"{os.getpid()}\n".encode(), 0)
             self.guard.add(folder / "lock")
         except OSError as error:
             raise Fault(
-                Ending.DISK_UNWRITABLE,
+                ExitCode.DISK_UNWRITABLE,
                 f"{folder} cannot be written: {error.strerror}. Check --data-dir, its owner and "
                 "its file system",
             ) from error
@@ -115,7 +115,7 @@ class DataDirectory:
         except BlockingIOError as error:
             holder = os.pread(self._lock, 32, 0).decode("ascii", "replace").strip()
             raise Fault(
-                Ending.LOCKED,
+                ExitCode.LOCKED,
                 f"{self.folder} is in use by another process{f' ({holder})' if holder else ''}: "
                 "each node needs a data directory of its own",
             ) from error
@@ -124,7 +124,7 @@ class DataDirectory:
         log_store = SqliteLogStore(self.folder / "log.db", self.guard)
         if log_store.is_new and any(self.folder.glob("state*.db")):
             raise Fault(
-                Ending.STORAGE_FAULT,
+                ExitCode.STORAGE_FAULT,
                 f"{self.folder} has a state.db, but its log.db is empty. If log.db was moved away, "
                 "put it back. If `dkv restore` was interrupted, empty the directory and restore "
                 "again. Otherwise this disk has lost data that it acknowledged: replace the member",

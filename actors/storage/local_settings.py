@@ -25,7 +25,7 @@ import sqlitedict
 from sqlitedict import SqliteDict
 
 from dkv.actors.storage.sqlite import damage_in, fault_of
-from dkv.errors import Ending, Fault
+from dkv.errors import ExitCode, Fault
 from dkv.packing import pack, unpack
 
 T = TypeVar("T")
@@ -150,7 +150,7 @@ def _limited(path: Path, do: Callable[[], T]) -> T:
     thread.join(_TIMEOUT_S)
     if thread.is_alive():
         words = f"{path}: writing takes longer than {_TIMEOUT_S:.0f} s (is the disk full?)"
-        raise Fault(Ending.DISK_UNWRITABLE, words)
+        raise Fault(ExitCode.DISK_UNWRITABLE, words)
     if errors:
         raise fault_of(path, errors[0]) from errors[0]
     return outcome[0]

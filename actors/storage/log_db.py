@@ -13,7 +13,7 @@ from dkv.actors.storage.file_guard import FileGuard
 from dkv.actors.storage.ports import DIRECTORY_FORMAT, HardState
 from dkv.actors.storage.sqlite import PAGE_BYTES, VACUUM_PAGES, Database, fault_of
 from dkv.counters import Histogram
-from dkv.errors import Ending, Fault
+from dkv.errors import ExitCode, Fault
 from dkv.letters.entries import Entry, Position, chain
 from dkv.packing import unpack
 
@@ -63,7 +63,7 @@ class SqliteLogStore:
         row = self._db.execute("SELECT state, chk FROM hard").fetchone()
         if row is None or not isinstance(row[0], bytes) or _hard_check(row[0]) != row[1]:
             raise Fault(
-                Ending.STORAGE_FAULT,
+                ExitCode.STORAGE_FAULT,
                 f"{self._db.path}: the hard state (term and vote) is damaged or missing, so this "
                 "node must not vote. Keep the directory for inspection",
             )
@@ -72,10 +72,10 @@ class SqliteLogStore:
     def _unpack_hard(self, packed: bytes) -> HardState:
         found, *fields = unpack(packed, use_list=False)
         if found < DIRECTORY_FORMAT:
-            raise Fault(Ending.WRONG_DIRECTORY, FROM_0_1.format(folder=self._db.path.parent))
+            raise Fault(ExitCode.WRONG_DIRECTORY, FROM_0_1.format(folder=self._db.path.parent))
         if found > DIRECTORY_FORMAT:
             raise Fault(
-                Ending.NEWER_NEEDED,
+                ExitCode.NEWER_NEEDED,
                 f"{self._db.path.parent} has format {found}, but this version of dkv reads only "
                 f"{DIRECTORY_FORMAT}: install the version that made it",
             )

@@ -22,7 +22,7 @@ from dkv.actors.storage.file_guard import FileGuard
 from dkv.actors.storage.sqlite import PAGE_BYTES, Database, fault_of
 from dkv.actors.storage.state_writer import FORMAT, Changes, StateWriter, Transaction, Written
 from dkv.counters import Histogram
-from dkv.errors import Ending, Fault
+from dkv.errors import ExitCode, Fault
 from dkv.kv.records import record_check
 from dkv.kv.sorted_set import SortedSet
 from dkv.kv.store import SLICE_BYTES, Meta
@@ -82,7 +82,7 @@ class SqliteStateStore:
         state_format, *fields = unpack(row[0], use_list=False)
         if state_format != FORMAT:
             raise Fault(
-                Ending.NEWER_NEEDED,
+                ExitCode.NEWER_NEEDED,
                 f"{self._db.path} has format {state_format}, but this version of dkv reads only "
                 f"format {FORMAT}: use the version that made it",
             )
@@ -302,7 +302,7 @@ class SqliteStateStore:
     # -- the file --------------------------------------------------------------------------------
     def _damaged(self, what: str) -> Fault:
         return Fault(
-            Ending.STORAGE_FAULT,
+            ExitCode.STORAGE_FAULT,
             f"{self._db.path}: {what} is damaged; this disk must not be trusted any more. "
             "Keep its data directory for inspection",
         )

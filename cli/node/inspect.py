@@ -22,7 +22,7 @@ from dkv.actors.storage.log_db import SqliteLogStore
 from dkv.actors.storage.ports import HardState
 from dkv.actors.storage.watermark import FileWatermarkStore
 from dkv.cli.typed import FOLDER
-from dkv.errors import Ending, Fault, Misconfigured
+from dkv.errors import ExitCode, Fault, Misconfigured
 from dkv.kv.incarnation import Incarnation
 from dkv.kv.records import Records
 from dkv.kv.store import Store
@@ -56,7 +56,7 @@ def inspect(ctx: click.Context, folder: Path, form: str) -> None:
         for name, value in report.items():
             click.echo(f"{name.replace('_', ' '):<{width}}  {_words(value)}")
         click.echo(f"\n{problem or 'Sound: a node would start on it.'}")
-    ctx.exit(int(problem.ending) if problem else 0)
+    ctx.exit(int(problem.exit_code) if problem else 0)
 
 
 def _words(value: Any) -> str:
@@ -92,7 +92,7 @@ def _refuse_if_in_use(folder: Path) -> None:
         fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except BlockingIOError:
         words = f"{folder} is in use by a running node: ask it with `dkvctl status`"
-        raise Fault(Ending.LOCKED, words) from None
+        raise Fault(ExitCode.LOCKED, words) from None
     finally:
         os.close(lock)
 
@@ -106,7 +106,7 @@ def _examine(folder: Path) -> tuple[dict[str, Any], Fault | None]:
     except Fault as fault:
         return report, fault
     except SqliteLogStore.errors as error:
-        return report, Fault(Ending.STORAGE_FAULT, f"a file is damaged: {error}")
+        return report, Fault(ExitCode.STORAGE_FAULT, f"a file is damaged: {error}")
     return report, None
 
 
@@ -140,7 +140,7 @@ def _read(folder: Path, log_store: SqliteLogStore, report: dict[str, Any]) -> No
     report |= _cluster_of(start_checks.examine(log_store, watermark_store, meta), store)
     if meta.diverged:
         words = "this replica's state differs from that of the other members: it must be replaced"
-        raise Fault(Ending.DIVERGED, words)
+        raise Fault(ExitCode.DIVERGED, words)
 
 
 def _cluster_of(found: start_checks.Recovered, store: Store) -> dict[str, Any]:
@@ -167,5 +167,5 @@ def _hard_state(log_store: SqliteLogStore) -> HardState:
     hard = log_store.hard()
     if hard is None:
         words = "the creation of this directory was never finished: it can be emptied"
-        raise Fault(Ending.STORAGE_FAULT, words)
+        raise Fault(ExitCode.STORAGE_FAULT, words)
     return hard

@@ -12,7 +12,7 @@ from dkv.actors.process.logger import Logger
 from dkv.actors.reminder import Reminder
 from dkv.actors.settings import Settings
 from dkv.client import Client
-from dkv.errors import Code, Denied, DkvError, Ending, Fault, Misconfigured, RequestError
+from dkv.errors import Code, Denied, DkvError, ExitCode, Fault, Misconfigured, RequestError
 from dkv.ids import EVERYWHERE, Address, ClusterSeed
 from dkv.limits import ClusterLimits
 from dkv.release import THIS
@@ -84,7 +84,7 @@ class Joiner:
     # -- asking ----------------------------------------------------------------------------------
     def _ask(self, op: str, **fields: Any) -> dict[str, Any]:
         """Repeat a request until it is answered. A refusal that waiting cannot change ends the
-        node with `Ending.NOT_JOINED`."""
+        node with `ExitCode.NOT_JOINED`."""
         while True:
             with self._connect() as client:
                 try:
@@ -111,7 +111,9 @@ class Joiner:
 
     def _refused(self, error: RequestError) -> NoReturn:
         where = ", ".join(str(a) for a in self._settings.join)
-        raise Fault(Ending.NOT_JOINED, f"the cluster at {where} does not let this node in: {error}")
+        raise Fault(
+            ExitCode.NOT_JOINED, f"the cluster at {where} does not let this node in: {error}"
+        )
 
     def _say(self, severity: str, words: str) -> None:
         """Log a new message at once, and the same message again at growing intervals."""

@@ -23,7 +23,7 @@ from dkv.cli.ctl.commands.certs import complete_certificates
 from dkv.cli.ctl.contexts import Context, offer_context
 from dkv.cli.typed import FOLDER, WORD
 from dkv.client import Client
-from dkv.errors import DkvError, Ending, Fault
+from dkv.errors import DkvError, ExitCode, Fault
 from dkv.ids import check_name
 from dkv.security.identity import AUTHORITY_KEY
 from dkv.security.refusal import CertificateError
@@ -31,7 +31,7 @@ from dkv.security.refusal import CertificateError
 _NAMES = ("n1", "n2", "n3")
 _RESTART_S = 1.0
 _GRACE_S = 15.0
-_FINAL = frozenset(int(e) for e in Ending)  # exit codes that a restart would only repeat
+_FINAL = frozenset(int(e) for e in ExitCode)  # exit codes that a restart would only repeat
 _PR_SET_PDEATHSIG = 1
 
 
@@ -95,7 +95,7 @@ def _lock(folder: Path) -> None:
         words = (
             f"another `dkv local` runs in {folder}: use that one, or give this one another --dir"
         )
-        raise Fault(Ending.LOCKED, words) from None
+        raise Fault(ExitCode.LOCKED, words) from None
 
 
 def _complete_certificates(folder: Path) -> None:
@@ -155,7 +155,7 @@ class _Cluster:
             if code is None:
                 continue
             del self._nodes[name]
-            if code == Ending.REMOVED:
+            if code == ExitCode.REMOVED:
                 click.echo(f"{name} was removed from the cluster; the others go on", err=True)
                 del self._start_at[name]
                 continue

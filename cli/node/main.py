@@ -1,8 +1,8 @@
 """The program `dkv`: it runs a node, and has commands for trial clusters and data directories.
 
 Owns: the options, their variables in the environment and in `.env`, which of two values counts, and
-how a run ends: with one line and an exit code of its own (`dkv.errors.Ending`). It imports nothing
-that a node can start without, because imports take most of the time of a start.
+how a run ends: with one line and an exit code of its own (`dkv.errors.ExitCode`). It imports
+nothing that a node can start without, because imports take most of the time of a start.
 """
 
 import os
@@ -21,7 +21,7 @@ from dkv.actors.settings import CertificateFiles, Settings
 from dkv.cli.precedence import settle
 from dkv.cli.program import Deferred, Program, end_at_once, run
 from dkv.cli.typed import DURATION, FILE, FOLDER, SIZE, WORD
-from dkv.errors import DkvError, Ending, Misconfigured
+from dkv.errors import DkvError, ExitCode, Misconfigured
 from dkv.host.files import reading
 from dkv.host.text import printable
 from dkv.ids import Address, parse_address, parse_members
@@ -435,7 +435,7 @@ def _end(error: "DkvError | Crashed", logger: "Logger | None" = None) -> None:
 
     With `--log-format json` the sentence is a line of the log, for programs that read it."""
     is_refusal = isinstance(error, DkvError)
-    code = getattr(error, "ending", Ending.MISCONFIGURED) if is_refusal else 1
+    code = getattr(error, "exit_code", ExitCode.MISCONFIGURED) if is_refusal else 1
     sys.stdout.flush()
     if logger is not None and logger.form == "json":
         logger.say("error", "ended", str(error), time.time())

@@ -18,7 +18,7 @@ from dkv.cli.node.inspect import copy_of
 from dkv.cli.node.restore import cluster_options, draw_salt, make_member, restore_options
 from dkv.cli.output import beside, counted
 from dkv.cli.typed import FILE, FOLDER
-from dkv.errors import Ending, Fault, Misconfigured
+from dkv.errors import ExitCode, Fault, Misconfigured
 from dkv.host.files import is_output, writing
 
 
@@ -120,7 +120,7 @@ def _choose(folders: tuple[Path, ...], source: Path | None, *, strict: bool) -> 
             with copy_of(folder) as copy, forwarded(copy) as (survivor, _state):
                 sound[folder] = survivor
         except Fault as fault:
-            if fault.ending is Ending.LOCKED:
+            if fault.exit_code is ExitCode.LOCKED:
                 raise
             unusable[folder] = fault
     best = list(sound)[furthest(list(sound.values()))] if sound else None
@@ -141,7 +141,7 @@ def _choose(folders: tuple[Path, ...], source: Path | None, *, strict: bool) -> 
 
 def _refused(unusable: dict[Path, Fault], folder: Path) -> Fault:
     return Fault(
-        unusable[folder].ending,
+        unusable[folder].exit_code,
         f"{folder} cannot be used: {unusable[folder]}. It may have held the newest data. To "
         "continue without it, choose another directory with --from DIR",
     )

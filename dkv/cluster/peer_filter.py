@@ -28,7 +28,7 @@ from hashlib import blake2b
 from typing import Any, NamedTuple
 
 from dkv.cluster.sender_status import MemberRegister, SenderStatus
-from dkv.errors import Ending, Fault
+from dkv.errors import ExitCode, Fault
 from dkv.ids import ClusterSeed
 from dkv.letters.address import Local, Peer
 from dkv.letters.codec import Garbled, unseal
@@ -241,7 +241,7 @@ class PeerFilter:
             words = f"{by} says that {raft.name} was removed from the cluster"
             raft.post(Local.EVENT_LOOP, LogLine("warning", "removed", words))
         if len(self._removed_by & others) >= majority(len(others)):
-            raise Fault(Ending.REMOVED, removed_words(raft.name, letter.index))
+            raise Fault(ExitCode.REMOVED, removed_words(raft.name, letter.index))
 
     def _refuse(
         self, status: SenderStatus, sender: Peer, envelope: Envelope, letters: list[Any]
@@ -309,7 +309,7 @@ class PeerFilter:
                     ". If the cluster never opened (its nodes say so), nothing was acknowledged: "
                     "stop all nodes and empty all data directories"
                 )
-        raise Fault(Ending.DISK_REPLACED, what)
+        raise Fault(ExitCode.DISK_REPLACED, what)
 
     # -- other clusters, in words ----------------------------------------------------------------
     def _compare(self, sender: Peer, letters: list[Any]) -> None:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from dkv.cluster import admin_requests
 from dkv.cluster.key_age import was_replaced
-from dkv.errors import Code, Ending, Fault
+from dkv.errors import Code, ExitCode, Fault
 from dkv.letters.address import Local, Peer
 from dkv.letters.entries import Kind
 from dkv.letters.messages import AskLeader, LeaderAnswered, RelayAsk
@@ -358,7 +358,9 @@ def end_if_removed(raft: Raft) -> None:
     """End this node if a committed configuration has removed its disk, which never counts again."""
     if raft.leaving_us:
         if raft.now.us >= raft.leaving_us:
-            raise Fault(Ending.REMOVED, removed_words(raft.name, raft.config_history.settled.index))
+            raise Fault(
+                ExitCode.REMOVED, removed_words(raft.name, raft.config_history.settled.index)
+            )
     elif raft.config_history.settled.removed and raft.config_history.settled.has_removed(raft.disk):
         raft.leaving_us = raft.now.us + 2 * raft.timing.heartbeat_us  # to send its last letters
 

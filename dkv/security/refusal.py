@@ -1,13 +1,13 @@
 """The exceptions of this package."""
 
-from dkv.errors import Code, Ending, Misconfigured
+from dkv.errors import Code, ExitCode, Misconfigured
 
 
 class CertificateError(Misconfigured):
     """A certificate or key is not accepted. `code` is the error code that a client gets:
     CERTIFICATE_REFUSED or CERTIFICATE_EXPIRED."""
 
-    ending = Ending.CERTIFICATE
+    exit_code = ExitCode.CERTIFICATE
 
     def __init__(self, words: str, code: Code = Code.CERTIFICATE_REFUSED) -> None:
         super().__init__(words)

@@ -21,14 +21,14 @@ from dkv.cli.ctl.main import cli
 from dkv.cli.exit_codes import Exit
 from dkv.cli.node.main import dkv as node
 from dkv.cli.program import Deferred
-from dkv.errors import RULES, Code, DkvError, Ending
+from dkv.errors import RULES, Code, DkvError, ExitCode
 from dkv.letters.messages import Reason
 from dkv.wire.operations import TABLE
 
 
 # -- the programs --------------------------------------------------------------------------------
 def exit_codes() -> Iterator[str]:
-    yield from (f"dkv {int(code)} {code.name.lower()}" for code in Ending)
+    yield from (f"dkv {int(code)} {code.name.lower()}" for code in ExitCode)
     yield from (f"dkvctl {int(code)} {code.name.lower()}" for code in Exit)
 
 

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator
 
 from dkv.actors.storage.ports import HardState
-from dkv.errors import Ending, Fault
+from dkv.errors import ExitCode, Fault
 from dkv.letters.entries import Entry
 from tests.harness.stores.disk import LOG, Change
 from tests.harness.stores.port import Port
@@ -18,7 +18,7 @@ class MemoryLogStore(Port):
     def hard(self) -> HardState | None:
         self.read_pages()
         if _HARD in self.disk.rotten:
-            raise Fault(Ending.STORAGE_FAULT, "the hard state (term and vote) is damaged")
+            raise Fault(ExitCode.STORAGE_FAULT, "the hard state (term and vote) is damaged")
         return self.disk.hard
 
     def create(self, hard: HardState, entries: Iterable[Entry]) -> None:

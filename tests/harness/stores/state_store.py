@@ -7,7 +7,7 @@ from zlib import crc32
 
 from sortedcontainers import SortedList
 
-from dkv.errors import Ending, Fault
+from dkv.errors import ExitCode, Fault
 from dkv.kv.store import Meta
 from dkv.kv.version import Link, Row, Version, link_of
 from dkv.limits import INT_MAX
@@ -176,7 +176,7 @@ class MemoryStateStore(Port):
 
     def _damaged(self, what: str) -> Fault:
         words = f"{what} is damaged; this disk must not be trusted any more"
-        return Fault(Ending.STORAGE_FAULT, words)
+        return Fault(ExitCode.STORAGE_FAULT, words)
 
 
 class MemoryStores:

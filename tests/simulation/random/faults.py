@@ -220,7 +220,9 @@ class Faults:
         if part == "log":
             seen = max((slot[1].index for slot in disk.slots if slot), default=0)
             if not self.may_lose or seen <= max(image.entries, default=0):
-                self.start(name)  # the watermark is written lazily and would not tell: Ending.whole
+                self.start(
+                    name
+                )  # the watermark is written lazily and would not tell: ExitCode.whole
                 return
             self.lose(name)
         elif part == "state" and _applied(image) < (disk.hard.base.index if disk.hard else 0):

@@ -9,7 +9,7 @@ the end    nodes with lost disks have ended for a known reason; the clients' his
 
 from random import Random
 
-from dkv.errors import Ending
+from dkv.errors import ExitCode
 from dkv.kv.steps import StepSizes
 from dkv.letters.address import Local
 from dkv.letters.entries import pack_request
@@ -34,8 +34,8 @@ FINISH_WITHIN_US = 150 * SECOND  # an application at its limit of sessions waits
 # Time for operations if the faults have left too little. With a limit of one session, a single slow
 # client does all of them.
 QUIET_US_MAX = 180 * SECOND
-REMOVED = Ending.REMOVED.name.lower()
-STAYS_OUT = {Ending.STORAGE_FAULT.name.lower(), Ending.DISK_REPLACED.name.lower()}
+REMOVED = ExitCode.REMOVED.name.lower()
+STAYS_OUT = {ExitCode.STORAGE_FAULT.name.lower(), ExitCode.DISK_REPLACED.name.lower()}
 
 
 class SeedRun:
@@ -246,7 +246,7 @@ class SeedRun:
             if is_member and name in self.faults.lost and node.disk is disk:  # and not replaced
                 self._hold(node.ended is not None, name, "was rolled back and runs")
         for name, ending in world.endings:
-            excused = ending == Ending.DISK_UNWRITABLE.name.lower() and name in self.faults.failed
+            excused = ending == ExitCode.DISK_UNWRITABLE.name.lower() and name in self.faults.failed
             excused |= ending in STAYS_OUT and name in self.faults.lost
             excused |= self._was_replaced(name, ending)
             self._hold(excused, name, "ended:", ending)

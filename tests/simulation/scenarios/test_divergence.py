@@ -4,7 +4,7 @@ majority all continue, and people are told."""
 import pytest
 
 from dkv.cli.ctl.health_rules import seen_by_leader
-from dkv.errors import Ending, Fault
+from dkv.errors import ExitCode, Fault
 from dkv.letters.messages import StateHashed
 from dkv.limits import SECOND, ClusterLimits
 from dkv.wire.checking import Checker
@@ -36,7 +36,7 @@ def test_a_replica_that_applied_differently_stops_and_the_others_go_on(victim: s
     world.run_until(lambda: world.nodes[name].ended is not None)
     fault = world.nodes[name].ended
     assert isinstance(fault, Fault)
-    assert fault.ending is Ending.DIVERGED
+    assert fault.exit_code is ExitCode.DIVERGED
     assert "this replica's state differs from the majority's at entry" in str(fault)
     world.run_until(world.is_serving)
     write(world, others[0], 40)
@@ -45,7 +45,7 @@ def test_a_replica_that_applied_differently_stops_and_the_others_go_on(victim: s
     world.start(name)  # its disk is marked, so a restart does not help
     again = world.nodes[name].ended
     assert isinstance(again, Fault)
-    assert again.ending is Ending.DIVERGED
+    assert again.exit_code is ExitCode.DIVERGED
 
 
 def test_equal_replicas_are_compared_and_continue() -> None:

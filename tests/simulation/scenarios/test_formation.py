@@ -2,16 +2,16 @@
 
 import pytest
 
-from dkv.errors import Ending, Fault
+from dkv.errors import ExitCode, Fault
 from dkv.letters.messages import Append, PreVote
 from dkv.limits import SECOND
 from tests.harness.world import Node, World
 from tests.simulation.scenarios.seeds import seeds
 
 
-def ended(node: Node) -> tuple[Ending, str]:
+def ended(node: Node) -> tuple[ExitCode, str]:
     assert isinstance(node.ended, Fault), node.ended
-    return node.ended.ending, str(node.ended)
+    return node.ended.exit_code, str(node.ended)
 
 
 def warnings(node: Node) -> str:
@@ -48,7 +48,7 @@ def test_a_disk_wiped_after_an_acknowledgement_founds_no_second_cluster(seed: in
     world.start(wiped)
     world.run_until(lambda: world.nodes[wiped].ended is not None)
     ending, words = ended(world.nodes[wiped])
-    assert ending is Ending.DISK_REPLACED
+    assert ending is ExitCode.DISK_REPLACED
     assert "DiskReplaced" in words
     assert f"/data/{wiped}" in words
     assert "Put the old data directory back" in words
@@ -86,7 +86,7 @@ def test_a_node_reports_a_lost_quorum_if_the_two_others_were_wiped() -> None:
     world.restart("n3")
     world.start("n1", "n2")
     world.run_until(lambda: all(world.nodes[n].ended for n in ("n1", "n2")))
-    assert {ended(world.nodes[n])[0] for n in ("n1", "n2")} == {Ending.DISK_REPLACED}
+    assert {ended(world.nodes[n])[0] for n in ("n1", "n2")} == {ExitCode.DISK_REPLACED}
     said = warnings(world.nodes["n3"])
     assert "QUORUM LOST: the disks of n1, n2" in said
     errors = [s.words for s in world.nodes["n3"].said if s.severity == "error"]

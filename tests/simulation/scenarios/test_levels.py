@@ -6,7 +6,7 @@ import msgpack
 import pytest
 
 from dkv.actors.storage.ports import DIRECTORY_FORMAT, HardState
-from dkv.errors import Code, Ending, Fault
+from dkv.errors import Code, ExitCode, Fault
 from dkv.limits import SECOND
 from dkv.raft.configuration import pack_configuration, unpack_configuration
 from dkv.release import THIS, Release
@@ -26,9 +26,9 @@ def survey(world: World, node: str) -> Any:
     return world.manage(node, "member_list")
 
 
-def ended(world: World, name: str) -> Ending | None:
+def ended(world: World, name: str) -> ExitCode | None:
     fault = world.nodes[name].ended
-    return fault.ending if isinstance(fault, Fault) else None
+    return fault.exit_code if isinstance(fault, Fault) else None
 
 
 def upgraded(seed: int) -> tuple[World, str]:
@@ -87,7 +87,7 @@ def test_an_old_node_is_refused_once_the_level_is_raised(seed: int) -> None:
     gone = next(n for n in world.names if n != leader)
     world.run(SECOND)
     world.reinstall(gone, THIS)
-    assert ended(world, gone) is Ending.NEWER_NEEDED
+    assert ended(world, gone) is ExitCode.NEWER_NEEDED
     assert "install the version that the other members run" in str(world.nodes[gone].ended)
     world.install(gone, NEXT)  # the refusal has changed nothing
     world.start(gone)
@@ -105,7 +105,7 @@ def test_a_downgraded_node_ends_when_it_learns_of_the_raised_level() -> None:
     assert world.nodes["n3"].raft.config.level == THIS.level
     world.reinstall("n3", THIS)
     world.run_until(lambda: world.nodes["n3"].ended is not None)
-    assert ended(world, "n3") is Ending.NEWER_NEEDED
+    assert ended(world, "n3") is ExitCode.NEWER_NEEDED
     world.install("n3", NEXT)
     world.start("n3")
     world.run_until(lambda: world.levels() == {NEXT.level} and world.is_serving())

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from dkv.cluster.admin_requests import AdminRequest, pack_request
-from dkv.errors import Code, Ending, Fault
+from dkv.errors import Code, ExitCode, Fault
 from dkv.letters.address import Local
 from dkv.letters.messages import (
     Append,
@@ -36,9 +36,9 @@ def role_of(world: World, node: str, name: str) -> str:
     return next((m["role"] for m in members if m["name"] == name), "none")
 
 
-def ending_of(world: World, name: str) -> Ending | None:
+def ending_of(world: World, name: str) -> ExitCode | None:
     ended = world.nodes[name].ended
-    return ended.ending if isinstance(ended, Fault) else None
+    return ended.exit_code if isinstance(ended, Fault) else None
 
 
 # == adding members ==============================================================================
@@ -217,12 +217,12 @@ def test_a_removed_follower_ends_without_disturbing_the_others(seed: int) -> Non
         m["name"] for m in world.manage(leader, "member_remove", name=gone)["members"]
     ]
     world.run_until(lambda: world.nodes[gone].ended is not None)
-    assert ending_of(world, gone) is Ending.REMOVED
+    assert ending_of(world, gone) is ExitCode.REMOVED
     assert f"{gone} was removed" in str(world.nodes[gone].ended)
     for _ in range(2):
         world.start(gone)
         world.run_until(lambda: world.nodes[gone].ended is not None)
-        assert ending_of(world, gone) is Ending.REMOVED
+        assert ending_of(world, gone) is ExitCode.REMOVED
     world.run(5 * SECOND)
     assert (world.leader(), world.nodes[leader].raft.term) == (leader, term)
     assert world.put(leader, b"k", b"v").ok
@@ -260,10 +260,10 @@ def test_a_removed_learner_ends(seed: int) -> None:
     term = world.nodes[leader].raft.term
     assert not isinstance(world.manage(leader, "member_remove", name="n4"), Code)
     world.run_until(lambda: world.nodes["n4"].ended is not None)
-    assert ending_of(world, "n4") is Ending.REMOVED
+    assert ending_of(world, "n4") is ExitCode.REMOVED
     world.start("n4")
     world.run_until(lambda: world.nodes["n4"].ended is not None)
-    assert ending_of(world, "n4") is Ending.REMOVED
+    assert ending_of(world, "n4") is ExitCode.REMOVED
     assert (world.leader(), world.nodes[leader].raft.term) == (leader, term)
 
 
@@ -296,7 +296,7 @@ def test_a_leader_that_removes_itself_does_not_count_itself(
     world.run_until(lambda: world.leader() in others)
     assert world.now_us - began < SECOND // 2
     world.run_until(lambda: world.nodes[leader].ended is not None)
-    assert ending_of(world, leader) is Ending.REMOVED
+    assert ending_of(world, leader) is ExitCode.REMOVED
     world.run_until(lambda: world.is_serving(*others))
     assert world.put(others[0], b"k", b"v").ok
     assert world.voters() == sorted(others)
@@ -341,7 +341,7 @@ def test_a_wiped_node_returns_under_its_name_after_it_was_replaced(seed: int) ->
     new, world.nodes[lost].disk = world.nodes[lost].disk, old
     world.start(lost)
     world.run_until(lambda: world.nodes[lost].ended is not None)
-    assert ending_of(world, lost) is Ending.REMOVED
+    assert ending_of(world, lost) is ExitCode.REMOVED
     world.nodes[lost].disk = new
     world.start(lost)
     world.run_until(world.is_serving)

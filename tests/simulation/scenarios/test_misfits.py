@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from dkv.errors import Ending, Fault, Misconfigured
+from dkv.errors import ExitCode, Fault, Misconfigured
 from dkv.ids import ClusterSeed
 from dkv.limits import SECOND, ClusterLimits
 from tests.harness.world import World
@@ -28,7 +28,7 @@ def test_a_disk_of_an_earlier_cluster_is_refused_by_its_disk_id() -> None:
     world.run_until(lambda: world.nodes["n2"].ended is not None)
     fault = world.nodes["n2"].ended
     assert isinstance(fault, Fault)
-    assert fault.ending is Ending.DISK_REPLACED
+    assert fault.exit_code is ExitCode.DISK_REPLACED
     assert "/data/n2 holds an earlier or another formation of this cluster" in str(fault)
     world.run_until(lambda: world.is_serving("n1", "n3"))
     for name in ("n1", "n3"):
@@ -80,7 +80,7 @@ def test_a_known_directory_with_other_settings_is_refused(what: str) -> None:
     world.start_node("n2", plan._replace(**changes))
     found = world.nodes["n2"].ended
     assert isinstance(found, Misconfigured | Fault)
-    assert found.ending in (Ending.MISCONFIGURED, Ending.WRONG_DIRECTORY)
+    assert found.exit_code in (ExitCode.MISCONFIGURED, ExitCode.WRONG_DIRECTORY)
     assert words in str(found)
     world.start_node("n2", plan)  # the attempt has changed nothing
     world.run_until(world.is_serving)

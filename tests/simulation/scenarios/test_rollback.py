@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import pytest
 
-from dkv.errors import Code, Ending, Fault
+from dkv.errors import Code, ExitCode, Fault
 from dkv.letters.entries import Position
 from dkv.letters.messages import Append, Heartbeat, InstallSnapshot, PreVote
 from dkv.limits import SECOND, ClusterLimits, LogRetention
@@ -59,7 +59,7 @@ def refused_with(found: Scene, disk: SimDisk) -> str:
         world.run_until(lambda: world.nodes[victim].ended is not None, 3 * SECOND)
         fault = world.nodes[victim].ended
         assert isinstance(fault, Fault)
-        assert fault.ending is Ending.STORAGE_FAULT
+        assert fault.exit_code is ExitCode.STORAGE_FAULT
         words = words or str(fault)
     for name in world.running():
         assert world.get(name, b"late/4").found

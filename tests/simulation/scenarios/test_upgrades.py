@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from dkv.errors import Ending
+from dkv.errors import ExitCode
 from dkv.limits import MS, RETENTION, SECOND, ClusterLimits, LogRetention
 from dkv.release import THIS
 from tests.harness.clients import LoadClient, settle
@@ -165,7 +165,7 @@ def test_an_old_node_that_comes_back_applies_nothing(seed: int, retention: LogRe
     applied, last = disk.meta.applied, max(disk.entries)
     world.reinstall(back, THIS)
     world.run_until(lambda: world.nodes[back].ended is not None)
-    assert world.endings == [(back, Ending.NEWER_NEEDED.name.lower())]
+    assert world.endings == [(back, ExitCode.NEWER_NEEDED.name.lower())]
     assert (disk.meta.applied, max(disk.entries)) == (applied, last)
     world.reinstall(back)
     becomes_new(world)

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from dkv.cluster.admin_requests import AdminRequest, pack_request
-from dkv.errors import Code, Ending, Fault
+from dkv.errors import Code, ExitCode, Fault
 from dkv.letters.address import Local, Peer
 from dkv.letters.codec import seal, unseal
 from dkv.letters.messages import (
@@ -31,9 +31,9 @@ from tests.harness.world import World, everything
 from tests.simulation.scenarios.seeds import seeds
 
 
-def ending_of(world: World, name: str) -> Ending | None:
+def ending_of(world: World, name: str) -> ExitCode | None:
     ended = world.nodes[name].ended
-    return ended.ending if isinstance(ended, Fault) else None
+    return ended.exit_code if isinstance(ended, Fault) else None
 
 
 def lies_change_nothing(world: World, *names: str, keys: tuple[MemberRecord, ...] = ()) -> None:
@@ -112,7 +112,7 @@ def test_a_leader_being_removed_ignores_a_thief_with_a_replaced_nodes_key(seed: 
     world.heal()
     assert world.answer(removal).code == Code.OK
     world.run_until(lambda: world.nodes[leader].ended is not None)
-    assert ending_of(world, leader) is Ending.REMOVED
+    assert ending_of(world, leader) is ExitCode.REMOVED
 
 
 def test_thieves_with_the_keys_of_two_replaced_nodes_change_nothing() -> None:
@@ -530,7 +530,7 @@ def test_a_node_ends_if_a_majority_says_so_and_not_for_one_member(seed: int) -> 
     assert f"{leader} says that {gone} was removed" in str(world.nodes[gone].said)
     world.start(other)
     world.run_until(lambda: world.nodes[gone].ended is not None)
-    assert ending_of(world, gone) is Ending.REMOVED
+    assert ending_of(world, gone) is ExitCode.REMOVED
 
 
 def test_the_remaining_one_of_two_members_is_a_majority() -> None:
@@ -544,7 +544,7 @@ def test_the_remaining_one_of_two_members_is_a_majority() -> None:
     assert world.nodes[gone].ended is None
     world.peer_filter = everything
     world.run_until(lambda: world.nodes[gone].ended is not None)
-    assert ending_of(world, gone) is Ending.REMOVED
+    assert ending_of(world, gone) is ExitCode.REMOVED
 
 
 def test_a_node_that_joined_again_is_not_ended_by_news_of_its_earlier_removal() -> None:

@@ -19,7 +19,7 @@ The store numbers its writes, so their order is known and no search for one is n
 from collections.abc import Iterator
 from typing import Any
 
-from dkv.errors import Ending
+from dkv.errors import ExitCode
 from dkv.kv.version import Version
 from tests.simulation.scripts.cluster import Answered, Asked, ScriptCluster
 
@@ -63,7 +63,7 @@ def _is_gone(cluster: ScriptCluster, node: Any) -> bool:
         {disk for _name, disk in cluster.world.nodes[leader].raft.config.members} if leader else {}
     )
     hard = node.disk.hard
-    return node.ended.ending is Ending.REMOVED and (hard is None or hard.disk not in disks)
+    return node.ended.exit_code is ExitCode.REMOVED and (hard is None or hard.disk not in disks)
 
 
 def _replicas(cluster: ScriptCluster, names: list[str]) -> Iterator[str]:

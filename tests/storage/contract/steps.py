@@ -41,7 +41,7 @@ def outcome(call: Callable[[], Any]) -> Any:
     try:
         return call()
     except Fault as fault:
-        return ("fault", fault.ending)
+        return ("fault", fault.exit_code)
     except Exception as error:
         raise Difference(f"it raised {error!r}") from error
 

@@ -73,7 +73,7 @@ def _judge(
         node.serve(origin)
         node.sweep(origin)
     except (Fault, Misconfigured) as fault:
-        return REFUSED, f"{fault.ending.name}: {fault}"
+        return REFUSED, f"{fault.exit_code.name}: {fault}"
     short = node.compare_promise(origin)
     if short:
         if vouched:
@@ -205,7 +205,7 @@ class Node:
         try:
             self.actors.log.handle(letters, _NOW)
         except Fault as fault:
-            return f"{fault.ending.name}: {fault}"
+            return f"{fault.exit_code.name}: {fault}"
         raise Wrong("a log that was declared lost continues")
 
 

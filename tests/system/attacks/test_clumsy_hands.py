@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv.errors import Ending, RequestError
+from dkv.errors import ExitCode, RequestError
 from tests.system.real.cluster import Cluster
 
 _LOOK = """
@@ -84,7 +84,7 @@ def test_a_node_whose_files_are_taken_away_stops_and_loses_nothing(
             with suppress(RequestError):
                 kv.put(b"99", b"more than the disk will hold")
                 raise AssertionError("acknowledged after the files were gone")
-    assert node.wait("n1") == Ending.FILES_CHANGED
+    assert node.wait("n1") == ExitCode.FILES_CHANGED
     assert "while the node ran" in node.lines("n1").splitlines()[-1]
     mend(folder)
     node.start()

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from dkv.errors import Ending
+from dkv.errors import ExitCode
 from tests.system.real.churn import Operator
 from tests.system.real.cluster import Cluster
 
@@ -44,7 +44,7 @@ def test_a_node_on_an_old_copy_ends_and_the_others_go_on(
     meanwhile(cluster)
     for _ in range(2):  # a second start fails too
         cluster.start(name)
-        assert cluster.wait(name) == Ending.STORAGE_FAULT
+        assert cluster.wait(name) == ExitCode.STORAGE_FAULT
     assert "this disk lost entries it had acknowledged" in cluster.lines(name)
     with cluster.client() as kv:
         assert kv.count(b"") == 20

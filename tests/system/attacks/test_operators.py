@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from dkv.cli.exit_codes import Exit
-from dkv.errors import Ending
+from dkv.errors import ExitCode
 from tests.system.real.cluster import Cluster
 from tests.system.real.strangers import wait_until
 from tests.system.real.test_member_commands import AdminShell
@@ -92,5 +92,5 @@ def test_every_membership_change_can_be_repeated(cluster: Cluster) -> None:
         assert code == Exit.DONE, (words, said)
         if gone in words and gone in cluster.processes:
             # Until it ends it takes requests, and no leader answers them.
-            assert cluster.wait(gone) == Ending.REMOVED
+            assert cluster.wait(gone) == ExitCode.REMOVED
     assert len(admin.roles()) == 3

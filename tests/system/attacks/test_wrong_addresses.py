@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 
-from dkv.errors import Ending
+from dkv.errors import ExitCode
 from tests.system.real.cluster import Cluster
 from tests.system.real.ports import free_ports
 from tests.system.real.strangers import wait_until
@@ -57,7 +57,7 @@ def test_a_copy_that_was_started_beside_a_node_does_not_keep_it_out(
     if lacks_nothing:
         wait_until(lambda: " leader: " in cluster.lines(name).split(str(copy))[-1], "it runs")
         write()
-    assert cluster.wait(name) == Ending.STORAGE_FAULT
+    assert cluster.wait(name) == ExitCode.STORAGE_FAULT
     cluster.processes[name] = original
     cluster.peers[name], cluster.clients[name] = ports
     with cluster.client() as kv:

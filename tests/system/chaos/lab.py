@@ -5,7 +5,7 @@ It knows with which exit codes a node may have ended.
 
 from pathlib import Path
 
-from dkv.errors import Ending
+from dkv.errors import ExitCode
 from tests.privileges import WITHOUT_CAPABILITIES
 from tests.system.chaos.disk import Disk
 from tests.system.chaos.network import Network
@@ -73,9 +73,9 @@ class Lab(Cluster):
         """
         to_start = []
         for name, code in self.ended().items():
-            if name in self.damaged and code in (Ending.STORAGE_FAULT, Ending.DIVERGED):
-                self.out[name] = f"{Ending(code).name.lower()}: {self.last_line(name)}"
-            elif name in self.filled and code == Ending.DISK_UNWRITABLE:
+            if name in self.damaged and code in (ExitCode.STORAGE_FAULT, ExitCode.DIVERGED):
+                self.out[name] = f"{ExitCode(code).name.lower()}: {self.last_line(name)}"
+            elif name in self.filled and code == ExitCode.DISK_UNWRITABLE:
                 self.filled.discard(name)
                 to_start.append(name)
             else:

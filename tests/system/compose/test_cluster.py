@@ -7,7 +7,7 @@ import re
 import time
 from urllib.request import Request, urlopen
 
-from dkv.errors import Ending
+from dkv.errors import ExitCode
 from tests.system.compose.conftest import Step
 from tests.system.compose.load import Load
 from tests.system.compose.project import (
@@ -238,7 +238,7 @@ def test_an_older_release_is_refused_after_that(project: Project, load: Load, st
     with step(f"{node} gets the older release, ends, and gets the newer one again"):
         project.install(node, project.image)
         give_up = time.monotonic() + PATIENCE_S
-        while project.inspect(node)["State"]["ExitCode"] != Ending.NEWER_NEEDED:
+        while project.inspect(node)["State"]["ExitCode"] != ExitCode.NEWER_NEEDED:
             assert time.monotonic() < give_up, f"{node} goes on"
             time.sleep(0.1)
         said = project.compose("logs", "--no-color", node).splitlines()[-1]

@@ -4,7 +4,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from dkv.errors import Ending
+from dkv.errors import ExitCode
 from tests.system.real.cluster import Cluster
 
 
@@ -44,7 +44,7 @@ def test_every_command_treats_a_new_volume_as_an_empty_directory(tmp_path: Path)
         for words in (restore, recover):
             assert command(*words)[0] == 0
             code, said = command(*words)  # now the directory has data
-            assert code == Ending.MISCONFIGURED
+            assert code == ExitCode.MISCONFIGURED
             assert "is a node's data directory already (it holds log.db" in said
         for folder in (restored, recovered):
             cluster.start(**{"data-dir": str(folder)})

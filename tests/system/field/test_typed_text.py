@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv.errors import Ending
+from dkv.errors import ExitCode
 from tests.system.field.shell import Done, Shell
 from tests.system.real.ports import free_ports
 
@@ -37,7 +37,7 @@ def test_windows_line_ends_never_create_a_second_data_directory(alone: Shell) ->
     variables = f"\ufeffDKV_INSECURE=1\r\nDKV_LISTEN_CLIENT_ADDRESS=127.0.0.1:{client}\r\n"
     (alone.folder / ".env").write_text(f"{variables}DKV_NAME=n9\r\n", encoding="utf-8", newline="")
     done = alone.run("dkv", *addresses)
-    assert done.returncode == Ending.MISCONFIGURED
+    assert done.returncode == ExitCode.MISCONFIGURED
     assert "is also a listening address" in _last(
         done
     )  # everything up to this check was understood
@@ -54,7 +54,7 @@ def test_foreign_text_cannot_control_a_terminal(alone: Shell) -> None:
         ("dkv", ("--insecure", "--env-file", "/dev/null", f"--join={hostile}")),
     ):
         done = alone.run(program, *words)
-        assert done.returncode in (2, Ending.MISCONFIGURED)
+        assert done.returncode in (2, ExitCode.MISCONFIGURED)
         assert done.stderr.decode().replace("\n", "").isprintable()
 
 
@@ -65,7 +65,7 @@ def test_options_win_over_variables(alone: Shell) -> None:
     done = alone.run("dkv", "--insecure", *clash, env=certificates)
     assert "is also a listening address" in _last(done)  # not an error about certificates
     done = alone.run("dkv", "--peer-cert-file=none", *clash, env={"DKV_INSECURE": "1"})
-    assert done.returncode == Ending.CERTIFICATE
+    assert done.returncode == ExitCode.CERTIFICATE
     assert "--peer-key-file" in _last(done)
     done = alone.run("dkv", "--insecure", "--peer-cert-file=none", *clash)
     assert _last(done) == "dkv: --insecure excludes --peer-cert-file: give one or the other"

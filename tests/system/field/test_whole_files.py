@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from dkv.cli.exit_codes import Exit
-from dkv.errors import Ending
+from dkv.errors import ExitCode
 from tests.system.field.shell import Shell
 from tests.system.real.cluster import PATIENCE_S, Cluster
 from tests.system.real.growing import bytes_in
@@ -227,13 +227,13 @@ def test_lines_from_other_sources_are_imported(shell: Shell) -> None:
 def test_a_restore_that_fails_leaves_no_directory(shell: Shell) -> None:
     backup = shell.ctl("snapshot", "save", "-").stdout
     restore = ("restore", "-", "--name=n1", "--initial-cluster=n1=127.0.0.1:9", "--insecure")
-    assert shell.run("dkv", *restore, given=backup[:-9]).returncode == Ending.MISCONFIGURED
+    assert shell.run("dkv", *restore, given=backup[:-9]).returncode == ExitCode.MISCONFIGURED
     assert _names(shell) == []
     (shell.folder / "backup").write_bytes(backup)
     restore = ("restore", "backup", *restore[2:])
-    assert shell.run("dkv", *restore, preexec_fn=_a_megabyte).returncode == Ending.DISK_UNWRITABLE
+    assert shell.run("dkv", *restore, preexec_fn=_a_megabyte).returncode == ExitCode.DISK_UNWRITABLE
     assert _names(shell) == ["backup"]
     (shell.folder / "n1.dkv").mkdir()  # like the mount point of a volume, which has to stay
-    assert shell.run("dkv", *restore, preexec_fn=_a_megabyte).returncode == Ending.DISK_UNWRITABLE
+    assert shell.run("dkv", *restore, preexec_fn=_a_megabyte).returncode == ExitCode.DISK_UNWRITABLE
     assert list((shell.folder / "n1.dkv").iterdir()) == []
     assert shell.run("dkv", *restore).returncode == 0

@@ -7,7 +7,7 @@ import shutil
 import time
 
 from dkv.client import Client, RequestError
-from dkv.errors import Code, Ending
+from dkv.errors import Code, ExitCode
 from tests.system.real.cluster import Cluster
 
 _LOOK_S = 0.02
@@ -89,7 +89,7 @@ class Operator:
         self._ask("member_remove", name=name)
         if name in self.cluster.processes:
             code = self.cluster.wait(name)
-            assert code == Ending.REMOVED, (name, code, self.cluster.lines(name)[-500:])
+            assert code == ExitCode.REMOVED, (name, code, self.cluster.lines(name)[-500:])
         self.made += 1
 
     def replace(self, name: str) -> None:

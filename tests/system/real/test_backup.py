@@ -16,7 +16,7 @@ import pytest
 from dkv.actors.recovery.restore import REVISION_JUMP
 from dkv.cli.exit_codes import Exit
 from dkv.client import Client
-from dkv.errors import DkvError, Ending
+from dkv.errors import DkvError, ExitCode
 from tests.system.real.cluster import Cluster
 from tests.system.real.growing import bytes_in
 from tests.system.real.test_checks import Ctl
@@ -141,12 +141,14 @@ def test_a_backup_with_a_flipped_bit_is_refused_by_name(cluster: Cluster, tmp_pa
         code, said = ctl.run("snapshot", "inspect", "b.dkv")
         assert (code, "b.dkv" in said) == (Exit.USAGE, True), said
         made = restore(cluster, tmp_path / "b.dkv", "n1", folder=tmp_path / "new")
-        assert made.returncode == Ending.MISCONFIGURED
+        assert made.returncode == ExitCode.MISCONFIGURED
         assert "b.dkv" in made.stderr
         assert not (tmp_path / "new").exists()
     assert "Traceback" not in said + made.stderr
     assert restore(cluster, file, "n1", folder=tmp_path / "new").returncode == 0
-    assert restore(cluster, file, "n1", folder=tmp_path / "new").returncode == Ending.MISCONFIGURED
+    assert (
+        restore(cluster, file, "n1", folder=tmp_path / "new").returncode == ExitCode.MISCONFIGURED
+    )
 
 
 def test_a_save_replaces_a_file_only_with_force_and_needs_an_admin(

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv.errors import Ending
+from dkv.errors import ExitCode
 from tests.system.real.cluster import Cluster, issue
 
 
@@ -64,7 +64,7 @@ def test_a_node_that_waits_to_join_is_ended_by_the_signal(single: Cluster) -> No
 def test_a_port_in_use_ends_the_start(single: Cluster) -> None:
     with socket.create_server(("127.0.0.1", single.clients["n1"])):
         code, line = ends(single)
-    assert code == Ending.PORT_TAKEN
+    assert code == ExitCode.PORT_TAKEN
     assert str(single.clients["n1"]) in line
 
 
@@ -77,14 +77,14 @@ def test_a_data_directory_in_use_is_refused(used: Cluster) -> None:
         text=True,
         check=False,
     )
-    assert other.returncode == Ending.LOCKED
+    assert other.returncode == ExitCode.LOCKED
     assert "in use by another process" in other.stderr
 
 
 def test_a_data_directory_of_another_node_is_refused(used: Cluster) -> None:
     issue(used.authority, used.folder / "certs", "n9", "node")
     code, line = _as_n9(used, used.folder / "certs")
-    assert code == Ending.WRONG_DIRECTORY
+    assert code == ExitCode.WRONG_DIRECTORY
     assert "of n1, not of n9" in line
 
 
@@ -111,7 +111,7 @@ def run(flags: list[str], **env: str) -> tuple[int, str]:
 
 def test_a_data_directory_of_another_cluster_is_refused(used: Cluster) -> None:
     code, line = ends(used, initial_cluster_token="another")
-    assert code == Ending.WRONG_DIRECTORY
+    assert code == ExitCode.WRONG_DIRECTORY
     assert "token" in line
 
 
@@ -143,7 +143,7 @@ def test_a_log_that_was_rolled_back_is_refused(used: Cluster) -> None:
         if (used.folder / "yesterday" / name).exists():
             shutil.copy(used.folder / "yesterday" / name, data / name)
     code, line = ends(used)
-    assert code == Ending.STORAGE_FAULT
+    assert code == ExitCode.STORAGE_FAULT
     assert "watermark" in line
 
 
@@ -152,14 +152,14 @@ def test_a_log_that_was_rolled_back_is_refused(used: Cluster) -> None:
 )
 def test_a_missing_certificate_is_named(single: Cluster, flag: str) -> None:
     code, line = ends(single, **{flag: str(single.folder / "nothing")})
-    assert code == Ending.CERTIFICATE
+    assert code == ExitCode.CERTIFICATE
     assert "does not exist" in line
 
 
 def test_without_certificates_the_error_mentions_insecure(single: Cluster) -> None:
     flags = [f for f in single.flags("n1") if "-file=" not in f]
     code, line = run(flags)
-    assert code == Ending.CERTIFICATE
+    assert code == ExitCode.CERTIFICATE
     assert "--insecure" in line
 
 
@@ -168,14 +168,14 @@ def test_another_nodes_certificate_is_refused(single: Cluster) -> None:
     certs = single.folder / "certs"
     files = {"peer_cert_file": str(certs / "n7.cert"), "peer_key_file": str(certs / "n7.key")}
     code, line = ends(single, **files)
-    assert code == Ending.CERTIFICATE
+    assert code == ExitCode.CERTIFICATE
     assert "n7" in line
 
 
 def test_a_key_that_others_can_read_is_refused(single: Cluster) -> None:
     (single.folder / "certs" / "n1.key").chmod(0o644)
     code, line = ends(single)
-    assert code == Ending.CERTIFICATE
+    assert code == ExitCode.CERTIFICATE
     assert "chmod 600" in line
 
 
@@ -184,20 +184,20 @@ def test_a_key_that_others_can_read_is_refused(single: Cluster) -> None:
 )
 def test_a_malformed_initial_cluster_is_refused(single: Cluster, text: str) -> None:
     code, line = ends(single, initial_cluster=text)
-    assert code == Ending.MISCONFIGURED
+    assert code == ExitCode.MISCONFIGURED
     assert "--initial-cluster" in line
 
 
 def test_a_data_directory_that_cannot_be_made_is_an_error(single: Cluster) -> None:
     (single.folder / "file").write_text("")
     code, line = ends(single, data_dir=str(single.folder / "file" / "data"))
-    assert code == Ending.DISK_UNWRITABLE
+    assert code == ExitCode.DISK_UNWRITABLE
     assert "cannot be written" in line
 
 
 def test_limits_that_contradict_each_other_are_refused(single: Cluster) -> None:
     code, line = ends(single, request_bytes_max="1000")
-    assert code == Ending.MISCONFIGURED
+    assert code == ExitCode.MISCONFIGURED
     assert "request-bytes-max" in line
 
 
@@ -211,7 +211,7 @@ def test_options_can_come_from_the_environment_and_dotenv(single: Cluster, tmp_p
         cwd=tmp_path,
         env=os.environ | {"PYTHONPATH": os.getcwd(), "DKV_INITIAL_CLUSTER": "n1=also broken"},
     )
-    assert done.returncode == Ending.MISCONFIGURED
+    assert done.returncode == ExitCode.MISCONFIGURED
     assert "also broken" in done.stderr  # the environment wins over .env
 
 

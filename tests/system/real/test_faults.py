@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from dkv.client import AsyncClient, ConditionFailed, Rejected, Uncertain
-from dkv.errors import Ending
+from dkv.errors import ExitCode
 from tests.system.real.cluster import Cluster
 
 
@@ -134,7 +134,7 @@ def test_a_node_with_a_wiped_disk_stays_out_and_says_what_to_do(cluster: Cluster
     cluster.kill(wiped)
     shutil.rmtree(cluster.folder / wiped)
     cluster.start(wiped)
-    assert cluster.wait(wiped) == Ending.DISK_REPLACED
+    assert cluster.wait(wiped) == ExitCode.DISK_REPLACED
     last = cluster.lines(wiped).strip().splitlines()[-1]
     assert wiped in last
     others = [name for name in cluster.names if name != wiped]
@@ -158,7 +158,7 @@ def test_inspect_distinguishes_a_sound_directory_from_a_damaged_one(cluster: Clu
     with cluster.client() as kv:
         kv.put("k", "v" * 5_000)
     folder = cluster.folder / "n1"
-    assert inspect(folder).returncode == Ending.LOCKED
+    assert inspect(folder).returncode == ExitCode.LOCKED
     cluster.stop()
     before = {path.name: path.read_bytes() for path in folder.iterdir()}
     sound = inspect(folder)
@@ -170,5 +170,5 @@ def test_inspect_distinguishes_a_sound_directory_from_a_damaged_one(cluster: Clu
     log[place] ^= 1
     (folder / "log.db").write_bytes(log)
     damaged = inspect(folder)
-    assert damaged.returncode == Ending.STORAGE_FAULT
+    assert damaged.returncode == ExitCode.STORAGE_FAULT
     assert "damaged" in damaged.stdout

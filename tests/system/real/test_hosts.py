@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv.errors import Ending
+from dkv.errors import ExitCode
 from tests.system.chaos.enclosure import run_in_enclosure, why_not
 from tests.system.real.hosts import ROOT
 from tests.system.real.unit import read_unit
@@ -39,7 +39,7 @@ def test_the_unit_restarts_a_node_only_after_errors_that_may_pass() -> None:
     service = read_unit(UNIT)
     kept_down = {int(code) for code in service["RestartPreventExitStatus"].split()}
     assert service["Restart"] == "on-failure"
-    assert {*map(int, Ending), 2} - kept_down == {Ending.PORT_TAKEN, Ending.DISK_UNWRITABLE}
+    assert {*map(int, ExitCode), 2} - kept_down == {ExitCode.PORT_TAKEN, ExitCode.DISK_UNWRITABLE}
 
 
 def test_systemd_accepts_the_unit_and_rates_it_as_confined(tmp_path: Path) -> None:

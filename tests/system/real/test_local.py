@@ -15,7 +15,7 @@ from typing import IO, Any
 
 import pytest
 
-from dkv.errors import Ending
+from dkv.errors import ExitCode
 from tests.system.real.cluster import PATIENCE_S
 from tests.system.real.ports import free_ports
 
@@ -104,7 +104,7 @@ def test_the_first_five_minutes(local: Local) -> None:
     told = local.ctl("--context", "local", "get", "greeting", "--timeout", "20")
     assert told.stdout.strip() == "hello"
     with (local.folder / "second").open("w+b") as said, local.launch(said) as second:
-        assert second.wait(PATIENCE_S) == Ending.LOCKED
+        assert second.wait(PATIENCE_S) == ExitCode.LOCKED
     assert "another `dkv local` runs in" in (local.folder / "second").read_text()
     assert local.stop() == 0
 

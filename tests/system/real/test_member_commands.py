@@ -13,7 +13,7 @@ from click.testing import CliRunner
 
 from dkv.cli.ctl.main import cli
 from dkv.cli.exit_codes import Exit
-from dkv.errors import Ending
+from dkv.errors import ExitCode
 from tests.system.real.cluster import Cluster
 
 _PATIENCE_S = 40.0
@@ -88,7 +88,7 @@ def test_a_member_is_added_and_replaced_by_commands_even_after_an_interruption(
     assert admin.type("health")[0] == Exit.UNHEALTHY
     code, said = admin.with_newcomer("n5", "member", "replace", "n4", "n5")
     assert code == Exit.DONE, said
-    assert either.wait("n4") == Ending.REMOVED
+    assert either.wait("n4") == ExitCode.REMOVED
     assert sorted(admin.roles()) == ["n1", "n2", "n3", "n5"]
     code, found, said = admin.type("health")
     assert (code, found["voters"], found["survives"], found["problems"]) == (0, 4, 1, []), said

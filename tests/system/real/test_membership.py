@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from dkv.client import Client, RequestError
-from dkv.errors import Code, Ending
+from dkv.errors import Code, ExitCode
 from dkv.release import THIS
 from tests.system.real.churn import Operator
 from tests.system.real.cluster import Cluster
@@ -63,7 +63,7 @@ def test_a_removed_member_stays_out_and_causes_no_election(cluster: Cluster) -> 
     operator.remove(gone)
     for _ in range(2):
         cluster.start(gone)
-        assert cluster.wait(gone) == Ending.REMOVED
+        assert cluster.wait(gone) == ExitCode.REMOVED
     assert f"{gone} was removed from its cluster" in cluster.lines(gone)
     assert operator.leader() == leader
 
@@ -74,7 +74,7 @@ def test_a_removed_learner_ends_although_no_member_writes_to_it(cluster: Cluster
     cluster.wait_serving("n4")
     operator.remove("n4")  # waits until it has ended
     cluster.start("n4", join="")
-    assert cluster.wait("n4") == Ending.REMOVED
+    assert cluster.wait("n4") == ExitCode.REMOVED
 
 
 @pytest.mark.main_path
@@ -100,14 +100,14 @@ def test_a_node_with_an_empty_disk_and_a_known_name_is_told_the_next_command(
     shutil.rmtree(cluster.data_dir(lost))
     cluster.newcomer(lost)
     cluster.start(lost)
-    assert cluster.wait(lost) == Ending.NOT_JOINED
+    assert cluster.wait(lost) == ExitCode.NOT_JOINED
     assert f"dkvctl member replace {lost} {lost}" in cluster.lines(lost)
 
 
 def test_an_uninvited_node_is_told_the_next_command_and_can_join_later(cluster: Cluster) -> None:
     cluster.newcomer("n4")
     cluster.start("n4")
-    assert cluster.wait("n4") == Ending.NOT_JOINED
+    assert cluster.wait("n4") == ExitCode.NOT_JOINED
     assert "dkvctl member add n4" in cluster.lines("n4")
     operator = Operator(cluster)
     operator.invite("n4")

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv.errors import Ending
+from dkv.errors import ExitCode
 from tests.system.real.cluster import Cluster
 from tests.system.real.ports import free_ports
 
@@ -154,10 +154,10 @@ def test_a_port_in_use_ends_the_start_with_its_code(tmp_path: Path) -> None:
         taken.bind(("127.0.0.1", cluster.metrics["n1"]))
         taken.listen()
         cluster.start()
-        assert cluster.wait("n1") == Ending.PORT_TAKEN
+        assert cluster.wait("n1") == ExitCode.PORT_TAKEN
         assert "for metrics: Address already in use" in cluster.lines("n1")
         cluster.start(log_format="json")
-        assert cluster.wait("n1") == Ending.PORT_TAKEN
+        assert cluster.wait("n1") == ExitCode.PORT_TAKEN
         last = json.loads(cluster.lines("n1").splitlines()[-1])
         assert (last["reason"], last["level"]) == ("ended", "error")
         assert "for metrics: Address already in use" in last["message"]
@@ -167,5 +167,5 @@ def test_a_port_in_use_ends_the_start_with_its_code(tmp_path: Path) -> None:
 def test_a_bad_metrics_address_is_refused_with_a_sentence(tmp_path: Path, address: str) -> None:
     with Cluster(tmp_path / "cluster", 1) as cluster:
         cluster.start(metrics_address=address)
-        assert cluster.wait("n1") == Ending.MISCONFIGURED
+        assert cluster.wait("n1") == ExitCode.MISCONFIGURED
         assert f"--metrics-address '{address}'" in cluster.lines("n1")

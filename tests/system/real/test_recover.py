@@ -11,7 +11,7 @@ import pytest
 
 from dkv.actors.recovery.restore import REVISION_JUMP
 from dkv.client import Client
-from dkv.errors import DkvError, Ending
+from dkv.errors import DkvError, ExitCode
 from tests.system.real.cluster import Cluster
 from tests.system.real.test_backup import _wait, restore
 
@@ -30,7 +30,7 @@ def test_one_of_three_directories_is_enough_for_a_new_cluster_with_all_its_data(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     in_use = recover(cluster, cluster.data_dir("n3"))
-    assert in_use.returncode == Ending.LOCKED, in_use.stderr
+    assert in_use.returncode == ExitCode.LOCKED, in_use.stderr
     with (
         cluster.client() as kv
     ):  # the last of them are in no state.db yet when all nodes are killed

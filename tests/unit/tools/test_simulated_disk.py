@@ -7,7 +7,7 @@ import pytest
 
 from dkv.actors.storage import ports
 from dkv.actors.storage.ports import DIRECTORY_FORMAT, HardState
-from dkv.errors import Ending, Fault
+from dkv.errors import ExitCode, Fault
 from dkv.ids import ClusterSeed
 from dkv.kv.store import Meta
 from dkv.kv.version import Version, row_id
@@ -158,7 +158,10 @@ def test_every_write_to_a_full_disk_fails_with_that_reason() -> None:
         with pytest.raises(DiskError) as caught:
             write()
         fault = log_store.fault(caught.value)
-        assert (fault.ending, "the disk is full" in str(fault)) == (Ending.DISK_UNWRITABLE, True)
+        assert (fault.exit_code, "the disk is full" in str(fault)) == (
+            ExitCode.DISK_UNWRITABLE,
+            True,
+        )
     with pytest.raises(Fault, match="the disk is full"):
         MemoryWatermarkStore(disk).write(SEEN)
     disk.full = False

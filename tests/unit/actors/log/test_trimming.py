@@ -13,7 +13,7 @@ from dkv.actors.storage import ports
 from dkv.actors.storage.log_db import SqliteLogStore
 from dkv.actors.storage.ports import DIRECTORY_FORMAT, HardState
 from dkv.counters import Counters
-from dkv.errors import Ending, Fault
+from dkv.errors import ExitCode, Fault
 from dkv.ids import ClusterSeed
 from dkv.letters.address import Instant
 from dkv.letters.entries import Entry, Kind, Position, follow, genesis, position_of
@@ -97,7 +97,7 @@ def test_a_damaged_head_is_a_storage_fault(
     damage(disk)
     with pytest.raises(Fault) as caught:
         cut(disk, 7)
-    assert caught.value.ending is Ending.STORAGE_FAULT
+    assert caught.value.exit_code is ExitCode.STORAGE_FAULT
 
 
 @pytest.mark.parametrize("is_idle", [True, False], ids=["no more entries", "small entries"])

@@ -7,7 +7,7 @@ import pytest
 
 from dkv.actors.machine.machine import STATE_COMMIT_COMMANDS, STATE_COMMIT_US, Machine
 from dkv.counters import Counters
-from dkv.errors import Ending, Fault
+from dkv.errors import ExitCode, Fault
 from dkv.kv.answer import read_answer
 from dkv.letters.address import Instant
 from dkv.letters.entries import NO_CHECK, Entry, Kind, follow, pack_batch, pack_request
@@ -116,7 +116,7 @@ def test_a_failed_commit_ends_the_node_at_the_next_turn() -> None:
     running.disk.fail_sync(STATE)
     with pytest.raises(Fault) as caught:
         running.end_commit()
-    assert caught.value.ending is Ending.DISK_UNWRITABLE
+    assert caught.value.exit_code is ExitCode.DISK_UNWRITABLE
 
 
 def test_a_long_entry_takes_several_turns_and_no_read_or_commit_sees_a_part_of_it() -> None:

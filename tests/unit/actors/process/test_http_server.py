@@ -10,7 +10,7 @@ import pytest
 
 from dkv.actors.gateway.readiness import ReadinessProbe
 from dkv.actors.process.http_server import HealthCheck, HttpServer
-from dkv.errors import Code, Ending, Fault
+from dkv.errors import Code, ExitCode, Fault
 from dkv.ids import Address
 from dkv.letters.messages import (
     LeaderChanged,
@@ -155,7 +155,7 @@ def test_an_address_in_use_ends_the_start_with_a_sentence() -> None:
         address = Address("127.0.0.1", taken.getsockname()[1])
         with pytest.raises(Fault, match="for metrics: Address already in use") as caught:
             HttpServer(address, bytes, HealthCheck(print, ReadinessProbe(), dict))
-    assert caught.value.ending is Ending.PORT_TAKEN
+    assert caught.value.exit_code is ExitCode.PORT_TAKEN
 
 
 # -- the gateway's part --------------------------------------------------------------------------

@@ -16,7 +16,7 @@ from dkv.actors.storage.ports import DIRECTORY_FORMAT, HardState
 from dkv.cli.node.inspect import copy_of
 from dkv.cli.node.recover import recover, words_of
 from dkv.cli.node.restore import restore
-from dkv.errors import Ending, Fault, Misconfigured
+from dkv.errors import ExitCode, Fault, Misconfigured
 from dkv.ids import ClusterSeed
 from dkv.kv.backup import examine
 from dkv.kv.state import State
@@ -217,7 +217,7 @@ def test_a_directory_in_use_is_refused(tmp_path: Path) -> None:
         fcntl.flock(lock, fcntl.LOCK_EX)
         result = run(make(tmp_path / "b", LONG), a)
     assert isinstance(result.exception, Fault)
-    assert result.exception.ending is Ending.LOCKED
+    assert result.exception.exit_code is ExitCode.LOCKED
     assert str(a) in str(result.exception)
 
 

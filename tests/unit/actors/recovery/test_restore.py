@@ -13,7 +13,7 @@ from dkv.actors.machine.startup_check import check_store
 from dkv.actors.recovery import start_checks
 from dkv.actors.recovery.restore import base_of, restore
 from dkv.actors.storage.data_dir import DataDirectory
-from dkv.errors import Ending, Fault, Misconfigured
+from dkv.errors import ExitCode, Fault, Misconfigured
 from dkv.ids import ClusterSeed
 from dkv.kv.backup import BackupError, BackupReader, BackupWriter, Contents, examine, origin_of
 from dkv.kv.backup_parts import facts_of
@@ -173,5 +173,5 @@ def test_no_node_starts_on_the_remains_of_a_killed_restore(tmp_path: Path) -> No
     directory = DataDirectory(tmp_path / "d")
     with pytest.raises(Fault, match="`dkv restore` was interrupted") as caught:
         directory.log_store()
-    assert caught.value.ending is Ending.STORAGE_FAULT
+    assert caught.value.exit_code is ExitCode.STORAGE_FAULT
     directory.close()

@@ -16,7 +16,7 @@ from dkv.actors.machine.startup_check import check_store
 from dkv.actors.storage.log_db import SqliteLogStore
 from dkv.actors.storage.ports import DIRECTORY_FORMAT, HardState
 from dkv.actors.storage.state_db import SqliteStateStore
-from dkv.errors import Ending, Fault
+from dkv.errors import ExitCode, Fault
 from dkv.ids import ClusterSeed
 from dkv.kv.keys import Keys
 from dkv.kv.steps import finish
@@ -108,7 +108,7 @@ def test_a_chunk_with_a_column_of_another_type_is_a_storage_fault(
     change(path, f"UPDATE chunks SET {column} = ? WHERE id = (SELECT max(id) FROM chunks)", value)
     with pytest.raises(Fault) as caught:
         read_state(path)
-    assert caught.value.ending is Ending.STORAGE_FAULT
+    assert caught.value.exit_code is ExitCode.STORAGE_FAULT
 
 
 @pytest.mark.parametrize(
@@ -126,7 +126,7 @@ def test_a_hard_state_meta_or_session_row_of_another_type_is_a_storage_fault(
     change(path, statement, "text")
     with pytest.raises(Fault) as caught:
         read(path)
-    assert caught.value.ending is Ending.STORAGE_FAULT
+    assert caught.value.exit_code is ExitCode.STORAGE_FAULT
 
 
 @pytest.mark.parametrize(

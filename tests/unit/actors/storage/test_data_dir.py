@@ -10,7 +10,7 @@ import pytest
 
 from dkv.actors.storage.data_dir import DataDirectory
 from dkv.actors.storage.ports import DIRECTORY_FORMAT, HardState
-from dkv.errors import Ending, Fault
+from dkv.errors import ExitCode, Fault
 from dkv.kv.store import Meta
 
 DISK = 7
@@ -109,7 +109,7 @@ def test_the_only_state_is_never_set_aside(folder: Path) -> None:
     (folder / "state.9.db").write_bytes(content)
     with pytest.raises(Fault, match="header is damaged") as caught:
         Opened(folder)
-    assert caught.value.ending is Ending.STORAGE_FAULT
+    assert caught.value.exit_code is ExitCode.STORAGE_FAULT
     assert (folder / "state.9.db").read_bytes() == content
 
 
@@ -119,6 +119,6 @@ def test_a_directory_of_version_0_1_is_refused_and_not_touched(tmp_path: Path) -
         (tmp_path / name).write_bytes(b"old")
     with pytest.raises(Fault, match=r"dkvctl snapshot save .*dkv restore") as caught:
         DataDirectory(tmp_path)
-    assert caught.value.ending is Ending.WRONG_DIRECTORY
+    assert caught.value.exit_code is ExitCode.WRONG_DIRECTORY
     kept = {path.name for path in tmp_path.iterdir() if path.read_bytes() == b"old"}
     assert kept == {"witness", "log.db", "state.db"}

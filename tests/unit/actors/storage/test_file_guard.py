@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from dkv.actors.storage.file_guard import FileGuard
-from dkv.errors import Ending, Fault
+from dkv.errors import ExitCode, Fault
 from dkv.limits import MIB
 from tests.system.chaos.enclosure import why_not
 from tests.system.chaos.network import do
@@ -60,7 +60,7 @@ def test_a_moved_deleted_or_replaced_file_is_noticed(
     harm(folder)
     with pytest.raises(Fault, match="while the node ran") as caught:
         guard.check()
-    assert caught.value.ending is Ending.FILES_CHANGED
+    assert caught.value.exit_code is ExitCode.FILES_CHANGED
 
 
 def test_other_files_may_come_and_go(folder: Path, guard: FileGuard) -> None:

@@ -12,7 +12,7 @@ from dkv.actors.storage import ports
 from dkv.actors.storage.log_db import SqliteLogStore
 from dkv.actors.storage.ports import DIRECTORY_FORMAT, HardState, LogStore
 from dkv.actors.storage.sqlite import PAGE_BYTES
-from dkv.errors import Ending, Fault
+from dkv.errors import ExitCode, Fault
 from dkv.ids import ClusterSeed
 from dkv.kv.store import Meta
 from dkv.letters.entries import Entry, Kind, follow, genesis, position_of
@@ -221,7 +221,7 @@ def test_a_damaged_or_missing_row_is_a_storage_fault(file: Path, statement: str)
     log_store = damage(file, statement)
     with pytest.raises(Fault) as caught:
         start_checks.examine(log_store, watermark_store, Meta(7))
-    assert caught.value.ending is Ending.STORAGE_FAULT
+    assert caught.value.exit_code is ExitCode.STORAGE_FAULT
     log_store.close()
 
 
@@ -256,7 +256,7 @@ def test_another_format_asks_for_a_newer_version(tmp_path: Path) -> None:
     log_store.create(HARD._replace(format=3), LOG[:1])
     with pytest.raises(Fault) as caught:
         log_store.hard()
-    assert caught.value.ending is Ending.NEWER_NEEDED
+    assert caught.value.exit_code is ExitCode.NEWER_NEEDED
     log_store.close()
 
 

@@ -13,7 +13,7 @@ from dkv.actors.storage.log_db import SqliteLogStore
 from dkv.actors.storage.ports import DIRECTORY_FORMAT, HardState
 from dkv.actors.storage.sqlite import Database, fault_of
 from dkv.actors.storage.state_db import SqliteStateStore
-from dkv.errors import Ending, Fault
+from dkv.errors import ExitCode, Fault
 
 PRAGMAS = {
     "journal_mode": "wal",
@@ -159,7 +159,7 @@ def test_a_file_that_was_cut_short_is_noticed_before_a_commit_hides_it(
     log_store.keep(HardState(DIRECTORY_FORMAT, "n1", 7, False, b"", b"", term=2))
     with pytest.raises(Fault, match=f"{name} was shortened") as caught:
         log_store.commit()
-    assert caught.value.ending is Ending.FILES_CHANGED
+    assert caught.value.exit_code is ExitCode.FILES_CHANGED
     log_store._db.close(orderly=False)
 
 
@@ -202,7 +202,7 @@ def test_a_wal_whose_file_was_moved_away_is_kept(tmp_path: Path) -> None:
     (tmp_path / "log.db-wal").write_bytes(content)
     with pytest.raises(Fault, match="put the missing file back") as caught:
         Database(tmp_path / "log.db", 1_024)
-    assert caught.value.ending is Ending.STORAGE_FAULT
+    assert caught.value.exit_code is ExitCode.STORAGE_FAULT
     assert [p.name for p in tmp_path.iterdir()] == ["log.db-wal"]
 
 
@@ -241,16 +241,16 @@ def test_a_checkpoint_copies_the_wal_and_a_vacuum_gives_pages_back(tmp_path: Pat
 @pytest.mark.parametrize(
     ("text", "ending"),
     [
-        ("database or disk is full", Ending.DISK_UNWRITABLE),
-        ("attempt to write a readonly database", Ending.DISK_UNWRITABLE),
-        ("disk I/O error", Ending.DISK_UNWRITABLE),
-        ("database disk image is malformed", Ending.STORAGE_FAULT),
-        ("file is not a database", Ending.STORAGE_FAULT),
+        ("database or disk is full", ExitCode.DISK_UNWRITABLE),
+        ("attempt to write a readonly database", ExitCode.DISK_UNWRITABLE),
+        ("disk I/O error", ExitCode.DISK_UNWRITABLE),
+        ("database disk image is malformed", ExitCode.STORAGE_FAULT),
+        ("file is not a database", ExitCode.STORAGE_FAULT),
     ],
 )
-def test_every_sqlite_error_ends_the_node_with_its_reason(text: str, ending: Ending) -> None:
+def test_every_sqlite_error_ends_the_node_with_its_reason(text: str, ending: ExitCode) -> None:
     fault = fault_of(Path("/data/log.db"), sqlite3.OperationalError(text))
-    assert fault.ending is ending
+    assert fault.exit_code is ending
     assert text in str(fault)
 
 
@@ -258,7 +258,7 @@ def test_a_file_that_is_no_database_is_a_fault(tmp_path: Path) -> None:
     (tmp_path / "log.db").write_bytes(b"not a database at all" * 1_000)
     with pytest.raises(Fault) as caught:
         Database(tmp_path / "log.db", 1_024)
-    assert caught.value.ending is Ending.STORAGE_FAULT
+    assert caught.value.exit_code is ExitCode.STORAGE_FAULT
 
 
 def test_a_schema_that_is_no_longer_text_is_a_fault(tmp_path: Path) -> None:
@@ -271,7 +271,7 @@ def test_a_schema_that_is_no_longer_text_is_a_fault(tmp_path: Path) -> None:
     path.write_bytes(raw.replace(b"(x)", b"((("))
     with pytest.raises(Fault, match="schema is damaged") as caught:
         Database(path, 1_024)
-    assert caught.value.ending is Ending.STORAGE_FAULT
+    assert caught.value.exit_code is ExitCode.STORAGE_FAULT
 
 
 @pytest.mark.parametrize("version", [b"\0\0", b"\1\1", b"\0\2", b"\2\3"])
@@ -295,5 +295,5 @@ def test_a_damaged_header_is_a_storage_fault_and_nothing_is_changed(
     path.with_name("log.db-wal").write_bytes(wal)
     with pytest.raises(Fault, match="header") as caught:
         Database(path, 1_024)
-    assert caught.value.ending is Ending.STORAGE_FAULT
+    assert caught.value.exit_code is ExitCode.STORAGE_FAULT
     assert path.read_bytes() == content

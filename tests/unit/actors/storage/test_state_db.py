@@ -13,7 +13,7 @@ from dkv.actors.machine.startup_check import check_store
 from dkv.actors.storage.chunks import chunk_check
 from dkv.actors.storage.state_db import SqliteStateStore
 from dkv.actors.storage.state_writer import FORMAT
-from dkv.errors import Ending, Fault
+from dkv.errors import ExitCode, Fault
 from dkv.kv.key_index import read_head
 from dkv.kv.keys import Keys
 from dkv.kv.steps import finish
@@ -197,7 +197,7 @@ def test_a_version_that_is_missing_is_a_storage_fault(table: Store) -> None:
     for row in (0, row_id(3, 1), row_id(50, 0)):  # before, between and after the existing rows
         with pytest.raises(Fault) as caught:
             table.version(row)
-        assert caught.value.ending is Ending.STORAGE_FAULT
+        assert caught.value.exit_code is ExitCode.STORAGE_FAULT
 
 
 def test_what_a_commit_writes_is_readable_all_the_time(table: Store, crash: Open) -> None:
@@ -268,7 +268,7 @@ def test_a_damaged_chunk_is_found_at_start(tmp_path: Path, change: str) -> None:
     table = damaged(tmp_path, _NOT_NULL, update, versions=CHUNKS)
     with pytest.raises(Fault, match="is damaged") as caught:
         whole(table)
-    assert caught.value.ending is Ending.STORAGE_FAULT
+    assert caught.value.exit_code is ExitCode.STORAGE_FAULT
     table.close()
 
 
@@ -292,7 +292,7 @@ def test_a_chunk_that_is_damaged_or_hidden_later_is_found_when_it_is_read(
     for read in (lambda: table.version(row_id(3, 0)), lambda: scanned(table)):
         with pytest.raises(Fault, match="is damaged") as caught:
             read()
-        assert caught.value.ending is Ending.STORAGE_FAULT
+        assert caught.value.exit_code is ExitCode.STORAGE_FAULT
     assert table.version(row_id(4, 0)) == CHUNKS[3]
     table.close()
 
@@ -326,7 +326,7 @@ def test_hidden_and_moved_chunks_are_found_by_the_startup_check(
     table = damaged(tmp_path, statement, versions=CHUNKS)
     with pytest.raises(Fault, match=words) as caught:
         whole(table)
-    assert caught.value.ending is Ending.STORAGE_FAULT
+    assert caught.value.exit_code is ExitCode.STORAGE_FAULT
     table.close()
 
 
@@ -350,7 +350,7 @@ def test_a_file_of_another_format_is_left_alone(tmp_path: Path, number: int) -> 
     table.close()
     with pytest.raises(Fault, match=f"format {number}") as caught:
         SqliteStateStore(tmp_path / "state.db", DISK)
-    assert caught.value.ending is Ending.NEWER_NEEDED
+    assert caught.value.exit_code is ExitCode.NEWER_NEEDED
 
 
 @pytest.mark.parametrize(
@@ -405,4 +405,4 @@ def test_a_schema_that_was_changed_by_a_bit_is_a_storage_fault(tmp_path: Path, n
 
     with pytest.raises(Fault) as caught:
         read()
-    assert caught.value.ending is Ending.STORAGE_FAULT
+    assert caught.value.exit_code is ExitCode.STORAGE_FAULT

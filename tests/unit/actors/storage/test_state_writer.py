@@ -10,7 +10,7 @@ import pytest
 from dkv.actors.storage.data_dir import DataDirectory
 from dkv.actors.storage.state_db import SqliteStateStore
 from dkv.actors.storage.state_writer import STATE_CHECKPOINT_PAGES
-from dkv.errors import Ending, Fault
+from dkv.errors import ExitCode, Fault
 from dkv.kv.store import Meta
 
 META = Meta(7, 1, revision=1)
@@ -58,9 +58,9 @@ def _cut_wal(_table: SqliteStateStore, folder: Path) -> None:
 @pytest.mark.parametrize(
     ("spoil", "ending"),
     [
-        (_fill_disk, Ending.DISK_UNWRITABLE),
-        (_delete_wal, Ending.FILES_CHANGED),
-        (_cut_wal, Ending.FILES_CHANGED),
+        (_fill_disk, ExitCode.DISK_UNWRITABLE),
+        (_delete_wal, ExitCode.FILES_CHANGED),
+        (_cut_wal, ExitCode.FILES_CHANGED),
     ],
 )
 def test_an_error_of_the_thread_wakes_the_state_machine_and_is_raised_there(
@@ -68,7 +68,7 @@ def test_an_error_of_the_thread_wakes_the_state_machine_and_is_raised_there(
     woken: SimpleQueue[None],
     tmp_path: Path,
     spoil: Callable[[SqliteStateStore, Path], None],
-    ending: Ending,
+    ending: ExitCode,
 ) -> None:
     table.commit(META, (), ())
     woken.get(timeout=20)
@@ -81,7 +81,7 @@ def test_an_error_of_the_thread_wakes_the_state_machine_and_is_raised_there(
             table.settle(wait=wait)
         error = caught.value
         fault = error if isinstance(error, Fault) else table.fault(error)
-        assert fault.ending is ending
+        assert fault.exit_code is ending
     table.close()
 
 

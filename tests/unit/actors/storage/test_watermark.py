@@ -11,7 +11,7 @@ from dkv.actors.storage import ports
 from dkv.actors.storage.ports import DIRECTORY_FORMAT, HardState, WatermarkStore
 from dkv.actors.storage.watermark import SLOT_BYTES, FileWatermarkStore
 from dkv.counters import Counters
-from dkv.errors import Ending, Fault
+from dkv.errors import ExitCode, Fault
 from dkv.ids import ClusterSeed
 from dkv.kv.store import Meta
 from dkv.letters.address import Instant
@@ -206,7 +206,7 @@ def test_a_log_that_contradicts_its_watermark_is_a_fault(
 ) -> None:
     with pytest.raises(Fault, match=words) as caught:
         examine(slots, HARD, watermark)
-    assert caught.value.ending is Ending.STORAGE_FAULT
+    assert caught.value.exit_code is ExitCode.STORAGE_FAULT
 
 
 def test_a_log_without_a_readable_watermark_is_a_fault(slots: Slots) -> None:
@@ -242,4 +242,4 @@ def test_a_disk_that_was_declared_lost_stays_so_whichever_slot_is_read(
         slots.tear(torn)
     with pytest.raises(Fault) as caught:
         start_checks.examine(log_store, slots.open(), Meta(7))
-    assert caught.value.ending is Ending.STORAGE_FAULT
+    assert caught.value.exit_code is ExitCode.STORAGE_FAULT

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dkv.errors import Code, Ending, Fault
+from dkv.errors import Code, ExitCode, Fault
 from dkv.letters.entries import Entry, Kind, pack_agreed
 from dkv.limits import ClusterLimits
 from dkv.wire.frames import Op
@@ -107,7 +107,7 @@ def test_an_unknown_kind_of_entry_stops_the_node() -> None:
     replica = Replica()
     with pytest.raises(Fault, match="newer version") as caught:
         replica.enter(max(Kind) + 1)
-    assert caught.value.ending is Ending.NEWER_NEEDED
+    assert caught.value.exit_code is ExitCode.NEWER_NEEDED
     assert replica.state.applied == 0
 
 
@@ -174,7 +174,7 @@ def test_a_replica_that_differs_from_the_majority_stops_for_good() -> None:
     replica.enter(Kind.AGREED, pack_agreed(99, 1))  # an index that it does not remember
     with pytest.raises(Fault) as caught:
         replica.enter(Kind.AGREED, pack_agreed(3, replica.state.state_hash + 1))
-    assert caught.value.ending is Ending.DIVERGED
+    assert caught.value.exit_code is ExitCode.DIVERGED
     assert replica.restart().state.meta().diverged
 
 

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from dkv.errors import Code, Ending, Fault
+from dkv.errors import Code, ExitCode, Fault
 from dkv.letters.address import Instant, Local, Peer
 from dkv.letters.entries import Kind, position_of
 from dkv.letters.messages import (
@@ -208,7 +208,7 @@ def test_a_committed_entry_is_never_replaced() -> None:
     desk = RaftHarness(1, 1, commit=3)
     with pytest.raises(Fault, match="committed here") as caught:
         desk.take(N2, desk.append(2, prev=2, term=2))
-    assert caught.value.ending is Ending.DIVERGED
+    assert caught.value.exit_code is ExitCode.DIVERGED
     assert desk.raft.tail.last.index == 3
 
 

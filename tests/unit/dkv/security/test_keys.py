@@ -11,7 +11,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from nacl import pwhash
 
-from dkv.errors import Ending
+from dkv.errors import ExitCode
 from dkv.security.armor import armored, unarmored
 from dkv.security.files import is_exposed, write_new
 from dkv.security.identity import KIND
@@ -31,7 +31,7 @@ def path(tmp_path: Path) -> Path:
 def refused(path: Path, passphrase: str | None = None, kind: str = KIND) -> str:
     with pytest.raises(CertificateError) as caught:
         read_secret(path, kind, passphrase)
-    assert caught.value.ending is Ending.CERTIFICATE
+    assert caught.value.exit_code is ExitCode.CERTIFICATE
     assert SECRET.hex() not in str(caught.value)
     return str(caught.value)
 
