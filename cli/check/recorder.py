@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from dkv.cli.check.history.operation import Operation
+from dkv.cli.check.linearizability.operation import Operation
 from dkv.client import calls
 from dkv.client.async_client import AsyncClient
 from dkv.client.calls import CallSpec

@@ -12,7 +12,7 @@ import os
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv.cli.typed import variable
+from dkv.cli.parameter_types import variable
 from dkv.errors import Misconfigured
 from dkv.host.files import writing
 from dkv.ids import check_name

@@ -10,8 +10,8 @@ import click
 
 from dkv import __version__
 from dkv.cli.ctl.options import Group, SharedOptions, add_options
+from dkv.cli.entry_point import Deferred, Program, run
 from dkv.cli.exit_codes import ended
-from dkv.cli.program import Deferred, Program, run
 from dkv.errors import DkvError
 
 # What users of other stores type, and what they find here.
@@ -109,14 +109,14 @@ for deferred in (
     Deferred(
         "check",
         "Check a history or a running cluster for correctness.",
-        "dkv.cli.ctl.commands.check",
+        "dkv.cli.check.command",
     ),
     Deferred(
         "conformance",
         "Test a client or a server against the protocol.",
-        "dkv.cli.ctl.commands.conformance",
+        "dkv.cli.conformance.command",
     ),
-    Deferred("bench", "Measure how fast the cluster is.", "dkv.cli.ctl.commands.bench"),
+    Deferred("bench", "Measure how fast the cluster is.", "dkv.cli.bench.command"),
     Deferred("dashboard", "Watch the cluster in a browser.", "dkv.cli.dashboard.command"),
 ):
     cli.add_command(deferred)

@@ -14,9 +14,9 @@ import click
 from click.core import ParameterSource
 
 from dkv.cli.ctl.contexts import Context, current_context, find_context
+from dkv.cli.exclusive_options import settle
 from dkv.cli.output import FORMATS
-from dkv.cli.precedence import settle
-from dkv.cli.typed import FILE, WORD, Duration, variable
+from dkv.cli.parameter_types import FILE, WORD, Duration, variable
 from dkv.host.files import is_stream, memory_file, reading
 from dkv.ids import parse_address
 

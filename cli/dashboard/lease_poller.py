@@ -8,7 +8,7 @@ leases and one further page, and reads the queues of some locks. No values are r
 import asyncio
 from typing import Any
 
-from dkv.cli.ctl.records import lease_text
+from dkv.cli.ctl.item_output import lease_text
 from dkv.cli.dashboard.model import ClusterModel
 from dkv.cli.output import Record, as_json
 from dkv.client import AsyncClient, Invalid, Item, Page, RequestError

@@ -19,7 +19,7 @@ from urllib.parse import parse_qsl, quote
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
-from dkv.cli.ctl.records import lease_text
+from dkv.cli.ctl.item_output import lease_text
 from dkv.cli.dashboard.auth import Auth, NotServed
 from dkv.cli.dashboard.feed import Feed
 from dkv.cli.dashboard.listener import Handler, admit

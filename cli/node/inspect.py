@@ -21,7 +21,7 @@ from dkv.actors.storage.data_dir import open_state
 from dkv.actors.storage.log_db import SqliteLogStore
 from dkv.actors.storage.ports import HardState
 from dkv.actors.storage.watermark import FileWatermarkStore
-from dkv.cli.typed import FOLDER
+from dkv.cli.parameter_types import FOLDER
 from dkv.errors import ExitCode, Fault, Misconfigured
 from dkv.kv.incarnation import Incarnation
 from dkv.kv.records import Records

@@ -21,7 +21,7 @@ import click
 from dkv.actors.reminder import Reminder
 from dkv.cli.ctl.commands.certs import complete_certificates
 from dkv.cli.ctl.contexts import Context, offer_context
-from dkv.cli.typed import FOLDER, WORD
+from dkv.cli.parameter_types import FOLDER, WORD
 from dkv.client import Client
 from dkv.errors import DkvError, ExitCode, Fault
 from dkv.ids import check_name

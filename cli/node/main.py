@@ -18,9 +18,9 @@ import click
 
 from dkv import __version__
 from dkv.actors.settings import CertificateFiles, Settings
-from dkv.cli.precedence import settle
-from dkv.cli.program import Deferred, Program, end_at_once, run
-from dkv.cli.typed import DURATION, FILE, FOLDER, SIZE, WORD
+from dkv.cli.entry_point import Deferred, Program, end_at_once, run
+from dkv.cli.exclusive_options import settle
+from dkv.cli.parameter_types import DURATION, FILE, FOLDER, SIZE, WORD
 from dkv.errors import DkvError, ExitCode, Misconfigured
 from dkv.host.files import reading
 from dkv.host.text import printable

@@ -17,9 +17,9 @@ import click
 
 from dkv.actors.recovery.restore import REVISION_JUMP
 from dkv.actors.recovery.restore import restore as make_directory
+from dkv.cli.exclusive_options import settle
 from dkv.cli.output import counted
-from dkv.cli.precedence import settle
-from dkv.cli.typed import FILE, FOLDER, WORD
+from dkv.cli.parameter_types import FILE, FOLDER, WORD
 from dkv.errors import Misconfigured
 from dkv.host.files import name_of, reading
 from dkv.ids import ClusterSeed, check_name, parse_members

@@ -18,9 +18,9 @@ import dkv.testing
 from dkv.actors.process import metrics
 from dkv.actors.process.logger import Logger
 from dkv.cli.ctl.main import cli
+from dkv.cli.entry_point import Deferred
 from dkv.cli.exit_codes import Exit
 from dkv.cli.node.main import dkv as node
-from dkv.cli.program import Deferred
 from dkv.errors import RULES, Code, DkvError, ExitCode
 from dkv.letters.messages import Reason
 from dkv.wire.operations import TABLE

@@ -8,7 +8,7 @@ each value is written only once, so a value tells which write it is from.
 from collections.abc import Callable, Iterator
 from random import Random
 
-from dkv.cli.check.history import Operation
+from dkv.cli.check.linearizability import Operation
 
 KINDS = {
     "revisions": ("get", "get", "put", "cap", "cap", "delete"),  # as in dkv

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import click
 
-from dkv.cli.typed import FILE, FOLDER
+from dkv.cli.parameter_types import FILE, FOLDER
 from dkv.security.certificate import CLIENT_ROLES, ROLES, Certificate, read_certificate
 from dkv.security.files import read_file
 from dkv.security.folder import (

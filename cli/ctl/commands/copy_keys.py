@@ -5,7 +5,7 @@ import click
 from dkv.cli.ctl.options import Choices, SharedOptions
 from dkv.cli.exit_codes import Ended, Exit
 from dkv.cli.output import counted, emit, shown
-from dkv.cli.typed import KEY
+from dkv.cli.parameter_types import KEY
 from dkv.client import ConditionFailed
 
 

@@ -1,6 +1,6 @@
 """`dkvctl export`: write keys and values as JSON lines, which `dkvctl import` reads.
 
-Owns: the order of an export, and its progress. The format of a line is in `json_lines`.
+Owns: the order of an export, and its progress. The format of a line is in `export_format`.
 """
 
 from contextlib import suppress
@@ -9,11 +9,11 @@ from typing import IO, Any
 
 import click
 
-from dkv.cli.ctl.json_lines import JsonLinesWriter
+from dkv.cli.ctl.export_format import JsonLinesWriter
 from dkv.cli.ctl.options import Choices, SharedOptions
 from dkv.cli.output import counted, note
+from dkv.cli.parameter_types import BYTES, FILE
 from dkv.cli.progress import Bar
-from dkv.cli.typed import BYTES, FILE
 from dkv.client import Client, Invalid, Page
 from dkv.host.files import writing
 

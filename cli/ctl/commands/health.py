@@ -15,8 +15,7 @@ from typing import Any
 
 import click
 
-from dkv.cli.ctl import health_rules
-from dkv.cli.ctl.commands import change_preview
+from dkv.cli.ctl import health_rules, member_preview
 from dkv.cli.ctl.commands.status import problem_of, rows_of
 from dkv.cli.ctl.options import Choices, SharedOptions
 from dkv.cli.exit_codes import Ended, Exit
@@ -73,8 +72,8 @@ def _ready(kv: Client) -> tuple[str, dict[str, Any], list[str]]:
 def _whole(run: Choices, kv: Client) -> tuple[str, dict[str, Any], list[str]]:
     """The leader's view of all members, and the own status of those that it sees as healthy."""
     survey = _fresh_survey(kv, run.client_options()["timeout"])
-    up = change_preview.votes(survey)
-    step = change_preview.Step("now", tuple(up), sum(up.values()))
+    up = member_preview.votes(survey)
+    step = member_preview.Step("now", tuple(up), sum(up.values()))
     seen = {m["name"]: health_rules.seen_by_leader(m) for m in survey["members"]}
     ill = [f"{name} {words}" for name, words in seen.items() if words]
     well = [m["client_address"] for m in survey["members"] if not seen[m["name"]]]

@@ -7,11 +7,11 @@ from itertools import islice
 import click
 
 from dkv.cli.ctl.commands.keys import confirm
+from dkv.cli.ctl.item_output import event_record, full_record, lease_text, value_cell
 from dkv.cli.ctl.options import Choices, SharedOptions
-from dkv.cli.ctl.records import event_record, full_record, lease_text, value_cell
 from dkv.cli.exit_codes import Ended, Exit, sentences
 from dkv.cli.output import Record, counted, emit, emit_rows, note, shown
-from dkv.cli.typed import BYTES, COUNT, KEY, REVISION
+from dkv.cli.parameter_types import BYTES, COUNT, KEY, REVISION
 from dkv.client import Client, ConditionFailed, Denied, Item, Rejected
 from dkv.client.procedures import Difference
 

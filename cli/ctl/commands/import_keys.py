@@ -2,7 +2,7 @@
 
 Owns: which files of a folder are read, and how many puts are under way. Links never lead to a file
 outside the folder. Files and lines that cannot be imported are named and skipped. The format of a
-line is in `json_lines`.
+line is in `export_format`.
 """
 
 import asyncio
@@ -16,12 +16,12 @@ from typing import IO, Any
 
 import click
 
-from dkv.cli.ctl.json_lines import Flaw, Limits, Pair, Skip, read_lines
+from dkv.cli.ctl.export_format import Flaw, Limits, Pair, Skip, read_lines
 from dkv.cli.ctl.options import Choices, SharedOptions
 from dkv.cli.exit_codes import Ended, Exit, exit_of, sentences
 from dkv.cli.output import counted, emit, shown
+from dkv.cli.parameter_types import BYTES, PLACE
 from dkv.cli.progress import Bar
-from dkv.cli.typed import BYTES, PLACE
 from dkv.client import AsyncClient, ConditionFailed, Do, If, Invalid, Uncertain
 from dkv.errors import Code, RequestError
 from dkv.host.files import name_of, reading

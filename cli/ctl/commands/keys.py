@@ -7,12 +7,12 @@ from typing import Any
 
 import click
 
-from dkv.cli.ctl.arguments import TakesNumbers
+from dkv.cli.ctl.argument_parsing import TakesNumbers
+from dkv.cli.ctl.item_output import full_record, lease_text
 from dkv.cli.ctl.options import Choices, SharedOptions
-from dkv.cli.ctl.records import full_record, lease_text
 from dkv.cli.exit_codes import Ended, Exit, sentences
 from dkv.cli.output import counted, emit, note, shown, write_raw
-from dkv.cli.typed import BYTES, FILE, INTEGER, KEY, LEASE, REVISION, TTL
+from dkv.cli.parameter_types import BYTES, FILE, INTEGER, KEY, LEASE, REVISION, TTL
 from dkv.client import Client, Uncertain
 from dkv.client.lock_queue import lock_of
 from dkv.errors import RequestError

@@ -2,11 +2,11 @@
 
 import click
 
+from dkv.cli.ctl.item_output import lease_text
 from dkv.cli.ctl.options import Choices, Group
-from dkv.cli.ctl.records import lease_text
 from dkv.cli.exit_codes import Ended, Exit
 from dkv.cli.output import Record, counted, emit, emit_rows, shown
-from dkv.cli.typed import LEASE, TTL
+from dkv.cli.parameter_types import LEASE, TTL
 from dkv.client import LeaseInfo
 
 _ID = click.argument("number", metavar="ID", type=LEASE)

@@ -9,10 +9,10 @@ from typing import Any
 
 import click
 
+from dkv.cli.ctl.item_output import record_of
 from dkv.cli.ctl.options import Choices, SharedOptions
-from dkv.cli.ctl.records import record_of
 from dkv.cli.output import Record, Table, emit, json_text, note, write_raw
-from dkv.cli.typed import BYTES
+from dkv.cli.parameter_types import BYTES
 from dkv.client import Client, Page
 from dkv.limits import LIST_LIMIT_DEFAULT
 

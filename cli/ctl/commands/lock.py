@@ -1,4 +1,4 @@
-"""`dkvctl lock` and `dkvctl elect`: their options. `dkv.cli.ctl.holding` runs their commands."""
+"""`dkvctl lock` and `dkvctl elect`: their options. `run_command/` runs their commands."""
 
 import asyncio
 import os
@@ -8,12 +8,12 @@ from typing import Any
 
 import click
 
-from dkv.cli.ctl.arguments import TakesCommand
-from dkv.cli.ctl.holding.holder import MARGIN, Claim, Holder
+from dkv.cli.ctl.argument_parsing import TakesCommand
+from dkv.cli.ctl.endless_output import Stream
+from dkv.cli.ctl.item_output import lease_text
 from dkv.cli.ctl.options import Choices
-from dkv.cli.ctl.records import lease_text
-from dkv.cli.ctl.stream import Stream
-from dkv.cli.typed import BYTES, COUNT, DURATION, KEY, TTL
+from dkv.cli.ctl.run_command.with_lock import MARGIN, Claim, Holder
+from dkv.cli.parameter_types import BYTES, COUNT, DURATION, KEY, TTL
 
 _TTL_S = 10.0
 _TTL = click.option(

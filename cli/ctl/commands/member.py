@@ -1,7 +1,7 @@
 """`dkvctl member`: list the members of the cluster, and add, replace or remove them.
 
 Owns: the commands, what is shown at each step, and how long to wait for a change. `--dry-run` is in
-`change_preview`. Every command can be typed again after an interruption: it continues, or finds its
+`member_preview`. Every command can be typed again after an interruption: it continues, or finds its
 work done.
 """
 
@@ -12,13 +12,13 @@ from typing import Any, NamedTuple
 
 import click
 
-from dkv.cli.ctl.commands import change_preview
-from dkv.cli.ctl.commands.change_preview import Step
+from dkv.cli.ctl import member_preview
+from dkv.cli.ctl.member_preview import Step
 from dkv.cli.ctl.options import Choices, Group
 from dkv.cli.exit_codes import Ended, Exit
 from dkv.cli.output import Record, counted, emit_rows, note
+from dkv.cli.parameter_types import FILE, Duration
 from dkv.cli.progress import Bar
-from dkv.cli.typed import FILE, Duration
 from dkv.client import Client, RequestError
 from dkv.errors import Code
 from dkv.ids import parse_address
@@ -155,15 +155,15 @@ def add(
     """
     with run.client() as kv:
         survey = kv.ask("member_list")
-        if not learner and change_preview.votes_already(survey, name):
+        if not learner and member_preview.votes_already(survey, name):
             note(f"{name} is a voter already: nothing was changed")
-            if not change_preview.votes(survey)[name]:
+            if not member_preview.votes(survey)[name]:
                 words = f"if its disk is lost, type `dkvctl member replace {name} {name}`"
                 note(f"{name} does not answer: start it, or, {words}")
             return
         if dry_run:
-            steps = change_preview.adding(survey, name, learner=learner)
-            _show(run, survey, steps, change_preview.objection_to_adding(survey, name))
+            steps = member_preview.adding(survey, name, learner=learner)
+            _show(run, survey, steps, member_preview.objection_to_adding(survey, name))
             return
         _invite(run, kv, survey, name, Place(peer_address, client_address), learner=learner)
         _await(kv, name, "learner" if learner else "voter", timeout_s)
@@ -187,7 +187,7 @@ def _invite(
     run: Choices, kv: Client, survey: dict[str, Any], name: str, place: Place, *, learner: bool
 ) -> None:
     """Invite a node, unless it was invited before, and print how to start it."""
-    if change_preview.role_of(survey, name) not in ("learner", "invited"):
+    if member_preview.role_of(survey, name) not in ("learner", "invited"):
         fields = {"peer_address": place.peer, "client_address": place.client}
         survey = kv.ask("member_add", name=name, learner=learner, **fields)
     _say_what_to_start(run, survey, name, place)
@@ -292,16 +292,16 @@ class OneStep(NamedTuple):
 
 _PROMOTION = OneStep(
     "member_promote",
-    change_preview.promoting,
-    change_preview.objection_to_promoting,
-    change_preview.votes_already,
+    member_preview.promoting,
+    member_preview.objection_to_promoting,
+    member_preview.votes_already,
     "votes",
 )
 _REMOVAL = OneStep(
     "member_remove",
-    change_preview.removing,
-    change_preview.objection_to_changing,
-    change_preview.was_removed,
+    member_preview.removing,
+    member_preview.objection_to_changing,
+    member_preview.was_removed,
     "is removed",
 )
 
@@ -355,8 +355,8 @@ def update(
     with run.client() as kv:
         if dry_run:
             survey = kv.ask("member_list")
-            objection = change_preview.objection_to_changing(survey, name)
-            _show(run, survey, change_preview.removing(survey, name)[:1], objection)
+            objection = member_preview.objection_to_changing(survey, name)
+            _show(run, survey, member_preview.removing(survey, name)[:1], objection)
             return
         fields = {"peer_address": peer_address, "client_address": client_address}
         kv.ask("member_update", name=name, certificate=text, **fields)
@@ -396,12 +396,12 @@ def replace(
     place = Place(peer_address, client_address)
     with run.client() as kv:
         survey = kv.ask("member_list")
-        if change_preview.was_removed(survey, old) and change_preview.votes_already(survey, new):
+        if member_preview.was_removed(survey, old) and member_preview.votes_already(survey, new):
             note(f"{new} votes and {old} is removed already: nothing was changed")
             return
-        objection = change_preview.objection_to_changing(survey, old)
+        objection = member_preview.objection_to_changing(survey, old)
         if dry_run:
-            _show(run, survey, change_preview.replacing(survey, old, new), objection, force=force)
+            _show(run, survey, member_preview.replacing(survey, old, new), objection, force=force)
             return
         if objection:
             raise Ended(objection, Exit.NOT_FOUND)
@@ -410,7 +410,7 @@ def replace(
             if _needs_disk(run, kv, new, place):
                 _await(kv, new, "voter", timeout_s)
             return
-        if not change_preview.votes_already(survey, new):
+        if not member_preview.votes_already(survey, new):
             _invite(run, kv, survey, new, place, learner=False)
             _await(kv, new, "voter", timeout_s)
         kv.ask("member_remove", name=old, force=force)
@@ -444,11 +444,11 @@ def _show(
     force: bool = False,
 ) -> None:
     """Print the preview of a change. Raises `Ended` if the leader would refuse it."""
-    objection = objection or change_preview.objection(survey, steps, force=force)
+    objection = objection or member_preview.objection(survey, steps, force=force)
     emit_rows(run.form, [s.record() for s in steps], _STEP)
     if objection:
         raise Ended(f"the change would be refused: {objection}", Exit.UNMET)
-    least = change_preview.worst(steps)
+    least = member_preview.worst(steps)
     if least.spare < 0:
         note(f"nothing was changed; at the step '{least.what}', writes would be impossible")
     else:

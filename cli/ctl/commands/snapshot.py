@@ -14,8 +14,8 @@ from rich.filesize import decimal
 
 from dkv.cli.ctl.options import Choices, Group
 from dkv.cli.output import Record, beside, counted, emit, note
+from dkv.cli.parameter_types import FILE
 from dkv.cli.progress import Bar
-from dkv.cli.typed import FILE
 from dkv.client import Client
 from dkv.host.files import is_output, name_of, reading, writing
 from dkv.kv.backup import BackupReader, Contents, examine, origin_of, save_backup

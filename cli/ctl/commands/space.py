@@ -7,7 +7,7 @@ from rich.filesize import decimal
 
 from dkv.cli.ctl.options import Choices, SharedOptions
 from dkv.cli.output import Record, emit, emit_rows, note
-from dkv.cli.typed import BYTES
+from dkv.cli.parameter_types import BYTES
 from dkv.limits import INT_MAX, SPACE_DEPTH_MAX
 
 _COLUMNS = ("prefix", "keys", "live", "history")

@@ -13,12 +13,12 @@ from typing import Any
 
 import click
 
-from dkv.cli.ctl.commands.bench_report import time_words
+from dkv.cli.bench.report import time_words
 from dkv.cli.ctl.node_set import LOOK_S, NodeSet, ask_each, client_of
 from dkv.cli.ctl.options import Choices, SharedOptions
 from dkv.cli.exit_codes import Ended, Exit
 from dkv.cli.output import Record, Table, json_text, note, shown
-from dkv.cli.typed import BYTES, WORD
+from dkv.cli.parameter_types import BYTES, WORD
 from dkv.client import AsyncClient, Denied, RequestError, Unavailable
 from dkv.errors import Code
 

@@ -16,12 +16,12 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from dkv.cli.ctl.commands.bench_report import time_words
+from dkv.cli.bench.report import time_words
 from dkv.cli.ctl.health_rules import lag_problem, said_by_itself
 from dkv.cli.ctl.node_set import NodeSet, client_of
 from dkv.cli.ctl.options import Choices, SharedOptions
 from dkv.cli.output import Record, json_text
-from dkv.cli.typed import WORD, Duration
+from dkv.cli.parameter_types import WORD, Duration
 from dkv.client import AsyncClient, Denied, RequestError
 from dkv.counters import percentile_us
 from dkv.letters.address import ACTOR_NAMES

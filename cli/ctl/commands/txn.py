@@ -1,6 +1,6 @@
 """`dkvctl txn`: where a transaction comes from, and how its results are printed.
 
-The words of compares and operations are in `txn_text`.
+The words of compares and operations are in `txn_parser`.
 """
 
 import sys
@@ -12,12 +12,12 @@ from typing import Any, TypeVar
 import click
 
 from dkv.cli.ctl.commands.list_keys import token_text
+from dkv.cli.ctl.item_output import full_record
 from dkv.cli.ctl.options import Choices, SharedOptions
-from dkv.cli.ctl.records import full_record
-from dkv.cli.ctl.txn_text import TypedOperation, read_compare, read_operation
+from dkv.cli.ctl.txn_parser import TypedOperation, read_compare, read_operation
 from dkv.cli.exit_codes import Ended, Exit, exit_of
 from dkv.cli.output import Record, counted, emit, shown
-from dkv.cli.typed import BYTES
+from dkv.cli.parameter_types import BYTES
 from dkv.client import Outcome, Rejected
 
 T = TypeVar("T")

@@ -6,14 +6,14 @@ from typing import Any
 
 import click
 
-from dkv.cli.ctl.arguments import TakesCommand
-from dkv.cli.ctl.holding.reactor import Reactor
+from dkv.cli.ctl.argument_parsing import TakesCommand
+from dkv.cli.ctl.endless_output import Stream
+from dkv.cli.ctl.item_output import value_cell, watched_record
 from dkv.cli.ctl.options import Choices
-from dkv.cli.ctl.records import value_cell, watched_record
-from dkv.cli.ctl.stream import Stream
+from dkv.cli.ctl.run_command.on_change import Reactor
 from dkv.cli.exit_codes import Ended, Exit
 from dkv.cli.output import note, shown
-from dkv.cli.typed import BYTES, COUNT, REVISION
+from dkv.cli.parameter_types import BYTES, COUNT, REVISION
 from dkv.client import AsyncClient, Compacted, Event
 
 _SILENT_S = 15.0  # a node tells progress every 5 s

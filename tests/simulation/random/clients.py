@@ -8,7 +8,7 @@ repeated whole.
 
 from random import Random
 
-from dkv.cli.check.history import Operation
+from dkv.cli.check.linearizability import Operation
 from dkv.limits import MS, SECOND
 from dkv.wire.frames import Op
 from dkv.wire.operations import arguments_of, end_of_prefix, operation

@@ -1,6 +1,6 @@
 """Checks the answers that the simulated clients got.
 
-They must be linearizable (`cli/check/history`), and fit all versions that ever existed, including
+They must be linearizable, and fit all versions that ever existed, including
 deleted ones: every answer names revisions. `tests/simulation/scripts/history_check.py` judges
 scripts, whose requests may be sent twice, by the revisions alone.
 """
@@ -8,8 +8,8 @@ scripts, whose requests may be sent twice, by the revisions alone.
 from bisect import bisect_right
 from typing import NamedTuple
 
-from dkv.cli.check.history import KeyVerdict, Operation
-from dkv.cli.check.history import check as check_history
+from dkv.cli.check.linearizability import KeyVerdict, Operation
+from dkv.cli.check.linearizability import check as check_history
 from tests.harness.stores import SimDisk
 
 

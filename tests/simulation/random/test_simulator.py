@@ -10,7 +10,7 @@ import sys
 
 import pytest
 
-from dkv.cli.check.history import Operation
+from dkv.cli.check.linearizability import Operation
 from tests.harness.stores import SimDisk
 from tests.harness.world import World
 from tests.simulation.random import draw, run_seed

@@ -9,9 +9,9 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv.cli.check.history import KeyVerdict as Order
-from dkv.cli.check.history import check
-from dkv.cli.check.history.operation import read_line
+from dkv.cli.check.linearizability import KeyVerdict as Order
+from dkv.cli.check.linearizability import check
+from dkv.cli.check.linearizability.operation import read_line
 from dkv.errors import DkvError
 from tests.system.chaos.lab import Lab, Unexpected
 from tests.system.chaos.settling import Line, read_log, replay, settle

@@ -7,7 +7,7 @@ import msgpack
 import pytest
 from click.testing import CliRunner
 
-from dkv.cli.conformance import runner
+from dkv.cli.conformance import command, runner
 from dkv.cli.conformance.case import CLIENT_CASES
 from dkv.cli.conformance.fake_node import FakeNode
 from dkv.cli.conformance.fake_store import FakeStore
@@ -15,7 +15,6 @@ from dkv.cli.conformance.rules import ADVISED
 from dkv.cli.conformance.runner import judge_client
 from dkv.cli.conformance.transcript import why_no_message
 from dkv.cli.conformance.verdicts import BROKEN
-from dkv.cli.ctl.commands import conformance as command
 from dkv.cli.ctl.main import cli
 from tests.system.conformance.test_client_kit import judge
 

@@ -18,9 +18,9 @@ HEAVY = {
     *("rich", "shutil", "sqlite3", "sqlitedict", "ssl", "subprocess", "tempfile", "textwrap"),
     *(
         "dkv.actors",
-        "dkv.cli.ctl.json_lines",
+        "dkv.cli.ctl.export_format",
         "dkv.cli.progress",
-        "dkv.cli.check.history",
+        "dkv.cli.check.linearizability",
         "dkv.kv",
         "dkv.cli.bench",
         "dkv.raft",

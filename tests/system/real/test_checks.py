@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from dkv.cli.check.history import KeyVerdict, check, read_history, write_line
+from dkv.cli.check.linearizability import KeyVerdict, check, read_history, write_line
 from dkv.cli.check.recorder import Recorder
 from dkv.cli.exit_codes import Exit
 from tests.system.real.cluster import PATIENCE_S, Cluster

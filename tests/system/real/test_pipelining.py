@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from dkv.cli.check.history import KeyVerdict, Operation, check
+from dkv.cli.check.linearizability import KeyVerdict, Operation, check
 from dkv.cli.check.recorder import AsyncRecorder, merged
 from dkv.client import AsyncClient, ConditionFailed, RequestError, Written
 from dkv.client.pipeline import PendingResult

@@ -4,10 +4,10 @@ from typing import Any
 
 import pytest
 
+from dkv.cli.bench import report
 from dkv.cli.bench.generator import Result
 from dkv.cli.bench.latency import Latencies
-from dkv.cli.ctl.commands import bench_report
-from dkv.cli.ctl.commands.bench_report import Measured, bars, time_words
+from dkv.cli.bench.report import Measured, bars, time_words
 from tests.unit.tools.test_load_costs import AFTER, BEFORE
 
 PLAN: dict[str, Any] = {"outstanding": 4, "clients": 2, "single": True}
@@ -62,7 +62,7 @@ def measured(**changes: Any) -> Measured:
 
 
 def shown(found: Measured, *, stages: bool = False) -> str:
-    return bench_report.words(bench_report.record(PLAN, found), found, stages=stages)
+    return report.words(report.record(PLAN, found), found, stages=stages)
 
 
 def test_a_run_in_words() -> None:
@@ -83,7 +83,7 @@ def test_errors_and_unknown_outcomes_are_printed_at_the_end() -> None:
 
 def test_a_run_without_operations_does_not_divide_by_zero() -> None:
     nothing = measured(seconds=0.0, puts=Latencies(), gets=Latencies(), puts_all=0, gets_all=0)
-    record = bench_report.record(PLAN, nothing)
+    record = report.record(PLAN, nothing)
     assert (record["per_second"], record["client_us"]["thread"]) == (0.0, None)
     assert "0 operations" in shown(nothing, stages=True)
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from dkv.cli.ctl.commands.import_keys import OUTSTANDING, ImportCounts, put_all, walk
-from dkv.cli.ctl.json_lines import Flaw, Limits, Pair, Skip, read_lines
+from dkv.cli.ctl.export_format import Flaw, Limits, Pair, Skip, read_lines
 from dkv.cli.progress import Bar
 from dkv.errors import Code, RequestError, request_error
 

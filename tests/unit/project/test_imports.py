@@ -196,10 +196,12 @@ def test_the_core_has_no_io() -> None:
 
 def test_the_history_checker_does_not_import_the_store_that_it_checks() -> None:
     """Nor does it need a package: text in, a verdict out."""
-    inside = _in("cli/check/history/")
+    inside = _in("cli/check/linearizability/")
     allowed = (PURE - {"msgpack", "random"}) | {"json", "base64"}
     assert [i for i in inside if i.top not in allowed and i.top not in OWN] == []
-    own = [i.module for i in _own(inside) if not i.module.startswith("dkv.cli.check.history")]
+    own = [
+        i.module for i in _own(inside) if not i.module.startswith("dkv.cli.check.linearizability")
+    ]
     assert set(own) == {"dkv.errors"}
 
 

@@ -10,7 +10,7 @@ from random import Random
 import pytest
 from click.testing import CliRunner
 
-from dkv.cli.check.history import KeyVerdict, check, read_history, write_line
+from dkv.cli.check.linearizability import KeyVerdict, check, read_history, write_line
 from dkv.cli.ctl.main import cli
 from dkv.cli.exit_codes import Exit
 from tests.harness.registers import KINDS, MUTATIONS, record, spoil

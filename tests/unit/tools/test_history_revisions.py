@@ -2,7 +2,7 @@
 
 import pytest
 
-from dkv.cli.check.history import KeyVerdict, Operation, check
+from dkv.cli.check.linearizability import KeyVerdict, Operation, check
 
 
 def put(key: bytes, revision: int | None, call: int, ret: int | None) -> Operation:

@@ -9,10 +9,10 @@ from random import Random
 
 import pytest
 
-from dkv.cli.check.history import KeyVerdict, Operation, check
-from dkv.cli.check.history.model import ABSENT
-from dkv.cli.check.history.search import search
-from dkv.cli.check.history.window import Window, _without_head, describe
+from dkv.cli.check.linearizability import KeyVerdict, Operation, check
+from dkv.cli.check.linearizability.model import ABSENT
+from dkv.cli.check.linearizability.search import search
+from dkv.cli.check.linearizability.window import Window, _without_head, describe
 from tests.harness.registers import record
 
 VALUES = (b"a", b"b")

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from dkv.cli.check.history import Operation
+from dkv.cli.check.linearizability import Operation
 from dkv.cli.check.recorder import _Attempt, _Book
 from dkv.errors import Code, RequestError, request_error
 

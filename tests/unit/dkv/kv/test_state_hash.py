@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from dkv.cli.ctl.commands.check_hash import _end, _judged
+from dkv.cli.check.hash_command import _end, _judged
 from dkv.cli.exit_codes import Ended, Exit
 from dkv.errors import Code
 from dkv.kv.state import STATE_HASHES_MAX

@@ -1,7 +1,7 @@
 """`dkvctl bench`: measure how fast the cluster answers a load, and what that costs its nodes.
 
 Owns: the options and which combinations make no sense, the scratch keys and their removal, the
-order of a run. The load itself is in `cli/bench`, the printed figures in `bench_report`.
+order of a run. The load itself is in `generator`, the printed figures in `report`.
 """
 
 import asyncio
@@ -17,16 +17,16 @@ from typing import Any, NamedTuple
 
 import click
 
+from dkv.cli.bench import report
 from dkv.cli.bench.connection import Draw, Load
 from dkv.cli.bench.costs import Status
 from dkv.cli.bench.generator import Generator, Shape, Target, within_window
 from dkv.cli.bench.template import KEYS_MAX, bytes_of, key_of
-from dkv.cli.ctl.commands import bench_report
 from dkv.cli.ctl.node_set import ask_each, client_address
 from dkv.cli.ctl.options import Choices, SharedOptions
 from dkv.cli.exit_codes import Ended, Exit
 from dkv.cli.output import emit, note, shown
-from dkv.cli.typed import BYTES, Duration, Size
+from dkv.cli.parameter_types import BYTES, Duration, Size
 from dkv.client import Client, Denied, RequestError
 from dkv.client.credentials import CredentialFiles
 from dkv.client.grouping import GROUP_BYTES, GROUP_CALLS
@@ -152,8 +152,8 @@ def bench(
         measured = work.run()
     finally:
         work.clean_up(keep)
-    record = bench_report.record(chosen._asdict() | {"read_level": options["read_level"]}, measured)
-    emit(run.form, record, bench_report.words(record, measured, stages=stages))
+    record = report.record(chosen._asdict() | {"read_level": options["read_level"]}, measured)
+    emit(run.form, record, report.words(record, measured, stages=stages))
     _conclude(measured)
 
 
@@ -171,7 +171,7 @@ def _check(plan: BenchPlan) -> None:
         raise click.UsageError(f"{words}, which would have to be put before the measurement")
 
 
-def _conclude(measured: bench_report.Measured) -> None:
+def _conclude(measured: report.Measured) -> None:
     """End with an error if the run ended early or measured nothing."""
     result = measured.result
     if result.fatal is not None:
@@ -192,7 +192,7 @@ class _Bench:
         self._touched = False
         self._interrupted = False
 
-    def run(self) -> bench_report.Measured:
+    def run(self) -> report.Measured:
         """Put the keys if needed, then measure, and ask each node for its status before and
         after."""
         plan = self._plan
@@ -207,7 +207,7 @@ class _Bench:
         with self._interruptible(generator):
             result = generator.run(plan.warmup, plan.seconds)
         after = self._ask_all(target)
-        return bench_report.Measured(result, before, after, self._interrupted)
+        return report.Measured(result, before, after, self._interrupted)
 
     def _ask_all(self, target: Target) -> dict[str, Status]:
         found = asyncio.run(_statuses(self._options, target.addresses.values()))

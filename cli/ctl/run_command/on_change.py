@@ -8,10 +8,10 @@ from typing import Any
 
 import click
 
-from dkv.cli.ctl.holding import guard
-from dkv.cli.ctl.holding.guarded import Guarded
-from dkv.cli.ctl.holding.signals import receive_signals
-from dkv.cli.ctl.records import lease_text, watched_record
+from dkv.cli.ctl.item_output import lease_text, watched_record
+from dkv.cli.ctl.run_command import guard
+from dkv.cli.ctl.run_command.guard_control import Guarded
+from dkv.cli.ctl.run_command.signals import receive_signals
 from dkv.cli.output import json_text, note, shown
 from dkv.client import Event
 

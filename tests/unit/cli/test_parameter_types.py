@@ -9,8 +9,8 @@ from click.core import ParameterSource as Source
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dkv.cli.precedence import settle
-from dkv.cli.typed import DURATION, FILE, FOLDER, SIZE, WORD, Duration, Size, variable
+from dkv.cli.exclusive_options import settle
+from dkv.cli.parameter_types import DURATION, FILE, FOLDER, SIZE, WORD, Duration, Size, variable
 from dkv.errors import Misconfigured
 from dkv.host.text import control_in, printable
 

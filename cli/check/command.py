@@ -1,21 +1,21 @@
 """`dkvctl check`: check recorded histories and a running cluster for correctness.
 
 Owns: the names of the checks, and how a verdict becomes text and an exit code. The verdict itself
-comes from `cli/check/history`.
+comes from `cli/check/linearizability`.
 """
 
 from pathlib import Path
 
 import click
 
-from dkv.cli.check.history import KeyVerdict, Operation, Report, read_history
-from dkv.cli.check.history import check as judge
-from dkv.cli.ctl.commands.check_hash import compare_hashes
-from dkv.cli.ctl.commands.check_linearizable import linearizable
+from dkv.cli.check.hash_command import compare_hashes
+from dkv.cli.check.linearizability import KeyVerdict, Operation, Report, read_history
+from dkv.cli.check.linearizability import check as judge
+from dkv.cli.check.linearizable_command import linearizable
 from dkv.cli.ctl.options import Choices, Group, SharedOptions
 from dkv.cli.exit_codes import Ended, Exit
 from dkv.cli.output import Record, emit, shown
-from dkv.cli.typed import FILE
+from dkv.cli.parameter_types import FILE
 from dkv.errors import Misconfigured
 from dkv.host.files import name_of, reading
 

@@ -10,8 +10,8 @@
 Nothing here waits, reads a file or knows a cluster.
 """
 
-from dkv.cli.check.history.checking import Report, check
-from dkv.cli.check.history.operation import Operation, read_history, write_line
-from dkv.cli.check.history.search import KeyVerdict
+from dkv.cli.check.linearizability.checking import Report, check
+from dkv.cli.check.linearizability.operation import Operation, read_history, write_line
+from dkv.cli.check.linearizability.search import KeyVerdict
 
 __all__ = ["KeyVerdict", "Operation", "Report", "check", "read_history", "write_line"]

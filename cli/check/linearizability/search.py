@@ -18,8 +18,8 @@ from collections.abc import Iterator, Sequence
 from enum import Enum
 from typing import NamedTuple
 
-from dkv.cli.check.history.model import ABSENT, KeyState, step
-from dkv.cli.check.history.operation import Operation
+from dkv.cli.check.linearizability.model import ABSENT, KeyState, step
+from dkv.cli.check.linearizability.operation import Operation
 
 STATES_MAX = 2_000_000
 

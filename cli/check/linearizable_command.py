@@ -1,7 +1,7 @@
 """`dkvctl check linearizable`: run a small recorded workload on the cluster, and check its history.
 
 Owns: the workload, its scratch keys and their removal, and the text that says what was proven. The
-verdict comes from `cli/check/history`.
+verdict comes from `cli/check/linearizability`.
 """
 
 import asyncio
@@ -14,14 +14,14 @@ from typing import Any, NamedTuple
 
 import click
 
-from dkv.cli.check.history import KeyVerdict, Operation, Report, write_line
-from dkv.cli.check.history import check as judge
+from dkv.cli.check.linearizability import KeyVerdict, Operation, Report, write_line
+from dkv.cli.check.linearizability import check as judge
 from dkv.cli.check.recorder import AsyncRecorder, merged
 from dkv.cli.ctl.node_set import client_of, names_of
 from dkv.cli.ctl.options import Choices, SharedOptions
 from dkv.cli.exit_codes import Ended, Exit
 from dkv.cli.output import beside, counted, emit, note, shown
-from dkv.cli.typed import FILE, Duration
+from dkv.cli.parameter_types import FILE, Duration
 from dkv.client import AsyncClient, RequestError
 from dkv.errors import Code
 from dkv.host.files import writing

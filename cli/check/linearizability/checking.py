@@ -8,10 +8,10 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from dkv.cli.check.history.operation import Operation
-from dkv.cli.check.history.revisions import clash
-from dkv.cli.check.history.search import STATES_MAX, KeyVerdict, search
-from dkv.cli.check.history.window import Window, describe, shortest
+from dkv.cli.check.linearizability.operation import Operation
+from dkv.cli.check.linearizability.revisions import clash
+from dkv.cli.check.linearizability.search import STATES_MAX, KeyVerdict, search
+from dkv.cli.check.linearizability.window import Window, describe, shortest
 
 
 class Report(NamedTuple):

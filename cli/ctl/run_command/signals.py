@@ -12,7 +12,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from threading import Thread
 
-from dkv.cli.ctl.holding.guard import pending_signals
+from dkv.cli.ctl.run_command.guard import pending_signals
 
 _ALL = signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2
 

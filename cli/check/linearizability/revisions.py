@@ -11,8 +11,8 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from itertools import chain
 
-from dkv.cli.check.history.operation import Operation
-from dkv.cli.check.history.window import Window
+from dkv.cli.check.linearizability.operation import Operation
+from dkv.cli.check.linearizability.window import Window
 
 
 def clash(operations: Sequence[Operation]) -> Window | None:

@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 
 import click
 
-from dkv.cli.ctl.holding.guarded import Guarded
-from dkv.cli.ctl.holding.signals import receive_signals
+from dkv.cli.ctl.run_command.guard_control import Guarded
+from dkv.cli.ctl.run_command.signals import receive_signals
 from dkv.cli.exit_codes import Ended, Exit
 from dkv.cli.output import emit, note, shown
 from dkv.client import AsyncClient, AsyncElection, LeaseLost

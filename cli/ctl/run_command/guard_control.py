@@ -9,9 +9,9 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 
-from dkv.cli.ctl.arguments import not_started
-from dkv.cli.ctl.holding import guard
-from dkv.cli.ctl.holding.signals import Bystander
+from dkv.cli.ctl.argument_parsing import not_started
+from dkv.cli.ctl.run_command import guard
+from dkv.cli.ctl.run_command.signals import Bystander
 from dkv.cli.exit_codes import Ended, Exit
 from dkv.cli.output import note
 from dkv.host.files import memory_file

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import click
 
 from dkv.cli.output import shown
-from dkv.cli.typed import INTEGER, LEASE
+from dkv.cli.parameter_types import INTEGER, LEASE
 from dkv.client import Compare, Do, If
 from dkv.limits import LIST_LIMIT_MAX
 

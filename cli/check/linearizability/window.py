@@ -9,9 +9,9 @@ exists even so, none exists for the whole history.
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from dkv.cli.check.history.model import ABSENT, KeyState
-from dkv.cli.check.history.operation import Operation
-from dkv.cli.check.history.search import KeyVerdict, ends, search
+from dkv.cli.check.linearizability.model import ABSENT, KeyState
+from dkv.cli.check.linearizability.operation import Operation
+from dkv.cli.check.linearizability.search import KeyVerdict, ends, search
 
 _STATES_MAX = 2_000  # per search; if one gives up, its operations are kept
 _STATES_TOTAL = 40_000

@@ -8,7 +8,7 @@ at most one successor.
 
 from typing import NamedTuple
 
-from dkv.cli.check.history.operation import Operation
+from dkv.cli.check.linearizability.operation import Operation
 
 
 class KeyState(NamedTuple):
