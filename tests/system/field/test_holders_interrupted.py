@@ -154,11 +154,14 @@ print(returns_to(before))
 
 
 def test_a_cancelled_scope_of_anyio_leaves_no_lock(programs: Programs) -> None:
-    """It cancels every `await` in it. In the second run the event loop then ends at once."""
+    """It cancels every `await` in it. In the second run the event loop then ends at once.
+    The node is stopped meanwhile: it would drop the revokes of a connection that has ended."""
     said = programs.run("""
 import anyio
 async def hold(kv):
     async with kv.lock("anyio", ttl=600), kv.election("anyio/lead", ttl=600).lead("me"):
+        os.kill(NODE, signal.SIGSTOP)
+        threading.Timer(0.1, os.kill, (NODE, signal.SIGCONT)).start()
         scope.cancel()
         await anyio.sleep_forever()
 async def main(is_all_cancelled):
@@ -171,9 +174,9 @@ async def main(is_all_cancelled):
 with client() as other:
     for each in False, True:
         anyio.run(main, each)
-        with other.lock("anyio"), other.lock("anyio/lead"): print("free")
+        print(other.count("anyio/"))
 """)
-    assert said == ["free", "free"]
+    assert said == ["0", "0"]
 
 
 def test_a_release_that_ctrl_c_interrupts_is_finished(programs: Programs) -> None:
