@@ -18,8 +18,8 @@ from setuptools.command.build_ext import build_ext
 
 COMPILER = "mypy==2.5.*"  # another version makes other code: run `make test-long` before a change
 
-# Letters and the client protocol (dkv/wire) are not here: their annotations drive validation, and
-# clients shall load no compiled code.
+# Letters, backups and the client protocol (dkv/wire) are not here: their annotations drive
+# validation, and clients shall load no compiled code.
 COMPILED = (
     "dkv/actors/consensus/*.py",
     "dkv/actors/gateway/*.py",
@@ -33,12 +33,11 @@ COMPILED = (
     "dkv/cluster/*.py",
     "dkv/counters.py",
     "dkv/kv/*.py",
+    "dkv/kv/reads/*.py",
     "dkv/raft/*.py",
 )
 PLAIN = (
     "*/__init__.py",
-    # Their annotations drive validation, and mypyc erases those.
-    "dkv/kv/backup*.py",
     # They judge what strangers and operators give, outside the path of a request.
     "dkv/actors/net/credentials.py",
     "dkv/actors/net/zap*.py",

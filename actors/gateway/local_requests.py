@@ -15,7 +15,7 @@ from dkv.actors.unsent import Unsent
 from dkv.errors import Code
 from dkv.ids import ClusterSeed
 from dkv.kv.answer import pack_answer
-from dkv.kv.applied_entries import AppliedEntries, TailQuery
+from dkv.kv.reads.tail import AppliedEntries, TailQuery
 from dkv.letters.messages import Identified, Roster
 from dkv.limits import MS, NEVER_US, WATCH_MARGIN_MS, ClusterLimits
 from dkv.wire.operations import arguments_of

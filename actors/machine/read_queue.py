@@ -19,7 +19,8 @@ from typing import Any
 
 from dkv.actors.machine.runner import Job, Runner
 from dkv.actors.unsent import Unsent
-from dkv.kv.reads import ANSWER_BYTES_PER_US, answer_read, get
+from dkv.kv.reads.dispatch import answer_read
+from dkv.kv.reads.get import ANSWER_BYTES_PER_US, get
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_US, TURN_WORK_US
 from dkv.letters.address import GATEWAY

@@ -21,7 +21,7 @@ from dkv.kv.keys import Keys
 from dkv.kv.leases import Leases
 from dkv.kv.records import Records
 from dkv.kv.sessions import Sessions
-from dkv.kv.snapshot import read_head, running_check
+from dkv.kv.snapshot_format import read_head, running_check
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_SIZES, STEP_US, Steps
 from dkv.kv.store import Meta, Store, Stores

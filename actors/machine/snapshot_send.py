@@ -8,7 +8,7 @@ versions. If the sessions do not fit into one chunk, the copy is kept until they
 
 from typing import NamedTuple
 
-from dkv.kv.snapshot import Sessions, pack_head, running_check
+from dkv.kv.snapshot_format import Sessions, pack_head, running_check
 from dkv.kv.state import State
 from dkv.kv.version import Row, pack_versions, version_bytes
 from dkv.letters.messages import CHUNK_BYTES, Chunk, ChunkRead, ReadChunk

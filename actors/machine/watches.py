@@ -13,10 +13,10 @@ from functools import partial
 from dkv.actors.machine.runner import Job, Runner
 from dkv.errors import Code
 from dkv.kv.answer import OperationRefused, refusal
-from dkv.kv.range_index import ALL_KEYS, KeyRange, RangeIndex, contains_any
+from dkv.kv.reads.watch import FEW, WatchPoll
+from dkv.kv.reads.watched_ranges import ALL_KEYS, KeyRange, RangeIndex, contains_any
 from dkv.kv.sorted_set import SortedSet
 from dkv.kv.state import State
-from dkv.kv.watch_poll import FEW, WatchPoll
 from dkv.letters.address import Local
 from dkv.letters.messages import AwaitChanges, ChangesFound
 from dkv.limits import MS, NEVER_US, SUB_MAX, WATCH_ANSWER_BYTES, WATCH_MARGIN_MS

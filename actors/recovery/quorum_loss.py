@@ -22,8 +22,8 @@ from dkv.actors.storage.ports import HardState
 from dkv.actors.storage.sqlite import fault_of
 from dkv.actors.storage.watermark import FileWatermarkStore
 from dkv.errors import ExitCode, Fault, Misconfigured
-from dkv.kv.backup import origin_of, save_backup
-from dkv.kv.backup_parts import facts_of
+from dkv.kv.backup.file_format import origin_of, save_backup
+from dkv.kv.backup.parts import facts_of
 from dkv.kv.key_index import is_live
 from dkv.kv.state import State
 from dkv.kv.steps import finish

@@ -23,7 +23,7 @@ from dkv.cli.parameter_types import FILE, FOLDER, WORD
 from dkv.errors import Misconfigured
 from dkv.host.files import name_of, reading
 from dkv.ids import ClusterSeed, check_name, parse_members
-from dkv.kv.backup import BackupReader, examine
+from dkv.kv.backup.file_format import BackupReader, examine
 from dkv.security.trust import load_trust
 
 SALT_BYTES = 16

@@ -1,20 +1,20 @@
 """The state machine's logic: applies commands and answers reads, identically on every member.
 
     state           applies log entries; holds everything that belongs to a replica's state
+    answer          the packed answer to a request
     sessions        remembers answers, so that a retried write is executed once
-    txn             decides what a transaction changes; txn_reads.py executes its reads
+    txn             decides what a transaction changes
     leases          deadlines and keys of leases; records.py stores sessions and leases
-    reads           get, with get_cache.py; begins listing.py, key_history.py and lease_list.py
-    watch_poll      one poll of a watch; range_index.py finds the watched ranges of a key
-    version         one revision of a key, its packed form and its checksum
-    store           the interface behind which versions and sessions are kept
-    key_index       the newest version of each key, in memory
+    version         one revision of a key, its packed form and its checksum; version_cache.py
+    store           the interface behind which versions and records are kept
+    key_index       the latest version of each key, in memory
     keys            keys in order (sorted_set.py), and their counts
     steps           long work as a generator, and how work is measured
     compaction      deletes superseded versions; retention.py says when history should end
-    backup          the format of a backup file; backup_parts.py reads a running replica in parts
-    snapshot        the state as it is sent to a member that lags too far behind
-    space_usage     how many bytes the keys take, by prefix
+    incarnation     what tells a cluster from an earlier one with the same settings
+    snapshot_format the state as it is sent to a member that lags too far behind
+    reads/          get, list, history, space, leases, watch, tail
+    backup/         backup files
 
 Nothing here reads a clock, draws a random number, or depends on the order of a dict that did not
 come from the log: the cluster compares its members' states and stops a member that differs.

@@ -10,7 +10,7 @@ from dkv.counters import Counters
 from dkv.errors import Code
 from dkv.ids import ClusterSeed
 from dkv.kv.answer import pack_answer, refusal
-from dkv.kv.applied_entries import AppliedEntries
+from dkv.kv.reads.tail import AppliedEntries
 from dkv.letters.address import ClientConnection, Instant, Local
 from dkv.letters.messages import (
     Applied,

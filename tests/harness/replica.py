@@ -6,7 +6,7 @@ from dkv.actors.machine.startup_check import check_store
 from dkv.errors import Code
 from dkv.kv.answer import read_answer
 from dkv.kv.compaction import compact
-from dkv.kv.reads import answer_read
+from dkv.kv.reads.dispatch import answer_read
 from dkv.kv.state import EntryResults, State
 from dkv.kv.steps import finish
 from dkv.letters.entries import NO_CHECK, Kind, follow, pack_batch, pack_request

@@ -1,7 +1,7 @@
 """`dkvctl snapshot`: save a backup of a running cluster, and verify a backup.
 
 Owns: the order in which parts are requested, and what is shown. Any node can send the next part.
-The format of a backup is in `dkv.kv.backup`.
+The format of a backup is in `dkv.kv.backup.file_format`.
 """
 
 import time
@@ -18,7 +18,7 @@ from dkv.cli.parameter_types import FILE
 from dkv.cli.progress import Bar
 from dkv.client import Client
 from dkv.host.files import is_output, name_of, reading, writing
-from dkv.kv.backup import BackupReader, Contents, examine, origin_of, save_backup
+from dkv.kv.backup.file_format import BackupReader, Contents, examine, origin_of, save_backup
 from dkv.kv.version import Row
 from dkv.limits import SUB_MAX
 

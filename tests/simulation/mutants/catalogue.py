@@ -6,7 +6,8 @@ from dkv.actors.log import log
 from dkv.actors.machine import machine, snapshot_receive, snapshot_send
 from dkv.actors.recovery import start_checks
 from dkv.cluster import address_book, peer_filter, sender_status
-from dkv.kv import compaction, listing, sessions, state
+from dkv.kv import compaction, sessions, state
+from dkv.kv.reads import list_keys as listing
 from dkv.raft import (
     candidate,
     configuration,

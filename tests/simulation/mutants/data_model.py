@@ -4,11 +4,12 @@ from dkv.actors.machine.watches import Watches
 from dkv.client.lease import AsyncLease
 from dkv.client.lock import _Contender
 from dkv.client.lock_queue import QueuePlace
-from dkv.kv import compaction, lease_list
+from dkv.kv import compaction
 from dkv.kv.leases import LeasedKeys, Leases
+from dkv.kv.reads import list_leases as lease_list
+from dkv.kv.reads.watch import WatchPoll
 from dkv.kv.state import State
 from dkv.kv.txn import Decision
-from dkv.kv.watch_poll import WatchPoll
 from dkv.raft.housekeeping import Housekeeping
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.mutants import profiles as to

@@ -8,7 +8,7 @@ import pytest
 
 from dkv.actors.recovery.restore import begin_log, fill, first_session
 from dkv.ids import ClusterSeed
-from dkv.kv.backup import BackupReader, BackupWriter, Contents, examine, origin_of
+from dkv.kv.backup.file_format import BackupReader, BackupWriter, Contents, examine, origin_of
 from dkv.limits import SECOND
 from dkv.release import TXN_LEVEL, Release
 from tests.harness.stores import MemoryLogStore, MemoryStateStore, MemoryWatermarkStore

@@ -13,7 +13,7 @@ from dkv.actors.machine.runner import Runner
 from dkv.actors.machine.watches import Watches
 from dkv.errors import Code
 from dkv.kv.answer import read_answer
-from dkv.kv.txn_reads import FILL
+from dkv.kv.reads.txn import FILL
 from dkv.letters.codec import peer_frame_bytes_max
 from dkv.letters.entries import Kind, digest_of, pack_batch, pack_opened, pack_request
 from dkv.letters.messages import CHUNK_BYTES, AwaitChanges

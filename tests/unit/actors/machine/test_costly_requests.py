@@ -12,9 +12,9 @@ from dkv.actors.machine.watches import Watches
 from dkv.counters import Counters
 from dkv.errors import Code
 from dkv.kv.answer import read_answer
-from dkv.kv.get_cache import GetCache
 from dkv.kv.state import State
 from dkv.kv.version import Row, Version
+from dkv.kv.version_cache import GetCache
 from dkv.letters.address import Instant
 from dkv.letters.entries import Kind, follow, pack_batch, pack_opened, pack_request
 from dkv.letters.messages import Apply, AwaitChanges, Read

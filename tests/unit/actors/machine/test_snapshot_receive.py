@@ -12,7 +12,7 @@ from dkv.actors.machine.snapshot_receive import SnapshotReceiver
 from dkv.actors.machine.snapshot_send import COPY_US, SnapshotSender
 from dkv.actors.storage.data_dir import DataDirectory
 from dkv.counters import Counters
-from dkv.kv.snapshot import running_check
+from dkv.kv.snapshot_format import running_check
 from dkv.kv.state import State
 from dkv.kv.steps import finish
 from dkv.kv.store import Meta, Store, Stores

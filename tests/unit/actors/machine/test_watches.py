@@ -7,7 +7,7 @@ import pytest
 from dkv.actors.machine.runner import Runner
 from dkv.actors.machine.watches import Watches
 from dkv.kv.answer import read_answer
-from dkv.kv.range_index import KeyRange
+from dkv.kv.reads.watched_ranges import KeyRange
 from dkv.letters.messages import AwaitChanges
 from dkv.limits import MS, SUB_MAX
 from dkv.packing import pack

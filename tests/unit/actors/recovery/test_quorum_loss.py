@@ -18,7 +18,7 @@ from dkv.cli.node.recover import recover, words_of
 from dkv.cli.node.restore import restore
 from dkv.errors import ExitCode, Fault, Misconfigured
 from dkv.ids import ClusterSeed
-from dkv.kv.backup import examine
+from dkv.kv.backup.file_format import examine
 from dkv.kv.state import State
 from dkv.letters.entries import Entry, Kind, follow, genesis, pack_batch, pack_opened, pack_request
 from dkv.limits import ClusterLimits

@@ -15,8 +15,15 @@ from dkv.actors.recovery.restore import base_of, restore
 from dkv.actors.storage.data_dir import DataDirectory
 from dkv.errors import ExitCode, Fault, Misconfigured
 from dkv.ids import ClusterSeed
-from dkv.kv.backup import BackupError, BackupReader, BackupWriter, Contents, examine, origin_of
-from dkv.kv.backup_parts import facts_of
+from dkv.kv.backup.file_format import (
+    BackupError,
+    BackupReader,
+    BackupWriter,
+    Contents,
+    examine,
+    origin_of,
+)
+from dkv.kv.backup.parts import facts_of
 from dkv.kv.state import State
 from dkv.kv.steps import finish
 from dkv.kv.version import Row

@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 import pytest
 
-from dkv.kv.backup import (
+from dkv.kv.backup.file_format import (
     BackupError,
     BackupReader,
     BackupWriter,
@@ -15,7 +15,7 @@ from dkv.kv.backup import (
     origin_of,
     save_backup,
 )
-from dkv.kv.backup_parts import facts_of
+from dkv.kv.backup.parts import facts_of
 from dkv.kv.incarnation import Incarnation
 from dkv.kv.version import Row, Version
 from dkv.limits import ClusterLimits

@@ -8,7 +8,7 @@ import pytest
 
 from dkv.actors.storage.state_db import SqliteStateStore
 from dkv.errors import Code
-from dkv.kv.backup import BackupReader, BackupWriter, examine, origin_of
+from dkv.kv.backup.file_format import BackupReader, BackupWriter, examine, origin_of
 from dkv.kv.incarnation import Incarnation
 from dkv.kv.state import State
 from dkv.kv.store import Store

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from dkv.errors import Code
-from dkv.kv.txn_reads import FILL
+from dkv.kv.reads.txn import FILL
 from dkv.letters.entries import Kind, follow, pack_batch, pack_opened, pack_request
 from dkv.release import TXN_LEVEL
 from tests.harness.model.comparison import Comparison

@@ -5,23 +5,18 @@ from typing import Any
 
 from dkv.errors import Code
 from dkv.kv.answer import OperationRefused, pack_answer, refusal
-from dkv.kv.backup_parts import backup_part
-from dkv.kv.key_history import key_history
-from dkv.kv.key_index import ABSENT, is_live, row_of
-from dkv.kv.lease_list import list_leases
-from dkv.kv.listing import list_keys
-from dkv.kv.space_usage import space_usage
+from dkv.kv.backup.parts import backup_part
+from dkv.kv.reads.get import get
+from dkv.kv.reads.history import key_history
+from dkv.kv.reads.list_keys import list_keys
+from dkv.kv.reads.list_leases import list_leases
+from dkv.kv.reads.space import space_usage
+from dkv.kv.reads.txn import FILL, of_executed, older_get, read_only
+from dkv.kv.reads.watch import watch_from_now
 from dkv.kv.state import State
 from dkv.kv.steps import Steps
-from dkv.kv.txn_reads import FILL, of_executed, older_get, read_only
-from dkv.kv.watch_poll import watch_from_now
 from dkv.limits import INT_MAX
-from dkv.packing import new_packer, pack, pack_array_header
 from dkv.wire.operations import Malformed, arguments_of
-
-ANSWER_BYTES_PER_US = 100  # as work: so a turn's answers have about 1 MiB
-_NIL = pack(None)
-_pack = new_packer()
 
 
 def answer_read(state: State, ops: tuple[Any, ...]) -> Steps[bytes]:
@@ -40,28 +35,6 @@ def answer_read(state: State, ops: tuple[Any, ...]) -> Steps[bytes]:
         return refusal(error.code, state.revision, error.words)
     except OperationRefused as refused:
         return refused.answer(state.revision)
-
-
-def get(state: State, ops: tuple[Any, ...], end_us: int) -> tuple[bytes, int]:
-    """Answer gets until `state.work_us` reaches `end_us`, but at least one. Returns the packed
-    answer, and how many of the last gets it lacks."""
-    index, cache, parts = state.key_index, state.get_cache, []
-    for op in ops:
-        key = op[1]
-        head = index.get(key, ABSENT)
-        packed = cache.of(key, head)
-        if packed is None:
-            packed = _NIL
-            if is_live(head):
-                packed = _pack(state.version(row_of(head)).item()[1:])
-                cache.keep(key, head, packed)
-        parts.append(packed)
-        state.work_us += 1 + len(packed) // ANSWER_BYTES_PER_US
-        if state.work_us >= end_us:
-            break
-    # As `pack_answer`, from packed results.
-    start = b"\x93\xc0" + _pack(state.revision) + pack_array_header(len(parts))
-    return start + b"".join(parts), len(ops) - len(parts)
 
 
 def _hash(state: State, fields: dict[str, Any]) -> bytes:

@@ -10,7 +10,7 @@ from typing import Any
 
 from dkv.errors import Code
 from dkv.kv.answer import pack_answer
-from dkv.kv.listing import PageRead, read_page
+from dkv.kv.reads.list_keys import PageRead, read_page
 from dkv.kv.state import State
 from dkv.kv.steps import OPERATION_US, STEP_US, Steps
 from dkv.kv.txn import Decision

@@ -1,0 +1,12 @@
+"""Answers reads from a replica's state. No read changes anything that an entry depends on.
+
+dispatch        which function answers which operation; `hash`
+get             gets of the present state
+list_keys       `list`, as of any revision
+history         the versions of one key
+txn             the reads of a transaction; a get as of an older revision
+list_leases     `leases`
+space           how many bytes the keys take, by prefix
+watch           one poll of a watch; watched_ranges.py finds the watched ranges of a key
+tail            the entries that were applied last
+"""

@@ -1,0 +1,33 @@
+"""Answer gets of the present state."""
+
+from typing import Any
+
+from dkv.kv.key_index import ABSENT, is_live, row_of
+from dkv.kv.state import State
+from dkv.packing import new_packer, pack, pack_array_header
+
+ANSWER_BYTES_PER_US = 100  # as work: so a turn's answers have about 1 MiB
+_NIL = pack(None)
+_pack = new_packer()
+
+
+def get(state: State, ops: tuple[Any, ...], end_us: int) -> tuple[bytes, int]:
+    """Answer gets until `state.work_us` reaches `end_us`, but at least one. Returns the packed
+    answer, and how many of the last gets it lacks."""
+    index, cache, parts = state.key_index, state.get_cache, []
+    for op in ops:
+        key = op[1]
+        head = index.get(key, ABSENT)
+        packed = cache.of(key, head)
+        if packed is None:
+            packed = _NIL
+            if is_live(head):
+                packed = _pack(state.version(row_of(head)).item()[1:])
+                cache.keep(key, head, packed)
+        parts.append(packed)
+        state.work_us += 1 + len(packed) // ANSWER_BYTES_PER_US
+        if state.work_us >= end_us:
+            break
+    # As `pack_answer`, from packed results.
+    start = b"\x93\xc0" + _pack(state.revision) + pack_array_header(len(parts))
+    return start + b"".join(parts), len(ops) - len(parts)
