@@ -26,7 +26,7 @@ from dkv.cli.dashboard.listener import Handler, admit
 from dkv.cli.dashboard.model import ClusterModel
 from dkv.cli.dashboard.recent_log import EntryFilter
 from dkv.client import AsyncClient
-from dkv.client.events import Event, event_of
+from dkv.client.results import Event, event_of
 from dkv.errors import (
     ConditionFailed,
     Denied,

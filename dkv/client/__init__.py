@@ -36,11 +36,11 @@ the event loop share messages automatically. `Rejected` means that the call had 
 
 from typing import TYPE_CHECKING, Any
 
-from dkv.client.blocking import Election, Lease, Lock, Watch
 from dkv.client.calls import Deleted, Item, LeaseInfo, Page, SpaceRow, Written
-from dkv.client.events import Event
 from dkv.client.pipeline import PendingResult, Pipeline
+from dkv.client.results import Event
 from dkv.client.sync_client import Client
+from dkv.client.sync_wrappers import Election, Lease, Lock, Watch
 from dkv.client.txn import Compare, Do, If, Outcome
 from dkv.errors import (
     Code,

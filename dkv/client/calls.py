@@ -17,7 +17,9 @@ from dkv.wire.operations import TABLE, end_of_prefix, operation
 Key = str | bytes
 T = TypeVar("T")
 LEVELS = ("linearizable", "serializable")  # how current a read is
-TAIL_WAIT_MS = 1_000  # shorter than the time after which the client asks another node (`core`)
+TAIL_WAIT_MS = (
+    1_000  # shorter than the time after which the client asks another node (`retries.py`)
+)
 
 
 class Written(NamedTuple):

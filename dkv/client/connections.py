@@ -13,8 +13,8 @@ import zmq
 
 from dkv.client.credentials import CredentialFiles
 from dkv.client.forks import keep_for_parent
+from dkv.client.gevent_compat import start_thread
 from dkv.client.node_socket import CurveKeys, NodeSocket
-from dkv.client.waiting import start_thread
 from dkv.host.resolver import Resolver
 
 Context = zmq.Context[zmq.Socket[bytes]]

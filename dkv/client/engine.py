@@ -1,6 +1,6 @@
 """The core, its connections and a clock together, driven by `Client` or `AsyncClient`.
 
-An engine never waits: the driver (`threads.py`, `async_client.py`) decides how to wait.
+An engine never waits: the driver (`shared_engine.py`, `async_client.py`) decides how to wait.
 
 The first call opens the sockets. The client gives up its sockets and its session, and the next call
 makes new ones,
@@ -23,10 +23,10 @@ import zmq
 
 from dkv.client.calls import CallSpec
 from dkv.client.connections import NodeSockets, no_sockets
-from dkv.client.core import Core
 from dkv.client.credentials import CredentialFiles, FilePath
 from dkv.client.grouping import Call, Done
 from dkv.client.node_socket import UNPROVEN
+from dkv.client.retries import Core
 from dkv.errors import Code, Misconfigured, Rejected
 from dkv.ids import parse_address
 from dkv.limits import MEMBERS_MAX, MIB, MS

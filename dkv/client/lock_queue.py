@@ -11,7 +11,7 @@ So a client has its place only while its key has been a contender **without a br
 from collections.abc import Iterable
 
 from dkv.client.calls import Item
-from dkv.client.events import Event
+from dkv.client.results import Event
 from dkv.client.txn import Compare
 from dkv.wire.frames import Op
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from dkv.client import calls
 from dkv.client.calls import CallSpec, Item, Key, LeaseInfo, Page, T, Written, as_bytes, may_be_old
-from dkv.client.events import Event, event_of
+from dkv.client.results import Event, event_of
 from dkv.client.txn import Do, If, transact
 from dkv.errors import Code, ConditionFailed, Invalid
 from dkv.limits import KIB, TXN_KEYS_MAX, TXN_LIST_MAX, first_within

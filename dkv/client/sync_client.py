@@ -7,20 +7,20 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from dkv.client import calls, procedures, txn
-from dkv.client.blocking import Election, Lease, Lock, Watch
 from dkv.client.calls import CallSpec, Deleted, HasId, Item, Key, LeaseInfo, Page, SpaceRow, Written
 from dkv.client.credentials import FilePath
 from dkv.client.engine import Engine, closed_error
-from dkv.client.events import Event
 from dkv.client.grouping import Done
 from dkv.client.pipeline import Pipeline
 from dkv.client.procedures import END, Difference, Procedure, next_step
-from dkv.client.threads import SharedEngine
+from dkv.client.results import Event
+from dkv.client.shared_engine import SharedEngine
+from dkv.client.sync_wrappers import Election, Lease, Lock, Watch
 from dkv.client.txn import Compare, Do, Outcome
 from dkv.security.certificate import CLIENT_ROLES
 
 if TYPE_CHECKING:
-    from dkv.client.background import Background
+    from dkv.client.background_thread import Background
 
 T = TypeVar("T")
 
@@ -388,7 +388,7 @@ class Client:
         if not self._backgrounds:
             # Not at the top, because asyncio takes longer to load than all the rest.
             from dkv.client.async_client import AsyncClient
-            from dkv.client.background import Background
+            from dkv.client.background_thread import Background
 
             self._backgrounds.append(Background(AsyncClient._of(copy(self._engine))))
         if self._engine.is_closed:

@@ -7,7 +7,7 @@ connection that needs it. The threads are daemons: no call, no stop and no exit 
 waits for them.
 
 Callers decide when to look a name up again, with `Route.seek`. The module `_socket` is used
-because gevent does not patch it (`dkv/client/waiting.py`).
+because gevent does not patch it (`dkv/client/gevent_compat.py`).
 """
 
 import _socket

@@ -11,7 +11,7 @@ import zmq
 from dkv.actors.gateway import replies
 from dkv.client import AsyncClient, AsyncLease, Client
 from dkv.client.calls import as_seconds
-from dkv.client.waiting import SharedEvent, start_thread, unpatched
+from dkv.client.gevent_compat import SharedEvent, start_thread, unpatched
 from dkv.errors import Code, Misconfigured
 from dkv.ids import INSECURE_NAME
 from dkv.letters.messages import FromClient

@@ -17,9 +17,9 @@ from typing import Any, Self, TypeVar
 
 from dkv.client import AsyncClient
 from dkv.client.calls import LEVELS, CallSpec
-from dkv.client.core import Core
 from dkv.client.engine import closed_error
 from dkv.client.grouping import Call, Done
+from dkv.client.retries import Core
 from dkv.letters.address import Local
 from dkv.letters.messages import FromClient
 from dkv.limits import MS, SECOND

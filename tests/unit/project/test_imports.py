@@ -73,7 +73,7 @@ ONLY_IN = {
     "time": (
         *("actors/process/*.py", "actors/net/*.py", "actors/storage/*.py", "dkv/host/resolver.py"),
         *("cli/*.py", "dkv/client/engine.py", "dkv/client/connections.py"),
-        "dkv/client/waiting.py",
+        "dkv/client/gevent_compat.py",
         "dkv/testing/node.py",
     ),
     "datetime": ("dkv/security/words.py", "actors/process/logger.py", "cli/*.py"),
@@ -83,13 +83,17 @@ ONLY_IN = {
         "dkv/testing/cluster.py",
         *[
             f"dkv/client/{name}.py"
-            for name in ("async_client", "background", "lease", "lock", "watch")
+            for name in ("async_client", "background_thread", "lease", "lock", "watch")
         ],
         "cli/*.py",
     ),
     "threading": (
         *("actors/process/*.py", "actors/net/zap.py", "actors/storage/local_settings.py"),
-        *("actors/storage/state_writer.py", "dkv/client/waiting.py", "dkv/client/blocking.py"),
+        *(
+            "actors/storage/state_writer.py",
+            "dkv/client/gevent_compat.py",
+            "dkv/client/sync_wrappers.py",
+        ),
         "actors/net/mailbox.py",  # the log may send letters from the second thread
         *("dkv/host/resolver.py", "cli/*.py"),
     ),

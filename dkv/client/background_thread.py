@@ -2,7 +2,7 @@
 
 They are written once, as coroutines. The thread has its own event loop and `AsyncClient`, so leases
 are renewed while the application computes or waits. It starts at first use. It is a real
-thread also with gevent (`waiting.py`).
+thread also with gevent (`gevent_compat.py`).
 """
 
 import asyncio
@@ -18,8 +18,7 @@ from typing import Any, Generic, TypeVar
 from dkv.client.async_client import AsyncClient
 from dkv.client.engine import closed_error
 from dkv.client.forks import keep_for_parent, tell_of_forks
-from dkv.client.threads import WakePipe
-from dkv.client.waiting import (
+from dkv.client.gevent_compat import (
     SLEEP_S,
     SharedEvent,
     keep_hub_until,
@@ -27,6 +26,7 @@ from dkv.client.waiting import (
     thread_id,
     unpatched,
 )
+from dkv.client.shared_engine import WakePipe
 from dkv.client.watch import start_task
 from dkv.errors import Code, Rejected
 

@@ -10,13 +10,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
 from dkv.client.calls import Item, Key, check_on_lost
-from dkv.client.events import Event
+from dkv.client.gevent_compat import SharedEvent, callback_starter
+from dkv.client.results import Event
 from dkv.client.txn import Compare
-from dkv.client.waiting import SharedEvent, callback_starter
 from dkv.errors import DkvError
 
 if TYPE_CHECKING:
-    from dkv.client.background import Background
+    from dkv.client.background_thread import Background
     from dkv.client.lease import AsyncLease
     from dkv.client.lock import AsyncElection, AsyncLock
     from dkv.client.watch import AsyncWatch

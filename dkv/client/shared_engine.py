@@ -3,7 +3,7 @@
 The threads that wait for a result form a queue. The first one drives the engine for all; no other
 thread uses it. The others append to `_todo` what the engine must do for them. A thread that leaves
 the queue wakes the new first one. A single thread is always the first, and never has to wake
-another. With gevent, greenlets take the place of threads (`waiting.py`).
+another. With gevent, greenlets take the place of threads (`gevent_compat.py`).
 
 An exception from a signal handler (Ctrl-C) can interrupt a thread anywhere. If the engine was at
 work, its state is then unknown, so it begins anew.
@@ -24,8 +24,8 @@ from dkv.client.calls import CallSpec
 from dkv.client.connections import no_sockets, open_pipe
 from dkv.client.engine import Engine
 from dkv.client.forks import tell_of_forks
+from dkv.client.gevent_compat import Bell, caller, is_hub, kind_of_poll
 from dkv.client.grouping import Answer, Done
-from dkv.client.waiting import Bell, caller, is_hub, kind_of_poll
 from dkv.errors import Code, RequestError, Uncertain
 
 _NESTED = (
