@@ -36,9 +36,8 @@ the event loop share messages automatically. `Rejected` means that the call had 
 
 from typing import TYPE_CHECKING, Any
 
-from dkv.client.calls import Deleted, Item, LeaseInfo, Page, SpaceRow, Written
 from dkv.client.pipeline import PendingResult, Pipeline
-from dkv.client.results import Event
+from dkv.client.results import Deleted, Event, Item, LeaseInfo, Page, SpaceRow, Written
 from dkv.client.sync_client import Client
 from dkv.client.sync_wrappers import Election, Lease, Lock, Watch
 from dkv.client.txn import Compare, Do, If, Outcome

@@ -9,6 +9,7 @@ from numbers import Real
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 from dkv.client.grouping import ALONE, Answer
+from dkv.client.results import Deleted, Item, Page, SpaceRow, Written
 from dkv.errors import Code, Invalid
 from dkv.limits import LEASE_TTL_MS_MAX, MS
 from dkv.wire.frames import Op
@@ -22,74 +23,11 @@ TAIL_WAIT_MS = (
 )
 
 
-class Written(NamedTuple):
-    """The result of a put. `key_revision` is the revision of this put: use it for `expected`, and
-    to watch what follows. `revision` is the store's, which is higher if later writes shared the
-    message. `node` is the node that answered."""
-
-    revision: int
-    key_revision: int
-    node: str
-
-
-class Deleted(NamedTuple):
-    """The result of a delete. `count` is the number of deleted keys. `more`: the range has more
-    keys to delete."""
-
-    revision: int
-    count: int
-    more: bool
-    node: str
-
-
-class Item(NamedTuple):
-    """A key and its value, None if only keys were asked for.
-
-    `created` is the revision at which the key was created, `version` the number of puts since then.
-    `author` is the certificate name of the client that put it, and `wall` the time (Unix ms).
-    A list has these two only with the option `full`. `lease` is the id of the key's lease, 0 if it
-    has none."""
-
-    key: bytes
-    value: bytes | None
-    key_revision: int
-    created: int
-    version: int
-    author: str = ""
-    wall: int = 0
-    lease: int = 0
-
-
-class Page(NamedTuple):
-    """One page of a list, as of `revision`. `token` is needed to get the next page; b"": this was
-    the last. With the option `total`, that is the number of keys in this page and all later
-    ones."""
-
-    items: tuple[Item, ...]
-    count: int
-    revision: int
-    token: bytes
-    total: int | None = None
-
-
 class HasId(Protocol):
     """A lease that a client keeps alive."""
 
     @property
     def id(self) -> int: ...
-
-
-class LeaseInfo(NamedTuple):
-    """A lease as the cluster knows it. `ttl` and `left` are seconds; `left` may be a second too
-    high, so it is only for people. `owner` is the certificate name that granted it. `count` is the
-    number of its keys."""
-
-    id: int
-    ttl: float
-    left: float
-    owner: str
-    count: int
-    keys: tuple[bytes, ...]
 
 
 class CallSpec(NamedTuple, Generic[T]):
@@ -236,15 +174,6 @@ def _page(answer: Answer) -> Page:
 
 
 # -- space ---------------------------------------------------------------------------------------
-class SpaceRow(NamedTuple):
-    """Number and bytes of the keys that begin with `name`, and the bytes of their old versions."""
-
-    name: bytes
-    keys: int
-    live_bytes: int
-    history_bytes: int
-
-
 class SpacePart(NamedTuple):
     """One part of the answer. `token` is needed to get the next part; b"": this was the last."""
 

@@ -12,9 +12,10 @@ from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
 from dkv.client import calls
-from dkv.client.calls import LEVELS, Item, Key, Page, as_bytes, as_seconds
+from dkv.client.calls import LEVELS, Key, as_bytes, as_seconds
 from dkv.client.lease import AsyncLease
 from dkv.client.lock_queue import QueuePlace, key_of, queue_of
+from dkv.client.results import Item, Page
 from dkv.client.txn import Compare, Do
 from dkv.client.watch import RETRY_S, start_task
 from dkv.errors import (

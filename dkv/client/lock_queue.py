@@ -10,8 +10,7 @@ So a client has its place only while its key has been a contender **without a br
 
 from collections.abc import Iterable
 
-from dkv.client.calls import Item
-from dkv.client.results import Event
+from dkv.client.results import Event, Item
 from dkv.client.txn import Compare
 from dkv.wire.frames import Op
 

@@ -5,8 +5,9 @@ from types import TracebackType
 from typing import Any, Generic, TypeVar
 
 from dkv.client import calls
-from dkv.client.calls import CallSpec, Deleted, Item, Key, Written
+from dkv.client.calls import CallSpec, Key
 from dkv.client.grouping import GROUP_BYTES, GROUP_CALLS, Answer, Done
+from dkv.client.results import Deleted, Item, Written
 from dkv.client.txn import Compare, Do, Outcome, transact
 from dkv.errors import RequestError
 

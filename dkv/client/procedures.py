@@ -9,8 +9,8 @@ from collections.abc import Callable, Generator
 from typing import Any
 
 from dkv.client import calls
-from dkv.client.calls import CallSpec, Item, Key, LeaseInfo, Page, T, Written, as_bytes, may_be_old
-from dkv.client.results import Event, event_of
+from dkv.client.calls import CallSpec, Key, T, as_bytes, may_be_old
+from dkv.client.results import Event, Item, LeaseInfo, Page, Written, event_of
 from dkv.client.txn import Do, If, transact
 from dkv.errors import Code, ConditionFailed, Invalid
 from dkv.limits import KIB, TXN_KEYS_MAX, TXN_LIST_MAX, first_within

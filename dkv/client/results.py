@@ -1,16 +1,86 @@
-"""An event: one change of a key, as watches and history tell it."""
+"""What the methods of a client return."""
 
 from typing import Any, NamedTuple
 
-from dkv.client.calls import Item
+
+class Written(NamedTuple):
+    """The result of a put. `key_revision` is the revision of this put: use it for `expected`, and
+    to watch what follows. `revision` is the store's, which is higher if later writes shared the
+    message. `node` is the node that answered."""
+
+    revision: int
+    key_revision: int
+    node: str
+
+
+class Deleted(NamedTuple):
+    """The result of a delete. `count` is the number of deleted keys. `more`: the range has more
+    keys to delete."""
+
+    revision: int
+    count: int
+    more: bool
+    node: str
+
+
+class Item(NamedTuple):
+    """A key and its value, None if only keys were asked for.
+
+    `created` is the revision at which the key was created, `version` the number of puts since then.
+    `author` is the certificate name of the client that put it, and `wall` the time (Unix ms).
+    A list has these two only with the option `full`. `lease` is the id of the key's lease, 0 if it
+    has none."""
+
+    key: bytes
+    value: bytes | None
+    key_revision: int
+    created: int
+    version: int
+    author: str = ""
+    wall: int = 0
+    lease: int = 0
+
+
+class Page(NamedTuple):
+    """One page of a list, as of `revision`. `token` is needed to get the next page; b"": this was
+    the last. With the option `total`, that is the number of keys in this page and all later
+    ones."""
+
+    items: tuple[Item, ...]
+    count: int
+    revision: int
+    token: bytes
+    total: int | None = None
+
+
+class LeaseInfo(NamedTuple):
+    """A lease as the cluster knows it. `ttl` and `left` are seconds; `left` may be a second too
+    high, so it is only for people. `owner` is the certificate name that granted it. `count` is the
+    number of its keys."""
+
+    id: int
+    ttl: float
+    left: float
+    owner: str
+    count: int
+    keys: tuple[bytes, ...]
+
+
+class SpaceRow(NamedTuple):
+    """Number and bytes of the keys that begin with `name`, and the bytes of their old versions."""
+
+    name: bytes
+    keys: int
+    live_bytes: int
+    history_bytes: int
 
 
 class Event(NamedTuple):
-    """`kind` is one of
+    """One change of a key, from a watch or from its history. `kind` is one of
 
     - "put": the fields are those of `Item`;
     - "delete": `lease` is set if the end of that lease was the reason; `author` is "" if it
-    expired;
+      expired;
     - "reset": changes were missed; forget all keys, the present ones follow;
     - "progress": every change up to `revision` was told.
 

@@ -7,13 +7,13 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from dkv.client import calls, procedures, txn
-from dkv.client.calls import CallSpec, Deleted, HasId, Item, Key, LeaseInfo, Page, SpaceRow, Written
+from dkv.client.calls import CallSpec, HasId, Key
 from dkv.client.credentials import FilePath
 from dkv.client.engine import Engine, closed_error
 from dkv.client.grouping import Done
 from dkv.client.pipeline import Pipeline
 from dkv.client.procedures import END, Difference, Procedure, next_step
-from dkv.client.results import Event
+from dkv.client.results import Deleted, Event, Item, LeaseInfo, Page, SpaceRow, Written
 from dkv.client.shared_engine import SharedEngine
 from dkv.client.sync_wrappers import Election, Lease, Lock, Watch
 from dkv.client.txn import Compare, Do, Outcome

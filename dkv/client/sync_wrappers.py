@@ -9,9 +9,9 @@ from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
-from dkv.client.calls import Item, Key, check_on_lost
+from dkv.client.calls import Key, check_on_lost
 from dkv.client.gevent_compat import SharedEvent, callback_starter
-from dkv.client.results import Event
+from dkv.client.results import Event, Item
 from dkv.client.txn import Compare
 from dkv.errors import DkvError
 

@@ -8,8 +8,9 @@ from random import Random
 from typing import Any, NamedTuple, NoReturn
 
 from dkv.client import calls
-from dkv.client.calls import CallSpec, HasId, Key, Written, as_bytes, lease_id
+from dkv.client.calls import CallSpec, HasId, Key, as_bytes, lease_id
 from dkv.client.grouping import ALONE, PUTS, WRITES, Answer
+from dkv.client.results import Written
 from dkv.errors import Code, Invalid
 from dkv.limits import LEASE_ID_MAX
 from dkv.wire.frames import Op

@@ -10,8 +10,8 @@ from collections.abc import Callable, Coroutine, Generator
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
-from dkv.client.calls import LEVELS, Item, Key, as_bytes, as_seconds
-from dkv.client.results import Event, event_of
+from dkv.client.calls import LEVELS, Key, as_bytes, as_seconds
+from dkv.client.results import Event, Item, event_of
 from dkv.errors import Code, Compacted, Invalid, Rejected, Unavailable
 from dkv.limits import SUB_MAX
 from dkv.wire.cursor import Cursor, read_cursor

@@ -5,9 +5,10 @@ from typing import Any
 
 import pytest
 
-from dkv.client.calls import CallSpec, Written
+from dkv.client.calls import CallSpec
 from dkv.client.grouping import Done
 from dkv.client.pipeline import Pipeline
+from dkv.client.results import Written
 from dkv.errors import Code, RequestError, Unavailable, request_error
 from dkv.limits import KIB
 
