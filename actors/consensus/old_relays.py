@@ -5,14 +5,14 @@ operations need no space. From feature level 3 on no member has such a gateway.
 """
 
 from dkv.letters.entries import Request, pack_request
-from dkv.letters.messages import Relay
+from dkv.letters.messages import Propose
 from dkv.packing import unpack
 from dkv.wire.checking import Checker
 from dkv.wire.operations import Malformed
 from dkv.wire.writes import UNKNOWN, name_of, traits_of_writes
 
 
-def corrected(relay: Relay, newest: Checker) -> Relay | None:
+def corrected(relay: Propose, newest: Checker) -> Propose | None:
     """Return the relay as this version's gateway would have made it, or None if it has only
     requests that nobody has checked. `newest` checks by the highest feature level.
 

@@ -47,7 +47,7 @@ from dkv.letters.messages import (
     LogLine,
     PreVote,
     PreVoted,
-    RelayRead,
+    ReadIndex,
     Removed,
     RequestVote,
     TakeOver,
@@ -173,7 +173,7 @@ class PeerFilter:
             self._heard[envelope.name] = envelope, key, sender
         else:
             letters = [x for x in letters if type(x) not in _COUNTED]
-            letters = [RelayRead(x.batch) if type(x) is RelayRead else x for x in letters]
+            letters = [ReadIndex(x.batch) if type(x) is ReadIndex else x for x in letters]
         return self._read(envelope, key, letters)
 
     def _is_second_process(self, sender: Peer) -> bool:

@@ -52,37 +52,41 @@ class ToClient(NamedTuple):
     frame: bytes
 
 
-# == gateway → consensus =========================================================================
+# == gateway → consensus; one that does not lead forwards them to the leader, once ================
 class Propose(NamedTuple):
-    """Append these requests as one entry. A consensus actor that does not lead relays them to the
-    leader, once."""
+    """Append these requests as one entry. `round` is the leader's last heartbeat that the
+    forwarding node had heard, from which the leader knows the letter's minimum age. A gateway
+    writes 0."""
 
     batch: int
     ttl_ms: int
+    round: int
     grows: bool  # the requests need space, so they are refused while the disk is low
     requests: tuple[bytes, ...]
 
 
 class ReadIndex(NamedTuple):
     """Ask which index the state must have applied before it can answer these reads linearizably
-    (thesis §6.4)."""
+    (thesis §6.4). `term` is that of the forwarding node, which thereby confirms the leader for
+    these reads; 0 confirms nothing."""
 
     batch: int
+    term: int = 0
 
 
 class AskLeader(NamedTuple):
     """A request about the cluster itself, for the leader (`dkv.cluster.admin_requests`).
-    The answer is LeaderAnswered. A consensus actor that does not lead relays it to the leader,
-    once."""
+    The answer is LeaderAnswered. `round` is as in Propose."""
 
     batch: int
     ttl_ms: int
+    round: int
     question: bytes  # packed AdminRequest
 
 
-# == consensus → gateway (and, for what was relayed, leader's consensus → origin's consensus) ====
+# == consensus → gateway (for what was forwarded: through the origin's consensus) ================
 class Refused(NamedTuple):
-    """This consensus actor neither appended nor relayed the batch."""
+    """This consensus actor neither appended nor forwarded the batch."""
 
     batch: int
     code: int
@@ -597,35 +601,6 @@ class TakeOver(NamedTuple):
     term: int
 
 
-class Relay(NamedTuple):
-    """A Propose from another member's gateway, relayed once, with its deadline. `round` is the
-    leader's last heartbeat that the relaying node had heard. From it the leader knows the letter's
-    minimum age."""
-
-    batch: int
-    ttl_ms: int
-    round: int
-    grows: bool
-    requests: tuple[bytes, ...]
-
-
-class RelayRead(NamedTuple):
-    """A ReadIndex from another member's gateway, relayed once. `term` is the sender's, which
-    thereby confirms the leader for these reads; 0 confirms nothing."""
-
-    batch: int
-    term: int = 0
-
-
-class RelayAsk(NamedTuple):
-    """An AskLeader from another member's gateway, relayed once, like Relay."""
-
-    batch: int
-    ttl_ms: int
-    round: int
-    question: bytes
-
-
 class InstallSnapshot(NamedTuple):
     """The leader's log holds only entries after `base`, and the member needs earlier ones. Its
     state machine must ask for the state with AskChunk, or ask again (thesis §5.3). `level` is the
@@ -685,9 +660,9 @@ CATALOGUE: dict[int, type] = {
     114: HeartbeatAcked,
     115: Commit,
     116: TakeOver,
-    120: Relay,
-    121: RelayRead,
-    122: RelayAsk,
+    120: Propose,
+    121: ReadIndex,
+    122: AskLeader,
     130: InstallSnapshot,
     131: AskChunk,
     132: Chunk,

@@ -6,19 +6,13 @@
 Until the cluster has formed, all initial members must vote (see `membership/configuration.py`).
 """
 
-from dkv.errors import Code
-from dkv.letters.address import Local, Peer
+from dkv.letters.address import Peer
 from dkv.letters.messages import (
-    AskLeader,
     PreVote,
     PreVoted,
-    Propose,
-    ReadIndex,
-    Refused,
     RequestVote,
     Voted,
 )
-from dkv.raft import leader_duties
 from dkv.raft.core import Raft
 from dkv.raft.follower import draw_timeout, is_fit, may_choose
 from dkv.raft.quorum import VoteResult, tally
@@ -97,11 +91,3 @@ def count_pre_vote(raft: Raft, role: PreCandidate, peer: Peer, letter: PreVoted)
     if letter.asked != raft.term + 1:
         return VoteResult.PENDING
     return role.count(raft, peer, letter.granted)
-
-
-def refuse_ask(raft: Raft, _role: object, _peer: Peer, letter: AskLeader) -> None:
-    leader_duties.refuse_ask(raft, (None, letter.batch), Code.NO_LEADER)
-
-
-def refuse_proposal(raft: Raft, _role: object, _peer: Peer, letter: Propose | ReadIndex) -> None:
-    raft.post(Local.GATEWAY, Refused(letter.batch, Code.NO_LEADER))

@@ -13,7 +13,7 @@ from dkv.cluster.key_age import was_replaced
 from dkv.errors import Code, ExitCode, Fault
 from dkv.letters.address import Local, Peer
 from dkv.letters.entries import Kind
-from dkv.letters.messages import AskLeader, LeaderAnswered, RelayAsk
+from dkv.letters.messages import AskLeader, LeaderAnswered
 from dkv.limits import MS, PROMOTE_GAP_ENTRIES
 from dkv.packing import pack
 from dkv.raft import changes, transfer
@@ -43,9 +43,9 @@ def refuse_ask(raft: Raft, asker: Asker, code: Code) -> None:
 
 
 # -- requests ------------------------------------------------------------------------------------
-def ask(raft: Raft, lead: "Leader", asker: Asker, letter: AskLeader | RelayAsk) -> None:
+def ask(raft: Raft, lead: "Leader", asker: Asker, letter: AskLeader) -> None:
     """Answer a request: at once, or when the change that it makes is committed."""
-    if isinstance(letter, RelayAsk) and lead.age_us(raft, letter.round) > letter.ttl_ms * MS:
+    if asker[0] is not None and lead.age_us(raft, letter.round) > letter.ttl_ms * MS:
         raft.counters.add("questions_expired")
         tell(raft, asker, Code.TIMEOUT, "the request reached the leader after its deadline")
         return
@@ -349,9 +349,9 @@ def announce(raft: Raft, leader: Peer | None, lead: "Leader | None") -> None:
         admin_requests.AdminRequest("join", fields, name, key, raft.certificate)
     )
     if lead is not None:
-        ask(raft, lead, (None, 0), AskLeader(0, 1_000, request))
+        ask(raft, lead, (None, 0), AskLeader(0, 1_000, 0, request))
     else:
-        raft.post(leader, RelayAsk(0, 1_000, 2**62, request))
+        raft.post(leader, AskLeader(0, 1_000, 2**62, request))
 
 
 def end_if_removed(raft: Raft) -> None:

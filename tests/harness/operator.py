@@ -90,7 +90,7 @@ class Members:
             key, text = key_of(fields["name"], shown), certificate_of(fields["name"], shown)
         fields = {**_DEFAULTS.get(op, {}), **fields}
         request = pack_request(AdminRequest(op, fields, "", key, text))
-        self.deliver(node, Local.CONSENSUS, AskLeader(number, 5_000, request))
+        self.deliver(node, Local.CONSENSUS, AskLeader(number, 5_000, 0, request))
         return number
 
     def answer(self, number: int, within_us: int = 20 * SECOND) -> LeaderAnswered:

@@ -104,7 +104,7 @@ class SeedRun:
     def _upgrade(self) -> None:
         """Let an operation of level 2 slip past the gateways, then upgrade the only old node."""
         world, request = self.world, pack_request("early", 0, 0, 0, (("add", b"app/early"),))
-        world.deliver("n1", Local.CONSENSUS, Propose(ADMIN_BATCHES, 1_000, True, (request,)))
+        world.deliver("n1", Local.CONSENSUS, Propose(ADMIN_BATCHES, 1_000, 0, True, (request,)))
         world.run(SECOND)
         world.reinstall("n1", THIS)
         world.run_until(lambda: self.referee.model.level == THIS.level)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dkv.letters.messages import Relay
+from dkv.letters.messages import Propose
 from dkv.limits import MS, SECOND
 from tests.harness.world import World, everything
 from tests.simulation.scenarios.seeds import seeds
@@ -43,7 +43,7 @@ def test_writes_of_a_session_outlive_the_crash_of_the_leader(seed: int, lost: st
         for number in range(1, 11)
     ]
     if lost == "on their way":
-        world.peer_filter = lambda _a, _b, x: not isinstance(x, Relay)
+        world.peer_filter = lambda _a, _b, x: not isinstance(x, Propose)
     world.run(world.rng.randint(300, 3_000))
     world.crash(leader)
     world.peer_filter = everything

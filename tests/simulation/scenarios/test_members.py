@@ -11,8 +11,8 @@ from dkv.letters.address import Local
 from dkv.letters.messages import (
     Append,
     Appended,
+    AskLeader,
     Heartbeat,
-    RelayAsk,
     Removed,
     RequestVote,
     Roster,
@@ -605,7 +605,7 @@ def test_an_unreadable_admin_request_ends_no_node(junk: bytes) -> None:
     world, leader = served(13)
     other = next(n for n in world.names if n != leader)
     raft = world.nodes[other].raft
-    raft.post(raft.peer(leader), RelayAsk(ADMIN_BATCHES, 1_000, 2**62, junk))
+    raft.post(raft.peer(leader), AskLeader(ADMIN_BATCHES, 1_000, 2**62, junk))
     assert world.put(other, b"k", b"v").ok
     world.run(SECOND)
     assert [n for n in world.names if world.nodes[n].ended] == []

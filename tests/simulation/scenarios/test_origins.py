@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from dkv.letters.messages import Append, PreVote, Relay
+from dkv.letters.messages import Append, PreVote, Propose
 from dkv.limits import MS, SECOND, ClusterLimits
 from tests.harness.clients import LoadClient, settle
 from tests.harness.world import World
@@ -139,7 +139,7 @@ def test_a_leader_that_wakes_refuses_proposals_that_are_too_old() -> None:
     leader = world.serve()
     origin = next(n for n in world.names if n != leader)
     world.run(SECOND)
-    world.peer_filter = lambda a, _b, x: not (a == origin and isinstance(x, Relay))
+    world.peer_filter = lambda a, _b, x: not (a == origin and isinstance(x, Propose))
     asked = world.ask(origin, "put", {"ttl_ms": 150}, key=b"k", value=b"v")
     world.run(SECOND)
     assert world.reply(asked, 0).applied == "unknown"

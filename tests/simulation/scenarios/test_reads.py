@@ -10,7 +10,7 @@ import pytest
 
 from dkv.letters.address import Peer
 from dkv.letters.codec import seal, unseal
-from dkv.letters.messages import Append, Commit, Heartbeat, HeartbeatAcked, RelayRead
+from dkv.letters.messages import Append, Commit, Heartbeat, HeartbeatAcked, ReadIndex
 from dkv.limits import MS, SECOND, Timing
 from tests.harness.world import World
 from tests.simulation.scenarios.asking import follower_of
@@ -196,11 +196,11 @@ def read_of_a_later_term(seed: int) -> None:
     assert world.put(old, b"k", b"old").ok
     new = deposed(world, old)
     reader = next(name for name in world.names if name not in (old, new))
-    world.peer_filter = lambda _a, _b, x: not isinstance(x, Commit | Heartbeat | RelayRead)
+    world.peer_filter = lambda _a, _b, x: not isinstance(x, Commit | Heartbeat | ReadIndex)
     assert world.put(new, b"k", b"newest").ok
     asked = world.ask(reader, "get", {"ttl_ms": 60_000}, key=b"k")
     world.run(5 * MS)
-    (relayed,) = [x for *_, frame in world.held for x in unseal(frame)[1] if type(x) is RelayRead]
+    (relayed,) = [x for *_, frame in world.held for x in unseal(frame)[1] if type(x) is ReadIndex]
     envelope = world.nodes[reader].actors.consensus._peer_filter.envelope(Peer(old, 0, 0))  # type: ignore[union-attr]
     world.blocked.discard((old, reader))
     world.receive(reader, old, seal(envelope, [relayed]))

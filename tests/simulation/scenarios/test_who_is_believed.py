@@ -18,7 +18,7 @@ from dkv.letters.messages import (
     FromPeer,
     Heartbeat,
     Hello,
-    RelayRead,
+    ReadIndex,
     Removed,
     Roster,
 )
@@ -208,7 +208,7 @@ def test_an_older_certificate_of_the_same_key_states_an_address_and_stays_the_ol
     older = certificate_of(name, -1)
     fields = {"name": name, "disk": before.disk, **THIEFS}
     question = pack_request(AdminRequest("join", fields, name, before.key, older))
-    world.deliver(leader, Local.CONSENSUS, AskLeader(1, 5_000, question))
+    world.deliver(leader, Local.CONSENSUS, AskLeader(1, 5_000, 0, question))
     world.run_until(lambda: record_of(world, leader, name).peer == "thief:1")
     assert record_of(world, leader, name).certificate == before.certificate
 
@@ -300,9 +300,9 @@ def test_a_key_that_only_a_thief_has_named_confirms_no_read() -> None:
     introduce(world, leader, introduction(world, victim, leader, *as_told(forged(world, victim))))
     consensus = world.nodes[other].actors.consensus  # type: ignore[union-attr]
     envelope = consensus._peer_filter.envelope(Peer(leader, 0, 0))
-    frame = seal(envelope, [RelayRead(1, world.nodes[leader].raft.term)])
+    frame = seal(envelope, [ReadIndex(1, world.nodes[leader].raft.term)])
     peer_filter = world.nodes[leader].actors.consensus._peer_filter  # type: ignore[union-attr]
-    assert peer_filter.read(key_of(other, 9), frame)[1] == [RelayRead(1, 0)]
+    assert peer_filter.read(key_of(other, 9), frame)[1] == [ReadIndex(1, 0)]
 
 
 def test_a_thiefs_claims_about_members_are_forgotten_with_it() -> None:

@@ -128,7 +128,9 @@ def relay_as_0_3(world: World, *requests: tuple[Op, ...]) -> Code | None:
 
     world.letter_filter = note
     packed = tuple(pack_request("anna", 999, 1, 1, ops, TXN_LEVEL) for ops in requests)
-    world.deliver(follower_of(world), Local.CONSENSUS, Propose(ADMIN_BATCHES, 500, False, packed))
+    world.deliver(
+        follower_of(world), Local.CONSENSUS, Propose(ADMIN_BATCHES, 500, 0, False, packed)
+    )
     world.run(100 * MS)
     return refusals[0] if refusals else None
 

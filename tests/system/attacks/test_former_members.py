@@ -23,12 +23,12 @@ from dkv.cluster.admin_requests import AdminRequest
 from dkv.errors import Code
 from dkv.letters.entries import CONFIGURING, read_genesis
 from dkv.letters.messages import (
+    AskLeader,
     DiskReplaced,
     Envelope,
     Heartbeat,
     Hello,
-    Relay,
-    RelayAsk,
+    Propose,
     Removed,
     RequestVote,
 )
@@ -58,9 +58,9 @@ def envelope_of(data: Path) -> Envelope:
 def lies(term: int) -> Iterator[Any]:
     """Letters that would end nodes, move the leadership or write, if a node believed them."""
     put = msgpack.packb({"op": "put", "key": b"k", "value": b"forged"})
-    yield Relay(1, 5_000, FAR, True, (msgpack.packb(("admin", 0, 0, 0, b"", put)),))
+    yield Propose(1, 5_000, FAR, True, (msgpack.packb(("admin", 0, 0, 0, b"", put)),))
     remove = AdminRequest("member_remove", {"name": "n1", "force": True}, "admin")
-    yield RelayAsk(1, 5_000, FAR, admin_requests.pack_request(remove))
+    yield AskLeader(1, 5_000, FAR, admin_requests.pack_request(remove))
     yield RequestVote(term + 1, FAR, term + 1, True)
     yield Heartbeat(term + 1, 1, 0, FAR, 0)
     yield Hello(FAR, ((7, ("n9", "127.0.0.1:1", b"k" * 32, "")),))

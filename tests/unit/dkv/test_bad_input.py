@@ -28,7 +28,7 @@ from dkv.letters.messages import (
     Heartbeat,
     Hello,
     LogLine,
-    RelayRead,
+    ReadIndex,
     RequestVote,
     Roster,
     Write,
@@ -163,7 +163,7 @@ def test_a_correct_letter_is_accepted() -> None:
 
 def test_more_answers_than_a_frame_may_hold_are_sent_in_several() -> None:
     """One round can confirm thousands of batches of reads, and one step-down refuse them."""
-    asked = [FromPeer(key_of("n2"), seal(LEADER, [RelayRead(n)])) for n in range(5_000)]
+    asked = [FromPeer(key_of("n2"), seal(LEADER, [ReadIndex(n)])) for n in range(5_000)]
     assert [refused.batch for refused in answers(Peering().handle(asked))] == [*range(5_000)]
 
 

@@ -74,8 +74,8 @@ def test_every_letter_of_the_catalogue_has_its_reader() -> None:
 
 
 def test_every_letter_with_its_senders_term_passes_the_check_of_terms() -> None:
-    """PreVote names a term that has not begun, and PreVoted names two. A RelayRead is served
+    """PreVote names a term that has not begun, and PreVoted names two. A ReadIndex is served
     whatever its term is. Their handlers check terms themselves.
     """
     stating = {x for x in OF_OTHERS if "term" in getattr(x, "_fields", ())}
-    assert {x.__name__ for x in stating - set(TERMED)} == {"PreVote", "PreVoted", "RelayRead"}
+    assert {x.__name__ for x in stating - set(TERMED)} == {"PreVote", "PreVoted", "ReadIndex"}

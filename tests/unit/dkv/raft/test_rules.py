@@ -26,8 +26,6 @@ from dkv.letters.messages import (
     ReadAt,
     ReadIndex,
     Refused,
-    Relay,
-    RelayRead,
     RequestVote,
     Saved,
     Voted,
@@ -378,8 +376,8 @@ def test_rounds_overlap_and_each_confirms_only_the_reads_before_it() -> None:
 
 def test_a_relayed_read_needs_a_round_only_if_it_does_not_name_the_term() -> None:
     desk = a_leader_of_three()
-    assert desk.take(N3, RelayRead(1, desk.raft.term)) == [(N3, ReadAt(1, desk.raft.commit))]
-    assert [type(x) for x in to(N3, desk.take(N3, RelayRead(2)))] == [Heartbeat]
+    assert desk.take(N3, ReadIndex(1, desk.raft.term)) == [(N3, ReadAt(1, desk.raft.commit))]
+    assert [type(x) for x in to(N3, desk.take(N3, ReadIndex(2)))] == [Heartbeat]
 
 
 def test_a_leader_that_hears_no_majority_steps_down_and_refuses_its_reads() -> None:
@@ -403,7 +401,7 @@ def test_a_leader_whose_disk_stalls_gives_up_its_role() -> None:
 
 def test_a_node_that_knows_no_leader_refuses_a_proposal_definitely() -> None:
     desk = RaftHarness(1)
-    out = desk.take(N1, Propose(4, 1_000, True, (b"x",)))
+    out = desk.take(N1, Propose(4, 1_000, 0, True, (b"x",)))
     assert to(Local.GATEWAY, out) == [Refused(4, Code.NO_LEADER)]
 
 
@@ -436,7 +434,7 @@ def test_the_member_that_relayed_a_command_hears_of_its_commit_at_once_the_other
     None
 ):
     desk = a_leader_of_three()
-    desk.take(N3, Relay(1, 1_000, desk.raft.role.round, True, (b"command",)))
+    desk.take(N3, Propose(1, 1_000, desk.raft.role.round, True, (b"command",)))
     out = acknowledge_last(desk, N1, N2)
     told = Commit(desk.raft.term, desk.raft.commit)
     assert desk.raft.commit == desk.raft.tail.last.index
@@ -448,7 +446,7 @@ def test_the_member_that_relayed_a_command_hears_of_its_commit_at_once_the_other
 
 def test_a_commit_of_the_leaders_own_clients_is_announced_with_the_next_tick() -> None:
     desk = a_leader_of_three()
-    desk.take(N1, Propose(1, 1_000, True, (b"command",)))
+    desk.take(N1, Propose(1, 1_000, 0, True, (b"command",)))
     out = acknowledge_last(desk, N1, N2)
     assert desk.raft.commit == desk.raft.tail.last.index
     assert (to(N2, out), to(N3, out)) == ([], [])
@@ -461,7 +459,7 @@ def test_an_append_made_before_the_commit_does_not_replace_its_announcement() ->
     """
     desk = a_leader_of_three()
     raft, lead = desk.raft, desk.raft.role
-    desk.take(N3, Relay(1, 1_000, lead.round, True, (b"command",)))
+    desk.take(N3, Propose(1, 1_000, lead.round, True, (b"command",)))
     entry = raft.tail.get(raft.tail.last.index)
     lead.progress["n3"].probe_from(entry.index)
     lead.progress["n3"].fetching = entry.index
@@ -512,7 +510,7 @@ def test_a_member_gets_a_snapshot_although_its_next_entry_is_still_in_memory() -
     last = desk.raft.tail.last
     desk.take(N3, Appended(desk.raft.term, last.index, last.check))
     for batch in range(WINDOW_LETTERS + 4):
-        desk.take(N1, Propose(batch, 1_000, True, (b"x",)))
+        desk.take(N1, Propose(batch, 1_000, 0, True, (b"x",)))
     last = desk.raft.tail.last
     desk.raft.now = Instant(desk.raft.now.us + 500 * MS, 0)
     out = desk.take(N1, HeadTrimmed(*last))
