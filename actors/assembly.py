@@ -111,7 +111,7 @@ def _assemble(
     rng: Random,
 ) -> Actors:
     hard = log_store.hard() or _create(plan, log_store, watermark_store, rng)
-    store = stores.table(hard.disk)
+    store = stores.state_store(hard.disk)
     found = start_checks.examine(log_store, watermark_store, store.meta())
     _compare(plan, found)
     boot, limits = draw_id(rng), found.limits

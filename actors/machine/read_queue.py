@@ -4,9 +4,9 @@ A request of 60 bytes may have an answer of a megabyte, and nobody knows before 
 read begins only while its connection has few unsent bytes (`Unsent`), and an answer's size counts
 as work of the turn.
 
-Each connection has a line for each kind of read, and the lines take turns. So a read waits for one
-step of other connections, and a get does not wait for a count of its own connection. Gets are
-answered here. Every other line is a job of the runner while it can go on.
+Each connection has a queue for each kind of read, and the queues take turns. So a read waits for
+one step of other connections, and a get does not wait for a count of its own connection. Gets are
+answered here. Every other queue is a job of the runner while it can go on.
 
 A read that needs several steps collects its answer where `Unsent` does not see it. So only a few
 such reads go on at once. The others drop what their first step has found, and begin again later.
@@ -28,30 +28,30 @@ from dkv.letters.messages import Read, ReadAnswered
 from dkv.limits import MS, NEVER_US
 from dkv.packing import new, unpack_fast
 
-_LOOK_US = 20 * MS  # how often to look for passed deadlines, and for clients that have read on
+_SWEEP_US = 20 * MS  # how often to search for passed deadlines, and for clients that have read on
 _REQUEST_US = 10  # of work for each answer, mostly the gateway's
 _LONG_READS_MAX = 64  # that go on at once; of one name a quarter
 _GETS = ""  # the kind of gets from the present state; other kinds are names of operations
 
 # The connection, the kind, and whether it needs an index: serializable reads wait for no entry.
-_Line = tuple[bytes, str, bool]
+_Queue = tuple[bytes, str, bool]
 # The index, deadline in us, batch, place in the batch, and the operations that are not answered.
 _Waiting = tuple[int, int, int, int, tuple[Any, ...]]
 
 
 class ReadQueue:
-    """`lines` is empty if no read waits. `keep_history` is called while a backup is being read."""
+    """`queues` is empty if no read waits. `keep_history` is called while a backup is being read."""
 
     def __init__(self, runner: Runner, unsent: Unsent, keep_history: Callable[[], None]) -> None:
         self._runner, self._unsent, self._keep_history = runner, unsent, keep_history
-        self.lines: defaultdict[_Line, deque[_Waiting]] = defaultdict(deque)
-        # The lines that `serve` looks at, in their order. Full connections wait for `_look_us`.
-        self._awake: dict[_Line, deque[_Waiting]] = {}
-        self._long: dict[_Line, str] = {}  # lines whose read may take several steps, with the name
-        self._look_us = 0
+        self.queues: defaultdict[_Queue, deque[_Waiting]] = defaultdict(deque)
+        # The queues that `serve` looks at, in their order. Full connections wait for `_sweep_us`.
+        self._awake: dict[_Queue, deque[_Waiting]] = {}
+        self._long: dict[_Queue, str] = {}  # those whose read may take several steps, with the name
+        self._sweep_us = 0
 
     def __len__(self) -> int:
-        return sum(map(len, self.lines.values()))
+        return sum(map(len, self.queues.values()))
 
     def add(self, letter: Read) -> None:
         batch, index, reads = letter
@@ -60,73 +60,73 @@ class ReadQueue:
             kind = ops[0][0]
             if kind == "get" and not any(ops[0][3:]):
                 kind = _GETS
-            line = client, kind, index > 0
-            waiting = self._awake[line] = self.lines[line]
+            queue = client, kind, index > 0
+            waiting = self._awake[queue] = self.queues[queue]
             waiting.append((index, deadline_us, batch, place, ops))
 
     def forget(self, clients: frozenset[bytes]) -> None:
         """Drop the reads of these connections, without an answer."""
-        for line in [line for line in self.lines if line[0] in clients]:
-            self.lines.pop(line).clear()
-            self._runner.cancel(line)
+        for queue in [queue for queue in self.queues if queue[0] in clients]:
+            self.queues.pop(queue).clear()
+            self._runner.cancel(queue)
 
     def serve(self, applied: int) -> int:
         """Go on with the reads whose index is at most `applied` (-1: the state cannot be read yet).
         Returns when to call this again at the latest; call it also after each entry."""
-        runner, lines, awake = self._runner, self.lines, self._awake
-        if runner.now_us >= self._look_us:
-            pause_us = _LOOK_US + len(lines) * _REQUEST_US  # looks never take most of the time
-            self._look_us = runner.now_us + pause_us if self._drop_late(applied) else 0
-            awake.update(lines)
-        ready: deque[_Line] = deque()
-        for line, reads in list(awake.items()):
+        runner, queues, awake = self._runner, self.queues, self._awake
+        if runner.now_us >= self._sweep_us:
+            pause_us = _SWEEP_US + len(queues) * _REQUEST_US  # sweeps never take most of the time
+            self._sweep_us = runner.now_us + pause_us if self._drop_late(applied) else 0
+            awake.update(queues)
+        ready: deque[_Queue] = deque()
+        for queue, reads in list(awake.items()):
             if reads and reads[0][0] > applied:
                 continue
-            if not reads or (line[1] and line in runner) or self._unsent.is_full(line[0]):
-                del awake[line]
-            elif line[1] == _GETS:
-                ready.append(line)
+            if not reads or (queue[1] and queue in runner) or self._unsent.is_full(queue[0]):
+                del awake[queue]
+            elif queue[1] == _GETS:
+                ready.append(queue)
             else:
-                runner.start(line, partial(self._read_in_steps, line))
+                runner.start(queue, partial(self._read_in_steps, queue))
         if ready:
             self._get(ready, applied)
-        return 0 if ready else self._look_us if lines else NEVER_US
+        return 0 if ready else self._sweep_us if queues else NEVER_US
 
-    def _get(self, ready: deque[_Line], applied: int) -> None:
-        """Answer one request of each line in turn, until the turn's work is done. Lines that could
-        go on stay in `ready`."""
+    def _get(self, ready: deque[_Queue], applied: int) -> None:
+        """Answer one request of each queue in turn, until the turn's work is done. Queues that
+        could go on stay in `ready`."""
         state, awake = self._runner.state, self._awake
         end_us = state.work_us + TURN_WORK_US
         found: dict[int, tuple[list[int], list[bytes]]] = {}  # places and answers, by batch
         batch = left = 0
         while ready and state.work_us < end_us:
-            line = ready.popleft()
-            reads = awake.pop(line)  # to be the last in the next turn
+            queue = ready.popleft()
+            reads = awake.pop(queue)  # to be the last in the next turn
             index, deadline_us, batch, place, ops = reads.popleft()
             state.work_us += _REQUEST_US
             answer, left = get(state, ops, end_us)
             if left:
                 reads.appendleft((index, deadline_us, batch, place, ops[-left:]))
             if not reads:
-                del self.lines[line]
+                del self.queues[queue]
             else:
-                awake[line] = reads
+                awake[queue] = reads
                 if reads[0][0] <= applied:
-                    ready.append(line)
+                    ready.append(queue)
             places, answers = found.setdefault(batch, ([], []))
             places.append(place)
             answers.append(answer)
-        for number, (places, answers) in found.items():
-            lacks = left if number == batch else 0
-            letter = new(ReadAnswered, (number, tuple(places), tuple(answers), applied, lacks))
+        for found_batch, (places, answers) in found.items():
+            lacks = left if found_batch == batch else 0
+            letter = new(ReadAnswered, (found_batch, tuple(places), tuple(answers), applied, lacks))
             self._runner.out.append((GATEWAY, letter))
 
-    def _read_in_steps(self, line: _Line, state: State) -> Job:
-        """Answer the reads of a line, one after the other, until one has to wait."""
-        runner, reads = self._runner, self.lines[line]
-        while reads[0][0] <= state.applied and not self._unsent.is_full(line[0]):
+    def _read_in_steps(self, queue: _Queue, state: State) -> Job:
+        """Answer the reads of a queue, one after the other, until one has to wait."""
+        runner, reads = self._runner, self.queues[queue]
+        while reads[0][0] <= state.applied and not self._unsent.is_full(queue[0]):
             _index, _deadline_us, batch, place, ops = reads[0]
-            if line[1] == "snapshot":
+            if queue[1] == "snapshot":
                 self._keep_history()
             applied, steps = state.applied, answer_read(state, ops)
             try:
@@ -134,30 +134,30 @@ class ReadQueue:
             except StopIteration as end:
                 answer: bytes = end.value
             else:
-                if not self._may_be_long(line):
+                if not self._may_be_long(queue):
                     steps = answer_read(state, ops)  # this frees what the first one has found
-                    while not self._may_be_long(line):
+                    while not self._may_be_long(queue):
                         yield runner.now_us + len(runner) * STEP_US // 4
                     continue
                 yield None
                 answer = yield from steps
-            self._long.pop(line, "")
+            self._long.pop(queue, "")
             state.work_us += len(answer) // ANSWER_BYTES_PER_US
             runner.out.append((GATEWAY, ReadAnswered(batch, (place,), (answer,), applied)))
             reads.popleft()
             if not reads:
-                del self.lines[line]
+                del self.queues[queue]
                 return
             yield None
-        self._awake[line] = reads
+        self._awake[queue] = reads
 
-    def _may_be_long(self, line: _Line) -> bool:
-        """Whether this line has a place among the long reads, or gets one now."""
+    def _may_be_long(self, queue: _Queue) -> bool:
+        """Whether this queue has a place among the long reads, or gets one now."""
         self._long = {each: name for each, name in self._long.items() if each in self._runner}
-        name, names = self._unsent.names.get(line[0], ""), list(self._long.values())
+        name, names = self._unsent.names.get(queue[0], ""), list(self._long.values())
         if len(names) < _LONG_READS_MAX and (not name or names.count(name) < _LONG_READS_MAX // 4):
-            self._long[line] = name
-        return line in self._long
+            self._long[queue] = name
+        return queue in self._long
 
     def _drop_late(self, applied: int) -> bool:
         """Tell the gateway of the reads whose deadline has passed. Returns whether all of them
@@ -165,11 +165,11 @@ class ReadQueue:
         runner, now_us = self._runner, self._runner.now_us
         late: defaultdict[int, list[int]] = defaultdict(list)  # places, by batch
         room = TURN_WORK_US // _REQUEST_US
-        for line, reads in list(self.lines.items()):
+        for queue, reads in list(self.queues.items()):
             if not room or min([read[1] for read in reads]) > now_us:
                 continue
             if reads[0][1] <= now_us:
-                runner.cancel(line)
+                runner.cancel(queue)
             for _ in range(len(reads)):
                 _index, deadline_us, batch, place, _ops = read = reads.popleft()
                 if deadline_us > now_us or not room:
@@ -178,7 +178,7 @@ class ReadQueue:
                     late[batch].append(place)
                     room -= 1
             if not reads:
-                del self.lines[line]
+                del self.queues[queue]
         for batch, places in late.items():
             runner.out.append((GATEWAY, ReadAnswered(batch, tuple(places), (), applied)))
         return room > 0

@@ -6,8 +6,8 @@ its disk, and continues after that.
 
     versions   Arrive in order, each naming the one before it of the same key. They are committed
                to disk from time to time.
-    the end    Metadata (the "head") and sessions, both of one entry. The checksums in the head must
-               match what was received; otherwise all of it is dropped and requested again.
+    the end    Metadata and sessions, both of one entry. The checksums in the metadata must match
+               what was received; otherwise all of it is dropped and requested again.
 """
 
 from collections.abc import Generator, Iterator
@@ -21,7 +21,7 @@ from dkv.kv.keys import Keys
 from dkv.kv.leases import Leases
 from dkv.kv.records import Records
 from dkv.kv.sessions import Sessions
-from dkv.kv.snapshot_format import read_head, running_check
+from dkv.kv.snapshot_format import read_meta, running_checksum
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_SIZES, STEP_US, Steps
 from dkv.kv.store import Meta, Store, Stores
@@ -54,19 +54,19 @@ class SnapshotReceiver:
     def _begin(self, store: Store | None) -> None:
         self.store = store
         self.keys = Keys()
-        self._check = NO_CHECK
+        self._checksum = NO_CHECK
         self._bytes = 0  # since the last commit
         self.waits_for_space = False
         self._forget_end()
 
     def _forget_end(self) -> None:
-        self._head: bytes = b""
+        self._packed_meta: bytes = b""
         self._copy = 0
         self.sessions: list[tuple[int, bytes]] = []
 
     @property
-    def row(self) -> int:
-        """The last row that was received."""
+    def last_id(self) -> int:
+        """The last id that was received."""
         return self.keys.followed
 
     def begin(self, base: int) -> None:
@@ -91,23 +91,23 @@ class SnapshotReceiver:
         anew. (Nothing else checks the disk now, because the log is not written meanwhile.)"""
         if self.store is None:
             return None
-        # Needed until the next commit: rows, their keys, and both again in the WAL.
+        # Needed until the next commit: versions, their keys, and both again in the WAL.
         self.waits_for_space = not self._stores.has_room(3 * self._staged_bytes)
         if self.waits_for_space:
             self._counters.add("snapshot_waits_for_space")
             return None
-        return AskChunk(self.row, self._copy, len(self.sessions), self._check)
+        return AskChunk(self.last_id, self._copy, len(self.sessions), self._checksum)
 
-    def take(self, chunk: Chunk) -> Meta | None:
+    def add(self, chunk: Chunk) -> Meta | None:
         """Add a chunk. Returns the new state's metadata once the snapshot is complete, else None.
         A late chunk, or one that was not asked for, changes nothing."""
-        if self.store is None or chunk.row != self.row:
+        if self.store is None or chunk.row != self.last_id:
             return None
-        again = chunk.head != self._head  # the end begins, or begins again with another entry
+        again = chunk.head != self._packed_meta  # the end begins, or begins with another entry
         if chunk.place != (0 if again else len(self.sessions)):
             return None
         parts = (chunk.row, chunk.versions, chunk.sessions, chunk.head)
-        if running_check(self._check, *parts) != chunk.check:
+        if running_checksum(self._checksum, *parts) != chunk.check:
             self._counters.add("chunks_unsound")
             return None
         try:
@@ -119,19 +119,19 @@ class SnapshotReceiver:
 
     def _keep(self, chunk: Chunk, *, again: bool) -> Meta | None:
         if chunk.versions:
-            self._add(chunk.versions)
-        self._check = chunk.check
+            self._add_versions(chunk.versions)
+        self._checksum = chunk.check
         if again:
             self._forget_end()
-        self._head = chunk.head
+        self._packed_meta = chunk.head
         self.sessions.extend(chunk.sessions)
         if not chunk.head:
             return None
-        meta = read_head(chunk.head, self._disk)
+        meta = read_meta(chunk.head, self._disk)
         self._copy = meta.applied
         return None if chunk.more else self._whole(meta)
 
-    def _add(self, packed: bytes) -> None:
+    def _add_versions(self, packed: bytes) -> None:
         assert self.store is not None
         versions = unpack_versions(packed)
         self.keys.follow(list(map(link_of, versions)), _ANY_FLOOR)
@@ -150,7 +150,7 @@ class SnapshotReceiver:
         records = Records(dict(self.sessions))
         Sessions(self._limits, records, meta.sessions)  # both raise if a record cannot be read
         Leases(records)
-        if (self.keys.row_sum, records.checksum()) != (meta.row_sum, meta.remembered):
+        if (self.keys.row_sum, records.checksum()) != (meta.row_sum, meta.record_sum):
             raise ValueError("the checksums differ from those of what was received")
         return meta._replace(swept=0)
 

@@ -8,9 +8,9 @@ versions. If the sessions do not fit into one chunk, the copy is kept until they
 
 from typing import NamedTuple
 
-from dkv.kv.snapshot_format import Sessions, pack_head, running_check
+from dkv.kv.snapshot_format import Sessions, pack_meta, running_checksum
 from dkv.kv.state import State
-from dkv.kv.version import Row, pack_versions, version_bytes
+from dkv.kv.version import VersionTuple, pack_versions, version_bytes
 from dkv.letters.messages import CHUNK_BYTES, Chunk, ChunkRead, ReadChunk
 from dkv.limits import SUB_MAX, first_within
 
@@ -21,7 +21,7 @@ class _Copy(NamedTuple):
     """Metadata and sessions as they were at entry `applied`, for one member."""
 
     applied: int
-    head: bytes
+    packed_meta: bytes
     sessions: list[tuple[int, bytes]]
     asked_us: int
 
@@ -44,14 +44,14 @@ class SnapshotSender:
         if len(versions) < len(found) or state.store.scan(last, 1):
             return _chunk(asked, 0, versions, (), b"", more=True)
         self._copies = {n: c for n, c in self._copies.items() if now_us - c.asked_us < COPY_US}
-        head = pack_head(state, asked.configuration)
+        packed_meta = pack_meta(state, asked.configuration)
         sessions = state.records.packed()
-        copy = _Copy(state.applied, head, sessions, now_us)
+        copy = _Copy(state.applied, packed_meta, sessions, now_us)
         # Sessions that the member has are of use only if they are of the same entry.
         place = asked.place if asked.copy == copy.applied else 0
         return self._rest(asked._replace(place=place), copy, versions)
 
-    def _rest(self, asked: ReadChunk, copy: _Copy, versions: tuple[Row, ...]) -> ChunkRead:
+    def _rest(self, asked: ReadChunk, copy: _Copy, versions: tuple[VersionTuple, ...]) -> ChunkRead:
         """A chunk of the last versions, if any are left, and as many sessions as fit (at least
         one)."""
         room = self._chunk_bytes - sum(map(version_bytes, versions))
@@ -65,18 +65,20 @@ class SnapshotSender:
             self._copies.pop(asked.member, None)
         sessions = tuple(copy.sessions[asked.place : end])
         more = end < len(copy.sessions)
-        return _chunk(asked, asked.place, versions, sessions, copy.head, more=more)
+        return _chunk(asked, asked.place, versions, sessions, copy.packed_meta, more=more)
 
 
 def _chunk(
     asked: ReadChunk,
     place: int,
-    versions: tuple[Row, ...],
+    versions: tuple[VersionTuple, ...],
     sessions: Sessions,
-    head: bytes,
+    packed_meta: bytes,
     *,
     more: bool,
 ) -> ChunkRead:
     packed = pack_versions(versions) if versions else b""
-    check = running_check(asked.check, asked.row, packed, sessions, head)
-    return ChunkRead(asked.member, Chunk(asked.row, place, check, packed, sessions, head, more))
+    checksum = running_checksum(asked.check, asked.row, packed, sessions, packed_meta)
+    return ChunkRead(
+        asked.member, Chunk(asked.row, place, checksum, packed, sessions, packed_meta, more)
+    )

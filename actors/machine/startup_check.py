@@ -2,7 +2,7 @@
 
 It reads all versions once, which also fills the key index; then it sorts the keys. Every chunk has
 its own checksum, but a damaged SQLite page can also hide rows, or be an older copy of the page. So
-two more things must hold before this replica reads or applies anything: the sum of all row ids must
+two more things must hold before this replica reads or applies anything: the sum of their ids must
 equal the one that was committed with them, and each version must name the one before it of the same
 key, unless compaction has deleted that. Afterwards the store itself knows what it must contain.
 """

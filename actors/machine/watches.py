@@ -30,7 +30,7 @@ _SLICES = 16  # of history, that are kept; each takes about as much memory as an
 _BATCH_BITS = 64
 _LATE = "this node has more events to tell than it could within the request's time"
 
-_Changes = list[tuple[int, bytes]]  # (row, key), in the order of the rows
+_Changes = list[tuple[int, bytes]]  # (id, key), in the order of the ids
 
 
 class _Poll(WatchPoll):
@@ -61,9 +61,9 @@ class Watches:
         self._behind: dict[str, OrderedDict[KeyRange, _Group]] = {}  # by name, for its job
         self._timers = SortedSet(0)  # when a wait ends, and the batch in the low bits
         self._timer_us = NEVER_US  # until when the job of the timers sleeps
-        self._recent: _Changes = []  # all changes after the row `_recent_after`
+        self._recent: _Changes = []  # all changes after the id `_recent_after`
         self._recent_after = 0
-        self._slices: deque[tuple[int, _Changes, int]] = deque(maxlen=_SLICES)  # between two rows
+        self._slices: deque[tuple[int, _Changes, int]] = deque(maxlen=_SLICES)  # between two ids
         self._was_used = False  # since `_recent` was last shortened
 
     def __len__(self) -> int:
@@ -88,7 +88,7 @@ class Watches:
                 self._ranges.add(ALL_KEYS)
         groups = self._groups.setdefault(poll.awaited, {})
         group = groups.get(poll.name) or groups.setdefault(poll.name, _Group())
-        if poll.after >= state.last_row:
+        if poll.after >= state.last_id:
             return self._wait(poll, group)
         group.behind[poll.batch] = poll
         return self._schedule(poll.name, poll.awaited, group)
@@ -115,7 +115,7 @@ class Watches:
         here, so the waiting polls must read them from history."""
         self.wake()
         for keys in self._groups:
-            self._wake_range(keys, self._runner.state.last_row)
+            self._wake_range(keys, self._runner.state.last_id)
         self._begin_recording(state)
 
     def _answer(self, batch: int, answer: bytes) -> None:
@@ -125,7 +125,7 @@ class Watches:
 
     # -- waiting ---------------------------------------------------------------------------------
     def _begin_recording(self, state: State) -> None:
-        state.changed, self._recent, self._recent_after = [], [], state.last_row
+        state.changed, self._recent, self._recent_after = [], [], state.last_id
 
     def wake(self) -> None:
         """Take the changes from the state, and wake the polls that wait for them. Memory keeps at
@@ -146,13 +146,13 @@ class Watches:
                 state.changed, self._recent = None, []
             self._was_used = False
 
-    def _wake_range(self, keys: KeyRange, row: int) -> None:
-        """None of these keys has changed up to this row since their polls began to wait."""
+    def _wake_range(self, keys: KeyRange, version_id: int) -> None:
+        """None of these keys has changed up to this id since their polls began to wait."""
         for name, group in self._groups[keys].items():
             if group.waiting:
                 for poll in group.waiting.values():
-                    if poll.after < row:
-                        poll.after = row
+                    if poll.after < version_id:
+                        poll.after = version_id
                 group.behind.update(group.waiting)
                 group.waiting = {}
                 self._schedule(name, keys, group)
@@ -176,7 +176,7 @@ class Watches:
                 self._timers.remove(timer)
                 poll.timer = 0
                 if batch in self._groups[poll.awaited][poll.name].waiting:
-                    poll.after = max(poll.after, state.last_row)
+                    poll.after = max(poll.after, state.last_id)
                     self._answer(batch, poll.answer(state, []))
             yield self._timer_us if self._timer_us > self._runner.now_us else None
         self._timer_us = NEVER_US
@@ -211,13 +211,13 @@ class Watches:
 
     def _step(self, state: State, poll: _Poll, group: _Group) -> None:
         now_us = self._runner.now_us
-        rows, through = self._find(state, poll)
-        if rows and now_us > poll.deadline_us:  # or all time would go to unwanted answers
+        ids, through = self._find(state, poll)
+        if ids and now_us > poll.deadline_us:  # or all time would go to unwanted answers
             self._answer(poll.batch, refusal(Code.BUSY, state.revision, _LATE))
             return
-        events, size = poll.read(state, rows, through)
+        events, size = poll.read(state, ids, through)
         state.work_us += size // _BYTES_PER_US
-        has_seen_all = poll.after >= state.last_row
+        has_seen_all = poll.after >= state.last_id
         extra_us = 0 if has_seen_all else WATCH_MARGIN_MS * MS // 2  # or it would never catch up
         if events or now_us >= poll.until_us + extra_us:
             self._answer(poll.batch, poll.answer(state, events))
@@ -226,31 +226,31 @@ class Watches:
             self._wait(poll, group)
 
     def _find(self, state: State, poll: _Poll) -> tuple[list[int], int]:
-        """Return the next changes of a poll, and the row up to which there are no others. Raises
+        """Return the next changes of a poll, and the id up to which there are no others. Raises
         `OperationRefused` if they are compacted."""
         recent, is_recent = self._recent, poll.after >= self._recent_after
         first = bisect_left(recent, (poll.after + 1,))
         is_near = is_recent and len(recent) - first <= FEW
-        if not is_near and (rows := poll.rows_by_keys(state)) is not None:
-            return rows, state.last_row
+        if not is_near and (ids := poll.ids_by_keys(state)) is not None:
+            return ids, state.last_id
         if is_recent:
             last = first + SUB_MAX
             changes = recent[first:last]
-            through = recent[last][0] - 1 if last < len(recent) else state.last_row
+            through = recent[last][0] - 1 if last < len(recent) else state.last_id
         elif poll.is_before_history(state, poll.after + 1):
             raise poll.compacted(state)
         else:
             changes, through = self._slice_after(state, poll.after)
         state.work_us += len(changes) // 8
         start, end = poll.range
-        rows = [row for row, key in changes if start <= key and (not end or key < end)]
+        ids = [version_id for version_id, key in changes if start <= key and (not end or key < end)]
         # A recent change is told even after a compaction, if this replica has not deleted it yet.
-        if rows and rows[0] <= state.deleting and poll.is_before_history(state, rows[0]):
+        if ids and ids[0] <= state.deleting and poll.is_before_history(state, ids[0]):
             raise poll.compacted(state)
-        return rows, through
+        return ids, through
 
     def _slice_after(self, state: State, after: int) -> tuple[_Changes, int]:
-        """Return the next changes, and the row before the one after them. When a node dies,
+        """Return the next changes, and the id before the one after them. When a node dies,
         thousands of polls come here, so they share what was read."""
         for first, changes, through in self._slices:
             if first <= after < through:
@@ -262,7 +262,7 @@ class Watches:
         size = WATCH_ANSWER_BYTES // 4
         changes = [(version[0], version[1]) for version in state.store.scan(after, size)]
         following = changes and state.store.scan(changes[-1][0], 1)
-        through = following[0][0] - 1 if following else state.last_row
+        through = following[0][0] - 1 if following else state.last_id
         keys = sorted([key for _row, key in changes])
         among = [poll for poll in self._polls.values() if after <= poll.after < through]
         for poll in among:

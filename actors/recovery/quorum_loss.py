@@ -28,7 +28,7 @@ from dkv.kv.key_index import is_live
 from dkv.kv.state import State
 from dkv.kv.steps import finish
 from dkv.kv.store import STATE_COMMIT_BYTES
-from dkv.kv.version import Row
+from dkv.kv.version import VersionTuple
 from dkv.letters.entries import Position, entry_bytes
 from dkv.letters.messages import CHUNK_BYTES
 
@@ -177,7 +177,7 @@ def save(state: State, file: IO[bytes], wall: int) -> None:
     save_backup(file, origin_of(facts_of(state), wall), _all_versions(state))
 
 
-def _all_versions(state: State) -> Iterator[list[Row]]:
+def _all_versions(state: State) -> Iterator[list[VersionTuple]]:
     after = 0
     while versions := state.store.scan(after, CHUNK_BYTES):
         after = versions[-1][0]

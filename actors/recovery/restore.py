@@ -41,7 +41,7 @@ from dkv.kv.backup.file_format import Contents
 from dkv.kv.leases import LeaseRecord, Leases
 from dkv.kv.records import Records
 from dkv.kv.store import STATE_COMMIT_BYTES, Meta, Store
-from dkv.kv.version import Row, version_bytes
+from dkv.kv.version import VersionTuple, version_bytes
 from dkv.letters.entries import Position, genesis
 
 REVISION_JUMP = 10**9
@@ -53,7 +53,7 @@ def restore(
     name: str,
     founding: ClusterSeed,
     contents: Contents,
-    parts: Iterable[list[Row]],
+    parts: Iterable[list[VersionTuple]],
     rng: Random,
 ) -> bool:
     """Create the data directory `folder` of member `name`. Returns False if the same restore has
@@ -112,7 +112,7 @@ def _fill_directory(
     name: str,
     founding: ClusterSeed,
     contents: Contents,
-    parts: Iterable[list[Row]],
+    parts: Iterable[list[VersionTuple]],
     disk: int,
 ) -> None:
     unfinished = directory.folder / _UNFINISHED
@@ -122,7 +122,7 @@ def _fill_directory(
         log_store, watermark_store, table = (
             directory.log_store(),
             directory.watermark_store(),
-            directory.table(disk),
+            directory.state_store(disk),
         )
         for store in (log_store, watermark_store, table):
             opened.callback(store.close)
@@ -140,7 +140,7 @@ def base_of(founding: ClusterSeed, contents: Contents) -> Position:
 
 
 def fill(
-    store: Store, founding: ClusterSeed, contents: Contents, parts: Iterable[list[Row]]
+    store: Store, founding: ClusterSeed, contents: Contents, parts: Iterable[list[VersionTuple]]
 ) -> None:
     """Write the state. It may be committed in steps, because no node starts without a log."""
     blank, size = store.meta(), 0
@@ -155,7 +155,7 @@ def fill(
     leases = Leases(records)
     for lease, ttl_ms, owner in contents.origin.leases:
         leases.set(lease, LeaseRecord(ttl_ms, contents.tick + ttl_ms, owner))
-    meta = _meta(blank.disk, founding, contents)._replace(remembered=records.checksum())
+    meta = _meta(blank.disk, founding, contents)._replace(record_sum=records.checksum())
     store.commit(meta, *records.take_changes())
     store.settle(wait=True)
 
@@ -166,7 +166,7 @@ def _meta(disk: int, founding: ClusterSeed, contents: Contents) -> Meta:
         disk=disk,
         applied=base.index,
         term=base.term,
-        check=base.check,
+        checksum=base.check,
         revision=origin.revision + REVISION_JUMP,
         compacted=origin.compacted,
         row_sum=contents.row_sum,

@@ -108,13 +108,13 @@ def _is_behind_its_state(reader: "_LogReader", meta: Meta) -> bool:
     would hold the state's entry too.)"""
     if not meta.installed or meta.installed != meta.applied or meta.disk != reader.hard.disk:
         return False
-    held = reader.at_applied == (meta.applied, meta.term, meta.check)
+    held = reader.at_applied == (meta.applied, meta.term, meta.checksum)
     newer = meta.applied > max(reader.hard.base.index, reader.watermark.index)
     return newer and not held
 
 
 def _begin_behind(log_store: LogStore, hard: HardState, meta: Meta) -> HardState:
-    base = Position(meta.applied, meta.term, meta.check)
+    base = Position(meta.applied, meta.term, meta.checksum)
     hard = rebased(hard, base, meta.tick, meta.configuration)
     log_store.replace(1, ())
     log_store.keep(hard)
@@ -223,7 +223,7 @@ def _check_state(hard: HardState, meta: Meta, held: Position | None) -> None:
             f"state.db ends at entry {meta.applied}, but the log begins after entry "
             f"{hard.base.index}: the entries in between are missing"
         )
-    if meta.applied and held != (meta.applied, meta.term, meta.check):
+    if meta.applied and held != (meta.applied, meta.term, meta.checksum):
         raise _fault(
             f"state.db has applied entry {meta.applied} of term {meta.term}, but the log does not "
             "have it: one of the two files was replaced by a copy from another time"

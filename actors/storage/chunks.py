@@ -9,7 +9,7 @@ have less than twice the size of the versions (`version_bytes`, plus the names o
 from collections.abc import Iterable
 from zlib import crc32
 
-from dkv.kv.version import Row, pack_versions, version_bytes
+from dkv.kv.version import VersionTuple, pack_versions, version_bytes
 
 THIN_BYTES = 3_000  # a smaller chunk is thin
 _FULL_BYTES = 4_000  # a row of this size fits into a page
@@ -22,19 +22,21 @@ def chunk_check(first: int, body: bytes) -> int:
     return crc32(body, crc32(b"%d:" % first))
 
 
-def chunk_bytes(versions: list[Row]) -> int:
+def chunk_bytes(versions: list[VersionTuple]) -> int:
     return sum(map(version_bytes, versions))
 
 
-def is_large(versions: list[Row]) -> bool:
+def is_large(versions: list[VersionTuple]) -> bool:
     """Whether this chunk is that of a large version."""
     return version_bytes(versions[0]) > _LARGE_BYTES
 
 
-def grouped(versions: Iterable[Row], full_bytes: int = _FULL_BYTES) -> list[list[Row]]:
+def grouped(
+    versions: Iterable[VersionTuple], full_bytes: int = _FULL_BYTES
+) -> list[list[VersionTuple]]:
     """Divide consecutive versions into chunks. A chunk rather exceeds a page than stays thin:
     SQLite fills the pages of a long row completely."""
-    groups: list[list[Row]] = []
+    groups: list[list[VersionTuple]] = []
     thin_bytes = max(THIN_BYTES, full_bytes * THIN_BYTES // _FULL_BYTES)
     held = full_bytes  # by the last group
     for version in versions:
@@ -49,7 +51,7 @@ def grouped(versions: Iterable[Row], full_bytes: int = _FULL_BYTES) -> list[list
     return groups
 
 
-def regrouped(versions: list[Row]) -> list[list[Row]]:
+def regrouped(versions: list[VersionTuple]) -> list[list[VersionTuple]]:
     """Divide what is left of some chunks anew. Small versions take less space than `version_bytes`
     says, so this measures how many of them fill a page."""
     full_bytes = _AIM_BYTES * chunk_bytes(versions) // len(pack_versions(versions))

@@ -151,7 +151,7 @@ class DataDirectory:
         return has_room(self.folder, size + self._unsettled())
 
     # -- the state, and a snapshot that is being received ------------------------------------------
-    def table(self, disk: int) -> SqliteStateStore:
+    def state_store(self, disk: int) -> SqliteStateStore:
         """Open the newest sound state, and delete older ones. (A file is never renamed to state.db,
         because its WAL would keep the old name.)"""
         self._disk = disk

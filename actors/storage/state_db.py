@@ -23,10 +23,10 @@ from dkv.actors.storage.sqlite import PAGE_BYTES, Database, fault_of
 from dkv.actors.storage.state_writer import FORMAT, Changes, StateWriter, Transaction, Written
 from dkv.counters import Histogram
 from dkv.errors import ExitCode, Fault
-from dkv.kv.records import record_check
+from dkv.kv.records import record_checksum
 from dkv.kv.sorted_set import SortedSet
 from dkv.kv.store import SLICE_BYTES, Meta
-from dkv.kv.version import Link, Row, Version, unpack_links, unpack_versions, version_bytes
+from dkv.kv.version import Link, Version, VersionTuple, unpack_links, unpack_versions, version_bytes
 from dkv.limits import INT_MAX
 from dkv.packing import unpack
 
@@ -61,7 +61,7 @@ class SqliteStateStore:
         # meaning until the chunk is in the file again.
         self._chunks = SortedSet(0)
         self._thinned: set[int] = set()  # ids of the chunks that `merge` has to look at
-        self._last_read: list[Row] = []  # the versions of one chunk
+        self._last_read: list[VersionTuple] = []  # the versions of one chunk
         try:
             self._writer = StateWriter(self._db, wake)
             if self._db.is_empty():
@@ -76,10 +76,10 @@ class SqliteStateStore:
         return self._meta
 
     def _read_meta(self) -> Meta:
-        row = self._read("SELECT state, chk FROM meta").fetchone()
-        if row is None or not isinstance(row[0], bytes) or crc32(row[0]) != row[1]:
+        found = self._read("SELECT state, chk FROM meta").fetchone()
+        if found is None or not isinstance(found[0], bytes) or crc32(found[0]) != found[1]:
             raise self._damaged("its meta row")
-        state_format, *fields = unpack(row[0], use_list=False)
+        state_format, *fields = unpack(found[0], use_list=False)
         if state_format != FORMAT:
             raise Fault(
                 ExitCode.NEWER_NEEDED,
@@ -93,7 +93,7 @@ class SqliteStateStore:
         found = self._read("SELECT id, state, chk FROM sessions ORDER BY id").fetchall()
         for number, state, check in found:
             sound = isinstance(number, int) and isinstance(state, bytes)
-            if not sound or record_check(number, state) != check:
+            if not sound or record_checksum(number, state) != check:
                 raise self._damaged(f"session {number}")
         return [(number, state) for number, state, _check in found]
 
@@ -117,28 +117,28 @@ class SqliteStateStore:
                     break
         return found
 
-    def add(self, version: Row) -> None:
+    def add(self, version: VersionTuple) -> None:
         self._new.versions[version[0]] = version
         self._new_bytes += len(version[2] or b"")
 
-    def version(self, row: int) -> Version:
+    def version(self, version_id: int) -> Version:
         new, given = self._new.versions, self._given.versions
-        return Version._make(new.get(row) or given.get(row) or self._find(row))
+        return Version._make(new.get(version_id) or given.get(version_id) or self._find(version_id))
 
-    def _find(self, row: int) -> Row:
+    def _find(self, version_id: int) -> VersionTuple:
         """Read a version from its chunk. The last chunk is kept in memory, because neighbours are
         often read next."""
         versions = self._last_read
-        if not versions or not versions[0][0] <= row <= versions[-1][0]:
-            versions = self._last_read = self._content(self._chunk_of(row))
-        place = bisect_left(versions, (row,))
-        if place < len(versions) and versions[place][0] == row:
+        if not versions or not versions[0][0] <= version_id <= versions[-1][0]:
+            versions = self._last_read = self._content(self._chunk_of(version_id))
+        place = bisect_left(versions, (version_id,))
+        if place < len(versions) and versions[place][0] == version_id:
             return versions[place]
-        raise self._damaged(f"version {row} is missing, so its chunk")
+        raise self._damaged(f"version {version_id} is missing, so its chunk")
 
-    def _chunk_of(self, row: int) -> int:
+    def _chunk_of(self, version_id: int) -> int:
         """The only chunk that can hold this version; 0 if there is none."""
-        return self._chunks.last_until(row << _CHECK_BITS | _CHECK_MAX) or 0
+        return self._chunks.last_until(version_id << _CHECK_BITS | _CHECK_MAX) or 0
 
     def _chunk_before(self, chunk: int) -> int:
         """The chunk before this one; 0 if there is none."""
@@ -148,7 +148,7 @@ class SqliteStateStore:
         """The next chunk; 0 if there is none."""
         return next(self._chunks.since(chunk + 1), 0)
 
-    def _content(self, chunk: int) -> list[Row]:
+    def _content(self, chunk: int) -> list[VersionTuple]:
         """The versions of a chunk. Some may have been deleted since it was written."""
         first, check = chunk >> _CHECK_BITS, chunk & _CHECK_MAX
         for changes in (self._new, self._given):
@@ -161,8 +161,10 @@ class SqliteStateStore:
             raise self._damaged(f"the chunk at version {first}")
         return unpack_versions(found[0])
 
-    def scan(self, after: int, size: int = SLICE_BYTES, through: int = INT_MAX) -> list[Row]:
-        found: list[Row] = []
+    def scan(
+        self, after: int, size: int = SLICE_BYTES, through: int = INT_MAX
+    ) -> list[VersionTuple]:
+        found: list[VersionTuple] = []
         for versions in self._contents(after, through):
             for version in versions:
                 if after < version[0] <= through:
@@ -172,8 +174,8 @@ class SqliteStateStore:
                         return found
         return found
 
-    def _contents(self, after: int, through: int) -> Iterable[Iterable[Row]]:
-        """The versions between two rows, and some more: first chunks, then those in memory."""
+    def _contents(self, after: int, through: int) -> Iterable[Iterable[VersionTuple]]:
+        """The versions between two ids, and some more: first chunks, then those in memory."""
         for chunk in self._chunks.since(self._chunk_of(after)):
             if chunk >> _CHECK_BITS > through:
                 return
@@ -181,18 +183,18 @@ class SqliteStateStore:
         yield self._given.versions.values()
         yield self._new.versions.values()
 
-    def drop(self, rows: list[int]) -> tuple[int, int]:
+    def drop(self, ids: list[int]) -> tuple[int, int]:
         """See `Store`. What is left of a chunk keeps its id, even if the first version is deleted,
         because searches rely on it."""
-        if rows[0] in self._given.versions and not self.settle():
+        if ids[0] in self._given.versions and not self.settle():
             return 0, 0  # until it is in a chunk
         new = self._new.versions
-        if rows[0] in new:  # then the others are not written yet either
-            return len(rows), sum([row for row in rows if new.pop(row, None)])
-        chunk = self._chunk_of(rows[0])
+        if ids[0] in new:  # then the others are not written yet either
+            return len(ids), sum([version_id for version_id in ids if new.pop(version_id, None)])
+        chunk = self._chunk_of(ids[0])
         versions = self._content(chunk)
-        count = max(bisect_right(rows, versions[-1][0]) if versions else 0, 1)
-        doomed = set(rows[:count])
+        count = max(bisect_right(ids, versions[-1][0]) if versions else 0, 1)
+        doomed = set(ids[:count])
         left = [version for version in versions if version[0] not in doomed]
         if len(left) < len(versions):
             self._last_read = []
@@ -235,12 +237,12 @@ class SqliteStateStore:
                     self._chunks.add(group[0][0] << _CHECK_BITS)
                     self._new.chunks[group[0][0]] = group
 
-    def _next_run(self, room: int) -> tuple[dict[int, list[Row]], int]:
+    def _next_run(self, room: int) -> tuple[dict[int, list[VersionTuple]], int]:
         """Return consecutive chunks with their versions, and how many bytes were read for that.
 
         These are a thinned chunk and the thinned ones around it, about `room` bytes of them. While
         all together are thin, other neighbours are added. Large versions are left out."""
-        run: dict[int, list[Row]] = {}
+        run: dict[int, list[VersionTuple]] = {}
         size = read_bytes = 0
         start = self._chunk_of(self._thinned.pop())
         sides = (start, self._chunk_after), (self._chunk_before(start), self._chunk_before)

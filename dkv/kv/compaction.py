@@ -5,12 +5,12 @@ come with deleting is local, and no answer depends on it.
 
 Up to the compacted revision, every version with a successor may be deleted, and so may every
 tombstone. A scan finds a superseded version through its successor, which names it as `previous`.
-`State.swept` is the row through which the scan has come and everything found was deleted.
+`State.swept` is the id through which the scan has come and everything found was deleted.
 
 The tombstones of the compacted revision itself stay, because a watch may begin there. So each round
 scans the last revision of the round before again.
 
-The rows found in one round are sorted and deleted in ascending order. So a tombstone is never
+The ids found in one round are sorted and deleted in ascending order. So a tombstone is never
 deleted before the versions that it hides: a crash in between would bring those back. An interrupted
 round starts again, and skips what is already deleted.
 
@@ -19,7 +19,7 @@ Each step also lets the store close the gaps between the versions that are left.
 
 from collections.abc import Generator, Iterator
 
-from dkv.kv.key_index import ABSENT, row_of
+from dkv.kv.key_index import ABSENT, id_of
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_SIZES
 from dkv.kv.store import SUM_MASK
@@ -27,7 +27,7 @@ from dkv.kv.version import version_bytes
 from dkv.limits import INT_MAX, SUB_MAX
 from dkv.release import TXN_LEVEL
 
-_DROP_ROWS = 64  # rows passed to the store in one call
+_DROP_IDS = 64  # ids passed to the store in one call
 
 
 def is_compaction_due(state: State) -> bool:
@@ -55,16 +55,16 @@ def compact(state: State, drops: int = STEP_SIZES.compaction_drops) -> Iterator[
 def _round(state: State, drops: int) -> Iterator[int]:
     dead, tombstones, scanned = yield from _find(state)
     state.deleting = max(state.deleting, scanned)
-    dead.sort(reverse=True)  # the lowest rows go first, from the end
+    dead.sort(reverse=True)  # the lowest ids go first, from the end
     while dead:
         deleted = 0
         for _ in range(drops):
-            rows = dead[: -_DROP_ROWS - 1 : -1]
-            count, gone = state.store.drop(rows) if rows else (0, 0)
+            ids = dead[: -_DROP_IDS - 1 : -1]
+            count, gone = state.store.drop(ids) if ids else (0, 0)
             state.row_sum = (state.row_sum - gone) & SUM_MASK
-            for row in rows[:count]:
+            for version_id in ids[:count]:
                 key = tombstones.get(dead.pop())
-                if key is not None and row_of(state.key_index.get(key, ABSENT)) == row:
+                if key is not None and id_of(state.key_index.get(key, ABSENT)) == version_id:
                     del state.key_index[key]  # only this tombstone was left of it
                     state.keys.deleted.remove(key)
             deleted += count
@@ -76,7 +76,7 @@ def _round(state: State, drops: int) -> Iterator[int]:
 
 
 def _find(state: State) -> Generator[int, None, tuple[list[int], dict[int, bytes], int]]:
-    """Return rows to delete, the keys of the tombstones among them, and the last row scanned. It
+    """Return ids to delete, the keys of the tombstones among them, and the last id scanned. It
     collects thousands, so that neighbours go together."""
     floor = state.floor  # fixed per round, so that no tombstone is passed over
     kept_after = floor - (SUB_MAX if state.checker.level >= TXN_LEVEL else 0)
@@ -85,12 +85,12 @@ def _find(state: State) -> Generator[int, None, tuple[list[int], dict[int, bytes
     tombstones: dict[int, bytes] = {}
     while scanned < floor and (len(dead) < SUB_MAX or scanned <= state.swept):
         found = state.store.scan(scanned, through=floor)
-        for row, key, _value, _created, version, *_rest, previous in found:
+        for version_id, key, _value, _created, version, *_rest, previous in found:
             if version != 1:  # version 1 has no predecessor, or a tombstone, which is found itself
                 dead.append(previous)
-            if not version and row <= kept_after:
-                dead.append(row)
-                tombstones[row] = key
+            if not version and version_id <= kept_after:
+                dead.append(version_id)
+                tombstones[version_id] = key
         scanned = found[-1][0] if found else floor
         yield 0
     return dead, tombstones, scanned

@@ -20,7 +20,7 @@ class Packable(Protocol):
     def pack(self) -> bytes: ...
 
 
-def record_check(number: int, packed: bytes) -> int:
+def record_checksum(number: int, packed: bytes) -> int:
     """Return the CRC-32 of a record. The sum over all records is in `Meta`, to detect missing ones
     too."""
     return crc32(packed, number & 0xFFFFFFFF)
@@ -33,7 +33,7 @@ class Records:
         self.changed: dict[int, Packable] = {}  # since they were last packed
         self._packed = packed
         self._unwritten: set[int] = set()  # to be written or deleted by the next commit
-        self._sum = sum(record_check(*record) for record in packed.items())
+        self._sum = sum(record_checksum(*record) for record in packed.items())
 
     def remove(self, number: int) -> None:
         self.changed.pop(number, None)
@@ -68,10 +68,10 @@ class Records:
         for number, record in self.changed.items():
             self._subtract(number)
             packed = self._packed[number] = record.pack()
-            self._sum += record_check(number, packed)
+            self._sum += record_checksum(number, packed)
         self.changed.clear()
 
     def _subtract(self, number: int) -> None:
         self._unwritten.add(number)
         if number in self._packed:
-            self._sum -= record_check(number, self._packed.pop(number))
+            self._sum -= record_checksum(number, self._packed.pop(number))

@@ -39,7 +39,7 @@ class HistoryRetention:
         self._marks: deque[tuple[int, int]] = deque()  # (cluster time, revision)
         self._old = 0  # the newest revision known to be at least `keep_age_ms` old
 
-    def take(self, revision: int, tick: int) -> None:
+    def note(self, revision: int, tick: int) -> None:
         """Note that the store is at this revision at this cluster time (ms)."""
         age = self._policy.keep_age_ms
         if not self._marks or tick - self._marks[-1][0] >= max(age // _MARKS, _MARK_MS_MIN):

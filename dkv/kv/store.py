@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from typing import NamedTuple, Protocol
 
 from dkv.errors import Fault
-from dkv.kv.version import Link, Row, Version
+from dkv.kv.version import Link, Version, VersionTuple
 from dkv.letters.entries import WINDOW_BYTES
 from dkv.limits import INT_MAX, KIB
 from dkv.release import FIRST_LEVEL
@@ -26,9 +26,9 @@ class Meta(NamedTuple):
     """The metadata of a state. It is committed together with the versions, so that a restart finds
     everything as of one entry.
 
-    `row_sum` is the sum of the row ids of all versions in the store, `remembered` that of the
+    `row_sum` is the sum of the ids of all versions in the store, `record_sum` that of the
     checksums of all sessions. A start compares both with what it finds. Versions never change and
-    each chunk has a checksum, so the sum of the row ids only has to show whether any is missing.
+    each chunk has a checksum, so the sum of the ids only has to show whether any is missing.
 
     `state_hash` is what replicas compare: the sum of the hashes of every version and answer ever
     added; nothing is subtracted. None of the three depends on when commits were made, or on how
@@ -38,19 +38,19 @@ class Meta(NamedTuple):
     disk: int
     applied: int = 0  # the last applied entry: its index, term and checksum
     term: int = 0
-    check: bytes = bytes(8)
+    checksum: bytes = bytes(8)
     revision: int = 0
     compacted: int = 0  # the first revision that can still be read
     row_sum: int = 0
     state_hash: int = 0
     sessions: int = 0  # the highest session id used so far
     diverged: bool = False  # the state differs from the majority's, and must not be used
-    remembered: int = 0
-    swept: int = 0  # the row through which compaction has deleted superseded versions
+    record_sum: int = 0
+    swept: int = 0  # the id through which compaction has deleted superseded versions
     tick: int = 0  # cluster time of the applied entry, ms
     installed: int = 0  # the entry of the snapshot that this state was installed from; 0: none
     configuration: bytes = b""  # the members at that entry, packed
-    level: int = FIRST_LEVEL  # the cluster's feature level at the applied entry
+    feature_level: int = FIRST_LEVEL  # the cluster's feature level at the applied entry
 
 
 class Store(Protocol):
@@ -70,30 +70,32 @@ class Store(Protocol):
 
     # -- versions --------------------------------------------------------------------------------
     def load(self, after: int) -> list[Link]:
-        """Return the next versions after row `after`, without their values, or an empty list if
+        """Return the next versions after id `after`, without their values, or an empty list if
         there are no more. This is the first pass after the store was opened, and what it finds is
         what the store must hold from then on. If anything was committed before, nothing else may
         be read or written until this pass has come to the end."""
 
-    def add(self, version: Row) -> None:
-        """Add a version. Rows must come in ascending order. Durable after the next commit."""
+    def add(self, version: VersionTuple) -> None:
+        """Add a version. Ids must come in ascending order. Durable after the next commit."""
 
-    def version(self, row: int) -> Version:
-        """Return the version with this row id. Raises `Fault` if it is missing or damaged."""
+    def version(self, version_id: int) -> Version:
+        """Return the version with this id. Raises `Fault` if it is missing or damaged."""
 
-    def scan(self, after: int, size: int = SLICE_BYTES, through: int = INT_MAX) -> list[Row]:
-        """Return the next versions after row `after` and up to row `through`, about `size` bytes of
+    def scan(
+        self, after: int, size: int = SLICE_BYTES, through: int = INT_MAX
+    ) -> list[VersionTuple]:
+        """Return the next versions after id `after` and up to id `through`, about `size` bytes of
         them, or an empty list if there are no more.
 
-        Both may be any row ids, independent of how versions are grouped into chunks, so that
+        Both may be any ids, independent of how versions are grouped into chunks, so that
         another replica can continue a pass. Raises `Fault` if a version is missing or damaged."""
 
-    def drop(self, rows: list[int]) -> tuple[int, int]:
-        """Delete the first of these versions, as many as are in one chunk. `rows` are in ascending
+    def drop(self, ids: list[int]) -> tuple[int, int]:
+        """Delete the first of these versions, as many as are in one chunk. `ids` are in ascending
         order, at least one. While the commit that goes on has the first one, this deletes nothing.
 
-        Returns how many of `rows` are done, including those that did not exist, and the sum of the
-        row ids of the deleted ones. Durable after the next commit."""
+        Returns how many of `ids` are done, including those that did not exist, and the sum of the
+        ids of the deleted ones. Durable after the next commit."""
 
     @property
     def is_thinned(self) -> bool:
@@ -131,7 +133,7 @@ class Stores(Protocol):
     """The stores of a data directory: that of the state, and at most one beside it, into which a
     snapshot is being received."""
 
-    def table(self, disk: int) -> Store:
+    def state_store(self, disk: int) -> Store:
         """Open the state's store: the one with the highest applied entry, unfinished snapshots
         excepted. Older ones are deleted."""
 

@@ -1,8 +1,8 @@
 """A cache of packed `get` results, so that a key that is read often is read from disk once. A
 second one holds the beginnings of values for transactions. Reads use the first, entries the second.
 
-Each result is stored with a number that names its version: its row or its head. The caller says
-which the key has now, and another does not count. So a write needs no invalidation.
+Each result is stored with a number that names its version: its id, or its value in the key index.
+The caller says which the key has now, and another does not count. So a write needs no invalidation.
 When the cache is full it is emptied.
 """
 
@@ -13,18 +13,18 @@ GET_CACHE_BYTES_MAX = 16 * MIB  # of the cache of get results
 _OVERHEAD_BYTES = 200  # of the dict entry, tuple and bytes object for one key
 
 
-class GetCache:
+class VersionCache:
     def __init__(self) -> None:
         self._known: dict[bytes, tuple[int, bytes]] = {}
         self._bytes = 0
 
-    def of(self, key: bytes, row: int) -> bytes | None:
-        """Return the packed result for this key, if it was made from version `row`."""
+    def of(self, key: bytes, version_id: int) -> bytes | None:
+        """Return the packed result for this key, if it was made from version `version_id`."""
         found = self._known.get(key)
-        return found[1] if found is not None and found[0] == row else None
+        return found[1] if found is not None and found[0] == version_id else None
 
-    def keep(self, key: bytes, row: int, packed: bytes) -> None:
-        """Remember the packed result of this key's version `row`, unless it is too large."""
+    def keep(self, key: bytes, version_id: int, packed: bytes) -> None:
+        """Remember the packed result of this key's version `version_id`, unless it is too large."""
         if len(packed) > CACHED_GET_BYTES_MAX:
             return
         before, size = self._known.get(key), len(key) + len(packed) + _OVERHEAD_BYTES
@@ -32,4 +32,4 @@ class GetCache:
         if self._bytes > GET_CACHE_BYTES_MAX:
             self._known.clear()
             self._bytes = size
-        self._known[key] = (row, packed)
+        self._known[key] = (version_id, packed)

@@ -4,7 +4,7 @@ from collections.abc import Iterable
 
 from dkv.kv.sorted_set import SortedSet
 from dkv.kv.store import SLICE_BYTES, Meta
-from dkv.kv.version import Row, Version, version_bytes
+from dkv.kv.version import Version, VersionTuple, version_bytes
 from dkv.limits import INT_MAX
 
 
@@ -16,8 +16,8 @@ class DictStore:
 
     def __init__(self) -> None:
         self._meta = Meta(disk=1)
-        self._versions: dict[int, Row] = {}
-        self._rows = SortedSet(0)
+        self._versions: dict[int, VersionTuple] = {}
+        self._ids = SortedSet(0)
 
     def meta(self) -> Meta:
         return self._meta
@@ -28,27 +28,29 @@ class DictStore:
     def staged(self) -> None:
         return None
 
-    def add(self, version: Row) -> None:
+    def add(self, version: VersionTuple) -> None:
         self._versions[version[0]] = version
-        self._rows.add(version[0])
+        self._ids.add(version[0])
 
-    def version(self, row: int) -> Version:
-        return Version._make(self._versions[row])
+    def version(self, version_id: int) -> Version:
+        return Version._make(self._versions[version_id])
 
-    def scan(self, after: int, size: int = SLICE_BYTES, through: int = INT_MAX) -> list[Row]:
+    def scan(
+        self, after: int, size: int = SLICE_BYTES, through: int = INT_MAX
+    ) -> list[VersionTuple]:
         found = []
-        for row in self._rows.since(after + 1):
-            if row > through or size <= 0:
+        for version_id in self._ids.since(after + 1):
+            if version_id > through or size <= 0:
                 break
-            found.append(self._versions[row])
+            found.append(self._versions[version_id])
             size -= version_bytes(found[-1])
         return found
 
-    def drop(self, rows: list[int]) -> tuple[int, int]:
-        gone = [row for row in rows if self._versions.pop(row, None)]
-        for row in gone:
-            self._rows.remove(row)
-        return len(rows), sum(gone)
+    def drop(self, ids: list[int]) -> tuple[int, int]:
+        gone = [version_id for version_id in ids if self._versions.pop(version_id, None)]
+        for version_id in gone:
+            self._ids.remove(version_id)
+        return len(ids), sum(gone)
 
     def merge(self) -> None:
         """Deleted versions leave no gaps here."""

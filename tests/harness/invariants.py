@@ -136,7 +136,7 @@ class Invariants:
         if node.hosted[_MACHINE].actor._applying is not None:  # in the midst of an entry
             return
         state = node.state
-        now = state.check, state.revision, state.state_hash, state.sessions.given
+        now = state.checksum, state.revision, state.state_hash, state.sessions.given
         known = self._states.setdefault(state.applied, now)
         self._hold(known == now, node.plan.name, "differs at", state.applied, known, now)
         self._never_back((node.plan.name, node.life, "applied"), state.applied)

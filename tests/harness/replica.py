@@ -66,7 +66,7 @@ class Replica:
         """Apply the next entry."""
         state = self.state
         row = (state.applied + 1, 1, kind, self.tick, 1_000 + self.tick, payload)
-        return state.apply(follow(state.check or NO_CHECK, row))
+        return state.apply(follow(state.checksum or NO_CHECK, row))
 
     def request(
         self,

@@ -19,7 +19,7 @@ from dkv.cli.progress import Bar
 from dkv.client import Client
 from dkv.host.files import is_output, name_of, reading, writing
 from dkv.kv.backup.file_format import BackupReader, Contents, examine, origin_of, save_backup
-from dkv.kv.version import Row
+from dkv.kv.version import VersionTuple
 from dkv.limits import SUB_MAX
 
 
@@ -59,7 +59,7 @@ def save(run: Choices, file: Path, force: bool) -> None:
     _warn_of_orphans(saved)
 
 
-def _parts(kv: Client, part: dict[str, Any], bar: Bar) -> Iterator[list[Row]]:
+def _parts(kv: Client, part: dict[str, Any], bar: Bar) -> Iterator[list[VersionTuple]]:
     """Yield the versions of the first part, and of all that follow."""
     begun = {k: part["of"][k] for k in ("cluster", "index", "revision", "compacted")}
     count = 0

@@ -11,7 +11,7 @@ Files are opened by the caller. The format:
                  (32 bytes) of everything before this record
 
 The CRC of a record shows where a file is damaged. The hash proves that nothing was changed, moved
-or left out. The sum of the row ids (`row_sum`) shows that the file has the versions that the store
+or left out. The sum of the ids (`row_sum`) shows that the file has the versions that the store
 had at that entry.
 
 A backup with leases has format 3 and is otherwise the same. Older versions refuse it; they would
@@ -32,7 +32,7 @@ from dkv.errors import Misconfigured
 from dkv.kv.key_index import KeyIndex, Unfollowed, follow, is_live
 from dkv.kv.leases import LeasedKeys
 from dkv.kv.store import SUM_MASK
-from dkv.kv.version import Row, floor_of, link_of, pack_versions, unpack_versions
+from dkv.kv.version import VersionTuple, floor_of, link_of, pack_versions, unpack_versions
 from dkv.limits import LEASE_ID_MAX, LEASE_TTL_MS_MAX, MIB, SUB_MAX, ClusterLimits
 from dkv.packing import pack, unpack
 
@@ -96,7 +96,7 @@ def origin_of(fields: dict[str, Any], wall: int = 0) -> Origin:
     for name in _LIMITS_OF_FORMAT_1:
         limits.pop(name, None)
     known["limits"] = ClusterLimits(**limits)
-    known["leases"] = tuple(_lease_of(*row) for row in fields.get("leases", ()))
+    known["leases"] = tuple(_lease_of(*lease) for lease in fields.get("leases", ()))
     origin = Origin(**known)
     for value, kind in zip(origin[:-1], Origin.__annotations__.values(), strict=False):
         if type(value) is not kind:
@@ -143,7 +143,7 @@ class BackupWriter:
         self._write(_MAGIC + b"%d\n" % (FORMAT if origin.leases else _WITHOUT_LEASES))
         self._record(_HEAD, origin.pack())
 
-    def add(self, versions: list[Row]) -> None:
+    def add(self, versions: list[VersionTuple]) -> None:
         """Append versions, at least one, which come after those added before."""
         self.versions += len(versions)
         self._row_sum += sum([version[0] for version in versions])
@@ -211,7 +211,7 @@ class BackupReader:
         self._read_versions = _READERS[int(number)]
         self._advance(line)
 
-    def versions(self) -> Iterator[list[Row]]:
+    def versions(self) -> Iterator[list[VersionTuple]]:
         """Yield the versions, a few hundred KiB at a time. Raises `BackupError` if the file is
         damaged."""
         count = row_sum = 0
@@ -274,12 +274,12 @@ class BackupReader:
         return self._error(words)
 
 
-def _read_columns(content: bytes) -> tuple[list[Row], int]:
+def _read_columns(content: bytes) -> tuple[list[VersionTuple], int]:
     versions = unpack_versions(content)
     return versions, sum([version[0] for version in versions])
 
 
-def _read_packed_alone(content: bytes) -> tuple[list[Row], int]:
+def _read_packed_alone(content: bytes) -> tuple[list[VersionTuple], int]:
     packed = unpack(content)
     return [unpack(version, use_list=False) for version in packed], sum(map(crc32, packed))
 
@@ -315,7 +315,7 @@ def examine(reader: BackupReader) -> Contents:
 
 
 # -- saving --------------------------------------------------------------------------------------
-def save_backup(file: IO[bytes], origin: Origin, parts: Iterable[list[Row]]) -> Contents:
+def save_backup(file: IO[bytes], origin: Origin, parts: Iterable[list[VersionTuple]]) -> Contents:
     """Write a backup, and `examine` its bytes meanwhile, also if `file` is a pipe. So this returns
     only if the file can be restored; else it raises `BackupError`. No part may be empty."""
     saving = cast(IO[bytes], _Saving(file, origin, parts))
@@ -330,11 +330,13 @@ def save_backup(file: IO[bytes], origin: Origin, parts: Iterable[list[Row]]) -> 
 class _Saving:
     """Reads as a backup, which it writes into `file` as far as it is read."""
 
-    def __init__(self, file: IO[bytes], origin: Origin, parts: Iterable[list[Row]]) -> None:
+    def __init__(
+        self, file: IO[bytes], origin: Origin, parts: Iterable[list[VersionTuple]]
+    ) -> None:
         self._file, self._unread = file, bytearray()
         self._steps = self._write_all(origin, parts)
 
-    def _write_all(self, origin: Origin, parts: Iterable[list[Row]]) -> Iterator[bool]:
+    def _write_all(self, origin: Origin, parts: Iterable[list[VersionTuple]]) -> Iterator[bool]:
         writer = BackupWriter(cast(IO[bytes], self), origin)
         for versions in parts:
             writer.add(versions)

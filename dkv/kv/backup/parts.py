@@ -15,7 +15,7 @@ from dkv.kv.answer import pack_answer
 from dkv.kv.state import State
 from dkv.kv.steps import TURN_WORK_US
 from dkv.kv.store import SUM_MASK
-from dkv.kv.version import floor_of, last_row_of
+from dkv.kv.version import floor_of, last_id_of
 from dkv.letters.messages import CHUNK_BYTES
 from dkv.wire.operations import Malformed
 
@@ -34,7 +34,7 @@ def backup_part(state: State, fields: dict[str, Any]) -> bytes:
     elif state.deleting > max(floor_of(fields["compacted"]), after):
         words = "versions that the backup still needs were compacted: start it again"
         raise Malformed(Code.COMPACTED, words)
-    versions = state.store.scan(after, CHUNK_BYTES, last_row_of(revision))
+    versions = state.store.scan(after, CHUNK_BYTES, last_id_of(revision))
     state.work_us += len(versions) + (TURN_WORK_US if facts else 0)
     return pack_answer(state.revision, ((versions, versions[-1][0] if versions else 0, facts),))
 

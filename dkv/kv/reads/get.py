@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from dkv.kv.key_index import ABSENT, is_live, row_of
+from dkv.kv.key_index import ABSENT, id_of, is_live
 from dkv.kv.state import State
 from dkv.packing import new_packer, pack, pack_array_header
 
@@ -17,13 +17,13 @@ def get(state: State, ops: tuple[Any, ...], end_us: int) -> tuple[bytes, int]:
     index, cache, parts = state.key_index, state.get_cache, []
     for op in ops:
         key = op[1]
-        head = index.get(key, ABSENT)
-        packed = cache.of(key, head)
+        latest = index.get(key, ABSENT)
+        packed = cache.of(key, latest)
         if packed is None:
             packed = _NIL
-            if is_live(head):
-                packed = _pack(state.version(row_of(head)).item()[1:])
-                cache.keep(key, head, packed)
+            if is_live(latest):
+                packed = _pack(state.version(id_of(latest)).item()[1:])
+                cache.keep(key, latest, packed)
         parts.append(packed)
         state.work_us += 1 + len(packed) // ANSWER_BYTES_PER_US
         if state.work_us >= end_us:

@@ -2,7 +2,7 @@
 
 History ends with the value that the key had at the compacted revision. Older versions are not shown
 even if this replica has not deleted them yet, so that all nodes give the same answer. A page token
-is the row of the last version that was shown, and the cluster's nonce.
+is the id of the last version that was shown, and the cluster's nonce.
 """
 
 from typing import Any
@@ -10,10 +10,10 @@ from typing import Any
 from dkv.errors import Code
 from dkv.ids import NONCE_BYTES
 from dkv.kv.answer import pack_answer
-from dkv.kv.key_index import ABSENT, is_live, row_of
+from dkv.kv.key_index import ABSENT, id_of, is_live
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_US, Steps
-from dkv.kv.version import Row, Version, version_bytes
+from dkv.kv.version import Version, VersionTuple, version_bytes
 from dkv.limits import LIST_BYTES_MAX
 from dkv.wire.cursor import ROW_BYTES
 from dkv.wire.operations import Malformed
@@ -23,13 +23,13 @@ def key_history(state: State, fields: dict[str, Any]) -> Steps[bytes]:
     """Return the packed answer to `history`. Raises `Malformed`."""
     key, token = fields["key"], b""
     last = _last_shown(state, key, fields["token"]) if fields["token"] else None
-    items: list[Row] = []
+    items: list[VersionTuple] = []
     room, end_us = LIST_BYTES_MAX, state.work_us + STEP_US
-    while row := _next_row(state, key, last):
+    while version_id := _next_id(state, key, last):
         if last and (len(items) >= fields["limit"] or room <= 0):
-            token = last.row.to_bytes(ROW_BYTES) + state.incarnation.nonce
+            token = last.id.to_bytes(ROW_BYTES) + state.incarnation.nonce
             break
-        last = state.version(row)
+        last = state.version(version_id)
         items.append(last.item())
         room -= version_bytes(last)
         if state.work_us >= end_us:
@@ -39,27 +39,27 @@ def key_history(state: State, fields: dict[str, Any]) -> Steps[bytes]:
 
 
 def _last_shown(state: State, key: bytes, token: bytes) -> Version:
-    """The row comes from a client, and `Store.version` takes a missing one for damage."""
-    row = int.from_bytes(token[:ROW_BYTES])
-    if len(token) in (ROW_BYTES, ROW_BYTES + NONCE_BYTES) and row:
+    """The id comes from a client, and `Store.version` takes a missing one for damage."""
+    version_id = int.from_bytes(token[:ROW_BYTES])
+    if len(token) in (ROW_BYTES, ROW_BYTES + NONCE_BYTES) and version_id:
         state.check_nonce(token[ROW_BYTES:])
-        if row <= state.floor:
+        if version_id <= state.floor:
             raise Malformed(Code.COMPACTED, f"history begins at revision {state.compacted}")
-        if row > state.last_row:
+        if version_id > state.last_id:
             raise Malformed(Code.FUTURE_REVISION, f"this node is at revision {state.revision}")
-        for version in map(Version._make, state.store.scan(row - 1, through=row)):
+        for version in map(Version._make, state.store.scan(version_id - 1, through=version_id)):
             if version.key == key:
                 return version
     raise Malformed(Code.BAD_REQUEST, "`token` is not of this key's history")
 
 
-def _next_row(state: State, key: bytes, last: Version | None) -> int:
-    """Return the row of the next version to show, or 0."""
+def _next_id(state: State, key: bytes, last: Version | None) -> int:
+    """Return the id of the next version to show, or 0."""
     if last is None:
-        head = state.key_index.get(key, ABSENT)
-        row, is_put = row_of(head), is_live(head)
-    elif last.row > state.floor:
-        row, is_put = last.previous, last.version != 1
+        latest = state.key_index.get(key, ABSENT)
+        version_id, is_put = id_of(latest), is_live(latest)
+    elif last.id > state.floor:
+        version_id, is_put = last.previous, last.version != 1
     else:
         return 0
-    return row if is_put or row > state.floor else 0
+    return version_id if is_put or version_id > state.floor else 0

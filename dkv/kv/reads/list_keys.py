@@ -11,10 +11,10 @@ from typing import Any, NamedTuple
 
 from dkv.errors import Code
 from dkv.kv.answer import pack_answer
-from dkv.kv.key_index import ABSENT, read_head
+from dkv.kv.key_index import ABSENT, read_latest
 from dkv.kv.state import State
 from dkv.kv.steps import OPERATION_US, STEP_US, Steps
-from dkv.kv.version import last_row_of, row_id
+from dkv.kv.version import id_at, last_id_of
 from dkv.limits import INT_MAX, LIST_BYTES_MAX, SUB_MAX
 from dkv.packing import pack, unpack
 from dkv.wire.operations import Malformed, check_range
@@ -30,17 +30,17 @@ class PageRead(NamedTuple):
 
 def list_keys(state: State, fields: dict[str, Any]) -> Steps[bytes]:
     """Return the packed answer to `list`. Raises `Malformed`."""
-    page = yield from read_page(state, fields, state.last_row, LIST_BYTES_MAX)
+    page = yield from read_page(state, fields, state.last_id, LIST_BYTES_MAX)
     return pack_answer(page.revision, (page.result,))
 
 
 def read_page(state: State, fields: dict[str, Any], through: int, room: int) -> Steps[PageRead]:
-    """`fields` are the arguments of `list`. The page is as of the row `through`, unless they name
+    """`fields` are the arguments of `list`. The page is as of the id `through`, unless they name
     a revision or have a token: all pages are as of the first one. Raises `Malformed`."""
     start, end = fields["start"], fields["end"]
     check_range(start, end)
     if fields["revision"]:
-        through = last_row_of(fields["revision"])
+        through = last_id_of(fields["revision"])
     if fields["token"]:
         through, start, nonce = _read_token(fields["token"], start, end)
         state.check_nonce(nonce)
@@ -53,23 +53,23 @@ def read_page(state: State, fields: dict[str, Any], through: int, room: int) -> 
         if len(items) >= fields["limit"] or room <= 0:
             token = _pack_token(through, key, state.incarnation.nonce)
             break
-        row, created, count = read_head(state.key_index.get(key, ABSENT))
+        version_id, created, count = read_latest(state.key_index.get(key, ABSENT))
         is_leased = key in state.leased.lease_of
-        while row > through:  # versions do not change, so writes meanwhile do not disturb the walk
-            newer = state.version(row)
-            row = newer.previous
-            if row <= through and newer.version == 1:
+        while version_id > through:  # versions do not change, so writes do not disturb the walk
+            newer = state.version(version_id)
+            version_id = newer.previous
+            if version_id <= through and newer.version == 1:
                 count = 0  # at most a tombstone precedes version 1, and that may be gone already
-            elif row <= through:
-                found = state.version(row)
+            elif version_id <= through:
+                found = state.version(version_id)
                 created, count, is_leased = found.created, found.version, found.lease > 0
             elif state.work_us >= end_us:
                 yield
                 end_us = _begin_step(state, through)
         if count:
-            value = None if fields["keys_only"] else state.version(row).value
-            more = state.version(row).item()[5:] if is_leased or fields["full"] else ()
-            items.append((key, value, row // SUB_MAX, created, count, *more))
+            value = None if fields["keys_only"] else state.version(version_id).value
+            more = state.version(version_id).item()[5:] if is_leased or fields["full"] else ()
+            items.append((key, value, version_id // SUB_MAX, created, count, *more))
             room -= len(key) + len(value or b"") + 32
         state.work_us += 2
         if state.work_us >= end_us:
@@ -84,7 +84,7 @@ def read_page(state: State, fields: dict[str, Any], through: int, room: int) -> 
 
 
 def _begin_step(state: State, through: int) -> int:
-    """Return the `work_us` at which a step ends. Raises `Malformed` if the row is compacted."""
+    """Return the `work_us` at which a step ends. Raises `Malformed` if the id is compacted."""
     if through < state.floor:
         raise Malformed(Code.COMPACTED, f"history begins at revision {state.compacted}")
     return state.work_us + STEP_US
@@ -94,7 +94,7 @@ def _keys(state: State, start: bytes, end: bytes, through: int) -> Iterator[byte
     """As `Keys.between`, but entries may be applied between any two keys."""
     count = STEP_US // OPERATION_US
     while True:
-        deletions = state.keys.deletions.rows  # `between` may search the recent ones
+        deletions = state.keys.deletions.ids  # `between` may search the recent ones
         state.work_us += min(len(deletions) - bisect_right(deletions, through), STEP_US) // 8
         keys = list(islice(state.keys.between(start, end, through), count))
         yield from keys
@@ -116,17 +116,17 @@ def _count(state: State, start: bytes, end: bytes, through: int) -> Steps[int]:
         return int(last.value)
 
 
-def _pack_token(row: int, key: bytes, nonce: bytes) -> bytes:
+def _pack_token(version_id: int, key: bytes, nonce: bytes) -> bytes:
     """Without a nonce the token has the form that older nodes read. Then the place in the revision
     is needed only for a list inside a transaction."""
-    revision, sub = divmod(row, SUB_MAX)
+    revision, sub = divmod(version_id, SUB_MAX)
     if nonce:
         return pack((revision, key, sub, nonce))
     return pack((revision, key) if sub == SUB_MAX - 1 else (revision, key, sub))
 
 
 def _read_token(token: bytes, start: bytes, end: bytes) -> tuple[int, bytes, Any]:
-    """Return (row, first key, nonce) of a page token. Raises `Malformed` if it is not a page token,
+    """Return (id, first key, nonce) of a page token. Raises `Malformed` if it is not a page token,
     or is one of another range."""
     try:
         fields: list[Any] = [*unpack(token, max_array_len=4, max_map_len=0)]
@@ -138,4 +138,4 @@ def _read_token(token: bytes, start: bytes, end: bytes) -> tuple[int, bytes, Any
         raise Malformed(Code.BAD_REQUEST, "`token` is not a page token")
     if key < start or (end and key >= end):
         raise Malformed(Code.BAD_REQUEST, "`token` is of another range")
-    return row_id(revision, sub), key, nonce
+    return id_at(revision, sub), key, nonce

@@ -18,8 +18,8 @@ def list_leases(state: State, fields: dict[str, Any]) -> bytes:
     if token:
         state.check_nonce(token[len(token) - len(nonce) :])
     token = token.removesuffix(nonce)
-    rows, token = _one(state, lease, token) if lease else _all(state, int.from_bytes(token))
-    return pack_answer(state.revision, ((rows, token and token + nonce),))
+    items, token = _one(state, lease, token) if lease else _all(state, int.from_bytes(token))
+    return pack_answer(state.revision, ((items, token and token + nonce),))
 
 
 def _one(state: State, lease: int, start: bytes) -> tuple[list[Any], bytes]:
@@ -28,22 +28,22 @@ def _one(state: State, lease: int, start: bytes) -> tuple[list[Any], bytes]:
     keys = state.leased.keys(lease)
     keys = keys[bisect_left(keys, start) :]
     count = len(first_within(LIST_BYTES_MAX, keys, len))
-    return [_row(state, lease, keys[:count])], keys[count] if count < len(keys) else b""
+    return [_item(state, lease, keys[:count])], keys[count] if count < len(keys) else b""
 
 
 def _all(state: State, start: int) -> tuple[list[Any], bytes]:
-    rows: list[Any] = []
+    items: list[Any] = []
     size, end_us = 0, state.work_us + LEASE_KEYS_MAX
     for lease in state.leases.ids.since(start):
         if state.work_us >= end_us or size >= LIST_BYTES_MAX:
-            return rows, lease.to_bytes(8)
+            return items, lease.to_bytes(8)
         keys = state.leased.keys(lease)[:_SHOWN_KEYS]
-        rows.append(_row(state, lease, keys))
+        items.append(_item(state, lease, keys))
         size += sum(map(len, keys))
-    return rows, b""
+    return items, b""
 
 
-def _row(state: State, lease: int, keys: tuple[bytes, ...]) -> tuple[Any, ...]:
+def _item(state: State, lease: int, keys: tuple[bytes, ...]) -> tuple[Any, ...]:
     state.work_us += OPERATION_US + state.leased.count(lease)
     ttl_ms, deadline, owner = state.leases.by_id[lease]
     return lease, ttl_ms, max(deadline - state.tick, 0), owner, state.leased.count(lease), keys

@@ -12,7 +12,7 @@ from typing import Any
 
 from dkv.errors import Code
 from dkv.kv.answer import pack_answer
-from dkv.kv.key_index import ABSENT, row_of
+from dkv.kv.key_index import ABSENT, id_of
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_US, Steps
 from dkv.kv.store import SLICE_BYTES
@@ -34,11 +34,13 @@ def space_usage(state: State, fields: dict[str, Any]) -> Steps[bytes]:
     token, room = b"", 2 * LIST_BYTES_MAX
     while versions := state.store.scan(after, through=through):
         state.work_us += STEP_US
-        for row, key, value, *_rest in versions:
+        for version_id, key, value, *_rest in versions:
             if key.startswith(prefix):
                 levels = key[len(prefix) :].split(_SEPARATOR)[:-1][: fields["depth"]]
                 counts = found.setdefault(prefix + _SEPARATOR.join([*levels, b""]), [0, 0, 0])
-                is_live = value is not None and row_of(state.key_index.get(key, ABSENT)) == row
+                is_live = (
+                    value is not None and id_of(state.key_index.get(key, ABSENT)) == version_id
+                )
                 counts[0] += is_live
                 counts[1 if is_live else 2] += len(key) + len(value or b"")
         after, room = versions[-1][0], room - SLICE_BYTES
@@ -46,8 +48,8 @@ def space_usage(state: State, fields: dict[str, Any]) -> Steps[bytes]:
             token = _pack_token(after, through, state.incarnation.nonce)
             break
         yield
-    rows = [(name, *counts) for name, counts in sorted(found.items())]
-    return pack_answer(state.revision, ((rows, token),))
+    groups = [(name, *counts) for name, counts in sorted(found.items())]
+    return pack_answer(state.revision, ((groups, token),))
 
 
 def _pack_token(after: int, through: int, nonce: bytes) -> bytes:
@@ -56,7 +58,7 @@ def _pack_token(after: int, through: int, nonce: bytes) -> bytes:
 
 
 def _read_token(token: bytes) -> tuple[int, int, Any]:
-    """Return (row after which the part begins, last row, nonce). Raises `Malformed`."""
+    """Return (id after which the part begins, last id, nonce). Raises `Malformed`."""
     try:
         after, through, *nonce = unpack(token, max_array_len=3, max_map_len=0, max_ext_len=0)
     except (ValueError, TypeError) as error:

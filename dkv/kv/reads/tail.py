@@ -71,10 +71,10 @@ class AppliedEntries:
             size, entry, results, (received_us, saved_us), committed_us, applied_us = kept
             index, room = index + 1, room - size
             is_filtered = bool(query.prefix or query.author)
-            rows = (
+            commands = (
                 [*self._commands(entry, results, query)] if is_filtered or not query.brief else []
             )
-            if is_filtered and not rows:
+            if is_filtered and not commands:
                 continue
             item: dict[str, Any] = {
                 "index": index,
@@ -90,7 +90,7 @@ class AppliedEntries:
                 "count": results.commands,
             }
             if not query.brief:
-                item["commands"] = rows
+                item["commands"] = commands
             items.append(item)
         return items, index
 

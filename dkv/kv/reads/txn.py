@@ -14,7 +14,7 @@ from dkv.kv.reads.list_keys import PageRead, read_page
 from dkv.kv.state import State
 from dkv.kv.steps import OPERATION_US, STEP_US, Steps
 from dkv.kv.txn import Decision
-from dkv.kv.version import last_row_of, row_id
+from dkv.kv.version import id_at, last_id_of
 from dkv.limits import TXN_READ_BYTES_MAX
 from dkv.packing import unpack_fast
 from dkv.wire.frames import Op
@@ -29,7 +29,7 @@ _ONE_KEY = arguments_of(("list",)) | {"full": True}
 
 def older_get(state: State, fields: dict[str, Any]) -> Steps[bytes]:
     """Return the packed answer to a get as of a revision. Raises `Malformed`."""
-    page = yield from read_page(state, _as_list(fields), state.last_row, TXN_READ_BYTES_MAX)
+    page = yield from read_page(state, _as_list(fields), state.last_id, TXN_READ_BYTES_MAX)
     return pack_answer(page.revision, (_item_of(page),))
 
 
@@ -53,8 +53,8 @@ def _fill(state: State, reads: list[_Read], outcome: list[Any]) -> Steps[bytes]:
         if state.work_us >= end_us:
             yield
             end_us = state.work_us + STEP_US
-        row = row_id(revision, before) - 1 if before < changes else last_row_of(revision)
-        page = yield from read_page(state, _as_list(fields) if is_get else fields, row, room)
+        version_id = id_at(revision, before) - 1 if before < changes else last_id_of(revision)
+        page = yield from read_page(state, _as_list(fields) if is_get else fields, version_id, room)
         results[place], room = _item_of(page) if is_get else page.result, page.room
         state.work_us += OPERATION_US
     return pack_answer(revision, (outcome,))

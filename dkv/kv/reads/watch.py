@@ -9,9 +9,9 @@ from typing import Any
 
 from dkv.errors import Code
 from dkv.kv.answer import OperationRefused, pack_answer
-from dkv.kv.key_index import ABSENT, row_of
+from dkv.kv.key_index import ABSENT, id_of
 from dkv.kv.state import State
-from dkv.kv.version import Row, Version, last_row_of, version_bytes
+from dkv.kv.version import Version, VersionTuple, last_id_of, version_bytes
 from dkv.limits import INT_MAX, MS, SUB_MAX, WATCH_ANSWER_BYTES
 from dkv.wire.cursor import Cursor, read_cursor
 from dkv.wire.operations import Malformed, check_range
@@ -21,7 +21,7 @@ _ONLY = ("", "puts", "deletes")
 
 
 class WatchPoll:
-    """`fields` are the arguments of `watch`. Every change in the range up to the row `after` was
+    """`fields` are the arguments of `watch`. Every change in the range up to the id `after` was
     told, or is not wanted. Raises `Malformed` or `OperationRefused`."""
 
     def __init__(self, state: State, fields: dict[str, Any]) -> None:
@@ -34,8 +34,8 @@ class WatchPoll:
         check_range(*self.range)
         if self._only not in _ONLY:
             raise Malformed(Code.BAD_REQUEST, "`only` must be puts or deletes")
-        self._has_many = False  # keys or changes, so `rows_by_keys` has failed
-        self.after = state.last_row
+        self._has_many = False  # keys or changes, so `ids_by_keys` has failed
+        self.after = state.last_id
         if fields["cursor"]:
             if fields["revision"]:
                 raise Malformed(Code.BAD_REQUEST, "`cursor` excludes `revision`")
@@ -43,7 +43,7 @@ class WatchPoll:
             if cluster != state.incarnation.cluster:
                 raise self.compacted(state)
         elif fields["revision"]:
-            self.after = min(last_row_of(fields["revision"] - 1), INT_MAX)
+            self.after = min(last_id_of(fields["revision"] - 1), INT_MAX)
             if self.is_before_history(state, self.after + 1):
                 raise self.compacted(state)
 
@@ -51,20 +51,20 @@ class WatchPoll:
         """The versions that the compacted revision has replaced are deleted, its own are not."""
         return max(state.compacted + bool(self._previous), 1)
 
-    def is_before_history(self, state: State, row: int) -> bool:
-        """Whether compaction may delete what an event at this row needs."""
-        return row // SUB_MAX < self._first_revision(state)
+    def is_before_history(self, state: State, version_id: int) -> bool:
+        """Whether compaction may delete what an event at this id needs."""
+        return version_id // SUB_MAX < self._first_revision(state)
 
     def compacted(self, state: State) -> OperationRefused:
         return OperationRefused(Code.COMPACTED, self._first_revision(state))
 
-    def rows_by_keys(self, state: State) -> list[int] | None:
+    def ids_by_keys(self, state: State) -> list[int] | None:
         """Return all changes in the range that were not passed yet, by following the versions of
         its keys. Returns None if there are many keys or changes, or compaction may hide some."""
         (start, end), index = self.range, state.key_index
         if self.after < state.floor:
             is_unchanged = (
-                end == start + b"\0" and 0 < row_of(index.get(start, ABSENT)) <= self.after
+                end == start + b"\0" and 0 < id_of(index.get(start, ABSENT)) <= self.after
             )
             return [] if is_unchanged else None
         if self._has_many:
@@ -74,31 +74,31 @@ class WatchPoll:
         if len(keys) > FEW:
             self._has_many = True
             return None
-        rows = [row for key in keys if (row := row_of(index[key])) > self.after]
+        ids = [version_id for key in keys if (version_id := id_of(index[key])) > self.after]
         end_us = state.work_us + MS
-        for row in rows:  # it grows meanwhile
+        for version_id in ids:  # it grows meanwhile
             if state.work_us > end_us:
                 self._has_many = True
                 return None
-            if (previous := state.version(row).previous) > self.after:
-                rows.append(previous)
-        return sorted(rows)
+            if (previous := state.version(version_id).previous) > self.after:
+                ids.append(previous)
+        return sorted(ids)
 
-    def read(self, state: State, rows: list[int], through: int) -> tuple[list[Row], int]:
-        """Move on to the row `through`, or until an answer is full. `rows` are all changes in the
+    def read(self, state: State, ids: list[int], through: int) -> tuple[list[VersionTuple], int]:
+        """Move on to the id `through`, or until an answer is full. `ids` are all changes in the
         range on the way there. Returns the events, and the bytes that were read."""
-        events: list[Row] = []
+        events: list[VersionTuple] = []
         size = 0
-        for row in rows:
+        for version_id in ids:
             if len(events) >= self._limit or size >= WATCH_ANSWER_BYTES:
-                through = row - 1
+                through = version_id - 1
                 break
-            version = state.store.version(row)
+            version = state.store.version(version_id)
             size += version_bytes(version)
             if self._only in ("", "puts" if version.version else "deletes"):
                 before = self._replaced(state, version)
                 size += version_bytes(before) if before else 0
-                events.append((*version.item(), row % SUB_MAX, before and before.item()))
+                events.append((*version.item(), version_id % SUB_MAX, before and before.item()))
         self.after = max(self.after, through)
         return events, size
 
@@ -106,7 +106,7 @@ class WatchPoll:
         is_wanted = self._previous and version.version != 1
         return state.store.version(version.previous) if is_wanted else None
 
-    def answer(self, state: State, events: list[Row]) -> bytes:
+    def answer(self, state: State, events: list[VersionTuple]) -> bytes:
         cursor = Cursor(state.incarnation.cluster, self.after)
         result = events, cursor.pack(), cursor.through, cursor.is_whole
         return pack_answer(state.revision, (result,))

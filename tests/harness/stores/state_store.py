@@ -9,7 +9,7 @@ from sortedcontainers import SortedList
 
 from dkv.errors import ExitCode, Fault
 from dkv.kv.store import Meta
-from dkv.kv.version import Link, Row, Version, link_of
+from dkv.kv.version import Link, Version, VersionTuple, link_of
 from dkv.limits import INT_MAX
 from dkv.packing import new_packer
 from tests.harness.stores.disk import STATE, Change, Shelf, SimDisk
@@ -31,7 +31,7 @@ def at_once(end: Callable[[], None]) -> None:
 _pack = new_packer()
 
 
-def _check(version: Row) -> int:
+def _check(version: VersionTuple) -> int:
     return crc32(_pack(version))
 
 
@@ -48,7 +48,7 @@ class MemoryStateStore(Port):
         self._commits = 0  # how many have begun
         self._ended = 0  # the last one that has ended
         self._error: DiskError | None = None  # of a commit
-        self._held: SortedList[int] = SortedList()  # the rows that must exist
+        self._held: SortedList[int] = SortedList()  # the ids that must exist
         self.read_pages()
         if self.shelf.meta is None:
             self.shelf.meta = Meta(number)
@@ -69,22 +69,22 @@ class MemoryStateStore(Port):
         return sorted(self.shelf.sessions.items())
 
     # -- versions --------------------------------------------------------------------------------
-    def add(self, version: Row) -> None:
+    def add(self, version: VersionTuple) -> None:
         self.disk.step("state.add", lambda: self._add(version))
 
-    def _add(self, version: Row) -> None:
-        row = version[0]
-        assert row not in self.shelf.versions, row
-        self.disk.ever[row] = Version._make(version)
-        self.shelf.versions[row] = (self.disk.ever[row], _check(version))
-        self._held.add(row)
-        self._changed("version", row, None)
+    def _add(self, version: VersionTuple) -> None:
+        version_id = version[0]
+        assert version_id not in self.shelf.versions, version_id
+        self.disk.ever[version_id] = Version._make(version)
+        self.shelf.versions[version_id] = (self.disk.ever[version_id], _check(version))
+        self._held.add(version_id)
+        self._changed("version", version_id, None)
 
-    def version(self, row: int) -> Version:
+    def version(self, version_id: int) -> Version:
         self.read_pages()
-        version, check = self.shelf.versions.get(row, ((), 0))
+        version, check = self.shelf.versions.get(version_id, ((), 0))
         if not version or _check(version) != check:
-            raise self._damaged(f"version {row}")
+            raise self._damaged(f"version {version_id}")
         return version
 
     # -- commits ---------------------------------------------------------------------------------
@@ -141,30 +141,32 @@ class MemoryStateStore(Port):
     # -- many versions ---------------------------------------------------------------------------
     def load(self, after: int) -> list[Link]:
         self.read_pages()
-        rows = sorted(row for row in self.shelf.versions if row > after)[:_SLICE]
-        self._held.update(rows)
-        return [link_of(self.version(row)) for row in rows]
+        ids = sorted(version_id for version_id in self.shelf.versions if version_id > after)[
+            :_SLICE
+        ]
+        self._held.update(ids)
+        return [link_of(self.version(version_id)) for version_id in ids]
 
-    def scan(self, after: int, size: int = 0, through: int = INT_MAX) -> list[Row]:
-        rows = self._held.irange(after, through, inclusive=(False, True))
-        return [self.version(row) for row in islice(rows, _SLICE)]
+    def scan(self, after: int, size: int = 0, through: int = INT_MAX) -> list[VersionTuple]:
+        ids = self._held.irange(after, through, inclusive=(False, True))
+        return [self.version(version_id) for version_id in islice(ids, _SLICE)]
 
     # -- what is deleted -------------------------------------------------------------------------
-    def drop(self, rows: list[int]) -> tuple[int, int]:
+    def drop(self, ids: list[int]) -> tuple[int, int]:
         """Delete one version at a time, because this store has no chunks."""
-        row = rows[0]
-        if row not in self._held:
+        version_id = ids[0]
+        if version_id not in self._held:
             return 1, 0
-        self.version(row)
-        self.disk.step("state.drop", lambda: self._take(row))
-        return 1, row
+        self.version(version_id)
+        self.disk.step("state.drop", lambda: self._take(version_id))
+        return 1, version_id
 
     def merge(self) -> None:
         """Deleted versions leave no gaps here."""
 
-    def _take(self, row: int) -> None:
-        self._held.remove(row)
-        self._changed("version", row, self.shelf.versions.pop(row))
+    def _take(self, version_id: int) -> None:
+        self._held.remove(version_id)
+        self._changed("version", version_id, self.shelf.versions.pop(version_id))
 
     def sizes(self) -> dict[str, int]:
         live = sum(len(v.key) + len(v.value or b"") for v, _check in self.shelf.versions.values())
@@ -187,7 +189,7 @@ class MemoryStores:
     def _open(self, shelf: Shelf) -> MemoryStateStore:
         return MemoryStateStore(self._disk, self._number, shelf, self._later)
 
-    def table(self, disk: int) -> MemoryStateStore:
+    def state_store(self, disk: int) -> MemoryStateStore:
         self._number = disk
         return self._open(self._disk.state)
 

@@ -611,8 +611,8 @@ CATALOGUE = (
                 sessions.Sessions,
                 "use",
                 "        return Code.SESSION_LOST\n",
-                "        session = self._sessions[number] = Session(owner, tick)\n"
-                "        self._of_owner.setdefault(owner, set()).add(number)\n",
+                "        session = self._sessions[session_id] = Session(owner, tick)\n"
+                "        self._of_owner.setdefault(owner, set()).add(session_id)\n",
             ),
         ),
     ),
@@ -821,7 +821,7 @@ CATALOGUE = (
                 snapshot_receive.SnapshotReceiver,
                 "_whole",
                 "    records = Records",
-                "    meta = meta._replace(remembered=0)\n    records = Records",
+                "    meta = meta._replace(record_sum=0)\n    records = Records",
             ),
         ),
     ),

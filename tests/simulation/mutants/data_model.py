@@ -128,7 +128,7 @@ DATA_MODEL = (
         "deletion_at_compacted_dropped",
         "Compaction deletes the tombstones of the revision where a watch may begin (etcd #18089).",
         to.WATCHES,
-        (Edit(compaction, "_find", " and row <= kept_after", ""),),
+        (Edit(compaction, "_find", " and version_id <= kept_after", ""),),
     ),
     Mutant(
         "through_told_before_apply",
@@ -139,7 +139,7 @@ DATA_MODEL = (
                 WatchPoll,
                 "answer",
                 "    cursor = ",
-                "    self.after += SUB_MAX * (self.after == state.last_row)\n    cursor = ",
+                "    self.after += SUB_MAX * (self.after == state.last_id)\n    cursor = ",
             ),
         ),
     ),
@@ -151,8 +151,8 @@ DATA_MODEL = (
             Edit(
                 WatchPoll,
                 "read",
-                "through = row - 1",
-                "through = last_row_of((row - 1) // SUB_MAX)",
+                "through = version_id - 1",
+                "through = last_id_of((version_id - 1) // SUB_MAX)",
             ),
         ),
     ),

@@ -289,7 +289,7 @@ class SeedRun:
                 state = node.state
                 states[name] = (
                     state.applied,
-                    state.check,
+                    state.checksum,
                     state.state_hash,
                     sum(check for _version, check in node.disk.versions.values()),
                     len(state.key_index),

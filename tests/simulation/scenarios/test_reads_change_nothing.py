@@ -69,9 +69,9 @@ class Reading(RandomOperations):
         dice, lease = self.dice, self.dice.randint(1, 3)
         # These have a next page only after much data, so their tokens are made here.
         state = self.world.nodes[self.reader].state
-        nonce, row = state.incarnation.nonce, dice.randint(0, state.last_row)
+        nonce, row = state.incarnation.nonce, dice.randint(0, state.last_id)
         self.tokens["leases"].append(dice.choice(KEYS) + nonce)
-        self.tokens["space"].append(pack((row, state.last_row, nonce)))
+        self.tokens["space"].append(pack((row, state.last_id, nonce)))
         for name in READS * 3:
             self._read(self.op((name,)))
         attach = [leased(key, lease) for key in dice.sample(KEYS, 3)]

@@ -112,7 +112,7 @@ def test_another_sender_continues_where_the_first_one_was_killed(seed: int) -> N
     world = World(seed, retention=SHORT, sizes=SMALL)
     leader, lagging = left_behind(world)
     begins(world, lagging, 5)
-    row = world.nodes[lagging].actors.machine._receiver.row  # type: ignore[union-attr]
+    row = world.nodes[lagging].actors.machine._receiver.last_id  # type: ignore[union-attr]
     world.crash(leader)
     asked = chunks_from_now(world)
     world.run_until(lambda: installs(world, lagging) == 1)
@@ -310,7 +310,7 @@ def test_a_last_chunk_changes_nothing_if_the_log_has_brought_more() -> None:
     assert world.put(keeper, b"newer", b"").ok
     world.run_until(lambda: world.get(lagging, b"newer", serializable=True).found)
     applied = world.nodes[lagging].state.applied
-    assert machine._receiver.row == chunk.row
+    assert machine._receiver.last_id == chunk.row
     world.deliver(lagging, Local.MACHINE, chunk)
     world.run(SECOND)
     assert world.nodes[lagging].state.applied >= applied
@@ -328,10 +328,10 @@ def test_a_snapshot_waits_for_disk_space_and_continues_after_its_last_row(seed: 
     node = world.nodes[lagging]
     node.disk.space_level = 1
     world.run(SECOND)
-    held = node.actors.machine._receiver.row
+    held = node.actors.machine._receiver.last_id
     assert held > 0
     world.run(5 * SECOND)
-    assert node.actors.machine._receiver.row == held
+    assert node.actors.machine._receiver.last_id == held
     assert node.actors.machine._receiver.waits_for_space
     assert world.put(leader, b"meanwhile", b"").ok
     assert installs(world, lagging) == 0
@@ -349,7 +349,7 @@ def test_a_snapshot_does_not_begin_on_a_full_disk() -> None:
     node.disk.space_level = 1
     world.heal()
     world.run(3 * SECOND)
-    assert node.actors.machine._receiver.row == 0
+    assert node.actors.machine._receiver.last_id == 0
     assert node.ended is None
     assert [line.reason for line in node.said].count("snapshot_waits") == 1
     node.disk.space_level = 0

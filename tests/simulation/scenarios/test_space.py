@@ -73,7 +73,7 @@ class Solo:
 
     def enter(self, kind: Kind, payload: bytes = b"") -> None:
         row = (self.state.applied + 1, 1, kind, self.now_us // MS, self.now_us // MS, payload)
-        self._turn(Apply((follow(self.state.check, row),)))
+        self._turn(Apply((follow(self.state.checksum, row),)))
 
     def do(self, *ops: Op, session: int = 0, first: int = 0) -> None:
         request = pack_request("anna", session, first, max(first, 1), ops)

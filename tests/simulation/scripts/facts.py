@@ -199,7 +199,7 @@ def _equal(cluster: ScriptCluster, names: list[str]) -> str | None:
         if node.actors is None:
             return f"{name} is down"
         state, raft = node.state, node.raft
-        found[name] = (raft.tail.last, state.applied, state.check, state.state_hash)
+        found[name] = (raft.tail.last, state.applied, state.checksum, state.state_hash)
     if len(set(found.values())) == 1:
         return None
     return "; ".join(f"{n} ends at {f[0].index}/{f[0].term}, {f[1]}" for n, f in found.items())

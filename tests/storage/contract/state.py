@@ -9,7 +9,7 @@ from typing import Any
 from dkv.actors.storage.state_db import SqliteStateStore
 from dkv.actors.storage.state_writer import STATE_CHECKPOINT_PAGES
 from dkv.kv.store import Meta
-from dkv.kv.version import Row, row_id
+from dkv.kv.version import VersionTuple, id_at
 from dkv.limits import SUB_MAX
 from tests.harness.stores import MemoryStateStore, SimDisk
 from tests.storage.contract.steps import Step, outcome, same
@@ -27,19 +27,19 @@ def _scanned(read: Callable[[int], list[Any]]) -> list[Any]:
     return found
 
 
-def _spanned(table: Any, after: int, through: int) -> list[Row]:
-    found: list[Row] = []
+def _spanned(table: Any, after: int, through: int) -> list[VersionTuple]:
+    found: list[VersionTuple] = []
     while slice_ := table.scan(found[-1][0] if found else after, through=through):
         found += slice_
     return found
 
 
-def _dropped(table: Any, rows: list[int]) -> int:
-    """Delete rows and return the sum of the deleted ones. A store may delete several at once."""
+def _dropped(table: Any, ids: list[int]) -> int:
+    """Delete ids and return the sum of the deleted ones. A store may delete several at once."""
     gone = 0
-    while rows:
-        count, found = table.drop(rows)
-        rows, gone = rows[count:], gone + found
+    while ids:
+        count, found = table.drop(ids)
+        ids, gone = ids[count:], gone + found
     return gone
 
 
@@ -116,10 +116,12 @@ class StatePair:
         numbers = [dice.choice((0, 1, dice.randint(0, 2**60))) for _ in range(5)]
         created, count, lease, tick, wall = numbers
         key = dice.choice(KEYS)
-        before = [row for row, (v, _check) in self._disk.versions.items() if v.key == key]
+        before = [
+            version_id for version_id, (v, _check) in self._disk.versions.items() if v.key == key
+        ]
         previous = max(before, default=0)
-        row = row_id(revision, sub)
-        version = (row, key, value, created, count, lease, author, tick, wall, previous)
+        version_id = id_at(revision, sub)
+        version = (version_id, key, value, created, count, lease, author, tick, wall, previous)
         self.both("add", lambda table: table.add(version))
 
     def _settle(self, _dice: Random) -> None:
@@ -140,23 +142,23 @@ class StatePair:
 
     def _version(self, dice: Random) -> None:
         """Read neighbours, too: they share a chunk, and one may be missing in between."""
-        row = dice.choice((0, 1, *self._disk.versions))
-        for near in (row, row + 1, row + SUB_MAX, row - SUB_MAX):
+        version_id = dice.choice((0, 1, *self._disk.versions))
+        for near in (version_id, version_id + 1, version_id + SUB_MAX, version_id - SUB_MAX):
             self.both(f"version {near}", lambda table: table.version(near))  # noqa: B023
 
     def _span(self, dice: Random) -> None:
         """Read between any two places, in a chunk or in versions that are not written yet."""
-        rows = (0, 2**62, *self._disk.versions)
-        after, through = (dice.choice(rows) + dice.choice((-1, 0, 1)) for _ in range(2))
+        ids = (0, 2**62, *self._disk.versions)
+        after, through = (dice.choice(ids) + dice.choice((-1, 0, 1)) for _ in range(2))
         self.both(f"span {after} {through}", lambda table: _spanned(table, after, through))
 
     def _drop(self, dice: Random) -> None:
-        """Delete some existing rows in rising order, and some missing ones."""
+        """Delete some existing ids in rising order, and some missing ones."""
         held = sorted(self._disk.versions)
         share = dice.choice((0.1, 0.5, 1.0))
-        rows = [row for row in held if dice.random() < share]
-        rows = sorted({*rows, *(row + dice.choice((0, 1, SUB_MAX)) for row in rows)})
-        self.both(f"drop {rows}", lambda table: _dropped(table, rows))
+        ids = [version_id for version_id in held if dice.random() < share]
+        ids = sorted({*ids, *(version_id + dice.choice((0, 1, SUB_MAX)) for version_id in ids)})
+        self.both(f"drop {ids}", lambda table: _dropped(table, ids))
 
     def _merge(self, _dice: Random) -> None:
         """Merge thin chunks, also those that the commit which goes on is writing."""

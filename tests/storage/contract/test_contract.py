@@ -15,7 +15,7 @@ import pytest
 from dkv.actors.storage.log_db import SqliteLogStore
 from dkv.actors.storage.ports import HardState
 from dkv.actors.storage.state_db import SqliteStateStore
-from dkv.kv.version import Row, Version
+from dkv.kv.version import Version, VersionTuple
 from tests.harness.stores import MemoryLogStore, MemoryStateStore
 from tests.simulation.random.pool import cores
 from tests.sizes import portions
@@ -73,7 +73,7 @@ class _EarlyJournal(SqliteLogStore):
 
 
 class _LooseTable(MemoryStateStore):
-    def _add(self, version: Row) -> None:
+    def _add(self, version: VersionTuple) -> None:
         super()._add(version)
         if version[2] == b"":
             self.disk.undo_table.clear()
@@ -82,7 +82,7 @@ class _LooseTable(MemoryStateStore):
 class _HastyTable(SqliteStateStore):
     """Commits some versions that were only added."""
 
-    def add(self, version: Row) -> None:
+    def add(self, version: VersionTuple) -> None:
         super().add(version)
         if version[2] is None:
             self.commit(self.meta(), (), ())

@@ -19,7 +19,7 @@ from dkv.actors.storage.state_db import SqliteStateStore
 from dkv.errors import Fault, Misconfigured
 from dkv.kv.compaction import compact
 from dkv.kv.store import Store
-from dkv.kv.version import Row
+from dkv.kv.version import VersionTuple
 from dkv.letters.address import Instant, Local, Peer
 from dkv.letters.entries import Entry, position_of
 from dkv.letters.messages import Apply, DeclareDataLost, Heartbeat, Read, ReadAnswered
@@ -101,7 +101,7 @@ class Node:
         return SimpleNamespace(table=self._open_table, staged=self._directory.staged)
 
     def _open_table(self, disk: int) -> SqliteStateStore:
-        self.table = self._directory.table(disk)
+        self.table = self._directory.state_store(disk)
         self._open_files.callback(self.table.close, orderly=False)
         return self.table
 
@@ -209,8 +209,8 @@ class Node:
         raise Wrong("a log that was declared lost continues")
 
 
-def _versions(store: Store) -> list[Row]:
-    found: list[Row] = []
+def _versions(store: Store) -> list[VersionTuple]:
+    found: list[VersionTuple] = []
     while slice_ := store.scan(found[-1][0] if found else -1):
         found += slice_
     return found

@@ -52,7 +52,7 @@ class _Found:
         return SimpleNamespace(table=self._open_table, staged=self._directory.staged)
 
     def _open_table(self, disk: int) -> SqliteStateStore:
-        self.table = self._directory.table(disk)
+        self.table = self._directory.state_store(disk)
         self._files.callback(self.table.close, orderly=False)
         return self.table
 

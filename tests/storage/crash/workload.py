@@ -106,7 +106,7 @@ class Life:
 
     def _stores(self, directory: DataDirectory) -> Any:
         def open_table(disk: int) -> Any:
-            self.table = directory.table(disk)
+            self.table = directory.state_store(disk)
             return self.table
 
         return SimpleNamespace(table=open_table, staged=directory.staged)

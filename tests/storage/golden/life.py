@@ -147,7 +147,7 @@ def read(folder: Path) -> dict[str, Any]:
             log_store = directory.log_store()
             hard = log_store.hard()
             assert hard is not None
-            meta = directory.table(hard.disk).meta()
+            meta = directory.state_store(hard.disk).meta()
             found = start_checks.examine(log_store, watermark_store, meta)
     now = found.start.config_history[-1]
     return {

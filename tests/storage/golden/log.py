@@ -113,7 +113,7 @@ class _Log:
 
 
 def _rest(state: State, payload: bytes) -> tuple[int, bytes, bytes]:
-    return state._wall, payload, state.check
+    return state._wall, payload, state.checksum
 
 
 def _request(

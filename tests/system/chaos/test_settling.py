@@ -2,13 +2,13 @@
 
 from typing import Any
 
-from dkv.kv.version import Version, row_id
+from dkv.kv.version import Version, id_at
 from tests.system.chaos.settling import settle
 
 LOG = [
-    Version(row_id(1, 0), b"k", b"100-1", 1, 1, 0, "c1", 0, 0),
-    Version(row_id(2, 0), b"k", b"200-2", 1, 2, 0, "c2", 0, 0),
-    Version(row_id(3, 0), b"k", None, 0, 0, 0, "c1", 0, 0),
+    Version(id_at(1, 0), b"k", b"100-1", 1, 1, 0, "c1", 0, 0),
+    Version(id_at(2, 0), b"k", b"200-2", 1, 2, 0, "c2", 0, 0),
+    Version(id_at(3, 0), b"k", None, 0, 0, 0, "c1", 0, 0),
 ]
 
 
@@ -60,12 +60,12 @@ def test_a_lost_acknowledged_delete_is_found() -> None:
 
 
 def test_a_write_that_was_executed_twice_is_found() -> None:
-    again = Version(row_id(4, 0), b"k", b"100-1", 4, 1, 0, "c1", 0, 0)
+    again = Version(id_at(4, 0), b"k", b"100-1", 4, 1, 0, "c1", 0, 0)
     assert "twice" in problem([FIRST, SECOND, DELETED], log=[*LOG, again])
 
 
 def test_a_delete_that_was_executed_twice_is_found() -> None:
-    again = Version(row_id(4, 0), b"k", None, 0, 0, 0, "c1", 0, 0)
+    again = Version(id_at(4, 0), b"k", None, 0, 0, 0, "c1", 0, 0)
     assert "nobody asked" in problem([FIRST, SECOND, DELETED], log=[*LOG, again])
 
 

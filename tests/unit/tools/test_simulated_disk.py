@@ -10,7 +10,7 @@ from dkv.actors.storage.ports import DIRECTORY_FORMAT, HardState
 from dkv.errors import ExitCode, Fault
 from dkv.ids import ClusterSeed
 from dkv.kv.store import Meta
-from dkv.kv.version import Version, row_id
+from dkv.kv.version import Version, id_at
 from dkv.letters.entries import Kind, follow, genesis
 from dkv.limits import ClusterLimits
 from tests.harness.stores import (
@@ -26,7 +26,7 @@ FIRST = genesis(ClusterSeed(b"", "", ("n1",)), ClusterLimits())
 SECOND = follow(FIRST.check, (2, 1, Kind.NOOP, 0, 0, b""))
 HARD = HardState(DIRECTORY_FORMAT, "n1", 7, False, FIRST.payload, FIRST.check)
 SEEN = ports.Watermark(1, 0, FIRST.check, 0, 0)
-VERSION = Version(row_id(1, 0), b"k", b"v", 1, 1, 0, "anna", 5, 6)
+VERSION = Version(id_at(1, 0), b"k", b"v", 1, 1, 0, "anna", 5, 6)
 
 
 def made() -> SimDisk:
@@ -92,7 +92,7 @@ def test_a_commit_of_the_state_survives_completely_or_not_at_all() -> None:
         table.add(VERSION)
         table.commit(Meta(7, applied=5), [(3, b"session")], [])
         assert not table.settle()
-        table.add(VERSION._replace(row=row_id(2, 0)))
+        table.add(VERSION._replace(id=id_at(2, 0)))
         disk.lose_unsynced(Random(seed))
         table = MemoryStateStore(disk, 7)
         seen.add((table.meta().applied, len(disk.versions), len(list(table.sessions()))))
@@ -104,7 +104,7 @@ def test_a_commit_of_the_state_is_durable_when_it_has_ended() -> None:
     ends: list[Callable[[], None]] = []
     table = MemoryStateStore(disk, 7, later=ends.append)
     for revision in (1, 2):
-        table.add(VERSION._replace(row=row_id(revision, 0)))
+        table.add(VERSION._replace(id=id_at(revision, 0)))
         table.commit(Meta(7, applied=revision), (), ())  # waits for the one before
     ends[0]()  # it has ended already
     assert not table.settle()

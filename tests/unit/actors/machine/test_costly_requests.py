@@ -13,8 +13,8 @@ from dkv.counters import Counters
 from dkv.errors import Code
 from dkv.kv.answer import read_answer
 from dkv.kv.state import State
-from dkv.kv.version import Row, Version
-from dkv.kv.version_cache import GetCache
+from dkv.kv.version import Version, VersionTuple
+from dkv.kv.version_cache import VersionCache
 from dkv.letters.address import Instant
 from dkv.letters.entries import Kind, follow, pack_batch, pack_opened, pack_request
 from dkv.letters.messages import Apply, AwaitChanges, Read
@@ -33,7 +33,7 @@ class CountingStore(MemoryStateStore):
 
     reads = 0
 
-    def scan(self, after: int, size: int = 0, through: int = INT_MAX) -> list[Row]:
+    def scan(self, after: int, size: int = 0, through: int = INT_MAX) -> list[VersionTuple]:
         return super().scan(after, size, through)[:1]
 
     def version(self, row: int) -> Version:
@@ -112,7 +112,7 @@ def test_a_revoke_is_refused_for_its_first_obstacle(keys: tuple[bytes, ...], cod
 
 
 def test_long_keys_count_against_the_size_of_a_cache() -> None:
-    cache, keys = GetCache(), [b"%04d" % number * 1_024 for number in range(5_000)]
+    cache, keys = VersionCache(), [b"%04d" % number * 1_024 for number in range(5_000)]
     for key in keys:
         cache.keep(key, 1, b"")
     assert (cache.of(keys[0], 1), cache.of(keys[-1], 1)) == (None, b"")
@@ -239,7 +239,7 @@ def calls_per_turn(machine: Machine, *letters: Any) -> list[int]:
 def applying(replica: Replica, *ops: Op) -> tuple[Machine, Apply]:
     """Return a machine for the replica, and a letter with an entry of these operations."""
     state, batch = replica.state, pack_batch("n1", 1, 1, (pack_request("", 0, 0, 0, ops),))
-    entry = follow(state.check, (state.applied + 1, state.term, Kind.COMMANDS, 0, 0, batch))
+    entry = follow(state.checksum, (state.applied + 1, state.term, Kind.COMMANDS, 0, 0, batch))
     return Machine(state, MemoryStores(replica.disk), "n1", 1, Counters()), Apply((entry,))
 
 

@@ -55,7 +55,7 @@ class House(GatewayHarness):
     @property
     def is_empty(self) -> bool:
         """Whether nothing is left of any read."""
-        is_reading = self._machine._reads.lines or self.gateway._reads._reading
+        is_reading = self._machine._reads.queues or self.gateway._reads._reading
         return not is_reading and self.gateway.facts()["in_flight"] == 0
 
     def ask(

@@ -12,11 +12,11 @@ from dkv.actors.machine.snapshot_receive import SnapshotReceiver
 from dkv.actors.machine.snapshot_send import COPY_US, SnapshotSender
 from dkv.actors.storage.data_dir import DataDirectory
 from dkv.counters import Counters
-from dkv.kv.snapshot_format import running_check
+from dkv.kv.snapshot_format import running_checksum
 from dkv.kv.state import State
 from dkv.kv.steps import finish
 from dkv.kv.store import Meta, Store, Stores
-from dkv.kv.version import row_id
+from dkv.kv.version import id_at
 from dkv.letters.messages import AskChunk, Chunk, ReadChunk
 from dkv.limits import SUB_MAX
 from tests.harness.replica import Replica
@@ -41,7 +41,7 @@ def reopen(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Callable[
         def open_memory() -> Opened:
             disk.lose_unsynced()
             stores = MemoryStores(disk)
-            return Opened(stores, stores.table(DISK))
+            return Opened(stores, stores.state_store(DISK))
 
         yield open_memory
         return
@@ -57,7 +57,7 @@ def reopen(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Callable[
     def open_folder() -> Opened:
         close()
         opened.append(DataDirectory(tmp_path / "n9"))
-        return Opened(opened[0], opened[0].table(DISK))
+        return Opened(opened[0], opened[0].state_store(DISK))
 
     yield open_folder
     close()
@@ -96,7 +96,7 @@ class Receiver:
 
     def go_on(self, chunks: int = 1_000) -> Meta | None:
         for _ in range(chunks):
-            meta = self.staging.take(self.chunk())
+            meta = self.staging.add(self.chunk())
             if meta is not None:
                 return meta
         return None
@@ -134,9 +134,9 @@ def test_chunks_received_before_a_restart_are_not_asked_for_again(
 ) -> None:
     receiver = Receiver(source, reopen().stores)
     assert receiver.go_on(6) is None
-    row = receiver.staging.row
+    row = receiver.staging.last_id
     again = Receiver(source, reopen().stores)
-    assert 0 < again.staging.row <= row
+    assert 0 < again.staging.last_id <= row
     source.put(b"meanwhile", b"")
     meta = again.go_on()
     assert meta is not None
@@ -183,10 +183,10 @@ def test_a_damaged_or_foreign_chunk_changes_nothing(
 ) -> None:
     receiver = Receiver(source, reopen().stores)
     receiver.go_on(3)
-    row, chunk = receiver.staging.row, receiver.chunk()
+    row, chunk = receiver.staging.last_id, receiver.chunk()
     for wrong in damaged(chunk):
-        assert receiver.staging.take(wrong) is None
-        assert receiver.staging.row == row
+        assert receiver.staging.add(wrong) is None
+        assert receiver.staging.last_id == row
     assert receiver.go_on() is not None
 
 
@@ -216,8 +216,8 @@ def test_nonsense_with_a_valid_checksum_discards_only_the_received_part(
     receiver.go_on(3)
     chunk = receiver.chunk()._replace(more=False, **junk)
     parts = (chunk.row, chunk.versions, chunk.sessions, chunk.head)
-    chunk = chunk._replace(check=running_check(receiver.staging._check, *parts))
-    assert receiver.staging.take(chunk) is None
+    chunk = chunk._replace(check=running_checksum(receiver.staging._checksum, *parts))
+    assert receiver.staging.add(chunk) is None
     assert receiver.counters.get("snapshots_damaged") == 1
     assert receiver.staging.store is None
     assert receiver.go_on() is not None
@@ -233,7 +233,7 @@ def test_copies_of_sessions_do_not_last(source: Replica) -> None:
     copier = SnapshotSender(CHUNK_BYTES)
 
     def ask(member: str, now_us: int) -> bool:
-        last = row_id(source.state.revision, SUB_MAX - 1)
+        last = id_at(source.state.revision, SUB_MAX - 1)
         return (
             copier.answer(source.state, ReadChunk(member, b"", last, 0, 0, bytes(8)), now_us)
             is not None

@@ -49,7 +49,7 @@ class Timed:
         self._committed, self._turns_us = Event(), turns_us
         directory = DataDirectory(folder, wake=self._committed.set)
         files.callback(directory.close)
-        state = State(directory.table(7), ClusterLimits())
+        state = State(directory.state_store(7), ClusterLimits())
         self.machine = Machine(state, directory, "n1", 1, Counters())
         self.now_us = 1
         self.run()
@@ -73,7 +73,7 @@ class Timed:
 
     def enter(self, kind: Kind, payload: bytes, tick: int = 0) -> None:
         state = self.machine._state
-        self.run(Apply((follow(state.check, (state.applied + 1, 1, kind, tick, 0, payload)),)))
+        self.run(Apply((follow(state.checksum, (state.applied + 1, 1, kind, tick, 0, payload)),)))
 
     def write(self, *ops: Op) -> None:
         self.enter(Kind.COMMANDS, pack_batch("n1", 1, 1, (pack_request("", 0, 0, 0, ops),)))

@@ -65,7 +65,7 @@ def make(folder: Path, log: Log) -> Path:
     log_store, watermark_store, table = (
         directory.log_store(),
         directory.watermark_store(),
-        directory.table(7),
+        directory.state_store(7),
     )
     entries = log.entries()
     first = entries[0]
@@ -245,7 +245,7 @@ def test_a_newcomer_that_had_received_nothing_cannot_be_recovered(tmp_path: Path
     log_store, watermark_store, table = (
         directory.log_store(),
         directory.watermark_store(),
-        directory.table(7),
+        directory.state_store(7),
     )
     first = genesis(FOUNDING, LIMITS)
     watermark_store.write(start_checks.NOTHING)

@@ -26,7 +26,7 @@ from dkv.kv.backup.file_format import (
 from dkv.kv.backup.parts import facts_of
 from dkv.kv.state import State
 from dkv.kv.steps import finish
-from dkv.kv.version import Row
+from dkv.kv.version import VersionTuple
 from dkv.limits import ClusterLimits
 from tests.harness.replica import Replica
 
@@ -78,7 +78,7 @@ def test_a_node_accepts_the_directory_and_finds_everything(tmp_path: Path) -> No
     log_store, watermark_store = directory.log_store(), directory.watermark_store()
     hard = log_store.hard()
     assert hard is not None
-    table = directory.table(hard.disk)
+    table = directory.state_store(hard.disk)
     found = start_checks.examine(log_store, watermark_store, table.meta())
     assert (found.founding, found.limits) == (FOUNDING, LIMITS)
     assert found.last == found.start.base == base_of(FOUNDING, contents())
@@ -145,7 +145,7 @@ def test_a_killed_restore_can_be_repeated_and_a_finished_one_changes_nothing(
 ) -> None:
     folder = tmp_path / "d"
 
-    def killed() -> Iterator[list[Row]]:
+    def killed() -> Iterator[list[VersionTuple]]:
         yield next(iter(reader().versions()))
         os._exit(9)
 

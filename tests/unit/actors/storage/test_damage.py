@@ -21,7 +21,7 @@ from dkv.ids import ClusterSeed
 from dkv.kv.keys import Keys
 from dkv.kv.steps import finish
 from dkv.kv.store import Meta
-from dkv.kv.version import row_id
+from dkv.kv.version import id_at
 from dkv.letters.entries import Entry, Kind, follow, genesis, is_sound
 from dkv.limits import ClusterLimits
 
@@ -45,10 +45,10 @@ def make_log(folder: Path) -> Path:
 def make_state(folder: Path) -> Path:
     table = SqliteStateStore(folder / "state.db", 7)
     for n in range(1, 80):
-        before = row_id(n - 9, 0) if n > 9 else 0
+        before = id_at(n - 9, 0) if n > 9 else 0
         key, value = b"k%d" % (n % 9), b"v" * n if n % 5 else None
-        table.add((row_id(n, 0), key, value, n, 1, 0, "a", n, n, before))
-    row_sum = sum(row_id(n, 0) for n in range(1, 80))
+        table.add((id_at(n, 0), key, value, n, 1, 0, "a", n, n, before))
+    row_sum = sum(id_at(n, 0) for n in range(1, 80))
     table.commit(Meta(7, applied=59, revision=79, row_sum=row_sum), [(1, b"session")], [])
     table.close()
     return folder / "state.db"
@@ -75,7 +75,7 @@ def read_state(path: Path) -> bool:
         list(table.sessions())
         finish(check_store(table, Keys()))
         for number in range(70, 80):
-            table.version(row_id(number, 0))
+            table.version(id_at(number, 0))
         return True
     finally:
         table.close(orderly=False)

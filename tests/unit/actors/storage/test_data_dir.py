@@ -35,7 +35,7 @@ class Opened:
         self.log_store = self.directory.log_store()
         if self.log_store.hard() is None:
             self.log_store.create(HardState(DIRECTORY_FORMAT, "n1", DISK, False, b"", b""), ())
-        self.state = self.directory.table(DISK)
+        self.state = self.directory.state_store(DISK)
 
     def close(self) -> None:
         self.log_store.close()

@@ -14,11 +14,11 @@ from dkv.actors.storage.chunks import chunk_check
 from dkv.actors.storage.state_db import SqliteStateStore
 from dkv.actors.storage.state_writer import FORMAT
 from dkv.errors import ExitCode, Fault
-from dkv.kv.key_index import read_head
+from dkv.kv.key_index import read_latest
 from dkv.kv.keys import Keys
 from dkv.kv.steps import finish
 from dkv.kv.store import Meta, Store
-from dkv.kv.version import Link, Version, pack_versions, row_id, unpack_versions
+from dkv.kv.version import Link, Version, id_at, pack_versions, unpack_versions
 from tests.harness.stores import MemoryStateStore, SimDisk
 
 Open = Callable[[], Store]
@@ -31,8 +31,8 @@ def version(
     """A version of sub 0. `previous` is the revision of the key's version before it."""
     live = value is not None
     return Version(
-        *(row_id(revision, sub), key, value, revision * live, int(live), 0, "anna", 5, 6),
-        row_id(previous, 0),
+        *(id_at(revision, sub), key, value, revision * live, int(live), 0, "anna", 5, 6),
+        id_at(previous, 0),
     )
 
 
@@ -45,7 +45,7 @@ VERSIONS = (
     version(5, b"b", None, previous=2),
     version(6, b"\xff\xff", b""),
 )
-ROW_SUM = sum(v.row for v in VERSIONS)
+ROW_SUM = sum(v.id for v in VERSIONS)
 
 
 def commit(table: Store, *what: Any) -> None:
@@ -56,7 +56,7 @@ def commit(table: Store, *what: Any) -> None:
 
 def scanned(table: Store) -> list[Version]:
     found: list[Version] = []
-    while slice_ := table.scan(found[-1].row if found else -1):
+    while slice_ := table.scan(found[-1].id if found else -1):
         found += map(Version._make, slice_)
     return found
 
@@ -73,8 +73,8 @@ def whole(table: Store) -> dict[bytes, int]:
     """The key index that a startup check builds. It fails unless the check finds all in order."""
     keys = Keys()
     finish(check_store(table, keys))
-    assert sorted([*keys.live.since(b""), *keys.deleted.since(b"")]) == sorted(keys.heads)
-    return keys.heads
+    assert sorted([*keys.live.since(b""), *keys.deleted.since(b"")]) == sorted(keys.index)
+    return keys.index
 
 
 @pytest.fixture(params=["memory", "sqlite"])
@@ -112,7 +112,7 @@ META = Meta(
     row_sum=ROW_SUM,
     state_hash=2**64 - 1,
     sessions=3,
-    remembered=2**64 - 1,
+    record_sum=2**64 - 1,
 )
 
 
@@ -125,7 +125,7 @@ def test_a_new_table_is_empty_and_belongs_to_its_disk(crash: Open) -> None:
 
 def test_added_versions_are_readable_before_they_are_committed(table: Store) -> None:
     for each in VERSIONS:
-        assert table.version(each.row) == each
+        assert table.version(each.id) == each
 
 
 def test_committed_versions_survive_together_with_their_meta(table: Store, crash: Open) -> None:
@@ -162,7 +162,7 @@ def test_versions_of_any_size_come_back_from_chunks_in_order(crash: Open, size: 
     again = crash()
     assert scanned(again) == versions
     for each in reversed(versions):
-        assert again.version(row_id(each.revision, 0)) == each
+        assert again.version(id_at(each.revision, 0)) == each
 
 
 def test_sessions_change_and_end_with_a_commit(table: Store, crash: Open) -> None:
@@ -184,17 +184,17 @@ def test_a_diverged_replica_records_that_and_drops_uncommitted_versions(
 
 def test_the_startup_check_fills_the_key_index(table: Store) -> None:
     commit(table, META, [], [])
-    assert {key: read_head(head) for key, head in whole(table).items()} == {
-        b"a": (row_id(3, 0), 3, 1),
-        b"b": (row_id(5, 0), 0, 0),
-        b"c": (row_id(4, 0), 4, 1),
-        b"d": (row_id(4, 1), 4, 1),
-        b"\xff\xff": (row_id(6, 0), 6, 1),
+    assert {key: read_latest(head) for key, head in whole(table).items()} == {
+        b"a": (id_at(3, 0), 3, 1),
+        b"b": (id_at(5, 0), 0, 0),
+        b"c": (id_at(4, 0), 4, 1),
+        b"d": (id_at(4, 1), 4, 1),
+        b"\xff\xff": (id_at(6, 0), 6, 1),
     }
 
 
 def test_a_version_that_is_missing_is_a_storage_fault(table: Store) -> None:
-    for row in (0, row_id(3, 1), row_id(50, 0)):  # before, between and after the existing rows
+    for row in (0, id_at(3, 1), id_at(50, 0)):  # before, between and after the existing rows
         with pytest.raises(Fault) as caught:
             table.version(row)
         assert caught.value.exit_code is ExitCode.STORAGE_FAULT
@@ -206,7 +206,7 @@ def test_what_a_commit_writes_is_readable_all_the_time(table: Store, crash: Open
     later = version(7, b"e")
     table.add(later)
     for _ in range(100):
-        assert table.version(row_id(3, 0)) == VERSIONS[2]
+        assert table.version(id_at(3, 0)) == VERSIONS[2]
         assert scanned(table) == [*VERSIONS, later]
     assert table.settle(wait=True)
     assert scanned(table) == [*VERSIONS, later]
@@ -233,7 +233,7 @@ def damaged(
     table = SqliteStateStore(path / "state.db", DISK)
     for each in versions:
         table.add(each)
-    row_sum = sum(v.row for v in versions)
+    row_sum = sum(v.id for v in versions)
     commit(table, META._replace(row_sum=row_sum), [(1, b"one")], [])
     table.close()
     for statement in statements:
@@ -264,7 +264,7 @@ def _alter(path: Path, statement: str) -> None:
     ],
 )
 def test_a_damaged_chunk_is_found_at_start(tmp_path: Path, change: str) -> None:
-    update = f"UPDATE chunks SET {change} WHERE id = {row_id(3, 0)}"
+    update = f"UPDATE chunks SET {change} WHERE id = {id_at(3, 0)}"
     table = damaged(tmp_path, _NOT_NULL, update, versions=CHUNKS)
     with pytest.raises(Fault, match="is damaged") as caught:
         whole(table)
@@ -289,11 +289,11 @@ def test_a_chunk_that_is_damaged_or_hidden_later_is_found_when_it_is_read(
     loaded(table)
     assert scanned(table) == list(CHUNKS)
     table._db.execute(statement)
-    for read in (lambda: table.version(row_id(3, 0)), lambda: scanned(table)):
+    for read in (lambda: table.version(id_at(3, 0)), lambda: scanned(table)):
         with pytest.raises(Fault, match="is damaged") as caught:
             read()
         assert caught.value.exit_code is ExitCode.STORAGE_FAULT
-    assert table.version(row_id(4, 0)) == CHUNKS[3]
+    assert table.version(id_at(4, 0)) == CHUNKS[3]
     table.close()
 
 
@@ -303,7 +303,7 @@ def test_an_outdated_chunk_is_found_when_it_is_read(tmp_path: Path) -> None:
     loaded(table)
     select = "SELECT id, body, chk FROM chunks"
     (before,) = table._db.execute(select).fetchall()
-    table.drop([row_id(1, 0)])
+    table.drop([id_at(1, 0)])
     commit(table, META, [], [])
     table._db.execute("REPLACE INTO chunks VALUES (?, ?, ?)", before)
     with pytest.raises(Fault, match="is damaged"):
@@ -335,7 +335,7 @@ def test_an_outdated_chunk_is_found_at_start(tmp_path: Path) -> None:
     table = damaged(tmp_path)
     (body,) = (packed[0] for packed in table._db.execute("SELECT body FROM chunks").fetchall())
     fewer = pack_versions(unpack_versions(body)[:-1])
-    first = row_id(1, 0)
+    first = id_at(1, 0)
     table._db.execute("UPDATE chunks SET body = ?, chk = ?", (fewer, chunk_check(first, fewer)))
     with pytest.raises(Fault, match="some are missing"):
         whole(table)
@@ -376,7 +376,7 @@ class _Circle(MemoryStateStore):
     """A table whose rows lead in a circle, as in a damaged tree."""
 
     def load(self, after: int) -> list[Link]:
-        return super().load(after if after < row_id(4, 0) else -1)
+        return super().load(after if after < id_at(4, 0) else -1)
 
 
 def test_a_startup_check_that_does_not_advance_ends_with_a_storage_fault() -> None:

@@ -28,7 +28,7 @@ def woken() -> SimpleQueue[None]:
 @pytest.fixture
 def table(tmp_path: Path, woken: SimpleQueue[None]) -> SqliteStateStore:
     directory = DataDirectory(tmp_path, wake=lambda: woken.put(None))
-    return directory.table(7)
+    return directory.state_store(7)
 
 
 def test_the_state_machine_is_woken_after_each_commit(

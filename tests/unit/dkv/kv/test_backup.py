@@ -17,7 +17,7 @@ from dkv.kv.backup.file_format import (
 )
 from dkv.kv.backup.parts import facts_of
 from dkv.kv.incarnation import Incarnation
-from dkv.kv.version import Row, Version
+from dkv.kv.version import Version, VersionTuple
 from dkv.limits import ClusterLimits
 from dkv.packing import pack, unpack
 from tests.harness.replica import Replica
@@ -185,7 +185,9 @@ def test_versions_that_do_not_belong_to_the_entry_are_refused() -> None:
         read(file.getvalue())
 
 
-def forged(change: Callable[[list[Row]], list[Row]], head: dict[str, object]) -> bytes:
+def forged(
+    change: Callable[[list[VersionTuple]], list[VersionTuple]], head: dict[str, object]
+) -> bytes:
     """A file with right checksums and false content. (`row_sum` is made to fit.)"""
     made = replica()
     versions = change(made.state.store.scan(0, through=2**62))
@@ -212,7 +214,7 @@ def forged(change: Callable[[list[Row]], list[Row]], head: dict[str, object]) ->
     ],
 )
 def test_impossible_versions_are_refused_although_their_checksums_fit(
-    change: Callable[[list[Row]], list[Row]], words: str
+    change: Callable[[list[VersionTuple]], list[VersionTuple]], words: str
 ) -> None:
     with pytest.raises(BackupError, match=words):
         read(forged(change, {}))

@@ -12,7 +12,7 @@ from dkv.kv.backup.file_format import BackupReader, BackupWriter, examine, origi
 from dkv.kv.incarnation import Incarnation
 from dkv.kv.state import State
 from dkv.kv.store import Store
-from dkv.kv.version import row_id, version_bytes
+from dkv.kv.version import id_at, version_bytes
 from dkv.limits import INT_MAX, KIB, ClusterLimits
 from tests.harness.replica import Replica
 
@@ -118,14 +118,14 @@ def test_a_backup_ends_with_compacted_if_its_versions_were_compacted_meanwhile()
     of = begun(replica.read("snapshot").result[2])
     assert replica.do("compact", revision=20).code is Code.OK
     for revision in (5, 20, 21):  # nothing is gone yet
-        assert replica.read("snapshot", **of, after=row_id(revision, 0)).code is Code.OK
+        assert replica.read("snapshot", **of, after=id_at(revision, 0)).code is Code.OK
     replica.sweep()
     for revision, code in ((5, Code.COMPACTED), (20, Code.COMPACTED), (21, Code.OK)):
-        answer = replica.read("snapshot", **of, after=row_id(revision, 0))
+        answer = replica.read("snapshot", **of, after=id_at(revision, 0))
         assert answer.code is code, revision
     again = replica.read("snapshot").result[2]
     assert again["compacted"] == 20
-    assert replica.read("snapshot", **begun(again), after=row_id(5, 0)).code is Code.OK
+    assert replica.read("snapshot", **begun(again), after=id_at(5, 0)).code is Code.OK
 
 
 def test_an_empty_store_has_one_part() -> None:

@@ -7,7 +7,7 @@ SECOND = 1_000
 
 def test_a_policy_without_limits_deletes_nothing() -> None:
     retention = HistoryRetention(Policy(0, 0, 1))
-    retention.take(10_000, 10_000 * SECOND)
+    retention.note(10_000, 10_000 * SECOND)
     assert retention.due(10_000, 0, is_full=True) is None
 
 
@@ -22,7 +22,7 @@ def test_a_limit_by_number_deletes_a_tenth_at_a_time() -> None:
 def test_a_limit_by_time_keeps_young_versions() -> None:
     retention = HistoryRetention(Policy(0, 60 * SECOND))
     for second in range(100):
-        retention.take(10 * second, second * SECOND)
+        retention.note(10 * second, second * SECOND)
     end = retention.due(990, 0, is_full=False)
     assert end is not None
     assert 340 <= end <= 390  # 60 s ago it was 390; time is marked every 3.75 s
@@ -31,16 +31,16 @@ def test_a_limit_by_time_keeps_young_versions() -> None:
 def test_a_version_is_deleted_only_beyond_both_limits() -> None:
     retention = HistoryRetention(Policy(900, 60 * SECOND))
     for second in range(100):
-        retention.take(10 * second, second * SECOND)
+        retention.note(10 * second, second * SECOND)
     assert retention.due(990, 0, is_full=False) == 90
 
 
 def test_versions_found_at_start_count_as_young() -> None:
     retention = HistoryRetention(Policy(0, 60 * SECOND))
-    retention.take(5_000, 10**9)
-    retention.take(5_001, 10**9 + 59 * SECOND)
+    retention.note(5_000, 10**9)
+    retention.note(5_001, 10**9 + 59 * SECOND)
     assert retention.due(5_001, 0, is_full=False) is None
-    retention.take(5_002, 10**9 + 60 * SECOND)
+    retention.note(5_002, 10**9 + 60 * SECOND)
     assert retention.due(5_002, 0, is_full=False) == 5_000
 
 

@@ -285,5 +285,5 @@ def test_ids_skip_only_at_the_first_entry_of_a_leader() -> None:
     replica.enter(Kind.NOOP)
     assert replica.session() == first + 1
     state = replica.state
-    state.apply(follow(state.check, (state.applied + 1, 2, Kind.NOOP, 0, 0, b"")))
+    state.apply(follow(state.checksum, (state.applied + 1, 2, Kind.NOOP, 0, 0, b"")))
     assert replica.session() > first + 2

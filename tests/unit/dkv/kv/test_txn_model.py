@@ -36,7 +36,7 @@ class Pair:
     def _enter(self, kind: Kind, payload: bytes = b"") -> tuple[bytes, ...]:
         replica, state = self.replica, self.replica.state
         replica.tick += self.dice.randint(0, 100)
-        entry = follow(state.check, (state.applied + 1, 1, kind, replica.tick, 7, payload))
+        entry = follow(state.checksum, (state.applied + 1, 1, kind, replica.tick, 7, payload))
         results = state.apply(entry)
         self.comparison.follow(entry, replica, results)
         return results.answers
