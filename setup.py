@@ -40,7 +40,7 @@ PLAIN = (
     "*/__init__.py",
     # They judge what strangers and operators give, outside the path of a request.
     "dkv/actors/net/credentials.py",
-    "dkv/actors/net/zap*.py",
+    "dkv/actors/net/authenticator.py",
     "dkv/actors/storage/data_dir.py",
     "dkv/actors/storage/local_settings.py",
 )

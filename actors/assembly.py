@@ -15,7 +15,7 @@ from dkv.actors.gateway.leader_requests import KeyReader
 from dkv.actors.log.log import Log
 from dkv.actors.machine.machine import Machine
 from dkv.actors.recovery import start_checks
-from dkv.actors.storage.ports import (
+from dkv.actors.storage.interfaces import (
     DIRECTORY_FORMAT,
     DiskSpace,
     HardState,

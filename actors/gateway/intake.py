@@ -7,7 +7,7 @@ own connection. But they take the room of their name: anybody can begin a messag
 
 A message that finds no room to wait is refused with `busy`, which costs next to nothing. So the
 client port reads as fast as clients send, and one that ignores its window is slowed down, not ended
-(actors/net/unread.py).
+(actors/net/unread_limit.py).
 """
 
 from collections.abc import Callable

@@ -17,8 +17,8 @@ from typing import IO, NamedTuple
 from dkv.actors.machine.startup_check import check_store
 from dkv.actors.recovery import start_checks
 from dkv.actors.storage.data_dir import open_state
+from dkv.actors.storage.interfaces import HardState
 from dkv.actors.storage.log_db import SqliteLogStore
-from dkv.actors.storage.ports import HardState
 from dkv.actors.storage.sqlite import fault_of
 from dkv.actors.storage.watermark import FileWatermarkStore
 from dkv.errors import ExitCode, Fault, Misconfigured

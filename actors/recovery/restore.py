@@ -25,7 +25,7 @@ from pathlib import Path
 from random import Random
 
 from dkv.actors.storage.data_dir import DataDirectory, check_vacant, written_in
-from dkv.actors.storage.ports import (
+from dkv.actors.storage.interfaces import (
     DIRECTORY_FORMAT,
     HardState,
     LogStore,

@@ -13,7 +13,7 @@ fault. It must not vote, campaign or acknowledge, because it may have forgotten 
 
 from typing import NamedTuple
 
-from dkv.actors.storage.ports import HardState, LogStore, Watermark, WatermarkStore, rebased
+from dkv.actors.storage.interfaces import HardState, LogStore, Watermark, WatermarkStore, rebased
 from dkv.errors import ExitCode, Fault
 from dkv.ids import ClusterSeed
 from dkv.kv.store import Meta

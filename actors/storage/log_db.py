@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from dkv.actors.storage.file_guard import FileGuard
-from dkv.actors.storage.ports import DIRECTORY_FORMAT, HardState
+from dkv.actors.storage.interfaces import DIRECTORY_FORMAT, HardState
 from dkv.actors.storage.sqlite import PAGE_BYTES, VACUUM_PAGES, Database, fault_of
 from dkv.counters import Histogram
 from dkv.errors import ExitCode, Fault
@@ -43,7 +43,7 @@ WAL_BYTES = CHECKPOINT_PAGES // 3 * PAGE_BYTES
 
 
 class SqliteLogStore:
-    """A `LogStore` (see actors/storage/ports.py) in an SQLite file."""
+    """A `LogStore` (see actors/storage/interfaces.py) in an SQLite file."""
 
     errors = sqlite3.Error
 

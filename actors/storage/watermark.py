@@ -17,7 +17,7 @@ from errno import ENOSPC
 from hashlib import blake2b
 from pathlib import Path
 
-from dkv.actors.storage.ports import Watermark
+from dkv.actors.storage.interfaces import Watermark
 from dkv.actors.storage.sqlite import fault_of
 from dkv.host.files import has_name, sync_folder
 from dkv.letters.entries import CHECK_BYTES
@@ -31,7 +31,7 @@ _HELD = struct.Struct(">qq")
 
 
 class FileWatermarkStore:
-    """A `WatermarkStore` (see actors/storage/ports.py) in a file."""
+    """A `WatermarkStore` (see actors/storage/interfaces.py) in a file."""
 
     def __init__(self, path: Path) -> None:
         self._path = path

@@ -18,8 +18,8 @@ import click
 
 from dkv.actors.recovery import start_checks
 from dkv.actors.storage.data_dir import open_state
+from dkv.actors.storage.interfaces import HardState
 from dkv.actors.storage.log_db import SqliteLogStore
-from dkv.actors.storage.ports import HardState
 from dkv.actors.storage.watermark import FileWatermarkStore
 from dkv.cli.parameter_types import FOLDER
 from dkv.errors import ExitCode, Fault, Misconfigured

@@ -25,8 +25,8 @@ from dkv.cli.parameter_types import FOLDER, WORD
 from dkv.client import Client
 from dkv.errors import DkvError, ExitCode, Fault
 from dkv.ids import check_name
+from dkv.security.errors import CertificateError
 from dkv.security.identity import AUTHORITY_KEY
-from dkv.security.refusal import CertificateError
 
 _NAMES = ("n1", "n2", "n3")
 _RESTART_S = 1.0

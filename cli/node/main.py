@@ -27,7 +27,7 @@ from dkv.host.text import printable
 from dkv.ids import Address, parse_address, parse_members
 from dkv.kv.retention import Policy
 from dkv.limits import MIB, MS, RETENTION, ClusterLimits, LogRetention, Timing
-from dkv.security.refusal import CertificateError
+from dkv.security.errors import CertificateError
 
 if TYPE_CHECKING:
     from dkv.actors.process.joining import Joining

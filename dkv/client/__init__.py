@@ -55,7 +55,7 @@ from dkv.errors import (
     Unavailable,
     Uncertain,
 )
-from dkv.security.refusal import CertificateError
+from dkv.security.errors import CertificateError
 
 if TYPE_CHECKING:
     from dkv.client.async_client import AsyncClient

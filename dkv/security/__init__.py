@@ -8,5 +8,5 @@ identity.py      load certificate, key and trust file of a node or a client
 folder.py        create and renew the files of a cluster (`dkvctl certs`)
 armor.py         bytes as lines of text; z85.py: Curve keys as ZeroMQ writes them
 files.py         read and write these files safely
-words.py         dates for messages; refusal.py: the exceptions
+dates.py         dates for messages; errors.py: the exceptions
 """

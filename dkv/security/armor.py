@@ -8,7 +8,7 @@ import base64
 import binascii
 from collections.abc import Iterable
 
-from dkv.security.refusal import Damaged
+from dkv.security.errors import Damaged
 
 _WIDTH = 64
 

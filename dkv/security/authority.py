@@ -10,7 +10,7 @@ from nacl.signing import SigningKey
 from dkv.ids import check_name
 from dkv.packing import pack
 from dkv.security.certificate import PREFIX, ROLES, Certificate, open_certificate
-from dkv.security.refusal import CertificateError
+from dkv.security.errors import CertificateError
 from dkv.security.secrets import read_secret, write_secret
 from dkv.security.trust import AUTHORITY_PREFIX, Trust
 

@@ -22,9 +22,9 @@ from dkv.ids import is_name
 from dkv.limits import INT_MAX
 from dkv.packing import unpack
 from dkv.security.armor import armored, unarmored
+from dkv.security.dates import day
+from dkv.security.errors import CertificateError, Damaged
 from dkv.security.files import FILE_BYTES_MAX
-from dkv.security.refusal import CertificateError, Damaged
-from dkv.security.words import day
 
 ROLES = ("node", "server", "admin", "writer", "reader")
 CLIENT_ROLES = ("admin", "writer", "reader")

@@ -8,7 +8,7 @@ import stat
 from pathlib import Path
 
 from dkv.host.files import FileError, reading, writing
-from dkv.security.refusal import CertificateError
+from dkv.security.errors import CertificateError
 
 FILE_BYTES_MAX = 4_096
 _GROUP_READS = 0o040

@@ -24,12 +24,12 @@ from typing import NamedTuple
 from dkv.ids import check_name
 from dkv.security.authority import DAY_S, Authority, create_authority, load_authority
 from dkv.security.certificate import Certificate, read_certificate
+from dkv.security.dates import WARN_S, day
+from dkv.security.errors import CertificateError, Damaged
 from dkv.security.files import read_file, replace_file
 from dkv.security.identity import AUTHORITY_KEY, KIND, how_to_renew
-from dkv.security.refusal import CertificateError, Damaged
 from dkv.security.secrets import curve_pair, draw_curve_pair, is_locked, read_secret, write_secret
 from dkv.security.trust import Trust, load_trust
-from dkv.security.words import WARN_S, day
 
 AUTHORITY_DAYS = 3_650
 CERTIFICATE_DAYS = 365

@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 from dkv.errors import Code
 from dkv.security.certificate import CLIENT_ROLES, ROLES, Certificate
+from dkv.security.errors import CertificateError
 from dkv.security.files import read_file
-from dkv.security.refusal import CertificateError
 from dkv.security.secrets import CurvePair, curve_pair, read_secret
 from dkv.security.trust import Trust, load_trust
 from dkv.security.z85 import z85

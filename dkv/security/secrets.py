@@ -14,8 +14,8 @@ from nacl.public import PrivateKey
 
 from dkv.packing import pack, unpack
 from dkv.security.armor import armored, unarmored
+from dkv.security.errors import CertificateError, Damaged
 from dkv.security.files import FILE_BYTES_MAX, read_file, write_new
-from dkv.security.refusal import CertificateError, Damaged
 
 KEY_BYTES = 32
 _LABEL = "DKV SECRET KEY"

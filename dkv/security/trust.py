@@ -22,9 +22,9 @@ from dkv.security.certificate import (
     open_certificate,
     read_certificate,
 )
+from dkv.security.dates import day
+from dkv.security.errors import CertificateError, Damaged
 from dkv.security.files import read_file
-from dkv.security.refusal import CertificateError, Damaged
-from dkv.security.words import day
 
 AUTHORITY_PREFIX = b"dkv authority 1\0"
 AUTHORITY_LABEL = "DKV AUTHORITY"

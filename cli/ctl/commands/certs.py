@@ -12,6 +12,8 @@ import click
 
 from dkv.cli.parameter_types import FILE, FOLDER
 from dkv.security.certificate import CLIENT_ROLES, ROLES, Certificate, read_certificate
+from dkv.security.dates import day, end_in_words
+from dkv.security.errors import CertificateError
 from dkv.security.files import read_file
 from dkv.security.folder import (
     AUTHORITY_DAYS,
@@ -22,10 +24,8 @@ from dkv.security.folder import (
     complete,
 )
 from dkv.security.identity import KIND, load_certificate
-from dkv.security.refusal import CertificateError
 from dkv.security.secrets import curve_pair, is_locked, read_secret
 from dkv.security.trust import load_trust
-from dkv.security.words import day, end_in_words
 
 _FOLDER = click.option(
     "--dir",

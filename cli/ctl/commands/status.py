@@ -20,7 +20,7 @@ from dkv.cli.output import Record, emit_rows, note
 from dkv.client import AsyncClient, RequestError
 from dkv.errors import Code
 from dkv.letters.address import ACTOR_NAMES
-from dkv.security.words import end_in_words
+from dkv.security.dates import end_in_words
 
 _SURVEY_S = 2.0  # how long the leader is asked about the members
 _STATUS = (

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from random import Random
 from typing import Any, NamedTuple
 
-from dkv.actors.storage.ports import HardState, Watermark
+from dkv.actors.storage.interfaces import HardState, Watermark
 from dkv.kv.store import Meta
 from dkv.kv.version import Version
 from dkv.letters.entries import Entry

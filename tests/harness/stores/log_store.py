@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator
 
-from dkv.actors.storage.ports import HardState
+from dkv.actors.storage.interfaces import HardState
 from dkv.errors import ExitCode, Fault
 from dkv.letters.entries import Entry
 from tests.harness.stores.disk import LOG, Change

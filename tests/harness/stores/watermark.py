@@ -1,6 +1,6 @@
 """The watermark in memory: two slots, of which a crash can tear the one being written."""
 
-from dkv.actors.storage.ports import Watermark
+from dkv.actors.storage.interfaces import Watermark
 from tests.harness.stores.disk import LOG, Change, SimDisk
 from tests.harness.stores.fuse import Crash, DiskError
 from tests.harness.stores.port import Port

@@ -5,7 +5,7 @@ from typing import Any
 import msgpack
 import pytest
 
-from dkv.actors.storage.ports import DIRECTORY_FORMAT, HardState
+from dkv.actors.storage.interfaces import DIRECTORY_FORMAT, HardState
 from dkv.errors import Code, ExitCode, Fault
 from dkv.limits import SECOND
 from dkv.raft.configuration import pack_configuration, unpack_configuration

@@ -7,7 +7,7 @@ The first entry of every log is dkv's own (index 1, term 0). The first two that 
 FORMED and OPENED, so entry k of a figure has the index k + 1.
 """
 
-from dkv.actors.storage.ports import DIRECTORY_FORMAT, HardState, Watermark
+from dkv.actors.storage.interfaces import DIRECTORY_FORMAT, HardState, Watermark
 from dkv.ids import draw_id
 from dkv.letters.entries import (
     NO_CHECK,

@@ -6,8 +6,8 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
+from dkv.actors.storage.interfaces import DIRECTORY_FORMAT, HardState, Watermark
 from dkv.actors.storage.log_db import CHECKPOINT_PAGES, SqliteLogStore
-from dkv.actors.storage.ports import DIRECTORY_FORMAT, HardState, Watermark
 from dkv.actors.storage.watermark import FileWatermarkStore
 from dkv.ids import ClusterSeed
 from dkv.letters.entries import Entry, Kind, Position, follow, genesis, position_of

@@ -12,8 +12,8 @@ from multiprocessing import Pool
 
 import pytest
 
+from dkv.actors.storage.interfaces import HardState
 from dkv.actors.storage.log_db import SqliteLogStore
-from dkv.actors.storage.ports import HardState
 from dkv.actors.storage.state_db import SqliteStateStore
 from dkv.kv.version import Version, VersionTuple
 from tests.harness.stores import MemoryLogStore, MemoryStateStore

@@ -1,6 +1,6 @@
 """Collects the marks before a power cut, and says which states of the directory are allowed."""
 
-from dkv.actors.storage.ports import Watermark
+from dkv.actors.storage.interfaces import Watermark
 from dkv.kv.key_index import is_live
 from dkv.kv.state import State
 from dkv.kv.store import Meta

@@ -11,9 +11,9 @@ from contextlib import ExitStack, closing, suppress
 import pytest
 import zmq
 
+from dkv.actors.net.authenticator import ZapHandler
 from dkv.actors.net.mailbox import Budget, Context
 from dkv.actors.net.sockets import CLIENT_DOMAIN, ClientPort, KeyPair
-from dkv.actors.net.zap import ZapHandler
 from dkv.actors.unsent import Unsent
 from dkv.counters import Counters
 from dkv.ids import Address

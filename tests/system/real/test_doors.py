@@ -26,9 +26,9 @@ from dkv.ids import Address
 from dkv.release import THIS
 from dkv.security.authority import DAY_S, Authority, create_authority
 from dkv.security.certificate import Certificate
+from dkv.security.errors import CertificateError
 from dkv.security.files import replace_file, write_new
 from dkv.security.identity import KIND
-from dkv.security.refusal import CertificateError
 from dkv.security.secrets import CurvePair, draw_curve_pair, write_secret
 from dkv.security.trust import load_trust
 from dkv.wire.operations import TABLE, operation

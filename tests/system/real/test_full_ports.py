@@ -11,7 +11,7 @@ import pytest
 # In a process of its own, because a failed assertion of libzmq ends the process.
 SCRIPT = """
 import sys, time, zmq
-from dkv.actors.net.zap import ZapHandler
+from dkv.actors.net.authenticator import ZapHandler
 from dkv.actors.net.sockets import PeerPort, ClientPort, CLIENT_DOMAIN, PEER_DOMAIN
 from dkv.actors.unsent import Unsent
 from dkv.counters import Counters
@@ -43,7 +43,7 @@ print("alive", flush=True)
 # A port, and `plug_in`, which connects to it by hand.
 PORT = """
 import resource, select, socket, struct, sys, time, zmq
-from dkv.actors.net.zap import ZapHandler
+from dkv.actors.net.authenticator import ZapHandler
 from dkv.actors.net.mailbox import Budget
 from dkv.actors.net.sockets import ClientPort, PeerPort, CLIENT_DOMAIN, PEER_DOMAIN
 from dkv.actors.unsent import Unsent
@@ -124,7 +124,7 @@ print(len(connections), flush=True)
 # On one processor, and with a low priority, the I/O thread often stops in the midst of a handshake.
 CHOSEN_IDS = """
 import hashlib, os, threading, zmq
-from dkv.actors.net.zap import ZapHandler
+from dkv.actors.net.authenticator import ZapHandler
 from dkv.actors.net.sockets import Port, CLIENT_DOMAIN, KeyPair
 from dkv.counters import Counters
 from dkv.ids import Address

@@ -10,10 +10,10 @@ import pytest
 import zmq
 from zmq.utils import z85
 
+from dkv.actors.net.authenticator import ZapHandler
 from dkv.actors.net.mailbox import Context
 from dkv.actors.net.peer_links import PeerLinks
 from dkv.actors.net.sockets import PEER_DOMAIN, KeyPair, PeerPort
-from dkv.actors.net.zap import ZapHandler
 from dkv.counters import Counters
 from dkv.host.resolver import Resolver
 from dkv.ids import Address

@@ -76,7 +76,7 @@ ONLY_IN = {
         "dkv/client/gevent_compat.py",
         "dkv/testing/node.py",
     ),
-    "datetime": ("dkv/security/words.py", "actors/process/logger.py", "cli/*.py"),
+    "datetime": ("dkv/security/dates.py", "actors/process/logger.py", "cli/*.py"),
     "signal": ("actors/process/*.py", "dkv/host/resolver.py", "cli/*.py"),
     "logging": ("actors/process/*.py", "cli/*.py"),
     "asyncio": (
@@ -88,7 +88,7 @@ ONLY_IN = {
         "cli/*.py",
     ),
     "threading": (
-        *("actors/process/*.py", "actors/net/zap.py", "actors/storage/local_settings.py"),
+        *("actors/process/*.py", "actors/net/authenticator.py", "actors/storage/local_settings.py"),
         *(
             "actors/storage/state_writer.py",
             "dkv/client/gevent_compat.py",

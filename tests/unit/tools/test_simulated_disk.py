@@ -5,8 +5,8 @@ from random import Random
 
 import pytest
 
-from dkv.actors.storage import ports
-from dkv.actors.storage.ports import DIRECTORY_FORMAT, HardState
+from dkv.actors.storage import interfaces as ports
+from dkv.actors.storage.interfaces import DIRECTORY_FORMAT, HardState
 from dkv.errors import ExitCode, Fault
 from dkv.ids import ClusterSeed
 from dkv.kv.store import Meta

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from dkv.actors.log.log import CHORES_US, Log
-from dkv.actors.storage.ports import Watermark
+from dkv.actors.storage.interfaces import Watermark
 from dkv.counters import Counters
 from dkv.letters.address import Instant
 from dkv.letters.entries import Kind, follow, position_of

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from dkv.actors.log.log import Log
-from dkv.actors.storage import ports
+from dkv.actors.storage import interfaces as ports
+from dkv.actors.storage.interfaces import DIRECTORY_FORMAT, HardState
 from dkv.actors.storage.log_db import SqliteLogStore
-from dkv.actors.storage.ports import DIRECTORY_FORMAT, HardState
 from dkv.counters import Counters
 from dkv.errors import ExitCode, Fault
 from dkv.ids import ClusterSeed

@@ -10,8 +10,8 @@ from dkv.actors.settings import CertificateFiles, Settings
 from dkv.ids import Address
 from dkv.limits import ClusterLimits, Timing
 from dkv.security.authority import DAY_S
+from dkv.security.errors import CertificateError
 from dkv.security.folder import Folder, complete
-from dkv.security.refusal import CertificateError
 
 NOW_S = int(time.time())
 

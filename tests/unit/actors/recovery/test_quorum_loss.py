@@ -10,9 +10,9 @@ from click.testing import CliRunner, Result
 
 from dkv.actors.recovery import start_checks
 from dkv.actors.recovery.quorum_loss import Loss, forwarded, furthest, loss
-from dkv.actors.storage import ports
+from dkv.actors.storage import interfaces as ports
 from dkv.actors.storage.data_dir import DataDirectory
-from dkv.actors.storage.ports import DIRECTORY_FORMAT, HardState
+from dkv.actors.storage.interfaces import DIRECTORY_FORMAT, HardState
 from dkv.cli.node.inspect import copy_of
 from dkv.cli.node.recover import recover, words_of
 from dkv.cli.node.restore import restore

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from dkv.actors.machine.startup_check import check_store
+from dkv.actors.storage.interfaces import DIRECTORY_FORMAT, HardState
 from dkv.actors.storage.log_db import SqliteLogStore
-from dkv.actors.storage.ports import DIRECTORY_FORMAT, HardState
 from dkv.actors.storage.state_db import SqliteStateStore
 from dkv.errors import ExitCode, Fault
 from dkv.ids import ClusterSeed

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from dkv.actors.storage.data_dir import DataDirectory
-from dkv.actors.storage.ports import DIRECTORY_FORMAT, HardState
+from dkv.actors.storage.interfaces import DIRECTORY_FORMAT, HardState
 from dkv.errors import ExitCode, Fault
 from dkv.kv.store import Meta
 

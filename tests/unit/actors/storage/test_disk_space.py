@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from dkv.actors.storage.disk_space import CRITICAL, ENOUGH, LOW, FileDiskSpace
-from dkv.actors.storage.ports import DiskSpace
+from dkv.actors.storage.interfaces import DiskSpace
 from dkv.limits import LOW_WATER_BYTES_MAX
 from tests.harness.stores import MemoryDiskSpace, SimDisk
 

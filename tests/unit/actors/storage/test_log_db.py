@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from dkv.actors.recovery import start_checks
-from dkv.actors.storage import ports
+from dkv.actors.storage import interfaces as ports
+from dkv.actors.storage.interfaces import DIRECTORY_FORMAT, HardState, LogStore
 from dkv.actors.storage.log_db import SqliteLogStore
-from dkv.actors.storage.ports import DIRECTORY_FORMAT, HardState, LogStore
 from dkv.actors.storage.sqlite import PAGE_BYTES
 from dkv.errors import ExitCode, Fault
 from dkv.ids import ClusterSeed

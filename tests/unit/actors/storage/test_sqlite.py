@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from dkv.actors.storage.interfaces import DIRECTORY_FORMAT, HardState
 from dkv.actors.storage.log_db import SqliteLogStore
-from dkv.actors.storage.ports import DIRECTORY_FORMAT, HardState
 from dkv.actors.storage.sqlite import Database, fault_of
 from dkv.actors.storage.state_db import SqliteStateStore
 from dkv.errors import ExitCode, Fault

@@ -7,8 +7,8 @@ import pytest
 
 from dkv.actors.log.log import Log
 from dkv.actors.recovery import start_checks
-from dkv.actors.storage import ports
-from dkv.actors.storage.ports import DIRECTORY_FORMAT, HardState, WatermarkStore
+from dkv.actors.storage import interfaces as ports
+from dkv.actors.storage.interfaces import DIRECTORY_FORMAT, HardState, WatermarkStore
 from dkv.actors.storage.watermark import SLOT_BYTES, FileWatermarkStore
 from dkv.counters import Counters
 from dkv.errors import ExitCode, Fault

@@ -24,11 +24,11 @@ from dkv.security.certificate import (
     open_certificate,
     read_certificate,
 )
+from dkv.security.dates import end_in_words
+from dkv.security.errors import CertificateError
 from dkv.security.identity import KIND, certificates_beside, load_identity
-from dkv.security.refusal import CertificateError
 from dkv.security.secrets import CurvePair, curve_pair, draw_curve_pair, write_secret
 from dkv.security.trust import AUTHORITY_LABEL, AUTHORITY_PREFIX, Trust, read_trust
-from dkv.security.words import end_in_words
 from dkv.security.z85 import from_z85, z85
 
 NOW_S = 1_800_000_000

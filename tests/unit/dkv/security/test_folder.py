@@ -12,9 +12,9 @@ import pytest
 
 from dkv.security.authority import DAY_S, load_authority
 from dkv.security.certificate import Certificate
+from dkv.security.errors import CertificateError
 from dkv.security.folder import Folder, complete
 from dkv.security.identity import load_identity
-from dkv.security.refusal import CertificateError
 from dkv.security.trust import Trust, load_trust
 
 NOW_S = 1_800_000_000

@@ -13,9 +13,9 @@ from nacl import pwhash
 
 from dkv.errors import ExitCode
 from dkv.security.armor import armored, unarmored
+from dkv.security.errors import CertificateError
 from dkv.security.files import is_exposed, write_new
 from dkv.security.identity import KIND
-from dkv.security.refusal import CertificateError
 from dkv.security.secrets import is_locked, read_secret, write_secret
 
 SECRET = bytes(range(32))

@@ -41,7 +41,7 @@ from dkv.actors.net.descriptors import Grip, advice, is_traffic_counted, share_o
 from dkv.actors.net.mailbox import Context, has_more
 from dkv.actors.net.refusals import Refusals
 from dkv.actors.net.sockets import AFFINITIES, CLIENT_DOMAIN, PEER_DOMAIN, ZAP_HANDLER
-from dkv.actors.net.unread import overfull
+from dkv.actors.net.unread_limit import overfull
 from dkv.counters import Counters
 from dkv.letters.messages import LogLine
 from dkv.limits import MIB

@@ -3,7 +3,7 @@
 import runpy
 from pathlib import Path
 
-from dkv.actors.process.crash import write_crash
+from dkv.actors.process.crash_dump import write_crash
 from dkv.errors import Code
 from dkv.letters.entries import Entry, Kind
 from dkv.letters.messages import Fetched, Refused, Stop

@@ -4,7 +4,7 @@ import pytest
 
 from dkv.actors.net.connections import Connections, KeyHolder
 from dkv.actors.net.descriptors import Traffic
-from dkv.actors.net.unread import overfull
+from dkv.actors.net.unread_limit import overfull
 from dkv.letters.codec import peer_frame_bytes_max
 from dkv.letters.entries import WINDOW_BYTES
 from dkv.limits import (
