@@ -58,7 +58,7 @@ class Address(NamedTuple):
         return f"{host}:{self.port}"
 
     @property
-    def is_number(self) -> bool:
+    def is_ip(self) -> bool:
         """Whether the host is an IP address, so that no name must be looked up."""
         return ":" in self.host or _DIGITS_AND_DOTS.match(self.host) is not None
 

@@ -49,8 +49,8 @@ from dkv.security.certificate import PUBLIC_KEY_BYTES
 
 # Unread messages are checked by the processor time of the process, because nothing arrives without
 # it. A check takes 3 µs per connection.
-_LOOK_SHARE = 20  # checks take at most 1/20 of it,
-_LOOK_PAGES = 16 * MIB // resource.getpagesize()  # unless the process takes so much new memory
+_CHECK_SHARE = 20  # checks take at most 1/20 of it,
+_CHECK_PAGES = 16 * MIB // resource.getpagesize()  # unless the process takes so much new memory
 _BUSY_MS, _IDLE_MS = 10, 50  # how long the thread sleeps: after a check, and otherwise
 _NOT_COUNTED = (
     "this system does not count the bytes of a TCP connection (tried on 127.0.0.1), so whoever "
@@ -125,8 +125,8 @@ class ZapHandler(threading.Thread):
         self.refusals = Refusals()
         self._files, self._say, self._grip = files, say, Grip()
         self._overfull = Refusals()
-        self._look_s = 0.0  # processor time at which unread messages are checked next,
-        self._look_pages = 0  # or this count of `_new_pages`
+        self._check_s = 0.0  # processor time at which unread messages are checked next,
+        self._check_pages = 0  # or this count of `_new_pages`
         self._waiting: list[list[bytes]] = []  # requests of keys that are barred (`Connections`)
         if say is not None and not is_traffic_counted():
             say(LogLine("warning", "unprotected", _NOT_COUNTED))
@@ -157,7 +157,7 @@ class ZapHandler(threading.Thread):
             poller.register(each, zmq.POLLIN)
         try:
             while True:
-                is_due = time.process_time() >= self._look_s or _new_pages() >= self._look_pages
+                is_due = time.process_time() >= self._check_s or _new_pages() >= self._check_pages
                 if is_due:
                     self._end_overfull()
                 if poller.poll(_BUSY_MS if is_due else _IDLE_MS) or self._waiting:
@@ -189,8 +189,8 @@ class ZapHandler(threading.Thread):
         with their listener. (A listener that could not bind closes too, but has no endpoint.)"""
         for monitor, connections in self._monitors.items():
             while has_more(monitor):
-                head, endpoint = monitor.recv_multipart()
-                event, descriptor = _EVENT.unpack(head)
+                header, endpoint = monitor.recv_multipart()
+                event, descriptor = _EVENT.unpack(header)
                 if event == zmq.EVENT_ACCEPTED:
                     if not connections.enter(descriptor, _now_us()):
                         self._turn_away()
@@ -221,14 +221,14 @@ class ZapHandler(threading.Thread):
 
     def _end_overfull(self) -> None:
         """End connections that have too much unread, so that they do not fill the memory."""
-        began_s, self._look_pages = time.thread_time(), _new_pages() + _LOOK_PAGES
+        began_s, self._check_pages = time.thread_time(), _new_pages() + _CHECK_PAGES
         found = [
             (connections, each)
             for connections in self.connections.values()
             for each in overfull(connections, traffic_of, _now_us())
         ]
-        pause_s = max(_BUSY_MS / 1_000, _LOOK_SHARE * (time.thread_time() - began_s))
-        self._look_s = time.process_time() + (0 if found else pause_s)
+        pause_s = max(_BUSY_MS / 1_000, _CHECK_SHARE * (time.thread_time() - began_s))
+        self._check_s = time.process_time() + (0 if found else pause_s)
         for connections, each in found:
             if address := self._hang_up(connections, each):
                 self.counters.add("connections_ended_unread")

@@ -72,16 +72,16 @@ def trust_all(user: str) -> KeyHolder | None:
 
 class Connection:
     """One connection. `descriptor` is its file descriptor, which may belong to another connection
-    as soon as `is_open` is false. `id` and `user` are empty until its first message. `said` counts
-    its messages as a guest. `read` counts the bytes that the port has read from it, as they were on
-    the wire, or a few more. `overhead` counts those of handshake and heartbeats up to `settled_us`,
-    when the other side had `acked` bytes. `name` is set if it keeps its place by that name's
-    share."""
+    as soon as `is_open` is false. `id` and `user` are empty until its first message.
+    `guest_messages` counts its messages as a guest. `read` counts the bytes that the port has read
+    from it, as they were on the wire, or a few more. `overhead` counts those of handshake and
+    heartbeats up to `settled_us`, when the other side had `acked` bytes. `name` is set if it keeps
+    its place by that name's share."""
 
     def __init__(self, descriptor: int, number: int, since_us: int) -> None:
         self.descriptor, self.number, self.since_us = descriptor, number, since_us
         self.is_open, self.is_unwanted = True, False
-        self.id, self.user, self.said = b"", "", 0
+        self.id, self.user, self.guest_messages = b"", "", 0
         self.read = self.acked = 0
         self.name = ""
         self.overhead, self.settled_us = _HANDSHAKE_BYTES, since_us
@@ -238,7 +238,7 @@ class Connections:
             connection = Connection(descriptor, number, 0)
             connection.is_open = False
         connection.id, connection.user = routing_id, user
-        connection.said += 1
+        connection.guest_messages += 1
         if not self.is_guest(user):
             self.by_id[routing_id] = connection
             if not connection.is_open:  # it may just have ended, and `leave` did not see the id yet

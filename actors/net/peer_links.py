@@ -22,7 +22,7 @@ from dkv.host.resolver import Resolver
 from dkv.letters.messages import LogLine, Roster
 from dkv.limits import MS, NEVER_US, SECOND
 
-_LOOK_US = 10 * MS  # how often to check address look-ups under way
+_POLL_US = 10 * MS  # how often to check address look-ups under way
 _TRUST_US = 1 * SECOND  # how long the link to a member stays as it is after its removal
 
 
@@ -40,21 +40,21 @@ class PeerLinks:
         keys: Keys,
         frame_bytes_max: int,
         counters: Counters,
-        came: set[str],
+        arrivals: set[str],
         resolver: Resolver,
         say: Callable[[LogLine], None],
     ) -> None:
-        """`came` has the members that have just connected to this node; the ZAP handler's thread
-        adds them. `say` takes log lines about members that cannot be reached."""
+        """`arrivals` has the members that have just connected to this node; the ZAP handler's
+        thread adds them. `say` takes log lines about members that cannot be reached."""
         self.counters = counters
-        self.due_us = NEVER_US  # when to call `look`
+        self.due_us = NEVER_US  # when to call `poll`
         self._keys = keys
         self._context = context
         self._node = node
         self._frame_bytes_max = frame_bytes_max
-        self._came = came
+        self._arrivals = arrivals
         self._resolver, self._say = resolver, say
-        self._told: dict[str, str] = {}  # unreachable members and why, as last logged
+        self._logged: dict[str, str] = {}  # unreachable members and why, as last logged
         self._links: dict[str, Link] = {}
         self._gone: tuple[str, ...] = ()  # former members, which may be switched off
         self._trust_until_us: dict[str, int] = {}  # of those whose link is not distrusted yet
@@ -99,7 +99,7 @@ class PeerLinks:
             self._frame_bytes_max,
             is_distrusted=name in self._gone,
         )
-        self._look_soon(self._links[name])
+        self._poll_soon(self._links[name])
 
     def post(self, member: str, frame: bytes) -> None:
         link = self._links.get(member)
@@ -108,24 +108,24 @@ class PeerLinks:
         elif not link.post(frame):
             self.counters.add("frames_dropped_pipe_full")
             link.miss(_now_us())
-            if member in self._came:
-                self._came.discard(member)
+            if member in self._arrivals:
+                self._arrivals.discard(member)
                 link.renew()
-            self._look_soon(link)
+            self._poll_soon(link)
         else:
-            if self._came:
-                self._came.discard(member)
+            if self._arrivals:
+                self._arrivals.discard(member)
             if link.down_us:
                 link.down_us = 0
-                if self._told.pop(member, ""):
+                if self._logged.pop(member, ""):
                     self._say(LogLine("info", "reached", f"{member} can be reached again"))
 
     # -- address look-ups ------------------------------------------------------------------------
-    def _look_soon(self, link: Link) -> None:
+    def _poll_soon(self, link: Link) -> None:
         if link.is_sought and self.due_us == NEVER_US:
-            self.due_us = _now_us() + _LOOK_US
+            self.due_us = _now_us() + _POLL_US
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Use finished address look-ups, and distrust removed members. Call this at `due_us`."""
         now_us = _now_us()
         for name, until_us in list(self._trust_until_us.items()):
@@ -133,10 +133,10 @@ class PeerLinks:
                 del self._trust_until_us[name]
                 self._connect(name, *self._links[name].target)
         for link in self._links.values():
-            link.look(now_us)
+            link.poll(now_us)
         is_sought = any(link.is_sought for link in self._links.values())
-        self.due_us = now_us + _LOOK_US if is_sought or self._trust_until_us else NEVER_US
-        self._tell()
+        self.due_us = now_us + _POLL_US if is_sought or self._trust_until_us else NEVER_US
+        self._log_unreachable()
 
     def unreachable(self) -> dict[str, str]:
         """Members that this node cannot send to, each with its address and the reason."""
@@ -144,13 +144,13 @@ class PeerLinks:
         troubles = {name: link.trouble(now_us) for name, link in self._links.items()}
         return {name: why for name, why in troubles.items() if why and name not in self._gone}
 
-    def _tell(self) -> None:
+    def _log_unreachable(self) -> None:
         """Log the unreachable members if anything has changed."""
         found = self.unreachable()
-        if not found.items() <= self._told.items():
+        if not found.items() <= self._logged.items():
             words = "; ".join(f"{name} at {why}" for name, why in found.items())
             self._say(LogLine("warning", "unreachable", words))
-            self._told |= found
+            self._logged |= found
 
     def close(self) -> None:
         for link in self._links.values():

@@ -24,9 +24,9 @@ class GcSettings:
         gc.collect()
         gc.freeze()
         gc.set_threshold(_YOUNG, 20, 20)
-        gc.callbacks.append(self._look)
+        gc.callbacks.append(self._time_pause)
 
-    def _look(self, phase: str, _of_run: dict[str, Any]) -> None:
+    def _time_pause(self, phase: str, _of_run: dict[str, Any]) -> None:
         now_ns = time.monotonic_ns()
         if phase == "start":
             self._began_ns = now_ns

@@ -15,6 +15,7 @@ from typing import Any
 
 import msgpack
 import zmq
+from zmq.utils import z85
 
 from dkv.cli.conformance.credentials import TestCredentials, TestFiles
 from dkv.cli.conformance.driver import READY_S, BindingDriver, Broken
@@ -22,7 +23,6 @@ from dkv.cli.conformance.fake_node import FakeNode, FakeReply, Post, Seen
 from dkv.cli.conformance.fake_store import FakeStore
 from dkv.cli.conformance.transcript import why_no_message
 from dkv.security.secrets import CurvePair
-from dkv.security.z85 import z85
 from dkv.wire.frames import PROTOCOL
 
 HOST = "127.0.0.1"
@@ -97,7 +97,7 @@ class Harness:
         router = self._context.socket(zmq.ROUTER)
         router.set(zmq.LINGER, 0)
         router.set(zmq.CURVE_SERVER, 1)
-        router.set(zmq.CURVE_SECRETKEY, z85((pair or self.credentials.old).secret))
+        router.set(zmq.CURVE_SECRETKEY, z85.encode((pair or self.credentials.old).secret))
         give_up = time.monotonic() + _END_S
         while True:  # a router that was just closed can take a moment to be free
             try:

@@ -8,6 +8,7 @@ from typing import Any
 
 import msgpack
 import zmq
+from zmq.utils import z85
 
 from dkv.cli.conformance.driver import Broken
 from dkv.host.resolver import first_answering, look_up_now
@@ -16,7 +17,6 @@ from dkv.limits import ClusterLimits
 from dkv.release import THIS
 from dkv.security.identity import Identity
 from dkv.security.secrets import CurvePair, draw_curve_pair
-from dkv.security.z85 import z85
 from dkv.wire.frames import PROTOCOL
 from dkv.wire.operations import operation
 
@@ -75,8 +75,8 @@ class Caller:
         self._socket = context.socket(zmq.DEALER)
         self._socket.set(zmq.LINGER, 0)
         if pair is not None:
-            self._socket.set(zmq.CURVE_PUBLICKEY, z85(pair.public))
-            self._socket.set(zmq.CURVE_SECRETKEY, z85(pair.secret))
+            self._socket.set(zmq.CURVE_PUBLICKEY, z85.encode(pair.public))
+            self._socket.set(zmq.CURVE_SECRETKEY, z85.encode(pair.secret))
             self._socket.set(zmq.CURVE_SERVERKEY, server_key)
         self._socket.set(zmq.IPV6, int(address.startswith("[")))
         self._socket.connect(f"tcp://{address}")
@@ -138,7 +138,8 @@ class RawClient:
         self._key = b""
         self._keys: tuple[bytes, ...] = (b"",)
         if identity is not None:
-            self._keys = identity.server_keys_z85(int(time.time()))
+            servers = identity.trust.servers(int(time.time()))
+            self._keys = tuple(z85.encode(each.curve_key) for each in servers)
 
     def find_key(self) -> None:
         """Find out which of the trust file's servers this node is. Raises `Broken` if none is."""

@@ -8,6 +8,8 @@ import os
 from pathlib import Path
 from typing import NamedTuple
 
+from zmq.utils import z85
+
 from dkv.client.node_socket import CurveKeys
 from dkv.errors import DkvError, Misconfigured
 from dkv.security.certificate import CLIENT_ROLES
@@ -52,13 +54,15 @@ class CredentialFiles:
         identity = load_identity(
             cert, key, cacert, now_s, passphrase=self._passphrase, roles=self._roles
         )
-        servers = identity.server_keys_z85(now_s)
+        servers = tuple(z85.encode(each.curve_key) for each in identity.trust.servers(now_s))
         if not servers:
             raise Misconfigured(
                 f"{cacert}: it names no server certificate that is valid now: where authority.key "
                 "is, type `dkvctl certs renew server`, then hand out the new trust file"
             )
-        keys = CurveKeys(identity.public_z85, identity.secret_z85, servers)
+        keys = CurveKeys(
+            z85.encode(identity.pair.public), z85.encode(identity.pair.secret), servers
+        )
         self.loaded = Loaded(keys, identity.text)
         return self.loaded
 

@@ -2,9 +2,8 @@
 
 libzmq could resolve names itself, but it does so in the I/O thread that carries the messages of all
 connections. One name server that does not answer would stop them all, for 10 s each time. So libzmq
-gets only IP addresses ("numbers" in this module), and a look-up that hangs delays only the
-connection that needs it. The threads are daemons: no call, no stop and no exit of the interpreter
-waits for them.
+gets only IP addresses, and a look-up that hangs delays only the connection that needs it. The
+threads are daemons: no call, no stop and no exit of the interpreter waits for them.
 
 Callers decide when to look a name up again, with `Route.seek`. The module `_socket` is used
 because gevent does not patch it (`dkv/client/gevent_compat.py`).
@@ -22,7 +21,7 @@ from dkv.errors import Misconfigured
 from dkv.ids import Address, parse_address
 
 _LOOK_UP_S = 3.0
-_HEAD_START_S = 0.25  # how long to wait for a connection to one number before the next is tried
+_HEAD_START_S = 0.25  # how long to wait for a connection to one IP address before the next is tried
 _CONNECT_S = 2.0
 _SILENCE = "no name server answers"
 _LATE = "no answer"
@@ -33,56 +32,56 @@ T = TypeVar("T")
 
 
 class Resolution(NamedTuple):
-    """`number` is the address with an IP address as its host; empty if none was ever known.
+    """`ip` is the address with an IP address as its host; empty if none was ever known.
     `why_not` says why a connection there would fail; it is empty if nothing speaks against one."""
 
-    number: str
+    ip: str
     why_not: str
 
 
 def look_up(address: Address) -> tuple[str, ...]:
     """All IP addresses, v4 and v6, of an address, in the system's order. Raises `OSError` if there
     are none."""
-    numbers = []
+    ips = []
     for *_kind, where in _socket.getaddrinfo(address.host, address.port, 0, _socket.SOCK_STREAM):
         host = str(where[0])
         if len(where) == 4 and where[3] and "%" not in host:
             host = f"{host}%{where[3]}"  # a link-local address counts on its interface only
-        numbers.append(str(Address(host, address.port)))
-    return tuple(dict.fromkeys(numbers))
+        ips.append(str(Address(host, address.port)))
+    return tuple(dict.fromkeys(ips))
 
 
 def look_up_now(address: Address) -> tuple[str, ...]:
     """Like `look_up`, but waits at most 3 s. Raises `Misconfigured` with the reason."""
-    numbers: list[str] = []
+    ips: list[str] = []
     errors = [_SILENCE]
 
     def work() -> None:
         try:
-            numbers.extend(look_up(address))
+            ips.extend(look_up(address))
         except (OSError, ValueError) as error:
             errors.append(_words(error))
 
     _without_signals(_start, work).join(_LOOK_UP_S)
-    if not numbers:
+    if not ips:
         raise Misconfigured(_unknown(address, errors[-1]))
-    return tuple(numbers)
+    return tuple(ips)
 
 
-def first_answering(numbers: tuple[str, ...], failed: str = "") -> Resolution:
-    """The first number that accepts a connection. `failed` is tried last. Can take several
+def first_answering(ips: tuple[str, ...], failed: str = "") -> Resolution:
+    """The first IP address that accepts a connection. `failed` is tried last. Can take several
     seconds."""
-    order = sorted(numbers, key=lambda number: number == failed)
+    order = sorted(ips, key=lambda ip: ip == failed)
     reasons = dict.fromkeys(order, _LATE)
     for timeout_s in (_HEAD_START_S, _CONNECT_S) if len(order) > 1 else (_CONNECT_S,):
-        for number in order:
-            if reasons[number] == _LATE:
-                reasons[number] = _try(number, timeout_s)
-            if not reasons[number]:
-                return Resolution(number, "")
+        for ip in order:
+            if reasons[ip] == _LATE:
+                reasons[ip] = _try(ip, timeout_s)
+            if not reasons[ip]:
+                return Resolution(ip, "")
     if len(order) == 1:
         return Resolution(order[0], reasons[order[0]])
-    return Resolution(order[0], "; ".join(f"{number}: {why}" for number, why in reasons.items()))
+    return Resolution(order[0], "; ".join(f"{ip}: {why}" for ip, why in reasons.items()))
 
 
 class Resolver:
@@ -101,12 +100,12 @@ class Resolver:
         start: Callable[[_Work], object] | None = None,
     ) -> None:
         self.look_up, self.timeout_s, self.start = look_up, timeout_s, start or _start
-        self.known: dict[str, str] = {}  # the last number of each address that was looked up
+        self.known: dict[str, str] = {}  # the last IP address of each address that was looked up
         self._former = former or {}
         self._searches: dict[Address, _Search] = {}
 
     def last(self, address: Address) -> str:
-        """The number that was found last; empty if there was none."""
+        """The IP address that was found last; empty if there was none."""
         return self.known.get(str(address)) or self._former.get(str(address), "")
 
     def search(self, address: Address, failed: str, *, test: bool) -> "_Search":
@@ -119,44 +118,44 @@ class Resolver:
 
 
 class Route:
-    """The number to connect to, for one address and one connection. `number` is empty until one is
+    """The IP address to connect to, for one address and one connection. `ip` is empty until one is
     known; `why_not` is the problem that the last look-up found."""
 
     def __init__(self, resolver: Resolver, text: str) -> None:
-        """An address that cannot be parsed, from a log or another node, gives a route without a
-        number."""
+        """An address that cannot be parsed, from a log or another node, gives a route without an
+        IP address."""
         self._resolver = resolver
         self._search: _Search | None = None
         self._address: Address | None = None
-        self.is_sought = False  # a look-up is running; `look` tells when it has ended
-        self.number = self.why_not = ""
+        self.is_sought = False  # a look-up is running; `poll` tells when it has ended
+        self.ip = self.why_not = ""
         try:
             self._address = address = parse_address(text)
         except Misconfigured as error:
             self.why_not = str(error)
             return
-        self.number = str(address) if address.is_number else resolver.known.get(str(address), "")
-        if not self.number:
+        self.ip = str(address) if address.is_ip else resolver.known.get(str(address), "")
+        if not self.ip:
             self.seek()
 
     def seek(self, *, test: bool = False) -> None:
-        """Look the host up again, because a connection failed or ended. If it has several numbers,
-        one that accepts a connection is chosen, and the present one is tried last. `test`: try a
-        single number too, to learn why it fails."""
+        """Look the host up again, because a connection failed or ended. If it has several IP
+        addresses, one that accepts a connection is chosen, and the present one is tried last.
+        `test`: try a single IP address too, to learn why it fails."""
         address = self._address
-        if address is not None and not self.is_sought and (test or not address.is_number):
-            self._search = self._resolver.search(address, self.number, test=test)
+        if address is not None and not self.is_sought and (test or not address.is_ip):
+            self._search = self._resolver.search(address, self.ip, test=test)
         self.is_sought = True
 
-    def look(self) -> bool:
-        """Whether a look-up has ended since the last call. Then `number` and `why_not` are its
+    def poll(self) -> bool:
+        """Whether a look-up has ended since the last call. Then `ip` and `why_not` are its
         result."""
         if self._search is not None:
             found = self._search.found
             if found is None:
                 return False
             self._search = None
-            self.number, self.why_not = found
+            self.ip, self.why_not = found
         was_sought, self.is_sought = self.is_sought, False
         return was_sought
 
@@ -190,18 +189,18 @@ class _Search:
     def _run(self) -> None:
         complaint = ""
         try:
-            numbers = self._resolver.look_up(self._address)
+            ips = self._resolver.look_up(self._address)
         except (OSError, ValueError) as error:
             complaint = _unknown(self._address, _words(error))
-            numbers = (self._last,) if self._last else ()
+            ips = (self._last,) if self._last else ()
         self._late_s = float("inf")
-        found = Resolution("".join(numbers[:1]), complaint)
-        if len(numbers) > 1 or (numbers and (self._test or complaint)):
-            found = first_answering(numbers, self._failed)
+        found = Resolution("".join(ips[:1]), complaint)
+        if len(ips) > 1 or (ips and (self._test or complaint)):
+            found = first_answering(ips, self._failed)
             if found.why_not and complaint:
                 found = found._replace(why_not=f"{complaint}; {found.why_not}")
-        if numbers and not complaint and not self._address.is_number:
-            self._resolver.known[str(self._address)] = found.number
+        if ips and not complaint and not self._address.is_ip:
+            self._resolver.known[str(self._address)] = found.ip
         self._found = found
 
 
@@ -221,10 +220,10 @@ def _without_signals(start: Callable[[_Work], T], work: _Work) -> T:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
-def _try(number: str, timeout_s: float) -> str:
-    """Why no connection to this number succeeds; empty if one does."""
+def _try(ip: str, timeout_s: float) -> str:
+    """Why no connection to this IP address succeeds; empty if one does."""
     try:
-        host, port = parse_address(number)
+        host, port = parse_address(ip)
         family, kind, *_more, where = _socket.getaddrinfo(host, port, 0, _socket.SOCK_STREAM)[0]
         with closing(_socket.socket(family, kind)) as attempt:
             attempt.settimeout(timeout_s)

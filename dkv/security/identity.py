@@ -1,7 +1,4 @@
-"""Load the certificate, key and trust file of a node or a client, and check that they fit.
-
-Keys are given out as Z85 text, which ZeroMQ takes.
-"""
+"""Load the certificate, key and trust file of a node or a client, and check that they fit."""
 
 from collections.abc import Iterable
 from pathlib import Path
@@ -13,7 +10,6 @@ from dkv.security.errors import CertificateError
 from dkv.security.files import read_file
 from dkv.security.secrets import CurvePair, curve_pair, read_secret
 from dkv.security.trust import Trust, load_trust
-from dkv.security.z85 import z85
 
 KIND = "curve"
 AUTHORITY_KEY = "authority.key"
@@ -28,18 +24,6 @@ class Identity(NamedTuple):
     def text(self) -> bytes:
         """The certificate's text, as it is presented to a node."""
         return self.certificate.text
-
-    @property
-    def public_z85(self) -> bytes:
-        return z85(self.pair.public)
-
-    @property
-    def secret_z85(self) -> bytes:
-        return z85(self.pair.secret)
-
-    def server_keys_z85(self, now_s: int) -> tuple[bytes, ...]:
-        """Return the valid public keys of the cluster's servers, the newest first."""
-        return tuple(z85(c.curve_key) for c in self.trust.servers(now_s))
 
 
 def load_identity(

@@ -66,7 +66,7 @@ def test_a_removed_member_is_told_but_fills_no_memory_through_its_link(context: 
             links.introduce(Roster((n2,), gone=("n2",)))
 
             def is_told() -> bool:
-                links.look()
+                links.poll()
                 if links.due_us == NEVER_US:
                     links.post("n2", b"removed")
                 return bool(removed.poll(0))

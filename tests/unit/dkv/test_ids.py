@@ -100,4 +100,4 @@ def test_an_accepted_address_breaks_neither_resolver_nor_parser(host: str) -> No
     try:
         socket.getaddrinfo(address.host, 80, flags=socket.AI_NUMERICHOST)  # without a name server
     except socket.gaierror:
-        assert not address.is_number or "%" in address.host  # an interface that does not exist
+        assert not address.is_ip or "%" in address.host  # an interface that does not exist

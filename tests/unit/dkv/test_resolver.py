@@ -29,7 +29,7 @@ def settle(route: Route) -> None:
     for thread in threading.enumerate():
         if thread.name == "resolver":
             thread.join()
-    assert route.look()
+    assert route.poll()
 
 
 class Names:
@@ -56,18 +56,18 @@ def route_to(text: str, look_up: LookUp, **how: float) -> Route:
 def test_an_ip_address_is_not_looked_up(text: str) -> None:
     names = Names()
     route = route_to(text, names)
-    assert (route.number, route.is_sought) == (text, False)
+    assert (route.ip, route.is_sought) == (text, False)
     route.seek()
-    assert route.look()
-    assert (route.number, route.why_not, names.asked) == (text, "", 0)
+    assert route.poll()
+    assert (route.ip, route.why_not, names.asked) == (text, "", 0)
 
 
 def test_an_unreadable_address_has_no_number_and_a_reason() -> None:
     """A cluster may store an address that an earlier version accepted."""
     route = route_to("$HOST:2380", Names("10.0.0.1:2380"))
     route.seek(test=True)
-    assert route.look()
-    assert route.number == ""
+    assert route.poll()
+    assert route.ip == ""
     assert "'$' (character 1)" in route.why_not
 
 
@@ -76,10 +76,10 @@ def test_a_name_is_looked_up_once_and_remembered() -> None:
     names = Names("10.0.0.3:2483")
     resolver = Resolver(look_up=names)
     route = Route(resolver, "c.test:2483")
-    assert (route.number, route.is_sought) == ("", True)
+    assert (route.ip, route.is_sought) == ("", True)
     settle(route)
-    assert route.number == "10.0.0.3:2483"
-    assert Route(resolver, "c.test:2483").number == "10.0.0.3:2483"
+    assert route.ip == "10.0.0.3:2483"
+    assert Route(resolver, "c.test:2483").ip == "10.0.0.3:2483"
     assert names.asked == 1
 
 
@@ -91,13 +91,13 @@ def test_a_name_that_is_no_longer_known_keeps_its_last_number() -> None:
         names.numbers = ()
         route.seek()
         settle(route)
-        assert (route.number, route.why_not) == (
+        assert (route.ip, route.why_not) == (
             f"127.0.0.1:{port}",
             "",
         )  # a node still answers there
     route.seek()
     settle(route)
-    assert route.number == f"127.0.0.1:{port}"
+    assert route.ip == f"127.0.0.1:{port}"
     assert "c.test cannot be looked up (Name or service not known)" in route.why_not
     assert "refused" in route.why_not
 
@@ -107,12 +107,12 @@ def test_a_number_from_an_earlier_run_is_used_only_if_no_look_up_succeeds() -> N
     names = Names("10.0.0.4:2483")
     route = Route(Resolver(former, names), "c.test:2483")
     settle(route)
-    assert route.number == "10.0.0.4:2483"
+    assert route.ip == "10.0.0.4:2483"
     names.speaks.clear()
     try:
         route = Route(Resolver(former, names, timeout_s=0), "c.test:2483")
-        assert route.look()
-        assert route.number == "10.0.0.3:2483"
+        assert route.poll()
+        assert route.ip == "10.0.0.3:2483"
     finally:
         names.speaks.set()
 
@@ -124,13 +124,13 @@ def test_a_silent_name_server_blocks_no_caller_and_is_asked_once() -> None:
     routes = [Route(resolver, "c.test:2483") for _ in range(3)]
     for route in (*routes, *routes):
         route.seek()
-        assert route.look()
-        assert (route.number, "no name server answers" in route.why_not) == ("", True)
+        assert route.poll()
+        assert (route.ip, "no name server answers" in route.why_not) == ("", True)
     assert names.asked == 1
     names.speaks.set()
     route.seek()
     settle(route)
-    assert (route.number, route.why_not) == ("10.0.0.3:2483", "")
+    assert (route.ip, route.why_not) == ("10.0.0.3:2483", "")
 
 
 # -- several numbers -----------------------------------------------------------------------------
@@ -138,7 +138,7 @@ def test_among_several_numbers_one_that_accepts_a_connection_is_chosen() -> None
     with listening("127.0.0.2") as port:
         route = route_to(f"two.test:{port}", Names(f"127.0.0.1:{port}", f"127.0.0.2:{port}"))
         settle(route)
-        assert route.number == f"127.0.0.2:{port}"
+        assert route.ip == f"127.0.0.2:{port}"
 
 
 def test_the_number_at_which_the_caller_failed_is_tried_last() -> None:
@@ -148,7 +148,7 @@ def test_the_number_at_which_the_caller_failed_is_tried_last() -> None:
         route = route_to(f"two.test:{port}", Names(*numbers))
         for number in (*numbers, *numbers):
             settle(route)
-            assert route.number == number
+            assert route.ip == number
             route.seek()
         settle(route)
 

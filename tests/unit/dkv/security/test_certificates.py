@@ -10,7 +10,7 @@ import zmq
 from hypothesis import given
 from hypothesis import strategies as st
 from nacl.signing import SigningKey
-from zmq.utils import z85 as zmq_z85
+from zmq.utils import z85
 
 from dkv.errors import Code
 from dkv.limits import INT_MAX
@@ -29,7 +29,6 @@ from dkv.security.errors import CertificateError
 from dkv.security.identity import KIND, certificates_beside, load_identity
 from dkv.security.secrets import CurvePair, curve_pair, draw_curve_pair, write_secret
 from dkv.security.trust import AUTHORITY_LABEL, AUTHORITY_PREFIX, Trust, read_trust
-from dkv.security.z85 import from_z85, z85
 
 NOW_S = 1_800_000_000
 SEED = bytes(range(32))
@@ -370,19 +369,7 @@ def test_any_content_of_an_authority_is_valid_or_a_certificate_error(
         pass
 
 
-# -- z85 -----------------------------------------------------------------------------------------
-@given(st.binary(max_size=64).map(lambda raw: raw[: len(raw) // 4 * 4]))
-def test_z85_has_the_same_result_as_in_pyzmq(raw: bytes) -> None:
-    assert z85(raw) == zmq_z85.encode(raw)
-    assert from_z85(z85(raw)) == raw
-
-
-@given(st.one_of(st.binary(max_size=10), st.text(alphabet="%#a0", max_size=10).map(str.encode)))
-def test_invalid_z85_gives_none(text: bytes) -> None:
-    raw = from_z85(text)
-    assert raw is None or z85(raw) == text
-
-
+# -- Curve keys -----------------------------------------------------------------------------------
 def test_curve_pairs_are_those_of_zeromq() -> None:
     pair = draw_curve_pair()
-    assert zmq.curve_public(z85(pair.secret)) == z85(pair.public)
+    assert zmq.curve_public(z85.encode(pair.secret)) == z85.encode(pair.public)
