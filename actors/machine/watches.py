@@ -18,7 +18,7 @@ from dkv.kv.reads.watched_ranges import ALL_KEYS, KeyRange, RangeIndex, contains
 from dkv.kv.sorted_set import SortedSet
 from dkv.kv.state import State
 from dkv.letters.address import Local
-from dkv.letters.messages import AwaitChanges, ChangesFound
+from dkv.letters.messages import AwaitChanges, ReadAnswered
 from dkv.limits import MS, NEVER_US, SUB_MAX, WATCH_ANSWER_BYTES, WATCH_MARGIN_MS
 from dkv.packing import unpack_fast
 from dkv.wire.operations import Malformed, arguments_of
@@ -121,7 +121,7 @@ class Watches:
     def _answer(self, batch: int, answer: bytes) -> None:
         self.forget(batch)
         self._runner.state.work_us += _ANSWER_US
-        self._runner.out.append((Local.GATEWAY, ChangesFound(batch, answer)))
+        self._runner.out.append((Local.GATEWAY, ReadAnswered(batch, (0,), (answer,))))
 
     # -- waiting ---------------------------------------------------------------------------------
     def _begin_recording(self, state: State) -> None:

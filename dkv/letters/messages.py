@@ -46,12 +46,6 @@ class FromClient(NamedTuple):
     frame: bytes
 
 
-class ToClient(NamedTuple):
-    """A frame with replies of the gateway."""
-
-    frame: bytes
-
-
 # == gateway → consensus; one that does not lead forwards them to the leader, once ================
 class Propose(NamedTuple):
     """Append these requests as one entry. `round` is the leader's last heartbeat that the
@@ -158,7 +152,8 @@ class Fetch(NamedTuple):
 
 
 class TrimHead(NamedTuple):
-    """Delete the log's entries through this index."""
+    """Delete the log's entries through this index. The log answers with the `Position` of its new
+    base: it holds only what follows that entry."""
 
     through: int
 
@@ -183,14 +178,6 @@ class Fetched(NamedTuple):
 
     first: int
     entries: tuple[Entry, ...]
-
-
-class HeadTrimmed(NamedTuple):
-    """This entry is now the log's base: the log holds only what follows it."""
-
-    index: int
-    term: int
-    check: bytes
 
 
 class DiskSpaceChanged(NamedTuple):
@@ -224,9 +211,14 @@ class ReadChunk(NamedTuple):
 # == state machine → consensus ===================================================================
 class Durable(NamedTuple):
     """state.db has saved everything through this entry. So the log may delete it, and the state
-    machine can take more."""
+    machine can take more. Sent after each commit, and at a start with a full quota.
+
+    `is_full`: the quota is reached, so what needs space is refused. `compaction` holds the requests
+    that this node's retention policy asks for now. Only a leader appends them."""
 
     index: int
+    is_full: bool = False
+    compaction: tuple[bytes, ...] = ()
 
 
 class NextExpiry(NamedTuple):
@@ -271,21 +263,6 @@ class Identified(NamedTuple):
     cluster: bytes
 
 
-class ProposeCompaction(NamedTuple):
-    """Compaction requests that this node's retention policy asks for; () if there are none.
-    Replaces the previous ProposeCompaction. Only a leader appends them, and no client waits for the
-    result."""
-
-    requests: tuple[bytes, ...]
-
-
-class QuotaChanged(NamedTuple):
-    """Whether state.db has reached its quota, so that what needs space is refused. Sent at each
-    change."""
-
-    full: bool
-
-
 # == gateway ↔ state machine =====================================================================
 class Read(NamedTuple):
     """Answer these reads once `index` is applied (0: from any state). Each is a connection, a
@@ -298,14 +275,16 @@ class Read(NamedTuple):
 
 
 class ForgetReads(NamedTuple):
-    """Drop the reads of these connections: they have ended."""
+    """Nobody waits any more for the reads of these connections, or for the AwaitChanges with the
+    batch number `poll`."""
 
-    clients: frozenset[bytes]
+    clients: frozenset[bytes] = frozenset()
+    poll: int = 0
 
 
 class AwaitChanges(NamedTuple):
     """Answer this poll of a watch when it has events, or after `wait_ms`. `read` is packed as in
-    Read. The answer comes in a ChangesFound. `name` is that of the client's certificate.
+    Read. The answer comes in a ReadAnswered. `name` is that of the client's certificate.
     After `ttl_ms` the client no longer waits."""
 
     batch: int
@@ -313,19 +292,6 @@ class AwaitChanges(NamedTuple):
     read: bytes
     name: str
     ttl_ms: int
-
-
-class ChangesFound(NamedTuple):
-    """The packed answer to an AwaitChanges."""
-
-    batch: int
-    answer: bytes
-
-
-class ForgetPoll(NamedTuple):
-    """Nobody waits for the answer to this AwaitChanges any more."""
-
-    batch: int
 
 
 class ReadAnswered(NamedTuple):

@@ -78,7 +78,7 @@ class MemoryNode:
         while self._letters:
             to, letter = self._letters.popleft()
             if isinstance(to, ClientConnection):
-                self.replies.append((to[0], letter.frame))
+                self.replies.append((to[0], letter))
             elif to in self._actors:
                 self._letters += self._actors[to].handle([letter], _now())
             elif answer := self._stand_in(to, letter):

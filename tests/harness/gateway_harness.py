@@ -95,8 +95,8 @@ class GatewayHarness:
     def handle(self, *letters: Any) -> None:
         for to, letter in self.gateway.handle(list(letters), Instant(self.now_us, 1_700_000_000)):
             if isinstance(to, ClientConnection):
-                self.frames.append((to.routing_id, letter.frame))
-                self.told += [Told(to.routing_id, *told) for told in outcomes(letter.frame)]
+                self.frames.append((to.routing_id, letter))
+                self.told += [Told(to.routing_id, *told) for told in outcomes(letter)]
             elif not isinstance(letter, LogLine):
                 assert isinstance(to, Local)
                 self.inside.append(letter)

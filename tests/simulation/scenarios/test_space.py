@@ -24,9 +24,8 @@ from dkv.letters.address import Instant
 from dkv.letters.entries import Kind, follow, pack_batch, pack_opened, pack_request
 from dkv.letters.messages import (
     Apply,
+    Durable,
     LogLine,
-    ProposeCompaction,
-    QuotaChanged,
     StateCommitted,
     Stop,
 )
@@ -59,13 +58,13 @@ class Solo:
         self.store.settle(wait=True)
         for _to, letter in out:
             match letter:
-                case QuotaChanged(is_full):
+                case Durable(is_full=is_full):
                     self.is_full = is_full
                 case LogLine(level, "quota"):
                     self.logged.append(level)
         for _to, letter in out:
-            if isinstance(letter, ProposeCompaction) and letter[0]:
-                self.enter(Kind.COMMANDS, pack_batch("", 0, 0, letter[0]))
+            if isinstance(letter, Durable) and letter.compaction:
+                self.enter(Kind.COMMANDS, pack_batch("", 0, 0, letter.compaction))
         if self._machine._committing:
             self._turn(StateCommitted())
         elif self._machine.deadline == 0:

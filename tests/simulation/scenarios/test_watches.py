@@ -4,7 +4,7 @@ numbers."""
 from cProfile import Profile
 
 from dkv.kv.answer import pack_answer
-from dkv.letters.messages import ChangesFound, LeaderHeard
+from dkv.letters.messages import LeaderHeard, ReadAnswered
 from dkv.limits import KIB, MIB, MS, SECOND, WATCHES_OF_A_CLIENT_MAX
 from dkv.release import FIRST_LEVEL, THIS, Release
 from dkv.wire.operations import end_of_prefix, operation
@@ -222,7 +222,7 @@ def test_a_client_that_reads_nothing_gets_no_more_events() -> None:
     front.handle(LeaderHeard(1))
     front.send(operation("watch", revision=1))
     Pipe(front.gateway.unsent, b"c1").post(9 * MIB)
-    front.handle(ChangesFound(front.inside[0].batch, pack_answer(1, (bytes(MIB),))))
+    front.handle(ReadAnswered(front.inside[0].batch, (0,), (pack_answer(1, (bytes(MIB),)),)))
     assert front.codes() == ["busy"]
 
 

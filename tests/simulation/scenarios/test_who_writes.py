@@ -12,7 +12,7 @@ from dkv.client.grouping import GROUP_BYTES
 from dkv.errors import Code
 from dkv.letters.address import Local
 from dkv.letters.entries import pack_request
-from dkv.letters.messages import DiskSpaceChanged, Propose, QuotaChanged, Refused
+from dkv.letters.messages import DiskSpaceChanged, Durable, Propose, Refused
 from dkv.limits import CONDITION_BYTES_MAX, KIB, MS, SECOND
 from dkv.release import THIS, TXN_LEVEL, Release
 from dkv.wire.frames import Op
@@ -68,7 +68,7 @@ def compare(size: int) -> Op:
 
 
 @pytest.mark.parametrize(
-    ("full", "code"), [(QuotaChanged(True), "quota"), (DiskSpaceChanged(1), "disk_low")]
+    ("full", "code"), [(Durable(0, is_full=True), "quota"), (DiskSpaceChanged(1), "disk_low")]
 )
 def test_a_full_cluster_takes_deletes_but_no_other_bulk(full: Any, code: str) -> None:
     world = World(seed=1)
@@ -105,7 +105,7 @@ def test_a_full_cluster_takes_conditional_deletes_that_a_client_has_grouped(
     world.serve()
     with ClientProcess(world, "app") as app:
         app.run(app.kv.put("k", "v"))
-        world.deliver("n1", Local.CONSENSUS, QuotaChanged(True))
+        world.deliver("n1", Local.CONSENSUS, Durable(0, is_full=True))
 
         async def clean_up() -> list[Any]:
             when, then = [If.value("other") == bytes(size)], [Do.delete("other")]
@@ -142,7 +142,7 @@ def test_the_leader_corrects_what_an_old_gateway_has_let_through() -> None:
     leader = world.serve()
     before = last_index(world)
     assert relay_as_0_3(world, UNKNOWN, UNKNOWN) is Code.UNSUPPORTED
-    world.deliver(leader, Local.CONSENSUS, QuotaChanged(True))
+    world.deliver(leader, Local.CONSENSUS, Durable(0, is_full=True))
     assert relay_as_0_3(world, (DELETE, ("secret", BULK))) is Code.QUOTA
     assert last_index(world) == before
     assert relay_as_0_3(world, UNKNOWN, (DELETE,)) is None

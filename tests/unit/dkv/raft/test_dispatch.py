@@ -3,6 +3,7 @@
 import pytest
 
 from dkv.letters import messages
+from dkv.letters.entries import Position
 from dkv.letters.messages import (
     CATALOGUE,
     AskLeader,
@@ -13,13 +14,10 @@ from dkv.letters.messages import (
     Durable,
     Fetched,
     FromPeer,
-    HeadTrimmed,
     Hello,
     Installed,
     NextExpiry,
     Propose,
-    ProposeCompaction,
-    QuotaChanged,
     ReadIndex,
     Removed,
     Roster,
@@ -42,18 +40,18 @@ OF_THIS_NODE = {
         AskLeader,
         Saved,
         Fetched,
-        HeadTrimmed,
+        Position,
         DiskSpaceChanged,
         Durable,
         NextExpiry,
         StateHashed,
     ),
-    *(ChunkRead, Installed, ProposeCompaction, QuotaChanged),
+    *(ChunkRead, Installed),
 }
 OF_OTHERS = frozenset(CATALOGUE.values()) - READ_BY_THE_FILTER
 ELSEWHERE = {  # other actors or event loops read them
-    *("AwaitChanges", "ChangesFound", "ForgetPoll"),
-    *("FromClient", "ToClient", "LeaderChanged", "LeaderHeard", "Write", "Fetch", "TrimHead"),
+    "AwaitChanges",
+    *("FromClient", "LeaderChanged", "LeaderHeard", "Write", "Fetch", "TrimHead"),
     *("DeclareDataLost", "Apply", "ReadChunk"),
     *("Read", "ForgetReads", "ReadAnswered", "Applied", "Probe"),
     *("Stopped", "LogLine", "StateCommitted", "Identified"),
@@ -70,7 +68,9 @@ def test_every_letter_of_the_catalogue_has_its_reader() -> None:
     """Add a new letter to one of the sets above, after deciding whether Raft can receive it."""
     known = OF_THIS_NODE | OF_OTHERS | READ_BY_THE_ACTOR | READ_BY_THE_FILTER
     letters = {x for x in vars(messages).values() if hasattr(x, "_fields")}
-    assert {x for x in letters if x.__name__ not in {*ELSEWHERE, "Entry", "Envelope"}} == known
+    assert {x for x in letters if x.__name__ not in {*ELSEWHERE, "Entry", "Envelope"}} == known - {
+        Position
+    }
 
 
 def test_every_letter_with_its_senders_term_passes_the_check_of_terms() -> None:

@@ -14,7 +14,6 @@ from dkv.letters.messages import (
     Commit,
     DeclareDataLost,
     Fetched,
-    HeadTrimmed,
     Heartbeat,
     HeartbeatAcked,
     InstallSnapshot,
@@ -513,7 +512,7 @@ def test_a_member_gets_a_snapshot_although_its_next_entry_is_still_in_memory() -
         desk.take(N1, Propose(batch, 1_000, 0, True, (b"x",)))
     last = desk.raft.tail.last
     desk.raft.now = Instant(desk.raft.now.us + 500 * MS, 0)
-    out = desk.take(N1, HeadTrimmed(*last))
+    out = desk.take(N1, last)
     assert InstallSnapshot(desk.raft.term, last.index) in to(N3, out)
 
 
