@@ -1,10 +1,10 @@
-"""The numbered rules of docs/protocol.md. A rule keeps its number for ever.
+"""The numbered rules that docs/protocol.md gives to clients. A rule keeps its number for ever.
 
-C: what a client must do; S: what a node must do. A client that breaks a rule of `ADVISED` is slow,
-but not wrong. The numbers that are missing are those of rules that are gone; they are not reused.
+A client that breaks a rule of `ADVISED` is slow, but not wrong. The numbers that are missing are
+those of rules that are gone; they are not reused.
 """
 
-CLIENT: dict[str, str] = {
+RULES: dict[str, str] = {
     # messages: checked in every test case
     "C1": "A message is one frame: `[2, id, session, first, lowest, ttl_ms, operations]`.",
     "C2": "An id is used only once per connection, except for `present`.",
@@ -68,50 +68,6 @@ CLIENT: dict[str, str] = {
     # the end
     "C80": "A program ends within 2 s, also if nobody takes what it sent.",
     "C81": "A session is closed when its owner ends (advice).",
-}
-
-SERVER: dict[str, str] = {
-    "S2": "An id from 0 to 2^63-1 comes back as it was.",
-    "S3": "What is no message gets no answer, and the connection goes on.",
-    "S5": "An operation or an argument that is not known is `unsupported`, definitely.",
-    "S6": "An argument that is missing or of another type is `bad_request`; nil is left out.",
-    "S7": "An argument at its limit is taken; beyond: bytes are `too_large`, an int `bad_request`.",
-    "S8": "A result has the form that the table of operations says.",
-    "S9": "An error has all its fields, and the `retry` of its code.",
-    "S10": "Each operation of a message is answered exactly once, at its place.",
-    "S11": "A message that is bad as a whole gets one error without `place`; nothing is done.",
-    "S13": "What is refused changes nothing.",
-    "S14": "A message repeated in its session gets the first answer, and is not executed again.",
-    "S15": "Other operations under a sequence that is taken, also in part, are `sequence_reused`.",
-    "S16": "A sequence below `lowest` is `stale`, one too far beyond it `sequence_window`.",
-    "S17": "A session that is closed, or never was, is `session_lost`.",
-    "S18": "`expected`: done at that revision, else `condition_failed` with `key_revision`.",
-    "S19": "A list is in order and within its range; its pages show one moment.",
-    "S20": "A token is valid only for its own range.",
-    "S21": "The reply to a serializable read has `lag_ms` after the results.",
-    "S23": "A guest is answered `certificate_needed`, whatever it sends, and may present then.",
-    "S24": "A certificate of another key is `certificate_refused`.",
-    "S25": "Numbered writes are executed in order; one that is refused does not stop the others.",
-    "S26": "If the certificate does not allow one of some numbered writes, all are `denied`.",
-    # transactions; all rules from here on need feature level 2
-    "S30": "`then` is executed if all compares hold; an absent key has zeros and no value.",
-    "S31": "Changes share one revision. Reads see the changes before them, compares see none.",
-    "S32": "A transaction with a refused operation or a conflict changes nothing; `at` says where.",
-    "S33": "A body that is unsound or beyond a limit is refused, and so is a write in `read`.",
-    "S34": "A transaction with reads is alone in its message; a repetition reads the same.",
-    "S35": "`add` sums signed integers, `copy` moves a prefix, `stamp` appends the revision.",
-    # leases
-    "S40": "`revoke` deletes a lease's keys. Then `renew` returns 0, and puts are `no_such_lease`.",
-    "S41": "A put replaces the key's lease and value, except with `keep_lease` or `keep_value`.",
-    "S42": "A lease expires, not before its TTL. Its keys are deleted in one revision, in order.",
-    # watches and history
-    "S50": "A watch tells each change of its range once and in order, also inside a revision.",
-    "S51": "A watch of the present tells no earlier write; a poll waits until the next one.",
-    "S52": "`through` advances without events, and is never below `revision` - 1.",
-    "S53": "`only` leaves out other events; `previous` adds the version that was replaced.",
-    "S54": "A watch of compacted history is `compacted`, and `first` is where one can begin.",
-    "S55": "`history` has all versions, the newest first; `get` reads each by its revision.",
-    "S56": "`withdraw` ends a poll of its own connection, which then gets no answer.",
 }
 
 ADVISED = frozenset(("C43", "C44", "C71", "C81"))

@@ -5,6 +5,7 @@ import time
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import NamedTuple
 
 from dkv.cli.conformance.case import CLIENT_CASES, Case
 from dkv.cli.conformance.client_cases import answers, nodes, retries, security, shared, writes
@@ -13,12 +14,25 @@ from dkv.cli.conformance.driver import Broken
 from dkv.cli.conformance.fake_node import Breach
 from dkv.cli.conformance.harness import Harness
 from dkv.cli.conformance.rules import ADVISED, OF_MESSAGES
-from dkv.cli.conformance.verdicts import ADVICE, BROKEN, PASSED, SKIPPED, Verdict
 from dkv.wire.frames import Op
 
 # Importing these declares their cases.
 SUBJECTS = (answers, nodes, retries, security, shared, writes)
 _TRACE = 80  # lines shown for a broken rule
+PASSED, BROKEN, ADVICE, SKIPPED = "passed", "BROKEN", "advice", "skipped"
+
+
+class Verdict(NamedTuple):
+    """How a rule was kept: `outcome` is one of the four words above, `words` say why if that is not
+    obvious. `case` names the test case. `trace` has the messages of the nodes, `stderr` what the
+    driver printed."""
+
+    rule: str
+    outcome: str
+    case: str = ""
+    words: str = ""
+    trace: tuple[str, ...] = ()
+    stderr: str = ""
 
 
 def judge_client(
@@ -36,7 +50,7 @@ def judge_client(
         credentials = TestCredentials(Path(folder), time.time_ns() // 1_000_000)
         with ThreadPoolExecutor(max(jobs, 1)) as pool:
             for verdict, found, seen in pool.map(
-                lambda case: _act(case, command, credentials), chosen
+                lambda case: _run_case(case, command, credentials), chosen
             ):
                 breaches += found
                 messages += seen
@@ -56,7 +70,7 @@ def _of_the_wire(breaches: list[Breach], rules: set[str], messages: int) -> Iter
             yield Verdict(rule, BROKEN, "the wire", words[0]) if words else Verdict(rule, PASSED)
 
 
-def _act(
+def _run_case(
     case: Case, command: Sequence[str], credentials: TestCredentials
 ) -> tuple[Verdict, list[Breach], int]:
     """Run one test case. Returns its verdict, the broken rules of the wire, and how many messages
@@ -70,19 +84,19 @@ def _act(
             verdict = Verdict(case.rule, PASSED, case.name)
         except Broken as broken:
             outcome = ADVICE if case.rule in ADVISED else BROKEN
-            told = harness.driver.stderr if harness.driver is not None else ""
+            stderr = harness.driver.stderr if harness.driver is not None else ""
             words = f"{broken}{_cause(harness, str(broken))}"
-            verdict = Verdict(case.rule, outcome, case.name, words, _trace(harness), told)
+            verdict = Verdict(case.rule, outcome, case.name, words, _trace(harness), stderr)
         messages = sum(len(node.messages) for node in harness.nodes.values())
         return verdict, [*_breaches(harness)], messages
 
 
-def _cause(harness: Harness, said: str) -> str:
+def _cause(harness: Harness, reason: str) -> str:
     """Name a rule of the wire that was broken meanwhile: usually it is why the test case failed."""
     breach = next(_breaches(harness), None)
     if breach is None:
         return ""
-    what = f": {breach.words}" if breach.words not in said else ""  # the driver may have said it
+    what = f": {breach.words}" if breach.words not in reason else ""  # the driver may have said it
     return f"; on the way {breach.rule} was broken{what}"
 
 

@@ -113,7 +113,7 @@ for deferred in (
     ),
     Deferred(
         "conformance",
-        "Test a client or a server against the protocol.",
+        "Test a client library against the protocol.",
         "dkv.cli.conformance.command",
     ),
     Deferred("bench", "Measure how fast the cluster is.", "dkv.cli.bench.command"),

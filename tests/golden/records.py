@@ -61,8 +61,6 @@ COMMANDS = {  # and their arguments
     "check linearizable": "--seconds 1 --history FILE.jsonl",
     "check history": "FILE.jsonl",
     "bench": "mixed --seconds 1 --warmup 0 --keys 10",
-    "conformance server": "--rule S2",
-    "conformance server --list": "",
     "context list": "",
     "context show": "",
 }

@@ -1,5 +1,6 @@
-"""Short ways for scenarios to send transactions and polls."""
+"""Short ways for tests to send transactions and polls."""
 
+from collections.abc import Sequence
 from typing import Any
 
 from dkv.packing import pack
@@ -8,8 +9,8 @@ from tests.harness.outcome import Outcome
 from tests.harness.world import World
 
 
-def txn(*then: Op, when: tuple[Op, ...] = ()) -> Op:
-    return "txn", pack((when, then, ()))
+def txn(*then: Op, when: Sequence[Op] = (), otherwise: Sequence[Op] = (), name: str = "txn") -> Op:
+    return name, pack((when, then, otherwise))
 
 
 def leased(key: bytes, lease: int) -> Op:

@@ -23,7 +23,6 @@ from dkv.actors.assembly import Plan, assemble
 from dkv.actors.storage.data_dir import DataDirectory
 from dkv.actors.storage.log_db import CHECKPOINT_PAGES
 from dkv.actors.storage.state_writer import STATE_CHECKPOINT_PAGES
-from dkv.cli.conformance.server_case import txn
 from dkv.errors import Fault
 from dkv.ids import ClusterSeed
 from dkv.letters.address import Instant
@@ -52,6 +51,7 @@ from dkv.release import THIS
 from dkv.wire.frames import Op
 from dkv.wire.operations import operation
 from tests.harness.stores import MemoryDiskSpace, SimDisk
+from tests.simulation.scenarios.asking import txn
 from tests.storage.crash.marks import (
     Applying,
     Faulted,

@@ -5,11 +5,11 @@ A step is the operations of one request, or the milliseconds that pass before a 
 
 from typing import Any
 
-from dkv.cli.conformance.server_case import txn
 from dkv.limits import INT_MAX, LEASE_ID_MAX, LEASE_KEYS_MAX, TXN_LIST_MAX
 from dkv.wire.frames import Op
 from dkv.wire.operations import operation
 from dkv.wire.txn import RELATIONS, TARGETS
+from tests.simulation.scenarios.asking import txn
 
 
 def _put(key: bytes, value: bytes = b"", **options: Any) -> Op:

@@ -11,11 +11,11 @@ from typing import Any
 
 from dkv.actors.recovery import start_checks
 from dkv.actors.storage.data_dir import DataDirectory
-from dkv.cli.conformance.raw_client import Caller, RawClient
-from dkv.cli.conformance.server_case import done, open_session, txn
 from dkv.client import Client
 from dkv.wire.operations import operation
+from tests.simulation.scenarios.asking import txn
 from tests.storage.golden.letters import from_json, to_json
+from tests.system.conformance.raw_client import Caller, RawClient, done, open_session
 from tests.system.real.cluster import PATIENCE_S, Cluster
 
 FILES = ("log.db", "state.db", "watermark")

@@ -16,11 +16,11 @@ from pathlib import Path
 from typing import Any
 from urllib.request import urlopen
 
-from dkv.cli.conformance.raw_client import MessageAnswer, RawClient
 from dkv.client import Client
 from dkv.errors import DkvError
 from dkv.security.identity import load_identity
 from tests.harness import next_release
+from tests.system.conformance.raw_client import MessageAnswer, RawClient
 
 FOLDER = Path(__file__).resolve().parents[3] / "compose"
 PATIENCE_S = 60.0

@@ -12,9 +12,8 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from dkv.cli.conformance.rules import CLIENT
-from dkv.cli.conformance.runner import judge_client
-from dkv.cli.conformance.verdicts import ADVICE, BROKEN, PASSED, SKIPPED, Verdict
+from dkv.cli.conformance.rules import RULES
+from dkv.cli.conformance.runner import ADVICE, BROKEN, PASSED, SKIPPED, Verdict, judge_client
 
 JOBS, JOBS_EACH = 5, 4
 
@@ -144,7 +143,7 @@ def under_way() -> Iterator[dict[str, Future[list[Verdict]]]]:
 def test_a_client_that_keeps_every_rule_passes(under_way: dict[str, Any]) -> None:
     verdicts = under_way["reference"].result()
     assert [v for v in verdicts if v.outcome != PASSED] == []
-    assert {v.rule for v in verdicts} == set(CLIENT)
+    assert {v.rule for v in verdicts} == set(RULES)
 
 
 def test_the_library_keeps_every_rule(under_way: dict[str, Any]) -> None:
@@ -161,4 +160,26 @@ def test_each_mistake_is_found_by_its_rule(made: Mistake, under_way: dict[str, A
 
 
 def test_each_rule_has_a_mistake() -> None:
-    assert {made.rules[0] for made in MISTAKES} == set(CLIENT)
+    assert {made.rules[0] for made in MISTAKES} == set(RULES)
+
+
+def test_a_driver_that_only_claims_success_is_found() -> None:
+    """A driver that is not finished may answer every line alike."""
+    (dead, mute) = judge_client((sys.executable, "-c", _SAYS_SO), ("C40",))
+    words = "a put is said to have succeeded: no operation `put` arrived"
+    assert {(verdict.outcome, verdict.words) for verdict in (dead, mute)} == {(BROKEN, words)}
+
+
+_SAYS_SO = """
+import json, sys
+print('{"ready": "stub"}', flush=True)
+for line in sys.stdin:
+    print(json.dumps({"n": json.loads(line)["n"], "ok": {"key_revision": 1}}), flush=True)
+"""
+
+
+@pytest.mark.parametrize("rule", ["C1", "C5"])
+def test_a_client_that_sends_nothing_keeps_no_rule_about_messages(rule: str) -> None:
+    (verdict,) = judge_client([sys.executable, "-c", ""], [rule], jobs=8)
+    assert (verdict.rule, verdict.outcome) == (rule, BROKEN)
+    assert verdict.words == "no request came by which it could be judged"

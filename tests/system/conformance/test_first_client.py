@@ -7,8 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv.cli.conformance.runner import judge_client
-from dkv.cli.conformance.verdicts import BROKEN
+from dkv.cli.conformance.runner import BROKEN, judge_client
 from tests.system.real.cluster import Cluster
 
 PAGE = (Path(__file__).parents[3] / "docs" / "protocol.md").read_text()

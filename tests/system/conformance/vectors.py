@@ -15,7 +15,6 @@ from typing import Any
 import msgpack
 
 from dkv.actors.gateway.replies import error
-from dkv.cli.conformance.server_case import parts_of
 from dkv.errors import Code
 from dkv.wire.frames import PROTOCOL
 from dkv.wire.operations import TABLE
@@ -58,6 +57,14 @@ _PARTS: dict[str, Any] = {
 _ITEMS = [(b"config/a", b"1", 5, 5, 1), (b"config/b", None, 2**40, 6, 2**32)]
 _PUTS = (("put", b"a", b"1"), ("put", b"b", b"2", 0), ("delete", b"c"))
 _FAILED = error(Code.CONDITION_FAILED, "", "no", "n1", place=1, key_revision=6)
+
+
+def parts_of(returns: str) -> list[tuple[str, str]]:
+    """Return (name, type) of each part of a result, as `OperationKind.returns` describes it. A
+    single value has no name."""
+    if returns[0] not in "[{":
+        return [("", returns)]
+    return [(part.split()[0], part.split()[1]) for part in returns[1:-1].split(", ")]
 
 
 def messages() -> Iterator[tuple[str, Any]]:

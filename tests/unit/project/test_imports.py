@@ -56,7 +56,7 @@ ONLY_IN = {
     "zmq": (
         *("actors/net/*.py", "actors/process/event_loop.py", "actors/process/node.py"),
         *("dkv/client/*.py", "cli/bench/connection.py", "cli/bench/generator.py"),
-        *("cli/conformance/harness.py", "cli/conformance/raw_client.py"),
+        "cli/conformance/harness.py",
         "dkv/testing/cluster.py",
     ),
     "sqlite3": (

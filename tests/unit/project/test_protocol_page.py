@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from dkv import limits as fixed
-from dkv.cli.conformance.rules import CLIENT
-from dkv.cli.conformance.server_case import parts_of
+from dkv.cli.conformance import rules
 from dkv.errors import RULES, Code
 from dkv.limits import INT_MAX, MIB, ClusterLimits
 from dkv.wire.operations import TABLE, Argument, OperationKind, Role
+from tests.system.conformance.vectors import parts_of
 
 DOCS = Path(__file__).parents[3] / "docs"
 PAGE = (DOCS / "protocol.md").read_text()
@@ -91,7 +91,7 @@ def test_the_limits_of_transactions_leases_and_watches_have_their_real_values() 
 
 
 def test_each_rule_for_clients_is_explained() -> None:
-    assert set(re.findall(r"\bC\d{1,2}\b", PAGE)) == set(CLIENT)
+    assert set(re.findall(r"\bC\d{1,2}\b", PAGE)) == set(rules.RULES)
 
 
 # -- the examples --------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""Connections to a node under test, with hand-made frames. Each connection has its own socket."""
+"""Connections to a real node with hand-made frames, and what tests expect of its answers."""
 
 import itertools
 import time
@@ -10,11 +10,8 @@ import msgpack
 import zmq
 from zmq.utils import z85
 
-from dkv.cli.conformance.driver import Broken
 from dkv.host.resolver import first_answering, look_up_now
 from dkv.ids import parse_address
-from dkv.limits import ClusterLimits
-from dkv.release import THIS
 from dkv.security.identity import Identity
 from dkv.security.secrets import CurvePair, draw_curve_pair
 from dkv.wire.frames import PROTOCOL
@@ -25,33 +22,27 @@ Error = dict[str, Any]
 
 class MessageAnswer:
     """All replies to a message of `count` operations. `results` and `errors` are by place; `whole`
-    is the error of the whole message. `more`: further elements of the last reply."""
+    is the error of the whole message."""
 
     def __init__(self, count: int) -> None:
         self.count, self.revision = count, 0
         self.results: dict[int, Any] = {}
         self.errors: dict[int, Error] = {}
         self.whole: Error | None = None
-        self.more: list[Any] = []
 
-    def add(self, place: Any, errors: Any, revision: Any, results: Any, *more: Any) -> None:
-        """Take a reply. Raises `Broken` if it contradicts itself or an earlier one."""
-        shown = str([place, errors, revision, results, *more])[:300]
-        if not (type(place) is type(revision) is int and type(results) is list):
-            raise Broken(f"a reply of other types: {shown}")
-        self.revision, self.more = revision, list(more)
+    def add(self, place: int, errors: Any, revision: int, results: list[Any], *_more: Any) -> None:
+        """Add a reply, which must not contradict itself or an earlier one."""
+        self.revision = revision
         for error in errors or ():
             if error.get("place") is None:
                 self.whole = error
             else:
                 self.errors[error["place"]] = error
-        if (self.whole is not None) == bool(results) or (self.whole and len(errors) > 1):
-            raise Broken(f"an error of the whole message beside results, or nothing: {shown}")
+        assert len(errors) == 1 and not results if self.whole else results, (errors, results)
         for at, result in enumerate(results, place):
-            if at in self.results or not 0 <= at < self.count:
-                raise Broken(f"place {at} of {self.count} is answered twice, or does not exist")
-            if at in self.errors and result is not None:
-                raise Broken(f"place {at} has an error and a result: {shown}")
+            assert at in range(self.count), f"there is no place {at}"
+            assert at not in self.results, f"place {at} is answered twice"
+            assert at not in self.errors or result is None, f"place {at} has an error and a result"
             self.results[at] = result
 
     @property
@@ -81,39 +72,29 @@ class Caller:
         self._socket.set(zmq.IPV6, int(address.startswith("[")))
         self._socket.connect(f"tcp://{address}")
 
-    def say(self, *frames: bytes) -> None:
+    def send_frames(self, *frames: bytes) -> None:
         self._socket.send_multipart(frames)
-
-    def hear(self) -> list[bytes]:
-        """Return the frames of the next message. Raises `Broken` if none comes in time."""
-        if not self._socket.poll(int(self.timeout_s * 1_000)):
-            raise Broken(f"no answer within {self.timeout_s:g} s")
-        return self._socket.recv_multipart()
 
     def send(
         self, *ops: Any, session: Any = 0, first: Any = 0, lowest: Any = None, **fields: Any
     ) -> MessageAnswer:
         """Send a message and return its answer. `lowest` is `first` if it is not given; `fields`
-        are `id` and `ttl_ms`. Raises `Broken` if another answer comes, or none."""
+        are `id` and `ttl_ms`. Raises `TimeoutError` if none comes."""
         number = fields.get("id", next(self._ids))
         head = (session, first, first if lowest is None else lowest, fields.get("ttl_ms", 5_000))
-        self.say(msgpack.packb((PROTOCOL, number, *head, ops)))
+        self.send_frames(msgpack.packb((PROTOCOL, number, *head, ops)))
         return self.answer(number, len(ops) or 1)
 
     def answer(self, number: int, count: int) -> MessageAnswer:
         found = MessageAnswer(count)
         while not found.is_complete:
-            frames = self.hear()
-            try:
-                (frame,) = frames
-                version, *replies = msgpack.unpackb(frame)
-            except Exception:
-                raise Broken(f"frames {[frame[:40].hex() for frame in frames]}") from None
-            if version != PROTOCOL or not replies:
-                raise Broken(f"a frame of version {version} with {len(replies)} replies")
+            if not self._socket.poll(int(self.timeout_s * 1_000)):
+                raise TimeoutError(f"no answer within {self.timeout_s:g} s")
+            (frame,) = self._socket.recv_multipart()
+            version, *replies = msgpack.unpackb(frame)
+            assert version == PROTOCOL
             for answered, *reply in replies:
-                if answered != number:
-                    raise Broken(f"asked under the id {number}, answered under {answered}")
+                assert answered == number, f"asked under the id {number}, answered under {answered}"
                 found.add(*reply)
         return found
 
@@ -126,14 +107,11 @@ class Caller:
 
 
 class RawClient:
-    """A node's client address. `identity` is None for a cluster without security. Every key that is
-    written here begins with `name`."""
+    """A node's client address. `identity` is None for a cluster without security."""
 
     def __init__(self, address: str, identity: Identity | None, timeout_s: float) -> None:
         self.address, self.identity, self.timeout_s = address, identity, timeout_s
         self._number = first_answering(look_up_now(parse_address(address))).number
-        self.name = b"conformance/%d/" % time.time_ns()
-        self.limits, self.level = ClusterLimits(), THIS.level
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._key = b""
         self._keys: tuple[bytes, ...] = (b"",)
@@ -142,26 +120,24 @@ class RawClient:
             self._keys = tuple(z85.encode(each.curve_key) for each in servers)
 
     def find_key(self) -> None:
-        """Find out which of the trust file's servers this node is. Raises `Broken` if none is."""
+        """Find out which of the trust file's servers this node is."""
         for key in self._keys:
             self._key = key
             with self.guest() as guest:
                 try:
                     guest.ask("members")
-                except Broken:
+                except TimeoutError:
                     continue
                 return
-        raise Broken("it does not answer, or does not prove a server key of the trust file")
+        raise TimeoutError("it does not answer, or does not prove a server key of the trust file")
 
     @contextmanager
     def caller(self) -> Iterator[Caller]:
-        """Open a connection and present the certificate. Raises `Broken` if that is refused."""
+        """Open a connection and present the certificate."""
         pair = self.identity.pair if self.identity is not None else None
         with self._connected(pair) as caller:
             if self.identity is not None:
-                refused = caller.ask("present", certificate=self.identity.text).whole
-                if refused:
-                    raise Broken(f"the certificate was refused: {refused}")
+                done(caller.ask("present", certificate=self.identity.text))
             yield caller
 
     def guest(self) -> Any:
@@ -179,3 +155,26 @@ class RawClient:
 
     def close(self) -> None:
         self._context.destroy(0)
+
+
+# -- what comes back -----------------------------------------------------------------------------
+def done(answer: MessageAnswer) -> Any:
+    """Return the first result of a message, none of whose operations may have failed."""
+    assert not answer.whole, answer.whole
+    assert not answer.errors, answer.errors
+    return answer.results[0]
+
+
+def refused(answer: MessageAnswer, *codes: str, place: int | None = None) -> Error:
+    """Return the error at this place, or that of the whole message. It must have one of these
+    codes, and `applied: no`."""
+    error = answer.whole if place is None else answer.errors.get(place)
+    assert error, f"it should be {' or '.join(codes)}: {answer.errors or answer.results}"[:300]
+    assert error["code"] in codes, error
+    assert error["applied"] == "no", error
+    return error
+
+
+def open_session(caller: Caller) -> int:
+    session: int = done(caller.ask("open_session"))[0]
+    return session

@@ -1,0 +1,34 @@
+"""A real node, and hand-made connections to it, for the tests of one file."""
+
+import time
+from collections.abc import Iterator
+from contextlib import closing
+
+import pytest
+
+from dkv.security.identity import load_identity
+from tests.system.conformance.raw_client import Caller, RawClient
+from tests.system.real.cluster import PATIENCE_S, Cluster
+
+
+@pytest.fixture(scope="module")
+def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RawClient]:
+    """A writer at a follower, in a cluster that has compacted its first revision."""
+    with Cluster(tmp_path_factory.mktemp("cluster"), size=3) as cluster:
+        cluster.start()
+        cluster.wait_serving()
+        with cluster.client() as kv:
+            kv.put(b"k", b"1")
+            kv.compact(kv.put(b"k", b"2").revision)
+        follower = min(set(cluster.names) - {cluster.leader()})
+        files = cluster.client_options("writer")
+        identity = load_identity(files["cert"], files["key"], files["cacert"], int(time.time()))
+        with closing(RawClient(cluster.endpoints(follower)[0], identity, PATIENCE_S)) as found:
+            found.find_key()
+            yield found
+
+
+@pytest.fixture
+def caller(client: RawClient) -> Iterator[Caller]:
+    with client.caller() as found:
+        yield found
