@@ -29,7 +29,6 @@ COMPILED = (
     "dkv/actors/process/event_loop.py",
     "dkv/actors/storage/*.py",
     "dkv/letters/address.py",
-    "dkv/letters/codec.py",
     "dkv/cluster/*.py",
     "dkv/counters.py",
     "dkv/kv/*.py",

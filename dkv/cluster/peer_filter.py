@@ -131,8 +131,8 @@ class PeerFilter:
             return raft.me, self._drop("peer_was_removed")
         try:
             envelope, letters = unseal(frame)
-        except Garbled as error:
-            return raft.me, self._drop(str(error))
+        except Garbled:
+            return raft.me, self._drop("peer_frame_malformed")
         heard = self._heard.get(envelope.name)
         if heard is not None and heard[0] is envelope and heard[1] == key:
             raft.heard_us[envelope.name] = raft.now.us

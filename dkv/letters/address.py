@@ -2,7 +2,9 @@
 
 from dataclasses import dataclass
 from enum import Enum
-from typing import Any, NamedTuple
+from typing import NamedTuple
+
+from dkv.letters.messages import Letter
 
 
 class Local(Enum):
@@ -48,7 +50,7 @@ class ClientConnection(NamedTuple):
 
 
 Destination = Local | Peer | Member | ClientConnection
-Outbox = list[tuple[Destination, Any]]
+Outbox = list[tuple[Destination, Letter | bytes]]  # bytes: a frame to a member or a client
 
 
 @dataclass(slots=True)

@@ -13,9 +13,9 @@ Units: `_ms` is milliseconds, `_us` microseconds. Each gateway numbers its batch
 boot. An index, term or disk of 0 means "none".
 """
 
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
-from dkv.letters.entries import Entry
+from dkv.letters.entries import Entry, Position
 from dkv.limits import KIB, MIB
 from dkv.release import FIRST_LEVEL
 
@@ -604,9 +604,22 @@ class Chunk(NamedTuple):
     more: bool
 
 
+# fmt: off
+Letter = (
+    FromPeer | FromClient | Propose | ReadIndex | AskLeader | Refused | ReadAt | LeaderAnswered
+    | LeaderChanged | LeaderHeard | Write | Fetch | TrimHead | DeclareDataLost | Saved | Fetched
+    | Position | DiskSpaceChanged | Apply | ReadChunk | Durable | NextExpiry | StateHashed
+    | ChunkRead | Installed | Identified | Read | ForgetReads | AwaitChanges | ReadAnswered
+    | Applied | StateCommitted | Roster | Probe | LogLine | Stop | Stopped | Hello
+    | ClusterMismatched | DiskReplaced | Removed | PreVote | PreVoted | RequestVote | Voted
+    | Append | Appended | Mismatched | Heartbeat | HeartbeatAcked | Commit | TakeOver
+    | InstallSnapshot | AskChunk | Chunk
+)
+# fmt: on
+
 # The letters that may come from another node, by their tags on the wire. A tag never changes its
 # meaning. Any other letter in a peer's frame is dropped and counted.
-CATALOGUE: dict[int, type] = {
+CATALOGUE: dict[int, Any] = {
     20: Refused,
     21: ReadAt,
     24: LeaderAnswered,

@@ -186,10 +186,10 @@ def test_row_04_junk_in_well_formed_frames_is_answered_or_dropped(site: Site) ->
                 caller.say(frame)
         assert not caller.has_heard()
     with site.unharmed(), site.steal(site.target) as thief:
-        with site.counted(site.target, "consensus", "peer_frame_unreadable", 2):
+        with site.counted(site.target, "consensus", "peer_frame_malformed", 2):
             thief.say(b"\xc1")
             thief.say(b"\xdd\xff\xff\xff\xff")
-        with site.counted(site.target, "consensus", "peer_letter_version"):
+        with site.counted(site.target, "consensus", "peer_frame_malformed"):
             thief.say(b"\x80")
 
 
@@ -201,7 +201,7 @@ ENVELOPES = [
     ({"to_disk": 1}, "letter_for_another_disk"),
     ({"to_boot": 1}, "letter_for_another_boot"),
     ({"name": "n9"}, "peer_is_no_member"),
-    ({"disk": 0}, "peer_envelope_malformed"),
+    ({"disk": 0}, "peer_frame_malformed"),
     ({"formed": b"\1" * 8}, "letter_of_another_formation"),
     ({"disk": 1, "formed": b"\1" * 8}, "peer_disk_replaced"),
 ]
@@ -282,7 +282,7 @@ def test_row_19_a_letter_with_a_field_of_another_type_or_range_is_malformed(site
     with (
         site.unharmed(),
         site.steal(site.target) as thief,
-        site.counted(site.target, "consensus", "peer_letter_malformed", len(lies)),
+        site.counted(site.target, "consensus", "peer_frame_malformed", len(lies)),
     ):
         for lie in lies:
             thief.post(sound._replace(**lie))
@@ -294,7 +294,7 @@ def test_a_member_can_send_only_the_letters_of_peers(site: Site) -> None:
     with (
         site.unharmed(),
         site.steal(site.target) as thief,
-        site.counted(site.target, "consensus", "peer_letter_unknown", len(evil)),
+        site.counted(site.target, "consensus", "peer_frame_malformed", len(evil)),
     ):
         for tag in evil:
             thief.say(pack((LETTER_VERSION, thief.envelope, [(tag, 2**40)])))

@@ -241,7 +241,7 @@ def test_row_19_an_incoherent_append_truncates_nothing(letter: Append) -> None:
 def test_row_19_a_letter_with_a_negative_index_is_malformed() -> None:
     peering = Peering()
     out = peering.take(LEADER, Append(3, -1, 0, bytes(8), (), 0, 0, 0))
-    peering.only_counted(out, "peer_letter_malformed")
+    peering.only_counted(out, "peer_frame_malformed")
 
 
 def test_row_19_a_commit_index_beyond_the_log_counts_up_to_the_verified_entry() -> None:
@@ -267,7 +267,7 @@ def test_a_request_with_an_unusable_address_is_not_accepted_from_a_peer(address:
 def test_a_letter_that_only_a_gateway_may_send_is_refused_from_a_peer() -> None:
     peering = Peering()
     frame = msgpack.packb((LETTER_VERSION, LEADER, [(10, 1, 1, True, [b"x"])]))
-    peering.only_counted(peering.handle([FromPeer(key_of("n2"), frame)]), "peer_letter_unknown")
+    peering.only_counted(peering.handle([FromPeer(key_of("n2"), frame)]), "peer_frame_malformed")
 
 
 # -- limits and names ----------------------------------------------------------------------------
@@ -296,7 +296,7 @@ def test_row_36_a_name_that_could_be_a_path_is_refused(name: str) -> None:
         parse_members(f"{name}=10.0.0.1:2380", "--initial-cluster")
     peering = Peering()
     out = peering.take(LEADER._replace(name=name), HUGE)
-    peering.only_counted(out, "peer_envelope_malformed")
+    peering.only_counted(out, "peer_frame_malformed")
 
 
 ESCAPE = "n2\x1b[2J\x07\r\n"

@@ -1,5 +1,6 @@
 """Every letter has its own tag, and is unchanged after encoding and decoding."""
 
+import tracemalloc
 import types
 from typing import Any, Literal, get_args, get_origin, get_type_hints
 
@@ -9,9 +10,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dkv.ids import CLUSTER_ID_BYTES
-from dkv.letters.codec import TAGS, Garbled, seal, unseal
+from dkv.letters.codec import ARRAY_ITEMS_MAX, FRAME_LETTERS_MAX, TAGS, Garbled, seal, unseal
 from dkv.letters.entries import CHECK_BYTES
-from dkv.letters.messages import CATALOGUE, LETTER_VERSION, Append, Envelope, Voted
+from dkv.letters.messages import CATALOGUE, LETTER_VERSION, Append, Envelope, Propose, Voted
 from dkv.limits import INT_MAX
 
 SEALED: list[Any] = sorted(CATALOGUE.values(), key=lambda letter: TAGS[letter])
@@ -67,7 +68,7 @@ def test_a_field_of_another_type_is_refused(letter: type) -> None:
         place = data.draw(st.integers(0, len(sent) - 1))
         fields = list(sent)
         fields[place] = data.draw(st.sampled_from(wrong))
-        with pytest.raises(Garbled, match="peer_letter_malformed"):
+        with pytest.raises(Garbled):
             unseal(msgpack.packb((LETTER_VERSION, ENVELOPE, [(TAGS[letter], *fields)])))
 
     check()
@@ -75,13 +76,13 @@ def test_a_field_of_another_type_is_refused(letter: type) -> None:
 
 @pytest.mark.parametrize("tag", [0, 22, 200, 255])
 def test_an_unknown_tag_is_refused(tag: int) -> None:
-    with pytest.raises(Garbled, match="peer_letter_unknown"):
+    with pytest.raises(Garbled):
         unseal(msgpack.packb((LETTER_VERSION, ENVELOPE, [(tag,)])))
 
 
 @pytest.mark.parametrize("more", [(), (1,), (1, 2), (1, 2, 3)])
 def test_a_letter_without_a_required_field_is_refused(more: tuple[int, ...]) -> None:
-    with pytest.raises(Garbled, match="peer_letter_malformed"):
+    with pytest.raises(Garbled):
         unseal(msgpack.packb((LETTER_VERSION, ENVELOPE, [(TAGS[Voted], *more)])))
 
 
@@ -123,17 +124,63 @@ def test_fields_that_an_older_version_does_not_send_have_their_default(letter: A
         ("disk", 0),
         ("boot", 0),
         ("boot", True),
+        ("to_boot", False),
         ("to_disk", -1),
         ("formed", b""),
     ],
 )
 def test_an_envelope_without_a_valid_sender_is_refused(field: str, value: Any) -> None:
-    with pytest.raises(Garbled, match="peer_envelope_malformed"):
+    with pytest.raises(Garbled):
         unseal(seal(ENVELOPE._replace(**{field: value}), [VOTE]))
 
 
+def frame_of(*letters: bytes) -> bytes:
+    """A frame with these packed letters."""
+    start: bytes = msgpack.packb((LETTER_VERSION, ENVELOPE, [None] * len(letters)))
+    return start[: -len(letters)] + b"".join(letters)
+
+
+VOTED = msgpack.packb((TAGS[Voted], *VOTE))
+VOTED_AND = b"\x94" + VOTED[1:]  # an unknown field follows
+PROPOSE = msgpack.packb((TAGS[Propose], 1, 1, 1, True, None))[:-1]  # the requests follow
+HUGE = b"\xff\xff\xff\xff"
+
+
+def test_a_frame_may_reach_the_limits() -> None:
+    assert len(unseal(frame_of(*[VOTED] * FRAME_LETTERS_MAX))[1]) == FRAME_LETTERS_MAX
+    assert unseal(frame_of(PROPOSE + msgpack.packb([b""] * ARRAY_ITEMS_MAX)))
+
+
+HOSTILE = {
+    "bool for int": frame_of(msgpack.packb((TAGS[Voted], True, True))),
+    "int for bool": frame_of(msgpack.packb((TAGS[Voted], 1, 1))),
+    "str for bytes": frame_of(PROPOSE + msgpack.packb(["AAAA"])),
+    "bytes after the end": frame_of(VOTED) + b"\x00",
+    "many letters": frame_of(*[VOTED] * (FRAME_LETTERS_MAX + 1)),
+    "long array": frame_of(PROPOSE + msgpack.packb([b""] * (ARRAY_ITEMS_MAX + 1))),
+    "claims items": frame_of(PROPOSE + b"\xdd" + HUGE),
+    "claims bytes": frame_of(PROPOSE + b"\x91\xc6" + HUGE),
+    "claims fields": frame_of(b"\xdd" + HUGE + VOTED[1:]),
+    "unknown map": frame_of(VOTED_AND + msgpack.packb({"a": 1})),
+    "unknown ext": frame_of(VOTED_AND + msgpack.packb(msgpack.ExtType(1, b"x"))),
+    "unknown long array": frame_of(VOTED_AND + msgpack.packb([0] * (ARRAY_ITEMS_MAX + 1))),
+    "unknown deep array": frame_of(VOTED_AND + b"\x91" * 100_000 + b"\x00"),
+}
+
+
+@pytest.mark.parametrize("name", HOSTILE)
+def test_a_hostile_frame_is_refused_with_little_memory(name: str) -> None:
+    tracemalloc.start()
+    try:
+        with pytest.raises(Garbled):
+            unseal(HOSTILE[name])
+        assert tracemalloc.get_traced_memory()[1] < 2**20
+    finally:
+        tracemalloc.stop()
+
+
 def test_a_frame_of_another_letter_version_is_refused() -> None:
-    with pytest.raises(Garbled, match="peer_letter_version"):
+    with pytest.raises(Garbled):
         unseal(msgpack.packb((LETTER_VERSION + 1, ENVELOPE, [])))
 
 

@@ -45,6 +45,7 @@ PURE = {
         "ipaddress",
         "itertools",
         "msgpack",
+        "msgspec",
         "random",
         "re",
     ),
@@ -66,6 +67,7 @@ ONLY_IN = {
     ),
     "sqlitedict": ("actors/storage/local_settings.py",),
     "msgpack": ("dkv/packing.py", "cli/conformance/*.py"),
+    "msgspec": ("dkv/letters/codec.py",),
     "nacl": ("dkv/security/*.py",),
     "aiohttp": ("cli/dashboard/*.py",),
     "click": ("cli/*.py",),
@@ -201,7 +203,7 @@ def test_the_core_has_no_io() -> None:
 def test_the_history_checker_does_not_import_the_store_that_it_checks() -> None:
     """Nor does it need a package: text in, a verdict out."""
     inside = _in("cli/check/linearizability/")
-    allowed = (PURE - {"msgpack", "random"}) | {"json", "base64"}
+    allowed = (PURE - {"msgpack", "msgspec", "random"}) | {"json", "base64"}
     assert [i for i in inside if i.top not in allowed and i.top not in OWN] == []
     own = [
         i.module for i in _own(inside) if not i.module.startswith("dkv.cli.check.linearizability")

@@ -107,4 +107,4 @@ def test_a_removed_member_is_told_once_and_never_if_its_name_is_a_member_again()
             peer_filter.read(key, b"not decoded")
     assert desk.raft.out == [(Peer("n4", 0, 0), Removed(7, 90))]
     peer_filter.read(b"n3" * 16, b"decoded")
-    assert [desk.counters.get(x) for x in ("peer_was_removed", "peer_frame_unreadable")] == [6, 1]
+    assert [desk.counters.get(x) for x in ("peer_was_removed", "peer_frame_malformed")] == [6, 1]
