@@ -104,7 +104,7 @@ class Receiver:
 
 def is_like(state: State, other: State) -> bool:
     def facts(s: State) -> Any:
-        return s.applied, s.check, s.row_sum, s.state_hash, s.key_index, s.records.packed()
+        return s.applied, s.checksum, s.row_sum, s.state_hash, s.key_index, s.records.packed()
 
     return bool(facts(state) == facts(other))
 
