@@ -1,7 +1,7 @@
 """The version of this dkv, for people, and its feature level: what it can read and apply.
 
     level   new in it: kinds of entries, commands and formats that older nodes cannot read
-    1       0.2.0
+    1       every log until OPENED; puts, deletes, sessions and compaction
     2       0.3.0: transactions, leases, watches and history
     3       0.4.0: open until that release is cut; builds before it need not agree with each other
             the nonce in OPENED; session ids skip at a leader's first entry;

@@ -22,6 +22,7 @@ from dkv.actors.storage.log_db import SqliteLogStore
 from dkv.actors.storage.sqlite import fault_of
 from dkv.actors.storage.watermark import FileWatermarkStore
 from dkv.errors import ExitCode, Fault, Misconfigured
+from dkv.kv.apply import Applier
 from dkv.kv.backup.file_format import origin_of, save_backup
 from dkv.kv.backup.parts import facts_of
 from dkv.kv.key_index import is_live
@@ -121,7 +122,7 @@ def _bring_forward(folder: Path, opened: ExitStack) -> tuple[Survivor, State]:
 def _apply(state: State, log_store: SqliteLogStore, last: int) -> dict[int, int]:
     size, revisions = 0, {state.applied: state.revision}
     for entry in log_store.rows(state.applied + 1, last):
-        state.apply(entry)
+        Applier(state).apply(entry)
         revisions[entry.index] = state.revision
         size += entry_bytes(entry)
         if size >= STATE_COMMIT_BYTES:

@@ -1,6 +1,7 @@
 """The state machine's logic: applies commands and answers reads, identically on every member.
 
-    state           applies log entries; holds everything that belongs to a replica's state
+    state           holds everything that belongs to a replica's state
+    apply           applies log entries: what each write does
     answer          the packed answer to a request
     sessions        remembers answers, so that a retried write is executed once
     txn             decides what a transaction changes

@@ -25,7 +25,6 @@ from dkv.kv.steps import STEP_SIZES
 from dkv.kv.store import SUM_MASK
 from dkv.kv.version import version_bytes
 from dkv.limits import INT_MAX, SUB_MAX
-from dkv.release import TXN_LEVEL
 
 _DROP_IDS = 64  # ids passed to the store in one call
 
@@ -79,7 +78,6 @@ def _find(state: State) -> Generator[int, None, tuple[list[int], dict[int, bytes
     """Return ids to delete, the keys of the tombstones among them, and the last id scanned. It
     collects thousands, so that neighbours go together."""
     floor = state.floor  # fixed per round, so that no tombstone is passed over
-    kept_after = floor - (SUB_MAX if state.checker.level >= TXN_LEVEL else 0)
     scanned = max(state.swept - SUB_MAX, 0)
     dead: list[int] = []
     tombstones: dict[int, bytes] = {}
@@ -88,7 +86,7 @@ def _find(state: State) -> Generator[int, None, tuple[list[int], dict[int, bytes
         for version_id, key, _value, _created, version, *_rest, previous in found:
             if version != 1:  # version 1 has no predecessor, or a tombstone, which is found itself
                 dead.append(previous)
-            if not version and version_id <= kept_after:
+            if not version and version_id <= floor - SUB_MAX:
                 dead.append(version_id)
                 tombstones[version_id] = key
         scanned = found[-1][0] if found else floor

@@ -35,7 +35,7 @@ class KeyLog:
 
 
 class Keys:
-    """Filled from a store's versions by `follow` and then `sort`; after that by `State`."""
+    """Filled from a store's versions by `follow` and then `sort`; after that by `Applier`."""
 
     def __init__(self) -> None:
         self.index: KeyIndex = {}

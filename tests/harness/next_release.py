@@ -35,18 +35,18 @@ TABLE["put_new"] = TABLE["put"]._replace(
     name="put_new", arguments=TABLE["put"].arguments[:2], level={NEXT.level}
 )
 """,
-    "dkv.kv.state": """
+    "dkv.kv.apply": """
 
-class State(State):
+class Applier(Applier):
     def __init__(self, *settings):
         super().__init__(*settings)
         self._handlers |= {"delete": self._delete_before, "put_new": self._put_new}
 
     def _put_new(self, key, value):
-        return 0 if revision_of(self.key_index.get(key, ABSENT)) else self._put(key, value)
+        return 0 if self._state.expect(key, None) else self._put(key, value)
 
     def _delete_before(self, key, expected=None, before=None):
-        at = revision_of(self.key_index.get(key, ABSENT))
+        at = self._state.expect(key, None)
         return 0 if before is not None and at >= before else self._delete(key, expected)
 """,
 }

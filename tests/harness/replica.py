@@ -5,9 +5,10 @@ from typing import Any, NamedTuple
 from dkv.actors.machine.startup_check import check_store
 from dkv.errors import Code
 from dkv.kv.answer import read_answer
+from dkv.kv.apply import Applier, EntryResults
 from dkv.kv.compaction import compact
 from dkv.kv.reads.dispatch import answer_read
-from dkv.kv.state import EntryResults, State
+from dkv.kv.state import State
 from dkv.kv.steps import finish
 from dkv.letters.entries import NO_CHECK, Kind, follow, pack_batch, pack_request
 from dkv.limits import ClusterLimits
@@ -66,7 +67,7 @@ class Replica:
         """Apply the next entry."""
         state = self.state
         row = (state.applied + 1, 1, kind, self.tick, 1_000 + self.tick, payload)
-        return state.apply(follow(state.checksum or NO_CHECK, row))
+        return Applier(state).apply(follow(state.checksum or NO_CHECK, row))
 
     def request(
         self,

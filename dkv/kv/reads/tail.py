@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from dkv.errors import Code
 from dkv.kv.answer import read_answer
-from dkv.kv.state import EntryResults
+from dkv.kv.apply import EntryResults
 from dkv.letters.address import Instant
 from dkv.letters.entries import Entry, Kind, read_batch
 from dkv.letters.messages import EntryTimes
@@ -104,8 +104,7 @@ class AppliedEntries:
         ):
             if query.author not in ("", author):
                 continue
-            outcomes = _outcomes(answer, results.has_amounts)
-            for op, (revision, code) in zip(ops, outcomes, strict=False):
+            for op, (revision, code) in zip(ops, _outcomes(ops, answer), strict=False):
                 name, key, size = self._summary(op, query.prefix)
                 if key.startswith(query.prefix):
                     yield name, key, author, revision, size, session, code
@@ -126,7 +125,7 @@ class AppliedEntries:
 
 
 def _subject(op: Any) -> tuple[str, bytes]:
-    """The name of an operation, and its key or the start of its range. Unsound operations are in
+    """The name of an operation, and its key or the start of its range. Invalid operations are in
     the log, too."""
     name = name_of(op)
     has_key = name != UNKNOWN and len(op) > 1 and type(op[1]) is bytes
@@ -141,15 +140,15 @@ def _value_bytes(op: Any) -> int:
             return 0
 
 
-def _outcomes(answer: bytes, has_amounts: bool) -> Iterator[tuple[int, str]]:
+def _outcomes(ops: tuple[Any, ...], answer: bytes) -> Iterator[tuple[int, str]]:
     """The revision and code of each command of a request. A change has its own revision, the others
-    that of the whole answer. `has_amounts`: a result that is a number may be no revision."""
+    that of the whole answer."""
     errors, revision, results = read_answer(answer)
     codes = {error.place: Code(error.code).name.lower() for error in errors}
-    for place, result in enumerate(results):
+    for place, (op, result) in enumerate(zip(ops, results, strict=False)):
         code = codes.get(place) or codes.get(None, "ok")
         match result:
-            case int(own) if 0 < own <= revision and not has_amounts:
+            case int(own) if 0 < own <= revision and name_of(op) in ("put", "delete"):
                 yield own, code
             case (bool(), tuple(), int(own), *_):
                 yield own, code

@@ -8,7 +8,7 @@ from typing import Any
 
 from dkv.errors import Code
 from dkv.kv.answer import is_refusal, read_answer
-from dkv.kv.state import EntryResults
+from dkv.kv.apply import EntryResults
 from dkv.letters.entries import Entry, Kind, Request, read_batch, read_level
 from dkv.limits import SUB_MAX
 from tests.harness.model.interpreter import Refused, agrees

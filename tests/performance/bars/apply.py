@@ -23,6 +23,7 @@ from dkv.actors.machine.machine import STATE_COMMIT_COMMANDS
 from dkv.actors.machine.startup_check import check_store
 from dkv.actors.storage.state_db import SqliteStateStore
 from dkv.kv.answer import read_answer
+from dkv.kv.apply import Applier
 from dkv.kv.state import State
 from dkv.letters.entries import NO_CHECK, Entry, Kind, follow, pack_batch, pack_request, read_batch
 from dkv.limits import ClusterLimits
@@ -77,13 +78,13 @@ class Run:
     def __init__(self, folder: Path) -> None:
         self.table = SqliteStateStore(folder / "state.db", 7)
         self.state = State(self.table, _LIMITS)
-        self.state._set_level(THIS.level)
+        Applier(self.state)._set_level(THIS.level)
         self.apply_s = self.commit_s = 0.0
         self._since = 0
 
     def take(self, entry: Entry) -> None:
         began = time.thread_time()
-        outcome = self.state.apply(entry)
+        outcome = Applier(self.state).apply(entry)
         applied = time.thread_time()
         self._since += outcome.commands
         if self._since >= STATE_COMMIT_COMMANDS:

@@ -7,6 +7,7 @@ from dkv.actors.machine import machine, snapshot_receive, snapshot_send
 from dkv.actors.recovery import start_checks
 from dkv.cluster import address_book, peer_filter, sender_status
 from dkv.kv import compaction, sessions, state
+from dkv.kv.apply import Applier
 from dkv.kv.reads import list_keys as listing
 from dkv.raft import (
     candidate,
@@ -524,10 +525,10 @@ CATALOGUE = (
         to.RETRIES,
         (
             Edit(
-                state.State,
+                Applier,
                 "_apply_request",
-                "self.sessions.record(",
-                "len(ops) > 1 or self.sessions.record(",
+                "state.sessions.record(",
+                "len(ops) > 1 or state.sessions.record(",
             ),
         ),
     ),
@@ -537,7 +538,7 @@ CATALOGUE = (
         to.RETRIES,
         (
             Edit(
-                state.State,
+                Applier,
                 "_execute",
                 "            check(op)\n",
                 "            if errors:\n                raise OperationRefused(Code.INVALID)\n",
@@ -596,11 +597,7 @@ CATALOGUE = (
         "answers_in_another_order",
         "The answers to a message are not in the order of its operations.",
         to.RETRIES,
-        (
-            Edit(
-                state.State, "_execute", "self.revision, results)", "self.revision, results[::-1])"
-            ),
-        ),
+        (Edit(Applier, "_execute", "state.revision, results)", "state.revision, results[::-1])"),),
     ),
     Mutant(
         "expired_session_executes",
@@ -864,7 +861,7 @@ CATALOGUE = (
         "A put to a deleted key refers to that deletion if it still exists, and to nothing if it "
         "is already removed: replicas differ.",
         to.HISTORY,
-        (Edit(state.State, "_add", "previous <= self.floor", "False"),),
+        (Edit(Applier, "_add", "previous <= state.floor", "False"),),
     ),
     Mutant(
         "compacted_before_it_is_done",

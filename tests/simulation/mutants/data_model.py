@@ -5,10 +5,10 @@ from dkv.client.lease import AsyncLease
 from dkv.client.lock import _Contender
 from dkv.client.lock_queue import QueuePlace
 from dkv.kv import compaction
+from dkv.kv.apply import Applier
 from dkv.kv.leases import LeasedKeys, Leases
 from dkv.kv.reads import list_leases as lease_list
 from dkv.kv.reads.watch import WatchPoll
-from dkv.kv.state import State
 from dkv.kv.txn import Decision
 from dkv.raft.housekeeping import Housekeeping
 from tests.simulation.mutants import Edit, Mutant
@@ -45,7 +45,7 @@ DATA_MODEL = (
         to.TRANSACTIONS,
         (
             Edit(
-                State,
+                Applier,
                 "_transact",
                 "    succeeded, results = decision.decide(txn)\n",
                 "    try:\n        succeeded, results = decision.decide(txn)\n"
@@ -58,7 +58,11 @@ DATA_MODEL = (
         "level_not_checked_at_apply",
         "A replica executes an operation that is in the log before all members know it.",
         to.UPGRADE,
-        (Edit(State, "_execute", "self.checker.check", "Checker(self.limits, TXN_LEVEL).check"),),
+        (
+            Edit(
+                Applier, "_execute", "state.checker.check", "Checker(state.limits, TXN_LEVEL).check"
+            ),
+        ),
     ),
     # -- leases ----------------------------------------------------------------------------------
     Mutant(
@@ -95,7 +99,7 @@ DATA_MODEL = (
         "plain_put_keeps_the_lease",
         "A put without a lease leaves its key attached, so the key is deleted with the old lease.",
         to.LEASES,
-        (Edit(State, "_add", "if lease or self.leased.lease_of:", "if lease or not count:"),),
+        (Edit(Applier, "_add", "if lease or state.leased.lease_of:", "if lease or not count:"),),
     ),
     Mutant(
         "left_counted_from_the_answer",
@@ -128,7 +132,7 @@ DATA_MODEL = (
         "deletion_at_compacted_dropped",
         "Compaction deletes the tombstones of the revision where a watch may begin (etcd #18089).",
         to.WATCHES,
-        (Edit(compaction, "_find", " and version_id <= kept_after", ""),),
+        (Edit(compaction, "_find", " and version_id <= floor - SUB_MAX", ""),),
     ),
     Mutant(
         "through_told_before_apply",

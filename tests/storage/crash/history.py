@@ -1,6 +1,7 @@
 """Collects the marks before a power cut, and says which states of the directory are allowed."""
 
 from dkv.actors.storage.interfaces import Watermark
+from dkv.kv.apply import Applier
 from dkv.kv.key_index import is_live
 from dkv.kv.state import State
 from dkv.kv.store import Meta
@@ -49,6 +50,6 @@ class History:
         if entry.index > self.model.applied + 1:  # the first entry belongs to the directory itself
             raise AssertionError(f"{entry.index} is applied after {self.model.applied}")
         if entry.index == self.model.applied + 1:
-            self.model.apply(entry)
+            Applier(self.model).apply(entry)
             self.metas[entry.index] = self.model.meta()
             self.alive[entry.index] = alive(self.model)

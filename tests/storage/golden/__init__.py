@@ -7,7 +7,7 @@
     backup.dkv         its keys, saved by `dkvctl snapshot save`
     export.jsonl       and by `dkvctl export`
 
-Release 0.1 has only the last two, because nothing else of it can be read. `python -m
+Releases 0.1 and 0.2 have only the last two, because nothing else of them is promised. `python -m
 tests.storage.golden` creates the files of this release.
 """
 

@@ -9,7 +9,8 @@ from typing import Any
 
 from dkv.ids import ClusterSeed
 from dkv.kv.answer import OperationError, read_answer
-from dkv.kv.state import EntryResults, State
+from dkv.kv.apply import Applier, EntryResults
+from dkv.kv.state import State
 from dkv.letters.entries import (
     Entry,
     Kind,
@@ -63,7 +64,7 @@ def replay(log: list[dict[str, Any]], *, restarts: bool = False) -> Iterator[Out
     entries = [Entry(*unpack(bytes.fromhex(record["entry"]), use_list=False)) for record in log]
     replica = Replica(read_genesis(entries[0])[1])
     for entry in entries:
-        outcome = _told(replica.state, replica.state.apply(entry))
+        outcome = _told(replica.state, Applier(replica.state).apply(entry))
         if restarts:
             replica.state.commit()
             replica = replica.restart()
@@ -96,7 +97,8 @@ class _Log:
     def enter(self, about: str, kind: Kind, payload: bytes = b"") -> None:
         state = self.replica.state
         results = self.replica.enter(kind, payload)
-        entry = (state.applied, state.term, kind, self.replica.tick, *_rest(state, payload))
+        tick = self.replica.tick
+        entry = (state.applied, state.term, kind, tick, 1_000 + tick, payload, state.checksum)
         state_hash, answers = _told(state, results)
         record = {"about": about, "entry": pack(entry).hex(), "hash": state_hash}
         self.records.append(record | {"answers": answers})
@@ -110,10 +112,6 @@ class _Log:
 
     def wait(self, ms: int) -> None:
         self.replica.tick += ms
-
-
-def _rest(state: State, payload: bytes) -> tuple[int, bytes, bytes]:
-    return state._wall, payload, state.checksum
 
 
 def _request(

@@ -15,8 +15,8 @@ from typing import Any
 import msgpack
 import pytest
 
-from dkv.errors import Code, Compacted
-from dkv.kv import sessions, state, txn
+from dkv.errors import Code
+from dkv.kv import apply, sessions, state, txn
 from dkv.letters.codec import seal, unseal
 from dkv.letters.entries import Entry, Kind, read_batch
 from dkv.letters.messages import CATALOGUE
@@ -26,9 +26,8 @@ from dkv.wire import txn as bodies
 from dkv.wire.operations import TABLE
 from tests.storage.golden import RELEASES, letters, life, log
 from tests.system.real.cluster import Cluster
-from tests.system.real.first_level import FirstLevelCluster
 
-OF_LEVEL_1 = ("0.1", "0.2")
+WITHOUT_LEASES = ("0.1", "0.2")
 
 
 def with_file(name: str) -> pytest.MarkDecorator:
@@ -82,7 +81,7 @@ def test_the_log_of_this_release_has_everything_that_can_be_applied() -> None:
     }
     assert done == {name for name, row in TABLE.items() if row.edge == "write"}
     refused = {Code(error[1]).name for errors, *_rest in answers for error in errors}
-    sources = "".join(map(getsource, (state, sessions, checking, txn, bodies)))
+    sources = "".join(map(getsource, (apply, state, sessions, checking, txn, bodies)))
     assert refused == set(re.findall(r"\bCode\.([A-Z_]+)", sources))
 
 
@@ -90,10 +89,7 @@ def test_the_log_of_this_release_has_everything_that_can_be_applied() -> None:
 @with_file("directory.tar.gz")
 def test_a_node_starts_on_a_directory_and_serves_everything(release: Path, tmp_path: Path) -> None:
     then = json.loads((release / "facts.json").read_text())
-    kind = (
-        FirstLevelCluster if release.name in OF_LEVEL_1 else Cluster
-    )  # the next test lets it rise
-    with kind(tmp_path, size=1, secure=False) as cluster:
+    with Cluster(tmp_path, size=1, secure=False) as cluster:
         life.unpack(release / "directory.tar.gz", cluster.data_dir("n1"))
         assert still_says(life.read(cluster.data_dir("n1")), then["directory"])
         cluster.start()
@@ -101,31 +97,12 @@ def test_a_node_starts_on_a_directory_and_serves_everything(release: Path, tmp_p
         with cluster.client() as kv:
             now = life.told(kv)
         assert still_says(now, {name: then[name] for name in now})
-        if release.name not in OF_LEVEL_1:
-            check_level_2(cluster, then["exchanges"])
+        check_level_2(cluster, then["exchanges"])
         session = then["session"]
         assert life.write_in(cluster, session["session"]) == session["answer"]
         with cluster.client() as kv:  # the retry was not executed again
             assert kv.put(b"new", b"v").revision == then["revision"] + 1
         assert cluster.stop() == {"n1": 0}
-
-
-def test_the_rise_to_level_2_takes_only_the_oldest_revision_of_history(tmp_path: Path) -> None:
-    then = json.loads((RELEASES / "0.2" / "facts.json").read_text())
-    with Cluster(tmp_path, size=1, secure=False) as cluster:
-        life.unpack(RELEASES / "0.2" / "directory.tar.gz", cluster.data_dir("n1"))
-        cluster.start()
-        cluster.wait_serving()
-        with life.connected(cluster) as caller:
-            while caller.ask("leases").whole:  # until the level has risen
-                caller.ask("get", key=b"k")
-            events = caller.ask("watch", revision=life.EARLIER + 1).results[0][0]
-        assert [event[2] for event in events] == [*range(life.EARLIER + 1, then["revision"] + 1)]
-        assert life.write_in(cluster, then["session"]["session"]) == then["session"]["answer"]
-        with cluster.client() as kv:
-            assert still_says(life.items(kv.list()), then["keys"])
-            with pytest.raises(Compacted):
-                kv.get(b"key/1", revision=life.EARLIER)
 
 
 def check_level_2(cluster: Cluster, exchanges: list[dict[str, Any]]) -> None:
@@ -153,7 +130,7 @@ def test_a_backup_and_an_export_bring_back_the_same_keys(release: Path, tmp_path
         with cluster.client() as kv:
             restored = {item.key: item.value for item in kv.list()}
             with_keys = {lease: keys for lease, keys in life.LEASES.items() if keys}
-            assert life.leases(cluster) == ({} if release.name in OF_LEVEL_1 else with_keys)
+            assert life.leases(cluster) == ({} if release.name in WITHOUT_LEASES else with_keys)
             assert kv.delete_prefix(b"") == len(restored) > 1
             life.ctl(cluster, "import", str(release / "export.jsonl"))
             for key in chain(*with_keys.values()):  # an export leaves them out
@@ -209,4 +186,4 @@ def test_the_golden_files_exist() -> None:
     """Without files there would be no tests, and nothing could fail."""
     names = {path.parent.name for path in RELEASES.glob("*/backup.dkv")}
     assert names >= {"0.1", "0.2", "0.3"}
-    assert {path.parent.name for path in RELEASES.glob("*/log.jsonl")} == names - {"0.1"}
+    assert {path.parent.name for path in RELEASES.glob("*/log.jsonl")} == names - {"0.1", "0.2"}

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from dkv.actors.storage.log_db import SqliteLogStore
+from dkv.kv.apply import Applier
 from dkv.kv.state import State
 from dkv.kv.version import Version
 from dkv.letters.entries import NO_CHECK, Entry, is_sound, read_genesis
@@ -51,7 +52,7 @@ def replay(entries: list[Entry]) -> Replay:
     _founding, limits = read_genesis(entries[0])
     state = State(MemoryStateStore(disk, 1), limits)
     for entry in entries:
-        state.apply(entry)
+        Applier(state).apply(entry)
     versions = [version for _row, (version, _check) in sorted(disk.versions.items())]
     final = {}
     for version in versions:

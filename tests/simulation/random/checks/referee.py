@@ -4,6 +4,7 @@ from collections import Counter
 from typing import Any
 
 from dkv.errors import RequestError
+from dkv.kv.apply import Applier
 from dkv.letters.entries import Entry
 from dkv.wire.frames import Op
 from tests.harness.model.comparison import Comparison
@@ -30,7 +31,7 @@ class Referee:
         world.invariants.on_election = self.leases.elected
 
     def _committed(self, entry: Entry) -> None:
-        self._comparison.follow(entry, self._replica, self._replica.state.apply(entry))
+        self._comparison.follow(entry, self._replica, Applier(self._replica.state).apply(entry))
         self.transactions.executed(self._comparison.executed, self.world.now_us)
         self.leases.committed(entry, self._comparison.expired)
         self.locks.committed()

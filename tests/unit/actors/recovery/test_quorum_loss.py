@@ -18,6 +18,7 @@ from dkv.cli.node.recover import recover, words_of
 from dkv.cli.node.restore import restore
 from dkv.errors import ExitCode, Fault, Misconfigured
 from dkv.ids import ClusterSeed
+from dkv.kv.apply import Applier
 from dkv.kv.backup.file_format import examine
 from dkv.kv.state import State
 from dkv.letters.entries import Entry, Kind, follow, genesis, pack_batch, pack_opened, pack_request
@@ -77,7 +78,7 @@ def make(folder: Path, log: Log) -> Path:
     watermark_store.write(ports.Watermark(seen.index, seen.term, seen.check, 9, 0))
     state = State(table, LIMITS)
     for entry in entries[: log.applied]:
-        state.apply(entry)
+        Applier(state).apply(entry)
     state.commit()
     for each in (log_store, watermark_store, table, directory):
         each.close()

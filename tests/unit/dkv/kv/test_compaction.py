@@ -45,12 +45,13 @@ def written(*script: str) -> Replica:
         ("a a a b", 4, [3, 4]),
         ("a a a b", 2, [2, 3, 4]),
         ("a a a b", 1, [1, 2, 3, 4]),
-        ("a -a b", 2, [3]),
+        ("a -a b", 3, [3]),
+        ("a -a b", 2, [2, 3]),  # a watch may begin at the tombstone
         ("a -a b", 1, [1, 2, 3]),
-        ("a -a a", 2, [3]),
+        ("a -a a", 2, [2, 3]),
         ("a -a a", 3, [3]),
-        ("a b a b -a -b c", 6, [7]),
-        ("a b a b -a -b c", 5, [4, 6, 7]),
+        ("a b a b -a -b c", 6, [6, 7]),
+        ("a b a b -a -b c", 5, [4, 5, 6, 7]),
     ],
 )
 def test_superseded_versions_and_deletions_are_removed(

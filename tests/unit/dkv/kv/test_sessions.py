@@ -3,6 +3,7 @@
 import pytest
 
 from dkv.errors import Code
+from dkv.kv.apply import Applier
 from dkv.kv.records import Records
 from dkv.kv.sessions import Sessions
 from dkv.letters.entries import Kind, follow, pack_opened
@@ -285,5 +286,5 @@ def test_ids_skip_only_at_the_first_entry_of_a_leader() -> None:
     replica.enter(Kind.NOOP)
     assert replica.session() == first + 1
     state = replica.state
-    state.apply(follow(state.checksum, (state.applied + 1, 2, Kind.NOOP, 0, 0, b"")))
+    Applier(state).apply(follow(state.checksum, (state.applied + 1, 2, Kind.NOOP, 0, 0, b"")))
     assert replica.session() > first + 2

@@ -5,6 +5,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dkv.errors import Code, ExitCode, Fault
+from dkv.kv.apply import Applier
 from dkv.letters.entries import Entry, Kind, pack_agreed
 from dkv.limits import ClusterLimits
 from dkv.wire.frames import Op
@@ -116,7 +117,7 @@ def test_an_entry_out_of_order_is_not_applied() -> None:
     replica.enter(Kind.NOOP)
     replica.state.applied = 7
     with pytest.raises(AssertionError):
-        replica.state.apply(Entry(1, 1, Kind.NOOP, 0, 0, b"", b""))
+        Applier(replica.state).apply(Entry(1, 1, Kind.NOOP, 0, 0, b"", b""))
 
 
 # -- replicas compared ---------------------------------------------------------------------------

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from dkv.errors import Code
+from dkv.kv.apply import Applier
 from dkv.kv.reads.txn import FILL
 from dkv.letters.entries import Kind, follow, pack_batch, pack_opened, pack_request
 from dkv.release import TXN_LEVEL
@@ -37,7 +38,7 @@ class Pair:
         replica, state = self.replica, self.replica.state
         replica.tick += self.dice.randint(0, 100)
         entry = follow(state.checksum, (state.applied + 1, 1, kind, replica.tick, 7, payload))
-        results = state.apply(entry)
+        results = Applier(state).apply(entry)
         self.comparison.follow(entry, replica, results)
         return results.answers
 

@@ -1,0 +1,339 @@
+"""Apply log entries to a replica's state, and return the answers to the requests in them.
+
+All replicas must come to the same state, whatever version of dkv they run. So what an operation
+does, and what is refused, depends only on the log, the cluster's limits and the feature level at
+that place in the log, and never changes: what shall be different gets a new operation or argument,
+of a higher level. Golden logs in the tests show that each release still gives the same states.
+
+Every committed operation gets an answer, an invalid one an error. Only an entry of an unknown kind
+stops the node, because a newer version of dkv wrote it.
+"""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, NamedTuple
+from zlib import crc32
+
+from dkv.errors import Code, ExitCode, Fault
+from dkv.kv.answer import OperationRefused, refusal
+from dkv.kv.key_index import ABSENT, ID_SHIFT, PART_BITS, PART_MASK
+from dkv.kv.leases import LeaseRecord
+from dkv.kv.records import NONCE
+from dkv.kv.state import State
+from dkv.kv.steps import OPERATION_US, TURN_WORK_US, Steps, finish
+from dkv.kv.store import SUM_MASK
+from dkv.kv.txn import Decision, KeyChanges
+from dkv.kv.version import floor_of, version_hash
+from dkv.letters.entries import Entry, Kind, read_agreed, read_level, read_nonce
+from dkv.limits import KIB, SUB_MAX
+from dkv.packing import new, new_packer, unpack_fast
+from dkv.release import THIRD_LEVEL, TXN_LEVEL
+from dkv.wire.checking import Checker
+from dkv.wire.operations import Malformed, arguments_of
+from dkv.wire.txn import Txn, read_txn
+
+_VERSION_BYTES = 512  # about the memory that a version takes until it is committed
+_COMMANDS = int(Kind.COMMANDS)
+_SKIP_BYTES = 4  # session ids come round after a million leaders
+
+
+class EntryResults(NamedTuple):
+    """The packed answers to the requests of one entry, and the batch that it was made of. `node` is
+    "" if the entry has no requests. `commands` is the number of their operations."""
+
+    node: str
+    boot: int
+    batch: int
+    answers: tuple[bytes, ...]
+    commands: int
+
+
+def _refuse(*_values: Any) -> None:
+    """What an operation does that is no write. (No gateway lets one into the log.)"""
+    raise OperationRefused(Code.INVALID)
+
+
+NO_RESULTS = EntryResults("", 0, 0, (), 0)
+
+
+class Applier:
+    """Applies entries to a state. It keeps nothing from one entry to the next."""
+
+    def __init__(self, state: State) -> None:
+        self._state = state
+        self._author, self._wall = "", 0  # of the versions that are being written
+        self._pause_us = 0  # at this `work_us` a long entry yields
+        self._pack = new_packer()  # reused: a new packer per call takes twice the time
+        self._handlers: dict[str, Callable[..., Any]] = {
+            "put": self._put,
+            "delete": self._delete,
+            "delete_range": self._delete_range,
+            "compact": self._compact,
+            "open_session": self._open_session,
+            "keep_alive": self._keep_alive,
+            "close_session": self._close_session,
+            "txn": self._txn,
+            "renew": self._renew,
+            **{name: partial(self._alone, name) for name in ("add", "copy", "grant", "revoke")},
+        }
+
+    # -- entries ---------------------------------------------------------------------------------
+    def apply(self, entry: Entry) -> EntryResults:
+        """Apply the next entry at once."""
+        return finish(self.applying(entry))
+
+    def applying(self, entry: Entry) -> Steps[EntryResults]:
+        """Apply the next entry and return its results. It yields only after a whole turn's work,
+        between two operations; the state must not be used before the last step.
+
+        Raises `Fault` if this replica must stop: its state differs from the majority's, or the
+        entry is of a newer version."""
+        state = self._state
+        assert entry.index == state.applied + 1, (entry.index, state.applied)
+        state.tick, self._wall = entry.tick, entry.wall
+        state.begins_term = entry.term != state.term
+        outcome = NO_RESULTS
+        state.work_us += OPERATION_US + len(entry.payload) // KIB
+        if entry.kind == _COMMANDS:
+            node, boot, batch, requests = unpack_fast(entry.payload, use_list=False)  # a `Batch`
+            self._pause_us = state.work_us + TURN_WORK_US
+            answers, commands = [], 0
+            for request in requests:
+                answers.append((yield from self._apply_request(request)))
+                commands += len(request[5])
+            outcome = new(EntryResults, (node, boot, batch, tuple(answers), commands))
+        elif entry.kind == Kind.TICK:
+            self._expire(entry.tick)
+        elif entry.kind == Kind.NOOP and state.begins_term and state.checker.level >= THIRD_LEVEL:
+            # Copies of all directories that are put back have the same nonce, but elect a leader.
+            state.sessions.skip_ids(entry.check[:_SKIP_BYTES])
+        elif entry.kind == Kind.OPENED:
+            self._set_level(read_level(entry.payload))
+            self._set_nonce(read_nonce(entry.payload))
+        elif entry.kind == Kind.MEMBERS:
+            self._set_level(read_level(entry.payload))
+        elif entry.kind == Kind.AGREED:
+            state.compare(*read_agreed(entry.payload))
+        elif entry.kind > Kind.MEMBERS:
+            raise Fault(
+                ExitCode.NEWER_NEEDED,
+                f"entry {entry.index} is of kind {entry.kind}, which this version does not know: "
+                "a newer version of dkv is needed here",
+            )
+        state.row_sum &= SUM_MASK
+        state.state_hash = (state.state_hash + state.sessions.answers_hash) & SUM_MASK
+        state.sessions.answers_hash = 0
+        state.applied, state.term, state.checksum = entry.index, entry.term, entry.check
+        state.hashes.append(state.state_hash)
+        return outcome
+
+    def _set_level(self, level: int) -> None:
+        state = self._state
+        if state.checker.level < TXN_LEVEL <= level and state.compacted:
+            # A restored cluster comes here at OPENED. A watch may begin at the compacted revision,
+            # whose tombstones an old backup lacks. So history now begins with the next one.
+            state.revision = max(state.revision, state.compacted + 1)
+            self._compact(state.compacted + 1)
+        if state.checker.level < THIRD_LEVEL <= level:
+            # In 0.3.0 a read could make keys outlive their lease. They go now, as if it expired.
+            self._author = ""
+            for lease in sorted({*state.leased.lease_of.values()} - state.leases.by_id.keys()):
+                self._write(dict.fromkeys(state.leased.keys(lease), (None, lease)))
+        state.checker = Checker(state.limits, level)
+
+    def _set_nonce(self, nonce: bytes) -> None:
+        state = self._state
+        if nonce:
+            state.incarnation = state.incarnation._replace(nonce=nonce)
+            state.records.changed[NONCE] = state.incarnation
+            state.sessions.skip_ids(nonce)
+
+    # -- requests --------------------------------------------------------------------------------
+    def _apply_request(self, request: tuple[Any, ...]) -> Steps[bytes]:
+        """Apply a request, whose fields are those of `entries.Request`, and return its answer.
+        Every put runs this on every node, so it makes few calls and few temporary objects."""
+        state = self._state
+        author, session_id, first, lowest, digest, ops = request
+        self._author = author
+        if not session_id:
+            return (yield from self._execute(ops))
+        session = state.sessions.use(session_id, author, state.tick)
+        if isinstance(session, Code):
+            return refusal(session, state.revision, count=len(ops))
+        answer = session.judge(first, len(ops), lowest, digest)
+        if answer is None:
+            answer = yield from self._execute(ops)
+            state.sessions.record(session_id, session, first, (len(ops), digest, answer))
+        elif isinstance(answer, Code):
+            return refusal(answer, state.revision, count=len(ops))
+        return answer
+
+    def _execute(self, ops: tuple[Any, ...]) -> Steps[bytes]:
+        """Execute operations one after the other, and return their packed answer. A refused one
+        does not stop the others.
+
+        Sessions remember the answer, and the state hash covers it, so it has no sentences."""
+        state = self._state
+        results, errors = [], []
+        check, handlers = state.checker.check, self._handlers
+        for place, op in enumerate(ops):
+            if state.work_us >= self._pause_us:
+                yield
+                self._pause_us = state.work_us + TURN_WORK_US
+            state.work_us += OPERATION_US
+            try:
+                check(op)
+                handler: Callable[..., Any] = handlers.get(op[0], _refuse)
+                results.append(handler(*op[1:]))
+            except OperationRefused as refused:
+                errors.append(refused.error(place))
+                results.append(None)
+            except Malformed as malformed:
+                errors.append((place, int(malformed.code), 0))
+                results.append(None)
+        packed: bytes = self._pack((errors or None, state.revision, results))  # as `pack_answer`
+        return packed
+
+    # -- operations: each returns its result, or raises OperationRefused --------------------------
+    def _put(self, key: bytes, value: bytes, expected: int | None = None, *options: Any) -> int:
+        state = self._state
+        if options:
+            self._alone("put", key, value, expected, *options)
+            return state.revision
+        if expected is not None:
+            state.expect(key, expected)
+        revision = state.revision = state.revision + 1
+        self._add(revision * SUB_MAX, key, value, 0)
+        return revision
+
+    def _delete(self, key: bytes, expected: int | None = None) -> int:
+        if not self._state.expect(key, expected):
+            return 0
+        self._write({key: (None, 0)})
+        return self._state.revision
+
+    def _delete_range(self, *values: Any) -> tuple[int, bool]:
+        start, end, limit = arguments_of(("delete_range", *values)).values()
+        if end and end <= start:
+            raise OperationRefused(Code.INVALID)
+        keys, more = self._state.existing_keys(start, end, limit)
+        self._write(dict.fromkeys(keys, (None, 0)))
+        return len(keys), more
+
+    def _compact(self, revision: int | None = None, keep: int | None = None) -> tuple[int]:
+        """End history at a revision. All replicas refuse reads as of earlier revisions from this
+        entry on; each deletes the old versions when it has time."""
+        state = self._state
+        if revision is not None and keep is not None:
+            raise OperationRefused(Code.INVALID)
+        end = max(state.revision - (keep or 0), 0) if revision is None else revision
+        if end > state.revision:
+            raise OperationRefused(Code.FUTURE_REVISION)
+        if end > state.compacted:
+            state.compacted, state.floor = end, floor_of(end)
+            state.state_hash += crc32(b"compacted %d" % end)
+        return (state.compacted,)
+
+    def _open_session(self) -> tuple[int, int]:
+        state = self._state
+        state.work_us += len(state.sessions) // 4  # it may search them for an idle one
+        session_id = state.sessions.open(self._author, state.tick)
+        if session_id is None:
+            raise OperationRefused(Code.SESSIONS_FULL)
+        return session_id, state.limits.session_ttl_ms
+
+    def _keep_alive(self, session_id: int) -> None:
+        session = self._state.sessions.use(session_id, self._author, self._state.tick)
+        if isinstance(session, Code):
+            raise OperationRefused(session)
+
+    def _close_session(self, session_id: int) -> None:
+        self._keep_alive(session_id)
+        self._state.sessions.close(session_id)
+
+    # -- transactions and leases -----------------------------------------------------------------
+    def _txn(self, body: bytes) -> tuple[bool, list[Any], int, int]:
+        txn = read_txn(body, self._state.checker)
+        self._state.work_us += len(body) // OPERATION_US  # it may have hundreds of small parts
+        return self._transact(txn)
+
+    def _alone(self, *op: Any) -> Any:
+        """Execute an operation as a transaction of its own."""
+        return self._transact(Txn((), (op,), ()))[1][0]
+
+    def _transact(self, txn: Txn) -> tuple[bool, list[Any], int, int]:
+        state = self._state
+        decision = Decision(state, state.cached_beginning, self._author)
+        succeeded, results = decision.decide(txn)
+        for lease, ttl_ms in decision.granted.items():
+            self._start_ttl(lease, ttl_ms, self._author)
+        self._write(decision.changes)
+        for lease in decision.revoked:
+            self._end_lease(lease)
+        return succeeded, results, state.revision, len(decision.changes)
+
+    def _renew(self, lease: int) -> int:
+        record = self._state.leases.by_id.get(lease)
+        if record is None:
+            return 0
+        self._start_ttl(lease, record.ttl_ms, record.owner)
+        return record.ttl_ms
+
+    def _start_ttl(self, lease: int, ttl_ms: int, owner: str) -> None:
+        state = self._state
+        deadline = state.tick + ttl_ms
+        state.leases.set(lease, LeaseRecord(ttl_ms, deadline, owner))
+        state.state_hash += crc32(b"lease %d until %d" % (lease, deadline))
+
+    def _end_lease(self, lease: int) -> None:
+        self._state.leases.remove(lease)
+        self._state.state_hash += crc32(b"lease %d ended" % lease)
+
+    def _expire(self, tick: int) -> None:
+        """End the sessions and leases that are due. The keys of each lease take one revision."""
+        state = self._state
+        state.sessions.expire(tick)
+        self._author = ""
+        for lease in list(state.leases.due(tick, state.leased)):
+            self._write(dict.fromkeys(state.leased.keys(lease), (None, lease)))
+            self._end_lease(lease)
+
+    # -- versions --------------------------------------------------------------------------------
+    def _write(self, changes: KeyChanges) -> None:
+        """Write changes, if there are any, as the next revision."""
+        state = self._state
+        state.revision += bool(changes)
+        state.work_us += OPERATION_US * len(changes)
+        first_id = state.revision * SUB_MAX
+        for version_id, (key, (value, lease)) in enumerate(changes.items(), first_id):
+            self._add(version_id, key, value, lease)
+            state.expanded_bytes += _VERSION_BYTES + len(key) + len(value or b"")
+
+    def _add(self, version_id: int, key: bytes, value: bytes | None, lease: int) -> None:
+        """Add a version of the present revision; the value None deletes an existing key. `apply`
+        reduces the sums to 64 bits after the entry."""
+        state = self._state
+        latest = state.key_index.get(key, ABSENT)
+        # As `read_latest`, written out: every put comes here on every node.
+        previous = latest >> ID_SHIFT
+        created, count = latest >> PART_BITS & PART_MASK, latest & PART_MASK
+        if value is None:
+            created = count = 0
+            state.keys.delete(key, version_id)
+        elif count:
+            count += 1
+        else:
+            created, count = state.revision, 1
+            if previous <= state.floor:
+                previous = 0  # a tombstone, which another replica may have deleted already
+            state.keys.create(key, version_id, was_deleted=latest != ABSENT)
+        if lease or state.leased.lease_of:
+            state.leased.attach(key, lease if count else 0)
+        if state.changed is not None:
+            state.changed.append((version_id, key))
+        state.row_sum += version_id
+        state.state_hash += version_hash(version_id, key, value, created, count, lease, previous)
+        state.key_index[key] = version_id << ID_SHIFT | created << PART_BITS | count
+        author, tick, wall = self._author, state.tick, self._wall
+        version = version_id, key, value, created, count, lease, author, tick, wall, previous
+        state.store.add(version)
