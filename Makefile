@@ -119,7 +119,8 @@ $(COMPILED): setup.py pyproject.toml $(shell find actors cli dkv -name '*.py') |
 		&& $(abspath $(BIN))/python -c 'import dkv.actors.process.node'
 	@touch $@
 
-format: $(DEV)  ## Rewrite the code in its one format.
+format: $(DEV)  ## Rewrite the code in its one format, and generate the methods of Client.
+	$(BIN)/python -m tests.sync_methods
 	$(BIN)/ruff format .
 	$(BIN)/ruff check --fix .
 

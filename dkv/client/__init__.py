@@ -18,23 +18,26 @@ Many calls at once, each with its own result or error:
 the event loop share messages automatically. `Rejected` means that the call had no effect,
 `Uncertain` that it may have had one; all errors are `DkvError`s.
 
-    sync_client   Client; pipeline.py: many calls of a Client at once
-    async_client  AsyncClient
-    calls         the operation that each method sends, and the result it makes of the answer
-    txn           If and Do, which build transactions; procedures.py: methods of several calls
-    watch, lease, lock   watches, leases, locks and elections as coroutines; events.py: Event
-    blocking      the same for Client; background.py: the thread on which they run
-    core          when to send what to which node, retries and deadlines; no sockets, no clock
-    grouping      a call, and the group of calls that shares a message
-    node_choice   which node is asked
-    session       the sequence numbers that let a retried write execute once
-    engine        core and connections together, from the first call to `close`
-    connections   all connections of a client; node_socket.py: one of them
-    threads       lets threads share an engine; forks.py: what a forked child does first
-    credentials   certificate, key and trust file, read again after a renewal
+    async_methods      the methods of both clients; sync_methods.py is generated from it
+    sync_client        Client; pipeline.py: many calls of a Client at once
+    async_client       AsyncClient
+    calls, results     the operation that each method sends, and what it makes of the answer
+    txn                If and Do, which build transactions
+    watch, lease, lock   watches, leases, locks and elections as coroutines; lock_queue.py
+    sync_wrappers      the same for Client; background_thread.py: the thread on which they run
+    retries            when to send what to which node, and when to give up; no sockets, no clock
+    grouping           a call, and the group of calls that shares a message
+    node_choice        which node is asked
+    session            the sequence numbers that let a retried write execute once
+    engine             retries and connections together, from the first call to `close`
+    shared_engine      lets threads drive an engine; loop_client.py lets an event loop do so
+    connections        all connections of a client; node_socket.py: one of them
+    credentials        certificate, key and trust file, read again after a renewal
+    forks              what a forked child does first
+    gevent_compat      starting threads and waiting for them, with and without gevent
 """
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from dkv.client.pipeline import PendingResult, Pipeline
 from dkv.client.results import Deleted, Event, Item, LeaseInfo, Page, SpaceRow, Written
@@ -102,11 +105,16 @@ __all__ = [
     "Written",
 ]
 
+if not TYPE_CHECKING:  # a type checker would take every misspelt name for a valid one
 
-def __getattr__(name: str) -> Any:
-    """Import the asynchronous classes on first use: asyncio takes longer to load than the rest."""
-    if name not in __all__:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from dkv.client import async_client
+    def __getattr__(name: str) -> object:
+        """Import the asynchronous classes on first use: asyncio loads slower than all the rest."""
+        if name not in __all__:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        from dkv.client import async_client
 
-    return getattr(async_client, name)
+        return getattr(async_client, name)
+
+    def __dir__() -> list[str]:
+        """Show the asynchronous classes to `help` and to completion."""
+        return sorted({*globals(), *__all__})

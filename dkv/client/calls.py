@@ -4,20 +4,22 @@
 elsewhere.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from numbers import Real
-from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+from typing import Any, Generic, NamedTuple, Protocol, TypedDict, TypeVar
 
 from dkv.client.grouping import ALONE, Answer
-from dkv.client.results import Deleted, Item, Page, SpaceRow, Written
-from dkv.errors import Code, Invalid
-from dkv.limits import LEASE_TTL_MS_MAX, MS
+from dkv.client.results import Deleted, Event, Item, LeaseInfo, Page, SpaceRow, Written, event_of
+from dkv.errors import Code, ConditionFailed, Invalid
+from dkv.limits import LEASE_TTL_MS_MAX, MS, TXN_KEYS_MAX
 from dkv.wire.frames import Op
 from dkv.wire.operations import TABLE, end_of_prefix, operation
 
 Key = str | bytes
 T = TypeVar("T")
-LEVELS = ("linearizable", "serializable")  # how current a read is
+Part = tuple[list[T], bytes]  # of a long answer, with the token for the next; b"": it was the last
+LINEARIZABLE = "linearizable"
+LEVELS = (LINEARIZABLE, "serializable")  # how current a read is
 TAIL_WAIT_MS = (
     1_000  # shorter than the time after which the client asks another node (`retries.py`)
 )
@@ -28,6 +30,26 @@ class HasId(Protocol):
 
     @property
     def id(self) -> int: ...
+
+
+class PageOptions(TypedDict, total=False):
+    """The options of `Client.page`."""
+
+    start: Key | None
+    end: Key | None
+    limit: int | None
+    token: bytes | None
+    revision: int | None
+    keys_only: bool
+    count_only: bool
+    full: bool
+    total: bool
+
+
+class ListOptions(PageOptions, total=False):
+    """The options of `Client.list` and `Client.count`."""
+
+    level: str | None
 
 
 class CallSpec(NamedTuple, Generic[T]):
@@ -60,6 +82,23 @@ def check_on_lost(on_lost: object) -> None:
     """Raise TypeError unless it is a function or None. At the loss it would be too late."""
     if on_lost is not None and not callable(on_lost):
         raise TypeError(f"`on_lost` must be a function, not {on_lost!r}")
+
+
+def check_revision(revision: int) -> None:
+    """Raise TypeError or `Invalid` unless it is an int from 1 on. A node takes 0 for "now"."""
+    if not isinstance(revision, int):
+        raise TypeError(f"a revision is an int, not {revision!r}")
+    if revision < 1:
+        raise Invalid(Code.BAD_REQUEST, f"revisions begin at 1, so there is no revision {revision}")
+
+
+def lease_error(item: Item, instead: str) -> ConditionFailed:
+    """Return the error of a write that would take a key from its lease."""
+    key = item.key.decode(errors="backslashreplace")
+    words = f"this would take {key!r} from its lease {item.lease:x}, so nothing was changed"
+    error = ConditionFailed(Code.CONDITION_FAILED, f"{words}: delete that key first, or {instead}")
+    error.key_revision = item.key_revision
+    return error
 
 
 def may_be_old(level: str) -> bool | None:
@@ -158,8 +197,7 @@ def get(key: Key, level: str, revision: int | None = None) -> CallSpec[Item | No
     return CallSpec((*op, revision) if revision else op, read)
 
 
-def page(prefix: Key | None, level: str, options: dict[str, Any]) -> CallSpec[Page]:
-    """One page of a list. `options` are those of `Client.page`."""
+def page(prefix: Key | None, level: str, options: PageOptions) -> CallSpec[Page]:
     given = {k: as_bytes(v) if isinstance(v, str) else v for k, v in options.items() if v}
     if prefix is not None:
         if given.keys() & {"start", "end"}:
@@ -168,34 +206,51 @@ def page(prefix: Key | None, level: str, options: dict[str, Any]) -> CallSpec[Pa
     return CallSpec(operation("list", serializable=may_be_old(level), **given), _page)
 
 
+def keys_after(previous: Page | None, start: bytes, end: bytes) -> CallSpec[Page]:
+    """The next page of a range, with leases but without values, as large as a transaction."""
+    options = PageOptions(start=start, end=end, keys_only=True, full=True, limit=TXN_KEYS_MAX)
+    options["token"] = previous.token if previous else None
+    return page(None, LINEARIZABLE, options)
+
+
 def _page(answer: Answer) -> Page:
     items, count, token = answer[0][:3]
     return Page(tuple(Item(*row[:8]) for row in items), count, answer[1], token, *answer[0][3:4])
 
 
-# -- space ---------------------------------------------------------------------------------------
-class SpacePart(NamedTuple):
-    """One part of the answer. `token` is needed to get the next part; b"": this was the last."""
-
-    rows: tuple[SpaceRow, ...]
-    token: bytes
+def history(key: Key, level: str, token: bytes) -> CallSpec[Part[Event]]:
+    op = operation("history", key=as_bytes(key), token=token, serializable=may_be_old(level))
+    return CallSpec(op, _part_of(event_of))
 
 
-def space(prefix: Key, depth: int, token: bytes, level: str) -> CallSpec[SpacePart]:
-    return CallSpec(("space", as_bytes(prefix), depth, token, may_be_old(level)), _space)
+def leases(lease: int, level: str, token: bytes) -> CallSpec[Part[LeaseInfo]]:
+    """All leases if `lease` is 0, else that one with some of its keys."""
+    return CallSpec(("leases", lease, token, may_be_old(level)), _part_of(_lease_info))
 
 
-def _space(answer: Answer) -> SpacePart:
-    rows, token = answer[0][:2]
-    return SpacePart(tuple(SpaceRow(*row[:4]) for row in rows), token)
+def _lease_info(fields: tuple[Any, ...]) -> LeaseInfo:
+    lease, ttl_ms, left_ms, owner, count, keys = fields[:6]
+    return LeaseInfo(lease, ttl_ms / 1_000, left_ms / 1_000, owner, count, keys)
 
 
-def add_up(totals: dict[bytes, SpaceRow], part: SpacePart) -> None:
-    """Add the rows of a part to the totals of the previous parts, by name."""
-    for row in part.rows:
+def space(prefix: Key, depth: int, level: str, token: bytes) -> CallSpec[Part[SpaceRow]]:
+    op = "space", as_bytes(prefix), depth, token, may_be_old(level)
+    return CallSpec(op, _part_of(lambda fields: SpaceRow(*fields[:4])))
+
+
+def add_up(rows: Iterable[SpaceRow]) -> tuple[SpaceRow, ...]:
+    """Return the sums of the rows with the same name, in order. A name may span several parts."""
+    totals: dict[bytes, SpaceRow] = {}
+    for row in rows:
         before = totals.get(row.name, SpaceRow(row.name, 0, 0, 0))
         sums = (a + b for a, b in zip(before[1:], row[1:], strict=True))
         totals[row.name] = SpaceRow(row.name, *sums)
+    return tuple(sorted(totals.values()))
+
+
+def _part_of(read: Callable[[Any], T]) -> Callable[[Answer], Part[T]]:
+    """Return a function that reads a result of elements and a token; `read` reads an element."""
+    return lambda answer: ([read(element) for element in answer[0][0]], answer[0][1])
 
 
 # -- the cluster ---------------------------------------------------------------------------------

@@ -9,20 +9,20 @@ import asyncio
 import os
 from collections.abc import Callable, Generator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 from dkv.client import calls
+from dkv.client.loop_client import LoopClient
 from dkv.client.txn import Do, Outcome, draw_lease
 from dkv.client.watch import RETRY_S
 from dkv.errors import LeaseLost, RequestError
 
-if TYPE_CHECKING:
-    from dkv.client.async_client import AsyncClient
-
 _TRUSTED = 0.9
 _RENEWALS = 3  # per TTL
 _REVOKE_LOST_S = 0.5  # a lost lease expires soon anyway, and probably no node answers
-_LOOK_S = 1.0  # the loop's timers stand still while the machine is suspended
+_SLEEP_S_MAX = 1.0  # the loop's timers stand still while the machine is suspended
+
+HeldLeases = dict["AsyncLease", None]  # those that a client renews, and loses when it is closed
 
 
 class AsyncLease:
@@ -31,7 +31,8 @@ class AsyncLease:
 
     def __init__(
         self,
-        kv: "AsyncClient",
+        kv: LoopClient,
+        held: HeldLeases,
         ttl: float,
         on_lost: Callable[["AsyncLease"], object] | None,
         lease: int = 0,
@@ -40,7 +41,7 @@ class AsyncLease:
         calls.check_on_lost(on_lost)
         self.id, self.ttl = lease or draw_lease(kv._rng), ttl
         self.lost = asyncio.Event()
-        self._kv, self._on_lost, self._exists = kv, on_lost, bool(lease)
+        self._kv, self._held, self._on_lost, self._exists = kv, held, on_lost, bool(lease)
         self._is_own, self._process = not lease, os.getpid()
         self._sent = 0.0  # when the last confirmed renewal was sent
         self._tasks: list[asyncio.Task[None]] = []  # while it is held
@@ -130,7 +131,7 @@ class AsyncLease:
                 raise LeaseLost(f"lease {self.id:x} has ended, or never existed")
             self.ttl = ttl
         self._sent, self._why_not = sent, "it was not renewed in time"
-        self._kv._leases[self] = None
+        self._held[self] = None
         self._run_while_held(self._renew())
         self._run_while_held(self._count_down())
 
@@ -146,7 +147,7 @@ class AsyncLease:
             # At multiples of the period, so that the leases of a client share a message.
             period = self.ttl / _RENEWALS
             due = ((self._sent + RETRY_S) // period + 1) * period
-            await asyncio.sleep(min(max(due - clock(), RETRY_S), _LOOK_S))
+            await asyncio.sleep(min(max(due - clock(), RETRY_S), _SLEEP_S_MAX))
             sent = clock()
             if not self.left:
                 return
@@ -162,7 +163,7 @@ class AsyncLease:
 
     async def _count_down(self) -> None:
         while left := self.left:
-            await asyncio.sleep(min(left + 0.001, _LOOK_S))
+            await asyncio.sleep(min(left + 0.001, _SLEEP_S_MAX))
 
     def _lose(self, why: str) -> None:
         if self._tasks:
@@ -173,7 +174,7 @@ class AsyncLease:
 
     def _stop(self, why: str) -> None:
         tasks, self._tasks = self._tasks, []
-        self._kv._leases.pop(self, None)
+        self._held.pop(self, None)
         for task in tasks:
             self._why_not = why
             task.cancel()

@@ -9,15 +9,16 @@ import asyncio
 import os
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dkv.client import calls
-from dkv.client.calls import LEVELS, Key, as_bytes, as_seconds
-from dkv.client.lease import AsyncLease
+from dkv.client.calls import LINEARIZABLE, Key, as_bytes, as_seconds
+from dkv.client.lease import AsyncLease, HeldLeases
 from dkv.client.lock_queue import QueuePlace, key_of, queue_of
+from dkv.client.loop_client import LoopClient
 from dkv.client.results import Item, Page
 from dkv.client.txn import Compare, Do
-from dkv.client.watch import RETRY_S, start_task
+from dkv.client.watch import RETRY_S, AsyncWatch, SharedPolls, start_task
 from dkv.errors import (
     Code,
     Compacted,
@@ -27,9 +28,6 @@ from dkv.errors import (
     Unavailable,
     Uncertain,
 )
-
-if TYPE_CHECKING:
-    from dkv.client.async_client import AsyncClient
 
 _WITHDRAW_S = 1.0  # a failed attempt waits so long for its revoke
 _LIST_S = 600.0  # a waiter reads the queue again after this time at the latest
@@ -42,7 +40,13 @@ class _Contender:
     """What a lock and an election have in common."""
 
     def __init__(
-        self, kv: "AsyncClient", name: Key, ttl: float, on_lost: Callable[[Any], object] | None
+        self,
+        kv: LoopClient,
+        leases: HeldLeases,
+        polls: SharedPolls,
+        name: Key,
+        ttl: float,
+        on_lost: Callable[[Any], object] | None,
     ) -> None:
         calls.ttl_ms(ttl)
         calls.check_on_lost(on_lost)
@@ -50,6 +54,7 @@ class _Contender:
             raise Invalid(Code.BAD_REQUEST, "a lock or an election needs a name")
         self.lost = asyncio.Event()
         self._kv, self._name, self._ttl, self._on_lost = kv, as_bytes(name), ttl, on_lost
+        self._leases, self._polls = leases, polls  # of the client
         self._prefix = self._name + b"/"
         self._lease: AsyncLease | None = None  # from acquiring to releasing
         self._released: AsyncLease | None = None  # its revoke may still be under way
@@ -95,14 +100,14 @@ class _Contender:
         kv, prefix = self._kv, self._prefix
         if page is None:
             when = [] if own is None else [own]
-            outcome = await kv.txn(when, [Do.list(prefix, full=True)], level=LEVELS[0])
+            outcome = await kv.txn(when, [Do.list(prefix, full=True)], level=LINEARIZABLE)
             if not outcome:
                 raise LeaseLost(_OUT_OF_QUEUE)
             page = outcome.results[0]
         items = [*page.items]
         if page.token:
             items += [
-                x async for x in kv.list(prefix, full=True, token=page.token, level=LEVELS[0])
+                x async for x in kv.list(prefix, full=True, token=page.token, level=LINEARIZABLE)
             ]
         if own is not None:  # after a restore, the version may be lower than the known one
             own.version = next(x.version for x in items if x.key == own.key)
@@ -111,7 +116,8 @@ class _Contender:
 
     async def _follow(self, place: QueuePlace) -> None:
         """Return when a contender has left the queue."""
-        async with self._kv.watch(place.key, revision=place.revision + 1) as events:
+        events = AsyncWatch(self._kv, self._polls, place.key, revision=place.revision + 1)
+        async with events:
             async for event in events:
                 if not place.outlasts(event):
                     return
@@ -156,7 +162,7 @@ class _Contender:
     async def _attempt(self, value: Key, end: float) -> int:
         """Queue with a new lease. If that fails in any way, the lease is not renewed any more, so
         no key stays in the queue."""
-        lease = AsyncLease(self._kv, self._ttl, self._lose)
+        lease = AsyncLease(self._kv, self._leases, self._ttl, self._lose)
         lease._key = key = key_of(self._name, lease.id)
         try:
             put = Do.put(key, value, lease=lease)
@@ -246,9 +252,14 @@ class AsyncLock(_Contender):
     """Made by `AsyncClient.lock`; see `Lock`."""
 
     async def acquire(self, timeout: float | None = None) -> int:
+        """Wait for the lock. Returns the fencing token, or 0 after `timeout` seconds (0: only try).
+        Raises `Unavailable` if no node answers and this object has never held the lock; all other
+        outages are waited out."""
         return await self._acquire(b"", timeout)
 
     async def release(self) -> None:
+        """Release the lock, if it was acquired. If no node answers, it expires after its TTL. The
+        client goes on with this if the caller is cancelled."""
         await self._release()
 
     async def __aenter__(self) -> int:
@@ -262,13 +273,16 @@ class AsyncElection(_Contender):
     """Made by `AsyncClient.election`; see `Election`."""
 
     async def campaign(self, value: Key, timeout: float | None = None) -> int:
+        """Wait until this candidate leads; like `AsyncLock.acquire`."""
         return await self._acquire(value, timeout)
 
     async def resign(self) -> None:
+        """Stop leading; like `AsyncLock.release`."""
         await self._release()
 
     @asynccontextmanager
     async def lead(self, value: Key) -> AsyncIterator[int]:
+        """Campaign, give the `async with` block the fencing token, and resign at its end."""
         token = await self.campaign(value)
         try:
             yield token
@@ -276,6 +290,7 @@ class AsyncElection(_Contender):
             await self.resign()
 
     async def proclaim(self, value: Key) -> None:
+        """Publish another value. Raises `LeaseLost` unless this candidate leads."""
         lease, place = self._acquired(), self._place
         assert place is not None
         put = Do.put(place.key, as_bytes(value), lease=lease)
@@ -291,14 +306,17 @@ class AsyncElection(_Contender):
                 await asyncio.sleep(RETRY_S)
 
     async def leader(self) -> Item | None:
+        """Return the leader's `value`, with its token as `created`; None if nobody leads."""
         while True:
             with suppress(Compacted):  # between two pages
                 return next(iter((await self._read_queue())[0]), None)
 
     async def observe(self) -> AsyncIterator[Item | None]:
+        """Yield what `leader` returns: at once, and after each change."""
         items: dict[bytes, Item] = {}
-        told: list[Item] | None = None
-        async with self._kv.watch(prefix=self._prefix, initial=True, progress=True) as events:
+        yielded: list[Item] | None = None
+        events = AsyncWatch(self._kv, self._polls, prefix=self._prefix, initial=True, progress=True)
+        async with events:
             async for event in events:
                 if event.kind == "reset":
                     items.clear()
@@ -306,6 +324,6 @@ class AsyncElection(_Contender):
                     items[event.key] = Item(*event[1:9])
                 elif event.kind == "delete":
                     del items[event.key]
-                if event.last and (first := queue_of(self._name, items.values())[:1]) != told:
-                    told = first
+                if event.last and (first := queue_of(self._name, items.values())[:1]) != yielded:
+                    yielded = first
                     yield first[0] if first else None

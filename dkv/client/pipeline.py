@@ -1,8 +1,7 @@
 """Pipeline: many calls of a `Client` at once, each with its own result or error."""
 
 from collections.abc import Callable, Iterable
-from types import TracebackType
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, Self, TypeVar
 
 from dkv.client import calls
 from dkv.client.calls import CallSpec, Key
@@ -28,6 +27,7 @@ class PendingResult(Generic[T]):
 
     @property
     def is_known(self) -> bool:
+        """Whether `result` returns or raises without waiting."""
         return self._answer is not None or self._error is not None
 
     def result(self) -> T:
@@ -70,38 +70,39 @@ class Pipeline:
         self._calls_held = 0
         self._bytes_held = 0
 
-    def __enter__(self) -> "Pipeline":
+    def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        _error: BaseException | None,
-        _trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, kind: type[BaseException] | None, *_error: object) -> None:
         if kind is None:
             self.wait()
 
     def put(self, key: Key, value: Key, *, expected: int | None = None) -> PendingResult[Written]:
+        """Start a `Client.put`."""
         return self._start(calls.put(key, value, expected))
 
     def get(self, key: Key, *, level: str | None = None) -> PendingResult[Item | None]:
+        """Start a `Client.get`."""
         return self._start(calls.get(key, level or self._read_level))
 
     def delete(self, key: Key, *, expected: int | None = None) -> PendingResult[Deleted]:
+        """Start a `Client.delete`."""
         return self._start(calls.delete(key, expected))
 
     def delete_range(
         self, start: Key, end: Key = b"", *, limit: int | None = None
     ) -> PendingResult[Deleted]:
+        """Start a `Client.delete_range`."""
         return self._start(calls.delete_range(start, end, limit))
 
     def add(self, key: Key, by: int = 1) -> PendingResult[int]:
+        """Start a `Client.add`."""
         return self._start(calls.add(key, by))
 
     def txn(
         self, when: Iterable[Compare] = (), then: Iterable[Do] = (), otherwise: Iterable[Do] = ()
     ) -> PendingResult[Outcome]:
+        """Start a `Client.txn`."""
         return self._start(transact(Do.txn(when, then, otherwise), self._read_level))
 
     def wait(self) -> None:

@@ -41,6 +41,9 @@ class Item(NamedTuple):
     lease: int = 0
 
 
+Difference = tuple[Item | None, Item | None]  # a key at two revisions; None: it was absent
+
+
 class Page(NamedTuple):
     """One page of a list, as of `revision`. `token` is needed to get the next page; b"": this was
     the last. With the option `total`, that is the number of keys in this page and all later

@@ -53,7 +53,7 @@ class Watch:
         """Return the next event, or None after `timeout` seconds or if the watch is closed."""
         if not self._inner._events:
             self._run(self._inner._wait, timeout)
-        return self._inner._take()
+        return self._inner._pop()
 
     def batch(self, timeout: float | None = None) -> list[Event]:
         """Like `next`, but return all events that have arrived: whole revisions, in order. The list
@@ -62,7 +62,7 @@ class Watch:
         With `prefix=""` this is a feed of all changes of the store."""
         if not self._inner._events:
             self._run(self._inner._wait, timeout)
-        return self._inner._take_all()
+        return self._inner._pop_all()
 
     def close(self) -> None:
         """End the iteration, also of another thread, and free the watch's place at the node."""
@@ -130,6 +130,7 @@ class Lease(_Holder["AsyncLease"]):
 
     @property
     def id(self) -> int:
+        """The number by which the cluster knows it."""
         return self._inner.id
 
     @property

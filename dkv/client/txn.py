@@ -5,17 +5,19 @@ kv.txn([If.value("a") == "1", If.absent("b")], [Do.put("a", "2"), Do.get("c")], 
 
 from collections.abc import Callable, Iterable
 from random import Random
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple, NoReturn, Unpack
 
 from dkv.client import calls
-from dkv.client.calls import CallSpec, HasId, Key, as_bytes, lease_id
+from dkv.client.calls import CallSpec, HasId, Key, PageOptions, as_bytes, lease_id
 from dkv.client.grouping import ALONE, PUTS, WRITES, Answer
-from dkv.client.results import Written
+from dkv.client.results import Difference, Item, Written
 from dkv.errors import Code, Invalid
-from dkv.limits import LEASE_ID_MAX
+from dkv.limits import KIB, LEASE_ID_MAX, TXN_LIST_MAX, first_within
 from dkv.wire.frames import Op
 from dkv.wire.operations import end_of_prefix
 from dkv.wire.txn import Txn, pack_txn, traits_of
+
+_REVERT_BYTES = 256 * KIB  # per transaction
 
 
 class Outcome(NamedTuple):
@@ -120,10 +122,12 @@ class If:
 
     @staticmethod
     def exists(key: Key) -> Compare:
+        """The key exists."""
         return If.version(key) > 0
 
     @staticmethod
     def absent(key: Key) -> Compare:
+        """The key does not exist."""
         return If.version(key) == 0
 
     @staticmethod
@@ -200,12 +204,12 @@ class Do:
     @staticmethod
     def get(key: Key, *, revision: int | None = None) -> "Do":
         """Read a key, after the operations before this one; the result is an `Item` or None."""
-        return Do(*calls.get(key, calls.LEVELS[0], revision)[:2])
+        return Do(*calls.get(key, calls.LINEARIZABLE, revision)[:2])
 
     @staticmethod
-    def list(prefix: Key | None = None, **options: Any) -> "Do":
+    def list(prefix: Key | None = None, **options: Unpack[PageOptions]) -> "Do":
         """Read keys with the options of `Client.page`; the result is a `Page`."""
-        return Do(*calls.page(prefix, calls.LEVELS[0], options)[:2])
+        return Do(*calls.page(prefix, calls.LINEARIZABLE, options)[:2])
 
     @staticmethod
     def txn(
@@ -234,7 +238,7 @@ def _listed(given: Any, kind: type, name: str) -> tuple[Any, ...]:
     return found
 
 
-def transact(do: Do, level: str = calls.LEVELS[0]) -> CallSpec[Outcome]:
+def transact(do: Do, level: str = calls.LINEARIZABLE) -> CallSpec[Outcome]:
     """The call for what `Do.txn` has made. Without writes it is a read, which needs no log
     entry."""
     traits, body = traits_of(do._op[1]), pack_txn(do._op[1])
@@ -274,3 +278,34 @@ def put(
     lease = draw_lease(rng)
     both = transact(Do.txn(then=[Do.grant(lease, ttl), Do((*plain.op[:3], expected, lease))]))
     return CallSpec(both.op, lambda answer: Written(answer[1], answer[0][2], answer[2]), kind=PUTS)
+
+
+def replace(key: Key, item: Item | None, value: Key | None, lease: int) -> CallSpec[Written | None]:
+    """Put or delete a key if it still is `item`. The result is None if it is not."""
+    do = Do.delete(key) if value is None else Do.put(key, value, lease=lease)
+    request = transact(Do.txn([If.revision(key) == (item.key_revision if item else 0)], [do]))
+
+    def read(answer: Any) -> Written | None:
+        outcome = request.read(answer)
+        return Written(answer[1], outcome.revision, answer[2]) if outcome else None
+
+    return CallSpec(request.op, read, kind=request.kind)
+
+
+def revert(changed: list[Difference], done: int) -> tuple[CallSpec[Outcome], int]:
+    """Return a transaction that undoes the changes after the first `done`, as many as fit, and
+    their number. It fails if one of their keys has changed again."""
+    when, then = [], []
+    for old, new in first_within(_REVERT_BYTES, changed[done : done + TXN_LIST_MAX], _bytes_of):
+        key = _key_of((old, new))
+        when.append(If.revision(key) == (new.key_revision if new else 0))
+        then.append(Do.put(key, old.value) if old else Do.delete(key))
+    return transact(Do.txn(when, then)), len(then)
+
+
+def _key_of(pair: Difference) -> bytes:
+    return next(item.key for item in pair if item)
+
+
+def _bytes_of(pair: Difference) -> int:
+    return 2 * len(_key_of(pair)) + len((pair[0] and pair[0].value) or b"")

@@ -8,17 +8,16 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, Self
+from typing import Any, NamedTuple, Self
 
-from dkv.client.calls import LEVELS, Key, as_bytes, as_seconds
+from dkv.client.async_methods import AsyncMethods
+from dkv.client.calls import LINEARIZABLE, Key, as_bytes, as_seconds
+from dkv.client.forks import keep_for_parent
 from dkv.client.results import Event, Item, event_of
 from dkv.errors import Code, Compacted, Invalid, Rejected, Unavailable
 from dkv.limits import SUB_MAX
 from dkv.wire.cursor import Cursor, read_cursor
 from dkv.wire.operations import end_of_prefix
-
-if TYPE_CHECKING:
-    from dkv.client.async_client import AsyncClient
 
 RETRY_S = 0.1  # after a call that no node has answered
 _WAIT_MS, _WAIT_MS_PROGRESS, _WAIT_MS_REST = 20_000, 5_000, 10
@@ -64,14 +63,36 @@ class _Fetch:
             _ring(bell)
 
 
-# A client's polls that are under way. Its watches of the same keys share them.
-SharedPolls = dict[Watched, list[_Fetch]]
+class SharedPolls:
+    """A client's polls that are under way. Its watches of the same keys share them."""
+
+    def __init__(self) -> None:
+        self._polls: dict[Watched, list[_Fetch]] = {}
+
+    def find(self, watched: Watched, position: Cursor) -> _Fetch | None:
+        """Return a running poll that began at this position or shortly before it."""
+        lowest = position.cluster, position.row - _SHARED_ROWS
+        for poll in self._polls.get(watched, ()):
+            is_near = poll.cursor is not None and lowest <= poll.cursor <= position
+            is_running = not poll.task.done() and poll.task.get_loop() is asyncio.get_running_loop()
+            if is_near and poll.watches and is_running:
+                return poll
+        return None
+
+    def add(self, watched: Watched, position: Cursor, poll: _Fetch) -> None:
+        """Share a poll from this position until it ends."""
+        poll.cursor, poll.forget = position, partial(_forget, self._polls, watched)
+        self._polls.setdefault(watched, []).append(poll)
+
+    def forked(self) -> None:
+        keep_for_parent(self._polls)
+        self._polls = {}
 
 
-def _forget(shared: SharedPolls, watched: Watched, poll: _Fetch) -> None:
-    shared[watched].remove(poll)
-    if not shared[watched]:
-        del shared[watched]
+def _forget(polls: dict[Watched, list[_Fetch]], watched: Watched, poll: _Fetch) -> None:
+    polls[watched].remove(poll)
+    if not polls[watched]:
+        del polls[watched]
 
 
 class AsyncWatch:
@@ -81,15 +102,17 @@ class AsyncWatch:
 
     def __init__(
         self,
-        kv: "AsyncClient",
-        key: Key | None,
-        prefix: Key | None,
-        revision: int,
-        cursor: bytes,
-        initial: bool,
-        previous: bool,
-        only: str | None,
-        progress: bool,
+        kv: AsyncMethods,
+        polls: SharedPolls,
+        key: Key | None = None,
+        *,
+        prefix: Key | None = None,
+        revision: int = 0,
+        cursor: bytes = b"",
+        initial: bool = False,
+        previous: bool = False,
+        only: str | None = None,
+        progress: bool = False,
     ) -> None:
         if (key is None) == (prefix is None):
             raise Invalid(Code.BAD_REQUEST, "watch either a `key` or a `prefix`")
@@ -102,9 +125,12 @@ class AsyncWatch:
         self._watched = Watched(
             start, end, only, previous, _WAIT_MS_PROGRESS if progress else _WAIT_MS
         )
-        self._kv, self._revision, self._initial, self._progress = kv, revision, initial, progress
+        self._kv, self._polls = kv, polls
+        self._revision, self._initial, self._progress = revision, initial, progress
         self._given = cursor
-        self._has_told = False  # the application may know keys, so it needs a reset to begin anew
+        self._has_delivered = (
+            False  # the application may know keys, so it needs a reset to begin anew
+        )
         self._position: Cursor | None = None  # of the next poll; None: it has not begun
         self._partial: list[tuple[int, Event]] = []  # of a revision whose rest has not come yet
         # Each with the row before it; 0 for the initial keys, where no watch can continue.
@@ -121,7 +147,7 @@ class AsyncWatch:
         row = next((row for row, _event in self._partial[:1]), position.row)
         row = self._events[0][0] if self._events else row
         if not row:
-            return RESET_CURSOR if self._has_told else b""
+            return RESET_CURSOR if self._has_delivered else b""
         return Cursor(position.cluster, row).pack()
 
     def __await__(self) -> Generator[Any, None, Self]:
@@ -148,13 +174,13 @@ class AsyncWatch:
         """Return the next event, or None after `timeout` seconds or if the watch is closed."""
         if not self._events:
             await self._wait(timeout)
-        return self._take()
+        return self._pop()
 
     async def batch(self, timeout: float | None = None) -> list[Event]:
         """Like `next`, but return all events that have arrived; see `Watch.batch`."""
         if not self._events:
             await self._wait(timeout)
-        return self._take_all()
+        return self._pop_all()
 
     async def close(self) -> None:
         """End the iteration, also of another task, and free the watch's place at the node."""
@@ -166,15 +192,15 @@ class AsyncWatch:
                 if watch is self:
                     _ring(bell)
 
-    def _take(self) -> Event | None:
+    def _pop(self) -> Event | None:
         if not self._events or self._is_closed:
             return None
-        self._has_told = True
+        self._has_delivered = True
         return self._events.popleft()[1]
 
-    def _take_all(self) -> list[Event]:
+    def _pop_all(self) -> list[Event]:
         """If another thread closes the watch meanwhile, the last revision is whole all the same."""
-        events = [first] if (first := self._take()) else []
+        events = [first] if (first := self._pop()) else []
         while events and self._events:
             events.append(self._events.popleft()[1])
         return events
@@ -211,18 +237,12 @@ class AsyncWatch:
             return _Fetch(self._start())
         if self._partial:
             return _Fetch(self._poll(wait_ms=_WAIT_MS_REST, cursor=position.pack()))
-        polls = self._kv._polls.setdefault(self._watched, [])
-        lowest = position.cluster, position.row - _SHARED_ROWS
-        for poll in polls:
-            is_near = poll.cursor is not None and lowest <= poll.cursor <= position
-            is_running = not poll.task.done() and poll.task.get_loop() is asyncio.get_running_loop()
-            if is_near and poll.watches and is_running:
-                return poll
+        if poll := self._polls.find(self._watched, position):
+            return poll
         # Watches that began together must not all poll again at the same moment.
         wait_ms = int(self._watched.wait_ms * self._kv._rng.uniform(0.6, 1))
         poll = _Fetch(self._poll(cursor=position.pack(), wait_ms=wait_ms))
-        poll.cursor, poll.forget = position, partial(_forget, self._kv._polls, self._watched)
-        polls.append(poll)
+        self._polls.add(self._watched, position, poll)
         return poll
 
     def _join(self, fetch: _Fetch) -> _Fetch:
@@ -270,7 +290,7 @@ class AsyncWatch:
         return None
 
     async def _reset(self) -> None:
-        self._has_told = True
+        self._has_delivered = True
         await self._read_present([Event("reset", last=False)])
 
     async def _poll(self, **fields: Any) -> _Polled:
@@ -317,9 +337,9 @@ class AsyncWatch:
         """Return the watched keys as of a revision."""
         kv, start, end = self._kv, self._watched.start, self._watched.end
         if start and end == start + b"\0":  # after the longest key, `list` refuses this `end`
-            item = await kv.get(start, revision=revision, level=LEVELS[0])
+            item = await kv.get(start, revision=revision, level=LINEARIZABLE)
             return [item] if item else []
-        found = kv.list(start=start, end=end, revision=revision, full=True, level=LEVELS[0])
+        found = kv.list(start=start, end=end, revision=revision, full=True, level=LINEARIZABLE)
         return [item async for item in found]
 
 

@@ -4,7 +4,7 @@ import asyncio
 import os
 from contextlib import suppress
 from functools import partial
-from typing import Any, Self, TypeVar
+from typing import Self, TypedDict, TypeVar, Unpack
 
 import zmq
 
@@ -23,6 +23,15 @@ from dkv.wire.frames import PROTOCOL, Message, Unanswerable, read_message, read_
 AnyClient = TypeVar("AnyClient", Client, AsyncClient)
 _POLL_MS = 5  # replies that a method of the cluster has caused are sent after this time
 _LOST = (replies.error(Code.TIMEOUT, "the test has dropped the answer", "unknown", ""),)
+
+
+class ClientOptions(TypedDict, total=False):
+    """The options of `Client` that matter for a cluster without security."""
+
+    timeout: float
+    read_level: str
+    pin: bool
+    pipeline: bool
 
 
 class MemoryCluster:
@@ -55,11 +64,11 @@ class MemoryCluster:
     def __exit__(self, *_error: object) -> None:
         self.close()
 
-    def client(self, **options: Any) -> Client:
+    def client(self, **options: Unpack[ClientOptions]) -> Client:
         """Return a new `Client` with these options. It is closed with the cluster."""
         return self._connect(Client, options)
 
-    def async_client(self, **options: Any) -> AsyncClient:
+    def async_client(self, **options: Unpack[ClientOptions]) -> AsyncClient:
         """Return a new `AsyncClient` with these options. Close it in its event loop."""
         return self._connect(AsyncClient, options)
 
@@ -123,7 +132,7 @@ class MemoryCluster:
         self._ended.wait()
         self._context.destroy(linger=0)
 
-    def _connect(self, kind: type[AnyClient], options: dict[str, Any]) -> AnyClient:
+    def _connect(self, kind: type[AnyClient], options: ClientOptions) -> AnyClient:
         if self._is_closed:
             raise Misconfigured("this MemoryCluster is closed: make a new one")
         with self._mutex:

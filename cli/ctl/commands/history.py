@@ -13,7 +13,7 @@ from dkv.cli.exit_codes import Ended, Exit, sentences
 from dkv.cli.output import Record, counted, emit, emit_rows, note, shown
 from dkv.cli.parameter_types import BYTES, COUNT, KEY, REVISION
 from dkv.client import Client, ConditionFailed, Denied, Item, Rejected
-from dkv.client.procedures import Difference
+from dkv.client.results import Difference
 
 
 # -- history -------------------------------------------------------------------------------------

@@ -208,7 +208,8 @@ DATA_MODEL = (
                 _Contender,
                 "_wait_for_turn",
                 "self._follow(before)",
-                'self._kv.watch(before.key, revision=revision + 1, only="deletes").next()',
+                "AsyncWatch(self._kv, self._polls, before.key, revision=revision + 1, "
+                'only="deletes").next()',
             ),
         ),
     ),

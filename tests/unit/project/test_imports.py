@@ -85,7 +85,14 @@ ONLY_IN = {
         "dkv/testing/cluster.py",
         *[
             f"dkv/client/{name}.py"
-            for name in ("async_client", "background_thread", "lease", "lock", "watch")
+            for name in (
+                "async_client",
+                "background_thread",
+                "lease",
+                "lock",
+                "loop_client",
+                "watch",
+            )
         ],
         "cli/*.py",
     ),
@@ -216,7 +223,7 @@ def test_random_generators_are_parameters() -> None:
     and a client the ids of leases."""
     drawn = [
         i
-        for i in _in("dkv/", "dkv/client/sync_client.py", "dkv/client/async_client.py")
+        for i in _in("dkv/", "dkv/client/sync_methods.py", "dkv/client/async_methods.py")
         + _in("actors/", "actors/process/node.py")
         if i.top == "random" and i.names != ("Random",)
     ]

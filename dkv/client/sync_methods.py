@@ -1,0 +1,336 @@
+"""Methods of `Client`. Do not edit: `make format` generates them from `async_methods.py`."""
+
+# ruff: noqa: C416, I001, UP028
+
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Iterator, Callable, Iterable
+from functools import partial
+from random import Random, SystemRandom
+from typing import Any, TypeVar, Unpack
+
+from dkv.client import calls, txn
+from dkv.client.calls import (
+    LINEARIZABLE,
+    CallSpec,
+    HasId,
+    Key,
+    ListOptions,
+    PageOptions,
+    Part,
+    as_bytes,
+)
+from dkv.client.results import Deleted, Difference, Event, Item, LeaseInfo, Page, SpaceRow, Written
+from dkv.client.txn import Compare, Do, Outcome
+from dkv.errors import Code, ConditionFailed
+from dkv.limits import TXN_KEYS_MAX
+from dkv.wire.operations import end_of_prefix
+
+T = TypeVar("T")
+
+
+class SyncMethods(ABC):
+    """Keys, transactions, history, leases by id and the cluster. A subclass makes the calls."""
+
+    timeout: float
+    read_level: str
+    _rng: Random = SystemRandom()  # draws the ids of leases; a forked child draws others
+
+    # -- keys ------------------------------------------------------------------------------------
+    def put(
+        self,
+        key: Key,
+        value: Key,
+        *,
+        expected: int | None = None,
+        lease: HasId | int | None = None,
+        ttl: float | None = None,
+        keep_lease: bool = False,
+    ) -> Written:
+        """Set a key. With `expected`, only if the key is at that revision (0: only if it is
+        absent); otherwise it raises `ConditionFailed`.
+
+        With `lease`, the key is deleted when that lease ends. With `ttl`, it gets a new lease of so
+        many seconds, which nobody renews. A put without these removes the key's lease, unless it
+        has `keep_lease`."""
+        return self._do(txn.put(key, value, expected, lease, ttl, keep_lease, self._rng))
+
+    def get(
+        self, key: Key, *, level: str | None = None, revision: int | None = None
+    ) -> Item | None:
+        """Return the key's value with its revisions, or None if it does not exist. `revision`: as
+        it was then; raises `Compacted` if that is too long ago."""
+        return self._do(calls.get(key, level or self.read_level, revision))
+
+    def delete(self, key: Key, *, expected: int | None = None) -> Deleted:
+        """Delete a key if it exists. With `expected`, only if it is at that revision; otherwise it
+        raises `ConditionFailed`."""
+        return self._do(calls.delete(key, expected))
+
+    def delete_range(self, start: Key, end: Key = b"", *, limit: int | None = None) -> Deleted:
+        """Delete the keys from `start` to before `end`, in one revision. If there are more than
+        `limit`, only the first are deleted, and the result has `more`."""
+        return self._do(calls.delete_range(start, end, limit))
+
+    def delete_prefix(self, prefix: Key) -> int:
+        """Delete all keys with this prefix, in several steps. Returns their number."""
+        count, more = 0, True
+        while more:
+            deleted = self._do(calls.delete_prefix(prefix))
+            count, more = count + deleted.count, deleted.more
+        return count
+
+    def page(
+        self, prefix: Key | None = None, *, level: str | None = None, **options: Unpack[PageOptions]
+    ) -> Page:
+        """Return one page of the keys with a prefix or in a range. The options are:
+
+        - `start`, `end`: the keys from `start` to before `end`, instead of a prefix.
+        - `limit`: the most keys in a page. `token`: that of the previous page.
+        - `revision`: read as of this one; raises `Compacted` if that is too long ago.
+        - `keys_only`: no values. `count_only`: no items.
+        - `full`: see `Item`. `total`: see `Page`."""
+        return self._do(calls.page(prefix, level or self.read_level, options))
+
+    def list(self, prefix: Key | None = None, **options: Unpack[ListOptions]) -> Iterator[Item]:
+        """Yield all keys with a prefix or in a range, as of the first page's revision. Options are
+        those of `page`."""
+        while True:
+            page = self.page(prefix, **options)
+            for item in page.items:
+                yield item
+            if not page.token:
+                return
+            options["token"] = page.token
+
+    def count(self, prefix: Key | None = None, **options: Unpack[ListOptions]) -> int:
+        """Return the number of keys with a prefix or in a range. Options are those of `page`."""
+        options["count_only"] = True
+        page = self.page(prefix, **options)
+        return page.count
+
+    # -- transactions -----------------------------------------------------------------------------
+    def txn(
+        self,
+        when: Iterable[Compare] = (),
+        then: Iterable[Do] = (),
+        otherwise: Iterable[Do] = (),
+        *,
+        level: str | None = None,
+    ) -> Outcome:
+        """Execute `then` if all compares in `when` hold, else `otherwise`: atomically, and in one
+        revision.
+
+        Each list has at most 128 elements. Raises `Invalid` if a key would be changed twice, or
+        more than 4,096 keys would be. `level` counts only if neither branch writes."""
+        return self._do(txn.transact(Do.txn(when, then, otherwise), level or self.read_level))
+
+    def add(self, key: Key, by: int = 1) -> int:
+        """Add to a value that is a decimal integer, and return the sum. An absent key counts as 0.
+        Raises `ConditionFailed` if the value or the sum is no integer of 64 bits."""
+        return self._do(calls.add(key, by))
+
+    def copy(self, prefix: Key, to: Key, *, move: bool = False) -> int:
+        """Copy or move all keys with a prefix in one revision, and return their number. Only a move
+        keeps leases. Raises `Invalid` beyond 4,096 keys (2,048 for a move) or 1 MiB of values.
+
+        It first looks at the keys that it would overwrite, and raises `ConditionFailed` if one of
+        them would lose its lease. `Do.copy` does not look."""
+        request, prefix, to = calls.copy(prefix, to, move), as_bytes(prefix), as_bytes(to)
+        leases: dict[bytes, int] = {}  # that the copies will have
+        page = None
+        while page is None or (page.token and len(leases) <= TXN_KEYS_MAX):
+            page = self._do(calls.keys_after(page, prefix, end_of_prefix(prefix)))
+            leases |= {to + x.key[len(prefix) :]: x.lease if move else 0 for x in page.items}
+        page = None
+        while 0 < len(leases) <= TXN_KEYS_MAX and (page is None or page.token):
+            end = end_of_prefix(max(leases))  # no longer than a key may be
+            page = self._do(calls.keys_after(page, min(leases), end))
+            for item in page.items:
+                if item.lease and item.lease != leases.get(item.key, item.lease):
+                    raise calls.lease_error(
+                        item, "use the transaction's `copy`, which overwrites it"
+                    )
+        return self._do(request)
+
+    def update(
+        self, key: Key, change: Callable[[bytes | None], Key | None], *, tries: int = 100
+    ) -> Written:
+        """Replace a value by `change(value)`; None means absent, and the lease stays. If another
+        client was faster, `change` is called again. Raises `ConditionFailed` after `tries`
+        times."""
+        for _ in range(tries):
+            item = self.get(key, level=LINEARIZABLE)
+            value, lease = (item.value, item.lease) if item else (None, 0)
+            if written := self._do(txn.replace(key, item, change(value), lease)):
+                return written
+        words = f"other clients changed the key during each of {tries} tries"
+        raise ConditionFailed(Code.CONDITION_FAILED, f"{words}: allow more, or use a lock")
+
+    # -- history ----------------------------------------------------------------------------------
+    def history(self, key: Key, *, level: str | None = None) -> Iterator[Event]:
+        """Yield the puts and deletes of a key, the newest first, as far as they are not
+        compacted."""
+        return self._all_parts(partial(calls.history, key, level or self.read_level))
+
+    def diff(self, prefix: Key, first: int, second: int = 0) -> Iterator[Difference]:
+        """Yield (`Item` at revision `first`, `Item` at `second`) for each key with a prefix whose
+        value or lease differs. None: the key was absent. `second` 0 is now. Raises `Compacted`."""
+        return self._diff(prefix, first, second, self.read_level)
+
+    def _diff(self, prefix: Key, first: int, second: int, level: str) -> Iterator[Difference]:
+        """Merge two lists, with one page of each in memory."""
+        calls.check_revision(first)
+        sides: tuple[deque[Item], ...] = deque(), deque()
+        following: dict[int, PageOptions] = {0: {"revision": first}, 1: {"revision": second}}
+        while True:
+            for side, items in enumerate(sides):
+                while side in following and not items:
+                    options = following.pop(side) | {"full": True}
+                    page = self.page(prefix, level=level, **options)
+                    items.extend(page.items)
+                    if page.token:
+                        following[side] = {"token": page.token}
+            if not any(sides):
+                return
+            key = min(items[0].key for items in sides if items)
+            old, new = (x.popleft() if x and x[0].key == key else None for x in sides)
+            if not (old and new and (old.value, old.lease) == (new.value, new.lease)):
+                yield old, new
+
+    def revert(self, key: Key, revision: int) -> Written:
+        """Make a key what it was at a revision, by a new put or delete. Raises `Compacted`, or
+        `Rejected` if the key had a lease then that has ended since, or `ConditionFailed` if the put
+        would take the key from the lease that it has now."""
+        calls.check_revision(revision)
+        old = self.get(key, level=LINEARIZABLE, revision=revision)
+        item = self.get(key, level=LINEARIZABLE)
+        value, lease = (old.value, old.lease) if old else (None, 0)
+        if old and item and item.lease not in (0, lease):
+            raise calls.lease_error(item, f"put the value that it had at revision {revision}")
+        if written := self._do(txn.replace(key, item, value, lease)):
+            return written
+        raise ConditionFailed(Code.CONDITION_FAILED, "the key has just changed: look at it again")
+
+    def revert_prefix(self, prefix: Key, revision: int) -> int:
+        """Make the keys with a prefix what they were at a revision, and return how many changed.
+        Keys that had or have a lease are left alone. Each step of 128 keys or 256 KiB is atomic.
+        Raises `ConditionFailed` if a key changes meanwhile."""
+        pairs = self._diff(prefix, revision, 0, LINEARIZABLE)
+        changed = [pair for pair in pairs if not any(item and item.lease for item in pair)]
+        done = 0
+        while done < len(changed):
+            request, count = txn.revert(changed, done)
+            if not self._do(request):
+                words = f"a key has just changed; {done} of {len(changed)} were reverted. Try again"
+                raise ConditionFailed(Code.CONDITION_FAILED, words)
+            done += count
+        return done
+
+    # -- leases by their ids ----------------------------------------------------------------------
+    def grant(self, ttl: float) -> int:
+        """Grant a lease for `ttl` seconds (at least 2) that nobody renews, and return its id."""
+        return self._do(calls.grant(txn.draw_lease(self._rng), ttl))
+
+    def renew(self, lease: HasId | int) -> float:
+        """Renew a lease once. Returns its TTL in seconds, or 0 if it has ended."""
+        return self._do(calls.renew(lease))
+
+    def revoke(self, lease: HasId | int) -> int:
+        """End a lease, and return the number of keys that were deleted. Raises `Rejected` with the
+        code `NO_SUCH_LEASE` if it has ended before."""
+        return self._do(calls.revoke(lease))
+
+    def leases(self) -> Iterator[LeaseInfo]:
+        """Yield all leases, each with its first four keys."""
+        return self._all_parts(partial(calls.leases, 0, self.read_level))
+
+    def lease_info(self, lease: HasId | int) -> LeaseInfo | None:
+        """Return a lease with all its keys, or None if it has ended."""
+        lease, token = calls.lease_id(lease), b""
+        keys: tuple[bytes, ...] = ()
+        while lease:  # 0 would ask for all leases
+            found, token = self._do(calls.leases(lease, self.read_level, token))
+            if not found:
+                break
+            keys += found[0].keys
+            if not token:
+                return found[0]._replace(keys=keys)
+        return None
+
+    # -- space -----------------------------------------------------------------------------------
+    def compact(self, revision: int | None = None, *, keep: int | None = None) -> int:
+        """Delete history before `revision`, or all but the newest `keep` revisions (default 0).
+        Returns the first revision that can still be read. Needs the role admin."""
+        return self._do(calls.compact(revision, keep))
+
+    def space(
+        self, prefix: Key = b"", *, depth: int = 1, level: str | None = None
+    ) -> tuple[SpaceRow, ...]:
+        """Return the number and bytes of keys, by the first `depth` levels of their names after
+        `prefix`."""
+        rows = self._all_parts(partial(calls.space, prefix, depth, level or self.read_level))
+        return calls.add_up([row for row in rows])
+
+    # -- the cluster -----------------------------------------------------------------------------
+    def members(self) -> dict[str, Any]:
+        """Return the members, leader, term and limits, as the node that answers knows them."""
+        return self._do(calls.members())
+
+    def status(self, endpoint: int | None = None) -> dict[str, Any]:
+        """Return the status of a node: of any node, or of the endpoint with this number (from 0, in
+        the order of `endpoints`)."""
+        return self._do(calls.status(endpoint))
+
+    def ask(self, op: str, *values: Any, **named: Any) -> Any:
+        """Send any operation of docs/protocol.md, such as `member_list`, and return its result as
+        that page describes it. Arguments are given in their order or by name:
+        `ask("member_add", "n4", learner=True)`."""
+        return self._do(calls.ask(op, values, named))
+
+    def state_hash(self, index: int = 0, *, level: str | None = None) -> dict[str, Any]:
+        """Return `index` and `hash`: the state hash of the node that answers, after a log entry (0:
+        the last one applied). It must be the same on all nodes."""
+        return self._do(calls.state_hash(index, level or self.read_level))
+
+    def snapshot_part(self, *, level: str | None = None, **fields: int | bytes) -> dict[str, Any]:
+        """Return a part of a backup. Needs the role admin. The fields are those of op `snapshot` in
+        docs/protocol.md.
+
+        With a linearizable read, any node can give the next part. With a serializable one, a node
+        that has not applied the backup's entry yet refuses."""
+        return self._do(calls.snapshot_part(fields, level or self.read_level))
+
+    def tail(self, **fields: Any) -> dict[str, Any]:
+        """Return entries that the answering node applied last. Needs the role admin. The
+        fields and the result are those of `tail` in docs/protocol.md.
+
+        To follow one node, use a client with one endpoint and `pin`. `wait_ms` should be at most
+        1,000, because the client asks again after 1.5 s without an answer."""
+        return self._do(calls.tail(fields))
+
+    def tails(self, **fields: Any) -> Iterator[dict[str, Any]]:
+        """Yield the results of `tail` one after the other, each continuing after the last one. If
+        there is nothing new for a second, the result has no items.
+
+        Raises `RequestError` if a call fails. To continue, call it again with `after` of the last
+        result."""
+        fields = {"wait_ms": calls.TAIL_WAIT_MS, **fields}
+        while True:
+            page = self.tail(**fields)
+            yield page
+            fields["after"] = page["after"]
+
+    def _all_parts(self, part_after: Callable[[bytes], CallSpec[Part[T]]]) -> Iterator[T]:
+        """Yield the elements of an answer that comes in parts. `part_after` gets a token."""
+        token = b""
+        while True:
+            elements, token = self._do(part_after(token))
+            for element in elements:
+                yield element
+            if not token:
+                return
+
+    @abstractmethod
+    def _do(self, request: CallSpec[T]) -> T:
+        """Make one call, and return its result."""
