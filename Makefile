@@ -12,7 +12,7 @@ DRAW := $(VENV)/.ready-bench
 
 .PHONY: help run test test-system test-long sim mutants chaos check certs format clean
 .PHONY: compose-up compose-test compose-down
-.PHONY: bindings
+.PHONY: bindings docs-tables
 .PHONY: bench bench-check bench-scale bench-tail bench-plots wheel compiled
 
 FROM ?= 1
@@ -75,6 +75,9 @@ compose-test: $(DEV)  ## Abuse such a cluster, of its own, step by step (needs a
 
 compose-down:  ## Remove the containers of compose-up; VOLUMES=1 its data and certificates, too.
 	@cd compose && $(COMPOSE) down --remove-orphans $(if $(VOLUMES),--volumes)
+
+docs-tables: $(READY)  ## Write the documents' tables of options, metrics, log reasons and codes.
+	@$(BIN)/python -m tests.docs_tables
 
 check: $(DEV)  ## Format, lint, types, import directions, tables and links.
 	$(BIN)/ruff format --check .

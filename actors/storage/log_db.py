@@ -34,7 +34,7 @@ FROM_0_1 = """\
 Carry the data over in a backup: start the cluster with dkv 0.1, type `dkvctl snapshot save \
 backup.dkv`, stop it, and make a new directory for each node with this version: `dkv restore \
 backup.dkv --name NAME --data-dir NEW --initial-cluster … --initial-cluster-token …` \
-(docs/operations.md, "From 0.1")"""
+(docs/operations/upgrade.md)"""
 
 _INSERT = "INSERT INTO entries VALUES (?, ?, ?, ?, ?, ?, ?)"
 _ROWS = "SELECT idx, term, kind, tick, wall, payload, chk FROM entries WHERE"

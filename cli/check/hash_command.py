@@ -56,7 +56,9 @@ def _end(rows: list[Record]) -> None:
         words = f"the state of {names} differs from that of the others"
         if len(differing) == len(rows) - silent:
             words = f"the states of {names} differ, and no majority of them agrees"
-        raise Ended(f'{words}. See "Replicas differ" in docs/operations.md', Exit.UNHEALTHY)
+        raise Ended(
+            f'{words}. See "Replicas differ" in docs/operations/recovery.md', Exit.UNHEALTHY
+        )
     if silent:
         words = f"{silent} of {len(rows)} nodes could not be asked; the others were compared"
         raise Ended(words, Exit.UNAVAILABLE)

@@ -17,7 +17,7 @@ _SPACE = {
 }
 _DIFFERS = (
     "differs in its data from another member, and no majority agrees: "
-    'see "Replicas differ" in docs/operations.md'
+    'see "Replicas differ" in docs/operations/recovery.md'
 )
 
 

@@ -339,38 +339,39 @@ class Probe(NamedTuple):
     number: int
 
 
+# What a line of the node's log is about. `make docs-tables` copies the comments.
 Reason = Literal[
-    "certificate",
-    "connections_full",
-    "disk_replaced",
-    "disk_stalled",
-    "ended",
-    "file_damaged",
-    "forming",
-    "insecure",
-    "joining",
-    "leader",
-    "level",
-    "listening",
-    "local_settings",
-    "misfit",
-    "open",
-    "quota",
-    "reached",
-    "reload",
-    "removed",
-    "replicas_agree",
-    "replicas_differ",
-    "slow_request",
-    "snapshot_damaged",
-    "snapshot_waits",
-    "stopped",
-    "stopping",
-    "unprotected",
-    "unreachable",
-    "unread",
-    "waiting",
-]  # what a line of the node's log is about; docs/operations.md explains each
+    "certificate",  # a certificate ends soon or has ended, a file was ignored, or the clock is late
+    "connections_full",  # so many clients are connected that new ones are refused
+    "disk_replaced",  # a member came with another disk; `QUORUM LOST` if a majority is now lost
+    "disk_stalled",  # this node gave up leadership, because its disk took seconds for a write
+    "ended",  # why the run ended; as text, this is the last line, `dkv: …`
+    "file_damaged",  # a file that the node does not need was damaged, and was renamed
+    "forming",  # the cluster waits for the members that are named
+    "insecure",  # the node runs without certificates
+    "joining",  # a node with --join became a member, still waits, or has learned new addresses
+    "leader",  # which node leads, or that no leader is known
+    "level",  # all members are upgraded: new features are used, and older versions are refused
+    "listening",  # the ports are open
+    "local_settings",  # addresses are not remembered, or local_settings.db was damaged
+    "misfit",  # a node belongs to another cluster: names, token, authority, limits or salt differ
+    "open",  # clients are served
+    "quota",  # this node's data has reached --quota, or is below it again
+    "reached",  # this node reaches a member again
+    "reload",  # certificates were read again, or could not be read
+    "removed",  # a member says that this node was removed; it ends when a majority says so
+    "replicas_agree",  # the states of the voters no longer differ
+    "replicas_differ",  # the states of voters differ, and no majority agrees
+    "slow_request",  # a request took longer than --slow-request-ms
+    "snapshot_damaged",  # the state that this node was receiving was damaged; it begins again
+    "snapshot_waits",  # this node's disk has no room for the state that it must receive
+    "stopped",  # the node has stopped
+    "stopping",  # the node begins to stop
+    "unprotected",  # a protection does not work on this system; the line says what to do
+    "unreachable",  # this node cannot reach a member; the line has the address and the cause
+    "unread",  # a connection had sent too much that was not read yet, and was ended
+    "waiting",  # clients have not been served for some time; the line says what is missing
+]
 
 
 class LogLine(NamedTuple):

@@ -64,7 +64,7 @@ class Churn:
 
     def _could_strand(self) -> bool:
         """Return whether a member has missed changes, and knows only one of the present members.
-        Without that one it could never return (docs/operations.md, "A member that was away")."""
+        Without that one it could never return (docs/operations/members.md)."""
         disks = [self.world.nodes[name].disk for name in self.present() if name not in self.lost]
         present = {disk.hard.disk for disk in disks if disk.hard}
         for disk in disks:

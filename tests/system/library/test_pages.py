@@ -72,7 +72,7 @@ def test_locks(reader: Reader) -> None:
 
 
 def test_configuration(reader: Reader) -> None:
-    reader.save("configuration.md")
+    reader.save("watches.md")
     reader.kv.put("config/host", "first")
     follower = reader.start("follow.py")
     assert line(follower) == "{'config/host': 'first'}"

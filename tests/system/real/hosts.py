@@ -1,4 +1,4 @@
-"""Follows the installation guide of docs/operations.md literally, on four hosts in namespaces.
+"""Follows docs/operations/install.md literally, on four hosts in namespaces.
 
     python -m tests.system.real.hosts FOLDER
 
@@ -17,7 +17,7 @@ from pathlib import Path
 from tests.system.chaos.network import do
 
 ROOT = Path(__file__).parents[3]
-PAGE = ROOT / "docs" / "operations.md"
+PAGE = ROOT / "docs" / "operations" / "install.md"
 HOSTS = ("n1", "n2", "n3", "n4")
 PATIENCE_S = 60
 

@@ -1,4 +1,4 @@
-"""docs/protocol.md agrees with the tables of operations, error codes, limits and rules."""
+"""docs/protocol.md agrees with the tables of operations, limits and rules."""
 
 import json
 import re
@@ -8,14 +8,12 @@ import pytest
 
 from dkv import limits as fixed
 from dkv.cli.conformance import rules
-from dkv.errors import RULES, Code
 from dkv.limits import INT_MAX, MIB, ClusterLimits
 from dkv.wire.operations import TABLE, Argument, OperationKind, Role
 from tests.system.conformance.vectors import parts_of
 
 DOCS = Path(__file__).parents[3] / "docs"
 PAGE = (DOCS / "protocol.md").read_text()
-CODES = [code for code in Code if code not in (Code.OK, Code.LOST)]  # only clients use LOST
 TYPES = {bytes: "bin", int: "int", str: "str", bool: "bool"}
 USUAL = {"write": Role.WRITER, "read": Role.READER, "here": Role.READER, "lead": Role.ADMIN}
 
@@ -54,12 +52,7 @@ def test_each_operation_has_its_arguments_and_result(name: str) -> None:
     assert [part for part in parts if part and f"`{part}`" not in PAGE] == []
 
 
-# -- codes, limits and rules ---------------------------------------------------------------------
-@pytest.mark.parametrize("code", CODES, ids=lambda code: code.name)
-def test_each_code_has_its_advice_about_retries(code: Code) -> None:
-    assert PAGE.count(f"\n| `{code.name.lower()}` | {RULES[code].retry} | ") == 1
-
-
+# -- limits and rules ----------------------------------------------------------------------------
 def test_each_limit_has_its_real_value() -> None:
     limits = ClusterLimits()
     shown = {
@@ -81,7 +74,7 @@ def test_the_limits_of_transactions_leases_and_watches_have_their_real_values() 
         f"{fixed.TXN_PARTS_MAX} of each with nested ones, {fixed.TXN_DEPTH_MAX} levels",
         f"{fixed.SUB_MAX:,} changes (a moved key is two), {fixed.TXN_KEYS_MAX:,} existing keys",
         f"in ms, which is at least {fixed.LEASE_TTL_MS_MIN:,}",
-        f"{fixed.LEASES_MAX:,} leases, or this lease {fixed.LEASE_KEYS_MAX:,} keys",
+        f"{fixed.LEASES_MAX:,} leases, each with up to {fixed.LEASE_KEYS_MAX:,} keys",
         f"{fixed.WATCHES_MAX:,} per node, {fixed.WATCHES_OF_A_NAME_MAX:,} per certificate name",
         f"{fixed.WATCHES_OF_A_CLIENT_MAX:,} per connection",
         f"{fixed.WATCHED_PREFIX_LENGTHS_MAX} different lengths",

@@ -11,8 +11,6 @@ from dkv.counters import Counters, Histogram
 from dkv.letters.messages import Applied
 from tests.harness.gateway_harness import DONE, GatewayHarness, other_facts
 
-PAGE = Path(__file__).resolve().parents[4] / "docs" / "operations.md"
-
 
 def sources(folder: Path, front: GatewayHarness | None = None) -> Sources:
     front = front or GatewayHarness()
@@ -108,11 +106,3 @@ def test_requests_are_counted_by_op_and_outcome(tmp_path: Path) -> None:
 def test_each_kind_of_request_has_its_durations(tmp_path: Path, edge: str) -> None:
     found = samples(Exposition(sources(tmp_path)).text())
     assert ("dkv_gateway_request_seconds_count", (("kind", edge),)) in found
-
-
-def test_the_operations_page_lists_each_metric_with_type_and_description() -> None:
-    page = PAGE.read_text()
-    for meaning in TABLE:
-        labels = f"{{{','.join(meaning.labels)}}}" if meaning.labels else ""
-        row = f"| `{meaning.name}{labels}` | {meaning.kind} | {meaning.words} |"
-        assert row in page, row
