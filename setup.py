@@ -1,7 +1,7 @@
 """Builds dkv. With DKV_COMPILE=1, mypyc compiles the modules that a node runs for each request.
 
 pyproject.toml describes the package. DKV_COMPILE_OPTIMIZE is the C compiler's level, 0 to 3.
-docs/decisions/packaging.md has the reasons, CONTRIBUTING.md the rules for compiled code.
+docs/decisions/process.md has the reasons, CONTRIBUTING.md the rules for compiled code.
 """
 
 import ast
