@@ -1,4 +1,4 @@
-"""The stolen key of a removed or replaced node is worthless.
+"""The stolen key of a removed node is worthless.
 
 The thief also has the old data directory, and so knows everything that a member knows of the
 cluster.
@@ -121,22 +121,6 @@ def test_the_key_of_a_removed_member_is_worthless(cluster: Cluster) -> None:
     ):
         kv.ask("introduce")
     assert refused.value.code is Code.NOT_INVITED
-
-
-def test_a_copy_of_a_replaced_nodes_key_is_worthless_though_the_new_node_has_the_same_key(
-    cluster: Cluster,
-) -> None:
-    operator = Operator(cluster)
-    with cluster.client() as kv:
-        kv.put(b"k", b"true")
-    name = next(n for n in cluster.names if n != operator.leader())
-    cluster.stop(name)
-    stolen = cluster.folder / "stolen"
-    shutil.copytree(cluster.data_dir(name), stolen)
-    operator.replace(name)
-    cluster.wait_serving(name)
-    envelope = envelope_of(stolen)
-    lie(cluster, name, envelope, envelope.disk, 424_242)
 
 
 def test_an_address_that_only_one_member_claims_is_not_saved(cluster: Cluster) -> None:

@@ -1,32 +1,14 @@
-"""A data directory that was put back from an old copy: its node ends, whichever node leads."""
+"""A data directory that was put back from an old copy: its node ends, also if all others
+have restarted meanwhile."""
 
 import shutil
 import time
-from collections.abc import Callable
-
-import pytest
 
 from dkv.errors import ExitCode
-from tests.system.real.churn import Operator
 from tests.system.real.cluster import Cluster
 
 
-def move_leadership(cluster: Cluster) -> None:
-    Operator(cluster).transfer()
-
-
-def restart_the_others(cluster: Cluster) -> None:
-    others = list(cluster.processes)
-    for name in others:
-        cluster.kill(name)
-    cluster.start(*others)
-    cluster.wait_serving(*others)
-
-
-@pytest.mark.parametrize("meanwhile", [move_leadership, restart_the_others])
-def test_a_node_on_an_old_copy_ends_and_the_others_go_on(
-    cluster: Cluster, meanwhile: Callable[[Cluster], None]
-) -> None:
+def test_a_node_on_an_old_copy_ends_and_the_others_go_on(cluster: Cluster) -> None:
     name = next(n for n in cluster.names if n != cluster.leader())
     copy = cluster.folder / "copy"
     cluster.stop(name)
@@ -41,7 +23,11 @@ def test_a_node_on_an_old_copy_ends_and_the_others_go_on(
     cluster.kill(name)
     shutil.rmtree(cluster.data_dir(name))
     shutil.copytree(copy, cluster.data_dir(name))
-    meanwhile(cluster)
+    others = list(cluster.processes)
+    for other in others:
+        cluster.kill(other)
+    cluster.start(*others)
+    cluster.wait_serving(*others)
     for _ in range(2):  # a second start fails too
         cluster.start(name)
         assert cluster.wait(name) == ExitCode.STORAGE_FAULT

@@ -8,7 +8,6 @@ import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress
 
-import pytest
 import zmq
 
 from dkv.actors.net.authenticator import ZapHandler
@@ -27,14 +26,6 @@ from tests.system.real.strangers import Caller, Dealer, code_of, curve, pair_of,
 _ROUTERS = 12  # more than a node has
 _GROUP = 50  # handshakes at a time
 _REQUEST = pack_message(1, (("members",),))
-
-
-@pytest.fixture
-def node(single: Cluster) -> Cluster:
-    """One secured node that serves."""
-    single.start()
-    single.wait_serving()
-    return single
 
 
 class Crowd:

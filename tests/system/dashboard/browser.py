@@ -235,11 +235,6 @@ class Page:
         self._ask("Input.dispatchKeyEvent", type="keyDown", **fields)
         self._ask("Input.dispatchKeyEvent", type="keyUp", **fields)
 
-    def heap_bytes(self) -> int:
-        """The memory of the page's objects after a garbage collection."""
-        self._ask("HeapProfiler.collectGarbage")
-        return int(self._ask("Runtime.getHeapUsage")["usedSize"])
-
     def picture(self, path: Path) -> None:
         told = self._ask("Page.captureScreenshot", format="png")
         path.write_bytes(base64.b64decode(told["data"]))

@@ -68,7 +68,3 @@ class Dashboard:
     def stop(self) -> int:
         self.process.terminate()
         return self.process.wait(PATIENCE_S)
-
-    def resident_bytes(self) -> int:
-        with open(f"/proc/{self.process.pid}/statm") as file:
-            return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")

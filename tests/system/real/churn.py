@@ -22,8 +22,6 @@ _DONE = {"member_add": Code.ALREADY_MEMBER, "member_remove": Code.NO_SUCH_MEMBER
 class Operator:
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
-        self.made = 0
-        self.patience_s = _PATIENCE_S
         self._given = len(cluster.names)
 
     def client(self) -> Client:
@@ -60,7 +58,7 @@ class Operator:
             time.sleep(_LOOK_S)
 
     def _await(self, name: str, *roles: str) -> None:
-        give_up = time.monotonic() + self.patience_s
+        give_up = time.monotonic() + _PATIENCE_S
         while time.monotonic() < give_up:
             try:
                 if self.survey().get(name, {}).get("role") in roles:
@@ -82,7 +80,6 @@ class Operator:
         self.cluster.newcomer(name)
         self.cluster.start(name)
         self._await(name, *(("learner",) if learner else ("voter", "leader")))
-        self.made += 2
 
     def remove(self, name: str) -> None:
         """Remove a member, and wait until its process has ended by itself, if it ran."""
@@ -90,7 +87,6 @@ class Operator:
         if name in self.cluster.processes:
             code = self.cluster.wait(name)
             assert code == ExitCode.REMOVED, (name, code, self.cluster.lines(name)[-500:])
-        self.made += 1
 
     def replace(self, name: str) -> None:
         """Delete a member's disk, and let the node join again under its name."""
@@ -102,4 +98,3 @@ class Operator:
 
     def transfer(self, name: str = "") -> None:
         self._ask("leader_transfer", name=name)
-        self.made += 1

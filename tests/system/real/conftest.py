@@ -36,3 +36,11 @@ def single(tmp_path: Path) -> Iterator[Cluster]:
     """One secured node that is not started yet."""
     with Cluster(tmp_path / "cluster", size=1) as made:
         yield made
+
+
+@pytest.fixture
+def node(single: Cluster) -> Cluster:
+    """One secured node that serves clients."""
+    single.start()
+    single.wait_serving()
+    return single

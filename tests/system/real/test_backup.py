@@ -2,8 +2,6 @@
 
 import json
 import os
-import shutil
-import signal
 import subprocess
 import sys
 import threading
@@ -16,7 +14,7 @@ import pytest
 from dkv.actors.recovery.restore import REVISION_JUMP
 from dkv.cli.exit_codes import Exit
 from dkv.client import Client
-from dkv.errors import DkvError, ExitCode
+from dkv.errors import ExitCode
 from tests.system.real.cluster import Cluster
 from tests.system.real.growing import bytes_in
 from tests.system.real.test_checks import Ctl
@@ -128,9 +126,9 @@ def _wait(holds: Any) -> None:
         time.sleep(0.002)
 
 
-def test_a_backup_with_a_flipped_bit_is_refused_by_name(cluster: Cluster, tmp_path: Path) -> None:
-    ctl, file = Ctl(cluster, tmp_path), tmp_path / "a.dkv"
-    with cluster.client() as kv:
+def test_a_backup_with_a_flipped_bit_is_refused_by_name(node: Cluster, tmp_path: Path) -> None:
+    ctl, file = Ctl(node, tmp_path), tmp_path / "a.dkv"
+    with node.client() as kv:
         fill(kv, 200, 2_000)
     assert ctl.run("snapshot", "save", "a.dkv")[0] == Exit.DONE
     sound = file.read_bytes()
@@ -140,66 +138,38 @@ def test_a_backup_with_a_flipped_bit_is_refused_by_name(cluster: Cluster, tmp_pa
         (tmp_path / "b.dkv").write_bytes(damaged)
         code, said = ctl.run("snapshot", "inspect", "b.dkv")
         assert (code, "b.dkv" in said) == (Exit.USAGE, True), said
-        made = restore(cluster, tmp_path / "b.dkv", "n1", folder=tmp_path / "new")
+        made = restore(node, tmp_path / "b.dkv", "n1", folder=tmp_path / "new")
         assert made.returncode == ExitCode.MISCONFIGURED
         assert "b.dkv" in made.stderr
         assert not (tmp_path / "new").exists()
     assert "Traceback" not in said + made.stderr
-    assert restore(cluster, file, "n1", folder=tmp_path / "new").returncode == 0
-    assert (
-        restore(cluster, file, "n1", folder=tmp_path / "new").returncode == ExitCode.MISCONFIGURED
-    )
+    assert restore(node, file, "n1", folder=tmp_path / "new").returncode == 0
+    assert restore(node, file, "n1", folder=tmp_path / "new").returncode == ExitCode.MISCONFIGURED
 
 
 def test_a_save_replaces_a_file_only_with_force_and_needs_an_admin(
-    cluster: Cluster, tmp_path: Path
+    node: Cluster, tmp_path: Path
 ) -> None:
-    ctl, file = Ctl(cluster, tmp_path), tmp_path / "a.dkv"
+    ctl, file = Ctl(node, tmp_path), tmp_path / "a.dkv"
     file.write_text("precious")
     code, said = ctl.run("snapshot", "save", "a.dkv")
     assert (code, "--force" in said) == (Exit.USAGE, True)
     assert file.read_text() == "precious"
     assert ctl.run("snapshot", "save", "a.dkv", "--force")[0] == Exit.DONE
     assert ctl.run("snapshot", "inspect", "a.dkv")[0] == Exit.DONE
-    certs = cluster.folder / "certs"
+    certs = node.folder / "certs"
     writer = [f"--cert={certs / 'writer.cert'}", f"--key={certs / 'writer.key'}"]
     assert ctl.run("snapshot", "save", "b.dkv", *writer)[0] == Exit.DENIED
     assert ctl.run("snapshot", "save", "none/b.dkv")[0] == Exit.USAGE
-    cluster.stop()
+    node.stop()
     assert ctl.run("snapshot", "save", "b.dkv", "--timeout=1")[0] == Exit.UNAVAILABLE
     assert [p.name for p in tmp_path.glob("b.dkv*")] == []
 
 
-def test_an_interrupted_save_leaves_no_file(cluster: Cluster, tmp_path: Path) -> None:
-    with cluster.client() as kv:
-        fill(kv, 3_000, 4_000)
-    with Ctl(cluster, tmp_path).start("snapshot", "save", "a.dkv") as saving:
-        _wait(lambda: any(tmp_path.glob("a.dkv.*")))
-        saving.send_signal(signal.SIGINT)
-        assert saving.wait(30) == Exit.INTERRUPTED
-    assert [p.name for p in tmp_path.glob("a.dkv*")] == []
-
-
-def test_nodes_of_the_old_and_the_new_cluster_do_not_mix(cluster: Cluster, tmp_path: Path) -> None:
-    ctl, file = Ctl(cluster, tmp_path), tmp_path / "a.dkv"
-    with cluster.client() as kv:
-        kv.put(b"k", b"v")
-    assert ctl.run("snapshot", "save", "a.dkv")[0] == Exit.DONE
-    cluster.stop()
-    shutil.move(cluster.data_dir("n1"), tmp_path / "old")
-    assert restore(cluster, file, "n1").returncode == 0
-    cluster.start()
-    cluster.wait_serving("n2", "n3")
-    with cluster.client("n1", timeout=2) as kv, pytest.raises(DkvError, match="waits for"):
-        kv.get(b"k")
-    _wait(lambda: "belongs to another cluster" in cluster.lines("n1"))
-    assert "restored from a backup" in cluster.lines("n1")
-
-
-def test_an_export_can_be_imported_again(cluster: Cluster, tmp_path: Path) -> None:
-    ctl = Ctl(cluster, tmp_path)
+def test_an_export_can_be_imported_again(node: Cluster, tmp_path: Path) -> None:
+    ctl = Ctl(node, tmp_path)
     pairs = {b"a/text": "жа".encode(), b"a/\xff": b"\0\xff", b"a/empty": b"", b"b": b'"\n\x1b'}
-    with cluster.client() as kv:
+    with node.client() as kv:
         for key, value in pairs.items():
             revision = kv.put(key, value).revision
         kv.put(b"a/text", b"later")
@@ -209,8 +179,8 @@ def test_an_export_can_be_imported_again(cluster: Cluster, tmp_path: Path) -> No
     assert (code, said.count('"key"'), "later" in said) == (Exit.DONE, 3, True)
     code, said = ctl.run("export", "-", "--revision=99999")
     assert (code, "does not exist yet" in said) == (Exit.UNMET, True), said
-    with cluster.client() as kv:
+    with node.client() as kv:
         kv.delete_prefix(b"")
     assert ctl.run("import", "all.jsonl")[0] == Exit.DONE
-    with cluster.client() as kv:
+    with node.client() as kv:
         assert {i.key: i.value for i in kv.list(b"")} == pairs

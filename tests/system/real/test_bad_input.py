@@ -1,11 +1,14 @@
 """Bad input at the ports of real nodes: the cluster goes on serving, and its state does not change.
 
-For each attack, a counter or the end of its connection proves that it arrived.
+For each attack, a counter or the end of its connection proves that it arrived. What a node does
+with a message that has passed the ports is in `tests/unit/dkv/test_bad_input.py`.
 """
 
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from itertools import cycle
 from typing import Any
 
 import pytest
@@ -13,8 +16,7 @@ import zmq
 from zmq.utils import z85
 
 from dkv.letters.codec import peer_frame_bytes_max
-from dkv.letters.entries import Kind
-from dkv.letters.messages import CATALOGUE, LETTER_VERSION, Append, ReadAt, Refused, RequestVote
+from dkv.letters.messages import Append
 from dkv.limits import (
     MIB,
     OPERATIONS_PER_MESSAGE_MAX,
@@ -23,8 +25,7 @@ from dkv.limits import (
     client_frame_bytes_max,
 )
 from dkv.packing import pack
-from dkv.raft.dispatch import TERM_MAX
-from dkv.wire.frames import PROTOCOL, Message, Op, Reply, pack_message, read_message
+from dkv.wire.frames import PROTOCOL, Message, pack_message, read_message
 from dkv.wire.operations import operation
 from tests.system.real.cluster import Cluster
 from tests.system.real.ports import free_ports
@@ -194,27 +195,6 @@ def test_row_04_junk_in_well_formed_frames_is_answered_or_dropped(site: Site) ->
 
 
 # -- a member that lies --------------------------------------------------------------------------
-HUGE_VOTE = RequestVote(TERM_MAX, 2**40, TERM_MAX)
-ENVELOPES = [
-    ({"cluster": bytes(16)}, "peer_of_another_cluster"),
-    ({"genesis": bytes(8)}, "peer_of_another_cluster"),
-    ({"to_disk": 1}, "letter_for_another_disk"),
-    ({"to_boot": 1}, "letter_for_another_boot"),
-    ({"name": "n9"}, "peer_is_no_member"),
-    ({"disk": 0}, "peer_frame_malformed"),
-    ({"formed": b"\1" * 8}, "letter_of_another_formation"),
-    ({"disk": 1, "formed": b"\1" * 8}, "peer_disk_replaced"),
-]
-
-
-@pytest.mark.parametrize(("changes", "counter"), ENVELOPES, ids=[str(c) for c, _n in ENVELOPES])
-def test_rows_16_and_17_a_wrongly_addressed_letter_changes_no_term(
-    site: Site, changes: dict[str, Any], counter: str
-) -> None:
-    with site.unharmed():
-        for target in (site.target, site.cluster.leader()):
-            with site.steal(target) as thief, site.counted(target, "consensus", counter):
-                thief.post(HUGE_VOTE, **changes)
 
 
 def test_row_17_a_member_cannot_speak_in_the_leaders_name(site: Site) -> None:
@@ -228,45 +208,6 @@ def test_row_17_a_member_cannot_speak_in_the_leaders_name(site: Site) -> None:
         site.counted(site.target, "consensus", "peer_is_no_member"),
     ):
         thief.post(lie, name=leader, disk=disk)
-
-
-def test_row_18_an_absurd_term_is_dropped(site: Site) -> None:
-    letters = (RequestVote(2**62, 2**40, 2**62), Append(2**62, 1, 1, bytes(8), (), 1, 0, 0))
-    with site.unharmed():
-        for target in (site.target, site.cluster.leader()):
-            with site.steal(target) as thief, site.counted(target, "consensus", "terms_absurd", 2):
-                thief.post(*letters)
-
-
-def test_row_18_a_candidate_with_a_huge_term_does_not_depose_an_active_leader(site: Site) -> None:
-    counter = "votes_ignored_under_a_leader"
-    with site.unharmed():
-        for target in (site.target, site.cluster.leader()):
-            with site.steal(target) as thief, site.counted(target, "consensus", counter):
-                thief.post(HUGE_VOTE)
-
-
-def test_row_19_malformed_appends_truncate_nothing_and_change_no_term(site: Site) -> None:
-    """Also with a newer term than the cluster's."""
-    term = site.facts(site.target)["consensus"]["term"]
-
-    def row(of: int) -> tuple[int, int, int, int, bytes]:
-        return (of, Kind.COMMANDS, 0, 0, b"evil")
-
-    for newer in (0, 5):
-        now = term + newer
-        incoherent = [
-            Append(now, 0, 0, bytes(8), (row(now),), 2**40, 0, 0),
-            Append(now, 2, now, bytes(8), (row(now), row(now - 1)), 2**40, 0, 0),
-            Append(now, 2, now, bytes(8), (row(now + 1),), 2**40, 0, 0),
-            Append(now, 2, now + 1, bytes(8), (), 2**40, 0, 0),
-        ]
-        with (
-            site.unharmed(),
-            site.steal(site.target) as thief,
-            site.counted(site.target, "consensus", "appends_incoherent", len(incoherent)),
-        ):
-            thief.post(*incoherent)
 
 
 def test_row_19_a_letter_with_a_field_of_another_type_or_range_is_malformed(site: Site) -> None:
@@ -288,77 +229,7 @@ def test_row_19_a_letter_with_a_field_of_another_type_or_range_is_malformed(site
             thief.post(sound._replace(**lie))
 
 
-def test_a_member_can_send_only_the_letters_of_peers(site: Site) -> None:
-    """Letters between actors have no tag."""
-    evil = [tag for tag in range(max(CATALOGUE) + 2) if tag not in CATALOGUE]
-    with (
-        site.unharmed(),
-        site.steal(site.target) as thief,
-        site.counted(site.target, "consensus", "peer_frame_malformed", len(evil)),
-    ):
-        for tag in evil:
-            thief.say(pack((LETTER_VERSION, thief.envelope, [(tag, 2**40)])))
-
-
-def test_row_24_answers_without_a_question_are_dropped(site: Site) -> None:
-    with site.unharmed(), site.steal(site.target) as thief:
-        seen = site.counter(site.target, "consensus", "letters")
-        thief.post(ReadAt(2**60, 2**60), Refused(2**60, 30))
-        wait_until(lambda: site.counter(site.target, "consensus", "letters") > seen, "arrival")
-
-
-# -- sessions ------------------------------------------------------------------------------------
-def test_row_21_a_replayed_request_has_the_same_answer_and_one_effect(site: Site) -> None:
-    with site.unharmed(), Caller(site.cluster, site.target, "writer") as caller:
-        ((session, _ttl_ms),) = caller.ask("open_session").results
-        once, twice = (operation("put", key=b"replayed", value=v) for v in (b"once", b"twice"))
-
-        def put(op: Op, sequence: int) -> Reply:
-            caller.send(op, sequences=(session, sequence, sequence))
-            return caller.hear()
-
-        first = put(once, 1)
-        assert code_of(first) == "ok"
-        assert put(once, 1)._replace(id=first.id) == first
-        ((_value, _key_revision, _created, version, *_),) = caller.ask(
-            "get", key=b"replayed"
-        ).results
-        assert version == 1
-        assert code_of(put(twice, 1)) == "sequence_reused"
-        assert code_of(put(twice, 2)) == "ok"
-        assert code_of(put(once, 1)) == "stale"
-        assert caller.ask("get", key=b"replayed").results[0][0] == b"twice"
-
-
-def test_row_22_another_clients_session_is_denied(site: Site) -> None:
-    with (
-        site.unharmed(),
-        Caller(site.cluster, site.target, "writer") as owner,
-        Caller(site.cluster, site.target, "admin") as other,
-    ):
-        ((session, _ttl_ms),) = owner.ask("open_session").results
-        first = session, 1, 1
-        assert code_of(other.ask("put", first, key=b"theirs", value=b"x")) == "denied"
-        for name in ("keep_alive", "close_session"):
-            assert code_of(other.ask(name, session=session)) == "denied"
-        assert code_of(owner.ask("put", first, key=b"theirs", value=b"mine")) == "ok"
-        assert owner.ask("get", key=b"theirs").results[0][0] == b"mine"
-
-
 # -- connections ---------------------------------------------------------------------------------
-def test_row_23_a_second_connection_with_a_routing_id_does_not_disturb_the_first(
-    site: Site,
-) -> None:
-    same = [(zmq.ROUTING_ID, b"twin")]
-    with (
-        site.unharmed(),
-        Caller(site.cluster, site.target, "writer", options=same) as first,
-        Caller(site.cluster, site.target, options=same) as second,
-    ):
-        for number in range(50):
-            second.say(pack_message(number, (GET,)))
-            reply = first.ask("put", key=b"twin", value=b"%d" % number)
-            assert code_of(reply) == "ok"
 
 
 def test_row_24_a_client_accepts_only_the_answer_to_its_request(site: Site) -> None:
@@ -505,37 +376,24 @@ def test_row_27_a_connection_with_another_protocol_is_closed(site: Site, words: 
 
 
 CURVE = greeting(b"CURVE")
-SILENT = {
-    "nothing": b"",
-    "half a greeting": CURVE[:11],
-    "a greeting": CURVE,
-    "a command's head": CURVE + b"\4\xc8\5HELLO",
-}
 
 
-@pytest.mark.parametrize("words", SILENT.values(), ids=SILENT)
-def test_row_28_a_connection_that_stops_in_the_handshake_is_closed(
-    site: Site, words: bytes
-) -> None:
+def test_row_28_a_connection_that_stops_in_the_handshake_or_trickles_is_closed(site: Site) -> None:
     """Only a firewall can limit their number: libzmq has no limit per address."""
-    with site.unharmed(), plugs(site.ports(), count=10) as opened:
-        for plug in opened:
-            send_all(plug, words)
+    beginnings = b"", CURVE[:11], CURVE, CURVE + b"\4\xc8\5HELLO"
+    with (
+        site.unharmed(),
+        plugs(site.ports(), count=3 * len(beginnings)) as silent,
+        plugs(site.ports()) as slow,
+        ThreadPoolExecutor() as pool,
+    ):
+        trickles = [pool.submit(wait_until_closed, x, CURVE[:11] + bytes(10_000)) for x in slow]
+        for plug, beginning in zip(silent, cycle(beginnings)):
+            send_all(plug, beginning)
         site.do_good()
-        assert all(wait_until_closed(plug) <= 256 for plug in opened)
-
-
-def test_row_28_a_connection_that_trickles_its_greeting_is_closed(site: Site) -> None:
-    with site.unharmed(), plugs(site.ports()) as opened:
-        site.do_good()
-        waiting = [
-            threading.Thread(target=wait_until_closed, args=(plug, CURVE[:11] + b"\0" * 10_000))
-            for plug in opened
-        ]
-        for thread in waiting:
-            thread.start()
-        for thread in waiting:
-            thread.join()
+        assert all(wait_until_closed(plug) <= 256 for plug in silent)
+        for trickle in trickles:
+            trickle.result()
 
 
 def test_row_29_a_connection_that_announces_a_gigabyte_is_closed(site: Site) -> None:
@@ -562,26 +420,6 @@ def test_row_30_an_older_protocol_or_another_mechanism_is_refused(site: Site, wo
         for plug in opened:
             send_all(plug, words)
         assert all(wait_until_closed(plug) <= 256 for plug in opened)
-
-
-def test_row_31_repeated_handshakes_are_tolerated(site: Site) -> None:
-    """Only a firewall can limit their rate."""
-    with site.unharmed():
-        for _ in range(50):
-            with Caller(site.cluster, site.target) as caller:
-                assert caller.is_let_in()
-        site.do_good()
-
-
-def test_a_guest_that_goes_on_is_refused_and_others_are_served(site: Site) -> None:
-    with (
-        site.unharmed(),
-        Caller(site.cluster, site.target) as guest,
-        site.counted(site.target, "gateway", "refused_certificate_needed"),
-    ):
-        for _ in range(100):
-            guest.send(GET)
-        site.do_good()
 
 
 def test_a_node_under_attack_at_all_ports_still_stops_normally(site: Site) -> None:

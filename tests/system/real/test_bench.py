@@ -52,8 +52,8 @@ def test_each_put_is_one_revision_and_no_key_is_left_behind(
         assert kv.status()["machine"]["sessions"] <= 1  # the sessions of the load were closed
 
 
-def test_gets_find_the_values_that_were_put_first(cluster: Cluster, tmp_path: Path) -> None:
-    ctl = Ctl(cluster, tmp_path)
+def test_gets_find_the_values_that_were_put_first(node: Cluster, tmp_path: Path) -> None:
+    ctl = Ctl(node, tmp_path)
     options = ("--seconds=0.5", "--keys=300", "--keep")
     found = measure(ctl, "get", "--value-size=1000", "--read-level=serializable", *options)
     assert found["errors"] == {}
@@ -63,7 +63,7 @@ def test_gets_find_the_values_that_were_put_first(cluster: Cluster, tmp_path: Pa
     assert mixed["errors"] == {}
     assert mixed["gets"]["count"] > mixed["puts"]["count"] > 0
     assert growth(mixed) == mixed["all"]["puts"]
-    with cluster.client() as kv:
+    with node.client() as kv:
         assert kv.count(b"bench/") == 2 * 301  # kept on request; one more is from the first check
 
 

@@ -54,9 +54,9 @@ def test_a_check_leaves_the_cluster_as_it_was(cluster: Cluster, tmp_path: Path) 
         assert kv.count(b"dkvctl-check/") == 0
 
 
-def test_an_interrupted_check_cleans_up(cluster: Cluster, tmp_path: Path) -> None:
-    process = Ctl(cluster, tmp_path).start("check", "linearizable", "--seconds=600")
-    with process, cluster.client() as kv:
+def test_an_interrupted_check_cleans_up(node: Cluster, tmp_path: Path) -> None:
+    process = Ctl(node, tmp_path).start("check", "linearizable", "--seconds=600")
+    with process, node.client() as kv:
         give_up = time.monotonic() + PATIENCE_S
         while not kv.count(b"dkvctl-check/"):
             assert time.monotonic() < give_up
@@ -92,8 +92,8 @@ def test_without_a_cluster_a_check_fails_and_leaves_no_file(tmp_path: Path) -> N
     assert not list(tmp_path.glob("*.jsonl"))
 
 
-def test_a_recorder_writes_a_clients_answers_into_a_history(cluster: Cluster) -> None:
-    with cluster.client() as kv:
+def test_a_recorder_writes_a_clients_answers_into_a_history(node: Cluster) -> None:
+    with node.client() as kv:
         recorder = Recorder(kv, "one")
         assert recorder.get(b"k") is not None
         put = recorder.put(b"k", b"\xff")

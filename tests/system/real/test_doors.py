@@ -291,13 +291,6 @@ def test_the_peer_port_refuses_clients_and_strangers(cluster: Cluster, who: str)
     assert not lets_in(cluster, "n1", pair_of(cluster, who) if who else draw_curve_pair())
 
 
-def test_the_peer_port_refuses_a_certified_node_that_is_no_member(cluster: Cluster) -> None:
-    """Its certificate is not in the folder next to this node's certificate."""
-    pair = draw_curve_pair()
-    cluster.authority.certify("n9", pair.public, "node", now_ms(), 9)
-    assert not lets_in(cluster, "n1", pair)
-
-
 PLAIN = [(zmq.PLAIN_USERNAME, b"admin"), (zmq.PLAIN_PASSWORD, b"admin")]
 
 

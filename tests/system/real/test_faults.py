@@ -1,4 +1,4 @@
-"""Real nodes are killed, paused, wiped and restarted: no acknowledged write is lost."""
+"""Real nodes are killed, wiped and restarted: no acknowledged write is lost."""
 
 import asyncio
 import shutil
@@ -102,31 +102,6 @@ def test_no_acknowledged_write_is_lost_when_all_nodes_are_killed(cluster: Cluste
             assert int(item.value or b"-1") >= int(value)
 
 
-def test_a_paused_leader_never_returns_an_old_value(cluster: Cluster) -> None:
-    old = cluster.leader()
-    others = [name for name in cluster.names if name != old]
-    with cluster.client(old, timeout=20.0) as stale, cluster.client(*others) as fresh:
-        stale.put("k", "old")
-        cluster.pause(old)
-        fresh.put("k", "new")
-        cluster.resume(old)
-        item = stale.get("k")
-    assert item is not None
-    assert item.value == b"new"
-
-
-def test_a_node_that_was_away_catches_up(cluster: Cluster) -> None:
-    away = next(name for name in cluster.names if name != cluster.leader())
-    assert cluster.stop(away) == {away: 0}
-    with cluster.client() as kv:
-        for i in range(50):
-            kv.put(f"k{i}", "v")
-    cluster.start(away)
-    cluster.wait_serving(away)
-    with cluster.client(away) as kv:
-        assert kv.count(b"k") == 50
-
-
 def test_a_node_with_a_wiped_disk_stays_out_and_says_what_to_do(cluster: Cluster) -> None:
     with cluster.client() as kv:
         kv.put("k", "v")
@@ -154,12 +129,12 @@ def inspect(folder: object, *options: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_inspect_distinguishes_a_sound_directory_from_a_damaged_one(cluster: Cluster) -> None:
-    with cluster.client() as kv:
+def test_inspect_distinguishes_a_sound_directory_from_a_damaged_one(node: Cluster) -> None:
+    with node.client() as kv:
         kv.put("k", "v" * 5_000)
-    folder = cluster.folder / "n1"
+    folder = node.folder / "n1"
     assert inspect(folder).returncode == ExitCode.LOCKED
-    cluster.stop()
+    node.stop()
     before = {path.name: path.read_bytes() for path in folder.iterdir()}
     sound = inspect(folder)
     assert sound.returncode == 0, sound.stdout

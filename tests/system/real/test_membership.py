@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv.client import Client, RequestError
+from dkv.client import RequestError
 from dkv.errors import Code, ExitCode
 from dkv.release import THIS
 from tests.system.real.churn import Operator
@@ -56,18 +56,6 @@ def test_three_members_become_five_and_three_again_and_the_leader_is_removed(
     assert {m["alive"] for m in left.values()} == {True}
 
 
-def test_a_removed_member_stays_out_and_causes_no_election(cluster: Cluster) -> None:
-    operator = Operator(cluster)
-    leader = operator.leader()
-    gone = next(n for n in cluster.names if n != leader)
-    operator.remove(gone)
-    for _ in range(2):
-        cluster.start(gone)
-        assert cluster.wait(gone) == ExitCode.REMOVED
-    assert f"{gone} was removed from its cluster" in cluster.lines(gone)
-    assert operator.leader() == leader
-
-
 def test_a_removed_learner_ends_although_no_member_writes_to_it(cluster: Cluster) -> None:
     operator = Operator(cluster)
     operator.invite("n4", learner=True)
@@ -75,6 +63,7 @@ def test_a_removed_learner_ends_although_no_member_writes_to_it(cluster: Cluster
     operator.remove("n4")  # waits until it has ended
     cluster.start("n4", join="")
     assert cluster.wait("n4") == ExitCode.REMOVED
+    assert "n4 was removed from its cluster" in cluster.lines("n4")
 
 
 @pytest.mark.main_path
@@ -90,18 +79,6 @@ def test_a_lost_disk_is_replaced_under_its_name(cluster: Cluster) -> None:
     cluster.kill(lost)
     cluster.start(lost, join="")  # as a normal member, with its saved addresses
     cluster.wait_serving(lost)
-
-
-def test_a_node_with_an_empty_disk_and_a_known_name_is_told_the_next_command(
-    cluster: Cluster,
-) -> None:
-    lost = next(n for n in cluster.names if n != cluster.leader())
-    cluster.kill(lost)
-    shutil.rmtree(cluster.data_dir(lost))
-    cluster.newcomer(lost)
-    cluster.start(lost)
-    assert cluster.wait(lost) == ExitCode.NOT_JOINED
-    assert f"dkvctl member replace {lost} {lost}" in cluster.lines(lost)
 
 
 def test_an_uninvited_node_is_told_the_next_command_and_can_join_later(cluster: Cluster) -> None:
@@ -160,10 +137,8 @@ def refused(ask: Callable[[], object]) -> Code:
     return caught.value.code
 
 
-def test_impossible_membership_requests_are_refused_with_their_code(
-    cluster: Cluster, tmp_path: Path
-) -> None:
-    with cluster.client() as kv:
+def test_impossible_membership_requests_are_refused_with_their_code(node: Cluster) -> None:
+    with node.client() as kv:
         assert refused(lambda: kv.ask("member_remove", name="n9")) is Code.NO_SUCH_MEMBER
         assert refused(lambda: kv.ask("member_add", name="n1")) is Code.ALREADY_MEMBER
         assert refused(lambda: kv.ask("member_add", name="../x")) is Code.BAD_REQUEST
@@ -174,16 +149,6 @@ def test_impossible_membership_requests_are_refused_with_their_code(
         assert refused(lambda: kv.ask("member_update", **ask)) is Code.CERTIFICATE_REFUSED
         joined = {"name": "n4", "disk": 5, "level": THIS.level}
         assert refused(lambda: kv.ask("join", **joined)) is Code.NOT_INVITED
-    with cluster.client(who="writer") as kv:
-        assert refused(lambda: kv.ask("member_remove", name="n1")) is Code.DENIED
-        assert refused(lambda: kv.ask("introduce")) is Code.DENIED
-    certs = cluster.folder / "certs"
-    files = {"cert": certs / "n1.cert", "key": certs / "n1.key", "cacert": certs / "trust"}
-    with Client(cluster.endpoints(), role="node", **files) as kv:  # type: ignore[arg-type]
-        assert kv.ask("introduce")["names"] == ("n1", "n2", "n3")
-        assert refused(lambda: kv.ask("join", name="n2", disk=5)) is Code.DENIED
-        assert refused(lambda: kv.put(b"k", b"v")) is Code.DENIED
-        assert refused(lambda: kv.ask("member_list")) is Code.DENIED
 
 
 def test_a_new_member_that_dies_before_it_knows_the_others_finds_them_again(

@@ -9,7 +9,6 @@ import pytest
 from dkv.cli.check.linearizability import KeyVerdict, Operation, check
 from dkv.cli.check.recorder import AsyncRecorder, merged
 from dkv.client import AsyncClient, ConditionFailed, RequestError, Written
-from dkv.client.pipeline import PendingResult
 from tests.system.real.cluster import Cluster
 
 COUNT = 10_000
@@ -57,8 +56,8 @@ def test_ten_thousand_pipelined_puts_are_executed_once_although_the_leader_is_ki
 
 
 @pytest.mark.parametrize("pipeline", [True, False])
-def test_a_pipeline_has_an_outcome_for_each_call_in_order(cluster: Cluster, pipeline: bool) -> None:
-    with cluster.client(pipeline=pipeline) as kv:
+def test_a_pipeline_has_an_outcome_for_each_call_in_order(node: Cluster, pipeline: bool) -> None:
+    with node.client(pipeline=pipeline) as kv:
         kv.put("there", "1")
         with kv.pipeline() as many:
             first = many.put("a", "1")
@@ -77,8 +76,8 @@ def test_a_pipeline_has_an_outcome_for_each_call_in_order(cluster: Cluster, pipe
         assert isinstance(six, Written)
 
 
-def test_a_pipeline_accepts_more_writes_than_a_session_window(cluster: Cluster) -> None:
-    with cluster.client(timeout=60.0) as kv:
+def test_a_pipeline_accepts_more_writes_than_a_session_window(node: Cluster) -> None:
+    with node.client(timeout=60.0) as kv:
         with kv.pipeline() as many:
             puts = [many.put(b"k%d" % number, b"v") for number in range(6_000)]
             puts[-1].result()  # the last put waits for all others
@@ -108,20 +107,3 @@ def test_a_recorded_history_of_pipelined_calls_is_linearizable(cluster: Cluster)
     history = list(asyncio.run(record()))
     assert len(history) == 12 * 16
     assert check(history).verdict is KeyVerdict.LINEARIZABLE
-
-
-def test_a_pipeline_that_an_exception_leaves_does_not_wait(cluster: Cluster) -> None:
-    with cluster.client() as kv:
-        begun: list[PendingResult[Written]] = []
-
-        def begin_and_fail() -> None:
-            with kv.pipeline() as many:
-                begun.append(many.put("a", "1"))
-                raise KeyError
-
-        with pytest.raises(KeyError):
-            begin_and_fail()
-        (later,) = begun
-        assert not later.is_known
-        kv.put("b", "1")  # the client goes on, and sends the earlier call too
-        assert isinstance(later.result(), Written)

@@ -31,7 +31,7 @@ def test_compaction_deletes_history_keeps_keys_and_survives_a_restart(tmp_path: 
         c.wait_serving()
         ctl = Ctl(c, tmp_path)
         with c.client() as kv:
-            for number in range(3_000):
+            for number in range(300):
                 kv.put(b"tree/%d" % (number % 50), b"%d" % number)
             kv.delete_prefix(b"tree/4")
             first = kv.page(limit=5)

@@ -110,8 +110,8 @@ def test_top_shows_the_progress_of_every_node_and_the_work_of_its_actors(
         assert head in words
 
 
-def test_top_prints_a_table_per_interval_into_a_pipe(cluster: Cluster, tmp_path: Path) -> None:
-    with Ctl(cluster, tmp_path).start("top", "--interval=0.2") as top:
+def test_top_prints_a_table_per_interval_into_a_pipe(node: Cluster, tmp_path: Path) -> None:
+    with Ctl(node, tmp_path).start("top", "--interval=0.2") as top:
         assert top.stdout is not None
         give_up = threading.Timer(PATIENCE_S, top.kill)
         give_up.start()

@@ -178,6 +178,18 @@ def test_row_16_another_cluster_is_told_the_difference_once_per_second() -> None
 
 @pytest.mark.parametrize(
     ("field", "counter"),
+    [("genesis", "peer_of_another_cluster"), ("formed", "letter_of_another_formation")],
+)
+def test_row_16_another_genesis_or_formation_changes_no_term(field: str, counter: str) -> None:
+    peering = Peering()
+    changed: dict[str, Any] = {field: b"\1" * 8}
+    peering.take(LEADER._replace(**changed), HUGE)
+    assert peering.facts() == peering.before
+    assert peering.counters.facts() == {counter: 1}
+
+
+@pytest.mark.parametrize(
+    ("field", "counter"),
     [("to_disk", "letter_for_another_disk"), ("to_boot", "letter_for_another_boot")],
 )
 def test_row_16_a_letter_for_another_disk_or_boot_is_dropped(field: str, counter: str) -> None:

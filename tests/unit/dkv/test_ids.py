@@ -73,6 +73,12 @@ def test_an_address_without_host_is_valid_only_for_listening() -> None:
         complaint(text)
 
 
+@pytest.mark.parametrize("text", ["n1", "n1=host:99999", "n1=a:1,n1=b:2", "=a:1", "n1=a:1,,"])
+def test_a_malformed_list_of_members_is_refused(text: str) -> None:
+    with pytest.raises(Misconfigured, match="--initial-cluster"):
+        parse_members(text, "--initial-cluster")
+
+
 def test_an_error_in_a_list_of_members_names_the_member() -> None:
     with pytest.raises(Misconfigured, match=r"--initial-cluster: address of n2 '\$N2:2380'"):
         parse_members("n1=10.0.0.1:2380,n2=$N2:2380", "--initial-cluster")

@@ -21,7 +21,6 @@ FOLDER = Path(__file__).resolve().parents[3] / "compose"
 YAML = sorted(FOLDER.glob("*.yaml"))
 DASHBOARD = json.loads((FOLDER / "grafana/dkv.json").read_text())
 OVERLAYS = ("five", "chaos", "monitoring")
-NOT_CONFINED_BY_US = {"grafana", "prometheus"}  # images with a user of their own
 
 
 def _knobs() -> dict[str, str]:
