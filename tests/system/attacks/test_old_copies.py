@@ -2,10 +2,20 @@
 have restarted meanwhile."""
 
 import shutil
-import time
+from contextlib import closing
 
+from dkv.actors.storage.watermark import FileWatermarkStore
 from dkv.errors import ExitCode
 from tests.system.real.cluster import Cluster
+from tests.system.real.strangers import wait_until
+
+
+def acknowledged(cluster: Cluster, name: str, disk: int) -> int:
+    """The index up to which the watermark of `name` says that `disk` has the log."""
+    with closing(FileWatermarkStore(cluster.data_dir(name) / "watermark")) as file:
+        watermark = file.read()
+    assert watermark is not None
+    return dict(watermark.acknowledged).get(disk, 0)
 
 
 def test_a_node_on_an_old_copy_ends_and_the_others_go_on(cluster: Cluster) -> None:
@@ -15,15 +25,19 @@ def test_a_node_on_an_old_copy_ends_and_the_others_go_on(cluster: Cluster) -> No
     shutil.copytree(cluster.data_dir(name), copy)
     cluster.start(name)
     cluster.wait_serving(name)
-    with cluster.client() as kv:
+    with cluster.client(name) as kv:
+        status = kv.status()["consensus"]
         for number in range(20):
             kv.put(b"%d" % number, b"v")
     cluster.wait_serving(name)  # so it has all entries
-    time.sleep(1.5)  # until the others have written down that it has them
+    others = [n for n in cluster.names if n != name]
+    wait_until(
+        lambda: all(acknowledged(cluster, n, status["disk"]) > status["last"] for n in others),
+        "the others have written down that it has more than the copy",
+    )
     cluster.kill(name)
     shutil.rmtree(cluster.data_dir(name))
     shutil.copytree(copy, cluster.data_dir(name))
-    others = list(cluster.processes)
     for other in others:
         cluster.kill(other)
     cluster.start(*others)

@@ -141,7 +141,7 @@ def test_a_stranger_with_the_next_routing_id_harms_no_client(node: Cluster) -> N
             stranger = held.enter_context(Caller(node, "n1", options=[(zmq.ROUTING_ID, each)]))
             assert code_of(stranger.ask("members")) == "certificate_needed"
         for _ in range(12 + _ROUTERS):
-            with node.client(timeout=3.0) as kv:
+            with node.client() as kv:
                 assert kv.count() == 0
 
 

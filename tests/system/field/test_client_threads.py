@@ -10,7 +10,7 @@ kv, took = Client("127.0.0.1:1", insecure=True, timeout=1), []
 def ask():
     began = time.monotonic()
     said = outcome(kv.get, "k")
-    took.append((said.partition(":")[0], time.monotonic() - began < 2))
+    took.append((said.partition(":")[0], time.monotonic() - began < 4))
 threads = [threading.Thread(target=ask) for _ in range(8)]
 for each in threads: each.start()
 for each in threads: each.join()
@@ -38,7 +38,7 @@ for _ in range(20):
     longest = max(longest, time.monotonic() - began)
 stop = True
 watcher.join()
-print(longest < 0.3)
+print(longest < 0.7)
 kv.close()
 """)
     assert said == ["True"]

@@ -27,7 +27,7 @@ from dkv.limits import (
 from dkv.packing import pack
 from dkv.wire.frames import PROTOCOL, Message, pack_message, read_message
 from dkv.wire.operations import operation
-from tests.system.real.cluster import Cluster
+from tests.system.real.cluster import PATIENCE_S, Cluster
 from tests.system.real.ports import free_ports
 from tests.system.real.strangers import (
     Caller,
@@ -245,7 +245,7 @@ def test_row_24_a_client_accepts_only_the_answer_to_its_request(site: Site) -> N
     answering.start()
     site.cluster.clients["liar"], site.cluster.hosts["liar"] = port, "127.0.0.1"
     try:
-        with site.cluster.client("liar", timeout=3.0) as kv:
+        with site.cluster.client("liar") as kv:
             item = kv.get("k")
             assert item is not None
             assert item.value == b"true"
@@ -260,7 +260,7 @@ def _lie(liar: "zmq.Socket[bytes]") -> None:
         result = value, 1, 1, 1, "x", 0
         return bytes(pack((version, (number, place, None, 1, (result,)))))
 
-    while liar.poll(3_000):
+    while liar.poll(int(PATIENCE_S * 1_000)):
         client, frame = liar.recv_multipart()
         number, message = read_message(frame)
         assert isinstance(message, Message)

@@ -78,11 +78,12 @@ def test_hashes_are_compared_and_silent_nodes_are_named(cluster: Cluster, tmp_pa
     assert [r["node"] for r in rows] == cluster.names
     assert {r["verdict"] for r in rows} == {"equal"}
     assert len({(r["index"], r["state_hash"]) for r in rows}) == 1
-    cluster.kill("n2")
+    silent = next(name for name in cluster.names if name != cluster.leader())
+    cluster.kill(silent)
     code, said = ctl.run("check", "hash", "--timeout=3")
     assert code == Exit.UNAVAILABLE
     assert said.count("equal") == 2
-    assert "n2: " in said
+    assert f"{silent}: " in said
 
 
 def test_without_a_cluster_a_check_fails_and_leaves_no_file(tmp_path: Path) -> None:

@@ -1,6 +1,7 @@
 """Real nodes are killed, wiped and restarted: no acknowledged write is lost."""
 
 import asyncio
+import itertools
 import shutil
 import subprocess
 import sys
@@ -76,21 +77,21 @@ def test_no_acknowledged_write_is_lost_when_all_nodes_are_killed(cluster: Cluste
         acknowledged: dict[bytes, bytes] = {}
 
         async def one(client: AsyncClient, number: int) -> None:
-            for step in range(1_000):
+            for step in itertools.count():
                 key, value = b"%d" % number, b"%d" % step
-                try:
-                    await client.put(key, value)
-                except (Rejected, Uncertain):
-                    return
+                await client.put(key, value)
                 acknowledged[key] = value
 
-        async with cluster.async_client(timeout=2.0) as client:
+        async with cluster.async_client() as client:
             tasks = [asyncio.create_task(one(client, i)) for i in range(32)]
             while sum(int(v) for v in acknowledged.values()) < 500:
+                assert not any(task.done() for task in tasks)
                 await asyncio.sleep(0.01)
             for name in cluster.names:
                 cluster.kill(name)
-            await asyncio.gather(*tasks)
+            await asyncio.wait(tasks, timeout=0.1)  # for the answers that were on their way
+            for task in tasks:
+                task.cancel()
         return acknowledged
 
     acknowledged = asyncio.run(write())

@@ -39,8 +39,9 @@ def test_a_node_starts_again_on_a_full_disk_and_refuses_writes_until_there_is_ro
 ) -> None:
     small.start()
     small.wait_serving()
-    with small.client(timeout=2.0) as kv:
+    with small.client() as kv:
         kv.put(b"k", b"v")
+    with small.client(timeout=2.0) as kv:
         small.disk.fill(0)
         with pytest.raises(RequestError):
             kv.put(b"more", bytes(1_000_000))  # more than log.db's WAL has in advance

@@ -107,13 +107,7 @@ def test_all_nodes_can_move_to_new_ports_at_once(cluster: Cluster) -> None:
         return {str(m["peer_address"]) for m in Operator(cluster).survey().values()}
 
     expected = {f"127.0.0.1:{port}" for port in cluster.peers.values()}
-    asyncio.run(_until(lambda: where() == expected))
-
-
-async def _until(holds: Callable[[], bool]) -> None:
-    async with asyncio.timeout(20):
-        while not await asyncio.to_thread(holds):
-            await asyncio.sleep(0.05)
+    wait_until(lambda: where() == expected, "the log has the new addresses")
 
 
 @pytest.mark.main_path
@@ -121,7 +115,7 @@ def test_leadership_is_transferred_on_request_and_when_the_leader_stops(cluster:
     operator = Operator(cluster)
     transferee = next(n for n in cluster.names if n != operator.leader())
     operator.transfer(transferee)
-    asyncio.run(_until(lambda: operator.leader() == transferee))
+    wait_until(lambda: operator.leader() == transferee, f"{transferee} leads")
     cluster.stop(transferee)
     others = [n for n in cluster.names if n != transferee]
     with cluster.client(*others) as kv:

@@ -6,6 +6,7 @@ from pathlib import Path
 from dkv.client import Client
 from tests.system.real.cluster import Cluster
 from tests.system.real.growing import bytes_in
+from tests.system.real.strangers import wait_until
 
 KEYS = 400
 VALUE = b"v" * 50_000
@@ -43,9 +44,14 @@ def test_a_lagging_follower_catches_up_by_snapshot_although_it_is_killed_meanwhi
         with cluster.client(leader) as kv:
             kv.put(b"before", b"")
             assert cluster.stop(behind) == {behind: 0}
+            lacks = kv.status()["log"]["last"] + 1
             fill(kv, 1)
-            time.sleep(1.5)  # state.db commits, then the log is trimmed
-            kv.put(b"last", b"")
+
+            def is_trimmed() -> bool:
+                kv.put(b"last", b"")
+                return bool(kv.status()["log"]["base"] > lacks)
+
+            wait_until(is_trimmed, "the log is trimmed")
         cluster.start(behind)
         wait_for(cluster.data_dir(behind), 6_000_000)
         cluster.kill(behind)

@@ -1,23 +1,15 @@
 """Compaction, quota and `dkvctl df` with real nodes on real files."""
 
 import json
-import time
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from dkv.client import Client, Rejected, Unavailable
 from dkv.errors import Code
-from tests.system.real.cluster import PATIENCE_S, Cluster
+from tests.system.real.cluster import Cluster
+from tests.system.real.strangers import wait_until
 from tests.system.real.test_checks import Ctl
-
-
-def until(holds: Callable[[], bool]) -> None:
-    give_up = time.monotonic() + PATIENCE_S
-    while not holds():
-        assert time.monotonic() < give_up
-        time.sleep(0.05)
 
 
 def swept(kv: Client) -> bool:
@@ -40,7 +32,7 @@ def test_compaction_deletes_history_keeps_keys_and_survives_a_restart(tmp_path: 
             assert (code, json.loads(said)["compacted"]) == (0, 0), said
             code, said = ctl.run("compact")
             assert code == 0, said
-            until(lambda: swept(kv))
+            wait_until(lambda: swept(kv), "the history is deleted")
             with pytest.raises(Rejected) as refused:
                 kv.page(limit=5, token=first.token)
             assert refused.value.code is Code.COMPACTED
@@ -77,5 +69,5 @@ def test_the_quota_refuses_puts_until_there_is_room_again(tmp_path: Path) -> Non
             assert kv.status()["machine"]["quota_reached"]
             assert kv.get(b"k0") is not None
             assert kv.delete_prefix(b"k") == number
-            until(lambda: not kv.status()["machine"]["quota_reached"])
+            wait_until(lambda: not kv.status()["machine"]["quota_reached"], "there is room")
             kv.put(b"again", b"")

@@ -18,7 +18,6 @@ from tests.harness.gateway_harness import GatewayHarness
 
 GET, PUT, LARGE = ("get", b"k"), ("put", b"k", b"v"), ("put", b"k", bytes(512 * KIB))
 STATUS, LIST = ("status",), ("member_list",)
-JOIN = operation("join", name="n1", disk=5, level=1)
 COUNT = operation("list", count_only=True, serializable=True)
 LONG = 600_000  # ms
 PER_CONNECTION = REQUESTS_OF_A_CLIENT_MAX // (1 + TABLE["status"].weight)
@@ -71,7 +70,7 @@ def test_every_operation_of_a_message_counts(op: Op) -> None:
     assert in_flight(front) == 0
 
 
-@pytest.mark.parametrize("op", [STATUS, LIST, JOIN, ("tail", 0, 0, 0, 1, 1_000)])
+@pytest.mark.parametrize("op", [STATUS, LIST, ("tail", 0, 0, 0, 1, 1_000)])
 def test_few_costly_requests_of_a_connection_are_under_way(op: Op) -> None:
     front = secured()
     front.present("anna", "admin", "root")
@@ -79,6 +78,13 @@ def test_few_costly_requests_of_a_connection_are_under_way(op: Op) -> None:
     assert front.codes().count("busy") == 1_000 - PER_CONNECTION
     front.send(op, user="root", client=b"other")
     assert "busy" not in front.codes()
+
+
+def test_joins_of_a_connection_are_fewer_still() -> None:
+    front = secured()
+    front.present("anna", "admin", "root")
+    front.send(*[operation("join", name="n1", disk=5, level=1)] * 1_000, user="root")
+    assert 0 < 1_000 - front.codes().count("busy") < PER_CONNECTION
 
 
 def test_what_costs_little_is_answered_on_a_full_connection() -> None:
