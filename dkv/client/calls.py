@@ -215,7 +215,7 @@ def keys_after(previous: Page | None, start: bytes, end: bytes) -> CallSpec[Page
 
 def _page(answer: Answer) -> Page:
     items, count, token = answer[0][:3]
-    return Page(tuple(Item(*row[:8]) for row in items), count, answer[1], token, *answer[0][3:4])
+    return Page(tuple(Item(*x[:8]) for x in items), count, answer[1], token, *answer[0][3:4])
 
 
 def history(key: Key, level: str, token: bytes) -> CallSpec[Part[Event]]:

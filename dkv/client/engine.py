@@ -189,7 +189,7 @@ class Engine:
             for frame in connection.replies():
                 core.received(number, frame)
 
-    def watch(self, number: int) -> None:
+    def read_monitor(self, number: int) -> None:
         """Read the events of this connection's monitor, after the replies that came before them."""
         self.read(number)
         connection = self.connections.get(number)
@@ -208,7 +208,7 @@ class Engine:
         for number, connection in self.connections.items():
             if connection.renew_at_us is not None and connection.renew_at_us <= now_us:
                 self.is_changed |= connection.renew(now_us)
-                self.watch(number)
+                self.read_monitor(number)
         self.discover()
 
     def discover(self) -> None:

@@ -122,14 +122,14 @@ class LoopClient(AsyncMethods):
         for number, connection in self._engine.connections.items():
             if connection.listener is None:
                 connection.listener = self._listen(number, connection)
-                self._engine.watch(number)
+                self._engine.read_monitor(number)
 
     def _listen(self, number: int, connection: NodeSocket) -> Callable[[], None]:
         """Have the loop watch a connection. Returns a function that ends this."""
         loop = self._loop
         assert loop is not None
         descriptors = int(connection.socket.get(zmq.FD)), int(connection.monitor.get(zmq.FD))
-        for descriptor, woken in zip(descriptors, (self._read, self._watch), strict=True):
+        for descriptor, woken in zip(descriptors, (self._read, self._read_monitor), strict=True):
             loop.add_reader(descriptor, _call, weakref.WeakMethod(woken), number)
         return partial(_stop_listening, loop, descriptors)
 
@@ -139,9 +139,9 @@ class LoopClient(AsyncMethods):
         self._engine.read(number)
         self._flush_soon()
 
-    def _watch(self, number: int) -> None:
-        self._engine.watch(number)
-        self._look_ahead()
+    def _read_monitor(self, number: int) -> None:
+        self._engine.read_monitor(number)
+        self._schedule()
 
     def _flush_soon(self) -> None:
         """Flush at the end of this iteration of the loop, after the tasks have started their
@@ -155,14 +155,14 @@ class LoopClient(AsyncMethods):
         if self._engine.is_changed:
             self._register()
         self._engine.flush()
-        self._look_ahead()
+        self._schedule()
 
     def _tick(self) -> None:
         self._timer = None
         self._engine.tick()
-        self._look_ahead()
+        self._schedule()
 
-    def _look_ahead(self) -> None:
+    def _schedule(self) -> None:
         """After reading: connect to new nodes, schedule a flush, and set the timer if it must fire
         earlier. A timer that is too early stays: moving it after every answer would cost more."""
         engine = self._engine

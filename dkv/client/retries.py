@@ -129,7 +129,7 @@ class Core:
         if call.done is None:
             return
         group = self._growing.get(call.kind)
-        if group is not None and group.take(call):
+        if group is not None and group.add(call):
             if group.at == QUEUED and call.deadline_us < group.wake_us:
                 self._wake_at(group, call.deadline_us)
             return
@@ -138,7 +138,7 @@ class Core:
         self.ready.append(group)
         if call.kind != ALONE and self._pipeline:
             self._growing[call.kind] = group
-        group.take(call)
+        group.add(call)
 
     def cancel(self, call: Call) -> None:
         """Forget a call. It is not sent again, unless other writes in its message need that. What
@@ -320,7 +320,7 @@ class Core:
         parts = [CallGroup(group.calls[0].name, READS) for _ in range(count)]
         self._groups.update(dict.fromkeys(parts))
         for place, call in enumerate(group.open_calls()):
-            parts[place % count].take(call)
+            parts[place % count].add(call)
         self._forget(group)
         return parts
 
@@ -375,18 +375,18 @@ class Core:
     def _ask_members(self, endpoint: int) -> None:
         """Ask a node for the members. This tells its name, the leader, and new addresses."""
         self._asked_members_us = self.now_us
-        self.start(("members",), partial(self._members_told, endpoint), _TRY_US, endpoint)
+        self.start(("members",), partial(self._learn_members, endpoint), _TRY_US, endpoint)
 
-    def _members_told(
+    def _learn_members(
         self, endpoint: int, answer: Answer | None, _error: RequestError | None
     ) -> None:
         if answer is None:
             return
-        told = answer[0]
+        roster = answer[0]
         if endpoint in self.nodes.endpoints:
-            self.nodes.endpoints[endpoint].node = told["node"]
-        self.nodes.leader = told["leader"] or self.nodes.leader
-        self.found = [m["client_address"] for m in told["members"]]
+            self.nodes.endpoints[endpoint].node = roster["node"]
+        self.nodes.leader = roster["leader"] or self.nodes.leader
+        self.found = [m["client_address"] for m in roster["members"]]
 
     def _ask_any_for_members(self) -> None:
         """Ask any connected node for the members, so that a new leader becomes known even if no

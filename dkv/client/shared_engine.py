@@ -203,8 +203,10 @@ class SharedEngine:
         self._handlers[self._wake_pipe.descriptor] = self._wake_pipe.clear
         for number, connection in engine.connections.items():
             self._handlers[int(connection.socket.get(zmq.FD))] = partial(engine.read, number)
-            self._handlers[int(connection.monitor.get(zmq.FD))] = partial(engine.watch, number)
-            engine.watch(number)
+            self._handlers[int(connection.monitor.get(zmq.FD))] = partial(
+                engine.read_monitor, number
+            )
+            engine.read_monitor(number)
         for descriptor in self._handlers:
             self._poll.register(descriptor, select.POLLIN)
 

@@ -294,12 +294,12 @@ class AsyncWatch:
         await self._read_present([Event("reset", last=False)])
 
     async def _poll(self, **fields: Any) -> _Polled:
-        rows, cursor, *_more = await self._kv.ask("watch", **self._watched._asdict() | fields)
+        changes, cursor, *_more = await self._kv.ask("watch", **self._watched._asdict() | fields)
         events = []
-        for place, row in enumerate(rows, 1):
-            revision, sub, previous = row[2], row[8], row[9] and Item(*row[9][:8])
-            is_last = place == len(rows) or rows[place][2] != revision
-            events.append((revision * SUB_MAX + sub - 1, event_of(row, previous, is_last)))
+        for place, change in enumerate(changes, 1):
+            revision, sub, previous = change[2], change[8], change[9] and Item(*change[9][:8])
+            is_last = place == len(changes) or changes[place][2] != revision
+            events.append((revision * SUB_MAX + sub - 1, event_of(change, previous, is_last)))
         return events, read_cursor(cursor)
 
     def _add(self, events: list[tuple[int, Event]], cursor: Cursor) -> None:

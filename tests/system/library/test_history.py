@@ -3,6 +3,7 @@
 import pytest
 
 from dkv.client import Client, ConditionFailed, Do, If, Invalid
+from dkv.limits import SPACE_NAMES_MAX
 
 
 def values(kv: Client) -> dict[bytes, bytes | None]:
@@ -71,3 +72,19 @@ def test_compares_that_python_would_misread_are_refused(kv: Client) -> None:
         kv.txn([1 < If.version("a") < 5])
     with pytest.raises(TypeError, match="must be a list"):
         kv.txn([If.value("a")])
+
+
+def test_large_values_are_reverted_in_steps_of_256_kib(kv: Client) -> None:
+    for number in range(6):
+        revision = kv.put(f"big/{number}", bytes(100_000)).revision
+    kv.delete_prefix("big/")
+    assert kv.revert_prefix("big/", revision) == 6
+    assert len({item.key_revision for item in kv.list("big/")}) == 3
+
+
+def test_space_joins_the_parts_of_a_long_answer(kv: Client) -> None:
+    names = [b"%04d" % number for number in range(SPACE_NAMES_MAX + 1)]
+    with kv.pipeline() as many:
+        for name in names:
+            many.put(name, "v")
+    assert [(row.name, row.keys) for row in kv.space()] == [(name, 1) for name in names]

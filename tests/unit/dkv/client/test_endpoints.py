@@ -137,7 +137,7 @@ class Told:
             assert time.monotonic() < give_up
             for number, line in self.engine.connections.items():
                 line.monitor.poll(1)
-                self.engine.watch(number)
+                self.engine.read_monitor(number)
             self.engine.core.found = []  # members come only from the test
             self.engine.tick()
 
@@ -157,7 +157,7 @@ def test_addresses_that_no_member_has_any_more_are_forgotten(told: Told) -> None
         assert told.known == [told.address, *members]
         failed = [line for line in told.engine.connections.values() if line.address in members]
         told.wait_for(lambda failed=failed: all(line.has_failed for line in failed))  # type: ignore[misc]
-    told.engine.watch(1)  # an event loop may still have an event of it
+    told.engine.read_monitor(1)  # an event loop may still have an event of it
 
 
 def test_an_address_stays_if_it_was_configured_or_answers(told: Told, nodes: Nodes) -> None:
