@@ -56,7 +56,7 @@ async def serve(options: dict[str, Any], orders: Orders) -> None:
 async def _listen(listener: Listener, address: Address) -> None:
     """Listen for browsers. Without a host, on every interface, by IPv4 and IPv6."""
     host = None if address.host in ("", "::") else address.host
-    if host and not address.is_number:
+    if host and not address.is_ip:
         look_up_now(address)  # here, because a silent name server would block the event loop
     try:
         await listener.open(host, address.port)
