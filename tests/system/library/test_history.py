@@ -83,8 +83,8 @@ def test_large_values_are_reverted_in_steps_of_256_kib(kv: Client) -> None:
 
 
 def test_space_joins_the_parts_of_a_long_answer(kv: Client) -> None:
-    names = [b"%04d" % number for number in range(SPACE_NAMES_MAX + 1)]
+    names = [b"s/%04d/" % number for number in range(SPACE_NAMES_MAX + 1)]
     with kv.pipeline() as many:
         for name in names:
-            many.put(name, "v")
-    assert [(row.name, row.keys) for row in kv.space()] == [(name, 1) for name in names]
+            many.put(name + b"k", "v")
+    assert [(row.name, row.keys) for row in kv.space("s/")] == [(name, 1) for name in names]
