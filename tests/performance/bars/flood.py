@@ -24,7 +24,7 @@ import zmq
 
 from dkv.client import AsyncClient, RequestError
 from dkv.wire.operations import operation
-from tests.performance.bars.puts import load
+from tests.performance.bars.measuring import load
 from tests.system.real.cluster import Cluster
 from tests.system.real.strangers import Caller, code_of
 

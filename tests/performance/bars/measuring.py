@@ -1,15 +1,21 @@
-"""A cluster to measure, a second process for its watchers, and the line that shows a figure."""
+"""A cluster to measure, a load, a process for watchers, and the line that shows a figure."""
 
+import asyncio
 import multiprocessing
 import resource
 import tempfile
-from collections.abc import Callable, Iterator
+import time
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from multiprocessing.connection import Connection
 from pathlib import Path
 
+from dkv.client import AsyncClient
 from tests.performance.bench.machine import cpu_s
 from tests.system.real.cluster import Cluster
+
+Write = Callable[[AsyncClient, int], Awaitable[object]]
+_KEYS = [b"key-%05d" % i for i in range(10_000)]
 
 
 @contextmanager
@@ -36,6 +42,30 @@ def forked(work: Callable[..., None], *values: object) -> Iterator[Connection]:
     finally:
         child.kill()
         child.join()
+
+
+def put(client: AsyncClient, number: int) -> Awaitable[object]:
+    return client.put(_KEYS[number * 7919 % len(_KEYS)], b"v" * 256)
+
+
+async def load(
+    client: AsyncClient, outstanding: int, seconds: float, write: Write = put
+) -> tuple[float, list[float]]:
+    """Return writes per second, and their sorted waits in ms."""
+    waits: list[float] = []
+    end = time.perf_counter() + seconds
+    number = 0
+
+    async def one() -> None:
+        nonlocal number
+        while (began := time.perf_counter()) < end:
+            number += 1
+            await write(client, number)
+            waits.append((time.perf_counter() - began) * 1000)
+
+    began = time.perf_counter()
+    await asyncio.gather(*[one() for _ in range(outstanding)])
+    return len(waits) / (time.perf_counter() - began), sorted(waits)
 
 
 def nodes_cpu_s(cluster: Cluster) -> float:

@@ -22,8 +22,7 @@ from threading import Thread
 from typing import NamedTuple
 
 from dkv.client import AsyncClient, AsyncWatch
-from tests.performance.bars.measuring import forked, nodes_cpu_s, running_cluster, show
-from tests.performance.bars.puts import load
+from tests.performance.bars.measuring import forked, load, nodes_cpu_s, running_cluster, show
 from tests.system.real.cluster import Cluster
 
 _SETTLE_S = 3.0

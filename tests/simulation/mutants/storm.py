@@ -32,7 +32,6 @@ class Profile(NamedTuple):
 
 
 EVERYTHING = ("crash", "cut", "block", "pause", "fuse", "hold", "slow", "power_cut")
-WIDE = Profile(EVERYTHING)
 
 
 class Storm:
@@ -188,13 +187,6 @@ class Storm:
         for _ in range(12):
             self._now_us += self.dice.randint(1, 30) * MS
             self._request(name)
-
-    def _relay_race(self) -> None:
-        """Crash one leader after the other, and lose most of their entries on the way."""
-        self._at(0, "drop Append")
-        self._at(self.dice.randint(0, 150), "let all")
-        self._at(self.dice.randint(50, 400), "crash leader")
-        self._at(self.dice.randint(400, 1_800), "start")
 
     def _full(self) -> None:
         name = self._one()

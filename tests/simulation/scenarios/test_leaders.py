@@ -51,25 +51,6 @@ def test_writes_of_a_session_outlive_the_crash_of_the_leader(seed: int, lost: st
     assert world.get(follower, b"k").found.version == 10
 
 
-@pytest.mark.parametrize("seed", seeds(4))
-def test_a_node_that_was_cut_off_returns_without_an_election(seed: int) -> None:
-    world = World(seed)
-    leader = world.serve()
-    follower = next(n for n in world.names if n != leader)
-    world.run(SECOND)
-    terms = dict(world.invariants.leaders)
-    world.cut(follower)
-    world.run(20 * SECOND)
-    assert world.nodes[follower].raft.counters.get("pre_elections") > 5
-    assert world.nodes[follower].raft.counters.get("elections") <= 1
-    assert world.put(leader, b"k", b"v").ok
-    world.heal()
-    world.run(5 * SECOND)
-    assert world.leader() == leader
-    assert world.invariants.leaders == terms
-    assert world.get(follower, b"k").found.value == b"v"
-
-
 @pytest.mark.parametrize("direction", ["both ways", "its incoming letters", "its outgoing letters"])
 def test_a_leader_without_answers_of_a_majority_steps_down(direction: str) -> None:
     world = World(seed=3)

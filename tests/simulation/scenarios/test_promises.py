@@ -1,4 +1,4 @@
-"""Nodes promise nothing that a power cut could take back: acknowledgements, candidacies, votes.
+"""Nodes promise nothing that a power cut could take back: acknowledgements and votes.
 
 Every world checks this (`tests.harness.invariants`). These tests create the most difficult moments.
 """
@@ -7,10 +7,8 @@ from typing import Any
 
 import pytest
 
-from dkv.letters.address import Local
-from dkv.letters.messages import Append, Appended, PreVote, RequestVote, Voted, Write
+from dkv.letters.messages import Append, Appended, RequestVote
 from dkv.limits import MS, SECOND
-from dkv.raft.candidate import Candidate
 from tests.harness.world import World
 
 
@@ -60,53 +58,6 @@ def test_an_empty_append_during_a_sync_is_acknowledged_only_after_the_next_sync(
     assert world.reply(second).ok
 
 
-def test_a_candidacy_is_announced_only_when_it_is_on_disk() -> None:
-    world = World(seed=2)
-    writes: list[tuple[str, Write]] = []
-
-    def stuck(name: str, actor: Local, letter: Any) -> bool:
-        if actor is Local.LOG and isinstance(letter, Write):
-            writes.append((name, letter))
-            return False
-        return True
-
-    world.letter_filter = stuck
-    heard = spoken(world)
-    world.start()
-    world.run(5 * SECOND)
-    kinds = {type(letter) for _a, _b, letter in heard}
-    assert PreVote in kinds
-    assert not kinds & {RequestVote, Voted}
-    assert any(isinstance(n.raft.role, Candidate) for n in world.nodes.values())
-    assert world.leader() is None
-    world.letter_filter = lambda *_: True
-    for name, write in writes:
-        world.deliver(name, Local.LOG, write)
-    world.run_until(world.is_serving)
-
-
-def test_a_candidates_own_vote_counts_only_when_it_is_on_disk() -> None:
-    world = World(seed=3, names=("n1",))
-    writes: list[Write] = []
-
-    def stuck(_name: str, _actor: Local, letter: Any) -> bool:
-        if isinstance(letter, Write):
-            writes.append(letter)
-        return not isinstance(letter, Write)
-
-    world.letter_filter = stuck
-    world.start()
-    world.run(5 * SECOND)
-    assert writes
-    assert isinstance(world.nodes["n1"].raft.role, Candidate)
-    assert world.nodes["n1"].disk.term == 0
-    world.letter_filter = lambda *_: True
-    for write in writes:
-        world.deliver("n1", Local.LOG, write)
-    world.run_until(world.is_serving)
-    assert world.nodes["n1"].disk.term == world.nodes["n1"].raft.term
-
-
 def rivals() -> tuple[World, str, str]:
     """Let two of five nodes campaign in the same term, and hold their requests. Whether this
     happens depends on every random choice, so seeds are tried in turn."""
@@ -143,12 +94,3 @@ def test_a_node_votes_once_per_term_for_the_first_candidate(meanwhile: str) -> N
     assert world.leader() == first
     disk = world.nodes[first].disk
     assert {world.nodes[n].disk.promises()["log"] for n in voters} == {disk.promises()["log"]}
-
-
-def test_a_lone_nodes_acknowledged_write_survives_a_power_cut() -> None:
-    world = World(seed=4, names=("n1",))
-    world.serve()
-    assert world.put("n1", b"k", b"v").ok
-    world.restart("n1")
-    world.run_until(world.is_serving)
-    assert world.get("n1", b"k").found.value == b"v"

@@ -10,7 +10,7 @@ from dkv.kv.steps import STEP_SIZES, StepSizes
 from dkv.letters import messages
 from dkv.letters.address import Local
 from dkv.letters.codec import seal, unseal
-from dkv.letters.messages import PreVote, Saved, Write
+from dkv.letters.messages import PreVote, Write
 from dkv.limits import RETENTION, ClusterLimits, LogRetention, Timing
 from dkv.wire.frames import Op
 from tests.harness.outcome import Outcome
@@ -118,7 +118,7 @@ class ScriptCluster:
         self.rules: list[Rule] = []
         self.spoken: list[Spoken] = []
         self.candidates: frozenset[str] = frozenset(names)
-        self.stuck: dict[tuple[str, Local], list[Any]] = {}  # (node, actor) → letters held inside
+        self.stuck: dict[str, list[Any]] = {}  # node → the letters that its log has not got
         self.asked: dict[str, Asked] = {}
         self.questions: dict[str, int] = {}  # admin requests, by name
         self.before: dict[str, dict[str, Any]] = {}  # what `remember` has stored
@@ -173,38 +173,32 @@ class ScriptCluster:
 
     # -- letters inside a node -------------------------------------------------------------------
     def _reaches(self, name: str, actor: Local, letter: Any) -> bool:
-        held = self.stuck.get((name, actor))
-        if (
-            held is None
-            or self._letting
-            or (actor is Local.CONSENSUS and type(letter) is not Saved)
-        ):
+        held = self.stuck.get(name)
+        if held is None or self._letting or actor is not Local.LOG:
             return True
         held.append(letter)
         return False
 
-    def stick(self, name: str, actor: Local) -> None:
-        """Hold back all letters to this log (or every Saved to this consensus) from now on."""
-        self.stuck.setdefault((name, actor), [])
+    def stick(self, name: str) -> None:
+        """Hold back all letters to this node's log from now on."""
+        self.stuck.setdefault(name, [])
 
-    def loosen(self, name: str, actor: Local, writes: int | None) -> None:
+    def loosen(self, name: str, writes: int | None) -> None:
         """Deliver the letters of the first `writes` Writes. None: deliver all, and stop holding
         back."""
-        held = self.stuck.get((name, actor), [])
+        held = self.stuck.get(name, [])
         self._letting = True
         while held and writes != 0:
             letter = held.pop(0)
-            if writes is not None and isinstance(letter, Write | Saved):
+            if writes is not None and isinstance(letter, Write):
                 writes -= 1
-            self.world.deliver(name, actor, letter)
+            self.world.deliver(name, Local.LOG, letter)
         self._letting = False
         if writes is None:
-            self.stuck.pop((name, actor), None)
+            self.stuck.pop(name, None)
 
     def forget_stuck(self, name: str) -> None:
-        for (node, _actor), held in self.stuck.items():
-            if node == name:
-                held.clear()
+        self.stuck.get(name, []).clear()
 
     # -- time ------------------------------------------------------------------------------------
     def turn_now(self, name: str) -> None:

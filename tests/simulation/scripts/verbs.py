@@ -8,7 +8,6 @@ from random import Random
 from typing import Any
 
 from dkv.kv.steps import StepSizes
-from dkv.letters.address import Local
 from dkv.limits import (
     MS,
     REQUEST_TTL_MS_DEFAULT,
@@ -123,9 +122,6 @@ class Interpreter:
     def clock(self, name: str, rate: str) -> None:
         self._world.set_clock_rate(name, float(rate))
 
-    def wall(self, name: str, offset: str) -> None:
-        self._world.nodes[name].wall_offset_ms = microseconds(offset) // MS
-
     # -- time ------------------------------------------------------------------------------------
     def run(self, time: str) -> None:
         self._world.run(microseconds(time))
@@ -163,10 +159,6 @@ class Interpreter:
         for name in names or self._world.names:
             self._world.crash(name)
             self.cluster.forget_stuck(name)
-
-    def restart(self, *names: str) -> None:
-        self.crash(*names)
-        self.start(*names)
 
     def pause(self, *names: str) -> None:
         for name in names:
@@ -230,17 +222,10 @@ class Interpreter:
     def hold_writes(self, *names: str) -> None:
         """Let the logs of these nodes answer nothing, as during a long sync."""
         for name in names:
-            self.cluster.stick(name, Local.LOG)
+            self.cluster.stick(name)
 
     def finish_writes(self, name: str, count: str = "") -> None:
-        self.cluster.loosen(name, Local.LOG, int(count) if count else None)
-
-    def hold_saved(self, name: str) -> None:
-        """Hold back the confirmations from a node's log to its consensus."""
-        self.cluster.stick(name, Local.CONSENSUS)
-
-    def finish_saved(self, name: str) -> None:
-        self.cluster.loosen(name, Local.CONSENSUS, None)
+        self.cluster.loosen(name, int(count) if count else None)
 
     def fuse(self, name: str, steps: str, when: str) -> None:
         """Cut the node's power before or after so many further steps of its disk."""
@@ -363,8 +348,7 @@ class Interpreter:
             node.sync_us = (200, 3_000)
             world.set_clock_rate(name, 1.0)
             node.disk.fuse.fail_next = ""
-            for actor in (Local.LOG, Local.CONSENSUS):
-                self.cluster.loosen(name, actor, None)
+            self.cluster.loosen(name, None)
         self.resume()
         self.start()
         if self._churn is not None:
