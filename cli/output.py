@@ -9,6 +9,7 @@ In json, text is a string; bytes that are not UTF-8 are {"base64": "..."}.
 import json
 import os
 import sys
+import time
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext, redirect_stdout
@@ -23,6 +24,20 @@ FORMATS = ("table", "json", "jsonl", "raw")
 _WIDTH_MIN = 16  # cells that the last column of a table keeps on a narrow terminal
 
 Record = dict[str, Any]
+
+
+def time_words(us: float) -> str:
+    """Microseconds as text, for example `1.70 ms`."""
+    if us < 1_000:
+        return f"{us:.0f} us"
+    if us < 1_000_000:
+        return f"{us / 1_000:.{2 if us < 100_000 else 0}f} ms"
+    return f"{us / 1_000_000:.2f} s"
+
+
+def now_ms() -> int:
+    """The present moment as JSON has it: in Unix milliseconds."""
+    return time.time_ns() // 1_000_000
 
 
 def counted(count: int, one: str, several: str = "") -> str:

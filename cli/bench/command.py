@@ -19,11 +19,11 @@ import click
 
 from dkv.cli.bench import report
 from dkv.cli.bench.connection import Draw, Load
-from dkv.cli.bench.costs import Status
 from dkv.cli.bench.generator import Generator, Shape, Target, within_window
 from dkv.cli.bench.template import KEYS_MAX, bytes_of, key_of
 from dkv.cli.ctl.node_set import ask_each, client_address
 from dkv.cli.ctl.options import Choices, SharedOptions
+from dkv.cli.ctl.rates import Status
 from dkv.cli.exit_codes import Ended, Exit
 from dkv.cli.output import emit, note, shown
 from dkv.cli.parameter_types import BYTES, Duration, Size

@@ -7,12 +7,12 @@ There are two stages: the thread of the `event_loop`, and `io`. That is the rest
 ZeroMQ's threads, where frames are encrypted, and those that write to the disk.
 """
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+from dkv.cli.ctl.rates import Status, growth, ratio
 from dkv.letters.address import ACTOR_NAMES
 
 STAGES = ("event_loop", "io")
-Status = dict[str, Any]
 
 
 class Cost(NamedTuple):
@@ -33,18 +33,18 @@ def cost_of(before: Status | None, after: Status | None, operations: int) -> Cos
     """Return the cost, or None if a status is missing or the node was restarted in between."""
     if not before or not after or before["node"]["pid"] != after["node"]["pid"]:
         return None
-    entries = _grown(before, after, "log", "counters", "entries")
-    turns = {actor: _grown(before, after, actor, "counters", "turns") for actor in ACTOR_NAMES}
-    applied = _grown(before, after, "machine", "counters", "entries")
+    entries = growth(before, after, "log", "counters", "entries")
+    turns = {actor: growth(before, after, actor, "counters", "turns") for actor in ACTOR_NAMES}
+    applied = growth(before, after, "machine", "counters", "entries")
     return Cost(
         after["node"]["name"],
         after["consensus"]["role"],
         _cpu(before["node"].get("cpu"), after["node"].get("cpu"), operations),
         entries,
-        _share(_grown(before, after, "machine", "counters", "commands"), applied),
+        ratio(growth(before, after, "machine", "counters", "commands"), applied),
         {a: t / entries for a, t in turns.items() if t is not None} if entries else None,
-        _share(_grown(before, after, "log", "syncs"), entries),
-        _share(_grown(before, after, "log", "sync_us"), _grown(before, after, "log", "syncs")),
+        ratio(growth(before, after, "log", "syncs"), entries),
+        ratio(growth(before, after, "log", "sync_us"), growth(before, after, "log", "syncs")),
     )
 
 
@@ -57,20 +57,6 @@ def _cpu(
         (after[us] - before[us]) / operations for us in ("process_us", "event_loop_us")
     )
     return {"process": process, "event_loop": loop, "io": process - loop}
-
-
-def _grown(before: Status, after: Status, *path: str) -> int | None:
-    """Return by how much a count has grown. A missing counter is 0, another missing number None."""
-    *way, name = path
-    for step in way:
-        before, after = before.get(step, {}), after.get(step, {})
-    if name not in after and "counters" not in way:
-        return None
-    return int(after.get(name, 0) - before.get(name, 0))
-
-
-def _share(of: int | None, by: int | None) -> float | None:
-    return of / by if of is not None and by else None
 
 
 def revision_of(statuses: dict[str, Status]) -> int:

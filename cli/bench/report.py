@@ -8,10 +8,11 @@ from typing import Any, NamedTuple
 from rich.console import Console
 from rich.table import Table
 
-from dkv.cli.bench.costs import STAGES, Cost, Status, cost_of, revision_of
+from dkv.cli.bench.costs import STAGES, Cost, cost_of, revision_of
 from dkv.cli.bench.generator import Result
 from dkv.cli.bench.latency import Latencies
-from dkv.cli.output import Record
+from dkv.cli.ctl.rates import Status
+from dkv.cli.output import Record, time_words
 from dkv.letters.address import ACTOR_NAMES
 
 _BARS = 16
@@ -156,15 +157,6 @@ def _bar(share: float) -> str:
     """A bar of `share` of the full width. A share above 0 is always visible."""
     eighths = max(round(share * _BAR_CELLS * 8), 1 if share else 0)
     return "█" * (eighths // 8) + _EIGHTHS[eighths % 8].strip()
-
-
-def time_words(us: float) -> str:
-    """Microseconds as text, for example `1.70 ms`."""
-    if us < 1_000:
-        return f"{us:.0f} us"
-    if us < 1_000_000:
-        return f"{us / 1_000:.{2 if us < 100_000 else 0}f} ms"
-    return f"{us / 1_000_000:.2f} s"
 
 
 def _processor(found: Record) -> Table:

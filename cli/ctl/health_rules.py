@@ -38,7 +38,7 @@ def seen_by_leader(member: dict[str, Any]) -> str:
     return lag_problem(lag) or _SPACE.get(member["space_level"] or 0, "")
 
 
-def said_by_itself(status: dict[str, Any]) -> str:
+def own_problem(status: dict[str, Any]) -> str:
     """The problem that a node's own `status` shows. An older node does not report all fields."""
     consensus, machine = status["consensus"], status["machine"]
     if words := log_problem(status):

@@ -5,21 +5,18 @@
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
 from functools import cache
-from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any, Self, TypeVar
 
-from dkv.cli.ctl.health_rules import seen_by_leader
 from dkv.cli.exit_codes import Ended, Exit
 from dkv.cli.output import note
 from dkv.client import AsyncClient, Denied, RequestError
 from dkv.errors import Code, Misconfigured
 from dkv.ids import parse_address
 
-LOOK_S = 2.0
-_LOOK_TIMEOUT_S = 1.0
+_REFRESH_S = 1.0
 T = TypeVar("T")
 
 
@@ -53,6 +50,13 @@ async def ask_each(
 
     found = list(dict.fromkeys(addresses))
     return dict(zip(found, await asyncio.gather(*map(ask_one, found)), strict=True))
+
+
+async def survey_of(kv: AsyncClient) -> dict[str, dict[str, Any]]:
+    """The members by name, as the leader sees them; empty if no leader answers."""
+    with suppress(RequestError):
+        return {member["name"]: member for member in (await kv.ask("member_list"))["members"]}
+    return {}
 
 
 # -- where the nodes are -------------------------------------------------------------------------
@@ -89,56 +93,110 @@ def _readable(name: str, text: str) -> str:
 
 
 # -- while members come and go -------------------------------------------------------------------
+async def find_nodes(options: dict[str, Any], only: tuple[str, ...]) -> dict[str, str]:
+    """Like `names_of`, but only the members with these names, if there are any. Raises `Ended` for
+    a name that no member has."""
+    if not only:
+        return await names_of(options)
+    found = await names_of({**options, "pin": False})
+    if strangers := sorted(set(only) - set(found.values())):
+        names = ", ".join(sorted(found.values()))
+        words = f"there is no node named {', '.join(strangers)} with a known client address"
+        raise Ended(f"{words}; there are: {names}", Exit.NOT_FOUND)
+    return {address: name for address, name in found.items() if name in only}
+
+
 class NodeSet:
-    """The nodes that a long-running command asks, kept up to date by `look`. A context.
+    """One client for each member, while members join, move and leave. A context.
 
-    `names` has their names by client address. With --pin they are always the nodes of `options`."""
+    `names` has the nodes' names by client address; a name is empty if it is not known. With --pin
+    the nodes never change. `survey` has the members by name as the leader reported them last; it is
+    empty if no leader answered."""
 
-    def __init__(self, options: dict[str, Any], nodes: tuple[str, ...]) -> None:
-        """`nodes`: take only the nodes with these names; empty: all nodes."""
-        self.names: dict[str, str] = {}
-        self.ill: dict[str, str] = {}  # by member name, the problem that the leader reports
-        self._options = {**options, "pin": bool(options["pin"] and not nodes)}
-        self._nodes = nodes
-        self._looked_s = 0.0
+    def __init__(
+        self,
+        options: dict[str, Any],
+        names: dict[str, str],
+        timeout_s: float,
+        only: tuple[str, ...] = (),
+    ) -> None:
+        """Begin with the nodes in `names`. `timeout_s` is that of their clients. `only`: leave out
+        members with other names."""
+        self.names = names
+        self.survey: dict[str, dict[str, Any]] = {}
+        self._options = {**options, "pin": bool(options["pin"] and not only)}
+        self._timeout_s, self._only = timeout_s, only
+        self._preferred: dict[str, str] = {}  # names by endpoint
+        self._clients: dict[str, AsyncClient] = {}
+        self._refreshed_s = 0.0
 
-    async def __aenter__(self) -> "NodeSet":
-        found = await names_of(self._options)
-        strangers = sorted(set(self._nodes) - set(found.values()))
-        if strangers:
-            names = ", ".join(sorted(found.values()))
-            words = f"there is no node named {', '.join(strangers)} with a known client address"
-            raise Ended(f"{words}; there are: {names}", Exit.NOT_FOUND)
-        self._take(found)
-        timeout = min(self._options["timeout"], _LOOK_TIMEOUT_S)
-        self._kv = AsyncClient(**{**self._options, "timeout": timeout})
+    async def __aenter__(self) -> Self:
+        timeout = min(self._options["timeout"], _REFRESH_S)
+        self._cluster = AsyncClient(**{**self._options, "timeout": timeout})
         return self
 
-    async def __aexit__(
+    async def __aexit__(self, *_error: object) -> None:
+        await asyncio.gather(*(kv.close() for kv in (self._cluster, *self._clients.values())))
+
+    async def follow(
         self,
-        _type: type[BaseException] | None,
-        _error: BaseException | None,
-        _trace: TracebackType | None,
+        work: Callable[[str, AsyncClient], Coroutine[Any, Any, None]],
+        refreshed: Callable[[], None],
     ) -> None:
-        await self._kv.close()
+        """Run `work(address, client)` for each node, and cancel it when the node leaves. Call
+        `refreshed` once a second. Ends only if it is cancelled, or with an exception of `work`."""
+        tasks: dict[str, asyncio.Task[None]] = {}
+        try:
+            while True:
+                for address in tasks.keys() - self.names.keys():
+                    tasks.pop(address).cancel()
+                for address, kv in (await self.clients()).items():
+                    if address not in tasks:
+                        tasks[address] = asyncio.create_task(work(address, kv))
+                ended, _ = await asyncio.wait(
+                    tasks.values(), timeout=_REFRESH_S, return_when=asyncio.FIRST_EXCEPTION
+                )
+                for task in ended:
+                    task.result()
+                await self.refresh()
+                refreshed()
+        finally:
+            for task in tasks.values():
+                task.cancel()
 
-    async def look(self) -> None:
-        """Ask the cluster again if `LOOK_S` have passed. If nobody answers, nothing changes."""
-        if self._options["pin"] or time.monotonic() < self._looked_s + LOOK_S:
+    async def clients(self) -> dict[str, AsyncClient]:
+        """A client for each node, by address. Closes those of nodes that have left."""
+        for address in self._clients.keys() - self.names.keys():
+            await self._clients.pop(address).close()
+        for address in self.names.keys() - self._clients.keys():
+            self._clients[address] = client_of(self._options, address, self._timeout_s)
+        return self._clients
+
+    def prefer(self, address: str, name: str) -> None:
+        """This member has answered at `address`. If the user gave that as an endpoint, go on asking
+        there: the address that the member advertises may be out of this machine's reach."""
+        if address in self._options["endpoints"]:
+            self._preferred[address] = name
+
+    async def refresh(self) -> None:
+        """Renew `names` and `survey`, at most once a second. If no node answers, `names` stays."""
+        if time.monotonic() < self._refreshed_s + _REFRESH_S:
             return
-        await asyncio.gather(self._look_for_members(), self._ask_leader())
-
-    async def _look_for_members(self) -> None:
-        with suppress(RequestError):
-            self._take(_addresses(await self._kv.members()))
-
-    async def _ask_leader(self) -> None:
-        self.ill = {}
-        with suppress(RequestError):
-            survey = await self._kv.ask("member_list")
-            self.ill = {m["name"]: seen_by_leader(m) for m in survey["members"]}
-
-    def _take(self, found: dict[str, str]) -> None:
-        wanted = {a: n for a, n in found.items() if not self._nodes or n in self._nodes}
+        self._refreshed_s = time.monotonic()
+        known, self.survey = await asyncio.gather(self._ask_members(), survey_of(self._cluster))
+        if known is None:
+            return
+        members = {member["name"] for member in known["members"]}
+        found = {a: n for a, n in self._preferred.items() if n in members}
+        found |= {a: n for a, n in _addresses(known).items() if n not in found.values()}
+        if not self.survey:  # the cluster may be starting: wait for endpoints that never answered
+            found = {a: n for a, n in self.names.items() if not n} | found
+        wanted = {a: n for a, n in found.items() if not self._only or n in self._only}
         self.names = wanted or self.names
-        self._looked_s = time.monotonic()
+
+    async def _ask_members(self) -> dict[str, Any] | None:
+        """Any node knows the members, also without a leader."""
+        if not self._options["pin"]:
+            with suppress(RequestError):
+                return await self._cluster.members()
+        return None

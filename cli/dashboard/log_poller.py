@@ -10,11 +10,11 @@ exist: they would push all writes off the page.
 """
 
 import asyncio
-import time
 from typing import Any
 
 from dkv.cli.dashboard.model import ClusterModel, NodeView
 from dkv.cli.dashboard.recent_log import CommandView, EntryView, Sight
+from dkv.cli.output import now_ms
 from dkv.client import AsyncClient, Denied, RequestError
 
 _WAIT_MS = 1_500  # how long a node waits for a new entry; less than the client's timeout
@@ -36,10 +36,6 @@ _KINDS = {
 _OPS = {"open_session": "session", "close_session": "session end", "keep_alive": "session"}
 
 
-def _now_ms() -> int:
-    return time.time_ns() // 1_000_000
-
-
 class LogPoller:
     """Polls one node's log until it is cancelled."""
 
@@ -56,7 +52,7 @@ class LogPoller:
                 if isinstance(error, Denied):
                     self._model.denied(self._node, str(error))
                 else:
-                    self._model.silent(self._node, str(error), _now_ms())
+                    self._model.silent(self._node, str(error), now_ms())
                 pause_s = _AGAIN_S
             await asyncio.sleep(pause_s)
 
@@ -70,12 +66,12 @@ class LogPoller:
         wait_ms = _WAIT_MS if self._after else 0
         page = await kv.tail(after=self._after, wait_ms=wait_ms, brief=not is_source)
         facts = ("role", "term", "leader", "last", "saved", "commit", "applied")
-        self._model.heard(self._node, _now_ms(), denied="", **{f: page[f] for f in facts})
+        self._model.answered(self._node, now_ms(), denied="", **{f: page[f] for f in facts})
         if self._is_new_cluster(page.get("cluster", b"")):
             self._after = 0
             return 0.0
         for item in page["items"] if self._after else ():  # older entries must come first
-            self._take(item, page, is_source)
+            self._add_item(item, page, is_source)
         if is_source and self._after and page["after"] >= page["applied"]:
             self._model.is_log_read = True
         return self._go_on(page)
@@ -109,7 +105,7 @@ class LogPoller:
         return 0.0 if behind > 0 else _PACE_S
 
     # -- what an item means ----------------------------------------------------------------------
-    def _take(self, item: dict[str, Any], page: dict[str, Any], is_source: bool) -> None:
+    def _add_item(self, item: dict[str, Any], page: dict[str, Any], is_source: bool) -> None:
         recent_log = self._model.recent_log
         index, term = item["index"], item["term"]
         times = (_ms(item[f"{what}_us"]) for what in ("saved", "committed", "applied"))

@@ -107,7 +107,7 @@ class ClusterModel:
         node.denied = why
         self.version += 1
 
-    def heard(self, node: NodeView, now_ms: int, **facts: Any) -> None:
+    def answered(self, node: NodeView, now_ms: int, **facts: Any) -> None:
         """The node answered: set these fields of its `NodeView`."""
         for name, value in facts.items():
             setattr(node, name, value)
@@ -120,11 +120,11 @@ class ClusterModel:
             self.recent_log.clear()
         self._cluster = cluster
 
-    def surveyed(self, lags: dict[str, int | None], ill: dict[str, str]) -> None:
+    def surveyed(self, lags: dict[str, int | None], problems: dict[str, str]) -> None:
         """The leader reported, by member name, how many entries each lacks (None: not known), and
         its problem (empty: none)."""
         for node in self.nodes.values():
-            node.seen = ill.get(node.name, "")
+            node.seen = problems.get(node.name, "")
             lag = lags.get(node.name)
             node.behind = None if lag is None else lag + max(node.commit - node.applied, 0)
         self.version += 1

@@ -7,7 +7,6 @@ dashboard works below a path of a proxy.
 
 import asyncio
 import json
-import time
 from base64 import b64decode, b64encode
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
@@ -25,6 +24,7 @@ from dkv.cli.dashboard.feed import Feed
 from dkv.cli.dashboard.listener import Handler, admit
 from dkv.cli.dashboard.model import ClusterModel
 from dkv.cli.dashboard.recent_log import EntryFilter
+from dkv.cli.output import now_ms
 from dkv.client import AsyncClient
 from dkv.client.results import Event, event_of
 from dkv.errors import (
@@ -168,7 +168,7 @@ class Routes:
         try:
             await response.prepare(request)
             while not self._closing:
-                news = feed.next(_now_ms())
+                news = feed.next(now_ms())
                 if news:
                     text = json.dumps(news, ensure_ascii=False, separators=(",", ":"))
                     async with asyncio.timeout(_STUCK_S):
@@ -266,10 +266,6 @@ def _sent(name: str) -> web.Response:
 
 def _go_to(url: str) -> web.Response:
     return web.Response(status=HTTPStatus.SEE_OTHER, headers={"Location": url})
-
-
-def _now_ms() -> int:
-    return time.time_ns() // 1_000_000
 
 
 # -- what was asked ------------------------------------------------------------------------------

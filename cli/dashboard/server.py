@@ -6,6 +6,7 @@ Owns: the order in which they start and stop, and the link that is printed.
 import asyncio
 import ipaddress
 import signal
+from collections.abc import Coroutine
 from contextlib import suppress
 from typing import Any, NamedTuple
 from urllib.parse import quote
@@ -15,7 +16,7 @@ import click
 from dkv.cli.dashboard.auth import Auth
 from dkv.cli.dashboard.listener import Listener
 from dkv.cli.dashboard.model import ClusterModel
-from dkv.cli.dashboard.poller import ClusterPoller
+from dkv.cli.dashboard.poller import poll
 from dkv.cli.dashboard.routes import Routes
 from dkv.cli.exit_codes import Ended, Exit
 from dkv.cli.output import note
@@ -47,7 +48,7 @@ async def serve(options: dict[str, Any], orders: Orders) -> None:
         await _listen(listener, orders.listen)
         try:
             _greet(orders, auth)
-            await _watch(ClusterPoller(model, options), cluster, ended)
+            await _run_until(ended, poll(model, cluster, options))
         finally:
             routes.close()
             await listener.close()
@@ -65,10 +66,10 @@ async def _listen(listener: Listener, address: Address) -> None:
         raise Ended(f"{words}: choose another, as in --listen 127.0.0.1:8081", Exit.USAGE) from None
 
 
-async def _watch(poller: ClusterPoller, cluster: AsyncClient, ended: asyncio.Event) -> None:
-    """Poll the nodes until `ended` is set. If the poller raises, that is a bug, and it is raised
+async def _run_until(ended: asyncio.Event, polling: Coroutine[Any, Any, None]) -> None:
+    """Poll the nodes until `ended` is set. If `polling` raises, that is a bug, and it is raised
     here."""
-    watch = asyncio.create_task(poller.run(cluster))
+    watch = asyncio.create_task(polling)
     end = asyncio.create_task(ended.wait())
     await asyncio.wait((watch, end), return_when=asyncio.FIRST_COMPLETED)
     for task in (watch, end):

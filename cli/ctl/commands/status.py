@@ -6,14 +6,13 @@ Owns: which facts of a node are shown. What counts as a problem is in `health_ru
 import asyncio
 import time
 from collections.abc import Iterable
-from contextlib import suppress
 from typing import Any
 
 import click
 from rich.filesize import decimal
 
 from dkv.cli.ctl import health_rules
-from dkv.cli.ctl.node_set import ask_each, client_address
+from dkv.cli.ctl.node_set import ask_each, client_address, survey_of
 from dkv.cli.ctl.options import Choices, SharedOptions
 from dkv.cli.exit_codes import Ended, Exit
 from dkv.cli.output import Record, emit_rows, note
@@ -75,8 +74,7 @@ def _warn_of_ends(rows: list[Record]) -> None:
 # -- asking --------------------------------------------------------------------------------------
 async def _look(options: dict[str, Any]) -> list[Record]:
     """A row for each node. `health` combines the node's own status and the leader's view."""
-    rows, survey = await asyncio.gather(_ask_all(options), _ask_leader(options))
-    members = {m["name"]: m for m in survey}
+    rows, members = await asyncio.gather(_ask_all(options), _ask_leader(options))
     for row in rows:
         member = members.get(row["node"])
         reported = health_rules.seen_by_leader(member) if member else ""
@@ -95,13 +93,9 @@ def problem_of(row: Record, reported: str) -> str:
     return f"{name} {words}" if words else ""
 
 
-async def _ask_leader(options: dict[str, Any]) -> list[dict[str, Any]]:
-    """The members as the leader sees them; empty if no leader answers."""
+async def _ask_leader(options: dict[str, Any]) -> dict[str, dict[str, Any]]:
     async with AsyncClient(**{**options, "timeout": min(options["timeout"], _SURVEY_S)}) as kv:
-        with suppress(RequestError):
-            members: list[dict[str, Any]] = (await kv.ask("member_list"))["members"]
-            return members
-    return []
+        return await survey_of(kv)
 
 
 async def _ask_all(options: dict[str, Any]) -> list[Record]:
@@ -159,7 +153,7 @@ def _row(name: str, address: str, error: str, facts: dict[str, Any] | None = Non
         "node": name,
         "address": address,
         "error": error,
-        "health": health_rules.said_by_itself(facts) if facts else "",
+        "health": health_rules.own_problem(facts) if facts else "",
         **{f: consensus.get(f) for f in ("role", "leader", "term", "last", "commit")},
         **{
             f: machine.get(f)

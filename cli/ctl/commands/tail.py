@@ -13,11 +13,10 @@ from typing import Any
 
 import click
 
-from dkv.cli.bench.report import time_words
-from dkv.cli.ctl.node_set import LOOK_S, NodeSet, ask_each, client_of
+from dkv.cli.ctl.node_set import NodeSet, ask_each, find_nodes
 from dkv.cli.ctl.options import Choices, SharedOptions
 from dkv.cli.exit_codes import Ended, Exit
-from dkv.cli.output import Record, Table, json_text, note, shown
+from dkv.cli.output import Record, Table, json_text, note, shown, time_words
 from dkv.cli.parameter_types import BYTES, WORD
 from dkv.client import AsyncClient, Denied, RequestError, Unavailable
 from dkv.errors import Code
@@ -25,7 +24,7 @@ from dkv.errors import Code
 _TIMEOUT_S = 2.5
 _PACE_S = 0.05  # so that a busy node sends few answers with many entries each
 _BACKOFF_S, _BACKOFF_S_MAX = 0.5, 5.0
-_FOUNDING = 1  # the first entry, which is no client's command
+_GENESIS = 1  # the first entry, which is no client's command
 _ROUTINE = ("noop", "renew")  # while leases exist, these come every second
 _COLUMNS = ("time", "index", "term", "op", "author", "revision", "size", "took", "key")
 
@@ -86,63 +85,19 @@ async def _tail(
 ) -> None:
     options = run.client_options()
     printer = Printer(run.form, has_all=not asked.keys() & {"prefix", "author"})
-    async with NodeSet(options, nodes) as node_set:
-        names = node_set.names
-        pages = await _first_pages(options, names)
-        printer.ranges = {
-            names[address] or address: (p["first"], p["applied"]) for address, p in pages.items()
-        }
-        end = max(page["after"] for page in pages.values())
-        printer.through = max(first - 1, _FOUNDING) if first else end
-        followers = Followers(options, printer, asked)
-        try:
-            followers.begin(names)
-            while True:
-                await followers.watch(LOOK_S)
-                await node_set.look()
-                followers.keep_up(node_set.names)
-        finally:
-            followers.end()
-
-
-class Followers:
-    """One polling task per node address, started and cancelled as members join and leave."""
-
-    def __init__(self, options: dict[str, Any], printer: "Printer", asked: dict[str, Any]) -> None:
-        self._options, self._printer, self._asked = options, printer, asked
-        self._names: dict[str, str] = {}
-        self._tasks: dict[str, asyncio.Task[None]] = {}
-
-    def begin(self, names: dict[str, str]) -> None:
-        """Poll exactly these nodes, given as names by address."""
-        self._names = names
-        for address in names.keys() - self._tasks.keys():
-            name = names[address] or address
-            work = _follow(self._options, address, name, self._printer, self._asked)
-            self._tasks[address] = asyncio.create_task(work)
-        for address in self._tasks.keys() - names.keys():
-            self._tasks.pop(address).cancel()
-
-    def keep_up(self, names: dict[str, str]) -> None:
-        """Poll exactly these nodes, and print who has joined or left. A node with a new address has
-        done neither."""
-        before, now = set(self._names.values()), set(names.values())
-        self.begin(names)
-        for name in sorted(now - before):
-            self._printer.come(name)
-        for name in sorted(before - now):
-            self._printer.leave(name)
-
-    async def watch(self, timeout_s: float) -> None:
-        """Wait for so long, or raise the exception of a task that has failed."""
-        tasks = self._tasks.values()
-        done, _ = await asyncio.wait(tasks, timeout=timeout_s, return_when=asyncio.FIRST_EXCEPTION)
-        for task in done:
-            task.result()
-
-    def end(self) -> None:
-        for task in self._tasks.values():
-            task.cancel()
+    names = await find_nodes(options, nodes)
+    pages = await _first_pages(options, names)
+    printer.ranges = {
+        names[address] or address: (p["first"], p["applied"]) for address, p in pages.items()
+    }
+    end = max(page["after"] for page in pages.values())
+    printer.through = max(first - 1, _GENESIS) if first else end
+    printer.members = set(names.values())
+    async with NodeSet(options, names, _TIMEOUT_S, only=nodes) as node_set:
+        await node_set.follow(
+            lambda address, kv: _poll(kv, node_set.names[address] or address, printer, asked),
+            refreshed=lambda: printer.set_members(set(node_set.names.values())),
+        )
 
 
 async def _first_pages(options: dict[str, Any], names: dict[str, str]) -> dict[str, Any]:
@@ -154,48 +109,40 @@ async def _first_pages(options: dict[str, Any], names: dict[str, str]) -> dict[s
     return pages
 
 
-async def _follow(
-    options: dict[str, Any], address: str, name: str, printer: "Printer", asked: dict[str, Any]
-) -> None:
-    """Poll one node's log for ever. A node that does not answer is asked at growing intervals."""
+async def _poll(kv: AsyncClient, name: str, printer: "Printer", asked: dict[str, Any]) -> None:
+    """Ask one node for ever for the entries after the last printed one, so that it does not repeat
+    what another node has reported. A node that does not answer is asked at growing intervals."""
     wait_s = _BACKOFF_S
     while True:
+        cluster = printer.cluster
         try:
-            async with client_of(options, address, _TIMEOUT_S) as kv:
-                async for page in _pages(kv, name, printer, asked):
-                    printer.take(name, page)
-                    wait_s = _BACKOFF_S
+            page = await kv.tail(**asked, after=printer.through, wait_ms=1_000)
+            printer.identify(name, page)
         except Denied:
             raise
         except RequestError as error:
             printer.miss(name, str(error))
             await asyncio.sleep(wait_s)
             wait_s = min(2 * wait_s, _BACKOFF_S_MAX)
-
-
-async def _pages(kv: AsyncClient, name: str, printer: "Printer", asked: dict[str, Any]) -> Any:
-    """Pages of entries after the last printed one, so that a node does not repeat what another node
-    has already reported. A page is left out if its position was one of an earlier cluster."""
-    while True:
-        cluster = printer.cluster
-        page = await kv.tail(**asked, after=printer.through, wait_ms=1_000)
-        printer.identify(name, page)
-        if cluster in (b"", printer.cluster):
-            yield page
+            continue
+        wait_s = _BACKOFF_S
+        if cluster in (b"", printer.cluster):  # otherwise `after` was a position in another log
+            printer.print_page(name, page)
         if page["after"] >= page["applied"] or printer.through < page["after"]:
             await asyncio.sleep(_PACE_S)
 
 
 class Printer:
     """Prints new entries and events. `through`: the last entry that was printed or left out.
-    `cluster`: the id of the cluster whose entry that is; empty until a node has told it.
+    `cluster`: the id of the cluster whose entry that is; empty until a node has reported it.
     `ranges`: the first and last entry that each answering node can show. `has_all`: also print
     entries that are no commands."""
 
     def __init__(self, form: str, *, has_all: bool) -> None:
         self.through, self.cluster = 0, b""
         self.ranges: dict[str, tuple[int, int]] = {}
-        self._clusters: dict[str, bytes] = {}  # the id that each node has told last
+        self.members: set[str] = set()
+        self._clusters: dict[str, bytes] = {}  # the id that each node has reported last
         self._form, self._has_all = form, has_all
         self._table = Table(_COLUMNS)
         self._away: set[str] = set()
@@ -204,20 +151,20 @@ class Printer:
     def identify(self, name: str, page: dict[str, Any]) -> None:
         """Begin with the first entry if a node of the followed cluster is now in another one.
         Raises `Unavailable` for a node that was in another one all along."""
-        told = page.get("cluster")
-        if not told:
+        cluster = page.get("cluster")
+        if not cluster:
             return
-        before, self._clusters[name] = self._clusters.get(name), told
-        if self.cluster in (b"", told):
-            self.cluster = told
+        before, self._clusters[name] = self._clusters.get(name), cluster
+        if self.cluster in (b"", cluster):
+            self.cluster = cluster
         elif before == self.cluster:
-            self.cluster, self._led, self.ranges = told, (0, ""), {}
-            self.through = max(page["first"] - 1, _FOUNDING)
+            self.cluster, self._led, self.ranges = cluster, (0, ""), {}
+            self.through = max(page["first"] - 1, _GENESIS)
             self._event("reset", f"{name} is in a new cluster, whose log follows", node=name)
         else:
             raise Unavailable(Code.NOT_READY, "it belongs to another cluster")
 
-    def take(self, name: str, page: dict[str, Any]) -> None:
+    def print_page(self, name: str, page: dict[str, Any]) -> None:
         """Print what is new in a node's page."""
         if name in self._away:
             self._away.discard(name)
@@ -248,13 +195,15 @@ class Printer:
             self._away.add(name)
             self._event("away", f"{name} does not answer, and is asked again: {words}", node=name)
 
-    def come(self, name: str) -> None:
-        self._event("joined", f"{name} has become a member, and is asked too", node=name)
-
-    def leave(self, name: str) -> None:
-        self._away.discard(name)
-        self.ranges.pop(name, None)
-        self._event("left", f"{name} is no longer a member", node=name)
+    def set_members(self, names: set[str]) -> None:
+        """Print who has joined or left. A node with a new address has done neither."""
+        for name in sorted(names - self.members):
+            self._event("joined", f"{name} has become a member, and is asked too", node=name)
+        for name in sorted(self.members - names):
+            self._away.discard(name)
+            self.ranges.pop(name, None)
+            self._event("left", f"{name} is no longer a member", node=name)
+        self.members = names
 
     def _print(self, rows: list[Record]) -> None:
         if self._form != "table":

@@ -1,14 +1,12 @@
 """`dkvctl top`: show the load of every node, updated at each interval.
 
-Owns: which figures are computed from two statuses of a node, and how a frame looks. A rate is the
-growth of a counter, divided by the time between the two statuses.
+Owns: when the nodes are asked, and how a frame looks. The figures come from `rates`.
 """
 
 import asyncio
 import sys
 import time
-from itertools import zip_longest
-from typing import Any
+from collections.abc import AsyncIterator, Mapping
 
 import click
 from rich.console import Console, Group
@@ -16,21 +14,19 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from dkv.cli.bench.report import time_words
-from dkv.cli.ctl.health_rules import lag_problem, said_by_itself
-from dkv.cli.ctl.node_set import NodeSet, client_of
+from dkv.cli.ctl.health_rules import lag_problem, own_problem, seen_by_leader
+from dkv.cli.ctl.node_set import NodeSet, find_nodes
 from dkv.cli.ctl.options import Choices, SharedOptions
-from dkv.cli.output import Record, json_text
+from dkv.cli.ctl.rates import Sample, rates
+from dkv.cli.output import Record, json_text, now_ms, time_words
 from dkv.cli.parameter_types import WORD, Duration
 from dkv.client import AsyncClient, Denied, RequestError
-from dkv.counters import percentile_us
 from dkv.letters.address import ACTOR_NAMES
 
 _TIMEOUT_S = 1.0
 _BAR_CELLS = 10
 _PIPE_CELLS = 120  # the width without a terminal, where nothing is cut
 _EIGHTHS = " ▏▎▍▌▋▊▉█"
-Status = dict[str, Any]
 
 
 @click.command(cls=SharedOptions)
@@ -70,189 +66,103 @@ def top(run: Choices, nodes: tuple[str, ...], interval: float, once: bool) -> No
 
 async def _top(run: Choices, nodes: tuple[str, ...], interval: float, once: bool) -> None:
     options = run.client_options()
-    async with NodeSet(options, nodes) as node_set:
-        watch = TopView(options, node_set, max(_TIMEOUT_S, interval))
-        try:
-            await watch.ask()
-            if run.form != "table" or once or not sys.stdout.isatty():
-                await _print(run.form, watch, interval, once)
+    names = await find_nodes(options, nodes)
+    async with NodeSet(options, names, max(_TIMEOUT_S, interval), only=nodes) as node_set:
+        console = Console(highlight=False)
+        intervals = _intervals(node_set, interval)
+        if run.form == "table" and not once and sys.stdout.isatty():
+            with Live(console=console, screen=True, auto_refresh=False) as live:
+                async for found in intervals:
+                    live.update(frame(found), refresh=True)
+        if not console.is_terminal:
+            console.width = _PIPE_CELLS
+        async for found in intervals:
+            if run.form == "table":
+                console.print(frame(found))
             else:
-                await _show(watch, interval)
-        finally:
-            await watch.close()
-
-
-async def _show(watch: "TopView", interval: float) -> None:
-    console = Console(highlight=False)
-    with Live(console=console, screen=True, auto_refresh=False) as live:
-        while True:
-            await asyncio.sleep(interval)
-            live.update(frame(await watch.ask()), refresh=True)
-
-
-async def _print(form: str, watch: "TopView", interval: float, once: bool) -> None:
-    while True:
-        await asyncio.sleep(interval)
-        found = await watch.ask()
-        if form == "table":
-            console = Console(highlight=False)
-            if not console.is_terminal:
-                console.width = _PIPE_CELLS
-            console.print(frame(found))
-            if not once:
+                click.echo(json_text({"wall": now_ms(), "nodes": found}))
+            if once:
+                return
+            if run.form == "table":
                 console.line()
-        else:
-            click.echo(json_text({"wall": time.time_ns() // 1_000_000, "nodes": found}))
-        if once:
-            return
-
-
-# -- asking --------------------------------------------------------------------------------------
-class Sample:
-    """One status of each node, by address, with the second in which it arrived; or the reason why
-    there is none."""
-
-    def __init__(self) -> None:
-        self.known: dict[str, tuple[float, Status]] = {}
-        self.silent: dict[str, str] = {}
-        self.ill: dict[str, str] = {}  # by name, the problem that the leader reports
-
-
-class TopView:
-    """A client for each node, and the last sample of all nodes."""
-
-    def __init__(self, options: dict[str, Any], node_set: NodeSet, timeout_s: float) -> None:
-        self._options, self._node_set, self._timeout_s = options, node_set, timeout_s
-        self._clients: dict[str, AsyncClient] = {}
-        self._before = Sample()
-
-    async def ask(self) -> list[Record]:
-        """Ask all nodes. Returns a record per node, with rates since the last call."""
-        names = self._node_set.names
-        for address in names.keys() - self._clients.keys():
-            self._clients[address] = client_of(self._options, address, self._timeout_s)
-        for address in self._clients.keys() - names.keys():
-            await self._clients.pop(address).close()
-        now = Sample()
-        await asyncio.gather(
-            self._node_set.look(), *(_ask(now, a, kv) for a, kv in self._clients.items())
-        )
-        now.ill = self._node_set.ill
-        found = records(self._before, now, names)
-        self._before = now
-        return found
-
-    async def close(self) -> None:
-        await asyncio.gather(*(kv.close() for kv in self._clients.values()))
-
-
-async def _ask(sample: Sample, address: str, kv: AsyncClient) -> None:
-    try:
-        found = await kv.status(0)
-        sample.known[address] = time.monotonic(), found
-    except Denied:
-        raise
-    except RequestError as error:
-        sample.silent[address] = str(error)
 
 
 # -- figures -------------------------------------------------------------------------------------
-def records(before: Sample, now: Sample, names: dict[str, str]) -> list[Record]:
-    """A record per node. Its rates are None unless both samples are from the same process."""
-    furthest = max((s["consensus"]["commit"] for _at, s in now.known.values()), default=0)
-    found = []
-    for address, name in names.items():
-        if address not in now.known:
-            found.append({"node": name or address, "error": now.silent[address]})
+async def _intervals(node_set: NodeSet, interval: float) -> AsyncIterator[list[Record]]:
+    """Yield a record per node after each interval. All nodes are asked at the same moment, because
+    their lag is a difference between their answers."""
+    before = None
+    while True:
+        names, clients = node_set.names, await node_set.clients()
+        samples, _ = await asyncio.gather(
+            asyncio.gather(*map(_sample, clients.values())), node_set.refresh()
+        )
+        now = dict(zip(clients, samples, strict=True))
+        if before is not None:
+            problems = {name: seen_by_leader(member) for name, member in node_set.survey.items()}
+            yield records(before, now, names, problems)
+        before = now
+        await asyncio.sleep(interval)
+
+
+async def _sample(kv: AsyncClient) -> Sample | str:
+    """The node's status, or the reason why there is none."""
+    try:
+        status = await kv.status(0)
+    except Denied:
+        raise
+    except RequestError as error:
+        return str(error)
+    return Sample(time.monotonic(), status)
+
+
+def records(
+    before: Mapping[str, Sample | str],
+    now: Mapping[str, Sample | str],
+    names: dict[str, str],
+    problems: dict[str, str],
+) -> list[Record]:
+    """A record per node. Samples and `names` are by address; `problems`, which the leader reports,
+    by name."""
+    commits = (s.status["consensus"]["commit"] for s in now.values() if isinstance(s, Sample))
+    furthest = max(commits, default=0)
+    found: list[Record] = []
+    for address, sample in now.items():
+        if isinstance(sample, str):
+            found.append({"node": names[address] or address, "error": sample})
             continue
-        at_s, status = now.known[address]
-        then_s, then = before.known.get(address, (at_s, status))
-        seconds = at_s - then_s if then["node"]["pid"] == status["node"]["pid"] else 0.0
-        record = _record(then, status, seconds, furthest)
-        words = now.ill.get(record["node"]) or said_by_itself(status) or lag_problem(record["lag"])
-        found.append({**record, "health": f"{record['node']} {words}" if words else "ok"})
+        status, earlier = sample.status, before.get(address)
+        name, consensus, machine = status["node"]["name"], status["consensus"], status["machine"]
+        lag = furthest - machine["applied"]
+        problem = problems.get(name) or own_problem(status) or lag_problem(lag)
+        found.append(
+            {
+                "node": name,
+                **{field: consensus[field] for field in ("role", "leader", "term", "commit")},
+                "applied": machine["applied"],
+                "lag": lag,
+                "in_flight": status["gateway"]["in_flight"],
+                "keys": machine["keys"],
+                "log_bytes": status["log"]["log_bytes"],
+                "state_bytes": machine["state_bytes"],
+                **rates(earlier if isinstance(earlier, Sample) else None, sample),
+                "health": f"{name} {problem}" if problem else "ok",
+            }
+        )
     return sorted(found, key=lambda record: str(record["node"]))
-
-
-def _record(then: Status, now: Status, seconds: float, furthest: int) -> Record:
-    def rate(*path: str) -> float | None:
-        return _grown(then, now, path) / seconds if seconds else None
-
-    commands, entries = (rate("machine", "counters", name) for name in ("commands", "entries"))
-    syncs, sync_us = rate("log", "syncs"), rate("log", "sync_us")
-    cpu_us = rate("node", "cpu", "process_us")
-    consensus, machine, log = now["consensus"], now["machine"], now["log"]
-    return {
-        "node": now["node"]["name"],
-        **{name: consensus[name] for name in ("role", "leader", "term", "commit")},
-        "applied": machine["applied"],
-        "lag": furthest - machine["applied"],
-        "commands_per_s": commands,
-        "commands_per_entry": _share(commands, entries),
-        **_took(then, now, seconds),
-        "cpu": None if cpu_us is None else cpu_us / 1_000_000,
-        "sync_us": _share(sync_us, syncs),
-        "in_flight": now["gateway"]["in_flight"],
-        "keys": machine["keys"],
-        "log_bytes": log["log_bytes"],
-        "state_bytes": machine["state_bytes"],
-        "actors": {actor: _work(actor, then, now, seconds) for actor in ACTOR_NAMES},
-    }
-
-
-def _took(then: Status, now: Status, seconds: float) -> Record:
-    """The latencies of the writes that the node has answered between the samples. An older node
-    does not report them."""
-    before, after = (status["gateway"].get("took", {}).get("write", ()) for status in (then, now))
-    grown = [late - early for early, late in zip_longest(before, after, fillvalue=0)]
-    counts = grown if seconds else ()
-    shares = (("p50", 0.5), ("p99", 0.99))
-    return {f"write_{name}_us": percentile_us(counts, share) for name, share in shares}
-
-
-def _work(actor: str, then: Status, now: Status, seconds: float) -> Record:
-    turns, letters, busy_us = (
-        _grown(then, now, (actor, "counters", name)) for name in ("turns", "letters", "busy_us")
-    )
-    counters = now[actor]["counters"]
-    return {
-        "busy": busy_us / 1_000_000 / seconds if seconds else None,
-        "turns_per_s": turns / seconds if seconds else None,
-        "turn_us": _share(busy_us, turns),
-        "letters_per_turn": _share(letters, turns),
-        "turn_us_max": counters.get("turn_us_max", 0),
-    }
-
-
-def _grown(then: Status, now: Status, path: tuple[str, ...]) -> int:
-    return _at(now, path) - _at(then, path)
-
-
-def _at(status: Any, path: tuple[str, ...]) -> int:
-    for name in path:
-        status = status.get(name) or {}
-    return status if isinstance(status, int) else 0
-
-
-def _share(amount: float | None, count: float | None) -> float | None:
-    return amount / count if amount is not None and count else None
 
 
 # -- a frame -------------------------------------------------------------------------------------
 def frame(found: list[Record]) -> Group:
     """A summary line, a table of nodes, a table of their actors, then the problems."""
     present = [record for record in found if "error" not in record]
-    words = [f"{r['node']} does not answer: {r['error']}" for r in _away(found)]
+    words = [f"{r['node']} does not answer: {r['error']}" for r in found if "error" in r]
     words += [r["health"] for r in present if r["health"] != "ok"]
     lines = [Text(each, style="bold red") for each in words]
-    return Group(_head(present), Text(), _nodes(present), Text(), _actors(present), *lines)
+    return Group(_summary(present), Text(), _nodes(present), Text(), _actors(present), *lines)
 
 
-def _away(found: list[Record]) -> list[Record]:
-    return [record for record in found if "error" in record]
-
-
-def _head(present: list[Record]) -> Text:
+def _summary(present: list[Record]) -> Text:
     leading = max(present, key=lambda r: (r["role"] == "leader", r["term"]), default=None)
     if leading is None:
         return Text("no node answers", style="bold red")
@@ -265,8 +175,8 @@ def _head(present: list[Record]) -> Text:
 
 
 def _nodes(present: list[Record]) -> Table:
-    heads = ("role", "commit", "lag", "cmd/s", "batch", "p50", "p99", "cpu", "sync", "keys")
-    table = _table("node", *heads, "log", "state")
+    headings = ("role", "commit", "lag", "cmd/s", "batch", "p50", "p99", "cpu", "sync", "keys")
+    table = _table("node", *headings, "log", "state")
     table.padding = (0, 1, 0, 0)  # narrow, so that all columns fit into 80 cells
     for r in present:
         style = "bold" if r["role"] == "leader" else ""
@@ -332,9 +242,9 @@ def _figure(value: float | None) -> str:
     return "" if value is None else f"{value:,.0f}"
 
 
-def _table(*heads: str) -> Table:
+def _table(*headings: str) -> Table:
     table = Table(box=None, pad_edge=False, header_style="dim")
-    for number, head in enumerate(heads):
-        table.add_column(head, justify="right" if number else "left", no_wrap=True)
+    for number, heading in enumerate(headings):
+        table.add_column(heading, justify="right" if number else "left", no_wrap=True)
     table.columns[1].justify = "left"
     return table

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from dkv.cli.ctl.health_rules import LAG_MAX, said_by_itself, seen_by_leader
+from dkv.cli.ctl.health_rules import LAG_MAX, own_problem, seen_by_leader
 
 
 def member(role: str = "voter", **more: Any) -> dict[str, Any]:
@@ -58,7 +58,7 @@ def status(**changes: Any) -> dict[str, Any]:
 
 
 def test_a_node_is_also_judged_by_its_own_status() -> None:
-    assert said_by_itself(status()) == ""
+    assert own_problem(status()) == ""
     for change, words in (
         ({"leader": "", "waits": "it knows no leader and hears nothing of n2"}, "knows no leader"),
         ({"leader": ""}, "knows no leader"),
@@ -68,15 +68,15 @@ def test_a_node_is_also_judged_by_its_own_status() -> None:
         ({"space_level": 2}, "has a full disk"),
         ({"quota_reached": True}, "has reached its quota"),
     ):
-        assert said_by_itself(status(**change)).startswith(words)
+        assert own_problem(status(**change)).startswith(words)
     full = {**status(), "node": {"connections": {"full": 1}}}
-    assert said_by_itself(full).startswith("refuses new clients")
+    assert own_problem(full).startswith("refuses new clients")
 
 
 def test_a_log_that_is_in_one_turn_for_seconds_is_a_problem() -> None:
     def problem(began_us: int) -> str:
         others = {"consensus": {"leader": "n1"}, "machine": {}, "gateway": {"now_us": 9_000_000}}
-        return said_by_itself({**others, "log": {"turn_began_us": began_us}})
+        return own_problem({**others, "log": {"turn_began_us": began_us}})
 
     assert problem(0) == problem(8_000_000) == ""
     assert "check the disk" in problem(6_000_000)

@@ -150,7 +150,7 @@ def model_of(*names: str) -> ClusterModel:
 
 def test_the_first_message_is_complete_and_the_next_has_only_news() -> None:
     model = model_of("n1")
-    model.heard(model.nodes["n1"], 5, role="leader", term=1, leader="n1", applied=1, saved=2)
+    model.answered(model.nodes["n1"], 5, role="leader", term=1, leader="n1", applied=1, saved=2)
     model.recent_log.add(entry(1, b"a"))
     model.sample(7)
     feed = Feed(model, ALL, "token")
@@ -192,10 +192,10 @@ def test_samples_are_bounded_and_a_silent_cluster_has_no_throughput() -> None:
 def test_the_log_is_read_from_the_newest_leader_or_any_node_that_answers() -> None:
     model = model_of("n1", "n2", "n3")
     assert model.log_source is None
-    model.heard(model.nodes["n3"], 1, role="follower", term=2)
+    model.answered(model.nodes["n3"], 1, role="follower", term=2)
     assert model.log_source is model.nodes["n3"]
-    model.heard(model.nodes["n1"], 1, role="leader", term=1)
-    model.heard(model.nodes["n2"], 1, role="leader", term=2)
+    model.answered(model.nodes["n1"], 1, role="leader", term=1)
+    model.answered(model.nodes["n2"], 1, role="leader", term=2)
     assert model.log_source is model.nodes["n2"]
     model.silent(model.nodes["n2"], "gone", 2)
     assert model.log_source is model.nodes["n1"]
@@ -247,7 +247,7 @@ def follow(log: NodeLog, model: ClusterModel, tail: LogPoller, questions: int) -
 
 def test_an_entry_is_only_counted_until_it_is_applied(log: NodeLog) -> None:
     model = model_of("n1")
-    model.heard(model.nodes["n1"], 1, role="leader", term=1, leader="n1")
+    model.answered(model.nodes["n1"], 1, role="leader", term=1, leader="n1")
     tail = LogPoller(model, model.nodes["n1"])
     for _ in range(3):
         log.write()
@@ -267,7 +267,7 @@ def test_an_entry_is_only_counted_until_it_is_applied(log: NodeLog) -> None:
 
 def test_the_log_of_a_new_cluster_replaces_the_longer_one_before_it(log: NodeLog) -> None:
     model = model_of("n1")
-    model.heard(model.nodes["n1"], 1, role="leader", term=1, leader="n1")
+    model.answered(model.nodes["n1"], 1, role="leader", term=1, leader="n1")
     tail, feed, new = LogPoller(model, model.nodes["n1"]), Feed(model, ALL, ""), NodeLog()
     new.cluster = b"second"
     for each, count in ((log, 9), (new, 3)):
@@ -282,7 +282,7 @@ def test_the_log_of_a_new_cluster_replaces_the_longer_one_before_it(log: NodeLog
 
 def test_what_leases_write_every_second_takes_no_rows_and_no_memory(log: NodeLog) -> None:
     model = model_of("n1")
-    model.heard(model.nodes["n1"], 1, role="leader", term=1, leader="n1")
+    model.answered(model.nodes["n1"], 1, role="leader", term=1, leader="n1")
     tail = LogPoller(model, model.nodes["n1"])
     for term, ops in ((1, "put txn noop renew noop"), (2, "noop noop renew put")):
         for op in ops.split():
@@ -299,7 +299,7 @@ def test_what_leases_write_every_second_takes_no_rows_and_no_memory(log: NodeLog
 
 def test_a_poller_that_lags_far_shows_the_newest_entries_and_skips_the_rest(log: NodeLog) -> None:
     model = model_of("n1")
-    model.heard(model.nodes["n1"], 1, role="leader", term=1, leader="n1")
+    model.answered(model.nodes["n1"], 1, role="leader", term=1, leader="n1")
     tail = LogPoller(model, model.nodes["n1"])
     for _ in range(20_000):
         log.write()
@@ -316,7 +316,7 @@ def test_a_poller_that_lags_far_shows_the_newest_entries_and_skips_the_rest(log:
 
 def test_only_one_node_is_asked_for_commands(log: NodeLog) -> None:
     model = model_of("n1", "n2")
-    model.heard(model.nodes["n2"], 1, role="leader", term=1, leader="n2")
+    model.answered(model.nodes["n2"], 1, role="leader", term=1, leader="n2")
     log.write()
     follow(log, model, LogPoller(model, model.nodes["n2"]), 1)
     follow(log, model, LogPoller(model, model.nodes["n1"]), 1)
@@ -335,8 +335,8 @@ def test_a_busy_log_is_shown_from_before_the_start(questions_as_follower: int) -
     log, model = BusyLog(), model_of("n1", "n2")
     for _ in range(5):
         log.write()
-    model.heard(model.nodes["n1"], 0, role="leader", term=2)  # its own poller has no answer yet
-    model.heard(model.nodes["n2"], 0, role="follower", term=2)
+    model.answered(model.nodes["n1"], 0, role="leader", term=2)  # its own poller has no answer yet
+    model.answered(model.nodes["n2"], 0, role="follower", term=2)
     tail = LogPoller(model, model.nodes["n2"])
     follow(log, model, tail, questions_as_follower)
     model.silent(model.nodes["n1"], "no answer", 0)
