@@ -10,13 +10,13 @@ Owns: which node is asked what, and the exit code. What counts as a problem is i
 
 import asyncio
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import click
 
 from dkv.cli.ctl import health_rules, member_preview
-from dkv.cli.ctl.commands.status import problem_of, rows_of
+from dkv.cli.ctl.commands.status import WRONG_CLOCK, problem_of, rows_of
 from dkv.cli.ctl.options import Choices, SharedOptions
 from dkv.cli.exit_codes import Ended, Exit
 from dkv.cli.output import emit
@@ -45,15 +45,17 @@ def health(run: Choices, live: bool, ready: bool) -> None:
         run.pin = True
     with run.client() as kv:
         try:
-            words, record, ill = _live(kv) if live else _ready(kv) if ready else _whole(run, kv)
+            words, record, problems = (
+                _live(kv) if live else _ready(kv) if ready else _whole(run, kv)
+            )
         except RequestError as error:
             problems = (
                 [] if live or ready else _own_problems(run, run.client_options()["endpoints"])
             )
             raise Ended("; ".join(problems) or str(error), Exit.UNHEALTHY) from error
     emit(run.form, record, words)
-    if ill:
-        raise Ended("; ".join(ill), Exit.UNHEALTHY)
+    if problems:
+        raise Ended("; ".join(problems), Exit.UNHEALTHY)
 
 
 def _live(kv: Client) -> tuple[str, dict[str, Any], list[str]]:
@@ -71,13 +73,15 @@ def _ready(kv: Client) -> tuple[str, dict[str, Any], list[str]]:
 
 def _whole(run: Choices, kv: Client) -> tuple[str, dict[str, Any], list[str]]:
     """The leader's view of all members, and the own status of those that it sees as healthy."""
-    survey = _fresh_survey(kv, run.client_options()["timeout"])
+    survey = fresh_survey(lambda: kv.ask("member_list"), run.client_options()["timeout"])
     up = member_preview.votes(survey)
     step = member_preview.Step("now", tuple(up), sum(up.values()))
     seen = {m["name"]: health_rules.seen_by_leader(m) for m in survey["members"]}
-    ill = [f"{name} {words}" for name, words in seen.items() if words]
+    problems = [f"{name} {words}" for name, words in seen.items() if words]
     well = [m["client_address"] for m in survey["members"] if not seen[m["name"]]]
-    ill += _own_problems(run, run.client_options()["endpoints"] if run.pin else filter(None, well))
+    problems += _own_problems(
+        run, run.client_options()["endpoints"] if run.pin else filter(None, well)
+    )
     record = {
         "leader": survey["leader"],
         "voters": len(up),
@@ -86,24 +90,30 @@ def _whole(run: Choices, kv: Client) -> tuple[str, dict[str, Any], list[str]]:
         "survives": max(step.spare, 0),
         "level": survey.get("level"),
         "versions": {m["name"]: m.get("version") for m in survey["members"]},
-        "problems": ill,
+        "problems": problems,
     }
     words = (
         f"{survey['leader']} leads; {step.alive} of {len(up)} voters are up; "
         f"{max(step.spare, 0)} more may fail"
     )
-    return words, record, ill
+    return words, record, problems
 
 
-def _fresh_survey(kv: Client, timeout_s: float) -> dict[str, Any]:
+def fresh_survey(
+    ask: Callable[[], dict[str, Any]],
+    timeout_s: float,
+    now_s: Callable[[], float] = time.monotonic,
+    sleep: Callable[[float], object] = time.sleep,
+) -> dict[str, Any]:
     """The answer to `member_list`, in which only members that the leader has heard during this call
     are alive.
 
-    A leader calls a member alive for seconds after its last word, and a new leader begins as if it
-    had just heard everybody. So the leader is asked until it has heard each member again, which
-    takes a heartbeat, or has given it up, or `timeout_s` have passed."""
-    survey: dict[str, Any] = kv.ask("member_list")
-    since_s = asked_s = time.monotonic()
+    A leader calls a member alive for a second after its last message, and a new leader begins as if
+    it had just heard everybody. So the leader is asked until it has heard each member again, which
+    takes a heartbeat, or has given it up, or `timeout_s` have passed. `now_s` and `sleep` are the
+    clock."""
+    survey = ask()
+    since_s = asked_s = now_s()
     give_up_s = since_s + timeout_s
     while True:
         passed_ms = int((asked_s - since_s) * 1_000)
@@ -111,11 +121,11 @@ def _fresh_survey(kv: Client, timeout_s: float) -> dict[str, Any]:
         unheard = [m for m in others if m["heard_ms"] >= passed_ms]
         if not unheard or asked_s > give_up_s:
             break
-        time.sleep(_POLL_S)
-        before, asked_s = survey, time.monotonic()
-        survey = kv.ask("member_list")
+        sleep(_POLL_S)
+        before, asked_s = survey, now_s()
+        survey = ask()
         if (survey["leader"], survey["term"]) != (before["leader"], before["term"]):
-            since_s = asked_s = time.monotonic()
+            since_s = asked_s = now_s()
     for member in unheard:
         member["alive"] = False
     return survey
@@ -127,5 +137,5 @@ def _own_problems(run: Choices, addresses: Iterable[str]) -> list[str]:
     options = run.client_options()
     options["timeout"] = min(options["timeout"], _TIMEOUT_S)
     rows = [row for row, _members in asyncio.run(rows_of(addresses, options))]
-    told = [row for row in rows if not row["error"] or "clock" in row["error"]]
-    return [words for row in told if (words := problem_of(row, ""))]
+    answering = [row for row in rows if not row["error"] or row["error"].startswith(WRONG_CLOCK)]
+    return [words for row in answering if (words := problem_of(row, ""))]

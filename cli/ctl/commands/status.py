@@ -21,10 +21,20 @@ from dkv.errors import Code
 from dkv.letters.address import ACTOR_NAMES
 from dkv.security.dates import end_in_words
 
+WRONG_CLOCK = "is its clock right?"
 _SURVEY_S = 2.0  # how long the leader is asked about the members
 _STATUS = (
-    *("node", "address", "role", "leader", "term", "commit", "applied", "lag"),
-    *("log", "state", "version"),
+    "node",
+    "address",
+    "role",
+    "leader",
+    "term",
+    "commit",
+    "applied",
+    "lag",
+    "log",
+    "state",
+    "version",
 )
 _OF_ACTORS = ("node", "actor", "busy", "longest_turn", "last_sync")
 
@@ -45,7 +55,7 @@ def status(run: Choices, actors: bool) -> None:
     which it was BUSY since the node's start, the longest time it worked without a pause (LONGEST
     TURN), and the log's last sync to disk.
     """
-    rows = asyncio.run(_look(run.client_options()))
+    rows = asyncio.run(_judged_rows(run.client_options()))
     busy = [actor for row in rows for actor in row.pop("actors")]
     if actors:
         emit_rows(run.form, busy, _OF_ACTORS, _actor_cells)
@@ -53,11 +63,11 @@ def status(run: Choices, actors: bool) -> None:
         columns = (*_STATUS, "health") if run.form == "raw" else _STATUS
         emit_rows(run.form, rows, columns, _cells)
     _warn_of_ends(rows)
-    ill = [r for r in rows if r["health"] != "ok"]
-    for row in ill:
+    unhealthy = [r for r in rows if r["health"] != "ok"]
+    for row in unhealthy:
         note(row["health"])
-    if ill:
-        raise Ended(f"{len(ill)} of {len(rows)} nodes have a problem", Exit.UNHEALTHY)
+    if unhealthy:
+        raise Ended(f"{len(unhealthy)} of {len(rows)} nodes have a problem", Exit.UNHEALTHY)
 
 
 def _warn_of_ends(rows: list[Record]) -> None:
@@ -72,8 +82,9 @@ def _warn_of_ends(rows: list[Record]) -> None:
 
 
 # -- asking --------------------------------------------------------------------------------------
-async def _look(options: dict[str, Any]) -> list[Record]:
+async def _judged_rows(options: dict[str, Any]) -> list[Record]:
     """A row for each node. `health` combines the node's own status and the leader's view."""
+    rows: list[Record]
     rows, members = await asyncio.gather(_ask_all(options), _ask_leader(options))
     for row in rows:
         member = members.get(row["node"])
@@ -105,8 +116,10 @@ async def _ask_all(options: dict[str, Any]) -> list[Record]:
     members = {} if options["pin"] else {m["name"]: client_address(m) for m in known}
     missing = {n: a for n, a in members.items() if n not in {r["node"] for r in rows}}
     asked = {r["address"] for r in rows}
-    more = await rows_of([a for a in missing.values() if a and a not in asked], options)
-    rows += [row for row, _members in more]
+    if more := [a for a in missing.values() if a and a not in asked]:
+        # A lag compares answers of one moment, and a dead endpoint has delayed these by seconds.
+        again = await rows_of([*(r["address"] for r in rows if not r["error"]), *more], options)
+        rows = [r for r in rows if r["error"]] + [row for row, _members in again]
     for row in rows:  # the others know the name of a node that did not answer
         row["node"] = row["node"] or {a: n for n, a in members.items()}.get(row["address"], "")
     silent = set(missing) - {r["node"] for r in rows}
@@ -138,7 +151,7 @@ def _words_of(error: RequestError) -> str:
     """A client gets an answer if any node takes its certificate. So the others say that it expired
     because their clocks are wrong."""
     is_clock = error.code is Code.CERTIFICATE_EXPIRED
-    return f"is its clock right? It says: {error}" if is_clock else str(error)
+    return f"{WRONG_CLOCK} It says: {error}" if is_clock else str(error)
 
 
 async def _ask(kv: AsyncClient) -> tuple[dict[str, Any], dict[str, Any]]:

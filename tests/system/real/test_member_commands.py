@@ -5,6 +5,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -199,6 +200,26 @@ def test_health_never_counts_a_member_that_died_before_it_began(
     done = CliRunner().invoke(cli, words)
     assert "2 of 3 voters are up; 0 more may fail" in done.output
     assert done.exit_code != Exit.DONE
+
+
+def test_status_shows_no_lag_for_the_time_that_it_waited_for_a_dead_endpoint(
+    cluster: Cluster,
+) -> None:
+    """The third node is no endpoint, so `status` learns of it only after the wait."""
+    leader = cluster.leader()
+    dead = next(n for n in cluster.names if n != leader)
+    cluster.kill(dead)
+    files = [f"--{name}={path}" for name, path in cluster.client_options().items()]
+    endpoints = ",".join(cluster.endpoints(leader, dead))
+    arguments = [f"--endpoint={endpoints}", *files, "--timeout=2", "status", "-o", "json"]
+    with ThreadPoolExecutor() as pool, cluster.client(leader) as kv:
+        status, puts = pool.submit(CliRunner().invoke, cli, arguments), 0
+        while not status.done():
+            kv.put("k", "v")
+            puts += 1
+    lags = {row["node"]: row["lag"] for row in json.loads(status.result().stdout)}
+    assert lags.pop(dead) is None
+    assert lags[leader] < puts / 4
 
 
 def test_health_counts_a_member_that_only_the_leader_reaches(cluster: Cluster) -> None:

@@ -1,0 +1,40 @@
+"""`dkvctl health` counts exactly the members that run, however shortly before it others died."""
+
+from random import Random
+from typing import Any
+
+import pytest
+
+from dkv.cli.ctl.commands.health import fresh_survey
+from dkv.limits import MS, SECOND
+from tests.harness.world import World
+
+
+@pytest.mark.parametrize("age_ms", [5, 90, 600, 1_500])
+@pytest.mark.parametrize("leader_dies", ["never", "before", "meanwhile"])
+def test_the_members_that_are_called_alive_are_those_that_run(
+    leader_dies: str, age_ms: int
+) -> None:
+    """A follower dies `age_ms` before the command. A new leader begins as if it had heard it."""
+    world = World(5, seed=age_ms)
+    leader = world.serve()
+    asked, follower = Random(age_ms).sample(sorted(set(world.names) - {leader}), 2)
+    world.crash(follower)
+    if leader_dies == "before":
+        world.crash(leader)
+    world.run(age_ms * MS)
+
+    def ask() -> dict[str, Any]:
+        world.run_until(world.is_serving)
+        survey: dict[str, Any] = world.manage(asked, "member_list")
+        if leader_dies == "meanwhile" and leader in world.running():
+            world.crash(leader)
+        return survey
+
+    survey = fresh_survey(
+        ask,
+        timeout_s=5,
+        now_s=lambda: world.now_us / SECOND,
+        sleep=lambda seconds: world.run(int(seconds * SECOND)),
+    )
+    assert {m["name"] for m in survey["members"] if m["alive"]} == set(world.running())
