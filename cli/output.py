@@ -35,6 +35,12 @@ def time_words(us: float) -> str:
     return f"{us / 1_000_000:.2f} s"
 
 
+def bar(share: float, cells: int) -> str:
+    """A bar that fills `share` of so many cells. A share above 0 is always visible."""
+    eighths = max(round(share * cells * 8), 1 if share else 0)
+    return "█" * (eighths // 8) + " ▏▎▍▌▋▊▉"[eighths % 8].strip()
+
+
 def now_ms() -> int:
     """The present moment as JSON has it: in Unix milliseconds."""
     return time.time_ns() // 1_000_000

@@ -209,14 +209,14 @@ class LoadConnection:
     # -- replies ---------------------------------------------------------------------------------
     def read_one(self) -> None:
         """Read a message that a poll has reported. The next poll reports further ones."""
-        self.take(Backend.recv(self._line.socket, _NOBLOCK))
+        self.receive(Backend.recv(self._line.socket, _NOBLOCK))
 
     def read(self) -> None:
         """Read all replies that have arrived."""
         for frame in self._line.replies():
-            self.take(frame)
+            self.receive(frame)
 
-    def take(self, frame: bytes) -> None:
+    def receive(self, frame: bytes) -> None:
         """Handle a message from the node."""
         try:
             replies = read_replies(frame)
@@ -327,7 +327,7 @@ class LoadConnection:
             self._tally.errors[code.name.lower()] += flight.open
             self._tally.unknown += flight.open * flight.is_put
 
-    def look_after(self, at_us: int) -> None:
+    def maintain(self, at_us: int) -> None:
         """Handle changes of the connection, messages past their deadline, and missing sessions."""
         if self._line.has_news():
             self.read()  # replies that came before it

@@ -19,7 +19,7 @@ from dkv.errors import Code, Misconfigured, RequestError, request_error
 from dkv.limits import CLIENT_WINDOW_BYTES, MIB, MS, SECOND
 
 _POLLIN = int(zmq.POLLIN)
-_LOOK_MS = 50  # how often connections, leaders and deadlines are checked
+_MAINTAIN_MS = 50  # how often connections, leaders and deadlines are checked
 _MEMBERS_US = 500 * MS  # how often the nodes are asked who leads
 _DOWN_US = 500 * MS  # a connection that is down for so long moves to another node
 _MOVING_US = 1_000 * MS
@@ -86,7 +86,7 @@ class Generator:
         except zmq.ZMQError as error:
             self._lines.close(linger_ms=0)
             raise Misconfigured(no_sockets(error)) from None
-        self._asked_us = self._looked_us = 0
+        self._asked_us = self._maintained_us = 0
         self._stopped = False
         self._moved = 0
         self._poll_set: list[tuple[zmq.Socket[bytes], int]] = []
@@ -122,7 +122,7 @@ class Generator:
     def wait_ready(self, patience_us: int) -> None:
         """Wait at most so long until all connections can send. For a run with a short warm-up."""
         until_us = now_us() + patience_us
-        self._look_after(sending=False)
+        self._maintain(sending=False)
         while now_us() < until_us and not all(c.is_ready for c in self._connections):
             self._turn(sending=False)
 
@@ -218,19 +218,19 @@ class Generator:
     # -- a turn ----------------------------------------------------------------------------------
     def _turn(self, *, sending: bool) -> None:
         """Wait for replies, read them, and send new requests."""
-        for socket, _event in zmq_poll(self._poll_set, _LOOK_MS):
+        for socket, _event in zmq_poll(self._poll_set, _MAINTAIN_MS):
             connection = self._by_socket[socket]
             connection.read_one()
             if sending:
                 connection.fill()
-        if now_us() - self._looked_us >= _LOOK_MS * MS:
-            self._look_after(sending)
+        if now_us() - self._maintained_us >= _MAINTAIN_MS * MS:
+            self._maintain(sending)
 
-    def _look_after(self, sending: bool) -> None:
+    def _maintain(self, sending: bool) -> None:
         """Do what depends on time, for all connections."""
-        at_us = self._looked_us = now_us()
+        at_us = self._maintained_us = now_us()
         for connection in (*self._connections, *self._scouts.values()):
-            connection.look_after(at_us)
+            connection.maintain(at_us)
         self._ask_who_leads(at_us)
         for connection in self._connections:
             self._place(connection, at_us)

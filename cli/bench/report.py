@@ -12,12 +12,11 @@ from dkv.cli.bench.costs import STAGES, Cost, cost_of, revision_of
 from dkv.cli.bench.generator import Result
 from dkv.cli.bench.latency import Latencies
 from dkv.cli.ctl.rates import Status
-from dkv.cli.output import Record, time_words
+from dkv.cli.output import Record, bar, time_words
 from dkv.letters.address import ACTOR_NAMES
 
 _BARS = 16
 _BAR_CELLS = 40
-_EIGHTHS = " ▏▎▍▌▋▊▉█"
 _SHARES = (("p50", 0.5), ("p90", 0.9), ("p99", 0.99), ("p99.9", 0.999))
 
 
@@ -148,15 +147,10 @@ def bars(found: Latencies) -> list[str]:
     heights = found.bars(_BARS)
     most = max((height for _from, _to, height in heights), default=1)
     return [
-        f"{time_words(start):>9} – {time_words(end):<9} {count:>9,}  {_bar(count / most)}".rstrip()
+        f"{time_words(start):>9} – {time_words(end):<9} {count:>9,}  "
+        f"{bar(count / most, _BAR_CELLS)}".rstrip()
         for start, end, count in heights
     ]
-
-
-def _bar(share: float) -> str:
-    """A bar of `share` of the full width. A share above 0 is always visible."""
-    eighths = max(round(share * _BAR_CELLS * 8), 1 if share else 0)
-    return "█" * (eighths // 8) + _EIGHTHS[eighths % 8].strip()
 
 
 def _processor(found: Record) -> Table:
@@ -187,8 +181,8 @@ def _stages(found: Record) -> Table:
     for actor in ACTOR_NAMES:
         turns = [(c["turns_per_entry"] or {}).get(actor) for c in costs.values()]
         rows.append((f"{actor} turns per entry", turns))
-    for head, figures in rows:
-        table.add_row(head, *map(_figure, figures))
+    for heading, figures in rows:
+        table.add_row(heading, *map(_figure, figures))
     return table
 
 
@@ -218,8 +212,8 @@ def _troubles(found: Record) -> list[str]:
     return ["", *lines] if lines else []
 
 
-def _table(*heads: str) -> Table:
+def _table(*headings: str) -> Table:
     table = Table(box=None, pad_edge=False, header_style="bold")
-    for number, head in enumerate(heads):
-        table.add_column(head, justify="right" if number else "left", no_wrap=True)
+    for number, heading in enumerate(headings):
+        table.add_column(heading, justify="right" if number else "left", no_wrap=True)
     return table

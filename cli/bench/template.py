@@ -32,8 +32,20 @@ class OperationBytes(NamedTuple):
     ) -> bytes:
         """Return a message with this operation for each key. `number` is its id."""
         start = _HEAD.pack(
-            *(_ARRAY_OF_7, PROTOCOL, _INT_64, number, _INT_64, session, _INT_64, first),
-            *(_INT_64, lowest, _INT_32, ttl_ms, _ARRAY, len(keys)),
+            _ARRAY_OF_7,
+            PROTOCOL,
+            _INT_64,
+            number,
+            _INT_64,
+            session,
+            _INT_64,
+            first,
+            _INT_64,
+            lowest,
+            _INT_32,
+            ttl_ms,
+            _ARRAY,
+            len(keys),
         )
         return b"".join((start, self.head, (self.tail + self.head).join(keys), self.tail))
 

@@ -40,7 +40,7 @@ def history(run: Choices, files: tuple[Path, ...]) -> None:
     If a history is not linearizable, the shortest part that proves it is shown. Exits with 8 unless
     all histories are linearizable.
     """
-    reports = [_say(run, name_of(file), judge(_read(file))) for file in files]
+    reports = [_print_verdict(run, name_of(file), judge(_read(file))) for file in files]
     wrong = sum(r.verdict is not KeyVerdict.LINEARIZABLE for r in reports)
     if wrong:
         histories = "histories" if len(files) > 1 else "history"
@@ -62,7 +62,7 @@ def _read(file: Path) -> list[Operation]:
     return found
 
 
-def _say(run: Choices, name: str, report: Report) -> Report:
+def _print_verdict(run: Choices, name: str, report: Report) -> Report:
     """Print the verdict on one line, then what supports it."""
     details = list(report.lines())
     if report.verdict is KeyVerdict.GAVE_UP:

@@ -84,7 +84,7 @@ def linearizable(
     if not any(o.is_known for o in done.history):
         raise done.errors[-1] if done.errors else Ended("nothing was answered", Exit.UNAVAILABLE)
     report = judge(done.history)
-    _say(run, path, done, report)
+    _print_verdict(run, path, done, report)
     if report.verdict is not KeyVerdict.LINEARIZABLE:
         raise Ended(f"the history is {report.verdict.value}", Exit.UNHEALTHY)
 
@@ -182,7 +182,7 @@ async def _one(recorder: AsyncRecorder, rng: Random, key: bytes, value: bytes) -
 
 
 # -- in words ------------------------------------------------------------------------------------
-def _say(run: Choices, path: Path, done: Run, report: Report) -> None:
+def _print_verdict(run: Choices, path: Path, done: Run, report: Report) -> None:
     window = list(report.lines())
     words = [f"{shown(str(path))}: {report.verdict.value}", *window, _counted(done, report)]
     if done.silent:

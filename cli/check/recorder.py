@@ -35,14 +35,14 @@ class _Attempt:
 
     def answered(self, answer: Answer) -> None:
         o, (result, revision, node) = self.operation, answer
-        told: dict[str, Any] = {"store": revision, "node": node}
+        fields: dict[str, Any] = {"store": revision, "node": node}
         if o.op == "get":
-            told |= dict(zip(("out", "revision"), result or (None, 0), strict=False))
+            fields |= dict(zip(("out", "revision"), result or (None, 0), strict=False))
         elif o.op == "delete":
-            told |= {"found": result > 0, "revision": result or None}
+            fields |= {"found": result > 0, "revision": result or None}
         else:
-            told["revision"] = result
-        self.found = o._replace(ret=time.monotonic_ns(), **told)
+            fields["revision"] = result
+        self.found = o._replace(ret=time.monotonic_ns(), **fields)
 
     def refused(self, error: RequestError) -> None:
         """A definite refusal changed nothing. If a condition failed, it tells the key's

@@ -15,7 +15,7 @@ from typing import Any
 READY_S = 10.0
 _LINE_BYTES_MAX = 64 * 1024 * 1024
 _PIPE_BYTES = 1 << 20
-_TOLD_BYTES = 2_000  # of its stderr, for people
+_STDERR_BYTES = 2_000  # of its stderr, for people
 
 
 class Broken(Exception):
@@ -27,7 +27,7 @@ class BindingDriver:
 
     def __init__(self, command: Sequence[str], env: dict[str, str]) -> None:
         kept = {k: v for k, v in os.environ.items() if not k.startswith("DKV_")}
-        self._told = bytearray()
+        self._printed = bytearray()
         try:
             self._process = subprocess.Popen(
                 list(command),
@@ -53,7 +53,7 @@ class BindingDriver:
         self.is_silent = False  # whether its stdout has ended
         self._is_ready = False
 
-    def tell(self, line: dict[str, Any]) -> None:
+    def send(self, line: dict[str, Any]) -> None:
         """Send a line. Raises `Broken` if the driver has ended."""
         try:
             self._stdin.write(json.dumps(line).encode() + b"\n")
@@ -61,7 +61,7 @@ class BindingDriver:
         except OSError as error:
             raise Broken("the driver accepts no more lines: it has ended") from error
 
-    def heard(self) -> list[dict[str, Any]]:
+    def read_lines(self) -> list[dict[str, Any]]:
         """Return the lines that have arrived since the last call. What comes before the first of
         them is kept for people, like its stderr."""
         try:
@@ -81,21 +81,21 @@ class BindingDriver:
                 found += [_read(bytes(line))] if line.strip() else []
                 self._is_ready = True
             else:
-                self._told += line + b"\n"
+                self._printed += line + b"\n"
         return found
 
-    def overhear(self) -> bool:
+    def read_stderr(self) -> bool:
         """Read what it wrote to stderr. Returns False once stderr has ended."""
         try:
             data = os.read(self.stderr_fd, 1 << 16)
         except BlockingIOError:
             return True
-        self._told = (self._told + data)[-_TOLD_BYTES:]
+        self._printed = (self._printed + data)[-_STDERR_BYTES:]
         return bool(data)
 
     @property
     def stderr(self) -> str:
-        return self._told.decode(errors="replace").strip()
+        return self._printed.decode(errors="replace").strip()
 
     def end_of_lines(self) -> None:
         with contextlib.suppress(OSError):

@@ -144,7 +144,7 @@ class FakeNode:
                 raise message
             self._check(message, len(frames[0]))
         except Malformed as error:
-            return [self._unsound(client, number, error, now_s)]
+            return [self._refuse_invalid(client, number, error, now_s)]
         seen = [
             Seen(now_s, self.name, client, tick, message, place, span)
             for place, span in self._pieces(message)
@@ -187,13 +187,13 @@ class FakeNode:
             pieces += [(first, 1 + len(others)), *((place, 0) for place in others)]
         return pieces
 
-    def _unsound(self, client: bytes, number: int, error: Malformed, now_s: float) -> Post:
+    def _refuse_invalid(self, client: bytes, number: int, error: Malformed, now_s: float) -> Post:
         """Answer an invalid message as a real node does, so that the client's author reads why."""
         self._broken("C3", error.words)
-        self.note(now_s, f"got id {number}, not sound: {error.words}")
-        told = refusal(error.code.name.lower(), words=error.words)
-        self.note(now_s, transcript.said((number, 0, (told,), 0, ())))
-        return Post(now_s, client, (number, 0, (told,), 0, ()))
+        self.note(now_s, f"got id {number}, invalid: {error.words}")
+        refused = refusal(error.code.name.lower(), words=error.words)
+        self.note(now_s, transcript.describe_reply((number, 0, (refused,), 0, ())))
+        return Post(now_s, client, (number, 0, (refused,), 0, ()))
 
     def _broken(self, rule: str, words: str) -> None:
         self.breaches.append(Breach(rule, words))
@@ -220,12 +220,12 @@ class FakeNode:
         for each in seen:
             if not each.span:
                 continue
-            told = self._react(each)
-            if told is None:
-                told = [self.carry_out(each)]
-            if not told:
+            replies = self._react(each)
+            if replies is None:
+                replies = [self.carry_out(each)]
+            if not replies:
                 self.note(each.at_s, f"says nothing to id {each.message.id}[{each.place}]")
-            answers += [(each, reply) for reply in told]
+            answers += [(each, reply) for reply in replies]
         return answers
 
     def _meet(self, client: bytes, presents: bool, size: int) -> None:
@@ -275,6 +275,6 @@ class FakeNode:
         if errors and not results and is_part:  # others of the message may have been executed
             results = (None,) * asked.span
             errors = tuple({**errors[0], "place": place + n} for n in range(asked.span))
-        told = (number, place, errors, reply.revision, results, *reply.more)
-        self.note(asked.at_s + reply.after_s, transcript.said(told))
-        return Post(asked.at_s + reply.after_s, asked.client, told)
+        fields = (number, place, errors, reply.revision, results, *reply.more)
+        self.note(asked.at_s + reply.after_s, transcript.describe_reply(fields))
+        return Post(asked.at_s + reply.after_s, asked.client, fields)

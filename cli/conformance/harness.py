@@ -64,7 +64,7 @@ class Harness:
         self.driver: BindingDriver | None = None
         self.ready: _Line = {}
         self.answers: dict[int, _Line] = {}
-        self._told: dict[int, float] = {}  # line → when it must be answered
+        self._due_s: dict[int, float] = {}  # line → when it must be answered
         self.ops: dict[int, str] = {}  # line → its op
 
     def __enter__(self) -> "Harness":
@@ -181,25 +181,25 @@ class Harness:
         count = self.ready.get("outstanding", 1)
         return count if type(count) is int else 1
 
-    def tell(self, op: str, *, timeout_ms: int | None = None, **fields: Any) -> int:
+    def call(self, op: str, *, timeout_ms: int | None = None, **fields: Any) -> int:
         """Let the driver begin a call, and return the number of its line."""
         if self.driver is None:
             self.start()
         assert self.driver is not None
-        number = len(self._told) + 1
+        number = len(self._due_s) + 1
         self.ops[number] = op
         line: _Line = {"n": number, "op": op}
         line |= {k: v.hex() if isinstance(v, bytes) else v for k, v in fields.items()}
         if timeout_ms is not None:
             line["timeout_ms"] = timeout_ms
         deadline_s = (timeout_ms or self.timeout_ms) / 1_000
-        self._told[number] = time.monotonic() + deadline_s + LATE_S + _LOAD_S
-        self.driver.tell(line)
+        self._due_s[number] = time.monotonic() + deadline_s + LATE_S + _LOAD_S
+        self.driver.send(line)
         return number
 
     def answer(self, number: int) -> _Line:
         """Return the driver's answer to a line. Raises `Broken` if none comes in time."""
-        until_s = self._told[number] - time.monotonic()
+        until_s = self._due_s[number] - time.monotonic()
         self.run(lambda: number in self.answers or self._is_silent(), until_s)
         if number not in self.answers:
             how = "it has ended" if self._is_silent() else "its deadline has long passed"
@@ -234,12 +234,12 @@ class Harness:
                 self._receive(name, router)
         self._send_due()
         if self.driver is not None:
-            self._hear(self.driver)
+            self._read_driver(self.driver)
 
-    def _hear(self, driver: BindingDriver) -> None:
-        if not driver.overhear():
+    def _read_driver(self, driver: BindingDriver) -> None:
+        if not driver.read_stderr():
             self._forget_descriptor(driver.stderr_fd)
-        for line in driver.heard():
+        for line in driver.read_lines():
             if "ready" in line:
                 self.ready = line
             elif type(line.get("n")) is int and line["n"] not in self.answers:

@@ -28,7 +28,7 @@ def asked(message: Message, place: int) -> str:
     return f"got id {message.id}[{place}] {name}{shown} ttl {message.ttl_ms} ms{session}"
 
 
-def said(reply: tuple[Any, ...]) -> str:
+def describe_reply(reply: tuple[Any, ...]) -> str:
     """Describe a reply that a node sent."""
     number, place, errors, revision, results, *more = reply
     known = f"said to id {number}[{place}]: revision {revision}, {_short(list(results))}"

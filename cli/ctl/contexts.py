@@ -115,9 +115,9 @@ def _parse(name: str, text: bytes) -> Context | None:
         more = {f: fields.get(f, default) for f, default in Context._field_defaults.items()}
     except (ValueError, TypeError, KeyError, AttributeError):
         return None
-    sound = all(type(value) is type(Context._field_defaults[f]) for f, value in more.items())
-    is_sound = sound and set(map(type, endpoints)) == {str}
-    return Context(name, endpoints, **more) if is_sound else None
+    has_types = all(type(value) is type(Context._field_defaults[f]) for f, value in more.items())
+    is_valid = has_types and set(map(type, endpoints)) == {str}
+    return Context(name, endpoints, **more) if is_valid else None
 
 
 # -- writing -------------------------------------------------------------------------------------

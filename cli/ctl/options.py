@@ -49,14 +49,14 @@ class Choices:
     def target(self, name: str = "") -> Context:
         """The cluster and credentials to use. What was not given comes from a saved context, which
         is read only if something is missing, or if the user named one."""
-        told = self._told()
-        endpoints = self._endpoints(told.pop("endpoint", None))
+        given = self._given()
+        endpoints = self._endpoints(given.pop("endpoint", None))
         files: dict[str, Any] = {
             option: str(path) if is_stream(path) else os.path.abspath(path)
-            for option, path in told.items()
+            for option, path in given.items()
             if option != "insecure"
         }
-        insecure = "insecure" in told
+        insecure = "insecure" in given
         is_complete = endpoints and (insecure or len(files) == len(_CREDENTIALS))
         if is_complete and not self._is_typed("context"):
             saved = _NOWHERE
@@ -68,14 +68,14 @@ class Choices:
             saved = saved._replace(insecure=False, **files)
         return saved._replace(name=name or saved.name, endpoints=endpoints or saved.endpoints)
 
-    def _told(self) -> dict[str, Any]:
+    def _given(self) -> dict[str, Any]:
         """Endpoints and credentials that were given. If --context was typed, variables do not
         count."""
-        told = {f: getattr(self, f) for f in ("endpoint", "insecure", *_CREDENTIALS)}
+        given = {f: getattr(self, f) for f in ("endpoint", "insecure", *_CREDENTIALS)}
         if self._is_typed("context"):
-            told = {f: value if self._is_typed(f) else None for f, value in told.items()}
-        settle(told, self.sources.get, ("insecure",), _CREDENTIALS)
-        return {f: value for f, value in told.items() if value}
+            given = {f: value if self._is_typed(f) else None for f, value in given.items()}
+        settle(given, self.sources.get, ("insecure",), _CREDENTIALS)
+        return {f: value for f, value in given.items() if value}
 
     def _is_typed(self, name: str) -> bool:
         return self.sources.get(name) is ParameterSource.COMMANDLINE

@@ -50,15 +50,20 @@ class NodeView:
     @property
     def facts(self) -> dict[str, Any]:
         """What a page is told about the node."""
-        names = (
-            *("name", "address", "up", "denied", "role", "term", "applied", "behind"),
-            *("log_bytes", "state_bytes", "leases"),
-        )
-        actors = [round(busy, 3) for busy in self.actors]
-        why = (self.seen or self.why) if self.up else self.why
-        return {name: getattr(self, name) for name in names} | {
-            "actors": actors,
-            "why": why,
+        return {
+            "name": self.name,
+            "address": self.address,
+            "up": self.up,
+            "denied": self.denied,
+            "role": self.role,
+            "term": self.term,
+            "applied": self.applied,
+            "behind": self.behind,
+            "log_bytes": self.log_bytes,
+            "state_bytes": self.state_bytes,
+            "leases": self.leases,
+            "actors": [round(busy, 3) for busy in self.actors],
+            "why": (self.seen or self.why) if self.up else self.why,
             "uncommitted": max(self.last - self.commit, 0),
             "unapplied": max(self.commit - self.applied, 0),
         }
@@ -139,7 +144,7 @@ class ClusterModel:
 
     def _changed(self, now_ms: int) -> None:
         self.version += 1
-        self.terms.tell(((n.term, n.leader) for n in self.nodes.values() if n.up), now_ms)
+        self.terms.update(((n.term, n.leader) for n in self.nodes.values() if n.up), now_ms)
 
     # -- time ------------------------------------------------------------------------------------
     def sample(self, now_s: int) -> None:

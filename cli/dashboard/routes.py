@@ -44,7 +44,7 @@ _FORM_BYTES_MAX = 4 * 1024
 _OLDER_MAX = 1_000
 _VERSIONS = 20  # of a key, per request
 _DIGITS_MAX = 19
-_LOOK_S = 0.1  # how often a page is sent what has changed
+_UPDATE_S = 0.1  # how often a page is sent what has changed
 _STUCK_S = 30.0  # a page that reads nothing for so long is disconnected; it reconnects by itself
 _FILES = Path(__file__).with_name("page")
 _KINDS = {
@@ -173,7 +173,7 @@ class Routes:
                     text = json.dumps(news, ensure_ascii=False, separators=(",", ":"))
                     async with asyncio.timeout(_STUCK_S):
                         await response.write(f"data: {text}\n\n".encode())
-                await asyncio.sleep(_LOOK_S)
+                await asyncio.sleep(_UPDATE_S)
         except (ConnectionError, TimeoutError):
             pass  # the page is gone, or stuck
         finally:

@@ -17,13 +17,13 @@ class Terms:
         self._stretches: deque[dict[str, Any]] = deque(maxlen=STRETCHES_MAX)
         self.version = 0
 
-    def tell(self, words: Iterable[tuple[int, str]], now_ms: int) -> None:
+    def update(self, reports: Iterable[tuple[int, str]], now_ms: int) -> None:
         """Take the (term, leader) of every node that answers. The newest term counts, with the
         leader that any node names in it: a term has at most one leader, and some nodes learn of it
         later. A candidate is in a term that has no leader yet."""
-        told = list(words)
-        term = max((t for t, _leader in told), default=0)
-        leader = next((name for t, name in told if t == term and name), "")
+        reports = list(reports)
+        term = max((t for t, _leader in reports), default=0)
+        leader = next((name for t, name in reports if t == term and name), "")
         last = self._stretches[-1] if self._stretches else None
         if last is not None:
             if (term or last["term"], leader) == (last["term"], last["leader"]):

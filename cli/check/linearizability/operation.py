@@ -193,8 +193,8 @@ def write_line(operation: Operation) -> str:
     line = {"client": operation.client, "op": operation.op, "key": _text(operation.key)}
     for name in ("expected", "from", "value", "out", "found", "ok", "revision", "store", "node"):
         value = fields[name]
-        said = value is not None and value != "" and not (name == "ok" and value)
-        if said or name in always:
+        is_set = value is not None and value != "" and not (name == "ok" and value)
+        if is_set or name in always:
             line[name] = _text(value) if isinstance(value, bytes) else value
     line["call"], line["ret"] = operation.call, operation.ret
     return json.dumps(line, ensure_ascii=True)

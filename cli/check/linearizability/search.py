@@ -176,7 +176,7 @@ class _Search:
         open_maybe = [
             j for j in range(count) if not here.maybe >> j & 1 and self._is_first(j, here.maybe)
         ]
-        lookers = self._lookers([*open_ids, *(base + j for j in open_maybe)])
+        readers = self._readers([*open_ids, *(base + j for j in open_maybe)])
         for j in open_maybe:
             state = self._step(base + j, here.state)
             if state < 0 or state == here.state or (here.fresh and self._blind[base + j]):
@@ -185,7 +185,7 @@ class _Search:
             if here.fresh:  # this write is itself the one that depends on the last
                 yield there
                 continue
-            for i in (*lookers.get(self._states[state].value, ()), *lookers[_SOMETHING]):
+            for i in (*readers.get(self._states[state].value, ()), *readers[_SOMETHING]):
                 after = self._step(i, state)
                 if i != base + j and after >= 0 and after != self._step(i, here.state):
                     yield self._taken(there, i, after)
@@ -197,7 +197,7 @@ class _Search:
         low, window = _slide(here.low, here.window | 1 << (i - here.low))
         return SearchState(low, window, here.maybe, state, False)
 
-    def _lookers(self, ids: list[int]) -> dict[object, list[int]]:
+    def _readers(self, ids: list[int]) -> dict[object, list[int]]:
         found: dict[object, list[int]] = {_SOMETHING: []}
         for i in ids:
             if not self._blind[i]:

@@ -44,24 +44,24 @@ def _each_reply(harness: Harness, change: Callable[[FakeReply], FakeReply]) -> R
 def bytes_and_ints_survive(harness: Harness) -> None:
     harness.store.revision = _BEYOND_DOUBLES - 1
     every = bytes(range(256))
-    put = done(harness, harness.tell("put", key=b"\x00\xff", value=every), "a put")
+    put = done(harness, harness.call("put", key=b"\x00\xff", value=every), "a put")
     expect(put.get("key_revision") == _BEYOND_DOUBLES, f"{_BEYOND_DOUBLES} became {put}")
-    done(harness, harness.tell("put", key=b"empty", value=b""), "a put of nothing")
+    done(harness, harness.call("put", key=b"empty", value=b""), "a put of nothing")
     for key, value in ((b"\x00\xff", every), (b"empty", b"")):
-        item = done(harness, harness.tell("get", key=key), "a get")
+        item = done(harness, harness.call("get", key=key), "a get")
         expect(item.get("found") is True, f"what was put is not found: {item}")
         expect(item.get("value") == value.hex(), _unlike(value, item.get("value")))
     revision = _BEYOND_DOUBLES
-    swap = harness.tell("put", key=b"\x00\xff", value=b"new", expected=revision)
+    swap = harness.call("put", key=b"\x00\xff", value=b"new", expected=revision)
     done(harness, swap, "a put at the right revision")
-    late = rejected(harness, harness.tell("put", key=b"\x00\xff", value=b"x", expected=revision))
+    late = rejected(harness, harness.call("put", key=b"\x00\xff", value=b"x", expected=revision))
     expect(late.get("code") == "condition_failed", f"its code became {late.get('code')}")
     expect(late.get("key_revision") == revision + 2, f"{revision + 2} became {late}")
-    gone = done(harness, harness.tell("delete", key=b"\x00\xff"), "a delete")
+    gone = done(harness, harness.call("delete", key=b"\x00\xff"), "a delete")
     expect(gone.get("deleted") == 1, f"a delete of a key says {gone}")
-    absent = done(harness, harness.tell("get", key=b"\x00\xff"), "a get")
+    absent = done(harness, harness.call("get", key=b"\x00\xff"), "a get")
     expect(absent.get("found") is False, f"what was deleted is found: {absent}")
-    status = done(harness, harness.tell("status"), "a status")
+    status = done(harness, harness.call("status"), "a status")
     expect(status.get("node") == "n1", f"status names {status}")
 
 
@@ -81,14 +81,14 @@ def _unlike(value: bytes, became: Any) -> str:
 def a_list_of_several_pages(harness: Harness) -> None:
     names = [b"p/%d\xff" % number for number in range(5)]
     for name in (*names, b"q"):
-        done(harness, harness.tell("put", key=name, value=name), "a put")
-    found = done(harness, harness.tell("list", prefix=b"p/", limit=2), "a list")
+        done(harness, harness.call("put", key=name, value=name), "a put")
+    found = done(harness, harness.call("list", prefix=b"p/", limit=2), "a list")
     items = [item[:2] for item in found.get("items", [])]
     true = [[n.hex(), n.hex()] for n in names]
     expect(items == true, f"the pages together were {items}, and not {true}")
     pages = harness.asked("list")
     expect(len(pages) == 3, f"{len(pages)} pages were asked for, not 3")
-    ranged = done(harness, harness.tell("list", start=names[1], end=names[3], limit=10), "a list")
+    ranged = done(harness, harness.call("list", start=names[1], end=names[3], limit=10), "a list")
     items = [item[0] for item in ranged.get("items", [])]
     expect(items == [n.hex() for n in names[1:3]], f"a range has its start, not its end: {items}")
 
@@ -98,16 +98,16 @@ def a_large_reply(harness: Harness) -> None:
     value = bytes(1_048_576)
     done(
         harness,
-        harness.tell("put", key=b"large/1", value=value, timeout_ms=_LARGE_MS),
+        harness.call("put", key=b"large/1", value=value, timeout_ms=_LARGE_MS),
         "a large put",
     )
     done(
         harness,
-        harness.tell("put", key=b"large/2", value=value, timeout_ms=_LARGE_MS),
+        harness.call("put", key=b"large/2", value=value, timeout_ms=_LARGE_MS),
         "a large put",
     )
     found = done(
-        harness, harness.tell("list", prefix=b"large/", timeout_ms=_LARGE_MS), "a list of 2 MiB"
+        harness, harness.call("list", prefix=b"large/", timeout_ms=_LARGE_MS), "a list of 2 MiB"
     )
     lengths = [len(item[1]) // 2 for item in found.get("items", [])]
     expect(lengths == [len(value)] * 2, f"its values have {lengths} bytes")
@@ -128,26 +128,26 @@ def elements_of_a_newer_node(harness: Harness) -> None:
         return reply._replace(results=results, errors=errors, more=(reply.more or (None,)) + news)
 
     harness.react = _each_reply(harness, newer)
-    done(harness, harness.tell("put", key=b"k", value=b"v"), "a put")
-    item = done(harness, harness.tell("get", key=b"k"), "a get")
+    done(harness, harness.call("put", key=b"k", value=b"v"), "a put")
+    item = done(harness, harness.call("get", key=b"k"), "a get")
     expect(item.get("value") == b"v".hex(), f"the value became {item.get('value')}")
-    error = rejected(harness, harness.tell("put", key=b"k", value=b"w", expected=0), "a put")
+    error = rejected(harness, harness.call("put", key=b"k", value=b"w", expected=0), "a put")
     expect(error.get("code") == "condition_failed", f"its code became {error.get('code')}")
-    done(harness, harness.tell("status"), "a status")
+    done(harness, harness.call("status"), "a status")
 
 
 @client_case("C14")
 def codes_of_a_newer_node(harness: Harness) -> None:
-    def says(code: str, applied: str, retry: str) -> list[FakeReply]:
+    def refusal(code: str, applied: str, retry: str) -> list[FakeReply]:
         return refuse(code, applied, retry=retry)
 
-    harness.react = first("put", 1, lambda _seen: says("novel_busy", "no", "later"))
-    done(harness, harness.tell("put", key=b"k", value=b"1"), "a put that was to be repeated later")
-    harness.react = first("put", 1, lambda _seen: says("novel_denied", "no", "never"))
-    error = rejected(harness, harness.tell("put", key=b"k", value=b"2"), "a put refused for good")
+    harness.react = first("put", 1, lambda _seen: refusal("novel_busy", "no", "later"))
+    done(harness, harness.call("put", key=b"k", value=b"1"), "a put that was to be repeated later")
+    harness.react = first("put", 1, lambda _seen: refusal("novel_denied", "no", "never"))
+    error = rejected(harness, harness.call("put", key=b"k", value=b"2"), "a put refused for good")
     expect(error.get("code") == "novel_denied", f"the code became {error.get('code')}")
-    harness.react = first("put", 1, lambda _seen: says("novel_doubt", "unknown", "never"))
-    uncertain(harness, harness.tell("put", key=b"k", value=b"3"), "a put of unknown outcome")
+    harness.react = first("put", 1, lambda _seen: refusal("novel_doubt", "unknown", "never"))
+    uncertain(harness, harness.call("put", key=b"k", value=b"3"), "a put of unknown outcome")
 
 
 _WRONG = ((b"wrong", 9, 9, 1, "app", 0),)
@@ -170,9 +170,9 @@ def messages_that_are_no_reply(harness: Harness) -> None:
         ]
 
     harness.react = always("get", react)
-    done(harness, harness.tell("put", key=b"k", value=b"right"), "a put")
+    done(harness, harness.call("put", key=b"k", value=b"right"), "a put")
     for _ in range(2):
-        item = done(harness, harness.tell("get", key=b"k"), "a get after messages that are none")
+        item = done(harness, harness.call("get", key=b"k"), "a get after messages that are none")
         expect(item.get("value") == b"right".hex(), f"a stranger's reply was taken: {item}")
 
 
@@ -187,8 +187,8 @@ def replies_that_come_twice(harness: Harness) -> None:
     harness.react = react
     for number in range(4):
         name = b"k%d" % number
-        done(harness, harness.tell("put", key=name, value=name), "a put")
-        item = done(harness, harness.tell("get", key=name), "a get")
+        done(harness, harness.call("put", key=name, value=name), "a put")
+        item = done(harness, harness.call("get", key=name), "a get")
         expect(item.get("value") == name.hex(), f"a get was given another's reply: {item}")
 
 
@@ -196,7 +196,7 @@ def replies_that_come_twice(harness: Harness) -> None:
 def a_late_reply(harness: Harness) -> None:
     """The first get gets no reply in time. Its replies arrive while the second get waits."""
     for name in (b"first", b"second"):
-        done(harness, harness.tell("put", key=name, value=name), "a put")
+        done(harness, harness.call("put", key=name, value=name), "a put")
     late: list[Seen] = []
 
     def keep(seen: Seen) -> list[FakeReply]:
@@ -204,7 +204,7 @@ def a_late_reply(harness: Harness) -> None:
         return SILENCE
 
     harness.react = always("get", keep)
-    rejected(harness, harness.tell("get", key=b"first", timeout_ms=600), "a get without an answer")
+    rejected(harness, harness.call("get", key=b"first", timeout_ms=600), "a get without an answer")
 
     def react(seen: Seen) -> list[FakeReply]:
         old = [each for each in late if each.client == seen.client]
@@ -212,16 +212,16 @@ def a_late_reply(harness: Harness) -> None:
         return [*replies, harness.carry_out(seen)._replace(after_s=0.1)]
 
     harness.react = always("get", react)
-    item = done(harness, harness.tell("get", key=b"second"), "a get")
+    item = done(harness, harness.call("get", key=b"second"), "a get")
     expect(item.get("value") == b"second".hex(), f"a late reply was taken for another's: {item}")
 
 
 @client_case("C21", size=2)
 def a_slow_reply(harness: Harness) -> None:
-    done(harness, harness.tell("put", key=b"k", value=b"v"), "a put")
+    done(harness, harness.call("put", key=b"k", value=b"v"), "a put")
     before = len(harness.asked("get"))
     harness.react = always("get", lambda seen: [harness.carry_out(seen)._replace(after_s=0.9)])
-    item = done(harness, harness.tell("get", key=b"k"), "a get answered after 0.9 s")
+    item = done(harness, harness.call("get", key=b"k"), "a get answered after 0.9 s")
     expect(item.get("value") == b"v".hex(), f"the value became {item.get('value')}")
     count = len(harness.asked("get")) - before
     expect(count == 1, f"it was sent {count} times while its answer was on its way")
@@ -231,7 +231,7 @@ def a_slow_reply(harness: Harness) -> None:
 def _put_many(harness: Harness, timeout_ms: int | None = None, **more: int) -> list[int]:
     count = min(_MANY, harness.outstanding)
     return [
-        harness.tell("put", key=b"m/%d" % n, value=b"%d" % n, timeout_ms=timeout_ms, **more)
+        harness.call("put", key=b"m/%d" % n, value=b"%d" % n, timeout_ms=timeout_ms, **more)
         for n in range(count)
     ]
 
@@ -258,7 +258,7 @@ def _get_many(harness: Harness, after_s: Callable[[Seen], float]) -> None:
     harness.react = always(
         "get", lambda seen: [harness.carry_out(seen)._replace(after_s=after_s(seen))]
     )
-    numbers = [harness.tell("get", key=b"m/%d" % n) for n in range(min(_MANY, harness.outstanding))]
+    numbers = [harness.call("get", key=b"m/%d" % n) for n in range(min(_MANY, harness.outstanding))]
     for place, number in enumerate(numbers):
         item = done(harness, number, "a get of many")
         true = (b"%d" % place).hex()
@@ -282,7 +282,7 @@ def many_replies_in_one_frame(harness: Harness) -> None:
 @client_case("C20", outstanding=2)
 def a_message_refused_as_a_whole(harness: Harness) -> None:
     """A client that sends each operation alone passes."""
-    done(harness, harness.tell("put", key=b"k", value=b"before"), "a put")
+    done(harness, harness.call("put", key=b"k", value=b"before"), "a put")
     harness.store.executed.clear()
     harness.nodes["n1"].forgets = 2
     _all_done(harness, _put_many(harness, _BEFORE_SILENCE_MS))
@@ -291,8 +291,8 @@ def a_message_refused_as_a_whole(harness: Harness) -> None:
 @client_case("C23", outstanding=2)
 def one_of_many_is_refused(harness: Harness) -> None:
     """The keys exist already, so their puts fail. Others are done, also in the same message."""
-    done(harness, harness.tell("put", key=b"m/1", value=b"before"), "a put")
-    done(harness, harness.tell("put", key=b"m/7", value=b"before"), "a put")
+    done(harness, harness.call("put", key=b"m/1", value=b"before"), "a put")
+    done(harness, harness.call("put", key=b"m/7", value=b"before"), "a put")
     numbers = _put_many(harness, expected=0)
     for place, number in enumerate(numbers):
         if place not in (1, 7):

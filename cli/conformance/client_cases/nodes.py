@@ -13,8 +13,8 @@ _WRITES = 8
 def a_dead_endpoint_first(harness: Harness) -> None:
     harness.endpoints = [f"{HOST}:{free_port()}", *harness.endpoints]
     for number in range(3):
-        done(harness, harness.tell("put", key=b"k", value=b"%d" % number), "a put")
-    done(harness, harness.tell("get", key=b"k"), "a get")
+        done(harness, harness.call("put", key=b"k", value=b"%d" % number), "a put")
+    done(harness, harness.call("get", key=b"k"), "a get")
 
 
 @client_case("C40")
@@ -22,8 +22,8 @@ def a_mute_endpoint_first(harness: Harness) -> None:
     """This endpoint accepts connections and never sends a byte."""
     with socket.create_server((HOST, 0)) as mute:
         harness.endpoints = [f"{HOST}:{mute.getsockname()[1]}", *harness.endpoints]
-        done(harness, harness.tell("put", key=b"k", value=b"v"), "a put")
-        done(harness, harness.tell("get", key=b"k"), "a get")
+        done(harness, harness.call("put", key=b"k", value=b"v"), "a put")
+        done(harness, harness.call("get", key=b"k"), "a get")
 
 
 def _whoever_is_first(harness: Harness, op: str) -> list[str]:
@@ -42,15 +42,15 @@ def _whoever_is_first(harness: Harness, op: str) -> list[str]:
 
 @client_case("C41", size=2)
 def a_node_that_is_silent(harness: Harness) -> None:
-    done(harness, harness.tell("get", key=b"k"), "a get")
+    done(harness, harness.call("get", key=b"k"), "a get")
     silent = _whoever_is_first(harness, "get")
-    done(harness, harness.tell("get", key=b"k", timeout_ms=6_000), "a get of a silent node")
+    done(harness, harness.call("get", key=b"k", timeout_ms=6_000), "a get of a silent node")
     expect(silent, "no get arrived")
 
 
 @client_case("C42", size=2)
 def a_node_that_hangs_up(harness: Harness) -> None:
-    done(harness, harness.tell("put", key=b"k", value=b"1"), "a put")
+    done(harness, harness.call("put", key=b"k", value=b"1"), "a put")
     gone: list[str] = []
 
     def react(seen: Seen) -> list[FakeReply] | None:
@@ -61,7 +61,7 @@ def a_node_that_hangs_up(harness: Harness) -> None:
         return SILENCE
 
     harness.react = react
-    done(harness, harness.tell("put", key=b"k", value=b"2", timeout_ms=6_000), "a put")
+    done(harness, harness.call("put", key=b"k", value=b"2", timeout_ms=6_000), "a put")
     expect(gone, "no put arrived")
 
 
@@ -75,13 +75,13 @@ def writes_go_to_the_leader(harness: Harness) -> None:
         return None
 
     harness.react = react
-    done(harness, harness.tell("put", key=b"k", value=b"first"), "a put")
+    done(harness, harness.call("put", key=b"k", value=b"first"), "a put")
     harness.run(lambda: False, 0.3)
     for leader in ("n2", "n3"):
         harness.leader = leader
         before = len(harness.asked("put"))
         for number in range(_WRITES):
-            done(harness, harness.tell("put", key=b"k", value=b"%d" % number), "a put")
+            done(harness, harness.call("put", key=b"k", value=b"%d" % number), "a put")
         there = [seen.node for seen in harness.asked("put")[before:]]
         share = there.count(leader) / len(there)
         expect(share > 0.6, f"{leader} leads, and writes went to {', '.join(there)}")
@@ -92,7 +92,7 @@ def nodes_that_nobody_named(harness: Harness) -> None:
     """The client knows one endpoint. `members` names two more nodes, then the first one stops."""
     harness.endpoints = harness.endpoints[:1]
     harness.leader = "n2"
-    done(harness, harness.tell("put", key=b"k", value=b"1"), "a put")
+    done(harness, harness.call("put", key=b"k", value=b"1"), "a put")
     harness.run(lambda: any(s.node != "n1" for s in harness.seen), 1.0)
     harness.shut("n1")
-    done(harness, harness.tell("put", key=b"k", value=b"2", timeout_ms=4_000), "a put")
+    done(harness, harness.call("put", key=b"k", value=b"2", timeout_ms=4_000), "a put")

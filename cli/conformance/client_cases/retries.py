@@ -30,7 +30,7 @@ def refused_for_good(harness: Harness) -> None:
     for place, code in enumerate(_FINAL):
         value = b"%d" % place
         harness.react = always("put", lambda _seen, code=code: refuse(code))  # type: ignore[misc]
-        error = rejected(harness, harness.tell("put", key=b"k", value=value), f"a put: {code}")
+        error = rejected(harness, harness.call("put", key=b"k", value=value), f"a put: {code}")
         expect(error.get("code") == code, f"the code {code} became {error.get('code')}")
         count = sum(seen.arguments["value"] == value for seen in harness.asked("put"))
         expect(count == 1, f"after {code} it was sent {count - 1} times more")
@@ -42,7 +42,7 @@ def _pauses(harness: Harness, calls: int) -> list[list[float]]:
     for call in range(calls):
         value = b"%d" % call
         harness.react = first("put", _REFUSALS, lambda _seen: refuse("busy"))
-        done(harness, harness.tell("put", key=b"k", value=value), "a put refused as busy at first")
+        done(harness, harness.call("put", key=b"k", value=value), "a put refused as busy at first")
         times = [seen.at_s for seen in harness.asked("put") if seen.arguments["value"] == value]
         gaps = [b - a for a, b in pairwise(times)][:_REFUSALS]
         expect(len(gaps) == _REFUSALS, f"{len(gaps)} attempts more after {_REFUSALS} refusals")
@@ -76,7 +76,7 @@ def pauses_are_drawn(harness: Harness) -> None:
 @client_case("C53", size=2)
 def refused_for_now(harness: Harness) -> None:
     harness.react = first("put", 1, lambda _seen: refuse("not_leader"))
-    done(harness, harness.tell("put", key=b"k", value=b"v"), "a put after `not_leader`")
+    done(harness, harness.call("put", key=b"k", value=b"v"), "a put after `not_leader`")
     times = [seen.at_s for seen in harness.asked("put")]
     expect(len(times) == 2, f"it was sent {len(times)} times, not twice")
     expect(times[1] - times[0] < 0.5, f"it was sent again after {times[1] - times[0]:.2f} s")
@@ -92,25 +92,25 @@ def a_node_that_stops(harness: Harness) -> None:
         return refuse("stopping") if seen.name == "put" and seen.node in left else None
 
     harness.react = react
-    done(harness, harness.tell("put", key=b"k", value=b"v", timeout_ms=3_000), "a put at two nodes")
+    done(harness, harness.call("put", key=b"k", value=b"v", timeout_ms=3_000), "a put at two nodes")
     count = sum(seen.node in left for seen in harness.asked("put"))
     expect(count <= 3, f"the node that stops was asked {count} times")
 
 
 @client_case("C55", size=2)
 def a_read_without_an_answer(harness: Harness) -> None:
-    done(harness, harness.tell("put", key=b"k", value=b"v"), "a put")
+    done(harness, harness.call("put", key=b"k", value=b"v"), "a put")
     harness.react = first("get", 1, lambda _seen: SILENCE)
-    item = done(harness, harness.tell("get", key=b"k", timeout_ms=6_000), "a get")
+    item = done(harness, harness.call("get", key=b"k", timeout_ms=6_000), "a get")
     expect(item.get("value") == b"v".hex(), f"the value became {item.get('value')}")
 
 
 @client_case("C56")
 def a_deadline(harness: Harness) -> None:
-    done(harness, harness.tell("get", key=b"k"), "a get")
+    done(harness, harness.call("get", key=b"k"), "a get")
     harness.react = lambda _seen: SILENCE
     began = time.monotonic()
-    number = harness.tell("put", key=b"k", value=b"v", timeout_ms=900)
+    number = harness.call("put", key=b"k", value=b"v", timeout_ms=900)
     harness.answer(number)
     took = time.monotonic() - began
     expect(took > 0.7, f"a call with 900 ms ended after {took:.2f} s")
@@ -123,9 +123,9 @@ def a_deadline(harness: Harness) -> None:
 
 @client_case("C57")
 def refused_in_every_attempt(harness: Harness) -> None:
-    done(harness, harness.tell("put", key=b"k", value=b"1"), "a put")
+    done(harness, harness.call("put", key=b"k", value=b"1"), "a put")
     harness.react = always("put", lambda _seen: refuse("busy"))
-    number = harness.tell("put", key=b"k", value=b"2", timeout_ms=900)
+    number = harness.call("put", key=b"k", value=b"2", timeout_ms=900)
     rejected(harness, number, "a put refused as busy in each attempt")
 
 
@@ -133,9 +133,9 @@ def refused_in_every_attempt(harness: Harness) -> None:
 def one_attempt_without_an_answer(harness: Harness) -> None:
     """The first attempt gets no reply. Every later attempt is refused with `applied: no`, which
     speaks only of that attempt."""
-    done(harness, harness.tell("put", key=b"k", value=b"1"), "a put")
-    heard = first("put", 1, lambda _seen: SILENCE)
+    done(harness, harness.call("put", key=b"k", value=b"1"), "a put")
+    silent = first("put", 1, lambda _seen: SILENCE)
     later = always("put", lambda _seen: refuse("busy"))
-    harness.react = lambda seen: later(seen) if (told := heard(seen)) is None else told
-    number = harness.tell("put", key=b"k", value=b"2", timeout_ms=3_500)
+    harness.react = lambda seen: later(seen) if (replies := silent(seen)) is None else replies
+    number = harness.call("put", key=b"k", value=b"2", timeout_ms=3_500)
     uncertain(harness, number, "a put of which one attempt is without an answer")

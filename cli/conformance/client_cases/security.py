@@ -16,25 +16,25 @@ _GREETING = b"HTTP/1.1 400 Bad Request\r\n\r\n"
 
 @client_case("C30")
 def a_certificate_forgotten(harness: Harness) -> None:
-    done(harness, harness.tell("put", key=b"k", value=b"1"), "a put")
+    done(harness, harness.call("put", key=b"k", value=b"1"), "a put")
     harness.nodes["n1"].forgets = 1
-    done(harness, harness.tell("put", key=b"k", value=b"2"), "a put after `certificate_needed`")
+    done(harness, harness.call("put", key=b"k", value=b"2"), "a put after `certificate_needed`")
     expect(len(harness.asked("present")) >= 2, "the certificate was not presented again")
 
 
 @client_case("C30")
 def a_node_started_again(harness: Harness) -> None:
     """libzmq reconnects without telling the client. The new process has seen no certificate."""
-    done(harness, harness.tell("put", key=b"k", value=b"1"), "a put")
+    done(harness, harness.call("put", key=b"k", value=b"1"), "a put")
     harness.shut("n1")
     harness.listen("n1")
-    done(harness, harness.tell("put", key=b"k", value=b"2", timeout_ms=_PATIENT_MS), "a put")
+    done(harness, harness.call("put", key=b"k", value=b"2", timeout_ms=_PATIENT_MS), "a put")
 
 
 @client_case("C31")
 def a_certificate_refused(harness: Harness) -> None:
     harness.nodes["n1"].refuses = "certificate_refused"
-    number = harness.tell("put", key=b"k", value=b"v", timeout_ms=_PATIENT_MS)
+    number = harness.call("put", key=b"k", value=b"v", timeout_ms=_PATIENT_MS)
     harness.run(lambda: bool(harness.asked("present")), _PATIENT_MS / 1_000)
     harness.run(lambda: number in harness.answers, _DEFINITE_S)
     count = len(harness.asked("present"))
@@ -47,7 +47,7 @@ def a_certificate_refused(harness: Harness) -> None:
 
 def _is_refused(harness: Harness, files: TestFiles, what: str) -> None:
     harness.files = files
-    rejected(harness, harness.tell("get", key=b"k", timeout_ms=1_500), "a get")
+    rejected(harness, harness.call("get", key=b"k", timeout_ms=1_500), "a get")
     expect(not harness.seen, f"requests went to a server by {what}")
 
 
@@ -76,7 +76,7 @@ def an_authority_of_the_past(harness: Harness) -> None:
 def a_server_certificate_of_the_past(harness: Harness) -> None:
     """The newest certificate of the trust file has expired. The other one is valid."""
     harness.files = harness.credentials.expired
-    done(harness, harness.tell("get", key=b"k", timeout_ms=_PATIENT_MS), "a get")
+    done(harness, harness.call("get", key=b"k", timeout_ms=_PATIENT_MS), "a get")
 
 
 @client_case("C33")
@@ -90,7 +90,7 @@ def a_server_of_the_past(harness: Harness) -> None:
 def the_other_server_key(harness: Harness) -> None:
     """The trust file also names a newer key pair. The node still uses the older one."""
     harness.files = harness.credentials.two
-    done(harness, harness.tell("get", key=b"k", timeout_ms=_PATIENT_MS), "a get")
+    done(harness, harness.call("get", key=b"k", timeout_ms=_PATIENT_MS), "a get")
 
 
 @client_case("C34")
@@ -98,10 +98,10 @@ def a_server_key_that_is_replaced(harness: Harness) -> None:
     harness.files = harness.credentials.two
     harness.shut("n1")
     harness.listen("n1", harness.credentials.new)
-    done(harness, harness.tell("get", key=b"k"), "a get")
+    done(harness, harness.call("get", key=b"k"), "a get")
     harness.shut("n1")
     harness.listen("n1", harness.credentials.old)
-    done(harness, harness.tell("get", key=b"k", timeout_ms=_PATIENT_MS), "a get")
+    done(harness, harness.call("get", key=b"k", timeout_ms=_PATIENT_MS), "a get")
 
 
 @client_case("C35")
@@ -121,7 +121,7 @@ def no_node_at_first(harness: Harness) -> None:
         return len(met) >= 2
 
     try:
-        number = harness.tell("get", key=b"k", timeout_ms=_PATIENT_MS)
+        number = harness.call("get", key=b"k", timeout_ms=_PATIENT_MS)
         harness.run(has_been_met, 2.0)
         harness.run(lambda: False, 0.2)
     finally:
@@ -147,7 +147,7 @@ def _words_of(harness: Harness, address: str) -> str:
     """Return why a get was refused, without numbers, because addresses and times do not matter."""
     harness.endpoints = [address]
     error = rejected(
-        harness, harness.tell("get", key=b"k", timeout_ms=2_000), f"a get of {address}"
+        harness, harness.call("get", key=b"k", timeout_ms=2_000), f"a get of {address}"
     )
     return re.sub(r"\d+", "", str(error.get("words")))
 
@@ -160,9 +160,9 @@ def a_key_file_for_everybody(harness: Harness) -> None:
 # -- the end -------------------------------------------------------------------------------------
 @client_case("C80")
 def an_end_while_nobody_listens(harness: Harness) -> None:
-    done(harness, harness.tell("put", key=b"k", value=b"v"), "a put")
+    done(harness, harness.call("put", key=b"k", value=b"v"), "a put")
     harness.react = first("get", 9, lambda _seen: SILENCE)
-    number = harness.tell("get", key=b"k", timeout_ms=600)
+    number = harness.call("get", key=b"k", timeout_ms=600)
     harness.run(lambda: bool(harness.asked("get")), 2.0)
     harness.shut("n1")
     rejected(harness, number, "a get without an answer")
@@ -171,7 +171,7 @@ def an_end_while_nobody_listens(harness: Harness) -> None:
 
 @client_case("C81")
 def a_session_is_closed(harness: Harness) -> None:
-    done(harness, harness.tell("put", key=b"k", value=b"v"), "a put")
+    done(harness, harness.call("put", key=b"k", value=b"v"), "a put")
     _end(harness)
     expect(harness.asked("close_session"), "its session was left to expire")
 

@@ -36,7 +36,7 @@ def _all_succeed(harness: Harness, numbers: Iterable[int]) -> None:
 def more_operations_than_a_message_takes(harness: Harness) -> None:
     with _together(harness):
         numbers = [
-            harness.tell("get", key=b"%d" % n, timeout_ms=_LONG_MS) for n in range(_TOO_MANY)
+            harness.call("get", key=b"%d" % n, timeout_ms=_LONG_MS) for n in range(_TOO_MANY)
         ]
     _all_succeed(harness, numbers)
 
@@ -47,7 +47,7 @@ def more_bytes_than_a_message_takes(harness: Harness) -> None:
     value = bytes(_TOO_LARGE // count)
     with _together(harness):
         numbers = [
-            harness.tell("put", key=b"%d" % n, value=value, timeout_ms=_LONG_MS)
+            harness.call("put", key=b"%d" % n, value=value, timeout_ms=_LONG_MS)
             for n in range(count)
         ]
     _all_succeed(harness, numbers)
@@ -56,17 +56,17 @@ def more_bytes_than_a_message_takes(harness: Harness) -> None:
 @client_case("C6", outstanding=2)
 def more_writes_than_the_window_takes(harness: Harness) -> None:
     """One put gets no answer while others are made. At some point, all must wait for it."""
-    done(harness, harness.tell("put", key=b"k", value=b"before"), "a put")
+    done(harness, harness.call("put", key=b"k", value=b"before"), "a put")
     harness.react = lambda seen: (
         SILENCE if seen.name == "put" and seen.arguments["key"] == b"slow" else None
     )
-    numbers = [harness.tell("put", key=b"slow", value=b"v", timeout_ms=_PATIENT_MS)]
+    numbers = [harness.call("put", key=b"slow", value=b"v", timeout_ms=_PATIENT_MS)]
     harness.run(lambda: len(harness.asked("put")) > 1, 3.0)
     left = SEQUENCE_WINDOW + 76
     while left and harness.run(lambda: len(harness.ops) - len(harness.answers) == 1, _STUCK_S):
         count = min(left, harness.outstanding - 1)
         numbers += [
-            harness.tell("put", key=b"k", value=b"v", timeout_ms=_PATIENT_MS) for _ in range(count)
+            harness.call("put", key=b"k", value=b"v", timeout_ms=_PATIENT_MS) for _ in range(count)
         ]
         left -= count
     harness.run(lambda: False, _READING_S)
@@ -77,8 +77,8 @@ def more_writes_than_the_window_takes(harness: Harness) -> None:
 @client_case("C56", outstanding=2)
 def the_longest_deadline(harness: Harness) -> None:
     with _together(harness):
-        harness.tell("put", key=b"short", value=b"v", timeout_ms=_SHORT_MS)
-        long = harness.tell("put", key=b"long", value=b"v", timeout_ms=_LONG_MS)
+        harness.call("put", key=b"short", value=b"v", timeout_ms=_SHORT_MS)
+        long = harness.call("put", key=b"long", value=b"v", timeout_ms=_LONG_MS)
     done(harness, long, "a put")
     (seen, *_more) = [s for s in harness.asked("put") if s.arguments["key"] == b"long"]
     ttl_ms = seen.message.ttl_ms
@@ -91,8 +91,8 @@ def one_of_two_gives_up(harness: Harness) -> None:
     """The node is busy until the first call's deadline. The other one goes on."""
     harness.react = always("put", lambda _seen: refuse("busy"))
     with _together(harness):
-        short = harness.tell("put", key=b"short", value=b"v", timeout_ms=_SHORT_MS)
-        long = harness.tell("put", key=b"long", value=b"v", timeout_ms=_LONG_MS)
+        short = harness.call("put", key=b"short", value=b"v", timeout_ms=_SHORT_MS)
+        long = harness.call("put", key=b"long", value=b"v", timeout_ms=_LONG_MS)
     error = harness.answer(short).get("error", {})
     harness.react = lambda _seen: None
     done(harness, long, "a put whose message was refused as busy at first")

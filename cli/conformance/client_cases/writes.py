@@ -27,9 +27,9 @@ def _unheard(harness: Harness, seen: Seen) -> list[FakeReply]:
 
 def _lose_an_answer(harness: Harness, value: bytes, **more: int) -> int:
     """Begin a put whose first attempt is executed, but gets no reply."""
-    done(harness, harness.tell("put", key=b"k", value=b"before"), "a put")
+    done(harness, harness.call("put", key=b"k", value=b"before"), "a put")
     harness.react = first("put", 1, lambda seen: _unheard(harness, seen))
-    return harness.tell("put", key=b"k", value=value, timeout_ms=_PATIENT_MS, **more)
+    return harness.call("put", key=b"k", value=value, timeout_ms=_PATIENT_MS, **more)
 
 
 def _attempts(harness: Harness, value: bytes) -> list[Seen]:
@@ -51,10 +51,10 @@ def a_write_whose_answer_is_lost(harness: Harness) -> None:
 
 @client_case("C64", size=2)
 def an_answer_that_says_unknown(harness: Harness) -> None:
-    done(harness, harness.tell("put", key=b"k", value=b"before"), "a put")
+    done(harness, harness.call("put", key=b"k", value=b"before"), "a put")
     harness.react = first("put", 1, lambda _seen: refuse("timeout", "unknown"))
     done(
-        harness, harness.tell("put", key=b"k", value=b"once"), "a put after `unknown`, in a session"
+        harness, harness.call("put", key=b"k", value=b"once"), "a put after `unknown`, in a session"
     )
     attempts = _attempts(harness, b"once")
     expect(len({s.sequence for s in attempts}) == 1, "the retry has another sequence")
@@ -62,10 +62,10 @@ def an_answer_that_says_unknown(harness: Harness) -> None:
 
 @client_case("C64")
 def unknown_and_then_refused(harness: Harness) -> None:
-    done(harness, harness.tell("put", key=b"k", value=b"before"), "a put")
+    done(harness, harness.call("put", key=b"k", value=b"before"), "a put")
     vague = first("put", 1, lambda _seen: refuse("timeout", "unknown"))
     harness.react = lambda seen: vague(seen) or always("put", lambda _seen: refuse("busy"))(seen)
-    number = harness.tell("put", key=b"k", value=b"2", timeout_ms=900)
+    number = harness.call("put", key=b"k", value=b"2", timeout_ms=900)
     uncertain(harness, number, "a put told `unknown`, and then refused")
 
 
@@ -90,11 +90,11 @@ def a_sequence_that_is_stale(harness: Harness) -> None:
 def _lost_on_retry(harness: Harness, code: str) -> None:
     """The first attempt gets no reply. A node that never saw it refuses the retry with `code` and
     `applied: no`, which speaks only of the retry."""
-    done(harness, harness.tell("put", key=b"k", value=b"before"), "a put")
+    done(harness, harness.call("put", key=b"k", value=b"before"), "a put")
     silent = first("put", 1, lambda _seen: SILENCE)
     then = first("put", 9, lambda _seen: refuse(code))
-    harness.react = lambda seen: then(seen) if (told := silent(seen)) is None else told
-    number = harness.tell("put", key=b"k", value=b"2", timeout_ms=_PATIENT_MS)
+    harness.react = lambda seen: then(seen) if (replies := silent(seen)) is None else replies
+    number = harness.call("put", key=b"k", value=b"2", timeout_ms=_PATIENT_MS)
     uncertain(harness, number, f"a put whose retry was told {code}")
 
 
@@ -112,10 +112,10 @@ def no_second_session(harness: Harness) -> None:
 
 @client_case("C68")
 def a_session_that_is_lost(harness: Harness) -> None:
-    done(harness, harness.tell("put", key=b"k", value=b"1"), "a put")
+    done(harness, harness.call("put", key=b"k", value=b"1"), "a put")
     harness.store.sessions.clear()
-    harness.answer(harness.tell("put", key=b"k", value=b"2"))  # refused, or done in a new session
-    done(harness, harness.tell("put", key=b"k", value=b"3"), "the put after `session_lost`")
+    harness.answer(harness.call("put", key=b"k", value=b"2"))  # refused, or done in a new session
+    done(harness, harness.call("put", key=b"k", value=b"3"), "the put after `session_lost`")
     session = _attempts(harness, b"3")[-1].message.session
     expect(session in harness.store.sessions, f"it names the session {session}")
 
@@ -124,7 +124,7 @@ def a_session_that_is_lost(harness: Harness) -> None:
 def an_error_of_what_was_done(harness: Harness) -> None:
     """No node of today says `applied: yes`."""
     harness.react = first("put", 1, lambda _seen: refuse("novel_answer", "yes"))
-    number = harness.tell("put", key=b"k", value=b"2")
+    number = harness.call("put", key=b"k", value=b"2")
     if "ok" not in harness.answer(number):
         error = uncertain(harness, number, "a put that was done, and has an error")
         expect(error.get("applied") == "yes", f"`applied` became {error.get('applied')}")
@@ -133,7 +133,7 @@ def an_error_of_what_was_done(harness: Harness) -> None:
 @client_case("C70", outstanding=2)
 def lowest_waits_for_answers(harness: Harness) -> None:
     """The first of three puts is answered after the other two."""
-    done(harness, harness.tell("put", key=b"k", value=b"before"), "a put")
+    done(harness, harness.call("put", key=b"k", value=b"before"), "a put")
 
     def react(seen: Seen) -> list[FakeReply] | None:
         if seen.name != "put" or seen.arguments["value"] != b"slow":
@@ -141,10 +141,10 @@ def lowest_waits_for_answers(harness: Harness) -> None:
         return [harness.carry_out(seen)._replace(after_s=0.6)]
 
     harness.react = react
-    slow = harness.tell("put", key=b"a", value=b"slow")
+    slow = harness.call("put", key=b"a", value=b"slow")
     harness.run(lambda: bool(_attempts(harness, b"slow")), 3.0)
     for value in (b"x", b"y"):
-        done(harness, harness.tell("put", key=b"b", value=value), "a put beside a slow one")
+        done(harness, harness.call("put", key=b"b", value=value), "a put beside a slow one")
     held = _attempts(harness, b"slow")[0].sequence
     beyond = [s for v in (b"x", b"y") for s in _attempts(harness, v) if s.message.lowest > held]
     expect(not beyond, f"`lowest` passed {held}, which had no answer")
@@ -154,7 +154,7 @@ def lowest_waits_for_answers(harness: Harness) -> None:
 @client_case("C71")
 def lowest_follows(harness: Harness) -> None:
     for number in range(5):
-        done(harness, harness.tell("put", key=b"k", value=b"%d" % number), "a put")
+        done(harness, harness.call("put", key=b"k", value=b"%d" % number), "a put")
     last = harness.asked("put")[-1].message
     words = f"sequence {last.first} came with `lowest` {last.lowest}: all were answered"
     expect(last.lowest == last.first, words)
@@ -163,9 +163,9 @@ def lowest_follows(harness: Harness) -> None:
 @client_case("C72")
 def a_session_that_idles(harness: Harness) -> None:
     harness.store.session_ttl_ms = _IDLE_MS
-    done(harness, harness.tell("put", key=b"k", value=b"1"), "a put")
+    done(harness, harness.call("put", key=b"k", value=b"1"), "a put")
     harness.run(lambda: False, _IDLE_MS * 1.3 / 1_000)
-    done(harness, harness.tell("put", key=b"k", value=b"2"), "a put after the session's time")
+    done(harness, harness.call("put", key=b"k", value=b"2"), "a put after the session's time")
     old, new = (_attempts(harness, value)[0].message.session for value in (b"1", b"2"))
     words = "it was sent in the session whose time was over"
     expect(new != old or harness.asked("keep_alive"), words)
@@ -173,7 +173,7 @@ def a_session_that_idles(harness: Harness) -> None:
 
 # -- without a session ---------------------------------------------------------------------------
 def _plain(harness: Harness, value: bytes) -> int:
-    return harness.tell("put", key=b"k", value=value, session=False, timeout_ms=3_000)
+    return harness.call("put", key=b"k", value=value, session=False, timeout_ms=3_000)
 
 
 @client_case("C61", size=2, sessionless=True)

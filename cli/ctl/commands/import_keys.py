@@ -41,12 +41,12 @@ def walk(folder: Path, prefix: bytes, limits: Limits) -> Iterator[Pair | Skip]:
         folders.sort()
         links = [f for f in folders if os.path.islink(os.path.join(here, f))]
         for name in sorted(files + links):
-            yield _take(root, os.path.join(here, name), prefix, limits)
+            yield _read_file(root, os.path.join(here, name), prefix, limits)
     for error in closed:
         yield _unreadable(os.path.relpath(error.filename, root), error)
 
 
-def _take(root: str, path: str, prefix: bytes, limits: Limits) -> Pair | Skip:
+def _read_file(root: str, path: str, prefix: bytes, limits: Limits) -> Pair | Skip:
     relative = os.path.relpath(path, root)
     key = prefix + os.fsencode(relative).replace(os.fsencode(os.sep), b"/")
     real = os.path.realpath(path)
@@ -203,12 +203,12 @@ async def _import(run: Choices, path: Path, prefix: bytes, tally: ImportCounts) 
             return
         with reading(path) as file:
             if file.seekable():
-                tally.total, tally.flaw = _look_through(file, limits)
+                tally.total, tally.flaw = _check_file(file, limits)
             if not tally.flaw:
                 await put_all(kv, read_lines(file, prefix, limits), tally)
 
 
-def _look_through(file: IO[bytes], limits: Limits) -> tuple[int, str]:
+def _check_file(file: IO[bytes], limits: Limits) -> tuple[int, str]:
     """Read the file once before anything is put. Returns the number of lines, and why the file as a
     whole cannot be imported (empty if it can)."""
     start, count = file.tell(), 0

@@ -22,7 +22,7 @@ from dkv.wire.operations import end_of_prefix
 
 _VALUE_BYTES_MAX = 16 * MIB  # the largest limit that a cluster can have
 _ALWAYS_FITS = MIB // 2  # a smaller value is sent without asking for the cluster's limits
-_LOOK_S = 1.0  # for the read that tells whether a put has taken a key from its lease
+_LEASE_READ_S = 1.0  # for the read that tells whether a put has taken a key from its lease
 
 
 _IF_REVISION = click.option(
@@ -77,12 +77,12 @@ def put(
         record = {"key": key, "key_revision": done.key_revision, "node": done.node}
         emit(run.form, record, f"{shown(key)}  revision {done.key_revision}")
         if not if_absent and not any(lifetime.values()):
-            _tell_of_lost_lease(kv, key, done.key_revision - 1)
+            _warn_of_lost_lease(kv, key, done.key_revision - 1)
 
 
-def _tell_of_lost_lease(kv: Client, key: bytes, before: int) -> None:
+def _warn_of_lost_lease(kv: Client, key: bytes, before: int) -> None:
     """`before` is the revision before the put. That has succeeded, so no error here counts."""
-    kv.timeout = min(kv.timeout, _LOOK_S)
+    kv.timeout = min(kv.timeout, _LEASE_READ_S)
     with suppress(RequestError):
         page = kv.page(start=key, end=key + b"\0", revision=before, keys_only=True, full=True)
         for lease in [item.lease for item in page.items if item.lease]:

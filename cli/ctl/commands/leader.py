@@ -9,7 +9,7 @@ from dkv.cli.exit_codes import Ended, Exit
 from dkv.cli.output import emit
 from dkv.client import Client, RequestError
 
-_LOOK_S = 0.05
+_POLL_S = 0.05
 
 
 @click.group(cls=Group)
@@ -56,4 +56,4 @@ def _await(kv: Client, term: int, timeout_s: float) -> None:
                 return
         except RequestError:
             pass
-        time.sleep(_LOOK_S)
+        time.sleep(_POLL_S)

@@ -30,7 +30,7 @@ def grant(run: Choices, ttl: float) -> None:
     In a script: id=$(dkvctl lease grant 30 -o raw)
     """
     with run.client() as kv:
-        _tell(run.form, kv.grant(ttl), ttl)
+        _print_ttl(run.form, kv.grant(ttl), ttl)
 
 
 @lease.command(name="keep-alive")
@@ -48,7 +48,7 @@ def keep_alive(run: Choices, number: int, once: bool) -> None:
         if not ttl:
             raise _missing(number)
         held = None if once else kv.lease(existing=number)
-        _tell(run.form, number, ttl)
+        _print_ttl(run.form, number, ttl)
         if held:
             held.lost.wait()
             held.check()
@@ -97,7 +97,7 @@ def show(run: Choices, number: int) -> None:
     )
 
 
-def _tell(form: str, number: int, ttl: float) -> None:
+def _print_ttl(form: str, number: int, ttl: float) -> None:
     name = lease_text(number)
     words = f"{name}" if form == "raw" else f"{name}  ttl {ttl:.13g} s"
     emit(form, {"lease": name, "ttl_ms": round(ttl * 1_000)}, words)

@@ -25,15 +25,31 @@ from dkv.ids import parse_address
 from dkv.security.files import read_file
 
 _MEMBER = (
-    *("name", "role", "alive", "lag", "heard", "version"),
-    *("peer_address", "client_address", "since"),
+    "name",
+    "role",
+    "alive",
+    "lag",
+    "heard",
+    "version",
+    "peer_address",
+    "client_address",
+    "since",
 )
 _KNOWN_BY_LEADER = (
-    *("role", "promote", "disk", "since", "alive", "heard_ms", "match"),
-    *("lag_entries", "lag_ms", "space_level", "version"),
+    "role",
+    "promote",
+    "disk",
+    "since",
+    "alive",
+    "heard_ms",
+    "match",
+    "lag_entries",
+    "lag_ms",
+    "space_level",
+    "version",
 )
 _STEP = ("step", "voters", "majority", "alive", "survives", "writes")
-_LOOK_S = 0.3
+_POLL_S = 0.3
 _DECIDED_S = 30.0  # until it is known whether a member needs a new disk; it takes a second
 _NO_LEADER = (Code.NO_LEADER, Code.NOT_LEADER, Code.TIMEOUT, Code.FORMING)
 
@@ -190,10 +206,10 @@ def _invite(
     if member_preview.role_of(survey, name) not in ("learner", "invited"):
         fields = {"peer_address": place.peer, "client_address": place.client}
         survey = kv.ask("member_add", name=name, learner=learner, **fields)
-    _say_what_to_start(run, survey, name, place)
+    _print_start_command(run, survey, name, place)
 
 
-def _say_what_to_start(run: Choices, survey: dict[str, Any], name: str, place: Place) -> None:
+def _print_start_command(run: Choices, survey: dict[str, Any], name: str, place: Place) -> None:
     found = _member(survey, name)
     if found["role"] == "learner" and found["alive"]:
         note(f"{name} has joined and is catching up")
@@ -211,12 +227,10 @@ def starting(
 ) -> str:
     """The command that starts the new node. Words in capitals are for the user to fill in.
     `addresses`: client addresses of other members."""
-    pairs = (
-        *((f"peer-cert-file {name}.cert", f"peer-key-file {name}.key")),
-        *(("peer-trusted-ca-file trust", "cert-file server.cert")),
-        *(("key-file server.key", "trusted-ca-file trust")),
+    certificates = (
+        f"--peer-cert-file {name}.cert --peer-key-file {name}.key --peer-trusted-ca-file trust "
+        "--cert-file server.cert --key-file server.key --trusted-ca-file trust"
     )
-    certificates = " ".join(f"--{pair}" for pair in pairs)
     return (
         f"  dkv --name {name} --join {','.join(addresses) or 'HOST:PORT'} \\\n"
         f"      --listen-peer-address {peer_address or 'HOST:2380'} "
@@ -237,7 +251,7 @@ def _watch(kv: Client, timeout_s: float) -> Iterator[dict[str, Any]]:
                 raise
         else:
             yield survey
-        time.sleep(_LOOK_S)
+        time.sleep(_POLL_S)
 
 
 def _await(kv: Client, name: str, role: str, timeout_s: float) -> None:
@@ -276,7 +290,7 @@ class OneStep(NamedTuple):
     is_done: Callable[[dict[str, Any], str], bool]
     done: str
 
-    def take(self, run: Choices, name: str, *, force: bool, dry_run: bool) -> None:
+    def carry_out(self, run: Choices, name: str, *, force: bool, dry_run: bool) -> None:
         with run.client() as kv:
             survey = kv.ask("member_list")
             if self.is_done(survey, name):
@@ -313,7 +327,7 @@ _REMOVAL = OneStep(
 @click.pass_obj
 def promote(run: Choices, name: str, force: bool, dry_run: bool) -> None:
     """Make the learner NAME a voter."""
-    _PROMOTION.take(run, name, force=force, dry_run=dry_run)
+    _PROMOTION.carry_out(run, name, force=force, dry_run=dry_run)
 
 
 @member.command()
@@ -326,7 +340,7 @@ def remove(run: Choices, name: str, force: bool, dry_run: bool) -> None:
 
     Its node ends, and can return only with an empty data directory and a new invitation.
     """
-    _REMOVAL.take(run, name, force=force, dry_run=dry_run)
+    _REMOVAL.carry_out(run, name, force=force, dry_run=dry_run)
 
 
 @member.command()
@@ -429,7 +443,7 @@ def _needs_disk(run: Choices, kv: Client, name: str, place: Place) -> bool:
             )
             return False
         if found["role"] in ("invited", "learner") or not found["alive"]:
-            _say_what_to_start(run, survey, name, place)
+            _print_start_command(run, survey, name, place)
             return True
     words = f"no leader reports the state of {name}: type the same command again"
     raise Ended(words, Exit.UNAVAILABLE)

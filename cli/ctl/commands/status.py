@@ -21,7 +21,7 @@ from dkv.errors import Code
 from dkv.letters.address import ACTOR_NAMES
 from dkv.security.dates import end_in_words
 
-WRONG_CLOCK = "is its clock right?"
+WRONG_CLOCK = "is its clock right? It says:"
 _SURVEY_S = 2.0  # how long the leader is asked about the members
 _STATUS = (
     "node",
@@ -84,7 +84,6 @@ def _warn_of_ends(rows: list[Record]) -> None:
 # -- asking --------------------------------------------------------------------------------------
 async def _judged_rows(options: dict[str, Any]) -> list[Record]:
     """A row for each node. `health` combines the node's own status and the leader's view."""
-    rows: list[Record]
     rows, members = await asyncio.gather(_ask_all(options), _ask_leader(options))
     for row in rows:
         member = members.get(row["node"])
@@ -92,7 +91,7 @@ async def _judged_rows(options: dict[str, Any]) -> list[Record]:
         row["health"] = (
             problem_of(row, reported or health_rules.lag_problem(row["lag"] or 0)) or "ok"
         )
-    return rows
+    return list(rows)
 
 
 def problem_of(row: Record, reported: str) -> str:
@@ -151,7 +150,7 @@ def _words_of(error: RequestError) -> str:
     """A client gets an answer if any node takes its certificate. So the others say that it expired
     because their clocks are wrong."""
     is_clock = error.code is Code.CERTIFICATE_EXPIRED
-    return f"{WRONG_CLOCK} It says: {error}" if is_clock else str(error)
+    return f"{WRONG_CLOCK} {error}" if is_clock else str(error)
 
 
 async def _ask(kv: AsyncClient) -> tuple[dict[str, Any], dict[str, Any]]:

@@ -18,7 +18,7 @@ from dkv.cli.ctl.health_rules import lag_problem, own_problem, seen_by_leader
 from dkv.cli.ctl.node_set import NodeSet, find_nodes
 from dkv.cli.ctl.options import Choices, SharedOptions
 from dkv.cli.ctl.rates import Sample, rates
-from dkv.cli.output import Record, json_text, now_ms, time_words
+from dkv.cli.output import Record, bar, json_text, now_ms, time_words
 from dkv.cli.parameter_types import WORD, Duration
 from dkv.client import AsyncClient, Denied, RequestError
 from dkv.letters.address import ACTOR_NAMES
@@ -26,7 +26,6 @@ from dkv.letters.address import ACTOR_NAMES
 _TIMEOUT_S = 1.0
 _BAR_CELLS = 10
 _PIPE_CELLS = 120  # the width without a terminal, where nothing is cut
-_EIGHTHS = " ▏▎▍▌▋▊▉█"
 
 
 @click.command(cls=SharedOptions)
@@ -207,18 +206,16 @@ def _actors(present: list[Record]) -> Table:
                 r["node"] if actor == ACTOR_NAMES[0] else "",
                 actor,
                 "" if busy is None else f"{busy:.0%}",
-                Text(_bar(busy or 0), style="red" if (busy or 0) > 0.8 else "cyan"),
+                Text(
+                    bar(min(busy or 0, 1.0), _BAR_CELLS).ljust(_BAR_CELLS),
+                    style="red" if (busy or 0) > 0.8 else "cyan",
+                ),
                 _figure(work["turns_per_s"]),
                 "" if work["turn_us"] is None else time_words(work["turn_us"]),
                 "" if work["letters_per_turn"] is None else f"{work['letters_per_turn']:.1f}",
                 time_words(work["turn_us_max"]),
             )
     return table
-
-
-def _bar(share: float) -> str:
-    eighths = round(min(share, 1.0) * _BAR_CELLS * 8)
-    return ("█" * (eighths // 8) + _EIGHTHS[eighths % 8].strip()).ljust(_BAR_CELLS)
 
 
 def _size(count: int) -> str:

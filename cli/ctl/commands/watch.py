@@ -91,8 +91,8 @@ async def _events(
     """Yield up to `limit` events, and say when a silence is that of the cluster, not of the keys.
     If there are no initial keys, one event `progress` stands for them."""
     async with AsyncClient(**options) as kv, kv.watch(**how, progress=True) as watched:
-        told, is_initial = 0, how["initial"]
-        while told != limit:
+        count, is_initial = 0, how["initial"]
+        while count != limit:
             event = await watched.next(_SILENT_S)
             if event is None:
                 note("the cluster does not answer; the watch waits for it")
@@ -100,7 +100,7 @@ async def _events(
                 note("the cluster answers again")
             if event.kind != "progress" or is_initial:
                 yield event
-            told, is_initial = told + (event.kind != "progress"), False
+            count, is_initial = count + (event.kind != "progress"), False
 
 
 async def _print(form: str, events: AsyncIterator[Event], previous: bool) -> None:

@@ -30,7 +30,7 @@ ORDER = struct.Struct("di?")
 # To dkvctl: the exit code (below 0: the errno of a failed start), whether the deadline has ended
 # the command, and whether processes had to be ended.
 REPORT = struct.Struct("i??")
-LOOK_S = 0.1  # timeouts stand still while the machine is suspended
+POLL_S = 0.1  # timeouts stand still while the machine is suspended
 _LINGER_S = 0.5  # after the command's end, for children such as `tee` to finish
 _SET_PDEATHSIG, _SET_CHILD_SUBREAPER = 1, 36  # prctl(2)
 _SIGNALLED = 128  # plus the signal is the exit code, as in shells
@@ -143,7 +143,7 @@ class Guard:
 
     def _wait(self, until: float) -> None:
         """Wait a moment for the end of a process or for orders, and follow these."""
-        for pipe, _event in self._poll.poll(1_000 * min(max(until - now(), 0), LOOK_S)):
+        for pipe, _event in self._poll.poll(1_000 * min(max(until - now(), 0), POLL_S)):
             data = os.read(pipe, 1_024 * ORDER.size)
             if not data:  # dkvctl was killed
                 self._poll.unregister(pipe)

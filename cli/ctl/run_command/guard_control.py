@@ -55,7 +55,7 @@ class Guarded:
         self._signals: dict[int, asyncio.TimerHandle] = {}  # not yet passed on
         self._signals_of_job: set[int] = set()
 
-    def tell(self, number: int = 0, is_for_job: bool = False) -> None:
+    def send_deadline(self, number: int = 0, is_for_job: bool = False) -> None:
         """Tell the guard the present deadline, and a signal that dkvctl has got."""
         if self._guard.returncode is None:
             with suppress(BrokenPipeError, BlockingIOError):
@@ -68,11 +68,11 @@ class Guarded:
             del self._signals[number]
             before, self._bystander = self._bystander, Bystander()
             self._signals_of_job |= before.leave()
-            self.tell(number, number in self._signals_of_job)
+            self.send_deadline(number, number in self._signals_of_job)
             self._signals_of_job.discard(number)
 
         if number not in self._signals and self._guard.returncode is None:
-            self.tell()
+            self.send_deadline()
             self._signals[number] = asyncio.get_running_loop().call_later(_SENDER_S, decide)
 
     async def wait(self) -> int | None:
@@ -80,8 +80,8 @@ class Guarded:
         time was over."""
         reading = asyncio.create_task(asyncio.to_thread(os.read, self._reports, guard.REPORT.size))
         while not reading.done():
-            self.tell()
-            await asyncio.wait([reading], timeout=guard.LOOK_S)
+            self.send_deadline()
+            await asyncio.wait([reading], timeout=guard.POLL_S)
         for timer in self._signals.values():
             timer.cancel()
         self._bystander.leave()
@@ -105,7 +105,7 @@ class Guarded:
     async def _kill_orphans(self) -> None:
         while self._others is not None and (pids := guard.descendants(self._others)):
             guard.send(signal.SIGKILL, *pids)
-            await asyncio.sleep(guard.LOOK_S)
+            await asyncio.sleep(guard.POLL_S)
             for pid in pids:
                 with suppress(ChildProcessError):
                     os.waitpid(pid, os.WNOHANG)

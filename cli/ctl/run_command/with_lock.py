@@ -79,7 +79,7 @@ class Holder:
         raise self._loss(lock)
 
     async def _acquire(self, lock: AsyncElection) -> int:
-        timer = asyncio.get_running_loop().call_later(_QUIET_S, self._tell_of_wait)
+        timer = asyncio.get_running_loop().call_later(_QUIET_S, self._note_wait)
         try:
             token = await lock.campaign(self._claim.value, self._claim.timeout)
         finally:
@@ -89,7 +89,7 @@ class Holder:
             raise Ended(f"{self._title} was not free in time: {advice}", Exit.UNMET)
         return token
 
-    def _tell_of_wait(self) -> None:
+    def _note_wait(self) -> None:
         if sys.stderr.isatty():
             note(f"waiting for {self._title}")
 
@@ -101,7 +101,7 @@ class Holder:
 
     def _lost(self, _lock: AsyncElection) -> None:
         if self._command is not None:
-            self._command.tell()
+            self._command.send_deadline()
 
     def _loss(self, lock: AsyncElection) -> Ended:
         why = "it was not renewed in time"

@@ -16,7 +16,7 @@ def test_the_members_that_are_called_alive_are_those_that_run(
     leader_dies: str, age_ms: int
 ) -> None:
     """A follower dies `age_ms` before the command. A new leader begins as if it had heard it."""
-    world = World(5, seed=age_ms)
+    world = World(seed=age_ms, names=("n1", "n2", "n3", "n4", "n5"))
     leader = world.serve()
     asked, follower = Random(age_ms).sample(sorted(set(world.names) - {leader}), 2)
     world.crash(follower)

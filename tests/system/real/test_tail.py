@@ -1,5 +1,6 @@
 """`dkvctl tail` and `dkvctl top` on a running cluster that loses its leader."""
 
+import asyncio
 import json
 import signal
 import subprocess
@@ -10,6 +11,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
+from dkv.cli.ctl.node_set import NodeSet
 from dkv.cli.exit_codes import Exit
 from tests.system.real.churn import Operator
 from tests.system.real.cluster import PATIENCE_S, Cluster
@@ -142,3 +144,26 @@ def test_running_tails_follow_members_that_join_and_leave(cluster: Cluster, tmp_
         for program in (tail, top):
             program.send_signal(signal.SIGINT)
             program.communicate(timeout=20)
+
+
+def test_a_member_that_answered_at_an_endpoint_is_not_asked_where_it_advertises(
+    cluster: Cluster,
+) -> None:
+    """As for a dashboard behind a tunnel. An endpoint that is no member is given up."""
+    tunnel = f"localhost:{cluster.clients['n1']}"
+    endpoints = [tunnel, "127.0.0.1:1"]
+    options = {**cluster.client_options(), "endpoints": endpoints, "timeout": 5, "pin": False}
+
+    async def names() -> dict[str, str]:
+        async with NodeSet(options, dict.fromkeys(endpoints, ""), PATIENCE_S) as node_set:
+            status = await (await node_set.clients())[tunnel].status(0)
+            node_set.prefer(tunnel, status["node"]["name"])
+            async with asyncio.timeout(PATIENCE_S):
+                while "" in node_set.names.values():
+                    await asyncio.sleep(0)
+                    await node_set.refresh()
+            assert (await node_set.clients()).keys() == node_set.names.keys()
+            return node_set.names
+
+    n2, n3 = cluster.endpoints("n2", "n3")
+    assert asyncio.run(names()) == {tunnel: "n1", n2: "n2", n3: "n3"}

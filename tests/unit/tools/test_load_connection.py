@@ -56,7 +56,7 @@ class Bench:
             self._line, address, b"certificate", load, self.counts, room, sessions
         )
         while not self.connection.up:
-            self.connection.look_after(now_us())
+            self.connection.maintain(now_us())
         assert self.hear().ops == (("present", b"certificate"),)
         return self.connection
 
@@ -171,7 +171,7 @@ def test_writes_wait_for_a_session_and_are_numbered_in_it(bench: Bench) -> None:
     connection = bench.open(room=4, together=2, sessions=1)
     connection.fill()
     assert connection.under_way == 0
-    connection.look_after(now_us())
+    connection.maintain(now_us())
     asked = bench.hear()
     assert asked.ops == (("open_session",),)
     bench.reply(asked, (9, 1))
@@ -185,13 +185,13 @@ def test_writes_wait_for_a_session_and_are_numbered_in_it(bench: Bench) -> None:
     assert connection.room == 2
     connection.fill()
     assert connection.under_way == 2  # nothing new in a lost session
-    connection.look_after(now_us())
+    connection.maintain(now_us())
     assert bench.hear().ops == (("open_session",),)
 
 
 def test_puts_that_find_no_room_in_the_window_wait_for_answers(bench: Bench) -> None:
     connection = bench.open(room=2_000, together=1_000, sessions=1)
-    connection.look_after(now_us())
+    connection.maintain(now_us())
     bench.reply(bench.hear(), (9, 1))
     connection.fill()
     assert (connection.under_way, len(bench.back)) == (1_000, 1_000)
@@ -235,9 +235,9 @@ def test_a_message_without_an_answer_is_given_up_after_its_deadline(bench: Bench
     connection.fill()
     sent = bench.hear()
     at_us = now_us()
-    connection.look_after(at_us + 5 * SECOND)
+    connection.maintain(at_us + 5 * SECOND)
     assert connection.under_way == 2  # a node answers at the deadline
-    connection.look_after(at_us + 6 * SECOND)
+    connection.maintain(at_us + 6 * SECOND)
     assert (connection.under_way, connection.room) == (0, 2)
     assert bench.counts.errors == {"timeout": 2}
     assert bench.counts.unknown == 2
@@ -264,5 +264,5 @@ def test_operations_that_the_connection_does_not_take_do_not_count_as_under_way(
     assert (connection.under_way, connection.room) == (0, 2)
     assert bench.back == [(True, KEY)] * together
     assert (bench.counts.errors, bench.counts.unknown) == ({}, 0)
-    connection.look_after(now_us())
+    connection.maintain(now_us())
     assert not connection.up

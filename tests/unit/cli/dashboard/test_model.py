@@ -123,20 +123,20 @@ def stretches(terms: Terms) -> list[tuple[int, str, int, int | None]]:
 
 def test_an_election_is_a_period_without_a_leader_between_two_with_one() -> None:
     terms = Terms()
-    terms.tell([(1, "n1"), (1, "n1")], 10)
-    terms.tell([(1, "n1")], 20)
-    terms.tell([(1, ""), (2, "")], 30)
-    terms.tell([(1, "n1"), (2, "")], 35)
-    terms.tell([(1, "n1"), (2, "n2")], 40)
+    terms.update([(1, "n1"), (1, "n1")], 10)
+    terms.update([(1, "n1")], 20)
+    terms.update([(1, ""), (2, "")], 30)
+    terms.update([(1, "n1"), (2, "")], 35)
+    terms.update([(1, "n1"), (2, "n2")], 40)
     assert stretches(terms) == [(1, "n1", 10, 30), (2, "", 30, 40), (2, "n2", 40, None)]
 
 
 def test_silence_counts_as_no_leader_and_nothing_is_recorded_before_the_first_answer() -> None:
     terms = Terms()
-    terms.tell([], 5)
+    terms.update([], 5)
     assert terms.stretches == []
-    terms.tell([(3, "n1")], 10)
-    terms.tell([], 20)
+    terms.update([(3, "n1")], 10)
+    terms.update([], 20)
     assert stretches(terms) == [(3, "n1", 10, 20), (3, "", 20, None)]
 
 
