@@ -15,6 +15,7 @@ from dkv.actors.gateway.leader_requests import KeyReader
 from dkv.actors.log.log import Log
 from dkv.actors.machine.machine import Machine
 from dkv.actors.recovery import start_checks
+from dkv.actors.settings import Settings
 from dkv.actors.storage.interfaces import (
     DIRECTORY_FORMAT,
     DiskSpace,
@@ -27,50 +28,35 @@ from dkv.cluster.peer_filter import ClusterIdentity
 from dkv.counters import Counters
 from dkv.errors import Code, ExitCode, Fault, Misconfigured
 from dkv.ids import ClusterSeed, draw_id
-from dkv.kv.retention import Policy
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_SIZES, StepSizes
 from dkv.kv.store import Stores
 from dkv.letters.entries import CONFIGURING, genesis
 from dkv.letters.messages import Roster
-from dkv.limits import INT_MAX, RETENTION, ClusterLimits, LogRetention, Timing
+from dkv.limits import INT_MAX, ClusterLimits
 from dkv.raft.core import Raft
-from dkv.raft.settings import RaftSettings
-from dkv.release import THIS, Release
 from dkv.wire.operations import Malformed
 
 
+def no_certificates(_text: bytes, _name: str, _wall_s: int) -> bytes:
+    raise Malformed(Code.BAD_REQUEST, "this cluster runs without certificates")
+
+
 class Plan(NamedTuple):
-    """A node's settings. `folder` is the data directory's name in messages. `facts` returns what
-    `status` says about the process. Requests that take longer than `slow_us` are logged."""
+    """A node's settings, and what its process has found out.
 
-    name: str
-    founding: ClusterSeed
-    limits: ClusterLimits
-    timing: Timing
+    `keys` are the members' keys as they were when this node joined. `facts` returns what `status`
+    says about the process. `verify`, `read_key` and `serial_of` read certificates."""
+
+    settings: Settings
+    seed: ClusterSeed
     roster: Roster
-    folder: str
-    joining: bool = False
-    verify: Verifier | None = None
-    facts: Callable[[], dict[str, Any]] = dict
-    retention: LogRetention | None = RETENTION
-    serial_of: SerialReader = no_serial
-    read_key: KeyReader | None = None
-    policy: Policy = Policy()
-    slow_us: int = 0
-    release: Release = THIS
     keys: Mapping[str, bytes] = MappingProxyType({})
+    facts: Callable[[], dict[str, Any]] = dict
+    verify: Verifier | None = None
+    read_key: KeyReader = no_certificates
+    serial_of: SerialReader = no_serial
     sizes: StepSizes = STEP_SIZES
-
-    def told(self, is_formed: bool) -> Roster:
-        """The roster, with the members' keys as they were when this node joined. These keys count
-        only until its log has the configuration (`is_formed`)."""
-        if is_formed:
-            return self.roster
-        members = self.roster.members
-        return self.roster._replace(
-            members=tuple((n, peer, key or self.keys.get(n, b""), c) for n, peer, key, c in members)
-        )
 
 
 class Actors(NamedTuple):
@@ -89,7 +75,7 @@ def assemble(
     plan: Plan,
     log_store: LogStore,
     watermark_store: WatermarkStore,
-    margin: DiskSpace,
+    disk_space: DiskSpace,
     stores: Stores,
     rng: Random,
 ) -> Actors:
@@ -97,7 +83,7 @@ def assemble(
     fit together or belong to another node or cluster, `Misconfigured` if a setting contradicts
     them."""
     try:
-        return _assemble(plan, log_store, watermark_store, margin, stores, rng)
+        return _assemble(plan, log_store, watermark_store, disk_space, stores, rng)
     except log_store.errors as error:
         raise log_store.fault(error) from error
 
@@ -106,44 +92,53 @@ def _assemble(
     plan: Plan,
     log_store: LogStore,
     watermark_store: WatermarkStore,
-    margin: DiskSpace,
+    disk_space: DiskSpace,
     stores: Stores,
     rng: Random,
 ) -> Actors:
+    settings, roster = plan.settings, plan.roster
     hard = log_store.hard() or _create(plan, log_store, watermark_store, rng)
     store = stores.state_store(hard.disk)
     found = start_checks.examine(log_store, watermark_store, store.meta())
     _compare(plan, found)
-    boot, limits = draw_id(rng), found.limits
-    cluster = found.founding.cluster_id()
-    identity = ClusterIdentity(found.founding, limits, cluster, hard.genesis_check, plan.folder)
-    counters = [Counters() for _ in range(3)]
-    settings = RaftSettings(plan.timing, plan.retention, plan.release, plan.sizes.append_bytes)
-    raft = Raft(found.start, boot, settings, rng)
-    consensus = Consensus(raft, identity, plan.told(raft.config.is_formed), plan.serial_of)
+    boot, limits, cluster = draw_id(rng), found.limits, found.seed.cluster_id()
+    folder = str(settings.data_dir)
+    identity = ClusterIdentity(found.seed, limits, cluster, hard.genesis_check, folder)
+    raft = Raft(found.start, boot, settings.raft, rng)
+    if not raft.config.is_formed:  # afterwards the log has the keys
+        members = [(n, peer, key or plan.keys.get(n, b""), c) for n, peer, key, c in roster.members]
+        roster = roster._replace(members=tuple(members))
+    consensus = Consensus(raft, identity, roster, plan.serial_of)
     log = Log(
-        *(log_store, watermark_store, margin, found.hard, found.watermark),
-        *(found.last, found.recent, found.configuring, counters[0]),
+        log_store,
+        watermark_store,
+        disk_space,
+        found.hard,
+        found.watermark,
+        found.last,
+        found.recent,
+        found.configuring,
+        Counters(),
     )
     state = State(store, limits, cluster)
-    machine = Machine(state, stores, plan.name, boot, counters[1], plan.policy, plan.sizes)
-    admission = Admission(limits, plan.verify, counters[2])
+    machine = Machine(state, stores, settings.name, boot, Counters(), settings.policy, plan.sizes)
+    counters = Counters()
     gateway = Gateway(
-        plan.name,
+        settings.name,
         limits,
-        admission,
+        Admission(limits, plan.verify, counters),
         lambda: {
-            "node": {"name": plan.name, "disk": hard.disk, "boot": boot, **plan.facts()},
+            "node": {"name": settings.name, "disk": hard.disk, "boot": boot, **plan.facts()},
             "consensus": consensus.facts(),
             "log": log.facts(),
             "machine": machine.facts(),
         },
         machine.applied_entries,
         machine.unsent,
-        counters[2],
-        found.founding,
-        plan.read_key or no_certificates,
-        plan.slow_us,
+        counters,
+        found.seed,
+        plan.read_key,
+        settings.slow_us,
     )
     return Actors(consensus, log, machine, gateway, boot, hard.disk, limits)
 
@@ -164,29 +159,26 @@ def is_formed(log_store: LogStore) -> bool:
 def _create(
     plan: Plan, log_store: LogStore, watermark_store: WatermarkStore, rng: Random
 ) -> HardState:
-    first = genesis(plan.founding, plan.limits)
+    settings = plan.settings
+    first = genesis(plan.seed, settings.limits)
     hard = HardState(
-        DIRECTORY_FORMAT, plan.name, draw_id(rng), plan.joining, first.payload, first.check
+        DIRECTORY_FORMAT, settings.name, draw_id(rng), settings.joining, first.payload, first.check
     )
     start_checks.create(log_store, watermark_store, hard, first)
     return hard
 
 
-def no_certificates(_text: bytes, _name: str, _wall_s: int) -> bytes:
-    raise Malformed(Code.BAD_REQUEST, "this cluster runs without certificates")
-
-
 def _compare(plan: Plan, found: start_checks.Recovered) -> None:
     """Compare the directory with this node's settings. The directory decides; settings that
     contradict it raise `Fault` or `Misconfigured`."""
-    folder = plan.folder
-    if found.hard.name != plan.name:
+    settings, folder = plan.settings, plan.settings.data_dir
+    if found.hard.name != settings.name:
         raise Fault(
             ExitCode.WRONG_DIRECTORY,
-            f"{folder} is the data directory of {found.hard.name}, not of {plan.name}: "
+            f"{folder} is the data directory of {found.hard.name}, not of {settings.name}: "
             "check --name and --data-dir",
         )
-    ours, theirs = plan.founding, found.founding
+    ours, theirs = plan.seed, found.seed
     if ours.authority != theirs.authority:
         raise Fault(
             ExitCode.WRONG_DIRECTORY,
@@ -210,9 +202,11 @@ def _compare(plan: Plan, found: start_checks.Recovered) -> None:
             f"--initial-cluster names {', '.join(sorted(ours.names))}, but the cluster in {folder} "
             f"has the members {', '.join(sorted(members))}: name these"
         )
-    for name, told, stored in zip(ClusterLimits._fields, plan.limits, found.limits, strict=True):
-        if told < stored:
+    for name, given, stored in zip(
+        ClusterLimits._fields, settings.limits, found.limits, strict=True
+    ):
+        if given < stored:
             raise Misconfigured(
-                f"--{name.replace('_', '-')} is {told}, but the cluster was created with {stored}: "
-                "a member with a smaller limit could not store what the others accept"
+                f"--{name.replace('_', '-')} is {given}, but the cluster was created with "
+                f"{stored}: a member with a smaller limit could not store what the others accept"
             )

@@ -3,13 +3,16 @@
 This module reads no files, flags or environment variables; `cli` passes their values in.
 """
 
+from collections.abc import Mapping
 from pathlib import Path
+from types import MappingProxyType
 from typing import NamedTuple
 
 from dkv.errors import Misconfigured
 from dkv.ids import Address, check_name
 from dkv.kv.retention import Policy
-from dkv.limits import RETENTION, ClusterLimits, LogRetention, Timing, check_limits
+from dkv.limits import ClusterLimits, check_limits
+from dkv.raft.settings import RaftSettings
 
 
 class CertificateFiles(NamedTuple):
@@ -28,8 +31,8 @@ class Settings(NamedTuple):
 
     members      name → peer address, as given (empty: as saved in the local settings)
     advertised   name → client address, for clients that ask for the members
+    joining      an empty data directory joins a cluster, and does not begin one
     files        None: without security
-    retention    how much of the log is kept; None: all of it, from now on
     join         client addresses of members; this node joins their cluster through any of them
     policy       how much history and how many bytes state.db may keep
     slow_us      requests that take longer get a log line (0: none does)
@@ -38,16 +41,15 @@ class Settings(NamedTuple):
 
     name: str
     data_dir: Path
-    listen_peer: Address
-    listen_client: Address
-    members: dict[str, Address]
-    advertised: dict[str, Address]
-    token: str
-    joining: bool
-    files: CertificateFiles | None
-    limits: ClusterLimits
-    timing: Timing
-    retention: LogRetention | None = RETENTION
+    listen_peer: Address = Address("", 2380)
+    listen_client: Address = Address("", 3000)
+    members: Mapping[str, Address] = MappingProxyType({})
+    advertised: Mapping[str, Address] = MappingProxyType({})
+    token: str = "dkv"
+    joining: bool = False
+    files: CertificateFiles | None = None
+    limits: ClusterLimits = ClusterLimits()
+    raft: RaftSettings = RaftSettings()
     join: tuple[Address, ...] = ()
     policy: Policy = Policy()
     slow_us: int = 0
@@ -57,7 +59,7 @@ class Settings(NamedTuple):
 def check_settings(settings: Settings) -> None:
     """Raise `Misconfigured` with an explanation if the settings contradict each other."""
     check_name(settings.name, "--name")
-    check_limits(settings.limits, settings.timing)
+    check_limits(settings.limits, settings.raft.timing)
     if settings.members and settings.name not in settings.members and not settings.join:
         raise Misconfigured(
             f"--initial-cluster names {', '.join(settings.members)}, but not this node, "

@@ -36,6 +36,15 @@ class Failed(NamedTuple):
     error: BaseException
 
 
+class Crashed(Exception):
+    """An actor raised an unexpected exception, which is a bug. `path` is the file with its
+    batch."""
+
+    def __init__(self, actor: str, error: BaseException, path: Path | None) -> None:
+        where = f"; its batch is in {path}" if path else ""
+        super().__init__(f"the {actor} actor failed: {type(error).__name__}: {error}{where}")
+
+
 def write_crash(
     folder: Path, node: str, actor: str, batch: list[Any], error: BaseException
 ) -> Path | None:

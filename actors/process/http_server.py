@@ -6,6 +6,9 @@ two seconds and 8 KiB, only GET is answered, and the connection ends with the an
 are taken, the oldest connection leaves for a new one. A result is repeated for a quarter of a
 second.
 
+`http.server` parses and formats. Its own server is not used: that gives each connection a thread,
+which would compete with the event loop for the interpreter's lock.
+
     /livez     The event loop turns and the log does not hang, so the node need not be restarted.
     /readyz    A linearizable read is answered too, so the node can serve clients.
     ?verbose   Shows each check on a line of its own. Without it, this happens only if one fails.
@@ -18,78 +21,59 @@ import time
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any
+from http.server import BaseHTTPRequestHandler
+from io import BytesIO
 
-from dkv.actors.gateway.readiness import ReadinessProbe
+from dkv.actors.process.health_check import FRESH_S, HealthCheck
 from dkv.errors import ExitCode, Fault, Misconfigured
 from dkv.host.resolver import look_up_now
 from dkv.ids import Address, parse_address
-from dkv.letters.messages import Probe
-from dkv.limits import KIB, SECOND
+from dkv.limits import KIB
 
-_HEAD_BYTES_MAX = 8_192
-_TIMEOUT_S = 2.0  # for each: reading a request, waiting for a probe, sending the answer
+_REQUEST_BYTES_MAX = 8_192
+_TIMEOUT_S = 2.0  # for each: reading a request, sending the answer
 _CONNECTIONS_MAX = 16
 _BACKLOG = 4_096  # connections that wait in the kernel, where they take no descriptor
 _PACE_S = 0.005  # between two rounds, so that a flood takes little of the processor
 _SEND_BUFFER_BYTES = 128 * KIB  # so that the kernel takes a whole answer at once
-_FRESH_S = 0.25  # how long a result is repeated
 _LIVE = ("loop", "log")
 _READY = (*_LIVE, "read")
 _TEXT = "text/plain; charset=utf-8"
 _METRICS = "text/plain; version=0.0.4; charset=utf-8"
-_REASONS = {
-    200: "OK",
-    400: "Bad Request",
-    404: "Not Found",
-    405: "Method Not Allowed",
-    503: "Service Unavailable",
-}
 _USAGE = "There are /metrics, /livez and /readyz, the last two with ?verbose too.\n"
 
 Answer = tuple[int, str, bytes]  # status, content type, body
 
 
-class HealthCheck:
-    """Probes the node, one probe at a time. A result is repeated for a quarter of a second. `ask`
-    sends a probe to the gateway, whose `readiness` shows the result.
+class _Request(BaseHTTPRequestHandler):
+    """Parses a request and formats its answer, both in memory, so that neither waits for a client.
+    Only the request's first line counts. `wfile` stays empty while `answer` returns None."""
 
-        loop   The event loop has given the gateway a turn.
-        log    The log, which may run on another thread, has ended the turn that it was in.
-        read   A linearizable read was answered.
-    """
+    protocol_version = default_request_version = "HTTP/1.1"
+    server_version, sys_version = "dkv", ""
+    error_content_type, error_message_format = _TEXT, "%(explain)s.\n"
+    wfile: BytesIO
 
-    def __init__(
-        self,
-        ask: Callable[[Probe], None],
-        readiness: ReadinessProbe,
-        log_facts: Callable[[], dict[str, Any]],
-        timeout_s: float = _TIMEOUT_S,
-    ) -> None:
-        self._ask, self._readiness, self._log_facts = ask, readiness, log_facts
-        self._timeout_s = timeout_s
-        self._number = 0
-        self._began_s = self._awaited_s = 0.0  # the second: when a request last had to wait
+    def __init__(self, received: bytes, answer: Callable[[str], Answer | None]) -> None:
+        self.raw_requestline = received.partition(b"\r\n")[0]
+        self.rfile, self.wfile = BytesIO(), BytesIO()
+        if not self.raw_requestline.decode("latin-1").split():  # the parser would not answer
+            self.raw_requestline = b"?"
+        if not self.parse_request():
+            return
+        found = answer(self.path) if self.command == "GET" else (405, _TEXT, b"Only GET.\n")
+        if found is not None:
+            status, content_type, body = found
+            self.send_response(status)
+            self.send_header("Content-Type", content_type)
+            self.send_header("Content-Length", str(len(body)))
+            self.send_header("Allow", "GET")
+            self.send_header("Connection", "close")
+            self.end_headers()
+            self.wfile.write(body)
 
-    def problems(self, checks: tuple[str, ...]) -> dict[str, str] | None:
-        """For each check, what is wrong; empty text if nothing is. None: ask again in a moment."""
-        now_s = time.monotonic()
-        is_over = now_s >= self._began_s + self._timeout_s + _FRESH_S
-        if is_over or now_s >= max(self._began_s, self._awaited_s) + _FRESH_S:
-            self._number, self._began_s = self._number + 1, now_s
-            self._ask(Probe(self._number))
-        number, read = self._readiness.result
-        found: dict[str, str] = {}
-        if number == self._number:
-            found = {"loop": ""} if read is None else {"loop": "", "read": read}
-        if not 0 < self._log_facts()["turn_began_us"] < self._began_s * SECOND:
-            found["log"] = ""
-        is_early = now_s < self._began_s + self._timeout_s
-        if is_early and not all(check in found for check in checks):
-            self._awaited_s = now_s
-            return None
-        silence = f"no answer within {self._timeout_s:g} s"
-        return {check: found.get(check, silence) for check in checks}
+    def log_message(self, *_args: object) -> None:
+        """Log nothing: strangers could fill the log."""
 
 
 class _Exchange:
@@ -97,12 +81,12 @@ class _Exchange:
 
     def __init__(self, connection: socket.socket) -> None:
         self.connection, self.deadline_s = connection, time.monotonic() + _TIMEOUT_S
-        self.head = b""
+        self.received = b""
         self.unsent: bytes | None = None
 
     @property
     def is_whole(self) -> bool:
-        return b"\r\n\r\n" in self.head
+        return b"\r\n\r\n" in self.received
 
     @property
     def waits_for_node(self) -> bool:
@@ -162,13 +146,12 @@ class HttpServer(threading.Thread):
         """Read, answer and send, as far as that needs no waiting. Returns whether more is to do."""
         try:
             if not exchange.is_whole:
-                got = exchange.connection.recv(_HEAD_BYTES_MAX - len(exchange.head))
-                exchange.head += got
+                got = exchange.connection.recv(_REQUEST_BYTES_MAX - len(exchange.received))
+                exchange.received += got
                 if not got:  # the client has gone, or the request is too long
                     return False
             if exchange.waits_for_node:
-                answer = self.answer(exchange.head)
-                exchange.unsent = None if answer is None else _packed(*answer)
+                exchange.unsent = _Request(exchange.received, self._answer).wfile.getvalue() or None
                 exchange.deadline_s = time.monotonic() + _TIMEOUT_S
             if exchange.unsent:
                 exchange.unsent = exchange.unsent[exchange.connection.send(exchange.unsent) :]
@@ -185,21 +168,16 @@ class HttpServer(threading.Thread):
         self._exchanges.remove(exchange)
         exchange.connection.close()
 
-    def answer(self, head: bytes) -> Answer | None:
-        """The answer to a request; None while it waits for a probe. Only its first line counts."""
-        words = head.partition(b"\r\n")[0].split(b" ")
-        if len(words) != 3 or not words[2].startswith(b"HTTP/1."):
-            return 400, _TEXT, b"This is not an HTTP/1.1 request.\n"
-        if words[0] != b"GET":
-            return 405, _TEXT, b"Only GET.\n"
-        path, _mark, query = words[1].partition(b"?")
-        verbose = b"verbose" in query.split(b"&")
+    def _answer(self, target: str) -> Answer | None:
+        """The answer to a GET; None while it waits for a probe."""
+        path, _mark, query = target.partition("?")
+        verbose = "verbose" in query.split("&")
         match path:
-            case b"/metrics":
+            case "/metrics":
                 return 200, _METRICS, self._metrics()
-            case b"/livez":
+            case "/livez":
                 return self._health("livez", _LIVE, verbose)
-            case b"/readyz":
+            case "/readyz":
                 return self._health("readyz", _READY, verbose)
             case _:
                 return 404, _TEXT, _USAGE.encode()
@@ -207,7 +185,7 @@ class HttpServer(threading.Thread):
     def _metrics(self) -> bytes:
         if time.monotonic() >= self._rendered_until_s:
             self._rendered = self._render()
-            self._rendered_until_s = time.monotonic() + _FRESH_S
+            self._rendered_until_s = time.monotonic() + FRESH_S
         return self._rendered
 
     def _health(self, name: str, checks: tuple[str, ...], verbose: bool) -> Answer | None:
@@ -240,15 +218,3 @@ def _listen(address: Address) -> socket.socket:
     except (OSError, Misconfigured) as error:
         words = f"cannot listen on {address} for metrics: {getattr(error, 'strerror', error)}"
         raise Fault(ExitCode.PORT_TAKEN, words) from error
-
-
-def _packed(status: int, kind: str, body: bytes) -> bytes:
-    lines = (
-        f"HTTP/1.1 {status} {_REASONS[status]}",
-        f"Content-Type: {kind}",
-        f"Content-Length: {len(body)}",
-        *(("Allow: GET",) if status == 405 else ()),
-        "Connection: close",
-        "\r\n",
-    )
-    return "\r\n".join(lines).encode() + body

@@ -6,9 +6,7 @@ port. There are two steps:
     introduce   Before the node has a data directory: get the cluster's identity and its members.
     join        When the directory, and so the disk id, is durable: register this disk.
 
-Both may be repeated, so a node that dies in between is started again with the same command. A node
-that is a member already only asks for the addresses of the others
-(`dkv.actors.process.member_lookup`).
+Both may be repeated, so a node that dies in between is started again with the same command.
 """
 
 from typing import NamedTuple, Protocol
@@ -17,12 +15,12 @@ from dkv.ids import ClusterSeed
 from dkv.limits import ClusterLimits
 
 
-class Introduced(NamedTuple):
+class Introduction(NamedTuple):
     """What a member says about the cluster. `addresses` maps names to peer addresses; `clients` and
     `keys` have client addresses and Curve keys, if known. Addresses are not checked: an invalid one
     only prevents the link to that member."""
 
-    founding: ClusterSeed
+    seed: ClusterSeed
     limits: ClusterLimits
     addresses: dict[str, str]
     clients: dict[str, str]
@@ -30,11 +28,8 @@ class Introduced(NamedTuple):
 
 
 class Joining(Protocol):
-    def introduce(self) -> Introduced:
+    def introduce(self) -> Introduction:
         """Ask the members until one answers. Raises `Fault` if this node is refused."""
-
-    def look(self) -> Introduced | None:
-        """The same, but ask only once; None if no member answers."""
 
     def join(self, disk: int) -> None:
         """Wait until the cluster has registered this disk. Raises `Fault` if it is refused."""

@@ -11,6 +11,8 @@ keys, values or secrets.
 
 import json
 import sys
+import time
+from collections.abc import Callable
 from datetime import UTC, datetime
 
 from dkv.host.text import printable
@@ -21,21 +23,23 @@ _PER_REASON_S = 1.0
 
 
 class Logger:
-    """Lines below `level` are not written. `form`: text or json. Used from one thread."""
+    """Lines below `level` are not written. `form`: text or json. `clock` returns Unix seconds. Used
+    from one thread."""
 
-    def __init__(self, node: str, level: str, form: str = "text") -> None:
-        self.form = form
+    def __init__(
+        self, node: str, level: str, form: str = "text", clock: Callable[[], float] = time.time
+    ) -> None:
+        self.form, self._clock = form, clock
         self._node = node
         self._floor = _LEVELS.index(level)
         self._last_s: dict[str, float] = {}
         self._left_out: dict[str, int] = {}
 
-    def say(
-        self, severity: str, reason: Reason, words: str, now_s: float, request_id: bytes = b""
-    ) -> None:
-        """Write a line. `now_s` is the time in Unix seconds. Control characters are escaped."""
+    def say(self, severity: str, reason: Reason, words: str, request_id: bytes = b"") -> None:
+        """Write a line. Control characters are escaped."""
         if _LEVELS.index(severity) < self._floor:
             return
+        now_s = self._clock()
         is_limited = severity != "error" and reason != "leader"
         if is_limited and 0 <= now_s - self._last_s.get(reason, 0) < _PER_REASON_S:
             self._left_out[reason] = self._left_out.get(reason, 0) + 1

@@ -97,7 +97,7 @@ def _bring_forward(folder: Path, opened: ExitStack) -> tuple[Survivor, State]:
         opened.callback(each.close, orderly=False)
     applied = table.meta().applied
     found = start_checks.examine(log_store, watermark_store, table.meta())
-    state = State(table, found.limits, found.founding.cluster_id())
+    state = State(table, found.limits, found.seed.cluster_id())
     if not state.is_checked:
         finish(check_store(table, state.keys))
     base = found.hard.base

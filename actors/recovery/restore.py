@@ -51,7 +51,7 @@ _UNFINISHED = "unfinished"
 def restore(
     folder: Path,
     name: str,
-    founding: ClusterSeed,
+    seed: ClusterSeed,
     contents: Contents,
     parts: Iterable[list[VersionTuple]],
     rng: Random,
@@ -63,11 +63,11 @@ def restore(
     with closing(DataDirectory(folder)) as directory:
         if (folder / _UNFINISHED).exists():
             _discard(folder)
-        elif _was_made(directory, name, founding, contents):
+        elif _was_made(directory, name, seed, contents):
             return False
         check_vacant(folder)
         try:
-            _fill_directory(directory, name, founding, contents, parts, draw_id(rng))
+            _fill_directory(directory, name, seed, contents, parts, draw_id(rng))
         except BaseException as error:
             _undo(folder, was_there=was_there)
             if isinstance(error, SqliteStateStore.errors):
@@ -91,9 +91,7 @@ def _discard(folder: Path) -> None:
         path.unlink(missing_ok=True)
 
 
-def _was_made(
-    directory: DataDirectory, name: str, founding: ClusterSeed, contents: Contents
-) -> bool:
+def _was_made(directory: DataDirectory, name: str, seed: ClusterSeed, contents: Contents) -> bool:
     """Whether the same restore has created this directory for this member. Its node may have run
     since."""
     if not (directory.folder / "log.db").exists():
@@ -103,14 +101,14 @@ def _was_made(
             hard = log_store.hard()
     except Fault:
         return False  # damaged or different, so not the result of this restore
-    first = genesis(founding, contents.origin.limits, contents.digest)
+    first = genesis(seed, contents.origin.limits, contents.digest)
     return hard is not None and (hard.name, hard.genesis_check) == (name, first.check)
 
 
 def _fill_directory(
     directory: DataDirectory,
     name: str,
-    founding: ClusterSeed,
+    seed: ClusterSeed,
     contents: Contents,
     parts: Iterable[list[VersionTuple]],
     disk: int,
@@ -126,21 +124,21 @@ def _fill_directory(
         )
         for store in (log_store, watermark_store, table):
             opened.callback(store.close)
-        fill(table, founding, contents, parts)
+        fill(table, seed, contents, parts)
         unfinished.unlink()
         sync_folder(directory.folder)  # before the log exists: with a log it is never deleted
-        begin_log(log_store, watermark_store, name, disk, founding, contents)
+        begin_log(log_store, watermark_store, name, disk, seed, contents)
 
 
-def base_of(founding: ClusterSeed, contents: Contents) -> Position:
+def base_of(seed: ClusterSeed, contents: Contents) -> Position:
     """The position after which the new cluster's log begins. It is the same on all members."""
     origin = contents.origin
-    first = genesis(founding, origin.limits, contents.digest)
+    first = genesis(seed, origin.limits, contents.digest)
     return Position(origin.index, origin.term, first.check)
 
 
 def fill(
-    store: Store, founding: ClusterSeed, contents: Contents, parts: Iterable[list[VersionTuple]]
+    store: Store, seed: ClusterSeed, contents: Contents, parts: Iterable[list[VersionTuple]]
 ) -> None:
     """Write the state. It may be committed in steps, because no node starts without a log."""
     blank, size = store.meta(), 0
@@ -155,13 +153,13 @@ def fill(
     leases = Leases(records)
     for lease, ttl_ms, owner in contents.origin.leases:
         leases.set(lease, LeaseRecord(ttl_ms, contents.tick + ttl_ms, owner))
-    meta = _meta(blank.disk, founding, contents)._replace(record_sum=records.checksum())
+    meta = _meta(blank.disk, seed, contents)._replace(record_sum=records.checksum())
     store.commit(meta, *records.take_changes())
     store.settle(wait=True)
 
 
-def _meta(disk: int, founding: ClusterSeed, contents: Contents) -> Meta:
-    origin, base = contents.origin, base_of(founding, contents)
+def _meta(disk: int, seed: ClusterSeed, contents: Contents) -> Meta:
+    origin, base = contents.origin, base_of(seed, contents)
     return Meta(
         disk=disk,
         applied=base.index,
@@ -171,13 +169,13 @@ def _meta(disk: int, founding: ClusterSeed, contents: Contents) -> Meta:
         compacted=origin.compacted,
         row_sum=contents.row_sum,
         state_hash=origin.state_hash,
-        sessions=first_session(founding),
+        sessions=first_session(seed),
     )
 
 
-def first_session(founding: ClusterSeed) -> int:
+def first_session(seed: ClusterSeed) -> int:
     """The number after which session numbers begin: some 62-bit number, from the cluster's id."""
-    return int.from_bytes(founding.cluster_id()[:8]) >> 2
+    return int.from_bytes(seed.cluster_id()[:8]) >> 2
 
 
 def begin_log(
@@ -185,16 +183,21 @@ def begin_log(
     watermark_store: WatermarkStore,
     name: str,
     disk: int,
-    founding: ClusterSeed,
+    seed: ClusterSeed,
     contents: Contents,
 ) -> None:
     """Write an empty log that begins after the base, and a watermark at the base. This makes the
     folder a data directory, so it must be the last step."""
-    base = base_of(founding, contents)
-    first = genesis(founding, contents.origin.limits, contents.digest)
+    base = base_of(seed, contents)
+    first = genesis(seed, contents.origin.limits, contents.digest)
     watermark_store.write(Watermark(*base, base.term, 0))
     hard = HardState(
-        *(DIRECTORY_FORMAT, name, disk, False, first.payload, first.check),
+        format=DIRECTORY_FORMAT,
+        name=name,
+        disk=disk,
+        joining=False,
+        genesis=first.payload,
+        genesis_check=first.check,
         term=base.term,
         base=base,
         base_tick=contents.tick,

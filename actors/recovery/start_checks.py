@@ -45,7 +45,7 @@ class Recovered(NamedTuple):
     recent: tuple[Position, ...]  # entries after the watermark's
     configuring: tuple[int, ...]  # the indexes of entries that change the configuration
     start: Start
-    founding: ClusterSeed
+    seed: ClusterSeed
     limits: ClusterLimits
 
 
@@ -81,15 +81,15 @@ def examine(log_store: LogStore, watermark_store: WatermarkStore, meta: Meta) ->
         hard = _begin_behind(log_store, hard, meta)
         reader = _read(log_store, hard, watermark, meta)
     _check_state(hard, meta, reader.at_applied)
-    founding, limits = read_genesis(_genesis_of(hard))
+    seed, limits = read_genesis(_genesis_of(hard))
     return Recovered(
         hard,
         watermark,
         reader.last,
         tuple(position_of(e) for e in reader.entries if e.index > watermark.index),
         tuple(reader.configuring),
-        reader.start(meta, founding),
-        founding,
+        reader.start(meta, seed),
+        seed,
         limits,
     )
 
@@ -185,10 +185,10 @@ class _LogReader:
                 f"had entry {self.watermark.index}: acknowledged entries are lost"
             )
 
-    def start(self, meta: Meta, founding: ClusterSeed) -> Start:
+    def start(self, meta: Meta, seed: ClusterSeed) -> Start:
         hard = self.hard
         if not self.config_history[0].is_formed:
-            self.config_history[0] = founders(founding.names)
+            self.config_history[0] = founders(seed.names)
         return Start(
             name=hard.name,
             disk=hard.disk,

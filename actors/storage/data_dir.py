@@ -15,7 +15,7 @@ from pathlib import Path
 
 from dkv.actors.storage.disk_space import FileDiskSpace, has_room
 from dkv.actors.storage.file_guard import FileGuard
-from dkv.actors.storage.log_db import FROM_0_1, SqliteLogStore
+from dkv.actors.storage.log_db import SqliteLogStore
 from dkv.actors.storage.state_db import SqliteStateStore
 from dkv.actors.storage.watermark import FileWatermarkStore
 from dkv.errors import ExitCode, Fault, Misconfigured
@@ -79,21 +79,19 @@ class DataDirectory:
         tell: Callable[[str], None] = lambda _words: None,
         wake: Callable[[], None] = lambda: None,
     ) -> None:
-        """Raises `Fault` if the folder cannot be written, is in use or was made by dkv 0.1. `tell`
-        gets a sentence when a damaged file was renamed. `wake` is called, from any thread, when a
-        commit of the state has ended."""
+        """Raises `Fault` if the folder cannot be written or is in use. `tell` gets a sentence when
+        a damaged file was renamed. `wake` is called, from any thread, when a commit of the state
+        has ended."""
         self.folder, self._tell, self._wake = folder, tell, wake
         self.guard = FileGuard(folder)
         self._stores: list[SqliteLogStore | SqliteStateStore] = []
         self._deleter = ThreadPoolExecutor(1, "deleting")  # a large file takes longer than a turn
         self._deletions: list[Future[None]] = []
-        self._log_store: SqliteLogStore | None = None
+        self.log: SqliteLogStore | None = None  # once it is open
         try:
             self._make()
             self._lock = os.open(folder / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             self._lock_it()
-            if (folder / "witness").exists():  # now called `watermark`
-                raise Fault(ExitCode.WRONG_DIRECTORY, FROM_0_1.format(folder=folder))
             os.ftruncate(self._lock, 0)
             os.pwrite(self._lock, f"{os.getpid()}\n".encode(), 0)
             self.guard.add(folder / "lock")
@@ -130,7 +128,7 @@ class DataDirectory:
                 "again. Otherwise this disk has lost data that it acknowledged: replace the member",
             )
         self._stores.append(log_store)
-        self._log_store = log_store
+        self.log = log_store
         return log_store
 
     def watermark_store(self) -> FileWatermarkStore:
@@ -138,14 +136,14 @@ class DataDirectory:
         self.guard.add(self.folder / "watermark")
         return watermark_store
 
-    def margin(self, warn: Callable[[str], None]) -> FileDiskSpace:
+    def disk_space(self, warn: Callable[[str], None]) -> FileDiskSpace:
         return FileDiskSpace(self.folder, self._unsettled, self._prepared, warn)
 
     def _unsettled(self) -> int:
         return sum(store.unsettled_bytes for store in self._stores)
 
     def _prepared(self) -> int:
-        return self._log_store.prepared_bytes if self._log_store else 0
+        return self.log.prepared_bytes if self.log else 0
 
     def has_room(self, size: int) -> bool:
         return has_room(self.folder, size + self._unsettled())

@@ -15,14 +15,14 @@ from dkv.raft import configuration
 from dkv.raft.configuration import Configuration, founders, read_records
 from dkv.release import FIRST_LEVEL
 
-DIRECTORY_FORMAT = 2  # of log.db and the hard state in it; 1 was that of dkv 0.1
+DIRECTORY_FORMAT = 2  # of log.db and the hard state in it
 
 
 class HardState(NamedTuple):
     """What a data directory is (name, disk id, cluster) and has promised (term, vote). One row of
     log.db.
 
-    `base` is the last entry that was deleted from the log's head. The configuration as of there is
+    `base` is the last entry that was deleted from the log's start. The configuration as of there is
     kept here too.
     """
 
@@ -30,7 +30,7 @@ class HardState(NamedTuple):
     name: str
     disk: int
     joining: bool
-    genesis: bytes  # payload of the first entry: founding and cluster-wide limits
+    genesis: bytes  # payload of the first entry: the cluster's seed and cluster-wide limits
     genesis_check: bytes
     term: int = 0
     vote: int = 0
@@ -48,13 +48,13 @@ class HardState(NamedTuple):
         """The configuration as of `base`; one without members if no entry had defined one."""
         if not self.formed_index:
             return founders(())
-        seats, removed = [
+        records, removed = [
             read_records(unpack(rows, use_list=False)) if rows else ()
             for rows in (self.members, self.removed)
         ]
         index = max(self.formed_index, self.opened_index, self.changed_index)
         return Configuration(
-            *(seats, self.formed_index, self.formed, self.opened_index, index, removed, self.level)
+            records, self.formed_index, self.formed, self.opened_index, index, removed, self.level
         )
 
     def configured(self, config: Configuration) -> "HardState":

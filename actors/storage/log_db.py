@@ -28,14 +28,6 @@ CREATE TABLE entries (
 CREATE TABLE hard (id INTEGER PRIMARY KEY CHECK (id = 1), state BLOB NOT NULL, chk BLOB NOT NULL);
 """
 
-
-FROM_0_1 = """\
-{folder} was made by dkv 0.1, whose files this version does not read. Nothing was changed. \
-Carry the data over in a backup: start the cluster with dkv 0.1, type `dkvctl snapshot save \
-backup.dkv`, stop it, and make a new directory for each node with this version: `dkv restore \
-backup.dkv --name NAME --data-dir NEW --initial-cluster … --initial-cluster-token …` \
-(docs/operations/upgrade.md)"""
-
 _INSERT = "INSERT INTO entries VALUES (?, ?, ?, ?, ?, ?, ?)"
 _ROWS = "SELECT idx, term, kind, tick, wall, payload, chk FROM entries WHERE"
 # The WAL's size from the start. A small entry writes about one page, and counts as four dirty ones.
@@ -72,7 +64,11 @@ class SqliteLogStore:
     def _unpack_hard(self, packed: bytes) -> HardState:
         found, *fields = unpack(packed, use_list=False)
         if found < DIRECTORY_FORMAT:
-            raise Fault(ExitCode.WRONG_DIRECTORY, FROM_0_1.format(folder=self._db.path.parent))
+            raise Fault(
+                ExitCode.WRONG_DIRECTORY,
+                f"{self._db.path.parent} is too old for this version of dkv: run `dkvctl snapshot "
+                "save` with the version that made it, and `dkv restore` with this one",
+            )
         if found > DIRECTORY_FORMAT:
             raise Fault(
                 ExitCode.NEWER_NEEDED,

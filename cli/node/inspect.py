@@ -145,7 +145,7 @@ def _read(folder: Path, log_store: SqliteLogStore, report: dict[str, Any]) -> No
 
 def _cluster_of(found: start_checks.Recovered, store: Store) -> dict[str, Any]:
     """The log's last entry, and the cluster that the directory belongs to."""
-    incarnation = Incarnation(found.founding.cluster_id(), Records(dict(store.sessions())).nonce())
+    incarnation = Incarnation(found.seed.cluster_id(), Records(dict(store.sessions())).nonce())
     return {
         "last_entry": {
             "index": found.last.index,
@@ -153,9 +153,9 @@ def _cluster_of(found: start_checks.Recovered, store: Store) -> dict[str, Any]:
             "checksum": found.last.check.hex(),
         },
         "cluster": incarnation.cluster.hex(),
-        "token": found.founding.token,
-        "salt": found.founding.salt.hex() or None,
-        "secured": bool(found.founding.authority),
+        "token": found.seed.token,
+        "salt": found.seed.salt.hex() or None,
+        "secured": bool(found.seed.authority),
         "members": [
             {"name": name, "disk": f"{disk:016x}" if disk else None}
             for name, disk in found.start.config_history[-1].members

@@ -5,14 +5,15 @@ data directory (`dkv.actors.process.joining`).
 """
 
 import time
+from collections.abc import Mapping
 from typing import Any, NoReturn
 
-from dkv.actors.process.joining import Introduced
+from dkv.actors.process.joining import Introduction
 from dkv.actors.process.logger import Logger
 from dkv.actors.reminder import Reminder
 from dkv.actors.settings import Settings
 from dkv.client import Client
-from dkv.errors import Code, Denied, DkvError, ExitCode, Fault, Misconfigured, RequestError
+from dkv.errors import Code, Denied, ExitCode, Fault, Misconfigured, RequestError
 from dkv.ids import EVERYWHERE, Address, ClusterSeed
 from dkv.limits import ClusterLimits
 from dkv.release import THIS
@@ -21,8 +22,11 @@ _TIMEOUT_S = 5.0
 _PAUSE_S = 1.0
 _REFUSALS = frozenset(
     (
-        *(Code.NOT_INVITED, Code.ANOTHER_DISK, Code.NEWER_NEEDED),
-        *(Code.BAD_REQUEST, Code.UNSUPPORTED),
+        Code.NOT_INVITED,
+        Code.ANOTHER_DISK,
+        Code.NEWER_NEEDED,
+        Code.BAD_REQUEST,
+        Code.UNSUPPORTED,
     )
 )
 
@@ -32,17 +36,17 @@ class Joiner:
 
     def __init__(self, settings: Settings, logger: Logger) -> None:
         self._settings, self._logger = settings, logger
-        self._said, self._reminder = "", Reminder(0)
+        self._last_logged, self._reminder = "", Reminder(0)
         self._peer = self._reachable(settings.members, settings.listen_peer, "initial-cluster")
         self._client = self._reachable(
             settings.advertised, settings.listen_client, "advertise-nodes"
         )
 
-    def _reachable(self, told: dict[str, Address], listening: Address, option: str) -> str:
+    def _reachable(self, given: Mapping[str, Address], listening: Address, option: str) -> str:
         """The address at which others reach this node."""
         name = self._settings.name
-        if name in told:
-            return str(told[name])
+        if name in given:
+            return str(given[name])
         if listening.host in EVERYWHERE:
             raise Misconfigured(
                 "this node listens on every interface, so the others need an address to reach it: "
@@ -51,22 +55,12 @@ class Joiner:
         return str(listening)
 
     # -- the two steps ---------------------------------------------------------------------------
-    def introduce(self) -> Introduced:
+    def introduce(self) -> Introduction:
         """What the cluster is and who its members are. Waits until a member answers."""
-        return self._introduced(self._ask("introduce"))
-
-    def look(self) -> Introduced | None:
-        """The same, asked once; None if no member answers."""
-        try:
-            with self._connect() as client:
-                return self._introduced(client.ask("introduce"))
-        except DkvError:
-            return None
-
-    def _introduced(self, found: dict[str, Any]) -> Introduced:
+        found = self._ask("introduce")
         members = [m for m in found["members"] if m["name"] != self._settings.name]
         own = self._settings.name
-        return Introduced(
+        return Introduction(
             ClusterSeed(found["authority"], found["token"], tuple(found["names"]), found["salt"]),
             ClusterLimits(**found["limits"]),
             {m["name"]: m["peer_address"] for m in members} | {own: self._peer},
@@ -118,8 +112,8 @@ class Joiner:
     def _say(self, severity: str, words: str) -> None:
         """Log a new message at once, and the same message again at growing intervals."""
         now_us = time.monotonic_ns() // 1_000
-        if words != self._said:
-            self._said, self._reminder = words, Reminder(now_us)
+        if words != self._last_logged:
+            self._last_logged, self._reminder = words, Reminder(now_us)
         elif not self._reminder.is_due(now_us):
             return
-        self._logger.say(severity, "joining", words, time.time())
+        self._logger.say(severity, "joining", words)

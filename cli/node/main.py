@@ -7,7 +7,6 @@ nothing that a node can start without, because imports take most of the time of 
 
 import os
 import sys
-import time
 from collections.abc import Callable
 from importlib.util import find_spec
 from io import StringIO
@@ -27,12 +26,13 @@ from dkv.host.text import printable
 from dkv.ids import Address, parse_address, parse_members
 from dkv.kv.retention import Policy
 from dkv.limits import MIB, MS, RETENTION, ClusterLimits, LogRetention, Timing
+from dkv.raft.settings import RaftSettings
 from dkv.security.errors import CertificateError
 
 if TYPE_CHECKING:
+    from dkv.actors.process.crash_dump import Crashed
     from dkv.actors.process.joining import Joining
     from dkv.actors.process.logger import Logger
-    from dkv.actors.process.node import Crashed
 
 WAYS = """\
 dkv starts a node. Three ways to begin:
@@ -50,8 +50,12 @@ Then:  dkvctl put greeting hello;  dkvctl get greeting
 All options:  dkv --help
 """
 _PEM = (
-    *("peer_cert_file", "peer_key_file", "peer_trusted_ca_file"),
-    *("cert_file", "key_file", "trusted_ca_file"),
+    "peer_cert_file",
+    "peer_key_file",
+    "peer_trusted_ca_file",
+    "cert_file",
+    "key_file",
+    "trusted_ca_file",
 )
 _BUILD = "compiled" if find_spec("dkv_compiled__mypyc") else "plain"  # see setup.py
 _LIMITS = ClusterLimits()
@@ -165,7 +169,7 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
     default="",
     metavar="HOST:PORT,…",
     help="Client addresses of members. A new node joins their cluster; invite it first with "
-    "`dkvctl member add`. A node that has joined asks them where the other members are now.",
+    "`dkvctl member add`. A member ignores this.",
 )
 @click.option(
     "--initial-cluster-token",
@@ -306,8 +310,9 @@ def dkv(ctx: click.Context, /, **given: Any) -> None:
     if all(ctx.get_parameter_source(name) is _DEFAULT for name in given):
         click.echo(WAYS, nl=False)
         return
-    from dkv.actors.process.logger import Logger  # here, because only a node needs most of dkv
-    from dkv.actors.process.node import Crashed, Node
+    from dkv.actors.process.crash_dump import Crashed
+    from dkv.actors.process.logger import Logger
+    from dkv.actors.process.node import Node  # here, because only a node needs most of dkv
 
     settle(given, ctx.get_parameter_source, ("insecure",), _PEM)
     settle(given, ctx.get_parameter_source, ("log_keep_all",), ("log_keep_entries", "log_keep_mib"))
@@ -315,11 +320,9 @@ def dkv(ctx: click.Context, /, **given: Any) -> None:
     end_at_once()
     logger = Logger(settings.name, given["log_level"], given["log_format"])
     try:
-        code = Node(settings, logger, _joining(settings, logger)).run()
+        Node(settings, logger).run(_joining(settings, logger))
     except (DkvError, Crashed) as error:
         _end(error, logger)
-    else:
-        ctx.exit(code)
 
 
 for deferred in (
@@ -373,32 +376,31 @@ def _settings(given: dict[str, Any], typed: set[str]) -> Settings:
         )
         for which in ("peer", "client")
     }
+    timing = Timing(
+        heartbeat_us=given["heartbeat_interval_ms"] * MS,
+        election_us_min=given["election_timeout_ms"] * MS,
+        election_us_max=2 * given["election_timeout_ms"] * MS,
+        step_down_us=given["step_down_timeout_ms"] * MS,
+    )
+    retention = _retention(given["log_keep_entries"], given["log_keep_mib"])
     return Settings(
-        name,
-        given["data_dir"] or Path(f"{name}.dkv"),
-        listen["peer"],
-        listen["client"],
-        members,
-        _members(given["advertise_nodes"], "--advertise-nodes"),
-        given["initial_cluster_token"],
-        given["initial_cluster_state"] == "existing" or bool(given["join"].strip()),
-        _files(given),
-        ClusterLimits(*(given[field] for field in ClusterLimits._fields)),
-        _TIMING._replace(
-            heartbeat_us=given["heartbeat_interval_ms"] * MS,
-            election_us_min=given["election_timeout_ms"] * MS,
-            election_us_max=2 * given["election_timeout_ms"] * MS,
-            step_down_us=given["step_down_timeout_ms"] * MS,
-        ),
-        None
-        if given["log_keep_all"]
-        else _retention(given["log_keep_entries"], given["log_keep_mib"]),
-        tuple(parse_address(a, "--join") for a in given["join"].split(",") if a.strip()),
-        Policy(
+        name=name,
+        data_dir=given["data_dir"] or Path(f"{name}.dkv"),
+        listen_peer=listen["peer"],
+        listen_client=listen["client"],
+        members=members,
+        advertised=_members(given["advertise_nodes"], "--advertise-nodes"),
+        token=given["initial_cluster_token"],
+        joining=given["initial_cluster_state"] == "existing" or bool(given["join"].strip()),
+        files=_files(given),
+        limits=ClusterLimits(*(given[field] for field in ClusterLimits._fields)),
+        raft=RaftSettings(timing, None if given["log_keep_all"] else retention),
+        join=tuple(parse_address(a, "--join") for a in given["join"].split(",") if a.strip()),
+        policy=Policy(
             given["compact_keep_revisions"], int(given["compact_keep_age"] * 1_000), given["quota"]
         ),
-        given["slow_request_ms"] * MS,
-        _metrics(given["metrics_address"]),
+        slow_us=given["slow_request_ms"] * MS,
+        metrics=_metrics(given["metrics_address"]),
     )
 
 
@@ -438,7 +440,7 @@ def _end(error: "DkvError | Crashed", logger: "Logger | None" = None) -> None:
     code = getattr(error, "exit_code", ExitCode.MISCONFIGURED) if is_refusal else 1
     sys.stdout.flush()
     if logger is not None and logger.form == "json":
-        logger.say("error", "ended", str(error), time.time())
+        logger.say("error", "ended", str(error))
     else:
         sys.stderr.write(f"dkv: {printable(str(error))}\n")
         sys.stderr.flush()

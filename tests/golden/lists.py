@@ -75,7 +75,7 @@ def log_lines() -> Iterator[str]:
     """Yield the fields of a line in JSON, and the words that it may have as `reason`."""
     said = StringIO()
     with redirect_stderr(said):
-        Logger("n1", "info", "json").say("info", "open", "it serves", 1e9, b"\1")
+        Logger("n1", "info", "json").say("info", "open", "it serves", b"\1")
     yield from (f"field {name}" for name in json.loads(said.getvalue()))
     yield from (f"reason {reason}" for reason in get_args(Reason))
 

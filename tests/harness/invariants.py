@@ -88,7 +88,7 @@ class Invariants:
 
     # -- after a turn ----------------------------------------------------------------------------
     def turned(self, node: Any, which: Local) -> None:
-        name = node.plan.name
+        name = node.name
         if which is _CONSENSUS:
             raft = node.raft
             now = node.life, raft.term, raft.commit, getattr(raft, "role", None)
@@ -103,7 +103,7 @@ class Invariants:
 
     def synced(self, node: Any, part: str) -> None:
         """The log or the state machine has ended a turn, so its commits are on disk."""
-        name = node.plan.name
+        name = node.name
         if name in self.distrusted:
             return
         if part == "log":
@@ -112,7 +112,7 @@ class Invariants:
             self._never_back((name, node.actors.disk, "durable applied"), node.disk.meta.applied)
 
     def leads(self, node: Any) -> None:
-        name, term = node.plan.name, node.raft.term
+        name, term = node.name, node.raft.term
         other = self.leaders.get(term)
         if other == name:
             return
@@ -127,7 +127,7 @@ class Invariants:
         tail = leader.raft.tail
         if index <= tail.base.index:
             return
-        term, name = leader.raft.term, leader.plan.name
+        term, name = leader.raft.term, leader.name
         self._hold(index <= tail.last.index, name, "leads", term, "without entry", index)
         check = tail.check_at(index)
         self._hold(check in (None, self.applied[index]), name, "leads with another entry", index)
@@ -138,12 +138,12 @@ class Invariants:
         state = node.state
         now = state.checksum, state.revision, state.state_hash, state.sessions.given
         known = self._states.setdefault(state.applied, now)
-        self._hold(known == now, node.plan.name, "differs at", state.applied, known, now)
-        self._never_back((node.plan.name, node.life, "applied"), state.applied)
+        self._hold(known == now, node.name, "differs at", state.applied, known, now)
+        self._never_back((node.name, node.life, "applied"), state.applied)
 
     # -- letters inside a node -------------------------------------------------------------------
     def applies(self, node: Any, entries: Iterable[Entry]) -> None:
-        name = node.plan.name
+        name = node.name
         for entry in entries:
             if entry.index not in self.applied:
                 self._first_applied(node, entry)
@@ -159,7 +159,7 @@ class Invariants:
         index, term = entry.index, node.raft.term
         self.applied[index] = entry.check
         self._reached[term] = max(self._reached.get(term, 0), index)
-        is_of_this_history = node.plan.name not in self.distrusted
+        is_of_this_history = node.name not in self.distrusted
         enough = self._is_on_majority(self._config, entry) or any(
             self._is_on_majority(c, entry) for c in self._coming()
         )
@@ -212,7 +212,7 @@ class Invariants:
         if letter.cut_from:
             for index, entry in node.disk.entries.items():
                 kept = index < letter.cut_from or self.applied.get(index) != entry.check
-                self._hold(kept, node.plan.name, "drops entry", index, "that was applied")
+                self._hold(kept, node.name, "drops entry", index, "that was applied")
 
     # -- letters to other nodes ------------------------------------------------------------------
     def says(self, node: Any, frame: tuple[Any, ...]) -> None:
@@ -225,17 +225,17 @@ class Invariants:
                 self._remembers(node, fields[-1])
 
     def _remembers(self, node: Any, acknowledged: tuple[tuple[int, int], ...]) -> None:
-        trusted = [x.disk for x in self._nodes.values() if x.plan.name not in self.distrusted]
+        trusted = [x.disk for x in self._nodes.values() if x.name not in self.distrusted]
         disks = {disk.hard.disk: disk for disk in trusted if disk.hard}
         for disk, index in acknowledged:
             held = disk not in disks or index in disks[disk].entries or index <= disks[disk].last
-            self._hold(held, node.plan.name, "remembers more than disk", disk, "holds", index)
+            self._hold(held, node.name, "remembers more than disk", disk, "holds", index)
 
     def _acknowledges(self, node: Any, _envelope: Any, fields: tuple[Any, ...]) -> None:
         term, index, check = fields
-        if node.plan.name not in self.distrusted:
+        if node.name not in self.distrusted:
             held = node.disk.holds(index, check) or node.disk.term > term
-            self._hold(held, node.plan.name, "acknowledges", index, "of term", term)
+            self._hold(held, node.name, "acknowledges", index, "of term", term)
 
     def _asks_for_votes(self, node: Any, envelope: Any, fields: tuple[Any, ...]) -> None:
         self._promised(node, envelope[_DISK], fields[0], envelope[_DISK])
@@ -247,7 +247,7 @@ class Invariants:
     def _promised(self, node: Any, disk: int, term: int, chosen: int) -> None:
         """Check that log and watermark have this vote of this term, or a newer term."""
         before = self._votes.setdefault((disk, term), chosen)
-        name = node.plan.name
+        name = node.name
         self._hold(before == chosen, name, "votes twice in term", term, before, chosen)
         if name in self.distrusted:
             return

@@ -5,6 +5,7 @@ It sends requests to consensus as a gateway does. `tests.harness.world.World` in
 """
 
 from hashlib import blake2b
+from pathlib import Path
 from typing import Any
 
 import msgpack
@@ -18,6 +19,7 @@ from dkv.limits import MS, SECOND
 from dkv.release import THIS, Release
 from tests.harness import next_release
 from tests.harness.next_release import NEXT
+from tests.harness.plans import changed
 
 ADMIN_BATCHES = 1 << 40  # batch numbers that no gateway uses
 _DEFAULTS: dict[str, dict[str, Any]] = {
@@ -67,7 +69,7 @@ class Members:
         members = tuple((n, f"{n}:2380", key, f"{n}:3000") for n, key in keys.items())
         roster = Roster(members, certificates=tuple(texts.items()))
         plan = next(iter(self.nodes.values())).plan
-        plan = plan._replace(name=name, roster=roster, folder=f"/data/{name}", joining=True)
+        plan = changed(plan, name=name, roster=roster, data_dir=Path("/data", name), joining=True)
         before = self.nodes.get(name)
         self.nodes[name] = type(next(iter(self.nodes.values())))(plan)
         if before is not None:
@@ -121,13 +123,13 @@ class Members:
         actors = self.nodes[name].actors
         assert actors is not None
         where = {"peer_address": f"{name}:2380", "client_address": f"{name}:3000"}
-        level = self.nodes[name].plan.release.level
+        level = self.nodes[name].plan.settings.raft.release.level
         return self.manage(by, "join", name=name, disk=actors.disk, level=level, **where)
 
     def install(self, name: str, release: Release) -> None:
         """Give a node that is down the code of this release or of the next one."""
         node = self.nodes[name]
-        node.plan = node.plan._replace(release=release)
+        node.plan = changed(node.plan, release=release)
         node.assemble = next_release.assemble if release == NEXT else assemble
 
     def reinstall(self, name: str, release: Release = NEXT) -> None:

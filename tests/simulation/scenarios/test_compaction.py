@@ -8,6 +8,7 @@ import pytest
 from dkv.errors import Code
 from dkv.kv.retention import Policy
 from dkv.limits import MS, SECOND
+from tests.harness.plans import changed
 from tests.harness.world import World
 from tests.simulation.scenarios.seeds import seeds
 
@@ -17,7 +18,7 @@ KEYS = [b"k%02d" % n for n in range(12)]
 def under(policy: Policy, seed: int) -> World:
     world = World(seed)
     for node in world.nodes.values():
-        node.plan = node.plan._replace(policy=policy)
+        node.plan = changed(node.plan, policy=policy)
     return world
 
 

@@ -5,6 +5,7 @@ import pytest
 from dkv.limits import SECOND, LogRetention
 from dkv.release import THIS, Release
 from tests.harness.client_process import ClientProcess
+from tests.harness.plans import changed
 from tests.simulation.scenarios.made_anew import (
     OLDER,
     check_accepted,
@@ -63,7 +64,7 @@ def test_founders_of_two_releases_agree_and_never_get_a_nonce() -> None:
 def test_a_snapshot_brings_the_nonce_to_a_new_member() -> None:
     world = world_of(1, THIS)
     node = world.nodes["n1"]
-    node.plan = node.plan._replace(retention=LogRetention(tail=4, entries=8, step=4))
+    node.plan = changed(node.plan, retention=LogRetention(tail=4, entries=8, step=4))
     world.serve()
     fill(world)
     kept = what_clients_keep(world)

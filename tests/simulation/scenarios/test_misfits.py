@@ -7,6 +7,7 @@ import pytest
 from dkv.errors import ExitCode, Fault, Misconfigured
 from dkv.ids import ClusterSeed
 from dkv.limits import SECOND, ClusterLimits
+from tests.harness.plans import changed
 from tests.harness.world import World
 
 
@@ -59,7 +60,7 @@ def test_a_disk_of_an_earlier_cluster_raises_no_term() -> None:
 
 OTHER_PLANS: dict[str, tuple[dict[str, Any], str]] = {
     "token": (
-        {"founding": ClusterSeed(b"", "other", ("n1", "n2", "n3"))},
+        {"seed": ClusterSeed(b"", "other", ("n1", "n2", "n3"))},
         "/data/n2 belongs to a cluster with another --initial-cluster-token",
     ),
     "limits": (
@@ -77,7 +78,7 @@ def test_a_known_directory_with_other_settings_is_refused(what: str) -> None:
     world.crash("n2")
     changes, words = OTHER_PLANS[what]
     plan = world.nodes["n2"].plan
-    world.start_node("n2", plan._replace(**changes))
+    world.start_node("n2", changed(plan, **changes))
     found = world.nodes["n2"].ended
     assert isinstance(found, Misconfigured | Fault)
     assert found.exit_code in (ExitCode.MISCONFIGURED, ExitCode.WRONG_DIRECTORY)
@@ -92,30 +93,30 @@ def test_initial_names_are_compared_only_until_the_cluster_has_formed() -> None:
     world.start("n2")
     world.run(SECOND)
     world.crash("n2")
-    others = {"founding": ClusterSeed(b"", "", ("n1", "n2", "n4"))}
+    others = {"seed": ClusterSeed(b"", "", ("n1", "n2", "n4"))}
     plan = world.nodes["n2"].plan
-    world.start_node("n2", plan._replace(**others))
+    world.start_node("n2", changed(plan, **others))
     words = "names n1, n2, n4, but the cluster in /data/n2 has the members n1, n2, n3"
     assert words in str(world.nodes["n2"].ended)
     world.nodes["n2"].plan = plan
     world.serve()
     world.crash("n2")
-    world.start_node("n2", plan._replace(**others))
+    world.start_node("n2", changed(plan, **others))
     world.run_until(world.is_serving)
     assert world.put("n2", b"k", b"v").ok
 
 
 OTHER_FOUNDINGS: dict[str, tuple[dict[str, Any], str]] = {
     "names": (
-        {"founding": ClusterSeed(b"", "", ("n1", "n2"))},
+        {"seed": ClusterSeed(b"", "", ("n1", "n2"))},
         "its --initial-cluster names n1, n2",
     ),
     "token": (
-        {"founding": ClusterSeed(b"", "other", ("n1", "n2", "n3"))},
+        {"seed": ClusterSeed(b"", "other", ("n1", "n2", "n3"))},
         "its --initial-cluster-token differs",
     ),
     "authority": (
-        {"founding": ClusterSeed(b"another", "", ("n1", "n2", "n3"))},
+        {"seed": ClusterSeed(b"another", "", ("n1", "n2", "n3"))},
         "its certificates are of another authority",
     ),
     "limits": (
@@ -131,7 +132,7 @@ def test_an_empty_node_with_other_settings_is_told_which_ones_differ(what: str) 
     changes, words = OTHER_FOUNDINGS[what]
     plan = world.nodes["n2"].plan
     world.start("n1", "n3")
-    world.start_node("n2", plan._replace(**changes))
+    world.start_node("n2", changed(plan, **changes))
     world.run(10 * SECOND)
     assert world.invariants.leaders == {}
     said = [s.words for n in ("n1", "n3") for s in world.nodes[n].said if s.reason == "misfit"]

@@ -11,6 +11,7 @@ from dkv.actors.recovery import quorum_loss
 from dkv.kv.backup.file_format import BackupReader, examine
 from dkv.limits import RETENTION, SECOND, ClusterLimits, LogRetention
 from dkv.release import THIS, TXN_LEVEL, Release
+from tests.harness.plans import changed
 from tests.harness.world import World
 from tests.simulation.scenarios.asking import do, keys_of, leased, poll, txn
 from tests.simulation.scenarios.test_restored import restore, save
@@ -72,7 +73,7 @@ def recover(world: World) -> None:
     quorum_loss.save(world.nodes["n1"].state, file, 1)
     for name in world.names:
         restore(world, name, file.getvalue())
-        world.nodes[name].plan = world.nodes[name].plan._replace(joining=False)
+        world.nodes[name].plan = changed(world.nodes[name].plan, joining=False)
     world.new_era()
     world.serve()
 

@@ -13,6 +13,7 @@ from dkv.letters.entries import WINDOW_BYTES, entry_bytes
 from dkv.letters.messages import Apply, FromClient
 from dkv.limits import BACKLOG_BYTES_MAX, KIB, MIB, MS, RETENTION, SECOND, ClusterLimits
 from dkv.wire.frames import Op, pack_message
+from tests.harness.plans import changed
 from tests.harness.world import Node, World
 from tests.simulation.scenarios.asking import do, follower_of, leased, txn
 from tests.simulation.scenarios.seeds import seeds
@@ -65,8 +66,8 @@ def test_a_node_that_starts_with_a_lower_limit_cuts_its_log_without_a_new_entry(
     for _ in range(3):
         assert world.put(leader, b"k", bytes(MIB)).ok
     world.run(5 * SECOND)
-    follower.plan = follower.plan._replace(retention=RETENTION._replace(bytes=2 * MIB))
-    world.restart(follower.plan.name)
+    follower.plan = changed(follower.plan, retention=RETENTION._replace(bytes=2 * MIB))
+    world.restart(follower.name)
     world.run(SECOND)
     assert log_bytes(follower) <= 2 * MIB
 
@@ -117,7 +118,7 @@ def overload(seed: int, *, at_leader: bool, mib: int) -> list[str]:
         assert do(world, door, ("renew", 7)).result == 2_000, "the lease was not renewed"
         world.run(300 * MS)
         assert world.now_us < 60 * SECOND, "the slow member does not catch up"
-    assert world.get(slow.plan.name, b"held").found
+    assert world.get(slow.name, b"held").found
     assert len({node.state.state_hash for node in world.nodes.values()}) == 1
     assert {node.raft.term for node in world.nodes.values()} == {term}
     world.run(2 * SECOND)

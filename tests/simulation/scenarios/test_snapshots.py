@@ -11,6 +11,7 @@ from dkv.letters.address import Local
 from dkv.letters.codec import unseal
 from dkv.letters.messages import Append, Chunk
 from dkv.limits import MS, SECOND, LogRetention
+from tests.harness.plans import changed
 from tests.harness.stores import Fuse
 from tests.harness.world import World, everything
 from tests.simulation.scenarios.seeds import seeds
@@ -293,7 +294,7 @@ def test_a_last_chunk_changes_nothing_if_the_log_has_brought_more() -> None:
     world = World(3, retention=SHORT, sizes=SMALL)
     leader = world.serve()
     lagging, keeper = (n for n in world.names if n != leader)
-    world.nodes[keeper].plan = world.nodes[keeper].plan._replace(retention=None)
+    world.nodes[keeper].plan = changed(world.nodes[keeper].plan, retention=None)
     world.restart(keeper)
     world.run(SECOND)
     world.cut(lagging)
@@ -360,7 +361,7 @@ def test_a_member_that_the_log_brings_up_to_date_no_longer_waits_for_room() -> N
     world = World(3, retention=SHORT, sizes=SMALL)
     leader = world.serve()
     lagging, keeper = (n for n in world.names if n != leader)
-    world.nodes[keeper].plan = world.nodes[keeper].plan._replace(retention=None)
+    world.nodes[keeper].plan = changed(world.nodes[keeper].plan, retention=None)
     world.restart(keeper)
     world.run(SECOND)
     world.cut(lagging)

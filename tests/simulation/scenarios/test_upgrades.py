@@ -72,7 +72,7 @@ class Pioneer:
 
     def _is_known(self, outcome: Outcome) -> bool:
         """Whether the cluster has executed it. Then no member may be of this release any more."""
-        releases = {node.plan.release for node in self._world.nodes.values()}
+        releases = {node.plan.settings.raft.release for node in self._world.nodes.values()}
         assert not outcome.ok or releases == {NEXT}, f"seed {self._world.seed}: {releases}"
         return outcome.ok
 

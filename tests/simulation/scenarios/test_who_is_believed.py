@@ -148,7 +148,7 @@ def renew_key(world: World, leader: str, name: str) -> None:
         texts = {**dict(node.plan.roster.certificates), name: certificate_of(name, 1)}
         roster = Roster(members, certificates=tuple(texts.items()))
         node.plan = node.plan._replace(roster=roster)
-        world.deliver(node.plan.name, Local.CONSENSUS, roster)
+        world.deliver(node.name, Local.CONSENSUS, roster)
     world.run_until(lambda: record_of(world, leader, name).key == key_of(name, 1))
 
 

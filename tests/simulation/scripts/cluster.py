@@ -89,7 +89,7 @@ class WatchedWorld(World):
     def _turn(self, node: Any, desk: Any) -> None:
         super()._turn(node, desk)
         if node.leads:
-            self._watch(node.plan.name, node.raft)
+            self._watch(node.name, node.raft)
 
     def _watch(self, name: str, raft: Any) -> None:
         for member, progress in raft.role.progress.items():

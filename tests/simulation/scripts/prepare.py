@@ -36,7 +36,7 @@ def prepare(world: World, logs: dict[str, list[int]], seen: dict[str, int]) -> N
 
 def _disk(world: World, name: str, disks: dict[str, int], terms: list[int], term: int) -> SimDisk:
     plan = world.nodes[name].plan
-    first = genesis(plan.founding, plan.limits)
+    first = genesis(plan.seed, plan.settings.limits)
     entries = [first]
     for index, of in enumerate(terms, 2):
         kind, payload = _content(index, of, disks)

@@ -20,6 +20,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from dkv.actors.assembly import Plan, assemble
+from dkv.actors.settings import Settings
 from dkv.actors.storage.data_dir import DataDirectory
 from dkv.actors.storage.log_db import CHECKPOINT_PAGES
 from dkv.actors.storage.state_writer import STATE_CHECKPOINT_PAGES
@@ -45,7 +46,7 @@ from dkv.letters.messages import (
     TrimHead,
     Write,
 )
-from dkv.limits import KIB, MS, ClusterLimits, Timing
+from dkv.limits import KIB, MS
 from dkv.raft.configuration import pack_members
 from dkv.release import THIS
 from dkv.wire.frames import Op
@@ -74,8 +75,8 @@ _LEASES = (1, 2, 3, 4)
 
 def plan_of(folder: Path) -> Plan:
     roster = Roster(tuple((name, f"{name}:2380", b"", f"{name}:3000") for name in NAMES))
-    founding = ClusterSeed(b"", "crash", NAMES)
-    return Plan("n1", founding, ClusterLimits(), Timing(), roster, str(folder))
+    seed = ClusterSeed(b"", "crash", NAMES)
+    return Plan(Settings("n1", folder), seed, roster)
 
 
 class Life:

@@ -331,7 +331,7 @@ def test_row_37_control_characters_of_a_peer_are_shown_escaped(
     said = [x for _to, x in out if isinstance(x, LogLine)]
     logger = Logger("n1", "debug")
     for say in said:
-        logger.say(say.severity, say.reason, say.words, 1_700_000_000.0)
+        logger.say(say.severity, say.reason, say.words)
     shown = capsys.readouterr().err
     assert "belongs to another cluster" in shown
     assert shown.rstrip("\n").isprintable()
@@ -340,10 +340,10 @@ def test_row_37_control_characters_of_a_peer_are_shown_escaped(
 def test_the_last_line_about_the_leader_is_always_written(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    logger = Logger("n1", "info")
+    logger = Logger("n1", "info", clock=lambda: 1_700_000_000)
     for words in ("no leader is known", "n2 leads"):
-        logger.say("info", "leader", words, 1_700_000_000.0)
-        logger.say("info", "open", words, 1_700_000_000.0)
+        logger.say("info", "leader", words)
+        logger.say("info", "open", words)
     assert capsys.readouterr().err.count("n2 leads") == 1
 
 

@@ -55,7 +55,7 @@ PURE = {
 # Module → the only files that may import it.
 ONLY_IN = {
     "zmq": (
-        *("actors/net/*.py", "actors/process/event_loop.py", "actors/process/node.py"),
+        *("actors/net/*.py", "actors/process/event_loop.py", "actors/process/network.py"),
         *("dkv/client/*.py", "cli/bench/connection.py", "cli/bench/generator.py"),
         "cli/conformance/harness.py",
         "dkv/testing/cluster.py",
@@ -106,7 +106,7 @@ ONLY_IN = {
         "actors/net/mailbox.py",  # the log may send letters from the second thread
         *("dkv/host/resolver.py", "cli/*.py"),
     ),
-    "secrets": ("dkv/security/*.py", "actors/process/node.py", "cli/*.py"),
+    "secrets": ("dkv/security/*.py", "cli/*.py"),
     "socket": (
         *("actors/process/http_server.py", "actors/net/descriptors.py", "dkv/host/resolver.py"),
         *("dkv/client/*.py", "cli/*.py"),
@@ -224,7 +224,7 @@ def test_random_generators_are_parameters() -> None:
     drawn = [
         i
         for i in _in("dkv/", "dkv/client/sync_methods.py", "dkv/client/async_methods.py")
-        + _in("actors/", "actors/process/node.py")
+        + _in("actors/", "actors/process/start.py")
         if i.top == "random" and i.names != ("Random",)
     ]
     assert drawn == []

@@ -84,12 +84,12 @@ def test_quick_requests_are_not_logged_and_slow_ones_at_most_once_a_second() -> 
 def test_a_json_line_is_an_object_with_fixed_fields(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    logger = Logger("n1", "info", "json")
-    logger.say("info", "open", 'n2 "serves"\x1b', 1_700_000_000.25)
-    logger.say("info", "open", "again", 1_700_000_000.5)  # left out
-    logger.say("warning", "slow_request", "put", 1_700_000_001.0, b"\x00\xff")
-    logger.say("debug", "quiet", "below the level", 1_700_000_002.0)
-    logger.say("info", "open", "n1 serves", 1_700_000_003.0)
+    logger = Logger("n1", "info", "json", (1_700_000_000 + s for s in (0.25, 0.5, 1, 3)).__next__)
+    logger.say("info", "open", 'n2 "serves"\x1b')
+    logger.say("info", "open", "again")  # left out
+    logger.say("warning", "slow_request", "put", b"\x00\xff")
+    logger.say("debug", "quiet", "below the level")
+    logger.say("info", "open", "n1 serves")
     first, second, third = [json.loads(line) for line in capsys.readouterr().err.splitlines()]
     assert first == {
         "ts": "2023-11-14T22:13:20.250Z",
@@ -103,7 +103,9 @@ def test_a_json_line_is_an_object_with_fixed_fields(
 
 
 def test_a_line_for_people_names_the_request(capsys: pytest.CaptureFixture[str]) -> None:
-    Logger("n1", "info").say("warning", "slow_request", "put", 1_700_000_001.0, b"\x00\xff")
+    Logger("n1", "info", clock=lambda: 1_700_000_001).say(
+        "warning", "slow_request", "put", b"\x00\xff"
+    )
     shown = capsys.readouterr().err
     assert shown == "2023-11-14T22:13:21.000Z n1 warning slow_request: put [request 00ff]\n"
 

@@ -7,8 +7,6 @@ import pytest
 
 from dkv.actors.net.credentials import NodeCredentials
 from dkv.actors.settings import CertificateFiles, Settings
-from dkv.ids import Address
-from dkv.limits import ClusterLimits, Timing
 from dkv.security.authority import DAY_S
 from dkv.security.errors import CertificateError
 from dkv.security.folder import Folder, complete
@@ -25,10 +23,7 @@ class Place:
             list(complete(folder, ("n1", "n2")))
         trust, files = path / "trust", (path / "n1.cert", path / "n1.key")
         files = CertificateFiles(*files, trust, path / "server.cert", path / "server.key", trust)
-        here = Address("127.0.0.1", 1)
-        settings = Settings(
-            *("n1", path, here, here, {}, {}, "token", False, files, ClusterLimits(), Timing())
-        )
+        settings = Settings("n1", path, files=files)
         self.credentials = NodeCredentials(settings)
 
     def open(self, now_s: int = NOW_S) -> Folder:
@@ -36,7 +31,7 @@ class Place:
 
     @property
     def ends(self) -> dict[str, int]:
-        return {Path(what).name: end for what, end in self.credentials.doors.ends.items()}
+        return {Path(what).name: end for what, end in self.credentials.keys.ends.items()}
 
 
 @pytest.fixture
@@ -45,31 +40,31 @@ def place(tmp_path: Path) -> Place:
 
 
 def test_renewed_certificates_count_without_a_signal(place: Place) -> None:
-    before = place.credentials.doors
+    before = place.credentials.keys
     with place.open(NOW_S + 9 * DAY_S) as folder:
         folder.certify("n1", "node", renew=True)
         folder.certify("n2", "node", renew=True)
-    place.credentials.look()
+    place.credentials.use_renewed()
     assert place.ends["n1.cert"] == place.ends["of n2"] == NOW_S + 374 * DAY_S
-    assert place.credentials.doors.has_keys_of(before)
+    assert place.credentials.keys.has_keys_of(before)
 
 
 @pytest.mark.parametrize("name", ["n1", "n2", "server"])
 def test_other_keys_wait_for_a_signal_because_they_end_connections(place: Place, name: str) -> None:
-    before = place.credentials.doors
+    before = place.credentials.keys
     with place.open() as folder:
         folder.rekey(name)
     with pytest.raises(CertificateError, match="send SIGHUP to use them"):
-        place.credentials.look()
-    assert place.credentials.doors is before
+        place.credentials.use_renewed()
+    assert place.credentials.keys is before
     place.credentials.reload()
-    assert not place.credentials.doors.has_keys_of(before)
+    assert not place.credentials.keys.has_keys_of(before)
 
 
 def test_a_damaged_file_is_reported_before_the_next_start_fails_on_it(place: Place) -> None:
     (place.path / "n1.key").write_bytes(b"")
     with pytest.raises(CertificateError, match=r"n1\.key"):
-        place.credentials.look()
+        place.credentials.use_renewed()
 
 
 def test_warnings_name_expiry_a_late_clock_and_ignored_files(place: Place) -> None:
@@ -91,6 +86,6 @@ def test_an_expired_certificate_admits_no_new_member_but_its_key_stays_known(
     with place.open(NOW_S - 400 * DAY_S) as folder:
         folder.certify("n3", "node", days=9)
     place.credentials.reload()
-    doors = place.credentials.doors
-    assert sorted(doors.peers.values()) == ["n1", "n2"]
-    assert sorted(doors.keys) == ["n1", "n2", "n3"]
+    keys = place.credentials.keys
+    assert sorted(keys.peers.values()) == ["n1", "n2"]
+    assert sorted(keys.by_name) == ["n1", "n2", "n3"]

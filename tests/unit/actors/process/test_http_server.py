@@ -9,7 +9,8 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from dkv.actors.gateway.readiness import ReadinessProbe
-from dkv.actors.process.http_server import HealthCheck, HttpServer
+from dkv.actors.process.health_check import HealthCheck
+from dkv.actors.process.http_server import HttpServer
 from dkv.errors import Code, ExitCode, Fault
 from dkv.ids import Address
 from dkv.letters.messages import (
@@ -104,7 +105,8 @@ def test_an_event_loop_that_hangs_is_named_and_metrics_are_still_served() -> Non
     [
         (b"POST /metrics HTTP/1.1\r\n\r\n", b"405"),
         (b"GET / HTTP/1.1\r\n\r\n", b"404"),
-        (b"GET /metrics\r\n\r\n", b"400"),
+        (b"GET /metrics SMTP\r\n\r\n", b"400"),
+        (b" \x85\r\n\r\n", b"400"),
         (b"\x00\xff \r\n\r\n", b"400"),
         (b"GET /" + b"a" * 7_000 + b" HTTP/1.1\r\n\r\n", b"404"),
     ],
@@ -114,6 +116,11 @@ def test_any_other_request_is_refused_with_a_sentence(request_: bytes, status: b
         got = ask(port, request_)
         assert got.split(b" ")[1] == status
         assert got.endswith(b".\n")
+
+
+def test_a_request_that_never_ends_is_cut_off_in_time() -> None:
+    with serving(well) as (_made, port):
+        assert ask(port, b"GET /livez HT") == b""
 
 
 def test_an_endless_request_is_cut_off() -> None:

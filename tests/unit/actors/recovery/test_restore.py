@@ -80,7 +80,7 @@ def test_a_node_accepts_the_directory_and_finds_everything(tmp_path: Path) -> No
     assert hard is not None
     table = directory.state_store(hard.disk)
     found = start_checks.examine(log_store, watermark_store, table.meta())
-    assert (found.founding, found.limits) == (FOUNDING, LIMITS)
+    assert (found.seed, found.limits) == (FOUNDING, LIMITS)
     assert found.last == found.start.base == base_of(FOUNDING, contents())
     assert (found.start.name, found.start.vote, found.start.joining) == ("n1", 0, False)
     assert not found.start.config_history[-1].is_formed
@@ -157,9 +157,9 @@ def test_a_killed_restore_can_be_repeated_and_a_finished_one_changes_nothing(
     disk = disk_of(folder)
     assert not restore(folder, "n1", FOUNDING, contents(), reader().versions(), Random(3))
     assert disk_of(folder) == disk
-    for name, founding in (("n2", FOUNDING), ("n1", FOUNDING._replace(salt=b"t" * 16))):
+    for name, seed in (("n2", FOUNDING), ("n1", FOUNDING._replace(salt=b"t" * 16))):
         with pytest.raises(Misconfigured, match="is a node's data directory already"):
-            restore(folder, name, founding, contents(), reader().versions(), Random(4))
+            restore(folder, name, seed, contents(), reader().versions(), Random(4))
     assert disk_of(folder) == disk
 
 

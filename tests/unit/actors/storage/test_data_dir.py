@@ -111,14 +111,3 @@ def test_the_only_state_is_never_set_aside(folder: Path) -> None:
         Opened(folder)
     assert caught.value.exit_code is ExitCode.STORAGE_FAULT
     assert (folder / "state.9.db").read_bytes() == content
-
-
-def test_a_directory_of_version_0_1_is_refused_and_not_touched(tmp_path: Path) -> None:
-    """It has a file `witness`. The words say how its data is carried over."""
-    for name in ("witness", "log.db", "state.db"):
-        (tmp_path / name).write_bytes(b"old")
-    with pytest.raises(Fault, match=r"dkvctl snapshot save .*dkv restore") as caught:
-        DataDirectory(tmp_path)
-    assert caught.value.exit_code is ExitCode.WRONG_DIRECTORY
-    kept = {path.name for path in tmp_path.iterdir() if path.read_bytes() == b"old"}
-    assert kept == {"witness", "log.db", "state.db"}

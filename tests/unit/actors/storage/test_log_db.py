@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from dkv.actors.recovery import start_checks
-from dkv.actors.storage import interfaces as ports
+from dkv.actors.storage import interfaces
 from dkv.actors.storage.interfaces import DIRECTORY_FORMAT, HardState, LogStore
 from dkv.actors.storage.log_db import SqliteLogStore
 from dkv.actors.storage.sqlite import PAGE_BYTES
@@ -217,7 +217,7 @@ def damage(path: Path, statement: str) -> SqliteLogStore:
 )
 def test_a_damaged_or_missing_row_is_a_storage_fault(file: Path, statement: str) -> None:
     watermark_store = MemoryWatermarkStore(SimDisk())
-    watermark_store.write(ports.Watermark(*position_of(LOG[4]), 0, 0))
+    watermark_store.write(interfaces.Watermark(*position_of(LOG[4]), 0, 0))
     log_store = damage(file, statement)
     with pytest.raises(Fault) as caught:
         start_checks.examine(log_store, watermark_store, Meta(7))
@@ -227,7 +227,7 @@ def test_a_damaged_or_missing_row_is_a_storage_fault(file: Path, statement: str)
 
 def test_a_sound_log_is_accepted(file: Path) -> None:
     watermark_store = MemoryWatermarkStore(SimDisk())
-    watermark_store.write(ports.Watermark(*position_of(LOG[0]), 0, 0))
+    watermark_store.write(interfaces.Watermark(*position_of(LOG[0]), 0, 0))
     log_store = damage(file, "UPDATE entries SET payload = payload")
     found = start_checks.examine(log_store, watermark_store, Meta(7))
     assert found.last == position_of(LOG[4])
@@ -251,12 +251,18 @@ def test_a_damaged_hard_state_is_a_storage_fault(file: Path, statement: str) -> 
     log_store.close()
 
 
-def test_another_format_asks_for_a_newer_version(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("step", "code", "advice"),
+    [(-1, ExitCode.WRONG_DIRECTORY, "dkv restore"), (1, ExitCode.NEWER_NEEDED, "install")],
+)
+def test_another_format_is_refused_with_advice(
+    tmp_path: Path, step: int, code: ExitCode, advice: str
+) -> None:
     log_store = SqliteLogStore(tmp_path / "log.db")
-    log_store.create(HARD._replace(format=3), LOG[:1])
-    with pytest.raises(Fault) as caught:
+    log_store.create(HARD._replace(format=DIRECTORY_FORMAT + step), LOG[:1])
+    with pytest.raises(Fault, match=advice) as caught:
         log_store.hard()
-    assert caught.value.exit_code is ExitCode.NEWER_NEEDED
+    assert caught.value.exit_code is code
     log_store.close()
 
 

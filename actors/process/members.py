@@ -1,0 +1,102 @@
+"""What the process knows about the members, beside the log: their addresses and keys.
+
+It comes from the options, the certificate files, the member that a new node asks (`--join`), and
+what earlier runs have remembered in the local settings. Consensus gets it as a `Roster`, and sends
+one back whenever it learns more.
+"""
+
+from typing import Any
+
+from dkv.actors.net.credentials import AllowedKeys
+from dkv.actors.process.joining import Introduction
+from dkv.actors.process.logger import Logger
+from dkv.actors.settings import Settings
+from dkv.actors.storage.local_settings import LocalSettings
+from dkv.errors import Fault
+from dkv.host.resolver import Resolver, Route
+from dkv.ids import EVERYWHERE, Address
+from dkv.letters.messages import Roster
+
+
+class Members:
+    """`addresses` maps names to peer addresses. `keys` are the members' Curve keys as they were
+    when this node joined. `resolver` begins with the IP addresses that the last run had found."""
+
+    def __init__(self, settings: Settings, logger: Logger, *, is_member: bool) -> None:
+        """`is_member`: this node's log has a configuration. The data directory must be locked."""
+        self._settings, self._logger = settings, logger
+        self._file: LocalSettings | None = None
+        try:
+            self._file = LocalSettings(settings.data_dir / "local_settings.db", self._warn)
+        except Fault as error:
+            self._warn(f"{error}; addresses are not remembered")
+        self.addresses = self._initial_addresses(is_member=is_member)
+        self.keys: dict[str, bytes] = self._remembered("keys") or {}
+        self._client_addresses = {name: str(a) for name, a in settings.advertised.items()}
+        self.resolver = Resolver(self._remembered("numbers"))
+        for address in self.addresses.values():
+            Route(self.resolver, address)  # names are looked up while the files are read
+
+    def _initial_addresses(self, *, is_member: bool) -> dict[str, str]:
+        """The addresses in --initial-cluster, else the remembered ones, else this node's alone. A
+        member's option may name only some members; for the others the remembered addresses
+        count."""
+        name, listening = self._settings.name, self._settings.listen_peer
+        remembered = {n: str(Address(*a)) for n, a in (self._remembered("members") or {}).items()}
+        has_moved = self._remembered("listening") not in (None, str(listening))
+        if remembered and has_moved and listening.host not in EVERYWHERE:
+            remembered[name] = str(listening)
+        if given := {n: str(address) for n, address in self._settings.members.items()}:
+            return remembered | given if is_member else given
+        return remembered or {name: str(Address(listening.host or "127.0.0.1", listening.port))}
+
+    def add(self, introduction: Introduction) -> None:
+        """Add what a member has told this new node. Addresses that it knew before stay."""
+        self.addresses = introduction.addresses | self.addresses
+        self._client_addresses = introduction.clients | self._client_addresses
+        self.keys = introduction.keys
+
+    def roster(self, allowed: AllowedKeys) -> Roster:
+        """The members for consensus, with the keys of these certificates."""
+        members = tuple(
+            (name, address, allowed.by_name.get(name, b""), self._client_addresses.get(name, ""))
+            for name, address in self.addresses.items()
+        )
+        return Roster(members, certificates=allowed.certificates)
+
+    def update(self, roster: Roster) -> None:
+        """Remember the addresses in a roster from consensus, once the cluster has agreed."""
+        addresses = {name: peer for name, peer, *_ in roster.members if name not in roster.gone}
+        if addresses != self.addresses and not roster.unconfirmed:
+            self.addresses = addresses
+            self.remember()
+
+    def remember(self) -> None:
+        """Write everything into the local settings. A failure is only logged."""
+        if self._file is None:
+            return
+        parts = {name: address.rpartition(":") for name, address in self.addresses.items()}
+        values = {
+            "members": {
+                name: [host.strip("[]"), int(port)]
+                for name, (host, _colon, port) in parts.items()
+                if port.isdecimal()
+            },
+            "keys": self.keys or None,
+            "numbers": self.resolver.known,
+            "listening": str(self._settings.listen_peer),
+        }
+        try:
+            self._file.write(values)
+        except Fault as error:
+            self._warn(f"{error}; addresses are not remembered")
+
+    def _remembered(self, name: str) -> Any:
+        return self._file.get(name) if self._file else None
+
+    def _warn(self, words: str) -> None:
+        self._logger.say("warning", "local_settings", words)
+
+    def close(self) -> None:
+        if self._file is not None:
+            self._file.close()
