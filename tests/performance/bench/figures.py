@@ -94,8 +94,18 @@ def ratio_table(found: Ratios, other: str) -> str:
 
 
 _COLUMNS = (
-    *("work", "who", "ops/s", "least..most", "p50 ms", "p99 ms", "max ms"),
-    *("CPU us/op", "client", "flushes/op", "errors", "rounds"),
+    "work",
+    "who",
+    "ops/s",
+    "least..most",
+    "p50 ms",
+    "p99 ms",
+    "max ms",
+    "CPU us/op",
+    "client",
+    "flushes/op",
+    "errors",
+    "rounds",
 )
 
 

@@ -33,8 +33,14 @@ _LARGE_EVERY_S = 0.1
 _LARGE_KEYS = 16
 _BEAT_S = 0.01
 _COLUMNS = (
-    *("per_second", "p50_ms", "p99_ms", "p999_ms", "max_ms"),
-    *("longest_gap_ms", "client_pause_ms", "errors"),
+    "per_second",
+    "p50_ms",
+    "p99_ms",
+    "p999_ms",
+    "max_ms",
+    "longest_gap_ms",
+    "client_pause_ms",
+    "errors",
 )
 Record = dict[str, Any]
 

@@ -15,10 +15,21 @@ from tests.simulation.mutants.profiles import WIDE
 FOUND = read_found()
 # `make test` plays these bugs against the main promises, `make test-system` all others.
 MAIN = {
-    *("ack_before_fsync", "two_votes_a_term", "vote_for_a_shorter_log", "commit_of_old_terms"),
-    *("half_is_a_majority", "stale_append_truncates", "two_changes_at_once", "disk_id_ignored"),
-    *("read_without_a_round", "read_before_applied", "answers_not_durable", "damaged_row_accepted"),
-    *("compare_sees_an_operation", "cursor_skips_the_rest", "left_counted_from_the_answer"),
+    "ack_before_fsync",
+    "two_votes_a_term",
+    "vote_for_a_shorter_log",
+    "commit_of_old_terms",
+    "half_is_a_majority",
+    "stale_append_truncates",
+    "two_changes_at_once",
+    "disk_id_ignored",
+    "read_without_a_round",
+    "read_before_applied",
+    "answers_not_durable",
+    "damaged_row_accepted",
+    "compare_sees_an_operation",
+    "cursor_skips_the_rest",
+    "left_counted_from_the_answer",
 }
 
 

@@ -10,8 +10,13 @@ from typing import NamedTuple
 
 RARE = 0.01  # the least share of the seeds in which each of MUST_OCCUR must occur
 MUST_OCCUR = (
-    *("elections", "truncations", "retries", "installs", "refusals"),
-    *("compactions", "lists_ended"),
+    "elections",
+    "truncations",
+    "retries",
+    "installs",
+    "refusals",
+    "compactions",
+    "lists_ended",
 )
 # What the models have checked → the least share of the seeds in which it must occur.
 MUST_BE_CHECKED = {

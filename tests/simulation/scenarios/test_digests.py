@@ -24,14 +24,32 @@ OLD = Release(TXN_LEVEL, "0.3.0")
 PUT, GET, LIST = ("put", b"k", b"v"), ("get", b"k"), ("list", b"k")
 NEVER = (("version", "<", 0, b"k"),)
 ALONE: tuple[Op, ...] = (
-    *(PUT, ("put", b"k", b"v", INT_MAX), ("delete", b"k"), ("delete_range", b"k", b"l")),
-    *(("compact",), ("add", b"n", -(2**40)), ("copy", b"k", b"c"), ("grant", 1, 60_000)),
-    *(("revoke", 1), txn(PUT), txn(("add", b"m", -5)), txn(("add", b"o", 2**40)), txn(GET)),
-    *(txn(LIST), txn(PUT, GET), txn(txn(GET)), txn(GET, when=NEVER), txn(PUT, PUT)),
+    PUT,
+    ("put", b"k", b"v", INT_MAX),
+    ("delete", b"k"),
+    ("delete_range", b"k", b"l"),
+    ("compact",),
+    ("add", b"n", -(2**40)),
+    ("copy", b"k", b"c"),
+    ("grant", 1, 60_000),
+    ("revoke", 1),
+    txn(PUT),
+    txn(("add", b"m", -5)),
+    txn(("add", b"o", 2**40)),
+    txn(GET),
+    txn(LIST),
+    txn(PUT, GET),
+    txn(txn(GET)),
+    txn(GET, when=NEVER),
+    txn(PUT, PUT),
 )
 SEVERAL: tuple[tuple[Op, ...], ...] = (
-    *((PUT, PUT), (("add", b"n"), txn(PUT)), (("revoke", 9), PUT), (PUT, ("secret", b"k"))),
-    *(((7,), PUT), (("put",), ("txn", b"junk"))),
+    (PUT, PUT),
+    (("add", b"n"), txn(PUT)),
+    (("revoke", 9), PUT),
+    (PUT, ("secret", b"k")),
+    ((7,), PUT),
+    (("put",), ("txn", b"junk")),
 )
 # A birthday search has found these two. Their SHA-256 begins with the same 56 bits.
 ONE = ("put", b"a", (12568436425615816).to_bytes(8, "little")), ("put", b"b", b"")

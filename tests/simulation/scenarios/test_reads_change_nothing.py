@@ -33,9 +33,16 @@ PAGED = [name for name in READS if TOKENS & arguments_of((name,)).keys()]
 ROUNDS, STEPS = 6, 12
 # Attributes of the state that may differ between replicas, because no result depends on them.
 LOCAL = {
-    *("get_cache", "changed", "work_us"),  # they make reads faster, or measure them
-    *("_base", "_unwritten"),  # what was committed
-    *("store", "checker"),  # tools
+    # They make reads faster, or measure them.
+    "get_cache",
+    "changed",
+    "work_us",
+    # What was committed.
+    "_base",
+    "_unwritten",
+    # Tools.
+    "store",
+    "checker",
 }
 
 

@@ -161,9 +161,19 @@ def _refuse(log: _Log) -> None:
     log.write(
         "unsound operations among others",
         _request(
-            *(_put(b"sound"), (), (7,), ("put", b"k"), ("put", "k", b"v"), ("put", b"", b"v")),
-            *(("put", b"k", b"v", -1), ("put", b"k" * 25, b""), ("put", b"k", b"v" * 65)),
-            *(("put", b"k", b"v", None, 1), ("fly", b"k"), ("get", b"k"), _put(b"sound", b"2")),
+            _put(b"sound"),
+            (),
+            (7,),
+            ("put", b"k"),
+            ("put", "k", b"v"),
+            ("put", b"", b"v"),
+            ("put", b"k", b"v", -1),
+            ("put", b"k" * 25, b""),
+            ("put", b"k", b"v" * 65),
+            ("put", b"k", b"v", None, 1),
+            ("fly", b"k"),
+            ("get", b"k"),
+            _put(b"sound", b"2"),
         ),
     )
 
@@ -196,7 +206,8 @@ def _use_sessions(log: _Log) -> None:
     log.write("writes of a session, and their retry", known, known)
     log.write(
         "other writes under the same sequences, or more, or fewer",
-        *(_request(*ops[::-1], first=3, **window), _request(*ops, ops[0], first=3, **window)),
+        _request(*ops[::-1], first=3, **window),
+        _request(*ops, ops[0], first=3, **window),
         _request(ops[0], first=3, **window),
     )
     log.write(
@@ -214,7 +225,8 @@ def _use_sessions(log: _Log) -> None:
     )
     log.write(
         "settled sequences are stale, also that of a retry",
-        *(_request(_put(b"s", b"3"), session=one, first=6), known),
+        _request(_put(b"s", b"3"), session=one, first=6),
+        known,
     )
     log.write(
         "another's session, and one that never was",

@@ -14,8 +14,15 @@ from tests.privileges import privileges
 
 _TOOLS = ("unshare", "mount", "ip", "iptables", "setpriv")
 _UNSHARE = (
-    *("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"),
-    *("--propagation", "private"),
+    "unshare",
+    "--net",
+    "--mount",
+    "--pid",
+    "--fork",
+    "--kill-child",
+    "--mount-proc",
+    "--propagation",
+    "private",
 )
 
 

@@ -69,7 +69,8 @@ with warnings.catch_warnings(record=True) as caught:
     client()  # it has opened nothing
 print([str(each.message) for each in caught])
 """,
-        *("-W", "always::ResourceWarning"),
+        "-W",
+        "always::ResourceWarning",
     )
     assert said == ["['a client of dkv was not closed: use `with`, or close()']"]
 

@@ -57,8 +57,14 @@ def test_greenlets_run_beside_the_client_and_never_see_its_loop(
     else:  # gevent warns that `ssl` was imported before
         said = programs.run(MAKE + PATCH + USE, "-W", "ignore")
     assert said == [
-        *("loop False own", "lock True", "watch True", "call True", "counted 10"),
-        *("lost True", "told True 0", "timed out 1"),
+        "loop False own",
+        "lock True",
+        "watch True",
+        "call True",
+        "counted 10",
+        "lost True",
+        "told True 0",
+        "timed out 1",
     ]
 
 

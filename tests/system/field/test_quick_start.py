@@ -14,17 +14,28 @@ from tests.system.field.shell import Shell
 
 # Each of these takes milliseconds to load, or loads many others.
 HEAVY = {
-    *("asyncio", "concurrent", "dataclasses", "dotenv", "hashlib", "logging", "prometheus_client"),
-    *("rich", "shutil", "sqlite3", "sqlitedict", "ssl", "subprocess", "tempfile", "textwrap"),
-    *(
-        "dkv.actors",
-        "dkv.cli.ctl.export_format",
-        "dkv.cli.progress",
-        "dkv.cli.check.linearizability",
-        "dkv.kv",
-        "dkv.cli.bench",
-        "dkv.raft",
-    ),
+    "asyncio",
+    "concurrent",
+    "dataclasses",
+    "dotenv",
+    "hashlib",
+    "logging",
+    "prometheus_client",
+    "rich",
+    "shutil",
+    "sqlite3",
+    "sqlitedict",
+    "ssl",
+    "subprocess",
+    "tempfile",
+    "textwrap",
+    "dkv.actors",
+    "dkv.cli.ctl.export_format",
+    "dkv.cli.progress",
+    "dkv.cli.check.linearizability",
+    "dkv.kv",
+    "dkv.cli.bench",
+    "dkv.raft",
 }
 CLIENT = {"dkv.client", "dkv.security.identity", "nacl", "zmq"}
 

@@ -13,8 +13,13 @@ from tests.system.real.cluster import Cluster
 _LOOK_S = 0.02
 _PATIENCE_S = 30.0
 _PASSING = (
-    *(Code.TIMEOUT, Code.LOST, Code.NO_LEADER, Code.NOT_LEADER, Code.CHANGE_PENDING),
-    *(Code.STOPPING, Code.SUCCESSOR_UNFIT),
+    Code.TIMEOUT,
+    Code.LOST,
+    Code.NO_LEADER,
+    Code.NOT_LEADER,
+    Code.CHANGE_PENDING,
+    Code.STOPPING,
+    Code.SUCCESSOR_UNFIT,
 )
 _DONE = {"member_add": Code.ALREADY_MEMBER, "member_remove": Code.NO_SUCH_MEMBER}  # done before
 

@@ -167,11 +167,22 @@ def test_row_03_messages_of_several_frames_are_dropped(site: Site) -> None:
 
 # What begins with the version and an id has an answer, everything else has none.
 ANSWERED = [
-    *((), (0,), (0, 0, 0, 0, ()), (0, 0, 0, 0, (7,)), (0, 0, 0, -1, (GET,)), ("", 0, 0, 0)),
+    (),
+    (0,),
+    (0, 0, 0, 0, ()),
+    (0, 0, 0, 0, (7,)),
+    (0, 0, 0, -1, (GET,)),
+    ("", 0, 0, 0),
     (0, 0, 0, 0, ({"get": b"k"},)),
 ]
 DROPPED = [
-    *(b"", b"\xc1", b"\x80", b"\x90", b"\xdd\xff\xff\xff\xff", b"\xc7\xff\x01", b"GET / HTTP/1.1"),
+    b"",
+    b"\xc1",
+    b"\x80",
+    b"\x90",
+    b"\xdd\xff\xff\xff\xff",
+    b"\xc7\xff\x01",
+    b"GET / HTTP/1.1",
     *map(pack, ((1, 1, 0, 0, 0, 0, (GET,)), (PROTOCOL, b"1", 0, 0, 0, 0, (GET,)), (PROTOCOL, -1))),
 ]
 

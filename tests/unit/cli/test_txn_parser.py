@@ -46,9 +46,22 @@ def test_an_operation_is_read(text: bytes, meant: Do) -> None:
 @pytest.mark.parametrize(
     "text",
     [
-        *(b"", b"a = b", b"value(a) <= 1", b"value(a) =", b"all(a) = 1", b"absent(a) = 1"),
-        *(b"version(a) = x", b"value(a) = b c", b"put k two words", b'put k "open', rb'put k "\q"'),
-        *(b"del a b", b"del a --prefix=false", b"del a --stamp", b"put k v --lease", b"add n x"),
+        b"",
+        b"a = b",
+        b"value(a) <= 1",
+        b"value(a) =",
+        b"all(a) = 1",
+        b"absent(a) = 1",
+        b"version(a) = x",
+        b"value(a) = b c",
+        b"put k two words",
+        b'put k "open',
+        rb'put k "\q"',
+        b"del a b",
+        b"del a --prefix=false",
+        b"del a --stamp",
+        b"put k v --lease",
+        b"add n x",
     ],
 )
 def test_unclear_text_is_refused(text: bytes) -> None:

@@ -31,7 +31,15 @@ def version(
     """A version of sub 0. `previous` is the revision of the key's version before it."""
     live = value is not None
     return Version(
-        *(id_at(revision, sub), key, value, revision * live, int(live), 0, "anna", 5, 6),
+        id_at(revision, sub),
+        key,
+        value,
+        revision * live,
+        int(live),
+        0,
+        "anna",
+        5,
+        6,
         id_at(previous, 0),
     )
 
@@ -108,7 +116,11 @@ def table(crash: Open) -> Store:
 
 
 META = Meta(
-    *(DISK, 9, 2, b"12345678", 6),
+    DISK,
+    9,
+    2,
+    b"12345678",
+    6,
     row_sum=ROW_SUM,
     state_hash=2**64 - 1,
     sessions=3,

@@ -208,7 +208,13 @@ def test_a_write_based_on_an_old_revision_changes_nothing() -> None:
 @pytest.mark.parametrize(
     "body",
     [
-        *(None, [], "x", {}, {"key": 5}, {"key": "?"}, {"key": told(b"k")}),
+        None,
+        [],
+        "x",
+        {},
+        {"key": 5},
+        {"key": "?"},
+        {"key": told(b"k")},
         {"key": told(b"k"), "value": 5, "expected": 7},
         {"key": told(b"k"), "value": "\ud800", "expected": 1},
         {"key": told(b"k"), "value": "w"},
@@ -230,13 +236,11 @@ def test_a_malformed_write_is_refused_with_a_sentence(body: object) -> None:
 @pytest.mark.parametrize(
     "path",
     [
-        *(
-            "/api/key",
-            "/api/key?key=%ff",
-            "/api/key?key=a",
-            "/api/key?key=a%3Fw==",
-            "/api/entry?index=1",
-        ),
+        "/api/key",
+        "/api/key?key=%ff",
+        "/api/key?key=a",
+        "/api/key?key=a%3Fw==",
+        "/api/entry?index=1",
         "/api/log",
         "/api/log?before=x&position=0&limit=9",
         "/api/log?before=9&position=0&limit=" + "9" * 5_000,

@@ -128,14 +128,28 @@ ODD = (
     b"xn--",
 )
 TARGETS = (
-    *(b"/?secret=@", b"/page/@.js", b"@", b"http://@/", b"http://a:@/", b"/api/key?key=@"),
-    *(b"/api/key?key=aw==&revision=@", b"/api/history?key=@", b"/api/history?key=aw==&token=@"),
-    *(b"/api/log?before=@&position=@&limit=@&author=@", b"/api/entry?index=@&term=@"),
+    b"/?secret=@",
+    b"/page/@.js",
+    b"@",
+    b"http://@/",
+    b"http://a:@/",
+    b"/api/key?key=@",
+    b"/api/key?key=aw==&revision=@",
+    b"/api/history?key=@",
+    b"/api/history?key=aw==&token=@",
+    b"/api/log?before=@&position=@&limit=@&author=@",
+    b"/api/entry?index=@&term=@",
 )
 HEADERS = (
-    *(b"Cookie: dkv-1=@", b"Cookie: @", b"X-Dkv-Secret: @", b"X-Dkv-Token: @", b"Expect: @"),
-    *(b"Content-Type: application/x-www-form-urlencoded; charset=@", b"Host: @"),
-    *(b"Content-Type: multipart/form-data; boundary=@", b"Content-Encoding: gzip"),
+    b"Cookie: dkv-1=@",
+    b"Cookie: @",
+    b"X-Dkv-Secret: @",
+    b"X-Dkv-Token: @",
+    b"Expect: @",
+    b"Content-Type: application/x-www-form-urlencoded; charset=@",
+    b"Host: @",
+    b"Content-Type: multipart/form-data; boundary=@",
+    b"Content-Encoding: gzip",
 )
 BODIES = (b"secret=@", b"[" * 5_000, b'{"key": "@", "value": "@", "expected": 0}')
 

@@ -216,9 +216,17 @@ def test_a_token_of_a_future_revision_is_refused() -> None:
 @pytest.mark.parametrize(
     "token",
     [
-        *(b"x", b"\xc1", msgpack.packb(1), msgpack.packb((1,)), msgpack.packb((1, 2))),
-        *(msgpack.packb((-1, b"a")), msgpack.packb((True, b"b")), msgpack.packb((1, b"b", 4096))),
-        *(msgpack.packb((1, b"a")), msgpack.packb((1, b"c")), b"\xdd\xff\xff\xff\xff"),
+        b"x",
+        b"\xc1",
+        msgpack.packb(1),
+        msgpack.packb((1,)),
+        msgpack.packb((1, 2)),
+        msgpack.packb((-1, b"a")),
+        msgpack.packb((True, b"b")),
+        msgpack.packb((1, b"b", 4096)),
+        msgpack.packb((1, b"a")),
+        msgpack.packb((1, b"c")),
+        b"\xdd\xff\xff\xff\xff",
     ],
 )
 def test_a_malformed_token_or_one_of_another_range_is_refused(token: bytes) -> None:

@@ -18,8 +18,16 @@ from tests.harness.replica import OpenRead, Replica, answers_of
 from tests.simulation.scenarios.seeds import seeds
 
 OUTCOMES = {
-    *("then", "else", "expired", CONFLICT, "invalid", "condition_failed"),
-    *("no_such_lease", "lease_exists", "future_revision", "compacted"),
+    "then",
+    "else",
+    "expired",
+    CONFLICT,
+    "invalid",
+    "condition_failed",
+    "no_such_lease",
+    "lease_exists",
+    "future_revision",
+    "compacted",
 }
 
 

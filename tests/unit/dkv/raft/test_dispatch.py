@@ -34,27 +34,40 @@ READ_BY_THE_ACTOR = {
 }  # the actor around Raft reads them
 READ_BY_THE_FILTER = {Hello, ClusterMismatched, DiskReplaced, Removed}  # the peer filter reads them
 OF_THIS_NODE = {
-    *(
-        Propose,
-        ReadIndex,
-        AskLeader,
-        Saved,
-        Fetched,
-        Position,
-        DiskSpaceChanged,
-        Durable,
-        NextExpiry,
-        StateHashed,
-    ),
-    *(ChunkRead, Installed),
+    Propose,
+    ReadIndex,
+    AskLeader,
+    Saved,
+    Fetched,
+    Position,
+    DiskSpaceChanged,
+    Durable,
+    NextExpiry,
+    StateHashed,
+    ChunkRead,
+    Installed,
 }
 OF_OTHERS = frozenset(CATALOGUE.values()) - READ_BY_THE_FILTER
 ELSEWHERE = {  # other actors or event loops read them
     "AwaitChanges",
-    *("FromClient", "LeaderChanged", "LeaderHeard", "Write", "Fetch", "TrimHead"),
-    *("DeclareDataLost", "Apply", "ReadChunk"),
-    *("Read", "ForgetReads", "ReadAnswered", "Applied", "Probe"),
-    *("Stopped", "LogLine", "StateCommitted", "Identified"),
+    "FromClient",
+    "LeaderChanged",
+    "LeaderHeard",
+    "Write",
+    "Fetch",
+    "TrimHead",
+    "DeclareDataLost",
+    "Apply",
+    "ReadChunk",
+    "Read",
+    "ForgetReads",
+    "ReadAnswered",
+    "Applied",
+    "Probe",
+    "Stopped",
+    "LogLine",
+    "StateCommitted",
+    "Identified",
 }
 
 

@@ -42,7 +42,12 @@ def test_a_message_is_read_as_it_was_packed(
 @pytest.mark.parametrize(
     "frame",
     [
-        *(b"", b"\xc1", b"DKV1\1x", b"\x92\x02", b"\xdd\xff\xff\xff\xff", b"\x91" * 5_000),
+        b"",
+        b"\xc1",
+        b"DKV1\1x",
+        b"\x92\x02",
+        b"\xdd\xff\xff\xff\xff",
+        b"\x91" * 5_000,
         *map(msgpack.packb, (2, [], [2], [1, *SOUND[1:]], [2, -1, *SOUND[2:]], {2: 7})),
         *map(msgpack.packb, ([2, "7", *SOUND[2:]], [2, 2**63, *SOUND[2:]], [2, None], ["2", 7])),
     ],
