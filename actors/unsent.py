@@ -26,7 +26,8 @@ class Mark(Protocol):
 
 class Unsent:
     """The counts of all connections. The gateway writes the certificate name of each into `names`;
-    others are not counted. Unless `is_crowded`, no connection is full; if so, call `look` often."""
+    others are not counted. Unless `is_crowded`, no connection is full; while it is, call `refresh`
+    often."""
 
     def __init__(self) -> None:
         self.names: dict[bytes, str] = {}
@@ -78,7 +79,7 @@ class Unsent:
         most = min(2 * UNSENT_BYTES_OF_A_CLIENT_MAX, UNSENT_BYTES_MAX // 2 // len(self._marks))
         return self._shares.held_by(client) >= most
 
-    def look(self) -> None:
+    def refresh(self) -> None:
         """Note what all connections have taken."""
         for client in list(self._marks):
             self._release(client)

@@ -2,7 +2,7 @@
 
 A turn reads messages as they come, until their cost has used up its budget. The others wait in a
 `FairQueue`, unread: the first bytes of a frame say how many operations it has. Renewals of leases
-have lines and turns of their own there, so that they wait for no flood, not even for one of their
+have flows and turns of their own there, so that they wait for no flood, not even for one of their
 own connection. But they take the room of their name: anybody can begin a message with one.
 
 A message that finds no room to wait is refused with `busy`, which costs next to nothing. So the
@@ -27,17 +27,17 @@ from dkv.limits import (
     REQUESTS_OF_A_CLIENT_MAX,
     WAITING_BYTES_MAX,
 )
-from dkv.wire.frames import read_head
+from dkv.wire.frames import peek_operations
 from dkv.wire.operations import TABLE
 from dkv.wire.txn import parts_within
 
 TURN_COST = 256  # some milliseconds, here and in the state machine
 _MESSAGE_BYTES = 512  # memory that a waiting message takes beside its frame
 _RENEWALS_BYTES = 20 * OPERATIONS_PER_MESSAGE_MAX  # a message that is full of renewals has less
-_RENEWS = " renews"  # ends the line and the name of renewals
+_RENEWS = " renews"  # ends the flow and the name of renewals
 _TAKES_NOTHING = "this connection does not read its replies"
 
-_Waiting = tuple[FromClient, bytes, str]  # with its line and name
+_Waiting = tuple[FromClient, bytes, str]  # with its flow and name
 
 
 class Intake:
@@ -65,42 +65,42 @@ class Intake:
         )
 
     def receive(self, letter: FromClient) -> None:
-        """Read a message now, let it wait, or refuse it. A line may always have one small message
+        """Read a message now, let it wait, or refuse it. A flow may always have one small message
         waiting, so that floods keep nobody out."""
-        line, user, frame = letter
-        name = self._unsent.names[line] = self._admission.account_of(user)
-        if self.budget > 0 and not self.queue.lines:
+        flow, user, frame = letter
+        name = self._unsent.names[flow] = self._admission.account_of(user)
+        if self.budget > 0 and not self.queue.flows:
             self.budget -= self._read(letter)
             return
-        operations, first = read_head(frame)
+        operations, first = peek_operations(frame)
         suffix = _RENEWS if first == "renew" else ""
-        line += suffix.encode()
-        needs_room = line in self.queue.lines or len(frame) > _RENEWALS_BYTES
-        if needs_room and (words := self._room.obstacle(line, name)):
+        flow += suffix.encode()
+        needs_room = flow in self.queue.flows or len(frame) > _RENEWALS_BYTES
+        if needs_room and (words := self._room.obstacle(flow, name)):
             self._refuse(letter, words)
             return
-        self._room.add(line, name, len(frame) + _MESSAGE_BYTES)
+        self._room.add(flow, name, len(frame) + _MESSAGE_BYTES)
         cost = operations + len(frame) // COST_BYTES
-        self.queue.add(line, name + suffix, (letter, line, name), cost)
+        self.queue.add(flow, name + suffix, (letter, flow, name), cost)
 
     def drop(self, clients: set[bytes]) -> None:
         """Forget connections that have ended, with their messages."""
-        lines = clients | {client + _RENEWS.encode() for client in clients}
-        for line in lines:
-            self.queue.debts.pop(line, 0)
+        flows = clients | {client + _RENEWS.encode() for client in clients}
+        for flow in flows:
+            self.queue.debts.pop(flow, 0)
 
         def is_wanted(waiting: _Waiting) -> bool:
-            letter, line, name = waiting
-            if line in lines:
-                self._room.add(line, name, -len(letter.frame) - _MESSAGE_BYTES)
-            return line not in lines
+            letter, flow, name = waiting
+            if flow in flows:
+                self._room.add(flow, name, -len(letter.frame) - _MESSAGE_BYTES)
+            return flow not in flows
 
-        if not lines.isdisjoint(self.queue.lines):
+        if not flows.isdisjoint(self.queue.flows):
             self.queue.keep(is_wanted)
 
     def _read_waiting(self, waiting: _Waiting) -> int:
-        letter, line, name = waiting
-        self._room.add(line, name, -len(letter.frame) - _MESSAGE_BYTES)
+        letter, flow, name = waiting
+        self._room.add(flow, name, -len(letter.frame) - _MESSAGE_BYTES)
         return self._read(letter)
 
     def _read(self, letter: FromClient) -> int:
@@ -119,7 +119,7 @@ class Intake:
                 self._answers.refuse_unread(part)
                 is_refused = True
         if is_refused or not cost:
-            operations, first = read_head(letter.frame)
+            operations, first = peek_operations(letter.frame)
             cost += operations + parts_within(letter.frame) // 4
             cost += TABLE[first].weight if first in TABLE else 0
         return cost

@@ -8,8 +8,8 @@ has a turn at each heartbeat.
 from collections.abc import Callable
 from typing import Any
 
-from dkv.actors.gateway.answers import Answers
-from dkv.actors.gateway.pending import Pending, PendingBatch, PendingRequests
+from dkv.actors.gateway.answers import UNREAD, Answers
+from dkv.actors.gateway.pending import Pending, PendingRequests
 from dkv.actors.gateway.turn import Turn
 from dkv.actors.unsent import Unsent
 from dkv.errors import Code
@@ -34,16 +34,16 @@ class LocalRequests:
         unsent: Unsent,
         applied: AppliedEntries,
         limits: ClusterLimits,
-        founding: ClusterSeed,
+        seed: ClusterSeed,
         status: Callable[[], dict[str, Any]],
     ) -> None:
         self._node, self._turn, self._applied = node, turn, applied
         self._pending_requests, self._answers, self._unsent = pending_requests, answers, unsent
-        self._limits, self._founding, self._status = limits, founding, status
+        self._limits, self._seed, self._status = limits, seed, status
         self.roster = Roster(())
         self._cluster = b""  # until the state machine tells it
         self._shared: dict[str, bytes] = {}  # answers that are the same for everybody in a turn
-        self._tails: dict[int, tuple[int, Pending, TailQuery]] = {}  # by batch; with the wait's end
+        self._tails: dict[Pending, tuple[int, TailQuery]] = {}  # with the end of the wait
         self._statuses: list[Pending] = []
         self.due_us = NEVER_US
 
@@ -56,15 +56,18 @@ class LocalRequests:
             case "tail":
                 self._add_tail(pending)
             case "present":
-                self._answers.reply(pending, pack_answer(0, (_facts_of(pending),)))
+                owner = pending.principal
+                role = owner.role.name.lower()
+                facts = {"name": owner.name, "role": role, "not_after": owner.not_after}
+                self._answers.reply(pending, pack_answer(0, (facts,)))
             case "introduce" if pending.principal.name in self.roster.gone:
                 name = pending.principal.name
                 words = f"{name} was removed; to invite it again: `dkvctl member add {name}`"
                 self._answers.refuse(pending, Code.NOT_INVITED, words)
             case name:
                 if name not in self._shared:
-                    told = self._members() if name == "members" else self._introduction()
-                    self._shared[name] = pack_answer(0, (told,))
+                    result = self._members() if name == "members" else self._introduction()
+                    self._shared[name] = pack_answer(0, (result,))
                 self._answers.reply(pending, self._shared[name])
 
     def end_turn(self) -> None:
@@ -77,23 +80,22 @@ class LocalRequests:
             self._statuses.clear()
         self.due_us = NEVER_US
         is_answered = False
-        for number, (until_us, pending, query) in list(self._tails.items()):
+        for pending in self._answers.drop_late(list(self._tails)):
+            until_us, query = self._tails[pending]
             if query.after < self._applied.last:
                 until_us = 0
-            if not pending.done and (is_answered or until_us > self._turn.now.us):
+            if is_answered or until_us > self._turn.now.us:
                 self.due_us = min(self.due_us, until_us)
-                continue
-            del self._tails[number]
-            self._pending_requests.take(number)
-            if not pending.done:
+            else:
                 self._answer_tail(pending, query)
                 is_answered = True
+        self._tails = {pending: tail for pending, tail in self._tails.items() if not pending.done}
 
-    def retry(self, number: int, batch: PendingBatch, waiting: list[Pending]) -> None:
-        raise AssertionError(f"letters inside a node are not lost: {number}, {batch}, {waiting}")
-
-    def refused(self, batch: PendingBatch, code: Code) -> None:
-        raise AssertionError(f"nobody refuses these: {batch}, {code}")
+    def drop(self, clients: set[bytes]) -> None:
+        """Close the tails of connections that have ended."""
+        for pending in [pending for pending in self._tails if pending.client in clients]:
+            del self._tails[pending]
+            self._pending_requests.close(pending)
 
     # -- following the log -----------------------------------------------------------------------
     def _add_tail(self, pending: Pending) -> None:
@@ -108,14 +110,11 @@ class LocalRequests:
         until_us = min(now_us + fields["wait_ms"] * MS, pending.deadline_us - WATCH_MARGIN_MS * MS)
         pending.refused_code, pending.refused_words = Code.TIMEOUT, "this node is too busy"
         self._pending_requests.open(pending)
-        number = self._pending_requests.hold(self, [pending], NEVER_US)
-        self._tails[number] = until_us, pending, query
+        self._tails[pending] = until_us, query
 
     def _answer_tail(self, pending: Pending, query: TailQuery) -> None:
-        self._pending_requests.close(pending)
         if self._unsent.is_full(pending.client):
-            words = "this connection has not read its earlier replies"
-            self._answers.refuse(pending, Code.BUSY, words)
+            self._answers.fail(pending, Code.BUSY, UNREAD)
             return
         items, after = self._applied.describe(query, self._turn.now)
         status = self._status()
@@ -130,14 +129,13 @@ class LocalRequests:
         }
         for fact in ("role", "leader", "term", "last", "saved", "commit"):
             page[fact] = status["consensus"][fact]
-        self._answers.reply(pending, pack_answer(status["machine"]["revision"], (page,)))
+        self._answers.answer(pending, pack_answer(status["machine"]["revision"], (page,)))
 
     def end_tails(self, code: Code, words: str) -> None:
         """Refuse those that wait for news: they would only delay the node's stop."""
-        for _until_us, pending, _query in self._tails.values():
-            if not pending.done:
-                self._pending_requests.close(pending)
-                self._answers.refuse(pending, code, words)
+        for pending in self._tails:
+            self._answers.fail(pending, code, words)
+        self._tails.clear()
 
     # -- facts -----------------------------------------------------------------------------------
     def identified(self, letter: Identified) -> None:
@@ -160,12 +158,11 @@ class LocalRequests:
 
     def _introduction(self) -> dict[str, Any]:
         """What a new node needs to create its data directory and join."""
-        founding = self._founding
         return {
-            "authority": founding.authority,
-            "token": founding.token,
-            "names": list(founding.names),
-            "salt": founding.salt,
+            "authority": self._seed.authority,
+            "token": self._seed.token,
+            "names": list(self._seed.names),
+            "salt": self._seed.salt,
             "limits": self._limits._asdict(),
             "members": [
                 {"name": name, "peer_address": peer, "client_address": client, "key": key}
@@ -173,12 +170,3 @@ class LocalRequests:
                 if name not in self.roster.gone
             ],
         }
-
-
-def _facts_of(pending: Pending) -> dict[str, Any]:
-    principal = pending.principal
-    return {
-        "name": principal.name,
-        "role": principal.role.name.lower(),
-        "not_after": principal.not_after,
-    }

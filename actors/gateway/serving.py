@@ -5,25 +5,21 @@ A change of leader takes only a moment and is not logged as a problem. A node th
 logs the reason, and repeats it at growing intervals.
 """
 
+from dkv.actors.gateway.turn import Turn
 from dkv.actors.reminder import Reminder
 from dkv.errors import Code
-from dkv.letters.messages import LeaderChanged, LogLine
+from dkv.letters.messages import LeaderChanged
 from dkv.limits import SECOND
 
 
 class Serving:
-    """Knows who leads, and makes the log lines about it."""
+    """Unless `is_served`, call `remind` in each turn."""
 
-    def __init__(self) -> None:
-        self._led, self.is_served = LeaderChanged(0, "", False, ()), False
+    def __init__(self, turn: Turn) -> None:
+        self._turn, self.is_served = turn, False
         self._since_us = 0  # since when clients are not served
         self._reminder: Reminder | None = None  # set while clients are not served
         self._is_open = False  # whether the last log line about it said that clients are served
-
-    @property
-    def due_us(self) -> int | None:
-        """When `look` has a log line."""
-        return self._reminder.due_us if self._reminder else None
 
     @property
     def obstacle(self) -> tuple[Code, str] | None:
@@ -31,46 +27,37 @@ class Serving:
         can."""
         if self.is_served:
             return None
-        names = ", ".join(self._led.waiting)
-        if not self._led.opened:
+        names = ", ".join(self._turn.led.waiting)
+        if not self._turn.led.opened:
             return Code.FORMING, f"it waits for {names or 'a leader'}"
         why = f" and hears nothing of {names}" if names else ": one is being elected"
         return Code.NO_LEADER, f"it knows no leader{why}"
 
-    def take(self, led: LeaderChanged) -> list[LogLine]:
-        """Note who leads now; returns log lines about what has changed."""
-        before, self._led = self._led, led
+    def leader_changed(self, before: LeaderChanged) -> None:
+        """Log what has changed."""
+        led = self._turn.led
         self.is_served = led.opened and bool(led.leader)
-        said = []
         if not led.opened and led.waiting and led.waiting != before.waiting:
-            said.append(
-                LogLine("info", "forming", f"the cluster waits for {', '.join(led.waiting)}")
-            )
+            self._turn.log("info", "forming", f"the cluster waits for {', '.join(led.waiting)}")
         if led.leader != before.leader:
             words = f"{led.leader} leads" if led.leader else "no leader is known"
-            said.append(LogLine("info", "leader", f"{words}, term {led.term}"))
+            self._turn.log("info", "leader", f"{words}, term {led.term}")
         if before.opened and led.level > before.level:
             words = f"all members know feature level {led.level}: older versions are refused now"
-            said.append(LogLine("info", "level", words))
+            self._turn.log("info", "level", words)
         if self.is_served:
             self._reminder = None
             if not self._is_open:
                 self._is_open = True
-                said.append(LogLine("info", "open", "the cluster serves clients"))
-        return said
+                self._turn.log("info", "open", "the cluster serves clients")
 
-    def look(self, now_us: int) -> list[LogLine]:
-        """Log lines that are due because clients have not been served for some time. Call this only
-        while they are not."""
-        if self.obstacle is None:
-            return []
+    def remind(self) -> int:
+        """Log why clients are not served, if it is time. Returns when it is time again."""
+        now_us = self._turn.now.us
         if self._reminder is None:
             self._since_us, self._reminder = now_us, Reminder(now_us)
-        if not self._reminder.is_due(now_us):
-            return []
-        self._is_open = False
-        _code, words = self.obstacle
-        seconds = (now_us - self._since_us) // SECOND
-        return [
-            LogLine("warning", "waiting", f"clients have not been served for {seconds} s: {words}")
-        ]
+        if self._reminder.is_due(now_us) and (obstacle := self.obstacle):
+            self._is_open, seconds = False, (now_us - self._since_us) // SECOND
+            words = f"clients have not been served for {seconds} s: {obstacle[1]}"
+            self._turn.log("warning", "waiting", words)
+        return self._reminder.due_us

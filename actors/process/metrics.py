@@ -240,8 +240,8 @@ class Exposition(Collector):
     def _histograms(self) -> Iterator[tuple[str, list[str], Histogram]]:
         for name, find in self._sources.histograms.items():
             yield name, [], find()
-        for edge, histogram in self._sources.requests.durations.items():
-            yield "dkv_gateway_request_seconds", [edge], histogram
+        for route, histogram in self._sources.requests.durations.items():
+            yield "dkv_gateway_request_seconds", [route], histogram
 
 
 def _family(meaning: MetricDescription) -> Any:

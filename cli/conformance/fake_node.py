@@ -176,7 +176,7 @@ class FakeNode:
 
         def kind(place: int) -> Any:
             op = message.ops[place]
-            if TABLE[op[0]].edge == "write":
+            if TABLE[op[0]].route == "write":
                 return "write"
             together = op[0] == "get" and not self.splits
             return arguments_of(op)["serializable"] if together else place

@@ -4,7 +4,7 @@ The result depends only on the operation, the cluster's limits and the feature l
 decide alike, whatever version of dkv they run. An operation or argument of a later level does not
 exist yet.
 
-Every check exists twice. An expression that is compiled from the table accepts sound operations
+Every check exists twice. An expression that is compiled from the table accepts valid operations
 quickly. If it does not, the slow check goes argument by argument. It decides, and says what is
 wrong.
 """
@@ -39,17 +39,17 @@ class Checker:
     def __init__(self, limits: ClusterLimits, level: int) -> None:
         self._limits, self.level = limits, level
         self._known = {
-            name: (row, _sound(_arguments(row, level), limits))
-            for name, row in TABLE.items()
-            if row.level <= level
+            name: (kind, _quick_check(_arguments(kind, level), limits))
+            for name, kind in TABLE.items()
+            if kind.level <= level
         }
 
     def check(self, op: Any) -> OperationKind:
-        """Return the table's row of an operation. Raises `Malformed` if anything in it is wrong."""
+        """Return the kind of an operation. Raises `Malformed` if anything in it is wrong."""
         try:
-            row, is_sound = self._known[op[0]]
-            if is_sound(op):
-                return row
+            kind, is_valid = self._known[op[0]]
+            if is_valid(op):
+                return kind
         except (TypeError, LookupError):
             pass
         return self._judge(op)
@@ -64,21 +64,21 @@ class Checker:
             if name in TABLE:
                 raise OfLaterLevel(name)
             raise Malformed(Code.UNSUPPORTED, words)
-        row = self._known[name][0]
-        arguments = _arguments(row, self.level)
+        kind = self._known[name][0]
+        arguments = _arguments(kind, self.level)
         if len(op) - 1 > len(arguments):
             words = f"{name} has at most {len(arguments)} arguments here, not {len(op) - 1}"
-            if len(op) - 1 <= len(row.arguments):
-                later = row.arguments[len(op) - 2].name
+            if len(op) - 1 <= len(kind.arguments):
+                later = kind.arguments[len(op) - 2].name
                 raise OfLaterLevel(f"`{later}` of {name}")
             raise Malformed(Code.UNSUPPORTED, words)
         for argument, value in zip(arguments, (*op[1:], *[None] * len(arguments)), strict=False):
             _judge_value(argument, value, self._limits)
-        return row
+        return kind
 
 
-def _arguments(row: OperationKind, level: int) -> tuple[Argument, ...]:
-    return tuple(each for each in row.arguments if each.level <= level)
+def _arguments(kind: OperationKind, level: int) -> tuple[Argument, ...]:
+    return tuple(each for each in kind.arguments if each.level <= level)
 
 
 def _most(argument: Argument, limits: ClusterLimits) -> int:
@@ -107,20 +107,20 @@ def _judge_value(argument: Argument, value: Any, limits: ClusterLimits) -> None:
 
 
 @lru_cache(maxsize=128)  # the gateway and the state machine have a checker each, often the same
-def _sound(arguments: tuple[Argument, ...], limits: ClusterLimits) -> Callable[[Any], bool]:
+def _quick_check(arguments: tuple[Argument, ...], limits: ClusterLimits) -> Callable[[Any], bool]:
     """Return a function that tells whether an array (whose first element is the name) has these
     arguments."""
     names: dict[str, Any] = {}
     rest = "True"  # the condition for the arguments after `place`
     for place, argument in reversed(list(enumerate(arguments, 1))):
-        kind = names[f"kind{place}"] = argument.type
-        sound = f"type(v := x[{place}]) is kind{place}"
-        if kind is not bool:
-            size = "v" if kind is int else "len(v)"
-            sound += f" and {argument.least} <= {size} <= {_most(argument, limits)}"
+        names[f"type{place}"] = argument.type
+        valid = f"type(v := x[{place}]) is type{place}"
+        if argument.type is not bool:
+            size = "v" if argument.type is int else "len(v)"
+            valid += f" and {argument.least} <= {size} <= {_most(argument, limits)}"
         if argument.required:  # these come first
-            rest = f"n > {place} and {sound} and {rest}"
+            rest = f"n > {place} and {valid} and {rest}"
         else:
-            rest = f"(n <= {place} or ({sound} or v is None) and {rest})"
+            rest = f"(n <= {place} or ({valid} or v is None) and {rest})"
     shape = f"type(x) is tuple and (n := len(x)) <= {len(arguments) + 1}"
     return eval(f"lambda x: {shape} and {rest}", names)  # type: ignore[no-any-return]

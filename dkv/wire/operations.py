@@ -8,6 +8,7 @@ An operation is an array: its name, then its arguments in the order of the table
 left out at the end, or nil, have their default.
 """
 
+from collections.abc import Callable
 from enum import IntEnum
 from typing import Any, NamedTuple
 
@@ -57,7 +58,7 @@ class Argument(NamedTuple):
 class OperationKind(NamedTuple):
     """One kind of operation.
 
-    `edge` says which part of the cluster answers: `write` operations go through the log, `read`
+    `route` says which part of the cluster answers: `write` operations go through the log, `read`
     operations to a state machine, `here` operations to the gateway of the node that was asked, and
     `lead` operations to the leader's consensus actor. `returns` is the form of the result: one
     value (`int`), an array of parts in this order (`[deleted int, more bool]`), or a map
@@ -65,7 +66,7 @@ class OperationKind(NamedTuple):
     operation may be used."""
 
     name: str
-    edge: str
+    route: str
     role: Role
     arguments: tuple[Argument, ...]
     returns: str
@@ -79,7 +80,7 @@ class OperationKind(NamedTuple):
     @property
     def is_change(self) -> bool:
         """Whether it may change something. If so, a lost answer leaves the outcome unknown."""
-        return self.edge == "write" or (self.edge == "lead" and self.name != "member_list")
+        return self.route == "write" or (self.route == "lead" and self.name != "member_list")
 
 
 class Malformed(Exception):
@@ -107,91 +108,106 @@ _CLIENT = Argument("client_address", str, 300, "")
 _FORCE = Argument("force", bool, default=False)
 _LEASE = Argument("lease", int, LEASE_ID_MAX, least=1, required=True)
 _ANY_LEASE = Argument("lease", int, LEASE_ID_MAX, 0)
-_PUT_LEASE = _ANY_LEASE._replace(level=TXN_LEVEL)
 _TOKEN = Argument("token", bytes, 2 * 4096, b"")
 _BODY = Argument("body", bytes, "request_bytes_max", required=True)  # see `dkv.wire.txn`
 _OUTCOME = "[succeeded bool, results array, revision int, changes int]"
+_ROWS = "[rows array, token bin]"
 _MEMBERS = (
     "{leader str, term int, index int, pending bool, commit int, level int, removed array, "
     "members array}"
 )
 
 
-def _admin(name: str, *arguments: Argument, returns: str = _MEMBERS) -> OperationKind:
-    return OperationKind(name, "lead", Role.ADMIN, arguments, returns, weight=_COSTLY)
-
-
 def _flags(*names: str) -> list[Argument]:
     return [Argument(name, bool, default=False, level=TXN_LEVEL) for name in names]
 
 
-def _write(
-    name: str, *arguments: Argument, returns: str = "int", grows: bool = False
-) -> OperationKind:
-    return OperationKind(
-        name, "write", Role.WRITER, arguments, returns, grows, numbered=True, level=TXN_LEVEL
-    )
+def _route(route: str, **usual: Any) -> Callable[..., OperationKind]:
+    """Return a function that makes the operations of a route from name, arguments, and the fields
+    of `OperationKind` that are not as `usual`."""
+
+    def make(name: str, *arguments: Argument, **fields: Any) -> OperationKind:
+        return OperationKind(name, route, arguments=arguments, **usual | fields)
+
+    return make
 
 
-def _read(name: str, *arguments: Argument, returns: str, waits: bool = False) -> OperationKind:
-    return OperationKind(
-        name, "read", Role.READER, arguments, returns, waits=waits, level=TXN_LEVEL
-    )
-
+_write = _route("write", role=Role.WRITER, returns="int", numbered=True)
+_read = _route("read", role=Role.READER)
+_here = _route("here", role=Role.READER)
+_lead = _route("lead", role=Role.ADMIN, returns=_MEMBERS, weight=_COSTLY)
 
 _OPERATIONS = (
-    OperationKind(
-        *("put", "write", Role.WRITER),
-        (_KEY, _VALUE, _EXPECTED, _PUT_LEASE, *_flags("keep_lease", "keep_value", "stamp")),
-        "int",
-        grows=True,
-        numbered=True,
-    ),
-    OperationKind("delete", "write", Role.WRITER, (_KEY, _EXPECTED), "int", numbered=True),
-    OperationKind(
-        *("delete_range", "write", Role.WRITER),
-        (_START, _END, Argument("limit", int, RANGE_DELETE_MAX, RANGE_DELETE_MAX, 1)),
-        "[deleted int, more bool]",
-        numbered=True,
-    ),
-    OperationKind(
-        *("compact", "write", Role.ADMIN),
-        (Argument("revision", int), Argument("keep", int)),
-        "[compacted int]",
-        numbered=True,
-    ),
-    _write("txn", _BODY, returns=_OUTCOME),
-    _write("add", _KEY, Argument("by", int, default=1, least=-INT_MAX - 1), grows=True),
     _write(
-        "copy", _KEY._replace(name="prefix"), _KEY._replace(name="to"), *_flags("move"), grows=True
+        "put",
+        _KEY,
+        _VALUE,
+        _EXPECTED,
+        _ANY_LEASE._replace(level=TXN_LEVEL),
+        *_flags("keep_lease", "keep_value", "stamp"),
+        grows=True,
     ),
-    _write("grant", _LEASE, Argument("ttl_ms", int, LEASE_TTL_MS_MAX, required=True)),
-    _write("revoke", _LEASE),
-    OperationKind("renew", "write", Role.WRITER, (_LEASE,), "int", level=TXN_LEVEL),
-    OperationKind("open_session", "write", Role.WRITER, (), "[session int, ttl_ms int]"),
-    OperationKind("keep_alive", "write", Role.WRITER, (_SESSION,), "nil"),
-    OperationKind("close_session", "write", Role.WRITER, (_SESSION,), "nil"),
-    OperationKind(
-        *("get", "read", Role.READER, (_KEY, _SERIALIZABLE, _REVISION._replace(level=TXN_LEVEL))),
-        "[value bin, key_revision int, created int, version int, author str, wall int, lease int]",
+    _write("delete", _KEY, _EXPECTED),
+    _write(
+        "delete_range",
+        _START,
+        _END,
+        Argument("limit", int, RANGE_DELETE_MAX, RANGE_DELETE_MAX, 1),
+        returns="[deleted int, more bool]",
     ),
-    OperationKind(
-        *("list", "read", Role.READER),
-        (
-            *(_START, _END),
-            Argument("limit", int, LIST_LIMIT_MAX, LIST_LIMIT_DEFAULT, 1),
-            _TOKEN,
-            _REVISION,
-            Argument("keys_only", bool, default=False),
-            Argument("count_only", bool, default=False),
-            _SERIALIZABLE,
-            *_flags("full", "total"),
-        ),
-        "[items array, count int, token bin, total int, newest int]",
+    _write(
+        "compact",
+        Argument("revision", int),
+        Argument("keep", int),
+        returns="[compacted int]",
+        role=Role.ADMIN,
     ),
-    _read("read", _BODY, _SERIALIZABLE, returns=_OUTCOME),
+    _write("txn", _BODY, returns=_OUTCOME, level=TXN_LEVEL),
+    _write(
+        "add", _KEY, Argument("by", int, default=1, least=-INT_MAX - 1), grows=True, level=TXN_LEVEL
+    ),
+    _write(
+        "copy",
+        _KEY._replace(name="prefix"),
+        _KEY._replace(name="to"),
+        *_flags("move"),
+        grows=True,
+        level=TXN_LEVEL,
+    ),
+    _write(
+        "grant", _LEASE, Argument("ttl_ms", int, LEASE_TTL_MS_MAX, required=True), level=TXN_LEVEL
+    ),
+    _write("revoke", _LEASE, level=TXN_LEVEL),
+    _write("renew", _LEASE, numbered=False, level=TXN_LEVEL),
+    _write("open_session", returns="[session int, ttl_ms int]", numbered=False),
+    _write("keep_alive", _SESSION, returns="nil", numbered=False),
+    _write("close_session", _SESSION, returns="nil", numbered=False),
     _read(
-        *("watch", _START, _END._replace(limit=4096 + 1)),  # the end of the longest key's range
+        "get",
+        _KEY,
+        _SERIALIZABLE,
+        _REVISION._replace(level=TXN_LEVEL),
+        returns="[value bin, key_revision int, created int, version int, author str, wall int, "
+        "lease int]",
+    ),
+    _read(
+        "list",
+        _START,
+        _END,
+        Argument("limit", int, LIST_LIMIT_MAX, LIST_LIMIT_DEFAULT, 1),
+        _TOKEN,
+        _REVISION,
+        Argument("keys_only", bool, default=False),
+        Argument("count_only", bool, default=False),
+        _SERIALIZABLE,
+        *_flags("full", "total"),
+        returns="[items array, count int, token bin, total int, newest int]",
+    ),
+    _read("read", _BODY, _SERIALIZABLE, returns=_OUTCOME, level=TXN_LEVEL),
+    _read(
+        "watch",
+        _START,
+        _END._replace(limit=4096 + 1),  # the end of the longest key's range
         _REVISION,
         Argument("cursor", bytes, 64, b""),
         Argument("wait_ms", int, WATCH_WAIT_MS_MAX, 0),
@@ -200,111 +216,102 @@ _OPERATIONS = (
         *_flags("previous"),
         returns="[events array, cursor bin, through int, whole bool]",
         waits=True,
+        level=TXN_LEVEL,
     ),
     # It writes no entry, but a message of a session may carry it into the log, where all members
     # must refuse it with the same code. So it has a level.
-    OperationKind(
-        name="withdraw",
-        edge="here",
-        role=Role.READER,
-        arguments=(Argument("id", int, required=True),),
-        returns="bool",
-        level=THIRD_LEVEL,
+    _here("withdraw", Argument("id", int, required=True), returns="bool", level=THIRD_LEVEL),
+    _read(
+        "history",
+        _KEY,
+        Argument("limit", int, HISTORY_LIMIT_MAX, 100, 1),
+        _TOKEN,
+        _SERIALIZABLE,
+        returns="[versions array, token bin]",
+        level=TXN_LEVEL,
+    ),
+    _read("leases", _ANY_LEASE, _TOKEN, _SERIALIZABLE, returns=_ROWS, level=TXN_LEVEL),
+    _read(
+        "hash", Argument("index", int, default=0), _SERIALIZABLE, returns="[index int, hash str]"
     ),
     _read(
-        *(
-            "history",
-            _KEY,
-            Argument("limit", int, HISTORY_LIMIT_MAX, 100, 1),
-            _TOKEN,
-            _SERIALIZABLE,
-        ),
-        returns="[versions array, token bin]",
+        "snapshot",
+        _REVISION,
+        *[Argument(name, int, default=0) for name in ("after", "index", "compacted")],
+        Argument("cluster", bytes, 16, b""),
+        _SERIALIZABLE,
+        returns="[versions array, next int, of map]",
+        role=Role.ADMIN,
     ),
-    _read("leases", _ANY_LEASE, _TOKEN, _SERIALIZABLE, returns="[rows array, token bin]"),
-    OperationKind(
-        *("hash", "read", Role.READER, (Argument("index", int, default=0), _SERIALIZABLE)),
-        "[index int, hash str]",
+    _read(
+        "space",
+        Argument("prefix", bytes, "key_bytes_max", b""),
+        Argument("depth", int, SPACE_DEPTH_MAX, 1),
+        Argument("token", bytes, 64, b""),
+        _SERIALIZABLE,
+        returns=_ROWS,
     ),
-    OperationKind(
-        *("snapshot", "read", Role.ADMIN),
-        (
-            _REVISION,
-            *[Argument(name, int, default=0) for name in ("after", "index", "compacted")],
-            Argument("cluster", bytes, 16, b""),
-            _SERIALIZABLE,
-        ),
-        "[versions array, next int, of map]",
+    _here(
+        "members",
+        returns="{node str, leader str, term int, members array, limits map, cluster bin}",
     ),
-    OperationKind(
-        *("space", "read", Role.READER),
-        (
-            Argument("prefix", bytes, "key_bytes_max", b""),
-            Argument("depth", int, SPACE_DEPTH_MAX, 1),
-            Argument("token", bytes, 64, b""),
-            _SERIALIZABLE,
-        ),
-        "[rows array, token bin]",
-    ),
-    OperationKind(
-        *("members", "here", Role.READER, ()),
-        "{node str, leader str, term int, members array, limits map, cluster bin}",
-    ),
-    OperationKind(
-        *("status", "here", Role.READER, ()),
-        "{node map, gateway map, consensus map, log map, machine map}",
+    _here(
+        "status",
+        returns="{node map, gateway map, consensus map, log map, machine map}",
         weight=_COSTLY,
     ),
-    OperationKind(
-        *("tail", "here", Role.ADMIN),
-        (
-            # Only nodes of 0.3 read `after_term`, `settled` and `committed`.
-            *[Argument(name, int, default=0) for name in ("after", "after_term", "settled")],
-            Argument("limit", int, TAIL_ENTRIES_MAX, TAIL_ENTRIES_MAX, 1),
-            Argument("wait_ms", int, TAIL_WAIT_MS_MAX, 0),
-            Argument("prefix", bytes, "key_bytes_max"),
-            Argument("author", str, NAME_BYTES_MAX),
-            Argument("brief", bool, default=False),
-            Argument("committed", bool, default=False),
-        ),
-        "{items array, after int, first int, applied int, cluster bin, role str, leader str, "
-        "term int, last int, saved int, commit int, after_term int, settled int}",
+    _here(
+        "tail",
+        # Only nodes of 0.3 read `after_term`, `settled` and `committed`.
+        *[Argument(name, int, default=0) for name in ("after", "after_term", "settled")],
+        Argument("limit", int, TAIL_ENTRIES_MAX, TAIL_ENTRIES_MAX, 1),
+        Argument("wait_ms", int, TAIL_WAIT_MS_MAX, 0),
+        Argument("prefix", bytes, "key_bytes_max"),
+        Argument("author", str, NAME_BYTES_MAX),
+        Argument("brief", bool, default=False),
+        Argument("committed", bool, default=False),
+        returns="{items array, after int, first int, applied int, cluster bin, role str, "
+        "leader str, term int, last int, saved int, commit int, after_term int, settled int}",
+        role=Role.ADMIN,
         waits=True,
         weight=_COSTLY,
     ),
-    OperationKind("member_list", "lead", Role.READER, (), _MEMBERS, weight=_COSTLY),
-    _admin("member_add", _NAME, _PEER, _CLIENT, Argument("learner", bool, default=False)),
-    _admin("member_remove", _NAME, _FORCE),
-    _admin("member_promote", _NAME, _FORCE),
-    _admin("member_replace", _NAME),
-    _admin("member_update", _NAME, _PEER, _CLIENT, Argument("certificate", bytes, 4096, b"")),
-    _admin("leader_transfer", Argument("name", str, NAME_BYTES_MAX, ""), returns="{leader str}"),
-    OperationKind(
-        *("join", "lead", Role.GUEST),
-        (
-            _NAME,
-            Argument("disk", int, least=1, required=True),
-            *(_PEER, _CLIENT),
-            Argument("level", int, default=FIRST_LEVEL),
-        ),
-        _MEMBERS,
+    _lead("member_list", role=Role.READER),
+    _lead("member_add", _NAME, _PEER, _CLIENT, Argument("learner", bool, default=False)),
+    _lead("member_remove", _NAME, _FORCE),
+    _lead("member_promote", _NAME, _FORCE),
+    _lead("member_replace", _NAME),
+    _lead("member_update", _NAME, _PEER, _CLIENT, Argument("certificate", bytes, 4096, b"")),
+    _lead("leader_transfer", Argument("name", str, NAME_BYTES_MAX, ""), returns="{leader str}"),
+    _lead(
+        "join",
+        _NAME,
+        Argument("disk", int, least=1, required=True),
+        _PEER,
+        _CLIENT,
+        Argument("level", int, default=FIRST_LEVEL),
+        role=Role.GUEST,
         nodes=True,
         weight=16 * _COSTLY,  # the key of a node that was never invited may ask for it
     ),
-    OperationKind(
-        *("introduce", "here", Role.GUEST, ()),
-        "{authority bin, token str, names array, salt bin, limits map, members array}",
+    _here(
+        "introduce",
+        returns="{authority bin, token str, names array, salt bin, limits map, members array}",
+        role=Role.GUEST,
         nodes=True,
     ),
-    OperationKind(
-        *("present", "here", Role.GUEST),
-        (Argument("certificate", bytes, 4096, least=1, required=True),),
-        "{name str, role str, not_after int}",
+    _here(
+        "present",
+        Argument("certificate", bytes, 4096, least=1, required=True),
+        returns="{name str, role str, not_after int}",
+        role=Role.GUEST,
         weight=31,  # a signature is checked
     ),
 )
 TABLE: dict[str, OperationKind] = {operation.name: operation for operation in _OPERATIONS}
-_DEFAULTS = {row.name: {each.name: each.default for each in row.arguments} for row in _OPERATIONS}
+_DEFAULTS = {
+    kind.name: {each.name: each.default for each in kind.arguments} for kind in _OPERATIONS
+}
 
 
 def operation(name: str, /, **arguments: Any) -> tuple[Any, ...]:

@@ -1,6 +1,6 @@
 """What the writes of a request are called, and what they ask of the cluster.
 
-A request may hold unsound operations beside sound ones, because it must stay as the client sent it.
+A request may hold invalid operations beside valid ones, because it must stay as the client sent it.
 So the functions here take any operation, and none returns text of the sender.
 """
 
@@ -30,10 +30,10 @@ def name_of(op: Any) -> str:
 
 def traits_of_writes(ops: tuple[Op, ...], newest: Checker) -> Traits:
     """Return what the writes of a request may do at any feature level; `newest` checks by the
-    highest one. Raises `Malformed` if one of several must be alone, or if the only one is unsound.
+    highest one. Raises `Malformed` if one of several must be alone, or if the only one is invalid.
 
     The log holds every byte of a request, whatever comes of it. So a request also needs space if it
-    has an unsound operation, or transactions that carry much more than the keys that they
+    has an invalid operation, or transactions that carry much more than the keys that they
     delete."""
     grows = revokes = False
     carried = parts = 0
@@ -43,14 +43,14 @@ def traits_of_writes(ops: tuple[Op, ...], newest: Checker) -> Traits:
             continue
         unread = 0
         try:
-            row = newest.check(op)
-            if row.name == "txn":
+            kind = newest.check(op)
+            if kind.name == "txn":
                 unread = parts_within(op[1])
                 txn = read_txn(op[1], newest)
                 traits = traits_of(txn)
                 carried += 0 if traits.grows else len(op[1]) - _deleted_key_bytes(txn)
             else:
-                traits = Traits(grows=row.grows, is_heavy=copies(op))
+                traits = Traits(grows=kind.grows, is_heavy=copies(op))
         except Malformed:
             if len(ops) == 1:
                 raise

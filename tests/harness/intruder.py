@@ -18,7 +18,7 @@ from tests.harness.thief import AUTHOR
 
 GUEST = ""  # it shows no certificate
 INTRUDERS = (f"{AUTHOR}:reader", f"{AUTHOR}:node", GUEST)
-_WRITES = [name for name, row in TABLE.items() if row.edge == "write"]
+_WRITES = [name for name, row in TABLE.items() if row.route == "write"]
 _OTHERS = [name for name in TABLE if name not in _WRITES and name != "present"]
 _JUNK = (None, True, 0, -1, INT_MAX, "", "x", b"", b"put", bytes(5_000), (), ("put", b"k", b"v"))
 

@@ -468,7 +468,7 @@ CATALOGUE = (
                 ClientReads,
                 "send",
                 "    number = self._pending_requests.post(",
-                "    if earlier := self._pending_requests.get(getattr(self, 'last', 0)):\n"
+                "    if earlier := self._pending_requests.batches.get(getattr(self, 'last', 0)):\n"
                 "        earlier.members += reads\n"
                 "        self._reading.pop(self.last, None)\n"
                 "        self.new = []\n"

@@ -79,7 +79,7 @@ def test_the_log_of_this_release_has_everything_that_can_be_applied() -> None:
         for place, op in enumerate(request[-1])
         if not {None, place} & {error[0] for error in errors}
     }
-    assert done == {name for name, row in TABLE.items() if row.edge == "write"}
+    assert done == {name for name, row in TABLE.items() if row.route == "write"}
     refused = {Code(error[1]).name for errors, *_rest in answers for error in errors}
     sources = "".join(map(getsource, (apply, state, sessions, checking, txn, bodies)))
     assert refused == set(re.findall(r"\bCode\.([A-Z_]+)", sources))

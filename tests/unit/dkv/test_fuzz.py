@@ -169,7 +169,7 @@ def test_any_sound_read_has_an_answer(found: list[Any]) -> None:
         row = CHECKER.check(op)
     except Malformed:
         return
-    if row.edge != "read":
+    if row.route != "read":
         return
     replica = opened(LIMITS)
     replica.put(b"k", b"v")

@@ -70,7 +70,7 @@ def test_a_name_has_room_again_when_its_other_connections_have_taken_their_repli
     unsent = Unsent()
     for pipe in crowd(unsent, "anna"):
         pipe.take_all()
-    unsent.look()
+    unsent.refresh()
     unsent.names[b"new"] = "anna"
     assert not unsent.is_full(b"new")
 

@@ -23,7 +23,7 @@ def beginning(name: str) -> str:
     """The first three cells of an operation's row: name, arguments, result."""
     row = TABLE[name]
     role = "node" if row.nodes else row.role.name.lower()
-    shown = f" ({role})" if row.nodes or row.role != USUAL[row.edge] else ""
+    shown = f" ({role})" if row.nodes or row.role != USUAL[row.route] else ""
     arguments = " · ".join(argument(each) for each in row.arguments)
     return f"| `{name}`{shown} | {arguments} | {result(row)} | ".replace("|  |", "| |")
 

@@ -45,7 +45,7 @@ class TransactionCheck:
         if name == "read":
             assert told[2] >= asked.revision, f"a stale read: {told} after {asked}"
             results = [self._model.read(asked.op[1], told[2])]
-        elif TABLE[name].edge == "write":
+        elif TABLE[name].route == "write":
             results = self._results(asked)
         else:
             return

@@ -67,7 +67,7 @@ def test_a_line_keeps_its_debt_while_it_is_empty() -> None:
     table.add(b"honest", "anna", 1, 10_000)
     got: Counter[bytes] = Counter()
     while got.total() < 10_000:
-        if b"costly" not in table.queue.lines:
+        if b"costly" not in table.queue.flows:
             table.add(b"costly", "anna", 100, expected=1)
         got += table.costs(1)
     assert got[b"costly"] <= 5_100
@@ -81,4 +81,4 @@ def test_items_that_are_removed_leave_nothing_behind() -> None:
     table.queue.keep(lambda item: item[1] != 2)
     table.queue.serve(100)
     assert table.served == [(b"stays", 1), (b"stays", 3)]
-    assert (table.queue.lines, table.queue._names) == ({}, {})
+    assert (table.queue.flows, table.queue._names) == ({}, {})

@@ -13,7 +13,7 @@ from dkv.wire.frames import Op
 from dkv.wire.operations import TABLE, Malformed, Role, operation
 from tests.harness.gateway_harness import TTL_US, GatewayHarness
 
-LEAD = [op for op, row in TABLE.items() if row.edge == "lead"]
+LEAD = [op for op, row in TABLE.items() if row.route == "lead"]
 REMOVE, LIST = ("member_remove", "n2"), ("member_list",)
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from dkv.actors.gateway.request_stats import EDGES
+from dkv.actors.gateway.request_stats import ROUTES
 from dkv.actors.process.metrics import TABLE, Exposition, Sources
 from dkv.counters import Counters, Histogram
 from dkv.letters.messages import Applied
@@ -102,7 +102,7 @@ def test_requests_are_counted_by_op_and_outcome(tmp_path: Path) -> None:
     assert b"secret-value" not in text
 
 
-@pytest.mark.parametrize("edge", EDGES)
-def test_each_kind_of_request_has_its_durations(tmp_path: Path, edge: str) -> None:
+@pytest.mark.parametrize("route", ROUTES)
+def test_each_kind_of_request_has_its_durations(tmp_path: Path, route: str) -> None:
     found = samples(Exposition(sources(tmp_path)).text())
-    assert ("dkv_gateway_request_seconds_count", (("kind", edge),)) in found
+    assert ("dkv_gateway_request_seconds_count", (("kind", route),)) in found
