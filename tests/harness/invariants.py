@@ -133,7 +133,7 @@ class Invariants:
         self._hold(check in (None, self.applied[index]), name, "leads with another entry", index)
 
     def _is_like_others(self, node: Any) -> None:
-        if node.hosted[_MACHINE].actor._applying is not None:  # in the midst of an entry
+        if node.hosted[_MACHINE].actor._entries.applying is not None:  # in the midst of an entry
             return
         state = node.state
         now = state.checksum, state.revision, state.state_hash, state.sessions.given

@@ -19,7 +19,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from dkv.actors.machine.machine import STATE_COMMIT_COMMANDS
+from dkv.actors.machine.commits import STATE_COMMIT_COMMANDS
 from dkv.actors.machine.startup_check import check_store
 from dkv.actors.storage.state_db import SqliteStateStore
 from dkv.kv.answer import read_answer

@@ -4,6 +4,8 @@ from dkv.actors.gateway import admission, pending
 from dkv.actors.gateway.reads import ClientReads
 from dkv.actors.log import log
 from dkv.actors.machine import machine, snapshot_receive, snapshot_send
+from dkv.actors.machine.commits import Commits
+from dkv.actors.machine.entry_queue import EntryQueue
 from dkv.actors.recovery import start_checks
 from dkv.cluster import address_book, peer_filter, sender_status
 from dkv.kv import compaction, sessions, state
@@ -190,14 +192,7 @@ CATALOGUE = (
         "The state machine reports a commit as durable while it goes on: the log deletes entries "
         "that state.db then lacks after a crash.",
         to.KEPT_SHORT,
-        (
-            Edit(
-                machine.Machine,
-                "_settle",
-                "self._state.store.settle(wait=wait) and self._committing is not None",
-                "self._committing is not None",
-            ),
-        ),
+        (Edit(Commits, "settle", "not state.store.settle(wait=wait)", "False"),),
     ),
     Mutant(
         "applying_over_a_rollback",
@@ -207,9 +202,9 @@ CATALOGUE = (
             Edit(
                 machine.Machine,
                 "handle",
-                "        raise self._state.store.fault(error) from error\n",
-                "        self._state.store.shelf.forget()\n"
-                "        self._applying = None\n"
+                "        raise runner.state.store.fault(error) from error\n",
+                "        state.store.shelf.forget()\n"
+                "        entries.applying = None\n"
                 "        return []\n",
             ),
         ),
@@ -626,8 +621,8 @@ CATALOGUE = (
         to.RESTARTS,
         (
             Edit(
-                machine.Machine,
-                "_apply",
+                EntryQueue,
+                "apply",
                 "outcome.node == self._node and outcome.boot == self._boot",
                 "outcome.node == self._node",
             ),

@@ -33,7 +33,7 @@ MADE_ANEW = (
     _mutant(
         "cursor_before_the_nonce",
         "A node judges cursors before it has applied OPENED, by the id of its settings.",
-        Edit(Machine, "handle", " and self._state.is_identified", ""),
+        Edit(Machine, "handle", " and state.is_identified", ""),
     ),
     _mutant(
         "nonce_not_random",

@@ -89,7 +89,10 @@ def test_a_member_catches_up_with_entries_that_are_larger_than_a_fetch() -> None
 def entries_in_memory(node: Node) -> int:
     """Return the bytes of the entries that consensus and the state machine hold."""
     machine = node.hosted[Local.MACHINE]
-    held = [*node.raft.tail._entries.values(), *(held[1] for held in machine.actor._entries)]
+    held = [
+        *node.raft.tail._entries.values(),
+        *(held[1] for held in machine.actor._entries.waiting),
+    ]
     held += [e for letter in machine.mailbox if isinstance(letter, Apply) for e in letter.entries]
     return sum({entry.index: entry_bytes(entry) for entry in held}.values())
 

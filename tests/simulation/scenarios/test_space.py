@@ -65,7 +65,7 @@ class Solo:
         for _to, letter in out:
             if isinstance(letter, Durable) and letter.compaction:
                 self.enter(Kind.COMMANDS, pack_batch("", 0, 0, letter.compaction))
-        if self._machine._committing:
+        if self._machine._commits.under_way:
             self._turn(StateCommitted())
         elif self._machine.deadline == 0:
             self._turn()

@@ -111,7 +111,7 @@ class Node:
     # -- what it serves ----------------------------------------------------------------------------
     def serve(self, origin: Origin) -> None:
         """Apply all committed entries of the log, and read everything."""
-        applied = self.actors.machine._state.applied
+        applied = self.actors.machine._runner.state.applied
         entries = [e for e in self._rows() if applied < e.index <= origin.handed]
         reached = entries[-1].index if entries else applied
         asked: list[Any] = [Apply(tuple(entries))] if entries else []
@@ -139,14 +139,14 @@ class Node:
 
     def sweep(self, origin: Origin) -> None:
         """Finish compaction in both, because nobody promises how far it has come."""
-        for state in (self.actors.machine._state, origin.history.model):
+        for state in (self.actors.machine._runner.state, origin.history.model):
             try:
                 sum(compact(state))
             except state.store.errors as error:  # as the state machine does
                 raise state.store.fault(error) from error
 
     def compare_state(self, origin: Origin) -> None:
-        state, model = self.actors.machine._state, origin.history.model
+        state, model = self.actors.machine._runner.state, origin.history.model
         if state.meta()._replace(disk=1) != model.meta():
             raise Wrong(f"the state says {state.meta()}, and should say {model.meta()}")
         found, expected = _sessions(state), _sessions(model)

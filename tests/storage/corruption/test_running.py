@@ -40,7 +40,7 @@ class Running:
         self._node = Node(place, opened)
         self._node.serve(origin)
         self._node.sweep(origin)
-        self._state = self._node.actors.machine._state
+        self._state = self._node.actors.machine._runner.state
         self._state.commit()
         self._state.store.settle(wait=True)
         self.sound: Files = {name: (place / name).read_bytes() for name in NAMES}

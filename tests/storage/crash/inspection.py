@@ -100,6 +100,6 @@ class _Found:
         # `held` with what is there, and no deleted key may have returned.
         if expected != meta._replace(disk=1, row_sum=expected.row_sum, swept=expected.swept):
             return f"state.db says {meta}, and at this entry it should say {expected}"
-        if alive(self.actors.machine._state) != history.alive[meta.applied]:
+        if alive(self.actors.machine._runner.state) != history.alive[meta.applied]:
             return f"at {meta.applied} other keys or leases exist than should"
         return ""

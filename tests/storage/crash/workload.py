@@ -261,13 +261,13 @@ class Life:
     def machine_turn(self, *letters: Any) -> None:
         self._await_commit()
         self._machine_turn(*letters)
-        if self._is_steady and self.machine._committing is not None:
+        if self._is_steady and self.machine._commits.under_way is not None:
             self._await_commit()
             self._machine_turn(StateCommitted())
 
     def _await_commit(self) -> None:
         """Wait until the commit that goes on has ended, or has failed."""
-        while self.machine._committing is not None and self.table._writer.ended.empty():
+        while self.machine._commits.under_way is not None and self.table._writer.ended.empty():
             self._woken.wait()
             self._woken.clear()
 

@@ -111,7 +111,7 @@ class RawClient:
 
     def __init__(self, address: str, identity: Identity | None, timeout_s: float) -> None:
         self.address, self.identity, self.timeout_s = address, identity, timeout_s
-        self._number = first_answering(look_up_now(parse_address(address))).number
+        self._number = first_answering(look_up_now(parse_address(address))).ip
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._key = b""
         self._keys: tuple[bytes, ...] = (b"",)

@@ -5,7 +5,8 @@ from typing import Any
 
 import pytest
 
-from dkv.actors.machine.machine import STATE_COMMIT_COMMANDS, STATE_COMMIT_US, Machine
+from dkv.actors.machine.commits import STATE_COMMIT_COMMANDS, STATE_COMMIT_US
+from dkv.actors.machine.machine import Machine
 from dkv.counters import Counters
 from dkv.errors import ExitCode, Fault
 from dkv.kv.answer import read_answer
@@ -90,7 +91,7 @@ def test_entries_wait_for_a_slow_disk_and_reads_do_not() -> None:
     assert running.end_commit() == [2]
     assert running.state.applied == 6
     reported = []
-    while running.state.applied < 10 or running.machine._committing:
+    while running.state.applied < 10 or running.machine._commits.under_way:
         reported += running.end_commit()
     assert reported == [4, 6, 8, 10]
 

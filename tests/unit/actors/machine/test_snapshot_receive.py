@@ -14,7 +14,7 @@ from dkv.actors.storage.data_dir import DataDirectory
 from dkv.counters import Counters
 from dkv.kv.snapshot_format import running_checksum
 from dkv.kv.state import State
-from dkv.kv.steps import finish
+from dkv.kv.steps import STEP_US, finish
 from dkv.kv.store import Meta, Store, Stores
 from dkv.kv.version import id_at
 from dkv.letters.messages import AskChunk, Chunk, ReadChunk
@@ -80,15 +80,21 @@ def source() -> Replica:
 class Receiver:
     def __init__(self, replica: Replica, stores: Stores) -> None:
         self.replica, self.counters = replica, Counters()
-        self.staging = SnapshotReceiver(stores, replica.limits, DISK, self.counters, STAGED_BYTES)
-        finish(self.staging.verify())
-        self.runner = Runner(replica.state)
+        self.runner = Runner(Replica(replica.limits).state)
+        self.runner.state._base = Meta(DISK)
+        self.staging = SnapshotReceiver(self.runner, stores, self.counters, STAGED_BYTES)
         self.copying = SnapshotSender(CHUNK_BYTES)
 
+    def run(self) -> None:
+        while len(self.runner):
+            self.runner.now_us += STEP_US
+            self.runner.run()
+
     def chunk(self) -> Chunk:
-        self.staging.begin(5)
-        list(self.staging.save(self.runner))
-        ask = self.staging.ask()
+        self.run()
+        self.staging.accept_offer(5)
+        self.run()
+        _to, ask = self.runner.out.pop()
         assert isinstance(ask, AskChunk)
         copied = self.copying.answer(self.replica.state, ReadChunk("n9", b"config", *ask), 1)
         assert copied is not None
@@ -96,7 +102,7 @@ class Receiver:
 
     def go_on(self, chunks: int = 1_000) -> Meta | None:
         for _ in range(chunks):
-            meta = self.staging.add(self.chunk())
+            meta = self.staging.receive(self.chunk())
             if meta is not None:
                 return meta
         return None
@@ -121,7 +127,7 @@ def test_a_received_state_equals_the_original(
         b"config",
     )
     keys = receiver.staging.keys
-    state = finish(receiver.staging.install(meta, receiver.runner))  # type: ignore[arg-type]
+    state = finish(receiver.staging.install(meta))  # type: ignore[arg-type]
     assert is_like(state, source.state)
     again = reopen()
     assert again.stores.staged() is None
@@ -136,6 +142,7 @@ def test_chunks_received_before_a_restart_are_not_asked_for_again(
     assert receiver.go_on(6) is None
     row = receiver.staging.last_id
     again = Receiver(source, reopen().stores)
+    again.run()
     assert 0 < again.staging.last_id <= row
     source.put(b"meanwhile", b"")
     meta = again.go_on()
@@ -185,7 +192,7 @@ def test_a_damaged_or_foreign_chunk_changes_nothing(
     receiver.go_on(3)
     row, chunk = receiver.staging.last_id, receiver.chunk()
     for wrong in damaged(chunk):
-        assert receiver.staging.add(wrong) is None
+        assert receiver.staging.receive(wrong) is None
         assert receiver.staging.last_id == row
     assert receiver.go_on() is not None
 
@@ -217,7 +224,7 @@ def test_nonsense_with_a_valid_checksum_discards_only_the_received_part(
     chunk = receiver.chunk()._replace(more=False, **junk)
     parts = (chunk.row, chunk.versions, chunk.sessions, chunk.head)
     chunk = chunk._replace(check=running_checksum(receiver.staging._checksum, *parts))
-    assert receiver.staging.add(chunk) is None
+    assert receiver.staging.receive(chunk) is None
     assert receiver.counters.get("snapshots_damaged") == 1
     assert receiver.staging.store is None
     assert receiver.go_on() is not None

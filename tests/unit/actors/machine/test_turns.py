@@ -62,9 +62,9 @@ class Timed:
 
     def run(self, *letters: Any) -> list[Any]:
         """Run turns until nothing is left to do. Returns all letters."""
-        out = self.turn(*letters)
-        while self.machine._committing or self.machine.deadline != NEVER_US:
-            if self.machine.deadline and (self.machine._committing or self.machine._installs):
+        out, commits = self.turn(*letters), self.machine._commits
+        while commits.under_way or self.machine.deadline != NEVER_US:
+            if self.machine.deadline and (commits.under_way or not commits.has_room):
                 self._committed.wait(0.01)
             self._committed.clear()
             self.now_us = max(self.now_us, self.machine.deadline % NEVER_US)
@@ -72,7 +72,7 @@ class Timed:
         return out
 
     def enter(self, kind: Kind, payload: bytes, tick: int = 0) -> None:
-        state = self.machine._state
+        state = self.machine._runner.state
         self.run(Apply((follow(state.checksum, (state.applied + 1, 1, kind, tick, 0, payload)),)))
 
     def write(self, *ops: Op) -> None:
@@ -84,7 +84,7 @@ class Timed:
         return answers_of(found.answers[0])[0].result
 
     def receive(self, sender: "Timed") -> None:
-        out = self.run(InstallSnapshot(1, sender.machine._state.applied))
+        out = self.run(InstallSnapshot(1, sender.machine._runner.state.applied))
         while asks := [letter for letter in out if isinstance(letter, AskChunk)]:
             sent = sender.run(ReadChunk("n2", b"", *asks[0]))
             out = self.run(*[x.chunk for x in sent if isinstance(x, ChunkRead)])
