@@ -150,7 +150,7 @@ def is_formed(log_store: LogStore) -> bool:
         if hard is None:
             return False
         return hard.configuration().is_formed or any(
-            entry.kind in CONFIGURING for entry in log_store.rows(1, INT_MAX)
+            entry.kind in CONFIGURING for entry in log_store.entries(1, INT_MAX)
         )
     except log_store.errors as error:
         raise log_store.fault(error) from error

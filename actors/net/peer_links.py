@@ -58,7 +58,6 @@ class PeerLinks:
         self._links: dict[str, Link] = {}
         self._gone: tuple[str, ...] = ()  # former members, which may be switched off
         self._trust_until_us: dict[str, int] = {}  # of those whose link is not distrusted yet
-        self._keys_of: dict[str, KeyPair | None] = {}
 
     def introduce(self, roster: Roster) -> None:
         """Have links to exactly these members, except those whose key is not known yet."""
@@ -73,11 +72,9 @@ class PeerLinks:
         for name, (address, key) in members.items():
             link = self._links.get(name)
             server_key = z85.encode(key) if key else b""
-            wanted = address, server_key, own
-            is_same = link is not None and (*link.target, self._keys_of[name]) == wanted
-            if link is None or not is_same or (link.is_distrusted and name not in self._gone):
-                self._keys_of[name] = own
-                self._connect(name, address, server_key)
+            target = address, server_key, own
+            if not link or link.target != target or (link.is_distrusted and name not in self._gone):
+                self._connect(name, *target)
         now_us = _now_us()
         self._trust_until_us = {
             name: self._trust_until_us.get(name, now_us + _TRUST_US)
@@ -87,14 +84,14 @@ class PeerLinks:
         if self._trust_until_us:
             self.due_us = now_us
 
-    def _connect(self, name: str, address: str, server_key: bytes) -> None:
+    def _connect(self, name: str, address: str, server_key: bytes, keys: KeyPair | None) -> None:
         if name in self._links:
             self._links[name].close()
         self._links[name] = Link(
             self._context,
             self._resolver,
             address,
-            self._keys_of[name],
+            keys,
             server_key,
             self._frame_bytes_max,
             is_distrusted=name in self._gone,

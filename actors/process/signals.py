@@ -15,15 +15,15 @@ class SignalThread(threading.Thread):
     """The thread. Create it on the main thread before any other thread: all later threads inherit
     the signals that it blocks."""
 
-    def __init__(self, numbers: tuple[int, ...], tell: Callable[[int], None]) -> None:
-        """`tell` is called on this thread, with the number of each signal."""
+    def __init__(self, numbers: tuple[int, ...], handle: Callable[[int], None]) -> None:
+        """`handle` is called on this thread, with the number of each signal."""
         super().__init__(name="signals", daemon=True)
-        self._numbers, self._tell = numbers, tell
+        self._numbers, self._handle = numbers, handle
         signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
 
     def run(self) -> None:
         while True:
-            self._tell(signal.sigwait(self._numbers))
+            self._handle(signal.sigwait(self._numbers))
 
 
 def end_by(number: int) -> None:

@@ -35,9 +35,9 @@ from dkv.letters.messages import CHUNK_BYTES
 
 
 class Survivor(NamedTuple):
-    """The content of a sound directory. `committed` is the last entry that it knows to be
+    """The content of an intact directory. `committed` is the last entry that it knows to be
     committed; `applied` is the last one that its state had. `revision` and `keys` are those after
-    the whole log was applied. `checks` has checksums by index, from the base on; `revisions` has
+    the whole log was applied. `checksums` has checksums by index, from the base on; `revisions` has
     revisions by index, from `applied` on. `cluster` is the cluster's id; empty if the log ends
     before it is known."""
 
@@ -49,7 +49,7 @@ class Survivor(NamedTuple):
     applied: int
     revision: int
     keys: int
-    checks: dict[int, bytes]
+    checksums: dict[int, bytes]
     revisions: dict[int, int]
 
     @property
@@ -92,17 +92,17 @@ def _bring_forward(folder: Path, opened: ExitStack) -> tuple[Survivor, State]:
     if hard is None:
         words = "this directory has no data, because its creation was never finished"
         raise Fault(ExitCode.STORAGE_FAULT, words)
-    table, others, _damaged = open_state(folder, hard.disk)
-    for each in (table, *others):
+    store, others, _damaged = open_state(folder, hard.disk)
+    for each in (store, *others):
         opened.callback(each.close, orderly=False)
-    applied = table.meta().applied
-    found = start_checks.examine(log_store, watermark_store, table.meta())
-    state = State(table, found.limits, found.seed.cluster_id())
+    applied = store.meta().applied
+    found = start_checks.examine(log_store, watermark_store, store.meta())
+    state = State(store, found.limits, found.seed.cluster_id())
     if not state.is_checked:
-        finish(check_store(table, state.keys))
+        finish(check_store(store, state.keys))
     base = found.hard.base
-    checks = {base.index: base.check}
-    checks |= {e.index: e.check for e in log_store.rows(base.index + 1, found.last.index)}
+    checksums = {base.index: base.check}
+    checksums |= {e.index: e.check for e in log_store.entries(base.index + 1, found.last.index)}
     revisions = _apply(state, log_store, found.last.index)
     survivor = Survivor(
         found.hard,
@@ -113,7 +113,7 @@ def _bring_forward(folder: Path, opened: ExitStack) -> tuple[Survivor, State]:
         applied,
         state.revision,
         sum(map(is_live, state.key_index.values())),
-        checks,
+        checksums,
         revisions,
     )
     return survivor, state
@@ -121,7 +121,7 @@ def _bring_forward(folder: Path, opened: ExitStack) -> tuple[Survivor, State]:
 
 def _apply(state: State, log_store: SqliteLogStore, last: int) -> dict[int, int]:
     size, revisions = 0, {state.applied: state.revision}
-    for entry in log_store.rows(state.applied + 1, last):
+    for entry in log_store.entries(state.applied + 1, last):
         Applier(state).apply(entry)
         revisions[entry.index] = state.revision
         size += entry_bytes(entry)
@@ -163,7 +163,7 @@ def loss(chosen: Survivor, best: Survivor) -> Loss:
 
 
 def _both_hold(index: int, one: Survivor, other: Survivor) -> bool:
-    return index in other.checks and one.checks[index] == other.checks[index]
+    return index in other.checksums and one.checksums[index] == other.checksums[index]
 
 
 # -- the backup ----------------------------------------------------------------------------------

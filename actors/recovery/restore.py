@@ -117,14 +117,14 @@ def _fill_directory(
     unfinished.touch(mode=0o600)
     sync_folder(directory.folder)
     with ExitStack() as opened:
-        log_store, watermark_store, table = (
+        log_store, watermark_store, state_store = (
             directory.log_store(),
             directory.watermark_store(),
             directory.state_store(disk),
         )
-        for store in (log_store, watermark_store, table):
+        for store in (log_store, watermark_store, state_store):
             opened.callback(store.close)
-        fill(table, seed, contents, parts)
+        fill(state_store, seed, contents, parts)
         unfinished.unlink()
         sync_folder(directory.folder)  # before the log exists: with a log it is never deleted
         begin_log(log_store, watermark_store, name, disk, seed, contents)

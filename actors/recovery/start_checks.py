@@ -3,7 +3,7 @@
 The log, the watermark and the state must fit together. If they do not, the node ends with a storage
 fault. It must not vote, campaign or acknowledge, because it may have forgotten what it promised.
 
-    watermark The log holds the watermark's entry, or its head was deleted up to there or further.
+    watermark The log holds the watermark's entry, or its start was deleted up to there or further.
               Term and vote are not older than the watermark's.
     chain     Every entry of the log fits the one before it. This includes the last one: SQLite has
               already removed what was not committed, so the last entry may have been acknowledged.
@@ -77,8 +77,8 @@ def examine(log_store: LogStore, watermark_store: WatermarkStore, meta: Meta) ->
         )
     _compare_promises(hard, watermark)
     reader = _read(log_store, hard, watermark, meta)
-    if _is_behind_its_state(reader, meta):
-        hard = _begin_behind(log_store, hard, meta)
+    if _ends_before_state(reader, meta):
+        hard = _begin_after_state(log_store, hard, meta)
         reader = _read(log_store, hard, watermark, meta)
     _check_state(hard, meta, reader.at_applied)
     seed, limits = read_genesis(_genesis_of(hard))
@@ -96,13 +96,13 @@ def examine(log_store: LogStore, watermark_store: WatermarkStore, meta: Meta) ->
 
 def _read(log_store: LogStore, hard: HardState, watermark: Watermark, meta: Meta) -> "_LogReader":
     reader = _LogReader(hard, watermark, meta.applied)
-    for entry in log_store.rows(hard.base.index + 1, 2**62):
+    for entry in log_store.entries(hard.base.index + 1, 2**62):
         reader.read(entry)
     reader.check_watermark()
     return reader
 
 
-def _is_behind_its_state(reader: "_LogReader", meta: Meta) -> bool:
+def _ends_before_state(reader: "_LogReader", meta: Meta) -> bool:
     """Whether state.db was installed from a snapshot, and the node ended before the log was emptied
     for it. (The watermark's entry is committed. If that entry were newer than the state, the log
     would hold the state's entry too.)"""
@@ -113,7 +113,7 @@ def _is_behind_its_state(reader: "_LogReader", meta: Meta) -> bool:
     return newer and not held
 
 
-def _begin_behind(log_store: LogStore, hard: HardState, meta: Meta) -> HardState:
+def _begin_after_state(log_store: LogStore, hard: HardState, meta: Meta) -> HardState:
     base = Position(meta.applied, meta.term, meta.checksum)
     hard = rebased(hard, base, meta.tick, meta.configuration)
     log_store.replace(1, ())

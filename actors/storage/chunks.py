@@ -17,7 +17,7 @@ _AIM_BYTES = 3_850  # the same on average, if the sizes of the rows differ a lit
 _LARGE_BYTES = 8_192  # a larger version has a chunk of its own
 
 
-def chunk_check(first: int, body: bytes) -> int:
+def chunk_checksum(first: int, body: bytes) -> int:
     """The CRC-32 of a chunk: of its id (no version of it has a lower row) and its content."""
     return crc32(body, crc32(b"%d:" % first))
 

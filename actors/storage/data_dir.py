@@ -48,26 +48,26 @@ def open_state(
     guard: FileGuard | None = None,
     wake: Callable[[], None] = lambda: None,
 ) -> tuple[SqliteStateStore, list[SqliteStateStore], dict[Path, Fault]]:
-    """Open all state files of a folder. Returns the state; the other sound files (an older state,
+    """Open all state files of a folder. Returns the state; the other intact files (an older state,
     or a snapshot that is not installed); and the damaged ones.
 
-    Raises `Fault` if no file is sound. Otherwise a damaged file is no loss, because the start
+    Raises `Fault` if no file is intact. Otherwise a damaged file is no loss, because the start
     checks compare the state with the log."""
-    tables, damaged = [], dict[Path, Fault]()
+    stores, damaged = [], dict[Path, Fault]()
     for path in sorted([*folder.glob("state.db"), *folder.glob("state.*.db")]):
         try:
-            tables.append(SqliteStateStore(path, disk, guard, wake))
+            stores.append(SqliteStateStore(path, disk, guard, wake))
         except Fault as fault:
             if fault.exit_code is not ExitCode.STORAGE_FAULT:
                 raise
             damaged[path] = fault
-    whole = [t for t in tables if t.meta().installed or t.path.name == "state.db"]
+    whole = [t for t in stores if t.meta().installed or t.path.name == "state.db"]
     if not whole and damaged:
         raise next(iter(damaged.values()))
     if not whole:
         whole = [SqliteStateStore(folder / "state.db", disk, guard, wake)]
-    state = max(whole, key=lambda table: table.meta().applied)
-    return state, [table for table in tables if table is not state], damaged
+    state = max(whole, key=lambda store: store.meta().applied)
+    return state, [store for store in stores if store is not state], damaged
 
 
 class DataDirectory:
@@ -76,13 +76,13 @@ class DataDirectory:
     def __init__(
         self,
         folder: Path,
-        tell: Callable[[str], None] = lambda _words: None,
+        warn: Callable[[str], None] = lambda _words: None,
         wake: Callable[[], None] = lambda: None,
     ) -> None:
-        """Raises `Fault` if the folder cannot be written or is in use. `tell` gets a sentence when
+        """Raises `Fault` if the folder cannot be written or is in use. `warn` gets a sentence when
         a damaged file was renamed. `wake` is called, from any thread, when a commit of the state
         has ended."""
-        self.folder, self._tell, self._wake = folder, tell, wake
+        self.folder, self._warn, self._wake = folder, warn, wake
         self.guard = FileGuard(folder)
         self._stores: list[SqliteLogStore | SqliteStateStore] = []
         self._deleter = ThreadPoolExecutor(1, "deleting")  # a large file takes longer than a turn
@@ -150,8 +150,8 @@ class DataDirectory:
 
     # -- the state, and a snapshot that is being received ------------------------------------------
     def state_store(self, disk: int) -> SqliteStateStore:
-        """Open the newest sound state, and delete older ones. (A file is never renamed to state.db,
-        because its WAL would keep the old name.)"""
+        """Open the newest intact state, and delete older ones. (A file is never renamed to
+        state.db, because its WAL would keep the old name.)"""
         self._disk = disk
         self._state, others, damaged = open_state(self.folder, disk, self.guard, self._wake)
         for path, fault in damaged.items():
@@ -159,9 +159,9 @@ class DataDirectory:
         unfinished = [t for t in others if not t.meta().applied and t.path.name != "state.db"]
         self._staged = unfinished.pop() if unfinished else None
         self._stores += [t for t in (self._state, self._staged) if t is not None]
-        for table in others:
-            if table is not self._staged:
-                self._delete(table)
+        for store in others:
+            if store is not self._staged:
+                self._delete(store)
         self._await_deletions()
         return self._state
 
@@ -169,7 +169,7 @@ class DataDirectory:
         aside = path.with_name(f"{path.name}.damaged")
         os.replace(path, aside)
         path.with_name(f"{path.name}-wal").unlink(missing_ok=True)
-        self._tell(f"{path} is not needed. It was damaged, and is called {aside.name} now: {fault}")
+        self._warn(f"{path} is not needed. It was damaged, and is called {aside.name} now: {fault}")
 
     @property
     def state(self) -> SqliteStateStore:
@@ -197,14 +197,14 @@ class DataDirectory:
             self._delete(self._staged)
             self._staged = None
 
-    def _delete(self, table: SqliteStateStore) -> None:
-        if table in self._stores:
-            self._stores.remove(table)
-        self._deletions.append(self._deleter.submit(self._close_and_unlink, table))
+    def _delete(self, store: SqliteStateStore) -> None:
+        if store in self._stores:
+            self._stores.remove(store)
+        self._deletions.append(self._deleter.submit(self._close_and_unlink, store))
 
-    def _close_and_unlink(self, table: SqliteStateStore) -> None:
-        table.close(orderly=False)
-        for path in (table.path.with_name(f"{table.path.name}-wal"), table.path):
+    def _close_and_unlink(self, store: SqliteStateStore) -> None:
+        store.close(orderly=False)
+        for path in (store.path.with_name(f"{store.path.name}-wal"), store.path):
             path.unlink(missing_ok=True)
         sync_folder(self.folder)
 

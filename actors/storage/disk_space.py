@@ -57,13 +57,13 @@ class FileDiskSpace:
         self._reserve = folder / "reserve"
         self._reserved = self._reserve.exists()
         self.mark = mark_of(os.statvfs(folder))
-        self.level()
+        self.measure()
 
     @property
     def _reserve_bytes(self) -> int:
         return max(self.mark // 4, 1)
 
-    def level(self) -> int:
+    def measure(self) -> int:
         """The space level: 0, 1 or 2 (see above). It costs only one
         system call as long as there is enough space."""
         try:

@@ -49,8 +49,8 @@ class HardState(NamedTuple):
         if not self.formed_index:
             return founders(())
         records, removed = [
-            read_records(unpack(rows, use_list=False)) if rows else ()
-            for rows in (self.members, self.removed)
+            read_records(unpack(packed, use_list=False)) if packed else ()
+            for packed in (self.members, self.removed)
         ]
         index = max(self.formed_index, self.opened_index, self.changed_index)
         return Configuration(
@@ -97,7 +97,7 @@ class LogStore(Protocol):
     def create(self, hard: HardState, entries: Iterable[Entry]) -> None:
         """Store hard state and first entry in the first transaction. Durable on return."""
 
-    def rows(self, first: int, last: int) -> Iterator[Entry]:
+    def entries(self, first: int, last: int) -> Iterator[Entry]:
         """The entries from `first` to `last` as found, in order. The caller verifies them."""
 
     def replace(self, cut_from: int, entries: Iterable[Entry]) -> None:
@@ -151,5 +151,5 @@ class WatermarkStore(Protocol):
 
 
 class DiskSpace(Protocol):
-    def level(self) -> int:
+    def measure(self) -> int:
         """0 enough, 1 low, 2 critical; see `dkv.actors.storage.disk_space`."""

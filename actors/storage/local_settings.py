@@ -30,7 +30,7 @@ from dkv.packing import pack, unpack
 
 T = TypeVar("T")
 _TIMEOUT_S = 5.0
-_CHECK_BYTES = 4
+_CHECKSUM_BYTES = 4
 # Files that SQLite may leave behind, and would apply to a new file of the same name.
 _BESIDE = ("-journal", "-wal", "-shm")
 
@@ -38,11 +38,11 @@ sqlitedict.logger.setLevel("CRITICAL")  # its errors are raised as well
 
 
 class LocalSettings:
-    """The settings in the file `path`, whose folder must exist. Only one instance per file. `tell`
+    """The settings in the file `path`, whose folder must exist. Only one instance per file. `warn`
     gets a sentence when a damaged file was renamed. Any other failure raises `Fault`."""
 
-    def __init__(self, path: Path, tell: Callable[[str], None]) -> None:
-        self._path, self._tell = path, tell
+    def __init__(self, path: Path, warn: Callable[[str], None]) -> None:
+        self._path, self._warn = path, warn
         self._values: dict[str, Any] = {}
         why = _limited(path, lambda: damage_in(path))
         if why:  # do not let sqlitedict open it: some errors end its thread silently
@@ -81,9 +81,9 @@ class LocalSettings:
         aside = self._path.with_name(f"{self._path.name}.damaged")
         if self._path.exists():
             os.replace(self._path, aside)
-            self._tell(f"{self._path} was damaged, and is called {aside.name} now ({why})")
-        for ending in _BESIDE:
-            self._path.with_name(self._path.name + ending).unlink(missing_ok=True)
+            self._warn(f"{self._path} was damaged, and is called {aside.name} now ({why})")
+        for suffix in _BESIDE:
+            self._path.with_name(self._path.name + suffix).unlink(missing_ok=True)
         os.replace(new, self._path)
 
     def close(self) -> None:
@@ -161,11 +161,11 @@ def _limited(path: Path, do: Callable[[], T]) -> T:
 
 def _encode(value: Any) -> bytes:
     packed: bytes = pack(value)
-    return crc32(packed).to_bytes(_CHECK_BYTES) + packed
+    return crc32(packed).to_bytes(_CHECKSUM_BYTES) + packed
 
 
 def _decode(kept: bytes) -> Any:
-    packed = kept[_CHECK_BYTES:]
-    if crc32(packed).to_bytes(_CHECK_BYTES) != kept[:_CHECK_BYTES]:
+    packed = kept[_CHECKSUM_BYTES:]
+    if crc32(packed).to_bytes(_CHECKSUM_BYTES) != kept[:_CHECKSUM_BYTES]:
         raise ValueError("a value is damaged")
     return unpack(packed)

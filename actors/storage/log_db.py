@@ -53,7 +53,7 @@ class SqliteLogStore:
         if self._db.is_empty():
             return None
         row = self._db.execute("SELECT state, chk FROM hard").fetchone()
-        if row is None or not isinstance(row[0], bytes) or _hard_check(row[0]) != row[1]:
+        if row is None or not isinstance(row[0], bytes) or _hard_checksum(row[0]) != row[1]:
             raise Fault(
                 ExitCode.STORAGE_FAULT,
                 f"{self._db.path}: the hard state (term and vote) is damaged or missing, so this "
@@ -96,8 +96,8 @@ class SqliteLogStore:
             raise fault_of(self._db.path, error) from error
         self._dirty_pages, self._prepared_pages = 0, wal_bytes // PAGE_BYTES
 
-    # -- rows ------------------------------------------------------------------------------------
-    def rows(self, first: int, last: int) -> Iterator[Entry]:
+    # -- entries ---------------------------------------------------------------------------------
+    def entries(self, first: int, last: int) -> Iterator[Entry]:
         if self._added:
             self._begin()  # so that the query sees them
         cursor = self._db.execute(f"{_ROWS} idx BETWEEN ? AND ? ORDER BY idx", (first, last))
@@ -124,7 +124,7 @@ class SqliteLogStore:
         self._begin()
         packed = hard.packed()
         self._db.execute(
-            "INSERT OR REPLACE INTO hard VALUES (1, ?, ?)", (packed, _hard_check(packed))
+            "INSERT OR REPLACE INTO hard VALUES (1, ?, ?)", (packed, _hard_checksum(packed))
         )
 
     # -- transactions ----------------------------------------------------------------------------
@@ -203,5 +203,5 @@ class SqliteLogStore:
         self._db.close()
 
 
-def _hard_check(packed: bytes) -> bytes:
+def _hard_checksum(packed: bytes) -> bytes:
     return chain(b"hard", 0, 0, 0, 0, 0, packed)

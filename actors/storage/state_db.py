@@ -17,7 +17,7 @@ from contextlib import closing
 from pathlib import Path
 from zlib import crc32
 
-from dkv.actors.storage.chunks import THIN_BYTES, chunk_bytes, chunk_check, is_large, regrouped
+from dkv.actors.storage.chunks import THIN_BYTES, chunk_bytes, chunk_checksum, is_large, regrouped
 from dkv.actors.storage.file_guard import FileGuard
 from dkv.actors.storage.sqlite import PAGE_BYTES, Database, fault_of
 from dkv.actors.storage.state_writer import FORMAT, Changes, StateWriter, Transaction, Written
@@ -32,8 +32,8 @@ from dkv.packing import unpack
 
 _CACHE_KIB = 8 * 1024  # a commit empties the reader's cache, which takes 5 ms with 64 MiB
 _KEY_BYTES = 100  # about what a version has beside its value
-_CHECK_BITS = 32
-_CHECK_MAX = (1 << _CHECK_BITS) - 1
+_CHECKSUM_BITS = 32
+_CHECKSUM_MAX = (1 << _CHECKSUM_BITS) - 1
 
 _CHUNK = "SELECT body FROM chunks WHERE id = ?"
 _CHUNKS = "SELECT id, body, chk FROM chunks WHERE id > ? ORDER BY id"
@@ -91,11 +91,11 @@ class SqliteStateStore:
     def sessions(self) -> Iterable[tuple[int, bytes]]:
         self.settle(wait=True)
         found = self._read("SELECT id, state, chk FROM sessions ORDER BY id").fetchall()
-        for number, state, check in found:
-            sound = isinstance(number, int) and isinstance(state, bytes)
-            if not sound or record_checksum(number, state) != check:
+        for number, state, checksum in found:
+            is_valid = isinstance(number, int) and isinstance(state, bytes)
+            if not is_valid or record_checksum(number, state) != checksum:
                 raise self._damaged(f"session {number}")
-        return [(number, state) for number, state, _check in found]
+        return [(number, state) for number, state, _checksum in found]
 
     # -- versions --------------------------------------------------------------------------------
     def load(self, after: int) -> list[Link]:
@@ -104,11 +104,11 @@ class SqliteStateStore:
         found: list[Link] = []
         size = SLICE_BYTES
         with closing(self._read(_CHUNKS, (after,))) as cursor:
-            for first, body, check in cursor:
-                sound = type(first) is int and type(body) is bytes
-                if not sound or chunk_check(first, body) != check:
+            for first, body, checksum in cursor:
+                is_valid = type(first) is int and type(body) is bytes
+                if not is_valid or chunk_checksum(first, body) != checksum:
                     raise self._damaged(f"the chunk at version {first}")
-                self._chunks.add(first << _CHECK_BITS | check)
+                self._chunks.add(first << _CHECKSUM_BITS | checksum)
                 if len(body) < THIN_BYTES:
                     self._thinned.add(first)
                 found += unpack_links(body)
@@ -138,7 +138,7 @@ class SqliteStateStore:
 
     def _chunk_of(self, version_id: int) -> int:
         """The only chunk that can hold this version; 0 if there is none."""
-        return self._chunks.last_until(version_id << _CHECK_BITS | _CHECK_MAX) or 0
+        return self._chunks.last_until(version_id << _CHECKSUM_BITS | _CHECKSUM_MAX) or 0
 
     def _chunk_before(self, chunk: int) -> int:
         """The chunk before this one; 0 if there is none."""
@@ -150,14 +150,18 @@ class SqliteStateStore:
 
     def _content(self, chunk: int) -> list[VersionTuple]:
         """The versions of a chunk. Some may have been deleted since it was written."""
-        first, check = chunk >> _CHECK_BITS, chunk & _CHECK_MAX
+        first, checksum = chunk >> _CHECKSUM_BITS, chunk & _CHECKSUM_MAX
         for changes in (self._new, self._given):
             if first in changes.chunks:
                 return changes.chunks[first]
         if not chunk:
             return []
         found = self._read(_CHUNK, (first,)).fetchone()
-        if found is None or type(found[0]) is not bytes or chunk_check(first, found[0]) != check:
+        if (
+            found is None
+            or type(found[0]) is not bytes
+            or chunk_checksum(first, found[0]) != checksum
+        ):
             raise self._damaged(f"the chunk at version {first}")
         return unpack_versions(found[0])
 
@@ -177,7 +181,7 @@ class SqliteStateStore:
     def _contents(self, after: int, through: int) -> Iterable[Iterable[VersionTuple]]:
         """The versions between two ids, and some more: first chunks, then those in memory."""
         for chunk in self._chunks.since(self._chunk_of(after)):
-            if chunk >> _CHECK_BITS > through:
+            if chunk >> _CHECKSUM_BITS > through:
                 return
             yield self._content(chunk)
         yield self._given.versions.values()
@@ -198,7 +202,7 @@ class SqliteStateStore:
         left = [version for version in versions if version[0] not in doomed]
         if len(left) < len(versions):
             self._last_read = []
-            first = chunk >> _CHECK_BITS
+            first = chunk >> _CHECKSUM_BITS
             if left:
                 self._new.chunks[first] = left
                 self._thinned.add(first)
@@ -206,13 +210,13 @@ class SqliteStateStore:
                 self._remove(chunk)
             if is_large(versions):  # its neighbours may be thin
                 beside = self._chunk_before(chunk), self._chunk_after(chunk)
-                self._thinned.update(other >> _CHECK_BITS for other in beside if other)
+                self._thinned.update(other >> _CHECKSUM_BITS for other in beside if other)
         return count, sum([version[0] for version in versions if version[0] in doomed])
 
     def _remove(self, chunk: int) -> None:
         self._chunks.remove(chunk)
-        self._thinned.discard(chunk >> _CHECK_BITS)
-        self._new.chunks[chunk >> _CHECK_BITS] = []
+        self._thinned.discard(chunk >> _CHECKSUM_BITS)
+        self._new.chunks[chunk >> _CHECKSUM_BITS] = []
 
     # -- thin chunks -----------------------------------------------------------------------------
     @property
@@ -228,13 +232,13 @@ class SqliteStateStore:
             room -= read_bytes
             if len(run) < 2:
                 continue
-            has_changed = any(chunk >> _CHECK_BITS in self._new.chunks for chunk in run)
+            has_changed = any(chunk >> _CHECKSUM_BITS in self._new.chunks for chunk in run)
             if has_changed or min(map(chunk_bytes, run.values())) < THIN_BYTES:
                 groups = regrouped([version for chunk in sorted(run) for version in run[chunk]])
                 for chunk in run:
                     self._remove(chunk)
                 for group in groups:
-                    self._chunks.add(group[0][0] << _CHECK_BITS)
+                    self._chunks.add(group[0][0] << _CHECKSUM_BITS)
                     self._new.chunks[group[0][0]] = group
 
     def _next_run(self, room: int) -> tuple[dict[int, list[VersionTuple]], int]:
@@ -248,9 +252,9 @@ class SqliteStateStore:
         sides = (start, self._chunk_after), (self._chunk_before(start), self._chunk_before)
         for chunk, beyond in sides:
             while chunk and (
-                size < THIN_BYTES or (size < room and chunk >> _CHECK_BITS in self._thinned)
+                size < THIN_BYTES or (size < room and chunk >> _CHECKSUM_BITS in self._thinned)
             ):
-                self._thinned.discard(chunk >> _CHECK_BITS)
+                self._thinned.discard(chunk >> _CHECKSUM_BITS)
                 versions = self._content(chunk)
                 more = chunk_bytes(versions)
                 read_bytes += max(more, THIN_BYTES)
@@ -284,14 +288,14 @@ class SqliteStateStore:
 
     def _note(self, written: Written) -> None:
         """A commit has ended: from now on, the file has these chunks."""
-        for first, check, is_thin in written:
+        for first, checksum, is_thin in written:
             if first in self._new.chunks:
                 continue  # it has changed again
             if first in self._given.chunks:
                 self._chunks.remove(self._chunk_of(first))
             elif is_thin:
                 self._thinned.add(first)
-            self._chunks.add(first << _CHECK_BITS | check)
+            self._chunks.add(first << _CHECKSUM_BITS | checksum)
         self._given, self._given_bytes = Changes({}, {}), 0
         self._writes = False
 
@@ -338,5 +342,5 @@ class SqliteStateStore:
         return self._db.path
 
     def close(self, *, orderly: bool = True) -> None:
-        is_sound = self._writer.stop()
-        self._db.close(orderly=orderly and is_sound)
+        has_written_all = self._writer.stop()
+        self._db.close(orderly=orderly and has_written_all)

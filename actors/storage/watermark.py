@@ -76,7 +76,7 @@ class FileWatermarkStore:
         body = _SLOT.pack(_MAGIC, self._sequence, index, term, hard_term, vote, check)
         slot = body + _sum(body) + _packed_acknowledged(body, acknowledged)
         try:
-            if self._is_deleted():  # the log is still sound
+            if self._is_deleted():  # the log is still intact
                 os.close(self._file)
                 self._open()
             if os.pwrite(self._file, slot, self._sequence % 2 * SLOT_BYTES) < len(slot):
@@ -103,8 +103,7 @@ def _packed_acknowledged(body: bytes, acknowledged: tuple[Held, ...]) -> bytes:
 
 def _read_acknowledged(body: bytes, raw: bytes) -> tuple[Held, ...]:
     """The acknowledged indexes that were written together with `body`; none if they do not fit it.
-    An older version does not write this part, so an outdated one may be there. If it is damaged,
-    the rest still counts: the watermark then only says less."""
+    If they are damaged, the rest still counts: the watermark then only says less."""
     size = 1 + raw[0] * _HELD.size if raw else 0
     packed = raw[:size]
     if not packed or _sum(body + packed) != raw[size : size + _SUM_BYTES]:

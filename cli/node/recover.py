@@ -44,7 +44,7 @@ def recover(
     source: Path | None,
     file: Path | None,
     made: Path | None,
-    **told: Any,
+    **given: Any,
 ) -> None:
     """Save the data of a cluster whose majority is lost for good.
 
@@ -56,9 +56,9 @@ def recover(
     output). `dkv restore FILE` then makes the nodes of a new cluster. --make NEWDIR makes the first
     of these nodes at once.
     """
-    if made and not (told["name"] and told["initial_cluster"]):
+    if made and not (given["name"] and given["initial_cluster"]):
         raise Misconfigured("--make needs --name and --initial-cluster, for the new node")
-    seed = restore_options(told).seed(draw_salt()) if made else None
+    seed = restore_options(given).seed(draw_salt()) if made else None
     if seed and len(seed.names) > 1 and file is None:
         raise Misconfigured(
             "the other members will be made from the same backup: add --save FILE, or name only "
@@ -75,8 +75,8 @@ def recover(
             _save(chosen, backup)
         if made and seed:
             click.echo()
-            make_member(backup, made, told["name"], seed)
-            others = ", ".join(name for name in seed.names if name != told["name"])
+            make_member(backup, made, given["name"], seed)
+            others = ", ".join(name for name in seed.names if name != given["name"])
             if others:
                 salt = seed.salt.hex()
                 click.echo(f"\nFor {others}: dkv restore {file} with --salt {salt}")
@@ -113,21 +113,21 @@ def _choose(folders: tuple[Path, ...], source: Path | None, *, strict: bool) -> 
     chosen another one."""
     if source is not None and source not in folders:
         raise Misconfigured(f"--from {source}: it must be one of the DIR that are compared")
-    sound: dict[Path, Survivor] = {}
+    intact: dict[Path, Survivor] = {}
     unusable: dict[Path, Fault] = {}
     for folder in folders:
         try:
             with copy_of(folder) as copy, forwarded(copy) as (survivor, _state):
-                sound[folder] = survivor
+                intact[folder] = survivor
         except Fault as fault:
             if fault.exit_code is ExitCode.LOCKED:
                 raise
             unusable[folder] = fault
-    best = list(sound)[furthest(list(sound.values()))] if sound else None
+    best = list(intact)[furthest(list(intact.values()))] if intact else None
     for folder in folders:
         click.echo(f"{folder}")
-        if folder in sound and best is not None:
-            _tell(sound[folder], loss(sound[folder], sound[best]))
+        if folder in intact and best is not None:
+            _describe(intact[folder], loss(intact[folder], intact[best]))
         else:
             click.echo(f"  cannot be used: {unusable[folder]}")
     chosen = source or best
@@ -147,7 +147,7 @@ def _refused(unusable: dict[Path, Fault], folder: Path) -> Fault:
     )
 
 
-def _tell(survivor: Survivor, lost: Loss) -> None:
+def _describe(survivor: Survivor, lost: Loss) -> None:
     hard, last = survivor.hard, survivor.last
     facts = {
         "node": hard.name,

@@ -96,12 +96,12 @@ class RestoreOptions(NamedTuple):
         return ClusterSeed(authority, self.initial_cluster_token, tuple(members), salt)
 
 
-def restore_options(told: dict[str, Any]) -> RestoreOptions:
+def restore_options(given: dict[str, Any]) -> RestoreOptions:
     """The options as typed. Of --insecure and --peer-trusted-ca-file, which exclude each other, the
     one that was said more explicitly counts."""
     source_of = click.get_current_context().get_parameter_source
-    settle(told, source_of, ("insecure",), ("peer_trusted_ca_file",))
-    return RestoreOptions(**told)
+    settle(given, source_of, ("insecure",), ("peer_trusted_ca_file",))
+    return RestoreOptions(**given)
 
 
 @click.command()
@@ -118,7 +118,7 @@ def restore_options(told: dict[str, Any]) -> RestoreOptions:
     metavar="HEX",
     help="For the second and further members: the salt that `dkv restore` printed for the first.",
 )
-def restore(file: Path, data_dir: Path | None, salt: str | None, **told: Any) -> None:
+def restore(file: Path, data_dir: Path | None, salt: str | None, **given: Any) -> None:
     """Make the data directory of a new cluster's member from the backup FILE.
 
     If FILE is -, it is read from standard input. Run the command once for each member. The first
@@ -129,8 +129,8 @@ def restore(file: Path, data_dir: Path | None, salt: str | None, **told: Any) ->
     that fencing tokens do not fall. Leases get their full TTL; sessions are not kept. The new
     cluster never talks to members of the old one. If the command is interrupted, run it again.
     """
-    name = told["name"]
-    seed = restore_options(told).seed(draw_salt() if salt is None else _read_salt(salt))
+    name = given["name"]
+    seed = restore_options(given).seed(draw_salt() if salt is None else _read_salt(salt))
     make_member(file, data_dir or Path(f"{name}.dkv"), name, seed)
     others = [other for other in seed.names if other != name]
     if others and salt is None:

@@ -146,10 +146,10 @@ def _make_draft(draft: str, mode: int) -> int:
 
 def _remove_abandoned(folder: str, name: str) -> None:
     """Delete temporary files for this name that no run is writing: their runs were killed."""
-    head = f"{name[:_NAME_LETTERS]}."
+    prefix = f"{name[:_NAME_LETTERS]}."
     for found in os.listdir(folder):
-        middle = found.removeprefix(head).removesuffix(_PARTIAL)
-        if found != f"{head}{middle}{_PARTIAL}" or len(middle) != 8:
+        middle = found.removeprefix(prefix).removesuffix(_PARTIAL)
+        if found != f"{prefix}{middle}{_PARTIAL}" or len(middle) != 8:
             continue
         with suppress(OSError):  # it is locked, or has just got its final name
             handle = os.open(f"{folder}/{found}", os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC)

@@ -112,12 +112,12 @@ def open_certificate(blob: bytes, authority: bytes, where: str) -> Certificate:
         raise CertificateError(f"{where} is correctly signed, but cannot be read") from error
     if version != 1:
         raise CertificateError(f"{where} is of version {version}: a newer dkv is needed")
-    if not _is_sound(fields):
+    if not _are_valid(fields):
         raise CertificateError(f"{where} is correctly signed, but has invalid fields")
     return Certificate._make((*fields, blob))
 
 
-def _is_sound(fields: list[object]) -> bool:
+def _are_valid(fields: list[object]) -> bool:
     if len(fields) != 6:
         return False
     name, key, role, *numbers = fields

@@ -194,7 +194,7 @@ class Folder:
             found.append(max(known, key=lambda c: c.serial))
         return found
 
-    def ending(self) -> list[Certificate]:
+    def expiring(self) -> list[Certificate]:
         """Return the certificates in use that have expired or expire soon."""
         found = (c for c in self._all() if c == self._certificate(c.name))
         return [c for c in found if self._ends_soon(c)]

@@ -64,10 +64,10 @@ def read_secret(path: Path, kind: str, passphrase: str | None = None) -> bytes:
         raise Damaged(f"{path} is not a key file of dkv")
     try:
         version, found, ops, memory, salt, payload = unpack(blob)
-        sound = version == 1 and type(found) is str and type(payload) is bytes
+        is_valid = version == 1 and type(found) is str and type(payload) is bytes
     except Exception as error:
         raise Damaged(f"{path} is damaged: restore it, or make a new key") from error
-    if not sound or found != kind:
+    if not is_valid or found != kind:
         raise CertificateError(f"{path} holds no {kind} key, but one of kind {found!r}")
     if ops:
         payload = _unlock(path, passphrase, ops, memory, salt, payload)

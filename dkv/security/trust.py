@@ -48,8 +48,8 @@ class Trust(NamedTuple):
             "dkv trust file (public): the authority, and the servers it vouches for",
             f"authority valid {day(self.not_before)} to {day(self.not_after)}",
         )
-        head = armored(AUTHORITY_LABEL, self.blob, comments)
-        return head + b"".join(b"\n" + c.text for c in self.server_certificates)
+        authority = armored(AUTHORITY_LABEL, self.blob, comments)
+        return authority + b"".join(b"\n" + c.text for c in self.server_certificates)
 
     def servers(self, now_s: int) -> tuple[Certificate, ...]:
         """Return the server certificates that are valid now, the newest first."""
@@ -95,12 +95,12 @@ def read_trust(text: bytes, where: str) -> Trust:
     signature, body = blobs[0][:SIGNATURE_BYTES], blobs[0][SIGNATURE_BYTES:]
     try:
         version, key, not_before, not_after = unpack(body)
-        sound = type(key) is bytes and all(
+        is_valid = type(key) is bytes and all(
             type(n) is int and 0 <= n <= INT_MAX for n in (not_before, not_after)
         )
     except Exception as error:
         raise Damaged(f"{where} is damaged: its authority cannot be read") from error
-    if version != 1 or not sound or len(key) != PUBLIC_KEY_BYTES:
+    if version != 1 or not is_valid or len(key) != PUBLIC_KEY_BYTES:
         raise CertificateError(f"{where} is damaged, or made by a newer dkv")
     try:
         VerifyKey(key).verify(AUTHORITY_PREFIX + body, signature)

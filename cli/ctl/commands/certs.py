@@ -156,7 +156,7 @@ def renew(names: tuple[str, ...], folder: Path, days: int | None, new_key: bool)
     with _open(folder) as made:
         if not names:
             _show_authority(made, made.found())
-        for certificate in made.named(names) if names else made.ending():
+        for certificate in made.named(names) if names else made.expiring():
             name, role = certificate.name, certificate.role
             _show(made, made.rekey(name) if new_key else made.certify(name, role, days, renew=True))
 

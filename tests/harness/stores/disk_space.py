@@ -7,5 +7,5 @@ class MemoryDiskSpace:
     def __init__(self, disk: SimDisk) -> None:
         self._disk = disk
 
-    def level(self) -> int:
+    def measure(self) -> int:
         return self._disk.space_level

@@ -26,7 +26,7 @@ class MemoryLogStore(Port):
         self.replace(0, entries)
         self.commit()
 
-    def rows(self, first: int, last: int) -> Iterator[Entry]:
+    def entries(self, first: int, last: int) -> Iterator[Entry]:
         self.read_pages()
         entries = self.disk.entries
         last = min(last, max(entries, default=0))

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from dkv.actors.machine.machine import Machine
-from dkv.actors.storage.chunks import chunk_check
+from dkv.actors.storage.chunks import chunk_checksum
 from dkv.actors.storage.state_db import SqliteStateStore
 from dkv.counters import Counters
 from dkv.kv.retention import Policy
@@ -198,7 +198,7 @@ def test_a_file_with_thin_chunks_is_mended_without_any_entry(tmp_path: Path) -> 
             for version in gone:
                 del values[version[1]]
             thin = pack_versions([kept])
-            row = (first, thin, chunk_check(first, thin))
+            row = (first, thin, chunk_checksum(first, thin))
             file.execute("INSERT OR REPLACE INTO chunks VALUES (?, ?, ?)", row)
     commit_meta(tmp_path, meta)
     solo = Solo(tmp_path)

@@ -83,7 +83,7 @@ class LogPair:
     def _observe(self) -> None:
         hard = self.both("hard state", lambda log_store: log_store.hard())
         if hard is not None:
-            self.both("rows", lambda log_store: list(log_store.rows(0, _ALL)))
+            self.both("rows", lambda log_store: list(log_store.entries(0, _ALL)))
         same("watermark", *(store.read() for store in self.watermark_stores))
 
     # -- the present content -----------------------------------------------------------------------
@@ -94,7 +94,7 @@ class LogPair:
 
     @property
     def entries(self) -> list[Entry]:
-        return list(self.memory.rows(0, _ALL))
+        return list(self.memory.entries(0, _ALL))
 
     def _more(self, dice: Random, last: Position) -> list[Entry]:
         found: list[Entry] = []
@@ -152,14 +152,14 @@ class LogPair:
 
     def _rows(self, dice: Random) -> None:
         first, last = dice.randint(-1, 30), dice.randint(-1, 30)
-        self.both(f"rows {first} to {last}", lambda log_store: list(log_store.rows(first, last)))
+        self.both(f"rows {first} to {last}", lambda log_store: list(log_store.entries(first, last)))
 
     def _half_a_read(self, dice: Random) -> None:
         """Stop reading in the middle, as the log does when it has enough."""
         first = dice.randint(0, 30)
 
         def read(log_store: Any) -> Any:
-            rows = log_store.rows(first, _ALL)
+            rows = log_store.entries(first, _ALL)
             return next(rows, None), next(rows, None)
 
         self.both(f"two rows from {first}", read)

@@ -106,7 +106,7 @@ class Node:
         return self.table
 
     def _rows(self) -> list[Entry]:
-        return list(self.log_store.rows(0, 2**62))
+        return list(self.log_store.entries(0, 2**62))
 
     # -- what it serves ----------------------------------------------------------------------------
     def serve(self, origin: Origin) -> None:

@@ -73,7 +73,7 @@ class _Found:
     def _compare_log(self, history: History) -> str:
         hard = self.log_store.hard()
         assert hard is not None
-        entries: list[Entry] = list(self.log_store.rows(hard.base.index + 1, 2**62))
+        entries: list[Entry] = list(self.log_store.entries(hard.base.index + 1, 2**62))
         last = position_of(entries[-1]) if entries else hard.base
         found = Promise(last.index, last.check, hard.term, hard.vote, hard.base.index)
         if found in history.possible:

@@ -129,7 +129,7 @@ class Life:
         assert hard is not None
         assert watermark is not None
         self.base, self.term, self.vote = hard.base, hard.term, hard.vote
-        self.tail: list[Entry] = list(self.log_store.rows(self.base.index + 1, 2**62))
+        self.tail: list[Entry] = list(self.log_store.entries(self.base.index + 1, 2**62))
         self.commit = max(watermark.index, meta.applied, handed(self._folder / "marks"))
         self.handed = meta.applied
         self.durable = meta.applied

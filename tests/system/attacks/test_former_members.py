@@ -46,7 +46,7 @@ def envelope_of(data: Path) -> Envelope:
     with closing(SqliteLogStore(data / "log.db")) as log_store:
         hard = log_store.hard()
         assert hard is not None
-        rows = list(log_store.rows(1, FAR))
+        rows = list(log_store.entries(1, FAR))
         config = hard.configuration()
         for entry in rows:
             config = after(entry, config) if entry.kind in CONFIGURING else config

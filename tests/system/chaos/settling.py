@@ -29,7 +29,7 @@ def read_log(folder: Path) -> list[Entry]:
     """All entries of a stopped node's log. The checksum chain is verified from the first one."""
     log_store = SqliteLogStore(folder / "log.db")
     try:
-        entries = list(log_store.rows(1, 2**62))
+        entries = list(log_store.entries(1, 2**62))
     finally:
         log_store.close()
     before = NO_CHECK

@@ -38,7 +38,7 @@ def single(tmp_path: Path) -> Cluster:
 
 def add_member(log_store: SqliteLogStore, newcomer: MemberRecord) -> None:
     """Write a member into a log, as if an earlier version had committed it."""
-    entries = list(log_store.rows(1, 1_000))
+    entries = list(log_store.entries(1, 1_000))
     config = Configuration(())
     for entry in entries:
         if entry.kind in CONFIGURING:

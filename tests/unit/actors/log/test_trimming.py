@@ -123,7 +123,7 @@ def test_log_db_and_its_wal_give_the_space_back(tmp_path: Path, is_idle: bool) -
         for now_us in range(0, 3_000 * MS, 100 * MS):
             log.handle([write(100)], Instant(now_us, 0))
     assert log_store.sizes()["log_bytes"] < 5 * MIB
-    assert list(log_store.rows(1, len(held))) == held[last.index + 9 :]
+    assert list(log_store.entries(1, len(held))) == held[last.index + 9 :]
     log_store.close()
 
 

@@ -115,7 +115,7 @@ def test_a_log_trimmed_beyond_anothers_end_is_compared_by_commit_index(
         pass
     with copy_of(make(tmp_path / "b", LONG)) as copy, forwarded(copy) as (long, _state):
         pass
-    cut = long._replace(checks={6: long.checks[6]})
+    cut = long._replace(checksums={6: long.checksums[6]})
     assert loss(short, cut) == Loss(3, 3, 3, 1)
 
 

@@ -60,7 +60,7 @@ def read_log(path: Path) -> bool:
     try:
         log_store.hard()
         before: Entry | None = None
-        for entry in log_store.rows(1, 1_000):
+        for entry in log_store.entries(1, 1_000):
             if before is not None and not is_sound(entry, before.check):
                 return False
             before = entry
@@ -94,7 +94,7 @@ def test_an_entry_with_a_column_of_another_type_is_not_sound(
     tmp_path: Path, column: str, value: object
 ) -> None:
     path = make_log(tmp_path)
-    entry = next(SqliteLogStore(path).rows(7, 7))
+    entry = next(SqliteLogStore(path).entries(7, 7))
     field = {"chk": "check"}.get(column, column)
     assert not is_sound(entry._replace(**{field: value}), entry.check)
 

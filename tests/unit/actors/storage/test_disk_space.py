@@ -14,21 +14,21 @@ from tests.harness.stores import MemoryDiskSpace, SimDisk
 @pytest.mark.parametrize("kind", ["memory", "folder"])
 def test_a_disk_with_room_has_enough_space(tmp_path: Path, kind: str) -> None:
     space: DiskSpace = MemoryDiskSpace(SimDisk()) if kind == "memory" else FileDiskSpace(tmp_path)
-    assert space.level() == ENOUGH
+    assert space.measure() == ENOUGH
 
 
 def test_the_levels_match_those_of_the_simulated_disk() -> None:
     disk = SimDisk()
     for level in (ENOUGH, LOW, CRITICAL):
         disk.space_level = level
-        assert MemoryDiskSpace(disk).level() == level
+        assert MemoryDiskSpace(disk).measure() == level
 
 
 def test_a_reserve_file_that_cannot_be_made_is_reported_and_tried_again(tmp_path: Path) -> None:
     reserve, said = tmp_path / "reserve", list[str]()
     reserve.symlink_to(tmp_path / "missing" / "reserve")
     space = FileDiskSpace(tmp_path, warn=said.append)
-    assert space.level() == ENOUGH
+    assert space.measure() == ENOUGH
     assert reserve.is_file()
     (words,) = said
     assert "reserve cannot be made (No such file or directory)" in words
@@ -40,14 +40,14 @@ def test_the_reserve_file_is_kept_and_found_again(tmp_path: Path) -> None:
     assert space.mark <= LOW_WATER_BYTES_MAX
     assert reserve.stat().st_size == space.mark // 4
     made = reserve.stat().st_mtime_ns
-    assert FileDiskSpace(tmp_path).level() == ENOUGH
+    assert FileDiskSpace(tmp_path).measure() == ENOUGH
     assert reserve.stat().st_mtime_ns == made
 
 
 def test_space_below_the_mark_is_low_and_the_reserve_stays(tmp_path: Path) -> None:
     space = FileDiskSpace(tmp_path)
     space.mark = _free(tmp_path) * 2
-    assert space.level() == LOW
+    assert space.measure() == LOW
     assert (tmp_path / "reserve").exists()
 
 
@@ -55,10 +55,10 @@ def test_space_far_below_the_mark_is_critical_and_the_reserve_is_given_up(tmp_pa
     space = FileDiskSpace(tmp_path)
     mark = space.mark
     space.mark = _free(tmp_path) * 8
-    assert space.level() == CRITICAL
+    assert space.measure() == CRITICAL
     assert not (tmp_path / "reserve").exists()
     space.mark = mark
-    assert space.level() == ENOUGH
+    assert space.measure() == ENOUGH
     assert (tmp_path / "reserve").exists()
 
 
@@ -66,11 +66,11 @@ def test_prepared_bytes_count_as_free_until_space_is_critical(tmp_path: Path) ->
     free = _free(tmp_path)
     space = FileDiskSpace(tmp_path, prepared=lambda: free)
     space.mark = free * 3 // 2
-    assert space.level() == ENOUGH
+    assert space.measure() == ENOUGH
     space.mark = free * 3
-    assert space.level() == LOW
+    assert space.measure() == LOW
     space.mark = free * 6
-    assert space.level() == CRITICAL
+    assert space.measure() == CRITICAL
 
 
 def test_little_is_prepared_on_a_small_disk_and_nothing_on_a_full_one(tmp_path: Path) -> None:

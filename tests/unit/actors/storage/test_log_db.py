@@ -68,7 +68,7 @@ def log_store(crash: Open) -> LogStore:
 
 
 def rows(log_store: LogStore, first: int = 1, last: int = 99) -> list[Entry]:
-    return list(log_store.rows(first, last))
+    return list(log_store.entries(first, last))
 
 
 def test_a_new_directory_has_no_hard_state(crash: Open) -> None:

@@ -10,7 +10,7 @@ import msgpack
 import pytest
 
 from dkv.actors.machine.startup_check import check_store
-from dkv.actors.storage.chunks import chunk_check
+from dkv.actors.storage.chunks import chunk_checksum
 from dkv.actors.storage.state_db import SqliteStateStore
 from dkv.actors.storage.state_writer import FORMAT
 from dkv.errors import ExitCode, Fault
@@ -348,7 +348,7 @@ def test_an_outdated_chunk_is_found_at_start(tmp_path: Path) -> None:
     (body,) = (packed[0] for packed in table._db.execute("SELECT body FROM chunks").fetchall())
     fewer = pack_versions(unpack_versions(body)[:-1])
     first = id_at(1, 0)
-    table._db.execute("UPDATE chunks SET body = ?, chk = ?", (fewer, chunk_check(first, fewer)))
+    table._db.execute("UPDATE chunks SET body = ?, chk = ?", (fewer, chunk_checksum(first, fewer)))
     with pytest.raises(Fault, match="some are missing"):
         whole(table)
     table.close()

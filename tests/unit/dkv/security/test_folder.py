@@ -137,6 +137,13 @@ def test_a_replaced_key_is_new_even_if_the_replacement_was_interrupted(certs: Ce
         assert aside.read_bytes() == certs.files()["server.key"]
 
 
+def test_the_trust_file_names_only_the_last_two_server_keys(certs: Certs) -> None:
+    certs.complete()
+    with certs.open() as folder:
+        made = [folder.rekey("server").certificate for _ in range(2)]
+    assert set(certs.trust().server_certificates) == set(made)
+
+
 # -- existing files --------------------------------------------------------------------------------
 def test_a_complete_folder_is_not_changed(certs: Certs) -> None:
     assert set(certs.complete().values()) == {"made"}
@@ -237,9 +244,9 @@ def test_a_renewed_certificate_lasts_as_long_as_the_old_one(certs: Certs) -> Non
         folder.found()
         folder.certify("app", "reader", days=9)
     with certs.open(NOW_S + 5 * DAY_S) as folder:
-        assert folder.ending() == []
+        assert folder.expiring() == []
     with certs.open(NOW_S + 7 * DAY_S) as folder:
-        assert [c.name for c in folder.ending()] == ["app"]
+        assert [c.name for c in folder.expiring()] == ["app"]
         renewed = folder.certify("app", "reader").certificate
     assert renewed.not_after == NOW_S + 16 * DAY_S
 

@@ -14,7 +14,7 @@ from nacl import pwhash
 from dkv.errors import ExitCode
 from dkv.security.armor import armored, unarmored
 from dkv.security.errors import CertificateError
-from dkv.security.files import is_exposed, write_new
+from dkv.security.files import FILE_BYTES_MAX, is_exposed, write_new
 from dkv.security.identity import KIND
 from dkv.security.secrets import is_locked, read_secret, write_secret
 
@@ -116,6 +116,11 @@ def test_a_locked_key_whose_box_was_changed_is_refused(path: Path) -> None:
     box[-1] ^= 1
     record[5] = bytes(box)
     refused(craft(path, record), PHRASE)
+
+
+def test_a_file_that_is_too_long_is_not_read(path: Path) -> None:
+    write_new(path, bytes(FILE_BYTES_MAX + 1), 0o600)
+    assert "too long" in refused(path)
 
 
 DAMAGED, GREEDY, SHUT = "damaged", "bytes of memory", "does not open it"
