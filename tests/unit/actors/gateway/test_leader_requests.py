@@ -8,7 +8,7 @@ import pytest
 from dkv.actors.gateway.pending import Principal
 from dkv.cluster.admin_requests import AdminRequest, read_request
 from dkv.errors import Code
-from dkv.letters.messages import AskLeader, LeaderAnswered, Propose, Roster
+from dkv.letters.messages import AskLeader, LeaderAnswered, Propose, Refused, Roster
 from dkv.wire.frames import Op
 from dkv.wire.operations import TABLE, Malformed, Role, operation
 from tests.harness.gateway_harness import TTL_US, GatewayHarness
@@ -250,3 +250,11 @@ def test_only_what_changes_nothing_is_sent_again_to_a_new_leader() -> None:
     assert [read_request(x.question).op for x in made.inside if isinstance(x, AskLeader)] == [
         "member_list"
     ]
+
+
+def test_a_refusal_that_no_leader_would_send_does_not_end_the_node() -> None:
+    made = GatewayHarness()
+    made.handle(Refused(ask(made, ("member_list",)).batch, Code.NOT_LEADER))
+    made.inside.clear()
+    made.wait(100_000)
+    assert [type(letter) for letter in made.inside] == [AskLeader]

@@ -146,3 +146,16 @@ def test_an_operation_is_an_array_that_begins_with_a_name(op: Any) -> None:
     with pytest.raises(Malformed) as refused:
         CHECKER.check(op)
     assert refused.value.code is Code.BAD_REQUEST
+
+
+@pytest.mark.parametrize("op", sorted(TABLE))
+def test_every_argument_may_reach_its_limit_and_no_more(op: str) -> None:
+    def of_size(argument: Argument, size: int) -> Any:
+        return {int: 1, bytes: b"x", str: "x"}[argument.type] * size
+
+    arguments = [each for each in TABLE[op].arguments if each.type is not bool]
+    required = {each.name: of_size(each, 1) for each in arguments if each.required}
+    for each in arguments:
+        most = getattr(LIMITS, each.limit) if isinstance(each.limit, str) else each.limit
+        assert refusal(*operation(op, **required | {each.name: of_size(each, most)})) is None
+        assert refusal(*operation(op, **required | {each.name: of_size(each, most + 1)}))

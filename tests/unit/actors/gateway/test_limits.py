@@ -1,0 +1,54 @@
+"""Limits of the gateway that no other test reaches."""
+
+import pytest
+
+from dkv.errors import Code
+from dkv.kv.answer import OperationError
+from dkv.letters.messages import Applied, Stop, Stopped
+from dkv.limits import CONNECTIONS_MAX, GUEST_BYTES_MAX, SECOND
+from dkv.packing import pack
+from dkv.wire.frames import read_replies
+from tests.harness.gateway_harness import GatewayHarness
+
+PUT = ("put", b"k", b"v")
+
+
+def test_a_frame_has_a_thousand_replies_at_most() -> None:
+    front = GatewayHarness()
+    front.send(*[("nope",)] * 1_001)
+    assert [len(read_replies(frame)) for _client, frame in front.frames] == [1_000, 1]
+
+
+def test_only_the_first_errors_of_a_message_are_explained() -> None:
+    front = GatewayHarness()
+    front.send(*[PUT] * 17)
+    errors = [OperationError(place, Code.TOO_LARGE) for place in range(17)]
+    front.handle(Applied(front.posted().batch, (pack((errors, 5, (None,) * 17)),)))
+    (reply,) = read_replies(front.frames[0][1])
+    assert ["too long" in error["words"] for error in reply.errors or ()] == [True] * 16 + [False]
+
+
+def test_a_large_message_of_a_guest_is_not_read() -> None:
+    front = GatewayHarness(secure=True)
+    front.send(("present", b"anna:writer:" + b"k" * GUEST_BYTES_MAX), user="key")
+    assert front.error() == ("certificate_needed", "no")
+
+
+@pytest.mark.slow
+def test_the_key_that_was_silent_longest_must_show_its_certificate_again() -> None:
+    front = GatewayHarness(secure=True)
+    for number in range(CONNECTIONS_MAX + 1):
+        front.present("anna", "writer", f"key{number}")
+    assert front.admission.owner_of("key0") is None
+    assert front.admission.owner_of("key1") is not None
+
+
+def test_a_stopping_gateway_waits_two_seconds_for_its_requests() -> None:
+    front = GatewayHarness()
+    front.send(PUT)
+    front.posted()
+    front.handle(Stop())
+    front.wait(2 * SECOND - 1)
+    assert front.inside == []
+    front.wait(1)
+    assert front.inside == [Stopped("gateway")]
