@@ -1,1 +1,1 @@
-"""Who the members are outside Raft: their addresses and certificates, and who is believed."""
+"""What surrounds Raft: addresses, certificates, who is believed, and requests of operators."""

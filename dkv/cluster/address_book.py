@@ -22,9 +22,9 @@ whole. Nor does it hide what others say: a node is accepted if any member names 
 state different addresses, the one that spoke last counts; each speaks about once per second.
 """
 
-from collections.abc import Iterable
 from typing import NamedTuple
 
+from dkv.cluster.key_age import SerialReader, was_replaced
 from dkv.ids import is_address, is_name
 from dkv.letters.messages import Hello, Member, Roster
 from dkv.limits import MEMBERS_MAX
@@ -40,42 +40,63 @@ class Statement(NamedTuple):
 
 
 class AddressBook:
-    """`own` is this node's name and disk."""
+    """`name` and `disk` are this node's, `roster` is from its settings."""
 
-    def __init__(self, told: Iterable[Member], config: Configuration, own: tuple[str, int]) -> None:
-        self._own = own
-        self._said: dict[str, Member] = {}  # from settings and configurations
+    def __init__(
+        self, name: str, disk: int, config: Configuration, roster: Roster, serial_of: SerialReader
+    ) -> None:
+        self._name, self._disk, self.serial_of = name, disk, serial_of
+        self.own: Member | None = None  # from this node's settings, as are the certificates
+        self._certificates: dict[str, bytes] = {}
+        self._stated: dict[str, Member] = {}  # from settings and configurations
         self._moved: dict[str, Member] = {}  # from members, about themselves
         self.newer: tuple[Statement, ...] = ()  # one per member, the latest first
         self.changes = 0
         for record in (*config.removed, *config.records):
-            self._say(_place(record))
-        self.tell(told, config)
+            self._note(_place(record))
+        self.read_settings(roster, config)
 
-    def tell(self, told: Iterable[Member], config: Configuration) -> None:
+    def read_settings(self, roster: Roster, config: Configuration) -> None:
         """Take addresses and keys from this node's settings. An empty value changes nothing. Nor
-        does a removed member's key, whose certificate may still be among the files."""
-        for name, peer, key, client in told:
-            self._say((name, peer, b"" if key in config.spent_keys else key, client))
+        does a key that was replaced, or a removed member's: its certificate may still be among the
+        files."""
+        self._certificates.update(roster.certificates)
+        self.own = next((m for m in roster.members if m[0] == self._name), self.own)
+        for name, peer, key, client in roster.members:
+            stated = MemberRecord(name, key=key, certificate=self.certificate(name))
+            is_old = was_replaced(config, stated, self.serial_of) or key in config.spent_keys
+            self._note((name, peer, b"" if is_old else key, client))
 
-    def _say(self, member: Member) -> None:
-        known = self._said.get(member[0])
-        self._said[member[0]] = said = _over(known, member)
-        self.changes += said != known
+    def _note(self, member: Member) -> None:
+        known = self._stated.get(member[0])
+        self._stated[member[0]] = merged = _over(known, member)
+        self.changes += merged != known
 
     # -- what is known ---------------------------------------------------------------------------
     def known(self, name: str) -> Member:
         """A member's address and key, without what other members say about it."""
-        said = self._said.get(name, (name, "", b"", ""))
-        return _over(said, self._moved.get(name, said))
+        member = self._stated.get(name, (name, "", b"", ""))
+        return _over(member, self._moved.get(name, member))
+
+    def certificate(self, name: str) -> bytes:
+        """A member's certificate in this node's settings; empty if there is none."""
+        return self._certificates.get(name, b"")
+
+    def describe(self, name: str) -> MemberRecord:
+        """A founder's record for the first configuration, without its disk."""
+        _name, peer, key, client = self.known(name)
+        certificate = self.certificate(name)
+        return MemberRecord(name, peer=peer, client=client, key=key, certificate=certificate)
 
     def of(self, name: str) -> Member:
         """The address to write to and the key to accept, also from what other members say."""
-        record = next(filter(None, (word.members.record(name) for word in self.newer)), None)
+        record = next(
+            filter(None, (statement.members.record(name) for statement in self.newer)), None
+        )
         if record is None:
             return self.known(name)
-        said = _over(self._said.get(name), _place(record))
-        return _over(said, self._moved.get(name, said))
+        member = _over(self._stated.get(name), _place(record))
+        return _over(member, self._moved.get(name, member))
 
     def key_of(self, name: str) -> bytes:
         return self.of(name)[2]
@@ -90,14 +111,14 @@ class AddressBook:
         """Whether this node's log does not know it as a member yet. Then the members are those in
         its settings, from joining or from the cluster's first start. A removed member is not new:
         its log knows the others' disks, and it may lead until its removal is committed."""
-        is_known = config.holds(*self._own) or config.has_removed(self._own[1])
+        is_known = config.holds(self._name, self._disk) or config.has_removed(self._disk)
         return not (config.is_formed and is_known)
 
     def names(self, config: Configuration) -> tuple[str, ...]:
         """The names of the members, as far as this node knows."""
-        newer = (name for word in self.newer for name in word.members.names)
-        told = tuple(self._said) if self.is_new(config) else ()
-        return tuple(dict.fromkeys((*config.names, *newer, *told)))
+        newer = (name for statement in self.newer for name in statement.members.names)
+        founders = tuple(self._stated) if self.is_new(config) else ()
+        return tuple(dict.fromkeys((*config.names, *newer, *founders)))
 
     def roster(self, config: Configuration) -> Roster:
         """The members, and the removed ones, which are told so when they connect."""
@@ -115,12 +136,12 @@ class AddressBook:
             then = before.record(record.name)
             if then is None or (record.disk, _place(record)) != (then.disk, _place(then)):
                 self._moved.pop(record.name, None)
-                self._say(_place(record))
+                self._note(_place(record))
         if self.newer:
             self.newer = tuple(
-                word
-                for word in self.newer
-                if word.members.index > now.index and not _is_outdated(word, before, now)
+                statement
+                for statement in self.newer
+                if statement.members.index > now.index and not _is_outdated(statement, before, now)
             )
 
     def confirm(self) -> None:
@@ -129,14 +150,23 @@ class AddressBook:
         self.newer = ()
 
     # -- what members tell each other ------------------------------------------------------------
+    def hello(self, settled: Configuration) -> Hello:
+        """A Hello with this node's addresses, also if they are those in its configuration. The
+        others may know later ones that are wrong: this node stated them before it was restarted, or
+        a copy of it did. While there is no leader, nothing else corrects them."""
+        if self.own is None:
+            return Hello(settled.index)
+        _name, peer, _key, client = self.own
+        return Hello(settled.index, peer=peer, client=client)
+
     def hear_of_move(self, teller: MemberRecord, letter: Hello, config: Configuration) -> None:
         """A member states its own new address. For a node that is known only from another member,
         the address in that member's word counts."""
         if (letter.peer or letter.client) and self._who_answers_for(teller, config) is teller:
             before = self._moved.get(teller.name)
-            said = _over(before, (teller.name, letter.peer, b"", letter.client))
-            self.changes += said != before
-            self._moved[teller.name] = said
+            member = _over(before, (teller.name, letter.peer, b"", letter.client))
+            self.changes += member != before
+            self._moved[teller.name] = member
 
     def hear(
         self, teller: MemberRecord, letter: Hello, config_history: ConfigurationHistory
@@ -155,11 +185,11 @@ class AddressBook:
             for disk, (name, peer, key, client) in letter.members[:MEMBERS_MAX]
             if is_name(name) and is_address(peer) and (not client or is_address(client))
         )
-        word = Statement(
+        statement = Statement(
             teller, Configuration(records, formed_index=letter.index, index=letter.index)
         )
-        if self.newer[:1] != (word,):
-            self.newer = (word, *(w for w in self.newer if w is not before))
+        if self.newer[:1] != (statement,):
+            self.newer = (statement, *(w for w in self.newer if w is not before))
 
     def _who_answers_for(self, teller: MemberRecord, config: Configuration) -> MemberRecord:
         """The member whose word this is. A member by our log speaks for itself. For a node that
@@ -169,7 +199,7 @@ class AddressBook:
             return teller
         return next((w.teller for w in self.newer if w.members.holds(name, disk)), teller)
 
-    def told(self, settled: Configuration) -> Hello:
+    def introduce(self, settled: Configuration) -> Hello:
         """The answer to a member that knows only an older configuration."""
         members = []
         for record in settled.records:
@@ -179,9 +209,9 @@ class AddressBook:
         return Hello(settled.index, tuple(members))
 
 
-def _is_outdated(word: Statement, before: Configuration, now: Configuration) -> bool:
+def _is_outdated(statement: Statement, before: Configuration, now: Configuration) -> bool:
     """Whether the member whose word this is was removed, or has another key or disk now."""
-    teller = word.teller
+    teller = statement.teller
     then, record = before.record(teller.name), now.record(teller.name)
     if then is None or record is None:
         return then is not None or now.has_removed(teller.disk)
@@ -193,9 +223,9 @@ def _place(record: MemberRecord) -> Member:
     return record.name, record.peer, record.key, record.client
 
 
-def _over(known: Member | None, said: Member) -> Member:
-    """`said` over `known`: an empty value keeps the known one."""
+def _over(known: Member | None, member: Member) -> Member:
+    """`member` over `known`: an empty value keeps the known one."""
     if known is None:
-        return said
-    name, peer, key, client = said
+        return member
+    name, peer, key, client = member
     return name, peer or known[1], key or known[2], client or known[3]

@@ -7,7 +7,6 @@ from typing import Any, NamedTuple
 
 from dkv.ids import is_address
 from dkv.packing import pack, unpack
-from dkv.release import FIRST_LEVEL
 
 
 class AdminRequest(NamedTuple):
@@ -38,19 +37,17 @@ _FIELDS: dict[str, dict[str, type]] = {
     "leader_transfer": {"name": str},
     "join": {"name": str, "disk": int, "level": int, **_ADDRESSES},
 }
-_LATER: dict[str, dict[str, Any]] = {"join": {"level": FIRST_LEVEL}}  # what an older gateway lacks
 
 
 def read_request(packed: bytes) -> AdminRequest | None:
     """The packed request, or None if it lacks a field that its op needs."""
     try:
         found = AdminRequest(*unpack(packed, use_list=False))
-        found = found._replace(fields={**_LATER.get(found.op, {}), **found.fields})
-        types = {**_FIELDS.get(found.op, {})}
-        sound = all(type(found.fields[name]) is kind for name, kind in types.items())
-        said = [found.fields[name] for name in _ADDRESSES if name in types]
-        sound = sound and all(is_address(address) for address in said if address)
+        types = _FIELDS.get(found.op, {})
+        valid = all(type(found.fields[name]) is kind for name, kind in types.items())
+        addresses = [found.fields[name] for name in _ADDRESSES if name in types]
+        valid = valid and all(is_address(address) for address in addresses if address)
     except Exception:  # the bytes come from another node: they may hold anything
         return None
     shapes = (str, dict, str, bytes, bytes)
-    return found if sound and all(map(isinstance, found, shapes)) else None
+    return found if valid and all(map(isinstance, found, shapes)) else None

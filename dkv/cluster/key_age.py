@@ -18,13 +18,13 @@ def no_serial(_certificate: bytes) -> int:
     return 0
 
 
-def was_replaced(config: Configuration, said: MemberRecord, serial_of: SerialReader) -> bool:
-    """Whether the key in `said` is older than another one that this name has, or had when it was
+def was_replaced(config: Configuration, stated: MemberRecord, serial_of: SerialReader) -> bool:
+    """Whether the key in `stated` is older than another one that this name has, or had when it was
     removed."""
-    record = config.record(said.name)
-    if not said.key or (record is not None and record.key == said.key):
+    record = config.record(stated.name)
+    if not stated.key or (record is not None and record.key == stated.key):
         return False
-    former = (known for known in config.removed if known.name == said.name)
-    others = [known for known in (record, *former) if known is not None and known.key != said.key]
-    serial = serial_of(said.certificate)
+    former = (known for known in config.removed if known.name == stated.name)
+    others = [known for known in (record, *former) if known is not None and known.key != stated.key]
+    serial = serial_of(stated.certificate)
     return any(known.certificate and serial_of(known.certificate) >= serial for known in others)

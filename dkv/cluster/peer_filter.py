@@ -3,7 +3,7 @@
 The filter never looks at a term, because a node that is no member must not change one. It checks:
 
     cluster, first entry   of another cluster, or with other limits: answered with our settings
-    name, key, disk        all three must be those of one member (`membership/sender_status.py`)
+    name, key, disk        all three must be those of one member (`sender_status`)
     to_disk, to_boot       if meant for another disk or boot of this node: answered with Hello
     boot                   a second process with the disk of one that is active is not heard
     formed                 once open, a node takes letters of leaders and candidates only if
@@ -11,7 +11,7 @@ The filter never looks at a term, because a node that is no member must not chan
 
 A sender that this node does not know is never believed, even if it may be a new member: a former
 member knows as much about the cluster, and anybody with a certificate could claim it. Other members
-introduce a new one (`membership/address_book.py`). Two senders are told why they are refused:
+introduce a new one (`address_book`). Two senders are told why they are refused:
 
     Removed        its disk was a member's; or its key was, and no member has that key now
     DiskReplaced   it has a member's name and key, but another disk and no knowledge of our FORMED
@@ -27,6 +27,7 @@ stolen key could introduce many.
 from hashlib import blake2b
 from typing import Any, NamedTuple
 
+from dkv.cluster.address_book import AddressBook
 from dkv.cluster.sender_status import MemberRegister, SenderStatus
 from dkv.errors import ExitCode, Fault
 from dkv.ids import ClusterSeed
@@ -56,17 +57,12 @@ from dkv.letters.messages import (
 from dkv.limits import ClusterLimits
 from dkv.raft.configuration import MemberRecord
 from dkv.raft.core import Raft
-from dkv.raft.leader_duties import removed_words
+from dkv.raft.membership import removal
 from dkv.raft.quorum import majority
 
-_FOR_THIS_FILTER = frozenset(
-    (Hello, ClusterMismatched, DiskReplaced, Removed)
-)  # this filter handles them itself
+_FOR_THIS_FILTER = frozenset((Hello, ClusterMismatched, DiskReplaced, Removed))
 _OF_LEADERS = frozenset(
-    (
-        *(Append, Heartbeat, Commit, InstallSnapshot, Chunk),
-        *(TakeOver, RequestVote, PreVote),
-    )
+    (Append, Heartbeat, Commit, InstallSnapshot, Chunk, TakeOver, RequestVote, PreVote)
 )
 _COUNTED = frozenset((Appended, HeartbeatAcked, PreVoted, Voted))  # count for a majority
 REJOIN = (
@@ -81,7 +77,7 @@ class ClusterIdentity(NamedTuple):
     """This node's cluster: its seed and limits, and the cluster id and first checksum that prove
     them."""
 
-    founding: ClusterSeed
+    seed: ClusterSeed
     limits: ClusterLimits
     cluster: bytes
     genesis: bytes
@@ -89,11 +85,11 @@ class ClusterIdentity(NamedTuple):
 
 
 class PeerFilter:
-    def __init__(self, raft: Raft, identity: ClusterIdentity) -> None:
-        self.raft = raft
-        self.identity = identity
-        self._register = MemberRegister(raft)
-        self._heard: dict[str, tuple[Envelope, bytes, Peer]] = {}  # the last accepted, with keys
+    def __init__(self, raft: Raft, book: AddressBook, identity: ClusterIdentity) -> None:
+        self.raft, self._book, self.identity = raft, book, identity
+        self.heard_us: dict[str, int] = {}  # when each member was last heard
+        self._register = MemberRegister(raft, book)
+        self._accepted: dict[str, tuple[Envelope, bytes, Peer]] = {}  # the last accepted, with keys
         self._answered_us: dict[tuple[str, type], int] = {}
         self._replaced: dict[str, int] = {}  # name -> a disk that claims it and is no member's
         self._disowned_by: set[str] = set()  # members that know another disk under our name
@@ -102,16 +98,9 @@ class PeerFilter:
     # -- out -------------------------------------------------------------------------------------
     def envelope(self, to: Peer) -> Envelope:
         """The envelope of a frame to this member."""
-        raft = self.raft
+        identity, me, formed = self.identity, self.raft.me, self.raft.config.formed
         return Envelope(
-            self.identity.cluster,
-            self.identity.genesis,
-            raft.name,
-            raft.disk,
-            raft.boot,
-            to.disk,
-            to.boot,
-            raft.config.formed,
+            identity.cluster, identity.genesis, me.name, me.disk, me.boot, to.disk, to.boot, formed
         )
 
     # -- in --------------------------------------------------------------------------------------
@@ -122,7 +111,7 @@ class PeerFilter:
         raft, register = self.raft, self._register
         if register.is_old():
             register.renew()
-            self._heard.clear()
+            self._accepted.clear()
         if key in register.former:
             owner = register.former[key]
             if raft.config.record(owner.name) is None and owner.name != raft.name:  # no successor
@@ -133,10 +122,10 @@ class PeerFilter:
             envelope, letters = unseal(frame)
         except Garbled:
             return raft.me, self._drop("peer_frame_malformed")
-        heard = self._heard.get(envelope.name)
-        if heard is not None and heard[0] is envelope and heard[1] == key:
-            raft.heard_us[envelope.name] = raft.now.us
-            return heard[2], self._read(envelope, key, letters)  # nothing has changed
+        last = self._accepted.get(envelope.name)
+        if last is not None and last[0] is envelope and last[1] == key:
+            self.heard_us[envelope.name] = raft.now.us
+            return last[2], self._read(envelope, key, letters)  # nothing has changed
         sender = Peer(envelope.name, envelope.disk, envelope.boot)
         return sender, self._admit(key, sender, envelope, letters)
 
@@ -156,21 +145,21 @@ class PeerFilter:
         if status is SenderStatus.STRANGER:
             return self._drop("peer_is_no_member")
         if envelope.to_disk not in (0, raft.disk):
-            self._answer(sender, raft.hello())
+            self._answer(sender, self._book.hello(raft.config_history.settled))
             return self._drop("letter_for_another_disk")
-        if envelope.to_boot not in (0, raft.boot):
-            self._answer(sender, raft.hello())
+        if envelope.to_boot not in (0, raft.me.boot):
+            self._answer(sender, self._book.hello(raft.config_history.settled))
             return self._drop("letter_for_another_boot")
         if status is not SenderStatus.MEMBER:
-            self._heard.pop(envelope.name, None)
+            self._accepted.pop(envelope.name, None)
             return self._refuse(status, sender, envelope, letters)
         if self._is_second_process(sender):
             return self._drop("peer_runs_twice")
         self._replaced.pop(envelope.name, None)
         raft.peers[envelope.name], raft.is_steady = sender, False
-        raft.heard_us[envelope.name] = raft.now.us
-        if raft.address_book.has_key(envelope.name, key, raft.config):
-            self._heard[envelope.name] = envelope, key, sender
+        self.heard_us[envelope.name] = raft.now.us
+        if self._book.has_key(envelope.name, key, raft.config):
+            self._accepted[envelope.name] = envelope, key, sender
         else:
             letters = [x for x in letters if type(x) not in _COUNTED]
             letters = [ReadIndex(x.batch) if type(x) is ReadIndex else x for x in letters]
@@ -180,10 +169,10 @@ class PeerFilter:
         """Whether another process with this disk was heard a moment ago. Then this one runs on a
         copy of the disk, or the node was restarted and must wait for that moment. If a copy that
         lacks nothing could take the place, the original would miss entries, and end for that."""
-        heard = self._heard.get(sender.name)
-        if heard is None or heard[0].disk != sender.disk or heard[0].boot == sender.boot:
+        last = self._accepted.get(sender.name)
+        if last is None or last[0].disk != sender.disk or last[0].boot == sender.boot:
             return False
-        silent_us = self.raft.now.us - self.raft.heard_us[sender.name]
+        silent_us = self.raft.now.us - self.heard_us[sender.name]
         return silent_us < self.raft.timing.election_us_min
 
     def _read(self, envelope: Envelope, key: bytes, letters: list[Any]) -> list[Any]:
@@ -197,32 +186,32 @@ class PeerFilter:
         for letter in letters:
             kind = type(letter)
             if kind in _FOR_THIS_FILTER:
-                self._take(envelope, key, letter)
+                self._handle(envelope, key, letter)
             elif is_of_ours or kind not in _OF_LEADERS:
                 found.append(letter)
             else:
                 self.raft.counters.add("letter_of_another_formation")
         return found
 
-    def _take(self, envelope: Envelope, key: bytes, letter: Any) -> None:
+    def _handle(self, envelope: Envelope, key: bytes, letter: Any) -> None:
         raft, name = self.raft, envelope.name
         teller = MemberRecord(name, envelope.disk, key=key)
         if isinstance(letter, DiskReplaced | Removed):
-            if not raft.address_book.has_key(name, key, raft.config):
+            if not self._book.has_key(name, key, raft.config):
                 raft.counters.add("ended_by_who_was_introduced")  # a stolen key could make many
             elif isinstance(letter, Removed):
-                self._told_removed(name, letter)
+                self._count_removal(name, letter)
             else:
                 self._disowned(name, letter)
         elif isinstance(letter, Hello) and letter.members:
-            raft.address_book.hear(teller, letter, raft.config_history)
+            self._book.hear(teller, letter, raft.config_history)
         elif isinstance(letter, Hello):
-            raft.address_book.hear_of_move(teller, letter, raft.config)
+            self._book.hear_of_move(teller, letter, raft.config)
             if letter.index < raft.config_history.settled.index:
                 sender = Peer(name, envelope.disk, envelope.boot)
-                self._answer(sender, raft.address_book.told(raft.config_history.settled))
+                self._answer(sender, self._book.introduce(raft.config_history.settled))
 
-    def _told_removed(self, by: str, letter: Removed) -> None:
+    def _count_removal(self, by: str, letter: Removed) -> None:
         """Count a member that says that this node was removed; at a majority, end the node. (The
         node's own log hardly ever says so if it was away at that time.) If the name has joined
         again since, a lagging member or a late letter may say this wrongly."""
@@ -241,7 +230,7 @@ class PeerFilter:
             words = f"{by} says that {raft.name} was removed from the cluster"
             raft.post(Local.EVENT_LOOP, LogLine("warning", "removed", words))
         if len(self._removed_by & others) >= majority(len(others)):
-            raise Fault(ExitCode.REMOVED, removed_words(raft.name, letter.index))
+            raise removal(raft.name, letter.index)
 
     def _refuse(
         self, status: SenderStatus, sender: Peer, envelope: Envelope, letters: list[Any]
@@ -320,17 +309,15 @@ class PeerFilter:
                 words += "; ".join(self._differences(letter)) or _RESTORED_APART
                 self.raft.post(Local.EVENT_LOOP, LogLine("error", "misfit", words))
                 return
-        self._answer(sender, self._misfit())
+        self._answer(sender, self._mismatch())
 
-    def _misfit(self) -> ClusterMismatched:
-        founding, limits = self.identity.founding, self.identity.limits
-        names = tuple(sorted(founding.names))
-        return ClusterMismatched(
-            names, _token_check(founding), founding.authority[:8], tuple(limits)
-        )
+    def _mismatch(self) -> ClusterMismatched:
+        seed, limits = self.identity.seed, self.identity.limits
+        names = tuple(sorted(seed.names))
+        return ClusterMismatched(names, _token_check(seed), seed.authority[:8], tuple(limits))
 
     def _differences(self, theirs: ClusterMismatched) -> list[str]:
-        ours = self._misfit()
+        ours = self._mismatch()
         found = []
         if theirs.names != ours.names:
             found.append(
@@ -368,6 +355,6 @@ class PeerFilter:
         return {"replaced": sorted(self._replaced)}
 
 
-def _token_check(founding: ClusterSeed) -> bytes:
+def _token_check(seed: ClusterSeed) -> bytes:
     """A hash that is enough to compare two tokens, but not to learn one."""
-    return blake2b(founding.token.encode(), digest_size=8, person=b"dkv token").digest()
+    return blake2b(seed.token.encode(), digest_size=8, person=b"dkv token").digest()

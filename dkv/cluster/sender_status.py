@@ -9,6 +9,7 @@ that members know, because it may have been one.
 
 from enum import Enum, auto
 
+from dkv.cluster.address_book import AddressBook
 from dkv.ids import UNKNOWN
 from dkv.letters.messages import Envelope
 from dkv.raft.core import Raft
@@ -25,8 +26,8 @@ class SenderStatus(Enum):
 class MemberRegister:
     """`former`: keys that removed members had and no member has now, each with its last owner."""
 
-    def __init__(self, raft: Raft) -> None:
-        self._raft = raft
+    def __init__(self, raft: Raft, book: AddressBook) -> None:
+        self._raft, self._book = raft, book
         self.renew()
 
     def is_old(self) -> bool:
@@ -35,13 +36,13 @@ class MemberRegister:
         return (
             raft.config is not self._config
             or raft.config_history.settled is not self._settled
-            or raft.address_book.newer is not self._newer
+            or self._book.newer is not self._newer
         )
 
     def renew(self) -> None:
         """Read the configurations again."""
         raft = self._raft
-        config, settled, newer = raft.config, raft.config_history.settled, raft.address_book.newer
+        config, settled, newer = raft.config, raft.config_history.settled, self._book.newer
         self._config, self._settled, self._newer = config, settled, newer
         self._known = [c for c in (config, settled) if c.is_formed]
         self._known += [w.members for w in newer if w.members.index > settled.index]
@@ -51,20 +52,18 @@ class MemberRegister:
     def of(self, key: bytes, envelope: Envelope) -> SenderStatus:
         """The status of a sender with this connection key and envelope."""
         raft, name = self._raft, envelope.name
-        told = raft.address_book.key_of(name)
+        known_key = self._book.key_of(name)
         if raft.config_history.settled.has_removed(envelope.disk):
             return SenderStatus.REMOVED
         found = [config.record(name) for config in self._known]
-        disks = {record.disk for record in found if record and key in (record.key, told)}
+        disks = {record.disk for record in found if record and key in (record.key, known_key)}
         if envelope.disk in disks:
             return SenderStatus.MEMBER
-        if raft.address_book.is_new(raft.config):  # it knows no disks yet
-            is_told = name in raft.address_book.names(raft.config) and key == told
-            return SenderStatus.MEMBER if is_told else SenderStatus.STRANGER
+        if self._book.is_new(raft.config):  # it knows no disks yet
+            is_known = name in self._book.names(raft.config) and key == known_key
+            return SenderStatus.MEMBER if is_known else SenderStatus.STRANGER
         if not disks:
             return SenderStatus.STRANGER
-        if not raft.address_book.has_key(name, key, raft.config):
-            return (
-                SenderStatus.STRANGER
-            )  # only another member has named this key, with another disk
+        if not self._book.has_key(name, key, raft.config):
+            return SenderStatus.STRANGER  # only another member names this key, with another disk
         return SenderStatus.INVITED if disks == {UNKNOWN} else SenderStatus.OTHER_DISK

@@ -11,7 +11,13 @@ which replica is right. Then all go on, and people are told.
 from collections import Counter
 from collections.abc import Sequence
 
+from dkv.letters.address import Local, Peer
+from dkv.letters.entries import Kind, pack_agreed
+from dkv.letters.messages import LogLine, StateHashed
+from dkv.raft import leader
+from dkv.raft.core import Raft
 from dkv.raft.quorum import majority
+from dkv.raft.roles import Leader
 
 _INDEXES_MAX = 8
 
@@ -26,7 +32,7 @@ class ReportedHashes:
         self._reports: dict[int, dict[Voter, int]] = {}  # index → voter → state hash
         self._announced: set[int] = set()
 
-    def take(self, index: int, voter: Voter, state_hash: int) -> None:
+    def add(self, index: int, voter: Voter, state_hash: int) -> None:
         if index < self._first:
             return
         self._reports.setdefault(index, {})[voter] = state_hash
@@ -62,3 +68,63 @@ class ReportedHashes:
     def _at(self, index: int, voters: Sequence[Voter]) -> dict[str, int]:
         reports = self._reports.get(index, {})
         return {voter[0]: reports[voter] for voter in voters if voter in reports}
+
+
+class HashComparison:
+    def __init__(self, raft: Raft) -> None:
+        self._raft = raft
+        self._own: StateHashed | None = None  # this node's latest one, unless it led then
+        self._lead: Leader | None = None  # the leadership to which the next two belong
+        self._reported = ReportedHashes(0)
+        self._differing: tuple[str, ...] = ()
+
+    @property
+    def differing(self) -> tuple[str, ...]:
+        """The voters whose states differ without a majority; () unless this node leads."""
+        return self._differing if self._lead is self._raft.role else ()
+
+    def report(self, peer: Peer, letter: StateHashed) -> None:
+        """A leader counts the hash, also a repeated one, because the voters may have changed.
+        Another node sends its own to the leader; that of a third node comes too late."""
+        raft, role = self._raft, self._raft.role
+        if not isinstance(role, Leader):
+            if peer == raft.me:
+                self._own = letter
+                self.repeat()
+        elif raft.config.counts(peer.name, peer.disk) and letter.index <= raft.commit:
+            if role is not self._lead:
+                self._reported, self._differing, self._lead = ReportedHashes(role.first), (), role
+            self._reported.add(letter.index, (peer.name, peer.disk), letter.state_hash)
+            agreed = self._reported.to_announce(letter.index, self._voters())
+            if agreed is not None:
+                leader.append(raft, role, Kind.AGREED, pack_agreed(letter.index, agreed))
+            self._log_split()
+
+    def repeat(self) -> None:
+        """With each regular heartbeat: a follower's report may have been lost with a connection,
+        and a leader's voters may have changed."""
+        role = self._raft.role
+        if self.differing:
+            self._log_split()
+        elif self._own and role.leader and not isinstance(role, Leader):
+            self._raft.post(role.leader, self._own)
+
+    def _voters(self) -> list[Voter]:
+        config = self._raft.config
+        return [(name, config.disk_of(name)) for name in config.voters]
+
+    def _log_split(self) -> None:
+        """Log when replicas begin or cease to differ without a majority."""
+        before, self._differing = self._differing, self._reported.split(self._voters())
+        if self._differing == before:
+            return
+        if self._differing:
+            words = (
+                f"the state hashes of {', '.join(self._differing)} differ, and no majority agrees "
+                'so far: clients may get different answers from them. See "Replicas differ" in '
+                "docs/operations.md"
+            )
+            self._raft.post(Local.EVENT_LOOP, LogLine("error", "replicas_differ", words))
+        else:
+            words = "the replicas no longer differ without a majority; one that is outvoted ends"
+            self._raft.post(Local.EVENT_LOOP, LogLine("info", "replicas_agree", words))

@@ -453,7 +453,7 @@ class Removed(NamedTuple):
 class PreVote(NamedTuple):
     """Ask whether the receiver would vote for the sender in `term`. No term changes (thesis §9.6).
     `acknowledged`, here and in other letters, is what the sender knows of the members' disks
-    (`dkv.cluster.rollback_detection`)."""
+    (`dkv.raft.rollback_detection`)."""
 
     term: int
     last_index: int

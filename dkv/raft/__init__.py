@@ -5,12 +5,14 @@ cited where they are implemented. There is no clock and no random source here: t
 `Random` are parameters. So the same inputs always give the same letters, in a test, in the
 simulator and in a node.
 
-    core          the state that every role has (Figure 2), writes, entries for the state machine
-    follower candidate leader     one class per role: its state and its handlers
-    dispatch      table: (role, letter) → handler; changes of role; the end of a turn; chores
-    quorum progress reads     majorities; replication to one member; linearizable reads
-    log_tail log_size         the newest entries in memory; how many bytes of log are kept
-    transfer      leadership transfer
-    peer_filter   which letters of other nodes are accepted
-    membership/   who the members are, how that changes, and where they are
+    core roles settings     the state of every role (Figure 2); that of one role; what never changes
+    handlers turn           which function gets a letter; the chores and the end of a turn
+    election transfer       votes and changes of role; leadership transfer
+    leader replication progress follower     appending, sending, counting and taking entries
+    reads forwarding        linearizable reads; batches of a node that does not lead
+    configuration changes membership formation     who the members are, and how that changes
+    snapshots log_retention log_tail log_size machine_feed     the log, and who reads it
+    quorum rollback_detection lease_expiry     majorities; disks that were put back; cluster time
+
+Addresses, certificates and who is believed are not here: `dkv.cluster` builds them on top.
 """

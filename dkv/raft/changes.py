@@ -1,7 +1,7 @@
 """Membership changes as values: each function returns the members after a change.
 
-`Impossible` is raised for a change that no leader could make. `leader_duties` decides whether now
-is the time for one.
+`Impossible` is raised for a change that no leader could make. `membership` decides whether now is
+the time for one.
 """
 
 from collections.abc import Iterable
@@ -53,33 +53,33 @@ def invite(config: Configuration, record: MemberRecord) -> Change:
     return _with(config, record._replace(disk=0, voting=False))
 
 
-def join(config: Configuration, came: MemberRecord, *, is_heard: bool = False) -> Change | None:
+def join(config: Configuration, joiner: MemberRecord, *, is_heard: bool = False) -> Change | None:
     """An invited node has come with its disk, or a member states a new address or key. Returns None
     if nothing changes. `is_heard`: the member's present disk is still active."""
-    record = config.record(came.name)
+    record = config.record(joiner.name)
     if record is None:
-        words = f"{came.name} is no member and was not invited"
-        raise Impossible(Code.NOT_INVITED, f"{words}: `dkvctl member add {came.name}`")
-    if config.has_removed(came.disk):
-        words = f"the disk of {came.name} was removed from this cluster: it must begin empty"
+        words = f"{joiner.name} is no member and was not invited"
+        raise Impossible(Code.NOT_INVITED, f"{words}: `dkvctl member add {joiner.name}`")
+    if config.has_removed(joiner.disk):
+        words = f"the disk of {joiner.name} was removed from this cluster: it must begin empty"
         raise Impossible(Code.ANOTHER_DISK, words)
     gone: tuple[MemberRecord, ...] = ()
-    if record.disk not in (0, came.disk):
+    if record.disk not in (0, joiner.disk):
         if record.voting and not record.is_replaceable:
             words = (
-                f"{came.name} is a member with another disk than the one that has come now. If the "
-                f"old one is lost: `dkvctl member replace {came.name} {came.name}`"
+                f"{joiner.name} is a member with another disk than the one that has come now. If "
+                f"the old one is lost: `dkvctl member replace {joiner.name} {joiner.name}`"
             )
             raise Impossible(Code.ANOTHER_DISK, words)
         if is_heard:
-            raise Impossible(Code.CHANGE_PENDING, f"another disk of {came.name} is still at work")
+            raise Impossible(Code.CHANGE_PENDING, f"another disk of {joiner.name} is still at work")
         gone, record = (record,), record._replace(voting=False)
     new = record._replace(
-        disk=came.disk,
-        peer=came.peer or record.peer,
-        client=came.client or record.client,
-        key=came.key or record.key,
-        certificate=came.certificate or record.certificate,
+        disk=joiner.disk,
+        peer=joiner.peer or record.peer,
+        client=joiner.client or record.client,
+        key=joiner.key or record.key,
+        certificate=joiner.certificate or record.certificate,
     )
     if gone:
         return Change(_with(config, new).records, (*config.removed, *gone)[-REMOVED_MAX:])
@@ -119,15 +119,15 @@ def remove(config: Configuration, name: str) -> Change:
     return Change(records, removed[-REMOVED_MAX:])
 
 
-def update(config: Configuration, said: MemberRecord) -> Change | None:
+def update(config: Configuration, stated: MemberRecord) -> Change | None:
     """Change a member's address, key or certificate; empty values stay as they are. Returns None if
     nothing changes."""
-    record = _record(config, said.name)
+    record = _record(config, stated.name)
     new = record._replace(
-        peer=said.peer or record.peer,
-        client=said.client or record.client,
-        key=said.key or record.key,
-        certificate=said.certificate or record.certificate,
+        peer=stated.peer or record.peer,
+        client=stated.client or record.client,
+        key=stated.key or record.key,
+        certificate=stated.certificate or record.certificate,
     )
     return None if new == record else _with(config, new)
 

@@ -186,7 +186,7 @@ class ConfigurationHistory:
     def now(self) -> Configuration:
         return self._known[-1]
 
-    def take(self, entry: Entry) -> Configuration:
+    def add(self, entry: Entry) -> Configuration:
         """Add the configuration of a new entry, if it has one. Returns the one in force."""
         new = after(entry, self.now)
         if new is not self.now:

@@ -7,10 +7,10 @@ from dkv.letters.address import Instant, Local, Peer
 from dkv.letters.entries import Entry, Kind, Position, follow
 from dkv.letters.messages import Append, Heartbeat, Held, PreVoted, Saved, Voted, Write
 from dkv.limits import MS, RETENTION, LogRetention
-from dkv.raft import dispatch
+from dkv.raft import handlers, turn
 from dkv.raft.configuration import Configuration, MemberRecord, founders
 from dkv.raft.core import Raft, Start
-from dkv.raft.leader import Leader
+from dkv.raft.roles import Leader
 from dkv.raft.settings import RaftSettings
 
 N1, N2, N3 = Peer("n1", 11, 101), Peer("n2", 12, 102), Peer("n3", 13, 103)
@@ -67,17 +67,19 @@ class RaftHarness:
         self.raft = Raft(start, 101, RaftSettings(retention=retention), Random(1))
         self.counters = self.raft.counters
         self.raft.peers = {"n2": N2, "n3": N3}  # as the peer filter remembers them
-        dispatch.begin(self.raft)
+        turn.begin(self.raft)
         self.end()
 
     def take(self, peer: Peer, *letters: Any) -> list[tuple[Any, Any]]:
         """Handle these letters in one turn, and return the outbox."""
         for letter in letters:
-            dispatch.receive(self.raft, peer, letter)
+            handlers.receive(self.raft, peer, letter)
         return self.end()
 
     def end(self) -> list[tuple[Any, Any]]:
-        dispatch.end_turn(self.raft)
+        if not self.raft.is_steady or self.raft.now.us >= self.raft.role.deadline:
+            turn.do_chores(self.raft)
+        turn.end(self.raft)
         out, self.raft.out = self.raft.out, []
         return out
 
@@ -87,7 +89,7 @@ class RaftHarness:
 
     def save(self) -> list[tuple[Any, Any]]:
         """Let the log acknowledge every `Write` so far."""
-        return self.take(N1, Saved(self.raft._writes))
+        return self.take(N1, Saved(self.raft.writes.number))
 
     def append(self, *terms: int, prev: int, term: int, commit: int = 0, match: int = 0) -> Append:
         """Return an Append whose previous entry is the one in this node's log."""

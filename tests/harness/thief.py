@@ -110,7 +110,7 @@ def _frames(node: Any, stolen: MemberRecord, dice: Random) -> Iterator[tuple[Any
     if seat is not None and seat.key != stolen.key and seat.disk:
         disks.append(seat.disk)  # with the same key it would really be the member
     for lie in lies(raft, stolen, dice):
-        boots = draw_id(dice), dice.choice((0, raft.disk)), dice.choice((0, raft.boot))
+        boots = draw_id(dice), dice.choice((0, raft.disk)), dice.choice((0, raft.me.boot))
         about = identity.cluster, identity.genesis, stolen.name, dice.choice(disks)
         envelope = Envelope(*about, *boots, raft.config.formed)
         yield node.actors.consensus.name, FromPeer(stolen.key, seal(envelope, [lie]))

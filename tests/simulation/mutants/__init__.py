@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any, NamedTuple
 
-from dkv.raft.dispatch import HANDLERS
+from dkv.raft.handlers import HANDLERS
 from tests.simulation.mutants.focus import Focus
 from tests.simulation.mutants.storm import Profile
 

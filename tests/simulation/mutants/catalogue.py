@@ -12,15 +12,18 @@ from dkv.kv import compaction, sessions, state
 from dkv.kv.apply import Applier
 from dkv.kv.reads import list_keys as listing
 from dkv.raft import (
-    candidate,
     configuration,
     core,
-    dispatch,
+    election,
     follower,
+    handlers,
     leader,
-    leader_duties,
+    membership,
     progress,
     quorum,
+    replication,
+    snapshots,
+    turn,
 )
 from dkv.raft import reads as read_index
 from tests.simulation.mutants import Edit, Mutant
@@ -31,7 +34,7 @@ from tests.simulation.mutants.space import SPACE
 from tests.simulation.scenarios import test_reads
 
 _NOBODY_REMEMBERS = (
-    Edit(leader.Leader, "follow_configuration", "raft.acknowledged.of(disk)", "0"),
+    Edit(leader, "follow_configuration", "raft.acknowledged.of(disk)", "0"),
     Edit(
         core.Raft, "hear_of_acknowledged", "self.has_lost(self.acknowledged.of(self.disk))", "False"
     ),
@@ -86,11 +89,11 @@ CATALOGUE = (
         to.DUELS,
         (
             Edit(
-                candidate,
-                "ask_for_votes",
-                "    sealed = [(peer, request) for peer in raft.other_voters]\n",
+                election,
+                "campaign",
+                "    sealed = [(peer, request) for peer in _other_voters(raft)]\n",
                 "    sealed = []\n"
-                "    for peer in raft.other_voters:\n        raft.post(peer, request)\n",
+                "    for peer in _other_voters(raft):\n        raft.post(peer, request)\n",
             ),
         ),
     ),
@@ -102,7 +105,7 @@ CATALOGUE = (
         (
             Edit(
                 follower,
-                "take_append",
+                "answer_append",
                 "    raft.write(",
                 "    if not letter.rows:\n"
                 "        raft.post(peer, Appended(raft.term, index, check))\n"
@@ -116,20 +119,13 @@ CATALOGUE = (
         "A Write's confirmation counts for the entries that have replaced its entries since (the "
         "ABA race of asynchronous storage).",
         to.SYNCS,
-        (
-            Edit(
-                core.Raft,
-                "truncate",
-                "deque([(n, min(last, index - 1), us) for n, last, us in self._unsaved])",
-                "self._unsaved",
-            ),
-        ),
+        (Edit(core.Raft, "truncate", "self.writes.forget_after(index - 1)", "pass"),),
     ),
     Mutant(
         "applied_before_saved",
         "The state machine receives committed entries that this node's own log has not saved.",
         to.SYNCS,
-        (Edit(dispatch, "end_turn", "min(raft.commit, raft.saved)", "raft.commit"),),
+        (Edit(turn, "end", "min(raft.commit, raft.saved)", "raft.commit"),),
     ),
     Mutant(
         "watermark_ignored",
@@ -220,7 +216,7 @@ CATALOGUE = (
         "two_votes_a_term",
         "A follower votes for every candidate, even if it has voted in this term (§5.2).",
         to.DUELS,
-        (Edit(follower, "answer_vote", "raft.vote in (0, peer.disk)", "True"),),
+        (Edit(election, "answer_vote", "raft.vote in (0, peer.disk)", "True"),),
     ),
     Mutant(
         "vote_for_a_shorter_log",
@@ -229,8 +225,8 @@ CATALOGUE = (
         to.WIDE,
         (
             Edit(
-                follower,
-                "is_fit",
+                election,
+                "_is_fit",
                 "(letter.last_term, letter.last_index) >=",
                 "True or (letter.last_term, letter.last_index) >=",
             ),
@@ -279,9 +275,9 @@ CATALOGUE = (
         (
             Edit(
                 follower,
-                "_take_rows",
+                "_append_new",
                 "    return cut_from\n",
-                "    if not raft.unwritten and letter.rows and index < tail.last.index:\n"
+                "    if not raft.writes.unwritten and letter.rows and index < tail.last.index:\n"
                 "        cut_from = index + 1\n        raft.truncate(cut_from)\n"
                 "    return cut_from\n",
             ),
@@ -291,7 +287,7 @@ CATALOGUE = (
         "commit_of_old_terms",
         "A leader commits entries of older terms by counting replicas (Figure 8, §5.4.2).",
         to.FIGURE_8,
-        (Edit(leader, "_count", "index < lead.first or ", ""),),
+        (Edit(replication, "_advance_commit", "index < lead.first or ", ""),),
     ),
     Mutant(
         "commit_beyond_the_append",
@@ -300,9 +296,9 @@ CATALOGUE = (
         to.SMALL,
         (
             Edit(
-                leader, "take_mismatch", "letter.prev_index - 1) + 1", "letter.prev_index - 1) - 3"
+                replication, "go_back", "letter.prev_index - 1) + 1", "letter.prev_index - 1) - 3"
             ),
-            Edit(follower, "take_append", "min(letter.commit, role.verified)", "letter.commit"),
+            Edit(follower, "answer_append", "min(letter.commit, role.verified)", "letter.commit"),
         ),
     ),
     Mutant(
@@ -310,8 +306,10 @@ CATALOGUE = (
         "A follower commits up to the index in a Commit or heartbeat, whatever entry it has there.",
         to.JUNK,
         (
-            Edit(follower, "take_commit", "min(letter.commit, role.verified)", "letter.commit"),
-            Edit(follower, "take_heartbeat", "min(letter.commit, role.verified)", "letter.commit"),
+            Edit(follower, "learn_commit", "min(letter.commit, role.verified)", "letter.commit"),
+            Edit(
+                follower, "answer_heartbeat", "min(letter.commit, role.verified)", "letter.commit"
+            ),
         ),
     ),
     Mutant(
@@ -321,7 +319,7 @@ CATALOGUE = (
         to.SYNCS,
         (
             Edit(
-                leader,
+                replication,
                 "replicate",
                 "(raft.term, commit)",
                 "(raft.term, last)",
@@ -334,12 +332,17 @@ CATALOGUE = (
         to.RETURNS,
         (
             Edit(
-                dispatch,
+                handlers,
                 "_pass_term",
                 "    if letter.term < raft.term:\n",
                 "    if letter.term < raft.term and not isinstance(letter, Appended):\n",
             ),
-            Edit(leader, "take_appended", "check is not None and check != letter.check", "False"),
+            Edit(
+                replication,
+                "count_appended",
+                "check is not None and check != letter.check",
+                "False",
+            ),
         ),
     ),
     Mutant(
@@ -354,7 +357,7 @@ CATALOGUE = (
         to.CRASHES,
         (
             Edit(
-                leader,
+                replication,
                 "replicate",
                 "    is_due, holds_back =",
                 "    if lead.own is not None:\n"
@@ -368,43 +371,47 @@ CATALOGUE = (
         "read_before_own_commit",
         "A new leader answers reads before an entry of its own term is committed (thesis 6.4).",
         test_reads.read_at_a_new_leader,
-        (Edit(read_index, "take_read", "max(raft.commit, lead.first)", "raft.commit"),),
+        (Edit(read_index, "answer_read", "max(raft.commit, lead.first)", "raft.commit"),),
     ),
     Mutant(
         "read_without_a_round",
         "A leader answers reads at once, without checking that it still leads.",
         to.READS,
-        (Edit(read_index, "take_read", "witnesses >= lead.others_needed", "True"),),
+        (Edit(read_index, "answer_read", "witnesses >= lead.others_needed", "True"),),
     ),
     Mutant(
         "read_joins_the_round_under_way",
         "A read is confirmed by a round of heartbeats that began before the read.",
         to.SLUMBER,
-        (Edit(read_index, "take_read", "lead.round + 1", "lead.round"),),
+        (Edit(read_index, "answer_read", "lead.round + 1", "lead.round"),),
     ),
     Mutant(
         "learner_confirms_its_read",
         "A learner that relays a read makes a majority with the leader.",
         test_reads.read_relayed_by_a_learner,
-        (Edit(read_index, "take_read", "raft.config.counts(", "raft.config.holds("),),
+        (Edit(read_index, "answer_read", "raft.config.counts(", "raft.config.holds("),),
     ),
     Mutant(
         "read_of_another_term_confirms",
         "A relayed read confirms the leader although its sender is in another term.",
         test_reads.read_of_a_later_term,
-        (Edit(read_index, "take_read", "letter.term == raft.term", "letter.term"),),
+        (Edit(read_index, "answer_read", "letter.term == raft.term", "letter.term"),),
     ),
     Mutant(
         "relayed_read_before_own_commit",
         "A new leader answers a relayed read before an entry of its own term is committed.",
         test_reads.read_relayed_to_a_new_leader,
-        (Edit(read_index, "take_read", " and index <= raft.commit", ""),),
+        (Edit(read_index, "answer_read", " and index <= raft.commit", ""),),
     ),
     Mutant(
         "two_of_five_confirm_a_read",
         "The leader and the sender of a relayed read are taken for a majority of any cluster.",
         test_reads.read_relayed_by_one_of_five,
-        (Edit(read_index, "take_read", ">= lead.others_needed", ">= min(lead.others_needed, 1)"),),
+        (
+            Edit(
+                read_index, "answer_read", ">= lead.others_needed", ">= min(lead.others_needed, 1)"
+            ),
+        ),
     ),
     Mutant(
         "old_round_counts",
@@ -412,8 +419,8 @@ CATALOGUE = (
         to.READS,
         (
             Edit(
-                leader,
-                "take_heartbeat_ack",
+                replication,
+                "count_heartbeat",
                 "max(progress.round, min(letter.round, lead.round))",
                 "lead.round",
             ),
@@ -649,9 +656,9 @@ CATALOGUE = (
         to.TWO_ADDS,
         (
             Edit(
-                leader_duties,
-                "_check_time",
-                "if not lead.own_term_committed(raft):",
+                membership,
+                "check_time",
+                "if raft.commit < lead.first:",
                 "if False:",
             ),
         ),
@@ -660,15 +667,7 @@ CATALOGUE = (
         "two_changes_at_once",
         "A second membership change begins before the first is committed (thesis §4.1).",
         to.AT_ONCE,
-        (
-            Edit(leader_duties, "_check_time", "if config.index > raft.commit:", "if False:"),
-            Edit(
-                leader_duties,
-                "promote_who_is_close",
-                "not lead.learners or raft.config.index > raft.commit or lead.transferee",
-                "not lead.learners or lead.transferee",
-            ),
-        ),
+        (Edit(membership, "check_time", "if config.index > raft.commit:", "if False:"),),
     ),
     Mutant(
         "learner_counted",
@@ -676,10 +675,10 @@ CATALOGUE = (
         to.CHURN,
         (
             Edit(
-                leader.Leader,
+                leader,
                 "follow_configuration",
-                "[self.progress[name] for name in config.voters]",
-                "list(self.progress.values())",
+                "[lead.progress[name] for name in config.voters]",
+                "list(lead.progress.values())",
             ),
         ),
     ),
@@ -689,20 +688,20 @@ CATALOGUE = (
         to.OUSTED,
         (
             Edit(
-                leader.Leader,
+                leader,
                 "follow_configuration",
-                "    self.voters = [self.progress[name] for name in config.voters]\n",
+                "    lead.voters = [lead.progress[name] for name in config.voters]\n",
                 "    mine = known.get(raft.name)\n"
                 "    if mine is not None:\n"
-                "        self.progress.setdefault(raft.name, mine)\n"
+                "        lead.progress.setdefault(raft.name, mine)\n"
                 "    names = dict.fromkeys((*config.voters, raft.name))\n"
-                "    self.voters = [self.progress[n] for n in names if n in self.progress]\n",
+                "    lead.voters = [lead.progress[n] for n in names if n in lead.progress]\n",
             ),
             Edit(
-                leader.Leader,
+                leader,
                 "follow_configuration",
-                "self.progress[raft.name] if config.holds(raft.name, raft.disk) else None",
-                "self.progress.get(raft.name)",
+                "lead.progress[raft.name] if config.holds(raft.name, raft.disk) else None",
+                "lead.progress.get(raft.name)",
             ),
         ),
     ),
@@ -714,7 +713,7 @@ CATALOGUE = (
             Edit(
                 core.Raft,
                 "truncate",
-                "self._configure(self.config_history.truncate(index))",
+                "self.configure(self.config_history.truncate(index))",
                 "pass",
             ),
         ),
@@ -750,7 +749,7 @@ CATALOGUE = (
             Edit(
                 address_book.AddressBook,
                 "is_new",
-                " or config.has_removed(self._own[1])",
+                " or config.has_removed(self._disk)",
                 "",
             ),
         ),
@@ -763,7 +762,7 @@ CATALOGUE = (
         (
             Edit(
                 peer_filter.PeerFilter,
-                "_take",
+                "_handle",
                 "letter.index < raft.config_history.settled.index",
                 "False",
             ),
@@ -794,7 +793,7 @@ CATALOGUE = (
         "disk_told_by_its_leader_alone",
         "Candidates and voters do not tell each other what they remember of disks.",
         to.FORGETFUL,
-        (Edit(dispatch, "receive", "if kind in _INFORMED and", "if kind is Heartbeat and"),),
+        (Edit(handlers, "receive", "if kind in _INFORMED and", "if kind is Heartbeat and"),),
     ),
     # -- snapshots -------------------------------------------------------------------------------
     Mutant(
@@ -823,9 +822,9 @@ CATALOGUE = (
         to.BEHIND,
         (
             Edit(
-                core.Raft,
-                "installed",
-                "        self._rebase(position, letter)\n",
+                snapshots,
+                "install",
+                "        _empty_log(raft, letter)\n",
                 "        return\n",
             ),
         ),

@@ -10,17 +10,18 @@ from dkv.kv.leases import LeasedKeys, Leases
 from dkv.kv.reads import list_leases as lease_list
 from dkv.kv.reads.watch import WatchPoll
 from dkv.kv.txn import Decision
-from dkv.raft.housekeeping import Housekeeping
+from dkv.raft import lease_expiry
+from dkv.raft.roles import Leader
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.mutants import profiles as to
 from tests.simulation.scenarios.test_lease_share import grant_near_the_share
 from tests.simulation.scenarios.test_reads_change_nothing import read_at_one_replica
 
 EXPIRY_FORGOTTEN = Edit(
-    Housekeeping,
-    "_pass_time",
-    "self._ticked = raft.tail.last.index",
-    "raft.next_expiry = expiry._replace(tick=0)",
+    lease_expiry,
+    "expire",
+    "lead.ticked = raft.tail.last.index",
+    "raft.machine.next_expiry = expiry._replace(tick=0)",
 )
 
 DATA_MODEL = (
@@ -82,7 +83,7 @@ DATA_MODEL = (
         "tick_after_an_election",
         "A new leader lets leases expire before their holders have had time to find it.",
         to.NEW_LEADERS,
-        (Edit(Housekeeping, "__init__", "now_us + EXPIRY_GRACE_US", "now_us"),),
+        (Edit(Leader, "__init__", "now_us + EXPIRY_GRACE_US", "now_us"),),
     ),
     Mutant(
         "lease_keys_in_set_order",

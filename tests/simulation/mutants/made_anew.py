@@ -5,7 +5,7 @@ from dkv.client import txn
 from dkv.kv.incarnation import Incarnation
 from dkv.kv.sessions import Sessions
 from dkv.kv.state import State
-from dkv.raft import leader
+from dkv.raft import formation
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.scenarios.made_anew import check_made_anew
 
@@ -38,7 +38,7 @@ MADE_ANEW = (
     _mutant(
         "nonce_not_random",
         "The nonce is the leader's term, which repeats in a new cluster.",
-        Edit(leader, "open_when_all_have_formed", "raft.boot", "raft.term"),
+        Edit(formation, "open_when_all_have_formed", "raft.me.boot", "raft.term"),
     ),
     _mutant(
         "lease_ids_repeat",

@@ -3,9 +3,8 @@
 from dkv.actors.gateway.intake import Intake
 from dkv.actors.storage.state_db import SqliteStateStore
 from dkv.actors.storage.state_writer import StateWriter
-from dkv.raft import dispatch
-from dkv.raft.core import Raft
-from dkv.raft.leader import Leader
+from dkv.raft import leader, log_retention, turn
+from dkv.raft.machine_feed import MachineFeed
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.scenarios import test_overload, test_space
 
@@ -14,25 +13,29 @@ SPACE = (
         "log_bounded_by_count",
         "The log keeps its newest entries whatever their size, so it exceeds its limit in bytes.",
         test_overload.log_obeys_its_limit,
-        (Edit(Raft, "cut_head", "(keep.bytes, applied)", "(keep.bytes, applied - keep.tail)"),),
+        (
+            Edit(
+                log_retention, "trim", "(keep.bytes, applied)", "(keep.bytes, applied - keep.tail)"
+            ),
+        ),
     ),
     Mutant(
         "unapplied_entries_stay_in_memory",
         "Consensus keeps every entry in memory until the state machine has taken it.",
         test_overload.slow_follower_has_bounded_memory,
-        (Edit(dispatch, "end_turn", "WINDOW_BYTES, ready", "WINDOW_BYTES, raft.handed"),),
+        (Edit(turn, "end", "WINDOW_BYTES, ready", "WINDOW_BYTES, raft.machine.handed"),),
     ),
     Mutant(
         "machine_gets_every_entry",
         "Consensus hands entries to a slow state machine without a limit.",
         test_overload.slow_follower_has_bounded_memory,
-        (Edit(Raft, "hand_to_machine", "self.durable, self.handed", "0, 0"),),
+        (Edit(MachineFeed, "hand_over", "self.durable, self.handed", "0, 0"),),
     ),
     Mutant(
         "only_the_window_counts_as_unapplied",
         "The leader counts only the entries that its state machine has, so it is never busy.",
         test_overload.slow_leader_refuses_puts,
-        (Edit(Leader, "refusal", "raft.tail.last.index", "raft.handed"),),
+        (Edit(leader, "refusal", "raft.tail.last.index", "raft.machine.handed"),),
     ),
     Mutant(
         "renewals_wait_behind_a_flood",
@@ -44,7 +47,7 @@ SPACE = (
         "overload_refuses_renewals",
         "A leader whose state machine lags refuses renewals of leases as soon as puts.",
         test_overload.slow_leader_refuses_puts,
-        (Edit(Leader, "refusal", "(1 if grows else 2)", "1"),),
+        (Edit(leader, "refusal", "(1 if grows else 2)", "1"),),
     ),
     Mutant(
         "thinned_chunks_keep_their_pages",

@@ -151,7 +151,7 @@ def test_puts_at_the_quota_are_refused_until_there_is_room(through: str, seed: i
     raft, written = world.nodes[leader].raft, 0
     while (reply := big(world, node, written)).ok and written < 10:
         written += 1
-        world.run_until(lambda: raft.durable >= raft.commit)
+        world.run_until(lambda: raft.machine.durable >= raft.commit)
     assert (reply.code, reply.applied) == ("quota", "no")
     assert written == 8  # the eighth value crosses the quota
     facts = world.call(leader, "status").result["machine"]

@@ -55,7 +55,7 @@ def test_a_commit_index_that_arrives_before_its_append_commits_no_junk() -> None
     world.run(2 * SECOND)
     node = world.nodes[old]
     assert world.nodes[world.leader() or ""].raft.commit > shared + len(JUNK)
-    assert node.raft.role.leader == world.leader()
+    assert node.raft.role.leader.name == world.leader()
     assert (node.raft.commit, node.state.applied) == (shared, shared)
     world.release()
     settle(world, old)
@@ -100,7 +100,11 @@ def test_a_saved_of_a_replaced_write_confirms_no_later_entry() -> None:
     for letter in late:
         world.deliver(old, Local.CONSENSUS, letter)
     world.run(20_000)
-    assert (node.raft.saved, node.raft.handed, node.state.applied) == (shared, shared, shared)
+    assert (node.raft.saved, node.raft.machine.handed, node.state.applied) == (
+        shared,
+        shared,
+        shared,
+    )
     world.restart(old)  # the Writes that waited are lost with the power: junk is what it has
     world.letter_filter = lambda *_: True
     assert (

@@ -16,7 +16,7 @@ def test_a_session_expires_although_the_entry_for_it_was_lost_with_its_leader(se
     first = world.serve()
     assert world.call(first, "open_session").ok
     raft = world.nodes[first].raft
-    world.run_until(lambda: raft.role.tick(raft) > 2_900)
+    world.run_until(lambda: raft.role.tick(raft.now.us) > 2_900)
     world.peer_filter = lambda sender, receiver, _letter: first not in (sender, receiver)
     world.run_until(lambda: world.leader() not in (None, first))
     world.held.clear()
@@ -46,8 +46,8 @@ def test_a_full_quota_leads_to_compaction_after_a_leader_could_not_write(
     for node in world.nodes.values():
         node.disk.space_level = 2
     assert world.put(leader, b"k", b"last").ok
-    assert not world.nodes[leader].raft.quota_reached
-    world.run_until(lambda: world.nodes[leader].raft.quota_reached)
+    assert not world.nodes[leader].raft.machine.quota_reached
+    world.run_until(lambda: world.nodes[leader].raft.machine.quota_reached)
     world.run(100 * MS)
     for node in world.nodes.values():
         node.disk.space_level = 0

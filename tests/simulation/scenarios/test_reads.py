@@ -90,7 +90,7 @@ def test_a_read_does_not_join_a_round_that_is_under_way() -> None:
     world.cut(old, slow)
     world.run_until(lambda: world.leader() in others)
     assert world.put(world.leader() or "", b"k", b"new").ok
-    assert world.nodes[slow].raft.role.leader == old
+    assert world.nodes[slow].raft.role.leader.name == old
     late = world.ask(slow, "get", {"ttl_ms": 60_000}, key=b"k")
     world.run(5 * MS)
     world.held[:] = [frame for frame in world.held if frame[1] == old]

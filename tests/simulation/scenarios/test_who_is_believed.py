@@ -195,7 +195,7 @@ def test_a_key_that_was_replaced_is_not_taken_from_an_old_certificate_in_a_folde
     world.run(SECOND)
     world.crash(other)
     world.start_node(other, old)
-    assert world.nodes[other].raft.address_book.key_of(name) == key_of(name, 1)
+    assert world.nodes[other].address_book.key_of(name) == key_of(name, 1)
     world.run_until(world.is_serving)
 
 
@@ -243,7 +243,7 @@ def introduce(world: World, to: str, frame: FromPeer) -> None:
     """Deliver it. Raft cannot defend against a thief with a member's key: the node accepts it."""
     node = world.nodes[to]
     world.deliver(to, Local.CONSENSUS, frame)
-    world.run_until(lambda: bool(node.raft.address_book.newer))
+    world.run_until(lambda: bool(node.address_book.newer))
 
 
 def test_members_introduced_by_a_thief_are_forgotten_with_it() -> None:
@@ -274,12 +274,12 @@ def test_members_introduced_by_a_thiefs_friend_are_forgotten_with_the_thief() ->
     said = Hello(2**41, tuple(as_told((friend, friend._replace(name="n00", disk=8)))))
     frame = seal(envelope._replace(name="n0", disk=7), [said])
     world.deliver(behind, Local.CONSENSUS, FromPeer(friend.key, frame))
-    world.run_until(lambda: "n00" in node.raft.address_book.names(node.raft.config))
+    world.run_until(lambda: "n00" in node.address_book.names(node.raft.config))
     assert not isinstance(world.manage(leader, "member_remove", name=victim), Code)
     world.peer_filter = lambda _a, b, x: b != behind or not isinstance(x, Heartbeat)
     world.heal()
     world.run_until(lambda: node.raft.config.record(victim) is None)
-    assert not node.raft.address_book.newer
+    assert not node.address_book.newer
 
 
 def forged(world: World, by: str) -> tuple[MemberRecord, ...]:
@@ -317,7 +317,7 @@ def test_a_thiefs_claims_about_members_are_forgotten_with_it() -> None:
     world.run(SECOND)
     for name in (leader, other):
         raft = world.nodes[name].raft
-        assert "thief" not in str(raft.address_book.roster(raft.config))
+        assert "thief" not in str(world.nodes[name].address_book.roster(raft.config))
     lies_change_nothing(world, leader, other, keys=lies)
 
 
@@ -339,7 +339,7 @@ def test_a_newer_configuration_in_the_log_ends_the_trust_in_a_thief(op: str) -> 
     raft = world.nodes[behind].raft
     index = world.nodes[leader].raft.config.index
     world.run_until(lambda: raft.config.index >= index)
-    assert not raft.address_book.newer
+    assert not world.nodes[behind].address_book.newer
 
 
 @pytest.mark.parametrize("seed", seeds(3))
@@ -362,7 +362,7 @@ def test_a_thief_cannot_hide_a_leader_that_joined_meanwhile(seed: int) -> None:
     introduce(world, away, lie)
     world.heal()
     world.run_until(lambda: world.is_serving(away), 5 * SECOND)
-    known = world.nodes[away].raft.address_book
+    known = world.nodes[away].address_book
     world.run(SECOND)
     assert "thief" not in str(known.roster(world.nodes[away].raft.config))
 
@@ -377,10 +377,10 @@ def test_claims_about_members_are_not_passed_on() -> None:
     introduce(world, alone, introduction(world, other, alone, *as_told(lies)))
     world.run(SECOND)
     node = world.nodes[alone]
-    known = node.raft.address_book
+    known = node.address_book
     assert "thief" in str(known.roster(node.raft.config))
     roster = node.actors.gateway._local_requests.roster  # type: ignore[union-attr]
-    assert "thief" not in str((known.told(node.raft.config), roster))
+    assert "thief" not in str((known.introduce(node.raft.config), roster))
     world.heal()
     world.run_until(lambda: world.is_serving(alone))
     world.run(SECOND)
@@ -453,7 +453,7 @@ def test_addresses_announced_by_a_thiefs_friend_are_forgotten_with_the_thief() -
     assert not isinstance(world.manage(leader, "member_remove", name=victim), Code)
     world.run(SECOND)
     raft = world.nodes[target].raft
-    assert "thief" not in str(raft.address_book.roster(raft.config))
+    assert "thief" not in str(world.nodes[target].address_book.roster(raft.config))
 
 
 # -- a copy of a node ----------------------------------------------------------------------------
@@ -478,7 +478,7 @@ def test_a_leader_does_not_hear_a_copy_of_a_node_that_is_active(seed: int) -> No
         copy_speaks(world, original)
         world.run(100 * MS)
         assert world.nodes[leader].knows[original] == f"{original}:2380"
-    assert world.nodes[leader].raft.peers[original].boot == world.nodes[original].raft.boot
+    assert world.nodes[leader].raft.peers[original].boot == world.nodes[original].raft.me.boot
     assert world.is_serving()
 
 
@@ -505,7 +505,7 @@ def test_a_started_copy_of_a_node_leaves_nothing_that_keeps_the_original_out(
     world.run(5 * SECOND)
     world.run_until(lambda: world.is_serving(*world.names), 5 * SECOND)
     assert world.nodes[leader].knows[original] == f"{original}:2380"
-    assert node.raft.boot == world.nodes[leader].raft.peers[original].boot
+    assert node.raft.me.boot == world.nodes[leader].raft.peers[original].boot
 
 
 # -- removed members -----------------------------------------------------------------------------

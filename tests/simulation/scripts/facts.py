@@ -15,9 +15,7 @@ from collections.abc import Callable
 from typing import Any
 
 from dkv.errors import Code
-from dkv.raft.candidate import Candidate, PreCandidate
-from dkv.raft.follower import Follower
-from dkv.raft.leader import Leader
+from dkv.raft.roles import Candidate, Follower, Leader, PreCandidate
 from tests.simulation.scripts.cluster import KINDS, Rule, ScriptCluster
 from tests.simulation.scripts.history_check import objections
 from tests.simulation.scripts.prepare import terms_of
@@ -81,7 +79,7 @@ def look(cluster: ScriptCluster, name: str) -> dict[str, Any]:
         "role": ROLES[type(role)],
         "term": raft.term,
         "vote": cluster.name_of_disk(raft.vote),
-        "leader": name if isinstance(role, Leader) else getattr(role, "leader", "") or "nobody",
+        "leader": role.leader.name if role.leader else "nobody",
         "last": f"{raft.tail.last.index}/{raft.tail.last.term}",
         "length": raft.tail.last.index,
         "base": raft.tail.base.index,

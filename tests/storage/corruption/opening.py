@@ -25,7 +25,7 @@ from dkv.letters.entries import Entry, position_of
 from dkv.letters.messages import Apply, DeclareDataLost, Heartbeat, Read, ReadAnswered
 from dkv.limits import NEVER_US
 from dkv.packing import pack, unpack_fast
-from dkv.raft import dispatch
+from dkv.raft import handlers, turn
 from dkv.raft.core import Raft
 from dkv.raft.settings import RaftSettings
 from dkv.wire.operations import operation
@@ -195,10 +195,9 @@ class Node:
         leader = Peer("n2", 7, 102)
         raft = Raft(start, 101, RaftSettings(), Random(1))
         raft.peers = {"n2": leader}
-        dispatch.begin(raft)
+        turn.begin(raft)
         heartbeat = Heartbeat(promised.term, 1, 0, match=promised.index, min_match=0)
-        dispatch.receive(raft, leader, heartbeat)
-        dispatch.end_turn(raft)
+        handlers.receive(raft, leader, heartbeat)
         letters = [x for to, x in raft.out if to == Local.LOG and isinstance(x, DeclareDataLost)]
         if not letters:
             raise Wrong(f"the log has {short}, and the leader's match does not tell")

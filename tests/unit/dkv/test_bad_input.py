@@ -266,7 +266,7 @@ def test_row_19_a_commit_index_beyond_the_log_counts_up_to_the_verified_entry() 
 @pytest.mark.parametrize("address", ["n2", "n2:0", "n2:2380/x", "n 2:2380", ":2380"])
 def test_a_request_with_an_unusable_address_is_not_accepted_from_a_peer(address: str) -> None:
     """A member's key may be stolen. An address in the log ends every node that cannot read it."""
-    fields = {"name": "n2", "disk": 12, "peer_address": "n2:2380", "client_address": ""}
+    fields = {"name": "n2", "level": 2, "disk": 12, "peer_address": "n2:2380", "client_address": ""}
     assert (
         admin_requests.read_request(admin_requests.pack_request(AdminRequest("join", fields, "n2")))
         is not None

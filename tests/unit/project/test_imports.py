@@ -188,8 +188,7 @@ def test_raft_imports_only_messages_values_and_itself() -> None:
     strangers = [
         i
         for i in _own(_in("dkv/raft/"))
-        if i.module not in allowed
-        and not i.module.startswith(("dkv.raft", "dkv.letters", "dkv.cluster"))
+        if i.module not in allowed and not i.module.startswith(("dkv.raft", "dkv.letters"))
     ]
     assert strangers == []
 

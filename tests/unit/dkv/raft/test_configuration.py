@@ -68,7 +68,7 @@ def test_a_configuration_holds_from_its_entry_until_that_is_truncated() -> None:
     assert opened() == Configuration(RECORDS, 2, FORMED.check, 3, 3)
     config_history = ConfigurationHistory([UNFORMED])
     for entry in (FORMED, OPENED, members(4, *RECORDS[:2])):
-        config_history.take(entry)
+        config_history.add(entry)
     assert config_history.now.names == ("n1", "n2")
     assert config_history.truncate(5).index == 4
     assert config_history.truncate(4) == opened()
@@ -79,7 +79,7 @@ def test_a_configuration_holds_from_its_entry_until_that_is_truncated() -> None:
 def test_a_committed_configuration_is_settled() -> None:
     config_history = ConfigurationHistory([UNFORMED])
     for entry in (FORMED, OPENED, members(4, *RECORDS[:2])):
-        config_history.take(entry)
+        config_history.add(entry)
     config_history.settle(1)
     assert config_history.settled == UNFORMED
     config_history.settle(3)

@@ -3,11 +3,13 @@
 from dataclasses import replace
 from typing import Any
 
+from dkv.cluster.address_book import AddressBook
+from dkv.cluster.key_age import no_serial
 from dkv.cluster.peer_filter import ClusterIdentity, PeerFilter
 from dkv.ids import ClusterSeed
 from dkv.letters.address import Instant, Peer
 from dkv.letters.codec import seal
-from dkv.letters.messages import DiskReplaced, Envelope, PreVoted, Removed, RequestVote
+from dkv.letters.messages import DiskReplaced, Envelope, PreVoted, Removed, RequestVote, Roster
 from dkv.limits import ClusterLimits
 from dkv.raft.configuration import Configuration, ConfigurationHistory, MemberRecord
 from tests.harness.raft_harness import CONFIGURED, FORMED, N2, RaftHarness
@@ -19,8 +21,9 @@ LETTER = PreVoted(1, 2, True)
 
 
 def peer_filter_of(desk: RaftHarness) -> PeerFilter:
+    book = AddressBook("n1", 11, desk.raft.config, Roster(()), no_serial)
     return PeerFilter(
-        desk.raft, ClusterIdentity(FOUNDING, ClusterLimits(), CLUSTER, GENESIS, "/data/n1")
+        desk.raft, book, ClusterIdentity(FOUNDING, ClusterLimits(), CLUSTER, GENESIS, "/data/n1")
     )
 
 

@@ -30,13 +30,11 @@ from dkv.letters.messages import (
     Voted,
 )
 from dkv.limits import MS
-from dkv.raft import dispatch
-from dkv.raft.candidate import Candidate, PreCandidate
+from dkv.raft import handlers
 from dkv.raft.configuration import pack_change
-from dkv.raft.dispatch import TERM_MAX
-from dkv.raft.follower import Follower
-from dkv.raft.leader import Leader
+from dkv.raft.handlers import TERM_MAX
 from dkv.raft.progress import WINDOW_LETTERS
+from dkv.raft.roles import Candidate, Follower, Leader, PreCandidate
 from dkv.release import THIS
 from tests.harness.raft_harness import N1, N2, N3, RaftHarness, log_of, row_of, sealed, to, writes
 
@@ -425,7 +423,7 @@ def acknowledge_last(desk: RaftHarness, *peers: Peer) -> list[tuple[Any, Any]]:
     last = desk.raft.tail.last
     acknowledgement = Appended(desk.raft.term, last.index, last.check)
     for peer in peers[:-1]:
-        dispatch.receive(desk.raft, peer, acknowledgement)
+        handlers.receive(desk.raft, peer, acknowledgement)
     return desk.take(peers[-1], acknowledgement)
 
 
@@ -462,7 +460,7 @@ def test_an_append_made_before_the_commit_does_not_replace_its_announcement() ->
     entry = raft.tail.get(raft.tail.last.index)
     lead.progress["n3"].probe_from(entry.index)
     lead.progress["n3"].fetching = entry.index
-    dispatch.receive(raft, N1, Fetched(entry.index, (entry,)))
+    handlers.receive(raft, N1, Fetched(entry.index, (entry,)))
     out = acknowledge_last(desk, N1, N2)
     appends = [x for x in to(N3, out) if isinstance(x, Append)]
     assert [x.commit for x in appends] == [entry.index - 1]
@@ -482,7 +480,7 @@ def test_heartbeats_for_reads_are_answered_without_waking_log_or_gateway() -> No
     assert [x.round for x in answers] == [*range(1, 201)]
     assert len([x for x in to(Local.GATEWAY, outs) if isinstance(x, LeaderHeard)]) == 4
     assert len(writes(outs)) == 1  # of the commit index, for the watermark
-    assert desk.raft.handed == 3
+    assert desk.raft.machine.handed == 3
 
 
 def test_the_election_timeout_is_drawn_once_per_term() -> None:

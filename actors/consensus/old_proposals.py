@@ -1,6 +1,6 @@
-"""Corrects what the gateway of a member with dkv 0.3 or older has relayed to the leader.
+"""Corrects what the gateway of a member with dkv 0.3 or older has forwarded to the leader.
 
-Such a gateway checks no rights if a request has only unknown operations, and says that unsound
+Such a gateway checks no rights if a request has only unknown operations, and says that invalid
 operations need no space. From feature level 3 on no member has such a gateway.
 """
 
@@ -12,17 +12,17 @@ from dkv.wire.operations import Malformed
 from dkv.wire.writes import UNKNOWN, name_of, traits_of_writes
 
 
-def corrected(relay: Propose, newest: Checker) -> Propose | None:
-    """Return the relay as this version's gateway would have made it, or None if it has only
+def corrected(proposal: Propose, newest: Checker) -> Propose | None:
+    """Return the proposal as this version's gateway would have made it, or None if it has only
     requests that nobody has checked. `newest` checks by the highest feature level.
 
     Such a request among others keeps its place, because answers go by place. It loses its session
     and all that the sender wrote."""
-    if relay.grows:
-        return relay  # unchecked requests are never in such a batch
+    if proposal.grows:
+        return proposal  # unchecked requests are never in such a batch
     requests = []
     grows = is_wanted = False
-    for packed in relay.requests:
+    for packed in proposal.requests:
         try:
             request = Request(*unpack(packed, use_list=False))
             if {*map(name_of, request.ops)} == {UNKNOWN}:
@@ -35,4 +35,4 @@ def corrected(relay: Propose, newest: Checker) -> Propose | None:
         except (ValueError, TypeError, LookupError):  # no gateway makes this
             return None
         requests.append(packed)
-    return relay._replace(grows=grows, requests=tuple(requests)) if is_wanted else None
+    return proposal._replace(grows=grows, requests=tuple(requests)) if is_wanted else None

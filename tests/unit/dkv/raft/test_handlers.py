@@ -2,11 +2,11 @@
 
 import pytest
 
+from dkv.actors.consensus.consensus import NOT_FOR_RAFT
 from dkv.letters import messages
 from dkv.letters.entries import Position
 from dkv.letters.messages import (
     CATALOGUE,
-    AskLeader,
     ChunkRead,
     ClusterMismatched,
     DiskReplaced,
@@ -20,34 +20,25 @@ from dkv.letters.messages import (
     Propose,
     ReadIndex,
     Removed,
-    Roster,
     Saved,
-    StateHashed,
-    Stop,
 )
-from dkv.raft.dispatch import HANDLERS, ROLES, TERMED
+from dkv.raft.handlers import HANDLERS, ROLES, TERMED
 
-READ_BY_THE_ACTOR = {
-    FromPeer,
-    Roster,
-    Stop,
-}  # the actor around Raft reads them
+READ_BY_THE_ACTOR = {FromPeer, *NOT_FOR_RAFT}  # the actor around Raft reads them
 READ_BY_THE_FILTER = {Hello, ClusterMismatched, DiskReplaced, Removed}  # the peer filter reads them
 OF_THIS_NODE = {
     Propose,
     ReadIndex,
-    AskLeader,
     Saved,
     Fetched,
     Position,
     DiskSpaceChanged,
     Durable,
     NextExpiry,
-    StateHashed,
     ChunkRead,
     Installed,
 }
-OF_OTHERS = frozenset(CATALOGUE.values()) - READ_BY_THE_FILTER
+OF_OTHERS = frozenset(CATALOGUE.values()) - READ_BY_THE_FILTER - READ_BY_THE_ACTOR
 ELSEWHERE = {  # other actors or event loops read them
     "AwaitChanges",
     "FromClient",

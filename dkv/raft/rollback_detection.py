@@ -24,11 +24,11 @@ class AcknowledgedIndexes:
         """The index that this disk must hold; 0 if nothing is known."""
         return self._known.get(disk, 0)
 
-    def learn(self, told: Iterable[Held], config: Configuration) -> None:
+    def learn(self, held: Iterable[Held], config: Configuration) -> None:
         """Take what another member knows, for members' disks only. The numbers only grow: a lower
         one is merely older."""
         disks = {disk for _name, disk in config.members if disk}
-        for disk, index in told:
+        for disk, index in held:
             if disk in disks and index > self.of(disk):
                 self._known[disk] = index
 

@@ -1,0 +1,207 @@
+"""Requests about the cluster: list, add, join, update, promote, replace, remove, transfer.
+
+The leader answers them; other nodes forward them. `dkv.raft.membership` decides whether a change
+may be made now.
+"""
+
+from typing import Any, NamedTuple
+
+from dkv.cluster.address_book import AddressBook
+from dkv.cluster.admin_requests import AdminRequest, read_request
+from dkv.cluster.key_age import was_replaced
+from dkv.cluster.member_list import list_members
+from dkv.cluster.state_hashes import HashComparison
+from dkv.errors import Code
+from dkv.letters.address import GATEWAY, Peer
+from dkv.letters.messages import AskLeader, LeaderAnswered
+from dkv.limits import MS
+from dkv.packing import pack
+from dkv.raft import changes, membership, transfer
+from dkv.raft.changes import Change, Impossible
+from dkv.raft.configuration import MemberRecord
+from dkv.raft.core import Raft
+from dkv.raft.roles import Leader
+
+
+class _Waiting(NamedTuple):
+    """A request that `lead` has accepted in `term`. `entry` is its index; 0 for a transfer."""
+
+    peer: Peer
+    batch: int
+    lead: Leader
+    term: int
+    entry: int
+
+
+class Admin:
+    """A change and a transfer each exclude any other, so at most one request is `waiting`."""
+
+    def __init__(self, raft: Raft, book: AddressBook, hashes: HashComparison) -> None:
+        self._raft, self._book, self._hashes = raft, book, hashes
+        self.waiting: _Waiting | None = None
+
+    def ask(self, peer: Peer, letter: AskLeader) -> None:
+        """Forward or answer a request: at once, or when what it asks for is done."""
+        raft, role, batch = self._raft, self._raft.role, letter.batch
+        if isinstance(role, Leader):
+            try:
+                self._execute(role, peer, letter)
+            except Impossible as refusal:
+                self._answer(peer, batch, refusal.code, refusal.words)
+        elif peer != raft.me:
+            self._answer(peer, batch, Code.NOT_LEADER, "this node is not the leader any more")
+        elif role.leader is None:
+            self._answer(peer, batch, Code.NO_LEADER, "no leader is known here")
+        else:
+            raft.post(role.leader, letter._replace(round=role.round))
+
+    def answer_waiting(self) -> None:
+        """Answer the waiting request, if it is done or has failed."""
+        if self.waiting is None:
+            return
+        raft, (peer, batch, lead, term, entry) = self._raft, self.waiting
+        if raft.role is not lead:
+            if entry:  # the next leader may still commit it, or not
+                words = "the leader changed before it was committed"
+                self._answer(peer, batch, Code.TIMEOUT, words, "unknown")
+            elif lead.transferee_told and raft.term > term:
+                self._answer(peer, batch, Code.OK, {"leader": lead.transferee}, "yes")
+            else:
+                self._answer(
+                    peer, batch, Code.SUCCESSOR_UNFIT, "the chosen voter did not take over"
+                )
+        elif 0 < entry <= raft.commit:
+            self._list(lead, peer, batch)
+        elif not entry and not lead.transferee:
+            words = f"the chosen voter did not take over in time; {raft.name} still leads"
+            self._answer(peer, batch, Code.SUCCESSOR_UNFIT, words)
+        else:
+            return
+        self.waiting = None
+
+    def _answer(self, peer: Peer, batch: int, code: Code, what: Any, applied: str = "no") -> None:
+        answer = LeaderAnswered(batch, code, pack(what), applied)
+        if peer == self._raft.me:
+            self.return_answer(answer)
+        else:
+            self._raft.post(peer, answer)
+
+    def return_answer(self, answer: LeaderAnswered) -> None:
+        """Pass an answer to this node's gateway. Batch 0 is this node's own announcement."""
+        if answer.batch:
+            self._raft.post(GATEWAY, answer)
+
+    def _list(self, lead: Leader, peer: Peer, batch: int) -> None:
+        members = list_members(self._raft, lead, self._book, self._hashes.differing)
+        self._answer(peer, batch, Code.OK, members, "yes")
+
+    # -- the leader; these methods raise `Impossible` --------------------------------------------
+    def _execute(self, lead: Leader, peer: Peer, letter: AskLeader) -> None:
+        raft, batch = self._raft, letter.batch
+        if peer != raft.me and lead.age_us(raft.now.us, letter.round) > letter.ttl_ms * MS:
+            raft.counters.add("questions_expired")
+            raise Impossible(Code.TIMEOUT, "the request reached the leader after its deadline")
+        request = read_request(letter.question)
+        if request is None:
+            raft.counters.add("questions_garbled")
+            raise Impossible(Code.BAD_REQUEST, "the request cannot be read")
+        if request.op == "member_list":
+            if raft.commit < lead.first:
+                words = "this leader is new and does not know yet which members are committed"
+                raise Impossible(Code.NOT_LEADER, words)
+            self._list(lead, peer, batch)
+        elif request.op == "leader_transfer":
+            membership.check_time(raft, lead)
+            if request.fields["name"] == raft.name:
+                self._answer(peer, batch, Code.OK, {"leader": raft.name}, "yes")
+            else:
+                transfer.begin(raft, lead, self._transferee(lead, request.fields["name"]))
+                self.waiting = _Waiting(peer, batch, lead, raft.term, 0)
+        elif (change := self._change(lead, request)) is None:
+            membership.check_time(raft, lead)  # what is so already may not be committed yet
+            self._list(lead, peer, batch)
+        else:
+            membership.make(raft, lead, change)
+            self.waiting = _Waiting(peer, batch, lead, raft.term, raft.config.index)
+
+    def _transferee(self, lead: Leader, name: str) -> str:
+        """The voter with this name, or the best one if the name is empty."""
+        fit = transfer.fitting(self._raft, lead)
+        if name and self._raft.config.record(name) is None:
+            raise Impossible(Code.NO_SUCH_MEMBER, f"{name} is no member")
+        if name and name not in fit:
+            words = f"{name} does not vote, or is not up and caught up"
+            raise Impossible(Code.SUCCESSOR_UNFIT, words)
+        if not fit:
+            raise Impossible(Code.SUCCESSOR_UNFIT, "no other voter is up")
+        return name or fit[0]
+
+    def _change(self, lead: Leader, request: AdminRequest) -> Change | None:
+        """The change that a request asks for; None if the members are so already."""
+        raft, config, fields = self._raft, self._raft.config, request.fields
+        match request.op:
+            case "member_add":
+                record = _record(fields)._replace(promote=not fields["learner"])
+                return changes.invite(config, record._replace(since=raft.now.wall_ms))
+            case "join":
+                return self._join(lead, request)
+            case "member_update":
+                key = request.key if fields["certificate"] else b""
+                record = _record(fields)._replace(key=key, certificate=fields["certificate"])
+                return changes.update(config, self._with_newest_certificate(record))
+            case "member_replace":
+                return changes.allow_replacement(config, fields["name"])
+            case "member_promote":
+                change = changes.promote(config, fields["name"])
+                progress = lead.progress[fields["name"]]
+                if not fields["force"] and not membership.is_close(raft, progress):
+                    words = f"{progress.name} lags by {raft.commit - progress.match:,} entries"
+                    raise Impossible(Code.NOT_CAUGHT_UP, words)
+            case "member_remove":
+                # Else a removal that is not committed would give `no_such_member`.
+                membership.check_time(raft, lead)
+                change = changes.remove(config, fields["name"])
+            case _:
+                raise Impossible(Code.UNSUPPORTED, f"this leader does not know {request.op}")
+        membership.check_quorum(raft, lead, change, force=fields["force"])
+        return change
+
+    def _join(self, lead: Leader, request: AdminRequest) -> Change | None:
+        raft, fields = self._raft, request.fields
+        name, level = fields["name"], raft.config.level
+        if fields["level"] < level:
+            words = (
+                f"this cluster is at level {level}, and the dkv of {name} knows level "
+                f"{fields['level']} only; {raft.name} runs version {raft.settings.release.version}"
+            )
+            raise Impossible(Code.NEWER_NEEDED, words)
+        present = lead.progress.get(name)
+        is_heard = name == raft.name or (present is not None and membership.is_alive(raft, present))
+        record = _record(fields)._replace(
+            disk=fields["disk"], key=request.key, certificate=request.certificate
+        )
+        return changes.join(raft.config, self._with_newest_certificate(record), is_heard=is_heard)
+
+    def _with_newest_certificate(self, stated: MemberRecord) -> MemberRecord:
+        """An older certificate of a member's present key changes nothing. A key that was replaced
+        is refused: whoever still has it may have stolen it."""
+        raft, serial_of = self._raft, self._book.serial_of
+        if was_replaced(raft.config, stated, serial_of):
+            words = (
+                f"this key of {stated.name} was replaced by one with a newer certificate, and does "
+                f"not count any more. Use the newest pair, or make another one: `dkvctl certs "
+                f"renew --new-key {stated.name}`"
+            )
+            raft.counters.add("replaced_keys_refused")
+            raise Impossible(Code.CERTIFICATE_REFUSED, words)
+        record = raft.config.record(stated.name)
+        known = record.certificate if record is not None and record.key == stated.key else b""
+        if serial_of(stated.certificate) < serial_of(known):
+            return stated._replace(certificate=b"")
+        return stated
+
+
+def _record(fields: dict[str, Any]) -> MemberRecord:
+    return MemberRecord(
+        fields["name"], peer=fields["peer_address"], client=fields["client_address"]
+    )

@@ -1,0 +1,45 @@
+"""What the gateway is told about the leader, and whom the cluster waits for if there is none."""
+
+from dkv.letters.address import GATEWAY
+from dkv.letters.messages import LeaderChanged
+from dkv.raft import formation
+from dkv.raft.core import Raft
+from dkv.raft.roles import Leader
+
+
+class LeaderNews:
+    """`heard_us` says when each member was last heard; the peer filter keeps it current."""
+
+    def __init__(self, raft: Raft, heard_us: dict[str, int]) -> None:
+        self._raft, self._heard_us = raft, heard_us
+        self.led_us = 0  # when this node started, or last followed a leader
+        self._sent = LeaderChanged(0, "", False, ())
+
+    def tell_gateway(self) -> None:
+        """Send a `LeaderChanged` if anything in it has changed."""
+        raft, role = self._raft, self._raft.role
+        waiting: tuple[str, ...] = ()
+        if isinstance(role, Leader):
+            waiting = formation.missing(raft, role)
+        elif role.leader:
+            self.led_us = raft.now.us
+        else:
+            waiting = self._silent()
+        name, level = role.leader.name if role.leader else "", raft.config_history.settled.level
+        is_stale = level < raft.settings.release.level and not (name and raft.has_caught_up)
+        news = LeaderChanged(raft.term, name, raft.is_open, waiting, level, is_stale)
+        if news != self._sent:
+            self._sent = news
+            raft.post(GATEWAY, news)
+
+    def _silent(self) -> tuple[str, ...]:
+        """Founders that were never heard; later, voters that have not answered although this node
+        has asked for votes twice. (Followers hear each other only while there is no leader.)"""
+        raft = self._raft
+        if not raft.config.is_formed:
+            return tuple(n for n in raft.config.names if n != raft.name and n not in raft.peers)
+        since_us = raft.now.us - 2 * raft.timing.election_us_max
+        if self.led_us > since_us:
+            return ()
+        heard = {name for name, us in self._heard_us.items() if us > since_us}
+        return tuple(n for n in raft.config.voters if n != raft.name and n not in heard)

@@ -1,0 +1,39 @@
+"""How a new cluster begins: its first leader appends FORMED, and OPENED once all have that.
+
+`configuration` says why every founder must take part.
+"""
+
+from dkv.ids import NONCE_BYTES
+from dkv.letters.entries import Kind, pack_opened
+from dkv.raft import leader, membership
+from dkv.raft.configuration import pack_members
+from dkv.raft.core import Raft
+from dkv.raft.roles import Leader
+
+
+def form(raft: Raft, lead: Leader, votes: dict[str, int]) -> None:
+    """Append FORMED, the first configuration: the disks that voted (name → disk)."""
+    since = raft.now.wall_ms
+    records = [raft.describe(name)._replace(disk=disk, since=since) for name, disk in votes.items()]
+    leader.append(raft, lead, Kind.FORMED, pack_members(records))
+
+
+def open_when_all_have_formed(raft: Raft, lead: Leader) -> None:
+    """Append OPENED once every member has acknowledged FORMED. Clients are served from then on, at
+    the feature level that all members know. The cluster's nonce is this node's boot id, which is
+    drawn at random at each start."""
+    config = raft.config
+    if config.opened_index or raft.commit < lead.first:
+        return
+    level = membership.common_level(raft, lead)
+    if level and all(p.match >= config.formed_index for p in lead.progress.values()):
+        leader.append(
+            raft, lead, Kind.OPENED, pack_opened(level, raft.me.boot.to_bytes(NONCE_BYTES))
+        )
+
+
+def missing(raft: Raft, lead: Leader) -> tuple[str, ...]:
+    """The members that have not acknowledged FORMED; () once the cluster is open."""
+    if raft.is_open:
+        return ()
+    return tuple(n for n, p in lead.progress.items() if p.match < max(raft.config.formed_index, 1))

@@ -1,0 +1,53 @@
+"""Forwarding: a node that does not lead passes its gateway's batches to the leader, once, and the
+leader's answers back (thesis §6.2)."""
+
+from dkv.errors import Code
+from dkv.letters.address import GATEWAY, Peer
+from dkv.letters.messages import Propose, ReadAt, ReadIndex, Refused
+from dkv.packing import new
+from dkv.raft.core import SPACE_CRITICAL, Raft
+from dkv.raft.roles import Follower, Role
+
+
+def forward_proposal(raft: Raft, role: Role, peer: Peer, letter: Propose) -> None:
+    """Refuse a proposal if this node's disk takes no entries: then it would never learn the result.
+    The refusal is definite."""
+    if peer != raft.me or role.leader is None:
+        _refuse(raft, peer, letter.batch)
+    elif raft.space >= SPACE_CRITICAL:
+        raft.post(GATEWAY, Refused(letter.batch, Code.DISK_LOW))
+    else:
+        fields = letter.batch, letter.ttl_ms, role.round, letter.grows, letter.requests
+        raft.out.append((role.leader, new(Propose, fields)))
+
+
+def forward_read(raft: Raft, role: Role, peer: Peer, letter: ReadIndex) -> None:
+    """This node's term confirms the leader, unless its disk may have been put back: such a disk
+    forgets its votes."""
+    if peer != raft.me or role.leader is None:
+        _refuse(raft, peer, letter.batch)
+    else:
+        term = raft.term if type(role) is Follower and role.is_disk_checked else 0
+        raft.out.append((role.leader, new(ReadIndex, (letter.batch, term))))
+
+
+def _refuse(raft: Raft, peer: Peer, batch: int) -> None:
+    """This node knows no leader, or the batch was forwarded once already."""
+    if peer == raft.me:
+        raft.post(GATEWAY, Refused(batch, Code.NO_LEADER))
+    else:
+        raft.post(peer, Refused(batch, Code.NOT_LEADER))
+
+
+def return_read_index(raft: Raft, _role: Role, _peer: Peer, letter: ReadAt) -> None:
+    """Pass the answer on. If this node's disk takes no entries and the index is beyond its log,
+    refuse the reads, because the state would never get there."""
+    if raft.space >= SPACE_CRITICAL and letter.index > raft.tail.last.index:
+        raft.post(GATEWAY, Refused(letter.batch, Code.DISK_LOW))
+    else:
+        raft.post(GATEWAY, letter)
+
+
+def return_refusal(raft: Raft, _role: Role, _peer: Peer, letter: Refused) -> None:
+    if letter.batch:  # no gateway uses 0
+        raft.post(GATEWAY, letter)

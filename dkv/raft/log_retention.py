@@ -1,0 +1,48 @@
+"""How much log a node keeps: when its oldest entries are deleted, and when it is full."""
+
+from dkv.letters.address import Local, Peer
+from dkv.letters.entries import WINDOW_BYTES, Position
+from dkv.letters.messages import APPEND_BYTES_MAX, TrimHead
+from dkv.limits import BACKLOG_BYTES_MAX
+from dkv.raft.core import Raft
+from dkv.raft.roles import Role
+
+
+def trim(raft: Raft) -> None:
+    """Let the log delete entries that all members and this node's state.db have, except the
+    newest. Beyond the limits of `retention` it also deletes entries that only a lagging member
+    still needs; that member receives a snapshot. Limits in bytes come before those in
+    entries."""
+    keep, applied = raft.settings.retention, min(raft.machine.durable, raft.machine.handed)
+    if keep is None or applied <= raft.writes.trimmed:
+        return
+    through = max(raft.min_match - keep.tail, raft.tail.last.index - keep.entries)
+    through = min(through, applied - keep.tail)
+    tail_bytes = APPEND_BYTES_MAX if raft.space else WINDOW_BYTES
+    through = max(
+        through if through - raft.writes.trimmed >= keep.step else 0,
+        raft.log_size.excess(tail_bytes, min(raft.min_match, applied)),
+        raft.log_size.excess(keep.bytes, applied),
+    )
+    if not 0 < raft.config.opened_index <= through:
+        return  # the log must not begin after an unfinished formation
+    if through > raft.writes.trimmed:
+        raft.writes.trimmed = through
+        raft.post(Local.LOG, TrimHead(through))
+
+
+def note_base(raft: Raft, _role: Role, _me: Peer, base: Position) -> None:
+    """The log has deleted the entries through `base`."""
+    if base.index > raft.tail.base.index:  # unless a snapshot was installed meanwhile
+        raft.tail.rebase(base)
+        raft.log_size.cut(base.index)
+
+
+def is_full(raft: Raft) -> bool:
+    """Whether entries that wait for the state machine fill the log beyond its limit. They
+    cannot be deleted, so a follower takes no more until its state machine has applied some."""
+    keep = raft.settings.retention
+    if keep is None or raft.machine.handed >= raft.commit:
+        return False
+    waiting_bytes = raft.log_size.between(raft.machine.durable, raft.commit)
+    return waiting_bytes > max(keep.bytes, 2 * BACKLOG_BYTES_MAX)

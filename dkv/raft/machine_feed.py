@@ -1,0 +1,48 @@
+"""What consensus knows of this node's state machine, and how it passes entries to it."""
+
+from dkv.letters.address import LOG, MACHINE, Outbox
+from dkv.letters.entries import WINDOW_BYTES, Entry
+from dkv.letters.messages import Apply, EntryTimes, Fetch, Fetched, NextExpiry
+from dkv.packing import new
+from dkv.raft.log_size import LogSize
+from dkv.raft.log_tail import LogTail
+
+
+class MachineFeed:
+    """Hands over each entry once, in order, and at most one window beyond what state.db has
+    saved. The other entries wait on disk."""
+
+    def __init__(self, applied: int) -> None:
+        self.handed = self.durable = applied  # passed to the state machine; saved in state.db
+        self.times: dict[int, EntryTimes] = {}  # by index, of the next entries to hand over
+        self.fetching = 0  # the first index that the log was asked for; 0: none
+        # What the state machine has stated. Each holds until it states something else.
+        self.quota_reached = False
+        self.next_expiry = NextExpiry(0)
+        self.proposed_compaction: tuple[bytes, ...] = ()
+
+    def hand_over(self, tail: LogTail, log_size: LogSize, limit: int, out: Outbox) -> None:
+        """Pass on entries through `limit`, or ask the log for those that have left the memory."""
+        room = WINDOW_BYTES - log_size.between(self.durable, self.handed)
+        if room <= 0 or self.fetching:
+            return
+        entries, _size = tail.slice(self.handed + 1, limit, room)
+        if entries:
+            self._apply(entries, out)
+        else:
+            self.fetching = self.handed + 1
+            out.append((LOG, Fetch(self.fetching, limit)))
+
+    def hand_over_fetched(self, letter: Fetched, limit: int, out: Outbox) -> None:
+        """Pass on entries through `limit` that the log has read, if they are the next ones."""
+        if self.fetching and letter.first == self.fetching:
+            self.fetching = 0
+            entries = tuple(e for e in letter.entries if self.handed < e.index <= limit)
+            if entries and entries[0].index == self.handed + 1:
+                self._apply(entries, out)
+
+    def _apply(self, entries: tuple[Entry, ...], out: Outbox) -> None:
+        assert entries[0].index == self.handed + 1, (entries[0].index, self.handed)
+        self.handed = entries[-1].index
+        times = tuple([self.times.pop(entry.index, (0, 0)) for entry in entries])
+        out.append((MACHINE, new(Apply, (entries, times))))

@@ -1,0 +1,126 @@
+"""When a leader changes the members (thesis §4), and the changes that it makes by itself.
+
+A change may be made if the previous one is committed, if an entry of the leader's own term is
+committed (Ongaro, raft-dev, 10 July 2015), and if a majority of the new voters is up.
+"""
+
+from contextlib import suppress
+
+from dkv.errors import Code, ExitCode, Fault
+from dkv.letters.entries import Kind
+from dkv.limits import PROMOTE_GAP_ENTRIES
+from dkv.raft import changes, leader
+from dkv.raft.changes import Change, Impossible, voters
+from dkv.raft.configuration import pack_change
+from dkv.raft.core import Raft
+from dkv.raft.progress import Progress
+from dkv.raft.quorum import majority
+from dkv.raft.roles import Leader
+
+
+def make(raft: Raft, lead: Leader, change: Change, level: int = 0) -> None:
+    """Append the change, or raise `Impossible`. `level` is the feature level; 0: it stays."""
+    check_time(raft, lead)
+    raft.counters.add("member_changes")
+    leader.append(raft, lead, Kind.MEMBERS, pack_change(*change, level or raft.config.level))
+
+
+def check_time(raft: Raft, lead: Leader) -> None:
+    """Raises `Impossible` unless a change may be made now."""
+    config = raft.config
+    if not raft.is_open:
+        raise Impossible(Code.FORMING, "the cluster is still forming")
+    if raft.commit < lead.first:
+        words = "this leader is new: nothing of its own term is committed yet"
+        raise Impossible(Code.CHANGE_PENDING, words)
+    if config.index > raft.commit:
+        words = f"the previous change, entry {config.index}, is not committed yet"
+        raise Impossible(Code.CHANGE_PENDING, words)
+    if lead.transferee:
+        raise Impossible(Code.NOT_LEADER, f"{raft.name} transfers leadership to {lead.transferee}")
+
+
+def check_quorum(raft: Raft, lead: Leader, change: Change, *, force: bool) -> None:
+    """Raise `Impossible` unless a majority of the voters after the change is up, or it is
+    forced."""
+    after = voters(change.records)
+    up = [n for n in after if n == raft.name or is_alive(raft, lead.progress[n])]
+    needed = majority(len(after))
+    if len(up) < needed and not force:
+        silent = ", ".join(sorted(set(after) - set(up)))
+        raise Impossible(
+            Code.QUORUM_AT_RISK,
+            f"afterwards {needed} of {len(after)} voters are needed, and {silent} "
+            f"{'is' if len(after) - len(up) == 1 else 'are'} silent: nothing could be written",
+        )
+
+
+def is_alive(raft: Raft, progress: Progress) -> bool:
+    return raft.now.us - progress.heard_us < raft.timing.step_down_us
+
+
+def is_close(raft: Raft, progress: Progress) -> bool:
+    """Whether a learner's log is so close that voting with it costs no wait (§4.2.1)."""
+    lag = raft.commit - progress.match  # voters lack the entries under way too
+    return progress.match > 0 and is_alive(raft, progress) and lag <= PROMOTE_GAP_ENTRIES
+
+
+def common_level(raft: Raft, lead: Leader) -> int:
+    """Return the feature level that the software of every member knows, or 0 if a member is silent:
+    it may come back with an older version."""
+    level = raft.settings.release.level
+    for progress in lead.progress.values():
+        if progress.name == raft.name:
+            continue
+        if progress.release is None or not is_alive(raft, progress):
+            return 0
+        level = min(level, progress.release.level)
+    return level
+
+
+# -- changes without a request -------------------------------------------------------------------
+def make_due_change(raft: Raft, lead: Leader) -> None:
+    """Make the first of these changes that is due and possible. The next chores look again."""
+    config = raft.config
+    # Promote a learner that was invited to vote.
+    for record in config.records:
+        is_wanted = record.promote and not record.voting and record.name in lead.progress
+        if is_wanted and is_close(raft, lead.progress[record.name]):
+            with suppress(Impossible):
+                change = changes.promote(config, record.name)
+                check_quorum(raft, lead, change, force=False)
+                make(raft, lead, change)
+                return
+    # A disk that acknowledges the entry that made it replaceable is not lost: keep it.
+    for record in config.records:
+        if record.is_replaceable and lead.progress[record.name].match >= config.index:
+            with suppress(Impossible):
+                make(raft, lead, changes.withdraw_replacement(config, record.name))
+                return
+    # Raise the feature level to what all members know.
+    if (
+        config.level < raft.settings.release.level
+        and (level := common_level(raft, lead)) > config.level
+    ):
+        with suppress(Impossible):
+            make(raft, lead, Change(config.records, config.removed), level)
+
+
+# -- a node that was removed ---------------------------------------------------------------------
+def end_if_removed(raft: Raft) -> None:
+    """End this node if a committed configuration has removed its disk, which never counts again."""
+    settled = raft.config_history.settled
+    if raft.leaving_us:
+        if raft.now.us >= raft.leaving_us:
+            raise removal(raft.name, settled.index)
+    elif settled.removed and settled.has_removed(raft.disk):
+        raft.leaving_us = raft.now.us + 2 * raft.timing.heartbeat_us  # to send its last letters
+
+
+def removal(name: str, index: int) -> Fault:
+    return Fault(
+        ExitCode.REMOVED,
+        f"{name} was removed from its cluster (entry {index}), and this node ends. Its data "
+        "directory is of no use to the cluster any more: to come back, it must be invited again "
+        "(dkvctl member add) and begin with an empty one",
+    )

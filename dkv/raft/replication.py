@@ -1,0 +1,260 @@
+"""Replication (thesis §3.5): what the leader sends to each member, and how it counts answers."""
+
+from operator import attrgetter, itemgetter
+
+from dkv.letters.address import Local, Peer
+from dkv.letters.entries import Entry, entry_bytes
+from dkv.letters.messages import (
+    Append,
+    Appended,
+    Commit,
+    Fetch,
+    Fetched,
+    Heartbeat,
+    HeartbeatAcked,
+    Held,
+    LeaderHeard,
+    Mismatched,
+)
+from dkv.limits import NEVER_US, first_within
+from dkv.packing import new
+from dkv.raft import reads, snapshots
+from dkv.raft.core import Beat, Raft
+from dkv.raft.progress import Progress
+from dkv.raft.quorum import majority_value
+from dkv.raft.roles import Leader
+from dkv.release import Release
+
+_VERSION_LENGTH_MAX = 64  # of the software version that a member states
+_match_of = attrgetter("match")
+_fields_of = itemgetter(slice(1, 6))  # an entry as an Append carries it
+
+
+# -- what members are sent -----------------------------------------------------------------------
+def replicate(raft: Raft, lead: Leader) -> None:
+    """Send the members what is new: entries, a round for reads, and the commit index.
+
+    The majority comes first. Entries and rounds go at once to the members that completed the last
+    majority. A member with clients gets entries at once, and the commit index that they wait for.
+    All else is held back for `commit_tick_us` at most, and then sent together. If a member is
+    silent, another one then completes the majority, and so takes its place. After each regular
+    heartbeat all members get the next entry at once, so that the fastest majority wins. No entry
+    is held back while Raft is not steady.
+    """
+    last, commit, now_us = raft.tail.last.index, raft.commit, raft.now.us
+    if lead.reads and lead.reads[-1][0] > lead.round:
+        _start_round(raft, lead)
+    wanted_round = lead.reads[-1][0] if lead.reads else 0
+    is_due, holds_back = now_us >= lead.release_us, False
+    if is_due or not raft.is_steady:
+        lead.released = last
+    for progress in lead.others:
+        is_prompt = progress.saves_first or now_us < progress.clients_until_us
+        if progress.next <= (last if is_prompt else lead.released):
+            _send_what_is_new(raft, progress)
+        elif progress.next <= last:
+            holds_back = True
+        if progress.round_sent < wanted_round:
+            if is_due or progress.answers_first:
+                _send_heartbeat(raft, lead, progress, ())
+            else:
+                holds_back = True
+        if progress.commit_sent < commit:
+            if is_due or progress.commit_sent < progress.awaited:
+                progress.commit_sent = commit
+                raft.out.append((progress.peer, new(Commit, (raft.term, commit))))
+            else:
+                holds_back = True
+    if not holds_back:
+        lead.release_us = NEVER_US
+    elif lead.release_us == NEVER_US:
+        lead.release_us = now_us + raft.timing.commit_tick_us
+
+
+def _send_what_is_new(raft: Raft, progress: Progress) -> None:
+    tail = raft.tail
+    if progress.next <= tail.base.index and not progress.installing:
+        snapshots.offer(raft, progress)
+    while progress.next <= tail.last.index and progress.open:
+        prev = progress.next - 1
+        check = tail.check_at(prev)
+        entries, size = tail.slice(progress.next, tail.last.index, raft.settings.append_bytes)
+        if check is None or not entries:
+            progress.fetching = progress.next if check is not None else prev
+            raft.post(Local.LOG, Fetch(progress.fetching, tail.last.index))
+            return
+        _send_append(raft, progress, check, entries, size)
+
+
+def send_fetched(raft: Raft, lead: Leader, letter: Fetched) -> None:
+    """Send entries that the log has read to the members that need them."""
+    for progress in lead.progress.values():
+        if progress.fetching != letter.first:
+            continue
+        progress.fetching = 0
+        held = [e for e in letter.entries if _is_mine(raft, e)]
+        prev = progress.next - 1
+        check = raft.tail.check_at(prev)
+        if check is None and held and held[0].index == prev:
+            check = held[0].check
+        later = [e for e in held if e.index > prev]
+        if check is not None and later and later[0].index == progress.next:
+            entries = first_within(raft.settings.append_bytes, later, entry_bytes)
+            _send_append(raft, progress, check, entries, sum(map(entry_bytes, entries)))
+
+
+def _is_mine(raft: Raft, entry: Entry) -> bool:
+    """Whether the entry is still in this log. The log may have read it before a truncation. With
+    the same index and term it is the same entry."""
+    tail = raft.tail
+    return (
+        tail.base.index < entry.index <= tail.last.index and tail.term_at(entry.index) == entry.term
+    )
+
+
+def _send_append(
+    raft: Raft, progress: Progress, prev_check: bytes, entries: tuple[Entry, ...], size: int
+) -> None:
+    """Send an Append with the member's next entries, which have `size` bytes."""
+    prev = progress.next - 1
+    term, sent = raft.tail.term_at(prev), tuple(map(_fields_of, entries))
+    fields = (raft.term, prev, term, prev_check, sent, raft.commit, progress.holds, raft.min_match)
+    raft.out.append((progress.peer, new(Append, fields)))
+    progress.commit_sent, progress.asked_us = raft.commit, raft.now.us
+    if entries:
+        progress.sent(prev + len(entries), size, raft.now.us)
+
+
+def beat(raft: Raft, lead: Leader) -> None:
+    """The regular heartbeat: a round that goes to every member. It also asks members again whose
+    answer may be lost."""
+    now, timing = raft.now.us, raft.timing
+    lead.deadline = now + timing.heartbeat_us
+    held = [(p.disk, min(p.match, raft.commit)) for p in lead.progress.values()]
+    raft.min_match = max(raft.min_match, min(index for _disk, index in held))
+    raft.acknowledged.learn(held, raft.config)
+    _start_round(raft, lead)
+    lead.beats.append((lead.round, now))
+    lead.released, lead.race_index = raft.tail.last.index, raft.tail.last.index + 1
+    for progress in lead.others:
+        progress.saves_first = True
+        _send_heartbeat(raft, lead, progress, raft.known_acknowledged)
+        pause_us = timing.heartbeat_us if progress.waiting else timing.election_us_min
+        if now - progress.asked_us >= pause_us:
+            _ask_again(raft, progress)
+    raft.keep_watermark_near()
+    raft.events.append(Beat(True))
+    raft.post(Local.GATEWAY, LeaderHeard(raft.commit))
+
+
+def _ask_again(raft: Raft, progress: Progress) -> None:
+    """Repeat an Append whose letter or acknowledgement may be lost with a connection.
+
+    An empty Append is enough, and idle members get one too: a member that restarted learns from it
+    how far its log is verified, and a commit index counts only up to there. A probe is sent again
+    as it was. If the entry is no longer in memory, probing starts anew.
+    """
+    if progress.installing or progress.next <= raft.tail.base.index:
+        snapshots.offer(raft, progress)
+        return
+    prev = progress.next - 1
+    check = raft.tail.check_at(prev)
+    if progress.probing or check is None:
+        progress.probe_from(progress.next if progress.probing else progress.match + 1)
+    else:
+        _send_append(raft, progress, check, (), 0)
+
+
+def _start_round(raft: Raft, lead: Leader) -> None:
+    lead.round += 1
+    if lead.own is not None:
+        lead.own.round = lead.round
+    if not lead.others_needed:
+        reads.confirm(raft, lead)
+
+
+def _send_heartbeat(
+    raft: Raft, lead: Leader, progress: Progress, acknowledged: tuple[Held, ...]
+) -> None:
+    progress.round_sent, progress.commit_sent = lead.round, raft.commit
+    fields = (raft.term, lead.round, raft.commit, progress.holds, raft.min_match, acknowledged)
+    raft.out.append((progress.peer, new(Heartbeat, fields)))
+
+
+# -- what members answer -------------------------------------------------------------------------
+def count_appended(raft: Raft, lead: Leader, peer: Peer, letter: Appended) -> None:
+    """Count a member's acknowledgement."""
+    progress = lead.progress_of(peer)
+    if progress is None or letter.index > raft.tail.last.index:
+        return
+    check = raft.tail.check_at(letter.index)
+    if check is not None and check != letter.check:
+        # The next Append has this leader's checksum there; the member compares it and stops.
+        raft.counters.add("acknowledgements_diverged")
+        progress.probe_from(letter.index + 1)
+        return
+    progress.heard_us = raft.now.us
+    sent_us = progress.acknowledged(peer.disk, letter.index)
+    if sent_us is not None:
+        raft.appends.add(raft.now.us - sent_us)
+    if letter.index >= min(raft.commit, lead.released):
+        progress.caught_up_us = raft.now.us
+    if letter.index > raft.commit:
+        _advance_commit(raft, lead)
+
+
+def count_own_log(raft: Raft, lead: Leader) -> None:
+    """The own log has saved more: count that like an acknowledgement."""
+    if lead.own is not None:
+        lead.own.acknowledged(raft.disk, raft.saved)
+        if raft.saved > raft.commit:
+            _advance_commit(raft, lead)
+
+
+def _advance_commit(raft: Raft, lead: Leader) -> None:
+    """Commit the entries that a majority holds, up to one of this term (thesis §3.6.2, Figure
+    8)."""
+    index = majority_value(map(_match_of, lead.voters))
+    if index < lead.first or index <= raft.commit:
+        return
+    is_first = raft.commit < lead.first
+    raft.commit_to(index)
+    while lead.uncommitted and lead.uncommitted[0][0] <= index:
+        raft.commits.add(raft.now.us - lead.uncommitted.popleft()[1])
+    if index >= lead.race_index:
+        for progress in lead.others:
+            progress.saves_first = progress.match >= index
+    if is_first:
+        reads.confirm(raft, lead)
+
+
+def go_back(raft: Raft, lead: Leader, peer: Peer, letter: Mismatched) -> None:
+    """The member's log differs before the entries that were sent: go back by one term per round
+    trip (§5.3)."""
+    progress = lead.progress_of(peer)
+    if progress is None:
+        return
+    progress.heard_us = raft.now.us
+    if letter.prev_index <= progress.match or letter.prev_index >= progress.next:
+        raft.counters.add("mismatches_stale")
+        return
+    base = raft.tail.base.index
+    place = max(raft.tail.find(letter.hint_index, letter.hint_term), base)
+    progress.probe_from(min(place, letter.last_index, letter.prev_index - 1) + 1)
+
+
+def count_heartbeat(raft: Raft, lead: Leader, peer: Peer, letter: HeartbeatAcked) -> None:
+    progress = lead.progress_of(peer)
+    if progress is None:
+        return
+    progress.heard_us = raft.now.us
+    if progress.match >= raft.commit:
+        progress.caught_up_us = raft.now.us
+    if letter.space != progress.space:
+        progress.space = letter.space
+        lead.others_space = lead.space_of_others()
+    if progress.release != (letter.level, letter.version):
+        progress.release = Release(letter.level, letter.version[:_VERSION_LENGTH_MAX])
+    progress.round = max(progress.round, min(letter.round, lead.round))
+    if progress.round > lead.confirmed:
+        reads.confirm(raft, lead)

@@ -1,0 +1,121 @@
+"""Snapshots, for a member that needs entries before the base of the leader's log (thesis §5.1).
+
+The state machines read and install the chunks. Consensus only passes them on.
+"""
+
+from dkv.letters.address import LOG, MACHINE, Peer
+from dkv.letters.entries import Position
+from dkv.letters.messages import (
+    Appended,
+    AskChunk,
+    Chunk,
+    ChunkRead,
+    Installed,
+    InstallSnapshot,
+    ReadChunk,
+)
+from dkv.raft.configuration import ConfigurationHistory, pack_configuration, unpack_configuration
+from dkv.raft.core import SPACE_CRITICAL, Raft
+from dkv.raft.log_size import LogSize
+from dkv.raft.log_tail import LogTail
+from dkv.raft.progress import Progress
+from dkv.raft.roles import Follower, Leader, Role
+
+
+# -- the leader ----------------------------------------------------------------------------------
+def offer(raft: Raft, progress: Progress) -> None:
+    """Tell a member to ask for a snapshot."""
+    if not progress.installing:
+        raft.counters.add("members_behind_the_log")
+    progress.install(raft.now.us)
+    raft.post(progress.peer, InstallSnapshot(raft.term, raft.tail.base.index, raft.config.level))
+
+
+def read_chunk(raft: Raft, lead: Leader, peer: Peer, letter: AskChunk) -> None:
+    """Let the state machine read a chunk. Ignore requests from members that this leader is not
+    sending a snapshot to; they were meant for an earlier leader."""
+    progress = lead.progress_of(peer)
+    if progress is not None and progress.installing:
+        progress.heard_us = progress.asked_us = raft.now.us
+        packed = pack_configuration(raft.config_history.settled)
+        chunk = ReadChunk(
+            peer.name, packed, letter.row, copy=letter.copy, place=letter.place, check=letter.check
+        )
+        raft.post(MACHINE, chunk)
+
+
+def send_chunk(raft: Raft, lead: Leader, _me: Peer, letter: ChunkRead) -> None:
+    """Send a member the chunk that the state machine has read."""
+    progress = lead.progress.get(letter.member)
+    if progress is not None and progress.installing:
+        progress.asked_us = raft.now.us
+        raft.counters.add("snapshot_chunk_bytes", len(letter.chunk.versions))
+        raft.post(progress.peer, letter.chunk)
+
+
+# -- the member that lags ------------------------------------------------------------------------
+def answer_offer(raft: Raft, role: Follower, peer: Peer, letter: InstallSnapshot) -> None:
+    """The state machine must ask for a snapshot; it knows what it has already. If this node has the
+    entries by now, tell the leader so. The leader repeats an offer that is ignored."""
+    role.follow(peer, raft.now.us)
+    raft.require_level(letter.level)
+    if not role.is_disk_checked:
+        return  # a snapshot would hide that the disk was put back and has forgotten its promises
+    if min(raft.commit, raft.saved, raft.machine.handed) < letter.base:
+        raft.post(MACHINE, letter)
+    else:
+        _acknowledge_committed(raft, role)
+
+
+def pass_request(raft: Raft, role: Role, peer: Peer, letter: AskChunk) -> None:
+    """Send the state machine's request for a chunk to the leader."""
+    if peer == raft.me and role.leader:
+        raft.post(role.leader, letter)
+
+
+def pass_chunk(raft: Raft, role: Follower, peer: Peer, letter: Chunk) -> None:
+    """Pass on a chunk from the present leader. One from another node comes too late."""
+    if role.leader is None or peer.name != role.leader.name:
+        return
+    if raft.space >= SPACE_CRITICAL:
+        raft.counters.add("chunks_refused_disk_critical")
+        return
+    raft.post(MACHINE, letter)
+
+
+def install(raft: Raft, role: Role, _me: Peer, letter: Installed) -> None:
+    """The state machine has installed a snapshot at `letter.index`. The log keeps what follows that
+    entry if it holds the entry, else it is emptied."""
+    tail, machine, index = raft.tail, raft.machine, letter.index
+    raft.counters.add("snapshots_installed")
+    if not tail.base.index <= index <= tail.last.index or tail.term_at(index) != letter.term:
+        _empty_log(raft, letter)
+    raft.commit = max(raft.commit, index)
+    raft.config_history.settle(raft.commit)
+    machine.handed, machine.durable = max(machine.handed, index), max(machine.durable, index)
+    machine.times.clear()
+    if isinstance(role, Follower):
+        _acknowledge_committed(raft, role)
+
+
+def _empty_log(raft: Raft, letter: Installed) -> None:
+    base = Position(letter.index, letter.term, letter.check)
+    assert base.index > raft.machine.handed, (base, raft.machine.handed)
+    raft.tail, raft.log_size = LogTail(base, (), ()), LogSize()
+    raft.config_history = ConfigurationHistory((unpack_configuration(letter.configuration),))
+    raft.configure(raft.config_history.now)
+    raft.tick = letter.tick
+    raft.saved = raft.writes.trimmed = base.index
+    raft.writes.forget_after(base.index)
+    raft.machine.fetching = 0
+    raft.post(LOG, letter)
+
+
+def _acknowledge_committed(raft: Raft, role: Follower) -> None:
+    """Acknowledge what is committed, saved and handed, although no Append has asked. (That entry is
+    in memory, except after a start and while the state machine lags. The leader asks again.)"""
+    index = min(raft.commit, raft.saved, raft.machine.handed)
+    check = raft.tail.check_at(index) if index >= raft.tail.base.index else None
+    if role.leader and check is not None:
+        role.verified = max(role.verified, index)
+        raft.write(sealed=((role.leader, Appended(raft.term, index, check)),))

@@ -1,0 +1,115 @@
+"""What Raft does in a turn, after all letters have been received: the chores, then `end`.
+
+Chores are what only time or a rare event brings. They are due at the role's deadline, with the
+regular heartbeats, after any letter that is not ordinary, and in every turn while Raft is not
+steady. So none waits longer than a heartbeat.
+"""
+
+from dkv.letters.address import Local
+from dkv.letters.entries import WINDOW_BYTES, Kind, pack_batch
+from dkv.letters.messages import LogLine
+from dkv.raft import (
+    election,
+    formation,
+    leader,
+    lease_expiry,
+    log_retention,
+    membership,
+    replication,
+    transfer,
+)
+from dkv.raft.core import Raft
+from dkv.raft.roles import Follower, Leader
+
+
+def begin(raft: Raft) -> None:
+    """Before the first turn: follow no leader, and wait for an election timeout."""
+    raft.role = Follower(raft.now.us, raft.draw_timeout())
+
+
+def end(raft: Raft) -> int:
+    """Send and write what is new, and pass on what is committed. `raft.out` then has all that must
+    be sent. Returns when the next turn must begin even if nothing arrives (monotonic us)."""
+    role = raft.role
+    deadline = min(role.deadline, raft.leaving_us or role.deadline)
+    if type(role) is Leader:
+        replication.replicate(raft, role)
+        deadline = min(deadline, role.release_us)
+    if raft.writes.unwritten:
+        raft.write()
+    ready = min(raft.commit, raft.saved)
+    if raft.machine.handed < ready:
+        raft.machine.hand_over(raft.tail, raft.log_size, ready, raft.out)
+    if raft.tail.bytes > WINDOW_BYTES:
+        raft.tail.shed(WINDOW_BYTES, ready)  # the log has them
+    return deadline
+
+
+def do_chores(raft: Raft) -> None:
+    """Do the chores, and find out whether Raft is steady: a leader is known and stays; an entry of
+    its term and the configuration are committed; the cluster is open, at this software's level."""
+    role = raft.role
+    if isinstance(role, Leader):
+        _lead(raft, role)
+    elif raft.now.us >= role.deadline:
+        election.pre_campaign(raft)
+    membership.end_if_removed(raft)
+    if (raft.term, raft.vote) != raft.writes.hard_state:  # no other Write of this turn saved them
+        raft.write()
+    log_retention.trim(raft)
+    config = raft.config
+    raft.is_steady = (
+        raft.role.leader is not None
+        and not (transfer.is_under_way(raft) or raft.leaving_us)
+        and raft.has_caught_up
+        and 0 < config.opened_index <= config.index <= raft.commit
+        and config.level >= raft.settings.release.level
+    )
+
+
+def _lead(raft: Raft, lead: Leader) -> None:
+    """The chores of a leader."""
+    for progress in lead.others:
+        progress.peer = raft.peer(progress.name)
+    if _must_step_down(raft, lead):
+        election.become_follower(raft, raft.term)
+        return
+    if raft.now.us >= lead.deadline:
+        replication.beat(raft, lead)
+        transfer.give_way(raft, lead)
+        transfer.leave_a_stuck_state(raft, lead)
+    formation.open_when_all_have_formed(raft, lead)
+    membership.make_due_change(raft, lead)
+    if raft.commit >= lead.first:
+        if leader.refusal(raft, lead, grows=False) is None:
+            lease_expiry.expire(raft, lead)
+            _propose_compaction(raft, lead)
+        else:
+            lease_expiry.postpone(raft, lead)
+    settled = raft.config_history.settled
+    if settled.is_formed and not settled.counts(raft.name, raft.disk):  # thesis §4.2.2
+        transfer.abdicate(raft, lead)
+        election.become_follower(raft, raft.term)
+    elif lead.transferee:
+        transfer.go_on(raft, lead)
+
+
+def _must_step_down(raft: Raft, lead: Leader) -> bool:
+    if leader.has_lost_its_majority(raft, lead):
+        raft.counters.add("step_downs_majority_silent")
+        return True
+    if leader.has_stalled(raft):
+        raft.counters.add("step_downs_disk_stalled")
+        words = "this node no longer leads, because its disk has taken seconds for a write"
+        words += ": look for other work on that disk, or for its failure"
+        raft.post(Local.EVENT_LOOP, LogLine("warning", "disk_stalled", words))
+        return True
+    return False
+
+
+def _propose_compaction(raft: Raft, lead: Leader) -> None:
+    """Append, once, what the state machine's retention policy asks for."""
+    if raft.machine.proposed_compaction != lead.compaction:
+        lead.compaction = raft.machine.proposed_compaction
+        if lead.compaction:  # without an origin: no client waits
+            leader.append(raft, lead, Kind.COMMANDS, pack_batch("", 0, 0, lead.compaction))
