@@ -83,7 +83,7 @@ def test_large_values_are_reverted_in_steps_of_256_kib(kv: Client) -> None:
 
 
 def test_space_joins_the_parts_of_a_long_answer(kv: Client) -> None:
-    names = [b"s/%04d/" % number for number in range(SPACE_NAMES_MAX + 1)]
+    names = [b"s/%04d/" % number for number in range(5 * SPACE_NAMES_MAX)]
     with kv.pipeline() as many:
         for name in names:
             many.put(name + b"k", "v")
