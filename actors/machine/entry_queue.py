@@ -40,7 +40,7 @@ class EntryQueue:
     def apply(self, now_us: int, out: Outbox) -> int:
         """Apply entries. If this node proposed one, its results go to the gateway. Returns when the
         state machine must do its chores at the latest, in us."""
-        state, waiting, commits = self._state, self.waiting, self._commits
+        state, applier, waiting, commits = self._state, self._applier, self.waiting, self._commits
         counts, end_us, deadline = self._counters.counts, state.work_us + TURN_WORK_US, NEVER_US
         while waiting and state.work_us < end_us and commits.has_room and state.is_checked:
             taken_us, entry, times = waiting[0]
@@ -48,7 +48,7 @@ class EntryQueue:
                 waiting.popleft()  # a snapshot contained it
                 continue
             if self.applying is None:
-                self.applying = self._applier.applying(entry)
+                self.applying = applier.applying(entry)
             else:
                 end_us = 0  # reads and jobs have waited, so no further entry begins
             try:
@@ -59,7 +59,7 @@ class EntryQueue:
                 return 0
             self.applying = None
             waiting.popleft()
-            size, state.expanded_bytes = len(entry.payload) + state.expanded_bytes, 0
+            size, applier.expanded_bytes = len(entry.payload) + applier.expanded_bytes, 0
             commits.add(size + (outcome.commands or 1) * COMMAND_BYTES, now_us)
             counts["entries"] += 1
             counts["commands"] += outcome.commands

@@ -16,7 +16,7 @@ from zlib import crc32
 
 from dkv.errors import Code, ExitCode, Fault
 from dkv.kv.answer import OperationRefused, refusal
-from dkv.kv.key_index import ABSENT, ID_SHIFT, PART_BITS, PART_MASK
+from dkv.kv.key_index import ABSENT, ID_SHIFT, PART_BITS, PART_MASK, id_of
 from dkv.kv.leases import LeaseRecord
 from dkv.kv.records import NONCE
 from dkv.kv.state import State
@@ -24,6 +24,7 @@ from dkv.kv.steps import OPERATION_US, TURN_WORK_US, Steps, finish
 from dkv.kv.store import SUM_MASK
 from dkv.kv.txn import Decision, KeyChanges
 from dkv.kv.version import floor_of, version_hash
+from dkv.kv.version_cache import VersionCache
 from dkv.letters.entries import Entry, Kind, read_agreed, read_level, read_nonce
 from dkv.limits import KIB, SUB_MAX
 from dkv.packing import new, new_packer, unpack_fast
@@ -34,6 +35,7 @@ from dkv.wire.txn import Txn, read_txn
 
 _VERSION_BYTES = 512  # about the memory that a version takes until it is committed
 _COMMANDS = int(Kind.COMMANDS)
+_LENGTH_BYTES = 4
 _SKIP_BYTES = 4  # session ids come round after a million leaders
 
 
@@ -57,10 +59,14 @@ NO_RESULTS = EntryResults("", 0, 0, (), 0)
 
 
 class Applier:
-    """Applies entries to a state. It keeps nothing from one entry to the next."""
+    """Applies entries to a state. No result depends on what it remembers of earlier entries."""
 
     def __init__(self, state: State) -> None:
         self._state = state
+        # About what transactions and expiry have written, which the size of their entry does not
+        # show. The reader of this number sets it to 0.
+        self.expanded_bytes = 0
+        self._beginnings = VersionCache()
         self._author, self._wall = "", 0  # of the versions that are being written
         self._pause_us = 0  # at this `work_us` a long entry yields
         self._pack = new_packer()  # reused: a new packer per call takes twice the time
@@ -263,7 +269,7 @@ class Applier:
 
     def _transact(self, txn: Txn) -> tuple[bool, list[Any], int, int]:
         state = self._state
-        decision = Decision(state, state.cached_beginning, self._author)
+        decision = Decision(state, self._cached_beginning, self._author)
         succeeded, results = decision.decide(txn)
         for lease, ttl_ms in decision.granted.items():
             self._start_ttl(lease, ttl_ms, self._author)
@@ -271,6 +277,17 @@ class Applier:
         for lease in decision.revoked:
             self._end_lease(lease)
         return succeeded, results, state.revision, len(decision.changes)
+
+    def _cached_beginning(self, key: bytes, size: int) -> tuple[bytes, int]:
+        """As `State.beginning`. An entry may ask a thousand times about a large value."""
+        version_id = id_of(self._state.key_index[key])
+        known = self._beginnings.of(key, version_id) or b""
+        length = int.from_bytes(known[:_LENGTH_BYTES])
+        if len(known) < _LENGTH_BYTES + min(size, length):
+            value, length = self._state.beginning(key, 2 * size)  # sizes may rise bit by bit
+            known = length.to_bytes(_LENGTH_BYTES) + value
+            self._beginnings.keep(key, version_id, known)
+        return known[_LENGTH_BYTES : _LENGTH_BYTES + size], length
 
     def _renew(self, lease: int) -> int:
         record = self._state.leases.by_id.get(lease)
@@ -307,7 +324,7 @@ class Applier:
         first_id = state.revision * SUB_MAX
         for version_id, (key, (value, lease)) in enumerate(changes.items(), first_id):
             self._add(version_id, key, value, lease)
-            state.expanded_bytes += _VERSION_BYTES + len(key) + len(value or b"")
+            self.expanded_bytes += _VERSION_BYTES + len(key) + len(value or b"")
 
     def _add(self, version_id: int, key: bytes, value: bytes | None, lease: int) -> None:
         """Add a version of the present revision; the value None deletes an existing key. `apply`

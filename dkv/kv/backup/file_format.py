@@ -131,48 +131,23 @@ class Contents(NamedTuple):
 
 
 # -- writing -------------------------------------------------------------------------------------
-class BackupWriter:
-    """Writes a backup into an open file. The file is a valid backup only after `finish` has
-    returned."""
-
-    def __init__(self, file: IO[bytes], origin: Origin) -> None:
-        self._file, self._origin = file, origin
-        self._hash = blake2b(digest_size=DIGEST_BYTES)
-        self._row_sum = 0
-        self.versions = self.bytes = 0
-        self._write(_MAGIC + b"%d\n" % (FORMAT if origin.leases else _WITHOUT_LEASES))
-        self._record(_HEAD, origin.pack())
-
-    def add(self, versions: list[VersionTuple]) -> None:
-        """Append versions, at least one, which come after those added before."""
-        self.versions += len(versions)
-        self._row_sum += sum([version[0] for version in versions])
-        self._record(_VERSIONS, pack_versions(versions))
-
-    def finish(self) -> bytes:
-        """Write the last record and return the file's hash. The caller still has to sync the file.
-        Raises `BackupError` if the versions are not those of the origin."""
-        _compare_sums(self._row_sum, self._origin)
-        digest = self._hash.digest()
-        self._record(_END, pack({"versions": self.versions, "hash": digest}))
-        return digest
-
-    def _record(self, kind: int, content: bytes) -> None:
-        framed = _FRAME.pack(kind, len(content)) + content
-        self._write(framed + _CRC.pack(crc32(framed)))
-
-    def _write(self, data: bytes) -> None:
-        self._file.write(data)
-        self._hash.update(data)
-        self.bytes += len(data)
+def pack_backup(origin: Origin, parts: Iterable[list[VersionTuple]]) -> Iterator[bytes]:
+    """Yield the first line of a backup, and then each record. No part may be empty."""
+    start = _MAGIC + b"%d\n" % (FORMAT if origin.leases else _WITHOUT_LEASES)
+    head = _pack_record(_HEAD, origin.pack())
+    digest, count = blake2b(start + head, digest_size=DIGEST_BYTES), 0
+    yield from (start, head)
+    for versions in parts:
+        record = _pack_record(_VERSIONS, pack_versions(versions))
+        digest.update(record)
+        count += len(versions)
+        yield record
+    yield _pack_record(_END, pack({"versions": count, "hash": digest.digest()}))
 
 
-def _compare_sums(row_sum: int, origin: Origin) -> None:
-    if row_sum & SUM_MASK != origin.row_sum:
-        raise BackupError(
-            f"the versions are not those that the store had at entry {origin.index}: their sum "
-            "differs, so some are missing or changed"
-        )
+def _pack_record(kind: int, content: bytes) -> bytes:
+    framed = _FRAME.pack(kind, len(content)) + content
+    return framed + _CRC.pack(crc32(framed))
 
 
 # -- reading -------------------------------------------------------------------------------------
@@ -229,7 +204,11 @@ class BackupReader:
             raise self._error("its hash does not match its content: it was changed")
         if self._file.read(1):
             raise self._error(f"data follows its end, at byte {self.offset}")
-        _compare_sums(row_sum, self.origin)
+        if row_sum & SUM_MASK != self.origin.row_sum:
+            raise BackupError(
+                f"the versions are not those that the store had at entry {self.origin.index}: "
+                "their sum differs, so some are missing or changed"
+            )
         self.digest = before
 
     def _unpack(self, kind: int, content: bytes) -> Any:
@@ -318,7 +297,7 @@ def examine(reader: BackupReader) -> Contents:
 def save_backup(file: IO[bytes], origin: Origin, parts: Iterable[list[VersionTuple]]) -> Contents:
     """Write a backup, and `examine` its bytes meanwhile, also if `file` is a pipe. So this returns
     only if the file can be restored; else it raises `BackupError`. No part may be empty."""
-    saving = cast(IO[bytes], _Saving(file, origin, parts))
+    saving = cast(IO[bytes], _Tee(pack_backup(origin, parts), file))
     try:
         return examine(BackupReader(saving, "the backup"))
     except BackupError as error:
@@ -327,35 +306,18 @@ def save_backup(file: IO[bytes], origin: Origin, parts: Iterable[list[VersionTup
         raise BackupError(f"{words}. {advice}") from error
 
 
-class _Saving:
-    """Reads as a backup, which it writes into `file` as far as it is read."""
+class _Tee:
+    """Reads as the pieces of a backup, and writes each into `file` when it is first needed."""
 
-    def __init__(
-        self, file: IO[bytes], origin: Origin, parts: Iterable[list[VersionTuple]]
-    ) -> None:
-        self._file, self._unread = file, bytearray()
-        self._steps = self._write_all(origin, parts)
-
-    def _write_all(self, origin: Origin, parts: Iterable[list[VersionTuple]]) -> Iterator[bool]:
-        writer = BackupWriter(cast(IO[bytes], self), origin)
-        for versions in parts:
-            writer.add(versions)
-            yield True
-        writer.finish()
-
-    def write(self, data: bytes) -> None:
-        self._file.write(data)
-        self._unread += data
+    def __init__(self, pieces: Iterator[bytes], file: IO[bytes]) -> None:
+        self._pieces, self._file, self._unread = pieces, file, b""
 
     def read(self, size: int) -> bytes:
-        while len(self._unread) < size and next(self._steps, False):
-            pass
-        data = bytes(self._unread[:size])
-        del self._unread[:size]
+        """No read of a `BackupReader` spans two pieces."""
+        if not self._unread:
+            self._unread = next(self._pieces, b"")
+            self._file.write(self._unread)
+        data, self._unread = self._unread[:size], self._unread[size:]
         return data
 
-    def readline(self, size: int) -> bytes:
-        line = b""
-        while len(line) < size and not line.endswith(b"\n"):
-            line += self.read(1)
-        return line
+    readline = read  # the first line is a piece

@@ -8,7 +8,7 @@ import pytest
 
 from dkv.actors.recovery.restore import begin_log, fill, first_session
 from dkv.ids import ClusterSeed
-from dkv.kv.backup.file_format import BackupReader, BackupWriter, Contents, examine, origin_of
+from dkv.kv.backup.file_format import BackupReader, Contents, examine, origin_of, save_backup
 from dkv.limits import SECOND
 from dkv.release import TXN_LEVEL, Release
 from tests.harness.stores import MemoryLogStore, MemoryStateStore, MemoryWatermarkStore
@@ -25,17 +25,15 @@ def save(
     serializable: bool = False,
 ) -> bytes:
     """Save a backup as `dkvctl snapshot save` does. `node(n)` names the node for part n."""
-    file, number = io.BytesIO(), 0
+    file, parts = io.BytesIO(), []
     versions, after, of = world.call(node(0), "snapshot", serializable=serializable).result
     begun = {k: of[k] for k in ("cluster", "index", "revision", "compacted")}
     begun["serializable"] = serializable
-    writer = BackupWriter(file, origin_of(of, 1))
     while versions:
-        writer.add(versions)
+        parts.append(versions)
         between()
-        number += 1
-        versions, after, _of = world.call(node(number), "snapshot", **begun, after=after).result
-    writer.finish()
+        versions, after, _of = world.call(node(len(parts)), "snapshot", **begun, after=after).result
+    save_backup(file, origin_of(of, 1), parts)
     return file.getvalue()
 
 

@@ -10,11 +10,15 @@ from dkv.actors.machine.machine import Machine
 from dkv.counters import Counters
 from dkv.errors import ExitCode, Fault
 from dkv.kv.answer import read_answer
+from dkv.kv.apply import Applier
+from dkv.kv.store import STATE_COMMIT_BYTES
 from dkv.letters.address import Instant
-from dkv.letters.entries import NO_CHECK, Entry, Kind, follow, pack_batch, pack_request
+from dkv.letters.entries import NO_CHECK, Entry, Kind, follow, pack_batch, pack_opened, pack_request
 from dkv.letters.messages import Apply, Durable, Read, ReadAnswered, StateCommitted, Stop, Stopped
-from dkv.limits import NEVER_US, SECOND
+from dkv.limits import MIB, NEVER_US, SECOND
 from dkv.packing import pack
+from dkv.release import TXN_LEVEL
+from dkv.wire.frames import Op
 from tests.harness.replica import Replica
 from tests.harness.stores import MemoryStateStore, MemoryStores, SimDisk
 from tests.harness.stores.disk import STATE
@@ -35,14 +39,17 @@ class Running:
 
     def entries(self, puts: Iterable[int]) -> tuple[Entry, ...]:
         """Return one entry for each number, with as many puts."""
-        found = []
-        for count in puts:
-            self.index += 1
-            request = pack_request("", 0, 0, 0, (("put", b"k", b"v"),) * count)
-            payload = pack_batch("n2", 1, 1, (request,))
-            found.append(follow(self.check, (self.index, 1, Kind.COMMANDS, 1, 1, payload)))
-            self.check = found[-1].check
-        return tuple(found)
+        return tuple(self.entry(*[("put", b"k", b"v")] * count) for count in puts)
+
+    def entry(self, *ops: Op) -> Entry:
+        request = pack_request("", 0, 0, 0, ops)
+        return self.entry_of(Kind.COMMANDS, pack_batch("n2", 1, 1, (request,)))
+
+    def entry_of(self, kind: Kind, payload: bytes) -> Entry:
+        self.index += 1
+        entry = follow(self.check, (self.index, 1, kind, 1, 1, payload))
+        self.check = entry.check
+        return entry
 
     def turn(self, *letters: Any, after_us: int = 0) -> list[Any]:
         """Run a turn and those that follow from it. Returns all letters."""
@@ -94,6 +101,16 @@ def test_entries_wait_for_a_slow_disk_and_reads_do_not() -> None:
     while running.state.applied < 10 or running.machine._commits.under_way:
         reported += running.end_commit()
     assert reported == [4, 6, 8, 10]
+
+
+def test_small_entries_that_write_much_wait_for_a_slow_disk() -> None:
+    """The window of consensus counts the bytes of entries, so it would let all of these pass."""
+    running = Running()
+    Applier(running.state).apply(running.entry_of(Kind.OPENED, pack_opened(TXN_LEVEL)))
+    running.turn(Apply((running.entry(("put", b"k", bytes(MIB))),)))
+    copies = [running.entry(("copy", b"k", b"%d" % number)) for number in range(100)]
+    running.turn(Apply(tuple(copies)))
+    assert running.state.revision == 2 * STATE_COMMIT_BYTES // MIB
 
 
 @pytest.mark.parametrize("begun", [False, True])

@@ -14,7 +14,7 @@ from dkv.errors import Code
 from dkv.kv.answer import read_answer
 from dkv.kv.state import State
 from dkv.kv.version import Version, VersionTuple
-from dkv.kv.version_cache import VersionCache
+from dkv.kv.version_cache import CACHED_GET_BYTES_MAX, VersionCache
 from dkv.letters.address import Instant
 from dkv.letters.entries import Kind, follow, pack_batch, pack_opened, pack_request
 from dkv.letters.messages import Apply, AwaitChanges, Read
@@ -116,6 +116,12 @@ def test_long_keys_count_against_the_size_of_a_cache() -> None:
     for key in keys:
         cache.keep(key, 1, b"")
     assert (cache.of(keys[0], 1), cache.of(keys[-1], 1)) == (None, b"")
+
+
+def test_a_large_result_is_not_cached() -> None:
+    cache = VersionCache()
+    cache.keep(b"large", 1, bytes(CACHED_GET_BYTES_MAX + 1))
+    assert cache.of(b"large", 1) is None
 
 
 def test_a_copy_cannot_make_megabytes_of_keys() -> None:

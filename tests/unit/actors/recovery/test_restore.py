@@ -18,10 +18,10 @@ from dkv.ids import ClusterSeed
 from dkv.kv.backup.file_format import (
     BackupError,
     BackupReader,
-    BackupWriter,
     Contents,
     examine,
     origin_of,
+    save_backup,
 )
 from dkv.kv.backup.parts import facts_of
 from dkv.kv.state import State
@@ -43,15 +43,14 @@ def original() -> Replica:
 
 
 def saved(made: Replica) -> bytes:
-    file = io.BytesIO()
-    writer = BackupWriter(file, origin_of(facts_of(made.state), 1))
+    file, parts = io.BytesIO(), []
     versions, after, _of = made.read("snapshot").result
     while versions:
-        writer.add(versions)
+        parts.append(versions)
         versions, after, _of = made.read(
             "snapshot", revision=made.state.revision, after=after
         ).result
-    writer.finish()
+    save_backup(file, origin_of(facts_of(made.state), 1), parts)
     return file.getvalue()
 
 

@@ -8,11 +8,11 @@ import pytest
 from dkv.kv.backup.file_format import (
     BackupError,
     BackupReader,
-    BackupWriter,
     Contents,
     Origin,
     examine,
     origin_of,
+    pack_backup,
     save_backup,
 )
 from dkv.kv.backup.parts import facts_of
@@ -51,15 +51,9 @@ def saved(parts: int = 3) -> bytes:
     """A small file with its versions in several records."""
     made = replica()
     versions = made.state.store.scan(0, through=2**62)
-    file = io.BytesIO()
-    writer = BackupWriter(file, origin(made))
     size = -(-len(versions) // parts)
-    for first in range(0, len(versions), size):
-        writer.add(versions[first : first + size])
-    digest = writer.finish()
-    assert (writer.versions, writer.bytes) == (len(versions), len(file.getvalue()))
-    assert digest in file.getvalue()
-    return file.getvalue()
+    groups = [versions[first : first + size] for first in range(0, len(versions), size)]
+    return b"".join(pack_backup(origin(made), groups))
 
 
 def read(data: bytes) -> Contents:
@@ -86,7 +80,7 @@ def test_a_saved_backup_can_be_read() -> None:
 def test_an_empty_store_is_saved_too() -> None:
     made, file = Replica(), io.BytesIO()
     made.session()
-    BackupWriter(file, origin(made)).finish()
+    save_backup(file, origin(made), ())
     found = read(file.getvalue())
     assert (found.versions, found.keys, found.origin.revision) == (0, 0, 0)
 
@@ -169,20 +163,16 @@ def test_a_missing_moved_or_repeated_record_is_found(
 
 def test_an_exchanged_head_is_found_by_the_state_hash() -> None:
     """All checksums of the head are right, and so are the versions."""
-    made, file = replica(), io.BytesIO()
-    BackupWriter(file, origin(made)._replace(state_hash=1))
+    start, head, _end = pack_backup(origin(replica())._replace(state_hash=1), ())
     with pytest.raises(BackupError, match="its hash does not match its content"):
-        read(file.getvalue() + b"".join(records()[2:]))
+        read(start + head + b"".join(records()[2:]))
 
 
 def test_versions_that_do_not_belong_to_the_entry_are_refused() -> None:
-    made, file = replica(), io.BytesIO()
-    writer = BackupWriter(file, origin(made))
-    writer.add(made.state.store.scan(0, through=2**62)[:-1])
-    writer._row_sum = made.state.row_sum
-    writer.finish()
+    made = replica()
+    pieces = pack_backup(origin(made), [made.state.store.scan(0, through=2**62)[:-1]])
     with pytest.raises(BackupError, match="not those that the store had at entry 8"):
-        read(file.getvalue())
+        read(b"".join(pieces))
 
 
 def forged(
@@ -192,11 +182,7 @@ def forged(
     made = replica()
     versions = change(made.state.store.scan(0, through=2**62))
     row_sum = sum(v[0] for v in versions)
-    file = io.BytesIO()
-    writer = BackupWriter(file, origin(made)._replace(**{"row_sum": row_sum, **head}))
-    writer.add(versions)
-    writer.finish()
-    return file.getvalue()
+    return b"".join(pack_backup(origin(made)._replace(**{"row_sum": row_sum, **head}), [versions]))
 
 
 @pytest.mark.parametrize(
@@ -247,7 +233,6 @@ def test_a_backup_with_leased_keys_is_refused_if_its_writer_did_not_know_leases(
 
 def test_a_save_that_lacks_a_version_fails() -> None:
     made = replica()
-    writer = BackupWriter(io.BytesIO(), origin(made))
-    writer.add(made.state.store.scan(0, through=2**62)[:-1])
+    versions = made.state.store.scan(0, through=2**62)[:-1]
     with pytest.raises(BackupError, match="some are missing or changed"):
-        writer.finish()
+        save_backup(io.BytesIO(), origin(made), [versions])

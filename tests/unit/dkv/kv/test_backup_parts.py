@@ -8,7 +8,7 @@ import pytest
 
 from dkv.actors.storage.state_db import SqliteStateStore
 from dkv.errors import Code
-from dkv.kv.backup.file_format import BackupReader, BackupWriter, examine, origin_of
+from dkv.kv.backup.file_format import origin_of, save_backup
 from dkv.kv.incarnation import Incarnation
 from dkv.kv.state import State
 from dkv.kv.store import Store
@@ -54,9 +54,7 @@ def test_a_backup_shows_the_revision_at_which_it_began(tmp_path: Path) -> None:
     expected = other.state.store.scan(0, through=2**62)
     while len(expected) < first["revision"]:
         expected += other.state.store.scan(expected[-1][0], through=2**62)
-    writer = BackupWriter(io.BytesIO(), origin_of(first, 0))
     while versions:
-        writer.add(versions)
         for replica in (mine, other):
             fill(replica, parts * 10, parts * 10 + 30)
         replica = (mine, other)[parts % 2]
@@ -69,7 +67,7 @@ def test_a_backup_shows_the_revision_at_which_it_began(tmp_path: Path) -> None:
     assert found[:5_000] == list(map(tuple, expected[:5_000]))
     assert found[-1][0] // 4096 == of["revision"]
     assert mine.state.revision > of["revision"]
-    writer.finish()  # it fails unless the checksum is the one of that revision
+    save_backup(io.BytesIO(), origin_of(first, 0), [found])  # it compares the sums
 
 
 def test_a_part_is_small_and_writes_nothing(tmp_path: Path) -> None:
@@ -153,14 +151,12 @@ def test_a_backup_can_continue_after_any_version(tmp_path: Path, committed: bool
 
 
 def test_a_file_made_of_parts_is_accepted() -> None:
-    replica, file = Replica(), io.BytesIO()
+    replica, parts = Replica(), []
     fill(replica, 0, 2_000)
     versions, after, of = replica.read("snapshot").result
-    writer = BackupWriter(file, origin_of(of, 5))
     while versions:
-        writer.add(versions)
+        parts.append(versions)
         versions, after, _of = replica.read("snapshot", **begun(of), after=after).result
-    writer.finish()
-    found = examine(BackupReader(io.BytesIO(file.getvalue()), "f"))
+    found = save_backup(io.BytesIO(), origin_of(of, 5), parts)
     assert found.keys == replica.read("list", count_only=True).result[1]
     assert found.origin.state_hash == replica.state.state_hash
