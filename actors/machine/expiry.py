@@ -9,13 +9,13 @@ class ExpiryReports:
         # Finding it takes a look at every session. They all have the same TTL, so it never becomes
         # earlier; a TICK that comes too soon does no harm.
         self._of_sessions = 0
-        self._told: tuple[int, int] | None = None
+        self._reported: tuple[int, int] | None = None
 
     def news(self, state: State) -> NextExpiry | None:
         """Return a report at the first call, and whenever the time has changed."""
         self._of_sessions = self._of_sessions or state.sessions.next_expiry()
         ticks = self._of_sessions, state.leases.next_expiry()
-        if ticks == self._told:
+        if ticks == self._reported:
             return None
-        self._told = ticks
+        self._reported = ticks
         return NextExpiry(min(ticks) or max(ticks), state.applied, bool(state.leases.by_id))

@@ -26,11 +26,8 @@ class WatchPoll:
 
     def __init__(self, state: State, fields: dict[str, Any]) -> None:
         self.range: tuple[bytes, bytes] = fields["start"], fields["end"]
-        self._limit, self._only, self._previous = (
-            fields["limit"],
-            fields["only"],
-            fields["previous"],
-        )
+        self._limit, self._only = fields["limit"], fields["only"]
+        self._previous = fields["previous"]
         check_range(*self.range)
         if self._only not in _ONLY:
             raise Malformed(Code.BAD_REQUEST, "`only` must be puts or deletes")

@@ -12,6 +12,7 @@ from dkv.actors.machine.watches import Watches
 from dkv.counters import Counters
 from dkv.errors import Code
 from dkv.kv.answer import read_answer
+from dkv.kv.leases import EXPIRED_KEYS_MAX
 from dkv.kv.state import State
 from dkv.kv.version import Version, VersionTuple
 from dkv.kv.version_cache import CACHED_GET_BYTES_MAX, VersionCache
@@ -90,6 +91,15 @@ def leased(keys: int) -> Replica:
     return replica
 
 
+def test_a_tick_deletes_a_limited_number_of_keys() -> None:
+    replica = leased(EXPIRED_KEYS_MAX)
+    replica.request(("grant", 2, 60_000), ("put", b"more", b"", None, 2))
+    replica.tick += 60_000
+    for left in ([2], []):
+        replica.enter(Kind.TICK)
+        assert [*replica.state.leases.by_id] == left
+
+
 def test_a_refused_revoke_makes_no_call_per_key() -> None:
     replica, profile = leased(4_096), Profile()
     refused = txn(("delete", b"k0007"), ("revoke", 1), ("revoke", 2))
@@ -147,7 +157,7 @@ class Watched:
         self.runner.out = []
         self.watches.wake()
         self.runner.run()
-        return dict(letter for _to, letter in self.runner.out)
+        return {letter.batch: letter.answers[0] for _to, letter in self.runner.out}
 
 
 @pytest.mark.parametrize("end", [b"z", b""], ids=["one range", "separate ranges"])
