@@ -155,7 +155,7 @@ def read(folder: Path) -> dict[str, Any]:
         "disk": hard.disk,
         "term": hard.term,
         "last": [found.last.index, found.last.term, found.last.check.hex()],
-        "cluster": found.founding.cluster_id().hex(),
+        "cluster": found.seed.cluster_id().hex(),
         "limits": found.limits._asdict(),
         "members": [list(member) for member in now.members],
         "voters": list(now.voters),

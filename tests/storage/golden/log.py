@@ -131,8 +131,8 @@ def _put(key: bytes, value: bytes = b"v", expected: int | None = None) -> Op:
 
 # -- what is in the log ----------------------------------------------------------------------------
 def _begin(log: _Log) -> None:
-    founding = ClusterSeed(b"", "golden", ("n1", "n2"))
-    log.enter("the cluster's seed and limits", Kind.GENESIS, genesis(founding, LIMITS).payload)
+    seed = ClusterSeed(b"", "golden", ("n1", "n2"))
+    log.enter("the cluster's seed and limits", Kind.GENESIS, genesis(seed, LIMITS).payload)
     log.enter("a leader begins", Kind.NOOP)
     log.enter("the first configuration", Kind.FORMED, pack_members(m[:2] for m in MEMBERS))
     log.enter("clients are served", Kind.OPENED)

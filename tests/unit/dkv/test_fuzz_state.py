@@ -52,7 +52,7 @@ def read(replica: Replica, op: Op) -> bytes:
     Watches(runner).add(AwaitChanges(1, 0, pack((op,)), "", 60_000))
     while not runner.out:
         runner.run()
-    return runner.out[0][1].answer
+    return runner.out[0][1].answers[0]
 
 
 def without_pages(value: Any) -> Any:
