@@ -110,7 +110,7 @@ class Life:
             self.table = directory.state_store(disk)
             return self.table
 
-        return SimpleNamespace(table=open_table, staged=directory.staged)
+        return SimpleNamespace(state_store=open_table, staged=directory.staged)
 
     def abandon(self) -> None:
         """Close the files without an orderly end."""
