@@ -162,7 +162,12 @@ def _create(
     settings = plan.settings
     first = genesis(plan.seed, settings.limits)
     hard = HardState(
-        DIRECTORY_FORMAT, settings.name, draw_id(rng), settings.joining, first.payload, first.check
+        DIRECTORY_FORMAT,
+        settings.name,
+        draw_id(rng),
+        settings.joining,
+        first.payload,
+        first.checksum,
     )
     start_checks.create(log_store, watermark_store, hard, first)
     return hard

@@ -265,7 +265,7 @@ def request_error(code: Code, words: str, applied: Applied, leader: str = "") ->
     return _CLASS_BY_CODE.get(code, Rejected)(code, words, applied, leader)
 
 
-def error_told(fields: dict[str, Any]) -> RequestError:
+def read_error(fields: dict[str, Any]) -> RequestError:
     """The exception for a reply's `error` fields. If a newer node sends a code that is not known
     here, its fields `applied` and `retry` decide: it is treated like BUSY if the request may be
     sent again, else like BAD_REQUEST."""

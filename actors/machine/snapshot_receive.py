@@ -27,7 +27,7 @@ from dkv.kv.steps import STEP_US
 from dkv.kv.store import Meta, Store, Stores
 from dkv.kv.version import link_of, unpack_versions
 from dkv.letters.address import Local
-from dkv.letters.entries import NO_CHECK
+from dkv.letters.entries import NO_CHECKSUM
 from dkv.letters.messages import AskChunk, Chunk, LogLine
 from dkv.limits import INT_MAX, SUB_MAX
 
@@ -58,7 +58,7 @@ class SnapshotReceiver:
     def _begin(self, store: Store | None) -> None:
         self.store = store
         self.keys = Keys()
-        self._checksum = NO_CHECK
+        self._checksum = NO_CHECKSUM
         self._bytes = 0  # since the last commit
         self.waits_for_space = False
         self._packed_meta: bytes = b""
@@ -117,7 +117,7 @@ class SnapshotReceiver:
         if chunk.place != (0 if again else len(self.sessions)):
             return None
         parts = (chunk.row, chunk.versions, chunk.sessions, chunk.head)
-        if running_checksum(self._checksum, *parts) != chunk.check:
+        if running_checksum(self._checksum, *parts) != chunk.checksum:
             self._counters.add("chunks_unsound")
             return None
         before = self.last_id, len(self.sessions)
@@ -139,7 +139,7 @@ class SnapshotReceiver:
             self._bytes += len(chunk.versions)
         if again:
             self._copy, self.sessions = 0, []
-        self._checksum, self._packed_meta = chunk.check, chunk.head
+        self._checksum, self._packed_meta = chunk.checksum, chunk.head
         self.sessions.extend(chunk.sessions)
         if not chunk.head:
             return None

@@ -78,7 +78,7 @@ def _chunk(
     more: bool,
 ) -> ChunkRead:
     packed = pack_versions(versions) if versions else b""
-    checksum = running_checksum(asked.check, asked.row, packed, sessions, packed_meta)
+    checksum = running_checksum(asked.checksum, asked.row, packed, sessions, packed_meta)
     return ChunkRead(
         asked.member, Chunk(asked.row, place, checksum, packed, sessions, packed_meta, more)
     )

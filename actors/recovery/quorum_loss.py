@@ -101,8 +101,8 @@ def _bring_forward(folder: Path, opened: ExitStack) -> tuple[Survivor, State]:
     if not state.is_checked:
         finish(check_store(store, state.keys))
     base = found.hard.base
-    checksums = {base.index: base.check}
-    checksums |= {e.index: e.check for e in log_store.entries(base.index + 1, found.last.index)}
+    checksums = {base.index: base.checksum}
+    checksums |= {e.index: e.checksum for e in log_store.entries(base.index + 1, found.last.index)}
     revisions = _apply(state, log_store, found.last.index)
     survivor = Survivor(
         found.hard,

@@ -102,7 +102,7 @@ def _was_made(directory: DataDirectory, name: str, seed: ClusterSeed, contents: 
     except Fault:
         return False  # damaged or different, so not the result of this restore
     first = genesis(seed, contents.origin.limits, contents.digest)
-    return hard is not None and (hard.name, hard.genesis_check) == (name, first.check)
+    return hard is not None and (hard.name, hard.genesis_check) == (name, first.checksum)
 
 
 def _fill_directory(
@@ -134,7 +134,7 @@ def base_of(seed: ClusterSeed, contents: Contents) -> Position:
     """The position after which the new cluster's log begins. It is the same on all members."""
     origin = contents.origin
     first = genesis(seed, origin.limits, contents.digest)
-    return Position(origin.index, origin.term, first.check)
+    return Position(origin.index, origin.term, first.checksum)
 
 
 def fill(
@@ -164,7 +164,7 @@ def _meta(disk: int, seed: ClusterSeed, contents: Contents) -> Meta:
         disk=disk,
         applied=base.index,
         term=base.term,
-        checksum=base.check,
+        checksum=base.checksum,
         revision=origin.revision + REVISION_JUMP,
         compacted=origin.compacted,
         row_sum=contents.row_sum,
@@ -197,7 +197,7 @@ def begin_log(
         disk=disk,
         joining=False,
         genesis=first.payload,
-        genesis_check=first.check,
+        genesis_check=first.checksum,
         term=base.term,
         base=base,
         base_tick=contents.tick,

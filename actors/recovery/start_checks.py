@@ -19,11 +19,11 @@ from dkv.ids import ClusterSeed
 from dkv.kv.store import Meta
 from dkv.letters.entries import (
     CONFIGURING,
-    NO_CHECK,
+    NO_CHECKSUM,
     Entry,
     Position,
     entry_bytes,
-    is_sound,
+    is_intact,
     position_of,
     read_genesis,
 )
@@ -33,7 +33,7 @@ from dkv.raft.configuration import founders
 from dkv.raft.core import Start
 from dkv.raft.log_size import LogSize
 
-NOTHING = Watermark(0, 0, NO_CHECK, 0, 0)
+NOTHING = Watermark(0, 0, NO_CHECKSUM, 0, 0)
 
 
 class Recovered(NamedTuple):
@@ -156,13 +156,13 @@ class _LogReader:
         self._has_watermark = hard.base.index >= watermark.index
 
     def read(self, entry: Entry) -> None:
-        if entry.index != self.last.index + 1 or not is_sound(entry, self.last.check):
+        if entry.index != self.last.index + 1 or not is_intact(entry, self.last.checksum):
             raise _fault(f"entry {self.last.index + 1} of the log is missing or damaged")
         if not self.runs or self.runs[-1][1] != entry.term:
             self.runs.append((entry.index, entry.term))
         if entry.index == self.watermark.index:
             claim = self.watermark[:3]
-            if claim != (entry.index, entry.term, entry.check):
+            if claim != (entry.index, entry.term, entry.checksum):
                 raise _fault(
                     f"entry {entry.index} of the log is not the one that the file 'watermark' names"
                 )

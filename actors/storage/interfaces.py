@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple, Protocol
 
 from dkv.errors import Fault
-from dkv.letters.entries import NO_CHECK, Entry, Position
+from dkv.letters.entries import NO_CHECKSUM, Entry, Position
 from dkv.letters.messages import Held
 from dkv.packing import pack, unpack
 from dkv.raft import configuration
@@ -34,10 +34,10 @@ class HardState(NamedTuple):
     genesis_check: bytes
     term: int = 0
     vote: int = 0
-    base: Position = Position(0, 0, NO_CHECK)
+    base: Position = Position(0, 0, NO_CHECKSUM)
     base_tick: int = 0
     formed_index: int = 0
-    formed: bytes = NO_CHECK
+    formed: bytes = NO_CHECKSUM
     members: bytes = b""
     opened_index: int = 0
     changed_index: int = 0
@@ -134,7 +134,7 @@ class Watermark(NamedTuple):
 
     index: int
     term: int
-    check: bytes
+    checksum: bytes
     hard_term: int
     vote: int
     acknowledged: tuple[Held, ...] = ()

@@ -20,12 +20,12 @@ from pathlib import Path
 from dkv.actors.storage.interfaces import Watermark
 from dkv.actors.storage.sqlite import fault_of
 from dkv.host.files import has_name, sync_folder
-from dkv.letters.entries import CHECK_BYTES
+from dkv.letters.entries import CHECKSUM_BYTES
 from dkv.letters.messages import Held
 
 SLOT_BYTES = 4096
 _MAGIC = b"dkvwitn1"
-_SLOT = struct.Struct(f">8sQqqqq{CHECK_BYTES}s")  # magic, sequence, index, term, hard term, vote
+_SLOT = struct.Struct(f">8sQqqqq{CHECKSUM_BYTES}s")  # magic, sequence, index, term, hard term, vote
 _SUM_BYTES = 16
 _HELD = struct.Struct(">qq")
 

@@ -17,7 +17,7 @@ from dkv.cli.bench.latency import Latencies
 from dkv.cli.bench.template import OperationBytes
 from dkv.client.node_socket import NodeSocket
 from dkv.client.session import SessionNumbers
-from dkv.errors import Code, RequestError, error_told
+from dkv.errors import Code, RequestError, read_error
 from dkv.limits import MS
 from dkv.wire.frames import Reply, pack_message, read_replies
 
@@ -263,7 +263,7 @@ class LoadConnection:
     def _refused(self, flight: Flight, reply: Reply) -> None:
         """Handle a reply with errors: of single operations, or one of the whole message."""
         for fields in reply.errors or ():
-            error = error_told(fields)
+            error = read_error(fields)
             place = fields.get("place")
             keys = [k for k in flight.keys if k] if place is None else [flight.keys[place]]
             self._tally.errors[error.name] += len(keys)
@@ -293,7 +293,7 @@ class LoadConnection:
     def _spoke(self, reply: Reply) -> None:
         """Handle a reply to an operation of `_ask`, or one that came after the deadline."""
         what, number = self._asked.pop(reply.id, ("", 0))
-        error = error_told(reply.errors[0]) if reply.errors else None
+        error = read_error(reply.errors[0]) if reply.errors else None
         if not what:
             self._tally.late += 1
         elif error is not None:

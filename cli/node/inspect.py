@@ -150,7 +150,7 @@ def _cluster_of(found: start_checks.Recovered, store: Store) -> dict[str, Any]:
         "last_entry": {
             "index": found.last.index,
             "term": found.last.term,
-            "checksum": found.last.check.hex(),
+            "checksum": found.last.checksum.hex(),
         },
         "cluster": incarnation.cluster.hex(),
         "token": found.seed.token,

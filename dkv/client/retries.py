@@ -41,7 +41,7 @@ from dkv.errors import (
     RequestError,
     Unavailable,
     Uncertain,
-    error_told,
+    read_error,
     request_error,
 )
 from dkv.limits import MIB, MS, NEVER_US
@@ -204,7 +204,7 @@ class Core:
     def _error_of(self, group: CallGroup, refusal: dict[str, Any]) -> RequestError:
         """Return the error after a refusal. If a retry was refused, an earlier attempt may still
         have been executed, so the outcome is unknown. A read is never in doubt."""
-        error = error_told(refusal)
+        error = read_error(refusal)
         applied: Applied = error.applied if group.is_write else "no"
         if group.is_write and group.unsure and applied == "no":
             applied = "unknown"
@@ -478,8 +478,8 @@ class Core:
         """Handle the error of one call in a message. In a session it is the result of executing the
         write, so it holds for all attempts."""
         if group.is_numbered:
-            self._end_call(group, call, None, error_told(refusal))
-        elif error_told(refusal).retry == "never":
+            self._end_call(group, call, None, read_error(refusal))
+        elif read_error(refusal).retry == "never":
             self._end_call(group, call, None, self._error_of(group, refusal))
         else:
             group.refusal = refusal  # the call is sent again when the others have their answers
@@ -490,7 +490,7 @@ class Core:
             known.denied = None
             return
         refusal = next(iter(refusals.values()))
-        error = error_told(refusal)
+        error = read_error(refusal)
         if error.retry != "never" or self.renew_certificate():
             known.presented = 0  # the calls get their own refusals, and are repeated
             return
@@ -502,7 +502,7 @@ class Core:
             if others and group.only is None:  # this node's clock may be wrong
                 self._make_ready(group)
             else:
-                self._end_all(group, lambda: error_told(refusal))
+                self._end_all(group, lambda: read_error(refusal))
 
     def renew_certificate(self) -> bool:
         """Read the certificate files again. Returns whether there is another certificate, which is
@@ -521,7 +521,7 @@ class Core:
             return  # it was sent again, or will be
         endpoint = group.at
         del self._attempts[group.attempts.pop()]
-        error = error_told(refusal)
+        error = read_error(refusal)
         self.nodes.leader = error.leader or self.nodes.leader
         if self._is_forgotten(group, endpoint, error):
             return

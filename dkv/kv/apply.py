@@ -112,7 +112,7 @@ class Applier:
             self._expire(entry.tick)
         elif entry.kind == Kind.NOOP and state.begins_term and state.checker.level >= THIRD_LEVEL:
             # Copies of all directories that are put back have the same nonce, but elect a leader.
-            state.sessions.skip_ids(entry.check[:_SKIP_BYTES])
+            state.sessions.skip_ids(entry.checksum[:_SKIP_BYTES])
         elif entry.kind == Kind.OPENED:
             self._set_level(read_level(entry.payload))
             self._set_nonce(read_nonce(entry.payload))
@@ -129,7 +129,7 @@ class Applier:
         state.row_sum &= SUM_MASK
         state.state_hash = (state.state_hash + state.sessions.answers_hash) & SUM_MASK
         state.sessions.answers_hash = 0
-        state.applied, state.term, state.checksum = entry.index, entry.term, entry.check
+        state.applied, state.term, state.checksum = entry.index, entry.term, entry.checksum
         state.hashes.append(state.state_hash)
         return outcome
 

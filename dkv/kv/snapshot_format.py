@@ -8,7 +8,7 @@ from hashlib import blake2b
 
 from dkv.kv.state import State
 from dkv.kv.store import Meta
-from dkv.letters.entries import CHECK_BYTES
+from dkv.letters.entries import CHECKSUM_BYTES
 from dkv.packing import pack, unpack
 
 Sessions = tuple[tuple[int, bytes], ...]
@@ -30,7 +30,7 @@ def running_checksum(
 ) -> bytes:
     """Return the checksum of all chunks up to and including this one. `before` is the checksum of
     the previous chunk; `versions` are packed."""
-    digest = blake2b(before, digest_size=CHECK_BYTES, person=b"dkv snapshot")
+    digest = blake2b(before, digest_size=CHECKSUM_BYTES, person=b"dkv snapshot")
     digest.update(pack((version_id, packed_meta, sessions)))
     digest.update(versions)
     return digest.digest()

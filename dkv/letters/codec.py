@@ -19,7 +19,7 @@ from msgspec.msgpack import Decoder, encode
 from msgspec.structs import astuple
 
 from dkv.ids import CLUSTER_ID_BYTES, is_name
-from dkv.letters.entries import CHECK_BYTES, ENTRY_BYTES_MAX
+from dkv.letters.entries import CHECKSUM_BYTES, ENTRY_BYTES_MAX
 from dkv.letters.messages import APPEND_BYTES_MAX, CATALOGUE, CHUNK_BYTES, LETTER_VERSION, Envelope
 from dkv.limits import FRAME_MARGIN_BYTES, INT_MAX, SEQUENCE_WINDOW, TXN_PARTS_MAX, ClusterLimits
 from dkv.packing import new, unpack
@@ -77,8 +77,8 @@ def _envelope(fields: tuple[Any, ...]) -> Envelope:
         or not envelope.disk
         or not envelope.boot
         or len(envelope.cluster) != CLUSTER_ID_BYTES
-        or len(envelope.genesis) != CHECK_BYTES
-        or len(envelope.formed) != CHECK_BYTES
+        or len(envelope.genesis) != CHECKSUM_BYTES
+        or len(envelope.formed) != CHECKSUM_BYTES
     ):
         raise Garbled("the envelope names no valid sender")
     return envelope

@@ -1,6 +1,6 @@
 """The entries of the replicated log, and the checksum chain that reveals damage.
 
-The checksum (`check`, a short BLAKE2b) of each entry covers the entry and the checksum before it.
+The checksum (a short BLAKE2b) of each entry covers the entry and the checksum before it.
 So two logs with the same checksum at an index are equal up to there, and a flipped bit or a missing
 row is found. SQLite alone returns such rows, and its `integrity_check` says "ok".
 """
@@ -14,11 +14,11 @@ from dkv.limits import MIB, ClusterLimits
 from dkv.packing import new, pack, pack_array_header, unpack, unpack_fast
 from dkv.release import FIRST_LEVEL, THIRD_LEVEL
 
-CHECK_BYTES = 8
+CHECKSUM_BYTES = 8
 ENTRY_BYTES_MAX = 1 * MIB  # commands in one entry; a larger command gets its own entry
 ENTRY_COMMANDS_MAX = 1_000
 WINDOW_BYTES = 16 * MIB  # of entries: on their way to a member or to state.db, and kept in memory
-NO_CHECK = bytes(CHECK_BYTES)
+NO_CHECKSUM = bytes(CHECKSUM_BYTES)
 ENTRY_HEADER_BYTES = 64  # what an entry counts beside its payload
 _DIGEST_BYTES = 16
 _SHORT_DIGEST_BYTES = 7  # less than 2^63
@@ -53,7 +53,7 @@ class Entry(NamedTuple):
     tick: int
     wall: int
     payload: bytes
-    check: bytes
+    checksum: bytes
 
 
 _TYPES = (int, int, int, int, int, bytes, bytes)
@@ -64,34 +64,34 @@ class Position(NamedTuple):
 
     index: int
     term: int
-    check: bytes
+    checksum: bytes
 
 
 def position_of(entry: Entry) -> Position:
-    return Position(entry.index, entry.term, entry.check)
+    return Position(entry.index, entry.term, entry.checksum)
 
 
 def chain(
     before: bytes, index: int, term: int, kind: int, tick: int, wall: int, payload: bytes
 ) -> bytes:
     """The checksum of an entry that follows an entry with the checksum `before`."""
-    digest = blake2b(before, digest_size=CHECK_BYTES)
+    digest = blake2b(before, digest_size=CHECKSUM_BYTES)
     digest.update(b"%d,%d,%d,%d,%d;" % (index, term, kind, tick, wall))
     digest.update(payload)
     return digest.digest()
 
 
-def follow(before: bytes, row: tuple[int, int, int, int, int, bytes]) -> Entry:
+def follow(before: bytes, fields: tuple[int, int, int, int, int, bytes]) -> Entry:
     """The `Entry` with this content (without checksum) that follows an entry with the checksum
     `before`."""
-    return new(Entry, (*row, chain(before, *row)))
+    return new(Entry, (*fields, chain(before, *fields)))
 
 
-def is_sound(entry: Entry, before: bytes) -> bool:
+def is_intact(entry: Entry, before: bytes) -> bool:
     """Whether the checksum fits the entry's content and the checksum `before` it. The types are
     checked too: SQLite's columns have none, so a damaged row may hold a text or NULL instead of a
     number."""
-    return all(map(isinstance, entry, _TYPES)) and entry.check == chain(before, *entry[:6])
+    return all(map(isinstance, entry, _TYPES)) and entry.checksum == chain(before, *entry[:6])
 
 
 def entry_bytes(entry: Entry) -> int:
@@ -99,19 +99,19 @@ def entry_bytes(entry: Entry) -> int:
     return len(entry.payload) + ENTRY_HEADER_BYTES
 
 
-def genesis(founding: ClusterSeed, limits: ClusterLimits, backup: bytes = b"") -> Entry:
+def genesis(seed: ClusterSeed, limits: ClusterLimits, backup: bytes = b"") -> Entry:
     """The first entry of a cluster. All members that were given the same settings make the same
     bytes. `backup` is the hash of the file that a restored cluster begins with, so that members
     restored from two files cannot join each other."""
-    told = (founding.cluster_id(), tuple(founding), tuple(limits))
-    payload = pack((*told, backup) if backup else told)
-    return follow(NO_CHECK, (1, 0, Kind.GENESIS, 0, 0, payload))
+    fields = (seed.cluster_id(), tuple(seed), tuple(limits))
+    payload = pack((*fields, backup) if backup else fields)
+    return follow(NO_CHECKSUM, (1, 0, Kind.GENESIS, 0, 0, payload))
 
 
 def read_genesis(entry: Entry) -> tuple[ClusterSeed, ClusterLimits]:
     """Seed and limits from the entry that `genesis` made."""
-    _cluster, founding, limits, *_backup = unpack(entry.payload, use_list=False)
-    return ClusterSeed(*founding), ClusterLimits(*limits)
+    _cluster, seed, limits, *_backup = unpack(entry.payload, use_list=False)
+    return ClusterSeed(*seed), ClusterLimits(*limits)
 
 
 class Request(NamedTuple):

@@ -23,7 +23,7 @@ APPEND_BYTES_MAX = 1 * MIB  # entries in one Append; a larger entry travels alon
 CHUNK_BYTES = 256 * KIB  # of a snapshot in one letter, beyond one version
 LETTER_VERSION = 2  # version 1 was that of dkv 0.1
 
-Row = tuple[int, int, int, int, bytes]  # an entry in an Append: term, kind, tick, wall, payload
+EntryFields = tuple[int, int, int, int, bytes]  # in an Append: term, kind, tick, wall, payload
 Member = tuple[str, str, bytes, str]  # name, peer address, peer Curve key, client address
 Held = tuple[int, int]  # disk id, and the highest committed index that this disk has acknowledged
 DiskMember = tuple[int, Member]  # a member and its disk id
@@ -126,8 +126,8 @@ class LeaderHeard(NamedTuple):
 
 # == consensus → log =============================================================================
 class Write(NamedTuple):
-    """Delete the rows from `cut_from` on, add `entries`, save term and vote; after the commit, send
-    the sealed letters.
+    """Delete the entries from `cut_from` on, add `entries`, save term and vote; after the commit,
+    send the sealed letters.
 
     Every letter that promises durability is sealed in a Write, so it cannot leave before its
     promise is true. `commit` lets the log raise its watermark. A sealed letter is addressed to a
@@ -205,7 +205,7 @@ class ReadChunk(NamedTuple):
     row: int
     copy: int
     place: int
-    check: bytes
+    checksum: bytes
 
 
 # == state machine → consensus ===================================================================
@@ -252,7 +252,7 @@ class Installed(NamedTuple):
 
     index: int
     term: int
-    check: bytes
+    checksum: bytes
     tick: int
     configuration: bytes
 
@@ -399,9 +399,9 @@ class Envelope(NamedTuple):
     """Sender and receiver of a frame between nodes. `to_disk` and `to_boot` are 0 while the sender
     does not know them.
 
-    `formed` is the checksum of the FORMED entry that the sender knows (NO_CHECK: none), `genesis`
-    that of its first entry. In an answer, `to_boot` is the boot that the request came from.
-    """
+    `formed` is the checksum of the FORMED entry that the sender knows (NO_CHECKSUM: none),
+    `genesis` that of its first entry. In an answer, `to_boot` is the boot that the request came
+    from."""
 
     cluster: bytes
     genesis: bytes
@@ -490,7 +490,7 @@ class Voted(NamedTuple):
 
 
 class Append(NamedTuple):
-    """The entries after (prev_index, prev_term, prev_check). Without entries it asks whether the
+    """The entries after (prev_index, prev_term, prev_checksum). Without entries it asks whether the
     receiver's log matches there (thesis §3.5).
 
     `match` is the index through which the receiver's disk must hold the log, as the leader knows:
@@ -501,8 +501,8 @@ class Append(NamedTuple):
     term: int
     prev_index: int
     prev_term: int
-    prev_check: bytes
-    rows: tuple[Row, ...]
+    prev_checksum: bytes
+    entries: tuple[EntryFields, ...]
     commit: int
     match: int
     min_match: int
@@ -510,11 +510,11 @@ class Append(NamedTuple):
 
 class Appended(NamedTuple):
     """Sealed: this disk holds the leader's log of `term` through `index`, whose checksum is
-    `check`."""
+    `checksum`."""
 
     term: int
     index: int
-    check: bytes
+    checksum: bytes
 
 
 class Mismatched(NamedTuple):
@@ -581,24 +581,24 @@ class InstallSnapshot(NamedTuple):
 class AskChunk(NamedTuple):
     """From the receiving state machine to the leader's consensus actor: send the versions after
     `row`. When it has all versions, it asks for the sessions from `place` on, of the copy made at
-    entry `copy`. `check` is the running checksum of everything received so far. Any member that has
-    applied as much can answer."""
+    entry `copy`. `checksum` is the running checksum of everything received so far. Any member that
+    has applied as much can answer."""
 
     row: int
     copy: int
     place: int
-    check: bytes
+    checksum: bytes
 
 
 class Chunk(NamedTuple):
     """One part of a snapshot: the versions after `row`, in order. The last part also has the
     metadata (`head`) and the sessions from `place` on; `more` says that further sessions follow.
-    `check` continues the checksum in AskChunk. The letter has no term, because all members apply
+    `checksum` continues the checksum in AskChunk. The letter has no term, because all members apply
     the same entries."""
 
     row: int
     place: int
-    check: bytes
+    checksum: bytes
     versions: bytes
     sessions: tuple[tuple[int, bytes], ...]
     head: bytes

@@ -22,7 +22,7 @@ from functools import cached_property
 from typing import NamedTuple
 
 from dkv.ids import UNKNOWN
-from dkv.letters.entries import NO_CHECK, Entry, Kind, read_level
+from dkv.letters.entries import NO_CHECKSUM, Entry, Kind, read_level
 from dkv.packing import pack, unpack
 from dkv.raft.quorum import majority
 from dkv.release import FIRST_LEVEL
@@ -60,7 +60,7 @@ class Configuration:
 
     records: tuple[MemberRecord, ...]
     formed_index: int = 0
-    formed: bytes = NO_CHECK  # the check of the FORMED entry
+    formed: bytes = NO_CHECKSUM  # the check of the FORMED entry
     opened_index: int = 0
     index: int = 0
     removed: tuple[MemberRecord, ...] = ()
@@ -154,7 +154,7 @@ def after(entry: Entry, configuration: Configuration) -> Configuration:
     truncated."""
     if entry.kind == Kind.FORMED:
         rows = unpack(entry.payload, use_list=False)
-        return Configuration(read_records(rows), entry.index, entry.check, 0, entry.index)
+        return Configuration(read_records(rows), entry.index, entry.checksum, 0, entry.index)
     if entry.kind == Kind.OPENED:
         level = read_level(entry.payload)
         return replace(configuration, opened_index=entry.index, index=entry.index, level=level)

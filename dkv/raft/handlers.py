@@ -191,7 +191,7 @@ def _is_coherent(letter: Append) -> bool:
     """Whether the terms can be those of a leader's log: they never fall, and none exceeds the
     leader's. The first entry is never sent, because all members have it."""
     term = letter.prev_term
-    for fields in letter.rows:
+    for fields in letter.entries:
         if fields[0] < term:
             return False
         term = fields[0]

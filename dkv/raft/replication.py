@@ -96,7 +96,7 @@ def send_fetched(raft: Raft, lead: Leader, letter: Fetched) -> None:
         prev = progress.next - 1
         check = raft.tail.check_at(prev)
         if check is None and held and held[0].index == prev:
-            check = held[0].check
+            check = held[0].checksum
         later = [e for e in held if e.index > prev]
         if check is not None and later and later[0].index == progress.next:
             entries = first_within(raft.settings.append_bytes, later, entry_bytes)
@@ -113,12 +113,21 @@ def _is_mine(raft: Raft, entry: Entry) -> bool:
 
 
 def _send_append(
-    raft: Raft, progress: Progress, prev_check: bytes, entries: tuple[Entry, ...], size: int
+    raft: Raft, progress: Progress, prev_checksum: bytes, entries: tuple[Entry, ...], size: int
 ) -> None:
     """Send an Append with the member's next entries, which have `size` bytes."""
     prev = progress.next - 1
     term, sent = raft.tail.term_at(prev), tuple(map(_fields_of, entries))
-    fields = (raft.term, prev, term, prev_check, sent, raft.commit, progress.holds, raft.min_match)
+    fields = (
+        raft.term,
+        prev,
+        term,
+        prev_checksum,
+        sent,
+        raft.commit,
+        progress.holds,
+        raft.min_match,
+    )
     raft.out.append((progress.peer, new(Append, fields)))
     progress.commit_sent, progress.asked_us = raft.commit, raft.now.us
     if entries:
@@ -188,7 +197,7 @@ def count_appended(raft: Raft, lead: Leader, peer: Peer, letter: Appended) -> No
     if progress is None or letter.index > raft.tail.last.index:
         return
     check = raft.tail.check_at(letter.index)
-    if check is not None and check != letter.check:
+    if check is not None and check != letter.checksum:
         # The next Append has this leader's checksum there; the member compares it and stops.
         raft.counters.add("acknowledgements_diverged")
         progress.probe_from(letter.index + 1)

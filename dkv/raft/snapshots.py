@@ -39,7 +39,12 @@ def read_chunk(raft: Raft, lead: Leader, peer: Peer, letter: AskChunk) -> None:
         progress.heard_us = progress.asked_us = raft.now.us
         packed = pack_configuration(raft.config_history.settled)
         chunk = ReadChunk(
-            peer.name, packed, letter.row, copy=letter.copy, place=letter.place, check=letter.check
+            peer.name,
+            packed,
+            letter.row,
+            copy=letter.copy,
+            place=letter.place,
+            checksum=letter.checksum,
         )
         raft.post(MACHINE, chunk)
 
@@ -99,7 +104,7 @@ def install(raft: Raft, role: Role, _me: Peer, letter: Installed) -> None:
 
 
 def _empty_log(raft: Raft, letter: Installed) -> None:
-    base = Position(letter.index, letter.term, letter.check)
+    base = Position(letter.index, letter.term, letter.checksum)
     assert base.index > raft.machine.handed, (base, raft.machine.handed)
     raft.tail, raft.log_size = LogTail(base, (), ()), LogSize()
     raft.config_history = ConfigurationHistory((unpack_configuration(letter.configuration),))

@@ -14,7 +14,7 @@ from dkv.errors import Code
 from dkv.ids import NONCE_BYTES, ClusterSeed
 from dkv.kv.state import State
 from dkv.letters.address import ClientConnection, Instant, Local
-from dkv.letters.entries import NO_CHECK, Entry, Kind, pack_batch, pack_opened, pack_request
+from dkv.letters.entries import NO_CHECKSUM, Entry, Kind, pack_batch, pack_opened, pack_request
 from dkv.letters.messages import (
     Apply,
     AskLeader,
@@ -103,7 +103,7 @@ class MemoryNode:
 
     def _append(self, kind: Kind, payload: bytes) -> None:
         self._index += 1
-        entry = Entry(self._index, 1, kind, self.tick, _now().wall_ms, payload, NO_CHECK)
+        entry = Entry(self._index, 1, kind, self.tick, _now().wall_ms, payload, NO_CHECKSUM)
         self._letters.append((Local.MACHINE, Apply((entry,))))
 
     def _stand_in(self, to: Local, letter: Any) -> Any:

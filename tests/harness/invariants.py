@@ -148,16 +148,16 @@ class Invariants:
             if entry.index not in self.applied:
                 self._first_applied(node, entry)
             check = self.applied[entry.index]
-            self._hold(check == entry.check, name, "applies another entry", entry.index)
+            self._hold(check == entry.checksum, name, "applies another entry", entry.index)
             if name not in self.distrusted:
                 if entry.kind in CONFIGURING and entry.index > self._config.index:
                     self._config = after(entry, self._config)
-                held = node.disk.holds(entry.index, entry.check)
+                held = node.disk.holds(entry.index, entry.checksum)
                 self._hold(held, name, "has not saved", entry.index)
 
     def _first_applied(self, node: Any, entry: Entry) -> None:
         index, term = entry.index, node.raft.term
-        self.applied[index] = entry.check
+        self.applied[index] = entry.checksum
         self._reached[term] = max(self._reached.get(term, 0), index)
         is_of_this_history = node.name not in self.distrusted
         enough = self._is_on_majority(self._config, entry) or any(
@@ -207,11 +207,11 @@ class Invariants:
 
     def writes(self, node: Any, letter: Write) -> None:
         for entry in letter.entries:
-            check = self._known.setdefault((entry.index, entry.term), entry.check)
-            self._hold(check == entry.check, "two entries", entry.index, "of term", entry.term)
+            check = self._known.setdefault((entry.index, entry.term), entry.checksum)
+            self._hold(check == entry.checksum, "two entries", entry.index, "of term", entry.term)
         if letter.cut_from:
             for index, entry in node.disk.entries.items():
-                kept = index < letter.cut_from or self.applied.get(index) != entry.check
+                kept = index < letter.cut_from or self.applied.get(index) != entry.checksum
                 self._hold(kept, node.name, "drops entry", index, "that was applied")
 
     # -- letters to other nodes ------------------------------------------------------------------
@@ -262,4 +262,4 @@ class Invariants:
 
 
 def _holds(disk: Any, entry: Entry) -> bool:
-    return disk is not None and disk.holds(entry.index, entry.check)
+    return disk is not None and disk.holds(entry.index, entry.checksum)

@@ -24,7 +24,7 @@ def log_of(*terms: int) -> list[Entry]:
     entries = [follow(bytes(8), (1, 0, Kind.GENESIS, 0, 0, b""))]
     for term in terms:
         row = (len(entries) + 1, term, Kind.COMMANDS, 0, 0, b"of %d" % term)
-        entries.append(follow(entries[-1].check, row))
+        entries.append(follow(entries[-1].checksum, row))
     return entries
 
 
@@ -95,10 +95,10 @@ class RaftHarness:
         """Return an Append whose previous entry is the one in this node's log."""
         tail = self.raft.tail
         at = tail.get(prev)
-        prev_check = at.check if at else bytes(8)
+        prev_checksum = at.checksum if at else bytes(8)
         prev_term = at.term if at else term
         return Append(
-            term, prev, prev_term, prev_check, tuple(map(row_of, terms)), commit, match, 0
+            term, prev, prev_term, prev_checksum, tuple(map(row_of, terms)), commit, match, 0
         )
 
     def heartbeat(self, acknowledged: tuple[Held, ...] = ()) -> Heartbeat:

@@ -10,7 +10,7 @@ from dkv.kv.compaction import compact
 from dkv.kv.reads.dispatch import answer_read
 from dkv.kv.state import State
 from dkv.kv.steps import finish
-from dkv.letters.entries import NO_CHECK, Kind, follow, pack_batch, pack_request
+from dkv.letters.entries import NO_CHECKSUM, Kind, follow, pack_batch, pack_request
 from dkv.limits import ClusterLimits
 from dkv.wire.frames import Op
 from dkv.wire.operations import operation
@@ -67,7 +67,7 @@ class Replica:
         """Apply the next entry."""
         state = self.state
         row = (state.applied + 1, 1, kind, self.tick, 1_000 + self.tick, payload)
-        return Applier(state).apply(follow(state.checksum or NO_CHECK, row))
+        return Applier(state).apply(follow(state.checksum or NO_CHECKSUM, row))
 
     def request(
         self,

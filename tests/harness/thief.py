@@ -60,15 +60,15 @@ def lies(raft: Any, stolen: MemberRecord, dice: Random) -> list[Any]:
     remove = pack_request(AdminRequest("member_remove", {"name": victim, "force": True}, AUTHOR))
     held, seat = ((raft.disk, _FAR),), (7, (stolen.name, "elsewhere:1", stolen.key, ""))
     return [
-        Append(term + 1, last.index, last.term, last.check, (entry,), last.index + 1, 0, 0),
-        Append(term, last.index, last.term, last.check, (), last.index, _FAR, 0),
+        Append(term + 1, last.index, last.term, last.checksum, (entry,), last.index + 1, 0, 0),
+        Append(term, last.index, last.term, last.checksum, (), last.index, _FAR, 0),
         Heartbeat(term + 1, 1, last.index, _FAR, last.index, held),
         Commit(term + 1, last.index),
         RequestVote(term + 1, _FAR, term + 1, True, held),
         PreVote(term + 1, _FAR, term + 1, held),
         PreVoted(term + 1, term + 1, True, held),
         Voted(term, True),
-        Appended(term, last.index, last.check),
+        Appended(term, last.index, last.checksum),
         Mismatched(term + 1, last.index, last.index, 0, 0),
         HeartbeatAcked(term, _FAR, 0),
         TakeOver(term),

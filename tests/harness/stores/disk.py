@@ -180,7 +180,7 @@ class SimDisk:
         if self.undo or hard is None:
             return False
         entry = self._durable("entry", index, self.entries.get(index))
-        return entry.check == check if entry else index <= hard.base.index
+        return entry.checksum == check if entry else index <= hard.base.index
 
     def _durable(self, what: str, number: int, now: Any) -> Any:
         changes = (c for commit in self._flying.get(LOG, ()) for c in commit)

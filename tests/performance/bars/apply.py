@@ -25,7 +25,15 @@ from dkv.actors.storage.state_db import SqliteStateStore
 from dkv.kv.answer import read_answer
 from dkv.kv.apply import Applier
 from dkv.kv.state import State
-from dkv.letters.entries import NO_CHECK, Entry, Kind, follow, pack_batch, pack_request, read_batch
+from dkv.letters.entries import (
+    NO_CHECKSUM,
+    Entry,
+    Kind,
+    follow,
+    pack_batch,
+    pack_request,
+    read_batch,
+)
 from dkv.limits import ClusterLimits
 from dkv.release import THIS
 from dkv.wire.operations import operation
@@ -42,14 +50,14 @@ class Feed:
     """Creates entries, each following the one before."""
 
     def __init__(self) -> None:
-        self._index, self._check, self._sequence = 0, NO_CHECK, 0
+        self._index, self._check, self._sequence = 0, NO_CHECKSUM, 0
 
     def entry(self, requests: list[bytes]) -> Entry:
         self._index += 1
         payload = pack_batch("n1", 1, self._index, tuple(requests))
         row = (self._index, 1, int(Kind.COMMANDS), self._index, self._index, payload)
         found = follow(self._check, row)
-        self._check = found.check
+        self._check = found.checksum
         return found
 
     def opening(self) -> Entry:

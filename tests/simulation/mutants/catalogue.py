@@ -107,7 +107,7 @@ CATALOGUE = (
                 follower,
                 "answer_append",
                 "    raft.write(",
-                "    if not letter.rows:\n"
+                "    if not letter.entries:\n"
                 "        raft.post(peer, Appended(raft.term, index, check))\n"
                 "        return\n"
                 "    raft.write(",
@@ -146,7 +146,7 @@ CATALOGUE = (
         "damaged_row_accepted",
         "The checksum chain is not verified: a flipped bit in the log is applied and sent on.",
         to.HARM,
-        (Edit(start_checks._LogReader, "read", "or not is_sound(entry, self.last.check)", ""),),
+        (Edit(start_checks._LogReader, "read", "or not is_intact(entry, self.last.checksum)", ""),),
     ),
     Mutant(
         "damaged_last_row_cut",
@@ -157,7 +157,7 @@ CATALOGUE = (
                 start_checks,
                 "_read",
                 "        reader.read(entry)\n",
-                "        if not is_sound(entry, reader.last.check):\n            break\n"
+                "        if not is_intact(entry, reader.last.checksum):\n            break\n"
                 "        reader.read(entry)\n",
             ),
             Edit(
@@ -277,7 +277,7 @@ CATALOGUE = (
                 follower,
                 "_append_new",
                 "    return cut_from\n",
-                "    if not raft.writes.unwritten and letter.rows and index < tail.last.index:\n"
+                "    if not raft.writes.unwritten and letter.entries and index < tail.last.index:\n"
                 "        cut_from = index + 1\n        raft.truncate(cut_from)\n"
                 "    return cut_from\n",
             ),
@@ -340,7 +340,7 @@ CATALOGUE = (
             Edit(
                 replication,
                 "count_appended",
-                "check is not None and check != letter.check",
+                "check is not None and check != letter.checksum",
                 "False",
             ),
         ),

@@ -22,7 +22,7 @@ def test_a_result_for_an_earlier_run_of_a_node_is_not_taken_for_the_present_one(
     leader = world.serve()
     origin = next(n for n in world.names if n != leader)
     world.run(SECOND)  # its watermark knows that the cluster is open
-    world.peer_filter = lambda _a, _b, x: not (isinstance(x, Append) and x.rows)
+    world.peer_filter = lambda _a, _b, x: not (isinstance(x, Append) and x.entries)
     first = world.ask(origin, "put", key=b"first", value=b"")
     world.run(20 * MS)
     world.restart(origin)

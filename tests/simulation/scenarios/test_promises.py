@@ -39,7 +39,7 @@ def test_an_empty_append_during_a_sync_is_acknowledged_only_after_the_next_sync(
     index = world.nodes[leader].raft.tail.last.index + 1
 
     def asked_again() -> bool:
-        empty = [x for _a, b, x in heard if b == slow and isinstance(x, Append) and not x.rows]
+        empty = [x for _a, b, x in heard if b == slow and isinstance(x, Append) and not x.entries]
         return any(x.prev_index == index for x in empty)
 
     def acknowledged() -> bool:

@@ -431,7 +431,7 @@ def test_a_thief_completes_no_majority_for_an_isolated_leader() -> None:
     world.deliver(leader, Local.CONSENSUS, frame)
     for seat in lies:
         last = raft.tail.last
-        acknowledged = Appended(raft.term, last.index, last.check)
+        acknowledged = Appended(raft.term, last.index, last.checksum)
         world.deliver(leader, Local.CONSENSUS, as_somebody(frame, seat, acknowledged))
     world.run(100 * MS)
     assert raft.commit == commit

@@ -161,9 +161,9 @@ def _is(which: str, letter: Any) -> bool:
         case "granted":
             return bool(letter.granted)
         case "empty":
-            return not letter.rows
+            return not letter.entries
         case "full":
-            return bool(letter.rows)
+            return bool(letter.entries)
     return True
 
 

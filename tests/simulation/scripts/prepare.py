@@ -10,7 +10,7 @@ FORMED and OPENED, so entry k of a figure has the index k + 1.
 from dkv.actors.storage.interfaces import DIRECTORY_FORMAT, HardState, Watermark
 from dkv.ids import draw_id
 from dkv.letters.entries import (
-    NO_CHECK,
+    NO_CHECKSUM,
     Entry,
     Kind,
     follow,
@@ -40,7 +40,7 @@ def _disk(world: World, name: str, disks: dict[str, int], terms: list[int], term
     entries = [first]
     for index, of in enumerate(terms, 2):
         kind, payload = _content(index, of, disks)
-        entries.append(follow(entries[-1].check, (index, of, kind, index, index, payload)))
+        entries.append(follow(entries[-1].checksum, (index, of, kind, index, index, payload)))
     disk = SimDisk()
     disk.hard = HardState(
         DIRECTORY_FORMAT,
@@ -48,11 +48,11 @@ def _disk(world: World, name: str, disks: dict[str, int], terms: list[int], term
         disks[name],
         False,
         first.payload,
-        first.check,
+        first.checksum,
         term=max(term, *terms, 0),
     )
     disk.entries = {entry.index: entry for entry in entries}
-    disk.slots[0] = (1, Watermark(0, 0, NO_CHECK, disk.hard.term, 0))
+    disk.slots[0] = (1, Watermark(0, 0, NO_CHECKSUM, disk.hard.term, 0))
     return disk
 
 

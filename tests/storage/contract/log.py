@@ -17,7 +17,7 @@ from tests.harness.stores import MemoryLogStore, MemoryWatermarkStore, SimDisk
 from tests.storage.contract.steps import Step, outcome, same
 
 FIRST = genesis(ClusterSeed(b"", "contract", ("n1",)), ClusterLimits())
-HARD = HardState(DIRECTORY_FORMAT, "n1", 7, False, FIRST.payload, FIRST.check)
+HARD = HardState(DIRECTORY_FORMAT, "n1", 7, False, FIRST.payload, FIRST.checksum)
 _ALL = 2**62
 _SIZES = (0, 20, 20, 300, 300, 5_000)
 
@@ -104,7 +104,7 @@ class LogPair:
             if kind == Kind.FORMED:
                 payload = pack_members([("n1", 7)])
             row = (last.index + 1, dice.randint(0, 2**40), kind, dice.randint(0, 2**50), 6, payload)
-            found.append(follow(last.check, row))
+            found.append(follow(last.checksum, row))
             last = position_of(found[-1])
         return found
 

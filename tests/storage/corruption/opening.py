@@ -175,7 +175,7 @@ class Node:
         hard, rows = self.log_store.hard(), self._rows()
         assert hard is not None
         last = position_of(rows[-1]) if rows else hard.base
-        found = Promise(last.index, last.check, hard.term, hard.vote, hard.base.index)
+        found = Promise(last.index, last.checksum, hard.term, hard.vote, hard.base.index)
         return "" if found == promised else f"{found}, and {promised} was promised"
 
     def compare_watermark_store(self, origin: Origin) -> None:

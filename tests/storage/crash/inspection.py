@@ -75,7 +75,7 @@ class _Found:
         assert hard is not None
         entries: list[Entry] = list(self.log_store.entries(hard.base.index + 1, 2**62))
         last = position_of(entries[-1]) if entries else hard.base
-        found = Promise(last.index, last.check, hard.term, hard.vote, hard.base.index)
+        found = Promise(last.index, last.checksum, hard.term, hard.vote, hard.base.index)
         if found in history.possible:
             return ""
         return f"the log has {found}, and one of {history.possible} was promised"

@@ -18,7 +18,7 @@ class Promise(NamedTuple):
     vote."""
 
     index: int
-    check: bytes
+    checksum: bytes
     term: int
     vote: int
     base: int
@@ -36,7 +36,7 @@ class Promised(NamedTuple):
     promise: Promise
     index: int
     term: int
-    check: bytes
+    checksum: bytes
     hard_term: int
     vote: int
     acknowledged: tuple[tuple[int, ...], ...] = ()

@@ -141,7 +141,7 @@ class Life:
 
     def promise(self) -> Promise:
         last = self.last
-        return Promise(last.index, last.check, self.term, self.vote, self.base.index)
+        return Promise(last.index, last.checksum, self.term, self.vote, self.base.index)
 
     # -- the log ---------------------------------------------------------------------------------
     @property
@@ -176,7 +176,7 @@ class Life:
         else:
             payload = self._requests(index)
         row = (index, max(self.term, 1), int(kind), index * _ENTRY_MS, rng.getrandbits(40), payload)
-        self.tail.append(follow(self.last.check, row))
+        self.tail.append(follow(self.last.checksum, row))
         return self.tail[-1]
 
     def _requests(self, index: int) -> bytes:

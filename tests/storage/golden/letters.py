@@ -11,11 +11,18 @@ from typing import Any, get_args, get_origin, get_type_hints
 
 from dkv.ids import CLUSTER_ID_BYTES
 from dkv.letters.codec import seal
-from dkv.letters.entries import CHECK_BYTES
+from dkv.letters.entries import CHECKSUM_BYTES
 from dkv.letters.messages import CATALOGUE, Envelope
 
 ENVELOPE = Envelope(
-    bytes(range(CLUSTER_ID_BYTES)), b"\1" * CHECK_BYTES, "n1", 2**62, 3, 4, 0, b"\2" * CHECK_BYTES
+    bytes(range(CLUSTER_ID_BYTES)),
+    b"\1" * CHECKSUM_BYTES,
+    "n1",
+    2**62,
+    3,
+    4,
+    0,
+    b"\2" * CHECKSUM_BYTES,
 )
 # Numbers at which msgpack changes the width of an integer.
 _NUMBERS = (0, 127, 128, 255, 256, 65_535, 65_536, 2**32 - 1, 2**32, 2**63 - 1)

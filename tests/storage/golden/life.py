@@ -154,7 +154,7 @@ def read(folder: Path) -> dict[str, Any]:
         "name": hard.name,
         "disk": hard.disk,
         "term": hard.term,
-        "last": [found.last.index, found.last.term, found.last.check.hex()],
+        "last": [found.last.index, found.last.term, found.last.checksum.hex()],
         "cluster": found.seed.cluster_id().hex(),
         "limits": found.limits._asdict(),
         "members": [list(member) for member in now.members],

@@ -19,7 +19,7 @@ from dkv.actors.storage.log_db import SqliteLogStore
 from dkv.kv.apply import Applier
 from dkv.kv.state import State
 from dkv.kv.version import Version
-from dkv.letters.entries import NO_CHECK, Entry, is_sound, read_genesis
+from dkv.letters.entries import NO_CHECKSUM, Entry, is_intact, read_genesis
 from tests.harness.stores import MemoryStateStore, SimDisk
 
 Line = dict[str, Any]
@@ -32,11 +32,11 @@ def read_log(folder: Path) -> list[Entry]:
         entries = list(log_store.entries(1, 2**62))
     finally:
         log_store.close()
-    before = NO_CHECK
+    before = NO_CHECKSUM
     for index, entry in enumerate(entries, 1):
         assert entry.index == index, f"entry {index} is missing from {folder}"
-        assert is_sound(entry, before), f"entry {index} of {folder} is damaged"
-        before = entry.check
+        assert is_intact(entry, before), f"entry {index} of {folder} is damaged"
+        before = entry.checksum
     return entries
 
 

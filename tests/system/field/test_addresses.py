@@ -46,7 +46,7 @@ def add_member(log_store: SqliteLogStore, newcomer: MemberRecord) -> None:
     last = entries[-1]
     payload = pack_change((*config.records, newcomer), config.removed)
     row = (last.index + 1, last.term, Kind.MEMBERS, last.tick, last.wall, payload)
-    log_store.replace(0, [follow(last.check, row)])
+    log_store.replace(0, [follow(last.checksum, row)])
 
 
 # -- typed addresses -------------------------------------------------------------------------------

@@ -212,7 +212,7 @@ def test_row_17_a_sender_name_that_the_key_does_not_prove_is_dropped() -> None:
 def test_row_17_a_stranger_changes_no_term(name: str, counter: str) -> None:
     """Not even one that knows everything that a member knows."""
     peering = Peering()
-    append = Append(1_000_000, 3, 1, log_of(1, 1)[2].check, (), 3, 0, 0)
+    append = Append(1_000_000, 3, 1, log_of(1, 1)[2].checksum, (), 3, 0, 0)
     out = peering.take(LEADER._replace(name=name), append, HUGE)
     peering.only_counted(out, counter)
 
@@ -233,7 +233,7 @@ def test_row_18_an_absurd_term_of_a_member_is_dropped(term: int) -> None:
     peering.only_counted(peering.take(LEADER, RequestVote(term, 9, 1)), "terms_absurd")
 
 
-CHECK = log_of(1)[1].check
+CHECK = log_of(1)[1].checksum
 
 
 @pytest.mark.parametrize(

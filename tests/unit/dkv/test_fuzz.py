@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from dkv.errors import CODE_BY_NAME
 from dkv.letters.codec import Garbled, seal, unseal
-from dkv.letters.entries import CHECK_BYTES, Kind, pack_batch
+from dkv.letters.entries import CHECKSUM_BYTES, Kind, pack_batch
 from dkv.letters.messages import Append, Envelope, Propose
 from dkv.limits import INT_MAX, ClusterLimits
 from dkv.packing import pack
@@ -181,7 +181,7 @@ def _as_read(found: list[Any]) -> Op:
     return msgpack.unpackb(msgpack.packb(found), use_list=False, strict_map_key=False)
 
 
-ENVELOPE = Envelope(bytes(16), bytes(CHECK_BYTES), "n1", 7, 8, 0, 0, bytes(CHECK_BYTES))
+ENVELOPE = Envelope(bytes(16), bytes(CHECKSUM_BYTES), "n1", 7, 8, 0, 0, bytes(CHECKSUM_BYTES))
 FRAME = seal(ENVELOPE, [Append(3, 4, 2, bytes(8), ((3, 4, 5, 6, b"payload"),) * 2, 4, 0, 0)])
 
 

@@ -11,12 +11,12 @@ from hypothesis import strategies as st
 
 from dkv.ids import CLUSTER_ID_BYTES
 from dkv.letters.codec import ARRAY_ITEMS_MAX, FRAME_LETTERS_MAX, TAGS, Garbled, seal, unseal
-from dkv.letters.entries import CHECK_BYTES
+from dkv.letters.entries import CHECKSUM_BYTES
 from dkv.letters.messages import CATALOGUE, LETTER_VERSION, Append, Envelope, Propose, Voted
 from dkv.limits import INT_MAX
 
 SEALED: list[Any] = sorted(CATALOGUE.values(), key=lambda letter: TAGS[letter])
-ENVELOPE = Envelope(bytes(CLUSTER_ID_BYTES), bytes(CHECK_BYTES), "n1", 7, 8, 0, 0, bytes(8))
+ENVELOPE = Envelope(bytes(CLUSTER_ID_BYTES), bytes(CHECKSUM_BYTES), "n1", 7, 8, 0, 0, bytes(8))
 VOTE = Voted(3, True)
 
 
@@ -117,7 +117,7 @@ def test_fields_that_an_older_version_does_not_send_have_their_default(letter: A
     ("field", "value"),
     [
         ("cluster", bytes(CLUSTER_ID_BYTES - 1)),
-        ("genesis", bytes(CHECK_BYTES + 1)),
+        ("genesis", bytes(CHECKSUM_BYTES + 1)),
         ("name", "../n1"),
         ("name", "n\x1b[2J"),
         ("name", b"n1"),

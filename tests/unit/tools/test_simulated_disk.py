@@ -23,9 +23,9 @@ from tests.harness.stores import (
 from tests.harness.stores.disk import LOG, STATE, WATERMARK
 
 FIRST = genesis(ClusterSeed(b"", "", ("n1",)), ClusterLimits())
-SECOND = follow(FIRST.check, (2, 1, Kind.NOOP, 0, 0, b""))
-HARD = HardState(DIRECTORY_FORMAT, "n1", 7, False, FIRST.payload, FIRST.check)
-SEEN = ports.Watermark(1, 0, FIRST.check, 0, 0)
+SECOND = follow(FIRST.checksum, (2, 1, Kind.NOOP, 0, 0, b""))
+HARD = HardState(DIRECTORY_FORMAT, "n1", 7, False, FIRST.payload, FIRST.checksum)
+SEEN = ports.Watermark(1, 0, FIRST.checksum, 0, 0)
 VERSION = Version(id_at(1, 0), b"k", b"v", 1, 1, 0, "anna", 5, 6)
 
 
@@ -60,7 +60,7 @@ def test_a_crash_during_a_turn_leaves_whole_commits_in_order() -> None:
         disk = made()
         disk.begin_turn(LOG)
         turn(disk)
-        assert not disk.holds(2, SECOND.check)
+        assert not disk.holds(2, SECOND.checksum)
         assert (disk.term, disk.promises()["watermark"]) == (0, (0, 0))
         disk.lose_unsynced(Random(seed))
         seen.add(found(disk))
@@ -77,8 +77,8 @@ def test_the_writes_of_a_finished_turn_are_durable() -> None:
             disk.begin_turn(LOG)
         turn(disk)
         disk.end_turn(LOG)
-        assert disk.holds(2, SECOND.check)
-        assert disk.holds(1, FIRST.check)
+        assert disk.holds(2, SECOND.checksum)
+        assert disk.holds(1, FIRST.checksum)
         disk.lose_unsynced(Random(1))
         assert found(disk) == (True, 1, SEEN._replace(hard_term=1))
 

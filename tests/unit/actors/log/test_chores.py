@@ -29,7 +29,7 @@ class Running:
 
     def write(self, size: int = 0) -> Write:
         index = self._last.index + 1
-        self._last = follow(self._last.check, (index, 1, Kind.NOOP, 5, 6, bytes(size)))
+        self._last = follow(self._last.checksum, (index, 1, Kind.NOOP, 5, 6, bytes(size)))
         return Write(index - 1, 0, (self._last,), 0, 0, index, ())
 
     def turn(self, *letters: Any) -> list[Any]:

@@ -23,7 +23,7 @@ from dkv.raft.configuration import MemberRecord, pack_change, pack_members
 from tests.harness.stores import MemoryDiskSpace, MemoryLogStore, MemoryWatermarkStore, SimDisk
 
 FIRST = genesis(ClusterSeed(b"", "", ("n1",)), ClusterLimits())
-HARD = HardState(DIRECTORY_FORMAT, "n1", 7, False, FIRST.payload, FIRST.check)
+HARD = HardState(DIRECTORY_FORMAT, "n1", 7, False, FIRST.payload, FIRST.checksum)
 MEMBERS = pack_members([("n1", 7)])
 JOINED = pack_change((MemberRecord("n1", 7, True), MemberRecord("n2", 8, True)), ())
 
@@ -33,7 +33,7 @@ def entries() -> list[Entry]:
     kinds = (Kind.FORMED, Kind.OPENED, Kind.NOOP, Kind.NOOP, Kind.MEMBERS, Kind.NOOP)
     for index, kind in enumerate(kinds, 2):
         payload = {Kind.FORMED: MEMBERS, Kind.MEMBERS: JOINED}.get(kind, b"")
-        found.append(follow(found[-1].check, (index, 1, kind, 5, 6, payload)))
+        found.append(follow(found[-1].checksum, (index, 1, kind, 5, 6, payload)))
     return found
 
 
@@ -79,9 +79,9 @@ def damaged(index: int, **fields: object) -> Callable[[SimDisk], object]:
         damaged(2, payload=pack_members([("n1", 6)])),
         damaged(2, payload=b"\xc1"),
         damaged(2, kind=Kind.NOOP),
-        damaged(2, check=bytes(8)),
-        damaged(3, check=bytes(8)),
-        damaged(6, check=bytes(8)),
+        damaged(2, checksum=bytes(8)),
+        damaged(3, checksum=bytes(8)),
+        damaged(6, checksum=bytes(8)),
         damaged(6, kind=Kind.NOOP),  # once, the node forgot who had joined
         damaged(6, payload=MEMBERS),
         damaged(7, tick=6),
@@ -110,7 +110,7 @@ def test_log_db_and_its_wal_give_the_space_back(tmp_path: Path, is_idle: bool) -
     log = Log(*stores, HARD, ports.Watermark(*last, 0, 0), last, (), (2, 3, 6), Counters())
 
     def write(size: int) -> Write:
-        held.append(follow(held[-1].check, (len(held) + 1, 1, Kind.NOOP, 5, 6, bytes(size))))
+        held.append(follow(held[-1].checksum, (len(held) + 1, 1, Kind.NOOP, 5, 6, bytes(size))))
         return Write(len(held) - last.index, 0, (held[-1],), 1, 0, len(held), ())
 
     log.handle([write(MIB) for _ in range(10)], Instant(0, 0))
@@ -135,6 +135,6 @@ def test_the_first_entry_after_the_base_can_be_replaced(disk: SimDisk, marked: i
     stores = MemoryLogStore(disk), MemoryWatermarkStore(disk), MemoryDiskSpace(disk)
     last = position_of(held[-1])
     log = Log(*stores, hard, watermark, last, (last,), (), Counters())
-    other = follow(hard.base.check, (7, 2, Kind.NOOP, 5, 6, b""))
+    other = follow(hard.base.checksum, (7, 2, Kind.NOOP, 5, 6, b""))
     log.handle([Write(1, 7, (other,), 2, 0, 6, ())], Instant(0, 0))
     assert list(disk.entries.values()) == [other]

@@ -13,7 +13,15 @@ from dkv.kv.answer import read_answer
 from dkv.kv.apply import Applier
 from dkv.kv.store import STATE_COMMIT_BYTES
 from dkv.letters.address import Instant
-from dkv.letters.entries import NO_CHECK, Entry, Kind, follow, pack_batch, pack_opened, pack_request
+from dkv.letters.entries import (
+    NO_CHECKSUM,
+    Entry,
+    Kind,
+    follow,
+    pack_batch,
+    pack_opened,
+    pack_request,
+)
 from dkv.letters.messages import Apply, Durable, Read, ReadAnswered, StateCommitted, Stop, Stopped
 from dkv.limits import MIB, NEVER_US, SECOND
 from dkv.packing import pack
@@ -35,7 +43,7 @@ class Running:
         self.state = replica.state
         stores = MemoryStores(self.disk)
         self.machine = Machine(self.state, stores, "n1", 1, Counters())
-        self.check, self.index = NO_CHECK, 0
+        self.checksum, self.index = NO_CHECKSUM, 0
 
     def entries(self, puts: Iterable[int]) -> tuple[Entry, ...]:
         """Return one entry for each number, with as many puts."""
@@ -47,8 +55,8 @@ class Running:
 
     def entry_of(self, kind: Kind, payload: bytes) -> Entry:
         self.index += 1
-        entry = follow(self.check, (self.index, 1, kind, 1, 1, payload))
-        self.check = entry.check
+        entry = follow(self.checksum, (self.index, 1, kind, 1, 1, payload))
+        self.checksum = entry.checksum
         return entry
 
     def turn(self, *letters: Any, after_us: int = 0) -> list[Any]:

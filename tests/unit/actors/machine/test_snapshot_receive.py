@@ -180,7 +180,7 @@ def damaged(chunk: Chunk) -> Iterator[Chunk]:
     yield chunk._replace(versions=bytes([chunk.versions[0] ^ 1, *chunk.versions[1:]]))
     yield chunk._replace(versions=chunk.versions[1:])
     yield chunk._replace(versions=b"")
-    yield chunk._replace(check=bytes(8))
+    yield chunk._replace(checksum=bytes(8))
     yield chunk._replace(row=chunk.row + 1)
     yield chunk._replace(place=1)
 
@@ -223,7 +223,7 @@ def test_nonsense_with_a_valid_checksum_discards_only_the_received_part(
     receiver.go_on(3)
     chunk = receiver.chunk()._replace(more=False, **junk)
     parts = (chunk.row, chunk.versions, chunk.sessions, chunk.head)
-    chunk = chunk._replace(check=running_checksum(receiver.staging._checksum, *parts))
+    chunk = chunk._replace(checksum=running_checksum(receiver.staging._checksum, *parts))
     assert receiver.staging.receive(chunk) is None
     assert receiver.counters.get("snapshots_damaged") == 1
     assert receiver.staging.store is None

@@ -49,10 +49,10 @@ class Log(NamedTuple):
             op = ("put", b"k%d" % number, b"%d" % term) if term else ("delete", b"k2")
             payload = pack_batch("n1", 1, 1, (pack_request("", 0, 0, 0, (op,)),))
             row = (number, term or found[-1].term, Kind.COMMANDS, number, 1_000 + number, payload)
-            found.append(follow(found[-1].check, row))
+            found.append(follow(found[-1].checksum, row))
         if self.nonce:
             row = (len(found) + 1, found[-1].term, Kind.OPENED, 9, 9, pack_opened(3, self.nonce))
-            found.append(follow(found[-1].check, row))
+            found.append(follow(found[-1].checksum, row))
         return found
 
 
@@ -70,12 +70,12 @@ def make(folder: Path, log: Log) -> Path:
     )
     entries = log.entries()
     first = entries[0]
-    hard = HardState(DIRECTORY_FORMAT, folder.name, 7, False, first.payload, first.check, term=9)
+    hard = HardState(DIRECTORY_FORMAT, folder.name, 7, False, first.payload, first.checksum, term=9)
     start_checks.create(log_store, watermark_store, hard, first)
     log_store.replace(0, entries[1:])
     log_store.commit()
     seen = entries[log.committed - 1]
-    watermark_store.write(ports.Watermark(seen.index, seen.term, seen.check, 9, 0))
+    watermark_store.write(ports.Watermark(seen.index, seen.term, seen.checksum, 9, 0))
     state = State(table, LIMITS)
     for entry in entries[: log.applied]:
         Applier(state).apply(entry)
@@ -250,7 +250,7 @@ def test_a_newcomer_that_had_received_nothing_cannot_be_recovered(tmp_path: Path
     )
     first = genesis(FOUNDING, LIMITS)
     watermark_store.write(start_checks.NOTHING)
-    log_store.create(HardState(DIRECTORY_FORMAT, "n4", 7, True, first.payload, first.check), ())
+    log_store.create(HardState(DIRECTORY_FORMAT, "n4", 7, True, first.payload, first.checksum), ())
     for each in (log_store, watermark_store, table, directory):
         each.close()
     b = make(tmp_path / "b", SHORT)

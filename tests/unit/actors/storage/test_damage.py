@@ -22,7 +22,7 @@ from dkv.kv.keys import Keys
 from dkv.kv.steps import finish
 from dkv.kv.store import Meta
 from dkv.kv.version import id_at
-from dkv.letters.entries import Entry, Kind, follow, genesis, is_sound
+from dkv.letters.entries import Entry, Kind, follow, genesis, is_intact
 from dkv.limits import ClusterLimits
 
 FIRST = genesis(ClusterSeed(b"", "dkv", ("n1",)), ClusterLimits())
@@ -31,11 +31,11 @@ FIRST = genesis(ClusterSeed(b"", "dkv", ("n1",)), ClusterLimits())
 def make_log(folder: Path) -> Path:
     log_store = SqliteLogStore(folder / "log.db")
     log_store.create(
-        HardState(DIRECTORY_FORMAT, "n1", 7, False, FIRST.payload, FIRST.check), (FIRST,)
+        HardState(DIRECTORY_FORMAT, "n1", 7, False, FIRST.payload, FIRST.checksum), (FIRST,)
     )
     entry, entries = FIRST, []
     for index in range(2, 60):
-        entry = follow(entry.check, (index, 1, Kind.COMMANDS, index, index, b"x" * index))
+        entry = follow(entry.checksum, (index, 1, Kind.COMMANDS, index, index, b"x" * index))
         entries.append(entry)
     log_store.replace(0, entries)
     log_store.close()
@@ -61,7 +61,7 @@ def read_log(path: Path) -> bool:
         log_store.hard()
         before: Entry | None = None
         for entry in log_store.entries(1, 1_000):
-            if before is not None and not is_sound(entry, before.check):
+            if before is not None and not is_intact(entry, before.checksum):
                 return False
             before = entry
         return True
@@ -95,8 +95,8 @@ def test_an_entry_with_a_column_of_another_type_is_not_sound(
 ) -> None:
     path = make_log(tmp_path)
     entry = next(SqliteLogStore(path).entries(7, 7))
-    field = {"chk": "check"}.get(column, column)
-    assert not is_sound(entry._replace(**{field: value}), entry.check)
+    field = {"chk": "checksum"}.get(column, column)
+    assert not is_intact(entry._replace(**{field: value}), entry.checksum)
 
 
 @pytest.mark.parametrize("value", ["text", b"bytes", 0.5])

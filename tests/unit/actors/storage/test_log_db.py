@@ -21,7 +21,7 @@ from dkv.raft.configuration import pack_members
 from tests.harness.stores import MemoryLogStore, MemoryWatermarkStore, SimDisk
 
 FIRST = genesis(ClusterSeed(b"", "", ("n1",)), ClusterLimits())
-HARD = HardState(DIRECTORY_FORMAT, "n1", 7, False, FIRST.payload, FIRST.check)
+HARD = HardState(DIRECTORY_FORMAT, "n1", 7, False, FIRST.payload, FIRST.checksum)
 Open = Callable[[], LogStore]
 
 
@@ -29,7 +29,7 @@ def log_of(*kinds: int) -> list[Entry]:
     entries = [FIRST]
     for index, kind in enumerate(kinds, 2):
         payload = {Kind.FORMED: pack_members([("n1", 7)]), Kind.OPENED: b""}.get(kind, b"payload")
-        entries.append(follow(entries[-1].check, (index, 1, kind, 5, 6, payload)))
+        entries.append(follow(entries[-1].checksum, (index, 1, kind, 5, 6, payload)))
     return entries
 
 
@@ -90,7 +90,7 @@ def test_entries_come_back_as_they_were(log_store: LogStore) -> None:
 
 
 def test_only_committed_entries_survive_a_crash(log_store: LogStore, crash: Open) -> None:
-    more = follow(LOG[-1].check, (6, 1, Kind.NOOP, 0, 0, b""))
+    more = follow(LOG[-1].checksum, (6, 1, Kind.NOOP, 0, 0, b""))
     log_store.replace(0, (more,))
     log_store.keep(HARD._replace(term=9, vote=7))
     assert rows(log_store) == [*LOG, more]
@@ -102,7 +102,7 @@ def test_only_committed_entries_survive_a_crash(log_store: LogStore, crash: Open
 def test_a_truncation_drops_the_entries_that_follow_and_adds_new_ones(
     log_store: LogStore, crash: Open
 ) -> None:
-    other = follow(LOG[2].check, (4, 2, Kind.NOOP, 0, 0, b"other"))
+    other = follow(LOG[2].checksum, (4, 2, Kind.NOOP, 0, 0, b"other"))
     log_store.replace(4, (other,))
     log_store.commit()
     assert rows(log_store) == [*LOG[:3], other]

@@ -174,7 +174,7 @@ def test_a_power_cut_during_a_write_leaves_the_older_slot() -> None:
 
 # -- what recovery concludes from it --------------------------------------------------------------
 FIRST = genesis(ClusterSeed(b"", "", ("n1",)), ClusterLimits())
-HARD = HardState(DIRECTORY_FORMAT, "n1", 7, False, FIRST.payload, FIRST.check, term=5, vote=7)
+HARD = HardState(DIRECTORY_FORMAT, "n1", 7, False, FIRST.payload, FIRST.checksum, term=5, vote=7)
 SEEN = ports.Watermark(*position_of(FIRST), 5, 7)
 
 
@@ -197,7 +197,7 @@ def test_a_log_that_fits_its_watermark_is_accepted(slots: Slots) -> None:
         (SEEN._replace(hard_term=6, vote=0), "replaced by an older copy"),
         (SEEN._replace(vote=8), "replaced by an older copy"),
         (SEEN._replace(index=2), "shows that it had entry 2"),
-        (SEEN._replace(check=bytes(8)), "not the one that the file 'watermark' names"),
+        (SEEN._replace(checksum=bytes(8)), "not the one that the file 'watermark' names"),
         (SEEN._replace(term=1), "not the one that the file 'watermark' names"),
     ],
 )

@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from dkv.letters.entries import NO_CHECK, Entry, Kind, follow
+from dkv.letters.entries import NO_CHECKSUM, Entry, Kind, follow
 from dkv.raft.configuration import (
     Configuration,
     ConfigurationHistory,
@@ -14,8 +14,8 @@ from dkv.raft.configuration import (
 )
 
 DISKS = {"n1": 11, "n2": 12, "n3": 13}
-FORMED = follow(NO_CHECK, (2, 1, Kind.FORMED, 0, 0, pack_members(DISKS.items())))
-OPENED = follow(FORMED.check, (3, 1, Kind.OPENED, 0, 0, b""))
+FORMED = follow(NO_CHECKSUM, (2, 1, Kind.FORMED, 0, 0, pack_members(DISKS.items())))
+OPENED = follow(FORMED.checksum, (3, 1, Kind.OPENED, 0, 0, b""))
 UNFORMED = founders(("n3", "n1", "n2"))
 RECORDS = tuple(MemberRecord(name, disk) for name, disk in DISKS.items())
 LEARNER = MemberRecord(
@@ -24,7 +24,7 @@ LEARNER = MemberRecord(
 
 
 def members(index: int, *records: MemberRecord, removed: tuple[MemberRecord, ...] = ()) -> Entry:
-    return follow(OPENED.check, (index, 1, Kind.MEMBERS, 0, 0, pack_change(records, removed)))
+    return follow(OPENED.checksum, (index, 1, Kind.MEMBERS, 0, 0, pack_change(records, removed)))
 
 
 def opened() -> Configuration:
@@ -58,14 +58,14 @@ def test_a_learner_is_a_member_without_a_vote_and_an_invited_node_is_not_a_membe
 
 def test_a_change_keeps_the_formation_and_lists_removed_members() -> None:
     config = after(members(4, *RECORDS[:2], removed=RECORDS[2:]), opened())
-    assert (config.formed, config.opened_index, config.index) == (FORMED.check, 3, 4)
+    assert (config.formed, config.opened_index, config.index) == (FORMED.checksum, 3, 4)
     assert config.has_removed(13)
     assert not config.has_removed(12)
     assert config.votes_needed == 2
 
 
 def test_a_configuration_holds_from_its_entry_until_that_is_truncated() -> None:
-    assert opened() == Configuration(RECORDS, 2, FORMED.check, 3, 3)
+    assert opened() == Configuration(RECORDS, 2, FORMED.checksum, 3, 3)
     config_history = ConfigurationHistory([UNFORMED])
     for entry in (FORMED, OPENED, members(4, *RECORDS[:2])):
         config_history.add(entry)
@@ -91,4 +91,4 @@ def test_a_committed_configuration_is_settled() -> None:
 
 def test_other_entries_change_nothing() -> None:
     for kind in (Kind.NOOP, Kind.COMMANDS, Kind.TICK, Kind.AGREED):
-        assert after(follow(OPENED.check, (4, 1, kind, 0, 0, b"")), opened()) == opened()
+        assert after(follow(OPENED.checksum, (4, 1, kind, 0, 0, b"")), opened()) == opened()

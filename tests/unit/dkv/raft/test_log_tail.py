@@ -4,19 +4,19 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dkv.letters.entries import NO_CHECK, Entry, Position, entry_bytes, follow, position_of
+from dkv.letters.entries import NO_CHECKSUM, Entry, Position, entry_bytes, follow, position_of
 from dkv.raft.log_tail import LogTail
 
-ORIGIN = Position(0, 0, NO_CHECK)
+ORIGIN = Position(0, 0, NO_CHECKSUM)
 
 
 def log_of(*terms: int, payload: bytes = b"", base: Position = ORIGIN) -> list[Entry]:
     """Chained entries of these terms that follow `base`."""
     entries: list[Entry] = []
-    check = base.check
+    check = base.checksum
     for index, term in enumerate(terms, base.index + 1):
         entries.append(follow(check, (index, term, 4, 0, 0, payload)))
-        check = entries[-1].check
+        check = entries[-1].checksum
     return entries
 
 
@@ -32,7 +32,7 @@ def test_an_entry_that_does_not_follow_the_last_one_fails_an_assertion() -> None
     with pytest.raises(AssertionError):
         tail.append(log_of(1, 1, 1, 1)[3])
     with pytest.raises(AssertionError):
-        tail.append(follow(tail.last.check, (3, 0, 4, 0, 0, b"")))
+        tail.append(follow(tail.last.checksum, (3, 0, 4, 0, 0, b"")))
     assert tail.last == position_of(log_of(1, 1)[1])
 
 
@@ -90,7 +90,7 @@ def test_a_trimmed_log_begins_after_its_base() -> None:
     tail = tail_of(1, 1, 2, 3)
     base = position_of(log_of(1, 1, 2, 3)[2])
     tail.rebase(base)
-    assert (tail.term_at(3), tail.check_at(3), tail.term_at(4)) == (2, base.check, 3)
+    assert (tail.term_at(3), tail.check_at(3), tail.term_at(4)) == (2, base.checksum, 3)
     assert tail.find(4, 1) == 3  # not below the base, whatever is asked
     with pytest.raises(AssertionError):
         tail.term_at(2)

@@ -84,7 +84,7 @@ def test_an_acknowledgement_is_sealed_even_of_an_append_without_entries() -> Non
     desk = RaftHarness(1, 1)
     out = desk.take(N2, desk.append(prev=3, term=1))
     assert to(N2, out) == []
-    assert sealed(out) == [(N2, Appended(1, 3, log_of(1, 1)[2].check))]
+    assert sealed(out) == [(N2, Appended(1, 3, log_of(1, 1)[2].checksum))]
 
 
 def test_a_heartbeat_is_answered_without_the_log() -> None:
@@ -175,7 +175,7 @@ def test_an_old_or_short_append_truncates_nothing() -> None:
     out = desk.take(N2, desk.append(1, prev=1, term=1))
     assert desk.raft.tail.last.index == 4
     assert [(w.cut_from, w.entries) for w in writes(out)] == [(0, ())]
-    assert sealed(out) == [(N2, Appended(1, 2, log_of(1)[1].check))]
+    assert sealed(out) == [(N2, Appended(1, 2, log_of(1)[1].checksum))]
 
 
 def test_a_conflicting_entry_replaces_itself_and_what_follows() -> None:
@@ -209,11 +209,11 @@ def test_a_committed_entry_is_never_replaced() -> None:
 
 def test_another_checksum_or_content_in_the_same_term_is_divergence() -> None:
     desk = RaftHarness(1, 1)
-    wrong = desk.append(prev=2, term=1)._replace(prev_check=b"another!")
+    wrong = desk.append(prev=2, term=1)._replace(prev_checksum=b"another!")
     with pytest.raises(Fault, match="another check"):
         desk.take(N2, wrong)
     with pytest.raises(Fault, match="other content"):
-        desk.take(N2, desk.append(prev=2, term=1)._replace(rows=(row_of(1, b"other"),)))
+        desk.take(N2, desk.append(prev=2, term=1)._replace(entries=(row_of(1, b"other"),)))
 
 
 def test_a_mismatch_is_answered_with_the_last_index_of_no_newer_term() -> None:
@@ -267,7 +267,7 @@ def test_an_incoherent_append_changes_nothing(
     prev_index: int, prev_term: int, terms: tuple[int, ...]
 ) -> None:
     desk = RaftHarness(1, 1, term=3)
-    check = log_of(1)[1].check
+    check = log_of(1)[1].checksum
     letter = Append(3, prev_index, prev_term, check, tuple(map(row_of, terms)), 9, 0, 0)
     assert desk.take(N2, letter) == []
     assert (desk.raft.tail.last.index, desk.raft.commit) == (3, 1)
@@ -286,10 +286,10 @@ def test_an_entry_of_an_earlier_term_is_not_committed_by_counting() -> None:
     """Figure 8: a majority has entry 2, and it may still be replaced."""
     desk = RaftHarness(1)
     desk.lead()
-    desk.take(N2, Appended(2, 2, log_of(1)[1].check))
+    desk.take(N2, Appended(2, 2, log_of(1)[1].checksum))
     assert desk.raft.commit == 1
     last = desk.raft.tail.last
-    desk.take(N2, Appended(2, 3, last.check))
+    desk.take(N2, Appended(2, 3, last.checksum))
     desk.save()
     assert desk.raft.commit == 3
 
@@ -298,16 +298,16 @@ def test_a_leader_counts_its_own_log_only_once_it_is_saved() -> None:
     desk = RaftHarness(1)
     desk.lead()
     last = desk.raft.tail.last
-    desk.take(N2, Appended(2, 3, last.check))
+    desk.take(N2, Appended(2, 3, last.checksum))
     assert desk.raft.commit == 1
-    desk.take(N3, Appended(2, 3, last.check))  # two others are a majority without the leader
+    desk.take(N3, Appended(2, 3, last.checksum))  # two others are a majority without the leader
     assert desk.raft.commit == 3
 
 
 def test_an_acknowledgement_of_an_older_term_is_ignored() -> None:
     desk = RaftHarness(1)
     desk.lead()
-    desk.take(N2, Appended(1, 2, log_of(1)[1].check))
+    desk.take(N2, Appended(1, 2, log_of(1)[1].checksum))
     assert isinstance(desk.raft.role, Leader)
     assert desk.raft.role.progress["n2"].match == 0
     assert desk.counters.get("letters_of_older_terms") == 1
@@ -324,7 +324,7 @@ def test_an_acknowledgement_with_another_checksum_does_not_count() -> None:
 def test_an_acknowledgement_of_another_disk_does_not_count() -> None:
     desk = RaftHarness(1)
     desk.lead()
-    desk.take(Peer("n2", 99, 5), Appended(2, 3, desk.raft.tail.last.check))
+    desk.take(Peer("n2", 99, 5), Appended(2, 3, desk.raft.tail.last.checksum))
     assert desk.raft.role.progress["n2"].match == 0  # type: ignore[union-attr]
 
 
@@ -334,7 +334,7 @@ def test_a_leaders_log_does_not_count_for_the_disk_that_replaces_it() -> None:
     old, *others = desk.raft.config.records
     new = old._replace(disk=99, voting=False, promote=True)
     change = (1, Kind.MEMBERS, 0, 0, pack_change((new, *others), (old,)))
-    desk.take(N2, desk.append(prev=2, term=1)._replace(rows=(change,)))
+    desk.take(N2, desk.append(prev=2, term=1)._replace(entries=(change,)))
     desk.wait(2_000 * MS)
     for letter in (PreVoted(1, 2, True), Voted(2, True)):
         for peer in (N2, N3):
@@ -347,7 +347,7 @@ def test_a_leaders_log_does_not_count_for_the_disk_that_replaces_it() -> None:
 def test_a_rejection_at_or_below_match_is_stale() -> None:
     desk = RaftHarness(1)
     desk.lead()
-    desk.take(N2, Appended(2, 3, desk.raft.tail.last.check))
+    desk.take(N2, Appended(2, 3, desk.raft.tail.last.checksum))
     desk.take(N2, Mismatched(2, 3, 1, 0, 1))
     progress = desk.raft.role.progress["n2"]  # type: ignore[union-attr]
     assert (progress.match, progress.next, progress.probing) == (3, 4, False)
@@ -359,7 +359,7 @@ def test_a_read_waits_for_an_entry_of_the_leaders_own_term() -> None:
     desk.take(N1, ReadIndex(1))
     assert not to(Local.GATEWAY, desk.take(N2, HeartbeatAcked(2, 2, 0)))
     desk.save()
-    out = desk.take(N2, Appended(2, 3, desk.raft.tail.last.check))
+    out = desk.take(N2, Appended(2, 3, desk.raft.tail.last.checksum))
     assert ReadAt(1, 3) in to(Local.GATEWAY, out)
 
 
@@ -412,7 +412,7 @@ def a_leader_of_three() -> RaftHarness:
     desk.lead()
     last = desk.raft.tail.last
     for peer in (N1, N2, N3):
-        desk.take(peer, Appended(desk.raft.term, last.index, last.check))
+        desk.take(peer, Appended(desk.raft.term, last.index, last.checksum))
     desk.save()
     desk.wait(100 * MS)
     assert desk.raft.commit == last.index
@@ -421,7 +421,7 @@ def a_leader_of_three() -> RaftHarness:
 
 def acknowledge_last(desk: RaftHarness, *peers: Peer) -> list[tuple[Any, Any]]:
     last = desk.raft.tail.last
-    acknowledgement = Appended(desk.raft.term, last.index, last.check)
+    acknowledgement = Appended(desk.raft.term, last.index, last.checksum)
     for peer in peers[:-1]:
         handlers.receive(desk.raft, peer, acknowledgement)
     return desk.take(peers[-1], acknowledgement)
@@ -505,7 +505,7 @@ def test_a_member_gets_a_snapshot_although_its_next_entry_is_still_in_memory() -
     desk = RaftHarness(1)
     desk.lead()
     last = desk.raft.tail.last
-    desk.take(N3, Appended(desk.raft.term, last.index, last.check))
+    desk.take(N3, Appended(desk.raft.term, last.index, last.checksum))
     for batch in range(WINDOW_LETTERS + 4):
         desk.take(N1, Propose(batch, 1_000, 0, True, (b"x",)))
     last = desk.raft.tail.last
