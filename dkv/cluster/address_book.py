@@ -90,9 +90,8 @@ class AddressBook:
 
     def of(self, name: str) -> Member:
         """The address to write to and the key to accept, also from what other members say."""
-        record = next(
-            filter(None, (statement.members.record(name) for statement in self.newer)), None
-        )
+        records = [statement.members.record(name) for statement in self.newer]
+        record = next(filter(None, records), None)
         if record is None:
             return self.known(name)
         member = _over(self._stated.get(name), _place(record))
@@ -168,15 +167,11 @@ class AddressBook:
             self.changes += member != before
             self._moved[teller.name] = member
 
-    def hear(
-        self, teller: MemberRecord, letter: Hello, config_history: ConfigurationHistory
-    ) -> None:
+    def hear(self, teller: MemberRecord, letter: Hello, history: ConfigurationHistory) -> None:
         """A member answers a Hello with the members of a later configuration than ours."""
-        teller = self._who_answers_for(teller, config_history.now)
+        teller = self._who_answers_for(teller, history.now)
         before = next((w for w in self.newer if w.teller.name == teller.name), None)
-        if letter.index <= config_history.settled.index or config_history.now.has_removed(
-            teller.disk
-        ):
+        if letter.index <= history.settled.index or history.now.has_removed(teller.disk):
             return
         if before is not None and letter.index < before.members.index:
             return

@@ -60,7 +60,7 @@ class Configuration:
 
     records: tuple[MemberRecord, ...]
     formed_index: int = 0
-    formed: bytes = NO_CHECKSUM  # the check of the FORMED entry
+    formed: bytes = NO_CHECKSUM  # the checksum of the FORMED entry
     opened_index: int = 0
     index: int = 0
     removed: tuple[MemberRecord, ...] = ()

@@ -77,13 +77,13 @@ def _send_what_is_new(raft: Raft, progress: Progress) -> None:
         snapshots.offer(raft, progress)
     while progress.next <= tail.last.index and progress.open:
         prev = progress.next - 1
-        check = tail.check_at(prev)
+        checksum = tail.checksum_at(prev)
         entries, size = tail.slice(progress.next, tail.last.index, raft.settings.append_bytes)
-        if check is None or not entries:
-            progress.fetching = progress.next if check is not None else prev
+        if checksum is None or not entries:
+            progress.fetching = progress.next if checksum is not None else prev
             raft.post(Local.LOG, Fetch(progress.fetching, tail.last.index))
             return
-        _send_append(raft, progress, check, entries, size)
+        _send_append(raft, progress, checksum, entries, size)
 
 
 def send_fetched(raft: Raft, lead: Leader, letter: Fetched) -> None:
@@ -94,13 +94,13 @@ def send_fetched(raft: Raft, lead: Leader, letter: Fetched) -> None:
         progress.fetching = 0
         held = [e for e in letter.entries if _is_mine(raft, e)]
         prev = progress.next - 1
-        check = raft.tail.check_at(prev)
-        if check is None and held and held[0].index == prev:
-            check = held[0].checksum
+        checksum = raft.tail.checksum_at(prev)
+        if checksum is None and held and held[0].index == prev:
+            checksum = held[0].checksum
         later = [e for e in held if e.index > prev]
-        if check is not None and later and later[0].index == progress.next:
+        if checksum is not None and later and later[0].index == progress.next:
             entries = first_within(raft.settings.append_bytes, later, entry_bytes)
-            _send_append(raft, progress, check, entries, sum(map(entry_bytes, entries)))
+            _send_append(raft, progress, checksum, entries, sum(map(entry_bytes, entries)))
 
 
 def _is_mine(raft: Raft, entry: Entry) -> bool:
@@ -167,11 +167,11 @@ def _ask_again(raft: Raft, progress: Progress) -> None:
         snapshots.offer(raft, progress)
         return
     prev = progress.next - 1
-    check = raft.tail.check_at(prev)
-    if progress.probing or check is None:
+    checksum = raft.tail.checksum_at(prev)
+    if progress.probing or checksum is None:
         progress.probe_from(progress.next if progress.probing else progress.match + 1)
     else:
-        _send_append(raft, progress, check, (), 0)
+        _send_append(raft, progress, checksum, (), 0)
 
 
 def _start_round(raft: Raft, lead: Leader) -> None:
@@ -196,8 +196,8 @@ def count_appended(raft: Raft, lead: Leader, peer: Peer, letter: Appended) -> No
     progress = lead.progress_of(peer)
     if progress is None or letter.index > raft.tail.last.index:
         return
-    check = raft.tail.check_at(letter.index)
-    if check is not None and check != letter.checksum:
+    checksum = raft.tail.checksum_at(letter.index)
+    if checksum is not None and checksum != letter.checksum:
         # The next Append has this leader's checksum there; the member compares it and stops.
         raft.counters.add("acknowledgements_diverged")
         progress.probe_from(letter.index + 1)

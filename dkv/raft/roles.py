@@ -19,7 +19,7 @@ from dkv.raft.configuration import (
 )
 from dkv.raft.progress import Progress
 
-_BEATS_KEPT = 256
+BEATS_KEPT = 256  # regular heartbeats, from which a leader tells the age of a letter
 
 
 class Role:
@@ -95,7 +95,7 @@ class Leader(Role):
         self.followed_until_us = 0  # until then, the majority was heard recently enough
 
         # See `replication`.
-        self.beats: deque[tuple[int, int]] = deque(maxlen=_BEATS_KEPT)  # (round, when it began)
+        self.beats: deque[tuple[int, int]] = deque(maxlen=BEATS_KEPT)  # (round, when it began)
         self.race_index = first  # until this entry is committed, all members get entries at once
         self.released = first  # every member may get the entries through this one
         self.release_us = NEVER_US  # when members get what is held back

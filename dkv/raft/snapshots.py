@@ -120,7 +120,7 @@ def _acknowledge_committed(raft: Raft, role: Follower) -> None:
     """Acknowledge what is committed, saved and handed, although no Append has asked. (That entry is
     in memory, except after a start and while the state machine lags. The leader asks again.)"""
     index = min(raft.commit, raft.saved, raft.machine.handed)
-    check = raft.tail.check_at(index) if index >= raft.tail.base.index else None
-    if role.leader and check is not None:
+    checksum = raft.tail.checksum_at(index) if index >= raft.tail.base.index else None
+    if role.leader and checksum is not None:
         role.verified = max(role.verified, index)
-        raft.write(sealed=((role.leader, Appended(raft.term, index, check)),))
+        raft.write(sealed=((role.leader, Appended(raft.term, index, checksum)),))

@@ -129,7 +129,7 @@ class Invariants:
             return
         term, name = leader.raft.term, leader.name
         self._hold(index <= tail.last.index, name, "leads", term, "without entry", index)
-        check = tail.check_at(index)
+        check = tail.checksum_at(index)
         self._hold(check in (None, self.applied[index]), name, "leads with another entry", index)
 
     def _is_like_others(self, node: Any) -> None:

@@ -108,7 +108,7 @@ CATALOGUE = (
                 "answer_append",
                 "    raft.write(",
                 "    if not letter.entries:\n"
-                "        raft.post(peer, Appended(raft.term, index, check))\n"
+                "        raft.post(peer, Appended(raft.term, index, checksum))\n"
                 "        return\n"
                 "    raft.write(",
             ),
@@ -340,7 +340,7 @@ CATALOGUE = (
             Edit(
                 replication,
                 "count_appended",
-                "check is not None and check != letter.checksum",
+                "checksum is not None and checksum != letter.checksum",
                 "False",
             ),
         ),

@@ -8,6 +8,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from fnmatch import fnmatch
+from graphlib import TopologicalSorter
 from pathlib import Path
 from typing import NamedTuple
 
@@ -35,6 +36,7 @@ PURE = {
         "array",
         "bisect",
         "collections",
+        "contextlib",
         "ctypes",  # see ONLY_IN
         "dataclasses",
         "enum",
@@ -179,6 +181,17 @@ def test_cli_imports_actors_and_actors_import_dkv_never_the_reverse() -> None:
     assert [i for i in _in("", "dkv/testing/") if i.module.startswith("dkv.testing")] == []
     assert [i for i in _own(_in("actors/")) if i.top not in ("actors", "dkv")] == []
     assert [i for i in _own(_in("cli/")) if i.top == "tests"] == []
+
+
+def test_no_files_import_each_other_in_a_circle() -> None:
+    """Imports for types and imports inside functions count too."""
+    graph: TopologicalSorter[str] = TopologicalSorter()
+    for found in _own(IMPORTS):
+        path = found.file.removeprefix("dkv/").removesuffix(".py").removesuffix("__init__")
+        names = [ROOT / found.module.replace(".", "/") / f"{name}.py" for name in found.names]
+        if not (names and all(map(Path.exists, names))):  # else it takes only modules of a package
+            graph.add(f"dkv/{path}".rstrip("/").replace("/", "."), found.module)
+    graph.prepare()  # raises CycleError, which names the circle
 
 
 def test_raft_imports_only_messages_values_and_itself() -> None:

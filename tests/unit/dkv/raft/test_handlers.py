@@ -72,9 +72,7 @@ def test_every_letter_of_the_catalogue_has_its_reader() -> None:
     """Add a new letter to one of the sets above, after deciding whether Raft can receive it."""
     known = OF_THIS_NODE | OF_OTHERS | READ_BY_THE_ACTOR | READ_BY_THE_FILTER
     letters = {x for x in vars(messages).values() if hasattr(x, "_fields")}
-    assert {x for x in letters if x.__name__ not in {*ELSEWHERE, "Entry", "Envelope"}} == known - {
-        Position
-    }
+    assert {x for x in letters if x.__name__ not in {*ELSEWHERE, "Entry", "Envelope"}} == known
 
 
 def test_every_letter_with_its_senders_term_passes_the_check_of_terms() -> None:

@@ -73,7 +73,7 @@ def test_the_term_of_an_entry_is_known_after_it_has_left_memory() -> None:
     tail.shed(200, 4)
     assert (tail.first, tail.bytes) == (3, 200)
     assert tail.get(2) is None
-    assert tail.check_at(2) is None
+    assert tail.checksum_at(2) is None
     assert tail.term_at(2) == 1
     assert tail.slice(2, 4, 1_000)[0] == ()
 
@@ -90,7 +90,7 @@ def test_a_trimmed_log_begins_after_its_base() -> None:
     tail = tail_of(1, 1, 2, 3)
     base = position_of(log_of(1, 1, 2, 3)[2])
     tail.rebase(base)
-    assert (tail.term_at(3), tail.check_at(3), tail.term_at(4)) == (2, base.checksum, 3)
+    assert (tail.term_at(3), tail.checksum_at(3), tail.term_at(4)) == (2, base.checksum, 3)
     assert tail.find(4, 1) == 3  # not below the base, whatever is asked
     with pytest.raises(AssertionError):
         tail.term_at(2)

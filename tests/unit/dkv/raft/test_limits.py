@@ -1,0 +1,60 @@
+"""The limits of the membership, and of what a leader remembers."""
+
+from dataclasses import replace
+
+import pytest
+
+from dkv.errors import Code
+from dkv.letters.messages import HeartbeatAcked
+from dkv.limits import MEMBERS_MAX, PROMOTE_GAP_ENTRIES
+from dkv.raft import changes, membership
+from dkv.raft.configuration import REMOVED_MAX, Configuration, MemberRecord
+from dkv.raft.roles import BEATS_KEPT, Leader
+from tests.harness.raft_harness import CONFIGURED, N2, RaftHarness
+
+
+def leading() -> tuple[RaftHarness, Leader]:
+    harness = RaftHarness(1)
+    harness.lead()
+    harness.save()
+    assert isinstance(harness.raft.role, Leader)
+    return harness, harness.raft.role
+
+
+def test_a_full_cluster_invites_nobody() -> None:
+    nearly_full = Configuration(tuple(MemberRecord(f"n{n}") for n in range(1, MEMBERS_MAX)))
+    full = Configuration(changes.invite(nearly_full, MemberRecord("last")).records)
+    with pytest.raises(changes.Impossible) as refusal:
+        changes.invite(full, MemberRecord("more"))
+    assert refusal.value.code is Code.MEMBERS_FULL
+
+
+def test_a_removal_forgets_the_oldest_of_too_many_removed_members() -> None:
+    former = tuple(MemberRecord(f"old{n}", 100 + n) for n in range(REMOVED_MAX))
+    change = changes.remove(replace(CONFIGURED, removed=former), "n3")
+    assert change.removed == (*former[1:], CONFIGURED.record("n3"))
+
+
+def test_a_member_is_close_up_to_the_gap() -> None:
+    harness, lead = leading()
+    progress = lead.progress["n2"]
+    progress.match, harness.raft.commit = 1, 1 + PROMOTE_GAP_ENTRIES
+    assert membership.is_close(harness.raft, progress)
+    harness.raft.commit += 1
+    assert not membership.is_close(harness.raft, progress)
+
+
+def test_a_leader_cuts_a_long_version() -> None:
+    harness, lead = leading()
+    harness.take(N2, HeartbeatAcked(harness.raft.term, 1, 0, 2, "9" * 65))
+    assert lead.progress["n2"].release == (2, "9" * 64)
+
+
+def test_a_very_old_letter_is_as_old_as_the_oldest_heartbeat_that_the_leader_remembers() -> None:
+    harness, lead = leading()
+    heartbeat_us = harness.raft.timing.heartbeat_us
+    for _ in range(BEATS_KEPT + 10):
+        harness.wait(heartbeat_us)
+        harness.take(N2, HeartbeatAcked(harness.raft.term, lead.round, 0))
+        harness.save()
+    assert lead.age_us(harness.raft.now.us, last_heard=0) == (BEATS_KEPT - 1) * heartbeat_us
