@@ -179,6 +179,29 @@ with client() as other:
     assert said == ["0", "0"]
 
 
+def test_a_close_that_begins_in_the_last_turn_of_a_loop_leaves_no_lock(programs: Programs) -> None:
+    """`main` cancels its tasks and returns, so the end of the loop cancels the task of `close`
+    before its first step."""
+    said = programs.run("""
+async def own(kv):
+    async with kv: await asyncio.Event().wait()
+async def hold(kv, held):
+    async with kv.lock("last", ttl=600):
+        held.set()
+        await asyncio.Event().wait()
+async def main():
+    kv, held = async_client(), asyncio.Event()
+    tasks = asyncio.create_task(hold(kv, held)), asyncio.create_task(own(kv))
+    await held.wait()
+    os.kill(NODE, signal.SIGSTOP)
+    threading.Timer(0.1, os.kill, (NODE, signal.SIGCONT)).start()
+    for task in tasks: task.cancel()
+asyncio.run(main())
+with client() as other: print(other.count("last/"))
+""")
+    assert said == ["0"]
+
+
 def test_a_release_that_ctrl_c_interrupts_is_finished(programs: Programs) -> None:
     """Ctrl-C comes after each call that it makes. Nobody repeats the release."""
     said = programs.run(
