@@ -12,7 +12,7 @@ TARGET = SOURCE.with_name("sync_methods.py")
 _HEADER = '''\
 """Methods of `Client`. Do not edit: `make format` generates them from `async_methods.py`."""
 
-# ruff: noqa: C416, I001, UP028
+# ruff: noqa: I001, UP028
 '''
 
 

@@ -4,6 +4,7 @@ This is their only definition. `make format` writes `sync_methods.py` from it, b
 words for coroutines. So nothing here may use asyncio.
 """
 
+import operator
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable
@@ -154,9 +155,8 @@ class AsyncMethods(ABC):
             page = await self._do(calls.keys_after(page, min(leases), end))
             for item in page.items:
                 if item.lease and item.lease != leases.get(item.key, item.lease):
-                    raise calls.lease_error(
-                        item, "use the transaction's `copy`, which overwrites it"
-                    )
+                    instead = "use the transaction's `copy`, which overwrites it"
+                    raise calls.lease_error(item, instead)
         return await self._do(request)
 
     async def update(
@@ -278,7 +278,11 @@ class AsyncMethods(ABC):
         """Return the number and bytes of keys, by the first `depth` levels of their names after
         `prefix`."""
         rows = self._all_parts(partial(calls.space, prefix, depth, level or self.read_level))
-        return calls.add_up([row async for row in rows])
+        totals: dict[bytes, SpaceRow] = {}
+        async for row in rows:  # every part may have the same names again
+            before = totals.get(row.name, SpaceRow(row.name, 0, 0, 0))
+            totals[row.name] = SpaceRow(row.name, *map(operator.add, before[1:], row[1:]))
+        return tuple(sorted(totals.values()))
 
     # -- the cluster -----------------------------------------------------------------------------
     async def members(self) -> dict[str, Any]:

@@ -4,7 +4,7 @@
 elsewhere.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from numbers import Real
 from typing import Any, Generic, NamedTuple, Protocol, TypedDict, TypeVar
 
@@ -20,9 +20,7 @@ T = TypeVar("T")
 Part = tuple[list[T], bytes]  # of a long answer, with the token for the next; b"": it was the last
 LINEARIZABLE = "linearizable"
 LEVELS = (LINEARIZABLE, "serializable")  # how current a read is
-TAIL_WAIT_MS = (
-    1_000  # shorter than the time after which the client asks another node (`retries.py`)
-)
+TAIL_WAIT_MS = 1_000  # shorter than the time after which `retries.py` asks another node
 
 
 class HasId(Protocol):
@@ -236,16 +234,6 @@ def _lease_info(fields: tuple[Any, ...]) -> LeaseInfo:
 def space(prefix: Key, depth: int, level: str, token: bytes) -> CallSpec[Part[SpaceRow]]:
     op = "space", as_bytes(prefix), depth, token, may_be_old(level)
     return CallSpec(op, _part_of(lambda fields: SpaceRow(*fields[:4])))
-
-
-def add_up(rows: Iterable[SpaceRow]) -> tuple[SpaceRow, ...]:
-    """Return the sums of the rows with the same name, in order. A name may span several parts."""
-    totals: dict[bytes, SpaceRow] = {}
-    for row in rows:
-        before = totals.get(row.name, SpaceRow(row.name, 0, 0, 0))
-        sums = (a + b for a, b in zip(before[1:], row[1:], strict=True))
-        totals[row.name] = SpaceRow(row.name, *sums)
-    return tuple(sorted(totals.values()))
 
 
 def _part_of(read: Callable[[Any], T]) -> Callable[[Answer], Part[T]]:

@@ -1,6 +1,6 @@
 """The core, its connections and a clock together, driven by `Client` or `AsyncClient`.
 
-An engine never waits: the driver (`shared_engine.py`, `async_client.py`) decides how to wait.
+An engine never waits: the driver (`shared_engine.py`, `loop_client.py`) decides how to wait.
 
 The first call opens the sockets. The client gives up its sockets and its session, and the next call
 makes new ones,

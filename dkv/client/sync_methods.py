@@ -1,7 +1,8 @@
 """Methods of `Client`. Do not edit: `make format` generates them from `async_methods.py`."""
 
-# ruff: noqa: C416, I001, UP028
+# ruff: noqa: I001, UP028
 
+import operator
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Iterator, Callable, Iterable
@@ -148,9 +149,8 @@ class SyncMethods(ABC):
             page = self._do(calls.keys_after(page, min(leases), end))
             for item in page.items:
                 if item.lease and item.lease != leases.get(item.key, item.lease):
-                    raise calls.lease_error(
-                        item, "use the transaction's `copy`, which overwrites it"
-                    )
+                    instead = "use the transaction's `copy`, which overwrites it"
+                    raise calls.lease_error(item, instead)
         return self._do(request)
 
     def update(
@@ -270,7 +270,11 @@ class SyncMethods(ABC):
         """Return the number and bytes of keys, by the first `depth` levels of their names after
         `prefix`."""
         rows = self._all_parts(partial(calls.space, prefix, depth, level or self.read_level))
-        return calls.add_up([row for row in rows])
+        totals: dict[bytes, SpaceRow] = {}
+        for row in rows:  # every part may have the same names again
+            before = totals.get(row.name, SpaceRow(row.name, 0, 0, 0))
+            totals[row.name] = SpaceRow(row.name, *map(operator.add, before[1:], row[1:]))
+        return tuple(sorted(totals.values()))
 
     # -- the cluster -----------------------------------------------------------------------------
     def members(self) -> dict[str, Any]:

@@ -128,9 +128,7 @@ class AsyncWatch:
         self._kv, self._polls = kv, polls
         self._revision, self._initial, self._progress = revision, initial, progress
         self._given = cursor
-        self._has_delivered = (
-            False  # the application may know keys, so it needs a reset to begin anew
-        )
+        self._has_delivered = False  # the application may know keys: to begin anew needs a reset
         self._position: Cursor | None = None  # of the next poll; None: it has not begun
         self._partial: list[tuple[int, Event]] = []  # of a revision whose rest has not come yet
         # Each with the row before it; 0 for the initial keys, where no watch can continue.

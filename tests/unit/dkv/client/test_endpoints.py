@@ -13,6 +13,7 @@ from dkv.client.engine import Engine
 from dkv.client.node_socket import NodeSocket
 from dkv.host.resolver import Resolver
 from dkv.ids import Address
+from dkv.limits import MIB
 
 PATIENCE_S = 20.0
 
@@ -111,6 +112,20 @@ def test_a_socket_that_nothing_serves_does_not_reconnect(nodes: Nodes) -> None:
     list(line.news(now_us()))
     assert not line.monitor.poll(500)  # libzmq would have tried five times
     line.close()
+
+
+@pytest.mark.parametrize(("size", "is_read"), [(32 * MIB, True), (32 * MIB + 1, False)])
+def test_a_reply_beyond_32_mib_ends_the_connection(nodes: Nodes, size: int, is_read: bool) -> None:
+    node = nodes.start("127.0.0.1")
+    engine = Engine(f"127.0.0.1:{port_of(node)}", None, None, None, True, True, None)
+    engine.open()
+    line = engine.connections[0]
+    drive(line, is_up)
+    line.send(b"")
+    node.send_multipart((node.recv_multipart()[0], bytes(size)))
+    drive(line, lambda events: bool(events or line.socket.poll(0)))
+    assert [len(frame) for frame in line.replies()] == [size] * is_read
+    engine.release()
 
 
 # -- all endpoints -------------------------------------------------------------------------------

@@ -373,6 +373,16 @@ def test_too_many_sessions_is_reported_at_once() -> None:
     assert (table.error.code, table.sent) == (Code.SESSIONS_FULL, [])
 
 
+@pytest.mark.parametrize("code", [Code.DISK_LOW, Code.QUOTA])
+def test_a_lack_of_space_is_reported_after_five_tries_not_at_the_deadline(code: Code) -> None:
+    table = ClientHarness()
+    table.refuse(table.put(), code)
+    for _ in range(4):
+        table.wait(500 * MS)
+        table.refuse(table.take("put"), code)
+    assert (table.error.code, table.error.applied, table.sent) == (code, "no", [])
+
+
 def test_a_lost_session_leaves_a_retry_unknown() -> None:
     table = ClientHarness()
     table.put()

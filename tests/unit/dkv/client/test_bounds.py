@@ -1,0 +1,49 @@
+"""What limits a client's memory, and how far behind a shared poll may be."""
+
+import asyncio
+import tracemalloc
+from typing import TypeVar
+
+from dkv.client import SpaceRow
+from dkv.client.calls import CallSpec
+from dkv.client.sync_methods import SyncMethods
+from dkv.client.watch import SharedPolls, Watched, _Fetch
+from dkv.limits import MIB, SUB_MAX
+from dkv.wire.cursor import Cursor
+
+T = TypeVar("T")
+
+
+class ManyParts(SyncMethods):
+    """Answers `space` in 200 parts with the same 100 names, as a store with much history does."""
+
+    read_level, parts = "linearizable", 200
+
+    def _do(self, request: CallSpec[T]) -> T:
+        self.parts -= 1
+        rows = [(b"%02d/" % name, 1, 2, 3) for name in range(100)]
+        return request.read(((rows, b"more" if self.parts else b""), 1, "n1"))
+
+
+def test_space_needs_memory_for_its_names_not_for_its_parts() -> None:
+    tracemalloc.start()
+    try:
+        rows = ManyParts().space()
+        _now, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert (len(rows), rows[0]) == (100, SpaceRow(b"00/", 200, 400, 600))
+    assert peak < MIB
+
+
+def test_a_watch_joins_no_poll_that_is_more_than_1000_revisions_behind() -> None:
+    """It would see nothing new until the other watch has caught up."""
+
+    async def joins(behind: int) -> bool:
+        polls, watched = SharedPolls(), Watched(b"", b"", None, previous=False, wait_ms=1)
+        poll = _Fetch(asyncio.Event().wait())
+        poll.watches = 1
+        polls.add(watched, Cursor(b"cluster", SUB_MAX), poll)
+        return polls.find(watched, Cursor(b"cluster", (1 + behind) * SUB_MAX)) is poll
+
+    assert [asyncio.run(joins(x)) for x in (-1, 0, 1_000, 1_001)] == [False, True, True, False]
