@@ -115,16 +115,14 @@ class AddressBook:
 
     def names(self, config: Configuration) -> tuple[str, ...]:
         """The names of the members, as far as this node knows."""
-        newer = (name for statement in self.newer for name in statement.members.names)
+        newer = [name for statement in self.newer for name in statement.members.names]
         founders = tuple(self._stated) if self.is_new(config) else ()
         return tuple(dict.fromkeys((*config.names, *newer, *founders)))
 
     def roster(self, config: Configuration) -> Roster:
         """The members, and the removed ones, which are told so when they connect."""
         names = self.names(config)
-        gone = tuple(
-            dict.fromkeys(record.name for record in config.removed if record.name not in names)
-        )
+        gone = tuple({record.name: None for record in config.removed if record.name not in names})
         known = tuple(self.of(name) for name in (*names, *gone) if self.of(name)[1])
         return Roster(known, gone, unconfirmed=bool(self.newer))
 
@@ -184,7 +182,7 @@ class AddressBook:
             teller, Configuration(records, formed_index=letter.index, index=letter.index)
         )
         if self.newer[:1] != (statement,):
-            self.newer = (statement, *(w for w in self.newer if w is not before))
+            self.newer = (statement, *[w for w in self.newer if w is not before])
 
     def _who_answers_for(self, teller: MemberRecord, config: Configuration) -> MemberRecord:
         """The member whose word this is. A member by our log speaks for itself. For a node that

@@ -24,7 +24,7 @@ def was_replaced(config: Configuration, stated: MemberRecord, serial_of: SerialR
     record = config.record(stated.name)
     if not stated.key or (record is not None and record.key == stated.key):
         return False
-    former = (known for known in config.removed if known.name == stated.name)
+    former = [known for known in config.removed if known.name == stated.name]
     others = [known for known in (record, *former) if known is not None and known.key != stated.key]
     serial = serial_of(stated.certificate)
     return any(known.certificate and serial_of(known.certificate) >= serial for known in others)

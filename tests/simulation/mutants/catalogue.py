@@ -335,7 +335,8 @@ CATALOGUE = (
                 handlers,
                 "_pass_term",
                 "    if letter.term < raft.term:\n",
-                "    if letter.term < raft.term and not isinstance(letter, Appended):\n",
+                "    if letter.term < raft.term:\n"
+                "        if isinstance(letter, Appended):\n            return True\n",
             ),
             Edit(
                 replication,

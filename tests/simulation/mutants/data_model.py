@@ -10,8 +10,7 @@ from dkv.kv.leases import LeasedKeys, Leases
 from dkv.kv.reads import list_leases as lease_list
 from dkv.kv.reads.watch import WatchPoll
 from dkv.kv.txn import Decision
-from dkv.raft import lease_expiry
-from dkv.raft.roles import Leader
+from dkv.raft import election, lease_expiry
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.mutants import profiles as to
 from tests.simulation.scenarios.test_lease_share import grant_near_the_share
@@ -83,7 +82,14 @@ DATA_MODEL = (
         "tick_after_an_election",
         "A new leader lets leases expire before their holders have had time to find it.",
         to.NEW_LEADERS,
-        (Edit(Leader, "__init__", "now_us + EXPIRY_GRACE_US", "now_us"),),
+        (
+            Edit(
+                election,
+                "_become_leader",
+                "replication.beat(",
+                "lead.grace_us = 0; replication.beat(",
+            ),
+        ),
     ),
     Mutant(
         "lease_keys_in_set_order",
