@@ -98,7 +98,7 @@ class Node:
         )
 
     def _stores(self) -> Any:
-        return SimpleNamespace(table=self._open_table, staged=self._directory.staged)
+        return SimpleNamespace(state_store=self._open_table, staged=self._directory.staged)
 
     def _open_table(self, disk: int) -> SqliteStateStore:
         self.table = self._directory.state_store(disk)

@@ -49,7 +49,7 @@ class _Found:
         self._scan()
 
     def _stores(self) -> Any:
-        return SimpleNamespace(table=self._open_table, staged=self._directory.staged)
+        return SimpleNamespace(state_store=self._open_table, staged=self._directory.staged)
 
     def _open_table(self, disk: int) -> SqliteStateStore:
         self.table = self._directory.state_store(disk)
