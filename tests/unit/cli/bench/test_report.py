@@ -9,7 +9,7 @@ from dkv.cli.bench.generator import Result
 from dkv.cli.bench.latency import Latencies
 from dkv.cli.bench.report import Measured, bars
 from dkv.cli.output import time_words
-from tests.unit.tools.test_load_costs import AFTER, BEFORE
+from tests.unit.cli.bench.test_costs import AFTER, BEFORE
 
 PLAN: dict[str, Any] = {"outstanding": 4, "clients": 2, "single": True}
 
