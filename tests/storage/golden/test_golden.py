@@ -61,7 +61,9 @@ def test_a_log_gives_the_same_states_and_answers(release: Path, restarts: bool) 
         records, log.replay(records, restarts=restarts), strict=True
     ):
         assert (record["about"], state_hash, answers) == (
-            *(record["about"], record["hash"], record["answers"]),
+            record["about"],
+            record["hash"],
+            record["answers"],
         )
 
 

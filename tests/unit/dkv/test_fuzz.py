@@ -85,7 +85,12 @@ BODIES: st.SearchStrategy[bytes] = st.tuples(
 SMALL = st.integers(0, 3) | NUMBERS
 FRAMES = st.one_of(
     st.tuples(
-        *(st.just(PROTOCOL), st.just(7), SMALL, SMALL, SMALL, SMALL),
+        st.just(PROTOCOL),
+        st.just(7),
+        SMALL,
+        SMALL,
+        SMALL,
+        SMALL,
         st.lists(operations(), max_size=3),
     ).map(msgpack.packb),
     ANYTHING.map(msgpack.packb),

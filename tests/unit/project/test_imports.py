@@ -32,33 +32,39 @@ ACTORS = {
 
 # The standard library that the pure part may use: nothing that waits, reads files or draws numbers.
 PURE = {
-    *(
-        "array",
-        "bisect",
-        "collections",
-        "contextlib",
-        "ctypes",  # see ONLY_IN
-        "dataclasses",
-        "enum",
-        "functools",
-        "gc",
-        "hashlib",
-        "heapq",
-        "ipaddress",
-        "itertools",
-        "msgpack",
-        "msgspec",
-        "random",
-        "re",
-    ),
-    *("operator", "struct", "types", "typing", "zlib"),
+    "array",
+    "bisect",
+    "collections",
+    "contextlib",
+    "ctypes",  # see ONLY_IN
+    "dataclasses",
+    "enum",
+    "functools",
+    "gc",
+    "hashlib",
+    "heapq",
+    "ipaddress",
+    "itertools",
+    "msgpack",
+    "msgspec",
+    "random",
+    "re",
+    "operator",
+    "struct",
+    "types",
+    "typing",
+    "zlib",
 }
 
 # Module → the only files that may import it.
 ONLY_IN = {
     "zmq": (
-        *("actors/net/*.py", "actors/process/event_loop.py", "actors/process/network.py"),
-        *("dkv/client/*.py", "cli/bench/connection.py", "cli/bench/generator.py"),
+        "actors/net/*.py",
+        "actors/process/event_loop.py",
+        "actors/process/network.py",
+        "dkv/client/*.py",
+        "cli/bench/connection.py",
+        "cli/bench/generator.py",
         "cli/conformance/harness.py",
         "dkv/testing/cluster.py",
     ),
@@ -75,8 +81,13 @@ ONLY_IN = {
     "click": ("cli/*.py",),
     "rich": ("cli/*.py",),
     "time": (
-        *("actors/process/*.py", "actors/net/*.py", "actors/storage/*.py", "dkv/host/resolver.py"),
-        *("cli/*.py", "dkv/client/engine.py", "dkv/client/connections.py"),
+        "actors/process/*.py",
+        "actors/net/*.py",
+        "actors/storage/*.py",
+        "dkv/host/resolver.py",
+        "cli/*.py",
+        "dkv/client/engine.py",
+        "dkv/client/connections.py",
         "dkv/client/gevent_compat.py",
         "dkv/testing/node.py",
     ),
@@ -99,19 +110,23 @@ ONLY_IN = {
         "cli/*.py",
     ),
     "threading": (
-        *("actors/process/*.py", "actors/net/authenticator.py", "actors/storage/local_settings.py"),
-        *(
-            "actors/storage/state_writer.py",
-            "dkv/client/gevent_compat.py",
-            "dkv/client/sync_wrappers.py",
-        ),
+        "actors/process/*.py",
+        "actors/net/authenticator.py",
+        "actors/storage/local_settings.py",
+        "actors/storage/state_writer.py",
+        "dkv/client/gevent_compat.py",
+        "dkv/client/sync_wrappers.py",
         "actors/net/mailbox.py",  # the log may send letters from the second thread
-        *("dkv/host/resolver.py", "cli/*.py"),
+        "dkv/host/resolver.py",
+        "cli/*.py",
     ),
     "secrets": ("dkv/security/*.py", "cli/*.py"),
     "socket": (
-        *("actors/process/http_server.py", "actors/net/descriptors.py", "dkv/host/resolver.py"),
-        *("dkv/client/*.py", "cli/*.py"),
+        "actors/process/http_server.py",
+        "actors/net/descriptors.py",
+        "dkv/host/resolver.py",
+        "dkv/client/*.py",
+        "cli/*.py",
     ),
     "prometheus_client": ("actors/process/metrics.py",),
     "ctypes": ("actors/*.py", "cli/*.py"),
@@ -212,8 +227,12 @@ def test_the_state_machine_does_not_import_raft() -> None:
 
 def test_the_core_has_no_io() -> None:
     impure_on_purpose = (
-        *("dkv/client/", "dkv/security/", "dkv/testing/"),
-        *("actors/settings.py", "dkv/host/files.py", "dkv/host/resolver.py"),
+        "dkv/client/",
+        "dkv/security/",
+        "dkv/testing/",
+        "actors/settings.py",
+        "dkv/host/files.py",
+        "dkv/host/resolver.py",
     )
     impure = [i for i in _in("dkv/", *impure_on_purpose) if i.top not in PURE and i.top != "dkv"]
     assert impure == []

@@ -70,7 +70,11 @@ def test_readers_may_look_admins_change_and_nodes_join(op: str, role: str) -> No
 @pytest.mark.parametrize(
     "op",
     [
-        *(("put", b"k", b"v"), ("get", b"k"), ("status",), ("members",), ("open_session",)),
+        ("put", b"k", b"v"),
+        ("get", b"k"),
+        ("status",),
+        ("members",),
+        ("open_session",),
         ("join", "n5", 7),
     ],
 )

@@ -28,8 +28,15 @@ class SlowFront(GatewayHarness):
         super().__init__()
         counters = Counters()
         self.gateway = Gateway(
-            *("n1", self.limits, Admission(self.limits, None, counters), other_facts),
-            *(self.applied, Unsent(), counters, FOUNDING, no_key),
+            "n1",
+            self.limits,
+            Admission(self.limits, None, counters),
+            other_facts,
+            self.applied,
+            Unsent(),
+            counters,
+            FOUNDING,
+            no_key,
             slow_us=100 * MS,
         )
         self.said: list[LogLine] = []
