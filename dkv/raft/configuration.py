@@ -78,7 +78,7 @@ class Configuration:
     def voters(self) -> tuple[str, ...]:
         return tuple(record.name for record in self.records if record.voting)
 
-    @property
+    @cached_property
     def members(self) -> tuple[tuple[str, int], ...]:
         """(name, disk) of each member. The disk is UNKNOWN before FORMED, and until an invited node
         joins."""

@@ -34,4 +34,5 @@ class AcknowledgedIndexes:
 
     def of_members(self, config: Configuration) -> tuple[Held, ...]:
         """What this node knows of the members' disks, to be sent and saved."""
-        return tuple((disk, self.of(disk)) for _name, disk in config.members if self.of(disk))
+        known = self._known
+        return tuple([(disk, known[disk]) for _name, disk in config.members if known.get(disk)])
