@@ -111,12 +111,12 @@ class SnapshotReceiver:
     def receive(self, chunk: Chunk) -> Meta | None:
         """Keep a chunk. Returns the new state's metadata if the snapshot is complete; else asks for
         the next chunk. A late chunk, or one that was not asked for, changes nothing."""
-        if self.store is None or chunk.row != self.last_id or RECEIVING in self._runner:
+        if self.store is None or chunk.version_id != self.last_id or RECEIVING in self._runner:
             return None
-        again = chunk.head != self._packed_meta  # the end begins, or begins with another entry
+        again = chunk.meta != self._packed_meta  # the end begins, or begins with another entry
         if chunk.place != (0 if again else len(self.sessions)):
             return None
-        parts = (chunk.row, chunk.versions, chunk.sessions, chunk.head)
+        parts = (chunk.version_id, chunk.versions, chunk.sessions, chunk.meta)
         if running_checksum(self._checksum, *parts) != chunk.checksum:
             self._counters.add("chunks_unsound")
             return None
@@ -139,11 +139,11 @@ class SnapshotReceiver:
             self._bytes += len(chunk.versions)
         if again:
             self._copy, self.sessions = 0, []
-        self._checksum, self._packed_meta = chunk.checksum, chunk.head
+        self._checksum, self._packed_meta = chunk.checksum, chunk.meta
         self.sessions.extend(chunk.sessions)
-        if not chunk.head:
+        if not chunk.meta:
             return None
-        meta = read_meta(chunk.head, self._disk)
+        meta = read_meta(chunk.meta, self._disk)
         self._copy = meta.applied
         return None if chunk.more else self._whole(meta)
 

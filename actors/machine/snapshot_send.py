@@ -36,11 +36,11 @@ class SnapshotSender:
         copy = self._copies.get(asked.member)
         if asked.copy and copy is not None and copy.applied == asked.copy:
             return self._rest(asked, copy._replace(asked_us=now_us), ())
-        if asked.row // SUB_MAX > state.revision:
+        if asked.version_id // SUB_MAX > state.revision:
             return None  # the member has more than this replica
-        found = state.store.scan(asked.row, self._chunk_bytes)
+        found = state.store.scan(asked.version_id, self._chunk_bytes)
         versions = first_within(self._chunk_bytes, found, version_bytes)
-        last = versions[-1][0] if versions else asked.row
+        last = versions[-1][0] if versions else asked.version_id
         if len(versions) < len(found) or state.store.scan(last, 1):
             return _chunk(asked, 0, versions, (), b"", more=True)
         self._copies = {n: c for n, c in self._copies.items() if now_us - c.asked_us < COPY_US}
@@ -78,7 +78,7 @@ def _chunk(
     more: bool,
 ) -> ChunkRead:
     packed = pack_versions(versions) if versions else b""
-    checksum = running_checksum(asked.checksum, asked.row, packed, sessions, packed_meta)
+    checksum = running_checksum(asked.checksum, asked.version_id, packed, sessions, packed_meta)
     return ChunkRead(
-        asked.member, Chunk(asked.row, place, checksum, packed, sessions, packed_meta, more)
+        asked.member, Chunk(asked.version_id, place, checksum, packed, sessions, packed_meta, more)
     )

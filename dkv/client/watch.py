@@ -21,7 +21,7 @@ from dkv.wire.operations import end_of_prefix
 
 RETRY_S = 0.1  # after a call that no node has answered
 _WAIT_MS, _WAIT_MS_PROGRESS, _WAIT_MS_REST = 20_000, 5_000, 10
-_SHARED_ROWS = 1_000 * SUB_MAX  # a watch joins a poll that began at most so much earlier
+_SHARED_IDS = 1_000 * SUB_MAX  # a watch joins a poll that began at most so much earlier
 # It is of no cluster, so every node answers `compacted`, and the watch begins with a reset.
 RESET_CURSOR = Cursor(b"reset", SUB_MAX - 1).pack()
 
@@ -36,7 +36,7 @@ class Watched(NamedTuple):
     wait_ms: int
 
 
-# The events, each with the row before it, and the cursor after them.
+# The events, each with the version id before it, and the cursor after them.
 _Polled = tuple[list[tuple[int, Event]], Cursor]
 
 
@@ -71,7 +71,7 @@ class SharedPolls:
 
     def find(self, watched: Watched, position: Cursor) -> _Fetch | None:
         """Return a running poll that began at this position or shortly before it."""
-        lowest = position.cluster, position.row - _SHARED_ROWS
+        lowest = position.cluster, position.version_id - _SHARED_IDS
         for poll in self._polls.get(watched, ()):
             is_near = poll.cursor is not None and lowest <= poll.cursor <= position
             is_running = not poll.task.done() and poll.task.get_loop() is asyncio.get_running_loop()
@@ -131,7 +131,7 @@ class AsyncWatch:
         self._has_delivered = False  # the application may know keys: to begin anew needs a reset
         self._position: Cursor | None = None  # of the next poll; None: it has not begun
         self._partial: list[tuple[int, Event]] = []  # of a revision whose rest has not come yet
-        # Each with the row before it; 0 for the initial keys, where no watch can continue.
+        # Each with the version id before it; 0 for the initial keys, where no watch can continue.
         self._events: deque[tuple[int, Event]] = deque()
         self._fetching: _Fetch | None = None
         self._is_closed = False
@@ -142,11 +142,11 @@ class AsyncWatch:
         position = self._position  # read first: another thread may be adding events
         if position is None:
             return self._given
-        row = next((row for row, _event in self._partial[:1]), position.row)
-        row = self._events[0][0] if self._events else row
-        if not row:
+        after = next((after for after, _event in self._partial[:1]), position.version_id)
+        after = self._events[0][0] if self._events else after
+        if not after:
             return RESET_CURSOR if self._has_delivered else b""
-        return Cursor(position.cluster, row).pack()
+        return Cursor(position.cluster, after).pack()
 
     def __await__(self) -> Generator[Any, None, Self]:
         return self.__aenter__().__await__()
@@ -273,8 +273,8 @@ class AsyncWatch:
                 raise
             self._join(_Fetch(asyncio.sleep(RETRY_S)))
         else:
-            if polled and position and polled[1].row >= position.row:
-                self._add([each for each in polled[0] if each[0] >= position.row], polled[1])
+            if polled and position and polled[1].version_id >= position.version_id:
+                self._add([each for each in polled[0] if each[0] >= position.version_id], polled[1])
 
     async def _start(self) -> None:
         if self._initial and not self._given:
@@ -307,7 +307,7 @@ class AsyncWatch:
             held[-1] = held[-1][0], held[-1][1]._replace(last=False)
         events = held + events
         if self._progress and not events and cursor.is_whole:  # else later events may be known
-            events = [(cursor.row, Event("progress", revision=through))]
+            events = [(cursor.version_id, Event("progress", revision=through))]
         self._events += [each for each in events if each[1].revision <= through]
         self._partial = [each for each in events if each[1].revision > through]
         self._position = cursor

@@ -151,7 +151,7 @@ class Fetch(NamedTuple):
     last: int
 
 
-class TrimHead(NamedTuple):
+class AdvanceBase(NamedTuple):
     """Delete the log's entries through this index. The log answers with the `Position` of its new
     base: it holds only what follows that entry."""
 
@@ -184,7 +184,7 @@ class DiskSpaceChanged(NamedTuple):
     """How full the disk is: 0 enough space, 1 low (refuse what needs space), 2 critical (accept no
     entries)."""
 
-    level: int
+    space: int
 
 
 # == consensus → state machine ===================================================================
@@ -202,7 +202,7 @@ class ReadChunk(NamedTuple):
 
     member: str
     configuration: bytes
-    row: int
+    version_id: int
     copy: int
     place: int
     checksum: bytes
@@ -542,8 +542,8 @@ class Heartbeat(NamedTuple):
 
 
 class HeartbeatAcked(NamedTuple):
-    """The answer to a Heartbeat; it never waits for the log. `space` is the level of the member's
-    disk, as in DiskSpaceChanged. `level` and `version` are those of its software
+    """The answer to a Heartbeat; it never waits for the log. `space` says how full the member's
+    disk is, as in DiskSpaceChanged. `level` and `version` are those of its software
     (`dkv.release`)."""
 
     term: int
@@ -580,35 +580,35 @@ class InstallSnapshot(NamedTuple):
 
 class AskChunk(NamedTuple):
     """From the receiving state machine to the leader's consensus actor: send the versions after
-    `row`. When it has all versions, it asks for the sessions from `place` on, of the copy made at
-    entry `copy`. `checksum` is the running checksum of everything received so far. Any member that
-    has applied as much can answer."""
+    `version_id`. When it has all versions, it asks for the sessions from `place` on, of the copy
+    made at entry `copy`. `checksum` is the running checksum of everything received so far. Any
+    member that has applied as much can answer."""
 
-    row: int
+    version_id: int
     copy: int
     place: int
     checksum: bytes
 
 
 class Chunk(NamedTuple):
-    """One part of a snapshot: the versions after `row`, in order. The last part also has the
-    metadata (`head`) and the sessions from `place` on; `more` says that further sessions follow.
-    `checksum` continues the checksum in AskChunk. The letter has no term, because all members apply
-    the same entries."""
+    """One part of a snapshot: the versions after `version_id`, in order. The last part also has
+    the metadata (`meta`) and the sessions from `place` on; `more` says that further sessions
+    follow. `checksum` continues the checksum in AskChunk. The letter has no term, because all
+    members apply the same entries."""
 
-    row: int
+    version_id: int
     place: int
     checksum: bytes
     versions: bytes
     sessions: tuple[tuple[int, bytes], ...]
-    head: bytes
+    meta: bytes
     more: bool
 
 
 # fmt: off
 Letter = (
     FromPeer | FromClient | Propose | ReadIndex | AskLeader | Refused | ReadAt | LeaderAnswered
-    | LeaderChanged | LeaderHeard | Write | Fetch | TrimHead | DeclareDataLost | Saved | Fetched
+    | LeaderChanged | LeaderHeard | Write | Fetch | AdvanceBase | DeclareDataLost | Saved | Fetched
     | Position | DiskSpaceChanged | Apply | ReadChunk | Durable | NextExpiry | StateHashed
     | ChunkRead | Installed | Identified | Read | ForgetReads | AwaitChanges | ReadAnswered
     | Applied | StateCommitted | Roster | Probe | LogLine | Stop | Stopped | Hello

@@ -78,7 +78,7 @@ def pass_fetched(raft: Raft, role: Role, _me: Peer, letter: Fetched) -> None:
 
 
 def note_space(raft: Raft, _role: Role, _me: Peer, letter: DiskSpaceChanged) -> None:
-    raft.space = letter.level
+    raft.space = letter.space
 
 
 def note_durable(raft: Raft, _role: Role, _me: Peer, letter: Durable) -> None:

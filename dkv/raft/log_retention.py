@@ -2,7 +2,7 @@
 
 from dkv.letters.address import Local, Peer
 from dkv.letters.entries import WINDOW_BYTES, Position
-from dkv.letters.messages import APPEND_BYTES_MAX, TrimHead
+from dkv.letters.messages import APPEND_BYTES_MAX, AdvanceBase
 from dkv.limits import BACKLOG_BYTES_MAX
 from dkv.raft.core import Raft
 from dkv.raft.roles import Role
@@ -28,7 +28,7 @@ def trim(raft: Raft) -> None:
         return  # the log must not begin after an unfinished formation
     if through > raft.writes.trimmed:
         raft.writes.trimmed = through
-        raft.post(Local.LOG, TrimHead(through))
+        raft.post(Local.LOG, AdvanceBase(through))
 
 
 def note_base(raft: Raft, _role: Role, _me: Peer, base: Position) -> None:

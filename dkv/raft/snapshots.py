@@ -41,7 +41,7 @@ def read_chunk(raft: Raft, lead: Leader, peer: Peer, letter: AskChunk) -> None:
         chunk = ReadChunk(
             peer.name,
             packed,
-            letter.row,
+            letter.version_id,
             copy=letter.copy,
             place=letter.place,
             checksum=letter.checksum,

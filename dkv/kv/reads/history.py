@@ -15,7 +15,7 @@ from dkv.kv.state import State
 from dkv.kv.steps import STEP_US, Steps
 from dkv.kv.version import Version, VersionTuple, version_bytes
 from dkv.limits import LIST_BYTES_MAX
-from dkv.wire.cursor import ROW_BYTES
+from dkv.wire.cursor import VERSION_ID_BYTES
 from dkv.wire.operations import Malformed
 
 
@@ -27,7 +27,7 @@ def key_history(state: State, fields: dict[str, Any]) -> Steps[bytes]:
     room, end_us = LIST_BYTES_MAX, state.work_us + STEP_US
     while version_id := _next_id(state, key, last):
         if last and (len(items) >= fields["limit"] or room <= 0):
-            token = last.id.to_bytes(ROW_BYTES) + state.incarnation.nonce
+            token = last.id.to_bytes(VERSION_ID_BYTES) + state.incarnation.nonce
             break
         last = state.version(version_id)
         items.append(last.item())
@@ -40,9 +40,9 @@ def key_history(state: State, fields: dict[str, Any]) -> Steps[bytes]:
 
 def _last_shown(state: State, key: bytes, token: bytes) -> Version:
     """The id comes from a client, and `Store.version` takes a missing one for damage."""
-    version_id = int.from_bytes(token[:ROW_BYTES])
-    if len(token) in (ROW_BYTES, ROW_BYTES + NONCE_BYTES) and version_id:
-        state.check_nonce(token[ROW_BYTES:])
+    version_id = int.from_bytes(token[:VERSION_ID_BYTES])
+    if len(token) in (VERSION_ID_BYTES, VERSION_ID_BYTES + NONCE_BYTES) and version_id:
+        state.check_nonce(token[VERSION_ID_BYTES:])
         if version_id <= state.floor:
             raise Malformed(Code.COMPACTED, f"history begins at revision {state.compacted}")
         if version_id > state.last_id:

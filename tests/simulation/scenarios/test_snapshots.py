@@ -86,7 +86,7 @@ def chunks_from_now(world: World) -> list[int]:
 
     def look(_sender: str, _receiver: str, letter: object) -> bool:
         if isinstance(letter, Chunk):
-            rows.append(letter.row)
+            rows.append(letter.version_id)
         return True
 
     world.peer_filter = look
@@ -163,7 +163,7 @@ def test_lost_duplicated_and_late_chunks_do_no_harm(seed: int) -> None:
 def test_a_late_snapshot_does_not_replace_newer_state() -> None:
     world = World(1, retention=SHORT, sizes=SMALL)
     leader, lagging = left_behind(world)
-    world.peer_filter = lambda _a, _b, x: not (isinstance(x, Chunk) and x.head and not x.more)
+    world.peer_filter = lambda _a, _b, x: not (isinstance(x, Chunk) and x.meta and not x.more)
     world.heal()
     world.run_until(lambda: bool(world.held))
     late = [*world.held]
@@ -300,7 +300,7 @@ def test_a_last_chunk_changes_nothing_if_the_log_has_brought_more() -> None:
     world.cut(lagging)
     write(world, leader, 30)
     world.run(3 * SECOND)
-    world.peer_filter = lambda _a, _b, x: not (isinstance(x, Chunk) and x.head)
+    world.peer_filter = lambda _a, _b, x: not (isinstance(x, Chunk) and x.meta)
     world.heal()
     world.run_until(lambda: bool(world.held))
     _envelope, (chunk,) = unseal(world.held[0][2])
@@ -311,7 +311,7 @@ def test_a_last_chunk_changes_nothing_if_the_log_has_brought_more() -> None:
     assert world.put(keeper, b"newer", b"").ok
     world.run_until(lambda: world.get(lagging, b"newer", serializable=True).found)
     applied = world.nodes[lagging].state.applied
-    assert machine._receiver.last_id == chunk.row
+    assert machine._receiver.last_id == chunk.version_id
     world.deliver(lagging, Local.MACHINE, chunk)
     world.run(SECOND)
     assert world.nodes[lagging].state.applied >= applied

@@ -38,12 +38,12 @@ from dkv.letters.entries import (
     position_of,
 )
 from dkv.letters.messages import (
+    AdvanceBase,
     Apply,
     Durable,
     Roster,
     StateCommitted,
     Stop,
-    TrimHead,
     Write,
 )
 from dkv.limits import KIB, MS
@@ -227,7 +227,7 @@ class Life:
         )
         return rng.choice(ops)
 
-    def cut(self) -> TrimHead | None:
+    def cut(self) -> AdvanceBase | None:
         """Delete the head of the log, at most up to what state.db holds."""
         through = self.durable - self.rng.randint(0, 20)
         if through <= max(self.base.index, 1):  # the first configuration is deleted with it
@@ -235,7 +235,7 @@ class Life:
         place = through - self.base.index
         self.base = position_of(self.tail[place - 1])
         del self.tail[:place]
-        return TrimHead(through)
+        return AdvanceBase(through)
 
     def log_turn(self, *letters: Any) -> None:
         """Run one batch, which is one transaction. Its promise is marked when `handle` has

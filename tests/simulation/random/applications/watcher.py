@@ -53,7 +53,7 @@ class Watcher(Application):
         check = WatchCheck(model, options | {"start": start, "end": end}, None)
         watch = await self.kv.watch(revision=revision, **options)
         if not options["initial"]:
-            check.after = row_before(revision) if revision else read_cursor(watch.cursor).row
+            check.after = row_before(revision) if revision else read_cursor(watch.cursor).version_id
         elif watch.cursor:  # there are no initial keys
             check.end_initial(watch.cursor)
         return watch, check

@@ -34,14 +34,14 @@ def row_before(revision: int) -> int:
 def check_poll(model: ModelStore, asked: Asked, told: Any, counts: Counter[str]) -> None:
     fields = arguments_of(asked.op)
     cursor, revision = fields["cursor"], fields["revision"]
-    after = read_cursor(cursor).row if cursor else row_before(revision or asked.revision + 1)
+    after = read_cursor(cursor).version_id if cursor else row_before(revision or asked.revision + 1)
     if isinstance(told, Compacted) and cursor != RESET_CURSOR:
         first = model.compacted + fields["previous"]
         assert (after + 1) // SUB_MAX < told.first <= first, f"compacted without need: {fields}"
         counts["watches_compacted"] += 1
     if isinstance(told, RequestError):
         return
-    events, reached, through, whole = told[0], read_cursor(told[1]).row, *told[2:]
+    events, reached, through, whole = told[0], read_cursor(told[1]).version_id, *told[2:]
     newest = max(after, row_before(model.revision + 1))
     assert after <= reached <= newest, f"a cursor at {reached} is not within {after} to {newest}"
     assert (through + 1, whole) == ((reached + 1) // SUB_MAX, (reached + 1) % SUB_MAX == 0), told
@@ -93,4 +93,4 @@ class WatchCheck:
         assert position.through >= self._earliest, "the initial keys are stale"
         there = items_within(self._model.past[position.through], fields["start"], fields["end"])
         assert self._initial == there, f"the initial keys are {self._initial}, not {there}"
-        self.after = position.row
+        self.after = position.version_id

@@ -17,7 +17,7 @@ from dkv.errors import ExitCode, Fault
 from dkv.ids import ClusterSeed
 from dkv.letters.address import Instant
 from dkv.letters.entries import Entry, Kind, Position, follow, genesis, position_of
-from dkv.letters.messages import TrimHead, Write
+from dkv.letters.messages import AdvanceBase, Write
 from dkv.limits import MIB, MS, NEVER_US, ClusterLimits
 from dkv.raft.configuration import MemberRecord, pack_change, pack_members
 from tests.harness.stores import MemoryDiskSpace, MemoryLogStore, MemoryWatermarkStore, SimDisk
@@ -48,7 +48,7 @@ def cut(disk: SimDisk, through: int) -> HardState:
     log = Log(
         log_store, watermark_store, disk_space, hard, watermark, last, (), configuring, Counters()
     )
-    log.handle([TrimHead(through)], Instant(0, 0))
+    log.handle([AdvanceBase(through)], Instant(0, 0))
     assert disk.hard is not None
     return disk.hard
 
@@ -114,7 +114,7 @@ def test_log_db_and_its_wal_give_the_space_back(tmp_path: Path, is_idle: bool) -
         return Write(len(held) - last.index, 0, (held[-1],), 1, 0, len(held), ())
 
     log.handle([write(MIB) for _ in range(10)], Instant(0, 0))
-    log.handle([TrimHead(len(held) - 1)], Instant(0, 0))
+    log.handle([AdvanceBase(len(held) - 1)], Instant(0, 0))
     assert 10 * MIB < log_store.sizes()["log_bytes"] < 23 * MIB
     if is_idle:
         while log.deadline < NEVER_US:

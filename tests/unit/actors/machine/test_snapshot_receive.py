@@ -181,7 +181,7 @@ def damaged(chunk: Chunk) -> Iterator[Chunk]:
     yield chunk._replace(versions=chunk.versions[1:])
     yield chunk._replace(versions=b"")
     yield chunk._replace(checksum=bytes(8))
-    yield chunk._replace(row=chunk.row + 1)
+    yield chunk._replace(version_id=chunk.version_id + 1)
     yield chunk._replace(place=1)
 
 
@@ -205,13 +205,13 @@ JUNK: list[dict[str, Any]] = [
     {"versions": msgpack.packb(["x"] * 10)},
     {"versions": msgpack.packb(((2**40, 2**41), (b"k",), *[0] * 8))},
     {"versions": msgpack.packb((1, b"k", b"v", 1, 1, 0, "", 0, 0, 77))},
-    {"versions": b"", "head": b"\xc1"},
-    {"versions": b"", "head": msgpack.packb(7)},
-    {"versions": b"", "head": msgpack.packb((1,) * 40)},
-    {"versions": b"", "head": msgpack.packb(Meta(0, 5))},
-    {"versions": b"", "head": msgpack.packb(Meta(0, 5)), "sessions": ((1, b"\xc1"),)},
-    {"versions": b"", "head": msgpack.packb(Meta(0, 5)), "sessions": ((1, msgpack.packb((1, 2))),)},
-    {"versions": b"", "head": msgpack.packb(("x",) * len(Meta._fields))},
+    {"versions": b"", "meta": b"\xc1"},
+    {"versions": b"", "meta": msgpack.packb(7)},
+    {"versions": b"", "meta": msgpack.packb((1,) * 40)},
+    {"versions": b"", "meta": msgpack.packb(Meta(0, 5))},
+    {"versions": b"", "meta": msgpack.packb(Meta(0, 5)), "sessions": ((1, b"\xc1"),)},
+    {"versions": b"", "meta": msgpack.packb(Meta(0, 5)), "sessions": ((1, msgpack.packb((1, 2))),)},
+    {"versions": b"", "meta": msgpack.packb(("x",) * len(Meta._fields))},
 ]
 
 
@@ -222,7 +222,7 @@ def test_nonsense_with_a_valid_checksum_discards_only_the_received_part(
     receiver = Receiver(source, reopen().stores)
     receiver.go_on(3)
     chunk = receiver.chunk()._replace(more=False, **junk)
-    parts = (chunk.row, chunk.versions, chunk.sessions, chunk.head)
+    parts = (chunk.version_id, chunk.versions, chunk.sessions, chunk.meta)
     chunk = chunk._replace(checksum=running_checksum(receiver.staging._checksum, *parts))
     assert receiver.staging.receive(chunk) is None
     assert receiver.counters.get("snapshots_damaged") == 1
@@ -233,7 +233,10 @@ def test_nonsense_with_a_valid_checksum_discards_only_the_received_part(
 def test_a_replica_that_has_less_than_the_member_does_not_answer(source: Replica) -> None:
     asked = ReadChunk("n9", b"", (source.state.revision + 1) * SUB_MAX, 0, 0, bytes(8))
     assert SnapshotSender(CHUNK_BYTES).answer(source.state, asked, 1) is None
-    assert SnapshotSender(CHUNK_BYTES).answer(source.state, asked._replace(row=0), 1) is not None
+    assert (
+        SnapshotSender(CHUNK_BYTES).answer(source.state, asked._replace(version_id=0), 1)
+        is not None
+    )
 
 
 def test_copies_of_sessions_do_not_last(source: Replica) -> None:

@@ -56,7 +56,7 @@ def test_each_poll_is_told_exactly_the_changes_of_its_range(seed: int) -> None:
             runner.run()
         for _to, (number, _places, (answer,), *_rest) in runner.out:
             ((events, cursor, *_progress),) = read_answer(answer)[2]
-            ((start, end), after), reached = asked.pop(number), read_cursor(cursor).row
+            ((start, end), after), reached = asked.pop(number), read_cursor(cursor).version_id
             passed = [(row, key) for row, key in history if after < row <= reached]
             wanted = [(row, key) for row, key in passed if start <= key and (not end or key < end)]
             assert [(event[2] * SUB_MAX + event[8], event[0]) for event in events] == wanted

@@ -46,7 +46,7 @@ ELSEWHERE = {  # other actors or event loops read them
     "LeaderHeard",
     "Write",
     "Fetch",
-    "TrimHead",
+    "AdvanceBase",
     "DeclareDataLost",
     "Apply",
     "ReadChunk",

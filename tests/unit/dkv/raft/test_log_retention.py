@@ -3,39 +3,39 @@
 import pytest
 
 from dkv.letters.address import Local
-from dkv.letters.messages import Appended, DiskSpaceChanged, Durable, Heartbeat, TrimHead
+from dkv.letters.messages import AdvanceBase, Appended, DiskSpaceChanged, Durable, Heartbeat
 from dkv.limits import MIB, RETENTION, LogRetention
 from tests.harness.raft_harness import N1, N2, RaftHarness, log_of, sealed, to, writes
 
 LONG = RETENTION.tail + RETENTION.step + 1
 
 
-def cuts(*, keep_log: bool) -> list[TrimHead]:
+def cuts(*, keep_log: bool) -> list[AdvanceBase]:
     """The trims of a long log that is complete on every disk and in state.db."""
     retention = None if keep_log else RETENTION
     desk = RaftHarness(*[1] * LONG, term=1, commit=LONG, retention=retention)
     out = desk.take(N2, Heartbeat(1, 1, LONG, 0, LONG))
     out += desk.take(N1, Durable(LONG))
-    return [letter for letter in to(Local.LOG, out) if isinstance(letter, TrimHead)]
+    return [letter for letter in to(Local.LOG, out) if isinstance(letter, AdvanceBase)]
 
 
 def test_entries_that_every_member_has_are_trimmed_except_the_newest() -> None:
-    assert cuts(keep_log=False) == [TrimHead(LONG - RETENTION.tail)]
+    assert cuts(keep_log=False) == [AdvanceBase(LONG - RETENTION.tail)]
 
 
-def lagging(retention: LogRetention) -> list[TrimHead]:
+def lagging(retention: LogRetention) -> list[AdvanceBase]:
     """The trims of the same log if one member has almost nothing of it."""
     desk = RaftHarness(*[1] * LONG, term=1, commit=LONG, retention=retention)
     for entry in log_of(*[1] * LONG):
         desk.raft.log_size.add(entry.index, 1_000_000)
     out = desk.take(N2, Heartbeat(1, 1, LONG, 0, 3))
     out += desk.take(N1, Durable(LONG))
-    return [letter for letter in to(Local.LOG, out) if isinstance(letter, TrimHead)]
+    return [letter for letter in to(Local.LOG, out) if isinstance(letter, AdvanceBase)]
 
 
 def test_entries_that_a_member_lacks_are_kept_within_limits() -> None:
-    assert lagging(RETENTION._replace(entries=LONG, bytes=10**12))[-1] == TrimHead(3)
-    assert lagging(LogRetention(10, 100, 1, 10**12))[-1] == TrimHead(LONG + 1 - 100)
+    assert lagging(RETENTION._replace(entries=LONG, bytes=10**12))[-1] == AdvanceBase(3)
+    assert lagging(LogRetention(10, 100, 1, 10**12))[-1] == AdvanceBase(LONG + 1 - 100)
     kept = LogRetention(10, LONG, 1, 50_000_000)
     cut = lagging(kept)[-1]
     assert LONG - 52 <= cut.through <= LONG - 44
@@ -54,7 +54,9 @@ def test_few_large_entries_that_every_member_has_are_trimmed(space: int, kept: i
     desk = heavy(100)
     desk.take(N2, Heartbeat(1, 1, 100, 0, 100))
     out = desk.take(N1, DiskSpaceChanged(space), Durable(100))
-    assert [x for x in to(Local.LOG, out) if isinstance(x, TrimHead)] == [TrimHead(100 - kept)]
+    assert [x for x in to(Local.LOG, out) if isinstance(x, AdvanceBase)] == [
+        AdvanceBase(100 - kept)
+    ]
 
 
 def test_a_follower_takes_no_entries_while_unapplied_ones_fill_its_log() -> None:
@@ -70,7 +72,7 @@ def test_entries_that_are_not_in_state_db_are_never_trimmed() -> None:
     desk = RaftHarness(*[1] * LONG, term=1, commit=LONG, retention=LogRetention(10, 20, 1))
     desk.take(N2, Heartbeat(1, 1, LONG, 0, 3))
     out = desk.take(N1, Durable(50))
-    assert [x for x in to(Local.LOG, out) if isinstance(x, TrimHead)] == [TrimHead(40)]
+    assert [x for x in to(Local.LOG, out) if isinstance(x, AdvanceBase)] == [AdvanceBase(40)]
 
 
 def test_a_node_that_keeps_its_log_trims_nothing() -> None:
