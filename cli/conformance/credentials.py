@@ -6,11 +6,11 @@ They are created anew for each run of the kit, in a folder that is deleted after
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv.security.authority import Authority, create_authority
+from dkv.cli.certs.authority import Authority, create_authority
+from dkv.cli.certs.writing import draw_curve_pair, write_new, write_secret
 from dkv.security.certificate import Certificate
-from dkv.security.files import write_new
 from dkv.security.identity import KIND
-from dkv.security.secrets import CurvePair, draw_curve_pair, write_secret
+from dkv.security.secrets import CurvePair
 from dkv.security.trust import Trust
 
 _DAYS = 2

@@ -19,7 +19,7 @@ from typing import Any
 import click
 
 from dkv.actors.reminder import Reminder
-from dkv.cli.ctl.commands.certs import complete_certificates
+from dkv.cli.certs.command import complete_certificates
 from dkv.cli.ctl.contexts import Context, offer_context
 from dkv.cli.parameter_types import FOLDER, WORD
 from dkv.client import Client

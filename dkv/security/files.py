@@ -1,13 +1,13 @@
-"""Read and write the files of keys and certificates.
+"""Read the files of keys and certificates.
 
-Files are written completely or not at all. A secret key file that other users may read is refused.
+A secret key file that other users may read is refused.
 """
 
 import os
 import stat
 from pathlib import Path
 
-from dkv.host.files import FileError, reading, writing
+from dkv.host.files import FileError, reading
 from dkv.security.errors import CertificateError
 
 FILE_BYTES_MAX = 4_096
@@ -16,25 +16,6 @@ _MOUNTED = (
     "mount it with mode 0440 and root as its owner, or 0400 and this user (docs/security.md, "
     "Mounted keys)"
 )
-
-
-def write_new(path: Path, data: bytes, mode: int) -> None:
-    """Create a file. It is durable on return. Raises `CertificateError`, also if it exists."""
-    _write(path, data, mode, replace=False)
-
-
-def replace_file(path: Path, data: bytes, mode: int) -> None:
-    """Write a file anew. After a crash it has either the old or the new content. Raises
-    `CertificateError`."""
-    _write(path, data, mode, replace=True)
-
-
-def _write(path: Path, data: bytes, mode: int, *, replace: bool) -> None:
-    try:
-        with writing(path, mode=mode, replace=replace) as stream:
-            stream.write(data)
-    except FileError as error:
-        raise CertificateError(str(error)) from error
 
 
 def read_file(path: Path, *, private: bool = False, bytes_max: int = FILE_BYTES_MAX) -> bytes:

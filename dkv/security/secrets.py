@@ -1,10 +1,9 @@
-"""Read and write files with secret keys, which may be locked with a passphrase.
+"""Read files with secret keys, which may be locked with a passphrase.
 
-A passphrase is stretched with argon2id, and the key is encrypted with SecretBox. Files are created
-with mode 0600, and a file that other users may read is refused (`dkv/security/files.py`).
+A passphrase is stretched with argon2id, and the key is encrypted with SecretBox. A file that other
+users may read is refused (`dkv/security/files.py`).
 """
 
-import os
 from pathlib import Path
 from typing import NamedTuple
 
@@ -12,15 +11,13 @@ from nacl import pwhash, secret
 from nacl.exceptions import CryptoError
 from nacl.public import PrivateKey
 
-from dkv.packing import pack, unpack
-from dkv.security.armor import armored, unarmored
+from dkv.packing import unpack
+from dkv.security.armor import unarmored
 from dkv.security.errors import CertificateError, Damaged
-from dkv.security.files import FILE_BYTES_MAX, read_file, write_new
+from dkv.security.files import FILE_BYTES_MAX, read_file
 
 KEY_BYTES = 32
-_LABEL = "DKV SECRET KEY"
-_OPS = pwhash.argon2id.OPSLIMIT_INTERACTIVE
-_MEMORY = pwhash.argon2id.MEMLIMIT_INTERACTIVE
+LABEL = "DKV SECRET KEY"
 _OPS_MAX = pwhash.argon2id.OPSLIMIT_SENSITIVE  # a crafted file must not ask for terabytes
 _MEMORY_MAX = pwhash.argon2id.MEMLIMIT_SENSITIVE
 
@@ -32,34 +29,16 @@ class CurvePair(NamedTuple):
     secret: bytes
 
 
-def draw_curve_pair() -> CurvePair:
-    """Make a new key pair."""
-    private = PrivateKey.generate()
-    return CurvePair(bytes(private.public_key), bytes(private))
-
-
 def curve_pair(secret_key: bytes) -> CurvePair:
     """Return the pair that a secret key belongs to."""
     return CurvePair(bytes(PrivateKey(secret_key).public_key), secret_key)
-
-
-def write_secret(path: Path, kind: str, key: bytes, passphrase: str | None) -> None:
-    """Write a key to a new file. Raises `CertificateError` if the file exists or cannot be
-    written."""
-    record = [1, kind, 0, 0, b"", key]
-    if passphrase:
-        salt = os.urandom(pwhash.argon2id.SALTBYTES)
-        locked = secret.SecretBox(_stretch(passphrase, salt, _OPS, _MEMORY)).encrypt(key)
-        record = [1, kind, _OPS, _MEMORY, salt, bytes(locked)]
-    comment = f"{kind} key of dkv: keep it secret" + (" (locked)" if passphrase else "")
-    write_new(path, armored(_LABEL, pack(record), [comment]), 0o600)
 
 
 def read_secret(path: Path, kind: str, passphrase: str | None = None) -> bytes:
     """Return the key (32 bytes) in a file of this kind: "curve" or "authority". Raises
     `CertificateError`."""
     data = read_file(path, private=True)
-    blob, *more = unarmored(_LABEL, data, str(path)) or [b""]
+    blob, *more = unarmored(LABEL, data, str(path)) or [b""]
     if more or not blob:
         raise Damaged(f"{path} is not a key file of dkv")
     try:
@@ -96,11 +75,12 @@ def _unlock(
             f"{path} would need {memory} bytes of memory to unlock: dkv did not write it"
         )
     try:
-        return bytes(secret.SecretBox(_stretch(passphrase, salt, ops, memory)).decrypt(box))
+        return bytes(secret.SecretBox(stretch(passphrase, salt, ops, memory)).decrypt(box))
     except (CryptoError, ValueError, TypeError) as error:
         raise CertificateError(f"{path}: the passphrase does not open it") from error
 
 
-def _stretch(passphrase: str, salt: bytes, ops: int, memory: int) -> bytes:
+def stretch(passphrase: str, salt: bytes, ops: int, memory: int) -> bytes:
+    """Return the key that a passphrase stands for. `memory` is in bytes."""
     size = secret.SecretBox.KEY_SIZE
     return pwhash.argon2id.kdf(size, passphrase.encode(), salt, opslimit=ops, memlimit=memory)

@@ -14,10 +14,10 @@ from dkv.actors.net.authenticator import ZapHandler
 from dkv.actors.net.mailbox import Budget, Context
 from dkv.actors.net.sockets import CLIENT_DOMAIN, ClientPort, KeyPair
 from dkv.actors.unsent import Unsent
+from dkv.cli.certs.writing import draw_curve_pair
 from dkv.counters import Counters
 from dkv.ids import Address
 from dkv.limits import GUEST_MESSAGES_MAX
-from dkv.security.secrets import draw_curve_pair
 from dkv.wire.frames import pack_message
 from dkv.wire.operations import operation
 from tests.system.real.cluster import PATIENCE_S, Cluster, issue

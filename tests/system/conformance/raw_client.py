@@ -10,10 +10,11 @@ import msgpack
 import zmq
 from zmq.utils import z85
 
+from dkv.cli.certs.writing import draw_curve_pair
 from dkv.host.resolver import first_answering, look_up_now
 from dkv.ids import parse_address
 from dkv.security.identity import Identity
-from dkv.security.secrets import CurvePair, draw_curve_pair
+from dkv.security.secrets import CurvePair
 from dkv.wire.frames import PROTOCOL
 from dkv.wire.operations import operation
 

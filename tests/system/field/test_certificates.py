@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
+from dkv.cli.certs.authority import DAY_S, load_authority
+from dkv.cli.certs.writing import draw_curve_pair, replace_file, write_secret
 from dkv.client import Client
 from dkv.errors import DkvError
-from dkv.security.authority import DAY_S, load_authority
-from dkv.security.files import replace_file
 from dkv.security.identity import KIND
-from dkv.security.secrets import curve_pair, draw_curve_pair, read_secret, write_secret
+from dkv.security.secrets import curve_pair, read_secret
 from dkv.security.trust import load_trust
 from tests.system.real.cluster import PATIENCE_S, Cluster
 from tests.system.real.strangers import wait_until

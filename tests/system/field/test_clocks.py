@@ -3,7 +3,7 @@
 import time
 from pathlib import Path
 
-from dkv.security.authority import DAY_S
+from dkv.cli.certs.authority import DAY_S
 from tests.system.field.test_certificates import certify
 from tests.system.real.cluster import Cluster
 

@@ -14,12 +14,11 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
+from dkv.cli.certs.authority import Authority, create_authority
+from dkv.cli.certs.writing import draw_curve_pair, write_new, write_secret
 from dkv.client import AsyncClient, Client
 from dkv.errors import DkvError
-from dkv.security.authority import Authority, create_authority
-from dkv.security.files import write_new
 from dkv.security.identity import KIND
-from dkv.security.secrets import draw_curve_pair, write_secret
 from tests.system.real.ports import free_ports
 
 PATIENCE_S = 20.0

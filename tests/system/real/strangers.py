@@ -17,11 +17,12 @@ import zmq
 from zmq.utils import z85
 from zmq.utils.monitor import recv_monitor_message
 
+from dkv.cli.certs.writing import draw_curve_pair
 from dkv.letters.codec import seal, unseal
 from dkv.letters.messages import Envelope
 from dkv.limits import REQUEST_TTL_MS_DEFAULT
 from dkv.security.identity import KIND
-from dkv.security.secrets import CurvePair, curve_pair, draw_curve_pair, read_secret
+from dkv.security.secrets import CurvePair, curve_pair, read_secret
 from dkv.wire.frames import Op, Reply, pack_message, read_replies
 from dkv.wire.operations import operation
 from tests.system.real.cluster import PATIENCE_S, Cluster

@@ -18,18 +18,18 @@ from zmq.utils import z85
 from dkv.actors.net.connections import Connections
 from dkv.actors.net.mailbox import Context
 from dkv.actors.net.sockets import CLIENT_DOMAIN, PEER_DOMAIN, KeyPair, Port
+from dkv.cli.certs.authority import DAY_S, Authority, create_authority
+from dkv.cli.certs.writing import draw_curve_pair, replace_file, write_new, write_secret
 from dkv.cli.exit_codes import Exit
 from dkv.client import Client, Denied, Unavailable
 from dkv.counters import Counters
 from dkv.errors import DkvError
 from dkv.ids import Address
 from dkv.release import THIS
-from dkv.security.authority import DAY_S, Authority, create_authority
 from dkv.security.certificate import Certificate
 from dkv.security.errors import CertificateError
-from dkv.security.files import replace_file, write_new
 from dkv.security.identity import KIND
-from dkv.security.secrets import CurvePair, draw_curve_pair, write_secret
+from dkv.security.secrets import CurvePair
 from dkv.security.trust import load_trust
 from dkv.wire.operations import TABLE, operation
 from tests.system.real.cluster import Cluster, issue

@@ -76,7 +76,7 @@ ONLY_IN = {
     "sqlitedict": ("actors/storage/local_settings.py",),
     "msgpack": ("dkv/packing.py", "cli/conformance/*.py"),
     "msgspec": ("dkv/letters/codec.py",),
-    "nacl": ("dkv/security/*.py",),
+    "nacl": ("dkv/security/*.py", "cli/certs/*.py"),
     "aiohttp": ("cli/dashboard/*.py",),
     "click": ("cli/*.py",),
     "rich": ("cli/*.py",),

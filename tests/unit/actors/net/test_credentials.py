@@ -7,9 +7,9 @@ import pytest
 
 from dkv.actors.net.credentials import NodeCredentials
 from dkv.actors.settings import CertificateFiles, Settings
-from dkv.security.authority import DAY_S
+from dkv.cli.certs.authority import DAY_S
+from dkv.cli.certs.folder import Folder, complete
 from dkv.security.errors import CertificateError
-from dkv.security.folder import Folder, complete
 
 NOW_S = int(time.time())
 

@@ -12,10 +12,11 @@ from hypothesis import strategies as st
 from nacl.signing import SigningKey
 from zmq.utils import z85
 
+from dkv.cli.certs.authority import DAY_S, Authority
+from dkv.cli.certs.writing import draw_curve_pair, write_secret
 from dkv.errors import Code
 from dkv.limits import INT_MAX
 from dkv.security.armor import armored
-from dkv.security.authority import DAY_S, Authority
 from dkv.security.certificate import (
     LABEL,
     PREFIX,
@@ -27,7 +28,7 @@ from dkv.security.certificate import (
 from dkv.security.dates import end_in_words
 from dkv.security.errors import CertificateError
 from dkv.security.identity import KIND, certificates_beside, load_identity
-from dkv.security.secrets import CurvePair, curve_pair, draw_curve_pair, write_secret
+from dkv.security.secrets import CurvePair, curve_pair
 from dkv.security.trust import AUTHORITY_LABEL, AUTHORITY_PREFIX, Trust, read_trust
 
 NOW_S = 1_800_000_000

@@ -7,11 +7,12 @@ from pathlib import Path
 
 from nacl.signing import SigningKey
 
+from dkv.cli.certs.writing import write_secret
 from dkv.ids import check_name
 from dkv.packing import pack
 from dkv.security.certificate import PREFIX, ROLES, Certificate, open_certificate
 from dkv.security.errors import CertificateError
-from dkv.security.secrets import read_secret, write_secret
+from dkv.security.secrets import read_secret
 from dkv.security.trust import AUTHORITY_PREFIX, Trust
 
 _KIND = "authority"

@@ -21,14 +21,15 @@ from pathlib import Path
 from types import TracebackType
 from typing import NamedTuple
 
+from dkv.cli.certs.authority import DAY_S, Authority, create_authority, load_authority
+from dkv.cli.certs.writing import draw_curve_pair, replace_file, write_secret
 from dkv.ids import check_name
-from dkv.security.authority import DAY_S, Authority, create_authority, load_authority
 from dkv.security.certificate import Certificate, read_certificate
 from dkv.security.dates import WARN_S, day
 from dkv.security.errors import CertificateError, Damaged
-from dkv.security.files import read_file, replace_file
+from dkv.security.files import read_file
 from dkv.security.identity import AUTHORITY_KEY, KIND, how_to_renew
-from dkv.security.secrets import curve_pair, draw_curve_pair, is_locked, read_secret, write_secret
+from dkv.security.secrets import curve_pair, is_locked, read_secret
 from dkv.security.trust import Trust, load_trust
 
 AUTHORITY_DAYS = 3_650

@@ -10,10 +10,10 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from dkv.security.authority import DAY_S, load_authority
+from dkv.cli.certs.authority import DAY_S, load_authority
+from dkv.cli.certs.folder import Folder, complete
 from dkv.security.certificate import Certificate
 from dkv.security.errors import CertificateError
-from dkv.security.folder import Folder, complete
 from dkv.security.identity import load_identity
 from dkv.security.trust import Trust, load_trust
 

@@ -1,7 +1,7 @@
 """`dkvctl certs`: make, renew and check keys and certificates.
 
 Everything here is done offline, with the authority's key. What is in a folder of certificates, and
-how it is completed, is in `dkv.security.folder`.
+how it is completed, is in `dkv.cli.certs.folder`.
 """
 
 import time
@@ -10,12 +10,7 @@ from pathlib import Path
 
 import click
 
-from dkv.cli.parameter_types import FILE, FOLDER
-from dkv.security.certificate import CLIENT_ROLES, ROLES, Certificate, read_certificate
-from dkv.security.dates import day, end_in_words
-from dkv.security.errors import CertificateError
-from dkv.security.files import read_file
-from dkv.security.folder import (
+from dkv.cli.certs.folder import (
     AUTHORITY_DAYS,
     CERTIFICATE_DAYS,
     SERVER,
@@ -23,6 +18,11 @@ from dkv.security.folder import (
     Made,
     complete,
 )
+from dkv.cli.parameter_types import FILE, FOLDER
+from dkv.security.certificate import CLIENT_ROLES, ROLES, Certificate, read_certificate
+from dkv.security.dates import day, end_in_words
+from dkv.security.errors import CertificateError
+from dkv.security.files import read_file
 from dkv.security.identity import KIND, load_certificate
 from dkv.security.secrets import curve_pair, is_locked, read_secret
 from dkv.security.trust import load_trust
