@@ -52,7 +52,8 @@ class Commits:
         return durable
 
     def suspend(self) -> None:
-        """Allow no change and no commit, because a snapshot is about to replace the state."""
+        """Allow no change and no commit, because a snapshot is about to replace the state. Only
+        `resume` or the end of the node may follow; a restart replays what was not committed."""
         self.has_room, self._bytes, self._due_us = False, 0, NEVER_US
 
     def resume(self) -> None:

@@ -128,14 +128,14 @@ class ReadQueue:
             _index, _deadline_us, batch, place, ops = reads[0]
             if queue[1] == "snapshot":
                 self._keep_history()
-            applied, steps = state.applied, answer_read(state, ops)
+            applied, steps = state.applied, answer_read(state, ops[0])
             try:
                 next(steps)
             except StopIteration as end:
                 answer: bytes = end.value
             else:
                 if not self._may_be_long(queue):
-                    steps = answer_read(state, ops)  # this frees what the first one has found
+                    steps = answer_read(state, ops[0])  # this frees what the first one has found
                     while not self._may_be_long(queue):
                         yield runner.now_us + len(runner) * STEP_US // 4
                     continue

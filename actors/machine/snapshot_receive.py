@@ -16,8 +16,7 @@ from dkv.actors.machine.runner import Job, Runner
 from dkv.actors.machine.startup_check import load_keys
 from dkv.counters import Counters
 from dkv.errors import Fault
-from dkv.kv.key_index import Unfollowed
-from dkv.kv.keys import Keys
+from dkv.kv.keys import Keys, Unfollowed
 from dkv.kv.leases import Leases
 from dkv.kv.records import Records
 from dkv.kv.sessions import Sessions

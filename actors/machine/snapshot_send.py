@@ -11,7 +11,7 @@ from typing import NamedTuple
 from dkv.kv.snapshot_format import Sessions, pack_meta, running_checksum
 from dkv.kv.state import State
 from dkv.kv.version import VersionTuple, pack_versions, version_bytes
-from dkv.letters.messages import CHUNK_BYTES, Chunk, ChunkRead, ReadChunk
+from dkv.letters.messages import Chunk, ChunkRead, ReadChunk
 from dkv.limits import SUB_MAX, first_within
 
 COPY_US = 5_000_000  # how long such a copy is held after the last request for it
@@ -27,7 +27,7 @@ class _Copy(NamedTuple):
 
 
 class SnapshotSender:
-    def __init__(self, chunk_bytes: int = CHUNK_BYTES) -> None:
+    def __init__(self, chunk_bytes: int) -> None:
         self._chunk_bytes = chunk_bytes
         self._copies: dict[str, _Copy] = {}  # by member
 
@@ -59,12 +59,11 @@ class SnapshotSender:
         while end < len(copy.sessions) and (end == asked.place or room > 0):
             room -= len(copy.sessions[end][1])
             end += 1
-        if end < len(copy.sessions):
+        if more := end < len(copy.sessions):
             self._copies[asked.member] = copy
         else:
             self._copies.pop(asked.member, None)
         sessions = tuple(copy.sessions[asked.place : end])
-        more = end < len(copy.sessions)
         return _chunk(asked, asked.place, versions, sessions, copy.packed_meta, more=more)
 
 
@@ -79,6 +78,5 @@ def _chunk(
 ) -> ChunkRead:
     packed = pack_versions(versions) if versions else b""
     checksum = running_checksum(asked.checksum, asked.version_id, packed, sessions, packed_meta)
-    return ChunkRead(
-        asked.member, Chunk(asked.version_id, place, checksum, packed, sessions, packed_meta, more)
-    )
+    chunk = Chunk(asked.version_id, place, checksum, packed, sessions, packed_meta, more)
+    return ChunkRead(asked.member, chunk)

@@ -8,8 +8,7 @@ key, unless compaction has deleted that. Afterwards the store itself knows what 
 """
 
 from dkv.errors import ExitCode, Fault
-from dkv.kv.key_index import Unfollowed
-from dkv.kv.keys import Keys
+from dkv.kv.keys import Keys, Unfollowed
 from dkv.kv.steps import Steps
 from dkv.kv.store import Store
 from dkv.kv.version import floor_of

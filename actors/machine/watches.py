@@ -71,6 +71,8 @@ class Watches:
 
     def add(self, letter: AwaitChanges) -> None:
         state = self._runner.state
+        if not (state.is_checked and state.is_identified):
+            return self._answer(letter.batch, refusal(Code.NOT_READY, 0))
         try:
             poll = self._polls[letter.batch] = _Poll(state, letter, self._runner.now_us)
         except Malformed as error:
@@ -134,7 +136,7 @@ class Watches:
         if not state.changed:
             return
         if self._groups:
-            changed = sorted([key for _row, key in state.changed])
+            changed = sorted([key for _id, key in state.changed])
             for keys in dict.fromkeys(self._ranges.containing(changed)):
                 self._wake_range(keys, state.changed[0][0] - 1)
         self._recent += state.changed
@@ -263,7 +265,7 @@ class Watches:
         changes = [(version[0], version[1]) for version in state.store.scan(after, size)]
         following = changes and state.store.scan(changes[-1][0], 1)
         through = following[0][0] - 1 if following else state.last_id
-        keys = sorted([key for _row, key in changes])
+        keys = sorted([key for _id, key in changes])
         among = [poll for poll in self._polls.values() if after <= poll.after < through]
         for poll in among:
             if not contains_any(poll.range, keys):

@@ -327,8 +327,8 @@ class Applier:
             self.expanded_bytes += _VERSION_BYTES + len(key) + len(value or b"")
 
     def _add(self, version_id: int, key: bytes, value: bytes | None, lease: int) -> None:
-        """Add a version of the present revision; the value None deletes an existing key. `apply`
-        reduces the sums to 64 bits after the entry."""
+        """Add a version of the present revision; the value None deletes an existing key.
+        `applying` reduces the sums to 64 bits after the entry."""
         state = self._state
         latest = state.key_index.get(key, ABSENT)
         # As `read_latest`, written out: every put comes here on every node.

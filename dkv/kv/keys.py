@@ -14,12 +14,24 @@ from heapq import merge
 from itertools import groupby, islice, takewhile
 from operator import itemgetter
 
-from dkv.kv.key_index import KeyIndex, follow, is_live
+from dkv.kv.key_index import ABSENT, ID_SHIFT, PART_BITS, KeyIndex, is_live
 from dkv.kv.leases import LeasedKeys
 from dkv.kv.sorted_set import SortedSet, new_block
 from dkv.kv.steps import STEP_US, TURN_WORK_US, Steps
 from dkv.kv.store import SUM_MASK
 from dkv.kv.version import Link
+
+
+class Unfollowed(Exception):
+    """A version is out of order, or does not follow the previous version of its key."""
+
+
+def _may_be_compacted(previous: int, latest: int, floor: int) -> bool:
+    """Whether `previous` may differ from the latest id because compaction deletes up to
+    `floor`."""
+    if latest == ABSENT:
+        return previous <= floor
+    return previous == 0 and not is_live(latest) and latest >> ID_SHIFT <= floor
 
 
 class KeyLog:
@@ -45,9 +57,22 @@ class Keys:
         self.followed = self.row_sum = 0  # the last id that `follow` got, and the sum of all
 
     def follow(self, links: list[Link], floor: int) -> None:
-        """Add the next versions. Raises `Unfollowed`, as `key_index.follow` does."""
-        self.followed = follow(self.index, self.leased, links, self.followed, floor)
-        for version_id, key, _created, version, _lease, _previous in links:
+        """Add the next versions. Raises `Unfollowed` if one is out of order, or does not name its
+        key's previous version. Compaction covers the ids up to `floor`. A previous version there
+        may have been deleted already, and a tombstone there counts as deleted even if it exists."""
+        index, leased = self.index, self.leased
+        for version_id, key, created, version, lease, previous in links:
+            if version_id <= self.followed:
+                raise Unfollowed(f"version {version_id} is out of order")
+            latest = index.get(key, ABSENT)
+            if previous != latest >> ID_SHIFT and not _may_be_compacted(previous, latest, floor):
+                raise Unfollowed(
+                    f"version {version_id} does not follow the previous version of its key"
+                )
+            index[key] = version_id << ID_SHIFT | created << PART_BITS | version
+            if lease or key in leased.lease_of:
+                leased.attach(key, lease if version else 0)
+            self.followed = version_id
             self.row_sum += version_id
             if version < 2:
                 log = self.creations if version else self.deletions

@@ -60,9 +60,8 @@ class Records:
         self._pack_changed()
         numbers, packed = sorted(self._unwritten), self._packed
         self._unwritten.clear()
-        return [(n, packed[n]) for n in numbers if n in packed], [
-            n for n in numbers if n not in packed
-        ]
+        changed = [(number, packed[number]) for number in numbers if number in packed]
+        return changed, [number for number in numbers if number not in packed]
 
     def _pack_changed(self) -> None:
         for number, record in self.changed.items():

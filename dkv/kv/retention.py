@@ -25,10 +25,6 @@ class Policy(NamedTuple):
     keep_age_ms: int = 600_000
     quota: int = 0
 
-    @property
-    def ends_history(self) -> bool:
-        return self.keep_revisions > 0 or self.keep_age_ms > 0
-
 
 class HistoryRetention:
     """Knows how old revisions are. Ages count from the start of this node, so a restart makes
@@ -50,7 +46,7 @@ class HistoryRetention:
     def due(self, revision: int, compacted: int, is_full: bool) -> int | None:
         """Return the revision to compact to, or None if nothing is due."""
         policy = self._policy
-        if not policy.ends_history:
+        if policy.keep_revisions <= 0 and policy.keep_age_ms <= 0:
             return None
         if is_full:
             return revision if revision > compacted else None

@@ -8,7 +8,7 @@ and check that compaction has not passed it.
 from collections.abc import Generator
 from typing import NamedTuple, TypeVar
 
-from dkv.letters.messages import APPEND_BYTES_MAX, CHUNK_BYTES
+from dkv.letters.messages import CHUNK_BYTES
 from dkv.limits import MIB, MS
 
 T = TypeVar("T")
@@ -20,10 +20,9 @@ TURN_WORK_US = 10 * STEP_US  # of a turn of the state machine: for entries, read
 
 
 class StepSizes(NamedTuple):
-    """How much a node does in one step. Tests choose small sizes, so that little data needs many
-    steps."""
+    """How much the state machine does in one step. Tests choose small sizes, so that little data
+    needs many steps."""
 
-    append_bytes: int = APPEND_BYTES_MAX
     chunk_bytes: int = CHUNK_BYTES
     staged_bytes: int = 4 * MIB  # of a snapshot, received between two commits
     compaction_drops: int = 16  # places of the file that a step changes, in about a millisecond

@@ -27,9 +27,8 @@ class Version(NamedTuple):
     `created` is the revision at which the key came to exist, and `version` counts its puts since
     then, from 1. Both are 0 in a tombstone. `lease` is the key's lease, 0 if it has none; in a
     tombstone it is the lease whose end deleted the key. `author` is "" if that lease expired.
-    `tick` is cluster
-    time and `wall` is Unix time, both in ms. `previous` is the id of the key's previous
-    version, 0 if this is the first. Reads as of an older revision follow it."""
+    `tick` is cluster time and `wall` is Unix time, both in ms. `previous` is the id of the key's
+    previous version, 0 if this is the first. Reads as of an older revision follow it."""
 
     id: int
     key: bytes
@@ -46,7 +45,7 @@ class Version(NamedTuple):
     def revision(self) -> int:
         return self.id // SUB_MAX
 
-    def item(self) -> VersionTuple:
+    def item(self) -> tuple[Any, ...]:
         """Return the version as clients get it."""
         version_id, key, value, created, version, lease, author, _tick, wall, _previous = self
         return key, value, version_id // SUB_MAX, created, version, author, wall, lease
@@ -98,7 +97,7 @@ def unpack_versions(packed: bytes) -> list[VersionTuple]:
     return _versions(unpack_fast(packed, use_list=False))
 
 
-def _versions(columns: VersionTuple) -> list[Any]:
+def _versions(columns: tuple[Any, ...]) -> list[Any]:
     """Return the versions that these columns have. The first one has the ids."""
     if type(columns[0]) is int:
         return [columns]  # ids differ, so there is only one version

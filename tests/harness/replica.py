@@ -8,10 +8,11 @@ from dkv.kv.answer import read_answer
 from dkv.kv.apply import Applier, EntryResults
 from dkv.kv.compaction import compact
 from dkv.kv.reads.dispatch import answer_read
+from dkv.kv.reads.get import get
 from dkv.kv.state import State
-from dkv.kv.steps import finish
+from dkv.kv.steps import Steps, finish
 from dkv.letters.entries import NO_CHECKSUM, Kind, follow, pack_batch, pack_request
-from dkv.limits import ClusterLimits
+from dkv.limits import INT_MAX, ClusterLimits
 from dkv.wire.frames import Op
 from dkv.wire.operations import operation
 from tests.harness.stores import MemoryStateStore, SimDisk
@@ -42,11 +43,17 @@ def answers_of(packed: bytes) -> list[Answer]:
     return answers
 
 
+def _answer(state: State, ops: tuple[Op, ...]) -> Steps[bytes]:
+    if ops[0][0] == "get" and not any(ops[0][3:]):
+        return get(state, ops, INT_MAX)[0]
+    return (yield from answer_read(state, ops[0]))
+
+
 class OpenRead:
     """A read that a test advances step by step."""
 
     def __init__(self, state: State, ops: tuple[Op, ...]) -> None:
-        self._steps = answer_read(state, ops)
+        self._steps = _answer(state, ops)
 
     def step(self) -> bytes | None:
         """Return the packed answer, or None if another step is needed."""

@@ -29,8 +29,8 @@ from typing import IO, Any, NamedTuple, cast
 from zlib import crc32
 
 from dkv.errors import Misconfigured
-from dkv.kv.key_index import KeyIndex, Unfollowed, follow, is_live
-from dkv.kv.leases import LeasedKeys
+from dkv.kv.key_index import is_live
+from dkv.kv.keys import Keys, Unfollowed
 from dkv.kv.store import SUM_MASK
 from dkv.kv.version import VersionTuple, floor_of, link_of, pack_versions, unpack_versions
 from dkv.limits import LEASE_ID_MAX, LEASE_TTL_MS_MAX, MIB, SUB_MAX, ClusterLimits
@@ -270,27 +270,22 @@ _READERS = {1: _read_packed_alone, _WITHOUT_LEASES: _read_columns, FORMAT: _read
 def examine(reader: BackupReader) -> Contents:
     """Read the whole backup and verify the hash, the sum and the order of its versions. Raises
     `BackupError`."""
-    origin = reader.origin
-    key_index: KeyIndex = {}
-    row_sum = versions = tick = last = 0
-    floor, leased = floor_of(origin.compacted), LeasedKeys()
+    origin, keys = reader.origin, Keys()
+    versions = tick = 0
     try:
         for found in reader.versions():
-            row_sum += sum([version[0] for version in found])
-            versions += len(found)
-            last = follow(key_index, leased, map(link_of, found), last, floor)
-            tick = found[-1][7]
-    except (Unfollowed, ValueError, TypeError) as error:
+            keys.follow(list(map(link_of, found)), floor_of(origin.compacted))
+            versions, tick = versions + len(found), found[-1][7]
+    except (Unfollowed, ValueError, TypeError, OverflowError) as error:
         raise BackupError(f"its versions cannot be those of a store: {error}") from error
-    if last // SUB_MAX > origin.revision:
+    if keys.followed // SUB_MAX > origin.revision:
         raise BackupError(f"it has versions beyond its revision, {origin.revision}")
     leases = {lease for lease, _ttl_ms, _owner in origin.leases}
-    orphans = tuple(sorted(key for key, lease in leased.lease_of.items() if lease not in leases))
+    orphans = tuple(sorted(k for k, lease in keys.leased.lease_of.items() if lease not in leases))
     if orphans and not reader.knows_leases:
         raise BackupError("it lacks the leases of its keys: save it with dkvctl 0.3 or newer")
-    keys = sum(map(is_live, key_index.values()))
-    size, digest = reader.offset, reader.digest
-    return Contents(origin, row_sum & SUM_MASK, versions, keys, tick, size, digest, orphans)
+    live, size = sum(map(is_live, keys.index.values())), reader.offset
+    return Contents(origin, keys.row_sum, versions, live, tick, size, reader.digest, orphans)
 
 
 # -- saving --------------------------------------------------------------------------------------

@@ -6,7 +6,6 @@ from typing import Any
 from dkv.errors import Code
 from dkv.kv.answer import OperationRefused, pack_answer, refusal
 from dkv.kv.backup.parts import backup_part
-from dkv.kv.reads.get import get
 from dkv.kv.reads.history import key_history
 from dkv.kv.reads.list_keys import list_keys
 from dkv.kv.reads.list_leases import list_leases
@@ -15,17 +14,14 @@ from dkv.kv.reads.txn import FILL, of_executed, older_get, read_only
 from dkv.kv.reads.watch import watch_from_now
 from dkv.kv.state import State
 from dkv.kv.steps import Steps
-from dkv.limits import INT_MAX
 from dkv.wire.operations import Malformed, arguments_of
 
 
-def answer_read(state: State, ops: tuple[Any, ...]) -> Steps[bytes]:
-    """Return the packed answer to a request: any number of gets, or one other read. `ops` are its
-    operations, which the gateway has checked."""
-    op, name = ops[0], ops[0][0]
+def answer_read(state: State, op: tuple[Any, ...]) -> Steps[bytes]:
+    """Return the packed answer to a read that the gateway has checked. Gets of the present state
+    are answered by `get.py`."""
+    name = op[0]
     try:
-        if name == "get" and not any(op[3:]):
-            return get(state, ops, INT_MAX)[0]
         if name == FILL:
             return (yield from of_executed(state, op[1], op[2]))
         if name in _AT_ONCE:

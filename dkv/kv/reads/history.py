@@ -13,7 +13,7 @@ from dkv.kv.answer import pack_answer
 from dkv.kv.key_index import ABSENT, id_of, is_live
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_US, Steps
-from dkv.kv.version import Version, VersionTuple, version_bytes
+from dkv.kv.version import Version, version_bytes
 from dkv.limits import LIST_BYTES_MAX
 from dkv.wire.cursor import VERSION_ID_BYTES
 from dkv.wire.operations import Malformed
@@ -23,7 +23,7 @@ def key_history(state: State, fields: dict[str, Any]) -> Steps[bytes]:
     """Return the packed answer to `history`. Raises `Malformed`."""
     key, token = fields["key"], b""
     last = _last_shown(state, key, fields["token"]) if fields["token"] else None
-    items: list[VersionTuple] = []
+    items: list[tuple[Any, ...]] = []
     room, end_us = LIST_BYTES_MAX, state.work_us + STEP_US
     while version_id := _next_id(state, key, last):
         if last and (len(items) >= fields["limit"] or room <= 0):

@@ -38,9 +38,8 @@ def space_usage(state: State, fields: dict[str, Any]) -> Steps[bytes]:
             if key.startswith(prefix):
                 levels = key[len(prefix) :].split(_SEPARATOR)[:-1][: fields["depth"]]
                 counts = found.setdefault(prefix + _SEPARATOR.join([*levels, b""]), [0, 0, 0])
-                is_live = (
-                    value is not None and id_of(state.key_index.get(key, ABSENT)) == version_id
-                )
+                is_latest = id_of(state.key_index.get(key, ABSENT)) == version_id
+                is_live = is_latest and value is not None
                 counts[0] += is_live
                 counts[1 if is_live else 2] += len(key) + len(value or b"")
         after, room = versions[-1][0], room - SLICE_BYTES

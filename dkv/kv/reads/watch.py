@@ -11,7 +11,7 @@ from dkv.errors import Code
 from dkv.kv.answer import OperationRefused, pack_answer
 from dkv.kv.key_index import ABSENT, id_of
 from dkv.kv.state import State
-from dkv.kv.version import Version, VersionTuple, last_id_of, version_bytes
+from dkv.kv.version import Version, last_id_of, version_bytes
 from dkv.limits import INT_MAX, MS, SUB_MAX, WATCH_ANSWER_BYTES
 from dkv.wire.cursor import Cursor, read_cursor
 from dkv.wire.operations import Malformed, check_range
@@ -81,10 +81,10 @@ class WatchPoll:
                 ids.append(previous)
         return sorted(ids)
 
-    def read(self, state: State, ids: list[int], through: int) -> tuple[list[VersionTuple], int]:
+    def read(self, state: State, ids: list[int], through: int) -> tuple[list[Any], int]:
         """Move on to the id `through`, or until an answer is full. `ids` are all changes in the
         range on the way there. Returns the events, and the bytes that were read."""
-        events: list[VersionTuple] = []
+        events: list[tuple[Any, ...]] = []
         size = 0
         for version_id in ids:
             if len(events) >= self._limit or size >= WATCH_ANSWER_BYTES:
@@ -103,7 +103,7 @@ class WatchPoll:
         is_wanted = self._previous and version.version != 1
         return state.store.version(version.previous) if is_wanted else None
 
-    def answer(self, state: State, events: list[VersionTuple]) -> bytes:
+    def answer(self, state: State, events: list[tuple[Any, ...]]) -> bytes:
         cursor = Cursor(state.incarnation.cluster, self.after)
         result = events, cursor.pack(), cursor.through, cursor.is_whole
         return pack_answer(state.revision, (result,))

@@ -1,6 +1,6 @@
 """The mutants with which a cluster that is made anew accepts something of the one before it."""
 
-from dkv.actors.machine.machine import Machine
+from dkv.actors.machine.watches import Watches
 from dkv.client import txn
 from dkv.kv.incarnation import Incarnation
 from dkv.kv.sessions import Sessions
@@ -33,7 +33,7 @@ MADE_ANEW = (
     _mutant(
         "cursor_before_the_nonce",
         "A node judges cursors before it has applied OPENED, by the id of its settings.",
-        Edit(Machine, "handle", " and state.is_identified", ""),
+        Edit(Watches, "add", " and state.is_identified", ""),
     ),
     _mutant(
         "nonce_not_random",

@@ -10,7 +10,7 @@ from dkv.kv.steps import STEP_SIZES, StepSizes
 from dkv.letters import messages
 from dkv.letters.address import Local
 from dkv.letters.codec import seal, unseal
-from dkv.letters.messages import PreVote, Write
+from dkv.letters.messages import APPEND_BYTES_MAX, PreVote, Write
 from dkv.limits import RETENTION, ClusterLimits, LogRetention, Timing
 from dkv.wire.frames import Op
 from tests.harness.outcome import Outcome
@@ -109,9 +109,16 @@ class ScriptCluster:
         limits: ClusterLimits | None = None,
         retention: LogRetention = RETENTION,
         sizes: StepSizes = STEP_SIZES,
+        append_bytes: int = APPEND_BYTES_MAX,
     ) -> None:
         self.world = WatchedWorld(
-            seed, names, timing=timing, limits=limits, retention=retention, sizes=sizes
+            seed,
+            names,
+            timing=timing,
+            limits=limits,
+            retention=retention,
+            sizes=sizes,
+            append_bytes=append_bytes,
         )
         self.world.peer_filter = self._passes
         self.world.letter_filter = self._reaches

@@ -8,6 +8,7 @@ from random import Random
 from typing import Any
 
 from dkv.kv.steps import StepSizes
+from dkv.letters.messages import APPEND_BYTES_MAX
 from dkv.limits import (
     MS,
     REQUEST_TTL_MS_DEFAULT,
@@ -87,7 +88,7 @@ class Interpreter:
             limits = limits._replace(state_hash_entries=int(given["state_hash_entries"]))
         kept = int(given.get("log_entries", RETENTION.entries))
         retention = LogRetention(kept // 2, kept, 1) if "log_entries" in given else RETENTION
-        steps = ("append_bytes", "chunk_bytes", "compaction_drops")
+        steps = ("chunk_bytes", "compaction_drops")
         sizes = StepSizes(**{name: int(given[name]) for name in steps if name in given})
         names = tuple(f"n{i}" for i in range(1, int(size) + 1))
         self.cluster = ScriptCluster(
@@ -97,6 +98,7 @@ class Interpreter:
             limits=limits,
             retention=retention,
             sizes=sizes,
+            append_bytes=int(given.get("append_bytes", APPEND_BYTES_MAX)),
         )
 
     def log(self, name: str, *terms: str) -> None:

@@ -7,6 +7,7 @@ import pytest
 
 from dkv.actors.machine.commits import STATE_COMMIT_COMMANDS, STATE_COMMIT_US
 from dkv.actors.machine.machine import Machine
+from dkv.actors.machine.snapshot_send import SnapshotSender
 from dkv.counters import Counters
 from dkv.errors import ExitCode, Fault
 from dkv.kv.answer import read_answer
@@ -22,7 +23,19 @@ from dkv.letters.entries import (
     pack_opened,
     pack_request,
 )
-from dkv.letters.messages import Apply, Durable, Read, ReadAnswered, StateCommitted, Stop, Stopped
+from dkv.letters.messages import (
+    Apply,
+    AskChunk,
+    Durable,
+    Installed,
+    InstallSnapshot,
+    Read,
+    ReadAnswered,
+    ReadChunk,
+    StateCommitted,
+    Stop,
+    Stopped,
+)
 from dkv.limits import MIB, NEVER_US, SECOND
 from dkv.packing import pack
 from dkv.release import TXN_LEVEL
@@ -41,7 +54,7 @@ class Running:
         replica = Replica(disk=self.disk)
         replica.state.store = MemoryStateStore(self.disk, 1, later=self.ends.append)
         self.state = replica.state
-        stores = MemoryStores(self.disk)
+        stores = MemoryStores(self.disk, later=self.ends.append)
         self.machine = Machine(self.state, stores, "n1", 1, Counters())
         self.checksum, self.index = NO_CHECKSUM, 0
 
@@ -133,6 +146,40 @@ def test_an_orderly_stop_waits_until_everything_is_durable(begun: bool) -> None:
     assert isinstance(out[-1], Stopped)
     running.disk.lose_unsynced()
     assert running.disk.meta.applied == running.index
+
+
+def installing() -> Running:
+    """Entry 1 is applied but not committed, a snapshot of entry 3 is being committed, and entries
+    2 to 4 have come meanwhile."""
+    running, source = Running(), Replica().state
+    entries = running.entries([1] * 4)
+    for entry in entries[:3]:
+        Applier(source).apply(entry)
+    running.turn(Apply(entries[:1]))
+    (ask,) = [x for x in running.turn(InstallSnapshot(1, 3)) if isinstance(x, AskChunk)]
+    read = SnapshotSender(MIB).answer(source, ReadChunk("n1", b"", *ask), 0)
+    assert read is not None
+    running.turn(read.chunk)
+    running.turn(Apply(entries[1:]), after_us=STATE_COMMIT_US)
+    return running
+
+
+def test_entries_wait_while_a_snapshot_is_committed_and_then_go_on() -> None:
+    running = installing()
+    assert (running.state.applied, len(running.ends)) == (1, 1)
+    running.ends[0]()
+    out = running.turn(StateCommitted(), after_us=SECOND)
+    assert {x.index for x in out if isinstance(x, Installed)} == {3}
+    running.turn(after_us=STATE_COMMIT_US)
+    assert running.end_commit() == [4]
+
+
+def test_a_stop_while_a_snapshot_is_committed_reports_nothing_that_a_restart_lacks() -> None:
+    running = installing()
+    out = running.turn(Stop())
+    running.disk.lose_unsynced()
+    assert isinstance(out[-1], Stopped)
+    assert max(durable(out), default=0) == running.disk.meta.applied
 
 
 def test_a_failed_commit_ends_the_node_at_the_next_turn() -> None:
