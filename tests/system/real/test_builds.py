@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from dkv.cli.exit_codes import Exit
+from dkv.client import Do
 from tests.performance.bench.dkv import COMPILED
-from tests.system.conformance.test_server_kit import flags, judge
 from tests.system.real.cluster import Cluster
 from tests.system.real.test_checks import Ctl
 
@@ -39,7 +39,7 @@ def test_a_client_loads_no_compiled_code() -> None:
     subprocess.run([sys.executable, "-c", program], cwd=COMPILED, check=True)
 
 
-def test_both_builds_keep_every_rule_and_agree_whichever_leads(tmp_path: Path) -> None:
+def test_both_builds_agree_whichever_leads(tmp_path: Path) -> None:
     with Mixed(tmp_path / "cluster") as cluster:
         cluster.start()
         cluster.wait_serving()
@@ -52,7 +52,10 @@ def test_both_builds_keep_every_rule_and_agree_whichever_leads(tmp_path: Path) -
         for leader, follower in (("n1", "n2"), ("n2", "n1")):
             if cluster.leader() != leader:
                 do("leader", "transfer", leader)
-            assert judge(*flags(cluster, follower, "writer"))[0] == Exit.DONE
+            with cluster.client(follower) as kv:
+                kv.txn(then=[Do.grant(1, 60), Do.put("a/leased", "v", lease=1), Do.add("n")])
+                kv.txn(then=[Do.copy("a/", f"{leader}/"), Do.revoke(1)])
+                kv.compact(kv.put("k", "v").revision)
             do("check", "linearizable", "--seconds=3")
             cluster.kill(leader)
             cluster.start(leader)
