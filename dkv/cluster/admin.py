@@ -34,7 +34,8 @@ class _Waiting(NamedTuple):
 
 
 class Admin:
-    """A change and a transfer each exclude any other, so at most one request is `waiting`."""
+    """A change and a transfer each exclude any other. So at most one request is `waiting`, if the
+    owner calls `answer_waiting` after every letter and after the chores."""
 
     def __init__(self, raft: Raft, book: AddressBook, hashes: HashComparison) -> None:
         self._raft, self._book, self._hashes = raft, book, hashes
@@ -67,9 +68,8 @@ class Admin:
             elif lead.transferee_told and raft.term > term:
                 self._answer(peer, batch, Code.OK, {"leader": lead.transferee}, "yes")
             else:
-                self._answer(
-                    peer, batch, Code.SUCCESSOR_UNFIT, "the chosen voter did not take over"
-                )
+                words = "the chosen voter did not take over"
+                self._answer(peer, batch, Code.SUCCESSOR_UNFIT, words)
         elif 0 < entry <= raft.commit:
             self._list(lead, peer, batch)
         elif not entry and not lead.transferee:

@@ -91,7 +91,7 @@ class PeerFilter:
         self._register = MemberRegister(raft, book)
         self._accepted: dict[str, tuple[Envelope, bytes, Peer]] = {}  # the last accepted, with keys
         self._answered_us: dict[tuple[str, type], int] = {}
-        self._replaced: dict[str, int] = {}  # name -> a disk that claims it and is no member's
+        self.replaced: dict[str, int] = {}  # name -> a disk that claims it and is no member's
         self._disowned_by: set[str] = set()  # members that know another disk under our name
         self._removed_by: set[str] = set()  # members that say this node was removed
 
@@ -155,7 +155,7 @@ class PeerFilter:
             return self._refuse(status, sender, envelope, letters)
         if self._is_second_process(sender):
             return self._drop("peer_runs_twice")
-        self._replaced.pop(envelope.name, None)
+        self.replaced.pop(envelope.name, None)
         raft.peers[envelope.name], raft.is_steady = sender, False
         self.heard_us[envelope.name] = raft.now.us
         if self._book.has_key(envelope.name, key, raft.config):
@@ -240,19 +240,14 @@ class PeerFilter:
             return self._drop("peer_is_only_invited")
         if envelope.formed == self.raft.config.formed:  # it may be a later disk of that member
             return self._drop("peer_disk_unknown")
-        return self._turn_away(sender, letters)
-
-    def _turn_away(self, sender: Peer, letters: list[Any]) -> list[Any]:
-        """The sender's disk was replaced or emptied, or belongs to an earlier formation: tell it
-        so."""
+        # Its disk was replaced or emptied, or belongs to an earlier formation: tell it so.
         for letter in letters:
             if isinstance(letter, DiskReplaced):
                 self._disowned(sender.name, letter)
-        if self._replaced.get(sender.name) != sender.disk:
-            self._replaced[sender.name] = sender.disk
+        if self.replaced.get(sender.name) != sender.disk:
+            self.replaced[sender.name] = sender.disk
             self._say_replaced(sender)
-        opened = self.raft.config.opened_index > 0
-        self._answer(sender, DiskReplaced(opened))
+        self._answer(sender, DiskReplaced(opened=self.raft.config.opened_index > 0))
         return self._drop("peer_disk_replaced")
 
     def _say_replaced(self, sender: Peer) -> None:
@@ -260,10 +255,10 @@ class PeerFilter:
         size = len(raft.config.voters)
         words = f"{sender.name} has come with another disk than the cluster's member {sender.name}"
         severity = "warning"
-        if size - len(self._replaced) < majority(size):
+        if size - len(self.replaced) < majority(size):
             severity = "error"  # never left out, however soon after another line of this reason
             words += (
-                f". QUORUM LOST: the disks of {', '.join(sorted(self._replaced))} were members and "
+                f". QUORUM LOST: the disks of {', '.join(sorted(self.replaced))} were members and "
                 f"are gone; this disk holds what it had. Put the old data directories back"
             )
             if not raft.config.opened_index:
@@ -314,7 +309,9 @@ class PeerFilter:
     def _mismatch(self) -> ClusterMismatched:
         seed, limits = self.identity.seed, self.identity.limits
         names = tuple(sorted(seed.names))
-        return ClusterMismatched(names, _token_check(seed), seed.authority[:8], tuple(limits))
+        # This hash is enough to compare two tokens, but not to learn one.
+        token = blake2b(seed.token.encode(), digest_size=8, person=b"dkv token").digest()
+        return ClusterMismatched(names, token, seed.authority[:8], tuple(limits))
 
     def _differences(self, theirs: ClusterMismatched) -> list[str]:
         ours = self._mismatch()
@@ -328,9 +325,8 @@ class PeerFilter:
             found.append("its --initial-cluster-token differs")
         if theirs.authority_check != ours.authority_check:
             found.append("its certificates are of another authority")
-        for name, our, their in zip(
-            ClusterLimits._fields, ours.limits, theirs.limits, strict=False
-        ):
+        limits = zip(ClusterLimits._fields, ours.limits, theirs.limits, strict=False)
+        for name, our, their in limits:
             if our != their:
                 found.append(f"its --{name.replace('_', '-')} is {their}, ours {our}")
         return found
@@ -349,12 +345,3 @@ class PeerFilter:
     def _drop(self, reason: str) -> list[Any]:
         self.raft.counters.add(reason)
         return []
-
-    def facts(self) -> dict[str, Any]:
-        """For `status`: members whose disks were replaced, as far as this node has seen."""
-        return {"replaced": sorted(self._replaced)}
-
-
-def _token_check(seed: ClusterSeed) -> bytes:
-    """A hash that is enough to compare two tokens, but not to learn one."""
-    return blake2b(seed.token.encode(), digest_size=8, person=b"dkv token").digest()

@@ -4,7 +4,6 @@
 the time for one.
 """
 
-from collections.abc import Iterable
 from typing import NamedTuple
 
 from dkv.errors import Code
@@ -74,13 +73,7 @@ def join(config: Configuration, joiner: MemberRecord, *, is_heard: bool = False)
         if is_heard:
             raise Impossible(Code.CHANGE_PENDING, f"another disk of {joiner.name} is still at work")
         gone, record = (record,), record._replace(voting=False)
-    new = record._replace(
-        disk=joiner.disk,
-        peer=joiner.peer or record.peer,
-        client=joiner.client or record.client,
-        key=joiner.key or record.key,
-        certificate=joiner.certificate or record.certificate,
-    )
+    new = _updated(record, joiner)._replace(disk=joiner.disk)
     if gone:
         return Change(_with(config, new).records, (*config.removed, *gone)[-REMOVED_MAX:])
     return None if new == record else _with(config, new)
@@ -123,14 +116,14 @@ def update(config: Configuration, stated: MemberRecord) -> Change | None:
     """Change a member's address, key or certificate; empty values stay as they are. Returns None if
     nothing changes."""
     record = _record(config, stated.name)
-    new = record._replace(
+    new = _updated(record, stated)
+    return None if new == record else _with(config, new)
+
+
+def _updated(record: MemberRecord, stated: MemberRecord) -> MemberRecord:
+    return record._replace(
         peer=stated.peer or record.peer,
         client=stated.client or record.client,
         key=stated.key or record.key,
         certificate=stated.certificate or record.certificate,
     )
-    return None if new == record else _with(config, new)
-
-
-def voters(records: Iterable[MemberRecord]) -> tuple[str, ...]:
-    return tuple(record.name for record in records if record.voting)

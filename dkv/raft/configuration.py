@@ -38,9 +38,7 @@ class MemberRecord(NamedTuple):
     name: str
     disk: int = UNKNOWN
     voting: bool = True
-    promote: bool = (
-        False  # the disk that takes the record will vote once it is close; see is_replaceable
-    )
+    promote: bool = False  # the disk that takes the record votes once close; see is_replaceable
     peer: str = ""
     client: str = ""
     key: bytes = b""
@@ -117,11 +115,7 @@ class Configuration:
     def spent_keys(self) -> dict[bytes, MemberRecord]:
         """Keys that removed members had and no member has now, each with its last owner."""
         present = {record.key for record in self.records}
-        return {
-            record.key: record
-            for record in self.removed
-            if record.key and record.key not in present
-        }
+        return {gone.key: gone for gone in self.removed if gone.key and gone.key not in present}
 
     def has_removed(self, disk: int) -> bool:
         return any(record.disk == disk for record in self.removed)
@@ -213,15 +207,7 @@ def pack_configuration(config: Configuration) -> bytes:
 
 
 def unpack_configuration(packed: bytes) -> Configuration:
-    level, records, removed, formed_index, formed, opened_index, index = unpack(
-        packed, use_list=False
-    )
-    return Configuration(
-        read_records(records),
-        formed_index,
-        formed,
-        opened_index,
-        index,
-        read_records(removed),
-        level,
-    )
+    fields = unpack(packed, use_list=False)
+    level, present, former, formed_index, formed, opened_index, index = fields
+    records, removed = read_records(present), read_records(former)
+    return Configuration(records, formed_index, formed, opened_index, index, removed, level)

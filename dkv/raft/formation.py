@@ -27,9 +27,8 @@ def open_when_all_have_formed(raft: Raft, lead: Leader) -> None:
         return
     level = membership.common_level(raft, lead)
     if level and all(p.match >= config.formed_index for p in lead.progress.values()):
-        leader.append(
-            raft, lead, Kind.OPENED, pack_opened(level, raft.me.boot.to_bytes(NONCE_BYTES))
-        )
+        nonce = raft.me.boot.to_bytes(NONCE_BYTES)
+        leader.append(raft, lead, Kind.OPENED, pack_opened(level, nonce))
 
 
 def missing(raft: Raft, lead: Leader) -> tuple[str, ...]:

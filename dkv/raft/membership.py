@@ -10,7 +10,7 @@ from dkv.errors import Code, ExitCode, Fault
 from dkv.letters.entries import Kind
 from dkv.limits import PROMOTE_GAP_ENTRIES
 from dkv.raft import changes, leader
-from dkv.raft.changes import Change, Impossible, voters
+from dkv.raft.changes import Change, Impossible
 from dkv.raft.configuration import pack_change
 from dkv.raft.core import Raft
 from dkv.raft.progress import Progress
@@ -43,7 +43,7 @@ def check_time(raft: Raft, lead: Leader) -> None:
 def check_quorum(raft: Raft, lead: Leader, change: Change, *, force: bool) -> None:
     """Raise `Impossible` unless a majority of the voters after the change is up, or it is
     forced."""
-    after = voters(change.records)
+    after = [record.name for record in change.records if record.voting]
     up = [n for n in after if n == raft.name or is_alive(raft, lead.progress[n])]
     needed = majority(len(after))
     if len(up) < needed and not force:
@@ -69,9 +69,7 @@ def common_level(raft: Raft, lead: Leader) -> int:
     """Return the feature level that the software of every member knows, or 0 if a member is silent:
     it may come back with an older version."""
     level = raft.settings.release.level
-    for progress in lead.progress.values():
-        if progress.name == raft.name:
-            continue
+    for progress in lead.others:
         if progress.release is None or not is_alive(raft, progress):
             return 0
         level = min(level, progress.release.level)
@@ -98,10 +96,8 @@ def make_due_change(raft: Raft, lead: Leader) -> None:
                 make(raft, lead, changes.withdraw_replacement(config, record.name))
                 return
     # Raise the feature level to what all members know.
-    if (
-        config.level < raft.settings.release.level
-        and (level := common_level(raft, lead)) > config.level
-    ):
+    is_behind = config.level < raft.settings.release.level
+    if is_behind and (level := common_level(raft, lead)) > config.level:
         with suppress(Impossible):
             make(raft, lead, Change(config.records, config.removed), level)
 

@@ -116,20 +116,11 @@ def _send_append(
     raft: Raft, progress: Progress, prev_checksum: bytes, entries: tuple[Entry, ...], size: int
 ) -> None:
     """Send an Append with the member's next entries, which have `size` bytes."""
-    prev = progress.next - 1
+    prev, commit = progress.next - 1, raft.commit
     term, sent = raft.tail.term_at(prev), tuple(map(_fields_of, entries))
-    fields = (
-        raft.term,
-        prev,
-        term,
-        prev_checksum,
-        sent,
-        raft.commit,
-        progress.holds,
-        raft.min_match,
-    )
+    fields = (raft.term, prev, term, prev_checksum, sent, commit, progress.holds, raft.min_match)
     raft.out.append((progress.peer, new(Append, fields)))
-    progress.commit_sent, progress.asked_us = raft.commit, raft.now.us
+    progress.commit_sent, progress.asked_us = commit, raft.now.us
     if entries:
         progress.sent(prev + len(entries), size, raft.now.us)
 

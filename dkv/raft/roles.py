@@ -8,15 +8,8 @@ from collections import deque
 
 from dkv.ids import UNKNOWN
 from dkv.letters.address import Destination, Peer
-from dkv.limits import (
-    EXPIRY_GRACE_US,
-    MS,
-    NEVER_US,
-    SECOND,
-)
-from dkv.raft.configuration import (
-    Configuration,
-)
+from dkv.limits import EXPIRY_GRACE_US, MS, NEVER_US, SECOND
+from dkv.raft.configuration import Configuration
 from dkv.raft.progress import Progress
 
 BEATS_KEPT = 256  # regular heartbeats, from which a leader tells the age of a letter

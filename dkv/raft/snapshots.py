@@ -38,15 +38,7 @@ def read_chunk(raft: Raft, lead: Leader, peer: Peer, letter: AskChunk) -> None:
     if progress is not None and progress.installing:
         progress.heard_us = progress.asked_us = raft.now.us
         packed = pack_configuration(raft.config_history.settled)
-        chunk = ReadChunk(
-            peer.name,
-            packed,
-            letter.version_id,
-            copy=letter.copy,
-            place=letter.place,
-            checksum=letter.checksum,
-        )
-        raft.post(MACHINE, chunk)
+        raft.post(MACHINE, ReadChunk(peer.name, packed, **letter._asdict()))
 
 
 def send_chunk(raft: Raft, lead: Leader, _me: Peer, letter: ChunkRead) -> None:
