@@ -56,7 +56,7 @@ class Entry(NamedTuple):
     checksum: bytes
 
 
-_TYPES = (int, int, int, int, int, bytes, bytes)
+_TYPES = (int, int, int, int, int, bytes, bytes, bytes)  # of an entry, and the checksum before it
 
 
 class Position(NamedTuple):
@@ -87,11 +87,12 @@ def follow(before: bytes, fields: tuple[int, int, int, int, int, bytes]) -> Entr
     return new(Entry, (*fields, chain(before, *fields)))
 
 
-def is_intact(entry: Entry, before: bytes) -> bool:
+def is_intact(entry: Entry, before: Any) -> bool:
     """Whether the checksum fits the entry's content and the checksum `before` it. The types are
     checked too: SQLite's columns have none, so a damaged row may hold a text or NULL instead of a
     number."""
-    return all(map(isinstance, entry, _TYPES)) and entry.checksum == chain(before, *entry[:6])
+    is_typed = all(map(isinstance, (*entry, before), _TYPES))
+    return is_typed and entry.checksum == chain(before, *entry[:6])
 
 
 def entry_bytes(entry: Entry) -> int:
@@ -119,7 +120,7 @@ class Request(NamedTuple):
 
     In a session, the writes have the sequence numbers from `first` on, and `digest` tells a retry
     from other writes; without one, all of these are 0. `ops` are operations as clients send them,
-    not necessarily sound."""
+    not necessarily valid."""
 
     author: str
     session: int

@@ -619,7 +619,7 @@ Letter = (
 # fmt: on
 
 # The letters that may come from another node, by their tags on the wire. A tag never changes its
-# meaning. Any other letter in a peer's frame is dropped and counted.
+# meaning. A frame with any other letter is dropped as a whole, and counted.
 CATALOGUE: dict[int, Any] = {
     20: Refused,
     21: ReadAt,

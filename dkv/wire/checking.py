@@ -60,10 +60,9 @@ class Checker:
             raise Malformed(Code.BAD_REQUEST, words)
         name = op[0]
         if name not in self._known:
-            words = f"there is no operation {name[:40]!r} here"
             if name in TABLE:
                 raise OfLaterLevel(name)
-            raise Malformed(Code.UNSUPPORTED, words)
+            raise Malformed(Code.UNSUPPORTED, f"there is no operation {name[:40]!r} here")
         kind = self._known[name][0]
         arguments = _arguments(kind, self.level)
         if len(op) - 1 > len(arguments):

@@ -282,6 +282,17 @@ def test_a_write_that_has_waited_too_long_is_refused_and_not_proposed() -> None:
     assert outcomes.count(("busy", "no")) == 100
 
 
+@pytest.mark.parametrize(("leader", "code"), [("n1", "busy"), ("", "no_leader")])
+@pytest.mark.parametrize("op", [PUT, ("renew", 7)], ids=["put", "renew"])
+def test_a_write_that_expires_while_it_gathers_is_told_why(op: Op, leader: str, code: str) -> None:
+    front = GatewayHarness()
+    front.handle(*messages(op, count=FEW + 1))
+    front.send(op, client=GENTLE, ttl_ms=1)
+    front.lead(leader)
+    front.wait(100 * MS)
+    assert front.codes() == [code]
+
+
 def test_one_connection_cannot_take_all_the_room() -> None:
     front = GatewayHarness()
     front.handle(*messages(PUT, count=REQUESTS_OF_A_CLIENT_MAX + 1))

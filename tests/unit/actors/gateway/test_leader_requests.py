@@ -8,7 +8,7 @@ import pytest
 from dkv.actors.gateway.pending import Principal
 from dkv.cluster.admin_requests import AdminRequest, read_request
 from dkv.errors import Code
-from dkv.letters.messages import AskLeader, LeaderAnswered, Propose, Refused, Roster
+from dkv.letters.messages import AskLeader, LeaderAnswered, Propose, ReadAt, Refused, Roster
 from dkv.wire.frames import Op
 from dkv.wire.operations import TABLE, Malformed, Role, operation
 from tests.harness.gateway_harness import TTL_US, GatewayHarness
@@ -244,6 +244,33 @@ def test_an_answer_that_names_a_batch_of_writes_changes_nothing() -> None:
     told(made, batch, Code.BAD_REQUEST, "no")
     told(made, 2**40, Code.OK, {})
     assert made.told == []
+
+
+@pytest.mark.parametrize("op", [("put", b"k", b"v"), LIST])
+def test_a_read_index_for_another_kind_of_batch_starts_no_read(op: Op) -> None:
+    made = GatewayHarness()
+    made.send(op)
+    made.handle(ReadAt(made.inside.pop().batch, 1))
+    assert made.inside == []
+    made.wait(2 * TTL_US)
+    assert len(made.told) == 1
+
+
+@pytest.mark.parametrize("op", [("put", b"k", b"v"), ("get", b"k")])
+@pytest.mark.parametrize("code", [Code.OK, 9_999])
+def test_a_refusal_without_a_known_error_means_no_leader(op: Op, code: int) -> None:
+    made = GatewayHarness()
+    made.send(op, ttl_ms=10)
+    made.handle(Refused(made.inside[0].batch, code))
+    made.wait(TTL_US)
+    assert made.codes() == ["no_leader"]
+
+
+def test_an_answer_that_is_too_deep_to_pass_on_is_unreadable() -> None:
+    made = GatewayHarness()
+    deep = b"\x81\xa1k" + b"\x91" * 1_022 + b"\x01"
+    made.handle(LeaderAnswered(ask(made, REMOVE).batch, Code.OK, deep, "yes"))
+    assert made.error() == ("timeout", "unknown")
 
 
 def test_only_what_changes_nothing_is_sent_again_to_a_new_leader() -> None:

@@ -1,4 +1,4 @@
-"""Trimming the head of the log: what moves from its rows into the hard state is verified first.
+"""Advancing the log's base: what moves from its entries into the hard state is verified first.
 
 The store is the one in memory; a damaged row looks the same in SQLite's.
 """
@@ -60,7 +60,7 @@ def disk() -> SimDisk:
     return found
 
 
-def test_the_configuration_of_a_sound_head_is_kept(disk: SimDisk) -> None:
+def test_the_configuration_of_intact_entries_is_kept(disk: SimDisk) -> None:
     hard = cut(disk, 4)
     config = hard.configuration()
     assert (config.formed_index, config.members, config.opened_index) == (2, (("n1", 7),), 3)
@@ -81,6 +81,8 @@ def damaged(index: int, **fields: object) -> Callable[[SimDisk], object]:
         damaged(2, kind=Kind.NOOP),
         damaged(2, checksum=bytes(8)),
         damaged(3, checksum=bytes(8)),
+        damaged(5, checksum="text"),  # only read as the checksum before entry 6
+        damaged(5, checksum=None),
         damaged(6, checksum=bytes(8)),
         damaged(6, kind=Kind.NOOP),  # once, the node forgot who had joined
         damaged(6, payload=MEMBERS),
@@ -91,7 +93,7 @@ def damaged(index: int, **fields: object) -> Callable[[SimDisk], object]:
         lambda disk: disk.entries.pop(2),
     ],
 )
-def test_a_damaged_head_is_a_storage_fault(
+def test_a_damaged_entry_is_a_storage_fault(
     disk: SimDisk, damage: Callable[[SimDisk], object]
 ) -> None:
     damage(disk)

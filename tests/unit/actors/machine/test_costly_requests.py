@@ -19,7 +19,7 @@ from dkv.kv.version_cache import CACHED_GET_BYTES_MAX, VersionCache
 from dkv.letters.address import Instant
 from dkv.letters.entries import Kind, follow, pack_batch, pack_opened, pack_request
 from dkv.letters.messages import Apply, AwaitChanges, Read
-from dkv.limits import INT_MAX, MIB, SECOND
+from dkv.limits import INT_MAX, MIB, SECOND, TXN_READ_BYTES_MAX, WATCH_ANSWER_BYTES
 from dkv.packing import pack
 from dkv.release import THIS
 from dkv.wire.frames import Op
@@ -81,6 +81,20 @@ def test_a_request_does_not_read_a_large_value_again_and_again() -> None:
     assert all(answer.result[0] for answer in replica.request(*compares))
     assert {x.code for x in replica.request(*[("add", b"k0")] * 200)} == {Code.CONDITION_FAILED}
     assert store.reads < 10
+
+
+@pytest.mark.parametrize(("more", "code"), [(0, Code.OK), (1, Code.TXN_TOO_LARGE)])
+def test_a_transaction_compares_values_up_to_a_limit(more: int, code: Code) -> None:
+    replica, _store = filled(2, bytes(TXN_READ_BYTES_MAX // 2 + more))
+    compares = tuple(("value", ">", b"", key) for key in (b"k0", b"k1"))
+    assert replica.request(txn(when=compares))[0].code is code
+
+
+@pytest.mark.parametrize(("gets", "code"), [(2, Code.OK), (3, Code.TXN_TOO_LARGE)])
+def test_a_transaction_gets_values_up_to_a_limit(gets: int, code: Code) -> None:
+    replica, _store = filled(1, bytes(TXN_READ_BYTES_MAX // 2))
+    _name, body = txn(*[("get", b"k0")] * gets)
+    assert replica.read("read", body=body).code is code
 
 
 def leased(keys: int) -> Replica:
@@ -207,6 +221,13 @@ def test_a_turn_makes_few_large_answers() -> None:
     for batch in range(1, 100):
         node.ask(batch, "crowd", 1)
     assert len(node.turn()) == 1
+
+
+def test_an_answer_to_a_poll_ends_when_its_bytes_are_full() -> None:
+    node = Watched(filled(6, bytes(WATCH_ANSWER_BYTES // 4))[0])
+    node.ask(1, "reader", 1)
+    _errors, _revision, ((events, *_cursor),) = read_answer(node.turn()[1])
+    assert len(events) == 4
 
 
 def test_no_value_is_read_for_a_poll_whose_client_has_given_up() -> None:

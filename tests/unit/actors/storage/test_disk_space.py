@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from dkv.actors.storage.disk_space import CRITICAL, ENOUGH, LOW, FileDiskSpace
+from dkv.actors.storage.disk_space import CRITICAL, ENOUGH, LOW, FileDiskSpace, mark_of
 from dkv.actors.storage.interfaces import DiskSpace
-from dkv.limits import LOW_WATER_BYTES_MAX
+from dkv.limits import LOW_WATER_BYTES_MAX, LOW_WATER_SHARE
 from tests.harness.stores import MemoryDiskSpace, SimDisk
 
 
@@ -15,6 +15,12 @@ from tests.harness.stores import MemoryDiskSpace, SimDisk
 def test_a_disk_with_room_has_enough_space(tmp_path: Path, kind: str) -> None:
     space: DiskSpace = MemoryDiskSpace(SimDisk()) if kind == "memory" else FileDiskSpace(tmp_path)
     assert space.measure() == ENOUGH
+
+
+@pytest.mark.parametrize("share", [4_096, LOW_WATER_BYTES_MAX, 2 * LOW_WATER_BYTES_MAX])
+def test_the_mark_is_a_share_of_the_disk_up_to_a_limit(share: int) -> None:
+    disk = os.statvfs_result((512, 512, share * LOW_WATER_SHARE // 512, 0, 0, 0, 0, 0, 0, 255))
+    assert mark_of(disk) == min(share, LOW_WATER_BYTES_MAX)
 
 
 def test_the_levels_match_those_of_the_simulated_disk() -> None:
