@@ -349,7 +349,7 @@ Reason = Literal[
     "file_damaged",  # a file that the node does not need was damaged, and was renamed
     "forming",  # the cluster waits for the members that are named
     "insecure",  # the node runs without certificates
-    "joining",  # a node with --join became a member, still waits, or has learned new addresses
+    "joining",  # a node with --join became a member, or still waits
     "leader",  # which node leads, or that no leader is known
     "level",  # all members are upgraded: new features are used, and older versions are refused
     "listening",  # the ports are open
