@@ -143,13 +143,12 @@ class NodeSet:
         work: Callable[[str, AsyncClient], Coroutine[Any, Any, None]],
         refreshed: Callable[[], None],
     ) -> None:
-        """Run `work(address, client)` for each node, and cancel it when the node leaves. Call
-        `refreshed` once a second. Ends only if it is cancelled, or with an exception of `work`."""
+        """Run `work(address, client)` for each node, and cancel it when the node leaves, also if
+        another member takes its address. Call `refreshed` about once a second. Ends only if it is
+        cancelled, or with an exception of `work`."""
         tasks: dict[str, asyncio.Task[None]] = {}
         try:
             while True:
-                for address in tasks.keys() - self.names.keys():
-                    tasks.pop(address).cancel()
                 for address, kv in (await self.clients()).items():
                     if address not in tasks:
                         tasks[address] = asyncio.create_task(work(address, kv))
@@ -158,11 +157,14 @@ class NodeSet:
                 )
                 for task in ended:
                     task.result()
+                before = self.names
                 await self.refresh()
+                replaced = {a for a, n in before.items() if n and n != self.names.get(a)}
+                left = replaced | (tasks.keys() - self.names.keys())
+                await _cancel([tasks.pop(address) for address in left])
                 refreshed()
         finally:
-            for task in tasks.values():
-                task.cancel()
+            await _cancel(list(tasks.values()))
 
     async def clients(self) -> dict[str, AsyncClient]:
         """A client for each node, by address. Closes those of nodes that have left."""
@@ -182,8 +184,8 @@ class NodeSet:
         """Renew `names` and `survey`, at most once a second. If no node answers, `names` stays."""
         if time.monotonic() < self._refreshed_s + _REFRESH_S:
             return
-        self._refreshed_s = time.monotonic()
         known, self.survey = await asyncio.gather(self._ask_members(), survey_of(self._cluster))
+        self._refreshed_s = time.monotonic()  # only now: without a leader, asking takes a second
         if known is None:
             return
         members = {member["name"] for member in known["members"]}
@@ -200,3 +202,10 @@ class NodeSet:
             with suppress(RequestError):
                 return await self._cluster.members()
         return None
+
+
+async def _cancel(tasks: list[asyncio.Task[None]]) -> None:
+    """Cancel the tasks, and wait until they have ended."""
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)

@@ -20,7 +20,7 @@ class Sample(NamedTuple):
 def rates(before: Sample | None, now: Sample) -> Record:
     """The node's load between two samples. Each figure is None if there is no earlier sample of the
     same process, or if the node does not report it."""
-    if before is None or before.status["node"]["pid"] != now.status["node"]["pid"]:
+    if before is None or _was_restarted(before, now):
         before = now
     seconds = now.at_s - before.at_s
     both = before.status, now.status
@@ -49,6 +49,13 @@ def rates(before: Sample | None, now: Sample) -> Record:
         "sync_us": ratio(growth(*both, "log", "sync_us"), growth(*both, "log", "syncs")),
         "actors": {actor: work(actor) for actor in ACTOR_NAMES},
     }
+
+
+def _was_restarted(before: Sample, now: Sample) -> bool:
+    """The pid alone does not tell: in a container it is the same after each start."""
+    node = now.status["node"]
+    is_younger: bool = node["up_us"] / 1e6 < now.at_s - before.at_s
+    return is_younger or node["pid"] != before.status["node"]["pid"]
 
 
 def growth(before: Status, after: Status, *path: str) -> int | None:

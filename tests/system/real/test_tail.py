@@ -13,6 +13,7 @@ from typing import Any
 
 from dkv.cli.ctl.node_set import NodeSet
 from dkv.cli.exit_codes import Exit
+from dkv.client import AsyncClient
 from tests.system.real.churn import Operator
 from tests.system.real.cluster import PATIENCE_S, Cluster
 from tests.system.real.test_checks import Ctl
@@ -167,3 +168,42 @@ def test_a_member_that_answered_at_an_endpoint_is_not_asked_where_it_advertises(
 
     n2, n3 = cluster.endpoints("n2", "n3")
     assert asyncio.run(names()) == {tunnel: "n1", n2: "n2", n3: "n3"}
+
+
+def test_work_begins_anew_for_another_member_at_the_same_address(node: Cluster) -> None:
+    (address,) = node.endpoints()
+    options = {**node.client_options(), "endpoints": [address], "timeout": 5, "pin": False}
+    node_set, events, replaced = NodeSet(options, {address: "old"}, PATIENCE_S), [], asyncio.Event()
+
+    async def work(address: str, _kv: AsyncClient) -> None:
+        name = node_set.names[address]
+        events.append(f"{name} begins")
+        if name != "old":
+            replaced.set()
+        try:
+            await asyncio.gather(asyncio.Event().wait())  # takes more than one turn to cancel
+        finally:
+            events.append(f"{name} ends")
+
+    async def follow() -> None:
+        async with node_set, asyncio.timeout(PATIENCE_S), asyncio.TaskGroup() as tasks:
+            following = tasks.create_task(node_set.follow(work, refreshed=lambda: None))
+            await replaced.wait()
+            following.cancel()
+
+    asyncio.run(follow())
+    assert events == ["old begins", "old ends", "n1 begins", "n1 ends"]
+
+
+def test_a_refresh_that_nobody_answered_is_not_repeated_at_once(node: Cluster) -> None:
+    """Otherwise each frame of `top` waits for the timeout while there is no leader."""
+    options = {**node.client_options(), "endpoints": ["127.0.0.1:1"], "timeout": 5, "pin": False}
+
+    async def asks_again() -> bool:
+        async with NodeSet(options, {"127.0.0.1:1": "n1"}, PATIENCE_S) as node_set:
+            await node_set.refresh()
+            survey = node_set.survey
+            await node_set.refresh()
+            return node_set.survey is not survey
+
+    assert not asyncio.run(asks_again())

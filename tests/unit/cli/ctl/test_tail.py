@@ -139,7 +139,7 @@ def status(
     counters = {"turns": commands, "letters": 3 * commands, "busy_us": busy_us}
     work = {"counters": counters}
     return {
-        "node": {"name": name, "pid": pid, "cpu": {"process_us": busy_us}},
+        "node": {"name": name, "pid": pid, "up_us": 10**9, "cpu": {"process_us": busy_us}},
         "gateway": {**work, "in_flight": 0, "took": {"write": took or [], "read": [7]}},
         "consensus": {**work, "role": "leader", "leader": name, "term": 1, "commit": 100},
         "log": {**work, "log_bytes": 1_500, "syncs": commands, "sync_us": 2_000 * commands},
@@ -193,6 +193,13 @@ def test_a_restarted_node_has_no_rates_and_a_silent_one_is_named() -> None:
     assert other == {"node": "n2", "error": "nobody answers"}
     assert top.frame([one, other])
     assert top.frame([other])
+
+
+def test_a_restarted_node_has_no_rates_although_its_container_gives_it_the_same_pid() -> None:
+    before, now = sample(1, a=status("n1", 1, 90, 0)), status("n1", 1, 5, 0)
+    now["node"]["up_us"] = 3_000_000
+    (found,) = top.records(before, sample(5, a=now), {"a": "n1"}, {})
+    assert found["commands_per_s"] is None
 
 
 def test_a_frame_fits_a_terminal_and_is_not_cut_in_a_pipe() -> None:
