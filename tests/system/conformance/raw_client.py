@@ -30,10 +30,11 @@ class MessageAnswer:
         self.results: dict[int, Any] = {}
         self.errors: dict[int, Error] = {}
         self.whole: Error | None = None
+        self.more: tuple[Any, ...] = ()  # what the last reply has after its results
 
-    def add(self, place: int, errors: Any, revision: int, results: list[Any], *_more: Any) -> None:
+    def add(self, place: int, errors: Any, revision: int, results: list[Any], *more: Any) -> None:
         """Add a reply, which must not contradict itself or an earlier one."""
-        self.revision = revision
+        self.revision, self.more = revision, more
         for error in errors or ():
             if error.get("place") is None:
                 self.whole = error

@@ -131,6 +131,35 @@ def test_nothing_is_done_of_a_message_that_is_bad_as_a_whole(caller: Caller) -> 
     done(caller.send(*[("get", key)] * OPERATIONS_PER_MESSAGE_MAX))
 
 
+def test_a_refused_write_does_not_stop_the_others_and_a_repetition_gets_the_same_answers(
+    caller: Caller,
+) -> None:
+    session, key = open_session(caller), b"order"
+    ops = (
+        _put(key, b"1", expected=0),
+        _put(key, b"2", expected=0),
+        ("nope",),
+        ("put", key),
+        ("delete", key),
+        _put(key, b"3", expected=0),
+    )
+    answer = caller.send(*ops, session=session, first=1)
+    refused(answer, "condition_failed", place=1)
+    refused(answer, "unsupported", place=2)
+    refused(answer, "bad_request", place=3)
+    assert answer.results[0] < answer.results[4] < answer.results[5]
+    done(caller.send(_put(key, b"meanwhile")))
+    again = caller.send(*ops, session=session, first=1)
+    assert (again.results, again.errors) == (answer.results, answer.errors)
+    assert done(caller.ask("get", key=key))[0] == b"meanwhile"
+
+
+def test_only_the_reply_to_a_serializable_read_has_lag_ms(caller: Caller) -> None:
+    (lag_ms,) = caller.ask("get", key=b"any", serializable=True).more
+    assert lag_ms is None or type(lag_ms) is int
+    assert not caller.ask("get", key=b"any").more
+
+
 # -- transactions --------------------------------------------------------------------------------
 def test_a_body_that_is_invalid_or_beyond_a_limit_is_refused(caller: Caller) -> None:
     get, put = ("get", b"any"), ("put", b"body", b"v")

@@ -95,6 +95,7 @@ def test_a_missing_session_is_lost() -> None:
     assert replica.do("close_session", session=session).code is Code.OK
     assert put(replica, session, 1, b"1").code is Code.SESSION_LOST
     assert replica.do("keep_alive", session=session).code is Code.SESSION_LOST
+    assert replica.do("close_session", session=session).code is Code.SESSION_LOST
     assert replica.state.revision == 0
 
 
