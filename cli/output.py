@@ -18,7 +18,7 @@ from typing import Any
 
 import click
 
-from dkv.host.files import is_output
+from dkv.cli.files import is_output
 
 FORMATS = ("table", "json", "jsonl", "raw")
 _WIDTH_MIN = 16  # cells that the last column of a table keeps on a narrow terminal

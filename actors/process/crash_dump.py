@@ -3,14 +3,13 @@
 The file has mode 0600, because it contains keys and values. (Log lines never do.)
 """
 
+import os
 import textwrap
 import time
 import traceback
 from enum import Enum
 from pathlib import Path
 from typing import Any, NamedTuple
-
-from dkv.host.files import FileError, writing
 
 _TEXT = """\
 # {node}: the {actor} actor failed on {when}.
@@ -60,9 +59,9 @@ def write_crash(
         folder=folder,
     )
     try:
-        with writing(path) as file:
+        with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
             file.write(text.encode(errors="backslashreplace"))
-    except FileError:
+    except OSError:
         return None
     return path
 

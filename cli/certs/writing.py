@@ -6,7 +6,8 @@ from pathlib import Path
 from nacl import pwhash, secret
 from nacl.public import PrivateKey
 
-from dkv.host.files import FileError, writing
+from dkv.cli.files import writing
+from dkv.host.files import FileError
 from dkv.packing import pack
 from dkv.security.armor import armored
 from dkv.security.errors import CertificateError

@@ -20,11 +20,11 @@ from dkv.cli.check.recorder import AsyncRecorder, merged
 from dkv.cli.ctl.node_set import client_of, names_of
 from dkv.cli.ctl.options import Choices, SharedOptions
 from dkv.cli.exit_codes import Ended, Exit
+from dkv.cli.files import writing
 from dkv.cli.output import beside, counted, emit, note, shown
 from dkv.cli.parameter_types import FILE, Duration
 from dkv.client import AsyncClient, RequestError
 from dkv.errors import Code
-from dkv.host.files import writing
 
 _PREFIX = b"dkvctl-check/"
 _PAUSE_S = 0.004  # the longest pause between two operations of a client, to keep the load low

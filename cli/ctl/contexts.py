@@ -12,9 +12,9 @@ import os
 from pathlib import Path
 from typing import NamedTuple
 
+from dkv.cli.files import writing
 from dkv.cli.parameter_types import variable
 from dkv.errors import Misconfigured
-from dkv.host.files import writing
 from dkv.ids import check_name
 
 _ELSEWHERE = "give --endpoint and certificates instead, or set XDG_CONFIG_HOME to another folder"

@@ -15,9 +15,10 @@ from click.core import ParameterSource
 
 from dkv.cli.ctl.contexts import Context, current_context, find_context
 from dkv.cli.exclusive_options import settle
+from dkv.cli.files import is_stream, memory_file
 from dkv.cli.output import FORMATS
 from dkv.cli.parameter_types import FILE, WORD, Duration, variable
-from dkv.host.files import is_stream, memory_file, reading
+from dkv.host.files import reading
 from dkv.ids import parse_address
 
 if TYPE_CHECKING:

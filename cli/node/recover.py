@@ -14,12 +14,12 @@ import click
 
 from dkv.actors.recovery.quorum_loss import Loss, Survivor, forwarded, furthest, loss, save
 from dkv.actors.storage.data_dir import check_vacant
+from dkv.cli.files import is_output, writing
 from dkv.cli.node.inspect import copy_of
 from dkv.cli.node.restore import cluster_options, draw_salt, make_member, restore_options
 from dkv.cli.output import beside, counted
 from dkv.cli.parameter_types import FILE, FOLDER
 from dkv.errors import ExitCode, Fault, Misconfigured
-from dkv.host.files import is_output, writing
 
 
 @click.command()

@@ -18,9 +18,9 @@ from dkv.cli.ctl.contexts import (
     use_context,
 )
 from dkv.cli.ctl.options import Choices, Group
+from dkv.cli.files import is_stream
 from dkv.cli.output import Record, emit, emit_rows
 from dkv.errors import Misconfigured
-from dkv.host.files import is_stream
 
 
 @click.group(cls=Group)

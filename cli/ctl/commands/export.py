@@ -11,11 +11,11 @@ import click
 
 from dkv.cli.ctl.export_format import JsonLinesWriter
 from dkv.cli.ctl.options import Choices, SharedOptions
+from dkv.cli.files import writing
 from dkv.cli.output import counted, note
 from dkv.cli.parameter_types import BYTES, FILE
 from dkv.cli.progress import Bar
 from dkv.client import Client, Invalid, Page
-from dkv.host.files import writing
 
 
 @click.command(name="export", cls=SharedOptions)

@@ -13,11 +13,12 @@ import click
 from rich.filesize import decimal
 
 from dkv.cli.ctl.options import Choices, Group
+from dkv.cli.files import is_output, writing
 from dkv.cli.output import Record, beside, counted, emit, note
 from dkv.cli.parameter_types import FILE
 from dkv.cli.progress import Bar
 from dkv.client import Client
-from dkv.host.files import is_output, name_of, reading, writing
+from dkv.host.files import name_of, reading
 from dkv.kv.backup.file_format import BackupReader, Contents, examine, origin_of, save_backup
 from dkv.kv.version import VersionTuple
 from dkv.limits import SUB_MAX

@@ -13,8 +13,8 @@ from dkv.cli.ctl.argument_parsing import not_started
 from dkv.cli.ctl.run_command import guard
 from dkv.cli.ctl.run_command.signals import Bystander
 from dkv.cli.exit_codes import Ended, Exit
+from dkv.cli.files import memory_file
 from dkv.cli.output import note
-from dkv.host.files import memory_file
 
 _SENDER_S = 0.05  # `timeout` and systemd signal one process after the other
 
