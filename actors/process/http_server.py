@@ -112,24 +112,17 @@ class HttpServer(threading.Thread):
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SEND_BUFFER_BYTES)
 
     def run(self) -> None:
-        """Serve until `close` is called."""
+        """Serve until the process ends."""
         arrivals = select.poll()
         arrivals.register(self._socket, select.POLLIN)
-        while self._socket.fileno() >= 0:
+        while True:
             self._accept()
             for exchange in list(self._exchanges):
                 if not self._advance(exchange):
                     self._end(exchange)
             time.sleep(_PACE_S)
             if not self._exchanges:
-                arrivals.poll(1_000)
-        for exchange in list(self._exchanges):
-            self._end(exchange)
-
-    def close(self) -> None:
-        with suppress(OSError):
-            self._socket.shutdown(socket.SHUT_RDWR)  # wakes the thread
-        self._socket.close()
+                arrivals.poll()
 
     def _accept(self) -> None:
         """Accept connections. Those of earlier rounds make room, unless they wait for the node."""

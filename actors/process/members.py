@@ -82,7 +82,7 @@ class Members:
                 for name, (host, _colon, port) in parts.items()
                 if port.isdecimal()
             },
-            "keys": self.keys or None,
+            "keys": self.keys,
             "numbers": self.resolver.known,
             "listening": str(self._settings.listen_peer),
         }

@@ -81,7 +81,7 @@ def examine(log_store: LogStore, watermark_store: WatermarkStore, meta: Meta) ->
         hard = _begin_after_state(log_store, hard, meta)
         reader = _read(log_store, hard, watermark, meta)
     _check_state(hard, meta, reader.at_applied)
-    seed, limits = read_genesis(_genesis_of(hard))
+    seed, limits = read_genesis(Entry(1, 0, 0, 0, 0, hard.genesis, hard.genesis_check))
     return Recovered(
         hard,
         watermark,
@@ -98,7 +98,11 @@ def _read(log_store: LogStore, hard: HardState, watermark: Watermark, meta: Meta
     reader = _LogReader(hard, watermark, meta.applied)
     for entry in log_store.entries(hard.base.index + 1, 2**62):
         reader.read(entry)
-    reader.check_watermark()
+    if reader.last.index < watermark.index:
+        raise _fault(
+            f"the log ends at entry {reader.last.index}, but the file 'watermark' shows that it "
+            f"had entry {watermark.index}: acknowledged entries are lost"
+        )
     return reader
 
 
@@ -122,16 +126,10 @@ def _begin_after_state(log_store: LogStore, hard: HardState, meta: Meta) -> Hard
     return hard
 
 
-def _genesis_of(hard: HardState) -> Entry:
-    return Entry(1, 0, 0, 0, 0, hard.genesis, hard.genesis_check)
-
-
 def _compare_promises(hard: HardState, watermark: Watermark) -> None:
-    if (hard.term, hard.vote) == (watermark.hard_term, watermark.vote):
-        return
     if hard.term > watermark.hard_term:
         return  # a crash between the commit and the watermark's write: no letter was sent yet
-    if hard.term == watermark.hard_term and watermark.vote == 0:
+    if hard.term == watermark.hard_term and watermark.vote in (0, hard.vote):
         return
     raise _fault(
         f"the log's term and vote (term {hard.term}) are older than those in the file 'watermark' "
@@ -153,20 +151,16 @@ class _LogReader:
         self.log_size = LogSize()
         self.at_applied = hard.base if applied == hard.base.index else None
         self._applied = applied
-        self._has_watermark = hard.base.index >= watermark.index
 
     def read(self, entry: Entry) -> None:
         if entry.index != self.last.index + 1 or not is_intact(entry, self.last.checksum):
             raise _fault(f"entry {self.last.index + 1} of the log is missing or damaged")
         if not self.runs or self.runs[-1][1] != entry.term:
             self.runs.append((entry.index, entry.term))
-        if entry.index == self.watermark.index:
-            claim = self.watermark[:3]
-            if claim != (entry.index, entry.term, entry.checksum):
-                raise _fault(
-                    f"entry {entry.index} of the log is not the one that the file 'watermark' names"
-                )
-            self._has_watermark = True
+        if entry.index == self.watermark.index and position_of(entry) != self.watermark[:3]:
+            raise _fault(
+                f"entry {entry.index} of the log is not the one that the file 'watermark' names"
+            )
         if entry.index >= self.watermark.index:
             self.entries.append(entry)
         if entry.kind in CONFIGURING:
@@ -177,13 +171,6 @@ class _LogReader:
         self.tick = entry.tick
         if entry.index == self._applied:
             self.at_applied = self.last
-
-    def check_watermark(self) -> None:
-        if not self._has_watermark:
-            raise _fault(
-                f"the log ends at entry {self.last.index}, but the file 'watermark' shows that it "
-                f"had entry {self.watermark.index}: acknowledged entries are lost"
-            )
 
     def start(self, meta: Meta, seed: ClusterSeed) -> Start:
         hard = self.hard

@@ -89,7 +89,9 @@ class DataDirectory:
         self._deletions: list[Future[None]] = []
         self.log: SqliteLogStore | None = None  # once it is open
         try:
-            self._make()
+            if not folder.exists():
+                folder.mkdir(mode=0o700, parents=True)
+                sync_folder(folder.parent)
             self._lock = os.open(folder / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             self._lock_it()
             os.ftruncate(self._lock, 0)
@@ -101,11 +103,6 @@ class DataDirectory:
                 f"{folder} cannot be written: {error.strerror}. Check --data-dir, its owner and "
                 "its file system",
             ) from error
-
-    def _make(self) -> None:
-        if not self.folder.exists():
-            self.folder.mkdir(mode=0o700, parents=True)
-            sync_folder(self.folder.parent)
 
     def _lock_it(self) -> None:
         try:

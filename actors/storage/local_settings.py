@@ -59,7 +59,7 @@ class LocalSettings:
         return self._values.get(name)
 
     def write(self, values: dict[str, Any]) -> None:
-        """Store these settings. Durable on return. A setting whose value is None is removed."""
+        """Store these settings. Durable on return."""
         self._values |= values
         try:
             _write(self._path, self._file, values)
@@ -122,10 +122,7 @@ def _write(path: Path, file: SqliteDict, values: dict[str, Any]) -> None:
     def do() -> None:
         assert file.conn.is_alive(), "its thread has ended"
         for name, value in values.items():
-            if value is not None:
-                file[name] = value
-            elif name in file:
-                del file[name]
+            file[name] = value
         file.conn.select_one("SELECT 1")
         file.conn.check_raise_error()  # before the commit, which would end the thread if it fails
         file.commit()

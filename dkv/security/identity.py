@@ -1,6 +1,5 @@
 """Load the certificate, key and trust file of a node or a client, and check that they fit."""
 
-from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -70,7 +69,11 @@ def certificates_beside(folder: Path, trust: Trust) -> tuple[dict[str, Certifica
     ignored."""
     found: dict[str, Certificate] = {}
     passed_over = []
-    for path in _cert_files(folder):
+    try:
+        paths = sorted(folder.glob("*.cert"))
+    except OSError as error:
+        raise CertificateError(f"{folder} cannot be read: {error.strerror}") from error
+    for path in paths:
         try:
             certificate = trust.read(read_file(path), str(path), None, ROLES)
         except CertificateError as error:
@@ -80,13 +83,6 @@ def certificates_beside(folder: Path, trust: Trust) -> tuple[dict[str, Certifica
         if certificate.role == "node" and (known is None or certificate.serial > known.serial):
             found[certificate.name] = certificate
     return found, passed_over
-
-
-def _cert_files(folder: Path) -> Iterable[Path]:
-    try:
-        return sorted(folder.glob("*.cert"))
-    except OSError as error:
-        raise CertificateError(f"{folder} cannot be read: {error.strerror}") from error
 
 
 def how_to_renew(folder: Path) -> str:

@@ -134,9 +134,9 @@ CATALOGUE = (
         to.HARM,
         (
             Edit(
-                start_checks._LogReader,
-                "check_watermark",
-                "if not self._has_watermark:",
+                start_checks,
+                "_read",
+                "if reader.last.index < watermark.index:",
                 "if False:",
             ),
             *_NOBODY_REMEMBERS,
@@ -161,9 +161,9 @@ CATALOGUE = (
                 "        reader.read(entry)\n",
             ),
             Edit(
-                start_checks._LogReader,
-                "check_watermark",
-                "if not self._has_watermark:",
+                start_checks,
+                "_read",
+                "if reader.last.index < watermark.index:",
                 "if False:",
             ),
         ),

@@ -144,7 +144,7 @@ def test_an_address_that_only_one_member_claims_is_not_saved(cluster: Cluster) -
         thief.post(Hello(FAR, ((disk, ("n3", elsewhere, b"k" * 32, "")),)))
         wait_until(lambda: elsewhere in str(facts("node")["unreachable"]), "n1 believes it")
     cluster.stop("n1")
-    local_settings = LocalSettings(cluster.data_dir("n1") / "local_settings.db", tell=pytest.fail)
+    local_settings = LocalSettings(cluster.data_dir("n1") / "local_settings.db", warn=pytest.fail)
     noted = {name: port for name, (_host, port) in local_settings.get("members").items()}
     local_settings.close()
     assert noted == cluster.peers

@@ -117,7 +117,7 @@ def test_local_settings_with_an_unreadable_address_do_not_prevent_a_start(
     with single as cluster:
         cluster.data_dir("n1").mkdir()
         path = cluster.data_dir("n1") / "local_settings.db"
-        local_settings = LocalSettings(path, tell=pytest.fail)
+        local_settings = LocalSettings(path, warn=pytest.fail)
         local_settings.write({"members": {"n1": ["127.0.0.1", 1], "n2": ["$HOST", 2380]}})
         local_settings.close()
         cluster.start(initial_cluster=f"n1=127.0.0.1:{cluster.peers['n1']}")

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv.actors.net.credentials import NodeCredentials
+from dkv.actors.net.credentials import AllowedKeys, NodeCredentials
 from dkv.actors.settings import CertificateFiles, Settings
 from dkv.cli.certs.authority import DAY_S
 from dkv.cli.certs.folder import Folder, complete
@@ -39,6 +39,10 @@ def place(tmp_path: Path) -> Place:
     return Place(tmp_path / "certs")
 
 
+def keys_of(keys: AllowedKeys) -> object:
+    return keys.peer, keys.server, keys.by_name
+
+
 def test_renewed_certificates_count_without_a_signal(place: Place) -> None:
     before = place.credentials.keys
     with place.open(NOW_S + 9 * DAY_S) as folder:
@@ -46,7 +50,7 @@ def test_renewed_certificates_count_without_a_signal(place: Place) -> None:
         folder.certify("n2", "node", renew=True)
     place.credentials.use_renewed()
     assert place.ends["n1.cert"] == place.ends["of n2"] == NOW_S + 374 * DAY_S
-    assert place.credentials.keys.has_keys_of(before)
+    assert keys_of(place.credentials.keys) == keys_of(before)
 
 
 @pytest.mark.parametrize("name", ["n1", "n2", "server"])
@@ -58,7 +62,7 @@ def test_other_keys_wait_for_a_signal_because_they_end_connections(place: Place,
         place.credentials.use_renewed()
     assert place.credentials.keys is before
     place.credentials.reload()
-    assert not place.credentials.keys.has_keys_of(before)
+    assert keys_of(place.credentials.keys) != keys_of(before)
 
 
 def test_a_damaged_file_is_reported_before_the_next_start_fails_on_it(place: Place) -> None:

@@ -40,10 +40,7 @@ def serving(
     check = HealthCheck(lambda probe: answer(readiness, probe), readiness, lambda: log, wait_s)
     made = HttpServer(address, lambda: metrics, check)
     made.start()
-    try:
-        yield made, port
-    finally:
-        made.close()
+    yield made, port
 
 
 def ask(port: int, request: bytes) -> bytes:

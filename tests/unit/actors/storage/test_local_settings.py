@@ -40,9 +40,9 @@ def path(tmp_path: Path) -> Path:
 
 def test_settings_are_there_again_after_a_restart(path: Path) -> None:
     settings, _told = open_local_settings(path)
-    settings.write({"joined": None, "more": 1})
+    settings.write({"more": 1})
     settings.close()
-    assert found(path) == {"members": NOTES["members"], "more": 1}
+    assert found(path) == NOTES | {"more": 1}
     assert [p.name for p in path.parent.iterdir()] == ["local_settings.db"]
 
 
