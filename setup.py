@@ -18,7 +18,7 @@ from setuptools.command.build_ext import build_ext
 
 COMPILER = "mypy==2.5.*"  # another version makes other code: run `make test-long` before a change
 
-# Letters, backups and the client protocol (dkv/wire) are not here: their annotations drive
+# Letters and the client protocol (dkv/wire) are not here: their annotations drive
 # validation, and clients shall load no compiled code.
 COMPILED = (
     "dkv/actors/consensus/*.py",
@@ -42,6 +42,7 @@ PLAIN = (
     "dkv/actors/net/authenticator.py",
     "dkv/actors/storage/data_dir.py",
     "dkv/actors/storage/local_settings.py",
+    "dkv/kv/reads/backup.py",
 )
 
 

@@ -8,13 +8,13 @@ from random import Random
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
+from dkv.actors import start_checks
 from dkv.actors.consensus.consensus import Consensus
 from dkv.actors.gateway.admission import Admission, Verifier
 from dkv.actors.gateway.gateway import Gateway
 from dkv.actors.gateway.leader_requests import KeyReader
 from dkv.actors.log.log import Log
 from dkv.actors.machine.machine import Machine
-from dkv.actors.recovery import start_checks
 from dkv.actors.settings import Settings
 from dkv.actors.storage.interfaces import (
     DIRECTORY_FORMAT,

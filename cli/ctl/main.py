@@ -94,7 +94,7 @@ for deferred in (
         "export", "Write keys and values to a file.", "dkv.cli.ctl.commands.export", "export_keys"
     ),
     Deferred(
-        "snapshot", "Back up a running cluster; verify a backup.", "dkv.cli.ctl.commands.snapshot"
+        "snapshot", "Back up a running cluster; verify a backup.", "dkv.cli.backup.snapshot_command"
     ),
     Deferred("member", "List, add, replace and remove members.", "dkv.cli.ctl.commands.member"),
     Deferred("leader", "Show or transfer leadership.", "dkv.cli.ctl.commands.leader"),

@@ -16,7 +16,7 @@ from typing import Any
 
 import click
 
-from dkv.actors.recovery import start_checks
+from dkv.actors import start_checks
 from dkv.actors.storage.data_dir import open_state
 from dkv.actors.storage.interfaces import HardState
 from dkv.actors.storage.log_db import SqliteLogStore

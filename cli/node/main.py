@@ -328,8 +328,16 @@ def dkv(ctx: click.Context, /, **given: Any) -> None:
 for deferred in (
     Deferred("inspect", "Show what is in a data directory.", "dkv.cli.node.inspect"),
     Deferred("local", "Run three secured nodes on this machine, to try dkv.", "dkv.cli.node.local"),
-    Deferred("recover", "Save the data when a majority is lost for good.", "dkv.cli.node.recover"),
-    Deferred("restore", "Make the nodes of a new cluster from a backup.", "dkv.cli.node.restore"),
+    Deferred(
+        "recover",
+        "Save the data when a majority is lost for good.",
+        "dkv.cli.backup.recover_command",
+    ),
+    Deferred(
+        "restore",
+        "Make the nodes of a new cluster from a backup.",
+        "dkv.cli.backup.restore_command",
+    ),
 ):
     dkv.add_command(deferred)
 

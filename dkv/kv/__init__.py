@@ -15,7 +15,6 @@
     incarnation     what tells a cluster from an earlier one with the same settings
     snapshot_format the state as it is sent to a member that lags too far behind
     reads/          get, list, history, space, leases, watch, tail
-    backup/         backup files
 
 Nothing here reads a clock, draws a random number, or depends on the order of a dict that did not
 come from the log: the cluster compares its members' states and stops a member that differs.

@@ -5,7 +5,7 @@ from typing import Any
 
 from dkv.errors import Code
 from dkv.kv.answer import OperationRefused, pack_answer, refusal
-from dkv.kv.backup.parts import backup_part
+from dkv.kv.reads.backup import backup_part
 from dkv.kv.reads.history import key_history
 from dkv.kv.reads.list_keys import list_keys
 from dkv.kv.reads.list_leases import list_leases

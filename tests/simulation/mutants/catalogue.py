@@ -1,12 +1,12 @@
 """The mutants. A new feature that keeps a promise adds the bugs that would break it."""
 
+from dkv.actors import start_checks
 from dkv.actors.gateway import admission, pending
 from dkv.actors.gateway.reads import ClientReads
 from dkv.actors.log import log
 from dkv.actors.machine import machine, snapshot_receive, snapshot_send
 from dkv.actors.machine.commits import Commits
 from dkv.actors.machine.entry_queue import EntryQueue
-from dkv.actors.recovery import start_checks
 from dkv.cluster import address_book, peer_filter, sender_status
 from dkv.kv import compaction, sessions, state
 from dkv.kv.apply import Applier

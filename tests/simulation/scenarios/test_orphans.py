@@ -7,8 +7,8 @@ import io
 
 import pytest
 
-from dkv.actors.recovery import quorum_loss
-from dkv.kv.backup.file_format import BackupReader, examine
+from dkv.cli.backup import quorum_loss
+from dkv.cli.backup.file_format import BackupReader, examine
 from dkv.limits import RETENTION, SECOND, ClusterLimits, LogRetention
 from dkv.release import THIS, TXN_LEVEL, Release
 from tests.harness.plans import changed

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from dkv.actors.recovery.restore import begin_log, fill, first_session
+from dkv.cli.backup.file_format import BackupReader, Contents, examine, origin_of, save_backup
+from dkv.cli.backup.restore import begin_log, fill, first_session
 from dkv.ids import ClusterSeed
-from dkv.kv.backup.file_format import BackupReader, Contents, examine, origin_of, save_backup
 from dkv.limits import SECOND
 from dkv.release import TXN_LEVEL, Release
 from tests.harness.stores import MemoryLogStore, MemoryStateStore, MemoryWatermarkStore

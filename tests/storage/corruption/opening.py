@@ -12,8 +12,8 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any
 
+from dkv.actors import start_checks
 from dkv.actors.assembly import assemble
-from dkv.actors.recovery import start_checks
 from dkv.actors.storage.data_dir import DataDirectory
 from dkv.actors.storage.state_db import SqliteStateStore
 from dkv.errors import Fault, Misconfigured

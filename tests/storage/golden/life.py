@@ -9,7 +9,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
-from dkv.actors.recovery import start_checks
+from dkv.actors import start_checks
 from dkv.actors.storage.data_dir import DataDirectory
 from dkv.client import Client
 from dkv.wire.operations import operation

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from dkv.actors.recovery.restore import REVISION_JUMP
+from dkv.cli.backup.restore import REVISION_JUMP
 from dkv.cli.exit_codes import Exit
 from dkv.client import Client
 from dkv.errors import ExitCode

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from dkv.actors.recovery.restore import REVISION_JUMP
+from dkv.cli.backup.restore import REVISION_JUMP
 from dkv.client import Client
 from dkv.errors import DkvError, ExitCode
 from tests.system.real.cluster import Cluster

@@ -26,7 +26,6 @@ ACTORS = {
     "machine": set(),
     "storage": set(),
     "net": {"gateway"},
-    "recovery": {"storage", "machine"},
     "process": {"net", "storage", "gateway"},
 }
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv.actors.recovery import start_checks
+from dkv.actors import start_checks
 from dkv.actors.storage import interfaces
 from dkv.actors.storage.interfaces import DIRECTORY_FORMAT, HardState, LogStore
 from dkv.actors.storage.log_db import SqliteLogStore

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from dkv.actors import start_checks
 from dkv.actors.log.log import Log
-from dkv.actors.recovery import start_checks
 from dkv.actors.storage import interfaces as ports
 from dkv.actors.storage.interfaces import DIRECTORY_FORMAT, HardState, WatermarkStore
 from dkv.actors.storage.watermark import SLOT_BYTES, FileWatermarkStore

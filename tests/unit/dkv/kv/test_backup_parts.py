@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from dkv.actors.storage.state_db import SqliteStateStore
+from dkv.cli.backup.file_format import origin_of, save_backup
 from dkv.errors import Code
-from dkv.kv.backup.file_format import origin_of, save_backup
 from dkv.kv.incarnation import Incarnation
 from dkv.kv.state import State
 from dkv.kv.store import Store

@@ -12,11 +12,11 @@ from typing import Any
 
 import click
 
-from dkv.actors.recovery.quorum_loss import Loss, Survivor, forwarded, furthest, loss, save
 from dkv.actors.storage.data_dir import check_vacant
+from dkv.cli.backup.quorum_loss import Loss, Survivor, forwarded, furthest, loss, save
+from dkv.cli.backup.restore_command import cluster_options, draw_salt, make_member, restore_options
 from dkv.cli.files import is_output, writing
 from dkv.cli.node.inspect import copy_of
-from dkv.cli.node.restore import cluster_options, draw_salt, make_member, restore_options
 from dkv.cli.output import beside, counted
 from dkv.cli.parameter_types import FILE, FOLDER
 from dkv.errors import ExitCode, Fault, Misconfigured

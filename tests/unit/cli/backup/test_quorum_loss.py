@@ -8,22 +8,22 @@ from typing import NamedTuple
 import pytest
 from click.testing import CliRunner, Result
 
-from dkv.actors.recovery import start_checks
-from dkv.actors.recovery.quorum_loss import Loss, forwarded, furthest, loss
+from dkv.actors import start_checks
 from dkv.actors.storage import interfaces as ports
 from dkv.actors.storage.data_dir import DataDirectory
 from dkv.actors.storage.interfaces import DIRECTORY_FORMAT, HardState
+from dkv.cli.backup.file_format import examine
+from dkv.cli.backup.quorum_loss import Loss, forwarded, furthest, loss
+from dkv.cli.backup.recover_command import recover, words_of
+from dkv.cli.backup.restore_command import restore
 from dkv.cli.node.inspect import copy_of
-from dkv.cli.node.recover import recover, words_of
-from dkv.cli.node.restore import restore
 from dkv.errors import ExitCode, Fault, Misconfigured
 from dkv.ids import ClusterSeed
 from dkv.kv.apply import Applier
-from dkv.kv.backup.file_format import examine
 from dkv.kv.state import State
 from dkv.letters.entries import Entry, Kind, follow, genesis, pack_batch, pack_opened, pack_request
 from dkv.limits import ClusterLimits
-from tests.unit.actors.recovery.test_restore import reader
+from tests.unit.cli.backup.test_restore import reader
 
 LIMITS = ClusterLimits()
 FOUNDING = ClusterSeed(b"", "token", ("n1", "n2", "n3"))

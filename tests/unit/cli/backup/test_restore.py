@@ -9,13 +9,10 @@ from random import Random
 
 import pytest
 
+from dkv.actors import start_checks
 from dkv.actors.machine.startup_check import check_store
-from dkv.actors.recovery import start_checks
-from dkv.actors.recovery.restore import base_of, restore
 from dkv.actors.storage.data_dir import DataDirectory
-from dkv.errors import ExitCode, Fault, Misconfigured
-from dkv.ids import ClusterSeed
-from dkv.kv.backup.file_format import (
+from dkv.cli.backup.file_format import (
     BackupError,
     BackupReader,
     Contents,
@@ -23,7 +20,10 @@ from dkv.kv.backup.file_format import (
     origin_of,
     save_backup,
 )
-from dkv.kv.backup.parts import facts_of
+from dkv.cli.backup.restore import base_of, restore
+from dkv.errors import ExitCode, Fault, Misconfigured
+from dkv.ids import ClusterSeed
+from dkv.kv.reads.backup import facts_of
 from dkv.kv.state import State
 from dkv.kv.steps import finish
 from dkv.kv.version import VersionTuple

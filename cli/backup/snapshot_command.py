@@ -1,7 +1,7 @@
 """`dkvctl snapshot`: save a backup of a running cluster, and verify a backup.
 
 Owns: the order in which parts are requested, and what is shown. Any node can send the next part.
-The format of a backup is in `dkv.kv.backup.file_format`.
+The format of a backup is in `dkv.cli.backup.file_format`.
 """
 
 import time
@@ -12,6 +12,7 @@ from typing import Any
 import click
 from rich.filesize import decimal
 
+from dkv.cli.backup.file_format import BackupReader, Contents, examine, origin_of, save_backup
 from dkv.cli.ctl.options import Choices, Group
 from dkv.cli.files import is_output, writing
 from dkv.cli.output import Record, beside, counted, emit, note
@@ -19,7 +20,6 @@ from dkv.cli.parameter_types import FILE
 from dkv.cli.progress import Bar
 from dkv.client import Client
 from dkv.host.files import name_of, reading
-from dkv.kv.backup.file_format import BackupReader, Contents, examine, origin_of, save_backup
 from dkv.kv.version import VersionTuple
 from dkv.limits import SUB_MAX
 

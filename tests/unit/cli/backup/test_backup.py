@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 import pytest
 
-from dkv.kv.backup.file_format import (
+from dkv.cli.backup.file_format import (
     BackupError,
     BackupReader,
     Contents,
@@ -15,8 +15,8 @@ from dkv.kv.backup.file_format import (
     pack_backup,
     save_backup,
 )
-from dkv.kv.backup.parts import facts_of
 from dkv.kv.incarnation import Incarnation
+from dkv.kv.reads.backup import facts_of
 from dkv.kv.version import Version, VersionTuple
 from dkv.limits import ClusterLimits
 from dkv.packing import pack, unpack

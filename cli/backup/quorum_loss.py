@@ -14,18 +14,18 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import IO, NamedTuple
 
+from dkv.actors import start_checks
 from dkv.actors.machine.startup_check import check_store
-from dkv.actors.recovery import start_checks
 from dkv.actors.storage.data_dir import open_state
 from dkv.actors.storage.interfaces import HardState
 from dkv.actors.storage.log_db import SqliteLogStore
 from dkv.actors.storage.sqlite import fault_of
 from dkv.actors.storage.watermark import FileWatermarkStore
+from dkv.cli.backup.file_format import origin_of, save_backup
 from dkv.errors import ExitCode, Fault, Misconfigured
 from dkv.kv.apply import Applier
-from dkv.kv.backup.file_format import origin_of, save_backup
-from dkv.kv.backup.parts import facts_of
 from dkv.kv.key_index import is_live
+from dkv.kv.reads.backup import facts_of
 from dkv.kv.state import State
 from dkv.kv.steps import finish
 from dkv.kv.store import STATE_COMMIT_BYTES

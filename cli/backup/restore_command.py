@@ -15,15 +15,15 @@ from typing import IO, Any, NamedTuple
 
 import click
 
-from dkv.actors.recovery.restore import REVISION_JUMP
-from dkv.actors.recovery.restore import restore as make_directory
+from dkv.cli.backup.file_format import BackupReader, examine
+from dkv.cli.backup.restore import REVISION_JUMP
+from dkv.cli.backup.restore import restore as make_directory
 from dkv.cli.exclusive_options import settle
 from dkv.cli.output import counted
 from dkv.cli.parameter_types import FILE, FOLDER, WORD
 from dkv.errors import Misconfigured
 from dkv.host.files import name_of, reading
 from dkv.ids import ClusterSeed, check_name, parse_members
-from dkv.kv.backup.file_format import BackupReader, examine
 from dkv.security.trust import load_trust
 
 SALT_BYTES = 16

@@ -34,10 +34,10 @@ from dkv.actors.storage.interfaces import (
 )
 from dkv.actors.storage.sqlite import fault_of
 from dkv.actors.storage.state_db import SqliteStateStore
+from dkv.cli.backup.file_format import Contents
 from dkv.errors import Fault
 from dkv.host.files import sync_folder
 from dkv.ids import ClusterSeed, draw_id
-from dkv.kv.backup.file_format import Contents
 from dkv.kv.leases import LeaseRecord, Leases
 from dkv.kv.records import Records
 from dkv.kv.store import STATE_COMMIT_BYTES, Meta, Store
