@@ -217,9 +217,9 @@ def _check_state(hard: HardState, meta: Meta, held: Position | None) -> None:
         )
 
 
-def _fault(words: str) -> Fault:
+def _fault(why: str) -> Fault:
     return Fault(
         ExitCode.STORAGE_FAULT,
-        f"{words}. This disk may have lost data that it acknowledged, so the node does not start. "
+        f"{why}. This disk may have lost data that it acknowledged, so the node does not start. "
         "The other nodes continue. Keep the data directory for inspection",
     )

@@ -24,8 +24,8 @@ from dkv.host.text import printable
 class Deferred(click.Command):
     """A command whose module is imported only when the command runs or shows its help."""
 
-    def __init__(self, name: str, words: str, module: str, attribute: str = "") -> None:
-        super().__init__(name, short_help=words)
+    def __init__(self, name: str, message: str, module: str, attribute: str = "") -> None:
+        super().__init__(name, short_help=message)
         self._module, self._attribute = module, attribute or name
 
     def load(self) -> click.Command:
@@ -73,8 +73,8 @@ class Program(click.Group):
 def _shown(error: Exception) -> Exception:
     """The error with a printable message, because it may quote any text that was typed."""
     if isinstance(error, click.ClickException):
-        words = "\n".join(map(printable, error.message.split("\n"))) + _origin(error)
-        error.message = words  # type: ignore[misc]
+        message = "\n".join(map(printable, error.message.split("\n"))) + _origin(error)
+        error.message = message  # type: ignore[misc]
     return error
 
 

@@ -45,8 +45,8 @@ class Exit(IntEnum):
 class Ended(click.ClickException):
     """Ends the run with a sentence on stderr and an exit code."""
 
-    def __init__(self, words: str, code: Exit) -> None:
-        super().__init__(words)
+    def __init__(self, message: str, code: Exit) -> None:
+        super().__init__(message)
         self.exit_code = int(code)  # type: ignore[misc]
 
 
@@ -96,11 +96,11 @@ def exit_of(error: DkvError) -> Exit:
 
 def ended(error: DkvError) -> Ended:
     """The sentence and exit code with which an error ends the run."""
-    words = str(error)
+    message = str(error)
     if isinstance(error, ConditionFailed):
         at = f"is at revision {error.key_revision}" if error.key_revision else "does not exist"
-        words = sentences(f"nothing was changed: the key {at}", words)
+        message = sentences(f"nothing was changed: the key {at}", message)
     if isinstance(error, Uncertain):
         advice = "Read before you decide, or repeat the command if doing it twice does no harm."
-        words = sentences(words, advice)
-    return Ended(words, exit_of(error))
+        message = sentences(message, advice)
+    return Ended(message, exit_of(error))

@@ -56,13 +56,13 @@ def writing(
     except BrokenPipeError:  # the reader has closed the pipe; the caller handles that
         raise
     except FileExistsError:
-        words = f"{path} exists already: give another name, or {otherwise}"
-        raise FileError(words) from None
+        message = f"{path} exists already: give another name, or {otherwise}"
+        raise FileError(message) from None
     except OSError as error:
-        words = f"{path} cannot be written: {error.strerror}"
+        message = f"{path} cannot be written: {error.strerror}"
         if error.errno in _NO_DRAFT and path.is_file() and os.access(path, os.W_OK):
-            words += " (no new file can be made beside it); use - and redirect the output there"
-        raise FileError(words) from error
+            message += " (no new file can be made beside it); use - and redirect the output there"
+        raise FileError(message) from error
 
 
 @contextmanager

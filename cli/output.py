@@ -107,14 +107,14 @@ def json_text(value: Any, indent: int | None = None) -> str:
 
 
 # -- results -------------------------------------------------------------------------------------
-def emit(form: str, record: Record, words: str) -> None:
-    """Print one result: `words` for people, or the record as JSON."""
+def emit(form: str, record: Record, message: str) -> None:
+    """Print one result: `message` for people, or the record as JSON."""
     if form == "json":
         click.echo(json_text(record, indent=2))
     elif form == "jsonl":
         click.echo(json_text(record))
     else:
-        click.echo(words)
+        click.echo(message)
 
 
 def emit_rows(
@@ -196,6 +196,6 @@ def beside(file: Path | None) -> AbstractContextManager[object]:
     return redirect_stdout(sys.stderr) if file and is_output(file) else nullcontext()
 
 
-def note(words: str) -> None:
+def note(message: str) -> None:
     """Print a line on stderr that is not part of the result."""
-    click.echo(words, err=True)
+    click.echo(message, err=True)

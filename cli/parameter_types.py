@@ -34,8 +34,8 @@ def variable(name: str) -> str | None:
     """The value of an environment variable that has no option. Errors do not quote it, because it
     may be a secret."""
     text = os.environ.get(name)
-    if text and (words := control_in(text)):
-        raise Misconfigured(f"the variable {name} cannot be used: {words}")
+    if text and (message := control_in(text)):
+        raise Misconfigured(f"the variable {name} cannot be used: {message}")
     return text
 
 
@@ -61,8 +61,8 @@ class Word(click.ParamType[str]):
 
     def convert(self, value: Any, param: Any, ctx: Any) -> str:
         text = str(value)
-        if words := flaw(text):
-            self.fail(f"{text!r}: {words}", param, ctx)
+        if message := flaw(text):
+            self.fail(f"{text!r}: {message}", param, ctx)
         return text
 
 
@@ -72,11 +72,11 @@ class _Path(click.Path):
 
     def convert(self, value: Any, param: Any, ctx: Any) -> Any:
         text = os.fspath(value)
-        if words := flaw(text):
-            self.fail(f"{text!r}: {words}", param, ctx)
+        if message := flaw(text):
+            self.fail(f"{text!r}: {message}", param, ctx)
         if text[0] in "~$":
-            words = f"the shell did not expand {text[0]}: type the whole path (or ./{text})"
-            self.fail(f"{text!r}: {words}", param, ctx)
+            message = f"the shell did not expand {text[0]}: type the whole path (or ./{text})"
+            self.fail(f"{text!r}: {message}", param, ctx)
         return super().convert(value, param, ctx)
 
 
@@ -107,8 +107,8 @@ class Duration(click.ParamType[float]):
             self.fail(f"{value!r} is not a time such as 500ms, 90s, 10m, 1h or 7d", param, ctx)
         seconds = float(found[1]) * _UNITS_S[found[2] or "s"]
         if not self._least <= seconds <= self._most:
-            words = f"{value} is not between {self._least:g} and {self._most:g} seconds"
-            self.fail(words, param, ctx)
+            message = f"{value} is not between {self._least:g} and {self._most:g} seconds"
+            self.fail(message, param, ctx)
         return seconds
 
 
@@ -125,8 +125,8 @@ class Size(click.ParamType[int]):
             return value
         found = re.fullmatch(_SIZE, str(value))
         if found is None:
-            words = f"{value!r} is not a size such as 4096, 64KiB, 10MiB or 2GiB"
-            self.fail(words, param, ctx)
+            message = f"{value!r} is not a size such as 4096, 64KiB, 10MiB or 2GiB"
+            self.fail(message, param, ctx)
         size = int(found[1]) * _UNITS_BYTES.get(found[2], 1)
         if size > self._most:
             self.fail(f"{value} is more than {self._most} bytes", param, ctx)
@@ -162,8 +162,8 @@ class LeaseId(click.ParamType[int]):
 
     def convert(self, value: Any, param: Any, ctx: Any) -> int:
         if not (re.fullmatch(r"[0-9a-fA-F]{1,16}", value) and 0 < int(value, 16) <= LEASE_ID_MAX):
-            words = "is not the id of a lease, as `dkvctl lease grant TTL -o raw` prints it"
-            self.fail(f"{value!r} {words}", param, ctx)
+            message = "is not the id of a lease, as `dkvctl lease grant TTL -o raw` prints it"
+            self.fail(f"{value!r} {message}", param, ctx)
         return int(value, 16)
 
 

@@ -41,16 +41,16 @@ class Bar:
         if self._progress is not None:
             self._progress.stop()
 
-    def show(self, words: str, done: float = 0, total: float | None = None) -> None:
-        """Show `words` beside a bar of `done` out of `total` parts; None: the total is unknown."""
+    def show(self, message: str, done: float = 0, total: float | None = None) -> None:
+        """Show `message` beside a bar of `done` out of `total` parts; None if that is unknown."""
         if self._progress is not None:
-            self._progress.update(self._task, description=words, completed=done, total=total)
+            self._progress.update(self._task, description=message, completed=done, total=total)
 
-    def note(self, words: str) -> None:
+    def note(self, message: str) -> None:
         """Print a line that stays."""
         if self._progress is None:
-            note(printable(words))
+            note(printable(message))
         else:
             self._progress.console.print(
-                printable(words), markup=False, highlight=False, soft_wrap=True
+                printable(message), markup=False, highlight=False, soft_wrap=True
             )

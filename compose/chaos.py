@@ -108,8 +108,8 @@ KINDS = {
 }
 
 
-def say(words: str) -> None:
-    print(f"{time.monotonic() - BEGAN:6.1f} s  {words}", flush=True)
+def say(message: str) -> None:
+    print(f"{time.monotonic() - BEGAN:6.1f} s  {message}", flush=True)
 
 
 def wait_well() -> float:

@@ -76,10 +76,10 @@ class Code(IntEnum):
 
 class Rule(NamedTuple):
     """What a client should do after a code. `retry` says whether it may send the same request
-    again; `words` is a sentence for people."""
+    again; `message` is a sentence for people."""
 
     retry: Retry
-    words: str
+    message: str
 
 
 RULES: dict[Code, Rule] = {
@@ -183,8 +183,8 @@ class Misconfigured(DkvError):
 class Fault(DkvError):
     """This node must end, and must not vote again until a person has looked at it."""
 
-    def __init__(self, exit_code: ExitCode, words: str) -> None:
-        super().__init__(words)
+    def __init__(self, exit_code: ExitCode, message: str) -> None:
+        super().__init__(message)
         self.exit_code = exit_code
 
 
@@ -199,8 +199,8 @@ class RequestError(DkvError):
 
     at: int | None = None
 
-    def __init__(self, code: Code, words: str, applied: Applied = "no", leader: str = "") -> None:
-        super().__init__(words)
+    def __init__(self, code: Code, message: str, applied: Applied = "no", leader: str = "") -> None:
+        super().__init__(message)
         self.code = code
         self.name = code.name.lower()
         self.applied = applied
@@ -258,11 +258,11 @@ _AGAIN: tuple[Retry, ...] = ("same", "later", "other")
 _KNOWN: tuple[Applied, ...] = ("no", "yes", "unknown")
 
 
-def request_error(code: Code, words: str, applied: Applied, leader: str = "") -> RequestError:
+def request_error(code: Code, message: str, applied: Applied, leader: str = "") -> RequestError:
     """The exception for a refusal: definite (`Rejected`) with `applied: no`, else `Uncertain`."""
     if applied != "no":
-        return Uncertain(code, words, applied, leader)
-    return _CLASS_BY_CODE.get(code, Rejected)(code, words, applied, leader)
+        return Uncertain(code, message, applied, leader)
+    return _CLASS_BY_CODE.get(code, Rejected)(code, message, applied, leader)
 
 
 def read_error(fields: dict[str, Any]) -> RequestError:
@@ -275,7 +275,7 @@ def read_error(fields: dict[str, Any]) -> RequestError:
     applied: Applied = fields.get("applied", "unknown")
     if applied not in _KNOWN:
         applied = "unknown"
-    error = request_error(code, fields.get("words", RULES[code].words), applied)
+    error = request_error(code, fields.get("words", RULES[code].message), applied)
     error.leader = fields.get("leader", "")
     if name not in CODE_BY_NAME:
         error.name, error.retry = name, retry if retry in _AGAIN else "never"

@@ -76,8 +76,8 @@ class Intake:
         suffix = _RENEWS if first == "renew" else ""
         flow += suffix.encode()
         needs_room = flow in self.queue.flows or len(frame) > _RENEWALS_BYTES
-        if needs_room and (words := self._room.obstacle(flow, name)):
-            self._refuse(letter, words)
+        if needs_room and (message := self._room.obstacle(flow, name)):
+            self._refuse(letter, message)
             return
         self._room.add(flow, name, len(frame) + _MESSAGE_BYTES)
         cost = operations + len(frame) // COST_BYTES
@@ -124,6 +124,6 @@ class Intake:
             cost += TABLE[first].weight if first in TABLE else 0
         return cost
 
-    def _refuse(self, letter: FromClient, words: str) -> None:
-        for refusal in self._admission.refuse(letter, Code.BUSY, words):
+    def _refuse(self, letter: FromClient, message: str) -> None:
+        for refusal in self._admission.refuse(letter, Code.BUSY, message):
             self._answers.refuse_unread(refusal)

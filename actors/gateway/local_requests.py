@@ -62,8 +62,8 @@ class LocalRequests:
                 self._answers.reply(pending, pack_answer(0, (facts,)))
             case "introduce" if pending.principal.name in self.roster.gone:
                 name = pending.principal.name
-                words = f"{name} was removed; to invite it again: `dkvctl member add {name}`"
-                self._answers.refuse(pending, Code.NOT_INVITED, words)
+                message = f"{name} was removed; to invite it again: `dkvctl member add {name}`"
+                self._answers.refuse(pending, Code.NOT_INVITED, message)
             case name:
                 if name not in self._shared:
                     result = self._members() if name == "members" else self._introduction()
@@ -131,10 +131,10 @@ class LocalRequests:
             page[fact] = status["consensus"][fact]
         self._answers.answer(pending, pack_answer(status["machine"]["revision"], (page,)))
 
-    def end_tails(self, code: Code, words: str) -> None:
+    def end_tails(self, code: Code, message: str) -> None:
         """Refuse those that wait for news: they would only delay the node's stop."""
         for pending in self._tails:
-            self._answers.fail(pending, code, words)
+            self._answers.fail(pending, code, message)
         self._tails.clear()
 
     # -- facts -----------------------------------------------------------------------------------

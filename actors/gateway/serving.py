@@ -23,7 +23,7 @@ class Serving:
 
     @property
     def obstacle(self) -> tuple[Code, str] | None:
-        """Why this node cannot serve requests, as code and words ("it" is the node); None if it
+        """Why this node cannot serve requests, as code and message ("it" is the node); None if it
         can."""
         if self.is_served:
             return None
@@ -40,11 +40,11 @@ class Serving:
         if not led.opened and led.waiting and led.waiting != before.waiting:
             self._turn.log("info", "forming", f"the cluster waits for {', '.join(led.waiting)}")
         if led.leader != before.leader:
-            words = f"{led.leader} leads" if led.leader else "no leader is known"
-            self._turn.log("info", "leader", f"{words}, term {led.term}")
+            message = f"{led.leader} leads" if led.leader else "no leader is known"
+            self._turn.log("info", "leader", f"{message}, term {led.term}")
         if before.opened and led.level > before.level:
-            words = f"all members know feature level {led.level}: older versions are refused now"
-            self._turn.log("info", "level", words)
+            message = f"all members know feature level {led.level}: older versions are refused now"
+            self._turn.log("info", "level", message)
         if self.is_served:
             self._reminder = None
             if not self._is_open:
@@ -58,6 +58,6 @@ class Serving:
             self._since_us, self._reminder = now_us, Reminder(now_us)
         if self._reminder.is_due(now_us) and (obstacle := self.obstacle):
             self._is_open, seconds = False, (now_us - self._since_us) // SECOND
-            words = f"clients have not been served for {seconds} s: {obstacle[1]}"
-            self._turn.log("warning", "waiting", words)
+            message = f"clients have not been served for {seconds} s: {obstacle[1]}"
+            self._turn.log("warning", "waiting", message)
         return self._reminder.due_us

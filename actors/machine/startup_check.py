@@ -36,8 +36,8 @@ def load_keys(store: Store, keys: Keys, floor: int) -> Steps[None]:
         yield
 
 
-def _damaged(words: str) -> Fault:
+def _damaged(message: str) -> Fault:
     return Fault(
         ExitCode.STORAGE_FAULT,
-        f"state.db is damaged: {words}. Keep the data directory for inspection",
+        f"state.db is damaged: {message}. Keep the data directory for inspection",
     )

@@ -76,7 +76,7 @@ class Watches:
         try:
             poll = self._polls[letter.batch] = _Poll(state, letter, self._runner.now_us)
         except Malformed as error:
-            return self._answer(letter.batch, refusal(error.code, state.revision, error.words))
+            return self._answer(letter.batch, refusal(error.code, state.revision, error.message))
         except OperationRefused as refused:
             return self._answer(letter.batch, refused.answer(state.revision))
         if state.changed is None:

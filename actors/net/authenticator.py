@@ -233,8 +233,8 @@ class ZapHandler(threading.Thread):
             if address := self._hang_up(connections, each):
                 self.counters.add("connections_ended_unread")
                 if self._overfull.add(_now_us()) and self._say is not None:
-                    words = f"{address} has sent more than this node could read, and was cut off"
-                    self._say(LogLine("warning", "unread", words))
+                    message = f"{address} has sent more than this node could read, and was cut off"
+                    self._say(LogLine("warning", "unread", message))
         if found:
             _give_back()
 
@@ -277,8 +277,8 @@ class ZapHandler(threading.Thread):
     def _turn_away(self) -> None:
         if self.refusals.add(_now_us()) and self._say is not None:
             count = len(self.connections[CLIENT_DOMAIN])
-            words = f"{count} clients are connected, new ones are refused"
-            self._say(LogLine("warning", "connections_full", f"{words}: {advice(self._files)}"))
+            message = f"{count} clients are connected, new ones are refused"
+            self._say(LogLine("warning", "connections_full", f"{message}: {advice(self._files)}"))
 
     def _judge(
         self, domain: bytes, mechanism: bytes, credentials: list[bytes]

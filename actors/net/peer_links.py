@@ -145,8 +145,8 @@ class PeerLinks:
         """Log the unreachable members if anything has changed."""
         found = self.unreachable()
         if not found.items() <= self._logged.items():
-            words = "; ".join(f"{name} at {why}" for name, why in found.items())
-            self._say(LogLine("warning", "unreachable", words))
+            message = "; ".join(f"{name} at {why}" for name, why in found.items())
+            self._say(LogLine("warning", "unreachable", message))
             self._logged |= found
 
     def close(self) -> None:

@@ -209,5 +209,5 @@ def _listen(address: Address) -> socket.socket:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         return socket.create_server((host, address.port), family=family, backlog=_BACKLOG)
     except (OSError, Misconfigured) as error:
-        words = f"cannot listen on {address} for metrics: {getattr(error, 'strerror', error)}"
-        raise Fault(ExitCode.PORT_TAKEN, words) from error
+        message = f"cannot listen on {address} for metrics: {getattr(error, 'strerror', error)}"
+        raise Fault(ExitCode.PORT_TAKEN, message) from error

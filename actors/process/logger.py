@@ -35,7 +35,7 @@ class Logger:
         self._last_s: dict[str, float] = {}
         self._left_out: dict[str, int] = {}
 
-    def say(self, severity: str, reason: Reason, words: str, request_id: bytes = b"") -> None:
+    def say(self, severity: str, reason: Reason, message: str, request_id: bytes = b"") -> None:
         """Write a line. Control characters are escaped."""
         if _LEVELS.index(severity) < self._floor:
             return
@@ -47,8 +47,8 @@ class Logger:
         self._last_s[reason] = now_s
         left_out = self._left_out.pop(reason, 0)
         more = f" (and {left_out} more like this)" if left_out else ""
-        words = f"{printable(words)}{more}"
-        line = self._line(severity, reason, words, now_s, request_id.hex())
+        message = f"{printable(message)}{more}"
+        line = self._line(severity, reason, message, now_s, request_id.hex())
         try:
             sys.stderr.write(f"{line}\n")
             sys.stderr.flush()

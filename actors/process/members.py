@@ -94,8 +94,8 @@ class Members:
     def _remembered(self, name: str) -> Any:
         return self._file.get(name) if self._file else None
 
-    def _warn(self, words: str) -> None:
-        self._logger.say("warning", "local_settings", words)
+    def _warn(self, message: str) -> None:
+        self._logger.say("warning", "local_settings", message)
 
     def close(self) -> None:
         if self._file is not None:

@@ -34,7 +34,7 @@ class MetricDescription(NamedTuple):
 
     name: str
     kind: str
-    words: str
+    message: str
     labels: tuple[str, ...] = ()
 
 
@@ -250,7 +250,7 @@ def _family(meaning: MetricDescription) -> Any:
         "gauge": GaugeMetricFamily,
         "histogram": HistogramMetricFamily,
     }
-    return kinds[meaning.kind](meaning.name, meaning.words, labels=meaning.labels)
+    return kinds[meaning.kind](meaning.name, meaning.message, labels=meaning.labels)
 
 
 def _counts(actor: str, facts: Mapping[str, int]) -> Iterator[tuple[str, list[str], float]]:

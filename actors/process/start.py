@@ -35,7 +35,7 @@ def start(
     Raises `Fault` or `Misconfigured` if the files, the settings or the cluster refuse the node."""
     # First, because it frees the reserve on a full disk.
     disk_space = directory.disk_space(
-        lambda words: report(LogLine("warning", "unprotected", words))
+        lambda message: report(LogLine("warning", "unprotected", message))
     )
     log_store = directory.log_store()
     is_member = is_formed(log_store)

@@ -146,8 +146,8 @@ def _limited(path: Path, do: Callable[[], T]) -> T:
     thread.start()
     thread.join(_TIMEOUT_S)
     if thread.is_alive():
-        words = f"{path}: writing takes longer than {_TIMEOUT_S:.0f} s (is the disk full?)"
-        raise Fault(ExitCode.DISK_UNWRITABLE, words)
+        message = f"{path}: writing takes longer than {_TIMEOUT_S:.0f} s (is the disk full?)"
+        raise Fault(ExitCode.DISK_UNWRITABLE, message)
     if errors:
         raise fault_of(path, errors[0]) from errors[0]
     return outcome[0]

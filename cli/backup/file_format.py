@@ -170,8 +170,10 @@ class BackupReader:
             self.origin = origin_of(head)
             self.knows_leases = "leases" in head  # dkvctl 0.2 left them out
         except (ValueError, TypeError, KeyError) as error:
-            words = f"its head cannot be read ({error}); a newer version of dkv may have written it"
-            raise self._error(words) from error
+            message = (
+                f"its head cannot be read ({error}); a newer version of dkv may have written it"
+            )
+            raise self._error(message) from error
 
     def _read_first_line(self) -> None:
         line = self._file.readline(_LINE_BYTES_MAX)
@@ -242,15 +244,17 @@ class BackupReader:
         self.offset += len(data)
 
     # -- errors ----------------------------------------------------------------------------------
-    def _error(self, words: str) -> BackupError:
-        return BackupError(f"{self._name}: {words}. Use another backup")
+    def _error(self, message: str) -> BackupError:
+        return BackupError(f"{self._name}: {message}. Use another backup")
 
     def _damaged(self, where: int) -> BackupError:
         return self._error(f"it is damaged in the record at byte {where}")
 
     def _cut_short(self, where: int) -> BackupError:
-        words = f"it ends within the record at byte {where}: it was cut short, or is damaged there"
-        return self._error(words)
+        message = (
+            f"it ends within the record at byte {where}: it was cut short, or is damaged there"
+        )
+        return self._error(message)
 
 
 def _read_columns(content: bytes) -> tuple[list[VersionTuple], int]:
@@ -296,9 +300,9 @@ def save_backup(file: IO[bytes], origin: Origin, parts: Iterable[list[VersionTup
     try:
         return examine(BackupReader(saving, "the backup"))
     except BackupError as error:
-        words = f"no backup was saved, because it could not be restored ({error})"
+        message = f"no backup was saved, because it could not be restored ({error})"
         advice = "Run `dkvctl check hash`, and save from one node with --endpoint ADDRESS --pin"
-        raise BackupError(f"{words}. {advice}") from error
+        raise BackupError(f"{message}. {advice}") from error
 
 
 class _Tee:

@@ -90,8 +90,8 @@ def _bring_forward(folder: Path, opened: ExitStack) -> tuple[Survivor, State]:
     opened.callback(watermark_store.close)
     hard = log_store.hard()
     if hard is None:
-        words = "this directory has no data, because its creation was never finished"
-        raise Fault(ExitCode.STORAGE_FAULT, words)
+        message = "this directory has no data, because its creation was never finished"
+        raise Fault(ExitCode.STORAGE_FAULT, message)
     store, others, _damaged = open_state(folder, hard.disk)
     for each in (store, *others):
         opened.callback(each.close, orderly=False)

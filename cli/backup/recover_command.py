@@ -171,13 +171,13 @@ def words_of(lost: Loss) -> str:
     """What is lost by using this directory instead of the one with the newest data."""
     if not lost.entries:
         return "nothing that another directory here holds"
-    words = (
+    message = (
         f"{counted(lost.entries, 'entry', 'entries')} after entry {lost.shared}, "
         f"{counted(lost.revisions, 'revision')}"
     )
     if lost.strange:
-        words += (
+        message += (
             f"; {lost.strange} of its own entries {'is' if lost.strange == 1 else 'are'} "
             "missing in the newest data"
         )
-    return words
+    return message

@@ -145,9 +145,9 @@ def make_member(file: Path, folder: Path, name: str, seed: ClusterSeed) -> None:
         stream.seek(start)
         parts = BackupReader(stream, name_of(file)).versions()
         made = make_directory(folder, name, seed, contents, parts, SystemRandom())
-    words = "" if made else " (made before; nothing was changed)"
+    message = "" if made else " (made before; nothing was changed)"
     keys = counted(contents.keys, "key")
-    click.echo(f"{folder}: {name}, {keys}, revision {contents.origin.revision}{words}")
+    click.echo(f"{folder}: {name}, {keys}, revision {contents.origin.revision}{message}")
     if contents.orphans:
         keys = counted(len(contents.orphans), "key")
         click.echo(f"orphans     {keys} outlived a lease under dkv 0.3.0, and will be deleted")

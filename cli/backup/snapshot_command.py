@@ -54,9 +54,11 @@ def save(run: Choices, file: Path, force: bool) -> None:
             saved = save_backup(stream, origin, _parts(kv, first, bar))
     facts = {"file": str(file), "versions": saved.versions, "bytes": saved.size}
     place = "standard output" if is_output(file) else file
-    words = f"{place}: {counted(saved.versions, 'version')}, {decimal(saved.size)}"
+    message = f"{place}: {counted(saved.versions, 'version')}, {decimal(saved.size)}"
     with beside(file):
-        emit(run.form, {**facts, "hash": saved.digest.hex()}, f"{words}, hash {saved.digest.hex()}")
+        emit(
+            run.form, {**facts, "hash": saved.digest.hex()}, f"{message}, hash {saved.digest.hex()}"
+        )
     _warn_of_orphans(saved)
 
 
@@ -97,8 +99,8 @@ def inspect(run: Choices, file: Path) -> None:
     saved = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(record["wall"] // 1_000))
     shown = {"saved" if k == "wall" else k: saved if k == "wall" else v for k, v in record.items()}
     lines = (f"{name.replace('_', ' '):<{width}}  {value}" for name, value in shown.items())
-    words = "\n".join((*lines, "\nSound: its hash was verified."))
-    emit(run.form, record | {"orphans": contents.orphans}, words)
+    message = "\n".join((*lines, "\nSound: its hash was verified."))
+    emit(run.form, record | {"orphans": contents.orphans}, message)
     _warn_of_orphans(contents)
 
 

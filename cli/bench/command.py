@@ -153,22 +153,22 @@ def bench(
     finally:
         work.clean_up(keep)
     record = report.record(chosen._asdict() | {"read_level": options["read_level"]}, measured)
-    emit(run.form, record, report.words(record, measured, stages=stages))
+    emit(run.form, record, report.as_text(record, measured, stages=stages))
     _conclude(measured)
 
 
 def _check(plan: BenchPlan) -> None:
     """Raise `UsageError` for a plan that could not be measured, before any request is sent."""
     if plan.outstanding < plan.clients:
-        words = f"--outstanding {plan.outstanding} is less than --clients {plan.clients}"
-        raise click.UsageError(f"{words}: each connection needs at least one operation")
+        message = f"--outstanding {plan.outstanding} is less than --clients {plan.clients}"
+        raise click.UsageError(f"{message}: each connection needs at least one operation")
     size = plan.value_size + _OVERHEAD_BYTES
     if plan.outstanding * size > _UNDER_WAY_BYTES_MAX:
-        words = "--outstanding times --value-size is more than 64 MiB"
-        raise click.UsageError(f"{words}: the run would measure memory, not the cluster")
+        message = "--outstanding times --value-size is more than 64 MiB"
+        raise click.UsageError(f"{message}: the run would measure memory, not the cluster")
     if plan.what != "put" and plan.keys * size > _FILL_BYTES_MAX:
-        words = "--keys times --value-size is more than 4 GiB"
-        raise click.UsageError(f"{words}, which would have to be put before the measurement")
+        message = "--keys times --value-size is more than 4 GiB"
+        raise click.UsageError(f"{message}, which would have to be put before the measurement")
 
 
 def _conclude(measured: report.Measured) -> None:
@@ -177,8 +177,8 @@ def _conclude(measured: report.Measured) -> None:
     if result.fatal is not None:
         raise result.fatal
     if measured.interrupted:
-        words = "interrupted: the figures are for the time until then"
-        raise Ended(words, Exit.INTERRUPTED)
+        message = "interrupted: the figures are for the time until then"
+        raise Ended(message, Exit.INTERRUPTED)
     if not result.puts.count + result.gets.count:
         why = result.why_not or "the errors are counted in the report"
         raise Ended(f"no operation succeeded in the measured time: {why}", Exit.UNAVAILABLE)
@@ -229,11 +229,11 @@ class _Bench:
             raise Ended("no node reported its status: see dkvctl status", Exit.UNAVAILABLE)
         addresses = {name: address for name, (address, _status) in found.items()}
         if self._plan.route == "leader" and leader not in addresses:
-            words = "no leader is known: try again, or use --route spread"
+            message = "no leader is known: try again, or use --route spread"
             if leader:
-                words = f"no client address of the leader, {leader}, is known"
-                words += ": name it with --endpoint, or use --route spread"
-            raise Ended(words, Exit.UNAVAILABLE)
+                message = f"no client address of the leader, {leader}, is known"
+                message += ": name it with --endpoint, or use --route spread"
+            raise Ended(message, Exit.UNAVAILABLE)
         of = self._options.get
         files = CredentialFiles(
             of("cert"), of("key"), of("cacert"), of("insecure"), of("passphrase")
@@ -248,8 +248,8 @@ class _Bench:
             ("a value", self._plan.value_size, "value_bytes_max"),
         ):
             if size > limits[name]:
-                words = f"{what} of {size} bytes is too large"
-                raise Misconfigured(f"{words}: the limit of this cluster is {limits[name]}")
+                message = f"{what} of {size} bytes is too large"
+                raise Misconfigured(f"{message}: the limit of this cluster is {limits[name]}")
 
     def _key(self, number: int) -> bytes:
         return key_of(self._scratch, number)

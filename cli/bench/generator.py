@@ -158,8 +158,8 @@ class Generator:
                 if tally.puts.count > done:
                     done, since_us = tally.puts.count, now_us()
                 elif now_us() - since_us > patience_us:
-                    words = f"the keys could not be written. {self._why_not()}"
-                    tally.fatal = request_error(Code.LOST, words, "no")
+                    message = f"the keys could not be written. {self._why_not()}"
+                    tally.fatal = request_error(Code.LOST, message, "no")
                 self._turn(sending=True)
             self._finish()
         finally:

@@ -98,7 +98,7 @@ def _each(us: int, count: int) -> float | None:
 
 
 # -- for people ----------------------------------------------------------------------------------
-def words(found: Record, measured: Measured, *, stages: bool) -> str:
+def as_text(found: Record, measured: Measured, *, stages: bool) -> str:
     """The report for a terminal."""
     console = Console(highlight=False, markup=False, emoji=False, soft_wrap=True)
     with console.capture() as captured:

@@ -252,8 +252,8 @@ def _describe(path: Path) -> list[str]:
 def _trust_beside(path: Path) -> Path:
     beside = path.parent / "trust"
     if not beside.exists():
-        words = f"there is no trust file beside {path}"
-        raise CertificateError(f"{words}: name it with `dkvctl certs verify --cacert FILE`")
+        message = f"there is no trust file beside {path}"
+        raise CertificateError(f"{message}: name it with `dkvctl certs verify --cacert FILE`")
     return beside
 
 

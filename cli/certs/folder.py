@@ -123,8 +123,8 @@ class Folder:
             self._authority = load_authority(path, self._ask(path))
             trust = self._read_trust()
             if trust is not None and trust.authority != self._authority.public:
-                words = f"{self.path / _TRUST} belongs to another authority than {path}"
-                raise CertificateError(words)
+                message = f"{self.path / _TRUST} belongs to another authority than {path}"
+                raise CertificateError(message)
         return self._authority
 
     def _no_authority(self) -> str:
@@ -306,8 +306,8 @@ class Folder:
         if (self.path / AUTHORITY_KEY).exists():
             return True
         if what.not_after < self._now_s:
-            words = f"{path} expired on {day(what.not_after)}"
-            raise CertificateError(f"{words}: {how_to_renew(self.path)}")
+            message = f"{path} expired on {day(what.not_after)}"
+            raise CertificateError(f"{message}: {how_to_renew(self.path)}")
         return False
 
 

@@ -44,8 +44,8 @@ def history(run: Choices, files: tuple[Path, ...]) -> None:
     wrong = sum(r.verdict is not KeyVerdict.LINEARIZABLE for r in reports)
     if wrong:
         histories = "histories" if len(files) > 1 else "history"
-        words = f"{wrong} of {len(files)} {histories} could not be shown to be linearizable"
-        raise Ended(words, Exit.UNHEALTHY)
+        message = f"{wrong} of {len(files)} {histories} could not be shown to be linearizable"
+        raise Ended(message, Exit.UNHEALTHY)
 
 
 def _read(file: Path) -> list[Operation]:

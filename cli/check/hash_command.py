@@ -53,15 +53,15 @@ def _end(rows: list[Record]) -> None:
     silent = sum(r["state_hash"] is None for r in rows)
     if differing:
         names = ", ".join(differing)
-        words = f"the state of {names} differs from that of the others"
+        message = f"the state of {names} differs from that of the others"
         if len(differing) == len(rows) - silent:
-            words = f"the states of {names} differ, and no majority of them agrees"
+            message = f"the states of {names} differ, and no majority of them agrees"
         raise Ended(
-            f'{words}. See "Replicas differ" in docs/operations/recovery.md', Exit.UNHEALTHY
+            f'{message}. See "Replicas differ" in docs/operations/recovery.md', Exit.UNHEALTHY
         )
     if silent:
-        words = f"{silent} of {len(rows)} nodes could not be asked; the others were compared"
-        raise Ended(words, Exit.UNAVAILABLE)
+        message = f"{silent} of {len(rows)} nodes could not be asked; the others were compared"
+        raise Ended(message, Exit.UNAVAILABLE)
 
 
 # -- asking --------------------------------------------------------------------------------------

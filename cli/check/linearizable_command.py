@@ -184,11 +184,11 @@ async def _one(recorder: AsyncRecorder, rng: Random, key: bytes, value: bytes) -
 # -- in words ------------------------------------------------------------------------------------
 def _print_verdict(run: Choices, path: Path, done: Run, report: Report) -> None:
     window = list(report.lines())
-    words = [f"{shown(str(path))}: {report.verdict.value}", *window, _counted(done, report)]
+    lines = [f"{shown(str(path))}: {report.verdict.value}", *window, _counted(done, report)]
     if done.silent:
-        words.append(f"Not checked, because they did not answer: {', '.join(done.silent)}.")
+        lines.append(f"Not checked, because they did not answer: {', '.join(done.silent)}.")
     if report.verdict is KeyVerdict.LINEARIZABLE:
-        words += _PROVEN
+        lines += _PROVEN
     record = {
         "history": str(path),
         "verdict": report.verdict.name.lower(),
@@ -200,7 +200,7 @@ def _print_verdict(run: Choices, path: Path, done: Run, report: Report) -> None:
         "window": window,
     }
     with beside(path):
-        emit(run.form, record, "\n".join(words))
+        emit(run.form, record, "\n".join(lines))
 
 
 def _counted(done: Run, report: Report) -> str:

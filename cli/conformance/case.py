@@ -45,9 +45,9 @@ def client_case(
 
 
 # -- what is expected ----------------------------------------------------------------------------
-def expect(holds: object, words: str) -> None:
+def expect(holds: object, message: str) -> None:
     if not holds:
-        raise Broken(words)
+        raise Broken(message)
 
 
 def done(harness: Harness, number: int, what: str = "the call") -> Fields:
@@ -57,8 +57,8 @@ def done(harness: Harness, number: int, what: str = "the call") -> Fields:
     if type(found) is not dict:
         raise Broken(f"{what} should have succeeded and ended as {_error(line)}")
     op = harness.ops[number]
-    words = f"{what} is said to have succeeded: no operation `{op}` arrived"
-    expect(harness.asked(op), words)
+    message = f"{what} is said to have succeeded: no operation `{op}` arrived"
+    expect(harness.asked(op), message)
     return found
 
 

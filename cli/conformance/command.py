@@ -15,7 +15,7 @@ from dkv.cli.ctl.options import Choices, Group, SharedOptions
 from dkv.cli.exit_codes import Ended, Exit
 from dkv.cli.output import emit_rows, shown
 
-_COLUMNS = ("rule", "outcome", "case", "words")
+_COLUMNS = ("rule", "outcome", "case", "message")
 _STYLE = {BROKEN: "red", PASSED: "green"}
 
 
@@ -95,17 +95,17 @@ def _report(form: str, verdicts: Iterable[Verdict], verbose: bool) -> None:
 
 def _summary(tried: set[str], advised: set[str]) -> str:
     kept = len(tried - advised)
-    words = "1 rule is kept" if kept == 1 else f"{kept} rules are kept"
+    message = "1 rule is kept" if kept == 1 else f"{kept} rules are kept"
     ignored = ", ".join(sorted(advised, key=lambda r: int(r[1:])))
-    return f"{words}; these recommendations (SHOULD) are not: {ignored}" if ignored else words
+    return f"{message}; these recommendations (SHOULD) are not: {ignored}" if ignored else message
 
 
 def _print(verdict: Verdict, verbose: bool) -> None:
     outcome = click.style(f"{verdict.outcome:7}", fg=_STYLE.get(verdict.outcome, "yellow"))
     title = f"{verdict.case.replace('_', ' ')}: " if verdict.case else ""
     click.echo(f"{verdict.rule:4} {outcome}  {title}{RULES[verdict.rule]}")
-    if verdict.words:
-        click.echo(f"              {shown(verdict.words)}")
+    if verdict.message:
+        click.echo(f"              {shown(verdict.message)}")
     if verbose and verdict.outcome in (BROKEN, ADVICE):
         for line in (*verdict.trace, *verdict.stderr.splitlines()):
             click.echo(f"              | {shown(line)}")

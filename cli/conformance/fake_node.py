@@ -53,7 +53,7 @@ class Breach(NamedTuple):
     """A message broke this rule of the wire."""
 
     rule: str
-    words: str
+    message: str
 
 
 class FakeReply(NamedTuple):
@@ -87,8 +87,8 @@ def refusal(code: str, applied: str = "no", leader: str = "", **more: Any) -> di
     it for a code that the table does not have, and the `place` of a single operation."""
     known = CODE_BY_NAME.get(code)
     retry = RULES[known].retry if known is not None else "never"
-    words = RULES[known].words if known is not None else "A newer node says so."
-    error = {"code": code, "applied": applied, "retry": retry, "leader": leader, "words": words}
+    message = RULES[known].message if known is not None else "A newer node says so."
+    error = {"code": code, "applied": applied, "retry": retry, "leader": leader, "words": message}
     return {**error, **more}
 
 
@@ -135,9 +135,9 @@ class FakeNode:
                 raise Unanswerable
             number, message = read_message(frames[0])
         except Unanswerable:
-            words = transcript.why_no_message(frames)
-            self._broken("C1", words)
-            self.note(now_s, f"got {words}")
+            why = transcript.why_no_message(frames)
+            self._broken("C1", why)
+            self.note(now_s, f"got {why}")
             return []
         try:
             if isinstance(message, Malformed):
@@ -160,11 +160,11 @@ class FakeNode:
         for op in message.ops:
             row = _CHECKER.check(op)
             if message.session and not row.numbered:
-                words = f"{op[0]} has no sequence number: it is sent with `session` 0"
-                raise Malformed(CODE_BY_NAME["bad_request"], words)
+                why = f"{op[0]} has no sequence number: it is sent with `session` 0"
+                raise Malformed(CODE_BY_NAME["bad_request"], why)
         if len(message.ops) > 1 and size > MESSAGE_BYTES_MAX:
-            words = f"{len(message.ops)} operations with {size} bytes in one message"
-            raise Malformed(CODE_BY_NAME["too_large"], words)
+            why = f"{len(message.ops)} operations with {size} bytes in one message"
+            raise Malformed(CODE_BY_NAME["too_large"], why)
         first, lowest = message.first, message.lowest
         if message.session and not (
             1 <= lowest <= first and first + len(message.ops) - lowest <= SEQUENCE_WINDOW
@@ -189,17 +189,17 @@ class FakeNode:
 
     def _refuse_invalid(self, client: bytes, number: int, error: Malformed, now_s: float) -> Post:
         """Answer an invalid message as a real node does, so that the client's author reads why."""
-        self._broken("C3", error.words)
-        self.note(now_s, f"got id {number}, invalid: {error.words}")
-        refused = refusal(error.code.name.lower(), words=error.words)
+        self._broken("C3", error.message)
+        self.note(now_s, f"got id {number}, invalid: {error.message}")
+        refused = refusal(error.code.name.lower(), words=error.message)
         self.note(now_s, transcript.describe_reply((number, 0, (refused,), 0, ())))
         return Post(now_s, client, (number, 0, (refused,), 0, ()))
 
-    def _broken(self, rule: str, words: str) -> None:
-        self.breaches.append(Breach(rule, words))
+    def _broken(self, rule: str, message: str) -> None:
+        self.breaches.append(Breach(rule, message))
 
-    def note(self, at_s: float, words: str) -> None:
-        self.notes.append(transcript.Note(at_s, self.name, words))
+    def note(self, at_s: float, message: str) -> None:
+        self.notes.append(transcript.Note(at_s, self.name, message))
 
     # -- what is answered ------------------------------------------------------------------------
     def _answers(self, seen: list[Seen], size: int) -> list[tuple[Seen, FakeReply]]:

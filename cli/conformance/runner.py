@@ -23,14 +23,14 @@ PASSED, BROKEN, ADVICE, SKIPPED = "passed", "BROKEN", "advice", "skipped"
 
 
 class Verdict(NamedTuple):
-    """How a rule was kept: `outcome` is one of the four words above, `words` say why if that is not
+    """How a rule was kept: `outcome` is one of the four above, `message` says why if that is not
     obvious. `case` names the test case. `trace` has the messages of the nodes, `stderr` what the
     driver printed."""
 
     rule: str
     outcome: str
     case: str = ""
-    words: str = ""
+    message: str = ""
     trace: tuple[str, ...] = ()
     stderr: str = ""
 
@@ -62,12 +62,14 @@ def judge_client(
 def _of_the_wire(breaches: list[Breach], rules: set[str], messages: int) -> Iterator[Verdict]:
     """Yield verdicts on the rules of the wire. A client that sent nothing has kept none of them."""
     for rule in OF_MESSAGES:
-        words = [breach.words for breach in breaches if breach.rule == rule]
+        reasons = [breach.message for breach in breaches if breach.rule == rule]
         asked = not rules or rule in rules
         if asked and not messages:
-            words.append("no request came by which it could be judged")
-        if words or asked:
-            yield Verdict(rule, BROKEN, "the wire", words[0]) if words else Verdict(rule, PASSED)
+            reasons.append("no request came by which it could be judged")
+        if reasons or asked:
+            yield (
+                Verdict(rule, BROKEN, "the wire", reasons[0]) if reasons else Verdict(rule, PASSED)
+            )
 
 
 def _run_case(
@@ -85,8 +87,8 @@ def _run_case(
         except Broken as broken:
             outcome = ADVICE if case.rule in ADVISED else BROKEN
             stderr = harness.driver.stderr if harness.driver is not None else ""
-            words = f"{broken}{_cause(harness, str(broken))}"
-            verdict = Verdict(case.rule, outcome, case.name, words, _trace(harness), stderr)
+            message = f"{broken}{_cause(harness, str(broken))}"
+            verdict = Verdict(case.rule, outcome, case.name, message, _trace(harness), stderr)
         messages = sum(len(node.messages) for node in harness.nodes.values())
         return verdict, [*_breaches(harness)], messages
 
@@ -96,14 +98,16 @@ def _cause(harness: Harness, reason: str) -> str:
     breach = next(_breaches(harness), None)
     if breach is None:
         return ""
-    what = f": {breach.words}" if breach.words not in reason else ""  # the driver may have said it
+    what = (
+        f": {breach.message}" if breach.message not in reason else ""
+    )  # the driver may have said it
     return f"; on the way {breach.rule} was broken{what}"
 
 
 def _trace(harness: Harness) -> tuple[str, ...]:
     """Return what the nodes received and sent, as lines for people."""
     notes = sorted((n for node in harness.nodes.values() for n in node.notes), key=lambda n: n.at_s)
-    lines = [f"{n.at_s - notes[0].at_s:7.3f} s  {n.node} {n.words}" for n in notes]
+    lines = [f"{n.at_s - notes[0].at_s:7.3f} s  {n.node} {n.message}" for n in notes]
     left_out = len(lines) - _TRACE
     if left_out <= 0:
         return tuple(lines)
@@ -138,8 +142,8 @@ def _breaches(harness: Harness) -> Iterator[Breach]:
             continue
         now = seen.op, message.first, len(message.ops)
         before = known.setdefault((message.session, seen.sequence), now)
-        words = f"sequence {seen.sequence} of session {message.session}"
+        which = f"sequence {seen.sequence} of session {message.session}"
         if before[0] != now[0]:
-            yield Breach("C5", f"{words} came with two operations")
+            yield Breach("C5", f"{which} came with two operations")
         elif before != now:
-            yield Breach("C7", f"{words} came in two messages that are not the same")
+            yield Breach("C7", f"{which} came in two messages that are not the same")

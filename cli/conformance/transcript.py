@@ -14,7 +14,7 @@ class Note(NamedTuple):
 
     at_s: float
     node: str
-    words: str
+    message: str
 
 
 def asked(message: Message, place: int) -> str:

@@ -40,8 +40,8 @@ def config_folder() -> Path:
     try:
         return Path.home() / ".config" / "dkv"
     except RuntimeError:
-        words = "there is no home directory to keep contexts in"
-        raise Misconfigured(f"{words}: {_ELSEWHERE}") from None
+        message = "there is no home directory to keep contexts in"
+        raise Misconfigured(f"{message}: {_ELSEWHERE}") from None
 
 
 # -- reading: makes no file ----------------------------------------------------------------------
@@ -50,8 +50,8 @@ def find_context(name: str) -> Context:
     path = _path(name)
     context = _parse(name, _existing(name))
     if context is None:
-        words = f"save the context {name} again (`dkvctl context save`), or delete it"
-        raise Misconfigured(f"{path} is damaged: {words}")
+        message = f"save the context {name} again (`dkvctl context save`), or delete it"
+        raise Misconfigured(f"{path} is damaged: {message}")
     return context
 
 
@@ -146,8 +146,8 @@ def _write(path: Path, text: str) -> None:
     try:
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     except OSError as error:
-        words = f"the folder for contexts, {path.parent}, cannot be made: {error.strerror}"
-        raise Misconfigured(words) from None
+        message = f"the folder for contexts, {path.parent}, cannot be made: {error.strerror}"
+        raise Misconfigured(message) from None
     with writing(path, replace=True) as file:
         file.write(f"{text}\n".encode())
 
@@ -173,17 +173,17 @@ def offer_context(context: Context) -> tuple[str, str]:
         taken = _read(_path(name))
         known = taken and _parse(name, taken)
         if taken is not None and not (known and known.cacert == context.cacert):
-            words = f"The context {name} belongs to another cluster, and was not changed"
+            message = f"The context {name} belongs to another cluster, and was not changed"
             free = f"`dkvctl context delete {name}` frees the name"
-            return "", f"{words} ({free}). {_by_variables(context)}"
+            return "", f"{message} ({free}). {_by_variables(context)}"
         save_context(context)
         current = current_name()
         if current not in ("", name) and _read(_path(current)) is not None:
-            words = (
+            message = (
                 f"Without --context, dkvctl uses {current}, which is still the current context; "
                 f"`dkvctl context use {name}` changes that."
             )
-            return f" --context {name}", words
+            return f" --context {name}", message
         use_context(name)
     except Misconfigured as error:
         return "", f"The context {name} was not saved: {error}. {_by_variables(context)}"

@@ -28,8 +28,8 @@ def seen_by_leader(member: dict[str, Any]) -> str:
         return "was invited and has not joined"
     if not member["alive"]:
         given_up = member["role"] == "voter" and member["promote"]
-        words = "; a new disk may take its place" if given_up else ""
-        return f"is silent for {(member['heard_ms'] or 0) / 1000:.0f} s{words}"
+        message = "; a new disk may take its place" if given_up else ""
+        return f"is silent for {(member['heard_ms'] or 0) / 1000:.0f} s{message}"
     if member.get("differs"):
         return _DIFFERS
     if member["role"] == "learner" and member["promote"]:
@@ -41,14 +41,14 @@ def seen_by_leader(member: dict[str, Any]) -> str:
 def own_problem(status: dict[str, Any]) -> str:
     """The problem that a node's own `status` shows. An older node does not report all fields."""
     consensus, machine = status["consensus"], status["machine"]
-    if words := log_problem(status):
-        return words
+    if message := log_problem(status):
+        return message
     waits = status["gateway"].get("waits", "")
     if waits or not consensus["leader"]:
-        words = str(waits).removeprefix("it ") or "knows no leader"
+        message = str(waits).removeprefix("it ") or "knows no leader"
         away = status.get("node", {}).get("unreachable", {})
         reasons = "; ".join(f"{name} at {why}" for name, why in away.items())
-        return f"{words}, and cannot reach {reasons}" if away else words
+        return f"{message}, and cannot reach {reasons}" if away else message
     if machine.get("checking"):
         return "is still checking its data after a restart"
     if machine.get("waiting_for_space"):

@@ -101,8 +101,8 @@ async def find_nodes(options: dict[str, Any], only: tuple[str, ...]) -> dict[str
     found = await names_of({**options, "pin": False})
     if strangers := sorted(set(only) - set(found.values())):
         names = ", ".join(sorted(found.values()))
-        words = f"there is no node named {', '.join(strangers)} with a known client address"
-        raise Ended(f"{words}; there are: {names}", Exit.NOT_FOUND)
+        message = f"there is no node named {', '.join(strangers)} with a known client address"
+        raise Ended(f"{message}; there are: {names}", Exit.NOT_FOUND)
     return {address: name for address, name in found.items() if name in only}
 
 

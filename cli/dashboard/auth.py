@@ -24,8 +24,8 @@ from aiohttp import web
 class NotServed(Exception):
     """A request is refused. The message is a sentence for the user."""
 
-    def __init__(self, words: str, status: HTTPStatus = HTTPStatus.BAD_REQUEST) -> None:
-        super().__init__(words)
+    def __init__(self, message: str, status: HTTPStatus = HTTPStatus.BAD_REQUEST) -> None:
+        super().__init__(message)
         self.status = status
 
 
@@ -43,11 +43,11 @@ class Auth:
         """Raise `NotServed` unless browsers may use the request's host name."""
         host = request.headers.get("Host", "localhost")  # every browser sends one
         if not self._knows(host):
-            words = (
+            message = (
                 f"this dashboard does not accept the host name {host}: open it by its IP "
                 "address or localhost, or start it with --host and that name"
             )
-            raise NotServed(words, HTTPStatus.MISDIRECTED_REQUEST)
+            raise NotServed(message, HTTPStatus.MISDIRECTED_REQUEST)
 
     def check_secret(self, request: web.BaseRequest) -> None:
         """Raise `NotServed` unless the request has the secret, percent-encoded as in the link, and
@@ -56,8 +56,8 @@ class Auth:
         if not self.is_secret(unquote(shown)):
             raise NotServed("open the link that the dashboard has printed", HTTPStatus.UNAUTHORIZED)
         if request.method != "GET" and not _same(request.headers.get("X-Dkv-Token"), self.token):
-            words = "this request did not come from the dashboard's current page: reload the page"
-            raise NotServed(words, HTTPStatus.FORBIDDEN)
+            message = "this request did not come from the dashboard's current page: reload the page"
+            raise NotServed(message, HTTPStatus.FORBIDDEN)
 
     def is_secret(self, shown: str) -> bool:
         return _same(shown, self.secret)

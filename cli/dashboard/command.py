@@ -46,14 +46,14 @@ def dashboard(run: Choices, listen: str, names: tuple[str, ...], allow_writes: b
     address = parse_address(listen, "--listen", needs_host=False)
     secret = variable("DKVCTL_DASHBOARD_SECRET") or ""
     if secret and len(secret) < _SECRET_LETTERS_MIN:
-        words = f"DKVCTL_DASHBOARD_SECRET must have at least {_SECRET_LETTERS_MIN} characters"
-        raise click.UsageError(words)
+        message = f"DKVCTL_DASHBOARD_SECRET must have at least {_SECRET_LETTERS_MIN} characters"
+        raise click.UsageError(message)
     options = run.client_options()
     try:
         from dkv.cli.dashboard.server import Orders, serve
     except ModuleNotFoundError as error:
         if error.name != "aiohttp":
             raise
-        words = "the dashboard needs aiohttp: type `pip install 'dkv[dashboard]'`"
-        raise Ended(words, Exit.USAGE) from None
+        message = "the dashboard needs aiohttp: type `pip install 'dkv[dashboard]'`"
+        raise Ended(message, Exit.USAGE) from None
     asyncio.run(serve(options, Orders(address, secret, names, allow_writes)))

@@ -161,8 +161,8 @@ class Routes:
         new one is made for it."""
         feed = Feed(self._model, _filter(request), self._auth.token if self._writes else "")
         if self._model.pages >= PAGES_MAX:
-            words = f"{PAGES_MAX} pages are open, which is the limit: close one"
-            raise NotServed(words, HTTPStatus.SERVICE_UNAVAILABLE)
+            message = f"{PAGES_MAX} pages are open, which is the limit: close one"
+            raise NotServed(message, HTTPStatus.SERVICE_UNAVAILABLE)
         response = web.StreamResponse(headers=_STREAM_HEADERS)
         self._model.pages += 1
         try:
@@ -246,8 +246,8 @@ def _asked(answer: _Facts) -> Handler:
         try:
             return web.json_response(await answer(request))
         except ConditionFailed:
-            words = "it has changed meanwhile, and nothing was done: look at it again"
-            raise NotServed(words, HTTPStatus.CONFLICT) from None
+            message = "it has changed meanwhile, and nothing was done: look at it again"
+            raise NotServed(message, HTTPStatus.CONFLICT) from None
         except DkvError as error:
             raise NotServed(str(error), _status_of(error)) from None
 
@@ -313,7 +313,7 @@ async def _read(request: web.BaseRequest, bytes_max: int) -> bytes:
     try:
         return await request.clone(client_max_size=bytes_max).read()
     except web.HTTPRequestEntityTooLarge:
-        words = f"the body may have {bytes_max:,} bytes"
-        raise NotServed(words, HTTPStatus.REQUEST_ENTITY_TOO_LARGE) from None
+        message = f"the body may have {bytes_max:,} bytes"
+        raise NotServed(message, HTTPStatus.REQUEST_ENTITY_TOO_LARGE) from None
     except (ConnectionError, HttpProcessingError, web.RequestPayloadError):
         raise NotServed("the body is incomplete or malformed: send it again") from None

@@ -62,8 +62,10 @@ async def _listen(listener: Listener, address: Address) -> None:
     try:
         await listener.open(host, address.port)
     except OSError as error:
-        words = f"--listen {address}: {error.strerror or error}"
-        raise Ended(f"{words}: choose another, as in --listen 127.0.0.1:8081", Exit.USAGE) from None
+        message = f"--listen {address}: {error.strerror or error}"
+        raise Ended(
+            f"{message}: choose another, as in --listen 127.0.0.1:8081", Exit.USAGE
+        ) from None
 
 
 async def _run_until(ended: asyncio.Event, polling: Coroutine[Any, Any, None]) -> None:

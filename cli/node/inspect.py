@@ -91,8 +91,8 @@ def _refuse_if_in_use(folder: Path) -> None:
     try:
         fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except BlockingIOError:
-        words = f"{folder} is in use by a running node: ask it with `dkvctl status`"
-        raise Fault(ExitCode.LOCKED, words) from None
+        message = f"{folder} is in use by a running node: ask it with `dkvctl status`"
+        raise Fault(ExitCode.LOCKED, message) from None
     finally:
         os.close(lock)
 
@@ -139,8 +139,8 @@ def _read(folder: Path, log_store: SqliteLogStore, report: dict[str, Any]) -> No
     }
     report |= _cluster_of(start_checks.examine(log_store, watermark_store, meta), store)
     if meta.diverged:
-        words = "this replica's state differs from that of the other members: it must be replaced"
-        raise Fault(ExitCode.DIVERGED, words)
+        message = "this replica's state differs from that of the other members: it must be replaced"
+        raise Fault(ExitCode.DIVERGED, message)
 
 
 def _cluster_of(found: start_checks.Recovered, store: Store) -> dict[str, Any]:
@@ -166,6 +166,6 @@ def _cluster_of(found: start_checks.Recovered, store: Store) -> dict[str, Any]:
 def _hard_state(log_store: SqliteLogStore) -> HardState:
     hard = log_store.hard()
     if hard is None:
-        words = "the creation of this directory was never finished: it can be emptied"
-        raise Fault(ExitCode.STORAGE_FAULT, words)
+        message = "the creation of this directory was never finished: it can be emptied"
+        raise Fault(ExitCode.STORAGE_FAULT, message)
     return hard

@@ -109,11 +109,11 @@ class Joiner:
             ExitCode.NOT_JOINED, f"the cluster at {where} does not let this node in: {error}"
         )
 
-    def _say(self, severity: str, words: str) -> None:
+    def _say(self, severity: str, message: str) -> None:
         """Log a new message at once, and the same message again at growing intervals."""
         now_us = time.monotonic_ns() // 1_000
-        if words != self._last_logged:
-            self._last_logged, self._reminder = words, Reminder(now_us)
+        if message != self._last_logged:
+            self._last_logged, self._reminder = message, Reminder(now_us)
         elif not self._reminder.is_due(now_us):
             return
-        self._logger.say(severity, "joining", words)
+        self._logger.say(severity, "joining", message)

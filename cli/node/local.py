@@ -92,10 +92,10 @@ def _lock(folder: Path) -> None:
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
-        words = (
+        message = (
             f"another `dkv local` runs in {folder}: use that one, or give this one another --dir"
         )
-        raise Fault(ExitCode.LOCKED, words) from None
+        raise Fault(ExitCode.LOCKED, message) from None
 
 
 def _complete_certificates(folder: Path) -> None:
@@ -160,8 +160,8 @@ class _Cluster:
                 del self._start_at[name]
                 continue
             if code in _FINAL or code == 2:
-                words = f"{name} ended with exit code {code}; its last lines say why"
-                click.echo(f"{words}. The others are stopped.", err=True)
+                message = f"{name} ended with exit code {code}; its last lines say why"
+                click.echo(f"{message}. The others are stopped.", err=True)
                 self.code, self._ending = code, True
                 return
             click.echo(f"{name} died ({_how(code)}): starting it again", err=True)

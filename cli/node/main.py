@@ -79,17 +79,21 @@ _LIMIT_HELP = {
 Decorator = Callable[[Callable[..., None]], Callable[..., None]]
 
 
-def _path(option: str, words: str) -> Decorator:
-    return click.option(option, type=FILE, metavar="FILE", help=words)
+def _path(option: str, message: str) -> Decorator:
+    return click.option(option, type=FILE, metavar="FILE", help=message)
 
 
 def _limits(command: Callable[..., None]) -> Callable[..., None]:
     """Add an option for each cluster-wide limit. All members need the same limits."""
     for name, default in reversed(list(_LIMITS._asdict().items())):
-        words = f"{_LIMIT_HELP[name]} Cluster-wide, fixed when the cluster is created."
+        message = f"{_LIMIT_HELP[name]} Cluster-wide, fixed when the cluster is created."
         kind = SIZE if "_bytes_" in name else int
         option = click.option(
-            f"--{name.replace('_', '-')}", type=kind, default=default, show_default=True, help=words
+            f"--{name.replace('_', '-')}",
+            type=kind,
+            default=default,
+            show_default=True,
+            help=message,
         )
         command = option(command)
     return command

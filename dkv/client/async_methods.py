@@ -170,8 +170,8 @@ class AsyncMethods(ABC):
             value, lease = (item.value, item.lease) if item else (None, 0)
             if written := await self._do(txn.replace(key, item, change(value), lease)):
                 return written
-        words = f"other clients changed the key during each of {tries} tries"
-        raise ConditionFailed(Code.CONDITION_FAILED, f"{words}: allow more, or use a lock")
+        message = f"other clients changed the key during each of {tries} tries"
+        raise ConditionFailed(Code.CONDITION_FAILED, f"{message}: allow more, or use a lock")
 
     # -- history ----------------------------------------------------------------------------------
     def history(self, key: Key, *, level: str | None = None) -> AsyncIterator[Event]:
@@ -230,8 +230,10 @@ class AsyncMethods(ABC):
         while done < len(changed):
             request, count = txn.revert(changed, done)
             if not await self._do(request):
-                words = f"a key has just changed; {done} of {len(changed)} were reverted. Try again"
-                raise ConditionFailed(Code.CONDITION_FAILED, words)
+                message = (
+                    f"a key has just changed; {done} of {len(changed)} were reverted. Try again"
+                )
+                raise ConditionFailed(Code.CONDITION_FAILED, message)
             done += count
         return done
 

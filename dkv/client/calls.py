@@ -93,8 +93,10 @@ def check_revision(revision: int) -> None:
 def lease_error(item: Item, instead: str) -> ConditionFailed:
     """Return the error of a write that would take a key from its lease."""
     key = item.key.decode(errors="backslashreplace")
-    words = f"this would take {key!r} from its lease {item.lease:x}, so nothing was changed"
-    error = ConditionFailed(Code.CONDITION_FAILED, f"{words}: delete that key first, or {instead}")
+    message = f"this would take {key!r} from its lease {item.lease:x}, so nothing was changed"
+    error = ConditionFailed(
+        Code.CONDITION_FAILED, f"{message}: delete that key first, or {instead}"
+    )
     error.key_revision = item.key_revision
     return error
 
@@ -102,8 +104,8 @@ def lease_error(item: Item, instead: str) -> ConditionFailed:
 def may_be_old(level: str) -> bool | None:
     """Return the argument `serializable` for a read level."""
     if level not in LEVELS:
-        words = f"the read level must be {' or '.join(LEVELS)}, not {level!r}"
-        raise Invalid(Code.BAD_REQUEST, words)
+        message = f"the read level must be {' or '.join(LEVELS)}, not {level!r}"
+        raise Invalid(Code.BAD_REQUEST, message)
     return level == "serializable" or None
 
 

@@ -127,11 +127,15 @@ class _Contender:
     async def _acquire(self, value: Key, timeout: float | None) -> int:
         seconds = float("inf") if timeout is None else as_seconds("timeout", timeout)
         if isinstance(timeout, bool) or not seconds >= 0:
-            words = f"`timeout` is 0 or more seconds, or None to wait for ever; not {timeout!r}"
-            raise Invalid(Code.BAD_REQUEST, words)  # `threading.Lock` waits for ever with True, -1
+            message = f"`timeout` is 0 or more seconds, or None to wait for ever; not {timeout!r}"
+            raise Invalid(
+                Code.BAD_REQUEST, message
+            )  # `threading.Lock` waits for ever with True, -1
         if self.left or self._waiting == os.getpid():
-            words = "this object is in use: release it first, and make one for each thread or task"
-            raise Invalid(Code.BAD_REQUEST, words)
+            message = (
+                "this object is in use: release it first, and make one for each thread or task"
+            )
+            raise Invalid(Code.BAD_REQUEST, message)
         clock, value = self._kv._clock, as_bytes(value)
         end = clock() + seconds
         self._waiting = os.getpid()

@@ -105,8 +105,8 @@ class LoopClient(AsyncMethods):
     def _leave_loop(self, loop: asyncio.AbstractEventLoop) -> None:
         """Give up the previous loop, which has ended, and the calls that were begun there."""
         if loop.is_running():
-            words = "another event loop uses this AsyncClient, and is still running"
-            raise Rejected(Code.LOST, f"{words}: make one for each loop")
+            message = "another event loop uses this AsyncClient, and is still running"
+            raise Rejected(Code.LOST, f"{message}: make one for each loop")
         engine = self._engine
         engine.core.end("the event loop in which it was begun has ended")
         for connection in engine.connections.values():

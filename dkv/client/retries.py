@@ -163,8 +163,8 @@ class Core:
         for group in list(self._groups):
             for call in group.open_calls():
                 if group.is_write and (group.unsure or group.at >= 0):
-                    words = f"{why}; it may or may not have been applied"
-                    error: RequestError = Uncertain(Code.LOST, words, "unknown")
+                    message = f"{why}; it may or may not have been applied"
+                    error: RequestError = Uncertain(Code.LOST, message, "unknown")
                 else:
                     error = (Rejected if for_good else Unavailable)(Code.LOST, why)
                 error.retry = "never" if for_good else "same"
@@ -215,13 +215,13 @@ class Core:
     def _give_up(self, group: CallGroup, call: Call) -> None:
         """End a call at its deadline, with what is known from all attempts."""
         if group.is_write and (group.unsure or group.at >= 0):
-            words = "no answer within the deadline: it may or may not have been applied"
-            error = request_error(Code.TIMEOUT, words, "unknown", self.nodes.leader)
+            message = "no answer within the deadline: it may or may not have been applied"
+            error = request_error(Code.TIMEOUT, message, "unknown", self.nodes.leader)
         elif group.refusal is not None:
             error = self._error_of(group, group.refusal)
         else:
-            words = f"no node could do it within the deadline. {self.nodes.why_not()}"
-            error = request_error(Code.LOST, words, "no", self.nodes.leader)
+            message = f"no node could do it within the deadline. {self.nodes.why_not()}"
+            error = request_error(Code.LOST, message, "no", self.nodes.leader)
         self._end_call(group, call, None, error)
 
     # -- the session -----------------------------------------------------------------------------
@@ -274,10 +274,10 @@ class Core:
         assert error is not None
         code, leader = error.code, error.leader
         why = str(error) if error.applied == "no" else self.nodes.why_not()
-        words = f"a write needs a session, and none could be opened: {why}"
+        message = f"a write needs a session, and none could be opened: {why}"
         waiting, self._queue = self._queue, []
         for group in waiting:  # they were never sent
-            self._end_all(group, lambda: request_error(code, words, "no", leader))
+            self._end_all(group, lambda: request_error(code, message, "no", leader))
 
     def close_session(self, done: Done, timeout_us: int) -> bool:
         """Ask the cluster to close the session. Returns False if there is none."""
@@ -426,8 +426,11 @@ class Core:
                 self._give_up(group, call)
             self._forget(group)
         else:
-            words, leader = "no answer came: it may or may not have been applied", self.nodes.leader
-            self._end_all(group, lambda: request_error(Code.LOST, words, "unknown", leader))
+            message, leader = (
+                "no answer came: it may or may not have been applied",
+                self.nodes.leader,
+            )
+            self._end_all(group, lambda: request_error(Code.LOST, message, "unknown", leader))
 
     def received(self, endpoint: int, frame: bytes) -> None:
         """Handle a message from an endpoint. What is malformed or answers nothing is ignored."""

@@ -48,7 +48,7 @@ class Admin:
             try:
                 self._execute(role, peer, letter)
             except Impossible as refusal:
-                self._answer(peer, batch, refusal.code, refusal.words)
+                self._answer(peer, batch, refusal.code, refusal.message)
         elif peer != raft.me:
             self._answer(peer, batch, Code.NOT_LEADER, "this node is not the leader any more")
         elif role.leader is None:
@@ -63,18 +63,18 @@ class Admin:
         raft, (peer, batch, lead, term, entry) = self._raft, self.waiting
         if raft.role is not lead:
             if entry:  # the next leader may still commit it, or not
-                words = "the leader changed before it was committed"
-                self._answer(peer, batch, Code.TIMEOUT, words, "unknown")
+                message = "the leader changed before it was committed"
+                self._answer(peer, batch, Code.TIMEOUT, message, "unknown")
             elif lead.transferee_told and raft.term > term:
                 self._answer(peer, batch, Code.OK, {"leader": lead.transferee}, "yes")
             else:
-                words = "the chosen voter did not take over"
-                self._answer(peer, batch, Code.SUCCESSOR_UNFIT, words)
+                message = "the chosen voter did not take over"
+                self._answer(peer, batch, Code.SUCCESSOR_UNFIT, message)
         elif 0 < entry <= raft.commit:
             self._list(lead, peer, batch)
         elif not entry and not lead.transferee:
-            words = f"the chosen voter did not take over in time; {raft.name} still leads"
-            self._answer(peer, batch, Code.SUCCESSOR_UNFIT, words)
+            message = f"the chosen voter did not take over in time; {raft.name} still leads"
+            self._answer(peer, batch, Code.SUCCESSOR_UNFIT, message)
         else:
             return
         self.waiting = None
@@ -107,8 +107,8 @@ class Admin:
             raise Impossible(Code.BAD_REQUEST, "the request cannot be read")
         if request.op == "member_list":
             if raft.commit < lead.first:
-                words = "this leader is new and does not know yet which members are committed"
-                raise Impossible(Code.NOT_LEADER, words)
+                message = "this leader is new and does not know yet which members are committed"
+                raise Impossible(Code.NOT_LEADER, message)
             self._list(lead, peer, batch)
         elif request.op == "leader_transfer":
             membership.check_time(raft, lead)
@@ -130,8 +130,8 @@ class Admin:
         if name and self._raft.config.record(name) is None:
             raise Impossible(Code.NO_SUCH_MEMBER, f"{name} is no member")
         if name and name not in fit:
-            words = f"{name} does not vote, or is not up and caught up"
-            raise Impossible(Code.SUCCESSOR_UNFIT, words)
+            message = f"{name} does not vote, or is not up and caught up"
+            raise Impossible(Code.SUCCESSOR_UNFIT, message)
         if not fit:
             raise Impossible(Code.SUCCESSOR_UNFIT, "no other voter is up")
         return name or fit[0]
@@ -155,8 +155,8 @@ class Admin:
                 change = changes.promote(config, fields["name"])
                 progress = lead.progress[fields["name"]]
                 if not fields["force"] and not membership.is_close(raft, progress):
-                    words = f"{progress.name} lags by {raft.commit - progress.match:,} entries"
-                    raise Impossible(Code.NOT_CAUGHT_UP, words)
+                    message = f"{progress.name} lags by {raft.commit - progress.match:,} entries"
+                    raise Impossible(Code.NOT_CAUGHT_UP, message)
             case "member_remove":
                 # Else a removal that is not committed would give `no_such_member`.
                 membership.check_time(raft, lead)
@@ -170,11 +170,11 @@ class Admin:
         raft, fields = self._raft, request.fields
         name, level = fields["name"], raft.config.level
         if fields["level"] < level:
-            words = (
+            message = (
                 f"this cluster is at level {level}, and the dkv of {name} knows level "
                 f"{fields['level']} only; {raft.name} runs version {raft.settings.release.version}"
             )
-            raise Impossible(Code.NEWER_NEEDED, words)
+            raise Impossible(Code.NEWER_NEEDED, message)
         present = lead.progress.get(name)
         is_heard = name == raft.name or (present is not None and membership.is_alive(raft, present))
         record = _record(fields)._replace(
@@ -187,13 +187,13 @@ class Admin:
         is refused: whoever still has it may have stolen it."""
         raft, serial_of = self._raft, self._book.serial_of
         if was_replaced(raft.config, stated, serial_of):
-            words = (
+            message = (
                 f"this key of {stated.name} was replaced by one with a newer certificate, and does "
                 f"not count any more. Use the newest pair, or make another one: `dkvctl certs "
                 f"renew --new-key {stated.name}`"
             )
             raft.counters.add("replaced_keys_refused")
-            raise Impossible(Code.CERTIFICATE_REFUSED, words)
+            raise Impossible(Code.CERTIFICATE_REFUSED, message)
         record = raft.config.record(stated.name)
         known = record.certificate if record is not None and record.key == stated.key else b""
         if serial_of(stated.certificate) < serial_of(known):

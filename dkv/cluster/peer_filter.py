@@ -227,8 +227,8 @@ class PeerFilter:
         others = {name for name in raft.config.voters if name != raft.name}
         if by in others and by not in self._removed_by:
             self._removed_by.add(by)
-            words = f"{by} says that {raft.name} was removed from the cluster"
-            raft.post(Local.EVENT_LOOP, LogLine("warning", "removed", words))
+            message = f"{by} says that {raft.name} was removed from the cluster"
+            raft.post(Local.EVENT_LOOP, LogLine("warning", "removed", message))
         if len(self._removed_by & others) >= majority(len(others)):
             raise removal(raft.name, letter.index)
 
@@ -253,17 +253,21 @@ class PeerFilter:
     def _say_replaced(self, sender: Peer) -> None:
         raft = self.raft
         size = len(raft.config.voters)
-        words = f"{sender.name} has come with another disk than the cluster's member {sender.name}"
+        message = (
+            f"{sender.name} has come with another disk than the cluster's member {sender.name}"
+        )
         severity = "warning"
         if size - len(self.replaced) < majority(size):
             severity = "error"  # never left out, however soon after another line of this reason
-            words += (
+            message += (
                 f". QUORUM LOST: the disks of {', '.join(sorted(self.replaced))} were members and "
                 f"are gone; this disk holds what it had. Put the old data directories back"
             )
             if not raft.config.opened_index:
-                words += ", or, as the cluster never opened and nothing was acknowledged, empty all"
-        raft.post(Local.EVENT_LOOP, LogLine(severity, "disk_replaced", words))
+                message += (
+                    ", or, as the cluster never opened and nothing was acknowledged, empty all"
+                )
+        raft.post(Local.EVENT_LOOP, LogLine(severity, "disk_replaced", message))
 
     def _disowned(self, by: str, letter: DiskReplaced) -> None:
         """Another node knows another disk under our name. An empty disk ends its node at once; one
@@ -300,9 +304,9 @@ class PeerFilter:
         """A node of another cluster: log what differs, or send it our settings so that it can."""
         for letter in letters:
             if isinstance(letter, ClusterMismatched):
-                words = f"{sender.name} belongs to another cluster than this node: "
-                words += "; ".join(self._differences(letter)) or _RESTORED_APART
-                self.raft.post(Local.EVENT_LOOP, LogLine("error", "misfit", words))
+                message = f"{sender.name} belongs to another cluster than this node: "
+                message += "; ".join(self._differences(letter)) or _RESTORED_APART
+                self.raft.post(Local.EVENT_LOOP, LogLine("error", "misfit", message))
                 return
         self._answer(sender, self._mismatch())
 

@@ -119,12 +119,12 @@ class HashComparison:
         if self._differing == before:
             return
         if self._differing:
-            words = (
+            message = (
                 f"the state hashes of {', '.join(self._differing)} differ, and no majority agrees "
                 'so far: clients may get different answers from them. See "Replicas differ" in '
                 "docs/operations.md"
             )
-            self._raft.post(Local.EVENT_LOOP, LogLine("error", "replicas_differ", words))
+            self._raft.post(Local.EVENT_LOOP, LogLine("error", "replicas_differ", message))
         else:
-            words = "the replicas no longer differ without a majority; one that is outvoted ends"
-            self._raft.post(Local.EVENT_LOOP, LogLine("info", "replicas_agree", words))
+            message = "the replicas no longer differ without a majority; one that is outvoted ends"
+            self._raft.post(Local.EVENT_LOOP, LogLine("info", "replicas_agree", message))

@@ -17,14 +17,14 @@ _ONE_ERROR = 0x91  # an array of one
 
 
 class OperationError(NamedTuple):
-    """A refused operation. `place` None: the whole request. `words` may be said only of reads.
+    """A refused operation. `place` None: the whole request. `message` may be said only of reads.
     `key_revision` is the key's after `condition_failed`; after `compacted` it is the first revision
     that can be watched. `at` is the place in a transaction's branch."""
 
     place: int | None
     code: int
     key_revision: int = 0
-    words: str = ""
+    message: str = ""
     at: int | None = None
 
 
@@ -57,9 +57,9 @@ def pack_answer(revision: int, results: tuple[Any, ...]) -> bytes:
     return pack((None, revision, results))
 
 
-def refusal(code: Code, revision: int, words: str = "", count: int = 1) -> bytes:
+def refusal(code: Code, revision: int, message: str = "", count: int = 1) -> bytes:
     """Pack the refusal of a whole request of `count` operations."""
-    error = (None, int(code), 0, words) if words else (None, int(code), 0)
+    error = (None, int(code), 0, message) if message else (None, int(code), 0)
     return pack(((error,), revision, (None,) * count))
 
 

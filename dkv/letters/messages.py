@@ -163,7 +163,7 @@ class DeclareDataLost(NamedTuple):
     watermark, then end the node."""
 
     index: int
-    words: str
+    message: str
 
 
 # == log → consensus =============================================================================
@@ -380,7 +380,7 @@ class LogLine(NamedTuple):
 
     severity: str
     reason: Reason
-    words: str
+    message: str
     request_id: bytes = b""
 
 

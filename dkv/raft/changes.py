@@ -15,9 +15,9 @@ from dkv.raft.configuration import REMOVED_MAX, Configuration, MemberRecord
 class Impossible(Exception):
     """A change that cannot be made. Has an error code and a sentence for people."""
 
-    def __init__(self, code: Code, words: str) -> None:
-        super().__init__(words)
-        self.code, self.words = code, words
+    def __init__(self, code: Code, message: str) -> None:
+        super().__init__(message)
+        self.code, self.message = code, message
 
 
 class Change(NamedTuple):
@@ -47,8 +47,8 @@ def invite(config: Configuration, record: MemberRecord) -> Change:
     if config.record(record.name) is not None:
         raise Impossible(Code.ALREADY_MEMBER, f"{record.name} is a member already")
     if len(config.records) >= MEMBERS_MAX:
-        words = f"a cluster has at most {MEMBERS_MAX} members, and this one has them"
-        raise Impossible(Code.MEMBERS_FULL, words)
+        message = f"a cluster has at most {MEMBERS_MAX} members, and this one has them"
+        raise Impossible(Code.MEMBERS_FULL, message)
     return _with(config, record._replace(disk=0, voting=False))
 
 
@@ -57,19 +57,19 @@ def join(config: Configuration, joiner: MemberRecord, *, is_heard: bool = False)
     if nothing changes. `is_heard`: the member's present disk is still active."""
     record = config.record(joiner.name)
     if record is None:
-        words = f"{joiner.name} is no member and was not invited"
-        raise Impossible(Code.NOT_INVITED, f"{words}: `dkvctl member add {joiner.name}`")
+        message = f"{joiner.name} is no member and was not invited"
+        raise Impossible(Code.NOT_INVITED, f"{message}: `dkvctl member add {joiner.name}`")
     if config.has_removed(joiner.disk):
-        words = f"the disk of {joiner.name} was removed from this cluster: it must begin empty"
-        raise Impossible(Code.ANOTHER_DISK, words)
+        message = f"the disk of {joiner.name} was removed from this cluster: it must begin empty"
+        raise Impossible(Code.ANOTHER_DISK, message)
     gone: tuple[MemberRecord, ...] = ()
     if record.disk not in (0, joiner.disk):
         if record.voting and not record.is_replaceable:
-            words = (
+            message = (
                 f"{joiner.name} is a member with another disk than the one that has come now. If "
                 f"the old one is lost: `dkvctl member replace {joiner.name} {joiner.name}`"
             )
-            raise Impossible(Code.ANOTHER_DISK, words)
+            raise Impossible(Code.ANOTHER_DISK, message)
         if is_heard:
             raise Impossible(Code.CHANGE_PENDING, f"another disk of {joiner.name} is still at work")
         gone, record = (record,), record._replace(voting=False)

@@ -31,11 +31,11 @@ def check_time(raft: Raft, lead: Leader) -> None:
     if not raft.is_open:
         raise Impossible(Code.FORMING, "the cluster is still forming")
     if raft.commit < lead.first:
-        words = "this leader is new: nothing of its own term is committed yet"
-        raise Impossible(Code.CHANGE_PENDING, words)
+        message = "this leader is new: nothing of its own term is committed yet"
+        raise Impossible(Code.CHANGE_PENDING, message)
     if config.index > raft.commit:
-        words = f"the previous change, entry {config.index}, is not committed yet"
-        raise Impossible(Code.CHANGE_PENDING, words)
+        message = f"the previous change, entry {config.index}, is not committed yet"
+        raise Impossible(Code.CHANGE_PENDING, message)
     if lead.transferee:
         raise Impossible(Code.NOT_LEADER, f"{raft.name} transfers leadership to {lead.transferee}")
 

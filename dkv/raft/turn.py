@@ -100,9 +100,9 @@ def _must_step_down(raft: Raft, lead: Leader) -> bool:
         return True
     if leader.has_stalled(raft):
         raft.counters.add("step_downs_disk_stalled")
-        words = "this node no longer leads, because its disk has taken seconds for a write"
-        words += ": look for other work on that disk, or for its failure"
-        raft.post(Local.EVENT_LOOP, LogLine("warning", "disk_stalled", words))
+        message = "this node no longer leads, because its disk has taken seconds for a write"
+        message += ": look for other work on that disk, or for its failure"
+        raft.post(Local.EVENT_LOOP, LogLine("warning", "disk_stalled", message))
         return True
     return False
 

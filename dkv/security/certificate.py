@@ -68,10 +68,10 @@ class Certificate(NamedTuple):
             return
         what = where or f"the certificate of {self.name}"
         if self.at_least(now_s) < self.not_before:
-            words = f"{what} is valid only from {day(self.not_before)}"
+            message = f"{what} is valid only from {day(self.not_before)}"
         else:
-            words = f"{what} expired on {day(self.not_after)}"
-        raise CertificateError(words, Code.CERTIFICATE_EXPIRED)
+            message = f"{what} expired on {day(self.not_after)}"
+        raise CertificateError(message, Code.CERTIFICATE_EXPIRED)
 
 
 def read_certificate(text: bytes, authority: bytes, where: str = "certificate") -> Certificate:

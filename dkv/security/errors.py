@@ -9,8 +9,8 @@ class CertificateError(Misconfigured):
 
     exit_code = ExitCode.CERTIFICATE
 
-    def __init__(self, words: str, code: Code = Code.CERTIFICATE_REFUSED) -> None:
-        super().__init__(words)
+    def __init__(self, message: str, code: Code = Code.CERTIFICATE_REFUSED) -> None:
+        super().__init__(message)
         self.code = code
 
 

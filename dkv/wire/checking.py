@@ -29,8 +29,8 @@ class OfLaterLevel(Malformed):
     """An operation or argument that this version knows, but the feature level does not have."""
 
     def __init__(self, what: str) -> None:
-        words = f"{what} is refused until every member's software knows it"
-        super().__init__(Code.UNSUPPORTED, words)
+        message = f"{what} is refused until every member's software knows it"
+        super().__init__(Code.UNSUPPORTED, message)
 
 
 class Checker:
@@ -56,8 +56,8 @@ class Checker:
 
     def _judge(self, op: Any) -> OperationKind:
         if type(op) is not tuple or not op or type(op[0]) is not str:
-            words = "an operation is an array that begins with its name"
-            raise Malformed(Code.BAD_REQUEST, words)
+            message = "an operation is an array that begins with its name"
+            raise Malformed(Code.BAD_REQUEST, message)
         name = op[0]
         if name not in self._known:
             if name in TABLE:
@@ -66,11 +66,11 @@ class Checker:
         kind = self._known[name][0]
         arguments = _arguments(kind, self.level)
         if len(op) - 1 > len(arguments):
-            words = f"{name} has at most {len(arguments)} arguments here, not {len(op) - 1}"
+            message = f"{name} has at most {len(arguments)} arguments here, not {len(op) - 1}"
             if len(op) - 1 <= len(kind.arguments):
                 later = kind.arguments[len(op) - 2].name
                 raise OfLaterLevel(f"`{later}` of {name}")
-            raise Malformed(Code.UNSUPPORTED, words)
+            raise Malformed(Code.UNSUPPORTED, message)
         for argument, value in zip(arguments, (*op[1:], *[None] * len(arguments)), strict=False):
             _judge_value(argument, value, self._limits)
         return kind

@@ -87,10 +87,10 @@ class Malformed(Exception):
     """An operation or a message is refused: the error code, and a sentence that says what is
     wrong."""
 
-    def __init__(self, code: Code, words: str) -> None:
-        super().__init__(words)
+    def __init__(self, code: Code, message: str) -> None:
+        super().__init__(message)
         self.code = code
-        self.words = words
+        self.message = message
 
 
 _COSTLY = 255  # the leader works on it, or its answer is large

@@ -25,7 +25,7 @@ class Answer(NamedTuple):
     revision: int
     result: Any
     key_revision: int = 0
-    words: str = ""
+    message: str = ""
 
 
 def answers_of(packed: bytes) -> list[Answer]:
@@ -38,7 +38,7 @@ def answers_of(packed: bytes) -> list[Answer]:
         if error is None:
             answers.append(Answer(Code.OK, revision, result))
         else:
-            rest = error.key_revision, error.words
+            rest = error.key_revision, error.message
             answers.append(Answer(Code(error.code), revision, None, *rest))
     return answers
 

@@ -53,10 +53,12 @@ def _backwards(done: list[Operation]) -> Iterator[Window]:
         if owner is None or at is None:
             continue
         if at < highest or (took is not None and at == highest):
-            words = "The second began after the first had ended, and is not at a later revision:"
+            message = "The second began after the first had ended, and is not at a later revision:"
             if took is None:
-                words = "The second began after the first had ended, and is at an earlier revision:"
-            yield Window(words, (owner, operation))
+                message = (
+                    "The second began after the first had ended, and is at an earlier revision:"
+                )
+            yield Window(message, (owner, operation))
 
 
 def _unseen(done: list[Operation]) -> Iterator[Window]:
@@ -72,7 +74,7 @@ def _unseen(done: list[Operation]) -> Iterator[Window]:
         known = order.get(read.key, [])
         place = bisect_right(known, read.store, key=lambda w: w[0])
         if place and known[place - 1][0] > read.revision:
-            words = (
+            message = (
                 "The second is as of a revision at which the first was done, and does not see it:"
             )
-            yield Window(words, (known[place - 1][1], read))
+            yield Window(message, (known[place - 1][1], read))

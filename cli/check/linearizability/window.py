@@ -25,7 +25,7 @@ class Window(NamedTuple):
     """`others` is how many other writes of the key were left out. `before` has the possible states
     of the key at the beginning."""
 
-    words: str
+    message: str
     operations: tuple[Operation, ...]
     others: int = 0
     before: tuple[KeyState, ...] = (ABSENT,)
@@ -120,7 +120,7 @@ class _Reduction:
 def describe(window: Window) -> Iterator[str]:
     """Describe the window in lines. Times count from the first operation shown. Of a long window
     the last operations are shown, because that is where the answers stop fitting."""
-    yield window.words
+    yield window.message
     if window.before != (ABSENT,):
         yield f"  before, the key is {' or '.join(_key(state) for state in window.before)}"
     shown = window.operations[-_SHOWN_MAX:]
@@ -150,12 +150,12 @@ def _when(o: Operation, begin: int) -> str:
 
 
 def _what(o: Operation) -> str:
-    words = _ASKED[o.op](o)
+    message = _ASKED[o.op](o)
     if o.op == "delete" and o.expected is not None:
-        words += f" {_at(o.expected)}"
+        message += f" {_at(o.expected)}"
     if not o.is_known:
-        return f"{words}: outcome unknown"
-    return words + _answered(o)
+        return f"{message}: outcome unknown"
+    return message + _answered(o)
 
 
 _ASKED = {
@@ -174,18 +174,18 @@ def _at(expected: int | None) -> str:
 
 def _answered(o: Operation) -> str:
     if o.op == "get":
-        words = f": {_value(o.out)}"
+        message = f": {_value(o.out)}"
     elif not o.ok:
-        words = ": refused, it was not"
+        message = ": refused, it was not"
     elif o.found is not None:
-        words = ": done" if o.found else ": there was nothing"
+        message = ": done" if o.found else ": there was nothing"
     else:
-        words = ": done"
+        message = ": done"
     if o.revision:
-        words += f", revision {o.revision}"
+        message += f", revision {o.revision}"
     elif o.revision == 0 and not o.ok:
-        words += ", but absent"
-    return words + (f" (store {o.store})" if o.store is not None else "")
+        message += ", but absent"
+    return message + (f" (store {o.store})" if o.store is not None else "")
 
 
 def _key(state: KeyState) -> str:

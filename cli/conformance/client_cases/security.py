@@ -138,8 +138,8 @@ def a_dead_server_and_a_wrong_key(harness: Harness) -> None:
     harness.listen("n1", harness.credentials.new)
     wrong = _words_of(harness, f"{HOST}:{alive}")
     harness.dismiss()
-    words = _words_of(harness, f"{HOST}:{dead}")
-    expect(words != wrong, f"of both it says {words!r}")
+    message = _words_of(harness, f"{HOST}:{dead}")
+    expect(message != wrong, f"of both it says {message!r}")
     expect(not harness.seen, "requests went to a server that proves another key")
 
 

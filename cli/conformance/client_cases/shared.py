@@ -82,8 +82,8 @@ def the_longest_deadline(harness: Harness) -> None:
     done(harness, long, "a put")
     (seen, *_more) = [s for s in harness.asked("put") if s.arguments["key"] == b"long"]
     ttl_ms = seen.message.ttl_ms
-    words = f"a call with {_LONG_MS} ms was sent with a ttl_ms of {ttl_ms}, that of another call"
-    expect(ttl_ms > _SHORT_MS, words)
+    message = f"a call with {_LONG_MS} ms was sent with a ttl_ms of {ttl_ms}, that of another call"
+    expect(ttl_ms > _SHORT_MS, message)
 
 
 @client_case("C74", outstanding=2)
@@ -97,5 +97,5 @@ def one_of_two_gives_up(harness: Harness) -> None:
     harness.react = lambda _seen: None
     done(harness, long, "a put whose message was refused as busy at first")
     is_executed = any(op[1] == b"short" for op in harness.store.executed)
-    words = "a put that had ended as rejected was executed later, with another one of its message"
-    expect(not (is_executed and error.get("class") == "rejected"), words)
+    message = "a put that had ended as rejected was executed later, with another one of its message"
+    expect(not (is_executed and error.get("class") == "rejected"), message)

@@ -156,8 +156,8 @@ def lowest_follows(harness: Harness) -> None:
     for number in range(5):
         done(harness, harness.call("put", key=b"k", value=b"%d" % number), "a put")
     last = harness.asked("put")[-1].message
-    words = f"sequence {last.first} came with `lowest` {last.lowest}: all were answered"
-    expect(last.lowest == last.first, words)
+    message = f"sequence {last.first} came with `lowest` {last.lowest}: all were answered"
+    expect(last.lowest == last.first, message)
 
 
 @client_case("C72")
@@ -167,8 +167,8 @@ def a_session_that_idles(harness: Harness) -> None:
     harness.run(lambda: False, _IDLE_MS * 1.3 / 1_000)
     done(harness, harness.call("put", key=b"k", value=b"2"), "a put after the session's time")
     old, new = (_attempts(harness, value)[0].message.session for value in (b"1", b"2"))
-    words = "it was sent in the session whose time was over"
-    expect(new != old or harness.asked("keep_alive"), words)
+    message = "it was sent in the session whose time was over"
+    expect(new != old or harness.asked("keep_alive"), message)
 
 
 # -- without a session ---------------------------------------------------------------------------

@@ -82,8 +82,8 @@ def show(run: Choices, name: str | None) -> None:
     if found is None:
         raise Misconfigured("no context is current: choose one with `dkvctl context use NAME`")
     record = found._asdict()
-    words = (f"{f:10} {', '.join(v) if isinstance(v, tuple) else v}" for f, v in record.items())
-    emit(run.form, record, "\n".join(words))
+    lines = (f"{f:10} {', '.join(v) if isinstance(v, tuple) else v}" for f, v in record.items())
+    emit(run.form, record, "\n".join(lines))
 
 
 @context.command()

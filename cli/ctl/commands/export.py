@@ -47,8 +47,8 @@ def export_keys(run: Choices, path: Path, prefix: bytes, revision: int | None, f
         run.client() as kv,
         writing(path, replace=force, otherwise="use --force") as file,
     ):
-        words = _export(kv, file, prefix, revision)
-    note(words)
+        message = _export(kv, file, prefix, revision)
+    note(message)
 
 
 def _export(kv: Client, file: IO[bytes], prefix: bytes, revision: int | None) -> str:
@@ -70,8 +70,8 @@ def _export(kv: Client, file: IO[bytes], prefix: bytes, revision: int | None) ->
             page = _page(kv, prefix, revision=revision, token=page.token)
         writer.finish()
     rest = f"; left out {counted(leased, 'key')} with a lease, which an import would make permanent"
-    words = f"exported {counted(writer.keys, 'key')} as of revision {page.revision}"
-    return words + rest if leased else words
+    message = f"exported {counted(writer.keys, 'key')} as of revision {page.revision}"
+    return message + rest if leased else message
 
 
 def _page(kv: Client, prefix: bytes, **place: Any) -> Page:

@@ -45,7 +45,7 @@ def health(run: Choices, live: bool, ready: bool) -> None:
         run.pin = True
     with run.client() as kv:
         try:
-            words, record, problems = (
+            message, record, problems = (
                 _live(kv) if live else _ready(kv) if ready else _whole(run, kv)
             )
         except RequestError as error:
@@ -53,7 +53,7 @@ def health(run: Choices, live: bool, ready: bool) -> None:
                 [] if live or ready else _own_problems(run, run.client_options()["endpoints"])
             )
             raise Ended("; ".join(problems) or str(error), Exit.UNHEALTHY) from error
-    emit(run.form, record, words)
+    emit(run.form, record, message)
     if problems:
         raise Ended("; ".join(problems), Exit.UNHEALTHY)
 
@@ -77,7 +77,7 @@ def _whole(run: Choices, kv: Client) -> tuple[str, dict[str, Any], list[str]]:
     up = member_preview.votes(survey)
     step = member_preview.Step("now", tuple(up), sum(up.values()))
     seen = {m["name"]: health_rules.seen_by_leader(m) for m in survey["members"]}
-    problems = [f"{name} {words}" for name, words in seen.items() if words]
+    problems = [f"{name} {message}" for name, message in seen.items() if message]
     well = [m["client_address"] for m in survey["members"] if not seen[m["name"]]]
     problems += _own_problems(
         run, run.client_options()["endpoints"] if run.pin else filter(None, well)
@@ -92,11 +92,11 @@ def _whole(run: Choices, kv: Client) -> tuple[str, dict[str, Any], list[str]]:
         "versions": {m["name"]: m.get("version") for m in survey["members"]},
         "problems": problems,
     }
-    words = (
+    message = (
         f"{survey['leader']} leads; {step.alive} of {len(up)} voters are up; "
         f"{max(step.spare, 0)} more may fail"
     )
-    return words, record, problems
+    return message, record, problems
 
 
 def fresh_survey(
@@ -138,4 +138,4 @@ def _own_problems(run: Choices, addresses: Iterable[str]) -> list[str]:
     options["timeout"] = min(options["timeout"], _TIMEOUT_S)
     rows = [row for row, _members in asyncio.run(rows_of(addresses, options))]
     answering = [row for row in rows if not row["error"] or row["error"].startswith(WRONG_CLOCK)]
-    return [words for row in answering if (words := problem_of(row, ""))]
+    return [message for row in answering if (message := problem_of(row, ""))]

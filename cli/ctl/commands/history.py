@@ -112,12 +112,12 @@ def _plan_key(kv: Client, key: bytes, revision: int) -> list[Difference]:
     """Return the key as it is and as it shall be, if these differ."""
     now, then = kv.get(key), kv.get(key, revision=revision)
     if not now and not then:
-        words = f"there is no such key, now or at revision {revision}; for a prefix add --prefix"
-        raise Ended(f"{shown(key)}: {words}", Exit.NOT_FOUND)
+        message = f"there is no such key, now or at revision {revision}; for a prefix add --prefix"
+        raise Ended(f"{shown(key)}: {message}", Exit.NOT_FOUND)
     advice = f"read its value with `dkvctl get --revision {revision}`, and put that"
     if then and now and now.lease not in (0, then.lease):
-        words = f"has the lease {lease_text(now.lease)}, which it did not have then"
-        raise Ended(f"{shown(key)} {words}: {advice}, with or without --keep-lease", Exit.UNMET)
+        message = f"has the lease {lease_text(now.lease)}, which it did not have then"
+        raise Ended(f"{shown(key)} {message}: {advice}, with or without --keep-lease", Exit.UNMET)
     if then and then.lease and kv.lease_info(then.lease) is None:
         raise Ended(f"{shown(key)} had a lease then, which has ended: {advice}", Exit.UNMET)
     is_same = now and then and (now.value, now.lease) == (then.value, then.lease)
@@ -137,8 +137,8 @@ def _revert_key(form: str, kv: Client, key: bytes, revision: int, then: Item | N
         at = kv.revert(key, revision).key_revision
     except ConditionFailed as error:
         raise Ended(str(error), Exit.UNMET) from None
-    words = f"{shown(key)}  revision {at}, {'' if then else 'absent '}as at {revision}"
-    emit(form, {"reverted": 1, "key": key, "key_revision": at}, words)
+    message = f"{shown(key)}  revision {at}, {'' if then else 'absent '}as at {revision}"
+    emit(form, {"reverted": 1, "key": key, "key_revision": at}, message)
 
 
 def _revert_prefix(form: str, kv: Client, prefix: bytes, revision: int) -> None:
@@ -150,5 +150,5 @@ def _revert_prefix(form: str, kv: Client, prefix: bytes, revision: int) -> None:
     except Rejected as error:  # it is only the last step that was certainly not done
         advice = "Some keys may be reverted already; --dry-run shows the rest."
         raise Ended(sentences(str(error), advice), Exit.UNMET) from None
-    words = f"{counted(count, 'key')} as at {revision}; to undo this, revert to {before}"
-    emit(form, {"reverted": count, "undo_revision": before}, words)
+    message = f"{counted(count, 'key')} as at {revision}; to undo this, revert to {before}"
+    emit(form, {"reverted": count, "undo_revision": before}, message)

@@ -53,8 +53,8 @@ def _read_file(root: str, path: str, prefix: bytes, limits: Limits) -> Pair | Sk
     if os.path.commonpath((root, real)) != root:
         return Skip(_name(relative), "a link that leads out of the folder")
     if len(key) > limits.key_bytes:
-        words = f"its key has {len(key)} bytes, and the limit is {limits.key_bytes}"
-        return Skip(_name(relative), words)
+        message = f"its key has {len(key)} bytes, and the limit is {limits.key_bytes}"
+        return Skip(_name(relative), message)
     try:
         value = _read(real, limits.value_bytes)
     except OSError as error:
@@ -138,8 +138,8 @@ async def _put(kv: AsyncClient, pair: Pair, tally: ImportCounts) -> None:
         if await _put_unless_leased(kv, pair):
             tally.put += 1
             if tally.put % OUTSTANDING == 0:
-                words = f"importing, {counted(tally.put, 'key')}"
-                tally.bar.show(words, tally.put, tally.total)
+                message = f"importing, {counted(tally.put, 'key')}"
+                tally.bar.show(message, tally.put, tally.total)
         else:
             tally.skip(Skip(shown(pair.key), _LEASED))
     except Invalid as error:
@@ -187,8 +187,8 @@ def import_keys(run: Choices, path: Path, prefix: bytes) -> None:
             asyncio.run(_import(run, path, prefix, tally))
         except KeyboardInterrupt:
             more = f"; {n} more may have been put" if (n := len(tally.under_way)) else ""
-            words = f"interrupted after {counted(tally.put, 'key')}{more}"
-            raise Ended(words, Exit.INTERRUPTED) from None
+            message = f"interrupted after {counted(tally.put, 'key')}{more}"
+            raise Ended(message, Exit.INTERRUPTED) from None
     _conclude(run, path, tally)
 
 
@@ -221,20 +221,20 @@ def _check_file(file: IO[bytes], limits: Limits) -> tuple[int, str]:
 
 
 def _conclude(run: Choices, path: Path, tally: ImportCounts) -> None:
-    words = f"put {tally.put:,}" + (f", skipped {tally.skipped:,}" if tally.skipped else "")
-    emit(run.form, {"put": tally.put, "skipped": tally.skipped}, words)
+    message = f"put {tally.put:,}" + (f", skipped {tally.skipped:,}" if tally.skipped else "")
+    emit(run.form, {"put": tally.put, "skipped": tally.skipped}, message)
     if tally.unknown:
         names = ", ".join(map(shown, tally.unknown[:_NAMED]))
         more = ", ..." if len(tally.unknown) > _NAMED else ""
         unsure = f"{counted(len(tally.unknown), 'key')} may or may not have been put"
-        words = f"{unsure} ({names}{more}): import again, which is safe"
-        raise Ended(sentences(str(tally.error), words), Exit.UNKNOWN)
+        message = f"{unsure} ({names}{more}): import again, which is safe"
+        raise Ended(sentences(str(tally.error), message), Exit.UNKNOWN)
     if tally.error:
         ending = Exit.UNMET if tally.put else exit_of(tally.error)
         raise Ended(sentences(str(tally.error), "The rest was not put: import again"), ending)
     if tally.flaw:
         done = f"{counted(tally.put, 'key')} of it were put" if tally.put else "Nothing was put"
-        words = sentences(f"{name_of(path)}: {tally.flaw}", done)
-        raise Ended(words, Exit.UNMET if tally.put else Exit.USAGE)
+        message = sentences(f"{name_of(path)}: {tally.flaw}", done)
+        raise Ended(message, Exit.UNMET if tally.put else Exit.USAGE)
     if tally.skipped:
         raise Ended(f"{tally.skipped:,} could not be imported; each was named", Exit.UNMET)

@@ -89,8 +89,8 @@ def _warn_of_lost_lease(kv: Client, key: bytes, before: int) -> None:
             effect = (
                 "so its owner has lost the lock" if lock_of(key, lease) else "and stays for ever"
             )
-            words = f"{shown(key)} has lost its lease {lease_text(lease)}, {effect}"
-            note(f"{words}: --keep-lease would have kept it")
+            message = f"{shown(key)} has lost its lease {lease_text(lease)}, {effect}"
+            note(f"{message}: --keep-lease would have kept it")
 
 
 def _value(value: bytes | None, path: Path | None) -> bytes:
@@ -102,8 +102,8 @@ def _value(value: bytes | None, path: Path | None) -> bytes:
     with reading(path) as file:
         whole = file.read(_VALUE_BYTES_MAX + 1)
     if len(whole) > _VALUE_BYTES_MAX:
-        words = f"{name_of(path)} has more than {_VALUE_BYTES_MAX} bytes, which no cluster allows"
-        raise Ended(f"{words}: split the value", Exit.USAGE)
+        message = f"{name_of(path)} has more than {_VALUE_BYTES_MAX} bytes, which no cluster allows"
+        raise Ended(f"{message}: split the value", Exit.USAGE)
     return whole
 
 
@@ -111,9 +111,9 @@ def _check_size(kv: Client, value: bytes) -> None:
     """Refuse a value above the cluster's limit here: a node would only end the connection."""
     largest = kv.members()["limits"]["value_bytes_max"]
     if len(value) > largest:
-        words = f"the value has {len(value)} bytes, and this cluster's limit is {largest}"
+        message = f"the value has {len(value)} bytes, and this cluster's limit is {largest}"
         advice = "split the value; the limit can only be set when a cluster is created"
-        raise Ended(f"{words}: {advice}", Exit.USAGE)
+        raise Ended(f"{message}: {advice}", Exit.USAGE)
 
 
 # -- add -----------------------------------------------------------------------------------------
@@ -148,16 +148,16 @@ def get(run: Choices, key: bytes, revision: int | None) -> None:
     with run.client() as kv:
         item = kv.get(key, revision=revision)
     if item is None:
-        words = (
+        message = (
             f"there was no such key at revision {revision}" if revision else "there is no such key"
         )
-        raise Ended(f"{shown(key)}: {words}", Exit.NOT_FOUND)
+        raise Ended(f"{shown(key)}: {message}", Exit.NOT_FOUND)
     assert item.value is not None
     if run.form == "raw" or (run.output is None and not sys.stdout.isatty()):
         write_raw(item.value)
     else:
-        words = shown(item.value, keep="\n\t\\")
-        emit(run.form, full_record(item), words)
+        message = shown(item.value, keep="\n\t\\")
+        emit(run.form, full_record(item), message)
 
 
 # -- delete --------------------------------------------------------------------------------------

@@ -41,8 +41,8 @@ def transfer(run: Choices, name: str) -> None:
             _await(kv, before["term"], run.timeout or 5.0)
         now = kv.ask("member_list")
     if now["leader"] != transferee:
-        words = f"leadership was transferred to {transferee}, but now {now['leader']} leads"
-        raise Ended(words, Exit.UNMET)
+        message = f"leadership was transferred to {transferee}, but now {now['leader']} leads"
+        raise Ended(message, Exit.UNMET)
     record = {"leader": transferee, "term": now["term"]}
     emit(run.form, record, f"{transferee} leads, term {now['term']}")
 

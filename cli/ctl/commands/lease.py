@@ -99,13 +99,13 @@ def show(run: Choices, number: int) -> None:
 
 def _print_ttl(form: str, number: int, ttl: float) -> None:
     name = lease_text(number)
-    words = f"{name}" if form == "raw" else f"{name}  ttl {ttl:.13g} s"
-    emit(form, {"lease": name, "ttl_ms": round(ttl * 1_000)}, words)
+    message = f"{name}" if form == "raw" else f"{name}  ttl {ttl:.13g} s"
+    emit(form, {"lease": name, "ttl_ms": round(ttl * 1_000)}, message)
 
 
 def _missing(number: int) -> Ended:
-    words = "this lease has ended or never existed; `dkvctl lease list` shows all"
-    return Ended(f"{lease_text(number)}: {words}", Exit.NOT_FOUND)
+    message = "this lease has ended or never existed; `dkvctl lease list` shows all"
+    return Ended(f"{lease_text(number)}: {message}", Exit.NOT_FOUND)
 
 
 def _record(info: LeaseInfo) -> Record:

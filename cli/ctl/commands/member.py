@@ -174,8 +174,8 @@ def add(
         if not learner and member_preview.votes_already(survey, name):
             note(f"{name} is a voter already: nothing was changed")
             if not member_preview.votes(survey)[name]:
-                words = f"if its disk is lost, type `dkvctl member replace {name} {name}`"
-                note(f"{name} does not answer: start it, or, {words}")
+                message = f"if its disk is lost, type `dkvctl member replace {name} {name}`"
+                note(f"{name} does not answer: start it, or, {message}")
             return
         if dry_run:
             steps = member_preview.adding(survey, name, learner=learner)
@@ -215,10 +215,10 @@ def _print_start_command(run: Choices, survey: dict[str, Any], name: str, place:
         note(f"{name} has joined and is catching up")
         return
     invited = found["role"] == "invited"
-    words = f"{name} is invited" if invited else f"A new disk may take the place of {name}'s disk"
+    message = f"{name} is invited" if invited else f"A new disk may take the place of {name}'s disk"
     others = [m for m in survey["members"] if m["client_address"] and m["name"] != name]
     addresses, insecure = [m["client_address"] for m in others], bool(run.target().insecure)
-    note(f"{words}. Start it with an empty data directory:")
+    note(f"{message}. Start it with an empty data directory:")
     note(starting(name, addresses, *place, insecure=insecure))
 
 
@@ -267,8 +267,8 @@ def _await(kv: Client, name: str, role: str, timeout_s: float) -> None:
                 return
             lag = found["lag_entries"]
             behind = f", {counted(lag, 'entry', 'entries')} behind" if lag else ""
-            words = f"{name}: {found['role']}{behind}"
-            bar.show(words, found["match"] or 0, survey["commit"] or None)
+            message = f"{name}: {found['role']}{behind}"
+            bar.show(message, found["match"] or 0, survey["commit"] or None)
     raise Ended(
         f"{name} is not a {role} after {timeout_s:.0f} s. Type the same command again to wait "
         f"longer. `dkvctl member list` shows its progress, `dkvctl member remove {name}` withdraws "
@@ -445,8 +445,8 @@ def _needs_disk(run: Choices, kv: Client, name: str, place: Place) -> bool:
         if found["role"] in ("invited", "learner") or not found["alive"]:
             _print_start_command(run, survey, name, place)
             return True
-    words = f"no leader reports the state of {name}: type the same command again"
-    raise Ended(words, Exit.UNAVAILABLE)
+    message = f"no leader reports the state of {name}: type the same command again"
+    raise Ended(message, Exit.UNAVAILABLE)
 
 
 def _show(

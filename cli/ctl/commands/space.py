@@ -100,9 +100,9 @@ def _cells(row: Record) -> Record:
 def _files(status: dict[str, Any]) -> str:
     machine, log = status["machine"], status["log"]
     state, live, free = (decimal(machine[field]) for field in _BYTES)
-    words = f"{status['node']['name']}: state.db {state}, in use {live}, free {free}"
-    words += f"; log.db {decimal(log['log_bytes'])}"
+    message = f"{status['node']['name']}: state.db {state}, in use {live}, free {free}"
+    message += f"; log.db {decimal(log['log_bytes'])}"
     if machine["quota"]:
-        words += f"; quota {decimal(machine['quota'])}"
-        words += ", reached: puts are refused" if machine["quota_reached"] else ""
-    return words + f"; history begins at revision {machine['compacted']}"
+        message += f"; quota {decimal(machine['quota'])}"
+        message += ", reached: puts are refused" if machine["quota_reached"] else ""
+    return message + f"; history begins at revision {machine['compacted']}"

@@ -74,10 +74,10 @@ def _warn_of_ends(rows: list[Record]) -> None:
     """Warn of each certificate that ends within 30 days, once."""
     ends = sorted({end for row in rows for end in row["certificate_ends"].items()})
     found = [(what, end_in_words(at // 1_000, int(time.time()))) for what, at in ends]
-    for what, words in found:
-        if words:
-            note(f"warning: the certificate {what} {words}")
-    if any(words for _what, words in found):
+    for what, message in found:
+        if message:
+            note(f"warning: the certificate {what} {message}")
+    if any(message for _what, message in found):
         note("To renew them, type `dkvctl certs renew` where authority.key is: docs/security.md")
 
 
@@ -99,8 +99,8 @@ def problem_of(row: Record, reported: str) -> str:
     name = row["node"] or row["address"]
     if row["error"]:
         return f"{name} {reported} ({row['error']})" if reported else f"{name}: {row['error']}"
-    words = reported or row["health"]
-    return f"{name} {words}" if words else ""
+    message = reported or row["health"]
+    return f"{name} {message}" if message else ""
 
 
 async def _ask_leader(options: dict[str, Any]) -> dict[str, dict[str, Any]]:

@@ -178,8 +178,8 @@ class Printer:
             if any(a < page["first"] and z > self.through for a, z in self.ranges.values()):
                 return  # another node can show some of the entries between
             gone = f"entries {self.through + 1} to {page['first'] - 1}"
-            words = f"{gone} are left out: no node that was asked has them in memory"
-            self._event("compacted", words, node=name)
+            message = f"{gone} are left out: no node that was asked has them in memory"
+            self._event("compacted", message, node=name)
         rows = [
             row
             for item in page["items"]
@@ -189,11 +189,11 @@ class Printer:
         self.through = max(self.through, page["after"])
         self._print(rows)
 
-    def miss(self, name: str, words: str) -> None:
+    def miss(self, name: str, message: str) -> None:
         self.ranges.pop(name, None)
         if name not in self._away:
             self._away.add(name)
-            self._event("away", f"{name} does not answer, and is asked again: {words}", node=name)
+            self._event("away", f"{name} does not answer, and is asked again: {message}", node=name)
 
     def set_members(self, names: set[str]) -> None:
         """Print who has joined or left. A node with a new address has done neither."""
@@ -213,13 +213,13 @@ class Printer:
             self._table.add(cells)
         sys.stdout.flush()
 
-    def _event(self, what: str, words: str, **fields: Any) -> None:
+    def _event(self, what: str, message: str, **fields: Any) -> None:
         """Print an event between the entries, so that its place shows when it happened. In a table
         it goes to stderr."""
         if self._form == "table":
-            note(click.style(f"-- {words}", bold=True))
+            note(click.style(f"-- {message}", bold=True))
         else:
-            click.echo(json_text({"event": what, "words": words, **fields}))
+            click.echo(json_text({"event": what, "words": message, **fields}))
 
 
 def _took_us(item: dict[str, Any]) -> int | None:

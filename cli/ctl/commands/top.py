@@ -155,9 +155,9 @@ def records(
 def frame(found: list[Record]) -> Group:
     """A summary line, a table of nodes, a table of their actors, then the problems."""
     present = [record for record in found if "error" not in record]
-    words = [f"{r['node']} does not answer: {r['error']}" for r in found if "error" in r]
-    words += [r["health"] for r in present if r["health"] != "ok"]
-    lines = [Text(each, style="bold red") for each in words]
+    warnings = [f"{r['node']} does not answer: {r['error']}" for r in found if "error" in r]
+    warnings += [r["health"] for r in present if r["health"] != "ok"]
+    lines = [Text(each, style="bold red") for each in warnings]
     return Group(_summary(present), Text(), _nodes(present), Text(), _actors(present), *lines)
 
 

@@ -81,8 +81,8 @@ def watch(
             asyncio.run(_print(run.form, events, how["previous"]))
     except Compacted as error:
         advice = f"use --initial, or --revision {error.first} for what is left"
-        words = "changes were compacted before they were told, or the cluster was made anew"
-        raise Ended(f"{words}: {advice}", Exit.UNMET) from None
+        message = "changes were compacted before they were told, or the cluster was made anew"
+        raise Ended(f"{message}: {advice}", Exit.UNMET) from None
 
 
 async def _events(

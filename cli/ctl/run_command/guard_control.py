@@ -90,8 +90,8 @@ class Guarded:
             os.close(pipe)
         if not reading.result():
             await self._kill_orphans()
-            words = f"the process that guards {self._name} has died, so the command was killed"
-            raise Ended(f"{words}: check what it has left undone", Exit.UNKNOWN)
+            message = f"the process that guards {self._name} has died, so the command was killed"
+            raise Ended(f"{message}: check what it has left undone", Exit.UNKNOWN)
         code, is_cut_short, had_rest = guard.REPORT.unpack(reading.result())
         if code < 0:
             raise not_started(self._name, os.strerror(-code))

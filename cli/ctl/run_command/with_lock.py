@@ -69,11 +69,11 @@ class Holder:
             if (code := await self._command.wait()) is not None:
                 return code
         else:
-            words = f"{shown(claim.name)}  {claim.what} held, token {token}"
+            message = f"{shown(claim.name)}  {claim.what} held, token {token}"
             emit(
                 self._form,
                 {"name": claim.name, "token": token},
-                str(token) if self._form == "raw" else words,
+                str(token) if self._form == "raw" else message,
             )
             await lock.lost.wait()
         raise self._loss(lock)

@@ -2,6 +2,7 @@
 
 dispatch        which function answers which operation; `hash`
 get             gets of the present state
+backup          a backup in parts, as of the moment at which it began
 list_keys       `list`, as of any revision
 history         the versions of one key
 txn             the reads of a transaction; a get as of an older revision

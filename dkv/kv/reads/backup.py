@@ -27,13 +27,13 @@ def backup_part(state: State, fields: dict[str, Any]) -> bytes:
     if fields["cluster"] not in (b"", state.incarnation.cluster):
         raise Malformed(Code.BAD_REQUEST, "the backup began in another cluster")
     if fields["index"] > state.applied or revision > state.revision:
-        words = f"this node has applied {state.applied}, at revision {state.revision}"
-        raise Malformed(Code.FUTURE_REVISION, words)
+        message = f"this node has applied {state.applied}, at revision {state.revision}"
+        raise Malformed(Code.FUTURE_REVISION, message)
     if not revision:
         revision, after, facts = state.revision, 0, facts_of(state)
     elif state.deleting > max(floor_of(fields["compacted"]), after):
-        words = "versions that the backup still needs were compacted: start it again"
-        raise Malformed(Code.COMPACTED, words)
+        message = "versions that the backup still needs were compacted: start it again"
+        raise Malformed(Code.COMPACTED, message)
     versions = state.store.scan(after, CHUNK_BYTES, last_id_of(revision))
     state.work_us += len(versions) + (TURN_WORK_US if facts else 0)
     return pack_answer(state.revision, ((versions, versions[-1][0] if versions else 0, facts),))

@@ -28,7 +28,7 @@ def answer_read(state: State, op: tuple[Any, ...]) -> Steps[bytes]:
             return _AT_ONCE[name](state, arguments_of(op))
         return (yield from _LONG[name](state, arguments_of(op)))
     except Malformed as error:
-        return refusal(error.code, state.revision, error.words)
+        return refusal(error.code, state.revision, error.message)
     except OperationRefused as refused:
         return refused.answer(state.revision)
 
@@ -38,8 +38,8 @@ def _hash(state: State, fields: dict[str, Any]) -> bytes:
     if index > state.applied:
         raise Malformed(Code.FUTURE_REVISION, f"this node has applied {state.applied}")
     if state.applied - index >= len(state.hashes):
-        words = f"this node no longer remembers the state hash at entry {index}"
-        raise Malformed(Code.COMPACTED, words)
+        message = f"this node no longer remembers the state hash at entry {index}"
+        raise Malformed(Code.COMPACTED, message)
     state_hash = state.hashes[index - state.applied - 1]
     return pack_answer(state.revision, ((index, f"{state_hash:016x}"),))
 

@@ -94,8 +94,8 @@ def of_executed(state: State, body: bytes, answer: bytes) -> Steps[bytes]:
         return (yield from _fill(state, reads, outcome))
     except Malformed as error:
         branch = "held" if outcome[0] else "did not hold"
-        words = f"the compares {branch}, but the reads cannot be answered: {error.words}"
-        raise Malformed(Code.ANSWER_DROPPED, words) from error
+        message = f"the compares {branch}, but the reads cannot be answered: {error.message}"
+        raise Malformed(Code.ANSWER_DROPPED, message) from error
 
 
 def read_only(state: State, fields: dict[str, Any]) -> Steps[bytes]:

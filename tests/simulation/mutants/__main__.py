@@ -37,7 +37,7 @@ class Find(NamedTuple):
     name: str
     seed: int
     seconds: float
-    words: str
+    message: str
     false: str | None
 
 
@@ -125,7 +125,7 @@ def _run(work: Callable[[str], Find], names: list[str], jobs: int) -> list[Find]
 def _report(finds: list[Find]) -> None:
     table = Table("bug", "seeds", "seconds", "found by", box=None)
     for find in finds:
-        words = f"FALSE ALARM: {find.false}" if find.false else find.words
+        words = f"FALSE ALARM: {find.false}" if find.false else find.message
         words = " ".join(words.split())
         table.add_row(find.name, str(find.seed or "-"), f"{find.seconds:.1f}", escape(words[:100]))
     console = Console(width=None if sys.stdout.isatty() else 160)

@@ -74,7 +74,7 @@ def _explain(console: Console, failure: Failure) -> None:
 
 
 def _tell(console: Console, failure: Failure) -> None:
-    console.print(failure.words, markup=False, soft_wrap=True)
+    console.print(failure.message, markup=False, soft_wrap=True)
     again = f"{Path(sys.executable)} -m tests.simulation.random --seeds 1 --from {failure.seed}"
     console.print(f"seed {failure.seed} failed. Again: {again}", markup=False, soft_wrap=True)
 

@@ -12,7 +12,7 @@ from tests.simulation.random import Report, run_seed
 
 class Failure(NamedTuple):
     seed: int
-    words: str
+    message: str
 
 
 def run_one(seed: int, run: Callable[[int], Report] = run_seed) -> Report | Failure:

@@ -98,7 +98,7 @@ def test_a_failing_seed_is_reported_as_a_failure() -> None:
 
     outcome = run_one(5, fails)
     assert isinstance(outcome, Failure)
-    assert (outcome.seed, "two leaders" in outcome.words) == (5, True)
+    assert (outcome.seed, "two leaders" in outcome.message) == (5, True)
 
 
 # -- wrong answers ---------------------------------------------------------------------------------

@@ -85,7 +85,7 @@ def found(world: World) -> list[str]:
     said = [line for line in node.said if line.reason.startswith("replicas_")]
     if names:
         assert (said[-1].severity, said[-1].reason) == ("error", "replicas_differ")
-        assert ", ".join(names) in said[-1].words
+        assert ", ".join(names) in said[-1].message
     else:
         assert not said or said[-1].reason == "replicas_agree"
     return names

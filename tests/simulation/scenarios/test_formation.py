@@ -15,7 +15,7 @@ def ended(node: Node) -> tuple[ExitCode, str]:
 
 
 def warnings(node: Node) -> str:
-    return "\n".join(say.words for say in node.said)
+    return "\n".join(say.message for say in node.said)
 
 
 def test_two_of_three_nodes_do_not_form_a_cluster_and_name_the_missing_one() -> None:
@@ -89,7 +89,7 @@ def test_a_node_reports_a_lost_quorum_if_the_two_others_were_wiped() -> None:
     assert {ended(world.nodes[n])[0] for n in ("n1", "n2")} == {ExitCode.DISK_REPLACED}
     said = warnings(world.nodes["n3"])
     assert "QUORUM LOST: the disks of n1, n2" in said
-    errors = [s.words for s in world.nodes["n3"].said if s.severity == "error"]
+    errors = [s.message for s in world.nodes["n3"].said if s.severity == "error"]
     assert any("QUORUM LOST" in words for words in errors)  # errors are never suppressed
     assert "Put the old data directories back" in said
     assert "empty all" not in said

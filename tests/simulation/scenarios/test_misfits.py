@@ -135,7 +135,7 @@ def test_an_empty_node_with_other_settings_is_told_which_ones_differ(what: str) 
     world.start_node("n2", changed(plan, **changes))
     world.run(10 * SECOND)
     assert world.invariants.leaders == {}
-    said = [s.words for n in ("n1", "n3") for s in world.nodes[n].said if s.reason == "misfit"]
+    said = [s.message for n in ("n1", "n3") for s in world.nodes[n].said if s.reason == "misfit"]
     assert any("n2 belongs to another cluster" in x and words in x for x in said), said
     assert any(s.reason == "misfit" for s in world.nodes["n2"].said)
     assert all(node.ended is None for node in world.nodes.values())  # no disk is called damaged

@@ -159,7 +159,7 @@ def test_a_node_that_was_not_restored_from_the_same_backup_is_ignored(what: str)
     world.start()
     world.run(10 * SECOND)
     assert world.invariants.leaders == {}
-    said = [s.words for s in world.nodes["n1"].said if s.reason == "misfit"]
+    said = [s.message for s in world.nodes["n1"].said if s.reason == "misfit"]
     assert any("n3 belongs to another cluster" in x and "restored from a backup" in x for x in said)
     assert all(node.ended is None for node in world.nodes.values())
     restore(world, "n3", data)

@@ -5,7 +5,7 @@ from tests.harness.world import World
 
 
 def lines(world: World, name: str, reason: str) -> list[str]:
-    return [say.words for say in world.nodes[name].said if say.reason == reason]
+    return [say.message for say in world.nodes[name].said if say.reason == reason]
 
 
 def test_one_node_of_three_logs_which_members_it_misses_and_not_that_it_serves() -> None:

@@ -40,7 +40,7 @@ def test_attack_02_what_replicas_compare_has_no_sentences() -> None:
     wrong = ("txn", b"junk"), txn(PUT, PUT), txn(("fly",)), ("revoke", 9), txn(*[PUT] * 129)
     answers = replica.request(*wrong, session=replica.session(), first=1)
     assert len({answer.code for answer in answers} - {Code.OK}) == len(wrong)
-    assert {answer.words for answer in answers} == {""}
+    assert {answer.message for answer in answers} == {""}
 
 
 def test_attack_08_deleted_keys_count_against_no_limit() -> None:

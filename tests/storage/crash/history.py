@@ -44,7 +44,7 @@ class History:
             case Kept():
                 self.kept = mark.index
             case Faulted():
-                self.faulted = mark.words
+                self.faulted = mark.message
 
     def _apply(self, entry: Entry) -> None:
         if entry.index > self.model.applied + 1:  # the first entry belongs to the directory itself

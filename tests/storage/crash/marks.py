@@ -57,7 +57,7 @@ class Kept(NamedTuple):
 class Faulted(NamedTuple):
     """The log or the state machine has ended with a fault."""
 
-    words: str
+    message: str
 
 
 Mark = Intended | Promised | Applying | Kept | Faulted

@@ -167,7 +167,7 @@ def test_a_driver_that_only_claims_success_is_found() -> None:
     """A driver that is not finished may answer every line alike."""
     (dead, mute) = judge_client((sys.executable, "-c", _SAYS_SO), ("C40",))
     words = "a put is said to have succeeded: no operation `put` arrived"
-    assert {(verdict.outcome, verdict.words) for verdict in (dead, mute)} == {(BROKEN, words)}
+    assert {(verdict.outcome, verdict.message) for verdict in (dead, mute)} == {(BROKEN, words)}
 
 
 _SAYS_SO = """
@@ -182,4 +182,4 @@ for line in sys.stdin:
 def test_a_client_that_sends_nothing_keeps_no_rule_about_messages(rule: str) -> None:
     (verdict,) = judge_client([sys.executable, "-c", ""], [rule], jobs=8)
     assert (verdict.rule, verdict.outcome) == (rule, BROKEN)
-    assert verdict.words == "no request came by which it could be judged"
+    assert verdict.message == "no request came by which it could be judged"

@@ -41,7 +41,7 @@ def test_a_client_in_thirty_lines(secure: bool, tmp_path: Path) -> None:
 def test_the_kit_shows_its_messages_without_a_cluster() -> None:
     command = [sys.executable, "-c", PROGRAM.replace(CONNECT, CURVE)]
     (verdict,) = judge_client(command, ["C11"])
-    assert (verdict.outcome, verdict.words) == (
+    assert (verdict.outcome, verdict.message) == (
         BROKEN,
         "the driver ended before it said that it is ready",
     )

@@ -62,13 +62,13 @@ class Hosts:
         do("mount", "-t", "tmpfs", "none", str(run))
         site = next(p for p in sys.path if p.endswith("site-packages"))
         version = f"python{sys.version_info.major}.{sys.version_info.minor}"
-        self.words = {"run": str(run), "root": str(ROOT), "python": f"/opt/python/bin/{version}"}
-        self.words["site"] = f"/opt/{version}-packages"
+        self.message = {"run": str(run), "root": str(ROOT), "python": f"/opt/python/bin/{version}"}
+        self.message["site"] = f"/opt/{version}-packages"
         self._programs(site)
         self._network()
 
     def _write(self, path: str, text: str, **more: str) -> None:
-        for name, value in (self.words | more).items():
+        for name, value in (self.message | more).items():
             text = text.replace("{" + name + "}", value)
         file = self.run / path
         file.parent.mkdir(parents=True, exist_ok=True)
@@ -76,7 +76,7 @@ class Hosts:
         file.chmod(0o755)
 
     def _programs(self, site: str) -> None:
-        run, there = self.run, self.words["site"]
+        run, there = self.run, self.message["site"]
         for name in HOSTS:
             for at in ("opt/python", "opt/source", f"{there[1:]}", "var/lib", "root"):
                 (run / "hosts" / name / at).mkdir(parents=True)

@@ -30,7 +30,7 @@ WRONG = (f"Error: {GAP} Read before", "none came Read it", "a , b", "it is..", "
 
 class Text(NamedTuple):
     place: str
-    words: str
+    message: str
 
 
 def _texts(path: Path) -> Iterator[Text]:
@@ -63,7 +63,7 @@ def _flaws(words: str) -> list[str]:
 
 def test_every_text_in_the_source_is_well_formed() -> None:
     assert len(TEXTS) > 1_000
-    assert {text: flaws for text in TEXTS if (flaws := _flaws(text.words))} == {}
+    assert {text: flaws for text in TEXTS if (flaws := _flaws(text.message))} == {}
 
 
 @pytest.mark.parametrize("words", WRONG)
@@ -84,7 +84,7 @@ def test_every_refusal_ends_in_whole_sentences(code: Code, words: str) -> None:
 
 
 def test_the_advice_of_each_error_code_is_a_sentence() -> None:
-    assert [code for code, rule in RULES.items() if not rule.words.endswith(".")] == []
+    assert [code for code, rule in RULES.items() if not rule.message.endswith(".")] == []
 
 
 def test_parts_are_joined_as_sentences() -> None:

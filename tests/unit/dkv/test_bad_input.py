@@ -331,7 +331,7 @@ def test_row_37_control_characters_of_a_peer_are_shown_escaped(
     said = [x for _to, x in out if isinstance(x, LogLine)]
     logger = Logger("n1", "debug")
     for say in said:
-        logger.say(say.severity, say.reason, say.words)
+        logger.say(say.severity, say.reason, say.message)
     shown = capsys.readouterr().err
     assert "belongs to another cluster" in shown
     assert shown.rstrip("\n").isprintable()

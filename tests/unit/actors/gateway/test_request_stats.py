@@ -59,7 +59,7 @@ def test_a_slow_put_is_logged_with_its_stages_and_neither_key_nor_value() -> Non
     front.handle(Applied(number, (DONE,), taken_us))
     (say,) = front.said
     assert (say.severity, say.reason, say.request_id) == ("warning", "slow_request", b"1")
-    assert say.words == (
+    assert say.message == (
         "put by insecure took 180 ms and ended with ok: 0 ms at the gateway, "
         "150 ms waiting for the commit, 30 ms in the state machine"
     )
@@ -72,8 +72,8 @@ def test_a_request_that_waited_for_a_leader_until_its_end_is_logged_so() -> None
     front.send(PUT, ttl_ms=400)
     front.wait(500 * MS)
     (say,) = [s for s in front.said if s.reason == "slow_request"]
-    assert "ended with no_leader: 4" in say.words
-    assert say.words.endswith("ms at the gateway")
+    assert "ended with no_leader: 4" in say.message
+    assert say.message.endswith("ms at the gateway")
 
 
 def test_quick_requests_are_not_logged_and_slow_ones_at_most_once_a_second() -> None:
@@ -84,8 +84,8 @@ def test_quick_requests_are_not_logged_and_slow_ones_at_most_once_a_second() -> 
         front.now_us += took_ms * MS
         front.handle(Applied(number, (DONE,), front.now_us))
     first, last = front.said
-    assert "took 101 ms" in first.words
-    assert last.words.endswith("(and 2 more since the last such line)")
+    assert "took 101 ms" in first.message
+    assert last.message.endswith("(and 2 more since the last such line)")
 
 
 def test_a_json_line_is_an_object_with_fixed_fields(

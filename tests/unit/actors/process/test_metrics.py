@@ -79,7 +79,7 @@ def test_names_follow_the_conventions() -> None:
         assert meaning.name.startswith("dkv_")
         assert (meaning.kind == "counter") == meaning.name.endswith("_total")
         assert meaning.kind != "histogram" or meaning.name.endswith("_seconds")
-        assert meaning.words.endswith(".")
+        assert meaning.message.endswith(".")
 
 
 def test_requests_are_counted_by_op_and_outcome(tmp_path: Path) -> None:

@@ -63,7 +63,7 @@ def measured(**changes: Any) -> Measured:
 
 
 def shown(found: Measured, *, stages: bool = False) -> str:
-    return report.words(report.record(PLAN, found), found, stages=stages)
+    return report.as_text(report.record(PLAN, found), found, stages=stages)
 
 
 def test_a_run_in_words() -> None:

@@ -37,7 +37,7 @@ def test_impossible_revisions_are_found(words: str) -> None:
     report = check(WRONG[words])
     assert report.verdict is KeyVerdict.NOT_LINEARIZABLE
     assert report.window is not None
-    assert words in report.window.words
+    assert words in report.window.message
     assert report.window.operations == tuple(WRONG[words][-2:])
 
 

@@ -120,7 +120,7 @@ def test_the_operations_of_a_reported_failure_have_no_order_whatever_the_others_
             continue
         window = check(history).window
         assert window is not None
-        if "order" not in window.words:
+        if "order" not in window.message:
             continue  # a clash of revisions
         begun = [o for o in history if o.call <= outcome.blocked_at and not o.observes]
         others = [o for o in begun if o not in window.operations]

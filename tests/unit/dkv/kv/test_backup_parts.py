@@ -93,7 +93,7 @@ def test_a_question_to_the_wrong_replica_is_refused() -> None:
     assert replica.read("snapshot", **of, after=4096).code is Code.OK
     wrong = replica.read("snapshot", **{**of, "cluster": b"d" * 16})
     assert wrong.code is Code.BAD_REQUEST
-    assert "another cluster" in wrong.words
+    assert "another cluster" in wrong.message
     behind = replica.read("snapshot", **{**of, "index": replica.state.applied + 1})
     assert behind.code is Code.FUTURE_REVISION
     beyond = replica.read("snapshot", **{**of, "revision": replica.state.revision + 1})

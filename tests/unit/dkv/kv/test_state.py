@@ -93,7 +93,7 @@ def test_an_unsound_operation_is_refused_at_its_place_and_the_others_are_execute
     replica = Replica()
     before, refused, after = replica.request(("put", b"a", b"1"), op, ("put", b"b", b"2"))
     assert (before.result, after.result) == (1, 2)
-    assert (refused.code, refused.result, refused.words) == (code, None, "")
+    assert (refused.code, refused.result, refused.message) == (code, None, "")
     assert replica.state.revision == 2
 
 

@@ -108,7 +108,7 @@ def test_operations_and_arguments_of_a_later_level_do_not_exist_before(
             old.check(op)
         assert refused.value.code is Code.UNSUPPORTED
         assert new.check(op).name == op[0]
-        assert "until every member's software knows it" in refused.value.words
+        assert "until every member's software knows it" in refused.value.message
 
 
 def test_arguments_of_a_later_level_come_last() -> None:
