@@ -352,9 +352,8 @@ def test_row_26_a_connection_that_takes_no_replies_is_ended(site: Site) -> None:
 
 
 def test_a_reply_for_a_closed_connection_is_dropped_and_counted(site: Site) -> None:
-    """The answer to `members` comes at once, and shows that the puts before it have arrived.
-
-    Their own answers take a sync, and then the connection is gone.
+    """The first reply shows that the puts have arrived. Mostly it is that to `members`, because
+    the puts take a sync, and then the connection is gone. Otherwise the client tries again.
     """
     node, counter = site.cluster.leader(), "replies_dropped_client_gone"
     puts = [operation("put", key=b"gone", value=b"x")] * 500
@@ -364,7 +363,8 @@ def test_a_reply_for_a_closed_connection_is_dropped_and_counted(site: Site) -> N
         def ask_and_leave() -> bool:
             with Caller(site.cluster, node, "writer") as caller:
                 caller.send(*puts)
-                assert code_of(caller.ask("members")) == "ok"
+                caller.send(operation("members"))
+                caller.hear()
             return site.counter(node, "gateway", counter) > before
 
         wait_until(ask_and_leave, "a reply for nobody")
