@@ -3,7 +3,7 @@
 from collections import deque
 
 from dkv.actors.machine.commits import COMMAND_BYTES, Commits
-from dkv.actors.machine.expiry import ExpiryReports
+from dkv.actors.machine.next_tick import ExpiryReports
 from dkv.counters import Counters
 from dkv.kv.apply import NO_RESULTS, Applier, EntryResults
 from dkv.kv.reads.tail import AppliedEntries

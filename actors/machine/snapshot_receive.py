@@ -13,7 +13,7 @@ its disk, and continues after that.
 from collections.abc import Generator, Iterator
 
 from dkv.actors.machine.runner import Job, Runner
-from dkv.actors.machine.startup_check import load_keys
+from dkv.actors.machine.state_check import load_keys
 from dkv.counters import Counters
 from dkv.errors import Fault
 from dkv.kv.keys import Keys, Unfollowed

@@ -15,7 +15,7 @@ from dkv.actors.net.mailbox import Context
 from dkv.actors.net.peer_links import PeerLinks
 from dkv.actors.net.sockets import CLIENT_DOMAIN, PEER_DOMAIN, ClientPort, PeerPort
 from dkv.actors.process.event_loop import EventLoop
-from dkv.actors.process.members import Members
+from dkv.actors.process.member_addresses import Members
 from dkv.actors.settings import Settings
 from dkv.letters.codec import peer_frame_bytes_max
 from dkv.limits import client_frame_bytes_max

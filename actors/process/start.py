@@ -9,7 +9,7 @@ from dkv.actors.assembly import Actors, Plan, assemble, is_formed
 from dkv.actors.net.credentials import NodeCredentials
 from dkv.actors.process.joining import Joining
 from dkv.actors.process.logger import Logger
-from dkv.actors.process.members import Members
+from dkv.actors.process.member_addresses import Members
 from dkv.actors.settings import Settings
 from dkv.actors.storage.data_dir import DataDirectory
 from dkv.actors.storage.log_db import WAL_BYTES

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import IO, NamedTuple
 
 from dkv.actors import start_checks
-from dkv.actors.machine.startup_check import check_store
+from dkv.actors.machine.state_check import check_store
 from dkv.actors.storage.data_dir import open_state
 from dkv.actors.storage.interfaces import HardState
 from dkv.actors.storage.log_db import SqliteLogStore

@@ -24,7 +24,7 @@ from dkv.cli.parameter_types import FILE, FOLDER, WORD
 from dkv.errors import Misconfigured
 from dkv.host.files import name_of, reading
 from dkv.ids import ClusterSeed, check_name, parse_members
-from dkv.security.trust import load_trust
+from dkv.security.trust_file import load_trust
 
 SALT_BYTES = 16
 

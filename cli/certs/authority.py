@@ -13,7 +13,7 @@ from dkv.packing import pack
 from dkv.security.certificate import PREFIX, ROLES, Certificate, open_certificate
 from dkv.security.errors import CertificateError
 from dkv.security.secrets import read_secret
-from dkv.security.trust import AUTHORITY_PREFIX, Trust
+from dkv.security.trust_file import AUTHORITY_PREFIX, Trust
 
 _KIND = "authority"
 _EARLIER_S = 3_600  # certificates are valid from an hour ago, because clocks differ

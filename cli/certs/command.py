@@ -25,7 +25,7 @@ from dkv.security.errors import CertificateError
 from dkv.security.files import read_file
 from dkv.security.identity import KIND, load_certificate
 from dkv.security.secrets import curve_pair, is_locked, read_secret
-from dkv.security.trust import load_trust
+from dkv.security.trust_file import load_trust
 
 _FOLDER = click.option(
     "--dir",

@@ -30,7 +30,7 @@ from dkv.security.errors import CertificateError, Damaged
 from dkv.security.files import read_file
 from dkv.security.identity import AUTHORITY_KEY, KIND, how_to_renew
 from dkv.security.secrets import curve_pair, is_locked, read_secret
-from dkv.security.trust import Trust, load_trust
+from dkv.security.trust_file import Trust, load_trust
 
 AUTHORITY_DAYS = 3_650
 CERTIFICATE_DAYS = 365

@@ -11,7 +11,7 @@ from dkv.cli.certs.writing import draw_curve_pair, write_new, write_secret
 from dkv.security.certificate import Certificate
 from dkv.security.identity import KIND
 from dkv.security.secrets import CurvePair
-from dkv.security.trust import Trust
+from dkv.security.trust_file import Trust
 
 _DAYS = 2
 

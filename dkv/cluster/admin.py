@@ -1,7 +1,7 @@
 """Requests about the cluster: list, add, join, update, promote, replace, remove, transfer.
 
-The leader answers them; other nodes forward them. `dkv.raft.membership` decides whether a change
-may be made now.
+The leader answers them; other nodes forward them. `dkv.raft.membership_rules` decides whether a
+change may be made now.
 """
 
 from typing import Any, NamedTuple
@@ -16,10 +16,10 @@ from dkv.letters.address import GATEWAY, Peer
 from dkv.letters.messages import AskLeader, LeaderAnswered
 from dkv.limits import MS
 from dkv.packing import pack
-from dkv.raft import changes, membership, transfer
-from dkv.raft.changes import Change, Impossible
+from dkv.raft import member_edits, membership_rules, transfer
 from dkv.raft.configuration import MemberRecord
 from dkv.raft.core import Raft
+from dkv.raft.member_edits import Change, Impossible
 from dkv.raft.roles import Leader
 
 
@@ -111,17 +111,17 @@ class Admin:
                 raise Impossible(Code.NOT_LEADER, message)
             self._list(lead, peer, batch)
         elif request.op == "leader_transfer":
-            membership.check_time(raft, lead)
+            membership_rules.check_time(raft, lead)
             if request.fields["name"] == raft.name:
                 self._answer(peer, batch, Code.OK, {"leader": raft.name}, "yes")
             else:
                 transfer.begin(raft, lead, self._transferee(lead, request.fields["name"]))
                 self.waiting = _Waiting(peer, batch, lead, raft.term, 0)
         elif (change := self._change(lead, request)) is None:
-            membership.check_time(raft, lead)  # what is so already may not be committed yet
+            membership_rules.check_time(raft, lead)  # what is so already may not be committed yet
             self._list(lead, peer, batch)
         else:
-            membership.make(raft, lead, change)
+            membership_rules.make(raft, lead, change)
             self.waiting = _Waiting(peer, batch, lead, raft.term, raft.config.index)
 
     def _transferee(self, lead: Leader, name: str) -> str:
@@ -142,28 +142,28 @@ class Admin:
         match request.op:
             case "member_add":
                 record = _record(fields)._replace(promote=not fields["learner"])
-                return changes.invite(config, record._replace(since=raft.now.wall_ms))
+                return member_edits.invite(config, record._replace(since=raft.now.wall_ms))
             case "join":
                 return self._join(lead, request)
             case "member_update":
                 key = request.key if fields["certificate"] else b""
                 record = _record(fields)._replace(key=key, certificate=fields["certificate"])
-                return changes.update(config, self._with_newest_certificate(record))
+                return member_edits.update(config, self._with_newest_certificate(record))
             case "member_replace":
-                return changes.allow_replacement(config, fields["name"])
+                return member_edits.allow_replacement(config, fields["name"])
             case "member_promote":
-                change = changes.promote(config, fields["name"])
+                change = member_edits.promote(config, fields["name"])
                 progress = lead.progress[fields["name"]]
-                if not fields["force"] and not membership.is_close(raft, progress):
+                if not fields["force"] and not membership_rules.is_close(raft, progress):
                     message = f"{progress.name} lags by {raft.commit - progress.match:,} entries"
                     raise Impossible(Code.NOT_CAUGHT_UP, message)
             case "member_remove":
                 # Else a removal that is not committed would give `no_such_member`.
-                membership.check_time(raft, lead)
-                change = changes.remove(config, fields["name"])
+                membership_rules.check_time(raft, lead)
+                change = member_edits.remove(config, fields["name"])
             case _:
                 raise Impossible(Code.UNSUPPORTED, f"this leader does not know {request.op}")
-        membership.check_quorum(raft, lead, change, force=fields["force"])
+        membership_rules.check_quorum(raft, lead, change, force=fields["force"])
         return change
 
     def _join(self, lead: Leader, request: AdminRequest) -> Change | None:
@@ -176,11 +176,15 @@ class Admin:
             )
             raise Impossible(Code.NEWER_NEEDED, message)
         present = lead.progress.get(name)
-        is_heard = name == raft.name or (present is not None and membership.is_alive(raft, present))
+        is_heard = name == raft.name or (
+            present is not None and membership_rules.is_alive(raft, present)
+        )
         record = _record(fields)._replace(
             disk=fields["disk"], key=request.key, certificate=request.certificate
         )
-        return changes.join(raft.config, self._with_newest_certificate(record), is_heard=is_heard)
+        return member_edits.join(
+            raft.config, self._with_newest_certificate(record), is_heard=is_heard
+        )
 
     def _with_newest_certificate(self, stated: MemberRecord) -> MemberRecord:
         """An older certificate of a member's present key changes nothing. A key that was replaced

@@ -4,7 +4,7 @@ from typing import Any
 
 from dkv.cluster.address_book import AddressBook
 from dkv.limits import MS
-from dkv.raft import membership
+from dkv.raft import membership_rules
 from dkv.raft.configuration import MemberRecord
 from dkv.raft.core import Raft
 from dkv.raft.progress import Progress
@@ -50,7 +50,7 @@ def _health(raft: Raft, name: str, progress: Progress | None) -> dict[str, Any]:
         return {"alive": here, **rest, "version": raft.settings.release.version if here else None}
     lag = max(raft.commit - progress.match, 0)
     return {
-        "alive": membership.is_alive(raft, progress),
+        "alive": membership_rules.is_alive(raft, progress),
         "heard_ms": (raft.now.us - progress.heard_us) // MS,
         "match": progress.match,
         "lag_entries": lag,

@@ -57,7 +57,7 @@ from dkv.letters.messages import (
 from dkv.limits import ClusterLimits
 from dkv.raft.configuration import MemberRecord
 from dkv.raft.core import Raft
-from dkv.raft.membership import removal
+from dkv.raft.membership_rules import removal
 from dkv.raft.quorum import majority
 
 _FOR_THIS_FILTER = frozenset((Hello, ClusterMismatched, DiskReplaced, Removed))

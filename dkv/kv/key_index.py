@@ -4,7 +4,7 @@ A put needs the id, creation revision and version count of what it replaces. Rea
 file would cost as much as the put itself, so the index has them for all keys, tombstones
 included until compaction deletes them. The index is a plain dict from key to one integer that packs
 the three numbers: 48 bytes per key, and no objects that the garbage collector tracks. Each start
-fills it again by reading all versions (`actors/machine/startup_check.py`).
+fills it again by reading all versions (`actors/machine/state_check.py`).
 """
 
 from dkv.limits import SUB_MAX

@@ -10,9 +10,9 @@ simulator and in a node.
     election transfer       votes and changes of role; leadership transfer
     leader replication progress follower     appending, sending, counting and taking entries
     reads forwarding        linearizable reads; batches of a node that does not lead
-    configuration changes membership formation     who the members are, and how that changes
+    configuration member_edits membership_rules formation     the members, and how they change
     snapshots log_retention log_tail log_size machine_feed     the log, and who reads it
-    quorum rollback_detection lease_expiry     majorities; disks that were put back; cluster time
+    quorum rollback_detection ticks     majorities; disks that were put back; cluster time
 
 Addresses, certificates and who is believed are not here: `dkv.cluster` builds them on top.
 """

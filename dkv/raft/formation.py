@@ -5,7 +5,7 @@
 
 from dkv.ids import NONCE_BYTES
 from dkv.letters.entries import Kind, pack_opened
-from dkv.raft import leader, membership
+from dkv.raft import leader, membership_rules
 from dkv.raft.configuration import pack_members
 from dkv.raft.core import Raft
 from dkv.raft.roles import Leader
@@ -25,7 +25,7 @@ def open_when_all_have_formed(raft: Raft, lead: Leader) -> None:
     config = raft.config
     if config.opened_index or raft.commit < lead.first:
         return
-    level = membership.common_level(raft, lead)
+    level = membership_rules.common_level(raft, lead)
     if level and all(p.match >= config.formed_index for p in lead.progress.values()):
         nonce = raft.me.boot.to_bytes(NONCE_BYTES)
         leader.append(raft, lead, Kind.OPENED, pack_opened(level, nonce))

@@ -12,10 +12,10 @@ from dkv.raft import (
     election,
     formation,
     leader,
-    lease_expiry,
     log_retention,
-    membership,
+    membership_rules,
     replication,
+    ticks,
     transfer,
 )
 from dkv.raft.core import Raft
@@ -53,7 +53,7 @@ def do_chores(raft: Raft) -> None:
         _lead(raft, role)
     elif raft.now.us >= role.deadline:
         election.pre_campaign(raft)
-    membership.end_if_removed(raft)
+    membership_rules.end_if_removed(raft)
     if (raft.term, raft.vote) != raft.writes.hard_state:  # no other Write of this turn saved them
         raft.write()
     log_retention.trim(raft)
@@ -79,13 +79,13 @@ def _lead(raft: Raft, lead: Leader) -> None:
         transfer.give_way(raft, lead)
         transfer.leave_a_stuck_state(raft, lead)
     formation.open_when_all_have_formed(raft, lead)
-    membership.make_due_change(raft, lead)
+    membership_rules.make_due_change(raft, lead)
     if raft.commit >= lead.first:
         if leader.refusal(raft, lead, grows=False) is None:
-            lease_expiry.expire(raft, lead)
+            ticks.expire(raft, lead)
             _propose_compaction(raft, lead)
         else:
-            lease_expiry.postpone(raft, lead)
+            ticks.postpone(raft, lead)
     settled = raft.config_history.settled
     if settled.is_formed and not settled.counts(raft.name, raft.disk):  # thesis §4.2.2
         transfer.abdicate(raft, lead)

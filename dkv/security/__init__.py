@@ -1,7 +1,7 @@
 """Reads and checks certificates and keys. `dkv.cli.certs` makes them.
 
 certificate.py   a certificate: its format and its checks
-trust.py         the trust file: the authority's public key, and the servers' certificates
+trust_file.py    the trust file: the authority's public key, and the servers' certificates
 secrets.py       files with secret keys, perhaps locked with a passphrase
 identity.py      load certificate, key and trust file of a node or a client
 armor.py         bytes as lines of text

@@ -8,7 +8,7 @@ from dkv.security.certificate import CLIENT_ROLES, ROLES, Certificate
 from dkv.security.errors import CertificateError
 from dkv.security.files import read_file
 from dkv.security.secrets import CurvePair, curve_pair, read_secret
-from dkv.security.trust import Trust, load_trust
+from dkv.security.trust_file import Trust, load_trust
 
 KIND = "curve"
 AUTHORITY_KEY = "authority.key"

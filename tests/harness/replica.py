@@ -2,7 +2,7 @@
 
 from typing import Any, NamedTuple
 
-from dkv.actors.machine.startup_check import check_store
+from dkv.actors.machine.state_check import check_store
 from dkv.errors import Code
 from dkv.kv.answer import read_answer
 from dkv.kv.apply import Applier, EntryResults

@@ -9,9 +9,9 @@ from dkv.kv.reads.backup import backup_part
 from dkv.kv.reads.history import key_history
 from dkv.kv.reads.list_keys import list_keys
 from dkv.kv.reads.list_leases import list_leases
+from dkv.kv.reads.poll import watch_from_now
 from dkv.kv.reads.space import space_usage
 from dkv.kv.reads.txn import FILL, of_executed, older_get, read_only
-from dkv.kv.reads.watch import watch_from_now
 from dkv.kv.state import State
 from dkv.kv.steps import Steps
 from dkv.wire.operations import Malformed, arguments_of

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from dkv.actors.machine.commits import STATE_COMMIT_COMMANDS
-from dkv.actors.machine.startup_check import check_store
+from dkv.actors.machine.state_check import check_store
 from dkv.actors.storage.state_db import SqliteStateStore
 from dkv.kv.answer import read_answer
 from dkv.kv.apply import Applier

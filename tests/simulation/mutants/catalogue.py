@@ -18,7 +18,7 @@ from dkv.raft import (
     follower,
     handlers,
     leader,
-    membership,
+    membership_rules,
     progress,
     quorum,
     replication,
@@ -657,7 +657,7 @@ CATALOGUE = (
         to.TWO_ADDS,
         (
             Edit(
-                membership,
+                membership_rules,
                 "check_time",
                 "if raft.commit < lead.first:",
                 "if False:",
@@ -668,7 +668,7 @@ CATALOGUE = (
         "two_changes_at_once",
         "A second membership change begins before the first is committed (thesis §4.1).",
         to.AT_ONCE,
-        (Edit(membership, "check_time", "if config.index > raft.commit:", "if False:"),),
+        (Edit(membership_rules, "check_time", "if config.index > raft.commit:", "if False:"),),
     ),
     Mutant(
         "learner_counted",

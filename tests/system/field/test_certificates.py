@@ -17,7 +17,7 @@ from dkv.client import Client
 from dkv.errors import DkvError
 from dkv.security.identity import KIND
 from dkv.security.secrets import curve_pair, read_secret
-from dkv.security.trust import load_trust
+from dkv.security.trust_file import load_trust
 from tests.system.real.cluster import PATIENCE_S, Cluster
 from tests.system.real.strangers import wait_until
 from tests.system.real.test_local import Local

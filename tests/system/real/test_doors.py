@@ -30,7 +30,7 @@ from dkv.security.certificate import Certificate
 from dkv.security.errors import CertificateError
 from dkv.security.identity import KIND
 from dkv.security.secrets import CurvePair
-from dkv.security.trust import load_trust
+from dkv.security.trust_file import load_trust
 from dkv.wire.operations import TABLE, operation
 from tests.system.real.cluster import Cluster, issue
 from tests.system.real.ports import free_ports

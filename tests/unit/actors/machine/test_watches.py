@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from dkv.actors.machine.runner import Runner
-from dkv.actors.machine.watches import Watches
+from dkv.actors.machine.watch_events import Watches
 from dkv.kv.answer import read_answer
 from dkv.kv.reads.watched_ranges import KeyRange
 from dkv.letters.messages import AwaitChanges

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from dkv.actors.machine.startup_check import check_store
+from dkv.actors.machine.state_check import check_store
 from dkv.actors.storage.interfaces import DIRECTORY_FORMAT, HardState
 from dkv.actors.storage.log_db import SqliteLogStore
 from dkv.actors.storage.state_db import SqliteStateStore

@@ -9,7 +9,7 @@ from zlib import crc32
 import msgpack
 import pytest
 
-from dkv.actors.machine.startup_check import check_store
+from dkv.actors.machine.state_check import check_store
 from dkv.actors.storage.chunks import chunk_checksum
 from dkv.actors.storage.state_db import SqliteStateStore
 from dkv.actors.storage.state_writer import FORMAT

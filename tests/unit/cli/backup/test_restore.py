@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from dkv.actors import start_checks
-from dkv.actors.machine.startup_check import check_store
+from dkv.actors.machine.state_check import check_store
 from dkv.actors.storage.data_dir import DataDirectory
 from dkv.cli.backup.file_format import (
     BackupError,

@@ -13,7 +13,7 @@ from dkv.cli.exit_codes import Exit
 from dkv.security.certificate import Certificate
 from dkv.security.files import read_file
 from dkv.security.identity import load_identity
-from dkv.security.trust import load_trust
+from dkv.security.trust_file import load_trust
 
 
 class Said(NamedTuple):

@@ -15,7 +15,7 @@ from dkv.cli.certs.folder import Folder, complete
 from dkv.security.certificate import Certificate
 from dkv.security.errors import CertificateError
 from dkv.security.identity import load_identity
-from dkv.security.trust import Trust, load_trust
+from dkv.security.trust_file import Trust, load_trust
 
 NOW_S = 1_800_000_000
 NODES = ("n1", "n2")

@@ -7,7 +7,7 @@ import pytest
 from dkv.errors import Code
 from dkv.letters.messages import HeartbeatAcked
 from dkv.limits import MEMBERS_MAX, PROMOTE_GAP_ENTRIES
-from dkv.raft import changes, membership
+from dkv.raft import member_edits, membership_rules
 from dkv.raft.configuration import REMOVED_MAX, Configuration, MemberRecord
 from dkv.raft.roles import BEATS_KEPT, Leader
 from tests.harness.raft_harness import CONFIGURED, N2, RaftHarness
@@ -23,15 +23,15 @@ def leading() -> tuple[RaftHarness, Leader]:
 
 def test_a_full_cluster_invites_nobody() -> None:
     nearly_full = Configuration(tuple(MemberRecord(f"n{n}") for n in range(1, MEMBERS_MAX)))
-    full = Configuration(changes.invite(nearly_full, MemberRecord("last")).records)
-    with pytest.raises(changes.Impossible) as refusal:
-        changes.invite(full, MemberRecord("more"))
+    full = Configuration(member_edits.invite(nearly_full, MemberRecord("last")).records)
+    with pytest.raises(member_edits.Impossible) as refusal:
+        member_edits.invite(full, MemberRecord("more"))
     assert refusal.value.code is Code.MEMBERS_FULL
 
 
 def test_a_removal_forgets_the_oldest_of_too_many_removed_members() -> None:
     former = tuple(MemberRecord(f"old{n}", 100 + n) for n in range(REMOVED_MAX))
-    change = changes.remove(replace(CONFIGURED, removed=former), "n3")
+    change = member_edits.remove(replace(CONFIGURED, removed=former), "n3")
     assert change.removed == (*former[1:], CONFIGURED.record("n3"))
 
 
@@ -39,9 +39,9 @@ def test_a_member_is_close_up_to_the_gap() -> None:
     harness, lead = leading()
     progress = lead.progress["n2"]
     progress.match, harness.raft.commit = 1, 1 + PROMOTE_GAP_ENTRIES
-    assert membership.is_close(harness.raft, progress)
+    assert membership_rules.is_close(harness.raft, progress)
     harness.raft.commit += 1
-    assert not membership.is_close(harness.raft, progress)
+    assert not membership_rules.is_close(harness.raft, progress)
 
 
 def test_a_leader_cuts_a_long_version() -> None:

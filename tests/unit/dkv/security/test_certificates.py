@@ -29,7 +29,7 @@ from dkv.security.dates import end_in_words
 from dkv.security.errors import CertificateError
 from dkv.security.identity import KIND, certificates_beside, load_identity
 from dkv.security.secrets import CurvePair, curve_pair
-from dkv.security.trust import AUTHORITY_LABEL, AUTHORITY_PREFIX, Trust, read_trust
+from dkv.security.trust_file import AUTHORITY_LABEL, AUTHORITY_PREFIX, Trust, read_trust
 
 NOW_S = 1_800_000_000
 SEED = bytes(range(32))

@@ -9,10 +9,10 @@ from contextlib import suppress
 from dkv.errors import Code, ExitCode, Fault
 from dkv.letters.entries import Kind
 from dkv.limits import PROMOTE_GAP_ENTRIES
-from dkv.raft import changes, leader
-from dkv.raft.changes import Change, Impossible
+from dkv.raft import leader, member_edits
 from dkv.raft.configuration import pack_change
 from dkv.raft.core import Raft
+from dkv.raft.member_edits import Change, Impossible
 from dkv.raft.progress import Progress
 from dkv.raft.quorum import majority
 from dkv.raft.roles import Leader
@@ -85,7 +85,7 @@ def make_due_change(raft: Raft, lead: Leader) -> None:
         is_wanted = record.promote and not record.voting and record.name in lead.progress
         if is_wanted and is_close(raft, lead.progress[record.name]):
             with suppress(Impossible):
-                change = changes.promote(config, record.name)
+                change = member_edits.promote(config, record.name)
                 check_quorum(raft, lead, change, force=False)
                 make(raft, lead, change)
                 return
@@ -93,7 +93,7 @@ def make_due_change(raft: Raft, lead: Leader) -> None:
     for record in config.records:
         if record.is_replaceable and lead.progress[record.name].match >= config.index:
             with suppress(Impossible):
-                make(raft, lead, changes.withdraw_replacement(config, record.name))
+                make(raft, lead, member_edits.withdraw_replacement(config, record.name))
                 return
     # Raise the feature level to what all members know.
     is_behind = config.level < raft.settings.release.level
