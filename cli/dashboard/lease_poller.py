@@ -12,7 +12,7 @@ from dkv.cli.ctl.item_output import lease_text
 from dkv.cli.dashboard.model import ClusterModel
 from dkv.cli.output import Record, as_json
 from dkv.client import AsyncClient, Invalid, Item, Page, RequestError
-from dkv.client.lock_queue import lock_of, queue_of
+from dkv.client.lock_contenders import lock_of, queue_of
 
 LEASES_SHOWN, LOCKS_SHOWN, WAITERS_SHOWN = 100, 50, 5
 QUEUE_KEYS_MAX = 1_000  # read per lock; a round reads no further lock after so many keys

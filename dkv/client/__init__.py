@@ -23,7 +23,7 @@ the event loop share messages automatically. `Rejected` means that the call had 
     async_client       AsyncClient
     calls, results     the operation that each method sends, and what it makes of the answer
     txn                If and Do, which build transactions
-    watch, lease, lock   watches, leases, locks and elections as coroutines; lock_queue.py
+    watch, lease, lock   watches, leases, locks and elections as coroutines; lock_contenders.py
     sync_wrappers      the same for Client; background_thread.py: the thread on which they run
     retries            when to send what to which node, and when to give up; no sockets, no clock
     grouping           a call, and the group of calls that shares a message

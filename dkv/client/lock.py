@@ -1,8 +1,8 @@
 """`AsyncLock` and `AsyncElection`: one holder at a time, with a fencing token.
 
-Each contender puts a key with a lease of its own; `lock_queue.py` says which keys count. The oldest
-one holds the lock, and its creation revision is the token. Every other contender watches only the
-key before its own, so a release wakes one client (Hunt et al., "ZooKeeper", §2.4).
+Each contender puts a key with a lease of its own; `lock_contenders.py` says which keys count. The
+oldest one holds the lock, and its creation revision is the token. Every other contender watches
+only the key before its own, so a release wakes one client (Hunt et al., "ZooKeeper", §2.4).
 """
 
 import asyncio
@@ -14,7 +14,7 @@ from typing import Any
 from dkv.client import calls
 from dkv.client.calls import LINEARIZABLE, Key, as_bytes, as_seconds
 from dkv.client.lease import AsyncLease, HeldLeases
-from dkv.client.lock_queue import QueuePlace, key_of, queue_of
+from dkv.client.lock_contenders import QueuePlace, key_of, queue_of
 from dkv.client.loop_client import LoopClient
 from dkv.client.results import Item, Page
 from dkv.client.txn import Compare, Do

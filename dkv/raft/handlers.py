@@ -37,6 +37,7 @@ from dkv.letters.messages import (
     Voted,
 )
 from dkv.raft import (
+    commit,
     election,
     follower,
     forwarding,
@@ -68,7 +69,7 @@ def obey(raft: Raft, role: Role, peer: Peer, letter: Any) -> None:
 def note_saved(raft: Raft, role: Role, _me: Peer, letter: Saved) -> None:
     raft.write_saved(letter.number)
     if type(role) is Leader:
-        replication.count_own_log(raft, role)
+        commit.count_own_log(raft, role)
 
 
 def pass_fetched(raft: Raft, role: Role, _me: Peer, letter: Fetched) -> None:
@@ -101,7 +102,7 @@ _TABLE: dict[type, tuple[type, Handler, Handler]] = {
     Append: (Follower, follower.answer_append, obey),
     Heartbeat: (Follower, follower.answer_heartbeat, obey),
     Commit: (Follower, follower.learn_commit, obey),
-    Appended: (Leader, replication.count_appended, ignored),
+    Appended: (Leader, commit.count_appended, ignored),
     Mismatched: (Leader, replication.go_back, ignored),
     HeartbeatAcked: (Leader, replication.count_heartbeat, ignored),
     Propose: (Leader, leader.propose, forwarding.forward_proposal),

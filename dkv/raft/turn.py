@@ -12,10 +12,10 @@ from dkv.raft import (
     election,
     formation,
     leader,
+    lease_timer,
     log_retention,
     membership_rules,
     replication,
-    ticks,
     transfer,
 )
 from dkv.raft.core import Raft
@@ -82,10 +82,10 @@ def _lead(raft: Raft, lead: Leader) -> None:
     membership_rules.make_due_change(raft, lead)
     if raft.commit >= lead.first:
         if leader.refusal(raft, lead, grows=False) is None:
-            ticks.expire(raft, lead)
+            lease_timer.expire(raft, lead)
             _propose_compaction(raft, lead)
         else:
-            ticks.postpone(raft, lead)
+            lease_timer.postpone(raft, lead)
     settled = raft.config_history.settled
     if settled.is_formed and not settled.counts(raft.name, raft.disk):  # thesis §4.2.2
         transfer.abdicate(raft, lead)

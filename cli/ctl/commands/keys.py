@@ -14,7 +14,7 @@ from dkv.cli.exit_codes import Ended, Exit, sentences
 from dkv.cli.output import counted, emit, note, shown, write_raw
 from dkv.cli.parameter_types import BYTES, FILE, INTEGER, KEY, LEASE, REVISION, TTL
 from dkv.client import Client, Uncertain
-from dkv.client.lock_queue import lock_of
+from dkv.client.lock_contenders import lock_of
 from dkv.errors import RequestError
 from dkv.host.files import name_of, reading
 from dkv.limits import MIB

@@ -12,6 +12,7 @@ from dkv.kv import compaction, sessions, state
 from dkv.kv.apply import Applier
 from dkv.kv.reads import list_keys as listing
 from dkv.raft import (
+    commit,
     configuration,
     core,
     election,
@@ -287,7 +288,7 @@ CATALOGUE = (
         "commit_of_old_terms",
         "A leader commits entries of older terms by counting replicas (Figure 8, §5.4.2).",
         to.FIGURE_8,
-        (Edit(replication, "_advance_commit", "index < lead.first or ", ""),),
+        (Edit(commit, "_advance_commit", "index < lead.first or ", ""),),
     ),
     Mutant(
         "commit_beyond_the_append",
@@ -339,7 +340,7 @@ CATALOGUE = (
                 "        if isinstance(letter, Appended):\n            return True\n",
             ),
             Edit(
-                replication,
+                commit,
                 "count_appended",
                 "checksum is not None and checksum != letter.checksum",
                 "False",

@@ -3,21 +3,21 @@
 from dkv.actors.machine.watch_events import Watches
 from dkv.client.lease import AsyncLease
 from dkv.client.lock import _Contender
-from dkv.client.lock_queue import QueuePlace
+from dkv.client.lock_contenders import QueuePlace
 from dkv.kv import compaction
 from dkv.kv.apply import Applier
 from dkv.kv.leases import LeasedKeys, Leases
 from dkv.kv.reads import list_leases as lease_list
 from dkv.kv.reads.poll import WatchPoll
 from dkv.kv.txn import Decision
-from dkv.raft import election, ticks
+from dkv.raft import election, lease_timer
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.mutants import profiles as to
 from tests.simulation.scenarios.test_lease_share import grant_near_the_share
 from tests.simulation.scenarios.test_reads_change_nothing import read_at_one_replica
 
 EXPIRY_FORGOTTEN = Edit(
-    ticks,
+    lease_timer,
     "expire",
     "lead.ticked = raft.tail.last.index",
     "raft.machine.next_expiry = expiry._replace(tick=0)",

@@ -1,0 +1,58 @@
+"""When an entry is committed (thesis §3.5, §3.6.2): the leader counts acknowledgements."""
+
+from operator import attrgetter
+
+from dkv.letters.address import Peer
+from dkv.letters.messages import Appended
+from dkv.raft import reads
+from dkv.raft.core import Raft
+from dkv.raft.quorum import majority_value
+from dkv.raft.roles import Leader
+
+_match_of = attrgetter("match")
+
+
+def count_appended(raft: Raft, lead: Leader, peer: Peer, letter: Appended) -> None:
+    """Count a member's acknowledgement."""
+    progress = lead.progress_of(peer)
+    if progress is None or letter.index > raft.tail.last.index:
+        return
+    checksum = raft.tail.checksum_at(letter.index)
+    if checksum is not None and checksum != letter.checksum:
+        # The next Append has this leader's checksum there; the member compares it and stops.
+        raft.counters.add("acknowledgements_diverged")
+        progress.probe_from(letter.index + 1)
+        return
+    progress.heard_us = raft.now.us
+    sent_us = progress.acknowledged(peer.disk, letter.index)
+    if sent_us is not None:
+        raft.appends.add(raft.now.us - sent_us)
+    if letter.index >= min(raft.commit, lead.released):
+        progress.caught_up_us = raft.now.us
+    if letter.index > raft.commit:
+        _advance_commit(raft, lead)
+
+
+def count_own_log(raft: Raft, lead: Leader) -> None:
+    """The own log has saved more: count that like an acknowledgement."""
+    if lead.own is not None:
+        lead.own.acknowledged(raft.disk, raft.saved)
+        if raft.saved > raft.commit:
+            _advance_commit(raft, lead)
+
+
+def _advance_commit(raft: Raft, lead: Leader) -> None:
+    """Commit the entries that a majority holds, up to one of this term (thesis §3.6.2, Figure
+    8)."""
+    index = majority_value(map(_match_of, lead.voters))
+    if index < lead.first or index <= raft.commit:
+        return
+    is_first = raft.commit < lead.first
+    raft.commit_to(index)
+    while lead.uncommitted and lead.uncommitted[0][0] <= index:
+        raft.commits.add(raft.now.us - lead.uncommitted.popleft()[1])
+    if index >= lead.race_index:
+        for progress in lead.others:
+            progress.saves_first = progress.match >= index
+    if is_first:
+        reads.confirm(raft, lead)
