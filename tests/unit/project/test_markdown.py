@@ -1,4 +1,5 @@
-"""The tables, links and pictures of every Markdown file work, as GitHub renders them."""
+"""The tables, links and pictures of every Markdown file work, as GitHub renders them, and the
+source files that it names exist."""
 
 import os
 import re
@@ -22,6 +23,11 @@ CELL_BORDER = re.compile(r"(?<!\\)\|")
 # What remains in the text where the parser saw no table, or no link.
 TABLE_REMAINS = re.compile(r"\|\s*:?-+:?\s*\||-{3}\s*\|\s*:?-{3}|^\s*\||\|\s*$", re.MULTILINE)
 LINK_REMAINS = re.compile(r"\]\(|\[[^\]]+\]\[[^\]]*\]|\]\n\([^ )]*(\.md|#)")
+# In code: a path from the project's root, a module that is run or imported, a line of the map.
+PATH = re.compile(r"(?<![\w./:<-])(?:actors|bindings|cli|compose|dkv|docs|tests)/[\w./@-]*")
+MODULE = re.compile(r"(?:python -m|from) ((?:dkv|tests)(?:\.[a-z_0-9]+)+)")
+MAP_LINE = re.compile(r"^( *)(\S+(?: \S+)*)", re.MULTILINE)
+NOT_OF_THE_PROJECT = ("dkv/dkv",)  # the installation guide makes a folder dkv on each host
 
 Fault = tuple[int, str]  # the number of a line, and what is wrong there
 
@@ -110,16 +116,42 @@ def link_faults(path: Path, root: Path) -> Iterator[Fault]:
                 yield token.map[0] + 1, f"{target}: that page has no such anchor"
 
 
+def source_faults(path: Path, root: Path) -> Iterator[Fault]:
+    for token in parsed(path):
+        pieces = [token] if token.type in ("fence", "code_block") else token.children or []
+        code = "\n".join(piece.content for piece in pieces if piece.type != "text")
+        for name in PATH.findall(code):
+            if not name.startswith(NOT_OF_THE_PROJECT) and not (root / name).exists():
+                yield token.map[0] + 1, f"{name}: the project has no such source"
+        for name in MODULE.findall(code):
+            module = root / name.replace(".", "/")
+            if not module.is_dir() and not module.with_suffix(".py").exists():
+                yield token.map[0] + 1, f"{name}: the project has no such module"
+
+
 def faults(path: Path, root: Path) -> list[str]:
-    found = sorted([*table_faults(path), *link_faults(path, root)])
+    found = sorted([*table_faults(path), *link_faults(path, root), *source_faults(path, root)])
     return [f"{path.relative_to(root)}:{line}: {words}" for line, words in found]
 
 
-def test_no_table_or_link_is_broken() -> None:
+def test_no_table_link_or_path_is_broken() -> None:
     paths = [*documents()]
     assert {ROOT / "README.md", ROOT / "docs/decisions/README.md"} < set(paths)
     found = [fault for path in paths for fault in faults(path, ROOT)]
     assert not found, "\n".join(found)
+
+
+def test_the_map_of_the_code_names_what_exists_and_every_package() -> None:
+    [tree] = [token for token in parsed(ROOT / "ARCHITECTURE.md") if token.type == "fence"]
+    named: set[Path] = set()
+    folders = [ROOT]
+    for indent, names in MAP_LINE.findall(tree.content):
+        del folders[len(indent) // 2 + 1 :]
+        named |= {folders[-1] / name for name in names.split()}
+        folders.append(folders[-1] / names)
+    assert [path for path in named if not path.exists()] == []
+    inits = [init for top in ("dkv", "actors", "cli") for init in ROOT.glob(f"{top}/*/__init__.py")]
+    assert {init.resolve().parent for init in inits} <= named
 
 
 SOUND = """# A `b`, and [c](#a-b-and-c)
@@ -157,6 +189,9 @@ TABLE = "| a | b |\n|---|---|\n"
         ("[a](page\n.md)", "remains of a link"),
         ("[a]\n(page.md)", "remains of a link"),
         ("[a][undefined]", "remains of a link"),
+        ("See `dkv/none.py`.", "no such source"),
+        ("Run:\n\n    pytest tests/none", "no such source"),
+        ("```\npython -m tests.none\n```", "no such module"),
     ],
 )
 def test_each_kind_of_fault_is_found(tmp_path: Path, text: str, words: str) -> None:
