@@ -122,7 +122,7 @@ class HashComparison:
             message = (
                 f"the state hashes of {', '.join(self._differing)} differ, and no majority agrees "
                 'so far: clients may get different answers from them. See "Replicas differ" in '
-                "docs/operations.md"
+                "docs/operations/recovery.md"
             )
             self._raft.post(Local.EVENT_LOOP, LogLine("error", "replicas_differ", message))
         else:
