@@ -12,7 +12,7 @@ DRAW := $(VENV)/.ready-bench
 
 .PHONY: help run test test-system test-long sim mutants chaos check certs format clean
 .PHONY: compose-up compose-test compose-down
-.PHONY: bindings docs-tables
+.PHONY: bindings docs-tables kubernetes-yaml
 .PHONY: bench bench-check bench-scale bench-tail bench-plots wheel compiled
 
 FROM ?= 1
@@ -76,15 +76,23 @@ compose-test: $(DEV)  ## Abuse such a cluster, of its own, step by step (needs a
 compose-down:  ## Remove the containers of compose-up; VOLUMES=1 its data and certificates, too.
 	@cd compose && $(COMPOSE) down --remove-orphans $(if $(VOLUMES),--volumes)
 
+kubernetes-yaml:  ## Render kubernetes/dkv.yaml from the chart, and give the chart compose's alerts (needs Helm).
+	@cp compose/alerts.yml kubernetes/dkv/alerts.yml
+	@plain=$$(helm template dkv kubernetes/dkv --no-hooks) && printf '%s\n' \
+		'# Three nodes of dkv, for any namespace: see docs/kubernetes.md. `make kubernetes-yaml` writes this file.' \
+		"$$plain" >kubernetes/dkv.yaml
+
 docs-tables: $(READY)  ## Write the documents' tables of options, metrics, log reasons and codes.
 	@$(BIN)/python -m tests.docs_tables
 
-check: $(DEV)  ## Format, lint, types, import directions, tables and links.
+check: $(DEV)  ## Format, lint, types, import directions, tables, links and the chart.
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/mypy
 	$(BIN)/python -m compileall -q actors cli dkv
 	$(BIN)/python -m pytest tests/unit/project/test_imports.py tests/unit/project/test_markdown.py
+	@if command -v helm >/dev/null; then helm lint --strict --quiet kubernetes/dkv; \
+		else echo "The chart is not linted: Helm is not installed."; fi
 
 bindings: $(READY)  ## Build and test the clients in other languages: NAMES="cpp ruby rust".
 	@nice sh bindings/run.sh $(NAMES)

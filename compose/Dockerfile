@@ -46,7 +46,8 @@ RUN groupadd --system --gid 10001 dkv \
     && chown dkv:dkv /data /authority /certs
 ENV PATH=/opt/dkv/bin:$PATH PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1 \
     DKV_METRICS_ADDRESS=127.0.0.1:9464
-USER dkv
+# Kubernetes can verify runAsNonRoot only for a number.
+USER 10001
 WORKDIR /data
 EXPOSE 2380 3000
 # Ready is who answers a linearizable read. (By a bare socket: it costs half of what urllib does.)

@@ -1,0 +1,106 @@
+{{/* The labels of one component: (list $ "node"). Services and the budget select only "node". */}}
+{{- define "dkv.labels" -}}
+app.kubernetes.io/name: dkv
+app.kubernetes.io/instance: {{ (first .).Release.Name }}
+app.kubernetes.io/component: {{ last . }}
+{{- end }}
+
+{{/* The names of the first pods, with commas: (list $ 3). */}}
+{{- define "dkv.names" -}}
+{{- $release := (first .).Release.Name }}
+{{- range $i := until (int (last .)) }}{{ if $i }},{{ end }}{{ $release }}-{{ $i }}{{ end }}
+{{- end }}
+
+{{/* What every pod has. With "dkv.container", it meets the Pod Security profile `restricted`. */}}
+{{- define "dkv.pod" -}}
+automountServiceAccountToken: false
+enableServiceLinks: false # a Service's variables would begin with DKV_, like options
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+{{- with .Values.image.pullSecrets }}
+imagePullSecrets:
+  {{- range . }}
+  - name: {{ quote . }}
+  {{- end }}
+{{- end }}
+{{- with .Values.nodeSelector }}
+nodeSelector: {{ toJson . }}
+{{- end }}
+{{- with .Values.tolerations }}
+tolerations: {{ toJson . }}
+{{- end }}
+{{- end }}
+
+{{/* What every container has. */}}
+{{- define "dkv.container" -}}
+image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+terminationMessagePolicy: FallbackToLogsOnError
+securityContext:
+  readOnlyRootFilesystem: true
+  allowPrivilegeEscalation: false
+  capabilities: {drop: [ALL]}
+{{- end }}
+
+{{/* A container that is the node, or that prepares its volume. Nothing here depends on `replicas`. */}}
+{{- define "dkv.node" -}}
+{{ include "dkv.container" . }}
+resources: {{- toYaml .Values.resources | nindent 2 }}
+env:
+  - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
+  - {name: DKV_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+  - {name: DKV_HOST, value: "{name}.{{ .Release.Name }}-peers.$(NAMESPACE).svc"}
+  - {name: DKV_INITIAL_CLUSTER, value: "{{ include "dkv.names" (list . .Values.founders) }}"}
+  - {name: DKV_DATA_DIR, value: /data/node}
+  - {name: DKV_CERTS, value: /certs}
+  - {name: DKV_PEER_KEY_FILE, value: /key/node.key}
+  - {name: DKV_METRICS_ADDRESS, value: ":9464"}
+  {{- if .Values.restore.until }}
+  - {name: DKV_INITIAL_CLUSTER_STATE, value: existing}
+  {{- end }}
+  {{- with .Values.featureLevelMax }}
+  - {name: DKV_FEATURE_LEVEL_MAX, value: "{{ . }}"}
+  {{- end }}
+  {{- range $name, $value := .Values.env }}
+  - {name: {{ $name }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}}
+  {{- end }}
+volumeMounts:
+  - {name: data, mountPath: /data}
+  - {name: tmp, mountPath: /tmp}
+  - {name: certs, mountPath: /certs, readOnly: true}
+  # A pod sees only its own key.
+  - {name: keys, mountPath: /key/node.key, subPathExpr: $(DKV_NAME).key, readOnly: true}
+{{- end }}
+
+{{/*
+A container in which dkvctl is the admin. It asks the founders by their own names, because the Service
+has no pods while there is no quorum. The list of mounts comes last, so that a caller can add to it.
+*/}}
+{{- define "dkv.tool" -}}
+{{ include "dkv.container" . }}
+resources: {{- toYaml .Values.toolResources | nindent 2 }}
+env:
+  - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
+  - {name: DKVCTL_CERTS, value: /certs}
+  - name: DKVCTL_ENDPOINT
+    value: >-
+      {{- range include "dkv.names" (list . .Values.founders) | splitList "," }}
+      {{ . }}.{{ $.Release.Name }}-peers.$(NAMESPACE).svc:3000
+      {{- end }}
+volumeMounts:
+  - {name: tmp, mountPath: /tmp}
+  - {name: certs, mountPath: /certs, readOnly: true}
+{{- end }}
+
+{{/* The pod around "dkv.tool". The list of volumes comes last, so that a caller can add to it. */}}
+{{- define "dkv.toolPod" -}}
+{{ include "dkv.pod" . }}
+volumes:
+  - {name: tmp, emptyDir: {}}
+  - {name: certs, secret: {secretName: {{ .Release.Name }}-admin, defaultMode: 288}} # 0440
+{{- end }}

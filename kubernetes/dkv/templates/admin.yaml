@@ -1,0 +1,30 @@
+{{- if .Values.admin.enabled }}
+{{- $labels := include "dkv.labels" (list . "admin") -}}
+# An idle pod for people: kubectl exec deploy/{{ .Release.Name }}-admin -- dkvctl status
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ .Release.Name }}-admin
+  labels: {{- $labels | nindent 4 }}
+spec:
+  strategy: {type: Recreate} # the volume of backups serves one host at a time
+  selector:
+    matchLabels: {{- $labels | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- $labels | nindent 8 }}
+    spec:
+      terminationGracePeriodSeconds: 1 # as process 1, sleep ignores SIGTERM
+      containers:
+        - name: admin
+          command: [sleep, infinity]
+          workingDir: {{ .Values.backup.enabled | ternary "/backups" "/tmp" }}
+          {{- include "dkv.tool" . | nindent 10 }}
+            {{- if .Values.backup.enabled }}
+            - {name: backups, mountPath: /backups}
+            {{- end }}
+      {{- include "dkv.toolPod" . | nindent 6 }}
+        {{- if .Values.backup.enabled }}
+        - {name: backups, persistentVolumeClaim: {claimName: {{ .Release.Name }}-backups}}
+        {{- end }}
+{{- end }}

@@ -1,0 +1,31 @@
+{{- if .Values.dashboard.enabled }}
+{{- $labels := include "dkv.labels" (list . "dashboard") -}}
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ .Release.Name }}-dashboard
+  labels: {{- $labels | nindent 4 }}
+spec:
+  selector:
+    matchLabels: {{- $labels | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- $labels | nindent 8 }}
+    spec:
+      containers:
+        - name: dashboard
+          command: [dkvctl, dashboard, "--listen=:8080"{{ range .Values.dashboard.hosts }}, "--host={{ . }}"{{ end }}]
+          ports: [{name: http, containerPort: 8080}]
+          readinessProbe: {tcpSocket: {port: http}, periodSeconds: 5}
+          {{- include "dkv.tool" . | nindent 10 }}
+      {{- include "dkv.toolPod" . | nindent 6 }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .Release.Name }}-dashboard
+  labels: {{- $labels | nindent 4 }}
+spec:
+  selector: {{- $labels | nindent 4 }}
+  ports: [{name: http, port: 8080}]
+{{- end }}

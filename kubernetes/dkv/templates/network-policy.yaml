@@ -1,0 +1,28 @@
+{{- if .Values.networkPolicy.enabled }}
+{{- $nodes := include "dkv.labels" (list . "node") -}}
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ .Release.Name }}
+  labels: {{- $nodes | nindent 4 }}
+spec:
+  podSelector:
+    matchLabels: {{- $nodes | nindent 6 }}
+  policyTypes: [Ingress]
+  ingress:
+    - ports: [{port: 2380}]
+      from:
+        - podSelector:
+            matchLabels: {{- $nodes | nindent 14 }}
+    - ports: [{port: 3000}]
+      {{- if not .Values.outside.enabled }}
+      from:
+        - podSelector: # the Jobs, the dashboard, and nodes that ask for their invitation
+            matchLabels:
+              app.kubernetes.io/name: dkv
+              app.kubernetes.io/instance: {{ .Release.Name }}
+        {{- toYaml .Values.networkPolicy.clients | nindent 8 }}
+      {{- end }}
+    - ports: [{port: 9464}]
+      from: {{- toYaml .Values.networkPolicy.monitors | nindent 8 }}
+{{- end }}

@@ -1,0 +1,98 @@
+{{- $labels := include "dkv.labels" (list . "node") -}}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ .Release.Name }}
+  labels: {{- $labels | nindent 4 }}
+  annotations:
+    dkv/members: "{{ .Values.replicas }}" # `kubectl scale` changes the pods, but not the members
+spec:
+  replicas: {{ .Values.replicas }}
+  serviceName: {{ .Release.Name }}-peers
+  podManagementPolicy: Parallel # no pod is ready alone
+  updateStrategy: {type: {{ .Values.updateStrategy }}}
+  selector:
+    matchLabels: {{- $labels | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- $labels | nindent 8 }}
+      {{- with .Values.podAnnotations }}
+      annotations: {{ toJson . }}
+      {{- end }}
+    spec:
+      {{- include "dkv.pod" . | nindent 6 }}
+      affinity:
+        podAntiAffinity:
+          {{- if eq .Values.spread "required" }}
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {{- $labels | nindent 18 }}
+          {{- end }}
+          preferredDuringSchedulingIgnoredDuringExecution:
+            {{- range list "kubernetes.io/hostname" "topology.kubernetes.io/zone" }}
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: {{ . }}
+                labelSelector:
+                  matchLabels: {{- $labels | nindent 20 }}
+            {{- end }}
+      {{- if .Values.restore.until }}
+      initContainers:
+        - name: restore # kubectl attach -i POD -c restore < FILE
+          args: [restore, "-", --if-empty, "--until={{ .Values.restore.until }}"]
+          stdin: true
+          stdinOnce: true
+          {{- include "dkv.node" . | nindent 10 }}
+      {{- end }}
+      containers:
+        - name: dkv
+          {{- include "dkv.node" . | nindent 10 }}
+          ports:
+            - {name: peer, containerPort: 2380}
+            - {name: client, containerPort: 3000}
+            - {name: metrics, containerPort: 9464}
+          # /livez needs no quorum, so Kubernetes never restarts a node for the others' fault.
+          startupProbe:
+            httpGet: {path: /livez, port: metrics}
+            periodSeconds: 1
+            timeoutSeconds: 5
+            failureThreshold: 600
+          livenessProbe:
+            httpGet: {path: /livez, port: metrics}
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /readyz, port: metrics}
+            periodSeconds: 2
+            timeoutSeconds: 3
+            failureThreshold: 3
+      volumes:
+        - {name: tmp, emptyDir: {}}
+        - {name: certs, secret: {secretName: {{ .Release.Name }}-certs, defaultMode: 288}} # 0440
+        - {name: keys, secret: {secretName: {{ .Release.Name }}-keys, defaultMode: 288}}
+  volumeClaimTemplates:
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
+        name: data
+        annotations:
+          dkv/founders: "{{ .Values.founders }}" # Kubernetes refuses a change here
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources: {requests: {storage: {{ .Values.storage.size }}}}
+        {{- with .Values.storage.className }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ .Release.Name }}
+  labels: {{- $labels | nindent 4 }}
+spec:
+  # All members but one; two members need both. maxUnavailable would follow `kubectl scale`.
+  minAvailable: {{ eq (int .Values.replicas) 2 | ternary 2 (sub .Values.replicas 1) }}
+  selector:
+    matchLabels: {{- $labels | nindent 6 }}

@@ -1,0 +1,32 @@
+{{- $nodes := include "dkv.labels" (list . "node") -}}
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .Release.Name }}
+  labels: {{- include "dkv.labels" (list . "clients") | nindent 4 }}
+  {{- if and .Values.outside.enabled .Values.outside.annotations }}
+  annotations: {{ toJson .Values.outside.annotations }}
+  {{- end }}
+spec:
+  type: {{ .Values.outside.enabled | ternary .Values.outside.type "ClusterIP" }}
+  selector: {{- $nodes | nindent 4 }}
+  ports:
+    - name: client
+      port: 3000
+      {{- if and .Values.outside.enabled .Values.outside.nodePort }}
+      nodePort: {{ .Values.outside.nodePort }}
+      {{- end }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .Release.Name }}-peers
+  labels: {{- include "dkv.labels" (list . "peers") | nindent 4 }}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true # no pod is ready before it has found the others
+  selector: {{- $nodes | nindent 4 }}
+  ports:
+    - {name: peer, port: 2380}
+    - {name: client, port: 3000}
+    - {name: metrics, port: 9464}

@@ -1,0 +1,72 @@
+# docs/kubernetes.md explains the chart. The Secrets come from `dkvctl certs kubernetes`.
+
+# The number of members, from 1 to 9. `helm upgrade` adds and removes members to match it.
+replicas: 3
+# How many of the first pods form the cluster. This never changes after the first install.
+# A cluster with one founder cannot grow.
+founders: 3
+
+image:
+  repository: dkv # build it from compose/Dockerfile, and push it where your cluster can pull it
+  tag: "" # the default is the chart's appVersion
+  pullPolicy: IfNotPresent
+  pullSecrets: [] # names of Secrets
+
+# Hold the feature level at this number during an upgrade, so that `helm rollback` works.
+featureLevelMax: null
+# More options of the nodes, for example {DKV_QUOTA: 6GiB}. `dkv --help` lists them.
+env: {}
+
+storage: # per node; Kubernetes refuses to change these after the first install
+  size: 8Gi
+  className: "" # the default is the cluster's default class
+
+resources: # per node
+  requests: {cpu: 100m, memory: 256Mi}
+  limits: {memory: 1Gi}
+
+# preferred: nodes share a host only if they must. required: a node rather waits for its own host.
+spread: preferred
+# With OnDelete, a pod gets a new template only when you delete it.
+updateStrategy: RollingUpdate
+podAnnotations: {} # of the nodes
+nodeSelector: {} # of all pods
+tolerations: [] # of all pods
+
+admin: # an idle pod with the admin's certificate: kubectl exec deploy/dkv-admin -- dkvctl status
+  enabled: true
+
+toolResources: # of the admin's pod, the dashboard and the Jobs
+  requests: {cpu: 10m, memory: 64Mi}
+  limits: {memory: 512Mi}
+
+outside: # clients outside Kubernetes; they need a certificate like all others
+  enabled: false
+  type: NodePort # or LoadBalancer
+  nodePort: null # the default is a free port
+  annotations: {}
+
+dashboard:
+  enabled: false
+  hosts: [] # names under which an Ingress serves it
+
+backup: # a CronJob saves to a volume, which the admin's pod shows in /backups
+  enabled: false
+  schedule: "17 * * * *"
+  keep: 24
+  size: 16Gi
+  className: ""
+
+restore:
+  # Until this time, such as 2030-01-31T12:00:00Z and at most a day ahead, each founder with an empty
+  # volume waits for a backup on its standard input. While this is set, no empty cluster is formed.
+  until: ""
+
+networkPolicy: # only members reach the peer port; both lists are a NetworkPolicy's `from`
+  enabled: false
+  clients: [{podSelector: {}}] # this namespace; with outside.enabled, everybody
+  monitors: [{namespaceSelector: {}}] # all namespaces
+
+monitoring: # a ServiceMonitor and the alerts, for the Prometheus Operator
+  enabled: false
+  labels: {} # those by which your Prometheus selects them
