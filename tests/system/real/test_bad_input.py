@@ -228,8 +228,8 @@ def test_row_19_a_letter_with_a_field_of_another_type_or_range_is_malformed(site
         {"prev_index": -1},
         {"commit": 2**63},
         {"term": "7"},
-        {"rows": ((term, 1, 0, 0),)},
-        {"rows": None},
+        {"entries": ((term, 1, 0, 0),)},
+        {"entries": None},
     ]
     with (
         site.unharmed(),
