@@ -4,8 +4,10 @@ Everything here is done offline, with the authority's key. What is in a folder o
 how it is completed, is in `dkv.cli.certs.folder`.
 """
 
+import sys
 import time
 from collections.abc import Iterable
+from contextlib import redirect_stdout
 from pathlib import Path
 
 import click
@@ -18,6 +20,7 @@ from dkv.cli.certs.folder import (
     Made,
     complete,
 )
+from dkv.cli.certs.kubernetes import check_label, client_secret, cluster_secrets, pods
 from dkv.cli.parameter_types import FILE, FOLDER
 from dkv.security.certificate import CLIENT_ROLES, ROLES, Certificate, read_certificate
 from dkv.security.dates import day, end_in_words
@@ -41,6 +44,13 @@ _DAYS = click.option(
     type=click.IntRange(1, AUTHORITY_DAYS),
     help="How many days a new certificate is valid.  "
     f"[default: {CERTIFICATE_DAYS}; if renewed: as long as before]",
+)
+_ROLE = click.option(
+    "--role",
+    type=click.Choice(CLIENT_ROLES),
+    default="writer",
+    show_default=True,
+    help="What the client may do: read; also write; or also manage the cluster.",
 )
 _LOCK = click.option("--lock", is_flag=True, help="Protect the key with a passphrase; asks for it.")
 _LOCK_AUTHORITY = click.option(
@@ -75,6 +85,60 @@ def cluster(nodes: tuple[str, ...], folder: Path, days: int | None, lock: bool) 
         _show_authority(made, made.found(new_passphrase=lambda: _new_passphrase(lock)))
         for each in complete(made, nodes, days):
             _show(made, each)
+
+
+@certs.command()
+@click.argument("name", default="dkv")
+@click.option(
+    "-n",
+    "--namespace",
+    metavar="NAME",
+    help="The namespace of the Secrets.  [default: the one that kubectl uses]",
+)
+@click.option(
+    "--client",
+    metavar="CLIENT",
+    help="Print only the Secret NAME-client-CLIENT, for an application: trust, CLIENT.cert and "
+    "CLIENT.key.",
+)
+@_ROLE
+@_FOLDER
+@_DAYS
+@_LOCK_AUTHORITY
+def kubernetes(
+    name: str,
+    namespace: str | None,
+    client: str | None,
+    role: str,
+    folder: Path,
+    days: int | None,
+    lock: bool,
+) -> None:
+    """Make all certificates for the Helm release NAME (default: dkv), and print them as Secrets.
+
+    \b
+    dkvctl certs kubernetes | kubectl apply -f -
+
+    The Secrets NAME-certs and NAME-keys are for all nine pods that a cluster can have, and
+    NAME-admin is for the chart's Jobs. The authority's key is in none of them: keep the folder, and
+    type the command there again after `dkvctl certs renew`.
+    """
+    for what, label in (("NAME", name), ("--namespace", namespace), ("--client", client)):
+        if label is not None:
+            check_label(label, what)
+    if client and lock:
+        raise click.UsageError("--lock is for a new authority, and --client makes none")
+    with redirect_stdout(sys.stderr), _open(folder, create=not client) as made:
+        if client:
+            _show(made, made.certify(client, role, days))
+            secrets = client_secret(folder, name, namespace, client)
+        else:
+            _show_authority(made, made.found(new_passphrase=lambda: _new_passphrase(lock)))
+            for each in complete(made, pods(name), days):
+                if each.news:
+                    _show(made, each)
+            secrets = cluster_secrets(folder, name, namespace)
+    click.echo(secrets, nl=False)
 
 
 @certs.command()
@@ -124,13 +188,7 @@ def node(names: tuple[str, ...], folder: Path, days: int | None) -> None:
 @click.argument("name")
 @_FOLDER
 @_DAYS
-@click.option(
-    "--role",
-    type=click.Choice(CLIENT_ROLES),
-    default="writer",
-    show_default=True,
-    help="What the client may do: read; also write; or also manage the cluster.",
-)
+@_ROLE
 @_LOCK
 def client(name: str, folder: Path, days: int | None, role: str, lock: bool) -> None:
     """Make a certificate and a key for a client, which is a person or a program."""

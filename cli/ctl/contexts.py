@@ -160,7 +160,7 @@ def _delete(path: Path) -> None:
 
 
 # -- a cluster that has just been started --------------------------------------------------------
-_VARIABLES = ("ENDPOINT", "CERT", "KEY", "CACERT", "INSECURE", "CONTEXT")
+_VARIABLES = ("ENDPOINT", "CERTS", "CERT", "KEY", "CACERT", "INSECURE", "CONTEXT")
 
 
 def offer_context(context: Context) -> tuple[str, str]:

@@ -46,26 +46,26 @@ def votes(survey: dict[str, Any]) -> dict[str, bool]:
     return {m["name"]: bool(m["alive"]) for m in survey["members"] if m["role"] in voting}
 
 
-def _step(what: str, known: dict[str, bool]) -> Step:
+def step(what: str, known: dict[str, bool]) -> Step:
     return Step(what, tuple(sorted(known)), sum(known.values()))
 
 
 def adding(survey: dict[str, Any], name: str, *, learner: bool) -> list[Step]:
     known = votes(survey)
-    steps = [_step("now", known), _step(f"{name} is invited, joins and catches up", known)]
-    return steps if learner else [*steps, _step(f"{name} votes", {**known, name: True})]
+    steps = [step("now", known), step(f"{name} is invited, joins and catches up", known)]
+    return steps if learner else [*steps, step(f"{name} votes", {**known, name: True})]
 
 
 def promoting(survey: dict[str, Any], name: str) -> list[Step]:
     known = votes(survey)
     alive = any(m["alive"] for m in survey["members"] if m["name"] == name)
-    return [_step("now", known), _step(f"{name} votes", {**known, name: alive})]
+    return [step("now", known), step(f"{name} votes", {**known, name: alive})]
 
 
 def removing(survey: dict[str, Any], name: str) -> list[Step]:
     known = votes(survey)
     left = {n: up for n, up in known.items() if n != name}
-    return [_step("now", known), _step(f"{name} is removed", left)]
+    return [step("now", known), step(f"{name} is removed", left)]
 
 
 def replacing(survey: dict[str, Any], old: str, new: str) -> list[Step]:
@@ -73,18 +73,18 @@ def replacing(survey: dict[str, Any], old: str, new: str) -> list[Step]:
     With the same name, an empty disk takes the place of a lost one."""
     known = votes(survey)
     left = {n: up for n, up in known.items() if n != old}
-    now = _step("now", known)
+    now = step("now", known)
     if old == new:
         return [
             now,
-            _step(f"{new} starts with an empty disk and catches up", left),
-            _step(f"{new} votes", {**left, new: True}),
+            step(f"{new} starts with an empty disk and catches up", left),
+            step(f"{new} votes", {**left, new: True}),
         ]
     return [
         now,
-        _step(f"{new} is invited, joins and catches up", known),
-        _step(f"{new} votes", {**known, new: True}),
-        _step(f"{old} is removed", {**left, new: True}),
+        step(f"{new} is invited, joins and catches up", known),
+        step(f"{new} votes", {**known, new: True}),
+        step(f"{old} is removed", {**left, new: True}),
     ]
 
 

@@ -17,7 +17,7 @@ from dkv.cli.ctl.contexts import Context, current_context, find_context
 from dkv.cli.exclusive_options import settle
 from dkv.cli.files import is_stream, memory_file
 from dkv.cli.output import FORMATS
-from dkv.cli.parameter_types import FILE, WORD, Duration, variable
+from dkv.cli.parameter_types import FILE, FOLDER, WORD, Duration, variable
 from dkv.host.files import reading
 from dkv.ids import parse_address
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 LEVELS = ("linearizable", "serializable")
 _TIMEOUT_S = 5.0
-_CREDENTIALS = ("cert", "key", "cacert")
+_CREDENTIALS = {"cert": "admin.cert", "key": "admin.key", "cacert": "trust"}  # names in --certs
 _FILE_BYTES_MAX = 64 * 1024
 
 
@@ -34,6 +34,7 @@ class Choices:
     """The shared options of this run (None: not given), and where each was given."""
 
     endpoint: tuple[str, ...] | None = None
+    certs: Path | None = None
     cert: Path | None = None
     key: Path | None = None
     cacert: Path | None = None
@@ -71,11 +72,15 @@ class Choices:
 
     def _given(self) -> dict[str, Any]:
         """Endpoints and credentials that were given. If --context was typed, variables do not
-        count."""
-        given = {f: getattr(self, f) for f in ("endpoint", "insecure", *_CREDENTIALS)}
+        count. --certs stands for each file that was not given at least as explicitly."""
+        given = {f: getattr(self, f) for f in ("endpoint", "insecure", "certs", *_CREDENTIALS)}
         if self._is_typed("context"):
             given = {f: value if self._is_typed(f) else None for f, value in given.items()}
-        settle(given, self.sources.get, ("insecure",), _CREDENTIALS)
+        settle(given, self.sources.get, ("insecure",), ("certs", *_CREDENTIALS))
+        if folder := given.pop("certs"):
+            for option, file in _CREDENTIALS.items():
+                if not given[option] or self._is_typed("certs") > self._is_typed(option):
+                    given[option] = folder / file
         return {f: value for f, value in given.items() if value}
 
     def _is_typed(self, name: str) -> bool:
@@ -129,7 +134,8 @@ def _credentials(target: Context) -> dict[str, Any]:
     if missing:
         raise click.UsageError(
             f"{', '.join(missing)} missing: a client needs its certificate, its key and the "
-            "cluster's trust file (or --insecure, if the cluster runs without certificates)"
+            "cluster's trust file. --certs DIR names those of the admin at once; --insecure is for "
+            "a cluster that runs without certificates"
         )
     found = {option.strip("-"): _lasting(path) for option, path in files.items()}
     return {**found, "passphrase": _passphrase(Path(found["key"]))}
@@ -184,6 +190,11 @@ def _cluster_options() -> list[click.Option]:
             multiple=True,
             metavar="HOST:PORT",
             help="The client address of a node. Can be given several times.",
+        ),
+        _option(
+            "--certs",
+            type=FOLDER,
+            help="A folder with admin.cert, admin.key and trust; stands for the next three.",
         ),
         _option("--cert", type=FILE, help="The certificate that identifies you."),
         _option("--key", type=FILE, help="The key of your certificate."),

@@ -46,7 +46,7 @@ def save(run: Choices, name: str, no_use: bool) -> None:
     if not target.endpoints:
         raise click.UsageError("give at least one --endpoint HOST:PORT")
     if not target.insecure and not (target.cert and target.key and target.cacert):
-        raise click.UsageError("give --cert, --key and --cacert; or --insecure")
+        raise click.UsageError("give --cert, --key and --cacert; or --certs; or --insecure")
     if any(is_stream(Path(path)) for path in (target.cert, target.key, target.cacert)):
         raise click.UsageError("a context saves paths, and what comes through a pipe has none")
     save_context(target)

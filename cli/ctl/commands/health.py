@@ -9,21 +9,20 @@ Owns: which node is asked what, and the exit code. What counts as a problem is i
 """
 
 import asyncio
-import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Any
 
 import click
 
 from dkv.cli.ctl import health_rules, member_preview
 from dkv.cli.ctl.commands.status import WRONG_CLOCK, problem_of, rows_of
+from dkv.cli.ctl.fresh_survey import fresh_survey
 from dkv.cli.ctl.options import Choices, SharedOptions
 from dkv.cli.exit_codes import Ended, Exit
 from dkv.cli.output import emit
 from dkv.client import Client, RequestError
 
 _TIMEOUT_S = 2.0  # for each node's own status
-_POLL_S = 0.05  # between two questions to the leader
 
 
 @click.command(cls=SharedOptions)
@@ -97,38 +96,6 @@ def _whole(run: Choices, kv: Client) -> tuple[str, dict[str, Any], list[str]]:
         f"{max(step.spare, 0)} more may fail"
     )
     return message, record, problems
-
-
-def fresh_survey(
-    ask: Callable[[], dict[str, Any]],
-    timeout_s: float,
-    now_s: Callable[[], float] = time.monotonic,
-    sleep: Callable[[float], object] = time.sleep,
-) -> dict[str, Any]:
-    """The answer to `member_list`, in which only members that the leader has heard during this call
-    are alive.
-
-    A leader calls a member alive for a second after its last message, and a new leader begins as if
-    it had just heard everybody. So the leader is asked until it has heard each member again, which
-    takes a heartbeat, or has given it up, or `timeout_s` have passed. `now_s` and `sleep` are the
-    clock."""
-    survey = ask()
-    since_s = asked_s = now_s()
-    give_up_s = since_s + timeout_s
-    while True:
-        passed_ms = int((asked_s - since_s) * 1_000)
-        others = (m for m in survey["members"] if m["alive"] and m["heard_ms"] is not None)
-        unheard = [m for m in others if m["heard_ms"] >= passed_ms]
-        if not unheard or asked_s > give_up_s:
-            break
-        sleep(_POLL_S)
-        before, asked_s = survey, now_s()
-        survey = ask()
-        if (survey["leader"], survey["term"]) != (before["leader"], before["term"]):
-            since_s = asked_s = now_s()
-    for member in unheard:
-        member["alive"] = False
-    return survey
 
 
 def _own_problems(run: Choices, addresses: Iterable[str]) -> list[str]:

@@ -13,7 +13,9 @@ from typing import Any, NamedTuple
 import click
 
 from dkv.cli.ctl import member_preview
+from dkv.cli.ctl.commands.keys import confirm
 from dkv.cli.ctl.member_preview import Step
+from dkv.cli.ctl.member_set import MemberSetter
 from dkv.cli.ctl.options import Choices, Group
 from dkv.cli.exit_codes import Ended, Exit
 from dkv.cli.output import Record, counted, emit_rows, note
@@ -21,7 +23,8 @@ from dkv.cli.parameter_types import FILE, Duration
 from dkv.cli.progress import Bar
 from dkv.client import Client, RequestError
 from dkv.errors import Code
-from dkv.ids import parse_address
+from dkv.ids import check_name, parse_address
+from dkv.limits import MEMBERS_MAX
 from dkv.security.files import read_file
 
 _MEMBER = (
@@ -275,6 +278,49 @@ def _await(kv: Client, name: str, role: str, timeout_s: float) -> None:
         "the invitation",
         Exit.UNMET,
     )
+
+
+# -- all members at once -------------------------------------------------------------------------
+@member.command(name="set")
+@click.argument("names", nargs=-1, required=True)
+@click.option("--no-wait", is_flag=True, help="Do not wait for the invited nodes to start.")
+@click.option(
+    "--wait",
+    "timeout_s",
+    type=Duration(0.001),
+    default="5m",
+    show_default=True,
+    metavar="TIME",
+    help="How long to wait for a leader, and then for the changes.",
+)
+@click.option("--yes", is_flag=True, help="Do not ask before members are removed.")
+@_dry_run
+@click.pass_obj
+def set_members(
+    run: Choices, names: tuple[str, ...], no_wait: bool, timeout_s: float, yes: bool, dry_run: bool
+) -> None:
+    """Make the nodes NAMES the members of the cluster, and remove all others for good.
+
+    It makes one change at a time: it invites the missing nodes, waits until they vote, and then
+    removes the others. A leader hands over before it is removed. If too few voters would be up at
+    any step, it changes nothing and exits with 4.
+
+    If the command is interrupted, type it again to continue.
+    """
+    wanted = {check_name(name) for name in names}
+    if len(wanted) > MEMBERS_MAX:
+        raise click.UsageError(f"a cluster has at most {MEMBERS_MAX} members: give fewer names")
+    with run.client() as kv:
+        setter = MemberSetter(kv.ask, wanted, timeout_s, waits=not no_wait, say=note)
+        plan = setter.plan()
+        if dry_run:
+            _show(run, plan.survey, plan.steps, plan.objection)
+            return
+        if plan.objection:
+            raise Ended(f"nothing was changed: {plan.objection}", Exit.UNMET)
+        if plan.leaving and not yes:
+            confirm(f"Remove {', '.join(plan.leaving)} for good?", "nothing was changed")
+        setter.carry_out()
 
 
 # -- other changes -------------------------------------------------------------------------------

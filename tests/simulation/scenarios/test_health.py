@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from dkv.cli.ctl.commands.health import fresh_survey
+from dkv.cli.ctl.fresh_survey import fresh_survey
 from dkv.limits import MS, SECOND
 from tests.harness.world import World
 

@@ -257,3 +257,32 @@ def test_a_joining_node_adopts_the_clusters_limits(
         cluster.start("n4", join="")
         with cluster.client("n4") as kv:
             kv.put(b"big", bytes(_BIG))
+
+
+def test_the_members_are_set_as_the_hooks_of_the_chart_do_it(tmp_path: Path) -> None:
+    """The first command begins before any node runs. The last one removes the leader."""
+    with Cluster(tmp_path) as cluster:
+        shared = [f"--endpoint={','.join(cluster.endpoints())}", f"--certs={tmp_path / 'certs'}"]
+        five = [*cluster.names, "n4", "n5"]
+        with ThreadPoolExecutor() as pool:
+            words = [*shared, "member", "set", *five, "--no-wait", f"--wait={_PATIENCE_S}"]
+            early = pool.submit(CliRunner().invoke, cli, words)
+            cluster.start()
+        assert early.result().exit_code == Exit.DONE, early.result().output
+        for name in ("n4", "n5"):
+            cluster.newcomer(name)
+            cluster.start(name)
+        admin = AdminShell(cluster)
+        code, _out, said = admin.type("member", "set", *five)
+        assert code == Exit.DONE, said
+        roles = admin.roles()
+        assert sorted(roles.values()) == ["leader", *4 * ["voter"]]
+
+        kept = [name for name in five if roles[name] == "voter"][1:]
+        code, steps, said = admin.type("member", "set", *kept, "--dry-run")
+        assert (code, [step["voters"] for step in steps]) == (Exit.DONE, [5, 4, 3]), said
+        unconfirmed = CliRunner().invoke(cli, [*shared, "member", "set", *kept])
+        assert (unconfirmed.exit_code, sorted(admin.roles())) == (Exit.USAGE, five)
+        for _ in range(2):
+            code, _out, said = admin.type("member", "set", *kept, "--no-wait", "--yes")
+            assert (code, sorted(admin.roles())) == (Exit.DONE, kept), said

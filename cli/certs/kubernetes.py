@@ -1,0 +1,79 @@
+"""The files of a folder of certificates as Secrets of Kubernetes, in YAML.
+
+The chart in kubernetes/ mounts them by these names. The keys of the nodes have a Secret of their
+own, so that each pod can mount only its key.
+"""
+
+import re
+from base64 import b64encode
+from collections.abc import Iterable
+from pathlib import Path
+
+from dkv.errors import Misconfigured
+from dkv.limits import MEMBERS_MAX
+from dkv.security.errors import CertificateError
+from dkv.security.files import read_file
+from dkv.security.secrets import is_locked
+
+_LABEL = re.compile(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?")  # RFC 1123
+
+
+def check_label(text: str, what: str) -> None:
+    """Raise `Misconfigured` unless Kubernetes accepts `text` as a name."""
+    if not _LABEL.fullmatch(text):
+        raise Misconfigured(
+            f"{what} {text!r} is not usable in Kubernetes: at most 63 small letters, digits and "
+            "'-', beginning and ending with a letter or digit"
+        )
+
+
+def pods(release: str) -> list[str]:
+    """Return the names of all pods that can be members."""
+    return [f"{release}-{number}" for number in range(MEMBERS_MAX)]
+
+
+def cluster_secrets(folder: Path, release: str, namespace: str | None) -> str:
+    """Return the three Secrets that the chart needs. Raises `CertificateError`."""
+    contents = {
+        "certs": ["trust", "server.cert", "server.key", *(f"{p}.cert" for p in pods(release))],
+        "keys": [f"{pod}.key" for pod in pods(release)],
+        "admin": ["trust", "admin.cert", "admin.key"],
+    }
+    return "".join(_secret(folder, release, namespace, *each) for each in contents.items())
+
+
+def client_secret(folder: Path, release: str, namespace: str | None, client: str) -> str:
+    """Return the Secret that an application needs. Raises `CertificateError`."""
+    files = ("trust", f"{client}.cert", f"{client}.key")
+    return _secret(folder, release, namespace, f"client-{client}", files)
+
+
+def _secret(
+    folder: Path, release: str, namespace: str | None, part: str, files: Iterable[str]
+) -> str:
+    """Names are quoted, because YAML reads some as numbers or truth values."""
+    lines = [
+        "---",
+        "apiVersion: v1",
+        "kind: Secret",
+        "metadata:",
+        f'  name: "{release}-{part}"',
+        *([f'  namespace: "{namespace}"'] if namespace else []),
+        "  labels:",
+        "    app.kubernetes.io/name: dkv",
+        f'    app.kubernetes.io/instance: "{release}"',
+        "type: Opaque",
+        "data:",
+        *(f"  {file}: {b64encode(_content(folder / file)).decode()}" for file in files),
+    ]
+    return "".join(f"{line}\n" for line in lines)
+
+
+def _content(path: Path) -> bytes:
+    content = read_file(path)
+    if path.suffix == ".key" and is_locked(path):
+        raise CertificateError(
+            f"{path} is locked, and a pod cannot type a passphrase: make a key without one, with "
+            f"`dkvctl certs renew --new-key {path.stem}`"
+        )
+    return content

@@ -1,0 +1,186 @@
+"""`dkvctl member set` reaches any list of members, or refuses before it changes anything."""
+
+from collections.abc import Callable
+from contextlib import suppress
+from itertools import combinations
+from random import Random
+from typing import Any
+
+import msgpack
+import pytest
+
+from dkv.cli.ctl.member_set import MemberSetter
+from dkv.cli.exit_codes import Ended, Exit
+from dkv.errors import Code, request_error
+from dkv.limits import MEMBERS_MAX, MS, SECOND
+from tests.harness.world import World
+from tests.simulation.scenarios.seeds import seeds
+
+
+class Killed(Exception):
+    pass
+
+
+def first(count: int) -> list[str]:
+    return [f"n{number + 1}" for number in range(count)]
+
+
+class Job:
+    """Runs the command in a world, through any node that runs. `changes` has the requests that
+    were sent to change something. `meanwhile` runs while such a request is under way."""
+
+    def __init__(self, seed: int, size: int) -> None:
+        self.world, self.rng = World(seed, first(size)), Random(seed)
+        self.changes: list[tuple[str, str]] = []
+        self.meanwhile: Callable[[], None] = lambda: None
+        self.starts_nodes = True
+
+    def setter(self, wanted: list[str], *, waits: bool = True) -> MemberSetter:
+        return MemberSetter(
+            self._ask,
+            set(wanted),
+            60,
+            waits=waits,
+            say=print,
+            now_s=lambda: self.world.now_us / SECOND,
+            sleep=self._sleep,
+        )
+
+    def roles(self) -> dict[str, str]:
+        """The role of each member. A leader is called a voter."""
+        members = self.setter([]).plan().survey["members"]
+        return {m["name"]: m["role"].replace("leader", "voter") for m in members}
+
+    def _ask(self, op: str, **fields: Any) -> Any:
+        world = self.world
+        number = world.ask_leader(self.rng.choice(world.running()), op, **fields)
+        if op != "member_list":
+            self.changes.append((op, fields.get("name", "")))
+            self.meanwhile()
+        give_up_us = world.now_us + 2 * SECOND
+        world.run_until(lambda: number in world.told or world.now_us > give_up_us)
+        told = world.told.get(number)
+        if told is None:
+            raise request_error(Code.LOST, "no answer came", "unknown")
+        if told.code != Code.OK:
+            raise request_error(Code(told.code), msgpack.unpackb(told.answer), "no")
+        return msgpack.unpackb(told.answer)
+
+    def _sleep(self, seconds: float) -> None:
+        """Meanwhile all invited nodes start, and ask to join at the same moment."""
+        world, leader = self.world, self.world.leader()
+        records = world.nodes[leader].raft.config.records if leader and self.starts_nodes else ()
+        for name in [record.name for record in records if not record.disk]:
+            if name not in world.running():
+                world.newcomer(name)
+                world.start(name)
+            where = {"peer_address": f"{name}:2380", "client_address": f"{name}:3000"}
+            disk = getattr(world.nodes[name].actors, "disk", 0)
+            world.ask_leader(str(leader), "join", name=name, disk=disk, **where)
+        world.run(int(seconds * SECOND))
+
+
+def voters(names: list[str]) -> dict[str, str]:
+    return dict.fromkeys(names, "voter")
+
+
+@pytest.mark.parametrize("size", [5, MEMBERS_MAX])
+def test_all_newcomers_are_invited_first_and_then_start_together(size: int) -> None:
+    job = Job(1, 3)
+    job.world.serve()
+    job.starts_nodes = False
+    job.setter(first(size), waits=False).carry_out()
+    assert job.roles() == dict.fromkeys(first(size), "invited") | voters(first(3))
+    with pytest.raises(Ended, match="n4 has not joined yet") as ended:
+        job.setter(first(size)).carry_out()
+    assert ended.value.exit_code == Exit.UNMET
+    job.starts_nodes = True
+    job.setter(first(size)).carry_out()
+    assert job.world.voters() == first(size)
+    assert job.changes == [("member_add", name) for name in first(size)[3:]]
+
+
+def test_invitations_are_withdrawn_and_a_learner_is_promoted() -> None:
+    job = Job(1, 3)
+    job.world.join("n4", job.world.serve(), learner=True)
+    job.starts_nodes = False
+    job.setter(first(6), waits=False).carry_out()
+    job.setter(first(4)).carry_out()
+    assert job.roles() == voters(first(4))
+
+
+def test_the_leader_goes_last_and_hands_over_first() -> None:
+    job = Job(1, 5)
+    leader = job.world.serve()
+    other, *kept = (name for name in first(5) if name != leader)
+    job.setter(kept, waits=False).carry_out()
+    removals = [("member_remove", other), ("leader_transfer", ""), ("member_remove", leader)]
+    assert job.changes == removals
+    assert job.roles() == voters(kept)
+
+
+def test_it_waits_for_a_cluster_that_has_not_formed() -> None:
+    job = Job(1, 3)
+    job.starts_nodes = False
+    job.world.start("n1", "n2")
+    with pytest.raises(Ended, match="no leader answers") as ended:
+        job.setter(first(3)).plan()
+    assert ended.value.exit_code == Exit.UNAVAILABLE
+    job.world.start("n3")
+    job.setter(first(4), waits=False).carry_out()
+    assert job.roles() == voters(first(3)) | {"n4": "invited"}
+
+
+def test_exactly_the_lists_that_lose_the_quorum_are_refused() -> None:
+    """Two of five died a moment ago, so the leader still calls them alive."""
+    job = Job(1, 5)
+    leader = job.world.serve()
+    dead = [name for name in first(5) if name != leader][:2]
+    for name in dead:
+        job.world.crash(name)
+    job.world.run(5 * MS)
+    for size in (3, 2, 1, 4, 5):
+        for kept in sorted(combinations(first(5), size), key=lambda c: -len({*c} & {*dead})):
+            is_lost = 2 * len({*kept} - {*dead}) <= size
+            assert bool(job.setter([*kept], waits=False).plan().objection) == is_lost, kept
+    assert "no voter would be left" in job.setter(["n6"], waits=False).plan().objection
+    with pytest.raises(Ended, match=f"quorum would be lost.*Bring {dead[0]}, {dead[1]} back"):
+        job.setter([leader, *dead]).carry_out()
+    assert job.changes == []
+    job.setter([leader]).carry_out()
+    assert job.world.put(leader, b"k", b"v").ok
+
+
+def test_a_full_cluster_makes_room_for_a_newcomer() -> None:
+    job = Job(1, MEMBERS_MAX)
+    job.world.serve()
+    wanted = [*first(MEMBERS_MAX)[2:], "x1", "x2"]
+    job.setter(wanted).carry_out()
+    assert job.world.voters() == wanted
+
+
+@pytest.mark.parametrize("seed", seeds(6))
+def test_any_list_is_reached_although_leaders_and_the_command_are_killed(seed: int) -> None:
+    job = Job(seed, 3)
+    world, rng = job.world, job.rng
+    assert world.put(world.serve(), b"k", b"v").ok
+
+    def disturb() -> None:
+        world.run(rng.randrange(3 * MS))
+        if rng.random() < 0.3 and (leader := world.leader()):
+            world.restart(leader)
+        if rng.random() < 0.3:
+            raise Killed
+
+    job.meanwhile = disturb
+    for _ in range(3):
+        wanted, is_done = sorted(rng.sample(first(7), rng.randint(1, 5))), False
+        while not is_done:
+            with suppress(Killed):
+                job.setter(wanted).carry_out()
+                is_done = True
+        assert job.roles() == voters(wanted)
+        for name in {*world.running()} - {*wanted}:
+            world.crash(name)
+    world.run_until(world.is_serving)
+    assert world.get(wanted[0], b"k").found.value == b"v"
