@@ -130,7 +130,7 @@ class ZapHandler(threading.Thread):
         self._waiting: list[list[bytes]] = []  # requests of keys that are barred (`Connections`)
         if say is not None and not is_traffic_counted():
             say(LogLine("warning", "unprotected", _NOT_COUNTED))
-        self.arrivals: set[str] = set()  # members that have connected; their links remove them
+        self.arrivals: dict[str, str] = {}  # see `PeerLinks`, which removes them
         self._socket = context.socket(zmq.ROUTER)
         self._socket.set(zmq.LINGER, 0)
         self._socket.bind(ZAP_HANDLER)
@@ -243,14 +243,14 @@ class ZapHandler(threading.Thread):
         if len(frames) == 2:  # not a request: a port woke this thread to end a connection
             return
         try:
-            *route, empty, version, request, domain, _address, _identity, mechanism = frames[:8]
+            *route, empty, version, request, domain, address, _identity, mechanism = frames[:8]
             credentials = frames[8:]
         except ValueError:
             self.counters.add("zap_malformed")
             return
         status, text, user = b"400", b"not admitted", b""
         if version == b"1.0" and not empty:
-            status, text, user = self._judge(domain, mechanism, credentials)
+            status, text, user = self._judge(domain, address, mechanism, credentials)
         if status == b"200" and self.connections[domain].is_barred(user.decode()):
             self._waiting.append(frames)
             return
@@ -281,7 +281,7 @@ class ZapHandler(threading.Thread):
             self._say(LogLine("warning", "connections_full", f"{message}: {advice(self._files)}"))
 
     def _judge(
-        self, domain: bytes, mechanism: bytes, credentials: list[bytes]
+        self, domain: bytes, address: bytes, mechanism: bytes, credentials: list[bytes]
     ) -> tuple[bytes, bytes, bytes]:
         if self._insecure:
             good = mechanism == b"NULL"
@@ -295,7 +295,7 @@ class ZapHandler(threading.Thread):
         name = self.peers.get(key) if domain == PEER_DOMAIN else None
         if name is None:
             return b"300", b"not a member's key, for now", b""
-        self.arrivals.add(name)
+        self.arrivals[name] = address.decode("ascii", "replace").removeprefix("::ffff:")
         return b"200", b"OK", user
 
 

@@ -23,6 +23,7 @@ from dkv.letters.messages import LogLine, Roster
 from dkv.limits import MS, NEVER_US, SECOND
 
 _POLL_US = 10 * MS  # how often to check address look-ups under way
+_CHECK_US = 100 * MS  # how often to check whether the links are up
 _TRUST_US = 1 * SECOND  # how long the link to a member stays as it is after its removal
 
 
@@ -40,14 +41,16 @@ class PeerLinks:
         keys: Keys,
         frame_bytes_max: int,
         counters: Counters,
-        arrivals: set[str],
+        arrivals: dict[str, str],
         resolver: Resolver,
         say: Callable[[LogLine], None],
     ) -> None:
-        """`arrivals` has the members that have just connected to this node; the ZAP handler's
-        thread adds them. `say` takes log lines about members that cannot be reached."""
+        """`arrivals` has the members that have just connected to this node, with their IP
+        addresses; the ZAP handler's thread adds them. `say` takes log lines about members that
+        cannot be reached."""
         self.counters = counters
         self.due_us = NEVER_US  # when to call `poll`
+        self._check_us = 0
         self._keys = keys
         self._context = context
         self._node = node
@@ -81,8 +84,7 @@ class PeerLinks:
             for name, link in self._links.items()
             if name in self._gone and not link.is_distrusted
         }
-        if self._trust_until_us:
-            self.due_us = now_us
+        self.due_us = now_us
 
     def _connect(self, name: str, address: str, server_key: bytes, keys: KeyPair | None) -> None:
         if name in self._links:
@@ -96,7 +98,6 @@ class PeerLinks:
             self._frame_bytes_max,
             is_distrusted=name in self._gone,
         )
-        self._poll_soon(self._links[name])
 
     def post(self, member: str, frame: bytes) -> None:
         link = self._links.get(member)
@@ -104,36 +105,36 @@ class PeerLinks:
             self.counters.add("frames_dropped_member_unknown")
         elif not link.post(frame):
             self.counters.add("frames_dropped_pipe_full")
-            link.miss(_now_us())
-            if member in self._arrivals:
-                self._arrivals.discard(member)
-                link.renew()
-            self._poll_soon(link)
-        else:
-            if self._arrivals:
-                self._arrivals.discard(member)
-            if link.down_us:
-                link.down_us = 0
-                if self._logged.pop(member, ""):
-                    self._say(LogLine("info", "reached", f"{member} can be reached again"))
-
-    # -- address look-ups ------------------------------------------------------------------------
-    def _poll_soon(self, link: Link) -> None:
-        if link.is_sought and self.due_us == NEVER_US:
-            self.due_us = _now_us() + _POLL_US
+            now_us = _now_us()
+            link.miss(now_us)
+            self.due_us = min(self.due_us, now_us + _POLL_US)
+        elif link.down_us:
+            link.down_us = 0
+            if self._logged.pop(member, ""):
+                self._say(LogLine("info", "reached", f"{member} can be reached again"))
 
     def poll(self) -> None:
-        """Use finished address look-ups, and distrust removed members. Call this at `due_us`."""
+        """Find members again whose links are down, and distrust removed members. Those are sought
+        only while there is something to tell them. Call this at `due_us`."""
         now_us = _now_us()
         for name, until_us in list(self._trust_until_us.items()):
             if now_us >= until_us:
                 del self._trust_until_us[name]
                 self._connect(name, *self._links[name].target)
-        for link in self._links.values():
+        is_due = now_us >= self._check_us
+        if is_due:
+            self._check_us = now_us + _CHECK_US
+        self.due_us = self._check_us
+        for name, link in self._links.items():
+            if name in self._arrivals:
+                link.welcome(self._arrivals.pop(name), now_us)
+            elif is_due and (name not in self._gone or link.is_missed(now_us)):
+                link.check(now_us)
             link.poll(now_us)
-        is_sought = any(link.is_sought for link in self._links.values())
-        self.due_us = now_us + _POLL_US if is_sought or self._trust_until_us else NEVER_US
-        self._log_unreachable()
+            if link.is_sought:
+                self.due_us = now_us + _POLL_US
+        if is_due:
+            self._log_unreachable()
 
     def unreachable(self) -> dict[str, str]:
         """Members that this node cannot send to, each with its address and the reason."""

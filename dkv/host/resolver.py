@@ -102,17 +102,19 @@ class Resolver:
         self.look_up, self.timeout_s, self.start = look_up, timeout_s, start or _start
         self.known: dict[str, str] = {}  # the last IP address of each address that was looked up
         self._former = former or {}
-        self._searches: dict[Address, _Search] = {}
+        self._searches: dict[tuple[Address, bool], _Search] = {}
 
     def last(self, address: Address) -> str:
         """The IP address that was found last; empty if there was none."""
         return self.known.get(str(address)) or self._former.get(str(address), "")
 
-    def search(self, address: Address, failed: str, *, test: bool) -> "_Search":
-        """Start a look-up of this address, or join the one that is running."""
-        search = self._searches.get(address)
+    def search(self, address: Address, present: str, *, test: bool, stay: bool) -> "_Search":
+        """Start a look-up of this address, or join the one that is running. One without a test
+        does not wait for one with a test, which takes seconds if nothing answers."""
+        search = self._searches.get((address, test))
         if search is None or search.has_ended:
-            search = self._searches[address] = _Search(self, address, failed, test=test)
+            search = _Search(self, address, present, test=test, stay=stay)
+            self._searches[address, test] = search
             search.begin()
         return search
 
@@ -138,14 +140,22 @@ class Route:
         if not self.ip:
             self.seek()
 
-    def seek(self, *, test: bool = False) -> None:
+    def seek(self, *, test: bool = False, stay: bool = False) -> None:
         """Look the host up again, because a connection failed or ended. If it has several IP
         addresses, one that accepts a connection is chosen, and the present one is tried last.
-        `test`: try a single IP address too, to learn why it fails."""
-        address = self._address
-        if address is not None and not self.is_sought and (test or not address.is_ip):
-            self._search = self._resolver.search(address, self.ip, test=test)
+
+        `test`: try a single IP address too, to learn why it fails; a call without `test` abandons
+        that. `stay`: keep the present IP address if the host still has it."""
+        address, search = self._address, self._search
+        is_free = search is None or (search.test and not test)
+        if address is not None and is_free and (test or not address.is_ip):
+            self._search = self._resolver.search(address, self.ip, test=test, stay=stay)
         self.is_sought = True
+
+    def at(self, host: str) -> str:
+        """This address with the IP address `host` for its host name; empty if it has no name."""
+        address = self._address
+        return str(Address(host, address.port)) if address and not address.is_ip else ""
 
     def poll(self) -> bool:
         """Whether a look-up has ended since the last call. Then `ip` and `why_not` are its
@@ -163,9 +173,11 @@ class Route:
 class _Search:
     """One look-up. `found` is None while it runs, but at most for the resolver's `timeout_s`."""
 
-    def __init__(self, resolver: Resolver, address: Address, failed: str, *, test: bool) -> None:
+    def __init__(
+        self, resolver: Resolver, address: Address, present: str, *, test: bool, stay: bool
+    ) -> None:
         self._resolver, self._address = resolver, address
-        self._failed, self._test = failed, test
+        self._present, self.test, self._stay = present, test, stay
         self._last = resolver.last(address)
         self._found: Resolution | None = None
         self._late_s = time.monotonic() + resolver.timeout_s
@@ -194,9 +206,11 @@ class _Search:
             complaint = _unknown(self._address, _words(error))
             ips = (self._last,) if self._last else ()
         self._late_s = float("inf")
+        if self._stay and self._present in ips:
+            ips = (self._present,)
         found = Resolution("".join(ips[:1]), complaint)
-        if len(ips) > 1 or (ips and (self._test or complaint)):
-            found = first_answering(ips, self._failed)
+        if len(ips) > 1 or (ips and self.test):
+            found = first_answering(ips, self._present)
             if found.why_not and complaint:
                 found = found._replace(why_not=f"{complaint}; {found.why_not}")
         if ips and not complaint and not self._address.is_ip:

@@ -2,9 +2,11 @@
 
 import resource
 import socket
-from collections.abc import Iterator
-from contextlib import closing
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
+from select import select
 
 import pytest
 import zmq
@@ -18,8 +20,9 @@ from dkv.counters import Counters
 from dkv.host.resolver import Resolver
 from dkv.ids import Address
 from dkv.letters.messages import Roster
-from dkv.limits import MIB, NEVER_US
+from dkv.limits import MIB
 from tests.system.real.cluster import PATIENCE_S
+from tests.system.real.ports import free_ports
 from tests.system.real.strangers import wait_until
 
 OWN, OTHER = KeyPair(*zmq.curve_keypair()), KeyPair(*zmq.curve_keypair())
@@ -32,7 +35,7 @@ def context() -> Iterator[Context]:
     made.term()  # the ZAP handler closes its own sockets
 
 
-def to_n2(context: Context, port: int, came: set[str]) -> PeerLinks:
+def to_n2(context: Context, port: int, came: dict[str, str]) -> PeerLinks:
     links = PeerLinks(context, "n1", lambda: OWN, 1_000, Counters(), came, Resolver(), print)
     links.introduce(Roster((("n2", f"127.0.0.1:{port}", z85.decode(OTHER.public), ""),)))
     return links
@@ -46,10 +49,10 @@ def test_the_zap_handler_reports_which_member_has_connected(context: Context) ->
     made = PeerPort(context, at, PEER_DOMAIN, lambda: OTHER, 1_000, Counters(), connections)
     with closing(made) as peer_port:
         port = int(peer_port.socket.last_endpoint.rpartition(b":")[2])
-        with closing(to_n2(context, port, set())) as links:
+        with closing(to_n2(context, port, {})) as links:
             links.post("n2", b"frame")
             wait_until(lambda: came, "somebody came")
-    assert came == {"n1"}
+    assert came == {"n1": "127.0.0.1"}
 
 
 def test_a_removed_member_is_told_but_fills_no_memory_through_its_link(context: Context) -> None:
@@ -60,14 +63,14 @@ def test_a_removed_member_is_told_but_fills_no_memory_through_its_link(context: 
         port = removed.bind_to_random_port("tcp://127.0.0.1")
         n2 = ("n2", f"127.0.0.1:{port}", z85.decode(OTHER.public), "")
         with closing(
-            PeerLinks(context, "n1", lambda: OWN, MIB, Counters(), set(), Resolver(), print)
+            PeerLinks(context, "n1", lambda: OWN, MIB, Counters(), {}, Resolver(), print)
         ) as links:
             links.introduce(Roster((n2,)))
             links.introduce(Roster((n2,), gone=("n2",)))
 
             def is_told() -> bool:
                 links.poll()
-                if links.due_us == NEVER_US:
+                if links._links["n2"].is_distrusted:
                     links.post("n2", b"removed")
                 return bool(removed.poll(0))
 
@@ -85,7 +88,7 @@ def _resident_mib() -> int:
 
 def test_a_member_that_has_returned_is_reached_by_a_new_link_at_once(context: Context) -> None:
     """The old link would wait for ZeroMQ's next attempt, up to 2 s later."""
-    came: set[str] = set()
+    came: dict[str, str] = {}
     with (
         socket.create_server(("127.0.0.1", 0)) as away,
         closing(to_n2(context, away.getsockname()[1], came)) as links,
@@ -96,7 +99,110 @@ def test_a_member_that_has_returned_is_reached_by_a_new_link_at_once(context: Co
             away.settimeout(1.0)
             with pytest.raises(TimeoutError):
                 away.accept()
-            came.add("n2")
-            links.post("n2", b"nor this")
+            came["n2"] = "127.0.0.1"
+            links.poll()
             with away.accept()[0]:
-                assert came == set()
+                assert came == {}
+
+
+# -- a member whose host name gets another IP address --------------------------------------------
+OLD, NEW = "127.0.0.21", "127.0.0.22"
+
+
+class Moving:
+    """The links of n1, and a name server for n2.test. `hosts` is empty while it knows none."""
+
+    def __init__(self, context: Context) -> None:
+        self.context, self.port = context, free_ports(1)[0]
+        self.hosts, self.look_ups = [OLD], 0
+        self.came: dict[str, str] = {}
+        resolver = Resolver(look_up=self._look_up)
+        self.links = PeerLinks(
+            context, "n1", lambda: OWN, 1_000, Counters(), self.came, resolver, print
+        )
+        n2 = ("n2", f"n2.test:{self.port}", z85.decode(OTHER.public), "")
+        self.links.introduce(Roster((n2,)))
+        self.link = self.links._links["n2"]
+
+    def _look_up(self, address: Address) -> tuple[str, ...]:
+        found = tuple(f"{host}:{address.port}" for host in self.hosts)
+        self.look_ups += 1
+        if not found:
+            raise OSError("no such name")
+        return found
+
+    @contextmanager
+    def n2_at(self, host: str) -> Iterator["zmq.Socket[bytes]"]:
+        with self.context.socket(zmq.ROUTER) as n2:
+            n2.set(zmq.CURVE_SERVER, 1)
+            n2.set(zmq.CURVE_SECRETKEY, OTHER.secret)
+            n2.set(zmq.LINGER, 0)
+            n2.bind(f"tcp://{host}:{self.port}")
+            yield n2
+
+    def idle_until(self, holds: Callable[[], object]) -> None:
+        """Call the links as the event loop does."""
+
+        def has_happened() -> bool:
+            if self.links.due_us <= time.monotonic_ns() // 1_000:
+                self.links.poll()
+            return bool(holds())
+
+        wait_until(has_happened, "the link has got there")
+
+    def come_from(self, host: str, until: Callable[[], object]) -> None:
+        """n2 connects to n1; and again, if a busy machine has let the link miss its moment."""
+
+        def has_happened() -> object:
+            if not (found := until()) and time.monotonic_ns() // 1_000 > self.link._eager_until_us:
+                self.came["n2"] = host
+            return found
+
+        self.idle_until(has_happened)
+
+    def first_frame_reaches(self, n2: "zmq.Socket[bytes]", host: str) -> bool:
+        self.idle_until(lambda: self.link._ip.startswith(host) and self.link.is_up)
+        self.links.post("n2", b"vote")
+        return bool(n2.poll(int(PATIENCE_S * 1_000)))
+
+
+@pytest.fixture
+def moving(context: Context) -> Iterator[Moving]:
+    made = Moving(context)
+    with closing(made.links):
+        yield made
+
+
+def test_an_idle_link_follows_its_member_so_that_the_first_vote_arrives(moving: Moving) -> None:
+    with moving.n2_at(OLD) as n2:
+        assert moving.first_frame_reaches(n2, OLD)
+    moving.hosts, before = [], moving.look_ups
+    with moving.n2_at(NEW) as n2:
+        moving.idle_until(lambda: moving.look_ups > before)  # the name server learns it late
+        moving.hosts = [NEW]
+        assert moving.first_frame_reaches(n2, NEW)
+
+
+def test_a_link_that_seems_up_follows_a_member_that_comes_from_its_new_address(
+    moving: Moving,
+) -> None:
+    """Nothing has ended the old connection, as when a machine vanishes."""
+    with moving.n2_at(OLD) as old, moving.n2_at(NEW) as n2:
+        assert moving.first_frame_reaches(old, OLD)
+        moving.hosts, moving.came["n2"] = [NEW], NEW
+        assert moving.first_frame_reaches(n2, NEW)
+
+
+def test_a_member_is_reached_where_it_came_from_while_its_name_leads_nowhere(
+    moving: Moving,
+) -> None:
+    with moving.n2_at(NEW) as n2:
+        moving.come_from(NEW, until=lambda: moving.link.is_up)
+        assert moving.first_frame_reaches(n2, NEW)
+
+
+def test_a_link_returns_to_the_name_if_the_member_came_through_a_gateway(moving: Moving) -> None:
+    with socket.create_server((NEW, moving.port)) as gateway:
+        moving.come_from(NEW, until=lambda: select([gateway], [], [], 0)[0])
+        with moving.n2_at(OLD) as n2:
+            assert moving.first_frame_reaches(n2, OLD)

@@ -5,7 +5,7 @@ The test does the look-ups itself. The connections are real ones on this machine
 
 import socket
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 import pytest
@@ -89,13 +89,10 @@ def test_a_name_that_is_no_longer_known_keeps_its_last_number() -> None:
         route = route_to(f"c.test:{port}", names)
         settle(route)
         names.numbers = ()
-        route.seek()
+        route.seek(test=True)
         settle(route)
-        assert (route.ip, route.why_not) == (
-            f"127.0.0.1:{port}",
-            "",
-        )  # a node still answers there
-    route.seek()
+        assert (route.ip, route.why_not) == (f"127.0.0.1:{port}", "")  # a node still answers there
+    route.seek(test=True)
     settle(route)
     assert route.ip == f"127.0.0.1:{port}"
     assert "c.test cannot be looked up (Name or service not known)" in route.why_not
@@ -151,6 +148,31 @@ def test_the_number_at_which_the_caller_failed_is_tried_last() -> None:
             assert route.ip == number
             route.seek()
         settle(route)
+
+
+def test_a_caller_may_stay_with_its_number_while_the_name_has_it() -> None:
+    names = Names("10.0.0.3:2483")
+    route = route_to("c.test:2483", names)
+    settle(route)
+    names.numbers = ("10.0.0.4:2483", "10.0.0.3:2483")
+    route.seek(stay=True)
+    settle(route)
+    assert (route.ip, route.why_not) == ("10.0.0.3:2483", "")
+
+
+def test_a_new_number_is_found_while_the_old_one_is_still_being_tested() -> None:
+    """An address that swallows packets holds a test up for seconds. Here it never ends."""
+    names, works = Names("10.0.0.3:2483"), list[Callable[[], None]]()
+    route = Route(Resolver(look_up=names, start=works.append), "c.test:2483")
+    works.pop()()
+    assert route.poll()
+    route.seek(test=True)
+    works.clear()
+    names.numbers = ("10.0.0.4:2483",)
+    route.seek()
+    for work in works:
+        work()
+    assert (route.poll(), route.ip) == (True, "10.0.0.4:2483")
 
 
 def test_a_test_of_a_number_says_why_nothing_answers() -> None:
