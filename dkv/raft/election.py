@@ -10,6 +10,7 @@ from dkv.errors import Code
 from dkv.letters.address import Peer
 from dkv.letters.entries import Kind
 from dkv.letters.messages import PreVote, PreVoted, Refused, RequestVote, TakeOver, Voted
+from dkv.limits import NEVER_US
 from dkv.raft import formation, leader, replication
 from dkv.raft.core import Raft
 from dkv.raft.roles import Candidate, Follower, Leader, PreCandidate, Role
@@ -49,13 +50,24 @@ def pre_campaign(raft: Raft) -> None:
 def campaign(raft: Raft, *, is_transfer: bool = False) -> None:
     """Begin a new term and vote for this node. The requests are sealed, so that no member hears of
     the term before it is on disk. `is_transfer`: the leader has told this node to."""
-    raft.role = Candidate(raft.now.us + raft.draw_timeout())
     raft.counters.add("elections")
     raft.term, raft.vote = raft.term + 1, raft.disk
     last = raft.tail.last
     request = RequestVote(raft.term, last.index, last.term, is_transfer, raft.known_acknowledged)
+    again_us = raft.now.us + raft.timing.heartbeat_us if is_transfer else NEVER_US
+    raft.role = Candidate(raft.now.us + raft.draw_timeout(), request, again_us)
     sealed = [(peer, request) for peer in _other_voters(raft)]
     raft.write(sealed=(*sealed, (raft.me, Voted(raft.term, True))))
+
+
+def ask_again(raft: Raft, role: Candidate) -> None:
+    """Repeat the requests of a transfer, once per heartbeat. No pre-vote has shown that they get
+    through: a link may be down, or a voter may have restarted since this node last heard it."""
+    role.again_us = raft.now.us + raft.timing.heartbeat_us
+    if raft.name in role.votes:  # so the term is on disk
+        for peer in _other_voters(raft):
+            if peer.name not in role.votes:
+                raft.post(peer, role.request)
 
 
 def _become_leader(raft: Raft, votes: dict[str, int]) -> None:

@@ -8,6 +8,7 @@ from collections import deque
 
 from dkv.ids import UNKNOWN
 from dkv.letters.address import Destination, Peer
+from dkv.letters.messages import RequestVote
 from dkv.limits import EXPIRY_GRACE_US, MS, NEVER_US, SECOND
 from dkv.raft.configuration import Configuration
 from dkv.raft.progress import Progress
@@ -67,6 +68,10 @@ class PreCandidate(Campaign):
 
 class Candidate(Campaign):
     """Asks for votes. Its own vote is sealed too, so it counts only once it is on disk."""
+
+    def __init__(self, deadline: int, request: RequestVote, again_us: int) -> None:
+        super().__init__(deadline)
+        self.request, self.again_us = request, again_us  # see `election.ask_again`
 
 
 class Leader(Role):

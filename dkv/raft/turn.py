@@ -19,7 +19,7 @@ from dkv.raft import (
     transfer,
 )
 from dkv.raft.core import Raft
-from dkv.raft.roles import Follower, Leader
+from dkv.raft.roles import Candidate, Follower, Leader
 
 
 def begin(raft: Raft) -> None:
@@ -35,6 +35,8 @@ def end(raft: Raft) -> int:
     if type(role) is Leader:
         replication.replicate(raft, role)
         deadline = min(deadline, role.release_us)
+    elif type(role) is Candidate:
+        deadline = min(deadline, role.again_us)
     if raft.writes.unwritten:
         raft.write()
     ready = min(raft.commit, raft.saved)
@@ -53,6 +55,8 @@ def do_chores(raft: Raft) -> None:
         _lead(raft, role)
     elif raft.now.us >= role.deadline:
         election.pre_campaign(raft)
+    elif isinstance(role, Candidate) and raft.now.us >= role.again_us:
+        election.ask_again(raft, role)
     membership_rules.end_if_removed(raft)
     if (raft.term, raft.vote) != raft.writes.hard_state:  # no other Write of this turn saved them
         raft.write()
