@@ -269,6 +269,13 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
     help="Refuse puts while state.db holds more than this, for example 10GiB.  [default: no quota]",
 )
 @click.option(
+    "--feature-level-max",
+    type=int,
+    metavar="N",
+    help="Keep the cluster's feature level from rising above N, so that you can go back to the "
+    "version before an upgrade. 0.3 has level 2.  [default: no limit]",
+)
+@click.option(
     "--metrics-address",
     default="",
     metavar="HOST:PORT",
@@ -406,7 +413,11 @@ def _settings(given: dict[str, Any], typed: set[str]) -> Settings:
         joining=given["initial_cluster_state"] == "existing" or bool(given["join"].strip()),
         files=_files(given),
         limits=ClusterLimits(*(given[field] for field in ClusterLimits._fields)),
-        raft=RaftSettings(timing, None if given["log_keep_all"] else retention),
+        raft=RaftSettings(
+            timing,
+            None if given["log_keep_all"] else retention,
+            level_max=given["feature_level_max"],
+        ),
         join=tuple(parse_address(a, "--join") for a in given["join"].split(",") if a.strip()),
         policy=Policy(
             given["compact_keep_revisions"], int(given["compact_keep_age"] * 1_000), given["quota"]

@@ -1,7 +1,7 @@
 """What the gateway is told about the leader, and whom the cluster waits for if there is none."""
 
-from dkv.letters.address import GATEWAY
-from dkv.letters.messages import LeaderChanged
+from dkv.letters.address import GATEWAY, Local
+from dkv.letters.messages import LeaderChanged, LogLine
 from dkv.raft import formation
 from dkv.raft.core import Raft
 from dkv.raft.roles import Leader
@@ -29,8 +29,30 @@ class LeaderNews:
         is_stale = level < raft.settings.release.level and not (name and raft.has_caught_up)
         news = LeaderChanged(raft.term, name, raft.is_open, waiting, level, is_stale)
         if news != self._sent:
+            if news.opened and (level > self._sent.level or not self._sent.opened):
+                self._log_hold(level)
             self._sent = news
             raft.post(GATEWAY, news)
+
+    def _log_hold(self, level: int) -> None:
+        """Log that this node holds the feature level, or that it is too late for that. The node
+        serves in both cases, because its software knows the level."""
+        settings = self._raft.settings
+        held = settings.offered.level
+        if held == settings.release.level:
+            return
+        if level > held:
+            message = (
+                f"the cluster is at feature level {level} already, and --feature-level-max {held} "
+                "cannot lower it: older versions are refused. Take the option away"
+            )
+        else:
+            message = (
+                f"--feature-level-max holds the cluster at feature level {held}, so that you can "
+                f"go back. For level {settings.release.level}, take it away on every member"
+            )
+        severity = "warning" if level > held else "info"
+        self._raft.post(Local.EVENT_LOOP, LogLine(severity, "level_held", message))
 
     def _silent(self) -> tuple[str, ...]:
         """Founders that were never heard; later, voters that have not answered although this node

@@ -352,6 +352,7 @@ Reason = Literal[
     "joining",  # a node with --join became a member, or still waits
     "leader",  # which node leads, or that no leader is known
     "level",  # all members are upgraded: new features are used, and older versions are refused
+    "level_held",  # --feature-level-max keeps the feature level from rising, or came too late
     "listening",  # the ports are open
     "local_settings",  # addresses are not remembered, or local_settings.db was damaged
     "misfit",  # a node belongs to another cluster: names, token, authority, limits or salt differ

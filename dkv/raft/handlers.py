@@ -183,7 +183,7 @@ def _answer_the_past(raft: Raft, peer: Peer, letter: Any) -> None:
         last = raft.tail.last.index
         raft.post(peer, Mismatched(raft.term, letter.prev_index, last, 0, 0))
     elif isinstance(letter, Heartbeat):
-        raft.post(peer, HeartbeatAcked(raft.term, 0, raft.space, *raft.settings.release))
+        raft.post(peer, HeartbeatAcked(raft.term, 0, raft.space, *raft.settings.offered))
     else:
         raft.counters.add("letters_of_older_terms")
 

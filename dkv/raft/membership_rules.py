@@ -66,9 +66,9 @@ def is_close(raft: Raft, progress: Progress) -> bool:
 
 
 def common_level(raft: Raft, lead: Leader) -> int:
-    """Return the feature level that the software of every member knows, or 0 if a member is silent:
-    it may come back with an older version."""
-    level = raft.settings.release.level
+    """Return the feature level that every member offers, or 0 if a member is silent: it may come
+    back with an older version."""
+    level = raft.settings.offered.level
     for progress in lead.others:
         if progress.release is None or not is_alive(raft, progress):
             return 0
@@ -95,8 +95,8 @@ def make_due_change(raft: Raft, lead: Leader) -> None:
             with suppress(Impossible):
                 make(raft, lead, member_edits.withdraw_replacement(config, record.name))
                 return
-    # Raise the feature level to what all members know.
-    is_behind = config.level < raft.settings.release.level
+    # Raise the feature level to what all members offer.
+    is_behind = config.level < raft.settings.offered.level
     if is_behind and (level := common_level(raft, lead)) > config.level:
         with suppress(Impossible):
             make(raft, lead, Change(config.records, config.removed), level)

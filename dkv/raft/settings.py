@@ -14,3 +14,11 @@ class RaftSettings(NamedTuple):
     retention: LogRetention | None = RETENTION  # None: the log keeps every entry
     release: Release = THIS
     append_bytes: int = APPEND_BYTES_MAX  # of the entries in one Append; a larger entry has its own
+    level_max: int | None = None  # the operator holds the cluster's feature level at this one
+
+    @property
+    def offered(self) -> Release:
+        """The release as this node states it to a leader, which raises the cluster's level no
+        higher. The node can still read and apply everything up to the level of `release`."""
+        level, version = self.release
+        return Release(min(level, self.level_max or level), version)

@@ -49,7 +49,7 @@ def end(raft: Raft) -> int:
 
 def do_chores(raft: Raft) -> None:
     """Do the chores, and find out whether Raft is steady: a leader is known and stays; an entry of
-    its term and the configuration are committed; the cluster is open, at this software's level."""
+    its term and the configuration are committed; the cluster is open, at the level on offer."""
     role = raft.role
     if isinstance(role, Leader):
         _lead(raft, role)
@@ -67,7 +67,7 @@ def do_chores(raft: Raft) -> None:
         and not (transfer.is_under_way(raft) or raft.leaving_us)
         and raft.has_caught_up
         and 0 < config.opened_index <= config.index <= raft.commit
-        and config.level >= raft.settings.release.level
+        and config.level >= raft.settings.offered.level
     )
 
 

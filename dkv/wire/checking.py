@@ -29,7 +29,10 @@ class OfLaterLevel(Malformed):
     """An operation or argument that this version knows, but the feature level does not have."""
 
     def __init__(self, what: str) -> None:
-        message = f"{what} is refused until every member's software knows it"
+        message = (
+            f"{what} is refused until every member's software knows it, and no member holds the "
+            "feature level (--feature-level-max)"
+        )
         super().__init__(Code.UNSUPPORTED, message)
 
 

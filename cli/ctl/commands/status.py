@@ -63,6 +63,7 @@ def status(run: Choices, actors: bool) -> None:
         columns = (*_STATUS, "health") if run.form == "raw" else _STATUS
         emit_rows(run.form, rows, columns, _cells)
     _warn_of_ends(rows)
+    _note_holds(rows)
     unhealthy = [r for r in rows if r["health"] != "ok"]
     for row in unhealthy:
         note(row["health"])
@@ -79,6 +80,15 @@ def _warn_of_ends(rows: list[Record]) -> None:
             note(f"warning: the certificate {what} {message}")
     if any(message for _what, message in found):
         note("To renew them, type `dkvctl certs renew` where authority.key is: docs/security.md")
+
+
+def _note_holds(rows: list[Record]) -> None:
+    """Name the nodes with --feature-level-max. That is no problem, but easy to forget."""
+    level = max((row["level"] or 0 for row in rows), default=0)
+    for most in sorted({row["level_max"] for row in rows} - {None}):
+        names = ", ".join(row["node"] for row in rows if row["level_max"] == most)
+        effect = "came too late" if level > most else f"keeps it from rising above {most}"
+        note(f"the feature level is {level}; --feature-level-max on {names} {effect}")
 
 
 # -- asking --------------------------------------------------------------------------------------
@@ -173,7 +183,7 @@ def _row(name: str, address: str, error: str, facts: dict[str, Any] | None = Non
         },
         "opened": consensus.get("opened"),
         "version": consensus.get("version"),
-        "level": consensus.get("level"),
+        **{f: consensus.get(f) for f in ("level", "level_max")},
         "certificate_ends": node.get("certificate_ends", {}),
         "unreachable": node.get("unreachable", {}),
         "space_level": log.get("space_level"),
