@@ -41,6 +41,7 @@ PLAIN = (
     "dkv/actors/net/credentials.py",
     "dkv/actors/net/authenticator.py",
     "dkv/actors/storage/data_dir.py",
+    "dkv/actors/storage/former.py",
     "dkv/actors/storage/local_settings.py",
     "dkv/kv/reads/backup.py",
 )

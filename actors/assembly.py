@@ -60,7 +60,7 @@ class Plan(NamedTuple):
 
 
 class Actors(NamedTuple):
-    """The four actors. `limits` are the cluster's, which may differ from this node's settings."""
+    """The four actors. `limits` and `seed` are the cluster's; this node's settings may differ."""
 
     consensus: Consensus
     log: Log
@@ -69,6 +69,7 @@ class Actors(NamedTuple):
     boot: int
     disk: int
     limits: ClusterLimits
+    seed: ClusterSeed
 
 
 def assemble(
@@ -97,7 +98,7 @@ def _assemble(
     rng: Random,
 ) -> Actors:
     settings, roster = plan.settings, plan.roster
-    hard = log_store.hard() or _create(plan, log_store, watermark_store, rng)
+    hard = open_log(plan, log_store, watermark_store, rng)
     store = stores.state_store(hard.disk)
     found = start_checks.examine(log_store, watermark_store, store.meta())
     _compare(plan, found)
@@ -140,7 +141,7 @@ def _assemble(
         plan.read_key,
         settings.slow_us,
     )
-    return Actors(consensus, log, machine, gateway, boot, hard.disk, limits)
+    return Actors(consensus, log, machine, gateway, boot, hard.disk, limits, found.seed)
 
 
 def is_formed(log_store: LogStore) -> bool:
@@ -154,6 +155,25 @@ def is_formed(log_store: LogStore) -> bool:
         )
     except log_store.errors as error:
         raise log_store.fault(error) from error
+
+
+def open_log(
+    plan: Plan, log_store: LogStore, watermark_store: WatermarkStore, rng: Random
+) -> HardState:
+    """The hard state of this node's log, which is created if the directory is new. Raises `Fault`
+    if it is another node's, or if the disk fails."""
+    settings = plan.settings
+    try:
+        hard = log_store.hard() or _create(plan, log_store, watermark_store, rng)
+    except log_store.errors as error:
+        raise log_store.fault(error) from error
+    if hard.name != settings.name:
+        raise Fault(
+            ExitCode.WRONG_DIRECTORY,
+            f"{settings.data_dir} is the data directory of {hard.name}, not of {settings.name}: "
+            "check --name and --data-dir",
+        )
+    return hard
 
 
 def _create(
@@ -177,12 +197,6 @@ def _compare(plan: Plan, found: start_checks.Recovered) -> None:
     """Compare the directory with this node's settings. The directory decides; settings that
     contradict it raise `Fault` or `Misconfigured`."""
     settings, folder = plan.settings, plan.settings.data_dir
-    if found.hard.name != settings.name:
-        raise Fault(
-            ExitCode.WRONG_DIRECTORY,
-            f"{folder} is the data directory of {found.hard.name}, not of {settings.name}: "
-            "check --name and --data-dir",
-        )
     ours, theirs = plan.seed, found.seed
     if ours.authority != theirs.authority:
         raise Fault(

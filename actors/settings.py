@@ -34,7 +34,7 @@ class Settings(NamedTuple):
     advertised   name → client address, for clients that ask for the members
     joining      an empty data directory joins a cluster, and does not begin one
     files        None: without security
-    join         client addresses of members; this node joins their cluster through any of them
+    contacts     client addresses of other nodes; this node may join their cluster through any
     policy       how much history and how many bytes state.db may keep
     slow_us      requests that take longer get a log line (0: none does)
     metrics      the address where metrics are served
@@ -51,7 +51,7 @@ class Settings(NamedTuple):
     files: CertificateFiles | None = None
     limits: ClusterLimits = ClusterLimits()
     raft: RaftSettings = RaftSettings()
-    join: tuple[Address, ...] = ()
+    contacts: tuple[Address, ...] = ()
     policy: Policy = Policy()
     slow_us: int = 0
     metrics: Address | None = None
@@ -61,11 +61,6 @@ def check_settings(settings: Settings) -> None:
     """Raise `Misconfigured` with an explanation if the settings contradict each other."""
     check_name(settings.name, "--name")
     check_limits(settings.limits, settings.raft.timing)
-    if settings.members and settings.name not in settings.members and not settings.join:
-        raise Misconfigured(
-            f"--initial-cluster names {', '.join(settings.members)}, but not this node, "
-            f"{settings.name}: it must list every member, including this one"
-        )
     if settings.metrics in (settings.listen_peer, settings.listen_client):
         raise Misconfigured(
             f"--metrics-address {settings.metrics} is also a listening address of this node: "
@@ -79,7 +74,7 @@ def check_settings(settings: Settings) -> None:
     if min(settings.policy) < 0:
         raise Misconfigured("--compact-keep-revisions and --quota must not be negative")
     strangers = sorted(set(settings.advertised) - set(settings.members or settings.advertised))
-    if strangers and not settings.join:  # a node that joins need not name the other members
+    if strangers and not settings.joining:  # a node that joins need not name the other members
         raise Misconfigured(
             f"--advertise-nodes names {', '.join(strangers)}, which --initial-cluster does not name"
         )

@@ -81,7 +81,7 @@ def examine(log_store: LogStore, watermark_store: WatermarkStore, meta: Meta) ->
         hard = _begin_after_state(log_store, hard, meta)
         reader = _read(log_store, hard, watermark, meta)
     _check_state(hard, meta, reader.at_applied)
-    seed, limits = read_genesis(Entry(1, 0, 0, 0, 0, hard.genesis, hard.genesis_check))
+    seed, limits = seed_of(hard)
     return Recovered(
         hard,
         watermark,
@@ -92,6 +92,11 @@ def examine(log_store: LogStore, watermark_store: WatermarkStore, meta: Meta) ->
         seed,
         limits,
     )
+
+
+def seed_of(hard: HardState) -> tuple[ClusterSeed, ClusterLimits]:
+    """The seed and the limits of the cluster for which a directory was created."""
+    return read_genesis(Entry(1, 0, 0, 0, 0, hard.genesis, hard.genesis_check))
 
 
 def _read(log_store: LogStore, hard: HardState, watermark: Watermark, meta: Meta) -> "_LogReader":

@@ -188,6 +188,11 @@ class Fault(DkvError):
         self.exit_code = exit_code
 
 
+class Disowned(Fault):
+    """The cluster will never count this disk: it was removed, or is a founder's second one. The
+    node can set its files aside and join with a new one."""
+
+
 class LeaseLost(DkvError):
     """A lease has ended, or was not renewed in time and may end at any moment."""
 

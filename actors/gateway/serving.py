@@ -37,7 +37,7 @@ class Serving:
         """Log what has changed."""
         led = self._turn.led
         self.is_served = led.opened and bool(led.leader)
-        if not led.opened and led.waiting and led.waiting != before.waiting:
+        if not (led.opened or led.leader) and led.waiting and led.waiting != before.waiting:
             self._turn.log("info", "forming", f"the cluster waits for {', '.join(led.waiting)}")
         if led.leader != before.leader:
             message = f"{led.leader} leads" if led.leader else "no leader is known"

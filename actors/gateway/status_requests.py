@@ -163,6 +163,7 @@ class LocalRequests:
             "token": self._seed.token,
             "names": list(self._seed.names),
             "salt": self._seed.salt,
+            "open": self._turn.led.opened,
             "limits": self._limits._asdict(),
             "members": [
                 {"name": name, "peer_address": peer, "client_address": client, "key": key}

@@ -12,6 +12,16 @@ FRESH_S = 0.25  # how long a result is repeated
 _TIMEOUT_S = 2.0
 
 
+class Starting:
+    """Stands in for `HealthCheck` until the event loop runs: the node is alive, and `why` says why
+    it is not ready."""
+
+    why = "it reads its files"
+
+    def problems(self, checks: tuple[str, ...]) -> dict[str, str] | None:
+        return {check: self.why if check == "read" else "" for check in checks}
+
+
 class HealthCheck:
     """Probes the node, one probe at a time. A result is repeated for a quarter of a second. `ask`
     sends a probe to the gateway, whose `readiness` shows the result.

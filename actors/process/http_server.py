@@ -10,6 +10,7 @@ second.
 which would compete with the event loop for the interpreter's lock.
 
     /livez     The event loop turns and the log does not hang, so the node need not be restarted.
+               Or the node is still starting, which may take any time.
     /readyz    A linearizable read is answered too, so the node can serve clients.
     ?verbose   Shows each check on a line of its own. Without it, this happens only if one fails.
 """
@@ -24,7 +25,7 @@ from contextlib import suppress
 from http.server import BaseHTTPRequestHandler
 from io import BytesIO
 
-from dkv.actors.process.health_check import FRESH_S, HealthCheck
+from dkv.actors.process.health_check import FRESH_S, HealthCheck, Starting
 from dkv.errors import ExitCode, Fault, Misconfigured
 from dkv.host.resolver import look_up_now
 from dkv.ids import Address, parse_address
@@ -95,12 +96,13 @@ class _Exchange:
 
 class HttpServer(threading.Thread):
     """The server's thread. The constructor opens the port, and raises `Fault` if it cannot.
-    `render` returns the metrics."""
+    `render` returns the metrics. The owner may replace it and `check` at any time."""
 
-    def __init__(self, address: Address, render: Callable[[], bytes], check: HealthCheck) -> None:
+    def __init__(
+        self, address: Address, render: Callable[[], bytes], check: HealthCheck | Starting
+    ) -> None:
         super().__init__(name="monitor", daemon=True)
-        self._check = check
-        self._render = render
+        self.check, self.render = check, render
         self._rendered, self._rendered_until_s = b"", 0.0
         self._exchanges: list[_Exchange] = []  # the oldest first
         self._socket = _listen(address)
@@ -177,12 +179,12 @@ class HttpServer(threading.Thread):
 
     def _metrics(self) -> bytes:
         if time.monotonic() >= self._rendered_until_s:
-            self._rendered = self._render()
+            self._rendered = self.render()
             self._rendered_until_s = time.monotonic() + FRESH_S
         return self._rendered
 
     def _health(self, name: str, checks: tuple[str, ...], verbose: bool) -> Answer | None:
-        problems = self._check.problems(checks)
+        problems = self.check.problems(checks)
         if problems is None:
             return None
         well = not any(problems.values())

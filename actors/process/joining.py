@@ -1,7 +1,7 @@
-"""The interface through which a new node joins a running cluster.
+"""The interface through which a node asks a running cluster, and joins it.
 
 `dkv.cli.node.join` implements it, as a client that uses the node's certificate at a member's client
-port. There are two steps:
+port. Joining has two steps:
 
     introduce   Before the node has a data directory: get the cluster's identity and its members.
     join        When the directory, and so the disk id, is durable: register this disk.
@@ -18,18 +18,28 @@ from dkv.limits import ClusterLimits
 class Introduction(NamedTuple):
     """What a member says about the cluster. `addresses` maps names to peer addresses; `clients` and
     `keys` have client addresses and Curve keys, if known. Addresses are not checked: an invalid one
-    only prevents the link to that member."""
+    only prevents the link to that member. `is_open`: the member says that the cluster has opened
+    (one of 0.3 never does)."""
 
     seed: ClusterSeed
     limits: ClusterLimits
     addresses: dict[str, str]
     clients: dict[str, str]
     keys: dict[str, bytes]
+    is_open: bool
+
+
+class NotYet(Exception):
+    """No member answers, or the cluster does not take this node in yet. The text says why, and what
+    an operator can type."""
 
 
 class Joining(Protocol):
+    """Each call is one attempt of a few seconds at most. It raises `NotYet`, or `Fault` for a
+    refusal that waiting cannot change."""
+
     def introduce(self) -> Introduction:
-        """Ask the members until one answers. Raises `Fault` if this node is refused."""
+        """Ask any member about the cluster."""
 
     def join(self, disk: int) -> None:
-        """Wait until the cluster has registered this disk. Raises `Fault` if it is refused."""
+        """Register this disk. Raises `Disowned` if the cluster has removed it."""

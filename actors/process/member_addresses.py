@@ -1,6 +1,6 @@
 """What the process knows about the members, beside the log: their addresses and keys.
 
-It comes from the options, the certificate files, the member that a new node asks (`--join`), and
+It comes from the options, the certificate files, the member that a new node asks, and
 what earlier runs have remembered in the local settings. Consensus gets it as a `Roster`, and sends
 one back whenever it learns more.
 """

@@ -1,22 +1,36 @@
-"""Starts a node from its files: finds the members, joins their cluster if the node is new, and
-builds the four actors. No socket is open yet."""
+"""Starts a node from its files: decides whether it founds or joins, and builds the four actors.
 
+its log has a configuration   It is a member.
+else, a founder               It begins to found at once. That needs the vote of every founder,
+                              so it cannot succeed beside a cluster that exists. Meanwhile the
+                              node looks for such a cluster (`look_for_cluster`).
+else, or once disowned        It waits until a cluster takes it in.
+"""
+
+import time
 from collections.abc import Callable
+from contextlib import suppress
 from random import SystemRandom
 from typing import Any
 
-from dkv.actors.assembly import Actors, Plan, assemble, is_formed
+from dkv.actors.assembly import Actors, Plan, assemble, is_formed, open_log
 from dkv.actors.net.credentials import NodeCredentials
-from dkv.actors.process.joining import Joining
+from dkv.actors.process.joining import Introduction, Joining, NotYet
 from dkv.actors.process.logger import Logger
 from dkv.actors.process.member_addresses import Members
 from dkv.actors.settings import Settings
+from dkv.actors.start_checks import seed_of
+from dkv.actors.storage import former
 from dkv.actors.storage.data_dir import DataDirectory
+from dkv.actors.storage.interfaces import LogStore, WatermarkStore
 from dkv.actors.storage.log_db import WAL_BYTES
-from dkv.errors import ExitCode, Fault
+from dkv.errors import Disowned, DkvError, ExitCode, Fault
 from dkv.ids import ClusterSeed
-from dkv.letters.messages import LogLine
+from dkv.letters.messages import LogLine, Roster
 from dkv.security.certificate import serial_of
+
+_PAUSE_S = 1.0  # between two attempts to join
+_LOOK_EVERY_S = 2.0  # most clusters have formed by then, and nobody is asked
 
 
 def start(
@@ -27,39 +41,90 @@ def start(
     logger: Logger,
     report: Callable[[LogLine], None],
     facts: Callable[[], dict[str, Any]],
+    waits: Callable[[str], None],
 ) -> tuple[Members, Actors]:
     """Return the members and the actors. A node that has yet to join waits here until the cluster
-    has taken it in. `report` takes log lines from other threads. `facts` returns what `status` says
-    about the process.
+    has taken it in, and tells `waits` why after each attempt. `report` takes log lines from other
+    threads. `facts` returns what `status` says about the process.
 
     Raises `Fault` or `Misconfigured` if the files, the settings or the cluster refuse the node."""
     # First, because it frees the reserve on a full disk.
     disk_space = directory.disk_space(
         lambda message: report(LogLine("warning", "unprotected", message))
     )
+    if joining is not None and (kept := former.set_aside(directory.folder)):
+        message = f"the cluster does not count this node's old data any more; it is in {kept} now"
+        logger.say("warning", "set_aside", message)
     log_store = directory.log_store()
     is_member = is_formed(log_store)
+    if (hard := log_store.hard()) is not None:
+        settings = settings._replace(joining=hard.joining)
+    elif joining is not None and former.was_disowned(directory.folder):
+        settings = settings._replace(joining=True)
     members = Members(settings, logger, is_member=is_member)
     seed = ClusterSeed(credentials.keys.authority, settings.token, tuple(members.addresses))
-    if joining is not None and not is_member:
-        introduction = joining.introduce()
-        if introduction.seed.authority != seed.authority:
-            raise Fault(
-                ExitCode.NOT_JOINED,
-                "the cluster that --join names has certificates of another authority",
-            )
+    watermark_store = directory.watermark_store()
+    if joining is not None and settings.joining and not is_member:
+        while True:
+            try:
+                introduction = _join(settings, seed.authority, joining, log_store, watermark_store)
+                break
+            except NotYet as why:
+                waits(str(why))
+                time.sleep(_PAUSE_S)
         seed, settings = introduction.seed, settings._replace(limits=introduction.limits)
         members.add(introduction)
+        members.remember()
+        message = f"{settings.name} is a member now, as a learner until it has caught up"
+        logger.say("info", "joining", message)
 
     plan = Plan(settings, seed, members.roster(credentials.keys), members.keys, facts)
     if credentials.is_secure:
         plan = plan._replace(
             verify=credentials.verify, read_key=credentials.read_member, serial_of=serial_of
         )
-    watermark_store = directory.watermark_store()
     actors = assemble(plan, log_store, watermark_store, disk_space, directory, SystemRandom())
     log_store.prepare(disk_space.to_prepare(WAL_BYTES))
-    if joining is not None and not is_member:
-        joining.join(actors.disk)
-        members.remember()
     return members, actors
+
+
+def _join(
+    settings: Settings,
+    authority: bytes,
+    joining: Joining,
+    log_store: LogStore,
+    watermark_store: WatermarkStore,
+) -> Introduction:
+    """Try both steps once: the cluster may have changed since the last attempt."""
+    introduction = joining.introduce()
+    seed = introduction.seed
+    if seed.authority != authority:
+        raise Fault(ExitCode.NOT_JOINED, "the cluster has certificates of another authority")
+    plan = Plan(settings._replace(limits=introduction.limits), seed, Roster(()))
+    hard = open_log(plan, log_store, watermark_store, SystemRandom())
+    if seed_of(hard)[0].cluster_id() != seed.cluster_id():
+        raise Disowned(ExitCode.WRONG_DIRECTORY, "this node had begun to join another cluster")
+    joining.join(hard.disk)
+    return introduction
+
+
+def look_for_cluster(actors: Actors, joining: Joining, found: Callable[[Disowned], None]) -> None:
+    """While a founder's log has no configuration, ask whether its cluster is open already, and tell
+    `found` if so. Run this on a thread of its own.
+
+    A cluster opens only when every founder has stored its first configuration, so this disk is then
+    not the founder's. A restored directory heeds only its own cluster: the one that it replaces may
+    still run."""
+    ours = actors.seed
+    while True:
+        time.sleep(_LOOK_EVERY_S)
+        if not actors.consensus.is_founding():
+            return
+        with suppress(NotYet, DkvError):
+            answer = joining.introduce()
+            theirs = answer.seed
+            is_ours = (theirs.authority, theirs.token) == (ours.authority, ours.token)
+            is_ours = is_ours and ours.salt in (b"", theirs.salt)
+            if answer.is_open and is_ours and actors.consensus.is_founding():
+                found(Disowned(ExitCode.DISK_REPLACED, "the cluster has formed without this disk"))
+                return

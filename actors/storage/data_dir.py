@@ -5,6 +5,7 @@ The lock keeps a second process out. These files may be there:
     lock  watermark  log.db  state.db  reserve  local_settings.db
     state.N.db    a snapshot that is being received; once it is installed, it is the state
     *.damaged     a damaged file that the node did not need, and renamed
+    former/       the files of earlier memberships (former.py)
 """
 
 import fcntl
@@ -127,6 +128,11 @@ class DataDirectory:
         self._stores.append(log_store)
         self.log = log_store
         return log_store
+
+    def disk(self) -> int:
+        """The disk id in the open log; 0 if it has none. No actor may be running."""
+        hard = self.log.hard() if self.log else None
+        return hard.disk if hard else 0
 
     def watermark_store(self) -> FileWatermarkStore:
         watermark_store = FileWatermarkStore(self.folder / "watermark")

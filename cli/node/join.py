@@ -1,119 +1,80 @@
-"""Joining a running cluster (`--join`): a new node asks at a member's client port to become one.
+"""Joining a running cluster: a node asks at a member's client port to become one.
 
 It uses its own certificate. Between the two requests, `introduce` and `join`, the node makes its
 data directory (`dkv.actors.process.joining`).
 """
 
-import time
 from collections.abc import Mapping
-from typing import Any, NoReturn
+from typing import Any
 
-from dkv.actors.process.joining import Introduction
-from dkv.actors.process.logger import Logger
-from dkv.actors.reminder import Reminder
+from dkv.actors.process.joining import Introduction, NotYet
 from dkv.actors.settings import Settings
-from dkv.client import Client
-from dkv.errors import Code, Denied, ExitCode, Fault, Misconfigured, RequestError
+from dkv.errors import Code, Denied, Disowned, ExitCode, Fault, Misconfigured, RequestError
 from dkv.ids import EVERYWHERE, Address, ClusterSeed
 from dkv.limits import ClusterLimits
-from dkv.release import THIS
+from dkv.raft.member_edits import MUST_BEGIN_EMPTY
 
 _TIMEOUT_S = 5.0
-_PAUSE_S = 1.0
-_REFUSALS = frozenset(
-    (
-        Code.NOT_INVITED,
-        Code.ANOTHER_DISK,
-        Code.NEWER_NEEDED,
-        Code.BAD_REQUEST,
-        Code.UNSUPPORTED,
-    )
-)
+_REFUSALS = frozenset((Code.NEWER_NEEDED, Code.BAD_REQUEST, Code.UNSUPPORTED))
 
 
 class Joiner:
-    """Asks the members named by `--join`, and repeats a request until one of them answers."""
+    """Asks the nodes in `settings.contacts`. See `Joining` for the methods."""
 
-    def __init__(self, settings: Settings, logger: Logger) -> None:
-        self._settings, self._logger = settings, logger
-        self._last_logged, self._reminder = "", Reminder(0)
-        self._peer = self._reachable(settings.members, settings.listen_peer, "initial-cluster")
-        self._client = self._reachable(
-            settings.advertised, settings.listen_client, "advertise-nodes"
-        )
+    def __init__(self, settings: Settings) -> None:
+        self._settings = settings
 
-    def _reachable(self, given: Mapping[str, Address], listening: Address, option: str) -> str:
-        """The address at which others reach this node."""
-        name = self._settings.name
-        if name in given:
-            return str(given[name])
-        if listening.host in EVERYWHERE:
-            raise Misconfigured(
-                "this node listens on every interface, so the others need an address to reach it: "
-                f"give --{option} {name}=HOST:{listening.port}"
-            )
-        return str(listening)
-
-    # -- the two steps ---------------------------------------------------------------------------
     def introduce(self) -> Introduction:
-        """What the cluster is and who its members are. Waits until a member answers."""
+        own, (peer, client) = self._settings.name, self._own_addresses()
         found = self._ask("introduce")
-        members = [m for m in found["members"] if m["name"] != self._settings.name]
-        own = self._settings.name
+        members = [m for m in found["members"] if m["name"] != own]
         return Introduction(
             ClusterSeed(found["authority"], found["token"], tuple(found["names"]), found["salt"]),
             ClusterLimits(**found["limits"]),
-            {m["name"]: m["peer_address"] for m in members} | {own: self._peer},
-            {m["name"]: m["client_address"] for m in members} | {own: self._client},
+            {m["name"]: m["peer_address"] for m in members} | {own: peer},
+            {m["name"]: m["client_address"] for m in members} | {own: client},
             {m["name"]: m["key"] for m in members if m["key"]},
+            found.get("open", False),
         )
 
     def join(self, disk: int) -> None:
-        """Register this node with its new disk id. Waits until the cluster has agreed."""
-        name = self._settings.name
-        where = {"peer_address": self._peer, "client_address": self._client}
-        self._ask("join", name=name, disk=disk, level=THIS.level, **where)
-        self._say("info", f"{name} is a member now, as a learner until it has caught up")
+        settings, (peer, client) = self._settings, self._own_addresses()
+        where = {"peer_address": peer, "client_address": client}
+        self._ask("join", name=settings.name, disk=disk, level=settings.raft.release.level, **where)
 
-    # -- asking ----------------------------------------------------------------------------------
-    def _ask(self, op: str, **fields: Any) -> dict[str, Any]:
-        """Repeat a request until it is answered. A refusal that waiting cannot change ends the
-        node with `ExitCode.NOT_JOINED`."""
-        while True:
-            with self._connect() as client:
-                try:
-                    found: dict[str, Any] = client.ask(op, **fields)
-                    return found
-                except RequestError as error:
-                    if isinstance(error, Denied) or error.code in _REFUSALS:
-                        self._refused(error)
-                    self._say("warning", f"not joined yet: {error}")
-            time.sleep(_PAUSE_S)
+    def _own_addresses(self) -> tuple[str, str]:
+        """Where other nodes and where clients reach this node."""
+        settings = self._settings
+        peer = self._reachable(settings.members, settings.listen_peer, "")
+        client = self._reachable(settings.advertised, settings.listen_client, peer.host)
+        return str(peer), str(client)
 
-    def _connect(self) -> Client:
-        files, endpoints = self._settings.files, [str(a) for a in self._settings.join]
-        if files is None:
-            return Client(endpoints, insecure=True, timeout=_TIMEOUT_S)
-        return Client(
-            endpoints,
-            cert=files.peer_cert,
-            key=files.peer_key,
-            cacert=files.trust,
-            timeout=_TIMEOUT_S,
-            role="node",
-        )
+    def _reachable(self, given: Mapping[str, Address], listening: Address, host: str) -> Address:
+        if self._settings.name in given:
+            return given[self._settings.name]
+        if listening.host not in EVERYWHERE:
+            return listening
+        if not host:
+            raise Misconfigured(
+                "this node listens on every interface, so the others need an address to reach it: "
+                "give --host"
+            )
+        return Address(host, listening.port)
 
-    def _refused(self, error: RequestError) -> NoReturn:
-        where = ", ".join(str(a) for a in self._settings.join)
-        raise Fault(
-            ExitCode.NOT_JOINED, f"the cluster at {where} does not let this node in: {error}"
-        )
+    def _ask(self, op: str, **fields: Any) -> Any:
+        from dkv.client import Client  # here, because most starts ask nobody
 
-    def _say(self, severity: str, message: str) -> None:
-        """Log a new message at once, and the same message again at growing intervals."""
-        now_us = time.monotonic_ns() // 1_000
-        if message != self._last_logged:
-            self._last_logged, self._reminder = message, Reminder(now_us)
-        elif not self._reminder.is_due(now_us):
-            return
-        self._logger.say(severity, "joining", message)
+        files, endpoints = self._settings.files, [str(a) for a in self._settings.contacts]
+        security: dict[str, Any] = {"insecure": True}
+        if files is not None:
+            security = {"cert": files.peer_cert, "key": files.peer_key, "cacert": files.trust}
+        try:
+            with Client(endpoints, timeout=_TIMEOUT_S, role="node", **security) as client:
+                return client.ask(op, **fields)
+        except RequestError as error:
+            if error.code is Code.ANOTHER_DISK and MUST_BEGIN_EMPTY in str(error):
+                raise Disowned(ExitCode.REMOVED, str(error)) from error
+            if isinstance(error, Denied) or error.code in _REFUSALS:
+                message = f"the cluster at {', '.join(endpoints)} does not let this node in"
+                raise Fault(ExitCode.NOT_JOINED, f"{message}: {error}") from error
+            raise NotYet(str(error)) from error

@@ -19,11 +19,12 @@ from dkv import __version__
 from dkv.actors.settings import CertificateFiles, Settings
 from dkv.cli.entry_point import Deferred, Program, end_at_once, run
 from dkv.cli.exclusive_options import settle
+from dkv.cli.node.addresses import nodes_of
 from dkv.cli.parameter_types import DURATION, FILE, FOLDER, SIZE, WORD
 from dkv.errors import DkvError, ExitCode, Misconfigured
 from dkv.host.files import reading
 from dkv.host.text import printable
-from dkv.ids import Address, parse_address, parse_members
+from dkv.ids import EVERYWHERE, Address, check_name, parse_address, parse_members
 from dkv.kv.retention import Policy
 from dkv.limits import MIB, MS, RETENTION, ClusterLimits, LogRetention, Timing
 from dkv.raft.settings import RaftSettings
@@ -31,7 +32,6 @@ from dkv.security.errors import CertificateError
 
 if TYPE_CHECKING:
     from dkv.actors.process.crash_dump import Crashed
-    from dkv.actors.process.joining import Joining
     from dkv.actors.process.logger import Logger
 
 WAYS = """\
@@ -49,14 +49,14 @@ dkv starts a node. Three ways to begin:
 Then:  dkvctl put greeting hello;  dkvctl get greeting
 All options:  dkv --help
 """
-_PEM = (
-    "peer_cert_file",
-    "peer_key_file",
-    "peer_trusted_ca_file",
-    "cert_file",
-    "key_file",
-    "trusted_ca_file",
-)
+_FILES = {  # in the order of `CertificateFiles`, with their names in --certs
+    "peer_cert_file": "{name}.cert",
+    "peer_key_file": "{name}.key",
+    "peer_trusted_ca_file": "trust",
+    "cert_file": "server.cert",
+    "key_file": "server.key",
+    "trusted_ca_file": "trust",
+}
 _BUILD = "compiled" if find_spec("dkv_compiled__mypyc") else "plain"  # see setup.py
 _LIMITS = ClusterLimits()
 _TIMING = Timing()
@@ -76,11 +76,18 @@ _LIMIT_HELP = {
 }
 
 
-Decorator = Callable[[Callable[..., None]], Callable[..., None]]
-
-
-def _path(option: str, message: str) -> Decorator:
-    return click.option(option, type=FILE, metavar="FILE", help=message)
+def _options_of_0_3(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the options that --initial-cluster, --host and --certs have replaced. They last
+    (docs/stability.md), and each overrides its part of what those three say."""
+    kinds: dict[str, dict[str, Any]] = {
+        "initial_cluster_state": {"type": click.Choice(["new", "existing"]), "default": "new"},
+        "join": {"default": ""},
+        "advertise_nodes": {"default": ""},
+        **{name: {"type": FILE} for name in _FILES},
+    }
+    for name, kind in kinds.items():
+        command = click.option(f"--{name.replace('_', '-')}", hidden=True, **kind)(command)
+    return command
 
 
 def _limits(command: Callable[..., None]) -> Callable[..., None]:
@@ -156,24 +163,17 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
 @click.option(
     "--initial-cluster",
     default="",
-    metavar="NAME=HOST:PORT,…",
-    help="The name and peer address of every member, this node included.  [default: the addresses "
-    "that this node remembers; a new node is alone]",
+    metavar="NAME[=HOST],…",
+    help="The founders of the cluster, the same on every node. Any other node asks them, and joins "
+    "once it is invited. Ports are those of this node, or follow the host: "
+    "n1=10.0.0.1:2380/3000.  [default: the members that this node remembers; a new node is alone]",
 )
 @click.option(
-    "--initial-cluster-state",
-    type=click.Choice(["new", "existing"]),
-    default="new",
-    show_default=True,
-    help="Whether an empty data directory begins a new cluster or joins an existing one. --join "
-    "implies existing.",
-)
-@click.option(
-    "--join",
+    "--host",
     default="",
-    metavar="HOST:PORT,…",
-    help="Client addresses of members. A new node joins their cluster; invite it first with "
-    "`dkvctl member add`. A member ignores this.",
+    metavar="PATTERN",
+    help="The host of each node that has none in --initial-cluster, this node's too. {name} stands "
+    "for the node's name.  [default: {name}]",
 )
 @click.option(
     "--initial-cluster-token",
@@ -183,20 +183,12 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
     help="A word that all members share, so that nodes of different clusters refuse each other.",
 )
 @click.option(
-    "--advertise-nodes",
-    default="",
-    metavar="NAME=HOST:PORT,…",
-    help="The client address of each member. Clients are told these addresses.",
+    "--certs",
+    type=FOLDER,
+    help="The folder with NAME.cert, NAME.key, server.cert, server.key, trust, and the other "
+    "founders' certificates, as `dkvctl certs` makes them.",
 )
-@_path(
-    "--peer-cert-file",
-    "This node's certificate. The other members' certificates are read from the same folder.",
-)
-@_path("--peer-key-file", "The key of this node's certificate.")
-@_path("--peer-trusted-ca-file", "The trust file with which this node checks other members.")
-@_path("--cert-file", "The certificate that every node shows to clients, the same on all nodes.")
-@_path("--key-file", "The key of the certificate that clients see.")
-@_path("--trusted-ca-file", "The trust file with which this node checks clients.")
+@_options_of_0_3
 @click.option(
     "--insecure",
     is_flag=True,
@@ -324,14 +316,15 @@ def dkv(ctx: click.Context, /, **given: Any) -> None:
     from dkv.actors.process.crash_dump import Crashed
     from dkv.actors.process.logger import Logger
     from dkv.actors.process.node import Node  # here, because only a node needs most of dkv
+    from dkv.cli.node.join import Joiner
 
-    settle(given, ctx.get_parameter_source, ("insecure",), _PEM)
+    settle(given, ctx.get_parameter_source, ("insecure",), ("certs", *_FILES))
     settle(given, ctx.get_parameter_source, ("log_keep_all",), ("log_keep_entries", "log_keep_mib"))
     settings = _settings(given, _typed(ctx))
     end_at_once()
     logger = Logger(settings.name, given["log_level"], given["log_format"])
     try:
-        Node(settings, logger).run(_joining(settings, logger))
+        Node(settings, logger).run(Joiner(settings) if settings.contacts else None)
     except (DkvError, Crashed) as error:
         _end(error, logger)
 
@@ -368,15 +361,6 @@ def _refuse_options_of_a_node(ctx: click.Context, given: dict[str, Any]) -> None
             )
 
 
-def _joining(settings: Settings, logger: "Logger") -> "Joining | None":
-    """What asks a running cluster to take this node in; None without --join."""
-    if not settings.join:
-        return None
-    from dkv.cli.node.join import Joiner
-
-    return Joiner(settings, logger)
-
-
 # -- from options to settings --------------------------------------------------------------------
 def _typed(ctx: click.Context) -> set[str]:
     """The options that were typed. They win over variables that contradict them."""
@@ -385,10 +369,7 @@ def _typed(ctx: click.Context) -> set[str]:
 
 
 def _settings(given: dict[str, Any], typed: set[str]) -> Settings:
-    name = given["name"]
-    members = _members(given["initial_cluster"], "--initial-cluster")
-    if "join" in typed and "initial_cluster" not in typed:
-        members = {n: address for n, address in members.items() if n == name}
+    name = check_name(given["name"], "--name")
     listen = {
         which: parse_address(
             given[f"listen_{which}_address"], f"--listen-{which}-address", needs_host=False
@@ -407,10 +388,8 @@ def _settings(given: dict[str, Any], typed: set[str]) -> Settings:
         data_dir=given["data_dir"] or Path(f"{name}.dkv"),
         listen_peer=listen["peer"],
         listen_client=listen["client"],
-        members=members,
-        advertised=_members(given["advertise_nodes"], "--advertise-nodes"),
+        **_places(given, typed, listen["peer"], listen["client"]),
         token=given["initial_cluster_token"],
-        joining=given["initial_cluster_state"] == "existing" or bool(given["join"].strip()),
         files=_files(given),
         limits=ClusterLimits(*(given[field] for field in ClusterLimits._fields)),
         raft=RaftSettings(
@@ -418,7 +397,6 @@ def _settings(given: dict[str, Any], typed: set[str]) -> Settings:
             None if given["log_keep_all"] else retention,
             level_max=given["feature_level_max"],
         ),
-        join=tuple(parse_address(a, "--join") for a in given["join"].split(",") if a.strip()),
         policy=Policy(
             given["compact_keep_revisions"], int(given["compact_keep_age"] * 1_000), given["quota"]
         ),
@@ -438,20 +416,45 @@ def _retention(entries: int, mib: int) -> LogRetention:
     return LogRetention(tail, entries, step, mib * MIB)
 
 
-def _members(text: str, option: str) -> dict[str, Address]:
-    return parse_members(text, option) if text.strip() else {}
+def _places(given: dict[str, Any], typed: set[str], peer: Address, client: Address) -> Any:
+    """The fields of `Settings` that say where the nodes are, and whether this one may found.
+    `peer` and `client` are where it listens."""
+    name, pattern = given["name"], given["host"].strip()
+    members, clients = nodes_of(given["initial_cluster"], pattern, peer.port, client.port)
+    asked = tuple(parse_address(a, "--join") for a in given["join"].split(",") if a.strip())
+    if "join" in typed and "initial_cluster" not in typed:
+        members = {n: address for n, address in members.items() if n == name}
+    is_newcomer = bool(members) and name not in members
+    if name not in members and (pattern or (is_newcomer and not asked)):
+        host = pattern or ("" if peer.host in EVERYWHERE else peer.host)
+        own = nodes_of(name, host, peer.port, client.port)
+        members, clients = members | own.peers, clients | own.clients
+    if given["advertise_nodes"].strip():
+        clients |= parse_members(given["advertise_nodes"], "--advertise-nodes")
+    others = [clients.get(n, Address(a.host, client.port)) for n, a in members.items() if n != name]
+    return {
+        "members": members,
+        "advertised": clients,
+        "contacts": asked or tuple(dict.fromkeys(others)),
+        "joining": is_newcomer or bool(asked) or given["initial_cluster_state"] == "existing",
+    }
 
 
 def _files(given: dict[str, Any]) -> CertificateFiles | None:
-    missing = [f"--{name.replace('_', '-')}" for name in _PEM if given[name] is None]
     if given["insecure"]:
         return None
-    if missing:
+    folder = given["certs"]
+    missing = [f"--{name.replace('_', '-')}" for name in _FILES if given[name] is None]
+    if missing and folder is None:
+        what = "--certs" if len(missing) == len(_FILES) else ", ".join(missing)
         raise CertificateError(
-            f"{', '.join(missing)} missing: a node needs certificates to start. Make them with "
+            f"{what} missing: a node needs certificates to start. Make them with "
             "`dkvctl certs`, or give --insecure to run without any security"
         )
-    return CertificateFiles(*(given[name] for name in _PEM))
+    name = given["name"]
+    return CertificateFiles(
+        *(given[option] or folder / file.format(name=name) for option, file in _FILES.items())
+    )
 
 
 # -- the end of a run ----------------------------------------------------------------------------

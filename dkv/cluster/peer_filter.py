@@ -29,7 +29,7 @@ from typing import Any, NamedTuple
 
 from dkv.cluster.address_book import AddressBook
 from dkv.cluster.sender_status import MemberRegister, SenderStatus
-from dkv.errors import ExitCode, Fault
+from dkv.errors import Disowned, ExitCode, Fault
 from dkv.ids import ClusterSeed
 from dkv.letters.address import Local, Peer
 from dkv.letters.codec import Garbled, unseal
@@ -66,8 +66,8 @@ _OF_LEADERS = frozenset(
 )
 _COUNTED = frozenset((Appended, HeartbeatAcked, PreVoted, Voted))  # count for a majority
 REJOIN = (
-    "If it is lost: run `dkvctl member replace NAME NAME` against the other members, then start "
-    "this node with an empty directory and --join"
+    "If it is lost: run `dkvctl member replace NAME` against the other members, and start this "
+    "node with an empty directory"
 )
 
 _RESTORED_APART = "one of the two was restored from a backup, or each from another one"
@@ -114,7 +114,7 @@ class PeerFilter:
             self._accepted.clear()
         if key in register.former:
             owner = register.former[key]
-            if raft.config.record(owner.name) is None and owner.name != raft.name:  # no successor
+            if not raft.config.disk_of(owner.name) and owner.name != raft.name:  # no successor yet
                 removed = Removed(raft.config_history.settled.index, owner.disk)
                 self._answer(Peer(owner.name, 0, 0), removed)
             return raft.me, self._drop("peer_was_removed")
@@ -292,11 +292,12 @@ class PeerFilter:
                 f"the empty one in {self.identity.folder}. Put the old data directory back. "
                 f"{REJOIN}"
             )
-            if not letter.opened:
-                what += (
-                    ". If the cluster never opened (its nodes say so), nothing was acknowledged: "
-                    "stop all nodes and empty all data directories"
-                )
+            if letter.opened:
+                raise Disowned(ExitCode.DISK_REPLACED, what)
+            what += (
+                ". If the cluster never opened (its nodes say so), nothing was acknowledged: "
+                "stop all nodes and empty all data directories"
+            )
         raise Fault(ExitCode.DISK_REPLACED, what)
 
     # -- other clusters, in words ----------------------------------------------------------------

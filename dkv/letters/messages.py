@@ -345,11 +345,12 @@ Reason = Literal[
     "connections_full",  # so many clients are connected that new ones are refused
     "disk_replaced",  # a member came with another disk; `QUORUM LOST` if a majority is now lost
     "disk_stalled",  # this node gave up leadership, because its disk took seconds for a write
+    "disowned",  # the cluster does not count this disk, so the node starts again to join
     "ended",  # why the run ended; as text, this is the last line, `dkv: …`
     "file_damaged",  # a file that the node does not need was damaged, and was renamed
     "forming",  # the cluster waits for the members that are named
     "insecure",  # the node runs without certificates
-    "joining",  # a node with --join became a member, or still waits
+    "joining",  # this node became a member, or waits to be taken in; the line says what to type
     "leader",  # which node leads, or that no leader is known
     "level",  # all members are upgraded: new features are used, and older versions are refused
     "level_held",  # --feature-level-max keeps the feature level from rising, or came too late
@@ -360,9 +361,10 @@ Reason = Literal[
     "quota",  # this node's data has reached --quota, or is below it again
     "reached",  # this node reaches a member again
     "reload",  # certificates were read again, or could not be read
-    "removed",  # a member says that this node was removed; it ends when a majority says so
+    "removed",  # a member says that this node was removed; it believes a majority
     "replicas_agree",  # the states of the voters no longer differ
     "replicas_differ",  # the states of voters differ, and no majority agrees
+    "set_aside",  # the data of an earlier membership was moved into the folder `former`
     "slow_request",  # a request took longer than --slow-request-ms
     "snapshot_damaged",  # the state that this node was receiving was damaged; it begins again
     "snapshot_waits",  # this node's disk has no room for the state that it must receive

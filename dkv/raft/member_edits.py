@@ -11,6 +11,8 @@ from dkv.ids import is_name
 from dkv.limits import MEMBERS_MAX
 from dkv.raft.configuration import REMOVED_MAX, Configuration, MemberRecord
 
+MUST_BEGIN_EMPTY = "it must begin empty"  # a node that joins looks for this in the refusal
+
 
 class Impossible(Exception):
     """A change that cannot be made. Has an error code and a sentence for people."""
@@ -60,14 +62,14 @@ def join(config: Configuration, joiner: MemberRecord, *, is_heard: bool = False)
         message = f"{joiner.name} is no member and was not invited"
         raise Impossible(Code.NOT_INVITED, f"{message}: `dkvctl member add {joiner.name}`")
     if config.has_removed(joiner.disk):
-        message = f"the disk of {joiner.name} was removed from this cluster: it must begin empty"
+        message = f"the disk of {joiner.name} was removed from this cluster: {MUST_BEGIN_EMPTY}"
         raise Impossible(Code.ANOTHER_DISK, message)
     gone: tuple[MemberRecord, ...] = ()
     if record.disk not in (0, joiner.disk):
         if record.voting and not record.is_replaceable:
             message = (
                 f"{joiner.name} is a member with another disk than the one that has come now. If "
-                f"the old one is lost: `dkvctl member replace {joiner.name} {joiner.name}`"
+                f"the old one is lost: `dkvctl member replace {joiner.name}`"
             )
             raise Impossible(Code.ANOTHER_DISK, message)
         if is_heard:

@@ -6,7 +6,7 @@ committed (Ongaro, raft-dev, 10 July 2015), and if a majority of the new voters 
 
 from contextlib import suppress
 
-from dkv.errors import Code, ExitCode, Fault
+from dkv.errors import Code, Disowned, ExitCode
 from dkv.letters.entries import Kind
 from dkv.limits import PROMOTE_GAP_ENTRIES
 from dkv.raft import leader, member_edits
@@ -113,10 +113,9 @@ def end_if_removed(raft: Raft) -> None:
         raft.leaving_us = raft.now.us + 2 * raft.timing.heartbeat_us  # to send its last letters
 
 
-def removal(name: str, index: int) -> Fault:
-    return Fault(
+def removal(name: str, index: int) -> Disowned:
+    return Disowned(
         ExitCode.REMOVED,
-        f"{name} was removed from its cluster (entry {index}), and this node ends. Its data "
-        "directory is of no use to the cluster any more: to come back, it must be invited again "
-        "(dkvctl member add) and begin with an empty one",
+        f"{name} was removed from its cluster (entry {index}). To bring it back, type `dkvctl "
+        f"member add {name}`",
     )

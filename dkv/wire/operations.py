@@ -296,7 +296,8 @@ _OPERATIONS = (
     ),
     _here(
         "introduce",
-        returns="{authority bin, token str, names array, salt bin, limits map, members array}",
+        returns="{authority bin, token str, names array, salt bin, limits map, members array, "
+        "open bool}",
         role=Role.GUEST,
         nodes=True,
     ),

@@ -25,7 +25,7 @@ def test_a_typed_join_wins_over_addresses_in_a_variable(
     assert told.members == {
         "n1": Address("10.0.0.1", 2380)
     }  # only its own address: the cluster knows the others
-    assert told.join == (Address("10.1.0.2", 3000),)
+    assert told.contacts == (Address("10.1.0.2", 3000),)
 
 
 @pytest.mark.parametrize("where", ["typed", "variable"])
