@@ -60,6 +60,8 @@ class LocalRequests:
                 role = owner.role.name.lower()
                 facts = {"name": owner.name, "role": role, "not_after": owner.not_after}
                 self._answers.reply(pending, pack_answer(0, (facts,)))
+            case "introduce" if not self._turn.led.opened:  # the client then asks another node
+                self._answers.refuse(pending, Code.FORMING, "the cluster has not opened yet")
             case "introduce" if pending.principal.name in self.roster.gone:
                 name = pending.principal.name
                 message = f"{name} was removed; to invite it again: `dkvctl member add {name}`"
@@ -163,7 +165,7 @@ class LocalRequests:
             "token": self._seed.token,
             "names": list(self._seed.names),
             "salt": self._seed.salt,
-            "open": self._turn.led.opened,
+            "open": True,  # a node of 0.3 lacks this, and answers before its cluster opens
             "limits": self._limits._asdict(),
             "members": [
                 {"name": name, "peer_address": peer, "client_address": client, "key": key}

@@ -5,7 +5,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -50,14 +49,6 @@ def test_a_second_signal_stops_at_once(used: Cluster) -> None:
         used.signal("n1", signal.SIGTERM)
         used.signal("n1", signal.SIGTERM)
     assert used.wait("n1") in (0, -signal.SIGTERM)
-
-
-def test_a_node_that_waits_to_join_is_ended_by_the_signal(single: Cluster) -> None:
-    """There is nothing to stop in order, and a supervisor treats this exit as normal."""
-    single.start(join="127.0.0.1:1")
-    while not (single.data_dir("n1") / "lock").exists():
-        time.sleep(0.01)
-    assert single.stop() == {"n1": -signal.SIGTERM}
 
 
 def test_a_port_in_use_ends_the_start(single: Cluster) -> None:

@@ -84,11 +84,11 @@ def test_a_lost_disk_is_replaced_under_its_name(cluster: Cluster) -> None:
 def test_an_uninvited_node_is_told_the_next_command_and_can_join_later(cluster: Cluster) -> None:
     cluster.newcomer("n4")
     cluster.start("n4")
-    assert cluster.wait("n4") == ExitCode.NOT_JOINED
-    assert "dkvctl member add n4" in cluster.lines("n4")
-    operator = Operator(cluster)
-    operator.invite("n4")
-    assert "n4" in operator.survey()
+    wait_until(lambda: "dkvctl member add n4" in cluster.lines("n4"), "n4 says what to type")
+    with cluster.client() as kv:
+        assert len(kv.ask("member_list")["members"]) == 3  # its certificate is no invitation
+        kv.ask("member_add", name="n4")
+    cluster.wait_serving("n4")
 
 
 def test_all_nodes_can_move_to_new_ports_at_once(cluster: Cluster) -> None:

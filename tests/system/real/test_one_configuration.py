@@ -1,0 +1,167 @@
+"""Nodes that all have the same options decide by themselves whether they found, join or wait.
+
+The nodes are called 1, 2, …, so that one pattern gives each a loopback address of its own.
+"""
+
+import shutil
+from collections.abc import Iterator
+from http.client import HTTPConnection
+from pathlib import Path
+
+import pytest
+
+from dkv.errors import ExitCode
+from tests.system.real.cluster import Cluster, issue
+from tests.system.real.ports import free_ports
+from tests.system.real.strangers import wait_until
+
+FOUNDERS = ("1", "2", "3")
+
+
+class Alike(Cluster):
+    """Three founders and two more nodes, whose options differ only in name and place."""
+
+    def __init__(self, folder: Path) -> None:
+        super().__init__(folder, size=1)
+        self.names = [*FOUNDERS, "4", "5"]
+        peer, client, self.http = free_ports(3)
+        self.hosts = {name: f"127.0.0.{name}" for name in self.names}
+        self.peers = dict.fromkeys(self.names, peer)
+        self.clients = dict.fromkeys(self.names, client)
+        for name in self.names:
+            issue(self.authority, folder / "certs", name, "node")
+
+    def flags(self, name: str, **_changes: str) -> list[str]:
+        return [
+            "--initial-cluster=1,2,3",
+            "--host=127.0.0.{name}",
+            f"--certs={self.folder / 'certs'}",
+            f"--name={name}",
+            f"--data-dir={self.data_dir(name)}",
+            f"--listen-peer-address={self.hosts[name]}:{self.peers[name]}",
+            f"--listen-client-address={self.hosts[name]}:{self.clients[name]}",
+            f"--metrics-address={self.hosts[name]}:{self.http}",
+        ]
+
+    def probe(self, name: str, path: str) -> tuple[int, str]:
+        connection = HTTPConnection(self.hosts[name], self.http, timeout=self.patience_s)
+        try:
+            connection.request("GET", path)
+            answer = connection.getresponse()
+            return answer.status, answer.read().decode()
+        except OSError:
+            return 0, ""
+        finally:
+            connection.close()
+
+    def wait_unready(self, name: str, why: str) -> None:
+        wait_until(lambda: why in self.probe(name, "/readyz")[1], f"{name} says {why!r}")
+
+    def change(self, op: str, name: str) -> None:
+        with self.client(*(n for n in FOUNDERS if n != name)) as kv:
+            kv.ask(op, name=name)
+
+    def wait_voting(self, *names: str) -> None:
+        """Wait until these nodes vote, and have the key that the founders wrote."""
+        with self.client(*FOUNDERS) as kv:
+
+            def voters() -> set[str]:
+                members = kv.ask("member_list")["members"]
+                return {m["name"] for m in members if m["role"] in ("voter", "leader")}
+
+            for name in names:
+                with self.client(name) as own:
+                    assert own.get("k") is not None
+            wait_until(lambda: voters() >= set(names), f"{names} vote")
+
+    def wipe(self, name: str) -> None:
+        self.kill(name)
+        shutil.rmtree(self.data_dir(name))
+
+    def former(self, name: str) -> list[str]:
+        return sorted(path.name for path in self.data_dir(name).glob("former/*"))
+
+
+@pytest.fixture
+def alike(tmp_path: Path) -> Iterator[Alike]:
+    """The founders serve, and hold the key `k`."""
+    with Alike(tmp_path) as made:
+        made.start(*FOUNDERS)
+        made.wait_serving(*FOUNDERS)
+        with made.client(*FOUNDERS) as kv:
+            kv.put("k", "v")
+        yield made
+
+
+def test_a_newcomer_waits_alive_and_stops_cleanly_and_joins_when_it_is_invited(
+    alike: Alike,
+) -> None:
+    alike.start("4", "5")
+    for name in ("4", "5"):
+        alike.wait_unready(name, f"dkvctl member add {name}")
+    assert alike.probe("4", "/livez") == (200, "ok\n")
+    assert alike.probe("4", "/readyz")[0] == 503
+    assert alike.stop("5") == {"5": 0}
+    alike.change("member_add", "4")
+    alike.wait_voting("4")
+    with alike.client("4") as kv:
+        told = [member["client_address"] for member in kv.members()["members"]]
+    assert sorted(told) == alike.endpoints("1", "2", "3", "4")
+
+
+def test_a_wiped_founder_that_started_alone_waits_for_its_replacement_and_joins(
+    alike: Alike,
+) -> None:
+    alike.stop("1", "2")
+    alike.wipe("3")
+    alike.start("3")
+    alike.wait_unready("3", "it waits for 1, 2")
+    alike.start("1", "2")
+    alike.wait_unready("3", "dkvctl member replace 3")
+    alike.change("member_replace", "3")
+    alike.wait_voting("3")
+    assert alike.former("3") == []  # its attempt to found held nothing
+
+
+def test_a_wiped_founder_to_which_no_member_writes_finds_its_cluster(alike: Alike) -> None:
+    """The members ignore a name that is only invited."""
+    alike.wipe("3")
+    alike.change("member_remove", "3")
+    alike.change("member_add", "3")
+    alike.start("3")
+    alike.wait_voting("3")
+
+
+def test_removed_members_come_back_on_their_old_directories(alike: Alike) -> None:
+    """4 is removed while it runs, 5 while it is stopped."""
+    alike.start("4", "5")
+    for name in ("4", "5"):
+        alike.change("member_add", name)
+    alike.wait_voting("4", "5")
+    alike.stop("5")
+    alike.change("member_remove", "5")
+    alike.change("member_remove", "4")
+    assert alike.wait("4") == ExitCode.REMOVED
+    alike.change("member_add", "5")
+    alike.start("4", "5")
+    alike.wait_unready("4", "dkvctl member add 4")
+    alike.change("member_add", "4")
+    alike.wait_voting("4", "5")
+    for name in ("4", "5"):
+        assert alike.former(name) == ["1"]
+        assert (alike.data_dir(name) / "former/1/log.db").exists()
+
+
+def test_founders_that_were_all_removed_never_found_again(alike: Alike) -> None:
+    """With empty directories, the three would be unanimous."""
+    alike.start("4")
+    alike.change("member_add", "4")
+    alike.wait_voting("4")
+    alike.change("leader_transfer", "4")
+    for name in FOUNDERS:
+        with alike.client("4") as kv:
+            kv.ask("member_remove", name=name)
+        assert alike.wait(name) == ExitCode.REMOVED
+    alike.start(*FOUNDERS)
+    for name in FOUNDERS:
+        alike.wait_unready(name, "waits to join")
