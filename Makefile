@@ -11,15 +11,15 @@ DEV := $(VENV)/.ready-dev
 DRAW := $(VENV)/.ready-bench
 
 .PHONY: help run test test-system test-long sim mutants chaos check certs format clean
-.PHONY: compose-up compose-test compose-down
-.PHONY: bindings docs-tables kubernetes-yaml
+.PHONY: compose-up compose-test compose-down kubernetes-yaml kubernetes-test
+.PHONY: bindings docs-tables
 .PHONY: bench bench-check bench-scale bench-tail bench-plots wheel compiled
 
 FROM ?= 1
 SEEDS ?= 300
 
 help:  ## Show this.
-	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
+	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 17
 
 run: $(READY)  ## Start a secured three-node cluster on this machine (Ctrl-C stops it).
 	@$(BIN)/dkv local
@@ -81,6 +81,10 @@ kubernetes-yaml:  ## Render kubernetes/dkv.yaml from the chart, and give the cha
 	@plain=$$(helm template dkv kubernetes/dkv --no-hooks) && printf '%s\n' \
 		'# Three nodes of dkv, for any namespace: see docs/kubernetes.md. `make kubernetes-yaml` writes this file.' \
 		"$$plain" >kubernetes/dkv.yaml
+
+kubernetes-test: $(DEV)  ## The chart on a real Kubernetes, under load (15 minutes): TESTS=word.
+	@test -n "$(KUBE_CLUSTER)" || sh tests/system/kubernetes/cluster.sh check
+	@$(BIN)/python -m pytest tests/system/kubernetes -vv -s -rsf --timeout 1200 -k "$(TESTS)"
 
 docs-tables: $(READY)  ## Write the documents' tables of options, metrics, log reasons and codes.
 	@$(BIN)/python -m tests.docs_tables

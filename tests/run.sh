@@ -48,7 +48,7 @@ real_processes() {
     # One fixture runs all cases of a file, so one worker gets the whole file.
     suite "conformance kit" 2 --dist loadfile tests/system/conformance
     suite "real processes" 2 tests/system tests/golden --ignore tests/system/conformance \
-        --ignore tests/system/chaos --ignore tests/system/compose
+        --ignore tests/system/chaos --ignore tests/system/compose --ignore tests/system/kubernetes
     suite "real processes under faults" 0 tests/system/chaos
 }
 

@@ -149,7 +149,9 @@ class _Workload:
             count = 0
             while time.monotonic() < until:
                 count += 1
-                await _one(recorder, rng, rng.choice(self._keys), b"%d.%d" % (number, count))
+                await random_operation(
+                    recorder, rng, rng.choice(self._keys), b"%d.%d" % (number, count)
+                )
                 await asyncio.sleep(rng.uniform(0, _PAUSE_S))
 
     async def _clean_up(self) -> None:
@@ -160,7 +162,7 @@ class _Workload:
             note(f"warning: the keys under {shown(self._prefix)} were not deleted: {error}")
 
 
-async def _one(recorder: AsyncRecorder, rng: Random, key: bytes, value: bytes) -> None:
+async def random_operation(recorder: AsyncRecorder, rng: Random, key: bytes, value: bytes) -> None:
     """Read, write, or read and then write conditionally. No value is written twice."""
     pick = rng.random()
     if pick < 0.3:

@@ -1,0 +1,23 @@
+# The pod in which the load and dkvctl run. The test puts in the image.
+apiVersion: v1
+kind: Pod
+metadata: {name: client}
+spec:
+  terminationGracePeriodSeconds: 0
+  securityContext:
+    runAsNonRoot: true
+    fsGroup: 10001
+    seccompProfile: {type: RuntimeDefault}
+  containers:
+    - name: client
+      image: IMAGE
+      command: [sleep, infinity]
+      env:
+        - {name: DKVCTL_ENDPOINT, value: "dkv-peers:3000"}
+        - {name: DKVCTL_CERTS, value: /certs}
+      securityContext:
+        allowPrivilegeEscalation: false
+        capabilities: {drop: [ALL]}
+      volumeMounts: [{name: certs, mountPath: /certs}]
+  volumes:
+    - {name: certs, secret: {secretName: dkv-admin, defaultMode: 0440}}

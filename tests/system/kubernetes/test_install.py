@@ -1,0 +1,36 @@
+"""From nothing to a put, as docs/kubernetes.md says, and the view from outside the cluster."""
+
+import json
+import time
+
+from tests.system.kubernetes.load import checked_load
+from tests.system.kubernetes.namespace import FOUNDERS, Namespace
+
+
+def test_three_commands_lead_to_a_put_and_helm_test_passes(dkv: Namespace) -> None:
+    began = time.monotonic()
+    dkv.apply_secrets()
+    dkv.install_chart()
+    dkv.ctl("put", "greeting", "hello")
+    print(f"  from nothing to a put: {time.monotonic() - began:.1f} s")
+    assert dkv.ctl("get", "greeting") == "hello"
+    dkv.start_client()
+    with checked_load(dkv) as load, load.step("helm test"):
+        assert "Succeeded" in dkv.helm("test", "dkv")
+    assert load.failed_puts() == []
+
+
+def test_status_through_one_outside_address_ends_with_0(dkv: Namespace) -> None:
+    dkv.install("outside.enabled=true", "outside.type=NodePort")
+    ports = dkv.kubectl("get", "services", "-o", "jsonpath={..nodePort}")
+    [port] = ports.split()
+    outside = ("--endpoint", f"{dkv.cluster.node_address()}:{port}", "--certs", "certs")
+    with checked_load(dkv) as load:
+        with load.step("put and get from outside"):
+            dkv.ctl_outside(*outside, "put", "greeting", "hello")
+            assert dkv.ctl_outside(*outside, "get", "greeting") == "hello"
+        with load.step("status from outside"):
+            rows = dkv.ctl_outside(*outside, "status", "-o", "jsonl").splitlines()
+        with load.step("health from outside"):
+            dkv.ctl_outside(*outside, "health")
+    assert tuple(json.loads(row)["node"] for row in rows) == FOUNDERS

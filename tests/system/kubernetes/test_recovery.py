@@ -1,0 +1,76 @@
+"""A lost volume, and a restore from a backup, as docs/kubernetes.md says."""
+
+import json
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+from tests.system.kubernetes.load import checked_load
+from tests.system.kubernetes.namespace import FOUNDERS, Namespace, eventually
+
+
+def test_a_pod_that_lost_its_volume_waits_for_one_command(dkv: Namespace) -> None:
+    dkv.install()
+    with checked_load(dkv) as load:
+        lost, _term = dkv.leader()
+        uid = dkv.uid(lost)
+        with load.step(f"{lost}, which leads, is deleted with its volume"):
+            dkv.kubectl("delete", f"pvc/data-{lost}", f"pod/{lost}")
+            eventually(lambda: "member replace" in dkv.kubectl("logs", lost), "it says what to do")
+        assert dkv.uid(lost) != uid
+        assert not dkv.get("pod", lost)["status"]["containerStatuses"][0]["ready"]
+        with load.step("dkvctl member replace"):
+            dkv.ctl("member", "replace", lost, "--yes")
+            dkv.wait_replaced(lost, uid)
+    assert dkv.restarts(lost) == 0
+    assert load.failed_puts() == []
+
+
+def _back_up(dkv: Namespace, job: str) -> None:
+    dkv.kubectl("create", "job", job, "--from=cronjob/dkv-backup")
+    dkv.kubectl("wait", "--for=condition=Complete", f"job/{job}", "--timeout=300s")
+
+
+def _fetch_only_backup(dkv: Namespace, to: Path) -> None:
+    admin = ("exec", "deploy/dkv-admin", "--")
+    [name] = [name for name in dkv.kubectl(*admin, "ls").split() if name != "lost+found"]
+    with to.open("wb") as file:
+        dkv.kubectl(*admin, "cat", name, capture_output=False, stdout=file)
+
+
+def _restore(dkv: Namespace, backup: Path) -> None:
+    until = datetime.now(UTC) + timedelta(hours=1)
+    dkv.apply_secrets()
+    dkv.install_chart(f"restore.until={until:%Y-%m-%dT%H:%M:%SZ}", wait=False)
+    for pod in FOUNDERS:
+        eventually(lambda pod=pod: dkv.kubectl("logs", pod, "-c", "restore"), f"{pod} waits")
+        with backup.open("rb") as file:
+            dkv.kubectl("attach", "-i", pod, "-c", "restore", stdin=file)
+    dkv.wait_rollout()
+
+
+def test_the_cronjobs_backup_is_restored_into_a_new_namespace(
+    new_namespace: Callable[[], Namespace], tmp_path: Path
+) -> None:
+    backup, old = tmp_path / "backup.dkv", new_namespace()
+    old.install("backup.enabled=true", "backup.keep=1", "backup.schedule=0 0 29 2 *")
+    with checked_load(old) as load:
+        with load.step("a backup"):
+            _back_up(old, "first")
+        acknowledged = load.acknowledged()
+        with load.step("another backup, which replaces the first"):
+            _back_up(old, "second")
+    _fetch_only_backup(old, backup)
+    old.delete()
+
+    new = new_namespace()
+    _restore(new, backup)
+    new.start_client()
+    with checked_load(new) as load, load.step("restore.until is taken away"):
+        new.upgrade("restore.until=")
+        new.wait_rollout()
+    items = map(json.loads, new.ctl("list", "load/", "-o", "jsonl").splitlines())
+    restored = {item["key"]: item["value"] for item in items}
+    print(f"  {len(acknowledged):,} keys were acknowledged before the backup")
+    assert acknowledged
+    assert {key: restored.get(key) for key in acknowledged} == acknowledged

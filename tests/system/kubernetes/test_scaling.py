@@ -1,0 +1,40 @@
+"""Helm changes the members. `kubectl scale` changes only how many of them run."""
+
+import json
+
+from tests.system.kubernetes.load import checked_load
+from tests.system.kubernetes.namespace import FOUNDERS, Namespace
+
+
+def _voters(dkv: Namespace) -> list[str]:
+    members = [json.loads(line) for line in dkv.ctl("member", "list", "-o", "jsonl").splitlines()]
+    assert {member["role"] for member in members} == {"leader", "voter"}
+    return sorted(member["name"] for member in members)
+
+
+def test_helm_scales_from_3_to_5_to_3_to_5_on_kept_volumes(dkv: Namespace) -> None:
+    dkv.install()
+    volumes = set()
+    with checked_load(dkv) as load:
+        for replicas in (5, 3, 5):
+            with load.step(f"helm upgrade --set replicas={replicas}"):
+                dkv.upgrade(f"replicas={replicas}")
+            assert _voters(dkv) == [f"dkv-{n}" for n in range(replicas)]
+            dkv.wait_healthy()
+            volumes.add(dkv.get("pvc", "data-dkv-4")["spec"]["volumeName"])
+    assert len(volumes) == 1
+    assert load.failed_puts() == []
+
+
+def test_kubectl_scales_from_3_to_2_to_3_and_changes_no_member(dkv: Namespace) -> None:
+    dkv.install()
+    with checked_load(dkv) as load:
+        with load.step("kubectl scale --replicas=2"):
+            dkv.kubectl("scale", "statefulset/dkv", "--replicas=2")
+            dkv.kubectl("wait", "--for=delete", "pod/dkv-2", "--timeout=120s")
+        assert _voters(dkv) == list(FOUNDERS)
+        with load.step("kubectl scale --replicas=3"):
+            dkv.kubectl("scale", "statefulset/dkv", "--replicas=3")
+            dkv.wait_rollout()
+    assert _voters(dkv) == list(FOUNDERS)
+    assert load.failed_puts() == []
