@@ -341,7 +341,7 @@ class Probe(NamedTuple):
 
 # What a line of the node's log is about. `make docs-tables` copies the comments.
 Reason = Literal[
-    "certificate",  # a certificate ends soon or has ended, a file was ignored, or the clock is late
+    "certificate",  # a certificate is renewed or ends, a file is not used, or the clock is late
     "connections_full",  # so many clients are connected that new ones are refused
     "disk_replaced",  # a member came with another disk; `QUORUM LOST` if a majority is now lost
     "disk_stalled",  # this node gave up leadership, because its disk took seconds for a write

@@ -53,6 +53,34 @@ def test_renewed_certificates_count_without_a_signal(place: Place) -> None:
     assert keys_of(place.credentials.keys) == keys_of(before)
 
 
+def looks(place: Place) -> list[bool]:
+    return [place.credentials.have_files_changed() for _ in range(2)]
+
+
+def test_a_change_counts_once_it_has_ended_and_is_reported_once(place: Place) -> None:
+    assert looks(place) == [False, False]
+    (place.path / "n1.key").write_bytes(b"")
+    assert looks(place) == [False, True]
+    with pytest.raises(CertificateError):
+        place.credentials.use_renewed()
+    assert looks(place) == [False, False]
+
+
+def test_files_that_a_signal_had_read_are_no_change(place: Place) -> None:
+    with place.open() as folder:
+        folder.rekey("n1")
+    place.credentials.reload()
+    assert looks(place) == [False, False]
+
+
+def test_the_certificate_of_a_further_node_is_no_obstacle(place: Place) -> None:
+    with place.open() as folder:
+        folder.certify("n3", "node")
+    assert looks(place) == [False, True]
+    place.credentials.use_renewed()
+    assert "of n3" in place.ends
+
+
 @pytest.mark.parametrize("name", ["n1", "n2", "server"])
 def test_other_keys_wait_for_a_signal_because_they_end_connections(place: Place, name: str) -> None:
     before = place.credentials.keys
