@@ -17,6 +17,7 @@ class Serving:
 
     def __init__(self, turn: Turn) -> None:
         self._turn, self.is_served = turn, False
+        self.is_starting = True  # it has not served since its start
         self._since_us = 0  # since when clients are not served
         self._reminder: Reminder | None = None  # set while clients are not served
         self._is_open = False  # whether the last log line about it said that clients are served
@@ -30,8 +31,9 @@ class Serving:
         names = ", ".join(self._turn.led.waiting)
         if not self._turn.led.opened:
             return Code.FORMING, f"it waits for {names or 'a leader'}"
-        why = f" and hears nothing of {names}" if names else ": one is being elected"
-        return Code.NO_LEADER, f"it knows no leader{why}"
+        why = " yet" if self.is_starting else ": one is being elected"
+        why = f" and hears nothing of {names}" if names else why
+        return Code.NOT_READY if self.is_starting else Code.NO_LEADER, f"it knows no leader{why}"
 
     def leader_changed(self, before: LeaderChanged) -> None:
         """Log what has changed."""
@@ -46,7 +48,7 @@ class Serving:
             message = f"all members know feature level {led.level}: older versions are refused now"
             self._turn.log("info", "level", message)
         if self.is_served:
-            self._reminder = None
+            self._reminder, self.is_starting = None, False
             if not self._is_open:
                 self._is_open = True
                 self._turn.log("info", "open", "the cluster serves clients")

@@ -559,6 +559,8 @@ class Core:
     def _back_off(self, group: CallGroup, endpoint: int, error: RequestError) -> None:
         if error.retry == "other":
             group.avoid = endpoint
+        if error.retry == "other" or error.code in (Code.FORMING, Code.NO_LEADER):
+            self.nodes.doubt(endpoint)
         if error.retry == "same" and group.tries < 3:
             self._pause(group, 1 * MS)
         else:

@@ -1,7 +1,8 @@
-"""What a node logs about whether it serves clients."""
+"""What a node tells its log and its clients about whether it serves."""
 
-from dkv.limits import SECOND
-from tests.harness.world import World
+from dkv.letters.messages import PreVoted
+from dkv.limits import MS, SECOND
+from tests.harness.world import World, everything
 
 
 def lines(world: World, name: str, reason: str) -> list[str]:
@@ -39,3 +40,35 @@ def test_a_change_of_leader_is_not_logged_as_an_interruption() -> None:
     for name in world.running():
         assert lines(world, name, "open") == ["the cluster serves clients"]
         assert lines(world, name, "waiting") == []
+
+
+def test_a_node_that_has_started_and_found_no_leader_sends_clients_to_another_at_once() -> None:
+    world = World(seed=5)
+    leader = world.serve()
+    assert world.put(leader, b"k", b"v").ok
+    world.run(5 * SECOND)
+    late = next(name for name in world.names if name != leader)
+    world.cut(late)
+    world.restart(late)
+    world.run(100 * MS)
+    for op, values in (("put", {"key": b"k", "value": b"w"}), ("get", {"key": b"k"})):
+        told = world.reply(world.ask(late, op, **values), 10 * MS)
+        assert (told.code, told.applied, told.error["retry"]) == ("not_ready", "no", "other")
+    assert world.get(late, b"k", serializable=True).found.value == b"v"
+    world.heal()
+    world.run_until(world.is_serving)
+    assert world.put(late, b"k", b"w").ok
+
+
+def test_a_node_that_has_served_keeps_a_write_until_the_election_has_ended() -> None:
+    world = World(seed=6)
+    leader = world.serve()
+    other = next(name for name in world.names if name != leader)
+    world.peer_filter = lambda _a, _b, letter: not isinstance(letter, PreVoted)
+    world.crash(leader)
+    world.run_until(lambda: world.nodes[other].raft.role.leader is None)
+    world.run(MS)
+    asked = world.ask(other, "put", key=b"k", value=b"v")
+    world.run(100 * MS)
+    world.peer_filter = everything
+    assert world.reply(asked).ok

@@ -681,6 +681,16 @@ def test_a_stopping_leader_is_not_asked_next() -> None:
     assert table.take("put").endpoint != sent.endpoint
 
 
+@pytest.mark.parametrize("code", [Code.NOT_READY, Code.FORMING, Code.NO_LEADER])
+def test_a_former_leader_that_has_restarted_does_not_get_every_write_first(code: Code) -> None:
+    table = ClientHarness()
+    table.core.nodes.leader = NODES[1]
+    first = table.put()
+    assert first.endpoint == 1
+    table.refuse(first, code)
+    assert len({table.put().endpoint for _ in NODES}) > 1
+
+
 # -- calls that end early ------------------------------------------------------------------------
 def test_a_core_that_ends_says_of_each_call_whether_it_may_have_happened() -> None:
     table = ClientHarness()
