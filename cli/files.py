@@ -17,7 +17,7 @@ import fcntl
 import os
 import stat
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO
@@ -82,7 +82,7 @@ def _growing(target: str, replace: bool, mode: int) -> Iterator[IO[bytes]]:
     if os.path.lexists(target) and not replace:
         raise FileExistsError
     folder, name = os.path.split(target)
-    _remove_abandoned(folder, name)
+    remove_abandoned(folder, lambda found: found == name[:_NAME_LETTERS])
     draft = f"{folder}/{name[:_NAME_LETTERS]}.{os.urandom(4).hex()}{_PARTIAL}"
     try:
         handle = _make_draft(draft, mode)
@@ -114,12 +114,12 @@ def _make_draft(draft: str, mode: int) -> int:
         os.close(handle)  # another run deleted it as abandoned before it was locked
 
 
-def _remove_abandoned(folder: str, name: str) -> None:
-    """Delete temporary files for this name that no run is writing: their runs were killed."""
-    prefix = f"{name[:_NAME_LETTERS]}."
+def remove_abandoned(folder: str, is_meant: Callable[[str], object]) -> None:
+    """Delete temporary files that no run is writing: their runs were killed. `is_meant` chooses
+    them by the first 50 letters of their final names. Raises `OSError`."""
     for found in os.listdir(folder):
-        middle = found.removeprefix(prefix).removesuffix(_PARTIAL)
-        if found != f"{prefix}{middle}{_PARTIAL}" or len(middle) != 8:
+        name, _dot, middle = found.removesuffix(_PARTIAL).rpartition(".")
+        if not found.endswith(_PARTIAL) or len(middle) != 8 or not is_meant(name):
             continue
         with suppress(OSError):  # it is locked, or has just got its final name
             handle = os.open(f"{folder}/{found}", os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC)

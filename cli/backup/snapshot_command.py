@@ -4,6 +4,7 @@ Owns: the order in which parts are requested, and what is shown. Any node can se
 The format of a backup is in `dkv.cli.backup.file_format`.
 """
 
+import os
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,10 +14,11 @@ import click
 from rich.filesize import decimal
 
 from dkv.cli.backup.file_format import BackupReader, Contents, examine, origin_of, save_backup
+from dkv.cli.backup.rotation import Rotation
 from dkv.cli.ctl.options import Choices, Group
 from dkv.cli.files import is_output, writing
-from dkv.cli.output import Record, beside, counted, emit, note
-from dkv.cli.parameter_types import FILE
+from dkv.cli.output import Record, beside, counted, emit, note, now_ms
+from dkv.cli.parameter_types import FILE, PLACE
 from dkv.cli.progress import Bar
 from dkv.client import Client
 from dkv.host.files import name_of, reading
@@ -34,24 +36,41 @@ def snapshot() -> None:
 
 # -- save ----------------------------------------------------------------------------------------
 @snapshot.command()
-@click.argument("file", type=FILE)
+@click.argument("file", type=PLACE)
 @click.option("--force", is_flag=True, help="Replace FILE if it exists.")
+@click.option(
+    "--keep",
+    type=click.IntRange(1),
+    metavar="N",
+    help="FILE is a folder: save into it, and keep the newest N backups of this cluster there.",
+)
 @click.pass_obj
-def save(run: Choices, file: Path, force: bool) -> None:
+def save(run: Choices, file: Path, force: bool, keep: int | None) -> None:
     """Save all keys, with their history, to FILE. Needs a certificate with the role admin.
 
     If FILE is -, it goes to standard output. The backup has the data of one moment, even if the
     cluster is written to meanwhile. The file appears only when it is complete and has passed the
     checks of `inspect`. It holds every key and value, so keep it as safe as the nodes.
 
+    With --keep, the file's name has the time in UTC and a part of the cluster's id. Older files
+    with such names are deleted only after the new one is complete.
+
     If the cluster has no majority, add --read-level serializable --pin to save the data of the one
     node in --endpoint.
     """
-    with run.client() as kv, writing(file, replace=force, otherwise="use --force") as stream:
-        first = kv.snapshot_part()
-        origin = origin_of(first["of"], time.time_ns() // 1_000_000)
-        with Bar() as bar:
-            saved = save_backup(stream, origin, _parts(kv, first, bar))
+    is_folder = os.path.isdir(file) and not is_output(file)
+    if keep and not is_folder:
+        raise click.UsageError(f"--keep needs a folder that exists, and {file} is none")
+    if is_folder and not keep:
+        raise click.UsageError(f"{file} is a directory: name a file in it, or add --keep N")
+    with run.client() as kv:
+        rotation = Rotation(file, kv.snapshot_part()["of"]["cluster"], now_ms()) if keep else None
+        if rotation:
+            rotation.remove_unfinished()
+            file = rotation.path
+        with writing(file, replace=force, otherwise="use --force") as stream, Bar() as bar:
+            first = kv.snapshot_part()
+            saved = save_backup(stream, origin_of(first["of"], now_ms()), _parts(kv, first, bar))
     facts = {"file": str(file), "versions": saved.versions, "bytes": saved.size}
     place = "standard output" if is_output(file) else file
     message = f"{place}: {counted(saved.versions, 'version')}, {decimal(saved.size)}"
@@ -60,6 +79,8 @@ def save(run: Choices, file: Path, force: bool) -> None:
             run.form, {**facts, "hash": saved.digest.hex()}, f"{message}, hash {saved.digest.hex()}"
         )
     _warn_of_orphans(saved)
+    for old in rotation.remove_old(keep) if rotation and keep else ():
+        note(f"{old}: deleted")
 
 
 def _parts(kv: Client, part: dict[str, Any], bar: Bar) -> Iterator[list[VersionTuple]]:

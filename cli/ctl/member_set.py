@@ -13,7 +13,8 @@ The order keeps as many voters up as possible:
 
 import time
 from collections.abc import Callable, Iterator, Set
-from typing import Any, NamedTuple
+from functools import partial
+from typing import Any, NamedTuple, TypeVar
 
 from dkv.cli.ctl import health_rules, member_preview
 from dkv.cli.ctl.fresh_survey import fresh_survey
@@ -25,6 +26,7 @@ from dkv.limits import MEMBERS_MAX
 _POLL_S = 0.3
 _HEARD_S = 5.0  # how long the leader may take to hear each member again, or to give it up
 _RESULT = {"member_add": "is invited", "member_promote": "votes", "member_remove": "is removed"}
+T = TypeVar("T")
 
 
 class Change(NamedTuple):
@@ -97,6 +99,16 @@ def _changes(survey: dict[str, Any], wanted: Set[str], *, waits: bool) -> Iterat
         yield Change(op, name, dict(votes))
 
 
+def _attempt(do: Callable[..., T], *arguments: Any) -> T | RequestError:
+    """Return the result of `do`, or an error that may pass. Other errors are raised."""
+    try:
+        return do(*arguments)
+    except (Denied, Invalid):
+        raise
+    except RequestError as error:
+        return error
+
+
 class MemberSetter:
     """`ask` is `Client.ask`. `timeout_s` holds for `plan`, and again for `carry_out`. `waits`:
     whether the wanted members must vote, or only be invited. `say` gets a line for each change, and
@@ -118,35 +130,35 @@ class MemberSetter:
         self._give_up_s = now_s() + timeout_s
         self._reason = ""
 
+    def is_so_without_a_leader(self) -> bool:
+        """Wait until any node answers. Return whether no leader does, and that node knows just the
+        wanted members, apart from invitations. So the outage that a rollback should end does not
+        hold it up."""
+        while isinstance(known := _attempt(self._ask, "members"), RequestError):
+            self._wait(f"no node answers ({known})", Exit.UNAVAILABLE)
+        is_so = {member["name"] for member in known["members"]} == self._wanted
+        return is_so and isinstance(_attempt(self._ask, "member_list"), RequestError)
+
     def plan(self) -> Plan:
         """Wait for a leader, and return the plan. Raises `Ended` after the timeout, and `Denied` or
         `Invalid` at once."""
+        ask = partial(self._ask, "member_list")
         while True:
-            try:
-                survey = fresh_survey(
-                    lambda: self._ask("member_list"), _HEARD_S, self._now_s, self._sleep
-                )
-            except (Denied, Invalid):
-                raise
-            except RequestError as error:
-                self._wait(f"no leader answers ({error})", Exit.UNAVAILABLE)
-                continue
-            if not survey["pending"]:
+            survey = _attempt(fresh_survey, ask, _HEARD_S, self._now_s, self._sleep)
+            if isinstance(survey, RequestError):
+                self._wait(f"no leader answers ({survey})", Exit.UNAVAILABLE)
+            elif survey["pending"]:
+                self._wait("a change of the members is not committed yet", Exit.UNAVAILABLE)
+            else:
                 return Plan(survey, list(_changes(survey, self._wanted, waits=self._waits)))
-            self._wait("a change of the members is not committed yet", Exit.UNAVAILABLE)
 
     def carry_out(self) -> None:
         """Make changes until none is left. While the rest of the way would lose the quorum, wait.
         Raises like `plan`."""
         self._give_up_s = self._now_s() + self._timeout_s
         while (plan := self.plan()).changes:
-            try:
-                reason = plan.objection or self._make(plan.changes[0], plan.survey)
-            except (Denied, Invalid):
-                raise
-            except RequestError as error:
-                reason = str(error)
-            self._wait(reason, Exit.UNMET)
+            reason = plan.objection or _attempt(self._make, plan.changes[0], plan.survey)
+            self._wait(str(reason), Exit.UNMET)
         members = plan.survey["members"]
         self._say(f"the members are {', '.join(member['name'] for member in members)}")
         for member in members:

@@ -14,9 +14,12 @@ from dkv.cli.exit_codes import Ended, Exit
 from dkv.cli.output import note
 from dkv.client import AsyncClient, Denied, RequestError
 from dkv.errors import Code, Misconfigured
+from dkv.host.resolver import Resolver
 from dkv.ids import parse_address
 
 _REFRESH_S = 1.0
+_REACH_S = 1.0  # for a look-up and a TCP connection
+_POLL_S = 0.01
 T = TypeVar("T")
 
 
@@ -50,6 +53,20 @@ async def ask_each(
 
     found = list(dict.fromkeys(addresses))
     return dict(zip(found, await asyncio.gather(*map(ask_one, found)), strict=True))
+
+
+async def out_of_reach(addresses: Iterable[str]) -> dict[str, str]:
+    """The addresses to which this machine gets no TCP connection, each with the reason. Takes a
+    second at most, whereas a client tries until its deadline."""
+    resolver, give_up_s = Resolver(), time.monotonic() + _REACH_S
+    searches = {
+        a: resolver.search(parse_address(a), "", test=True, stay=False) for a in set(addresses)
+    }
+    while time.monotonic() < give_up_s and not all(s.has_ended for s in searches.values()):
+        await asyncio.sleep(_POLL_S)
+    found = {address: search.found for address, search in searches.items()}
+    reasons = {address: f.why_not if f else "no answer" for address, f in found.items()}
+    return {address: why for address, why in reasons.items() if why}
 
 
 async def survey_of(kv: AsyncClient) -> dict[str, dict[str, Any]]:

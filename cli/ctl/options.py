@@ -194,7 +194,8 @@ def _cluster_options() -> list[click.Option]:
         _option(
             "--certs",
             type=FOLDER,
-            help="A folder with admin.cert, admin.key and trust; stands for the next three.",
+            help="A folder with admin.cert, admin.key and trust, instead of --cert, --key and "
+            "--cacert.",
         ),
         _option("--cert", type=FILE, help="The certificate that identifies you."),
         _option("--key", type=FILE, help="The key of your certificate."),

@@ -52,6 +52,7 @@ COMMANDS = {  # and their arguments
     "top": "--once",
     "health": "",
     "health --live": "",
+    "health --may-stop": "n1",
     "health --ready": "",
     "leader show": "",
     "leader transfer": "",

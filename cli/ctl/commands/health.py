@@ -6,10 +6,10 @@ Owns: which node is asked what, and the exit code. What counts as a problem is i
     --ready    it answers a linearizable read: clients may use it
     (neither)  the whole cluster: there is a leader; every member is up, does not lag, can do its
                work and votes if it should; and how many more members may fail
+    --may-stop a majority of the voters is up and has caught up without the named members
 """
 
 import asyncio
-from collections.abc import Iterable
 from typing import Any
 
 import click
@@ -17,6 +17,7 @@ import click
 from dkv.cli.ctl import health_rules, member_preview
 from dkv.cli.ctl.commands.status import WRONG_CLOCK, problem_of, rows_of
 from dkv.cli.ctl.fresh_survey import fresh_survey
+from dkv.cli.ctl.node_set import client_address, out_of_reach
 from dkv.cli.ctl.options import Choices, SharedOptions
 from dkv.cli.exit_codes import Ended, Exit
 from dkv.cli.output import emit
@@ -32,25 +33,38 @@ _TIMEOUT_S = 2.0  # for each node's own status
     is_flag=True,
     help="Check only whether the node at --endpoint serves linearizable reads.",
 )
+@click.option(
+    "--may-stop",
+    multiple=True,
+    metavar="NAME",
+    help="Check only whether the cluster can go on writing without this member, for example before "
+    "a drain. Can be given several times.",
+)
 @click.pass_obj
-def health(run: Choices, live: bool, ready: bool) -> None:
+def health(run: Choices, live: bool, ready: bool, may_stop: tuple[str, ...]) -> None:
     """Check whether the cluster is healthy, and how many more nodes may fail.
 
     Exits with 0 if it is, otherwise with 8 and the problems.
     """
     if live and ready:
         raise click.UsageError("--live excludes --ready: give one of them")
+    if may_stop and (live or ready):
+        raise click.UsageError("--may-stop excludes --live and --ready: give one of them")
     if live or ready:
         run.pin = True
     with run.client() as kv:
         try:
-            message, record, problems = (
-                _live(kv) if live else _ready(kv) if ready else _whole(run, kv)
-            )
+            if live or ready:
+                message, record, problems = _live(kv) if live else _ready(kv)
+            else:
+                survey = fresh_survey(
+                    lambda: kv.ask("member_list"), run.client_options()["timeout"]
+                )
+                message, record, problems = (
+                    without(survey, set(may_stop)) if may_stop else _whole(run, survey)
+                )
         except RequestError as error:
-            problems = (
-                [] if live or ready else _own_problems(run, run.client_options()["endpoints"])
-            )
+            problems = [] if live or ready else _own_problems(run, [])
             raise Ended("; ".join(problems) or str(error), Exit.UNHEALTHY) from error
     emit(run.form, record, message)
     if problems:
@@ -70,17 +84,41 @@ def _ready(kv: Client) -> tuple[str, dict[str, Any], list[str]]:
     return "it serves", {"ready": True}, []
 
 
-def _whole(run: Choices, kv: Client) -> tuple[str, dict[str, Any], list[str]]:
+def without(survey: dict[str, Any], names: set[str]) -> tuple[str, dict[str, Any], list[str]]:
+    """Judge whether these members may stop now. Raises `Ended` for a name that no member has."""
+    for name in sorted(names):
+        if objection := member_preview.objection_to_changing(survey, name):
+            raise Ended(objection, Exit.NOT_FOUND)
+    lagging = {
+        m["name"] for m in survey["members"] if health_rules.lag_problem(m["lag_entries"] or 0)
+    }
+    votes = member_preview.votes(survey)
+    step = member_preview.step("", {n: up and n not in names | lagging for n, up in votes.items()})
+    who = ", ".join(sorted(names))
+    message = (
+        f"without {who}, {step.alive} of {len(votes)} voters are up and have caught up; "
+        f"{step.majority} are needed"
+    )
+    record = {
+        "may_stop": step.spare >= 0,
+        "voters": len(votes),
+        "alive": step.alive,
+        "majority": step.majority,
+    }
+    return (
+        message,
+        record,
+        [] if step.spare >= 0 else [f"{who} may not stop: writes would stand still"],
+    )
+
+
+def _whole(run: Choices, survey: dict[str, Any]) -> tuple[str, dict[str, Any], list[str]]:
     """The leader's view of all members, and the own status of those that it sees as healthy."""
-    survey = fresh_survey(lambda: kv.ask("member_list"), run.client_options()["timeout"])
     up = member_preview.votes(survey)
     step = member_preview.Step("now", tuple(up), sum(up.values()))
     seen = {m["name"]: health_rules.seen_by_leader(m) for m in survey["members"]}
     problems = [f"{name} {message}" for name, message in seen.items() if message]
-    well = [m["client_address"] for m in survey["members"] if not seen[m["name"]]]
-    problems += _own_problems(
-        run, run.client_options()["endpoints"] if run.pin else filter(None, well)
-    )
+    problems += _own_problems(run, [m for m in survey["members"] if not seen[m["name"]]])
     record = {
         "leader": survey["leader"],
         "voters": len(up),
@@ -98,11 +136,21 @@ def _whole(run: Choices, kv: Client) -> tuple[str, dict[str, Any], list[str]]:
     return message, record, problems
 
 
-def _own_problems(run: Choices, addresses: Iterable[str]) -> list[str]:
-    """The problems that these nodes report themselves, and clocks that are wrong. A node that only
-    this machine cannot reach is not a problem of the cluster, because the leader hears it."""
+def _own_problems(run: Choices, well: list[dict[str, Any]]) -> list[str]:
+    """The problems that the `well` members report themselves, and clocks that are wrong. If there
+    are none, or with --pin, those of the nodes at the endpoints. A node that only this machine
+    cannot reach is not a problem of the cluster, because the leader hears it."""
     options = run.client_options()
     options["timeout"] = min(options["timeout"], _TIMEOUT_S)
-    rows = [row for row, _members in asyncio.run(rows_of(addresses, options))]
-    answering = [row for row in rows if not row["error"] or row["error"].startswith(WRONG_CLOCK)]
-    return [message for row in answering if (message := problem_of(row, ""))]
+    names = set() if run.pin else {member["name"] for member in well}
+    advertised = [client_address(member) for member in well if member["name"] in names]
+    addresses = [*options["endpoints"], *filter(None, advertised)]
+    away = asyncio.run(out_of_reach(addresses))
+    found = asyncio.run(rows_of((a for a in addresses if a not in away), options))
+    rows = [
+        row
+        for row, _members in found
+        if row["error"].startswith(WRONG_CLOCK)
+        or (row["node"] and (row["node"] in names or not names))
+    ]
+    return list(dict.fromkeys(message for row in rows if (message := problem_of(row, ""))))

@@ -177,14 +177,14 @@ def add(
         if not learner and member_preview.votes_already(survey, name):
             note(f"{name} is a voter already: nothing was changed")
             if not member_preview.votes(survey)[name]:
-                message = f"if its disk is lost, type `dkvctl member replace {name} {name}`"
+                message = f"if its disk is lost, type `dkvctl member replace {name}`"
                 note(f"{name} does not answer: start it, or, {message}")
             return
         if dry_run:
             steps = member_preview.adding(survey, name, learner=learner)
             _show(run, survey, steps, member_preview.objection_to_adding(survey, name))
             return
-        _invite(run, kv, survey, name, Place(peer_address, client_address), learner=learner)
+        _invite(kv, survey, name, Place(peer_address, client_address), learner=learner)
         _await(kv, name, "learner" if learner else "voter", timeout_s)
 
 
@@ -202,17 +202,15 @@ class Place(NamedTuple):
     client: str
 
 
-def _invite(
-    run: Choices, kv: Client, survey: dict[str, Any], name: str, place: Place, *, learner: bool
-) -> None:
+def _invite(kv: Client, survey: dict[str, Any], name: str, place: Place, *, learner: bool) -> None:
     """Invite a node, unless it was invited before, and print how to start it."""
     if member_preview.role_of(survey, name) not in ("learner", "invited"):
         fields = {"peer_address": place.peer, "client_address": place.client}
         survey = kv.ask("member_add", name=name, learner=learner, **fields)
-    _print_start_command(run, survey, name, place)
+    _say_how_to_start(survey, name, place)
 
 
-def _print_start_command(run: Choices, survey: dict[str, Any], name: str, place: Place) -> None:
+def _say_how_to_start(survey: dict[str, Any], name: str, place: Place) -> None:
     found = _member(survey, name)
     if found["role"] == "learner" and found["alive"]:
         note(f"{name} has joined and is catching up")
@@ -220,25 +218,18 @@ def _print_start_command(run: Choices, survey: dict[str, Any], name: str, place:
     invited = found["role"] == "invited"
     message = f"{name} is invited" if invited else f"A new disk may take the place of {name}'s disk"
     others = [m for m in survey["members"] if m["client_address"] and m["name"] != name]
-    addresses, insecure = [m["client_address"] for m in others], bool(run.target().insecure)
-    note(f"{message}. Start it with an empty data directory:")
-    note(starting(name, addresses, *place, insecure=insecure))
+    note(f"{message}. {how_to_start(name, [m['client_address'] for m in others], place)}")
 
 
-def starting(
-    name: str, addresses: list[str], peer_address: str, client_address: str, *, insecure: bool
-) -> str:
-    """The command that starts the new node. Words in capitals are for the user to fill in.
-    `addresses`: client addresses of other members."""
-    certificates = (
-        f"--peer-cert-file {name}.cert --peer-key-file {name}.key --peer-trusted-ca-file trust "
-        "--cert-file server.cert --key-file server.key --trusted-ca-file trust"
-    )
+def how_to_start(name: str, addresses: list[str], place: Place) -> str:
+    """What the new node needs, in words. `addresses`: client addresses of other members."""
+    host = parse_address(place.peer).host if place.peer else "HOST"
     return (
-        f"  dkv --name {name} --join {','.join(addresses) or 'HOST:PORT'} \\\n"
-        f"      --listen-peer-address {peer_address or 'HOST:2380'} "
-        f"--listen-client-address {client_address or 'HOST:3000'} \\\n"
-        f"      {'--insecure' if insecure else certificates}"
+        "If it runs and waits, as a pod does, it joins now. Otherwise start it with an empty data "
+        f"directory and the options of the other members, but with --name {name}.\n"
+        f"  If these options do not give it an address, add --host {host}\n"
+        "  If no node of --initial-cluster is a member any more, add "
+        f"--join {','.join(addresses) or 'HOST:PORT'}"
     )
 
 
@@ -283,7 +274,12 @@ def _await(kv: Client, name: str, role: str, timeout_s: float) -> None:
 # -- all members at once -------------------------------------------------------------------------
 @member.command(name="set")
 @click.argument("names", nargs=-1, required=True)
-@click.option("--no-wait", is_flag=True, help="Do not wait for the invited nodes to start.")
+@click.option(
+    "--no-wait",
+    is_flag=True,
+    help="Do not wait for the invited nodes to start. If the members are so already, no leader "
+    "is needed either.",
+)
 @click.option(
     "--wait",
     "timeout_s",
@@ -312,6 +308,9 @@ def set_members(
         raise click.UsageError(f"a cluster has at most {MEMBERS_MAX} members: give fewer names")
     with run.client() as kv:
         setter = MemberSetter(kv.ask, wanted, timeout_s, waits=not no_wait, say=note)
+        if no_wait and not dry_run and setter.is_so_without_a_leader():
+            note("no leader answers, but a node knows just these members: nothing was changed")
+            return
         plan = setter.plan()
         if dry_run:
             _show(run, plan.survey, plan.steps, plan.objection)
@@ -425,7 +424,7 @@ def update(
 
 @member.command()
 @click.argument("old")
-@click.argument("new")
+@click.argument("new", default="")
 @_peer
 @_client
 @_force
@@ -442,15 +441,16 @@ def replace(
     timeout_s: float,
     dry_run: bool,
 ) -> None:
-    """Replace the member OLD by the node NEW.
+    """Replace the lost disk of the member OLD, or the member by the node NEW.
+
+    With one name, the member may come back with an empty data directory; a node that waits with
+    one joins at once. If its old disk is still there, the member keeps it, and nothing changes.
 
     With two names, NEW is invited, catches up and votes; then OLD is removed.
 
-    Type the same name twice if the member has lost its disk. It can then start with an empty data
-    directory. If its old disk is still there, the member keeps it, and nothing changes.
-
     If the command is interrupted, type it again to continue.
     """
+    new = new or old
     if old != new and not timeout_s:
         raise click.UsageError(f"{old} is removed when {new} votes, so --wait cannot be 0")
     place = Place(peer_address, client_address)
@@ -467,21 +467,23 @@ def replace(
             raise Ended(objection, Exit.NOT_FOUND)
         if old == new:
             kv.ask("member_replace", name=old)
-            if _needs_disk(run, kv, new, place):
+            if _needs_disk(kv, new, _member(survey, old)["disk"], place):
                 _await(kv, new, "voter", timeout_s)
             return
         if not member_preview.votes_already(survey, new):
-            _invite(run, kv, survey, new, place, learner=False)
+            _invite(kv, survey, new, place, learner=False)
             _await(kv, new, "voter", timeout_s)
         kv.ask("member_remove", name=old, force=force)
         note(f"{old} is removed")
 
 
-def _needs_disk(run: Choices, kv: Client, name: str, place: Place) -> bool:
-    """Whether the member needs a new disk, or copies the data to one; prints what to do. Waits for
-    the answer, because a member that was killed a moment ago still counts as up."""
+def _needs_disk(kv: Client, name: str, disk: int, place: Place) -> bool:
+    """Whether the member needs another disk than `disk`, or has got one; prints what to do. Waits
+    for the answer, because a member that was killed a moment ago still counts as up."""
     for survey in _watch(kv, _DECIDED_S):
         found = _member(survey, name)
+        if found["disk"] != disk:  # a node that waited has joined already
+            return True
         if found["role"] in ("leader", "voter") and not found["promote"]:
             note(
                 f"{name} is up and keeps its disk: nothing was replaced. To replace a disk that "
@@ -489,7 +491,7 @@ def _needs_disk(run: Choices, kv: Client, name: str, place: Place) -> bool:
             )
             return False
         if found["role"] in ("invited", "learner") or not found["alive"]:
-            _print_start_command(run, survey, name, place)
+            _say_how_to_start(survey, name, place)
             return True
     message = f"no leader reports the state of {name}: type the same command again"
     raise Ended(message, Exit.UNAVAILABLE)

@@ -12,11 +12,12 @@ import click
 from rich.filesize import decimal
 
 from dkv.cli.ctl import health_rules
-from dkv.cli.ctl.node_set import ask_each, client_address, survey_of
+from dkv.cli.ctl.fresh_survey import fresh_survey
+from dkv.cli.ctl.node_set import ask_each, client_address, out_of_reach
 from dkv.cli.ctl.options import Choices, SharedOptions
 from dkv.cli.exit_codes import Ended, Exit
 from dkv.cli.output import Record, emit_rows, note
-from dkv.client import AsyncClient, RequestError
+from dkv.client import AsyncClient, Client, RequestError
 from dkv.errors import Code
 from dkv.letters.address import ACTOR_NAMES
 from dkv.security.dates import end_in_words
@@ -48,8 +49,9 @@ def status(run: Choices, actors: bool) -> None:
     """Show the state of every node.
 
     LAG is how many committed log entries a node has not applied yet. LOG and STATE are the sizes of
-    its files. Exits with 8 if a node cannot be reached or has a problem, by the same rules as
-    `dkvctl health`.
+    its files. Exits with 8 if a node does not answer or has a problem, by the same rules as
+    `dkvctl health`. If this machine cannot connect to a member that the leader hears, as from
+    outside a Kubernetes cluster, its row has only what the leader reports.
 
     With --actors, a line for each of the four parts (actors) of a node: the share of time in
     which it was BUSY since the node's start, the longest time it worked without a pause (LONGEST
@@ -62,6 +64,10 @@ def status(run: Choices, actors: bool) -> None:
     else:
         columns = (*_STATUS, "health") if run.form == "raw" else _STATUS
         emit_rows(run.form, rows, columns, _cells)
+    if hidden := [row for row in rows if row["out_of_reach"]]:
+        names, first = ", ".join(row["node"] for row in hidden), hidden[0]
+        why = f"{first['address']}: {first['out_of_reach']}"
+        note(f"For {names}, this is what the leader reports: this machine cannot connect ({why})")
     _warn_of_ends(rows)
     _note_holds(rows)
     unhealthy = [r for r in rows if r["health"] != "ok"]
@@ -94,14 +100,18 @@ def _note_holds(rows: list[Record]) -> None:
 # -- asking --------------------------------------------------------------------------------------
 async def _judged_rows(options: dict[str, Any]) -> list[Record]:
     """A row for each node. `health` combines the node's own status and the leader's view."""
-    rows, members = await asyncio.gather(_ask_all(options), _ask_leader(options))
+    first, survey = await asyncio.gather(
+        rows_of(options["endpoints"], options), asyncio.to_thread(_ask_leader, options)
+    )
+    rows = await _all_rows(first, survey, options)
+    members = {member["name"]: member for member in survey["members"]}
     for row in rows:
         member = members.get(row["node"])
         reported = health_rules.seen_by_leader(member) if member else ""
         row["health"] = (
             problem_of(row, reported or health_rules.lag_problem(row["lag"] or 0)) or "ok"
         )
-    return list(rows)
+    return rows
 
 
 def problem_of(row: Record, reported: str) -> str:
@@ -113,30 +123,63 @@ def problem_of(row: Record, reported: str) -> str:
     return f"{name} {message}" if message else ""
 
 
-async def _ask_leader(options: dict[str, Any]) -> dict[str, dict[str, Any]]:
-    async with AsyncClient(**{**options, "timeout": min(options["timeout"], _SURVEY_S)}) as kv:
-        return await survey_of(kv)
+def _ask_leader(options: dict[str, Any]) -> dict[str, Any]:
+    """The leader's view of the members; without members if no leader answers."""
+    try:
+        with Client(**{**options, "timeout": min(options["timeout"], _SURVEY_S)}) as kv:
+            return fresh_survey(lambda: kv.ask("member_list"), options["timeout"])
+    except RequestError:
+        return {"members": []}
 
 
-async def _ask_all(options: dict[str, Any]) -> list[Record]:
-    """A row for each node in `options`, and, without --pin, for each member that these know."""
-    first = await rows_of(options["endpoints"], options)
-    rows, known = [row for row, _members in first], [m for _row, found in first for m in found]
-    members = {} if options["pin"] else {m["name"]: client_address(m) for m in known}
-    missing = {n: a for n, a in members.items() if n not in {r["node"] for r in rows}}
-    asked = {r["address"] for r in rows}
-    if more := [a for a in missing.values() if a and a not in asked]:
+async def _all_rows(
+    first: list[tuple[Record, list[dict[str, Any]]]],
+    survey: dict[str, Any],
+    options: dict[str, Any],
+) -> list[Record]:
+    """A row for each endpoint's answer in `first`, and, without --pin, for each other member.
+
+    An endpoint may be a load balancer, behind which another member answers each time. So rows
+    belong to the names in the answers, and show the addresses that the members advertise."""
+    rows = [row for row, _members in first]
+    addresses = {m["name"]: client_address(m) for _row, known in first for m in known}
+    members = {} if options["pin"] else addresses
+    heard = {m["name"]: m for m in survey["members"] if m["alive"]}
+    others = {n: a for n, a in members.items() if a and a not in options["endpoints"]}
+    away = await out_of_reach(address for name, address in others.items() if name in heard)
+    more = {name: address for name, address in others.items() if address not in away}
+    answered = {row["node"] for row in rows}
+    if more.keys() - answered:
         # A lag compares answers of one moment, and a dead endpoint has delayed these by seconds.
-        again = await rows_of([*(r["address"] for r in rows if not r["error"]), *more], options)
-        rows = [r for r in rows if r["error"]] + [row for row, _members in again]
-    for row in rows:  # the others know the name of a node that did not answer
-        row["node"] = row["node"] or {a: n for n, a in members.items()}.get(row["address"], "")
-    silent = set(missing) - {r["node"] for r in rows}
-    rows += [_row(n, "", "no client address of it is known") for n in silent]
+        working = [row["address"] for row in rows if not row["error"]]
+        again = await rows_of([*working, *more.values()], options)
+        rows = [{**row, "applied": None} for row in rows] + [row for row, _members in again]
     furthest = max((r["commit"] or 0 for r in rows), default=0)
-    for row in rows:
+    found = {name: _row(name, "", "no client address of it is known") for name in members}
+    found |= {
+        n: _reported_row(heard[n], survey, away[a])
+        for n, a in others.items()
+        if n in heard and a in away
+    }
+    names = {address: name for name, address in members.items()}
+    for row in sorted(rows, key=lambda row: not row["error"]):  # an answer wins, and the later one
+        row["node"] = row["node"] or names.get(row["address"], "")
+        row["address"] = addresses.get(row["node"]) or row["address"]
         row["lag"] = None if row["applied"] is None else furthest - row["applied"]
-    return sorted({r["node"] or r["address"]: r for r in rows}.values(), key=_order)
+        found[row["node"] or row["address"]] = row
+    return sorted(found.values(), key=_order)
+
+
+def _reported_row(member: dict[str, Any], survey: dict[str, Any], why: str) -> Record:
+    """The row of a member that only the leader reaches. `why` this machine does not."""
+    return _row(member["name"], client_address(member), "") | {
+        "out_of_reach": why,
+        "role": "leader" if member["role"] == "leader" else "follower",
+        "leader": survey["leader"],
+        "term": survey["term"],
+        "lag": member["lag_entries"],
+        "version": member["version"],
+    }
 
 
 def _order(row: Record) -> tuple[str, str]:
@@ -175,12 +218,14 @@ def _row(name: str, address: str, error: str, facts: dict[str, Any] | None = Non
         "node": name,
         "address": address,
         "error": error,
+        "out_of_reach": "",
         "health": health_rules.own_problem(facts) if facts else "",
         **{f: consensus.get(f) for f in ("role", "leader", "term", "last", "commit")},
         **{
             f: machine.get(f)
             for f in ("applied", "revision", "sessions", "checking", "quota_reached")
         },
+        "lag": None,
         "opened": consensus.get("opened"),
         "version": consensus.get("version"),
         **{f: consensus.get(f) for f in ("level", "level_max")},

@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from dkv.cli.ctl.commands.health import without
 from dkv.cli.ctl.fresh_survey import fresh_survey
 from dkv.limits import MS, SECOND
 from tests.harness.world import World
@@ -38,3 +39,18 @@ def test_the_members_that_are_called_alive_are_those_that_run(
         sleep=lambda seconds: world.run(int(seconds * SECOND)),
     )
     assert {m["name"] for m in survey["members"] if m["alive"]} == set(world.running())
+
+
+@pytest.mark.parametrize("size", [2, 3, 4, 5])
+def test_members_may_stop_exactly_as_long_as_writes_go_on_without_them(size: int) -> None:
+    world = World(seed=size, names=[f"n{number}" for number in range(size)])
+    leader = world.serve()
+    for name in sorted(set(world.names) - {leader}):
+        _message, record, problems = without(world.manage(leader, "member_list"), {name})
+        world.crash(name)
+        is_written = world.call(leader, "put", {"ttl_ms": 500}, key=b"k", value=b"v").ok
+        assert (record["may_stop"], not problems) == (is_written, is_written)
+        if not is_written:
+            return
+        world.run(2 * SECOND)
+    raise AssertionError("the leader wrote alone")

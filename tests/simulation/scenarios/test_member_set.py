@@ -53,6 +53,8 @@ class Job:
 
     def _ask(self, op: str, **fields: Any) -> Any:
         world = self.world
+        if op == "members":
+            return world.call(self.rng.choice(world.running()), op).result
         number = world.ask_leader(self.rng.choice(world.running()), op, **fields)
         if op != "member_list":
             self.changes.append((op, fields.get("name", "")))
@@ -129,6 +131,19 @@ def test_it_waits_for_a_cluster_that_has_not_formed() -> None:
     job.world.start("n3")
     job.setter(first(4), waits=False).carry_out()
     assert job.roles() == voters(first(3)) | {"n4": "invited"}
+
+
+def test_only_an_unchanged_list_needs_no_leader() -> None:
+    job = Job(1, 3)
+    leader = job.world.serve()
+    job.starts_nodes = False
+    job.setter(first(4), waits=False).carry_out()
+    assert not job.setter(first(3)).is_so_without_a_leader()
+    for name in {*first(3)} - {leader}:
+        job.world.crash(name)
+    job.world.run_until(lambda: job.world.leader() is None)
+    answers = [job.setter(first(size)).is_so_without_a_leader() for size in (2, 3, 5)]
+    assert answers == [False, True, False]
 
 
 def test_exactly_the_lists_that_lose_the_quorum_are_refused() -> None:

@@ -29,11 +29,11 @@ def test_the_command_that_replaces_a_lost_disk_works_at_any_time_and_repeatedly(
     cluster: Cluster,
 ) -> None:
     admin, name = AdminShell(cluster), follower(cluster)
-    replace = ("member", "replace", name, name)
+    replace = ("member", "replace", name)
     lose_disk(cluster, name)
     first = subprocess.Popen(admin.command(*replace), stderr=subprocess.PIPE, text=True)
     assert first.stderr is not None
-    assert "Start it with an empty" in first.stderr.readline()
+    assert "start it with an empty" in first.stderr.readline()
     first.send_signal(signal.SIGINT)
     first.communicate()
     assert admin.type(*replace, "--wait", "0")[0] == Exit.DONE

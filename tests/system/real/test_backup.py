@@ -166,6 +166,22 @@ def test_a_save_replaces_a_file_only_with_force_and_needs_an_admin(
     assert [p.name for p in tmp_path.glob("b.dkv*")] == []
 
 
+def test_a_folder_keeps_the_newest_backups_and_loses_none_to_a_failed_save(
+    node: Cluster, tmp_path: Path
+) -> None:
+    ctl, folder = Ctl(node, tmp_path), tmp_path / "backups"
+    folder.mkdir()
+    saved: set[Path] = set()
+    for _ in range(3):
+        assert ctl.run("snapshot", "save", "backups", "--keep=2")[0] == Exit.DONE
+        saved |= {*folder.iterdir()}
+    assert (len(saved), sorted(folder.iterdir())) == (3, sorted(saved)[1:])
+    assert ctl.run("snapshot", "inspect", str(max(saved)))[0] == Exit.DONE
+    node.stop()
+    assert ctl.run("snapshot", "save", "backups", "--keep=1", "--timeout=1")[0] == Exit.UNAVAILABLE
+    assert sorted(folder.iterdir()) == sorted(saved)[1:]
+
+
 def test_an_export_can_be_imported_again(node: Cluster, tmp_path: Path) -> None:
     ctl = Ctl(node, tmp_path)
     pairs = {b"a/text": "жа".encode(), b"a/\xff": b"\0\xff", b"a/empty": b"", b"b": b'"\n\x1b'}

@@ -81,7 +81,7 @@ def test_a_member_is_added_and_replaced_by_commands_even_after_an_interruption(
     admin = AdminShell(either)
     code, said = admin.with_newcomer("n4", "member", "add", "n4")
     assert (code, admin.roles()["n4"]) == (Exit.DONE, "voter"), said
-    assert "dkv --name n4 --join 127.0.0.1:" in said
+    assert "but with --name n4" in said
     assert "n4 is a voter" in said
 
     code, _out, said = admin.type("member", "replace", "n4", "n5", "--wait", "0.5")
@@ -173,7 +173,10 @@ def test_health_names_a_silent_member_and_another_one_cannot_be_removed(cluster:
     leader = cluster.leader()
     lost, other = (n for n in cluster.names if n != leader)
     assert admin.type("health")[0] == Exit.DONE
+    assert admin.type("health", "--may-stop", other)[0] == Exit.DONE
+    assert admin.type("health", "--may-stop", "n9")[0] == Exit.NOT_FOUND
     cluster.kill(lost)
+    assert admin.type("health", "--may-stop", other)[0] == Exit.UNHEALTHY
     code, found, said = admin.type("health")
     assert (code, found["alive"], found["survives"]) == (Exit.UNHEALTHY, 2, 0)
     assert f"{lost} is silent" in said

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from dkv.cli.ctl import member_preview
-from dkv.cli.ctl.commands.member import starting
+from dkv.cli.ctl.commands.member import Place, how_to_start
 
 THREE = {"n1": "leader", "n2": "voter", "n3": "voter"}
 
@@ -114,9 +114,7 @@ def test_a_tenth_member_is_one_too_many() -> None:
 
 
 # -- the command to type -------------------------------------------------------------------------
-def test_the_command_to_start_a_new_member_names_the_endpoints_and_known_options() -> None:
-    words = starting("n4", ["a:1", "b:2"], "h:5", "", insecure=False)
-    assert "dkv --name n4 --join a:1,b:2" in words
-    assert "--listen-peer-address h:5 --listen-client-address HOST:3000" in words
-    assert "--peer-cert-file n4.cert --peer-key-file n4.key" in words
-    assert "--insecure" in starting("n4", [], "", "", insecure=True)
+def test_the_hint_for_a_new_member_has_its_name_its_host_and_the_members() -> None:
+    words = how_to_start("n4", ["a:1", "b:2"], Place("h:5", ""))
+    for option in ("--name n4", "--host h\n", "--join a:1,b:2"):
+        assert option in words

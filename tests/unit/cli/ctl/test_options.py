@@ -1,5 +1,6 @@
 """Credentials that `dkvctl` is given through a pipe."""
 
+import json
 import os
 import time
 from pathlib import Path
@@ -40,3 +41,24 @@ def test_a_key_from_a_pipe_cannot_be_saved(tmp_path: Path, path: str) -> None:
     done = CliRunner().invoke(cli, save, env={"XDG_CONFIG_HOME": str(tmp_path)})
     assert "what comes through a pipe has none" in done.stderr
     assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize(
+    ("typed", "variables", "files"),
+    [
+        ("--certs=/d", {}, "/d/admin.cert /d/admin.key /d/trust"),
+        ("--certs=/d --key=/k", {}, "/d/admin.cert /k /d/trust"),
+        ("--key=/k", {"DKVCTL_CERTS": "/d"}, "/d/admin.cert /k /d/trust"),
+        ("", {"DKVCTL_CERTS": "/d", "DKVCTL_KEY": "/k"}, "/d/admin.cert /k /d/trust"),
+        ("--certs=/d", {"DKVCTL_KEY": "/k"}, "/d/admin.cert /d/admin.key /d/trust"),
+        ("--certs=/d", {"DKVCTL_INSECURE": "1"}, "/d/admin.cert /d/admin.key /d/trust"),
+        ("--insecure", {"DKVCTL_CERTS": "/d"}, ""),
+    ],
+)
+def test_a_folder_stands_for_the_files_that_are_not_given_as_explicitly(
+    tmp_path: Path, typed: str, variables: dict[str, str], files: str
+) -> None:
+    home = {"XDG_CONFIG_HOME": str(tmp_path)}
+    CliRunner().invoke(cli, f"context save a --endpoint=a:1 {typed}", env=home | variables)
+    saved = json.loads(CliRunner().invoke(cli, "context show -o json", env=home).stdout)
+    assert [saved[name] for name in ("cert", "key", "cacert") if saved[name]] == files.split()

@@ -1,0 +1,87 @@
+"""`dkvctl certs kubernetes`: standard output has the Secrets, and nothing else."""
+
+import re
+from base64 import b64decode
+from pathlib import Path
+
+import pytest
+
+from dkv.cli.exit_codes import Exit
+from tests.unit.cli.certs.test_command import Folder, Said
+
+SECRET = re.compile(
+    r'---\napiVersion: v1\nkind: Secret\nmetadata:\n  name: "(.+)"\n(?:  .+\n)+type: Opaque\n'
+    r"data:\n((?:  \S+: \S+\n)+)"
+)
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Folder:
+    return Folder(tmp_path / "certs")
+
+
+def secrets(said: Said) -> dict[str, dict[str, bytes]]:
+    """The files of each Secret."""
+    assert (said.code, SECRET.sub("", said.out)) == (Exit.DONE, ""), said.err
+    return {
+        name: {file: b64decode(text) for file, text in re.findall(r"  (\S+): (\S+)", data)}
+        for name, data in SECRET.findall(said.out)
+    }
+
+
+def files(folder: Folder, *names: str) -> dict[str, bytes]:
+    return {name: folder.content()[name] for name in names}
+
+
+def test_three_secrets_have_all_files_but_the_key_of_the_authority(folder: Folder) -> None:
+    said = folder.run("kubernetes")
+    certs, keys = ([f"dkv-{n}.{kind}" for n in range(9)] for kind in ("cert", "key"))
+    assert secrets(said) == {
+        "dkv-certs": files(folder, "trust", "server.cert", "server.key", *certs),
+        "dkv-keys": files(folder, *keys),
+        "dkv-admin": files(folder, "trust", "admin.cert", "admin.key"),
+    }
+    assert "namespace" not in said.out
+    assert "authority.key  secret" in said.err
+
+
+def test_it_prints_the_same_again_until_a_certificate_is_renewed(folder: Folder) -> None:
+    words = ("kubernetes", "store", "--namespace=123")
+    before = folder.run(*words)
+    assert before.out.count('  namespace: "123"\n') == 3
+    assert folder.run(*words).out == before.out
+    folder.make("renew", "store-1")
+    expected, renewed = secrets(before), files(folder, "store-1.cert")
+    assert expected["store-certs"]["store-1.cert"] != renewed["store-1.cert"]
+    expected["store-certs"] |= renewed
+    assert secrets(folder.run(*words)) == expected
+
+
+def test_an_application_gets_its_own_pair_and_no_other(folder: Folder) -> None:
+    folder.make("kubernetes")
+    said = folder.run("kubernetes", "--client=app", "--role=reader")
+    assert secrets(said) == {"dkv-client-app": files(folder, "trust", "app.cert", "app.key")}
+    assert "reader app" in said.err
+
+
+def test_the_passphrase_of_a_locked_authority_is_asked_only_to_sign(folder: Folder) -> None:
+    made = secrets(folder.run("kubernetes", "--lock", typed="correct\ncorrect\n"))
+    assert secrets(folder.run("kubernetes")) == made
+    wrong = folder.run("kubernetes", "--client=app", typed="wrong\n")
+    assert (wrong.code, wrong.out) == (Exit.USAGE, "")
+    assert secrets(folder.run("kubernetes", "--client=app", typed="correct\n"))
+
+
+def test_a_locked_key_is_refused_and_the_advice_works(folder: Folder) -> None:
+    folder.make("init")
+    folder.run("client", "admin", "--role=admin", "--lock", typed="a\na\n")
+    said = folder.run("kubernetes")
+    assert (said.code, said.out) == (Exit.USAGE, "")
+    assert "`dkvctl certs renew --new-key admin`" in said.err
+    assert folder.run("renew", "--new-key", "admin", typed="a\n").code == Exit.DONE
+    assert secrets(folder.run("kubernetes"))
+
+
+def test_a_name_has_at_most_63_letters(folder: Folder) -> None:
+    assert secrets(folder.run("kubernetes", "-n", "a" * 63))
+    assert folder.run("kubernetes", "-n", "a" * 64).code == Exit.USAGE
