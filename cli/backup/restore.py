@@ -20,10 +20,11 @@ has completed is left as it is.
 """
 
 from collections.abc import Iterable
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from random import Random
 
+from dkv.actors.start_checks import NOTHING
 from dkv.actors.storage.data_dir import DataDirectory, check_vacant, written_in
 from dkv.actors.storage.interfaces import (
     DIRECTORY_FORMAT,
@@ -61,7 +62,7 @@ def restore(
     be written. After a failure the folder is as it was."""
     was_there = folder.exists()
     with closing(DataDirectory(folder)) as directory:
-        if (folder / _UNFINISHED).exists():
+        if is_unfinished(folder):
             _discard(folder)
         elif _was_made(directory, name, seed, contents):
             return False
@@ -74,6 +75,27 @@ def restore(
                 raise fault_of(folder, error) from error
             raise
     return True
+
+
+def is_unfinished(folder: Path) -> bool:
+    """Whether a restore into this folder was killed."""
+    return (folder / _UNFINISHED).exists()
+
+
+def clear_if_blank(folder: Path) -> bool:
+    """Whether a node would take this folder for a new one. If so, delete the empty files that a
+    node has left there while it waited to join. Damaged files count as a node's data."""
+    if not written_in(folder):
+        return True
+    if any(folder.glob("state*.db*")):
+        return False
+    with suppress(Fault), closing(DataDirectory(folder)) as directory:
+        with closing(directory.log_store()) as log, closing(directory.watermark_store()) as mark:
+            if log.hard() is not None or mark.read() not in (None, NOTHING):
+                return False
+        _discard(folder)
+        return True
+    return False
 
 
 def _undo(folder: Path, *, was_there: bool) -> None:

@@ -1,13 +1,16 @@
 """`dkv restore`: make the data directory of a new cluster's member from a backup.
 
-Owns: the options, and what the user is told to type for the other members.
+Owns: the options, when --if-empty restores, and what the user is told to type for the other
+members.
 """
 
 import secrets
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
 from functools import reduce
+from hashlib import blake2b
 from pathlib import Path
 from random import SystemRandom
 from tempfile import TemporaryFile
@@ -16,14 +19,16 @@ from typing import IO, Any, NamedTuple
 import click
 
 from dkv.cli.backup.file_format import BackupReader, examine
-from dkv.cli.backup.restore import REVISION_JUMP
+from dkv.cli.backup.restore import REVISION_JUMP, clear_if_blank, is_unfinished
 from dkv.cli.backup.restore import restore as make_directory
 from dkv.cli.exclusive_options import settle
+from dkv.cli.node.addresses import nodes_of
 from dkv.cli.output import counted
 from dkv.cli.parameter_types import FILE, FOLDER, WORD
 from dkv.errors import Misconfigured
 from dkv.host.files import name_of, reading
-from dkv.ids import ClusterSeed, check_name, parse_members
+from dkv.ids import ClusterSeed, check_name
+from dkv.limits import RESTORE_AHEAD_HOURS_MAX
 from dkv.security.trust_file import load_trust
 
 SALT_BYTES = 16
@@ -45,9 +50,8 @@ def cluster_options(*, required: bool) -> Callable[[Command], Command]:
             "--initial-cluster",
             required=required,
             envvar="DKV_INITIAL_CLUSTER",
-            metavar="NAME=HOST:PORT,…",
-            help="The name and peer address of every member of the new cluster, the same as for "
-            "`dkv`.",
+            metavar="NAME[=HOST],…",
+            help="The founders of the new cluster, the same as for `dkv`.",
         ),
         click.option(
             "--initial-cluster-token",
@@ -58,11 +62,16 @@ def cluster_options(*, required: bool) -> Callable[[Command], Command]:
             help="The token of the new cluster, the same as for `dkv`.",
         ),
         click.option(
-            "--peer-trusted-ca-file",
-            type=FILE,
-            envvar="DKV_PEER_TRUSTED_CA_FILE",
-            help="The trust file of the new cluster's authority.",
+            "--certs",
+            type=FOLDER,
+            envvar="DKV_CERTS",
+            help="The folder with the new cluster's certificates. Only its file `trust` is read.",
         ),
+        click.option(
+            "--peer-trusted-ca-file", type=FILE, envvar="DKV_PEER_TRUSTED_CA_FILE", hidden=True
+        ),
+        # The directory holds no addresses. This is here so that a node's options can be copied.
+        click.option("--host", hidden=True, expose_value=False),
         click.option(
             "--insecure",
             is_flag=True,
@@ -79,28 +88,32 @@ class RestoreOptions(NamedTuple):
     name: str
     initial_cluster: str
     initial_cluster_token: str
+    certs: Path | None
     peer_trusted_ca_file: Path | None
     insecure: bool | None
 
+    def founders(self) -> tuple[str, ...]:
+        return tuple(nodes_of(self.initial_cluster, "", 1, 2).peers)  # any ports will do
+
     def seed(self, salt: bytes) -> ClusterSeed:
-        trust = self.peer_trusted_ca_file
+        trust = self.peer_trusted_ca_file or (self.certs and self.certs / "trust")
         if trust is None and not self.insecure:
-            raise Misconfigured("give --peer-trusted-ca-file; or --insecure, without certificates")
-        members = parse_members(self.initial_cluster, "--initial-cluster")
-        if check_name(self.name, "--name") not in members:
-            names = ", ".join(members)
+            raise Misconfigured("give --certs; or --insecure, without certificates")
+        founders = self.founders()
+        if check_name(self.name, "--name") not in founders:
+            names = ", ".join(founders)
             raise Misconfigured(
                 f"--initial-cluster must name every member: it names {names}, but not {self.name}"
             )
         authority = load_trust(trust).authority if trust else b""
-        return ClusterSeed(authority, self.initial_cluster_token, tuple(members), salt)
+        return ClusterSeed(authority, self.initial_cluster_token, founders, salt)
 
 
 def restore_options(given: dict[str, Any]) -> RestoreOptions:
-    """The options as typed. Of --insecure and --peer-trusted-ca-file, which exclude each other, the
-    one that was said more explicitly counts."""
+    """The options as typed. Of --insecure and the certificates, which exclude each other, the one
+    that was said more explicitly counts."""
     source_of = click.get_current_context().get_parameter_source
-    settle(given, source_of, ("insecure",), ("peer_trusted_ca_file",))
+    settle(given, source_of, ("insecure",), ("certs", "peer_trusted_ca_file"))
     return RestoreOptions(**given)
 
 
@@ -118,7 +131,27 @@ def restore_options(given: dict[str, Any]) -> RestoreOptions:
     metavar="HEX",
     help="For the second and further members: the salt that `dkv restore` printed for the first.",
 )
-def restore(file: Path, data_dir: Path | None, salt: str | None, **given: Any) -> None:
+@click.option(
+    "--if-empty",
+    is_flag=True,
+    help="For a command that runs before every start: restore only a founder that has no data, and "
+    "only before --until. Otherwise do nothing, and do not read FILE.",
+)
+@click.option(
+    "--until",
+    type=click.DateTime(["%Y-%m-%dT%H:%M:%S%z"]),
+    metavar="TIME",
+    help=f"When --if-empty stops restoring, such as 2027-01-31T12:00:00Z: at most "
+    f"{RESTORE_AHEAD_HOURS_MAX} hours ahead, and the same for all founders. It replaces --salt.",
+)
+def restore(
+    file: Path,
+    data_dir: Path | None,
+    salt: str | None,
+    if_empty: bool,
+    until: datetime | None,
+    **given: Any,
+) -> None:
     """Make the data directory of a new cluster's member from the backup FILE.
 
     If FILE is -, it is read from standard input. Run the command once for each member. The first
@@ -129,19 +162,68 @@ def restore(file: Path, data_dir: Path | None, salt: str | None, **given: Any) -
     that fencing tokens do not fall. Leases get their full TTL; sessions are not kept. The new
     cluster never talks to members of the old one. If the command is interrupted, run it again.
     """
-    name = given["name"]
-    seed = restore_options(given).seed(draw_salt() if salt is None else _read_salt(salt))
-    make_member(file, data_dir or Path(f"{name}.dkv"), name, seed)
+    options = restore_options(given)
+    name, folder = options.name, data_dir or Path(f"{options.name}.dkv")
+    if if_empty != (until is not None):
+        raise Misconfigured(
+            "--if-empty and --until TIME need each other: without an end, a founder that loses its "
+            "disk would come back with this backup at any later time"
+        )
+    if until is not None:
+        if salt is not None:
+            raise Misconfigured("--until excludes --salt: give one or the other")
+        if why := _why_not(options, folder, until):
+            click.echo(f"nothing is restored: {why}")
+            return
+        seed = options.seed(b"")
+        click.echo(f"{name} has no data: waiting for the backup from {name_of(file)}")
+        make_member(file, folder, name, seed, until)
+        return
+    seed = options.seed(draw_salt() if salt is None else _read_salt(salt))
+    make_member(file, folder, name, seed)
     others = [other for other in seed.names if other != name]
     if others and salt is None:
         click.echo(f"\nFor {', '.join(others)}: the same with --salt {seed.salt.hex()}")
 
 
-def make_member(file: Path, folder: Path, name: str, seed: ClusterSeed) -> None:
-    """Verify the backup, make the directory, and print what was made. Repeating it is safe."""
+def _why_not(options: RestoreOptions, folder: Path, until: datetime) -> str:
+    """Why --if-empty has nothing to do; empty if it must restore.
+
+    An empty directory does not tell a new cluster from a lost disk. So a person permits the restore
+    for a short time, and a command that stays in a pod's template becomes harmless by itself."""
+    if check_name(options.name, "--name") not in options.founders():
+        return f"{options.name} is no founder, and gets its data from the cluster"
+    if is_unfinished(folder):
+        return ""  # it began in time, and no node starts on its remains
+    if not clear_if_blank(folder):
+        return f"{folder} has a node's data"
+    left = until - datetime.now(UTC)
+    if left > timedelta(hours=RESTORE_AHEAD_HOURS_MAX):
+        raise Misconfigured(
+            f"--until is more than {RESTORE_AHEAD_HOURS_MAX} hours ahead: choose an earlier time, "
+            "or check this machine's clock"
+        )
+    if left > timedelta(0):
+        return ""
+    return (
+        f"--until {until.isoformat()} has passed. If the cluster still serves, type `dkvctl member "
+        f"replace {options.name}`. To restore all founders, give them a new time"
+    )
+
+
+def make_member(
+    file: Path, folder: Path, name: str, seed: ClusterSeed, until: datetime | None = None
+) -> None:
+    """Verify the backup, make the directory, and print what was made. Repeating it is safe.
+
+    With `until`, the salt follows from that time and the backup. So founders agree on it without
+    talking, and every other restore makes another cluster."""
     with _twice(file) as stream:
         start = stream.tell()
         contents = examine(BackupReader(stream, name_of(file)))
+        if until is not None:
+            source = b"%d " % until.timestamp() + contents.digest
+            seed = seed._replace(salt=blake2b(source, digest_size=SALT_BYTES).digest())
         stream.seek(start)
         parts = BackupReader(stream, name_of(file)).versions()
         made = make_directory(folder, name, seed, contents, parts, SystemRandom())
