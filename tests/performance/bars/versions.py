@@ -7,41 +7,15 @@ turn as leader, it writes and reads through every node. Then n3 is started with 
 """
 
 import argparse
-import subprocess
 import tempfile
 import time
 from collections.abc import Callable
 from pathlib import Path
 
-from tests.system.real.cluster import Cluster, command_in
+from tests.system.real.cluster import Cluster
+from tests.system.real.releases import Mixed, lay_out
 
 OLD = "n3"
-ROOT = Path(__file__).resolve().parents[3]
-
-
-class Mixed(Cluster):
-    """A cluster in which the nodes `old` run the code in `earlier`, until that is None."""
-
-    earlier: Path | None = None
-    old = frozenset([OLD])
-
-    def launcher(self, name: str) -> list[str]:
-        command = super().launcher(name)
-        if name not in self.old or self.earlier is None:
-            return command
-        command = command_in(self.earlier, command)
-        return ["env", f"PYTHONPATH={self.earlier}", "PYTHONSAFEPATH=1", *command]
-
-
-def lay_out(commit: str, folder: Path, *more: str) -> Path:
-    folder.mkdir()
-    archive = subprocess.run(
-        ["git", "-C", str(ROOT), "archive", commit, "dkv", "actors", "cli", *more],
-        check=True,
-        capture_output=True,
-    )
-    subprocess.run(["tar", "-x", "-C", str(folder)], input=archive.stdout, check=True)
-    return folder
 
 
 def until(holds: Callable[[], bool], what: str) -> None:
@@ -74,6 +48,7 @@ def exercise(cluster: Cluster, leader: str) -> None:
 def run(commit: str) -> None:
     with tempfile.TemporaryDirectory() as folder, Mixed(Path(folder) / "nodes") as cluster:
         cluster.earlier = lay_out(commit, Path(folder) / "earlier")
+        cluster.old = frozenset([OLD])
         cluster.start()
         cluster.wait_serving()
         for leader in cluster.names:

@@ -1,0 +1,97 @@
+"""--feature-level-max: while one member holds the level, the release before can come back.
+
+The releases are this one and `tests.harness.next_release`. tests/system/real/test_rollback.py goes
+back to the real 0.3.0.
+"""
+
+from random import Random
+
+import pytest
+
+from dkv.limits import MS, SECOND, ClusterLimits
+from dkv.release import THIS, TXN_LEVEL, Release
+from tests.harness.clients import LoadClient, settle
+from tests.harness.next_release import NEXT
+from tests.harness.plans import changed
+from tests.harness.world import World
+from tests.simulation.scenarios.seeds import seeds
+from tests.simulation.scenarios.test_upgrades import PUT_NEW, SHORT, becomes_new
+
+
+def hold(world: World, name: str, level: int | None) -> None:
+    """Set the option for the node's next start."""
+    world.nodes[name].plan = changed(world.nodes[name].plan, level_max=level)
+
+
+def restart(world: World, name: str, release: Release, level: int | None) -> None:
+    hold(world, name, level)
+    world.reinstall(name, release)
+    world.run_until(world.is_serving)
+    world.run(2 * SECOND)  # the level would rise within a few heartbeats
+
+
+def said(world: World, name: str) -> list[str]:
+    return [line.severity for line in world.nodes[name].said if line.reason == "level_held"]
+
+
+@pytest.mark.parametrize("seed", seeds(4))
+def test_a_held_cluster_goes_back_under_load(seed: int) -> None:
+    world = World(seed, limits=ClusterLimits(state_hash_entries=64), retention=SHORT)
+    rng = Random(seed)
+    world.serve()
+    clients = [LoadClient(world, number) for number in range(2)]
+    for client in clients:
+        client.start()
+    for release, level in ((NEXT, THIS.level), (THIS, None)):
+        for name in rng.sample(world.names, 3):
+            world.crash(name)
+            world.run(rng.randint(0, 800) * MS)
+            hold(world, name, level)
+            world.install(name, release)
+            world.start(name)
+            world.run_until(world.is_serving)
+        world.run(SECOND)
+        assert world.levels() == {THIS.level}
+    settle(world, clients)
+    assert world.endings == []
+
+
+@pytest.mark.parametrize("leads", [True, False], ids=["the leader", "a follower"])
+def test_one_member_holds_the_level_until_it_lets_go(leads: bool) -> None:
+    world = World(3)
+    world.serve()
+    for name, level in (("n1", THIS.level), ("n2", None), ("n3", NEXT.level + 1)):
+        restart(world, name, NEXT, level)
+    leader = "n1" if leads else "n2"
+    if world.leader() != leader:
+        world.manage(leader, "leader_transfer", name=leader)
+    world.run(2 * SECOND)
+    assert (world.leader(), world.levels()) == (leader, {THIS.level})
+    assert world.outcomes("n2", PUT_NEW)[0].code == "unsupported"
+    assert [said(world, name) for name in world.names] == [["info"], [], []]
+    restart(world, "n1", NEXT, None)
+    becomes_new(world)
+    assert world.outcomes("n2", PUT_NEW)[0].ok
+
+
+def test_a_new_cluster_opens_at_the_level_that_is_held() -> None:
+    world = World(4)
+    hold(world, "n2", TXN_LEVEL)
+    leader = world.serve()
+    assert world.put(leader, b"k", b"v").ok
+    for name in world.names:
+        restart(world, name, Release(TXN_LEVEL, "0.3.0"), None)
+    assert (world.levels(), world.endings) == ({TXN_LEVEL}, [])
+    assert world.get("n1", b"k").found.value == b"v"
+
+
+def test_a_hold_that_comes_too_late_is_logged_and_changes_nothing() -> None:
+    """The option may be in the settings of all nodes, so ending them would stop the cluster."""
+    world = World(5)
+    world.serve()
+    for name in world.names:
+        restart(world, name, THIS, TXN_LEVEL)
+    world.manage("n1", "member_add", name="n4")  # a change of members writes the level again
+    assert (world.levels(), world.endings) == ({THIS.level}, [])
+    assert all(said(world, name) == ["warning"] for name in ("n1", "n2", "n3"))
+    assert world.outcomes("n1", ("withdraw", 1))[0].ok

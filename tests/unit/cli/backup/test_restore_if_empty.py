@@ -1,0 +1,136 @@
+"""`dkv restore --if-empty` runs before every start of a pod, and restores only when it should."""
+
+import shutil
+from contextlib import closing
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from dkv.actors.storage.data_dir import DataDirectory, written_in
+from dkv.cli.backup.file_format import BackupError
+from dkv.cli.backup.restore_command import restore
+from dkv.errors import Misconfigured
+from dkv.ids import ClusterSeed
+from dkv.letters.entries import Entry, read_genesis
+from dkv.limits import RESTORE_AHEAD_HOURS_MAX
+from tests.harness.replica import Replica
+from tests.system.real.cluster import make_certificates
+from tests.unit.cli.backup.test_restore import LIMITS, disk_of, saved
+
+
+def backup(value: bytes) -> bytes:
+    made = Replica(LIMITS)
+    made.put(b"k", value)
+    return saved(made)
+
+
+def in_hours(hours: float) -> str:
+    return f"--until={datetime.now(UTC) + timedelta(hours=hours):%Y-%m-%dT%H:%M:%SZ}"
+
+
+DATA, SOON, PAST = backup(b"v"), in_hours(12), in_hours(-1)
+UNREAD = b"no backup"
+
+
+def run(folder: Path, *words: str, data: bytes = DATA, **variables: str) -> str:
+    """Run the command with the variables of the pod that is named like the folder."""
+    env = {
+        "DKV_NAME": folder.name,
+        "DKV_DATA_DIR": str(folder),
+        "DKV_INITIAL_CLUSTER": "dkv-0,dkv-1,dkv-2",
+        "DKV_HOST": "{name}.dkv-peers",
+        **(variables or {"DKV_INSECURE": "1"}),
+    }
+    file = folder.with_name("backup.dkv")
+    file.parent.mkdir(exist_ok=True)
+    file.write_bytes(data)
+    arguments = [str(file), "--if-empty", *words]
+    done = CliRunner().invoke(restore, arguments, env=env, catch_exceptions=False)
+    assert done.exit_code == 0, done.output
+    return done.output
+
+
+def seed_in(folder: Path) -> ClusterSeed:
+    with closing(DataDirectory(folder)) as directory, closing(directory.log_store()) as log:
+        hard = log.hard()
+    assert hard is not None
+    return read_genesis(Entry(1, 0, 0, 0, 0, hard.genesis, hard.genesis_check))[0]
+
+
+def test_founders_make_one_cluster_only_of_the_same_backup_and_time(tmp_path: Path) -> None:
+    make_certificates(tmp_path / "certs", ())
+    cases = {
+        "a/dkv-0": (SOON, DATA),
+        "a/dkv-1": (SOON, DATA),
+        "b/dkv-1": (SOON, backup(b"w")),
+        "c/dkv-1": (in_hours(2), DATA),
+    }
+    for folder, (until, data) in cases.items():
+        run(tmp_path / folder, until, data=data, DKV_CERTS=str(tmp_path / "certs"))
+    first, second, *others = (seed_in(tmp_path / folder) for folder in cases)
+    assert first == second
+    assert first.authority
+    assert first.names == ("dkv-0", "dkv-1", "dkv-2")
+    assert len({seed.cluster_id() for seed in (first, *others)}) == 3
+
+
+def test_a_node_keeps_its_data_and_a_newcomer_gets_none(tmp_path: Path) -> None:
+    folder = tmp_path / "dkv-0"
+    run(folder, SOON)
+    disk = disk_of(folder)
+    for until in (SOON, PAST, in_hours(1_000)):
+        assert "has a node's data" in run(folder, until, data=UNREAD)
+    assert disk_of(folder) == disk
+    assert "no founder" in run(tmp_path / "dkv-3", SOON, data=UNREAD)
+    assert not (tmp_path / "dkv-3").exists()
+
+
+@pytest.mark.parametrize("left", ["log.db", "state.db", "watermark"])
+def test_the_rest_of_a_node_is_never_replaced(tmp_path: Path, left: str) -> None:
+    folder = tmp_path / "dkv-0"
+    run(folder, SOON)
+    for path in written_in(folder):
+        if path.name != left:
+            path.unlink()
+    assert "has a node's data" in run(folder, SOON)
+    assert (folder / left).exists()
+
+
+def test_a_disk_that_is_lost_later_is_restored_only_with_a_new_time(tmp_path: Path) -> None:
+    folder = tmp_path / "dkv-1"
+    assert "`dkvctl member replace dkv-1`" in run(folder, PAST)
+    assert not folder.exists()
+    with closing(DataDirectory(folder)) as directory:  # the node starts, and waits to join
+        directory.log_store().close()
+        directory.watermark_store().close()
+    assert "1 key" in run(folder, SOON)
+
+
+def test_a_cut_stream_leaves_nothing_and_a_killed_restore_is_finished(tmp_path: Path) -> None:
+    folder = tmp_path / "dkv-0"
+    for cut in (b"", DATA[:-1]):
+        with pytest.raises(BackupError):
+            run(folder, SOON, data=cut)
+        assert not folder.exists()
+    run(tmp_path / "dkv-1", SOON)
+    folder.mkdir()
+    shutil.copy(tmp_path / "dkv-1" / "state.db", folder)
+    (folder / "unfinished").touch()
+    assert "1 key" in run(folder, PAST)
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ((), "need each other"),
+        ((in_hours(RESTORE_AHEAD_HOURS_MAX + 12),), "hours ahead"),
+        ((SOON, "--salt=" + "0" * 32), "excludes --salt"),
+    ],
+    ids=["no time", "a distant time", "a salt"],
+)
+def test_the_permission_must_end_soon(tmp_path: Path, words: tuple[str], message: str) -> None:
+    with pytest.raises(Misconfigured, match=message):
+        run(tmp_path / "dkv-0", *words)
+    assert not (tmp_path / "dkv-0").exists()
