@@ -5,6 +5,8 @@ replicas: 3
 # How many of the first pods form the cluster. This never changes after the first install.
 # A cluster with one founder cannot grow.
 founders: 3
+# How long scaling waits for a leader, and then for the members. Keep Helm's --timeout above twice this.
+scaleWaitSeconds: 120
 
 image:
   repository: dkv # build it from compose/Dockerfile, and push it where your cluster can pull it

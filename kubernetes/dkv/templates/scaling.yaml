@@ -1,40 +1,40 @@
 {{- /* Jobs make the members equal to `replicas`. */}}
 
-{{- /* One Job: (list $ NAME HOOKS OPTIONS). Without hooks, it is an ordinary object of the release. */}}
+{{- /* One Job. Without hooks, it is an ordinary object of the release. */}}
 {{- define "dkv.memberSet" }}
-{{- $ := first . }}
-{{- $labels := include "dkv.labels" (list $ "scaling") }}
-{{- $members := include "dkv.names" (list $ $.Values.replicas) | splitList "," }}
+{{- $labels := include "dkv.labels" (list .root "scaling") }}
+{{- $members := include "dkv.names" (list .root .root.Values.replicas) | splitList "," }}
+{{- $seconds := int .root.Values.scaleWaitSeconds }}
 ---
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: {{ $.Release.Name }}-{{ index . 1 }}
+  name: {{ .root.Release.Name }}-{{ .name }}
   labels: {{- $labels | nindent 4 }}
-  {{- with index . 2 }}
+  {{- with .hooks }}
   annotations:
     helm.sh/hook: {{ join "," . }}
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
     helm.sh/hook-output-log-policy: hook-failed
   {{- end }}
 spec:
-  {{- if index . 2 }}
-  # A hook must not change the members after Helm has given up, which it does after five minutes.
+  {{- if .hooks }}
+  # A hook must not change the members after Helm has given up.
   backoffLimit: 0
-  activeDeadlineSeconds: 280
+  activeDeadlineSeconds: {{ mul $seconds 2 | add 40 }}
   {{- else }}
-  backoffLimit: 20 # the founders may still wait for their volumes, or for a backup
+  backoffLimit: 100 # the founders may still wait for their volumes, or for a backup
   {{- end }}
   template:
     metadata:
       labels: {{- $labels | nindent 8 }}
     spec:
-      restartPolicy: {{ index . 2 | empty | ternary "OnFailure" "Never" }}
+      restartPolicy: {{ if .hooks }}Never{{ else }}OnFailure{{ end }}
       containers:
         - name: dkvctl
-          command: {{ concat (list "dkvctl" "member" "set" "--yes" "--timeout=30s") (index . 3) $members | toJson }}
-          {{- include "dkv.tool" $ | nindent 10 }}
-      {{- include "dkv.toolPod" $ | nindent 6 }}
+          command: [dkvctl, member, set, --yes, --wait={{ $seconds }}s, {{ if not .waits }}--no-wait, {{ end }}{{ join ", " $members }}]
+          {{- include "dkv.tool" .root | nindent 10 }}
+      {{- include "dkv.toolPod" .root | nindent 6 }}
 {{- end }}
 
 {{- /*
@@ -53,10 +53,10 @@ A rollback runs the hooks that were rendered for the old revision, so these are 
 {{- end }}
 
 {{- /* Members leave before their pods stop, and are invited before `helm --wait` waits for their pods. */}}
-{{- include "dkv.memberSet" (list . "scale" $before (list "--no-wait")) }}
-{{- include "dkv.memberSet" (list . "await-members" $after list) }}
+{{- include "dkv.memberSet" (dict "root" . "name" "scale" "hooks" $before) }}
+{{- include "dkv.memberSet" (dict "root" . "name" "await-members" "hooks" $after "waits" true) }}
 
 {{- /* No hook fits the first install: `helm --wait` would wait for the uninvited pods before it ran one. */}}
 {{- if and .Release.IsInstall (gt (int .Values.replicas) (int .Values.founders)) }}
-{{- include "dkv.memberSet" (list . "invite" list (list "--no-wait")) }}
+{{- include "dkv.memberSet" (dict "root" . "name" "invite") }}
 {{- end }}
