@@ -38,16 +38,15 @@ spec:
 {{- end }}
 
 {{- /*
-An upgrade runs the hooks only if it changes `replicas`, so that it can repair a cluster without a quorum.
-It also runs them if a failed hook may have left its work half done, and the cluster serves.
+An upgrade that keeps `replicas` runs no hook while no pod is ready: it may be the repair of the quorum.
+Otherwise it runs them, because an upgrade that failed may have changed the members but not the pods.
 A rollback runs the hooks that were rendered for the old revision, so these are always there.
 */}}
 {{- $nodes := lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
 {{- $changes := ne (dig "metadata" "annotations" "dkv/members" "" $nodes | int) (int .Values.replicas) }}
-{{- $failed := lookup "batch/v1" "Job" .Release.Namespace (printf "%s-scale" .Release.Name) }}
 {{- $before := list "pre-rollback" }}
 {{- $after := list "post-rollback" }}
-{{- if or $changes (and $failed (dig "status" "readyReplicas" 0 $nodes)) }}
+{{- if or $changes (dig "status" "readyReplicas" 0 $nodes) }}
 {{- $before = append $before "pre-upgrade" }}
 {{- $after = append $after "post-upgrade" }}
 {{- end }}

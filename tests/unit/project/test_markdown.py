@@ -24,7 +24,9 @@ CELL_BORDER = re.compile(r"(?<!\\)\|")
 TABLE_REMAINS = re.compile(r"\|\s*:?-+:?\s*\||-{3}\s*\|\s*:?-{3}|^\s*\||\|\s*$", re.MULTILINE)
 LINK_REMAINS = re.compile(r"\]\(|\[[^\]]+\]\[[^\]]*\]|\]\n\([^ )]*(\.md|#)")
 # In code: a path from the project's root, a module that is run or imported, a line of the map.
-PATH = re.compile(r"(?<![\w./:<-])(?:actors|bindings|cli|compose|dkv|docs|kubernetes|tests)/[\w./@-]*")
+PATH = re.compile(
+    r"(?<![\w./:<-])(?:actors|bindings|cli|compose|dkv|docs|kubernetes|tests)/[\w./@-]*"
+)
 MODULE = re.compile(r"(?:python -m|from) ((?:dkv|tests)(?:\.[a-z_0-9]+)+)")
 MAP_LINE = re.compile(r"^( *)(\S+(?: \S+)*)", re.MULTILINE)
 NOT_OF_THE_PROJECT = ("dkv/dkv",)  # the installation guide makes a folder dkv on each host
