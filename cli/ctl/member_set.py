@@ -162,7 +162,7 @@ class MemberSetter:
         members = plan.survey["members"]
         self._say(f"the members are {', '.join(member['name'] for member in members)}")
         for member in members:
-            if problem := health_rules.seen_by_leader(member):
+            if member["role"] != "invited" and (problem := health_rules.seen_by_leader(member)):
                 self._say(f"{member['name']} {problem}")
 
     def _make(self, change: Change, survey: dict[str, Any]) -> str:
