@@ -8,9 +8,10 @@
             a name's share of leases; the operation `withdraw`
 
 The configuration holds the cluster's level (`dkv.raft.configuration`); its leader raises
-the level when the software of all members knows it (`dkv.raft.membership_rules`). Anything
-that a node of the previous level cannot read, or would apply differently, may be used only from
-that level on. A letter that gets new fields at its end needs no new level.
+the level when the software of all members knows it and none holds it back
+(`dkv.raft.membership_rules`). Anything that a node of the previous level cannot read, or would
+apply differently, may be used only from that level on. That includes a node's own files, because
+its operator may go back. A letter that gets new fields at its end needs no new level.
 """
 
 from typing import NamedTuple

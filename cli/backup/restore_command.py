@@ -54,6 +54,13 @@ def cluster_options(*, required: bool) -> Callable[[Command], Command]:
             help="The founders of the new cluster, the same as for `dkv`.",
         ),
         click.option(
+            "--host",
+            default="",
+            envvar="DKV_HOST",
+            metavar="PATTERN",
+            help="The host of each founder that has none, the same as for `dkv`.",
+        ),
+        click.option(
             "--initial-cluster-token",
             type=WORD,
             default="dkv",
@@ -70,8 +77,6 @@ def cluster_options(*, required: bool) -> Callable[[Command], Command]:
         click.option(
             "--peer-trusted-ca-file", type=FILE, envvar="DKV_PEER_TRUSTED_CA_FILE", hidden=True
         ),
-        # The directory holds no addresses. This is here so that a node's options can be copied.
-        click.option("--host", hidden=True, expose_value=False),
         click.option(
             "--insecure",
             is_flag=True,
@@ -87,13 +92,14 @@ class RestoreOptions(NamedTuple):
 
     name: str
     initial_cluster: str
+    host: str
     initial_cluster_token: str
     certs: Path | None
     peer_trusted_ca_file: Path | None
     insecure: bool | None
 
     def founders(self) -> tuple[str, ...]:
-        return tuple(nodes_of(self.initial_cluster, "", 1, 2).peers)  # any ports will do
+        return tuple(nodes_of(self.initial_cluster, self.host.strip()).peers)
 
     def seed(self, salt: bytes) -> ClusterSeed:
         trust = self.peer_trusted_ca_file or (self.certs and self.certs / "trust")

@@ -1,0 +1,63 @@
+"""`dkv restore --if-empty` stays in front of every start, as in a pod, while disks are lost."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.system.real.test_one_configuration import FOUNDERS, Alike
+from tests.unit.cli.backup.test_restore_if_empty import in_hours
+
+_ALSO_OF_A_RESTORE = ("--initial-cluster=", "--host", "--certs", "--name", "--data-dir")
+
+
+class Pods(Alike):
+    """Nodes that never found a cluster on an empty directory, once there is a backup."""
+
+    backup = b""
+
+    def flags(self, name: str, **_changes: str) -> list[str]:
+        state = "existing" if self.backup else "new"
+        return [*super().flags(name), f"--initial-cluster-state={state}"]
+
+    def save(self) -> None:
+        command = [sys.executable, "-m", "dkv.cli.ctl.main", "snapshot", "save", "-"]
+        command += [f"--certs={self.folder / 'certs'}", f"--endpoint={self.endpoints()[0]}"]
+        self.backup = subprocess.check_output([*command, f"--timeout={self.patience_s}"])
+
+    def boot(self, until: str, *names: str) -> None:
+        for name in names:
+            flags = [flag for flag in self.flags(name) if flag.startswith(_ALSO_OF_A_RESTORE)]
+            command = [*self.launcher(name), "restore", "-", "--if-empty", until, *flags]
+            subprocess.run(command, input=self.backup, check=True)
+            self.start(name)
+
+    def keys(self, name: str) -> list[bytes]:
+        with self.client(name) as kv:
+            return [item.key for item in kv.list()]
+
+
+def test_a_lost_disk_never_brings_the_backup_back_unasked(tmp_path: Path) -> None:
+    soon, past = in_hours(1), in_hours(-1)
+    with Pods(tmp_path) as pods:
+        pods.start(*FOUNDERS)
+        with pods.client(*FOUNDERS) as kv:
+            kv.put("k", "v")
+        pods.save()
+
+        for name in FOUNDERS:
+            pods.wipe(name)
+        pods.boot(past, *FOUNDERS)
+        for name in FOUNDERS:
+            pods.wait_unready(name, "waits to join")
+        pods.stop(*FOUNDERS)
+        pods.boot(soon, *FOUNDERS)
+        with pods.client(*FOUNDERS) as kv:
+            kv.put("later", "v")
+
+        for name, until in (("3", past), ("2", soon)):  # 2 is restored again, but not believed
+            pods.wipe(name)
+            pods.boot(until, name)
+            pods.wait_unready(name, f"dkvctl member replace {name}")
+            pods.change("member_replace", name)
+            pods.wait_voting(name)
+            assert pods.keys(name) == [b"k", b"later"]
