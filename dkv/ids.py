@@ -168,17 +168,20 @@ def parse_members(text: str, option: str) -> dict[str, Address]:
 
 
 class ClusterSeed(NamedTuple):
-    """The values that the cluster id is computed from. They never change after the cluster's
-    creation.
+    """The values that the cluster's id and first entry are computed from. They never change after
+    the cluster's creation.
 
     `authority` is the public key that signs its certificates (empty without security). `salt` is
-    empty for a new cluster, and 16 random bytes for a restored or recovered one.
+    empty for a new cluster, and 16 bytes for a restored or recovered one. `backup` is the hash of
+    the file that such a cluster began with. It is in the first entry but not in the id, and keeps
+    members that were restored from two files apart.
     """
 
     authority: bytes
     token: str
     names: tuple[str, ...]
     salt: bytes = b""
+    backup: bytes = b""
 
     def cluster_id(self) -> bytes:
         from hashlib import blake2b  # here, because it loads OpenSSL, which clients do not need

@@ -165,6 +165,7 @@ class LocalRequests:
             "token": self._seed.token,
             "names": list(self._seed.names),
             "salt": self._seed.salt,
+            "backup": self._seed.backup,
             "open": True,  # a node of 0.3 lacks this, and answers before its cluster opens
             "limits": self._limits._asdict(),
             "members": [

@@ -43,7 +43,7 @@ from dkv.kv.leases import LeaseRecord, Leases
 from dkv.kv.records import Records
 from dkv.kv.store import STATE_COMMIT_BYTES, Meta, Store
 from dkv.kv.version import VersionTuple, version_bytes
-from dkv.letters.entries import Position, genesis
+from dkv.letters.entries import Entry, Position, genesis
 
 REVISION_JUMP = 10**9
 _UNFINISHED = "unfinished"
@@ -123,7 +123,7 @@ def _was_made(directory: DataDirectory, name: str, seed: ClusterSeed, contents: 
             hard = log_store.hard()
     except Fault:
         return False  # damaged or different, so not the result of this restore
-    first = genesis(seed, contents.origin.limits, contents.digest)
+    first = _genesis(seed, contents)
     return hard is not None and (hard.name, hard.genesis_check) == (name, first.checksum)
 
 
@@ -152,10 +152,14 @@ def _fill_directory(
         begin_log(log_store, watermark_store, name, disk, seed, contents)
 
 
+def _genesis(seed: ClusterSeed, contents: Contents) -> Entry:
+    return genesis(seed._replace(backup=contents.digest), contents.origin.limits)
+
+
 def base_of(seed: ClusterSeed, contents: Contents) -> Position:
     """The position after which the new cluster's log begins. It is the same on all members."""
     origin = contents.origin
-    first = genesis(seed, origin.limits, contents.digest)
+    first = _genesis(seed, contents)
     return Position(origin.index, origin.term, first.checksum)
 
 
@@ -211,7 +215,7 @@ def begin_log(
     """Write an empty log that begins after the base, and a watermark at the base. This makes the
     folder a data directory, so it must be the last step."""
     base = base_of(seed, contents)
-    first = genesis(seed, contents.origin.limits, contents.digest)
+    first = _genesis(seed, contents)
     watermark_store.write(Watermark(*base, base.term, 0))
     hard = HardState(
         format=DIRECTORY_FORMAT,

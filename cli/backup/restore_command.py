@@ -75,7 +75,10 @@ def cluster_options(*, required: bool) -> Callable[[Command], Command]:
             help="The folder with the new cluster's certificates. Only its file `trust` is read.",
         ),
         click.option(
-            "--peer-trusted-ca-file", type=FILE, envvar="DKV_PEER_TRUSTED_CA_FILE", hidden=True
+            "--peer-trusted-ca-file",
+            type=FILE,
+            envvar="DKV_PEER_TRUSTED_CA_FILE",
+            help="The trust file, if it is not in --certs.",
         ),
         click.option(
             "--insecure",

@@ -28,8 +28,11 @@ class Joiner:
         own, (peer, client) = self._settings.name, self._own_addresses()
         found = self._ask("introduce")
         members = [m for m in found["members"] if m["name"] != own]
+        salt, backup = found["salt"], found.get("backup", b"")
+        if salt and not backup:
+            raise NotYet("dkv 0.3 cannot take a node into a restored cluster: upgrade the members")
         return Introduction(
-            ClusterSeed(found["authority"], found["token"], tuple(found["names"]), found["salt"]),
+            ClusterSeed(found["authority"], found["token"], tuple(found["names"]), salt, backup),
             ClusterLimits(**found["limits"]),
             {m["name"]: m["peer_address"] for m in members} | {own: peer},
             {m["name"]: m["client_address"] for m in members} | {own: client},

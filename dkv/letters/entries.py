@@ -100,19 +100,19 @@ def entry_bytes(entry: Entry) -> int:
     return len(entry.payload) + ENTRY_HEADER_BYTES
 
 
-def genesis(seed: ClusterSeed, limits: ClusterLimits, backup: bytes = b"") -> Entry:
+def genesis(seed: ClusterSeed, limits: ClusterLimits) -> Entry:
     """The first entry of a cluster. All members that were given the same settings make the same
-    bytes. `backup` is the hash of the file that a restored cluster begins with, so that members
-    restored from two files cannot join each other."""
-    fields = (seed.cluster_id(), tuple(seed), tuple(limits))
-    payload = pack((*fields, backup) if backup else fields)
+    bytes."""
+    identity = (seed.authority, seed.token, seed.names, seed.salt)
+    fields = (seed.cluster_id(), identity, tuple(limits))
+    payload = pack((*fields, seed.backup) if seed.backup else fields)
     return follow(NO_CHECKSUM, (1, 0, Kind.GENESIS, 0, 0, payload))
 
 
 def read_genesis(entry: Entry) -> tuple[ClusterSeed, ClusterLimits]:
     """Seed and limits from the entry that `genesis` made."""
-    _cluster, seed, limits, *_backup = unpack(entry.payload, use_list=False)
-    return ClusterSeed(*seed), ClusterLimits(*limits)
+    _cluster, seed, limits, *backup = unpack(entry.payload, use_list=False)
+    return ClusterSeed(*seed, *backup[:1]), ClusterLimits(*limits)
 
 
 class Request(NamedTuple):

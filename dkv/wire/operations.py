@@ -297,7 +297,7 @@ _OPERATIONS = (
     _here(
         "introduce",
         returns="{authority bin, token str, names array, salt bin, limits map, members array, "
-        "open bool}",
+        "open bool, backup bin}",
         role=Role.GUEST,
         nodes=True,
     ),

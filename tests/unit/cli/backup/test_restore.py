@@ -79,7 +79,7 @@ def test_a_node_accepts_the_directory_and_finds_everything(tmp_path: Path) -> No
     assert hard is not None
     table = directory.state_store(hard.disk)
     found = start_checks.examine(log_store, watermark_store, table.meta())
-    assert (found.seed, found.limits) == (FOUNDING, LIMITS)
+    assert (found.seed, found.limits) == (FOUNDING._replace(backup=contents().digest), LIMITS)
     assert found.last == found.start.base == base_of(FOUNDING, contents())
     assert (found.start.name, found.start.vote, found.start.joining) == ("n1", 0, False)
     assert not found.start.config_history[-1].is_formed
