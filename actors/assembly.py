@@ -202,7 +202,7 @@ def _compare(plan: Plan, found: start_checks.Recovered) -> None:
         raise Fault(
             ExitCode.WRONG_DIRECTORY,
             f"{folder} belongs to a cluster with another authority, or only one of the two uses "
-            "--insecure: check --peer-trusted-ca-file and --data-dir",
+            "--insecure: check --certs and --data-dir",
         )
     if found.hard.joining:
         return  # a node that joins gets everything else from its cluster

@@ -4,19 +4,9 @@
 #   docker compose run --rm ctl status
 # Overlays, each after `-f compose.yaml`: five.yaml, chaos.yaml, monitoring.yaml.
 
-x-founders: &founders
-  DKV_INITIAL_CLUSTER: n1=n1:2380,n2=n2:2380,n3=n3:2380
-  DKV_ADVERTISE_NODES: n1=n1:3000,n2=n2:3000,n3=n3:3000
-  DKV_INITIAL_CLUSTER_TOKEN: ${DKV_INITIAL_CLUSTER_TOKEN}
-  DKV_KEY_BYTES_MAX: ${DKV_KEY_BYTES_MAX}
-  DKV_VALUE_BYTES_MAX: ${DKV_VALUE_BYTES_MAX}
-  DKV_REQUEST_BYTES_MAX: ${DKV_REQUEST_BYTES_MAX}
-
 x-admin: &admin
   DKVCTL_ENDPOINT: n1:3000 n2:3000 n3:3000
-  DKVCTL_CERT: /certs/admin.cert
-  DKVCTL_KEY: /certs/admin.key
-  DKVCTL_CACERT: /certs/trust
+  DKVCTL_CERTS: /certs
 
 x-certified: &certified
   certs: {condition: service_completed_successfully}
@@ -52,33 +42,21 @@ services:
   n1:
     extends: {file: node.yaml, service: node}
     depends_on: *certified
-    environment:
-      <<: *founders
-      DKV_NAME: n1
-      DKV_PEER_CERT_FILE: /certs/n1.cert
-      DKV_PEER_KEY_FILE: /certs/n1.key
+    environment: {DKV_NAME: n1}
     ports: ["${DKV_BIND}:${DKV_PORT_N1}:3000"]
     volumes: ["n1:/data", "n1-certs:/certs:ro"]
 
   n2:
     extends: {file: node.yaml, service: node}
     depends_on: *certified
-    environment:
-      <<: *founders
-      DKV_NAME: n2
-      DKV_PEER_CERT_FILE: /certs/n2.cert
-      DKV_PEER_KEY_FILE: /certs/n2.key
+    environment: {DKV_NAME: n2}
     ports: ["${DKV_BIND}:${DKV_PORT_N2}:3000"]
     volumes: ["n2:/data", "n2-certs:/certs:ro"]
 
   n3:
     extends: {file: node.yaml, service: node}
     depends_on: *certified
-    environment:
-      <<: *founders
-      DKV_NAME: n3
-      DKV_PEER_CERT_FILE: /certs/n3.cert
-      DKV_PEER_KEY_FILE: /certs/n3.key
+    environment: {DKV_NAME: n3}
     ports: ["${DKV_BIND}:${DKV_PORT_N3}:3000"]
     volumes: ["n3:/data", "n3-certs:/certs:ro"]
 

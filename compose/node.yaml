@@ -16,10 +16,12 @@ services:
     dns_opt: ["timeout:1", "attempts:1"]
     environment:
       DKV_DATA_DIR: /data/node
-      DKV_PEER_TRUSTED_CA_FILE: /certs/trust
-      DKV_CERT_FILE: /certs/server.cert
-      DKV_KEY_FILE: /certs/server.key
-      DKV_TRUSTED_CA_FILE: /certs/trust
+      DKV_CERTS: /certs
+      DKV_INITIAL_CLUSTER: n1,n2,n3 # the founders; any other node waits for its invitation
+      DKV_INITIAL_CLUSTER_TOKEN: ${DKV_INITIAL_CLUSTER_TOKEN}
+      DKV_KEY_BYTES_MAX: ${DKV_KEY_BYTES_MAX}
+      DKV_VALUE_BYTES_MAX: ${DKV_VALUE_BYTES_MAX}
+      DKV_REQUEST_BYTES_MAX: ${DKV_REQUEST_BYTES_MAX}
       DKV_METRICS_ADDRESS: :9464 # for the health check, and for who is in this network
       DKV_LOG_LEVEL: ${DKV_LOG_LEVEL}
       DKV_LOG_FORMAT: ${DKV_LOG_FORMAT}

@@ -176,21 +176,17 @@ class _Cluster:
         """Start a node in a process group of its own, so that Ctrl-C reaches only this process,
         which stops the nodes in order. All options are given here: variables and files that are
         meant for another node have no effect, nor has a module in the current folder (-P)."""
-        certs = self._folder / "certs"
         options = {
             "name": name,
             "data-dir": self._folder / name,
             "listen-peer-address": self._peers[name],
             "listen-client-address": self._clients[name],
-            "initial-cluster": ",".join(f"{n}={a}" for n, a in self._peers.items()),
-            "advertise-nodes": ",".join(f"{n}={a}" for n, a in self._clients.items()),
+            "initial-cluster": ",".join(
+                f"{n}={peer}/{self._clients[n].rpartition(':')[2]}"
+                for n, peer in self._peers.items()
+            ),
             "initial-cluster-token": "local",
-            "peer-cert-file": certs / f"{name}.cert",
-            "peer-key-file": certs / f"{name}.key",
-            "peer-trusted-ca-file": certs / "trust",
-            "cert-file": certs / "server.cert",
-            "key-file": certs / "server.key",
-            "trusted-ca-file": certs / "trust",
+            "certs": self._folder / "certs",
         }
         flags = [f"--{option}={value}" for option, value in options.items()]
         return subprocess.Popen(

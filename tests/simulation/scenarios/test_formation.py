@@ -1,8 +1,10 @@
 """There is one cluster and never two, whatever disks are lost while it forms or later."""
 
+from functools import partial
+
 import pytest
 
-from dkv.errors import ExitCode, Fault
+from dkv.errors import Code, Disowned, ExitCode, Fault
 from dkv.letters.messages import Append, PreVote
 from dkv.limits import SECOND
 from tests.harness.world import Node, World
@@ -73,6 +75,44 @@ def test_wiped_disks_elect_no_leader_among_themselves() -> None:
     world.run(20 * SECOND)
     assert world.invariants.leaders == terms
     assert not world.nodes[one].raft.config.is_formed
+
+
+@pytest.mark.parametrize("seed", seeds(8))
+def test_wiped_founders_that_are_cut_off_form_no_cluster_and_can_join_later(seed: int) -> None:
+    """Any founders but one are wiped, and restart at random where they hear only each other."""
+    world = World(seed, ("n1", "n2", "n3", "n4", "n5"))
+    assert world.put(world.serve(), b"k", b"v").ok
+    wiped = world.rng.sample(world.names, 1 + seed % 4)
+    for name in wiped:
+        world.wipe(name)
+    world.cut(*wiped)
+    world.flush()
+    world.start(*wiped)
+    for _ in range(6):
+        world.run(world.rng.randrange(3 * SECOND))
+        world.restart(world.rng.choice(wiped))
+        assert not any(world.nodes[name].raft.config.is_formed for name in wiped)
+    world.heal()
+    world.run_until(lambda: all(world.nodes[name].ended for name in wiped))
+    assert all(isinstance(world.nodes[name].ended, Disowned) for name in wiped)
+    if len(wiped) > 2:
+        return  # the quorum is lost
+    kept = next(name for name in world.names if name not in wiped)
+    for name in wiped:
+        world.newcomer(name)
+        world.start(name)
+        assert world.come(name, kept) is Code.ANOTHER_DISK
+        world.manage(kept, "member_replace", name=name)
+        world.come(name, kept)
+        world.run_until(partial(world.is_serving, name))
+        assert world.get(name, b"k").found.value == b"v"
+
+
+@pytest.mark.parametrize("seed", seeds(3))
+def test_the_first_leader_does_not_say_that_it_waits_for_those_who_elected_it(seed: int) -> None:
+    world = World(seed)
+    reasons = [line.reason for line in world.nodes[world.serve()].said]
+    assert "forming" not in reasons[reasons.index("leader") :]
 
 
 def test_a_node_reports_a_lost_quorum_if_the_two_others_were_wiped() -> None:

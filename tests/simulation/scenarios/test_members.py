@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from dkv.cluster.admin_requests import AdminRequest, pack_request
-from dkv.errors import Code, ExitCode, Fault
+from dkv.errors import Code, Disowned, ExitCode, Fault
 from dkv.letters.messages import (
     Append,
     Appended,
@@ -82,7 +82,7 @@ def test_an_uninvited_node_or_another_disk_is_refused_with_the_command_to_type()
     follower = next(n for n in world.names if n != leader)
     told = world.answer(world.ask_leader(leader, "join", name=follower, **where(follower, disk=99)))
     assert told.code == Code.ANOTHER_DISK
-    assert f"dkvctl member replace {follower} {follower}".encode() in told.answer
+    assert f"dkvctl member replace {follower}`".encode() in told.answer
 
 
 def where(name: str, **more: Any) -> dict[str, Any]:
@@ -224,6 +224,25 @@ def test_a_removed_follower_ends_without_disturbing_the_others(seed: int) -> Non
     world.run(5 * SECOND)
     assert (world.leader(), world.nodes[leader].raft.term) == (leader, term)
     assert world.put(leader, b"k", b"v").ok
+
+
+@pytest.mark.parametrize("seed", seeds(3))
+def test_an_old_disk_whose_name_is_invited_again_is_disowned_by_a_majority_only(seed: int) -> None:
+    world, leader = served(seed, "n1", "n2", "n3", "n4", "n5")
+    gone = next(n for n in world.names if n != leader)
+    world.crash(gone)
+    world.manage(leader, "member_remove", name=gone)
+    world.manage(leader, "member_add", name=gone)
+    world.run(5 * SECOND)
+    world.held.clear()
+    heard = [n for n in world.names if n != gone][:2]  # half of the others
+    world.peer_filter = lambda a, b, x: b != gone or (a in heard and isinstance(x, Removed))
+    world.start(gone)
+    world.run(10 * SECOND)
+    assert ending_of(world, gone) is None
+    world.peer_filter = lambda _a, b, x: b != gone or isinstance(x, Removed)
+    world.run_until(lambda: world.nodes[gone].ended is not None)
+    assert isinstance(world.nodes[gone].ended, Disowned)
 
 
 @pytest.mark.parametrize("seed", seeds(3))

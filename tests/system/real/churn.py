@@ -9,6 +9,7 @@ import time
 from dkv.client import Client, RequestError
 from dkv.errors import Code, ExitCode
 from tests.system.real.cluster import Cluster
+from tests.system.real.strangers import wait_until
 
 _LOOK_S = 0.02
 _PATIENCE_S = 30.0
@@ -87,11 +88,19 @@ class Operator:
         self._await(name, *(("learner",) if learner else ("voter", "leader")))
 
     def remove(self, name: str) -> None:
-        """Remove a member, and wait until its process has ended by itself, if it ran."""
+        """Remove a member, and wait until its process knows that, if it ran. One that has served
+        ends by itself; one that has not waits for an invitation, and is killed."""
+        cluster = self.cluster
         self._ask("member_remove", name=name)
-        if name in self.cluster.processes:
-            code = self.cluster.wait(name)
-            assert code == ExitCode.REMOVED, (name, code, self.cluster.lines(name)[-500:])
+        if name in cluster.processes:
+            process = cluster.processes[name]
+
+            def knows() -> bool:
+                return process.poll() is not None or f"{name} was removed;" in cluster.lines(name)
+
+            wait_until(knows, f"{name} knows that it was removed")
+            assert process.poll() in (None, ExitCode.REMOVED), cluster.lines(name)[-500:]
+            cluster.kill(name)
 
     def replace(self, name: str) -> None:
         """Delete a member's disk, and let the node join again under its name."""

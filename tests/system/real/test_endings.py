@@ -144,7 +144,7 @@ def test_another_nodes_certificate_is_refused(single: Cluster) -> None:
     assert "n7" in line
 
 
-@pytest.mark.parametrize("text", ["n1=nowhere", "n2=a:1"])
+@pytest.mark.parametrize("text", ["n1=nowhere:", "n1=a:1,n2=a:1"])
 def test_a_malformed_initial_cluster_is_refused(single: Cluster, text: str) -> None:
     code, line = ends(single, initial_cluster=text)
     assert code == ExitCode.MISCONFIGURED

@@ -11,6 +11,7 @@ import pytest
 from dkv.client import AsyncClient, ConditionFailed, Rejected, Uncertain
 from dkv.errors import ExitCode
 from tests.system.real.cluster import Cluster
+from tests.system.real.strangers import wait_until
 
 
 class Counter:
@@ -110,9 +111,7 @@ def test_a_node_with_a_wiped_disk_stays_out_and_says_what_to_do(cluster: Cluster
     cluster.kill(wiped)
     shutil.rmtree(cluster.folder / wiped)
     cluster.start(wiped)
-    assert cluster.wait(wiped) == ExitCode.DISK_REPLACED
-    last = cluster.lines(wiped).strip().splitlines()[-1]
-    assert wiped in last
+    wait_until(lambda: f"dkvctl member replace {wiped}`" in cluster.lines(wiped), "it says so")
     others = [name for name in cluster.names if name != wiped]
     with cluster.client(*others) as kv:
         kv.put("k", "w")

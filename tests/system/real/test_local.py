@@ -140,6 +140,6 @@ def test_a_removed_node_is_not_started_again_and_the_others_go_on(local: Local) 
     assert local.ctl("put", "greeting", "hello").returncode == 0
     assert local.stop() == 0
     local.start()
-    local.wait_for(f"{gone} was removed from the cluster; the others go on")
+    local.wait_for(f"dkvctl member add {gone}")
     assert local.ctl("get", "greeting", "--timeout", "20").stdout.strip() == "hello"
     assert local.stop() == 0

@@ -14,6 +14,8 @@ from dkv.errors import ExitCode
 from tests.system.real.cluster import Cluster, issue
 from tests.system.real.ports import free_ports
 from tests.system.real.strangers import wait_until
+from tests.system.real.test_backup import restore_all
+from tests.system.real.test_checks import Ctl
 
 FOUNDERS = ("1", "2", "3")
 
@@ -165,3 +167,26 @@ def test_founders_that_were_all_removed_never_found_again(alike: Alike) -> None:
     alike.start(*FOUNDERS)
     for name in FOUNDERS:
         alike.wait_unready(name, "waits to join")
+
+
+def test_a_wiped_founder_of_a_restored_cluster_joins_that_one(tmp_path: Path) -> None:
+    """Its options alone give another cluster id, so its peers can only call it a misfit."""
+    with Cluster(tmp_path / "old", size=1) as old:
+        old.start()
+        with old.client() as kv:
+            kv.put("k", "v")
+        assert Ctl(old, tmp_path).run("snapshot", "save", "a.dkv")[0] == 0
+    with Cluster(tmp_path / "new") as new:
+        restore_all(new, tmp_path / "a.dkv")
+        new.start()
+        new.wait_serving()
+        new.kill("n3")
+        shutil.rmtree(new.data_dir("n3"))
+        new.stop("n2")  # no quorum
+        new.start("n3")
+        wait_until(lambda: "waits to join" in new.lines("n3"), "n3 has found its cluster")
+        new.start("n2")
+        with new.client("n1") as kv:
+            kv.ask("member_replace", name="n3")
+        with new.client("n3") as kv:
+            assert kv.get("k") is not None

@@ -1,9 +1,12 @@
-"""Options and variables of `dkv` that contradict each other."""
+"""Options and variables of `dkv` and what they mean together."""
+
+from pathlib import Path
 
 import pytest
 
 from dkv.actors.settings import Settings, check_settings
 from dkv.cli.node.main import _settings, _typed, dkv
+from dkv.errors import Misconfigured
 from dkv.ids import Address
 
 OLD = "n1=10.0.0.1:2380,n2=10.0.0.2:2380"
@@ -37,3 +40,55 @@ def test_addresses_from_the_same_source_as_join_are_kept(
     else:
         told = settings(monkeypatch, initial_cluster=OLD, join="10.1.0.2:3000")
     assert set(told.members) == {"n1", "n2"}
+
+
+@pytest.mark.parametrize(
+    ("typed", "peer", "client", "contact"),
+    [
+        ("n1,n2", "n1:2380", "n1:3000", "n2:3000"),
+        ("n1,n2 --host={name}.x --listen-client-address=:7", "n1.x:2380", "n1.x:7", "n2.x:7"),
+        ("n1=a,n2=[::2] --listen-peer-address=:7", "a:7", "a:3000", "[::2]:3000"),
+        ("n1=a:1/2,n2=a:3/4", "a:1", "a:2", "a:4"),
+        ("n1=a:1,n2=b:1", "a:1", "None", "b:3000"),  # as in 0.3, clients are told nothing
+        ("n1,n2 --advertise-nodes=n1=c:1,n2=c:2", "n1:2380", "c:1", "c:2"),
+        ("n2", "n1:2380", "n1:3000", "n2:3000"),
+        ("n2=b --host=::1", "[::1]:2380", "[::1]:3000", "b:3000"),
+        ("n2=b --listen-peer-address=a:1", "a:1", "a:3000", "b:3000"),
+    ],
+)
+def test_a_node_finds_its_addresses_and_whom_to_ask(
+    monkeypatch: pytest.MonkeyPatch, typed: str, peer: str, client: str, contact: str
+) -> None:
+    told = settings(monkeypatch, "--initial-cluster", *typed.split())
+    assert (str(told.members["n1"]), str(told.advertised.get("n1"))) == (peer, client)
+    assert [str(address) for address in told.contacts] == [contact]
+    assert told.joining is not typed.startswith("n1")
+
+
+@pytest.mark.parametrize(
+    ("typed", "complaint"),
+    [
+        ("n1,n2 --host=x", "two members have the same address"),
+        ("n1,n2 --host={nmae}.x", "--host"),
+        ("n1,n2 --host={name}:2380", "--host"),
+        ("n1=a:1/0", "the port must be"),
+        ("n1,,n2", "node name"),
+    ],
+)
+def test_unusable_founders_are_refused(
+    monkeypatch: pytest.MonkeyPatch, typed: str, complaint: str
+) -> None:
+    with pytest.raises(Misconfigured, match=complaint):
+        settings(monkeypatch, "--initial-cluster", *typed.split())
+
+
+def test_a_single_file_overrides_its_part_of_the_folder() -> None:
+    context = dkv.make_context("dkv", ["--name=a", "--certs=c", "--peer-key-file=k"])
+    files = ("c/a.cert", "k", "c/trust", "c/server.cert", "c/server.key", "c/trust")
+    assert _settings(context.params, set()).files == tuple(map(Path, files))
+
+
+def test_no_option_has_the_name_of_a_variable_that_kubernetes_sets() -> None:
+    """A Service called dkv puts DKV_PORT… and DKV_SERVICE_… into every pod."""
+    names = [str(option.name) for option in dkv.params]
+    assert not [name for name in names if name.split("_")[0] in ("port", "service", "peers")]

@@ -1,0 +1,58 @@
+"""The files of a disowned disk are set aside whole, and only those."""
+
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from dkv.actors.storage import former
+from dkv.actors.storage.data_dir import written_in
+from dkv.actors.storage.interfaces import DIRECTORY_FORMAT, HardState
+from dkv.actors.storage.log_db import SqliteLogStore
+from dkv.ids import ClusterSeed
+from dkv.letters.entries import genesis
+from dkv.limits import FORMER_DIRECTORIES_MAX, ClusterLimits
+
+FILES = ["log.db", "state.db", "watermark"]
+
+
+def fill(folder: Path, disk: int, entries: int = 2) -> None:
+    first = genesis(ClusterSeed(b"", "", ("n1",)), ClusterLimits())
+    hard = HardState(DIRECTORY_FORMAT, "n1", disk, False, first.payload, first.checksum)
+    with closing(SqliteLogStore(folder / "log.db")) as log:
+        log.create(hard, [first._replace(index=index + 1) for index in range(entries)])
+    for name in FILES[1:]:
+        (folder / name).write_text(str(disk))
+
+
+def names(folder: Path) -> list[str]:
+    return sorted(path.name for path in folder.iterdir())
+
+
+@pytest.mark.parametrize("moved", range(len(FILES) + 1))
+def test_an_interrupted_move_is_finished(tmp_path: Path, moved: int) -> None:
+    fill(tmp_path, 7)
+    former.disown(tmp_path, 7)
+    for name in FILES[:moved]:
+        (tmp_path / name).rename(tmp_path / "former/moving-7" / name)
+    assert former.set_aside(tmp_path) == tmp_path / "former/1"
+    assert (names(tmp_path), names(tmp_path / "former/1")) == (["former"], FILES)
+
+
+def test_only_the_latest_are_kept_and_empty_ones_displace_none(tmp_path: Path) -> None:
+    for disk in range(1, 13):
+        fill(tmp_path, disk, entries=2 if disk < 12 else 1)
+        former.disown(tmp_path, disk)
+        former.set_aside(tmp_path)
+    kept = sorted(int(path.read_text()) for path in tmp_path.glob("former/*/state.db"))
+    assert kept == list(range(12 - FORMER_DIRECTORIES_MAX, 12))
+    assert written_in(tmp_path) == []
+
+
+def test_the_files_of_another_disk_stay(tmp_path: Path) -> None:
+    """An operator has put them there after the node had ended."""
+    former.disown(tmp_path, 7)
+    fill(tmp_path, 8)
+    assert former.set_aside(tmp_path) is None
+    assert names(tmp_path) == ["former", *FILES]
+    assert names(tmp_path / "former") == []
