@@ -59,6 +59,8 @@ class LeaderNews:
         has asked for votes twice. (Followers hear each other only while there is no leader.)"""
         raft = self._raft
         if not raft.config.is_formed:
+            if raft.joining:
+                return ()  # its cluster has formed, and its log will say so
             return tuple(n for n in raft.config.names if n != raft.name and n not in raft.peers)
         since_us = raft.now.us - 2 * raft.timing.election_us_max
         if self.led_us > since_us:

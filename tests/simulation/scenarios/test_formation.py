@@ -115,6 +115,13 @@ def test_the_first_leader_does_not_say_that_it_waits_for_those_who_elected_it(se
     assert "forming" not in reasons[reasons.index("leader") :]
 
 
+def test_a_node_that_joins_does_not_say_that_the_cluster_is_forming() -> None:
+    world = World(seed=1)
+    world.join("n4", world.serve())
+    world.run_until(lambda: world.is_serving("n4"))
+    assert "forming" not in [line.reason for line in world.nodes["n4"].said]
+
+
 def test_a_node_reports_a_lost_quorum_if_the_two_others_were_wiped() -> None:
     world = World(seed=6)
     world.serve()
