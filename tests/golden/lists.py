@@ -47,7 +47,8 @@ def options() -> Iterator[str]:
         yield name
         prefix = command.context_settings.get("auto_envvar_prefix")
         for param in command.params:
-            if not getattr(param, "hidden", False):
+            # A hidden option with a variable is one of 0.3, which lasts; the others are internal.
+            if not getattr(param, "hidden", False) or prefix or param.envvar:
                 yield from _parameter(name, prefix, param)
 
 
