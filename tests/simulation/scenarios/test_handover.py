@@ -2,7 +2,7 @@
 
 import pytest
 
-from dkv.letters.messages import Hello, RequestVote, Voted
+from dkv.letters.messages import Hello, PreVote, RequestVote, Voted
 from dkv.limits import MS, SECOND
 from tests.harness.world import World, everything
 from tests.simulation.scenarios.seeds import seeds
@@ -107,3 +107,28 @@ def test_a_leader_without_a_successor_stops_all_the_same() -> None:
     began_us = world.now_us
     world.stop(leader)
     assert world.now_us - began_us < 1_200 * MS
+
+
+@pytest.mark.parametrize("seed", seeds(3))
+def test_a_leader_that_has_handed_over_does_not_campaign_while_it_waits(seed: int) -> None:
+    """Its successor is heard once and never leads. If this node won instead, its end would cost
+    one more election."""
+    world, leader, _followers = served(seed, FIVE)
+    term, askers, asked = world.nodes[leader].raft.term, set[str](), set[str]()
+
+    def passes(sender: str, receiver: str, letter: object) -> bool:
+        if isinstance(letter, PreVote):
+            askers.add(sender)
+            return sender == leader
+        if isinstance(letter, RequestVote) and letter.term == term + 1:
+            is_first = receiver not in asked
+            asked.add(receiver)
+            return is_first
+        return not (isinstance(letter, Voted) and letter.term == term + 1)
+
+    world.peer_filter = passes
+    world.stop(leader)
+    assert leader in asked
+    assert leader not in askers
+    world.peer_filter = everything
+    world.run_until(world.is_serving)
