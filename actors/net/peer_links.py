@@ -105,9 +105,7 @@ class PeerLinks:
             self.counters.add("frames_dropped_member_unknown")
         elif not link.post(frame):
             self.counters.add("frames_dropped_pipe_full")
-            now_us = _now_us()
-            link.miss(now_us)
-            self.due_us = min(self.due_us, now_us + _POLL_US)
+            link.miss(_now_us())
         elif link.down_us:
             link.down_us = 0
             if self._logged.pop(member, ""):

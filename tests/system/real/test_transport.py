@@ -15,12 +15,12 @@ from zmq.utils import z85
 from dkv.actors.net.authenticator import ZapHandler
 from dkv.actors.net.mailbox import Context
 from dkv.actors.net.peer_links import PeerLinks
-from dkv.actors.net.sockets import PEER_DOMAIN, KeyPair, PeerPort
+from dkv.actors.net.sockets import PEER_DOMAIN, KeyPair, Link, PeerPort
 from dkv.counters import Counters
 from dkv.host.resolver import Resolver
 from dkv.ids import Address
 from dkv.letters.messages import Roster
-from dkv.limits import MIB
+from dkv.limits import MIB, MS, SECOND
 from tests.system.real.cluster import PATIENCE_S
 from tests.system.real.ports import free_ports
 from tests.system.real.strangers import wait_until
@@ -206,3 +206,23 @@ def test_a_link_returns_to_the_name_if_the_member_came_through_a_gateway(moving:
         moving.come_from(NEW, until=lambda: select([gateway], [], [], 0)[0])
         with moving.n2_at(OLD) as n2:
             assert moving.first_frame_reaches(n2, OLD)
+
+
+def test_a_link_that_refuses_every_other_frame_spares_the_name_server(context: Context) -> None:
+    """So does one whose member reads more slowly than this node sends. The test sets the time."""
+    asked: list[Address] = []
+    port = free_ports(1)[0]
+
+    def look_up(address: Address) -> tuple[str, ...]:
+        asked.append(address)
+        return (f"{OLD}:{port}",)
+
+    resolver = Resolver(look_up=look_up, start=lambda work: work())
+    with closing(Link(context, resolver, f"n2.test:{port}", OWN, OTHER.public, 1_000)) as link:
+        for now_us in range(10 * MS, SECOND, 10 * MS):
+            link.miss(now_us)
+            link.down_us = 0  # the next frame was taken
+            if now_us % (100 * MS) == 0:
+                link.check(now_us)
+            link.poll(now_us)
+    assert 1 < len(asked) <= 10
