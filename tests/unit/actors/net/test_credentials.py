@@ -81,6 +81,18 @@ def test_the_certificate_of_a_further_node_is_no_obstacle(place: Place) -> None:
     assert "of n3" in place.ends
 
 
+def test_another_key_waits_for_a_signal_also_after_a_copy_that_stalled(place: Place) -> None:
+    with place.open() as folder:
+        folder.rekey("n2")
+    text = (place.path / "n2.cert").read_bytes()
+    for file in place.path.glob("n2*.cert"):
+        file.write_bytes(text[: len(text) // 2])
+    place.credentials.use_renewed()
+    (place.path / "n2.cert").write_bytes(text)
+    with pytest.raises(CertificateError, match="SIGHUP"):
+        place.credentials.use_renewed()
+
+
 @pytest.mark.parametrize("name", ["n1", "n2", "server"])
 def test_other_keys_wait_for_a_signal_because_they_end_connections(place: Place, name: str) -> None:
     before = place.credentials.keys
