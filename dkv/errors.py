@@ -107,7 +107,7 @@ RULES: dict[Code, Rule] = {
     ),
     Code.TXN_TOO_LARGE: Rule("never", "Divide the work among several transactions."),
     Code.NOT_READY: Rule(
-        "other", "This node is still checking its data or catching up; use another."
+        "other", "This node has just started or is catching up; use another, or wait."
     ),
     Code.BAD_REQUEST: Rule("never", "Correct the request; see docs/protocol.md."),
     Code.UNSUPPORTED: Rule("never", "Use what every member's version knows, or upgrade them all."),
