@@ -37,6 +37,7 @@ class Application:
         self._reader = self._recorder("reader", timeout=_PATIENCE_S)
         self._keys: set[bytes] = set()
         self._numbers = count()
+        self._overslept_s = 0.0
         self._is_ending = False
 
     def _recorder(self, name: str, **options: object) -> AsyncRecorder:
@@ -49,6 +50,7 @@ class Application:
                 group.create_task(self._write(recorder))
             for seed, recorder in enumerate(self._sharers):
                 group.create_task(self._share(recorder, Random(seed)))
+            group.create_task(self._watch_machine())
             while await asyncio.to_thread(sys.stdin.readline):
                 await self._until_puts_succeed()
                 self._report()
@@ -69,6 +71,13 @@ class Application:
             key = self._key(b"shared/%d" % rng.randrange(_SHARED_KEYS))
             await random_operation(recorder, rng, key, b"%d" % next(self._numbers))
             await asyncio.sleep(rng.uniform(0, 2 * _PAUSE_S))
+
+    async def _watch_machine(self) -> None:
+        """Measure for how long this process does not get to run: a busy machine causes that."""
+        while not self._is_ending:
+            due = time.monotonic() + _PAUSE_S
+            await asyncio.sleep(_PAUSE_S)
+            self._overslept_s = max(self._overslept_s, time.monotonic() - due)
 
     def _key(self, name: bytes) -> bytes:
         self._keys.add(self._prefix + name)
@@ -95,7 +104,9 @@ class Application:
             "history": [write_line(o) for r in recorders for o in r.history],
             "longest_put_s": max(waits, default=0) / 1e9,
             "failed_puts": [repr(error) for r in self._writers for error in r.errors],
+            "overslept_s": self._overslept_s,
         }
+        self._overslept_s = 0.0
         print(json.dumps(report), flush=True)
         for recorder in recorders:
             recorder.history.clear()

@@ -12,6 +12,7 @@ spec:
     - name: client
       image: IMAGE
       command: [sleep, infinity]
+      resources: {requests: {cpu: 200m}} # without a request, a busy host starves the load
       env:
         - {name: DKVCTL_ENDPOINT, value: "dkv-peers:3000"}
         - {name: DKVCTL_CERTS, value: /certs}

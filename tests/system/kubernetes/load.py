@@ -11,6 +11,8 @@ from dkv.cli.check.linearizability import KeyVerdict, Operation, check, read_his
 from tests.system.kubernetes.cluster import HERE
 from tests.system.kubernetes.namespace import Namespace
 
+_NOTABLE_S = 0.1
+
 
 class Step(NamedTuple):
     """What the application saw during a step. `longest_put_s` is of the acknowledged puts."""
@@ -33,9 +35,12 @@ class Load:
         report = self.report()
         step = Step(report["longest_put_s"], report["failed_puts"])
         self.steps.append(step)
-        failed = f"; {len(step.failed_puts)} failed" if step.failed_puts else ""
-        took = time.monotonic() - began
-        print(f"  {name}: {took:.1f} s; longest put {step.longest_put_s:.2f} s{failed}")
+        figures = [f"{time.monotonic() - began:.1f} s", f"longest put {step.longest_put_s:.2f} s"]
+        if step.failed_puts:
+            figures.append(f"{len(step.failed_puts)} failed")
+        if report["overslept_s"] > _NOTABLE_S:
+            figures.append(f"the load itself stood still for {report['overslept_s']:.2f} s")
+        print(f"  {name}: {'; '.join(figures)}")
 
     def failed_puts(self) -> list[str]:
         return [error for step in self.steps for error in step.failed_puts]
