@@ -84,7 +84,7 @@ kubernetes-yaml:  ## Render kubernetes/dkv.yaml from the chart, and give the cha
 
 kubernetes-test: $(DEV)  ## The chart on a real Kubernetes, under load (15 minutes): TESTS=word.
 	@test -n "$(KUBE_CLUSTER)" || sh tests/system/kubernetes/cluster.sh check
-	@$(BIN)/python -m pytest tests/system/kubernetes -vv -s -rsf --timeout 1200 -k "$(TESTS)"
+	@$(BIN)/python -m pytest tests/system/kubernetes -vv -s -rsf --tb short --timeout 1200 -k "$(TESTS)"
 
 docs-tables: $(READY)  ## Write the documents' tables of options, metrics, log reasons and codes.
 	@$(BIN)/python -m tests.docs_tables

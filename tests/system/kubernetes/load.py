@@ -64,7 +64,8 @@ class Load:
             f"  {report.verdict.value}: {report.operations:,} operations on {report.keys:,} keys, "
             f"{report.unknown} with an unknown outcome"
         )
-        assert report.verdict is KeyVerdict.LINEARIZABLE, "\n".join(report.lines())
+        explained = "\n".join((report.verdict.value, *report.lines()))
+        assert report.verdict is KeyVerdict.LINEARIZABLE, explained
 
     def _read(self) -> dict[str, Any]:
         line = self._application.stdout.readline()

@@ -20,7 +20,7 @@ def test_a_pod_that_lost_its_volume_waits_for_one_command(dkv: Namespace) -> Non
         assert dkv.uid(lost) != uid
         assert not dkv.get("pod", lost)["status"]["containerStatuses"][0]["ready"]
         with load.step("dkvctl member replace"):
-            dkv.ctl("member", "replace", lost, "--yes")
+            dkv.ctl("member", "replace", lost)
             dkv.wait_replaced(lost, uid)
     assert dkv.restarts(lost) == 0
     assert load.failed_puts() == []
