@@ -11,6 +11,8 @@ from typing import Any, NamedTuple
 from dkv.cli.output import Record
 from dkv.limits import MEMBERS_MAX
 
+_DISK_FULL = 2  # a member's `space_level`
+
 
 class Step(NamedTuple):
     """A step of a change, in words, and the voters after it. `alive`: how many of them were up when
@@ -44,6 +46,12 @@ def votes(survey: dict[str, Any]) -> dict[str, bool]:
     """For each voter, whether it is up."""
     voting = ("leader", "voter")
     return {m["name"]: bool(m["alive"]) for m in survey["members"] if m["role"] in voting}
+
+
+def writers(survey: dict[str, Any]) -> dict[str, bool]:
+    """For each voter, whether it is up and stores entries. One with a full disk only answers."""
+    full = {m["name"] for m in survey["members"] if (m["space_level"] or 0) >= _DISK_FULL}
+    return {name: is_up and name not in full for name, is_up in votes(survey).items()}
 
 
 def step(what: str, known: dict[str, bool]) -> Step:

@@ -6,7 +6,8 @@ run after an interruption all need no code of their own.
 
 The order keeps as many voters up as possible:
 
-1. Remove unwanted members that do not vote, or are silent. That never costs the majority.
+1. Remove unwanted members that do not vote, are silent or have a full disk. That never costs the
+   majority.
 2. Invite the missing nodes, as far as there is room, and wait until they vote.
 3. Remove the other unwanted voters. The leader comes last, and hands over first.
 """
@@ -30,7 +31,7 @@ T = TypeVar("T")
 
 
 class Change(NamedTuple):
-    """The request `op` for the member `name`, and the voters after it, with whether each is up."""
+    """The request `op` for the member `name`, and the voters after it, as in `writers`."""
 
     op: str
     name: str
@@ -49,7 +50,7 @@ class Plan(NamedTuple):
 
     @property
     def steps(self) -> list[Step]:
-        now = member_preview.step("now", member_preview.votes(self.survey))
+        now = member_preview.step("now", member_preview.writers(self.survey))
         return [now, *(change.step for change in self.changes)]
 
     @property
@@ -71,7 +72,7 @@ class Plan(NamedTuple):
                 return (
                     f"the quorum would be lost: after {step.what}, {step.majority} of "
                     f"{len(step.voters)} voters are needed, and only {step.alive} would be up. "
-                    f"Bring {silent} back first"
+                    f"Bring {silent} back first; `dkvctl health` says what is wrong"
                 )
         return ""
 
@@ -79,7 +80,7 @@ class Plan(NamedTuple):
 def _changes(survey: dict[str, Any], wanted: Set[str], *, waits: bool) -> Iterator[Change]:
     """Yield the changes in their order, assuming that each new member comes up."""
     members = {member["name"] for member in survey["members"]}
-    votes = member_preview.votes(survey)
+    votes = member_preview.writers(survey)
     while True:
         unwanted = sorted(members - wanted, reverse=True)
         unwanted.sort(key=lambda name: (votes.get(name, False), name == survey["leader"]))
@@ -129,15 +130,6 @@ class MemberSetter:
         self._timeout_s, self._now_s, self._sleep = timeout_s, now_s, sleep
         self._give_up_s = now_s() + timeout_s
         self._reason = ""
-
-    def is_so_without_a_leader(self) -> bool:
-        """Wait until any node answers. Return whether no leader does, and that node knows just the
-        wanted members, apart from invitations. So the outage that a rollback should end does not
-        hold it up."""
-        while isinstance(known := _attempt(self._ask, "members"), RequestError):
-            self._wait(f"no node answers ({known})", Exit.UNAVAILABLE)
-        is_so = {member["name"] for member in known["members"]} == self._wanted
-        return is_so and isinstance(_attempt(self._ask, "member_list"), RequestError)
 
     def plan(self) -> Plan:
         """Wait for a leader, and return the plan. Raises `Ended` after the timeout, and `Denied` or

@@ -14,11 +14,10 @@ from dkv.cli.exit_codes import Ended, Exit
 from dkv.cli.output import note
 from dkv.client import AsyncClient, Denied, RequestError
 from dkv.errors import Code, Misconfigured
-from dkv.host.resolver import Resolver
+from dkv.host.resolver import LookUp, Resolver, look_up
 from dkv.ids import parse_address
 
 _REFRESH_S = 1.0
-_REACH_S = 1.0  # for a look-up and a TCP connection
 _POLL_S = 0.01
 T = TypeVar("T")
 
@@ -55,10 +54,16 @@ async def ask_each(
     return dict(zip(found, await asyncio.gather(*map(ask_one, found)), strict=True))
 
 
-async def out_of_reach(addresses: Iterable[str]) -> dict[str, str]:
-    """The addresses to which this machine gets no TCP connection, each with the reason. Takes a
-    second at most, whereas a client tries until its deadline."""
-    resolver, give_up_s = Resolver(), time.monotonic() + _REACH_S
+async def out_of_reach(
+    addresses: Iterable[str], timeout_s: float, look_up: LookUp = look_up
+) -> dict[str, str]:
+    """The addresses to which this machine gets no TCP connection, each with the reason. It tries
+    once, whereas a client tries until its deadline. `timeout_s` is that of the client, so that a
+    slow node is still asked about its problems."""
+    resolver, give_up_s = (
+        Resolver(look_up=look_up, timeout_s=timeout_s),
+        time.monotonic() + timeout_s,
+    )
     searches = {
         a: resolver.search(parse_address(a), "", test=True, stay=False) for a in set(addresses)
     }

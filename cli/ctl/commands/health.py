@@ -6,7 +6,7 @@ Owns: which node is asked what, and the exit code. What counts as a problem is i
     --ready    it answers a linearizable read: clients may use it
     (neither)  the whole cluster: there is a leader; every member is up, does not lag, can do its
                work and votes if it should; and how many more members may fail
-    --may-stop a majority of the voters is up and has caught up without the named members
+    --may-stop a majority of the voters is up, has caught up and has room, without the named members
 """
 
 import asyncio
@@ -92,11 +92,11 @@ def without(survey: dict[str, Any], names: set[str]) -> tuple[str, dict[str, Any
     lagging = {
         m["name"] for m in survey["members"] if health_rules.lag_problem(m["lag_entries"] or 0)
     }
-    votes = member_preview.votes(survey)
+    votes = member_preview.writers(survey)
     step = member_preview.step("", {n: up and n not in names | lagging for n, up in votes.items()})
     who = ", ".join(sorted(names))
     message = (
-        f"without {who}, {step.alive} of {len(votes)} voters are up and have caught up; "
+        f"without {who}, {step.alive} of {len(votes)} voters can store new writes; "
         f"{step.majority} are needed"
     )
     record = {
@@ -145,7 +145,7 @@ def _own_problems(run: Choices, well: list[dict[str, Any]]) -> list[str]:
     names = set() if run.pin else {member["name"] for member in well}
     advertised = [client_address(member) for member in well if member["name"] in names]
     addresses = [*options["endpoints"], *filter(None, advertised)]
-    away = asyncio.run(out_of_reach(addresses))
+    away = asyncio.run(out_of_reach(addresses, options["timeout"]))
     found = asyncio.run(rows_of((a for a in addresses if a not in away), options))
     rows = [
         row

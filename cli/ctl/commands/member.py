@@ -274,12 +274,7 @@ def _await(kv: Client, name: str, role: str, timeout_s: float) -> None:
 # -- all members at once -------------------------------------------------------------------------
 @member.command(name="set")
 @click.argument("names", nargs=-1, required=True)
-@click.option(
-    "--no-wait",
-    is_flag=True,
-    help="Do not wait for the invited nodes to start. If the members are so already, no leader "
-    "is needed either.",
-)
+@click.option("--no-wait", is_flag=True, help="Do not wait for the invited nodes to start.")
 @click.option(
     "--wait",
     "timeout_s",
@@ -308,9 +303,6 @@ def set_members(
         raise click.UsageError(f"a cluster has at most {MEMBERS_MAX} members: give fewer names")
     with run.client() as kv:
         setter = MemberSetter(kv.ask, wanted, timeout_s, waits=not no_wait, say=note)
-        if no_wait and not dry_run and setter.is_so_without_a_leader():
-            note("no leader answers, but a node knows just these members: nothing was changed")
-            return
         plan = setter.plan()
         if dry_run:
             _show(run, plan.survey, plan.steps, plan.objection)

@@ -146,7 +146,7 @@ async def _all_rows(
     members = {} if options["pin"] else addresses
     heard = {m["name"]: m for m in survey["members"] if m["alive"]}
     others = {n: a for n, a in members.items() if a and a not in options["endpoints"]}
-    away = await out_of_reach(address for name, address in others.items() if name in heard)
+    away = await out_of_reach((a for n, a in others.items() if n in heard), options["timeout"])
     more = {name: address for name, address in others.items() if address not in away}
     answered = {row["node"] for row in rows}
     if more.keys() - answered:

@@ -8,6 +8,7 @@ import pytest
 from dkv.cli.ctl.commands.health import without
 from dkv.cli.ctl.fresh_survey import fresh_survey
 from dkv.limits import MS, SECOND
+from dkv.raft.core import SPACE_CRITICAL
 from tests.harness.world import World
 
 
@@ -54,3 +55,17 @@ def test_members_may_stop_exactly_as_long_as_writes_go_on_without_them(size: int
             return
         world.run(2 * SECOND)
     raise AssertionError("the leader wrote alone")
+
+
+@pytest.mark.parametrize("space_level", [1, SPACE_CRITICAL])
+def test_a_member_may_not_stop_if_writes_then_need_a_full_disk(space_level: int) -> None:
+    world = World(seed=1)
+    leader = world.serve()
+    full, name = sorted(set(world.names) - {leader})
+    world.nodes[full].disk.space_level = space_level
+    world.run(5 * SECOND)
+    survey = world.manage(leader, "member_list")
+    world.crash(name)
+    is_written = world.call(leader, "put", {"ttl_ms": 500}, key=b"k", value=b"v").ok
+    assert without(survey, {name})[1]["may_stop"] == is_written
+    assert without(survey, {full})[1]["may_stop"]

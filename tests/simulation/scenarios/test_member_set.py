@@ -13,6 +13,7 @@ from dkv.cli.ctl.member_set import MemberSetter
 from dkv.cli.exit_codes import Ended, Exit
 from dkv.errors import Code, request_error
 from dkv.limits import MEMBERS_MAX, MS, SECOND
+from dkv.raft.core import SPACE_CRITICAL
 from tests.harness.world import World
 from tests.simulation.scenarios.seeds import seeds
 
@@ -53,8 +54,6 @@ class Job:
 
     def _ask(self, op: str, **fields: Any) -> Any:
         world = self.world
-        if op == "members":
-            return world.call(self.rng.choice(world.running()), op).result
         number = world.ask_leader(self.rng.choice(world.running()), op, **fields)
         if op != "member_list":
             self.changes.append((op, fields.get("name", "")))
@@ -133,17 +132,18 @@ def test_it_waits_for_a_cluster_that_has_not_formed() -> None:
     assert job.roles() == voters(first(3)) | {"n4": "invited"}
 
 
-def test_only_an_unchanged_list_needs_no_leader() -> None:
+def test_a_voter_with_a_full_disk_does_not_count_for_the_quorum() -> None:
+    """It answers the leader, but stores no entry. So a change that needs it never commits."""
     job = Job(1, 3)
     leader = job.world.serve()
-    job.starts_nodes = False
-    job.setter(first(4), waits=False).carry_out()
-    assert not job.setter(first(3)).is_so_without_a_leader()
-    for name in {*first(3)} - {leader}:
-        job.world.crash(name)
-    job.world.run_until(lambda: job.world.leader() is None)
-    answers = [job.setter(first(size)).is_so_without_a_leader() for size in (2, 3, 5)]
-    assert answers == [False, True, False]
+    full, other = sorted({*first(3)} - {leader})
+    job.world.nodes[full].disk.space_level = SPACE_CRITICAL
+    job.world.run(5 * SECOND)
+    with pytest.raises(Ended, match=f"quorum would be lost.*Bring {full} back"):
+        job.setter([leader, full]).carry_out()
+    assert job.changes == []
+    job.setter([leader]).carry_out()
+    assert job.changes == [("member_remove", full), ("member_remove", other)]
 
 
 def test_exactly_the_lists_that_lose_the_quorum_are_refused() -> None:

@@ -289,3 +289,16 @@ def test_the_members_are_set_as_the_hooks_of_the_chart_do_it(tmp_path: Path) -> 
         for _ in range(2):
             code, _out, said = admin.type("member", "set", *kept, "--no-wait", "--yes")
             assert (code, sorted(admin.roles())) == (Exit.DONE, kept), said
+
+
+def test_a_node_that_missed_a_change_does_not_vouch_for_the_members(cluster: Cluster) -> None:
+    """Helm stops the pods that the list lacks as soon as the command ends with 0."""
+    admin = AdminShell(cluster)
+    cluster.kill("n3")
+    assert admin.type("member", "set", "n1", "n2", "n3", "n4", "--no-wait")[0] == Exit.DONE
+    cluster.stop("n1", "n2")
+    cluster.start("n3")
+    assert admin.type("health", "--live")[0] == Exit.DONE
+    words = ["member", "set", "n1", "n2", "n3", "--no-wait", "--yes", "--wait=1", "--timeout=1"]
+    code, _out, said = admin.type(*words)
+    assert code == Exit.UNAVAILABLE, said
