@@ -4,6 +4,8 @@ The code of 0.3.0 comes from git. It must start on all files that this version h
 compute the same state from the same log.
 """
 
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from threading import Event
@@ -11,17 +13,13 @@ from threading import Event
 import pytest
 
 from dkv.client import Client, Do, Invalid
+from dkv.errors import ExitCode
 from dkv.release import THIS, TXN_LEVEL
 from tests.system.real.churn import Operator
+from tests.system.real.cluster import Cluster
 from tests.system.real.releases import COMMIT_0_3_0, Mixed, has_commit, lay_out
 from tests.system.real.strangers import wait_until
 
-pytestmark = [
-    pytest.mark.long,
-    pytest.mark.skipif(
-        not has_commit(COMMIT_0_3_0), reason=f"git lacks the commit of dkv 0.3.0, {COMMIT_0_3_0}"
-    ),
-]
 OPTIONS = ("--log-keep-entries=32", "--state-hash-entries=16")
 TTL_S = 600
 
@@ -75,6 +73,12 @@ class Story:
         self.work()
         self.compare_hashes()
 
+    def let_lead(self, name: str) -> None:
+        while self.cluster.leader() != name:
+            self.operator.transfer(name)
+        self.work()
+        self.compare_hashes()
+
     def status(self, name: str) -> dict[str, dict[str, object]]:
         with self.cluster.client(name) as kv:
             return kv.status()
@@ -92,6 +96,10 @@ class Story:
         assert self.status(name)["consensus"]["counters"]["snapshots_installed"]
 
     def compare_hashes(self) -> None:
+        """First write in a new session through each node, because the hash covers session ids."""
+        for name in self.cluster.processes:
+            with self.cluster.client(name) as kv:
+                kv.put("session", name)
         found = self.kv.state_hash()
         for name in self.cluster.processes:
             with self.cluster.client(name) as kv:
@@ -127,6 +135,7 @@ def there_and_back(story: Story) -> None:
     story.use_leases_and_locks("before")
     for name in ("n1", "n2", "n3"):
         story.install(name, old=False)
+        story.let_lead(name)
     story.use_leases_and_locks("held")
     with pytest.raises(Invalid, match="--feature-level-max"):
         kv.ask("withdraw", id=1)
@@ -139,15 +148,17 @@ def there_and_back(story: Story) -> None:
     assert "holds the cluster at feature level 2" in cluster.lines("n4")
 
     story.install("n2", old=True, killed=True)
+    story.let_lead("n2")
+    story.let_lead("n4")  # so this version sends the snapshot to 0.3.0
     story.send_snapshot("n3", old=True)
     story.install("n4", old=True)
     story.use_leases_and_locks("after")
     for name in cluster.processes:
-        while cluster.leader() != name:
-            operator.transfer(name)
-        story.work()
+        story.let_lead(name)
 
 
+@pytest.mark.long
+@pytest.mark.skipif(not has_commit(COMMIT_0_3_0), reason=f"git lacks dkv 0.3.0, {COMMIT_0_3_0}")
 def test_a_cluster_goes_back_to_0_3_0_while_the_level_is_held(tmp_path: Path) -> None:
     with Mixed(tmp_path / "nodes", options=OPTIONS) as cluster:
         cluster.earlier, cluster.patience_s = lay_out(COMMIT_0_3_0, tmp_path / "0.3.0"), 60
@@ -179,3 +190,18 @@ def test_a_cluster_goes_back_to_0_3_0_while_the_level_is_held(tmp_path: Path) ->
                 cluster.wait_serving(name)
             wait_until(lambda: kv.ask("member_list")["level"] == THIS.level, "the level rises")
             story.compare_hashes()
+
+
+def test_status_names_a_hold_and_whether_it_came_too_late(single: Cluster) -> None:
+    single.start(feature_level_max=str(TXN_LEVEL - 1))
+    assert single.wait("n1") == ExitCode.MISCONFIGURED
+    assert "--feature-level-max must be at least 2" in single.lines("n1")
+    command = [sys.executable, "-m", "dkv.cli.ctl.main", "status", f"--timeout={single.patience_s}"]
+    command += [f"--certs={single.folder / 'certs'}", f"--endpoint={single.endpoints()[0]}"]
+    for most, level, effect in ((2, 2, "keeps it"), (3, 3, "keeps it"), (2, 3, "came too late")):
+        single.start(feature_level_max=str(most))
+        with single.client() as kv:
+            wait_until(lambda level=level, kv=kv: kv.ask("member_list")["level"] == level, "level")
+        told = subprocess.run(command, capture_output=True, text=True, check=False).stderr
+        assert f"the feature level is {level}; --feature-level-max on n1 {effect}" in told
+        single.stop()
