@@ -14,8 +14,8 @@ image:
   pullPolicy: IfNotPresent
   pullSecrets: [] # names of Secrets
 
-# Hold the feature level at this number during an upgrade, so that `helm rollback` works.
-featureLevelMax: null
+# Hold the feature level at this number during an upgrade, so that `helm rollback` works. 0 lets it rise.
+featureLevelMax: 0
 # More options of the nodes, for example {DKV_QUOTA: 6GiB}. `dkv --help` lists them.
 env: {}
 

@@ -99,8 +99,9 @@ class Namespace:
         self.helm("install", "dkv", _CHART, *_set(values), *(["--wait"] if wait else []))
         self._admin = "deploy/dkv-admin"
 
-    def upgrade(self, *values: str) -> None:
-        self.helm("upgrade", "dkv", _CHART, "--reuse-values", *_set(values), "--wait")
+    def upgrade(self, *values: str, wait: bool = True) -> None:
+        options = ["--reuse-values", *(["--wait"] if wait else [])]
+        self.helm("upgrade", "dkv", _CHART, *_set(values), *options)
 
     def start_client(self) -> None:
         eventually(lambda: self.get("serviceaccount", "default"), "pods can be made")

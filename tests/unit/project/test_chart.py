@@ -183,6 +183,11 @@ def test_each_metric_of_an_alert_is_narrowed_to_the_release() -> None:
         assert our["expr"].replace(f"{{{narrow}}}", "").replace(f"{narrow},", "") == their["expr"]
 
 
+def test_a_level_of_0_is_not_held() -> None:
+    """`helm upgrade --reuse-values` ignores null, so a number must end the hold."""
+    assert _render("featureLevelMax=0") == _render() != _render("featureLevelMax=2")
+
+
 def test_a_large_number_reaches_the_node_as_it_was_written(tmp_path: Path) -> None:
     (tmp_path / "values.yaml").write_text("env: {DKV_LOG_KEEP_ENTRIES: 20000000}")
     pod = _pods(_render(options=(f"--values={tmp_path}/values.yaml",)))["StatefulSet/dkv"]
