@@ -1,4 +1,4 @@
-"""The authority: the key that signs all certificates of a cluster.
+"""The authority: the key that signs all certificates of a cluster, and for how long.
 
 Its secret key is needed to make certificates, but not to run a node. Keep it away from the nodes.
 """
@@ -17,6 +17,8 @@ from dkv.security.trust_file import AUTHORITY_PREFIX, Trust
 
 _KIND = "authority"
 _EARLIER_S = 3_600  # certificates are valid from an hour ago, because clocks differ
+AUTHORITY_DAYS = 3_650  # for how long a new authority is valid
+CERTIFICATE_DAYS = 365  # and a new certificate
 DAY_S = 86_400
 
 

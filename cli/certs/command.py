@@ -12,9 +12,8 @@ from pathlib import Path
 
 import click
 
+from dkv.cli.certs.authority import AUTHORITY_DAYS, CERTIFICATE_DAYS
 from dkv.cli.certs.folder import (
-    AUTHORITY_DAYS,
-    CERTIFICATE_DAYS,
     SERVER,
     Folder,
     Made,

@@ -21,7 +21,14 @@ from pathlib import Path
 from types import TracebackType
 from typing import NamedTuple
 
-from dkv.cli.certs.authority import DAY_S, Authority, create_authority, load_authority
+from dkv.cli.certs.authority import (
+    AUTHORITY_DAYS,
+    CERTIFICATE_DAYS,
+    DAY_S,
+    Authority,
+    create_authority,
+    load_authority,
+)
 from dkv.cli.certs.writing import draw_curve_pair, replace_file, write_secret
 from dkv.ids import check_name
 from dkv.security.certificate import Certificate, read_certificate
@@ -32,8 +39,6 @@ from dkv.security.identity import AUTHORITY_KEY, KIND, how_to_renew
 from dkv.security.secrets import curve_pair, is_locked, read_secret
 from dkv.security.trust_file import Trust, load_trust
 
-AUTHORITY_DAYS = 3_650
-CERTIFICATE_DAYS = 365
 SERVER = "server"
 ADMIN = "admin"
 _TRUST = "trust"

@@ -8,6 +8,6 @@ history         the versions of one key
 txn             the reads of a transaction; a get as of an older revision
 list_leases     `leases`
 space           how many bytes the keys take, by prefix
-poll            one poll of a watch; watched_ranges.py finds the watched ranges of a key
+poll            one poll of a watch; watch_matching.py finds the watched ranges of a key
 tail            the entries that were applied last
 """

@@ -1,6 +1,6 @@
 """The mutants of transactions, leases, watches and locks. The models must find them."""
 
-from dkv.actors.machine.watch_events import Watches
+from dkv.actors.machine.waiting_polls import Watches
 from dkv.client.lease import AsyncLease
 from dkv.client.lock import _Contender
 from dkv.client.lock_contenders import QueuePlace

@@ -1,6 +1,6 @@
 """The mutants with which a cluster that is made anew accepts something of the one before it."""
 
-from dkv.actors.machine.watch_events import Watches
+from dkv.actors.machine.waiting_polls import Watches
 from dkv.client import txn
 from dkv.kv.incarnation import Incarnation
 from dkv.kv.sessions import Sessions

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from dkv.actors.machine.runner import Runner
-from dkv.actors.machine.watch_events import Watches
+from dkv.actors.machine.waiting_polls import Watches
 from dkv.errors import Code
 from dkv.kv.answer import read_answer
 from dkv.kv.reads.txn import FILL

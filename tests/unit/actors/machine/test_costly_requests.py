@@ -8,7 +8,7 @@ import pytest
 
 from dkv.actors.machine.machine import Machine
 from dkv.actors.machine.runner import Runner
-from dkv.actors.machine.watch_events import Watches
+from dkv.actors.machine.waiting_polls import Watches
 from dkv.counters import Counters
 from dkv.errors import Code
 from dkv.kv.answer import read_answer

@@ -5,9 +5,9 @@ from random import Random
 import pytest
 
 from dkv.actors.machine.runner import Runner
-from dkv.actors.machine.watch_events import Watches
+from dkv.actors.machine.waiting_polls import Watches
 from dkv.kv.answer import read_answer
-from dkv.kv.reads.watched_ranges import KeyRange
+from dkv.kv.reads.watch_matching import KeyRange
 from dkv.letters.messages import AwaitChanges
 from dkv.limits import MS, SUB_MAX
 from dkv.packing import pack

@@ -14,7 +14,7 @@ from dkv.actors.machine.runner import Job, Runner
 from dkv.errors import Code
 from dkv.kv.answer import OperationRefused, refusal
 from dkv.kv.reads.poll import FEW, WatchPoll
-from dkv.kv.reads.watched_ranges import ALL_KEYS, KeyRange, RangeIndex, contains_any
+from dkv.kv.reads.watch_matching import ALL_KEYS, KeyRange, RangeIndex, contains_any
 from dkv.kv.sorted_set import SortedSet
 from dkv.kv.state import State
 from dkv.letters.address import Local
