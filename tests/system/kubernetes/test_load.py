@@ -8,5 +8,5 @@ from tests.system.kubernetes.namespace import Namespace
 
 def test_the_load_notices_one_lost_write(dkv: Namespace) -> None:
     dkv.install()
-    with pytest.raises(AssertionError, match="not linearizable"), checked_load(dkv) as load:
+    with pytest.raises(AssertionError, match="NOT linearizable"), checked_load(dkv) as load:
         dkv.ctl("delete", min(load.acknowledged()))

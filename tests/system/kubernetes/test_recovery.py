@@ -15,7 +15,8 @@ def test_a_pod_that_lost_its_volume_waits_for_one_command(dkv: Namespace) -> Non
         lost, _term = dkv.leader()
         uid = dkv.uid(lost)
         with load.step(f"{lost}, which leads, is deleted with its volume"):
-            dkv.kubectl("delete", f"pvc/data-{lost}", f"pod/{lost}")
+            dkv.kubectl("delete", "pvc", f"data-{lost}", "--wait=false")
+            dkv.kubectl("delete", "pod", lost)
             eventually(lambda: "member replace" in dkv.kubectl("logs", lost), "it says what to do")
         assert dkv.uid(lost) != uid
         assert not dkv.get("pod", lost)["status"]["containerStatuses"][0]["ready"]
@@ -43,7 +44,8 @@ def _restore(dkv: Namespace, backup: Path) -> None:
     dkv.apply_secrets()
     dkv.install_chart(f"restore.until={until:%Y-%m-%dT%H:%M:%SZ}", wait=False)
     for pod in FOUNDERS:
-        eventually(lambda pod=pod: dkv.kubectl("logs", pod, "-c", "restore"), f"{pod} waits")
+        for state in ("create", "jsonpath={.status.initContainerStatuses[0].state.running}"):
+            dkv.kubectl("wait", f"pod/{pod}", "--for", state, "--timeout=5m")
         with backup.open("rb") as file:
             dkv.kubectl("attach", "-i", pod, "-c", "restore", stdin=file)
     dkv.wait_rollout()
