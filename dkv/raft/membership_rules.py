@@ -72,6 +72,8 @@ def common_level(raft: Raft, lead: Leader) -> int:
     for progress in lead.others:
         if progress.release is None or not is_alive(raft, progress):
             return 0
+        if progress.release_boot != raft.peer(progress.name).boot:
+            return 0  # it has come back, and has not told its release yet
         level = min(level, progress.release.level)
     return level
 

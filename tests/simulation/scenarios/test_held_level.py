@@ -8,6 +8,7 @@ from random import Random
 
 import pytest
 
+from dkv.letters.messages import HeartbeatAcked
 from dkv.limits import MS, SECOND, ClusterLimits
 from dkv.release import THIS, TXN_LEVEL, Release
 from tests.harness.clients import LoadClient, settle
@@ -95,3 +96,24 @@ def test_a_hold_that_comes_too_late_is_logged_and_changes_nothing() -> None:
     assert (world.levels(), world.endings) == ({THIS.level}, [])
     assert all(said(world, name) == ["warning"] for name in ("n1", "n2", "n3"))
     assert world.outcomes("n1", ("withdraw", 1))[0].ok
+
+
+def test_the_offer_of_a_former_process_does_not_raise_the_level() -> None:
+    """n3 comes back with a hold, and acknowledges entries while its heartbeats are lost."""
+    world = World(6)
+    world.serve()
+    for name, level in (("n1", THIS.level), ("n2", None), ("n3", None)):
+        restart(world, name, NEXT, level)
+    if world.leader() != "n2":
+        world.manage("n2", "leader_transfer", name="n2")
+    world.run(2 * SECOND)
+    world.crash("n3")
+    world.run(3 * SECOND)
+    restart(world, "n1", NEXT, None)
+    world.peer_filter = lambda sender, _to, x: (sender, type(x)) != ("n3", HeartbeatAcked)
+    hold(world, "n3", THIS.level)
+    world.start("n3")
+    assert world.put("n2", b"k", b"v").ok
+    world.run(2 * SECOND)
+    assert world.get("n3", b"k", serializable=True).found
+    assert (world.leader(), world.levels()) == ("n2", {THIS.level})
