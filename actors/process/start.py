@@ -19,13 +19,13 @@ from dkv.actors.process.joining import Introduction, Joining, NotYet
 from dkv.actors.process.logger import Logger
 from dkv.actors.process.member_addresses import Members
 from dkv.actors.settings import Settings
-from dkv.actors.start_checks import seed_of
 from dkv.actors.storage import former
 from dkv.actors.storage.data_dir import DataDirectory
 from dkv.actors.storage.interfaces import LogStore, WatermarkStore
 from dkv.actors.storage.log_db import WAL_BYTES
 from dkv.errors import Disowned, DkvError, ExitCode, Fault
 from dkv.ids import ClusterSeed
+from dkv.letters.entries import genesis
 from dkv.letters.messages import LogLine, Roster
 from dkv.security.certificate import serial_of
 
@@ -102,7 +102,7 @@ def _join(
         raise Fault(ExitCode.NOT_JOINED, "the cluster has certificates of another authority")
     plan = Plan(settings._replace(limits=introduction.limits), seed, Roster(()))
     hard = open_log(plan, log_store, watermark_store, SystemRandom())
-    if seed_of(hard)[0].cluster_id() != seed.cluster_id():
+    if hard.genesis_check != genesis(seed, introduction.limits).checksum:
         raise Disowned(ExitCode.WRONG_DIRECTORY, "this node had begun to join another cluster")
     joining.join(hard.disk)
     return introduction

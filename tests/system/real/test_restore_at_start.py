@@ -2,8 +2,12 @@
 
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 
+from dkv.actors.start_checks import seed_of
+from dkv.actors.storage.log_db import SqliteLogStore
+from dkv.letters.entries import genesis
 from tests.system.real.test_one_configuration import FOUNDERS, Alike
 from tests.unit.cli.backup.test_restore_if_empty import in_hours
 
@@ -61,3 +65,30 @@ def test_a_lost_disk_never_brings_the_backup_back_unasked(tmp_path: Path) -> Non
             pods.change("member_replace", name)
             pods.wait_voting(name)
             assert pods.keys(name) == [b"k", b"later"]
+
+
+def test_a_node_that_began_to_join_as_dkv_0_3_did_begins_again(tmp_path: Path) -> None:
+    """Its first entry lacks the backup's hash, so the members would refuse it for ever."""
+    with Pods(tmp_path) as pods:
+        pods.start(*FOUNDERS)
+        with pods.client(*FOUNDERS) as kv:
+            kv.put("k", "v")
+        pods.save()
+        for name in FOUNDERS:
+            pods.wipe(name)
+        pods.boot(in_hours(1), *FOUNDERS)
+        pods.wait_serving(*FOUNDERS)
+        pods.start("4")
+        pods.wait_unready("4", "dkvctl member add 4")
+        pods.stop("4")
+        with closing(SqliteLogStore(pods.data_dir("4") / "log.db")) as log:
+            hard = log.hard()
+            assert hard is not None
+            seed, limits = seed_of(hard)
+            first = genesis(seed._replace(backup=b""), limits)
+            log.keep(hard._replace(genesis=first.payload, genesis_check=first.checksum))
+            log.replace(1, (first,))
+            log.commit()
+        pods.change("member_add", "4")
+        pods.start("4")
+        pods.wait_voting("4")
