@@ -33,8 +33,10 @@ from dkv.actors.storage.interfaces import (
     Watermark,
     WatermarkStore,
 )
+from dkv.actors.storage.log_db import SqliteLogStore
 from dkv.actors.storage.sqlite import fault_of
 from dkv.actors.storage.state_db import SqliteStateStore
+from dkv.actors.storage.watermark import FileWatermarkStore
 from dkv.cli.backup.file_format import Contents
 from dkv.errors import Fault
 from dkv.host.files import sync_folder
@@ -62,9 +64,9 @@ def restore(
     be written. After a failure the folder is as it was."""
     was_there = folder.exists()
     with closing(DataDirectory(folder)) as directory:
-        if is_unfinished(folder):
-            _discard(folder)
-        elif _was_made(directory, name, seed, contents):
+        if (folder / _UNFINISHED).exists():
+            _clear_locked(folder)
+        if _was_made(directory, name, seed, contents):
             return False
         check_vacant(folder)
         try:
@@ -77,25 +79,29 @@ def restore(
     return True
 
 
-def is_unfinished(folder: Path) -> bool:
-    """Whether a restore into this folder was killed."""
-    return (folder / _UNFINISHED).exists()
-
-
 def clear_if_blank(folder: Path) -> bool:
-    """Whether a node would take this folder for a new one. If so, delete the empty files that a
-    node has left there while it waited to join. Damaged files count as a node's data."""
+    """Whether no node has data in this folder. If so, delete what a killed restore or a node that
+    waited to join has left there. A folder that is in use or cannot be read counts as a node's."""
     if not written_in(folder):
         return True
-    if any(folder.glob("state*.db*")):
-        return False
-    with suppress(Fault), closing(DataDirectory(folder)) as directory:
-        with closing(directory.log_store()) as log, closing(directory.watermark_store()) as mark:
-            if log.hard() is not None or mark.read() not in (None, NOTHING):
-                return False
-        _discard(folder)
-        return True
+    with suppress(Fault), closing(DataDirectory(folder)):
+        return _clear_locked(folder)
     return False
+
+
+def _clear_locked(folder: Path) -> bool:
+    """`clear_if_blank` for a folder that this process has locked. The file `unfinished` excuses a
+    state, but never a log or a watermark: a node may have started beside that file."""
+    if any(folder.glob("state*.db*")) and not (folder / _UNFINISHED).exists():
+        return False
+    with (
+        closing(SqliteLogStore(folder / "log.db")) as log,
+        closing(FileWatermarkStore(folder / "watermark")) as mark,
+    ):
+        if log.hard() is not None or mark.read() not in (None, NOTHING):
+            return False
+    _discard(folder)
+    return True
 
 
 def _undo(folder: Path, *, was_there: bool) -> None:

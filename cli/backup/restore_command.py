@@ -5,6 +5,7 @@ members.
 """
 
 import secrets
+import select
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -19,14 +20,14 @@ from typing import IO, Any, NamedTuple
 import click
 
 from dkv.cli.backup.file_format import BackupReader, examine
-from dkv.cli.backup.restore import REVISION_JUMP, clear_if_blank, is_unfinished
+from dkv.cli.backup.restore import REVISION_JUMP, clear_if_blank
 from dkv.cli.backup.restore import restore as make_directory
 from dkv.cli.exclusive_options import settle
 from dkv.cli.node.addresses import nodes_of
 from dkv.cli.output import counted
 from dkv.cli.parameter_types import FILE, FOLDER, WORD
 from dkv.errors import Misconfigured
-from dkv.host.files import name_of, reading
+from dkv.host.files import descriptor_of, name_of, reading
 from dkv.ids import ClusterSeed, check_name
 from dkv.limits import RESTORE_AHEAD_HOURS_MAX
 from dkv.security.trust_file import load_trust
@@ -186,7 +187,10 @@ def restore(
             return
         seed = options.seed(b"")
         click.echo(f"{name} has no data: waiting for the backup from {name_of(file)}")
-        make_member(file, folder, name, seed, until)
+        if _begins_before(file, until):
+            make_member(file, folder, name, seed, until)
+        else:
+            click.echo(f"nothing is restored: {_too_late(name, until)}")
         return
     seed = options.seed(draw_salt() if salt is None else _read_salt(salt))
     make_member(file, folder, name, seed)
@@ -202,8 +206,6 @@ def _why_not(options: RestoreOptions, folder: Path, until: datetime) -> str:
     for a short time, and a command that stays in a pod's template becomes harmless by itself."""
     if check_name(options.name, "--name") not in options.founders():
         return f"{options.name} is no founder, and gets its data from the cluster"
-    if is_unfinished(folder):
-        return ""  # it began in time, and no node starts on its remains
     if not clear_if_blank(folder):
         return f"{folder} has a node's data"
     left = until - datetime.now(UTC)
@@ -212,12 +214,24 @@ def _why_not(options: RestoreOptions, folder: Path, until: datetime) -> str:
             f"--until is more than {RESTORE_AHEAD_HOURS_MAX} hours ahead: choose an earlier time, "
             "or check this machine's clock"
         )
-    if left > timedelta(0):
-        return ""
+    return "" if left > timedelta(0) else _too_late(options.name, until)
+
+
+def _too_late(name: str, until: datetime) -> str:
     return (
         f"--until {until.isoformat()} has passed. If the cluster still serves, type `dkvctl member "
-        f"replace {options.name}`. To restore all founders, give them a new time"
+        f"replace {name}`. To restore all founders, empty their directories and give a new time"
     )
+
+
+def _begins_before(file: Path, until: datetime) -> bool:
+    """Wait until a stream such as standard input has its first byte or ends, at most till then."""
+    number = descriptor_of(file, 0)
+    if number is None:
+        return True
+    waiting = select.poll()
+    waiting.register(number, select.POLLIN)
+    return bool(waiting.poll(max((until - datetime.now(UTC)).total_seconds(), 0) * 1_000))
 
 
 def make_member(

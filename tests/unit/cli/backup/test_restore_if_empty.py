@@ -1,5 +1,6 @@
 """`dkv restore --if-empty` runs before every start of a pod, and restores only when it should."""
 
+import os
 import shutil
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
@@ -17,7 +18,7 @@ from dkv.letters.entries import Entry, read_genesis
 from dkv.limits import RESTORE_AHEAD_HOURS_MAX
 from tests.harness.replica import Replica
 from tests.system.real.cluster import make_certificates
-from tests.unit.cli.backup.test_restore import LIMITS, disk_of, saved
+from tests.unit.cli.backup.test_restore import LIMITS, disk_of, make, saved
 
 
 def backup(value: bytes) -> bytes:
@@ -34,7 +35,7 @@ DATA, SOON, PAST = backup(b"v"), in_hours(12), in_hours(-1)
 UNREAD = b"no backup"
 
 
-def run(folder: Path, *words: str, data: bytes = DATA, **variables: str) -> str:
+def run(folder: Path, *words: str, data: bytes = DATA, file: str = "", **variables: str) -> str:
     """Run the command with the variables of the pod that is named like the folder."""
     env = {
         "DKV_NAME": folder.name,
@@ -43,10 +44,10 @@ def run(folder: Path, *words: str, data: bytes = DATA, **variables: str) -> str:
         "DKV_HOST": "{name}.dkv-peers",
         **(variables or {"DKV_INSECURE": "1"}),
     }
-    file = folder.with_name("backup.dkv")
-    file.parent.mkdir(exist_ok=True)
-    file.write_bytes(data)
-    arguments = [str(file), "--if-empty", *words]
+    stored = folder.with_name("backup.dkv")
+    stored.parent.mkdir(exist_ok=True)
+    stored.write_bytes(data)
+    arguments = [file or str(stored), "--if-empty", *words]
     done = CliRunner().invoke(restore, arguments, env=env, catch_exceptions=False)
     assert done.exit_code == 0, done.output
     return done.output
@@ -108,7 +109,9 @@ def test_a_disk_that_is_lost_later_is_restored_only_with_a_new_time(tmp_path: Pa
     assert "1 key" in run(folder, SOON)
 
 
-def test_a_cut_stream_leaves_nothing_and_a_killed_restore_is_finished(tmp_path: Path) -> None:
+def test_a_cut_stream_leaves_nothing_and_a_killed_restore_counts_for_nothing(
+    tmp_path: Path,
+) -> None:
     folder = tmp_path / "dkv-0"
     for cut in (b"", DATA[:-1]):
         with pytest.raises(BackupError):
@@ -116,9 +119,10 @@ def test_a_cut_stream_leaves_nothing_and_a_killed_restore_is_finished(tmp_path: 
         assert not folder.exists()
     run(tmp_path / "dkv-1", SOON)
     folder.mkdir()
-    shutil.copy(tmp_path / "dkv-1" / "state.db", folder)
-    (folder / "unfinished").touch()
-    assert "1 key" in run(folder, PAST)
+    for until, told in ((PAST, "has passed"), (SOON, "1 key")):
+        shutil.copy(tmp_path / "dkv-1" / "state.db", folder)
+        (folder / "unfinished").touch()
+        assert told in run(folder, until)
 
 
 @pytest.mark.parametrize(
@@ -134,3 +138,29 @@ def test_the_permission_must_end_soon(tmp_path: Path, words: tuple[str], message
     with pytest.raises(Misconfigured, match=message):
         run(tmp_path / "dkv-0", *words)
     assert not (tmp_path / "dkv-0").exists()
+
+
+@pytest.mark.parametrize("lost", ["nothing", "log.db", "watermark"])
+def test_the_mark_of_a_killed_restore_does_not_cost_a_node_its_data(
+    tmp_path: Path, lost: str
+) -> None:
+    """A node starts beside the mark, if the restore wrote nothing else or the rest was deleted."""
+    folder = tmp_path / "dkv-0"
+    run(folder, SOON)
+    (folder / "unfinished").touch()
+    (folder / lost).unlink(missing_ok=True)
+    state = (folder / "state.db").read_bytes()
+    assert "has a node's data" in run(folder, SOON)
+    with pytest.raises(Misconfigured, match="is a node's data directory already"):
+        make(folder)
+    assert (folder / "state.db").read_bytes() == state
+
+
+def test_the_wait_for_the_backup_ends_with_the_permission(tmp_path: Path) -> None:
+    """Otherwise a founder that has lost its disk would never start, and could not be replaced."""
+    folder = tmp_path / "dkv-0"
+    silent, sender = os.pipe()
+    with open(silent), open(sender, "w"):
+        told = run(folder, in_hours(2 / 3600), file=f"/dev/fd/{silent}")
+    assert "`dkvctl member replace dkv-0`" in told
+    assert not folder.exists()
