@@ -1,7 +1,7 @@
 """Membership changes as values: each function returns the members after a change.
 
-`Impossible` is raised for a change that no leader could make. `membership` decides whether now is
-the time for one.
+`Impossible` is raised for a change that no leader could make. `membership_rules` decides whether
+now is the time for one.
 """
 
 from typing import NamedTuple
