@@ -7,6 +7,7 @@ health probe ended at the same moment.
 
 import os
 import signal
+import sys
 import threading
 from collections.abc import Callable
 
@@ -19,11 +20,21 @@ class SignalThread(threading.Thread):
         """`handle` is called on this thread, with the number of each signal."""
         super().__init__(name="signals", daemon=True)
         self._numbers, self._handle = numbers, handle
+        self._is_wanted = True
         signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
 
     def run(self) -> None:
-        while True:
+        while self._is_wanted:
             self._handle(signal.sigwait(self._numbers))
+
+    def start_program_again(self) -> None:
+        """Replace the process by `exec` of its own command line. No signal is lost: one that this
+        thread has taken is handled first, and a later one stays blocked until the new program
+        waits for it. SIGHUP wakes the thread, so it must be one of its signals, and harmless."""
+        self._is_wanted = False
+        os.kill(os.getpid(), signal.SIGHUP)
+        self.join()
+        os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
 
 
 def end_by(number: int) -> None:

@@ -23,7 +23,7 @@ from dkv.actors.storage import former
 from dkv.actors.storage.data_dir import DataDirectory
 from dkv.actors.storage.interfaces import LogStore, WatermarkStore
 from dkv.actors.storage.log_db import WAL_BYTES
-from dkv.errors import Disowned, DkvError, ExitCode, Fault
+from dkv.errors import Disowned, DkvError, ExitCode, Fault, Misconfigured
 from dkv.ids import ClusterSeed
 from dkv.letters.entries import genesis
 from dkv.letters.messages import LogLine, Roster
@@ -52,14 +52,20 @@ def start(
     disk_space = directory.disk_space(
         lambda message: report(LogLine("warning", "unprotected", message))
     )
-    if joining is not None and (kept := former.set_aside(directory.folder)):
+    if kept := former.set_aside(directory.folder):
         message = f"the cluster does not count this node's old data any more; it is in {kept} now"
         logger.say("warning", "set_aside", message)
     log_store = directory.log_store()
     is_member = is_formed(log_store)
     if (hard := log_store.hard()) is not None:
         settings = settings._replace(joining=hard.joining)
-    elif joining is not None and former.was_disowned(directory.folder):
+    elif settings.joining or former.was_disowned(directory.folder):
+        if joining is None:
+            raise Misconfigured(
+                f"the node in {directory.folder} must join a cluster, but knows no member to ask: "
+                "name one in --initial-cluster. To found a new cluster, use an empty directory "
+                "and no --initial-cluster-state"
+            )
         settings = settings._replace(joining=True)
     members = Members(settings, logger, is_member=is_member)
     seed = ClusterSeed(credentials.keys.authority, settings.token, tuple(members.addresses))

@@ -40,8 +40,8 @@ def set_aside(folder: Path) -> Path | None:
     kept = None
     try:
         for moving in folder.glob("former/moving-*"):
-            # Somebody may have put another disk's files here since.
-            if any(moving.iterdir()) or moving.name == f"moving-{_examine(folder)[0]}":
+            disk = _examine(folder)[0]  # somebody may have put another disk's files here since
+            if moving.name == f"moving-{disk}" or (not disk and any(moving.iterdir())):
                 for path in written_in(folder):
                     if path.name != "reserve":
                         path.rename(moving / path.name)

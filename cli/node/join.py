@@ -12,7 +12,6 @@ from dkv.actors.settings import Settings
 from dkv.errors import Code, Denied, Disowned, ExitCode, Fault, Misconfigured, RequestError
 from dkv.ids import EVERYWHERE, Address, ClusterSeed
 from dkv.limits import ClusterLimits
-from dkv.raft.member_edits import MUST_BEGIN_EMPTY
 
 _TIMEOUT_S = 5.0
 _REFUSALS = frozenset((Code.NEWER_NEEDED, Code.BAD_REQUEST, Code.UNSUPPORTED))
@@ -75,7 +74,7 @@ class Joiner:
             with Client(endpoints, timeout=_TIMEOUT_S, role="node", **security) as client:
                 return client.ask(op, **fields)
         except RequestError as error:
-            if error.code is Code.ANOTHER_DISK and MUST_BEGIN_EMPTY in str(error):
+            if error.code is Code.NO_SUCH_MEMBER:  # its name is invited, but its disk was removed
                 raise Disowned(ExitCode.REMOVED, str(error)) from error
             if isinstance(error, Denied) or error.code in _REFUSALS:
                 message = f"the cluster at {', '.join(endpoints)} does not let this node in"

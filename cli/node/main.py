@@ -321,6 +321,9 @@ def dkv(ctx: click.Context, /, **given: Any) -> None:
     settle(given, ctx.get_parameter_source, ("insecure",), ("certs", *_FILES))
     settle(given, ctx.get_parameter_source, ("log_keep_all",), ("log_keep_entries", "log_keep_mib"))
     settings = _settings(given, _typed(ctx))
+    for name, value in given.items():  # for a start by `exec`: the file may have been a pipe
+        if value is not None and ctx.get_parameter_source(name) is _FROM_FILE:
+            os.environ[f"DKV_{name.upper()}"] = str(ctx.lookup_default(name))
     end_at_once()
     logger = Logger(settings.name, given["log_level"], given["log_format"])
     try:
@@ -347,6 +350,7 @@ for deferred in (
 
 
 _DEFAULT = click.core.ParameterSource.DEFAULT
+_FROM_FILE = click.core.ParameterSource.DEFAULT_MAP
 
 
 def _refuse_options_of_a_node(ctx: click.Context, given: dict[str, Any]) -> None:

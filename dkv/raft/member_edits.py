@@ -11,8 +11,6 @@ from dkv.ids import is_name
 from dkv.limits import MEMBERS_MAX
 from dkv.raft.configuration import REMOVED_MAX, Configuration, MemberRecord
 
-MUST_BEGIN_EMPTY = "it must begin empty"  # a node that joins looks for this in the refusal
-
 
 class Impossible(Exception):
     """A change that cannot be made. Has an error code and a sentence for people."""
@@ -62,8 +60,8 @@ def join(config: Configuration, joiner: MemberRecord, *, is_heard: bool = False)
         message = f"{joiner.name} is no member and was not invited"
         raise Impossible(Code.NOT_INVITED, f"{message}: `dkvctl member add {joiner.name}`")
     if config.has_removed(joiner.disk):
-        message = f"the disk of {joiner.name} was removed from this cluster: {MUST_BEGIN_EMPTY}"
-        raise Impossible(Code.ANOTHER_DISK, message)
+        message = f"the disk of {joiner.name} was removed from this cluster: it must begin empty"
+        raise Impossible(Code.NO_SUCH_MEMBER, message)  # at this code, the node takes a new disk
     gone: tuple[MemberRecord, ...] = ()
     if record.disk not in (0, joiner.disk):
         if record.voting and not record.is_replaceable:

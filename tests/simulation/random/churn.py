@@ -227,7 +227,7 @@ class Churn:
             assert told.code != Code.OK or isinstance(msgpack.unpackb(told.answer), dict)
             then()
             return True
-        if told.code in _FINAL:
+        if told.code in _FINAL or (op, told.code) == ("join", Code.NO_SUCH_MEMBER):
             self._end()
             return True
         return False

@@ -3,14 +3,22 @@
 The nodes are called 1, 2, …, so that one pattern gives each a loopback address of its own.
 """
 
+import fcntl
 import shutil
+import signal
+import subprocess
 from collections.abc import Iterator
+from contextlib import closing
 from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
 
+from dkv.actors.storage import former
+from dkv.actors.storage.log_db import SqliteLogStore
+from dkv.client import Client
 from dkv.errors import ExitCode
+from dkv.release import THIS
 from tests.system.real.cluster import Cluster, issue
 from tests.system.real.ports import free_ports
 from tests.system.real.strangers import wait_until
@@ -61,6 +69,7 @@ class Alike(Cluster):
 
     def change(self, op: str, name: str) -> None:
         with self.client(*(n for n in FOUNDERS if n != name)) as kv:
+            kv.get("k")  # there is a leader; a change is not repeated if its answer is lost
             kv.ask(op, name=name)
 
     def wait_voting(self, *names: str) -> None:
@@ -111,6 +120,20 @@ def test_a_newcomer_waits_alive_and_stops_cleanly_and_joins_when_it_is_invited(
     assert sorted(told) == alike.endpoints("1", "2", "3", "4")
 
 
+def test_a_node_is_alive_and_unready_for_as_long_as_it_reads_its_state(alike: Alike) -> None:
+    """A lease on the file holds the node up where a large state would."""
+    alike.stop("3")
+    with (alike.data_dir("3") / "state.db").open("rb") as state:
+        fcntl.fcntl(state, fcntl.F_SETSIG, signal.SIGURG)  # ignored; SIGIO would end the test
+        fcntl.fcntl(state, fcntl.F_SETLEASE, fcntl.F_WRLCK)
+        alike.start("3")
+        wait_until(lambda: fcntl.fcntl(state, fcntl.F_GETLEASE) != fcntl.F_WRLCK, "3 opens it")
+        assert alike.probe("3", "/livez") == (200, "ok\n")
+        status, why = alike.probe("3", "/readyz")
+        assert (status, "it reads its files" in why) == (503, True)
+    wait_until(lambda: alike.probe("3", "/readyz")[0] == 200, "3 is ready")
+
+
 def test_a_wiped_founder_that_started_alone_waits_for_its_replacement_and_joins(
     alike: Alike,
 ) -> None:
@@ -134,6 +157,19 @@ def test_a_wiped_founder_to_which_no_member_writes_finds_its_cluster(alike: Alik
     alike.wait_voting("3")
 
 
+def test_a_node_that_starts_again_keeps_the_options_that_it_read_from_a_pipe(alike: Alike) -> None:
+    """Without --initial-cluster, it would know nobody."""
+    alike.wipe("3")
+    line = [*alike.launcher("3"), *alike.flags("3")[1:], "--env-file=/dev/stdin"]
+    with alike.lines_file("3").open("wb") as lines:
+        node = alike.processes["3"] = subprocess.Popen(line, stdin=subprocess.PIPE, stderr=lines)
+    assert node.stdin is not None
+    with node.stdin:
+        node.stdin.write(b"DKV_INITIAL_CLUSTER=1,2,3\n")
+    wait_until(lambda: "waits to join" in alike.lines("3") or node.poll() is not None, "3 decides")
+    assert node.poll() is None
+
+
 def test_removed_members_come_back_on_their_old_directories(alike: Alike) -> None:
     """4 is removed while it runs, 5 while it is stopped."""
     alike.start("4", "5")
@@ -154,6 +190,26 @@ def test_removed_members_come_back_on_their_old_directories(alike: Alike) -> Non
         assert (alike.data_dir(name) / "former/1/log.db").exists()
 
 
+def test_a_newcomer_whose_disk_was_removed_before_it_got_an_entry_joins_with_another(
+    alike: Alike,
+) -> None:
+    alike.start("4")
+    alike.wait_unready("4", "dkvctl member add 4")
+    alike.stop("4")
+    with closing(SqliteLogStore(alike.data_dir("4") / "log.db")) as log:
+        hard = log.hard()
+    assert hard is not None
+    alike.change("member_add", "4")
+    certs = alike.folder / "certs"
+    files = {"cert": certs / "4.cert", "key": certs / "4.key", "cacert": certs / "trust"}
+    with Client(alike.endpoints(*FOUNDERS), role="node", timeout=alike.patience_s, **files) as kv:
+        kv.ask("join", name="4", disk=hard.disk, level=THIS.level)
+    alike.change("member_remove", "4")
+    alike.change("member_add", "4")
+    alike.start("4")
+    alike.wait_voting("4")
+
+
 def test_founders_that_were_all_removed_never_found_again(alike: Alike) -> None:
     """With empty directories, the three would be unanimous."""
     alike.start("4")
@@ -167,6 +223,27 @@ def test_founders_that_were_all_removed_never_found_again(alike: Alike) -> None:
     alike.start(*FOUNDERS)
     for name in FOUNDERS:
         alike.wait_unready(name, "waits to join")
+
+
+@pytest.mark.parametrize("is_disowned", [False, True])
+def test_a_node_that_must_join_and_knows_nobody_ends_and_makes_no_disk(
+    tmp_path: Path, is_disowned: bool
+) -> None:
+    """With a disk id, it would be a second cluster, or would wait for ever under any options."""
+
+    class Alone(Alike):
+        def flags(self, name: str, **_changes: str) -> list[str]:
+            state = "new" if is_disowned else "existing"
+            return [*super().flags(name), "--initial-cluster=1", f"--initial-cluster-state={state}"]
+
+    with Alone(tmp_path) as alone:
+        if is_disowned:
+            former.disown(alone.data_dir("1"), 7)
+        alone.start("1")
+        wait_until(lambda: "listening" in (s := alone.lines("1")) or "dkv: " in s, "it has decided")
+        assert "--initial-cluster" in alone.lines("1")
+        assert alone.wait("1") == ExitCode.MISCONFIGURED
+        assert not (alone.data_dir("1") / "watermark").exists()
 
 
 def test_a_wiped_founder_of_a_restored_cluster_joins_that_one(tmp_path: Path) -> None:
@@ -186,6 +263,7 @@ def test_a_wiped_founder_of_a_restored_cluster_joins_that_one(tmp_path: Path) ->
         new.start("n3")
         wait_until(lambda: "waits to join" in new.lines("n3"), "n3 has found its cluster")
         new.start("n2")
+        new.wait_serving("n1", "n2")
         with new.client("n1") as kv:
             kv.ask("member_replace", name="n3")
         with new.client("n3") as kv:

@@ -5,6 +5,8 @@ import socket
 import subprocess
 import sys
 
+import pytest
+
 SCRIPT = """
 import signal, socket, threading
 from queue import SimpleQueue
@@ -24,6 +26,40 @@ print(server.getsockname()[1], flush=True)
 while heard.get(timeout=20):
     print("heard", flush=True)
 """
+
+AGAIN = """
+import os, signal, sys, threading, time
+from dkv.actors.process.signals import SignalThread
+
+def handle(number):
+    if number == signal.SIGTERM:
+        taken.set()
+        time.sleep(0.2)  # a handler that is slower than `exec`
+        os._exit(42)
+
+def end(*line):
+    os.kill(os.getpid(), signal.SIGTERM)
+    execv(*line)
+
+taken, execv = threading.Event(), os.execv
+thread = SignalThread((signal.SIGTERM, signal.SIGHUP), handle)
+thread.start()
+if "AGAIN" in os.environ:
+    thread.join(20)
+    os._exit(1)
+os.environ["AGAIN"] = "1"
+if sys.argv[1] == "before":
+    os.kill(os.getpid(), signal.SIGTERM)
+    taken.wait()
+else:
+    os.execv = end
+thread.start_program_again()
+"""
+
+
+@pytest.mark.parametrize("when", ["before", "during"])
+def test_a_signal_is_not_lost_when_the_program_starts_again(when: str) -> None:
+    assert subprocess.run((sys.executable, "-c", AGAIN, when), check=False).returncode == 42
 
 
 def test_a_signal_is_heard_even_if_another_thread_ends_at_that_moment() -> None:

@@ -56,3 +56,15 @@ def test_the_files_of_another_disk_stay(tmp_path: Path) -> None:
     assert former.set_aside(tmp_path) is None
     assert names(tmp_path) == ["former", *FILES]
     assert names(tmp_path / "former") == []
+
+
+def test_files_that_were_put_there_after_an_interrupted_move_replace_nothing(
+    tmp_path: Path,
+) -> None:
+    """The directory looked vacant, so somebody restored a backup into it."""
+    former.disown(tmp_path, 7)
+    fill(tmp_path / "former/moving-7", 7)
+    fill(tmp_path, 8)
+    assert former.set_aside(tmp_path) == tmp_path / "former/1"
+    assert (tmp_path / "former/1/state.db").read_text() == "7"
+    assert (tmp_path / "state.db").read_text() == "8"
