@@ -264,7 +264,7 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
     "--feature-level-max",
     type=int,
     metavar="N",
-    help="Keep the cluster's feature level from rising above N, so that you can go back to the "
+    help="Keep the cluster's feature level at N or lower, so that you can go back to the "
     "version before an upgrade. 0.3 has level 2.  [default: no limit]",
 )
 @click.option(
