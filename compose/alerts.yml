@@ -9,11 +9,12 @@ groups:
         annotations:
           summary: Nobody leads, or no node is reached. Nothing is written.
       - alert: DkvMemberAway
-        expr: max(dkv_raft_members) - count(up{job="dkv"} == 1) > 0
+        # Not `up`: a node that has lost its disk answers too, but without metrics.
+        expr: max(dkv_raft_members) - count(dkv_raft_members) > 0
         for: 1m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $value }} member(s) not reached. The others run with less in reserve."
+          summary: "{{ $value }} member(s) not reached, or waiting to join. The others run with less in reserve."
       - alert: DkvReplicasDiffer
         expr: max(max_over_time(dkv_raft_differing_members[1m])) > 0
         labels: {severity: page}

@@ -84,7 +84,6 @@ spec:
         app.kubernetes.io/instance: dkv
         app.kubernetes.io/component: admin
     spec:
-      terminationGracePeriodSeconds: 1 # as process 1, sleep ignores SIGTERM
       containers:
         - name: admin
           command: [sleep, infinity]
@@ -122,6 +121,7 @@ spec:
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
+      terminationGracePeriodSeconds: 1 # process 1 ignores SIGTERM, and a Job that was ended must do no more
       volumes:
         - {name: tmp, emptyDir: {}}
         - {name: certs, secret: {secretName: dkv-admin, defaultMode: 288}} # 0440

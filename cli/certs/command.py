@@ -120,7 +120,8 @@ def kubernetes(
 
     The Secrets NAME-certs and NAME-keys are for all nine pods that a cluster can have, and
     NAME-admin is for the chart's Jobs. The authority's key is in none of them: keep the folder, and
-    type the command there again after `dkvctl certs renew`.
+    type the command there again after `dkvctl certs renew`. In another folder it makes a new
+    authority, and Kubernetes refuses to replace the Secrets: "type: ... field is immutable".
     """
     for what, label in (("NAME", name), ("--namespace", namespace), ("--client", client)):
         if label is not None:

@@ -2,6 +2,9 @@
 
 The chart in kubernetes/ mounts them by these names. The keys of the nodes have a Secret of their
 own, so that each pod can mount only its key.
+
+A Secret's type names the authority. Kubernetes refuses to change a type, so the Secrets of another
+folder cannot replace those of a cluster.
 """
 
 import re
@@ -14,6 +17,7 @@ from dkv.limits import MEMBERS_MAX
 from dkv.security.errors import CertificateError
 from dkv.security.files import read_file
 from dkv.security.secrets import is_locked
+from dkv.security.trust_file import load_trust
 
 _LABEL = re.compile(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?")  # RFC 1123
 
@@ -62,7 +66,7 @@ def _secret(
         "  labels:",
         "    app.kubernetes.io/name: dkv",
         f'    app.kubernetes.io/instance: "{release}"',
-        "type: Opaque",
+        f"type: dkv/authority-{load_trust(folder / 'trust').authority.hex()[:16]}",
         "data:",
         *(f"  {file}: {b64encode(_content(folder / file)).decode()}" for file in files),
     ]

@@ -100,6 +100,7 @@ volumeMounts:
 {{/* The pod around "dkv.tool". The list of volumes comes last, so that a caller can add to it. */}}
 {{- define "dkv.toolPod" -}}
 {{ include "dkv.pod" . }}
+terminationGracePeriodSeconds: 1 # process 1 ignores SIGTERM, and a Job that was ended must do no more
 volumes:
   - {name: tmp, emptyDir: {}}
   - {name: certs, secret: {secretName: {{ .Release.Name }}-admin, defaultMode: 288}} # 0440

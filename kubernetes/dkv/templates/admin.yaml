@@ -14,7 +14,6 @@ spec:
     metadata:
       labels: {{- $labels | nindent 8 }}
     spec:
-      terminationGracePeriodSeconds: 1 # as process 1, sleep ignores SIGTERM
       containers:
         - name: admin
           command: [sleep, infinity]

@@ -55,7 +55,11 @@ A rollback runs the hooks that were rendered for the old revision, so these are 
 {{- include "dkv.memberSet" (dict "root" . "name" "scale" "hooks" $before) }}
 {{- include "dkv.memberSet" (dict "root" . "name" "await-members" "hooks" $after "waits" true) }}
 
-{{- /* No hook fits the first install: `helm --wait` would wait for the uninvited pods before it ran one. */}}
-{{- if and .Release.IsInstall (gt (int .Values.replicas) (int .Values.founders)) }}
+{{- /*
+No hook fits an install: `helm --wait` would wait for the uninvited pods before it ran one.
+A new cluster has the founders as members. Volumes that were kept may have any members.
+*/}}
+{{- $kept := lookup "v1" "PersistentVolumeClaim" .Release.Namespace (printf "data-%s-0" .Release.Name) }}
+{{- if and .Release.IsInstall (or $kept (gt (int .Values.replicas) (int .Values.founders))) }}
 {{- include "dkv.memberSet" (dict "root" . "name" "invite") }}
 {{- end }}

@@ -35,6 +35,22 @@ def test_the_founders_never_change_also_not_by_a_new_install(dkv: Namespace) -> 
         dkv.install_chart()
 
 
+def test_a_new_install_on_kept_volumes_makes_the_members_equal_replicas(dkv: Namespace) -> None:
+    dkv.install("replicas=4")
+    dkv.helm("uninstall", "dkv", "--wait")
+    eventually(lambda: "pod/dkv-" not in dkv.kubectl("get", "pods", "-o", "name"), "pods are gone")
+    dkv.install_chart()
+    assert "3 of 3 voters" in eventually(lambda: dkv.ctl("health"), "health ends with 0")
+
+
+def test_the_secrets_of_another_authority_replace_none(dkv: Namespace) -> None:
+    dkv.apply_secrets()
+    before = dkv.get("secrets")
+    with pytest.raises(AssertionError, match="field is immutable"):
+        dkv.apply(dkv.ctl_outside("certs", "kubernetes", "--dir", "wrong"))
+    assert dkv.get("secrets") == before
+
+
 def test_helm_shows_a_refusal_and_can_repair_a_lost_quorum(dkv: Namespace) -> None:
     dkv.install("updateStrategy=OnDelete")
     dkv.upgrade("env.DKV_QUOTA=nonsense", wait=False)

@@ -174,6 +174,12 @@ def test_invitations_never_wait_for_helm_to_see_ready_pods() -> None:
     assert "Job/dkv-invite" not in _render("replicas=5", options=("--is-upgrade",))
 
 
+def test_a_job_that_was_ended_does_not_linger() -> None:
+    """It would go on changing the members, against the Job of the next upgrade."""
+    jobs = [pod for name, pod in _pods(_render(*EVERYTHING)).items() if name.startswith("Job/")]
+    assert [job["spec"].get("terminationGracePeriodSeconds") for job in jobs] == [1, 1, 1]
+
+
 def test_each_metric_of_an_alert_is_narrowed_to_the_release() -> None:
     ours = _render(*EVERYTHING)["PrometheusRule/dkv"]["spec"]["groups"][0]["rules"]
     theirs = yaml.safe_load((CHART / "alerts.yml").read_text())["groups"][0]["rules"]

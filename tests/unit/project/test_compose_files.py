@@ -117,6 +117,11 @@ def test_dashboard_and_alerts_name_existing_metrics() -> None:
         assert {re.sub("_(bucket|count|sum)$", "", name) for name in named} <= known, file
 
 
+def test_no_alert_takes_an_answer_for_a_member() -> None:
+    """A node that waits to join answers /metrics with an empty page, so it is `up`."""
+    assert not re.search(r"expr:.*\bup\b", (FOLDER / "alerts.yml").read_text())
+
+
 # -- Grafana --------------------------------------------------------------------------------------
 def test_the_dashboard_follows_grafanas_model() -> None:
     """Grafana's published model reads it and writes it again.

@@ -10,7 +10,7 @@ from dkv.cli.exit_codes import Exit
 from tests.unit.cli.certs.test_command import Folder, Said
 
 SECRET = re.compile(
-    r'---\napiVersion: v1\nkind: Secret\nmetadata:\n  name: "(.+)"\n(?:  .+\n)+type: Opaque\n'
+    r'---\napiVersion: v1\nkind: Secret\nmetadata:\n  name: "(.+)"\n(?:  .+\n)+type: \S+\n'
     r"data:\n((?:  \S+: \S+\n)+)"
 )
 
@@ -55,6 +55,21 @@ def test_it_prints_the_same_again_until_a_certificate_is_renewed(folder: Folder)
     assert expected["store-certs"]["store-1.cert"] != renewed["store-1.cert"]
     expected["store-certs"] |= renewed
     assert secrets(folder.run(*words)) == expected
+
+
+def test_the_type_of_a_secret_changes_only_with_the_authority(
+    folder: Folder, tmp_path: Path
+) -> None:
+    """Kubernetes refuses to change a type."""
+
+    def types(where: Folder, *words: str) -> set[str]:
+        return set(re.findall(r"^type: (.+)", where.run("kubernetes", *words).out, re.MULTILINE))
+
+    [ours] = types(folder)
+    folder.make("renew", "--new-key", "server")
+    assert types(folder) == types(folder, "--client=app") == {ours}
+    [theirs] = types(Folder(tmp_path / "wrong"))
+    assert theirs != ours
 
 
 def test_an_application_gets_its_own_pair_and_no_other(folder: Folder) -> None:
