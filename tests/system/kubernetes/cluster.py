@@ -52,7 +52,7 @@ class Cluster:
         if self._folder:
             self.run(*_SCRIPT, "load", str(self._folder), image)
         else:
-            run(*shlex.split(os.environ["KUBE_LOAD"]), image)
+            self.run(*shlex.split(os.environ["KUBE_LOAD"]), image)
 
     def provide_volumes(self) -> None:
         """Make sure that a test finds enough volumes. Other clusters make them on demand."""
