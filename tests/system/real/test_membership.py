@@ -60,7 +60,8 @@ def test_a_removed_learner_ends_although_no_member_writes_to_it(cluster: Cluster
     operator = Operator(cluster)
     operator.invite("n4", learner=True)
     cluster.wait_serving("n4")
-    operator.remove("n4")  # waits until it has ended
+    cluster.stop("n4")
+    operator.remove("n4")
     cluster.start("n4", join="")  # it knows nobody whom it could ask for an invitation
     assert cluster.wait("n4") == ExitCode.REMOVED
     assert "n4 was removed from its cluster" in cluster.lines("n4")
