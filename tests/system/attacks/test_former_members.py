@@ -106,6 +106,7 @@ def test_the_key_of_a_removed_member_is_worthless(cluster: Cluster) -> None:
     with cluster.client() as kv:
         kv.put(b"k", b"true")
     gone = operator.grow()
+    cluster.wait_serving(gone)  # so it will end, and leave its files where they are
     operator.remove(gone)
     shutil.copy(cluster.folder / "certs" / f"{gone}.cert", cluster.folder)
     (cluster.folder / "certs" / f"{gone}.cert").unlink()

@@ -3,12 +3,19 @@
 import time
 from collections.abc import Iterator
 from contextlib import closing
+from typing import Any
 
 import pytest
 
+from dkv.release import THIS
 from dkv.security.identity import load_identity
 from tests.system.conformance.raw_client import Caller, RawClient
 from tests.system.real.cluster import PATIENCE_S, Cluster
+from tests.system.real.strangers import wait_until
+
+
+def _has_level(survey: dict[str, Any]) -> bool:
+    return survey["level"] == THIS.level and not survey["pending"]
 
 
 @pytest.fixture(scope="module")
@@ -20,7 +27,9 @@ def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RawClient]:
         with cluster.client() as kv:
             kv.put(b"k", b"1")
             kv.compact(kv.put(b"k", b"2").revision)
+            wait_until(lambda: _has_level(kv.ask("member_list")), "the feature level has risen")
         follower = min(set(cluster.names) - {cluster.leader()})
+        cluster.wait_serving(follower)  # so it has applied all that
         files = cluster.client_options("writer")
         identity = load_identity(files["cert"], files["key"], files["cacert"], int(time.time()))
         with closing(RawClient(cluster.endpoints(follower)[0], identity, PATIENCE_S)) as found:

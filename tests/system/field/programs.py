@@ -3,6 +3,7 @@
 A program is Python text. It may use `client(**options)` and `async_client(**options)` for one node
 without security, `ENDPOINT`, `NODE` (the pid of the node), and `files()`: how many descriptors and
 threads the program has. `returns_to(before)` waits until `files()` is that again.
+`pause_node()` sends SIGSTOP, and waits until every thread of the node has stopped.
 """
 
 import os
@@ -30,6 +31,16 @@ def returns_to(before):
         gc.collect()
         time.sleep(0.01)
     return files() == before
+def pause_node():
+    os.kill(NODE, signal.SIGSTOP)
+    for thread in os.listdir(f"/proc/{NODE}/task"):
+        while not has_stopped(thread): time.sleep(0.001)
+def has_stopped(thread):
+    try:
+        with open(f"/proc/{NODE}/task/{thread}/status") as status:
+            return "(stopped)" in status.read()
+    except (FileNotFoundError, ProcessLookupError):
+        return True
 def outcome(call, *args, **options):
     try:
         call(*args, **options)

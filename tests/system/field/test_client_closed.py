@@ -59,21 +59,26 @@ asyncio.run(main())
 
 
 def test_calls_under_way_end_when_the_client_is_closed(programs: Programs) -> None:
-    """The node is silent: without the close the calls would wait for their timeout."""
+    """The node is silent: without the close the calls would wait for their timeout, which is
+    longer than the program may take."""
     said = programs.run("""
-kv, outcomes = client(), []
+from dkv.client.grouping import CallGroup
+kv, outcomes = client(timeout=600), []
 kv.put("k", "v")
 
+def are_sent():
+    groups = [each for each in gc.get_objects() if type(each) is CallGroup and each.at >= 0]
+    return {call.name for each in groups for call in each.open_calls()} >= {"get", "put"}
+
 async def main():
-    kv = async_client()
+    kv = async_client(timeout=600)
     await kv.put("k", "v")
-    os.kill(NODE, signal.SIGSTOP)
+    pause_node()
     calls = [asyncio.create_task(call) for call in (kv.get("k"), kv.put("k", "v"))]
-    await asyncio.sleep(0.1)
+    while not are_sent(): await asyncio.sleep(0.01)
     await kv.close()
     return await asyncio.gather(*calls, return_exceptions=True)
 
-began = time.monotonic()
 try:
     for error in asyncio.run(main()): print(f"{type(error).__name__}: {error}")
     threads = [
@@ -81,16 +86,15 @@ try:
         for call in ((kv.get, "k"), (kv.put, "k", "v"))
     ]
     for each in threads: each.start()
-    time.sleep(0.1)
+    while not are_sent(): time.sleep(0.01)
     kv.close()
     for each in threads: each.join()
 finally:
     os.kill(NODE, signal.SIGCONT)
 for each in sorted(outcomes): print(each)
-print(time.monotonic() - began < 5)
 """)
     unknown = f"Uncertain: {CLOSED}; it may or may not have been applied"
-    assert said == [f"Rejected: {CLOSED}", unknown] * 2 + ["True"]
+    assert said == [f"Rejected: {CLOSED}", unknown] * 2
 
 
 def test_a_client_can_be_closed_by_a_finaliser_or_at_the_end_of_the_program(

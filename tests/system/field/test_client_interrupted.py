@@ -178,16 +178,17 @@ kv = client()
 
 async def main():
     kv = async_client()
-    os.kill(NODE, signal.SIGSTOP)
+    pause_node()
     try: await asyncio.wait_for(kv.put("cancelled", "v"), 0.1)
     except asyncio.TimeoutError: print("cancelled")
     finally: os.kill(NODE, signal.SIGCONT)
     await kv.put("k", "v")
     await kv.close()
 
-os.kill(NODE, signal.SIGSTOP)
-signal.setitimer(signal.ITIMER_REAL, 0.1)
-try: kv.put("interrupted", "v")
+pause_node()
+try:
+    signal.setitimer(signal.ITIMER_REAL, 0.1)
+    kv.put("interrupted", "v")
 except TimeoutError: print("interrupted")
 finally: os.kill(NODE, signal.SIGCONT)
 kv.put("k", "v")

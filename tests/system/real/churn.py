@@ -48,7 +48,7 @@ class Operator:
     def leader(self) -> str:
         return next(n for n, m in self.survey().items() if m["role"] == "leader")
 
-    def _ask(self, op: str, **fields: object) -> None:
+    def ask(self, op: str, **fields: object) -> None:
         """Repeat a request until it is done: an answer may be lost with a killed leader."""
         give_up = time.monotonic() + _PATIENCE_S
         while True:
@@ -82,7 +82,7 @@ class Operator:
 
     def invite(self, name: str, *, learner: bool = False) -> None:
         """Invite and start a node, and wait until it votes, or until it is a learner."""
-        self._ask("member_add", name=name, learner=learner)
+        self.ask("member_add", name=name, learner=learner)
         self.cluster.newcomer(name)
         self.cluster.start(name)
         self._await(name, *(("learner",) if learner else ("voter", "leader")))
@@ -91,7 +91,7 @@ class Operator:
         """Remove a member, and wait until its process knows that, if it ran. One that has served
         ends by itself; one that has not waits for an invitation, and is killed."""
         cluster = self.cluster
-        self._ask("member_remove", name=name)
+        self.ask("member_remove", name=name)
         if name in cluster.processes:
             process = cluster.processes[name]
 
@@ -111,4 +111,4 @@ class Operator:
         self.invite(name)
 
     def transfer(self, name: str = "") -> None:
-        self._ask("leader_transfer", name=name)
+        self.ask("leader_transfer", name=name)

@@ -6,6 +6,7 @@ import subprocess
 import sys
 import threading
 import time
+from io import TextIOWrapper
 from pathlib import Path
 from typing import Any
 
@@ -15,18 +16,19 @@ from dkv.cli.backup.restore import REVISION_JUMP
 from dkv.cli.exit_codes import Exit
 from dkv.client import Client
 from dkv.errors import ExitCode
+from dkv.kv.state import STATE_HASHES_MAX
 from tests.system.real.cluster import Cluster
-from tests.system.real.growing import bytes_in
 from tests.system.real.test_checks import Ctl
 
 
 class Load:
-    """A client that puts until it is stopped. It counts the acknowledged puts."""
+    """A client that puts until it is stopped. It counts the acknowledged puts, and rests at `most`:
+    a node must still remember the state hash at the backup's entry."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._enough = threading.Event()
-        self.acknowledged = 0
+        self.acknowledged, self.most = 0, STATE_HASHES_MAX * 3 // 4
         self._thread = threading.Thread(target=self._run)
 
     def __enter__(self) -> "Load":
@@ -39,9 +41,10 @@ class Load:
 
     def _run(self) -> None:
         with self._cluster.client() as kv:
-            while not self._enough.is_set():
-                kv.put(b"load/%d" % (self.acknowledged % 50), b"%d" % self.acknowledged)
-                self.acknowledged += 1
+            while not self._enough.wait(0.002):
+                if self.acknowledged < self.most:
+                    kv.put(b"load/%d" % (self.acknowledged % 50), b"%d" % self.acknowledged)
+                    self.acknowledged += 1
 
 
 def fill(kv: Client, count: int, size: int) -> None:
@@ -76,21 +79,22 @@ def restore_all(cluster: Cluster, file: Path) -> None:
 def test_a_backup_made_under_load_is_restored_with_the_same_hash(
     cluster: Cluster, tmp_path: Path
 ) -> None:
-    """The node that serves the backup is killed meanwhile."""
+    """A node that serves the backup is killed meanwhile. The full pipe holds the save up."""
     ctl, file = Ctl(cluster, tmp_path), tmp_path / "a.dkv"
     with cluster.client() as kv:
         fill(kv, 3_000, 4_000)
     with Load(cluster) as load:
-        with ctl.start("snapshot", "save", "a.dkv", "--timeout=30") as saving:
-            _wait(lambda: bytes_in(tmp_path, "a.dkv.*") > 1_000_000)
+        with ctl.start("snapshot", "save", "-", "--timeout=30") as saving:
+            assert isinstance(saving.stdout, TextIOWrapper)
+            first = saving.stdout.buffer.read(1_000_000)
             cluster.kill("n3")
             assert saving.poll() is None
-            out, err = saving.communicate(timeout=60)
+            file.write_bytes(first + saving.stdout.buffer.read())
+            _out, err = saving.communicate(timeout=60)
         assert saving.returncode == Exit.DONE, err
-        _wait(lambda n=load.acknowledged: load.acknowledged > n + 20)
-    assert "hash " in out
-    assert [p.name for p in tmp_path.glob("a.dkv*")] == ["a.dkv"]
-    assert file.stat().st_mode & 0o777 == 0o600
+        load.most = load.acknowledged + 20
+        _wait(lambda: load.acknowledged >= load.most)
+    assert "hash " in err
     code, said = ctl.run("snapshot", "inspect", "a.dkv", "-o", "json")
     assert code == Exit.DONE, said
     found = json.loads(said)
@@ -131,6 +135,8 @@ def test_a_backup_with_a_flipped_bit_is_refused_by_name(node: Cluster, tmp_path:
     with node.client() as kv:
         fill(kv, 200, 2_000)
     assert ctl.run("snapshot", "save", "a.dkv")[0] == Exit.DONE
+    assert [p.name for p in tmp_path.glob("a.dkv*")] == ["a.dkv"]
+    assert file.stat().st_mode & 0o777 == 0o600
     sound = file.read_bytes()
     for place in (3, 40, len(sound) // 2, len(sound) - 5):
         damaged = bytearray(sound)

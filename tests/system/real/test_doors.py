@@ -1,6 +1,7 @@
 """Access control at the ports: which keys and certificates are accepted, and the errors."""
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -404,8 +405,8 @@ def test_unreadable_files_change_nothing(cluster: Cluster) -> None:
     path.write_bytes(b"junk")
     try:
         cluster.signal("n1", signal.SIGHUP)
-        words = "the previous certificates stay in use"
-        wait_until(lambda: words in cluster.lines("n1"), words)
+        words = " reload: .*the previous certificates stay in use"  # not what it finds itself
+        wait_until(lambda: re.search(words, cluster.lines("n1")), words)
     finally:
         path.write_bytes(good)
     with cluster.client("n1") as kv:

@@ -208,21 +208,22 @@ def test_health_never_counts_a_member_that_died_before_it_began(
 def test_status_shows_no_lag_for_the_time_that_it_waited_for_a_dead_endpoint(
     cluster: Cluster,
 ) -> None:
-    """The third node is no endpoint, so `status` learns of it only after the wait."""
+    """The third node is no endpoint, so `status` learns of it only after the wait. The puts
+    end during that wait, so hardly an entry comes between the answers that must be compared."""
     leader = cluster.leader()
     dead = next(n for n in cluster.names if n != leader)
     cluster.kill(dead)
     files = [f"--{name}={path}" for name, path in cluster.client_options().items()]
     endpoints = ",".join(cluster.endpoints(leader, dead))
-    arguments = [f"--endpoint={endpoints}", *files, "--timeout=2", "status", "-o", "json"]
+    arguments = [f"--endpoint={endpoints}", *files, "--timeout=5", "status", "-o", "json"]
     with ThreadPoolExecutor() as pool, cluster.client(leader) as kv:
-        status, puts = pool.submit(CliRunner().invoke, cli, arguments), 0
-        while not status.done():
+        end_s = time.monotonic() + 3
+        status = pool.submit(CliRunner().invoke, cli, arguments)
+        while time.monotonic() < end_s:
             kv.put("k", "v")
-            puts += 1
     lags = {row["node"]: row["lag"] for row in json.loads(status.result().stdout)}
     assert lags.pop(dead) is None
-    assert lags[leader] < puts / 4
+    assert lags[leader] < 10
 
 
 def test_health_counts_a_member_that_only_the_leader_reaches(cluster: Cluster) -> None:

@@ -9,7 +9,7 @@ import signal
 import subprocess
 from collections.abc import Iterator
 from contextlib import closing
-from http.client import HTTPConnection
+from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 
 import pytest
@@ -19,6 +19,7 @@ from dkv.actors.storage.log_db import SqliteLogStore
 from dkv.client import Client
 from dkv.errors import ExitCode
 from dkv.release import THIS
+from tests.system.real.churn import Operator
 from tests.system.real.cluster import Cluster, issue
 from tests.system.real.ports import free_ports
 from tests.system.real.strangers import wait_until
@@ -59,7 +60,7 @@ class Alike(Cluster):
             connection.request("GET", path)
             answer = connection.getresponse()
             return answer.status, answer.read().decode()
-        except OSError:
+        except (OSError, HTTPException):  # it does not listen yet, or starts again
             return 0, ""
         finally:
             connection.close()
@@ -68,16 +69,15 @@ class Alike(Cluster):
         wait_until(lambda: why in self.probe(name, "/readyz")[1], f"{name} says {why!r}")
 
     def change(self, op: str, name: str) -> None:
-        with self.client(*(n for n in FOUNDERS if n != name)) as kv:
-            kv.get("k")  # there is a leader; a change is not repeated if its answer is lost
-            kv.ask(op, name=name)
+        Operator(self).ask(op, name=name)
 
     def wait_voting(self, *names: str) -> None:
         """Wait until these nodes vote, and have the key that the founders wrote."""
         with self.client(*FOUNDERS) as kv:
 
             def voters() -> set[str]:
-                members = kv.ask("member_list")["members"]
+                survey = kv.ask("member_list")
+                members = () if survey["pending"] else survey["members"]
                 return {m["name"] for m in members if m["role"] in ("voter", "leader")}
 
             for name in names:
@@ -217,8 +217,7 @@ def test_founders_that_were_all_removed_never_found_again(alike: Alike) -> None:
     alike.wait_voting("4")
     alike.change("leader_transfer", "4")
     for name in FOUNDERS:
-        with alike.client("4") as kv:
-            kv.ask("member_remove", name=name)
+        alike.change("member_remove", name)
         assert alike.wait(name) == ExitCode.REMOVED
     alike.start(*FOUNDERS)
     for name in FOUNDERS:
@@ -264,7 +263,6 @@ def test_a_wiped_founder_of_a_restored_cluster_joins_that_one(tmp_path: Path) ->
         wait_until(lambda: "waits to join" in new.lines("n3"), "n3 has found its cluster")
         new.start("n2")
         new.wait_serving("n1", "n2")
-        with new.client("n1") as kv:
-            kv.ask("member_replace", name="n3")
+        Operator(new).ask("member_replace", name="n3")
         with new.client("n3") as kv:
             assert kv.get("k") is not None

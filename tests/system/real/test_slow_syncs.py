@@ -44,15 +44,17 @@ def cluster(tmp_path: Path) -> Iterator[Delayed]:
 
 
 def test_gets_do_not_wait_for_the_syncs_of_puts(cluster: Delayed) -> None:
+    """Otherwise about one get would be answered for each put."""
     with cluster.client(cluster.leader()) as kv, ThreadPoolExecutor() as pool:
         cluster.delay(100)
         kv.put(b"k", b"the first slow sync")
-        puts = pool.submit(lambda: [kv.put(b"other", b"") for _ in range(10)])
-        gets, began_s = 0, time.monotonic()
+        cluster.delay(500)
+        puts = pool.submit(lambda: [kv.put(b"other", b"") for _ in range(6)])
+        gets = 0
         while not puts.done():
             gets += kv.get(b"k") is not None
-        assert (time.monotonic() - began_s) / gets < 0.025
-        puts.result()
+        assert gets > 4 * len(puts.result())
+        cluster.delay(100)
     assert cluster.stop() == dict.fromkeys(cluster.names, 0)
 
 

@@ -95,12 +95,13 @@ def test_a_member_that_has_returned_is_reached_by_a_new_link_at_once(context: Co
     ):
         away.settimeout(PATIENCE_S)
         with away.accept()[0]:  # it stays silent: the link waits for the handshake
+            old = links._links["n2"]._socket
             links.post("n2", b"nobody takes it")
-            away.settimeout(1.0)
-            with pytest.raises(TimeoutError):
-                away.accept()
+            links.poll()
+            assert links._links["n2"]._socket is old
             came["n2"] = "127.0.0.1"
             links.poll()
+            assert links._links["n2"]._socket is not old
             with away.accept()[0]:
                 assert came == {}
 
@@ -189,7 +190,8 @@ def test_a_link_that_seems_up_follows_a_member_that_comes_from_its_new_address(
     """Nothing has ended the old connection, as when a machine vanishes."""
     with moving.n2_at(OLD) as old, moving.n2_at(NEW) as n2:
         assert moving.first_frame_reaches(old, OLD)
-        moving.hosts, moving.came["n2"] = [NEW], NEW
+        moving.hosts = [NEW]
+        moving.come_from(NEW, until=lambda: moving.link._ip.startswith(NEW))
         assert moving.first_frame_reaches(n2, NEW)
 
 
