@@ -63,8 +63,9 @@ class Dashboard:
 
     def hang_up(self) -> None:
         """End the connections of `send`."""
-        while self._writers:
-            self._writers.pop().transport.abort()
+        for writer in self._writers:  # newer Pythons warn if one is freed before it has ended
+            writer.transport.abort()
+        self._writers.clear()
 
     async def value(self) -> bytes | None:
         item = await self.kv.get("k")
