@@ -116,6 +116,10 @@ def overload(seed: int, *, at_leader: bool, mib: int) -> list[str]:
         held = entries_in_memory(slow)
         bound = 2 * WINDOW_BYTES + 2 * _STEP_BYTES
         assert held <= bound, f"{held // MIB} MiB of entries are in memory"
+        if at_leader:
+            raft = slow.raft
+            backlog = raft.log_size.between(raft.machine.durable, raft.tail.last.index)
+            assert backlog <= BACKLOG_BYTES_MAX + _STEP_BYTES, "the leader took too many puts"
     slow.hosted[Local.MACHINE].slow_us = 0
     while not have_applied_all(world):
         assert do(world, door, ("renew", 7)).result == 2_000, "the lease was not renewed"
@@ -134,7 +138,8 @@ def slow_follower_has_bounded_memory(seed: int) -> None:
 
 
 def slow_leader_refuses_puts(seed: int) -> None:
-    codes = overload(seed, at_leader=True, mib=(BACKLOG_BYTES_MAX // MIB) + 16)
+    # The slow state machine commits up to a few times meanwhile, which shortens the backlog.
+    codes = overload(seed, at_leader=True, mib=(BACKLOG_BYTES_MAX // MIB) + 40)
     assert "busy" in codes, "the leader took every put"
     assert codes.index("busy") >= (BACKLOG_BYTES_MAX - _STEP_BYTES) // MIB
 
