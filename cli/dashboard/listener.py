@@ -7,7 +7,6 @@ who stay connected keep nobody out.
 
 import asyncio
 import logging
-import socket
 from collections.abc import Awaitable, Callable
 from typing import Any, cast
 
@@ -19,6 +18,7 @@ STRANGER_BYTES_MAX = 16 * 1024  # the longest URL of a page, and other programs'
 STRANGER_S = 10.0
 # A request takes a few turns of the event loop. A flood must need more to push it out.
 _ACCEPTS_PER_TURN = 16
+_KERNEL_QUEUE = 4_096  # not socket.SOMAXCONN, which is 128 in some builds of Python
 _READ_BYTES = 4 * 1024
 _GRACE_S = 1.0  # for answers that are under way at the end
 
@@ -54,7 +54,7 @@ class Listener:
         )
         for listening in self._server.sockets:
             with listening.dup() as same:  # asyncio has made the kernel's queue just as short
-                same.listen(socket.SOMAXCONN)
+                same.listen(_KERNEL_QUEUE)
         return int(self._server.sockets[0].getsockname()[1])
 
     async def close(self) -> None:
