@@ -90,8 +90,10 @@ def _lead(raft: Raft, lead: Leader) -> None:
             _propose_compaction(raft, lead)
         else:
             lease_timer.postpone(raft, lead)
-    settled = raft.config_history.settled
-    if settled.is_formed and not settled.counts(raft.name, raft.disk):  # thesis §4.2.2
+    # A leader leaves once its removal is committed (thesis §4.2.2). One whose promotion is not
+    # committed yet must stay to commit it.
+    settled, me = raft.config_history.settled, (raft.name, raft.disk)
+    if settled.is_formed and not settled.counts(*me) and not raft.config.counts(*me):
         transfer.abdicate(raft, lead)
         election.become_follower(raft, raft.term)
     elif lead.transferee:
