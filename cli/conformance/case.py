@@ -16,13 +16,15 @@ React = Callable[[Seen], list[FakeReply] | None]
 
 class Case(NamedTuple):
     """A test case of one rule. It needs `size` nodes, and a driver that works on `outstanding`
-    lines at once. `sessionless`: the binding must offer writes without a session."""
+    lines at once. `sessionless`: the binding must offer writes without a session.
+    `bundle`: it must read bundles."""
 
     rule: str
     go: Callable[[Harness], None]
     size: int
     outstanding: int
     sessionless: bool
+    bundle: bool
 
     @property
     def name(self) -> str:
@@ -33,12 +35,17 @@ CLIENT_CASES: list[Case] = []
 
 
 def client_case(
-    rule: str, *, size: int = 1, outstanding: int = 1, sessionless: bool = False
+    rule: str,
+    *,
+    size: int = 1,
+    outstanding: int = 1,
+    sessionless: bool = False,
+    bundle: bool = False,
 ) -> Callable[[Callable[[Harness], None]], Callable[[Harness], None]]:
     """Declare a test case of a rule."""
 
     def declare(go: Callable[[Harness], None]) -> Callable[[Harness], None]:
-        CLIENT_CASES.append(Case(rule, go, size, outstanding, sessionless))
+        CLIENT_CASES.append(Case(rule, go, size, outstanding, sessionless, bundle))
         return go
 
     return declare

@@ -3,6 +3,7 @@
 They are created anew for each run of the kit, in a folder that is deleted afterwards.
 """
 
+import tempfile
 from pathlib import Path
 from typing import NamedTuple
 
@@ -60,6 +61,15 @@ class TestCredentials:
         self.open_key = self.plain._replace(key=folder / "open.key")
         write_new(self.open_key.key, key.read_bytes(), 0o644)
         self.open_key.key.chmod(0o644)  # whatever the umask says
+
+    def bundle(self, endpoints: str, mode: int = 0o600) -> Path:
+        """Write the files of `plain` and these endpoints as a bundle, and return its path."""
+        trust, certificate, key = (path.read_bytes() for path in self.plain)
+        head = f"# a bundle of the conformance kit\nendpoints: {endpoints}\n".encode()
+        path = Path(tempfile.mkdtemp(dir=self.folder), "app.dkvkey")
+        write_new(path, head + certificate + key + trust, mode)
+        path.chmod(mode)  # whatever the umask says
+        return path
 
     def _trust(self, name: str, founded: Trust, *servers: Certificate) -> Path:
         path = self.folder / name

@@ -12,6 +12,9 @@ from dkv.cli.conformance.fake_store import FakeStore, RefusedOperation, StoreRef
 from dkv.errors import CODE_BY_NAME, RULES
 from dkv.limits import GUEST_BYTES_MAX, MESSAGE_BYTES_MAX, SEQUENCE_WINDOW, ClusterLimits
 from dkv.release import THIS
+from dkv.security.armor import unarmored
+from dkv.security.certificate import LABEL
+from dkv.security.errors import Damaged
 from dkv.wire.checking import Checker
 from dkv.wire.frames import Message, Op, Unanswerable, read_message
 from dkv.wire.operations import TABLE, Malformed, arguments_of
@@ -90,6 +93,15 @@ def refusal(code: str, applied: str = "no", leader: str = "", **more: Any) -> di
     message = RULES[known].message if known is not None else "A newer node says so."
     error = {"code": code, "applied": applied, "retry": retry, "leader": leader, "words": message}
     return {**error, **more}
+
+
+def _is_same(present: Seen, certificate: bytes) -> bool:
+    """Return whether `present` shows this certificate and no other. Comments do not count."""
+    try:
+        shown = unarmored(LABEL, present.arguments["certificate"], "present")
+    except Damaged:
+        return False
+    return shown == unarmored(LABEL, certificate, "the certificate")
 
 
 class FakeNode:
@@ -238,7 +250,7 @@ class FakeNode:
     def _present(self, asked: Seen) -> FakeReply:
         if self.refuses:
             return FakeReply(errors=(refusal(self.refuses),))
-        if self.certificate is not None and asked.arguments["certificate"] != self.certificate:
+        if self.certificate is not None and not _is_same(asked, self.certificate):
             return FakeReply(errors=(refusal("certificate_refused"),))
         self._known.add(asked.client)
         return FakeReply(({"name": "app", "role": "writer", "not_after": 2**33},))

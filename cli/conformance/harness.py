@@ -10,6 +10,7 @@ import itertools
 import socket
 import time
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from types import TracebackType
 from typing import Any
 
@@ -36,7 +37,8 @@ _Line = dict[str, Any]
 
 class Harness:
     """`size` nodes named n1, n2 and so on, of which `leader` leads. The driver is started with
-    `files` and `endpoints` when the first line is sent, so a test case can change them before."""
+    `files` and `endpoints` when the first line is sent, so a test case can change them before.
+    `files` are three, or the path of a bundle, or None without security."""
 
     def __init__(
         self,
@@ -47,7 +49,7 @@ class Harness:
         timeout_ms: int = 5_000,
     ) -> None:
         self._command, self.credentials, self.timeout_ms = command, credentials, timeout_ms
-        self.files: TestFiles | None = credentials.plain
+        self.files: TestFiles | Path | None = credentials.plain
         self.leader = "n1"
         self.store = FakeStore()
         self.react: Callable[[Seen], list[FakeReply] | None] = lambda _seen: None
@@ -151,8 +153,12 @@ class Harness:
     # -- the driver ------------------------------------------------------------------------------
     def start(self) -> None:
         """Start the driver and wait until it is ready. Raises `Broken` if it is not."""
-        env = {"DKV_ENDPOINTS": ",".join(self.endpoints), "DKV_TIMEOUT_MS": str(self.timeout_ms)}
-        if self.files is not None:
+        env = {"DKV_TIMEOUT_MS": str(self.timeout_ms)}
+        if self.endpoints:
+            env |= {"DKV_ENDPOINTS": ",".join(self.endpoints)}
+        if isinstance(self.files, Path):
+            env |= {"DKV_BUNDLE": str(self.files)}
+        elif self.files is not None:
             trust, certificate, key = map(str, self.files)
             env |= {"DKV_TRUST": trust, "DKV_CERTIFICATE": certificate, "DKV_KEY": key}
         else:

@@ -116,13 +116,15 @@ def _trace(harness: Harness) -> tuple[str, ...]:
 
 def _missing(case: Case, harness: Harness) -> str:
     """Return what the test case needs and the driver cannot do, or an empty text."""
-    if case.outstanding > 1 or case.sessionless:
+    if case.outstanding > 1 or case.sessionless or case.bundle:
         harness.start()
     if harness.outstanding < case.outstanding:
         many = f"{case.outstanding:,} lines at once, the driver on {harness.outstanding:,}"
         return f"the test works on {many}"
     if case.sessionless and "sessionless" in harness.ready.get("lacks", ()):
         return "the driver knows no writes without a session"
+    if case.bundle and harness.ready.get("bundle") is not True:
+        return "the driver does not say that it reads bundles"
     return ""
 
 

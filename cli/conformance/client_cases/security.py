@@ -1,8 +1,9 @@
-"""Test cases about certificates, keys, handshakes (rules C30 to C37) and a client's end."""
+"""Test cases about certificates, keys, handshakes (rules C30 to C39) and a client's end."""
 
 import re
 import socket
 from contextlib import suppress
+from pathlib import Path
 
 from dkv.cli.conformance.case import SILENCE, client_case, done, expect, first, rejected
 from dkv.cli.conformance.credentials import TestFiles
@@ -33,7 +34,16 @@ def a_node_started_again(harness: Harness) -> None:
 
 @client_case("C31")
 def a_certificate_refused(harness: Harness) -> None:
-    harness.nodes["n1"].refuses = "certificate_refused"
+    _present_is_refused(harness, "certificate_refused")
+
+
+@client_case("C31")
+def a_key_that_is_revoked(harness: Harness) -> None:
+    _present_is_refused(harness, "denied")
+
+
+def _present_is_refused(harness: Harness, code: str) -> None:
+    harness.nodes["n1"].refuses = code
     number = harness.call("put", key=b"k", value=b"v", timeout_ms=_PATIENT_MS)
     harness.run(lambda: bool(harness.asked("present")), _PATIENT_MS / 1_000)
     harness.run(lambda: number in harness.answers, _DEFINITE_S)
@@ -41,11 +51,11 @@ def a_certificate_refused(harness: Harness) -> None:
     expect(count <= 20, f"the certificate was presented {count} times in {_DEFINITE_S} s")
     expect(number in harness.answers, f"a put went on for {_DEFINITE_S} s after it was refused")
     error = rejected(harness, number, "a put")
-    codes = ("certificate_refused", "certificate_needed")
+    codes = (code, "certificate_needed")
     expect(error.get("code") in codes, f"its code is {error.get('code')}")
 
 
-def _is_refused(harness: Harness, files: TestFiles, what: str) -> None:
+def _is_refused(harness: Harness, files: TestFiles | Path, what: str) -> None:
     harness.files = files
     rejected(harness, harness.call("get", key=b"k", timeout_ms=1_500), "a get")
     expect(not harness.seen, f"requests went to a server by {what}")
@@ -155,6 +165,36 @@ def _words_of(harness: Harness, address: str) -> str:
 @client_case("C37")
 def a_key_file_for_everybody(harness: Harness) -> None:
     _is_refused(harness, harness.credentials.open_key, "a key file that others can read")
+
+
+# -- bundles -------------------------------------------------------------------------------------
+@client_case("C37", bundle=True)
+def a_bundle_for_everybody(harness: Harness) -> None:
+    harness.dismiss()
+    bundle = harness.credentials.bundle(harness.address("n1"), 0o644)
+    _is_refused(harness, bundle, "a bundle that others can read")
+
+
+@client_case("C38", bundle=True)
+def the_key_stays_secret(harness: Harness) -> None:
+    harness.dismiss()
+    harness.files = harness.credentials.bundle(harness.address("n1"))
+    number = harness.call("get", key=b"k")
+    harness.answer(number)
+    shown = b"".join(seen.arguments["certificate"] for seen in harness.asked("present"))
+    expect(b"SECRET KEY-----" not in shown, "the secret key was sent with `present`")
+    done(harness, number, "a get")
+
+
+@client_case("C39", bundle=True)
+def the_endpoints_of_a_bundle(harness: Harness) -> None:
+    harness.dismiss()
+    dead, alive = f"{HOST}:{free_port()}", harness.address("n1")
+    harness.files, harness.endpoints = harness.credentials.bundle(f"{dead},{alive}"), []
+    done(harness, harness.call("get", key=b"k"), "a get at the bundle's endpoints")
+    harness.dismiss()
+    harness.files, harness.endpoints = harness.credentials.bundle(dead), [alive]
+    done(harness, harness.call("get", key=b"k"), "a get at the caller's endpoint")
 
 
 # -- the end -------------------------------------------------------------------------------------

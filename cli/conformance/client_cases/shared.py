@@ -1,5 +1,5 @@
-"""Test cases about calls that share a message (rules C3, C6, C56, C74): its limits, and calls that
-end before the others.
+"""Test cases about calls that share a message (rules C3, C6, C24, C56, C74): its limits, and calls
+that end before the others.
 
 A client that sends each operation alone passes.
 """
@@ -7,7 +7,8 @@ A client that sends each operation alone passes.
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
-from dkv.cli.conformance.case import SILENCE, always, client_case, done, expect, refuse
+from dkv.cli.conformance.case import SILENCE, always, client_case, done, expect, refuse, rejected
+from dkv.cli.conformance.fake_node import FakeReply, Seen, refusal
 from dkv.cli.conformance.harness import Harness
 from dkv.limits import KIB, OPERATIONS_PER_MESSAGE_MAX, SEQUENCE_WINDOW
 
@@ -72,6 +73,31 @@ def more_writes_than_the_window_takes(harness: Harness) -> None:
     harness.run(lambda: False, _READING_S)
     harness.react = lambda _seen: None
     _all_succeed(harness, numbers)
+
+
+@client_case("C24", outstanding=2)
+def one_of_three_is_denied(harness: Harness) -> None:
+    """The client lacks the grant for the second key. A later call is allowed again."""
+    keys = (b"mine/1", b"theirs", b"mine/2")
+
+    def react(seen: Seen) -> list[FakeReply] | None:
+        if seen.name != "get":
+            return None
+        reply = harness.carry_out(seen)
+        places = range(seen.place, seen.place + seen.span)
+        denied = [place for place in places if seen.message.ops[place][1] == b"theirs"]
+        return [reply._replace(errors=tuple(refusal("denied", place=p) for p in denied) or None)]
+
+    harness.react = react
+    with _together(harness):
+        before, theirs, after = [harness.call("get", key=k, timeout_ms=_LONG_MS) for k in keys]
+    error = rejected(harness, theirs, "a get that was denied")
+    expect(error.get("code") == "denied", f"the code denied became {error.get('code')}")
+    for number in (before, after):
+        done(harness, number, "a get beside one that was denied")
+    done(harness, harness.call("get", key=keys[0]), "a get after one that was denied")
+    count = sum(seen.arguments["key"] == b"theirs" for seen in harness.asked("get"))
+    expect(count == 1, f"after denied it was sent {count - 1} times more")
 
 
 @client_case("C56", outstanding=2)

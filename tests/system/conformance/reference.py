@@ -60,17 +60,31 @@ def z85(raw: bytes) -> bytes:
     return bytes(zmq_z85.encode(raw))
 
 
+def read_secret(path: str, fault: str) -> bytes:
+    if stat.S_IMODE(os.stat(path).st_mode) & 0o077 and not has(fault):
+        raise Unusable(f"{path} can be read by others")
+    return Path(path).read_bytes()
+
+
+def read_bundle(path: str) -> tuple["Credentials", str]:
+    """Return the credentials of a bundle, and its endpoints."""
+    text = read_secret(path, "takes_open_bundles")
+    certificate, key, trust = re.split(rb"(?<=-----\n)(?=#|-----BEGIN)", text, maxsplit=2)
+    if has("presents_its_key"):
+        certificate += key
+    line = re.search(rb"^endpoints:(.*)$", text, re.MULTILINE)
+    return Credentials(trust, certificate, key), line[1].decode().strip() if line else ""
+
+
 class Credentials:
-    def __init__(self, trust: str, certificate: str, key: str) -> None:
-        self.certificate = Path(certificate).read_bytes()
-        if stat.S_IMODE(os.stat(key).st_mode) & 0o077 and not has("takes_open_keys"):
-            raise Unusable(f"{key} can be read by others")
-        *_head, secret = msgpack.unpackb(blocks("DKV SECRET KEY", Path(key).read_bytes())[0])
+    def __init__(self, trust: bytes, certificate: bytes, key: bytes) -> None:
+        self.certificate = certificate
+        *_head, secret = msgpack.unpackb(blocks("DKV SECRET KEY", key)[0])
         self.secret = z85(secret)
         self.public = z85(bytes(nacl.public.PrivateKey(secret).public_key))
-        self.server_keys = list(self._servers(Path(trust).read_bytes()))
+        self.server_keys = list(self._servers(trust))
         if not self.server_keys:
-            raise Unusable(f"{trust} names no server that is valid now")
+            raise Unusable("the trust file names no server that is valid now")
 
     def _servers(self, text: bytes) -> Iterator[bytes]:
         (blob,) = blocks("DKV AUTHORITY", text)
@@ -195,9 +209,12 @@ class Client:
         self.leader, self.turn, self.looked_at = "", 0, 0.0
         self.session, self.next, self.session_ttl_s, self.used_at = 0, 1, 0.0, 0.0
         self.opening: Call | None = None
+        self.is_locked_out = False
 
     def begin(self, call: Call) -> Call:
         self.calls.append(call)
+        if self.is_locked_out:
+            self._fail(call, {"code": "denied", "words": "an earlier call was denied"}, "no")
         return call
 
     # -- from calls to messages --------------------------------------------------------------------
@@ -410,6 +427,8 @@ class Client:
     def _refused_certificate(self, line: Line, error: Error) -> None:
         if has("hopes_for_another_answer"):
             return
+        if has("knows_no_revocation") and error["code"] == "denied":
+            return
         for call in list(self.calls):
             if call.message is None or call.message.line in (line, None):
                 self._fail(call, error, "no")
@@ -423,6 +442,8 @@ class Client:
             retry = "never"
         if code == "certificate_needed" and not has("never_presents_again"):
             self._present(line)
+        if code == "denied" and has("takes_denied_for_revoked"):
+            self.is_locked_out = True
         if code == "session_lost" and not has("keeps_its_session"):
             self.session = 0
             if has("takes_a_second_session"):
@@ -627,17 +648,24 @@ def serve(client: Client, timeout_ms: int) -> None:
 
 
 def main() -> None:
-    print(json.dumps({"ready": "reference 1", "outstanding": 2_000}), flush=True)
+    print(json.dumps({"ready": "reference 1", "outstanding": 2_000, "bundle": True}), flush=True)
     timeout_ms = int(os.environ["DKV_TIMEOUT_MS"])
     try:
-        credentials = None
-        if os.environ.get("DKV_INSECURE") != "1":
-            names = ("DKV_TRUST", "DKV_CERTIFICATE", "DKV_KEY")
-            credentials = Credentials(*(os.environ[name] for name in names))
+        credentials, endpoints = None, os.environ.get("DKV_ENDPOINTS", "")
+        if "DKV_BUNDLE" in os.environ:
+            credentials, bundled = read_bundle(os.environ["DKV_BUNDLE"])
+            endpoints = bundled if has("prefers_the_bundle") else endpoints or bundled
+        elif os.environ.get("DKV_INSECURE") != "1":
+            public = (
+                Path(os.environ[name]).read_bytes() for name in ("DKV_TRUST", "DKV_CERTIFICATE")
+            )
+            trust, certificate = public
+            key = read_secret(os.environ["DKV_KEY"], "takes_open_keys")
+            credentials = Credentials(trust, certificate, key)
     except Unusable as error:
         refuse_all(str(error))
         return
-    serve(Client(os.environ["DKV_ENDPOINTS"].split(","), credentials), timeout_ms)
+    serve(Client(endpoints.split(","), credentials), timeout_ms)
 
 
 if __name__ == "__main__":
