@@ -11,7 +11,6 @@ from typing import Any
 
 import click
 
-from dkv.errors import Misconfigured
 from dkv.host.text import control_in
 from dkv.limits import INT_MAX, LEASE_ID_MAX, LEASE_TTL_MS_MIN
 
@@ -28,15 +27,6 @@ def flaw(text: str) -> str:
     if not text:
         return "it is empty"
     return control_in(text) or ("" if text == text.strip() else "it begins or ends with a space")
-
-
-def variable(name: str) -> str | None:
-    """The value of an environment variable that has no option. Errors do not quote it, because it
-    may be a secret."""
-    text = os.environ.get(name)
-    if text and (message := control_in(text)):
-        raise Misconfigured(f"the variable {name} cannot be used: {message}")
-    return text
 
 
 class Bytes(click.ParamType[bytes]):

@@ -236,7 +236,12 @@ class _Bench:
             raise Ended(message, Exit.UNAVAILABLE)
         of = self._options.get
         files = CredentialFiles(
-            of("cert"), of("key"), of("cacert"), of("insecure"), of("passphrase")
+            of("cert"),
+            of("key"),
+            of("cacert"),
+            of("insecure"),
+            of("passphrase"),
+            bundle=of("bundle"),
         )
         credentials, certificate = files.load(int(time.time()))
         chosen = leader if self._plan.route == "leader" else ""

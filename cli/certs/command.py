@@ -20,7 +20,10 @@ from dkv.cli.certs.folder import (
     complete,
 )
 from dkv.cli.certs.kubernetes import check_label, client_secret, cluster_secrets, pods
+from dkv.cli.ctl.options import Choices
+from dkv.cli.files import is_output
 from dkv.cli.parameter_types import FILE, FOLDER
+from dkv.security.bundle import BUNDLE_BYTES_MAX, is_bundle, load_bundle
 from dkv.security.certificate import CLIENT_ROLES, ROLES, Certificate, read_certificate
 from dkv.security.dates import day, end_in_words
 from dkv.security.errors import CertificateError
@@ -190,10 +193,47 @@ def node(names: tuple[str, ...], folder: Path, days: int | None) -> None:
 @_DAYS
 @_ROLE
 @_LOCK
-def client(name: str, folder: Path, days: int | None, role: str, lock: bool) -> None:
-    """Make a certificate and a key for a client, which is a person or a program."""
+@click.option(
+    "--bundle",
+    type=FILE,
+    help="Also write certificate, key, trust file and endpoints into this one secret file, such as "
+    "NAME.dkvkey. - is standard output.",
+)
+@click.option(
+    "--endpoint",
+    "endpoints",
+    multiple=True,
+    metavar="HOST:PORT",
+    help="The client address of a node, for the bundle. Can be given several times.  [default: "
+    "those that the bundle has; else those that dkvctl uses, if they are of this cluster]",
+)
+def client(
+    name: str,
+    folder: Path,
+    days: int | None,
+    role: str,
+    lock: bool,
+    bundle: Path | None,
+    endpoints: tuple[str, ...],
+) -> None:
+    """Make a certificate and a key for a client, which is a person or a program.
+
+    With --bundle, the client needs only that file. The same command writes it anew after a renewal.
+    """
+    if endpoints and not bundle:
+        raise click.UsageError("--endpoint is for the bundle: give --bundle FILE too")
+    is_piped = bundle is not None and is_output(bundle)
     with _open(folder) as made:
-        _show(made, made.certify(name, role, days, lambda: _new_passphrase(lock)))
+        pair = made.certify(name, role, days, lambda: _new_passphrase(lock))
+        with redirect_stdout(sys.stderr if is_piped else sys.stdout):
+            _show(made, pair)
+        if bundle:
+            from dkv.cli.certs.bundle import write_bundle  # it loads the client library
+
+            typed = click.get_current_context().ensure_object(Choices).typed()
+            typed = typed._replace(endpoint=endpoints or typed.endpoint)
+            news = write_bundle(bundle, folder, pair.certificate, typed)
+            click.echo(f"{bundle}  {news}", err=is_piped)
 
 
 @certs.command()
@@ -208,6 +248,7 @@ def renew(names: tuple[str, ...], folder: Path, days: int | None, new_key: bool)
 
     The keys stay the same. Copy each new .cert file over the old one wherever it is used, and the
     file `trust` too if `server` was renewed. Running nodes and clients notice the new files.
+    A bundle is written anew by the `dkvctl certs client` command that made it.
     """
     if new_key and not names:
         raise click.UsageError("--new-key needs the names of the certificates to replace")
@@ -222,7 +263,7 @@ def renew(names: tuple[str, ...], folder: Path, days: int | None, new_key: bool)
 @certs.command()
 @click.argument("files", nargs=-1, required=True, type=FILE)
 def show(files: tuple[Path, ...]) -> None:
-    """Show what is in certificates and trust files.
+    """Show what is in certificates, bundles and trust files.
 
     To check a certificate, use `dkvctl certs verify`.
     """
@@ -239,12 +280,17 @@ def show(files: tuple[Path, ...]) -> None:
     help="The trust file of the authority.  [default: the file trust beside each certificate]",
 )
 def verify(files: tuple[Path, ...], cacert: Path | None) -> None:
-    """Check the signature and dates of certificates, and the key files beside them."""
+    """Check the signature and dates of certificates and bundles, and their keys."""
+    now_s = int(time.time())
     for path in files:
-        trust = load_trust(cacert or _trust_beside(path))
-        certificate = load_certificate(path, trust, int(time.time()), ROLES)
-        soon = end_in_words(certificate.not_after, int(time.time()))
-        click.echo(f"{path}: good, {_sentence(certificate)}{_key_beside(path, certificate)}")
+        if is_bundle(read_file(path, bytes_max=BUNDLE_BYTES_MAX)):
+            certificate, key = _verify_bundle(path, cacert, now_s)
+        else:
+            trust = load_trust(cacert or _trust_beside(path))
+            certificate = load_certificate(path, trust, now_s, ROLES)
+            key = _key_beside(path, certificate)
+        soon = end_in_words(certificate.not_after, now_s)
+        click.echo(f"{path}: good, {_sentence(certificate)}{key}")
         if soon:
             click.echo(f"warning: {path} {soon}", err=True)
 
@@ -297,7 +343,16 @@ def _sentence(certificate: Certificate) -> str:
 
 
 def _describe(path: Path) -> list[str]:
-    text = read_file(path, bytes_max=64 * 1024)
+    text = read_file(path, bytes_max=BUNDLE_BYTES_MAX)
+    if is_bundle(text):
+        bundle = load_bundle(path)
+        return [
+            f"{path}: bundle, {_sentence(bundle.certificate)}",
+            f"  key {'locked' if is_locked(path) else 'not locked'}",
+            f"  endpoints {','.join(bundle.endpoints) or 'none'}",
+            f"  authority {bundle.trust.authority.hex()[:16]}",
+            *(f"  {_sentence(c)}" for c in bundle.trust.server_certificates),
+        ]
     if b"DKV AUTHORITY" in text:
         trust = load_trust(path)
         days = f"{day(trust.not_before)} to {day(trust.not_after)}"
@@ -305,6 +360,17 @@ def _describe(path: Path) -> list[str]:
         return lines + [f"  {_sentence(c)}" for c in trust.server_certificates]
     certificate = read_certificate(text, load_trust(_trust_beside(path)).authority, str(path))
     return [f"{path}: {_sentence(certificate)}"]
+
+
+def _verify_bundle(path: Path, cacert: Path | None, now_s: int) -> tuple[Certificate, str]:
+    """Return the certificate of a valid bundle, and words about its key."""
+    bundle = load_bundle(path)
+    if cacert:
+        load_trust(cacert).read(bundle.certificate.text, str(path), None, CLIENT_ROLES)
+    if is_locked(path):
+        bundle.check(now_s)
+        return bundle.certificate, "; its key is locked"
+    return bundle.identity(now_s).certificate, "; its key fits"
 
 
 def _trust_beside(path: Path) -> Path:

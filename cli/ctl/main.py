@@ -45,9 +45,9 @@ class Root(Program, Group):
 def cli() -> None:
     """Read, write and manage a dkv cluster.
 
-    Name the cluster with --endpoint, and your certificate with --certs or with --cert, --key and
-    --cacert; or save these once as a context (`dkvctl context save`). These options may stand
-    before or after the command's name; each can also be set by the variable that stands beside it.
+    Name the cluster and your certificate with --bundle; or with --endpoint, and --certs or --cert,
+    --key and --cacert; or save these once as a context (`dkvctl context save`). These options may
+    stand before or after the command's name; each can also be set by the variable beside it.
 
     Exit codes: 0 done, 2 wrong usage, 3 not found, 4 condition not met or partly done, 5 not done,
     6 unknown whether it was done (or a lock was lost), 7 denied, 8 unhealthy, 126 and 127 a program

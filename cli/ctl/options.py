@@ -1,7 +1,7 @@
 """The options that all commands of `dkvctl` share: which cluster, which certificate, which output.
 
-Owns: their names, their variables, and which value counts: a typed option wins over a variable,
-which wins over a saved context. The client library is imported only when a client is made.
+Owns: their names and variables. `dkv.client.target` decides which cluster they mean. The client
+library is imported only when a command needs it.
 """
 
 import os
@@ -13,20 +13,19 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
-from dkv.cli.ctl.contexts import Context, current_context, find_context
-from dkv.cli.exclusive_options import settle
-from dkv.cli.files import is_stream, memory_file
+from dkv.cli.files import memory_file
 from dkv.cli.output import FORMATS
-from dkv.cli.parameter_types import FILE, FOLDER, WORD, Duration, variable
+from dkv.cli.parameter_types import FILE, FOLDER, WORD, Duration
 from dkv.host.files import reading
-from dkv.ids import parse_address
+from dkv.host.variables import variable
 
 if TYPE_CHECKING:
     from dkv.client import AsyncClient, Client
+    from dkv.client.contexts import Context
+    from dkv.client.target import Named
 
 LEVELS = ("linearizable", "serializable")
 _TIMEOUT_S = 5.0
-_CREDENTIALS = {"cert": "admin.cert", "key": "admin.key", "cacert": "trust"}  # names in --certs
 _FILE_BYTES_MAX = 64 * 1024
 
 
@@ -34,6 +33,7 @@ class Choices:
     """The shared options of this run (None: not given), and where each was given."""
 
     endpoint: tuple[str, ...] | None = None
+    bundle: Path | None = None
     certs: Path | None = None
     cert: Path | None = None
     key: Path | None = None
@@ -47,49 +47,25 @@ class Choices:
 
     def __init__(self) -> None:
         self.sources: dict[str, ParameterSource | None] = {}
+        self._lasting = cache(_lasting)  # a pipe can be read only once
 
-    def target(self, name: str = "") -> Context:
-        """The cluster and credentials to use. What was not given comes from a saved context, which
-        is read only if something is missing, or if the user named one."""
-        given = self._given()
-        endpoints = self._endpoints(given.pop("endpoint", None))
-        files: dict[str, Any] = {
-            option: str(path) if is_stream(path) else os.path.abspath(path)
-            for option, path in given.items()
-            if option != "insecure"
+    def typed(self) -> "Named":
+        """The cluster and credentials that options name, without those of variables."""
+        from dkv.client.target import Named
+
+        given: dict[str, Any] = {
+            name: str(value) if isinstance(value, Path) else value
+            for name in Named._fields
+            if (value := getattr(self, name))
+            and self.sources.get(name) is not ParameterSource.ENVIRONMENT
         }
-        insecure = "insecure" in given
-        is_complete = endpoints and (insecure or len(files) == len(_CREDENTIALS))
-        if is_complete and not self._is_typed("context"):
-            saved = _NOWHERE
-        else:
-            saved = find_context(self.context) if self.context else current_context() or _NOWHERE
-        if insecure:
-            saved = saved._replace(cert="", key="", cacert="", insecure=True)
-        elif files:  # typed certificates end the context's --insecure, so security is never lost
-            saved = saved._replace(insecure=False, **files)
-        return saved._replace(name=name or saved.name, endpoints=endpoints or saved.endpoints)
+        return Named(**given)
 
-    def _given(self) -> dict[str, Any]:
-        """Endpoints and credentials that were given. If --context was typed, variables do not
-        count. --certs stands for each file that was not given at least as explicitly."""
-        given = {f: getattr(self, f) for f in ("endpoint", "insecure", "certs", *_CREDENTIALS)}
-        if self._is_typed("context"):
-            given = {f: value if self._is_typed(f) else None for f, value in given.items()}
-        settle(given, self.sources.get, ("insecure",), ("certs", *_CREDENTIALS))
-        if folder := given.pop("certs"):
-            for option, file in _CREDENTIALS.items():
-                if not given[option] or self._is_typed("certs") > self._is_typed(option):
-                    given[option] = folder / file
-        return {f: value for f, value in given.items() if value}
+    def target(self) -> "Context":
+        """The cluster and credentials to use, from options, variables and saved contexts."""
+        from dkv.client.target import find_target
 
-    def _is_typed(self, name: str) -> bool:
-        return self.sources.get(name) is ParameterSource.COMMANDLINE
-
-    @staticmethod
-    def _endpoints(given: tuple[str, ...] | None) -> tuple[str, ...]:
-        named = (e.strip() for text in given or () for e in text.split(","))
-        return tuple(str(parse_address(e, "--endpoint")) for e in named)
+        return find_target(self.typed(), self._lasting)
 
     @property
     def form(self) -> str:
@@ -109,36 +85,37 @@ class Choices:
     def client_options(self) -> dict[str, Any]:
         """Keyword arguments for `Client`. Raises `UsageError` if no cluster was named."""
         target = self.target()
+        if target.bundle and not target.endpoints:
+            raise click.UsageError(f"{target.bundle} names no node: give --endpoint HOST:PORT")
         if not target.endpoints:
             raise click.UsageError(
-                "no cluster is named: give --endpoint HOST:PORT, or save one with `dkvctl context "
-                "save` (`dkv local` starts a trial cluster and saves its context)"
+                "no cluster is named: give --bundle FILE or --endpoint HOST:PORT, or save one with "
+                "`dkvctl context save` (`dkv local` starts a trial cluster and saves its context)"
             )
         return {
             "endpoints": list(target.endpoints),
-            **_credentials(target),
+            **self._credentials(target),
             "timeout": self.timeout or _TIMEOUT_S,
             "read_level": self.read_level or LEVELS[0],
             "pin": bool(self.pin),
         }
 
-
-_NOWHERE = Context("", ())
-
-
-def _credentials(target: Context) -> dict[str, Any]:
-    if target.insecure:
-        return {"insecure": True}
-    files = {"--cert": target.cert, "--key": target.key, "--cacert": target.cacert}
-    missing = [option for option, path in files.items() if not path]
-    if missing:
-        raise click.UsageError(
-            f"{', '.join(missing)} missing: a client needs its certificate, its key and the "
-            "cluster's trust file. --certs DIR names those of the admin at once; --insecure is for "
-            "a cluster that runs without certificates"
-        )
-    found = {option.strip("-"): _lasting(path) for option, path in files.items()}
-    return {**found, "passphrase": _passphrase(Path(found["key"]))}
+    def _credentials(self, target: "Context") -> dict[str, Any]:
+        if target.insecure:
+            return {"insecure": True}
+        if target.bundle:
+            bundle = self._lasting(target.bundle)
+            return {"bundle": bundle, "passphrase": _passphrase(Path(bundle))}
+        files = {"--cert": target.cert, "--key": target.key, "--cacert": target.cacert}
+        missing = [option for option, path in files.items() if not path]
+        if missing:
+            raise click.UsageError(
+                f"{', '.join(missing)} missing: a client needs its certificate, its key and the "
+                "cluster's trust file. --bundle FILE has all three, and --certs DIR those of the "
+                "admin; --insecure is for a cluster that runs without certificates"
+            )
+        found = {option.strip("-"): self._lasting(path) for option, path in files.items()}
+        return {**found, "passphrase": _passphrase(Path(found["key"]))}
 
 
 def _lasting(path: str) -> str:
@@ -190,6 +167,11 @@ def _cluster_options() -> list[click.Option]:
             multiple=True,
             metavar="HOST:PORT",
             help="The client address of a node. Can be given several times.",
+        ),
+        _option(
+            "--bundle",
+            type=FILE,
+            help="One file with your certificate, its key, the trust file and endpoints.",
         ),
         _option(
             "--certs",

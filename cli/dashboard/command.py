@@ -10,7 +10,8 @@ import click
 
 from dkv.cli.ctl.options import Choices, SharedOptions
 from dkv.cli.exit_codes import Ended, Exit
-from dkv.cli.parameter_types import WORD, variable
+from dkv.cli.parameter_types import WORD
+from dkv.host.variables import variable
 from dkv.ids import parse_address
 
 _LISTEN = "127.0.0.1:8080"

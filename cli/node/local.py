@@ -20,9 +20,10 @@ import click
 
 from dkv.actors.reminder import Reminder
 from dkv.cli.certs.command import complete_certificates
-from dkv.cli.ctl.contexts import Context, offer_context
+from dkv.cli.ctl.contexts import offer_context
 from dkv.cli.parameter_types import FOLDER, WORD
 from dkv.client import Client
+from dkv.client.contexts import Context
 from dkv.errors import DkvError, ExitCode, Fault
 from dkv.ids import check_name
 from dkv.security.errors import CertificateError

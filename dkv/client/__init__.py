@@ -2,7 +2,7 @@
 
     from dkv.client import Client
 
-    with Client("127.0.0.1:3000", cert="app.cert", key="app.key", cacert="trust") as kv:
+    with Client(bundle="app.dkvkey") as kv:  # or Client(), for the cluster that dkvctl uses
         kv.put("greeting", "hello")
         print(kv.get("greeting").value)
 
@@ -32,7 +32,8 @@ the event loop share messages automatically. `Rejected` means that the call had 
     engine             retries and connections together, from the first call to `close`
     shared_engine      lets threads drive an engine; loop_client.py lets an event loop do so
     connections        all connections of a client; node_socket.py: one of them
-    credentials        certificate, key and trust file, read again after a renewal
+    credentials        certificate, key and trust file, or a bundle; read again after a renewal
+    target             which cluster `Client()` and dkvctl use; contexts.py reads the saved ones
     forks              what a forked child does first
     gevent_compat      starting threads and waiting for them, with and without gevent
 """

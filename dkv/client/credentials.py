@@ -1,4 +1,4 @@
-"""Load a client's certificate, key and trust file, and load them again after a renewal.
+"""Load a client's certificate, key and trust file, or its bundle, and again after a renewal.
 
 A program may run for longer than its certificate is valid. When a node refuses the old certificate,
 the client reads the files again.
@@ -12,6 +12,7 @@ from zmq.utils import z85
 
 from dkv.client.node_socket import CurveKeys
 from dkv.errors import DkvError, Misconfigured
+from dkv.security.bundle import load_bundle
 from dkv.security.certificate import CLIENT_ROLES
 from dkv.security.identity import load_identity
 
@@ -34,13 +35,20 @@ class CredentialFiles:
         insecure: bool | None = False,
         passphrase: str | None = None,
         roles: tuple[str, ...] = CLIENT_ROLES,
+        bundle: FilePath | None = None,
     ) -> None:
-        if not insecure and (cert is None or key is None or cacert is None):
+        if bundle is not None and (insecure or cert or key or cacert):
+            raise Misconfigured(
+                "bundle excludes cert, key, cacert and insecure: give one or the other"
+            )
+        if bundle is None and not insecure and (cert is None or key is None or cacert is None):
             raise Misconfigured(
                 "a certificate, its key and the trust file are needed (cert, key, cacert); "
-                "or insecure, for a cluster that runs without security"
+                "or a bundle; or insecure, for a cluster that runs without security"
             )
-        self._paths = () if insecure else tuple(Path(p) for p in (cert, key, cacert) if p)
+        files = (cert, key, cacert) if bundle is None else (bundle,)
+        self._paths = () if insecure else tuple(Path(p) for p in files if p is not None)
+        self.endpoints: tuple[str, ...] = ()  # those of the bundle
         self._passphrase, self._roles = passphrase, roles
         self._seen: list[tuple[int, int]] = []  # the `_stamps` of the files that were last read
         self.loaded = Loaded(None, b"")  # the last valid content
@@ -50,15 +58,21 @@ class CredentialFiles:
         if not self._paths:
             return Loaded(None, b"")
         self._seen = self._stamps()
-        cert, key, cacert = self._paths
-        identity = load_identity(
-            cert, key, cacert, now_s, passphrase=self._passphrase, roles=self._roles
-        )
+        cacert = self._paths[-1]
+        if len(self._paths) == 1:
+            bundle = load_bundle(cacert)
+            identity = bundle.identity(now_s, self._passphrase, self._roles)
+            self.endpoints = bundle.endpoints
+        else:
+            cert, key = self._paths[:2]
+            identity = load_identity(
+                cert, key, cacert, now_s, passphrase=self._passphrase, roles=self._roles
+            )
         servers = tuple(z85.encode(each.curve_key) for each in identity.trust.servers(now_s))
         if not servers:
             raise Misconfigured(
                 f"{cacert}: it names no server certificate that is valid now: where authority.key "
-                "is, type `dkvctl certs renew server`, then hand out the new trust file"
+                "is, type `dkvctl certs renew server`, then hand out the new trust file or bundle"
             )
         keys = CurveKeys(
             z85.encode(identity.pair.public), z85.encode(identity.pair.secret), servers

@@ -28,6 +28,7 @@ from dkv.client.grouping import Call, Done
 from dkv.client.node_socket import UNPROVEN
 from dkv.client.retries import Core
 from dkv.errors import Code, Misconfigured, Rejected
+from dkv.host.variables import variable
 from dkv.ids import parse_address
 from dkv.limits import MEMBERS_MAX, MIB, MS
 from dkv.security.certificate import CLIENT_ROLES
@@ -60,7 +61,7 @@ class Engine:
 
     def __init__(
         self,
-        endpoints: str | Iterable[str],
+        endpoints: str | Iterable[str] | None,
         cert: FilePath | None,
         key: FilePath | None,
         cacert: FilePath | None,
@@ -69,13 +70,24 @@ class Engine:
         passphrase: str | None,
         pipeline: bool = True,
         roles: tuple[str, ...] = CLIENT_ROLES,
+        bundle: FilePath | None = None,
     ) -> None:
-        named = endpoints.split(",") if isinstance(endpoints, str) else list(endpoints)
+        if not insecure and all(given is None for given in (endpoints, cert, key, cacert, bundle)):
+            from dkv.client.target import find_for_client  # most programs name their cluster
+
+            found = find_for_client()
+            endpoints, insecure, bundle = found.endpoints, found.insecure, found.bundle or None
+            cert, key, cacert = found.cert, found.key, found.cacert
+            passphrase = passphrase or variable("DKVCTL_PASSPHRASE")
+        named = endpoints.split(",") if isinstance(endpoints, str) else list(endpoints or ())
         addresses = [str(parse_address(e, "endpoint")) for e in named if e.strip()]
-        if not addresses:
+        if not addresses and bundle is None:
             raise Misconfigured("no endpoint: name at least one node as host:port")
-        self._files = CredentialFiles(cert, key, cacert, insecure, passphrase, roles)
+        self._files = CredentialFiles(cert, key, cacert, insecure, passphrase, roles, bundle)
         self._files.load(int(time.time()))
+        addresses = addresses or list(self._files.endpoints)
+        if not addresses:
+            raise Misconfigured(f"{bundle} names no node: give endpoints too, as host:port")
         self._addresses, self._pin, self._pipeline = addresses, pin, pipeline
         self.is_closed = False
         self._called_us = 0  # when the last call was made

@@ -27,9 +27,14 @@ T = TypeVar("T")
 class Client(SyncMethods):
     """A client of a dkv cluster.
 
-    - `endpoints`: the address of one node or several, as host:port.
-    - `cert`, `key`, `cacert`: paths of certificate, key and trust file, which `dkvctl certs` makes.
-      `passphrase` is that of a locked key.
+    `Client()` finds its cluster as `dkvctl` does: by variables such as DKVCTL_BUNDLE, then by the
+    current context. If any argument names endpoints or credentials, only the arguments count.
+
+    - `endpoints`: the address of one node or several, as host:port. They overrule a bundle's.
+    - `bundle`: the path of one file with certificate, key, trust file and endpoints, which
+      `dkvctl certs client NAME --bundle FILE` makes.
+    - `cert`, `key`, `cacert`: paths of certificate, key and trust file, instead of a bundle.
+    - `passphrase`: that of a locked key, also in a bundle.
     - `insecure`: connect without certificates, to a cluster that runs without security.
     - `timeout`: the deadline of each call, in seconds.
     - `read_level`: "linearizable", or "serializable": any node answers reads from its own state,
@@ -49,8 +54,9 @@ class Client(SyncMethods):
 
     def __init__(
         self,
-        endpoints: str | Iterable[str],
+        endpoints: str | Iterable[str] | None = None,
         *,
+        bundle: FilePath | None = None,
         cert: FilePath | None = None,
         key: FilePath | None = None,
         cacert: FilePath | None = None,
@@ -65,7 +71,7 @@ class Client(SyncMethods):
         self.timeout, self.read_level = calls.as_seconds("timeout", timeout), read_level
         roles = (role,) if role else CLIENT_ROLES
         self._engine = Engine(
-            endpoints, cert, key, cacert, insecure, pin, passphrase, pipeline, roles
+            endpoints, cert, key, cacert, insecure, pin, passphrase, pipeline, roles, bundle
         )
         self._driver = SharedEngine(self._engine)
         self._backgrounds: list[Background] = []  # if threads race to make it, the first one counts

@@ -14,7 +14,7 @@ from nacl.public import PrivateKey
 from dkv.packing import unpack
 from dkv.security.armor import unarmored
 from dkv.security.errors import CertificateError, Damaged
-from dkv.security.files import FILE_BYTES_MAX, read_file
+from dkv.security.files import read_file
 
 KEY_BYTES = 32
 LABEL = "DKV SECRET KEY"
@@ -37,7 +37,11 @@ def curve_pair(secret_key: bytes) -> CurvePair:
 def read_secret(path: Path, kind: str, passphrase: str | None = None) -> bytes:
     """Return the key (32 bytes) in a file of this kind: "curve" or "authority". Raises
     `CertificateError`."""
-    data = read_file(path, private=True)
+    return open_secret(read_file(path, private=True), path, kind, passphrase)
+
+
+def open_secret(data: bytes, path: Path, kind: str, passphrase: str | None) -> bytes:
+    """Return the key in the text of a file, as `read_secret` does."""
     blob, *more = unarmored(LABEL, data, str(path)) or [b""]
     if more or not blob:
         raise Damaged(f"{path} is not a key file of dkv")
@@ -58,7 +62,7 @@ def read_secret(path: Path, kind: str, passphrase: str | None = None) -> bytes:
 def is_locked(path: Path) -> bool:
     """Whether a key file needs a passphrase. False also if it is missing or not a key file."""
     try:
-        return b"(locked)" in path.read_bytes()[:FILE_BYTES_MAX]
+        return b"(locked)" in path.read_bytes()
     except OSError:
         return False
 

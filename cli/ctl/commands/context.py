@@ -8,26 +8,20 @@ from typing import Any
 
 import click
 
-from dkv.cli.ctl.contexts import (
-    Context,
-    all_contexts,
-    current_context,
-    delete_context,
-    find_context,
-    save_context,
-    use_context,
-)
+from dkv.cli.ctl.contexts import delete_context, save_context, use_context
 from dkv.cli.ctl.options import Choices, Group
 from dkv.cli.files import is_stream
 from dkv.cli.output import Record, emit, emit_rows
+from dkv.client.contexts import Context, all_contexts, current_context, find_context
 from dkv.errors import Misconfigured
+from dkv.security.bundle import load_bundle
 
 
 @click.group(cls=Group)
 def context() -> None:
     """Save clusters by name, and choose the current one.
 
-    A context holds the endpoints of a cluster and the paths of your certificate files.
+    A context holds the endpoints of a cluster and the path of your bundle or certificate files.
     """
 
 
@@ -38,17 +32,23 @@ def context() -> None:
 def save(run: Choices, name: str, no_use: bool) -> None:
     """Save the given endpoints and certificates as the context NAME, and make it current.
 
-    Only the paths of the files are saved, not their content. Example:
+    Only the paths of the files are saved, not their content. Examples:
 
+    \b
+    dkvctl context save prod --bundle me.dkvkey
     dkvctl context save prod --endpoint kv.example:3000 --cert me.cert --key me.key --cacert trust
     """
-    target = run.target(name)
+    target = run.target()._replace(name=name)
     if not target.endpoints:
         raise click.UsageError("give at least one --endpoint HOST:PORT")
-    if not target.insecure and not (target.cert and target.key and target.cacert):
-        raise click.UsageError("give --cert, --key and --cacert; or --certs; or --insecure")
-    if any(is_stream(Path(path)) for path in (target.cert, target.key, target.cacert)):
+    if not target.has_credentials:
+        raise click.UsageError(
+            "give --bundle; or --cert, --key and --cacert; or --certs; or --insecure"
+        )
+    if any(is_stream(Path(p)) for p in (target.bundle, target.cert, target.key, target.cacert)):
         raise click.UsageError("a context saves paths, and what comes through a pipe has none")
+    if target.bundle and target.endpoints == load_bundle(Path(target.bundle)).endpoints:
+        target = target._replace(endpoints=())  # so that a later bundle brings its own
     save_context(target)
     if not no_use:
         use_context(name)
@@ -95,7 +95,7 @@ def delete(name: str) -> None:
 
 
 def _record(saved: Context, current: str) -> dict[str, Any]:
-    security = "insecure" if saved.insecure else Path(saved.cert).name
+    security = "insecure" if saved.insecure else Path(saved.bundle or saved.cert).name
     return {
         **saved._asdict(),
         "current": saved.name == current,
@@ -104,4 +104,4 @@ def _record(saved: Context, current: str) -> dict[str, Any]:
 
 
 def _cells(row: Record) -> Record:
-    return {**row, "endpoints": ",".join(row["endpoints"])}
+    return {**row, "endpoints": ",".join(row["endpoints"]) or "those of the bundle"}

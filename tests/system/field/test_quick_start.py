@@ -58,7 +58,7 @@ def test_a_get_with_a_saved_context_loads_only_what_it_needs(shell: Shell) -> No
     assert shell.ctl("context", "save", "here").returncode == Exit.DONE
     assert shell.ctl("put", "k", "v").returncode == Exit.DONE
     found = _loaded(shell, "dkvctl", "get", "k")
-    assert found >= {"dkv.client", "dkv.cli.ctl.contexts"}
+    assert found >= {"dkv.client", "dkv.client.contexts"}
     assert found & HEAVY == set()
 
 

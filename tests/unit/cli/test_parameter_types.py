@@ -10,9 +10,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dkv.cli.exclusive_options import settle
-from dkv.cli.parameter_types import DURATION, FILE, FOLDER, SIZE, WORD, Duration, Size, variable
+from dkv.cli.parameter_types import DURATION, FILE, FOLDER, SIZE, WORD, Duration, Size
 from dkv.errors import Misconfigured
 from dkv.host.text import control_in, printable
+from dkv.host.variables import variable
 
 
 def _refused(kind: click.ParamType[Any], text: str) -> str:

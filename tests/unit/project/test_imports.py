@@ -232,6 +232,7 @@ def test_the_core_has_no_io() -> None:
         "actors/settings.py",
         "dkv/host/files.py",
         "dkv/host/resolver.py",
+        "dkv/host/variables.py",
     )
     impure = [i for i in _in("dkv/", *impure_on_purpose) if i.top not in PURE and i.top != "dkv"]
     assert impure == []

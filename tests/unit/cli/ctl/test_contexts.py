@@ -4,16 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from dkv.cli.ctl.contexts import (
-    Context,
-    all_contexts,
-    current_name,
-    delete_context,
-    find_context,
-    offer_context,
-    save_context,
-    use_context,
-)
+from dkv.cli.ctl.contexts import delete_context, offer_context, save_context, use_context
+from dkv.client.contexts import Context, all_contexts, current_name, find_context
 from dkv.errors import Misconfigured
 
 PRODUCTION = Context("production", ("kv.example:3000",), "/p/me.cert", "/p/me.key", "/p/trust")

@@ -1,0 +1,124 @@
+"""Read saved contexts. A context is a name for a cluster's endpoints and the credentials for it.
+
+`dkvctl context` writes the files, in $XDG_CONFIG_HOME/dkv or ~/.config/dkv. They hold the paths of
+key files, never keys.
+
+    contexts/NAME.json    a context
+    current               the name of the current one
+"""
+
+import json
+import os
+from pathlib import Path
+from typing import NamedTuple
+
+from dkv.errors import Misconfigured
+from dkv.host.variables import variable
+from dkv.ids import check_name
+
+_ELSEWHERE = "give --endpoint and certificates instead, or set XDG_CONFIG_HOME to another folder"
+
+
+class Context(NamedTuple):
+    """A cluster's endpoints, and the credentials to use there: three files, a bundle, or
+    `insecure`. Paths are absolute, or empty. Without endpoints, those of the bundle count."""
+
+    name: str
+    endpoints: tuple[str, ...]
+    cert: str = ""
+    key: str = ""
+    cacert: str = ""
+    insecure: bool = False
+    bundle: str = ""
+
+    @property
+    def has_credentials(self) -> bool:
+        return bool(self.insecure or self.bundle or (self.cert and self.key and self.cacert))
+
+
+def config_folder() -> Path:
+    """The folder for contexts. Raises `Misconfigured` if there is no home directory."""
+    home = variable("XDG_CONFIG_HOME") or ""
+    if os.path.isabs(home):
+        return Path(home, "dkv")
+    try:
+        return Path.home() / ".config" / "dkv"
+    except RuntimeError:
+        message = "there is no home directory to keep contexts in"
+        raise Misconfigured(f"{message}: {_ELSEWHERE}") from None
+
+
+def find_context(name: str) -> Context:
+    """The context of that name. If there is none, `Misconfigured` lists the known ones."""
+    path = context_path(name)
+    context = parse_context(name, saved_text(name))
+    if context is None:
+        message = f"save the context {name} again (`dkvctl context save`), or delete it"
+        raise Misconfigured(f"{path} is damaged: {message}")
+    return context
+
+
+def current_name() -> str:
+    """The name of the current context, or an empty string."""
+    return (read_if_there(config_folder() / "current") or b"").decode(errors="replace").strip()
+
+
+def current_context() -> Context | None:
+    name = current_name()
+    return find_context(name) if name else None
+
+
+def all_contexts() -> tuple[list[Context], str]:
+    """All of them by name, and the name of the current one."""
+    return [find_context(name) for name in _names()], current_name()
+
+
+def _names() -> list[str]:
+    try:
+        found = os.listdir(config_folder() / "contexts")
+    except FileNotFoundError:
+        return []
+    except OSError as error:
+        raise _unreadable(error) from None
+    return sorted(f.removesuffix(".json") for f in found if f.endswith(".json"))
+
+
+def context_path(name: str) -> Path:
+    return config_folder() / "contexts" / f"{check_name(name, 'context')}.json"
+
+
+def saved_text(name: str) -> bytes:
+    """The content of a context's file. If there is none, `Misconfigured` lists the known ones."""
+    text = read_if_there(context_path(name))
+    if text is None:
+        known = ", ".join(_names()) or "none"
+        raise Misconfigured(f"there is no context {name!r}; saved contexts: {known}")
+    return text
+
+
+def read_if_there(path: Path) -> bytes | None:
+    """The file's content; None if it does not exist."""
+    try:
+        return path.read_bytes()
+    except FileNotFoundError:
+        return None
+    except OSError as error:
+        raise _unreadable(error) from None
+
+
+def _unreadable(error: OSError) -> Misconfigured:
+    return Misconfigured(f"{error.filename} cannot be read: {error.strerror}; {_ELSEWHERE}")
+
+
+def parse_context(name: str, text: bytes) -> Context | None:
+    """The context in a file's text; None if it is damaged. Fields of a newer version are
+    ignored."""
+    try:
+        fields = json.loads(text)
+        endpoints = tuple(fields["endpoints"])
+        more = {f: fields.get(f, default) for f, default in Context._field_defaults.items()}
+    except (ValueError, TypeError, KeyError, AttributeError):
+        return None
+    has_types = all(type(value) is type(Context._field_defaults[f]) for f, value in more.items())
+    is_valid = has_types and set(map(type, endpoints)) <= {str} and (endpoints or more["bundle"])
+    return Context(name, endpoints, **more) if is_valid else None

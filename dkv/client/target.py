@@ -1,0 +1,164 @@
+"""Find the cluster and the credentials to use, for `dkvctl` and for `Client()` without arguments.
+
+There are three sources. What the first leaves open comes from the second, then from the third:
+
+1. the options that were typed after `dkvctl`;
+2. the variables DKVCTL_ENDPOINT, DKVCTL_BUNDLE and so on, unless --context was typed;
+3. the saved context that is named, or else the current one.
+
+A source is read only if something is still missing. Its endpoints are refused if its trust file
+shows that it means another cluster than the credentials that were found before.
+"""
+
+import os
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+from dkv.client.contexts import Context, current_context, find_context
+from dkv.errors import Misconfigured
+from dkv.host.files import descriptor_of
+from dkv.host.variables import variable
+from dkv.ids import parse_address
+from dkv.security.bundle import load_bundle
+from dkv.security.errors import CertificateError
+from dkv.security.trust_file import load_trust
+
+_FILES = {"cert": "admin.cert", "key": "admin.key", "cacert": "trust"}  # their names in `certs`
+_YES, _NO = ("1", "true", "t", "yes", "y", "on"), ("", "0", "false", "f", "no", "n", "off")
+
+
+class Named(NamedTuple):
+    """What options or variables say, under their names. Empty: not given."""
+
+    endpoint: tuple[str, ...] = ()
+    bundle: str = ""
+    certs: str = ""
+    cert: str = ""
+    key: str = ""
+    cacert: str = ""
+    insecure: bool = False
+    context: str = ""
+
+
+VARIABLES = {field: f"DKVCTL_{field.upper()}" for field in Named._fields}
+_OPTIONS = {field: f"--{field}" for field in Named._fields}
+_NOTHING = Named()
+
+
+def find_target(typed: Named = _NOTHING, lasting: Callable[[str], str] = str) -> Context:
+    """Return the endpoints and credentials to use. What no source names is empty.
+
+    `lasting` returns a path under which a bundle can be read again, if it comes through a pipe.
+    Raises `Misconfigured` if a source is damaged, or contradicts itself or another one."""
+    found = Context("", ())
+    for origin, source in _sources(typed):
+        found = _with_credentials(found, source)
+        if not found.endpoints:
+            endpoints = source.endpoints
+            if source.bundle and not endpoints:
+                endpoints = load_bundle(Path(lasting(source.bundle))).endpoints
+            if endpoints:
+                _check_cluster(found, source, origin)
+            found = found._replace(endpoints=endpoints)
+        if found.endpoints and found.has_credentials:
+            break
+    return found
+
+
+def find_for_client() -> Context:
+    """Return what a client without arguments uses. Raises `Misconfigured` if it is incomplete."""
+    found = find_target()
+    if not found.endpoints:
+        raise Misconfigured(
+            'no cluster is named: give bundle="FILE", or endpoints and certificates; or set '
+            "DKVCTL_BUNDLE or DKVCTL_ENDPOINT; or save a context with `dkvctl context save` "
+            "(`dkv local` starts a trial cluster and saves its context)"
+        )
+    if not found.has_credentials:
+        raise Misconfigured(
+            f"no complete credentials are named for {','.join(found.endpoints)}: set "
+            "DKVCTL_BUNDLE; or DKVCTL_CERT, DKVCTL_KEY and DKVCTL_CACERT; or DKVCTL_INSECURE=1 for "
+            "a cluster that runs without certificates"
+        )
+    return found
+
+
+def authority_of(target: Context) -> bytes | None:
+    """Return the key of the authority that a target trusts, or None if no file tells it."""
+    path = target.bundle or target.cacert
+    try:
+        return load_trust(Path(path)).authority if _is_file(path) else None
+    except CertificateError:
+        return None  # whoever uses the file reports that
+
+
+def parse_endpoints(texts: Iterable[str], what: str) -> tuple[str, ...]:
+    """Return the addresses in texts with commas. `what` names them in `Misconfigured`."""
+    return tuple(str(parse_address(e.strip(), what)) for text in texts for e in text.split(","))
+
+
+def _sources(typed: Named) -> Iterator[tuple[str, Context]]:
+    """Yield each source, after the words for it."""
+    saved = find_context(typed.context) if typed.context else None  # a wrong name is always told
+    yield "the options", _source(typed, _OPTIONS)
+    if saved is None:
+        variables = _variables()
+        yield "the variables", _source(variables, VARIABLES)
+        saved = find_context(variables.context) if variables.context else current_context()
+    if saved is not None:
+        yield f"the context {saved.name}", saved
+
+
+def _variables() -> Named:
+    texts = {field: variable(name) or "" for field, name in VARIABLES.items()}
+    endpoints, insecure = texts.pop("endpoint").split(), texts.pop("insecure").strip().lower()
+    if insecure not in _YES + _NO:
+        raise Misconfigured(f"{VARIABLES['insecure']} is {insecure!r}: set it to 1 or 0")
+    return Named(tuple(endpoints), insecure=insecure in _YES, **texts)
+
+
+def _source(named: Named, names: dict[str, str]) -> Context:
+    """Return what options or variables say, with absolute paths. `names` are theirs in errors."""
+    kinds = (("insecure",), ("bundle",), ("certs", *_FILES))
+    given = [", ".join(names[f] for f in kind if getattr(named, f)) for kind in kinds]
+    if len(given := [each for each in given if each]) > 1:
+        raise Misconfigured(f"{given[0]} excludes {given[1]}: give one or the other")
+    cert, key, cacert = (
+        _absolute(getattr(named, field) or (named.certs and os.path.join(named.certs, file)))
+        for field, file in _FILES.items()
+    )
+    endpoints = parse_endpoints(named.endpoint, names["endpoint"])
+    return Context("", endpoints, cert, key, cacert, named.insecure, _absolute(named.bundle))
+
+
+def _with_credentials(found: Context, source: Context) -> Context:
+    """Add the credentials that are missing. Single files are never completed with `insecure`, so
+    security is not lost; of a bundle they take only the trust file, which it contains."""
+    if found.has_credentials:
+        return found
+    if not (found.cert or found.key or found.cacert):
+        return source._replace(endpoints=found.endpoints)
+    return found._replace(
+        cert=found.cert or source.cert,
+        key=found.key or source.key,
+        cacert=found.cacert or source.cacert or source.bundle,
+    )
+
+
+def _check_cluster(found: Context, source: Context, origin: str) -> None:
+    ours, theirs = found.bundle or found.cacert, source.bundle or source.cacert
+    if ours != theirs and len({authority_of(found), authority_of(source)} - {None}) > 1:
+        raise Misconfigured(
+            f"{ours} belongs to another cluster than the endpoints of {origin}: name its nodes "
+            f"with --endpoint or {VARIABLES['endpoint']}"
+        )
+
+
+def _absolute(path: str) -> str:
+    return os.path.abspath(path) if path and descriptor_of(Path(path), 0) is None else path
+
+
+def _is_file(path: str) -> bool:
+    """Whether the path can be read without using it up, unlike a pipe."""
+    return descriptor_of(Path(path), 0) is None and os.path.isfile(path)

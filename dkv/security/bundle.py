@@ -1,0 +1,96 @@
+"""The bundle: one secret file with all that a client needs to connect. Nodes do not use it.
+
+    # comment lines
+    endpoints: HOST:PORT,HOST:PORT      may be absent
+    the text of NAME.cert, then of NAME.key, then of the trust file
+
+So the first certificate is the client's, and the others are those of the servers.
+"""
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from dkv.errors import Code
+from dkv.ids import parse_address
+from dkv.security.armor import unarmored
+from dkv.security.certificate import CLIENT_ROLES, LABEL, Certificate, open_certificate
+from dkv.security.errors import CertificateError, Damaged
+from dkv.security.files import read_file
+from dkv.security.identity import AUTHORITY_KEY, KIND, Identity
+from dkv.security.secrets import LABEL as KEY_LABEL
+from dkv.security.secrets import curve_pair, open_secret
+from dkv.security.trust_file import AUTHORITY_LABEL, Trust, read_trust
+
+BUNDLE_BYTES_MAX = 64 * 1024
+_ENDPOINTS = "endpoints:"
+_LABELS = (LABEL, KEY_LABEL, AUTHORITY_LABEL)
+
+
+class Bundle(NamedTuple):
+    """A bundle whose signatures are verified. `text` is the whole file, with the secret key."""
+
+    path: Path
+    endpoints: tuple[str, ...]
+    certificate: Certificate
+    trust: Trust
+    text: bytes
+
+    def __repr__(self) -> str:
+        return f"<bundle {self.path}>"  # without the key
+
+    def identity(
+        self, now_s: int, passphrase: str | None = None, roles: tuple[str, ...] = CLIENT_ROLES
+    ) -> Identity:
+        """Open the key. Raises `CertificateError` as `load_identity` does."""
+        self.check(now_s, roles)
+        pair = curve_pair(open_secret(self.text, self.path, KIND, passphrase))
+        if pair.public != self.certificate.curve_key:
+            raise CertificateError(f"{self.path}: its key is not the key of its certificate")
+        return Identity(self.certificate, pair, self.trust)
+
+    def check(self, now_s: int, roles: tuple[str, ...] = CLIENT_ROLES) -> None:
+        """Raise `CertificateError` unless the certificate is valid now and has one of `roles`."""
+        try:
+            self.trust.read(self.certificate.text, str(self.path), now_s, roles)
+        except CertificateError as error:
+            if error.code is not Code.CERTIFICATE_EXPIRED:
+                raise
+            name, role = self.certificate.name, self.certificate.role
+            command = f"dkvctl certs client {name} --role {role} --bundle {self.path.name}"
+            message = f"{error}: where {AUTHORITY_KEY} is, type `{command}`, then copy that file"
+            raise CertificateError(message, error.code) from error
+
+
+def is_bundle(text: bytes) -> bool:
+    """Whether the text of a file has all parts of a bundle, valid or not."""
+    return all(f"-----BEGIN {label}-----".encode() in text for label in _LABELS)
+
+
+def load_bundle(path: Path) -> Bundle:
+    """Read a bundle, but not its key, and check no dates. Raises `CertificateError`, also if other
+    users may read the file, and `Misconfigured` for an invalid endpoint."""
+    text, where = read_file(path, private=True, bytes_max=BUNDLE_BYTES_MAX), str(path)
+    if not is_bundle(text):
+        raise Damaged(
+            f"{path} is not a bundle, which has a certificate, its key and the trust file: "
+            "`dkvctl certs client NAME --bundle FILE` makes one"
+        )
+    lines = [n for n in text.decode(errors="replace").splitlines() if n.startswith(_ENDPOINTS)]
+    if len(lines) > 1:
+        raise Damaged(f"{path} has {len(lines)} lines of endpoints: join them with commas")
+    named = "".join(lines).removeprefix(_ENDPOINTS).split(",")
+    endpoints = [str(parse_address(e.strip(), f"{path}: endpoint")) for e in named if e.strip()]
+    trust = read_trust(text, where)
+    certificate = open_certificate(unarmored(LABEL, text, where)[0], trust.authority, where)
+    return Bundle(path, tuple(endpoints), certificate, trust, text)
+
+
+def bundle_text(
+    certificate: Certificate, key_text: bytes, trust: Trust, endpoints: Sequence[str]
+) -> bytes:
+    """Return the text of a bundle. `key_text` is that of the key's file, locked or not."""
+    head = f"# dkv bundle of the {certificate.role} {certificate.name}: keep it secret\n"
+    if endpoints:
+        head += f"{_ENDPOINTS} {','.join(endpoints)}\n"
+    return b"\n".join((head.encode(), certificate.text, key_text, trust.text))
