@@ -24,6 +24,7 @@ from dkv.kv.reads.get import ANSWER_BYTES_PER_US, get
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_US, TURN_WORK_US
 from dkv.letters.address import GATEWAY
+from dkv.letters.entries import Caller
 from dkv.letters.messages import Read, ReadAnswered
 from dkv.limits import MS, NEVER_US
 from dkv.packing import new, unpack_fast
@@ -35,8 +36,8 @@ _GETS = ""  # the kind of gets from the present state; other kinds are names of 
 
 # The connection, the kind, and whether it needs an index: serializable reads wait for no entry.
 _Queue = tuple[bytes, str, bool]
-# The index, deadline in us, batch, place in the batch, and the operations that are not answered.
-_Waiting = tuple[int, int, int, int, tuple[Any, ...]]
+# The index, deadline in us, batch, place in the batch, the unanswered operations, and who asks.
+_Waiting = tuple[int, int, int, int, tuple[Any, ...], Caller]
 
 
 class ReadQueue:
@@ -55,14 +56,14 @@ class ReadQueue:
 
     def add(self, letter: Read) -> None:
         batch, index, reads = letter
-        for place, (client, deadline_us, packed) in enumerate(reads):
+        for place, (client, deadline_us, packed, caller) in enumerate(reads):
             ops = unpack_fast(packed, use_list=False)
             kind = ops[0][0]
             if kind == "get" and not any(ops[0][3:]):
                 kind = _GETS
             queue = client, kind, index > 0
             waiting = self._awake[queue] = self.queues[queue]
-            waiting.append((index, deadline_us, batch, place, ops))
+            waiting.append((index, deadline_us, batch, place, ops, caller))
 
     def forget(self, clients: frozenset[bytes]) -> None:
         """Drop the reads of these connections, without an answer."""
@@ -102,11 +103,11 @@ class ReadQueue:
         while ready and state.work_us < end_us:
             queue = ready.popleft()
             reads = awake.pop(queue)  # to be the last in the next turn
-            index, deadline_us, batch, place, ops = reads.popleft()
+            index, deadline_us, batch, place, ops, caller = reads.popleft()
             state.work_us += _REQUEST_US
-            answer, left = get(state, ops, end_us)
+            answer, left = get(state, ops, caller, end_us)
             if left:
-                reads.appendleft((index, deadline_us, batch, place, ops[-left:]))
+                reads.appendleft((index, deadline_us, batch, place, ops[-left:], caller))
             if not reads:
                 del self.queues[queue]
             else:
@@ -125,17 +126,17 @@ class ReadQueue:
         """Answer the reads of a queue, one after the other, until one has to wait."""
         runner, reads = self._runner, self.queues[queue]
         while reads[0][0] <= state.applied and not self._unsent.is_full(queue[0]):
-            _index, _deadline_us, batch, place, ops = reads[0]
+            _index, _deadline_us, batch, place, ops, caller = reads[0]
             if queue[1] == "snapshot":
                 self._keep_history()
-            applied, steps = state.applied, answer_read(state, ops[0])
+            applied, steps = state.applied, answer_read(state, ops[0], caller)
             try:
                 next(steps)
             except StopIteration as end:
                 answer: bytes = end.value
             else:
                 if not self._may_be_long(queue):
-                    steps = answer_read(state, ops[0])  # this frees what the first one has found
+                    steps = answer_read(state, ops[0], caller)  # this frees what was found
                     while not self._may_be_long(queue):
                         yield runner.now_us + len(runner) * STEP_US // 4
                     continue
@@ -171,7 +172,7 @@ class ReadQueue:
             if reads[0][1] <= now_us:
                 runner.cancel(queue)
             for _ in range(len(reads)):
-                _index, deadline_us, batch, place, _ops = read = reads.popleft()
+                _index, deadline_us, batch, place, _ops, _caller = read = reads.popleft()
                 if deadline_us > now_us or not room:
                     reads.append(read)
                 else:

@@ -35,9 +35,12 @@ _Changes = list[tuple[int, bytes]]  # (id, key), in the order of the ids
 
 class _Poll(WatchPoll):
     def __init__(self, state: State, letter: AwaitChanges, now_us: int) -> None:
-        super().__init__(state, arguments_of(unpack_fast(letter.read, use_list=False)[0]))
+        self.caller, self.op = letter.caller, unpack_fast(letter.read, use_list=False)[0]
+        if objection := state.objection(self.caller, self.op):
+            raise Malformed(Code.DENIED, objection)
+        super().__init__(state, arguments_of(self.op))
         self.batch, self.until_us = letter.batch, now_us + letter.wait_ms * MS
-        self.name, self.deadline_us = letter.name, now_us + letter.ttl_ms * MS
+        self.name, self.deadline_us = self.caller.name, now_us + letter.ttl_ms * MS
         self.awaited = self.range  # a change of these keys wakes it
         self.timer = 0  # its element of `_timers`, if it has one
 
@@ -111,6 +114,12 @@ class Watches:
             if not groups:
                 del self._groups[poll.awaited]
                 self._ranges.remove(poll.awaited)
+
+    def check_access(self, state: State) -> None:
+        """Refuse the polls that are not allowed any more. Call this before any job runs again."""
+        for poll in list(self._polls.values()):
+            if objection := state.objection(poll.caller, poll.op):
+                self._answer(poll.batch, refusal(Code.DENIED, state.revision, objection))
 
     def replace_state(self, state: State) -> None:
         """Call this before the runner gets the state of a snapshot. Its changes were never applied

@@ -24,7 +24,7 @@ from dkv.actors.storage.watermark import FileWatermarkStore
 from dkv.cli.parameter_types import FOLDER
 from dkv.errors import ExitCode, Fault, Misconfigured
 from dkv.kv.incarnation import Incarnation
-from dkv.kv.records import Records
+from dkv.kv.records import NONCE, Records
 from dkv.kv.store import Store
 
 _FILES = ("log.db*", "state*.db", "state*.db-wal", "watermark")  # state.N.db: of a snapshot
@@ -145,7 +145,7 @@ def _read(folder: Path, log_store: SqliteLogStore, report: dict[str, Any]) -> No
 
 def _cluster_of(found: start_checks.Recovered, store: Store) -> dict[str, Any]:
     """The log's last entry, and the cluster that the directory belongs to."""
-    incarnation = Incarnation(found.seed.cluster_id(), Records(dict(store.sessions())).nonce())
+    incarnation = Incarnation(found.seed.cluster_id(), Records(dict(store.sessions())).get(NONCE))
     return {
         "last_entry": {
             "index": found.last.index,

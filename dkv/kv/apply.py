@@ -15,22 +15,23 @@ from typing import Any, NamedTuple
 from zlib import crc32
 
 from dkv.errors import Code, ExitCode, Fault
+from dkv.kv.access import Access, Grant, Revocation
 from dkv.kv.answer import OperationRefused, refusal
 from dkv.kv.key_index import ABSENT, ID_SHIFT, PART_BITS, PART_MASK, id_of
 from dkv.kv.leases import LeaseRecord
-from dkv.kv.records import NONCE
+from dkv.kv.records import ACCESS, NONCE
 from dkv.kv.state import State
 from dkv.kv.steps import OPERATION_US, TURN_WORK_US, Steps, finish
 from dkv.kv.store import SUM_MASK
 from dkv.kv.txn import Decision, KeyChanges
 from dkv.kv.version import floor_of, version_hash
 from dkv.kv.version_cache import VersionCache
-from dkv.letters.entries import Entry, Kind, read_agreed, read_level, read_nonce
+from dkv.letters.entries import Caller, Entry, Kind, read_agreed, read_level, read_nonce
 from dkv.limits import KIB, SUB_MAX
-from dkv.packing import new, new_packer, unpack_fast
+from dkv.packing import new, new_packer, pack, unpack_fast
 from dkv.release import THIRD_LEVEL, TXN_LEVEL
 from dkv.wire.checking import Checker
-from dkv.wire.operations import Malformed, arguments_of
+from dkv.wire.operations import TABLE, Malformed, arguments_of
 from dkv.wire.txn import Txn, read_txn
 
 _VERSION_BYTES = 512  # about the memory that a version takes until it is committed
@@ -50,11 +51,6 @@ class EntryResults(NamedTuple):
     commands: int
 
 
-def _refuse(*_values: Any) -> None:
-    """What an operation does that is no write. (No gateway lets one into the log.)"""
-    raise OperationRefused(Code.INVALID)
-
-
 NO_RESULTS = EntryResults("", 0, 0, (), 0)
 
 
@@ -68,6 +64,7 @@ class Applier:
         self.expanded_bytes = 0
         self._beginnings = VersionCache()
         self._author, self._wall = "", 0  # of the versions that are being written
+        self._caller = Caller("")  # of the request that is being applied
         self._pause_us = 0  # at this `work_us` a long entry yields
         self._pack = new_packer()  # reused: a new packer per call takes twice the time
         self._handlers: dict[str, Callable[..., Any]] = {
@@ -78,9 +75,10 @@ class Applier:
             "open_session": self._open_session,
             "keep_alive": self._keep_alive,
             "close_session": self._close_session,
-            "txn": self._txn,
+            "txn": self._transact,
             "renew": self._renew,
             **{name: partial(self._alone, name) for name in ("add", "copy", "grant", "revoke")},
+            **{name: partial(self._change_access, name) for name in TABLE if "access_" in name},
         }
 
     # -- entries ---------------------------------------------------------------------------------
@@ -159,8 +157,11 @@ class Applier:
         """Apply a request, whose fields are those of `entries.Request`, and return its answer.
         Every put runs this on every node, so it makes few calls and few temporary objects."""
         state = self._state
-        author, session_id, first, lowest, digest, ops = request
+        author, session_id, first, lowest, digest, ops = request[:6]
         self._author = author
+        caller = self._caller = Caller(author, *(request[6] if len(request) > 6 else ()))
+        if state.access.revoked and state.access.is_revoked(caller):  # before it can use a session
+            return refusal(Code.DENIED, state.revision, count=len(ops))
         if not session_id:
             return (yield from self._execute(ops))
         session = state.sessions.use(session_id, author, state.tick)
@@ -181,16 +182,21 @@ class Applier:
         Sessions remember the answer, and the state hash covers it, so it has no sentences."""
         state = self._state
         results, errors = [], []
-        check, handlers = state.checker.check, self._handlers
+        check, handlers, caller = state.checker.check, self._handlers, self._caller
+        has_rules, leases = state.checker.level >= THIRD_LEVEL, state.leases.by_id
         for place, op in enumerate(ops):
             if state.work_us >= self._pause_us:
                 yield
                 self._pause_us = state.work_us + TURN_WORK_US
             state.work_us += OPERATION_US
             try:
-                check(op)
-                handler: Callable[..., Any] = handlers.get(op[0], _refuse)
-                results.append(handler(*op[1:]))
+                if check(op).route != "write":  # no gateway lets one into the log
+                    raise OperationRefused(Code.INVALID)
+                if op[0] == "txn":
+                    op = "txn", self._read_txn(op[1])
+                if has_rules and state.access.objection(caller, op, leases):  # `State.objection`
+                    raise OperationRefused(Code.DENIED)
+                results.append(handlers[op[0]](*op[1:]))
             except OperationRefused as refused:
                 errors.append(refused.error(place))
                 results.append(None)
@@ -257,11 +263,32 @@ class Applier:
         self._keep_alive(session_id)
         self._state.sessions.close(session_id)
 
+    def _change_access(self, *op: Any) -> bool:
+        state, stamp = self._state, (self._author, self._wall)
+        old: Access = state.access
+        values = [*arguments_of(op).values()]
+        if op[0] == "access_grant":
+            access = old.grant(values[0], Grant._make((*values[1:], *stamp)))
+        elif op[0] == "access_remove":
+            access = old.remove(*values)
+        elif op[0] == "access_forget":
+            access = old.forget(*values)
+        elif op[0] == "access_require":
+            access = old.require(*values)
+        else:
+            access = old.revoke(Revocation._make((*values, *stamp)))
+        own = access.names.get(values[0])
+        state.work_us += len(old.names) // 4 + len(old.revoked) + (own.size // 8 if own else 0)
+        if access is not old:
+            state.access = state.records.changed[ACCESS] = access
+            state.state_hash += crc32(pack((op, stamp)))
+        return access is not old
+
     # -- transactions and leases -----------------------------------------------------------------
-    def _txn(self, body: bytes) -> tuple[bool, list[Any], int, int]:
+    def _read_txn(self, body: bytes) -> Txn:
         txn = read_txn(body, self._state.checker)
         self._state.work_us += len(body) // OPERATION_US  # it may have hundreds of small parts
-        return self._transact(txn)
+        return txn
 
     def _alone(self, *op: Any) -> Any:
         """Execute an operation as a transaction of its own."""
@@ -269,7 +296,7 @@ class Applier:
 
     def _transact(self, txn: Txn) -> tuple[bool, list[Any], int, int]:
         state = self._state
-        decision = Decision(state, self._cached_beginning, self._author)
+        decision = Decision(state, self._cached_beginning, self._caller)
         succeeded, results = decision.decide(txn)
         for lease, ttl_ms in decision.granted.items():
             self._start_ttl(lease, ttl_ms, self._author)

@@ -72,7 +72,7 @@ class Leases:
         self._by_id = {
             number - FIRST_LEASE: LeaseRecord(*unpack(packed))
             for number, packed in records.packed()
-            if number >= FIRST_LEASE
+            if number > FIRST_LEASE
         }
         self.by_id = MappingProxyType(self._by_id)
         self._counts = Counter([record.owner for record in self._by_id.values()])

@@ -1,5 +1,6 @@
 """Records: the part of the state that changes in place, which is sessions and leases.
-The cluster's nonce is a record too, so that commits, checksums and snapshots cover it.
+The cluster's nonce and its access rights are records too, so that commits, checksums and snapshots
+cover them.
 
 Each record has a number and a packed form. This module knows which ones the next commit must write
 or delete, and the sum of their checksums. Stores and snapshots do not look into a record; they call
@@ -14,6 +15,7 @@ from dkv.limits import LEASE_ID_MAX
 
 NONCE = 0  # the number of the cluster's nonce (dkv/kv/incarnation.py); no session has it
 FIRST_LEASE = LEASE_ID_MAX + 1  # a lease's number is this plus its id; sessions have lower ones
+ACCESS = FIRST_LEASE  # the number of grants and revocations (dkv/kv/access.py); no lease has id 0
 
 
 class Packable(Protocol):
@@ -39,10 +41,10 @@ class Records:
         self.changed.pop(number, None)
         self._subtract(number)
 
-    def nonce(self) -> bytes:
-        """Return the cluster's nonce; empty if it has none."""
+    def get(self, number: int) -> bytes:
+        """Return the packed form of a record; empty if there is none."""
         self._pack_changed()
-        return self._packed.get(NONCE, b"")
+        return self._packed.get(number, b"")
 
     def checksum(self) -> int:
         """Return the sum of the checksums of all records, as they are now."""

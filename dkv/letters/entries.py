@@ -9,8 +9,8 @@ from enum import IntEnum
 from hashlib import blake2b, sha256
 from typing import Any, NamedTuple
 
-from dkv.ids import ClusterSeed
-from dkv.limits import MIB, ClusterLimits
+from dkv.ids import INSECURE_NAME, ClusterSeed
+from dkv.limits import INT_MAX, MIB, ClusterLimits
 from dkv.packing import new, pack, pack_array_header, unpack, unpack_fast
 from dkv.release import FIRST_LEVEL, THIRD_LEVEL
 
@@ -115,12 +115,27 @@ def read_genesis(entry: Entry) -> tuple[ClusterSeed, ClusterLimits]:
     return ClusterSeed(*seed, *backup[:1]), ClusterLimits(*limits)
 
 
+class Caller(NamedTuple):
+    """Who asks: name, role, serial and Curve key (32 bytes) of a certificate. A name alone has the
+    least rights that it can have, and is revoked if any of its certificates is."""
+
+    name: str
+    is_admin: bool = False
+    serial: int = 0
+    key: bytes = b""
+
+
+# The node itself, and every client of a cluster without security. No revocation reaches its serial.
+NO_CERTIFICATE = Caller(INSECURE_NAME, True, INT_MAX)
+
+
 class Request(NamedTuple):
     """The writes of one client's message, and who sent them (`author`, a certificate name).
 
     In a session, the writes have the sequence numbers from `first` on, and `digest` tells a retry
     from other writes; without one, all of these are 0. `ops` are operations as clients send them,
-    not necessarily valid."""
+    not necessarily valid. `caller` has the fields of `Caller` after the name, from feature level 3
+    on; a gateway that has not heard of that level yet leaves it out."""
 
     author: str
     session: int
@@ -128,6 +143,7 @@ class Request(NamedTuple):
     lowest: int
     digest: Digest
     ops: tuple[Any, ...]
+    caller: tuple[Any, ...] = ()
 
 
 def pack_request(
@@ -164,11 +180,17 @@ def _short(digest: Digest) -> int:
 
 
 def join_request(
-    author: str, session: int, first: int, lowest: int, digest: Digest, packed_ops: bytes
+    author: str,
+    session: int,
+    first: int,
+    lowest: int,
+    digest: Digest,
+    packed_ops: bytes,
+    caller: bytes = b"",
 ) -> bytes:
-    """Make a packed `Request` of its fields, if the operations are packed already."""
+    """Make a packed `Request` of its fields, if `ops` and `caller` are packed already."""
     header = pack((author, session, first, lowest, digest))
-    return b"\x96%b%b" % (header[1:], packed_ops)  # an array of six instead of five
+    return b"%c%b%b%b" % (0x97 if caller else 0x96, header[1:], packed_ops, caller)  # 7 or 6 fields
 
 
 class Batch(NamedTuple):

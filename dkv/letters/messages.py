@@ -15,7 +15,7 @@ boot. An index, term or disk of 0 means "none".
 
 from typing import Any, Literal, NamedTuple
 
-from dkv.letters.entries import Entry, Position
+from dkv.letters.entries import Caller, Entry, Position
 from dkv.limits import KIB, MIB
 from dkv.release import FIRST_LEVEL
 
@@ -263,15 +263,22 @@ class Identified(NamedTuple):
     cluster: bytes
 
 
+class AccessChanged(NamedTuple):
+    """Grants and revocations (`dkv.kv.access.Access`), at the start and after each change. For the
+    gateway, before the answers of the entry that changed them."""
+
+    access: Any
+
+
 # == gateway ↔ state machine =====================================================================
 class Read(NamedTuple):
     """Answer these reads once `index` is applied (0: from any state). Each is a connection, a
-    deadline (monotonic us) and the packed operations of a request: any number of gets, or one other
-    read. Each gets its answer in a ReadAnswered, in any order."""
+    deadline (monotonic us), the packed operations of a request (any number of gets, or one other
+    read), and who asks. Each gets its answer in a ReadAnswered, in any order."""
 
     batch: int
     index: int
-    reads: tuple[tuple[bytes, int, bytes], ...]
+    reads: tuple[tuple[bytes, int, bytes, Caller], ...]
 
 
 class ForgetReads(NamedTuple):
@@ -284,13 +291,12 @@ class ForgetReads(NamedTuple):
 
 class AwaitChanges(NamedTuple):
     """Answer this poll of a watch when it has events, or after `wait_ms`. `read` is packed as in
-    Read. The answer comes in a ReadAnswered. `name` is that of the client's certificate.
-    After `ttl_ms` the client no longer waits."""
+    Read. The answer comes in a ReadAnswered. After `ttl_ms` the client no longer waits."""
 
     batch: int
     wait_ms: int
     read: bytes
-    name: str
+    caller: Caller
     ttl_ms: int
 
 
@@ -614,7 +620,7 @@ Letter = (
     | LeaderChanged | LeaderHeard | Write | Fetch | AdvanceBase | DeclareDataLost | Saved | Fetched
     | Position | DiskSpaceChanged | Apply | ReadChunk | Durable | NextExpiry | StateHashed
     | ChunkRead | Installed | Identified | Read | ForgetReads | AwaitChanges | ReadAnswered
-    | Applied | StateCommitted | Roster | Probe | LogLine | Stop | Stopped | Hello
+    | AccessChanged | Applied | StateCommitted | Roster | Probe | LogLine | Stop | Stopped | Hello
     | ClusterMismatched | DiskReplaced | Removed | PreVote | PreVoted | RequestVote | Voted
     | Append | Appended | Mismatched | Heartbeat | HeartbeatAcked | Commit | TakeOver
     | InstallSnapshot | AskChunk | Chunk

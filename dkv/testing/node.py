@@ -14,7 +14,15 @@ from dkv.errors import Code
 from dkv.ids import NONCE_BYTES, ClusterSeed
 from dkv.kv.state import State
 from dkv.letters.address import ClientConnection, Instant, Local
-from dkv.letters.entries import NO_CHECKSUM, Entry, Kind, pack_batch, pack_opened, pack_request
+from dkv.letters.entries import (
+    NO_CERTIFICATE,
+    NO_CHECKSUM,
+    Entry,
+    Kind,
+    Request,
+    pack_batch,
+    pack_opened,
+)
 from dkv.letters.messages import (
     Apply,
     AskLeader,
@@ -86,7 +94,8 @@ class MemoryNode:
 
     def write(self, *ops: Op) -> None:
         """Execute operations that no client has sent."""
-        self._append(Kind.COMMANDS, pack_batch("", 0, 0, (pack_request("", 0, 0, 0, ops),)))
+        request = pack(Request("", 0, 0, 0, 0, ops, NO_CERTIFICATE[1:]))
+        self._append(Kind.COMMANDS, pack_batch("", 0, 0, (request,)))
         self.run()
 
     def expire(self) -> None:

@@ -1,5 +1,5 @@
 """The table of all operations that clients may ask for: arguments with their limits, required role,
-form of the result.
+what they touch, form of the result.
 
 Nodes check operations with it (`dkv.wire.checking`). docs/protocol.md explains what they do, and a
 test compares its tables with this one.
@@ -9,7 +9,7 @@ left out at the end, or nil, have their default.
 """
 
 from collections.abc import Callable
-from enum import IntEnum
+from enum import Enum, IntEnum
 from typing import Any, NamedTuple
 
 from dkv.errors import Code
@@ -40,11 +40,26 @@ class Role(IntEnum):
     ADMIN = 3
 
 
+class Touch(Enum):
+    """What an argument names, or an operation touches beside its arguments. A write needs a grant
+    to write it, a read one to read it (`dkv.kv.access`)."""
+
+    NOTHING = "no key"
+    KEY = "the key"  # with a stamp it is longer, and so has the same prefixes
+    RANGE = "the keys from here to the next argument"
+    PREFIX = "the keys with this prefix"
+    SOURCE = "the keys with this prefix, which are only read unless the last argument is true"
+    LEASE = "the lease"
+    BODY = "what the compares and both branches touch"
+    ALL = "all keys"
+
+
 class Argument(NamedTuple):
     """An argument of an operation. Without a default it may be absent; then it is None.
 
     `limit` and `least` are bounds: of the value of an int, of the bytes of a bin or str. `level` is
-    the feature level that all members must have before the argument may be used."""
+    the feature level that all members must have before the argument may be used. Every
+    bin must say what it `touches`."""
 
     name: str
     type: Any  # bytes, int, str or bool
@@ -53,6 +68,7 @@ class Argument(NamedTuple):
     least: int = 0
     required: bool = False
     level: int = FIRST_LEVEL
+    touches: Touch | None = None
 
 
 class OperationKind(NamedTuple):
@@ -63,7 +79,7 @@ class OperationKind(NamedTuple):
     `lead` operations to the leader's consensus actor. `returns` is the form of the result: one
     value (`int`), an array of parts in this order (`[deleted int, more bool]`), or a map
     (`{leader str, term int}`). `level` is the feature level that all members must have before the
-    operation may be used."""
+    operation may be used. If no argument touches anything, `touches` must say NOTHING or ALL."""
 
     name: str
     route: str
@@ -76,6 +92,7 @@ class OperationKind(NamedTuple):
     waits: bool = False  # it may wait for news, so a long duration does not count as slow
     level: int = FIRST_LEVEL
     weight: int = 0  # work that its size does not show, in operations: part of a request's cost
+    touches: Touch | None = None
 
     @property
     def is_change(self) -> bool:
@@ -93,12 +110,17 @@ class Malformed(Exception):
         self.message = message
 
 
+def _plain(*fields: Any, **more: Any) -> Argument:
+    """Return an argument that names no key, or none beyond those of the others."""
+    return Argument(*fields, **more)._replace(touches=Touch.NOTHING)
+
+
 _COSTLY = 255  # the leader works on it, or its answer is large
-_KEY = Argument("key", bytes, "key_bytes_max", least=1, required=True)
-_VALUE = Argument("value", bytes, "value_bytes_max", required=True)
+_KEY = Argument("key", bytes, "key_bytes_max", least=1, required=True, touches=Touch.KEY)
+_VALUE = _plain("value", bytes, "value_bytes_max", required=True)
 _EXPECTED = Argument("expected", int)
-_START = Argument("start", bytes, "key_bytes_max", b"")
-_END = Argument("end", bytes, "key_bytes_max", b"")  # empty: no end
+_START = Argument("start", bytes, "key_bytes_max", b"", touches=Touch.RANGE)
+_END = _plain("end", bytes, "key_bytes_max", b"")  # empty: no end
 _SESSION = Argument("session", int, least=1, required=True)
 _REVISION = Argument("revision", int, default=0)
 _SERIALIZABLE = Argument("serializable", bool, default=False)
@@ -106,10 +128,11 @@ _NAME = Argument("name", str, NAME_BYTES_MAX, least=1, required=True)
 _PEER = Argument("peer_address", str, 300, "")
 _CLIENT = Argument("client_address", str, 300, "")
 _FORCE = Argument("force", bool, default=False)
-_LEASE = Argument("lease", int, LEASE_ID_MAX, least=1, required=True)
-_ANY_LEASE = Argument("lease", int, LEASE_ID_MAX, 0)
-_TOKEN = Argument("token", bytes, 2 * 4096, b"")
-_BODY = Argument("body", bytes, "request_bytes_max", required=True)  # see `dkv.wire.txn`
+_WRITE = Argument("write", bool, default=False)
+_LEASE = Argument("lease", int, LEASE_ID_MAX, least=1, required=True, touches=Touch.LEASE)
+_ANY_LEASE = Argument("lease", int, LEASE_ID_MAX, 0, touches=Touch.LEASE)
+_TOKEN = _plain("token", bytes, 2 * 4096, b"")
+_BODY = Argument("body", bytes, "request_bytes_max", required=True, touches=Touch.BODY)
 _OUTCOME = "[succeeded bool, results array, revision int, changes int]"
 _ROWS = "[rows array, token bin]"
 _MEMBERS = (
@@ -134,8 +157,17 @@ def _route(route: str, **usual: Any) -> Callable[..., OperationKind]:
 
 _write = _route("write", role=Role.WRITER, returns="int", numbered=True)
 _read = _route("read", role=Role.READER)
-_here = _route("here", role=Role.READER)
-_lead = _route("lead", role=Role.ADMIN, returns=_MEMBERS, weight=_COSTLY)
+_session = _route("write", role=Role.WRITER, returns="nil", touches=Touch.NOTHING)
+_access = _route(
+    "write",
+    role=Role.ADMIN,
+    returns="bool",
+    numbered=True,
+    level=THIRD_LEVEL,
+    touches=Touch.NOTHING,
+)
+_here = _route("here", role=Role.READER, touches=Touch.NOTHING)
+_lead = _route("lead", role=Role.ADMIN, returns=_MEMBERS, weight=_COSTLY, touches=Touch.NOTHING)
 
 _OPERATIONS = (
     _write(
@@ -161,6 +193,7 @@ _OPERATIONS = (
         Argument("keep", int),
         returns="[compacted int]",
         role=Role.ADMIN,
+        touches=Touch.NOTHING,  # leaders ask for it too, under no name
     ),
     _write("txn", _BODY, returns=_OUTCOME, level=TXN_LEVEL),
     _write(
@@ -168,8 +201,8 @@ _OPERATIONS = (
     ),
     _write(
         "copy",
-        _KEY._replace(name="prefix"),
-        _KEY._replace(name="to"),
+        _KEY._replace(name="prefix", touches=Touch.SOURCE),
+        _KEY._replace(name="to", touches=Touch.PREFIX),
         *_flags("move"),
         grows=True,
         level=TXN_LEVEL,
@@ -179,9 +212,27 @@ _OPERATIONS = (
     ),
     _write("revoke", _LEASE, level=TXN_LEVEL),
     _write("renew", _LEASE, numbered=False, level=TXN_LEVEL),
-    _write("open_session", returns="[session int, ttl_ms int]", numbered=False),
-    _write("keep_alive", _SESSION, returns="nil", numbered=False),
-    _write("close_session", _SESSION, returns="nil", numbered=False),
+    _session("open_session", returns="[session int, ttl_ms int]"),
+    _session("keep_alive", _SESSION),
+    _session("close_session", _SESSION),
+    _access("access_grant", _NAME, _plain("prefix", bytes, "key_bytes_max", b""), _WRITE),
+    _access("access_remove", _NAME, _plain("prefix", bytes, "key_bytes_max"), _WRITE),
+    _access("access_forget", _NAME),
+    _access("access_require", Argument("on", bool, required=True)),
+    _access(
+        "access_revoke",
+        _NAME,
+        Argument("serial", int, INT_MAX - 1, required=True),  # see `NO_CERTIFICATE`
+        Argument("until", int, required=True),
+        _plain("key", bytes, 32, b"", 32),
+    ),
+    _read(
+        "access",
+        _SERIALIZABLE,
+        returns="{required bool, names array, revoked array}",
+        level=THIRD_LEVEL,
+        touches=Touch.NOTHING,
+    ),
     _read(
         "get",
         _KEY,
@@ -209,7 +260,7 @@ _OPERATIONS = (
         _START,
         _END._replace(limit=4096 + 1),  # the end of the longest key's range
         _REVISION,
-        Argument("cursor", bytes, 64, b""),
+        _plain("cursor", bytes, 64, b""),
         Argument("wait_ms", int, WATCH_WAIT_MS_MAX, 0),
         Argument("limit", int, WATCH_EVENTS_MAX, 1_000, 1),
         Argument("only", str, 16, ""),
@@ -230,24 +281,37 @@ _OPERATIONS = (
         returns="[versions array, token bin]",
         level=TXN_LEVEL,
     ),
-    _read("leases", _ANY_LEASE, _TOKEN, _SERIALIZABLE, returns=_ROWS, level=TXN_LEVEL),
     _read(
-        "hash", Argument("index", int, default=0), _SERIALIZABLE, returns="[index int, hash str]"
+        "leases",
+        _ANY_LEASE._replace(touches=Touch.NOTHING),
+        _TOKEN,
+        _SERIALIZABLE,
+        returns=_ROWS,
+        level=TXN_LEVEL,
+        touches=Touch.NOTHING,  # it shows only keys that the caller may read
+    ),
+    _read(
+        "hash",
+        Argument("index", int, default=0),
+        _SERIALIZABLE,
+        returns="[index int, hash str]",
+        touches=Touch.ALL,  # a short value can be guessed from two hashes
     ),
     _read(
         "snapshot",
         _REVISION,
         *[Argument(name, int, default=0) for name in ("after", "index", "compacted")],
-        Argument("cluster", bytes, 16, b""),
+        _plain("cluster", bytes, 16, b""),
         _SERIALIZABLE,
         returns="[versions array, next int, of map]",
         role=Role.ADMIN,
+        touches=Touch.ALL,
     ),
     _read(
         "space",
-        Argument("prefix", bytes, "key_bytes_max", b""),
+        Argument("prefix", bytes, "key_bytes_max", b"", touches=Touch.PREFIX),
         Argument("depth", int, SPACE_DEPTH_MAX, 1),
-        Argument("token", bytes, 64, b""),
+        _plain("token", bytes, 64, b""),
         _SERIALIZABLE,
         returns=_ROWS,
     ),
@@ -266,7 +330,7 @@ _OPERATIONS = (
         *[Argument(name, int, default=0) for name in ("after", "after_term", "settled")],
         Argument("limit", int, TAIL_ENTRIES_MAX, TAIL_ENTRIES_MAX, 1),
         Argument("wait_ms", int, TAIL_WAIT_MS_MAX, 0),
-        Argument("prefix", bytes, "key_bytes_max"),
+        _plain("prefix", bytes, "key_bytes_max"),
         Argument("author", str, NAME_BYTES_MAX),
         Argument("brief", bool, default=False),
         Argument("committed", bool, default=False),
@@ -275,13 +339,14 @@ _OPERATIONS = (
         role=Role.ADMIN,
         waits=True,
         weight=_COSTLY,
+        touches=Touch.ALL,
     ),
     _lead("member_list", role=Role.READER),
     _lead("member_add", _NAME, _PEER, _CLIENT, Argument("learner", bool, default=False)),
     _lead("member_remove", _NAME, _FORCE),
     _lead("member_promote", _NAME, _FORCE),
     _lead("member_replace", _NAME),
-    _lead("member_update", _NAME, _PEER, _CLIENT, Argument("certificate", bytes, 4096, b"")),
+    _lead("member_update", _NAME, _PEER, _CLIENT, _plain("certificate", bytes, 4096, b"")),
     _lead("leader_transfer", Argument("name", str, NAME_BYTES_MAX, ""), returns="{leader str}"),
     _lead(
         "join",
@@ -303,7 +368,7 @@ _OPERATIONS = (
     ),
     _here(
         "present",
-        Argument("certificate", bytes, 4096, least=1, required=True),
+        _plain("certificate", bytes, 4096, least=1, required=True),
         returns="{name str, role str, not_after int}",
         role=Role.GUEST,
         weight=31,  # a signature is checked

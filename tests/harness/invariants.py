@@ -19,6 +19,7 @@ slow. Disks that were tampered with (`distrusted`) are not checked, but their le
 """
 
 from collections.abc import Callable, Iterable, Mapping
+from itertools import starmap
 from typing import Any
 
 from dkv.letters.address import Local
@@ -198,7 +199,7 @@ class Invariants:
                     yield after(newest, self._config)
 
     def _count_retries(self, entry: Entry) -> None:
-        for request in map(Request._make, read_batch(entry.payload).requests):
+        for request in starmap(Request, read_batch(entry.payload).requests):
             self._hold(request.author != AUTHOR, "a thief's request was committed")
             place = request.session, request.first
             if request.session:

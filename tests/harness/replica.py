@@ -11,7 +11,7 @@ from dkv.kv.reads.dispatch import answer_read
 from dkv.kv.reads.get import get
 from dkv.kv.state import State
 from dkv.kv.steps import Steps, finish
-from dkv.letters.entries import NO_CHECKSUM, Kind, follow, pack_batch, pack_request
+from dkv.letters.entries import NO_CERTIFICATE, NO_CHECKSUM, Kind, follow, pack_batch, pack_request
 from dkv.limits import INT_MAX, ClusterLimits
 from dkv.wire.frames import Op
 from dkv.wire.operations import operation
@@ -45,8 +45,8 @@ def answers_of(packed: bytes) -> list[Answer]:
 
 def _answer(state: State, ops: tuple[Op, ...]) -> Steps[bytes]:
     if ops[0][0] == "get" and not any(ops[0][3:]):
-        return get(state, ops, INT_MAX)[0]
-    return (yield from answer_read(state, ops[0]))
+        return get(state, ops, NO_CERTIFICATE, INT_MAX)[0]
+    return (yield from answer_read(state, ops[0], NO_CERTIFICATE))
 
 
 class OpenRead:

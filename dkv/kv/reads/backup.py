@@ -12,6 +12,7 @@ from typing import Any
 
 from dkv.errors import Code
 from dkv.kv.answer import pack_answer
+from dkv.kv.records import ACCESS
 from dkv.kv.state import State
 from dkv.kv.steps import TURN_WORK_US
 from dkv.kv.store import SUM_MASK
@@ -51,6 +52,7 @@ def facts_of(state: State) -> dict[str, Any]:
         "state_hash": state.state_hash & SUM_MASK,
         "sessions": len(state.sessions),
         "limits": state.limits._asdict(),
+        "access": state.records.get(ACCESS),
         "leases": [
             (lease, record.ttl_ms, record.owner)
             for lease, record in sorted(state.leases.by_id.items())

@@ -11,19 +11,30 @@ from dkv.kv.reads.list_keys import list_keys
 from dkv.kv.reads.list_leases import list_leases
 from dkv.kv.reads.poll import watch_from_now
 from dkv.kv.reads.space import space_usage
-from dkv.kv.reads.txn import FILL, of_executed, older_get, read_only
+from dkv.kv.reads.txn import FILL, of_executed, older_get, read_only, txn_of
 from dkv.kv.state import State
 from dkv.kv.steps import Steps
+from dkv.letters.entries import Caller
 from dkv.wire.operations import Malformed, arguments_of
 
 
-def answer_read(state: State, op: tuple[Any, ...]) -> Steps[bytes]:
+def answer_read(state: State, op: tuple[Any, ...], caller: Caller) -> Steps[bytes]:
     """Return the packed answer to a read that the gateway has checked. Gets of the present state
     are answered by `get.py`."""
     name = op[0]
     try:
         if name == FILL:
-            return (yield from of_executed(state, op[1], op[2]))
+            txn = txn_of(state, op[1])
+            objection = state.access.objection(caller, ("txn", txn))  # its leases do not matter now
+            return (yield from of_executed(state, txn, op[2], objection))
+        if name == "read":
+            op = name, txn_of(state, op[1])
+        if objection := state.objection(caller, op):
+            raise Malformed(Code.DENIED, objection)
+        if name == "access":
+            return pack_answer(state.revision, (state.access.facts(caller),))
+        if name == "leases":
+            return list_leases(state, arguments_of(op), caller)
         if name in _AT_ONCE:
             return _AT_ONCE[name](state, arguments_of(op))
         return (yield from _LONG[name](state, arguments_of(op)))
@@ -47,7 +58,6 @@ def _hash(state: State, fields: dict[str, Any]) -> bytes:
 _AT_ONCE: dict[str, Callable[[State, dict[str, Any]], bytes]] = {
     "hash": _hash,
     "watch": watch_from_now,
-    "leases": list_leases,
     "snapshot": backup_part,
 }
 _LONG: dict[str, Callable[[State, dict[str, Any]], Steps[bytes]]] = {

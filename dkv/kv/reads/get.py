@@ -2,8 +2,10 @@
 
 from typing import Any
 
+from dkv.errors import Code
 from dkv.kv.key_index import ABSENT, id_of, is_live
 from dkv.kv.state import State
+from dkv.letters.entries import Caller
 from dkv.packing import new_packer, pack, pack_array_header
 
 ANSWER_BYTES_PER_US = 100  # as work: so a turn's answers have about 1 MiB
@@ -11,13 +13,19 @@ _NIL = pack(None)
 _pack = new_packer()
 
 
-def get(state: State, ops: tuple[Any, ...], end_us: int) -> tuple[bytes, int]:
+def get(state: State, ops: tuple[Any, ...], caller: Caller, end_us: int) -> tuple[bytes, int]:
     """Answer gets until `state.work_us` reaches `end_us`, but at least one. Returns the packed
     answer, and how many of the last gets it lacks."""
-    index, cache, parts = state.key_index, state.get_cache, []
+    index, cache = state.key_index, state.get_cache
+    parts: list[bytes] = []
+    objection, errors = state.access.objection, []
     for op in ops:
         key = op[1]
         latest = index.get(key, ABSENT)
+        if why := objection(caller, op):
+            errors.append((len(parts), int(Code.DENIED), 0, why))
+            state.work_us += len(why) // 4
+            latest = ABSENT
         packed = cache.of(key, latest)
         if packed is None:
             packed = _NIL
@@ -29,5 +37,10 @@ def get(state: State, ops: tuple[Any, ...], end_us: int) -> tuple[bytes, int]:
         if state.work_us >= end_us:
             break
     # As `pack_answer`, from packed results.
-    start = b"\x93\xc0" + _pack(state.revision) + pack_array_header(len(parts))
+    start = (
+        b"\x93"
+        + (_pack(errors) if errors else _NIL)
+        + _pack(state.revision)
+        + pack_array_header(len(parts))
+    )
     return start + b"".join(parts), len(ops) - len(parts)

@@ -1,4 +1,8 @@
-"""One page of all leases, or of the keys of one lease."""
+"""One page of all leases, or of the keys of one lease.
+
+Only a lease's owner and admins see its keys, and only those that they may read. The list of a
+restricted name has only its own leases.
+"""
 
 from bisect import bisect_left
 from typing import Any
@@ -6,41 +10,60 @@ from typing import Any
 from dkv.kv.answer import pack_answer
 from dkv.kv.state import State
 from dkv.kv.steps import OPERATION_US
+from dkv.letters.entries import Caller
 from dkv.limits import LEASE_KEYS_MAX, LIST_BYTES_MAX, first_within
+from dkv.release import THIRD_LEVEL
 
 _SHOWN_KEYS = 4  # per lease, in the list of all leases
 
 
-def list_leases(state: State, fields: dict[str, Any]) -> bytes:
+def list_leases(state: State, fields: dict[str, Any], caller: Caller) -> bytes:
     """Return the packed answer to `leases`. A token is the next lease, or the next key, and then
     the cluster's nonce. Raises `Malformed`."""
     nonce, token, lease = state.incarnation.nonce, fields["token"], fields["lease"]
     if token:
         state.check_nonce(token[len(token) - len(nonce) :])
     token = token.removesuffix(nonce)
-    items, token = _one(state, lease, token) if lease else _all(state, int.from_bytes(token))
+    if lease:
+        items, token = _one(state, caller, lease, token)
+    else:
+        items, token = _all(state, caller, int.from_bytes(token))
     return pack_answer(state.revision, ((items, token and token + nonce),))
 
 
-def _one(state: State, lease: int, start: bytes) -> tuple[list[Any], bytes]:
+def _one(state: State, caller: Caller, lease: int, start: bytes) -> tuple[list[Any], bytes]:
     if lease not in state.leases.by_id:
         return [], b""
-    keys = state.leased.keys(lease)
+    keys = _visible_keys(state, caller, lease)
     keys = keys[bisect_left(keys, start) :]
     count = len(first_within(LIST_BYTES_MAX, keys, len))
     return [_item(state, lease, keys[:count])], keys[count] if count < len(keys) else b""
 
 
-def _all(state: State, start: int) -> tuple[list[Any], bytes]:
+def _all(state: State, caller: Caller, start: int) -> tuple[list[Any], bytes]:
     items: list[Any] = []
     size, end_us = 0, state.work_us + LEASE_KEYS_MAX
+    is_restricted = state.access.is_restricted(caller)
     for lease in state.leases.ids.since(start):
         if state.work_us >= end_us or size >= LIST_BYTES_MAX:
             return items, lease.to_bytes(8)
-        keys = state.leased.keys(lease)[:_SHOWN_KEYS]
+        if is_restricted and state.leases.by_id[lease].owner != caller.name:
+            state.work_us += 1
+            continue
+        keys = _visible_keys(state, caller, lease)[:_SHOWN_KEYS]
         items.append(_item(state, lease, keys))
         size += sum(map(len, keys))
     return items, b""
+
+
+def _visible_keys(state: State, caller: Caller, lease: int) -> tuple[bytes, ...]:
+    is_foreign = state.leases.by_id[lease].owner != caller.name and not caller.is_admin
+    if is_foreign and state.checker.level >= THIRD_LEVEL:
+        return ()
+    keys, rights = state.leased.keys(lease), state.access.rights_of(caller)
+    return (
+        tuple([key for key in keys if rights.covers(key, key + b"\0", False)]) if rights else keys
+    )
 
 
 def _item(state: State, lease: int, keys: tuple[bytes, ...]) -> tuple[Any, ...]:

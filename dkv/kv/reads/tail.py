@@ -99,7 +99,7 @@ class AppliedEntries:
     ) -> Iterator[tuple[Any, ...]]:
         """(op, key, author, revision, bytes of values, session, code) of each matching command"""
         requests = read_batch(entry.payload).requests if results.commands else ()
-        for (author, session, *_numbers, ops), answer in zip(
+        for (author, session, _first, _lowest, _digest, ops, *_caller), answer in zip(
             requests, results.answers, strict=False
         ):
             if query.author not in ("", author):

@@ -15,6 +15,7 @@ from dkv.kv.state import State
 from dkv.kv.steps import OPERATION_US, STEP_US, Steps
 from dkv.kv.txn import Decision
 from dkv.kv.version import id_at, last_id_of
+from dkv.letters.entries import NO_CERTIFICATE
 from dkv.limits import TXN_READ_BYTES_MAX
 from dkv.packing import unpack_fast
 from dkv.wire.frames import Op
@@ -79,18 +80,21 @@ def _reads(txn: Txn, outcome: Any) -> Iterator[_Read]:
             yield op, results, place
 
 
-def _checked(state: State, body: bytes) -> Txn:
+def txn_of(state: State, body: bytes) -> Txn:
+    """Read a body, and count the work. Raises `Malformed`."""
     txn = read_txn(body, state.checker)
     state.work_us += sum(OPERATION_US for _part in txn.parts())
     return txn
 
 
-def of_executed(state: State, body: bytes, answer: bytes) -> Steps[bytes]:
-    """Return the whole answer to a transaction that this replica has applied. Raises
-    `Malformed`."""
+def of_executed(state: State, txn: Txn, answer: bytes, objection: str) -> Steps[bytes]:
+    """Return the whole answer to a transaction that this replica has applied. `objection`
+    says why its sender may not have it any more. Raises `Malformed`."""
     _errors, _revision, (outcome,) = unpack_fast(answer)
-    reads = list(_reads(_checked(state, body), outcome))
+    reads = list(_reads(txn, outcome))
     try:
+        if objection:
+            raise Malformed(Code.DENIED, objection)
         return (yield from _fill(state, reads, outcome))
     except Malformed as error:
         branch = "held" if outcome[0] else "did not hold"
@@ -101,8 +105,8 @@ def of_executed(state: State, body: bytes, answer: bytes) -> Steps[bytes]:
 def read_only(state: State, fields: dict[str, Any]) -> Steps[bytes]:
     """Return the answer to a transaction without writes. Raises `Malformed` or
     `OperationRefused`."""
-    txn = _checked(state, fields["body"])
+    txn = fields["body"]
     if traits_of(txn).writes:
         raise Malformed(Code.BAD_REQUEST, "`read` cannot write: send it as `txn`")
-    outcome = [*Decision(state, state.beginning, "").decide(txn), state.revision, 0]
+    outcome = [*Decision(state, state.beginning, NO_CERTIFICATE).decide(txn), state.revision, 0]
     return (yield from _fill(state, list(_reads(txn, outcome)), outcome))

@@ -4,6 +4,7 @@ Answers, versions, leases and their deadlines must be equal. The real state only
 session still exists; the model itself recognises retries.
 """
 
+from itertools import starmap
 from typing import Any
 
 from dkv.errors import Code
@@ -32,7 +33,7 @@ class Comparison:
         model, before = self.model, self.model.revision
         self.executed, self.expired = [], []
         if entry.kind == Kind.COMMANDS:
-            requests = map(Request._make, read_batch(entry.payload).requests)
+            requests = starmap(Request, read_batch(entry.payload).requests)
             for request, answer in zip(requests, results.answers, strict=True):
                 if not is_refusal(answer) and not self._is_retry(request, answer):
                     self._execute(request, answer, entry)

@@ -16,7 +16,7 @@ def sizes(world: World, name: str) -> list[tuple[int, int]]:
     """Return (operations, bytes) of every batch in a node's log."""
     entries: Iterable[Any] = world.nodes[name].disk.entries.values()
     found = [e.payload for e in entries if e.kind == Kind.COMMANDS]
-    return [(sum(len(x[-1]) for x in read_batch(p).requests), len(p)) for p in found]
+    return [(sum(len(x[5]) for x in read_batch(p).requests), len(p)) for p in found]
 
 
 def test_five_mebibytes_of_commands_become_entries_that_fit_into_frames() -> None:

@@ -21,7 +21,7 @@ from dkv.kv.compaction import compact
 from dkv.kv.store import Store
 from dkv.kv.version import VersionTuple
 from dkv.letters.address import Instant, Local, Peer
-from dkv.letters.entries import Entry, position_of
+from dkv.letters.entries import NO_CERTIFICATE, Entry, position_of
 from dkv.letters.messages import Apply, DeclareDataLost, Heartbeat, Read, ReadAnswered
 from dkv.limits import NEVER_US
 from dkv.packing import pack, unpack_fast
@@ -121,7 +121,10 @@ class Node:
         self, origin: Origin, reached: int, *letters: Any, reads: tuple[bytes, ...] = READS
     ) -> None:
         """Compare the answers at entry `reached` with those of the model."""
-        batch = [*letters, Read(1, reached, tuple((b"", NEVER_US, read) for read in reads))]
+        batch = [
+            *letters,
+            Read(1, reached, tuple((b"", NEVER_US, read, NO_CERTIFICATE) for read in reads)),
+        ]
         while batch or self.actors.machine.deadline == 0:
             out = self.actors.machine.handle(batch, _NOW)
             for _to, letter in out:

@@ -15,7 +15,7 @@ from dkv.errors import Code
 from dkv.kv.answer import read_answer
 from dkv.kv.reads.txn import FILL
 from dkv.letters.codec import peer_frame_bytes_max
-from dkv.letters.entries import Kind, digest_of, pack_batch, pack_opened, pack_request
+from dkv.letters.entries import Caller, Kind, digest_of, pack_batch, pack_opened, pack_request
 from dkv.letters.messages import CHUNK_BYTES, AwaitChanges
 from dkv.limits import INT_MAX, SEQUENCE_WINDOW, TXN_LIST_MAX, ClusterLimits
 from dkv.packing import pack
@@ -49,7 +49,7 @@ def read(replica: Replica, op: Op) -> bytes:
         return next(filter(None, (reading.step() for _ in range(1_000))))
     replica.state.changed = None
     runner = Runner(replica.state)
-    Watches(runner).add(AwaitChanges(1, 0, pack((op,)), "", 60_000))
+    Watches(runner).add(AwaitChanges(1, 0, pack((op,)), Caller(""), 60_000))
     while not runner.out:
         runner.run()
     return runner.out[0][1].answers[0]

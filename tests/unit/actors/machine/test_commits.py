@@ -15,6 +15,7 @@ from dkv.kv.apply import Applier
 from dkv.kv.store import STATE_COMMIT_BYTES
 from dkv.letters.address import Instant
 from dkv.letters.entries import (
+    NO_CERTIFICATE,
     NO_CHECKSUM,
     Entry,
     Kind,
@@ -113,7 +114,7 @@ def test_entries_wait_for_a_slow_disk_and_reads_do_not() -> None:
     half = STATE_COMMIT_COMMANDS // 2
     running.turn(Apply(running.entries([half] * 10)))
     assert (running.state.applied, len(running.ends)) == (4, 1)
-    read = Read(1, 4, ((b"", NEVER_US, pack([("get", b"k")])),))
+    read = Read(1, 4, ((b"", NEVER_US, pack([("get", b"k")]), NO_CERTIFICATE),))
     assert [type(x) for x in running.turn(read)] == [ReadAnswered]
     assert running.machine.deadline == NEVER_US
     assert running.end_commit() == [2]
@@ -194,7 +195,7 @@ def test_a_failed_commit_ends_the_node_at_the_next_turn() -> None:
 
 def test_a_long_entry_takes_several_turns_and_no_read_or_commit_sees_a_part_of_it() -> None:
     running = Running()
-    read = Read(1, 0, ((b"client", NEVER_US, pack((("get", b"k"),))),))
+    read = Read(1, 0, ((b"client", NEVER_US, pack((("get", b"k"),)), NO_CERTIFICATE),))
     out = running.machine.handle([Apply(running.entries([5_000, 1])), read], Instant(SECOND, 0))
     assert (out, running.state.applied, running.machine.deadline) == ([], 0, 0)
     assert 0 < running.state.revision < 5_000

@@ -17,7 +17,7 @@ from dkv.kv.state import State
 from dkv.kv.version import Version, VersionTuple
 from dkv.kv.version_cache import CACHED_GET_BYTES_MAX, VersionCache
 from dkv.letters.address import Instant
-from dkv.letters.entries import Kind, follow, pack_batch, pack_opened, pack_request
+from dkv.letters.entries import Caller, Kind, follow, pack_batch, pack_opened, pack_request
 from dkv.letters.messages import Apply, AwaitChanges, Read
 from dkv.limits import INT_MAX, MIB, SECOND, TXN_READ_BYTES_MAX, WATCH_ANSWER_BYTES
 from dkv.packing import pack
@@ -164,7 +164,7 @@ class Watched:
     def ask(self, batch: int, name: str, revision: int, end: bytes = b"") -> None:
         """Add a poll of all keys, with a range of its own unless `end` is given."""
         poll = operation("watch", end=end or b"z%d" % batch, revision=revision)
-        self.watches.add(AwaitChanges(batch, 1_000, pack([poll]), name, 60_000))
+        self.watches.add(AwaitChanges(batch, 1_000, pack([poll]), Caller(name), 60_000))
 
     def turn(self) -> dict[int, bytes]:
         """Return the answers of one turn, by batch."""

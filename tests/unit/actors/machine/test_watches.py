@@ -8,6 +8,7 @@ from dkv.actors.machine.runner import Runner
 from dkv.actors.machine.waiting_polls import Watches
 from dkv.kv.answer import read_answer
 from dkv.kv.reads.watch_matching import KeyRange
+from dkv.letters.entries import Caller
 from dkv.letters.messages import AwaitChanges
 from dkv.limits import MS, SUB_MAX
 from dkv.packing import pack
@@ -47,7 +48,7 @@ def test_each_poll_is_told_exactly_the_changes_of_its_range(seed: int) -> None:
             cursor, limit = Cursor(state.incarnation.cluster, after).pack(), dice.choice((1, 99))
             op = operation("watch", start=start, end=end, cursor=cursor, limit=limit)
             wait_ms = dice.choice((0, 50, 1_000))
-            watches.add(AwaitChanges(batch, wait_ms, pack([op]), dice.choice("ab"), 60_000))
+            watches.add(AwaitChanges(batch, wait_ms, pack([op]), Caller(dice.choice("ab")), 60_000))
         if asked and dice.random() < 0.5:
             watches.forget(forgotten := dice.choice([*asked]))
             del asked[forgotten]

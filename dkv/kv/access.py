@@ -1,0 +1,279 @@
+"""Who may do what: grants on prefixes, revoked certificates, and the one check of an operation.
+
+All of it is one record of the state, and an immutable value: a change makes a new `Access`. The
+check knows no operation by name. It follows what the table of operations declares (`Touch`), and
+takes whatever declares nothing as touching all keys. docs/access.md has the rules for users.
+"""
+
+from bisect import bisect_right
+from collections.abc import Iterable, Mapping
+from types import MappingProxyType
+from typing import Any, NamedTuple
+
+from dkv.errors import Code
+from dkv.host.text import printable
+from dkv.ids import is_name
+from dkv.kv.answer import OperationRefused
+from dkv.kv.leases import LeaseRecord
+from dkv.letters.entries import Caller
+from dkv.limits import GRANT_BYTES_MAX, REVOCATIONS_MAX
+from dkv.packing import pack, unpack
+from dkv.wire.operations import TABLE, OperationKind, Touch, end_of_prefix
+from dkv.wire.txn import TARGETS, Txn
+
+_ROW_BYTES = 20  # what a name or a grant counts beside its texts
+_SHOWN_PREFIXES, _SHOWN_BYTES = 8, 80  # in a sentence
+_NO_LEASES: Mapping[int, LeaseRecord] = MappingProxyType({})
+_KEY, _LEASE, _NOTHING = Touch.KEY, Touch.LEASE, Touch.NOTHING  # an enum's members are slow
+
+
+class Grant(NamedTuple):
+    """The right to read, or to read and write, all keys with a prefix. `wall` is Unix ms."""
+
+    prefix: bytes
+    write: bool
+    author: str
+    wall: int
+
+
+class Revocation(NamedTuple):
+    """Revokes the certificates of `name` up to `serial`, and all of `key` if that is not empty.
+    They have all ended at `until` (Unix seconds). `wall` is Unix ms."""
+
+    name: str
+    serial: int
+    until: int
+    key: bytes
+    author: str
+    wall: int
+
+
+class Rights:
+    """The grants of a name. `bounds` has the ranges that it may read, and those that it may
+    write."""
+
+    def __init__(self, grants: Iterable[Grant]) -> None:
+        self.grants = tuple(sorted(grants))
+        self.bounds = _bounds(self.grants), _bounds([each for each in self.grants if each.write])
+        self.size = sum([_ROW_BYTES + len(each.prefix) + len(each.author) for each in self.grants])
+
+    def covers(self, start: bytes, end: bytes, write: bool) -> bool:
+        """Whether the grants together cover a range. An empty `end` is the end of all keys."""
+        bounds = self.bounds[write]
+        place = bisect_right(bounds, start)
+        return place % 2 == 1 and (place == len(bounds) or b"" < end <= bounds[place])
+
+
+def _bounds(grants: Iterable[Grant]) -> list[bytes]:
+    """Return start, end, start, … of the ranges of sorted grants, with neighbours joined. The last
+    range lacks its end if it has none."""
+    bounds: list[bytes] = []
+    for grant in grants:
+        end = end_of_prefix(grant.prefix)
+        if not bounds or bounds[-1] < grant.prefix:
+            bounds += (grant.prefix, end)
+        elif not end or bounds[-1] < end:
+            bounds[-1] = end
+        if not end:
+            return bounds[:-1]
+    return bounds
+
+
+_NO_RIGHTS = Rights(())
+
+
+def _plan(kind: OperationKind) -> tuple[tuple[int, Touch], ...]:
+    """Return what an operation touches, with the place of the argument that says where."""
+    declared = [
+        (place, argument.touches or (Touch.ALL if argument.type is bytes else _NOTHING))
+        for place, argument in enumerate(kind.arguments, 1)
+    ]
+    found = [each for each in declared if each[1] is not _NOTHING]
+    if kind.touches is not _NOTHING and (kind.touches or not found):
+        found.append((0, Touch.ALL))
+    return tuple(found)
+
+
+# By operation: whether it writes what it touches, and its plan. A compare is the range at place 3,
+# or the key there.
+_PLANS = {name: (kind.route == "write", _plan(kind)) for name, kind in TABLE.items()}
+_COMPARES = {4: (False, ((3, _KEY),)), 5: (False, ((3, Touch.RANGE),))}  # by their length
+
+
+class Access:
+    """`names` has the names that are restricted to their grants. If `required`, all others are
+    restricted too, and have none. Admins are never restricted."""
+
+    def __init__(
+        self, required: bool, names: dict[str, Rights], revoked: tuple[Revocation, ...]
+    ) -> None:
+        self.required, self.names, self.revoked = required, MappingProxyType(names), revoked
+        self._serials = {each.name: each.serial for each in sorted(revoked)}  # the highest stays
+        self._keys = {each.key for each in revoked if each.key}
+
+    # -- the check -------------------------------------------------------------------------------
+    def is_revoked(self, caller: Caller) -> bool:
+        return caller.key in self._keys or caller.serial <= self._serials.get(caller.name, -1)
+
+    def rights_of(self, caller: Caller) -> Rights | None:
+        """Return the rights to which a caller is restricted; None if only its role limits it."""
+        if caller.is_admin:
+            return None
+        return self.names.get(caller.name, _NO_RIGHTS if self.required else None)
+
+    def is_restricted(self, caller: Caller) -> bool:
+        return self.rights_of(caller) is not None
+
+    def objection(
+        self, caller: Caller, op: tuple[Any, ...], leases: Mapping[int, LeaseRecord] = _NO_LEASES
+    ) -> str:
+        """Return why a caller may not do a valid operation, or "" if it may. A transaction must
+        have a `Txn` in place of its body. The gateway has checked the role."""
+        if self.revoked and self.is_revoked(caller):
+            return f"this certificate of {caller.name} is revoked: ask an admin for a new one"
+        if caller.is_admin:
+            return ""
+        rights = self.names.get(caller.name, _NO_RIGHTS if self.required else None)
+        return _objection(caller.name, rights, op, _PLANS[op[0]], leases)
+
+    # -- changes: each returns the new value, or this one if nothing changes ---------------------
+    def grant(self, name: str, grant: Grant) -> "Access":
+        """Raises `OperationRefused`, as the other changes do."""
+        grants = self.names.get(name, _NO_RIGHTS).grants
+        if any(each[:2] == grant[:2] for each in grants):
+            return self
+        return self._with(name, Rights((*grants, grant)))
+
+    def remove(self, name: str, prefix: bytes | None, write: bool) -> "Access":
+        """Remove one grant, or all if `prefix` is None. The name stays restricted."""
+        grants = self.names.get(name, _NO_RIGHTS).grants
+        kept = [] if prefix is None else [each for each in grants if each[:2] != (prefix, write)]
+        if len(kept) == len(grants) and (prefix is not None or name in self.names):
+            return self
+        return self._with(name, Rights(kept))
+
+    def forget(self, name: str) -> "Access":
+        names = self.names.copy()
+        return self if names.pop(name, None) is None else Access(self.required, names, self.revoked)
+
+    def require(self, on: bool) -> "Access":
+        return self if on == self.required else Access(on, self.names.copy(), self.revoked)
+
+    def revoke(self, new: Revocation) -> "Access":
+        """Add a revocation, and drop those that have ended. Both the admin's clock (`serial`) and
+        the leader's must say so, because one wrong clock must not let a thief in again."""
+        if not is_name(new.name):
+            raise OperationRefused(Code.INVALID)
+        now_s, kept = min(new.serial, new.wall) // 1_000, []
+        for old in self.revoked:
+            if (old.name, old.key) == (new.name, new.key):
+                if old.serial >= new.serial and old.until >= new.until:
+                    return self
+                new = new._replace(
+                    serial=max(old.serial, new.serial), until=max(old.until, new.until)
+                )
+            elif old.until >= now_s:
+                kept.append(old)
+        if len(kept) >= REVOCATIONS_MAX:
+            raise OperationRefused(Code.TOO_LARGE)
+        return Access(self.required, self.names.copy(), (*kept, new))
+
+    def _with(self, name: str, rights: Rights) -> "Access":
+        if not is_name(name):
+            raise OperationRefused(Code.INVALID)
+        names = self.names | {name: rights}
+        if sum([_ROW_BYTES + len(each) + names[each].size for each in names]) > GRANT_BYTES_MAX:
+            raise OperationRefused(Code.TOO_LARGE)
+        return Access(self.required, names, self.revoked)
+
+    # -- as data ---------------------------------------------------------------------------------
+    def facts(self, caller: Caller | None = None) -> dict[str, Any]:
+        """Return the result of the operation `access`. Who is no admin sees only its own name."""
+        own = "" if caller is None or caller.is_admin else caller.name
+        names = [(name, self.names[name].grants) for name in self.names if own in ("", name)]
+        revoked = [each for each in self.revoked if own in ("", each.name)]
+        return {"required": self.required, "names": sorted(names), "revoked": revoked}
+
+    def pack(self) -> bytes:
+        """Return it as a record of the state (`dkv.kv.records`)."""
+        return pack(self.facts())
+
+
+OPEN = Access(False, {}, ())  # of a new cluster: everybody has what its role gives
+
+
+def access_of(facts: Mapping[str, Any]) -> Access:
+    """The reverse of `Access.facts`."""
+    names = {name: Rights(map(Grant._make, grants)) for name, grants in facts["names"]}
+    return Access(facts["required"], names, tuple(map(Revocation._make, facts["revoked"])))
+
+
+def read_access(packed: bytes) -> Access:
+    """The reverse of `Access.pack`; `OPEN` for no bytes."""
+    return access_of(unpack(packed)) if packed else OPEN
+
+
+def _objection(
+    name: str,
+    rights: Rights | None,
+    op: tuple[Any, ...],
+    plan: tuple[bool, tuple[tuple[int, Touch], ...]],
+    leases: Mapping[int, LeaseRecord],
+) -> str:
+    is_write, touches = plan
+    for place, touch in touches:
+        value = op[place] if place < len(op) else None
+        if touch is _KEY:  # every put and get comes here, so this is `covers`, written out
+            if rights is not None and not bisect_right(rights.bounds[is_write], op[place]) % 2:
+                return _lacks(name, rights, op[0], is_write, _shown(op[place]))
+        elif touch is _LEASE:
+            if value and value in leases and leases[value].owner != name:
+                return f"{name} may not use lease {value}, which another name has granted"
+            if value and rights is not None and not rights.bounds[True]:
+                return _lacks(name, rights, op[0], True, "any key")
+        elif touch is Touch.BODY:
+            txn: Txn = op[place]
+            for part in txn.parts():
+                of_part = _COMPARES[len(part)] if part[0] in TARGETS else _PLANS[part[0]]
+                if found := _objection(name, rights, part, of_part, leases):
+                    return found
+        elif rights is not None:
+            start, end = _range(op, place, touch)
+            write = is_write and (touch is not Touch.SOURCE or any(op[place + 2 :]))
+            if not rights.covers(start, end, write):
+                return _lacks(name, rights, op[0], write, _shown_range(start, end))
+    return ""
+
+
+def _range(op: tuple[Any, ...], place: int, touch: Touch) -> tuple[bytes, bytes]:
+    if touch is Touch.ALL:
+        return b"", b""
+    start, end = (*op[place : place + 2], None, None)[:2]
+    return start or b"", (end or b"") if touch is Touch.RANGE else end_of_prefix(start or b"")
+
+
+# -- sentences -----------------------------------------------------------------------------------
+def _lacks(name: str, rights: Rights, operation: str, write: bool, keys: str) -> str:
+    has = [
+        f"{'write' if each.write else 'read'} {_shown(each.prefix)}"
+        for each in rights.grants[:_SHOWN_PREFIXES]
+    ]
+    more = ", …" if len(rights.grants) > _SHOWN_PREFIXES else ""
+    return (
+        f"{name} has no grant to {'write' if write else 'read'} {keys}, which "
+        f"{'a compare' if operation in TARGETS else operation} needs; "
+        f"it may {', '.join(has) or 'do nothing'}{more}"
+    )
+
+
+def _shown_range(start: bytes, end: bytes) -> str:
+    if end == end_of_prefix(start):
+        return f"the prefix {_shown(start)}" if start else "all keys"
+    if end == start + b"\0":
+        return _shown(start)
+    return f"the keys from {_shown(start)} " + (f"to {_shown(end)}" if end else "on")
+
+
+def _shown(key: bytes) -> str:
+    text = printable(key[:_SHOWN_BYTES].decode(errors="backslashreplace"))
+    return f'"{text}…"' if len(key) > _SHOWN_BYTES else f'"{text}"'
