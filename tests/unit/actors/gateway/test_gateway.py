@@ -6,7 +6,7 @@ import pytest
 
 from dkv.errors import Code
 from dkv.kv.answer import pack_answer
-from dkv.letters.entries import pack_request
+from dkv.letters.entries import NO_CERTIFICATE, Request
 from dkv.letters.messages import (
     Applied,
     FromClient,
@@ -20,6 +20,7 @@ from dkv.letters.messages import (
     Stop,
 )
 from dkv.limits import MS, REQUESTS_IN_FLIGHT_MAX
+from dkv.packing import pack
 from dkv.wire.frames import pack_message
 from tests.harness.gateway_harness import DONE, TTL_US, GatewayHarness
 
@@ -126,7 +127,7 @@ def test_opening_a_session_is_proposed_again_to_a_new_leader() -> None:
         front.posted()
     front.lead("n2", 2)
     assert [x.requests for x in front.inside if isinstance(x, Propose)] == [
-        (pack_request("insecure", 0, 0, 0, (("open_session",),)),)
+        (pack(Request("insecure", 0, 0, 0, 0, (("open_session",),), NO_CERTIFICATE[1:])),)
     ]
 
 

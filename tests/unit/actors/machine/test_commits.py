@@ -197,7 +197,7 @@ def test_a_long_entry_takes_several_turns_and_no_read_or_commit_sees_a_part_of_i
     running = Running()
     read = Read(1, 0, ((b"client", NEVER_US, pack((("get", b"k"),)), NO_CERTIFICATE),))
     out = running.machine.handle([Apply(running.entries([5_000, 1])), read], Instant(SECOND, 0))
-    assert (out, running.state.applied, running.machine.deadline) == ([], 0, 0)
+    assert (out[1:], running.state.applied, running.machine.deadline) == ([], 0, 0)  # AccessChanged
     assert 0 < running.state.revision < 5_000
     (found,) = [x for x in running.turn(after_us=STATE_COMMIT_US) if isinstance(x, ReadAnswered)]
     assert read_answer(found.answers[0]).revision == 5_000

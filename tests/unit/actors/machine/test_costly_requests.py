@@ -17,7 +17,15 @@ from dkv.kv.state import State
 from dkv.kv.version import Version, VersionTuple
 from dkv.kv.version_cache import CACHED_GET_BYTES_MAX, VersionCache
 from dkv.letters.address import Instant
-from dkv.letters.entries import Caller, Kind, follow, pack_batch, pack_opened, pack_request
+from dkv.letters.entries import (
+    NO_CERTIFICATE,
+    Caller,
+    Kind,
+    follow,
+    pack_batch,
+    pack_opened,
+    pack_request,
+)
 from dkv.letters.messages import Apply, AwaitChanges, Read
 from dkv.limits import INT_MAX, MIB, SECOND, TXN_READ_BYTES_MAX, WATCH_ANSWER_BYTES
 from dkv.packing import pack
@@ -56,7 +64,9 @@ def filled(keys: int, value: bytes) -> tuple[Replica, CountingStore]:
 def one_turn(replica: Replica, read: Op) -> list[Any]:
     """Return the answers that two batches of this read get in one turn."""
     machine = Machine(replica.state, MemoryStores(replica.disk), "n1", 1, Counters())
-    batches = [Read(batch, 0, ((b"%d" % batch, 2, pack([read])),) * 20) for batch in (1, 2)]
+    batches = [
+        Read(batch, 0, ((b"%d" % batch, 2, pack([read]), NO_CERTIFICATE),) * 20) for batch in (1, 2)
+    ]
     out = machine.handle(batches, Instant(1, 1))
     return [answer for _to, letter in out for answer in getattr(letter, "answers", ())]
 

@@ -22,7 +22,7 @@ from dkv.actors.storage.data_dir import DataDirectory
 from dkv.counters import Counters
 from dkv.kv.state import State
 from dkv.letters.address import Instant
-from dkv.letters.entries import Kind, follow, pack_batch, pack_opened, pack_request
+from dkv.letters.entries import NO_CERTIFICATE, Kind, follow, pack_batch, pack_opened, pack_request
 from dkv.letters.messages import (
     Apply,
     AskChunk,
@@ -79,7 +79,9 @@ class Timed:
         self.enter(Kind.COMMANDS, pack_batch("n1", 1, 1, (pack_request("", 0, 0, 0, ops),)))
 
     def read(self, name: str, **fields: Any) -> Any:
-        out = self.run(Read(1, 0, ((b"client", NEVER_US, pack([operation(name, **fields)])),)))
+        out = self.run(
+            Read(1, 0, ((b"client", NEVER_US, pack([operation(name, **fields)]), NO_CERTIFICATE),))
+        )
         (found,) = [letter for letter in out if isinstance(letter, ReadAnswered)]
         return answers_of(found.answers[0])[0].result
 

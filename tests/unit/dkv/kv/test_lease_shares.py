@@ -33,12 +33,12 @@ def test_a_name_gets_half_of_the_leases_that_others_have_left() -> None:
     two = pack_txn(Txn((), (("grant", LEASES_MAX, 5_000), ("grant", LEASES_MAX + 1, 5_000)), ()))
     assert replica.request(operation("txn", body=two), author="greedy")[0].code == Code.LEASES_FULL
     assert granted(replica, "greedy", 2) == 1
-    replica.request(("renew", 1), author="anna")  # it stays the owner's
+    replica.request(("renew", 1), author="greedy")
     replica.state.commit()
     replica.state.store.settle(wait=True)
     replica = replica.restart()
     assert granted(replica, "greedy") == 0
-    replica.request(("revoke", 1), author="anna")
+    replica.request(("revoke", 1), author="greedy")
     assert granted(replica, "greedy", 2) == 1
     assert granted(replica, "second", HALF // 2 + 1) == HALF // 2
     assert granted(replica, "anna") == 1

@@ -1,0 +1,67 @@
+"""Grants and revocations as a value: which ranges they cover, their limits, and their record."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from dkv.errors import Code
+from dkv.kv.access import OPEN, Access, Grant, Revocation, Rights, read_access
+from dkv.kv.answer import OperationRefused
+from dkv.letters.entries import NO_CERTIFICATE, Caller
+from dkv.limits import GRANT_BYTES_MAX, INT_MAX, KIB, REVOCATIONS_MAX
+
+_BYTES = (b"\0", b"\1", b"\2", b"\xfe", b"\xff")
+_TEXTS = st.lists(st.sampled_from((b"\0", b"\1", b"\xff")), max_size=2).map(b"".join)
+_KEYS = [b"", *(a + b + c for a in _BYTES for b in (b"", *_BYTES) for c in (b"", *_BYTES))]
+
+
+@given(st.lists(st.tuples(_TEXTS, st.booleans()), max_size=5), _TEXTS, _TEXTS, st.booleans())
+def test_a_range_is_covered_only_if_each_of_its_keys_has_a_granted_prefix(
+    grants: list[tuple[bytes, bool]], start: bytes, end: bytes, write: bool
+) -> None:
+    keys = [key for key in _KEYS if start <= key and (not end or key < end)]
+    prefixes = tuple(prefix for prefix, may_write in grants if may_write or not write)
+    rights = Rights(Grant(*each, "admin", 0) for each in grants)
+    if keys:
+        assert rights.covers(start, end, write) == all(key.startswith(prefixes) for key in keys)
+
+
+def test_grants_have_a_limit_and_revocations_have_room_beside_them() -> None:
+    access, fitting = OPEN, GRANT_BYTES_MAX // (4 * KIB)
+    grants = [Grant(b"%4071d" % n, True, "admin", 0) for n in range(fitting)]
+    for grant in grants[1:]:
+        access = access.grant("web", grant)
+    with pytest.raises(OperationRefused) as caught:
+        access.grant("web", grants[0])
+    assert caught.value.code is Code.TOO_LARGE
+    assert access.revoke(_revocation("web", 1, 9)).is_revoked(Caller("web"))
+    assert access.remove("web", grants[1].prefix, True).grant("web", grants[0])
+
+
+def _revocation(name: str, now_s: int, until: int, wall_s: int | None = None) -> Revocation:
+    return Revocation(name, now_s * 1_000, until, b"", "admin", (wall_s or now_s) * 1_000)
+
+
+def test_a_revocation_is_dropped_only_if_both_clocks_say_that_it_has_ended() -> None:
+    full = Access(False, {}, tuple(_revocation(f"n{n}", 1, 100) for n in range(REVOCATIONS_MAX)))
+    for admin_s, leader_s in ((100, 100), (101, 99), (99, 101)):
+        with pytest.raises(OperationRefused) as caught:
+            full.revoke(_revocation("web", admin_s, 200, leader_s))
+        assert caught.value.code is Code.TOO_LARGE
+    assert [each.name for each in full.revoke(_revocation("web", 101, 200)).revoked] == ["web"]
+
+
+def test_a_revocation_reaches_older_certificates_of_the_name_and_all_of_the_key() -> None:
+    stolen, new = b"s" * 32, b"n" * 32
+    access = OPEN.revoke(Revocation("web", 50, 99, stolen, "admin", 0))
+    access = access.revoke(Revocation("web", 40, 99, b"", "admin", 0))  # a late one lowers nothing
+    for each in (access, read_access(access.pack())):
+        assert each.is_revoked(Caller("web", False, 50, new))
+        assert each.is_revoked(Caller("other", True, 51, stolen))
+        assert not each.is_revoked(Caller("web", False, 51, new))
+        assert not each.is_revoked(Caller("other", False, 1, new))
+
+
+def test_nobody_is_locked_out_of_a_cluster_without_security() -> None:
+    revoked = OPEN.revoke(Revocation(NO_CERTIFICATE.name, INT_MAX - 1, INT_MAX, b"", "", 0))
+    assert not revoked.require(True).objection(NO_CERTIFICATE, ("put", b"k", b""))
