@@ -46,6 +46,7 @@ try_ruby() {
 
 try_rust() {
   (cd rust && cargo test --quiet && cargo build --quiet --release --examples) \
+    && (cd rust && sh ../with_cluster.sh cargo test --quiet --test live) \
     && kept rust/target/release/examples/dkv-driver \
     && sound "$PWD/rust/target/release/examples/dkv-counter" \
     && exact rust/target/release/examples/dkv-counter

@@ -1,18 +1,13 @@
 // Puts, reads, and puts only if nobody was faster. Run it against `make run`:
-//   build/greeting 127.0.0.1:3000 .local/certs
+//   build/greeting ../../.local/certs/admin.dkvkey
 
 #include <iostream>
 
 #include "dkv/client.hpp"
 
 int main(int count, char** words) {
-  const std::string endpoint = count > 1 ? words[1] : "127.0.0.1:3000";
-  const std::string certs = count > 2 ? words[2] : ".local/certs";
   try {
-    dkv::Client kv({.endpoints = {endpoint},
-                    .trust = certs + "/trust",
-                    .certificate = certs + "/admin.cert",
-                    .key = certs + "/admin.key"});
+    dkv::Client kv({.bundle = count > 1 ? words[1] : ".local/certs/admin.dkvkey"});
     kv.put("greeting", "hello");
     const auto item = kv.get("greeting");
     kv.put("greeting", "hi", {.expected = item->key_revision});

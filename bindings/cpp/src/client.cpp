@@ -1,5 +1,6 @@
 #include "dkv/client.hpp"
 
+#include <ctime>
 #include <set>
 
 #include "engine.hpp"
@@ -11,33 +12,44 @@ namespace {
   throw Rejected({.code = "bad_request", .words = words});
 }
 
-void check(const Options& options) {
-  if (options.endpoints.empty()) refuse("Name at least one node, as host:port.");
-  for (const auto& address : options.endpoints) {
+std::vector<std::string> endpoints_of(const Options& options,
+                                      const std::optional<Credentials>& credentials) {
+  const auto endpoints =
+      options.endpoints.empty() && credentials ? credentials->endpoints : options.endpoints;
+  if (endpoints.empty())
+    refuse((options.bundle.empty() ? "" : options.bundle + " has no endpoints. ") +
+           "Name at least one node, as host:port.");
+  for (const auto& address : endpoints) {
     const auto colon = address.rfind(':');
     const auto port = colon == std::string::npos ? "" : address.substr(colon + 1);
     if (colon == 0 || port.empty() || port.find_first_not_of("0123456789") != std::string::npos)
       refuse("'" + address + "' is no address. Write host:port.");
   }
+  return endpoints;
 }
 
 std::optional<Credentials> credentials_of(const Options& options) {
   const int given = !options.trust.empty() + !options.certificate.empty() + !options.key.empty();
+  const std::int64_t now = std::time(nullptr);
+  if (!options.bundle.empty()) {
+    if (given > 0) refuse("Give either a bundle, or trust, certificate and key.");
+    return read_bundle(options.bundle, options.passphrase, now);
+  }
   if (given == 0) return std::nullopt;
   if (given < 3) refuse("Give all of trust, certificate and key, or none of them.");
-  const auto now = std::chrono::system_clock::now().time_since_epoch();
-  return read_credentials(options.trust, options.certificate, options.key, options.passphrase,
-                          std::chrono::duration_cast<std::chrono::seconds>(now).count());
+  return read_credentials(options.trust, options.certificate, options.key, options.passphrase, now);
 }
 
 Kind kind_of(const std::string& name) {
   static const std::set<std::string> numbered{
-      "put", "delete", "delete_range", "compact", "txn", "add", "copy", "grant", "revoke"};
+      "put",           "delete",        "delete_range",   "compact",      "txn",
+      "add",           "copy",          "grant",          "revoke",       "access_grant",
+      "access_remove", "access_forget", "access_require", "access_revoke"};
   // `tail` is none of them: it may wait for long, at one node.
   static const std::set<std::string> reads{
       "get",    "list",        "hash",      "snapshot",     "space",      "members",
       "status", "member_list", "introduce", "open_session", "keep_alive", "close_session",
-      "read",   "watch",       "history",   "leases",       "renew"};
+      "read",   "watch",       "history",   "leases",       "renew",      "access"};
   return numbered.contains(name) ? Kind::numbered
          : reads.contains(name)  ? Kind::read
                                  : Kind::change;
@@ -88,8 +100,8 @@ Range prefix(std::string bytes) {
 }
 
 Client::Client(const Options& options) : timeout_(options.timeout) {
-  check(options);
-  engine_ = std::make_unique<Engine>(options.endpoints, credentials_of(options));
+  const auto credentials = credentials_of(options);
+  engine_ = std::make_unique<Engine>(endpoints_of(options, credentials), credentials);
 }
 
 Client::~Client() {

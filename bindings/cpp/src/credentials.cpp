@@ -3,6 +3,7 @@
 #include <sodium.h>
 #include <sys/stat.h>
 
+#include <algorithm>
 #include <fstream>
 #include <map>
 #include <sstream>
@@ -19,6 +20,7 @@ constexpr std::size_t signature_bytes = 64;
 constexpr std::size_t curve_key_bytes = 32;
 constexpr std::size_t certificate_text_bytes_max = 4096;
 constexpr std::size_t trust_text_bytes_max = 64 * 1024;
+constexpr std::size_t bundle_text_bytes_max = 80 * 1024;
 
 [[noreturn]] void refuse(const std::string& words) {
   throw Rejected({.code = "credentials", .words = words});
@@ -161,12 +163,24 @@ std::string unlock(const std::string& sealed, const std::string& salt, std::uint
   return key;
 }
 
-std::string read_key(const std::string& path, const std::string& passphrase) {
+// If root owns the file, its group may read it: that is how orchestrators give a secret to one
+// service.
+std::string read_private_file(const std::string& path, std::size_t bytes_max) {
   struct stat facts{};
-  if (stat(path.c_str(), &facts) == 0 && (facts.st_mode & 077) != 0)
+  if (stat(path.c_str(), &facts) == 0 && (facts.st_mode & (facts.st_uid == 0 ? 037 : 077)) != 0)
     refuse("others can read " + path + ". Run: chmod 600 " + path);
-  return sound(path, [&] {
-    const auto block = read_only_block(read_file(path, trust_text_bytes_max), "DKV SECRET KEY");
+  return read_file(path, bytes_max);
+}
+
+// The text of a file or of a part of a bundle, and its name in errors.
+struct Source {
+  std::string name;
+  std::string text;
+};
+
+std::string parse_key(const Source& source, const std::string& passphrase) {
+  return sound(source.name, [&] {
+    const auto block = read_only_block(source.text, "DKV SECRET KEY");
     const auto [version, kind, ops, memory, salt, sealed] =
         unpack<std::string, std::uint64_t, std::uint64_t, std::string, std::string>(block.bytes);
     if (kind != "curve") refuse("it is not a client's key.");
@@ -176,10 +190,56 @@ std::string read_key(const std::string& path, const std::string& passphrase) {
   });
 }
 
+Credentials check_all(const Source& trusted, const Source& own, const Source& key,
+                      const std::string& passphrase, std::int64_t now) {
+  if (sodium_init() < 0) refuse("libsodium cannot be used on this machine.");
+  const auto trust = read_trust(trusted.text, now, trusted.name);
+  const auto certificate = sound(own.name, [&] {
+    const auto it =
+        parse_certificate(read_only_block(own.text, "DKV CERTIFICATE"), trust.authority);
+    check_time("it", it.not_before, it.not_after, now);
+    if (it.role == "node" || it.role == "server")
+      refuse("it is of a " + it.role + ". Use a client's certificate.");
+    return it;
+  });
+  auto secret = parse_key(key, passphrase);
+  std::string derived(curve_key_bytes, '\0');
+  crypto_scalarmult_base(raw(derived), raw(secret));
+  if (derived != certificate.curve_key) refuse(key.name + " is not the key of " + own.name + ".");
+  return {trust.server_keys, certificate.curve_key, std::move(secret), own.text, {}};
+}
+
+// Returns the next block with this label, and leaves in `rest` what follows it.
+std::string take_block(std::string_view& rest, const std::string& label) {
+  const auto last_line = "-----END " + label + "-----";
+  const auto begin = rest.find("-----BEGIN " + label + "-----");
+  const auto end = rest.find(last_line, begin);
+  if (end == std::string_view::npos)
+    refuse("it is damaged, or no bundle: a block " + label + " is missing. Copy it again.");
+  const std::string block(rest.substr(begin, end + last_line.size() - begin));
+  rest.remove_prefix(end + last_line.size());
+  return block + "\n";
+}
+
+std::vector<std::string> parse_endpoints(const std::string& text) {
+  constexpr auto label = "endpoints:"sv;
+  std::vector<std::string> endpoints;
+  std::istringstream lines(text);
+  int count = 0;
+  for (std::string line; std::getline(lines, line);) {
+    if (!line.starts_with(label)) continue;
+    if (++count > 1) refuse("it has more than one line `endpoints:`. Keep one.");
+    std::ranges::replace(line, ',', ' ');
+    std::istringstream addresses(line.substr(label.size()));
+    for (std::string it; addresses >> it;) endpoints.push_back(it);
+  }
+  return endpoints;
+}
+
 }  // namespace
 
-Trust read_trust(std::string_view text, std::int64_t now) {
-  return sound("The trust file", [&] {
+Trust read_trust(std::string_view text, std::int64_t now, const std::string& name) {
+  return sound(name, [&] {
     const auto blocks = read_blocks(text);
     std::optional<std::string> authority;
     for (const auto& block : blocks) {
@@ -205,22 +265,22 @@ Trust read_trust(std::string_view text, std::int64_t now) {
 Credentials read_credentials(const std::string& trust_path, const std::string& certificate_path,
                              const std::string& key_path, const std::string& passphrase,
                              std::int64_t now) {
-  if (sodium_init() < 0) refuse("libsodium cannot be used on this machine.");
-  const auto trust = read_trust(read_file(trust_path, trust_text_bytes_max), now);
-  auto text = read_file(certificate_path, certificate_text_bytes_max);
-  const auto certificate = sound(certificate_path, [&] {
-    const auto it = parse_certificate(read_only_block(text, "DKV CERTIFICATE"), trust.authority);
-    check_time("it", it.not_before, it.not_after, now);
-    if (it.role == "node" || it.role == "server")
-      refuse("it is of a " + it.role + ". Use a client's certificate.");
-    return it;
+  return check_all({trust_path, read_file(trust_path, trust_text_bytes_max)},
+                   {certificate_path, read_file(certificate_path, certificate_text_bytes_max)},
+                   {key_path, read_private_file(key_path, trust_text_bytes_max)}, passphrase, now);
+}
+
+Credentials read_bundle(const std::string& path, const std::string& passphrase, std::int64_t now) {
+  const auto text = read_private_file(path, bundle_text_bytes_max);
+  return sound(path, [&] {
+    std::string_view rest = text;
+    const auto certificate = take_block(rest, "DKV CERTIFICATE");
+    const auto key = take_block(rest, "DKV SECRET KEY");
+    auto credentials = check_all({"its trust", std::string(rest)}, {"its certificate", certificate},
+                                 {"its key", key}, passphrase, now);
+    credentials.endpoints = parse_endpoints(text);
+    return credentials;
   });
-  auto secret = read_key(key_path, passphrase);
-  std::string derived(curve_key_bytes, '\0');
-  crypto_scalarmult_base(raw(derived), raw(secret));
-  if (derived != certificate.curve_key)
-    refuse(key_path + " is not the key of " + certificate_path + ".");
-  return {trust.server_keys, certificate.curve_key, std::move(secret), std::move(text)};
 }
 
 }  // namespace dkv

@@ -1,4 +1,4 @@
-// Certificates, the trust file and key files: what a client shows, and whom it believes.
+// Certificates, the trust file, key files and bundles: what a client shows, and whom it believes.
 //
 // Owns the reading and checking of these files. It never opens a socket, and believes nothing that
 // is not signed by the authority: the comments of a file are for people.
@@ -15,7 +15,8 @@ struct Credentials {
   std::vector<std::string> server_keys;  // valid now, newest first; 32 bytes each
   std::string public_key;                // 32 bytes
   std::string secret_key;                // 32 bytes
-  std::string certificate;               // the file's text, as `present` wants it
+  std::string certificate;               // its text, as `present` wants it
+  std::vector<std::string> endpoints;    // those that a bundle names
 };
 
 // The three files of a client, all checked. `now` in Unix seconds. Throws Rejected (code
@@ -24,11 +25,15 @@ Credentials read_credentials(const std::string& trust, const std::string& certif
                              const std::string& key, const std::string& passphrase,
                              std::int64_t now);
 
+// The same from a bundle, with the same checks.
+Credentials read_bundle(const std::string& path, const std::string& passphrase, std::int64_t now);
+
 // The authority's public key and the Curve keys of its servers, from the trust file's text.
 struct Trust {
   std::string authority;
   std::vector<std::string> server_keys;
 };
-Trust read_trust(std::string_view text, std::int64_t now);
+Trust read_trust(std::string_view text, std::int64_t now,
+                 const std::string& name = "The trust file");
 
 }  // namespace dkv

@@ -29,3 +29,14 @@ std::string code_of(Act act) {
   }
   return "no error";
 }
+
+// The code and the sentence of the E that `act` throws.
+template <typename E, typename Act>
+std::string words_of(Act act) {
+  try {
+    act();
+  } catch (const E& error) {
+    return error.what();
+  }
+  return "no error";
+}

@@ -4,6 +4,7 @@
 #include <unistd.h>
 
 #include <cstdlib>
+#include <ctime>
 #include <memory>
 #include <sstream>
 
@@ -103,6 +104,39 @@ void nobody_there() {
   check(words.find("nothing answers at 127.0.0.1:1") != std::string::npos, "and it says why");
 }
 
+void bundles() {
+  const std::string bundle = std::getenv("DKV_BUNDLE"), bare = std::getenv("DKV_WRITER_BUNDLE");
+  check(dkv::Client({.bundle = bundle}).put("bundled", "v") > 0, "a bundle is all that it takes");
+  dkv::Client elsewhere({.endpoints = {"127.0.0.1:1"}, .bundle = bundle});
+  check(code_of<dkv::Rejected>([&] { elsewhere.get("k", {.timeout = dkv::Milliseconds(500)}); }) ==
+            "timeout",
+        "given endpoints overrule the bundle's");
+  check(words_of<dkv::Rejected>([&] { dkv::Client({.bundle = bare}); }).find("has no endpoints") !=
+            std::string::npos,
+        "a bundle without endpoints says so");
+  check(code_of<dkv::Rejected>([&] { dkv::Client({.key = "k", .bundle = bundle}); }) ==
+            "bad_request",
+        "a bundle and a key are one too many");
+}
+
+// A client that did not take `denied` as final would end with `timeout`.
+void denials(dkv::Client& admin) {
+  const dkv::Options writer{.endpoints = options().endpoints,
+                            .bundle = std::getenv("DKV_WRITER_BUNDLE")};
+  dkv::Client kv(writer);
+  admin.call("access_grant", {dkv::Text{"app"}, "app/", true});
+  check(kv.put("app/k", "v") > 0, "a write within the grant");
+  check(code_of<dkv::Rejected>([&] { kv.put("k", "v"); }) == "denied", "a write without a grant");
+  check(code_of<dkv::Rejected>([&] { kv.get("k"); }) == "denied", "a read without a grant");
+  const std::int64_t now = std::time(nullptr);
+  admin.call("access_revoke", {dkv::Text{"app"}, (now + 1) * 1000, now + 3600});
+  dkv::Client later(writer);
+  for (auto* it : {&kv, &later}) {
+    check(code_of<dkv::Error>([&] { it->put("app/k", "v"); }) == "denied", "a revoked key writes");
+    check(code_of<dkv::Rejected>([&] { it->get("app/k"); }) == "denied", "a revoked key reads");
+  }
+}
+
 void forked() {
   auto kv = std::make_unique<dkv::Client>(options());
   kv->put("k", "v");
@@ -128,6 +162,8 @@ int main() {
   sizes(kv);
   many(kv);
   nobody_there();
+  bundles();
+  denials(kv);
   forked();
   return verdict();
 }

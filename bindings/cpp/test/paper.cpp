@@ -295,6 +295,47 @@ void keys_are_read_only_where_they_are_secret_and_fit() {
   check(read(app, locked) == "credentials", "a locked key without a passphrase");
 }
 
+void a_bundle_is_checked_like_three_files() {
+  const Authority ours, theirs;
+  const Folder folder;
+  std::string secret(32, '\0'), fitting(32, '\0');
+  crypto_box_keypair(reinterpret_cast<unsigned char*>(fitting.data()),
+                     reinterpret_cast<unsigned char*>(secret.data()));
+  const std::string server(32, 's'), line = "endpoints: a:1, [::1]:2\r\n";
+  const auto own = ours.certificate("writer", fitting), key = key_text(secret);
+  const auto trust = ours.block() + ours.certificate("server", server);
+  const auto whole = "# endpoints: no:1\n" + line + own + key + trust;
+  const auto read = [&](const std::string& text, mode_t mode = 0600) {
+    return dkv::read_bundle(folder.file("app.dkvkey", text, mode), "open sesame", now);
+  };
+  const auto refused = [&](const std::string& text, const std::string& why, mode_t mode = 0600) {
+    const auto words = words_of<dkv::Rejected>([&] { read(text, mode); });
+    check(words.starts_with("credentials") && words.find("app.dkvkey") != std::string::npos &&
+              words.find(why) != std::string::npos,
+          "a bundle is refused with '" + why + "', not with: " + words);
+  };
+  const auto it = read(whole);
+  check(it.secret_key == secret && it.server_keys == std::vector{server}, "the keys of a bundle");
+  check(it.endpoints == std::vector<std::string>{"a:1", "[::1]:2"}, "its endpoints");
+  check(own.ends_with(it.certificate), "only the client's certificate is presented");
+  check(read(own + key + trust).endpoints.empty(), "a bundle without endpoints");
+  check(read(own + locked_key_text(secret, "open sesame") + trust).secret_key == secret,
+        "a bundle with a locked key");
+  refused(whole, "chmod 600", 0644);
+  if (geteuid() == 0)
+    check(read(whole, 0640).secret_key == secret, "root's group may read it");
+  else
+    refused(whole, "chmod 600", 0640);
+  refused(line + whole, "more than one line");
+  refused(own + trust, "DKV SECRET KEY is missing");
+  refused(own + key_text(std::string(32, 'x')) + trust, "is not the key of");
+  refused(theirs.certificate("writer", fitting) + key + trust, "another authority's");
+  refused(ours.certificate("writer", fitting, 1, now - 9, now - 1) + key + trust, "expired");
+  refused(whole + std::string(80 * 1024, '#'), "too long");
+  for (std::size_t length = 0; length < whole.size() - 1; length += 7)
+    refused(whole.substr(0, length), "");
+}
+
 std::string settled(dkv::Route& route) {
   while (route.sought()) std::this_thread::yield();
   return route.number();
@@ -328,6 +369,7 @@ int main() {
   pauses_grow_and_are_drawn();
   only_what_is_signed_and_valid_is_trusted();
   keys_are_read_only_where_they_are_secret_and_fit();
+  a_bundle_is_checked_like_three_files();
   hosts_become_numbers();
   return verdict();
 }

@@ -2,15 +2,12 @@
 # frozen_string_literal: true
 
 # Puts, reads, and puts only if nobody was faster. Run it against `make run`:
-#   ruby example/greeting.rb 127.0.0.1:3000 ../../.local/certs
+#   ruby example/greeting.rb ../../.local/certs/admin.dkvkey
 
 require_relative "../lib/dkv"
 
-endpoint = ARGV.fetch(0, "127.0.0.1:3000")
-certs = ARGV.fetch(1, ".local/certs")
 begin
-  Dkv::Client.open(endpoint, trust: "#{certs}/trust", certificate: "#{certs}/admin.cert",
-                             key: "#{certs}/admin.key") do |kv|
+  Dkv::Client.open(bundle: ARGV.fetch(0, ".local/certs/admin.dkvkey")) do |kv|
     kv.put("greeting", "hello")
     item = kv.get("greeting")
     kv.put("greeting", "hi", expected: item.key_revision)

@@ -7,6 +7,7 @@ require_relative "../lib/dkv"
 
 class LiveTest < Minitest::Test
   FILES = %i[trust certificate key].to_h { |name| [name, ENV.fetch("DKV_#{name.upcase}")] }.freeze
+  BUNDLE, WRITER_BUNDLE = ENV.fetch("DKV_BUNDLE"), ENV.fetch("DKV_WRITER_BUNDLE")
   NOBODY = "127.0.0.1:1"
 
   def setup
@@ -90,6 +91,38 @@ class LiveTest < Minitest::Test
       error = assert_raises(Dkv::Rejected) { nowhere.put("k", "v", timeout: 0.2) }
       assert_match(/nothing answers at #{NOBODY}/, error.message)
     end
+  end
+
+  def test_a_bundle_is_all_that_it_takes
+    Dkv::Client.open(bundle: BUNDLE) { |kv| assert_operator kv.put("bundled", "v"), :>, 0 }
+    Dkv::Client.open(NOBODY, bundle: BUNDLE, timeout: 0.5) do |elsewhere|
+      assert_equal "timeout", assert_raises(Dkv::Rejected) { elsewhere.get("k") }.code
+    end
+    error = assert_raises(Dkv::Rejected) { Dkv::Client.new(bundle: WRITER_BUNDLE) }
+    assert_match(/has no endpoints/, error.message)
+    error = assert_raises(Dkv::Rejected) { Dkv::Client.new(bundle: BUNDLE, **FILES) }
+    assert_match(/either a bundle/, error.message)
+  end
+
+  def as_writer(&block)
+    Dkv::Client.open(ENV.fetch("DKV_ENDPOINTS").split(","), bundle: WRITER_BUNDLE, &block)
+  end
+
+  def assert_denied(kv, key, write_error)
+    assert_equal "denied", assert_raises(*write_error) { kv.put(key, "v") }.code
+    assert_equal "denied", assert_raises(Dkv::Rejected) { kv.get(key) }.code
+  end
+
+  # A client that did not take `denied` as final would end with `timeout`.
+  def test_a_missing_grant_and_a_revoked_key_are_denied
+    as_writer do |kv|
+      @kv.call("access_grant", "app", "app/".b, true)
+      assert_operator kv.put("app/k", "v"), :>, 0
+      assert_denied(kv, "k", Dkv::Rejected)
+      @kv.call("access_revoke", "app", (Time.now.to_i + 1) * 1000, Time.now.to_i + 3600)
+      assert_denied(kv, "app/k", [Dkv::Rejected, Dkv::Uncertain])
+    end
+    as_writer { |later| assert_denied(later, "app/k", Dkv::Rejected) }
   end
 
   def test_a_closed_client_refuses

@@ -273,8 +273,8 @@ class KeyTest < Minitest::Test
   end
 
   def read(certificate, key, passphrase = nil)
-    Dkv::Credentials.new(trust: @trust, certificate: certificate, key: key,
-                         passphrase: passphrase, now: NOW)
+    Dkv::Credentials.files(trust: @trust, certificate: certificate, key: key,
+                           passphrase: passphrase, now: NOW)
   end
 
   def refused(why, ...)
@@ -301,6 +301,38 @@ class KeyTest < Minitest::Test
     assert_equal SECRET, read(@app, path, "open sesame").secret_key
     refused(/does not open/, @app, path, "open")
     refused(/Give its passphrase/, @app, path)
+  end
+
+  def bundle(*parts, mode: 0o600)
+    Dkv::Credentials.bundle(file("app.dkvkey", parts.join, mode), passphrase: "sesame", now: NOW)
+  end
+
+  def bundle_refused(why, *parts, **options)
+    error = assert_raises(Dkv::Rejected) { bundle(*parts, **options) }
+    assert_match(/\Acredentials: .*app\.dkvkey.*#{why}/, error.message)
+  end
+
+  def test_a_bundle_has_the_three_files_and_perhaps_endpoints
+    own, trust = [@app, @trust].map { |it| File.read(it) }
+    read = bundle("# endpoints: no:1\nendpoints: a:1, [::1]:2\r\n", own, key, trust)
+    assert_equal [SECRET, ["x" * 32]], [read.secret_key, read.server_keys]
+    assert_equal ["a:1", "[::1]:2"], read.endpoints
+    assert_equal own.delete_prefix("# for people\n"), read.certificate
+    assert_empty bundle(own, key, trust).endpoints
+    assert_equal SECRET, bundle(own, locked("sesame"), trust).secret_key
+  end
+
+  def test_a_bundle_is_checked_like_three_files
+    own, trust = [@app, @trust].map { |it| File.read(it) }
+    whole = own + key + trust
+    bundle_refused("chmod 600", whole, mode: 0o644)
+    Process.euid.zero? ? bundle(whole, mode: 0o640) : bundle_refused("chmod", whole, mode: 0o640)
+    bundle_refused("more than one line", "endpoints: a:1\n" * 2, whole)
+    bundle_refused("DKV SECRET KEY is missing", own, trust)
+    bundle_refused("not the key of", own, key(bytes: ("o" * 32).b), trust)
+    bundle_refused("another authority's", Authority.new.certificate("writer", PUBLIC), key, trust)
+    bundle_refused("expired", @ours.certificate("writer", PUBLIC, to: NOW - 1), key, trust)
+    0.step(whole.size - 2, 7) { |length| bundle_refused("", whole[0, length]) }
   end
 end
 

@@ -1,17 +1,11 @@
-//! A first walk: `cargo run --example greeting -- 127.0.0.1:3000 ../../.local/certs`, beside
+//! A first walk: `cargo run --example greeting -- ../../.local/certs/admin.dkvkey`, beside
 //! `make run`.
 
-use std::path::Path;
-
-use dkv::{Client, Credentials, Error, Keys};
+use dkv::{Client, Error, Keys};
 
 fn main() -> Result<(), Error> {
-    let mut arguments = std::env::args().skip(1);
-    let endpoint = arguments.next().unwrap_or_else(|| "127.0.0.1:3000".into());
-    let certs = arguments.next().unwrap_or_else(|| ".local/certs".into());
-    let at = |name: &str| Path::new(&certs).join(name);
-    let identity = Credentials::read(at("trust"), at("admin.cert"), at("admin.key"))?;
-    let kv = Client::connect([endpoint], identity)?;
+    let bundle = std::env::args().nth(1).unwrap_or_else(|| ".local/certs/admin.dkvkey".into());
+    let kv = Client::from_bundle(bundle)?;
 
     let revision = kv.put("greeting", "hello").wait()?;
     kv.put("greeting", "hi").expected(revision).wait()?;

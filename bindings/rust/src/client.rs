@@ -3,6 +3,7 @@
 //! Owns the one thread that owns every socket. Sessions, retries, certificates and finding the
 //! leader are that thread's affair.
 
+use std::path::Path;
 use std::sync::mpsc::{channel, Sender};
 use std::sync::{Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
@@ -35,6 +36,19 @@ pub struct Client {
 }
 
 impl Client {
+    /// A client with the credentials and the endpoints of a bundle (`NAME.dkvkey`). For other
+    /// endpoints or a locked key, read the [`Credentials`] and [`connect`](Self::connect).
+    pub fn from_bundle(path: impl AsRef<Path>) -> Result<Self> {
+        let credentials = Credentials::read_bundle(&path)?;
+        let endpoints = credentials.endpoints();
+        if endpoints.is_empty() {
+            let path = path.as_ref().display();
+            let words = format!("{path} has no endpoints. Name nodes with `Client::connect`.");
+            return Err(Error::rejected("bad_request", words));
+        }
+        Self::connect(endpoints, credentials)
+    }
+
     /// A client of the cluster of these nodes, each `host:port`; one is enough, the others are
     /// learned. Waits for nothing: if no node can be reached, calls say why.
     pub fn connect(

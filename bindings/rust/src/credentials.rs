@@ -1,4 +1,4 @@
-//! Certificates, the trust file and key files: what a client shows, and whom it believes.
+//! Certificates, the trust file, key files and bundles: what a client shows, and whom it believes.
 //!
 //! Owns the reading and checking of these files. It never opens a socket, and believes nothing that
 //! is not signed by the authority: the comments of a file are for people. Times are Unix seconds.
@@ -20,6 +20,7 @@ use crate::wire::bytes;
 
 const CERTIFICATE_BYTES_MAX: u64 = 4096;
 const TRUST_BYTES_MAX: u64 = 64 * 1024;
+const BUNDLE_BYTES_MAX: u64 = 80 * 1024;
 const SIGNATURE_BYTES: usize = 64;
 const NONCE_BYTES: usize = 24;
 
@@ -32,11 +33,40 @@ pub struct Credentials {
     pub(crate) server_keys: Vec<Key>,
     pub(crate) public_key: Key,
     pub(crate) secret_key: Key,
-    /// The file's text, as `present` wants it.
+    /// Its text, as `present` wants it.
     pub(crate) certificate: Vec<u8>,
+    endpoints: Vec<String>,
 }
 
 impl Credentials {
+    /// Reads a bundle (`NAME.dkvkey`), with the checks and errors of [`read`](Self::read).
+    pub fn read_bundle(path: impl AsRef<Path>) -> Result<Self> {
+        Self::read_locked_bundle(path, "")
+    }
+
+    /// The same, where `passphrase` may be needed to unlock the key.
+    pub fn read_locked_bundle(path: impl AsRef<Path>, passphrase: &str) -> Result<Self> {
+        let path = path.as_ref();
+        private(path)?;
+        let text = read(path, BUNDLE_BYTES_MAX)?;
+        let text = String::from_utf8_lossy(&text);
+        let name = path.display().to_string();
+        let words =
+            "it is damaged, or no bundle: it needs a certificate, then a key. Copy it again.";
+        let missing = || named(&name)(words);
+        let (certificate, rest) = take(&text, "DKV CERTIFICATE").ok_or_else(missing)?;
+        let (key, trust) = take(rest, "DKV SECRET KEY").ok_or_else(missing)?;
+        let endpoints = endpoints(&text).map_err(named(&name))?;
+        let names = ["trust", "certificate", "key"].map(|it| format!("The {it} in {name}"));
+        let checked = Self::check([trust.into(), certificate, key], names, passphrase)?;
+        Ok(Credentials { endpoints, ..checked })
+    }
+
+    /// The nodes that the bundle names, each `host:port`. Empty without a bundle.
+    pub fn endpoints(&self) -> Vec<String> {
+        self.endpoints.clone()
+    }
+
     /// Reads the three files; the key must not be locked. All errors are `Rejected` with the code
     /// `credentials`, and say what to do.
     pub fn read(
@@ -54,19 +84,29 @@ impl Credentials {
         key: impl AsRef<Path>,
         passphrase: &str,
     ) -> Result<Self> {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |it| it.as_secs());
-        let trust = read(trust.as_ref(), TRUST_BYTES_MAX)?;
-        let (authority, server_keys) = trusted(&trust, now).map_err(named("The trust file"))?;
-        let certificate = read(certificate.as_ref(), CERTIFICATE_BYTES_MAX)?;
-        let own = presentable(&certificate, &authority, now).map_err(named("The certificate"))?;
-        let key = key.as_ref();
+        let (trust, certificate, key) = (trust.as_ref(), certificate.as_ref(), key.as_ref());
         private(key)?;
-        let text = read(key, TRUST_BYTES_MAX)?;
-        let secret_key = secret(&text, passphrase).map_err(named(&key.display().to_string()))?;
-        if x25519_dalek::x25519(secret_key, x25519_dalek::X25519_BASEPOINT_BYTES) != own.curve_key {
-            return Err(refusal(format!("{} is not the certificate's key.", key.display())));
+        let texts = [
+            read(trust, TRUST_BYTES_MAX)?,
+            read(certificate, CERTIFICATE_BYTES_MAX)?,
+            read(key, TRUST_BYTES_MAX)?,
+        ];
+        Self::check(texts, [trust, certificate, key].map(|it| it.display().to_string()), passphrase)
+    }
+
+    /// Checks the texts of trust, certificate and key. Errors call them by `names`.
+    fn check(texts: [Vec<u8>; 3], names: [String; 3], passphrase: &str) -> Result<Self> {
+        let [trust, certificate, key] = texts;
+        let [trust_name, certificate_name, key_name] = names;
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |it| it.as_secs());
+        let (authority, server_keys) = trusted(&trust, now).map_err(named(&trust_name))?;
+        let own = presentable(&certificate, &authority, now).map_err(named(&certificate_name))?;
+        let secret_key = secret(&key, passphrase).map_err(named(&key_name))?;
+        let public_key = own.curve_key;
+        if x25519_dalek::x25519(secret_key, x25519_dalek::X25519_BASEPOINT_BYTES) != public_key {
+            return Err(refusal(format!("{key_name} is not the certificate's key.")));
         }
-        Ok(Credentials { server_keys, public_key: own.curve_key, secret_key, certificate })
+        Ok(Credentials { server_keys, public_key, secret_key, certificate, endpoints: vec![] })
     }
 }
 
@@ -101,8 +141,11 @@ fn read(path: &Path, bytes_max: u64) -> Result<Vec<u8>> {
 
 #[cfg(unix)]
 fn private(path: &Path) -> Result<()> {
-    use std::os::unix::fs::PermissionsExt;
-    let open = fs::metadata(path).is_ok_and(|it| it.permissions().mode() & 0o077 != 0);
+    use std::os::unix::fs::MetadataExt;
+    // If root owns the file, its group may read it: that is how orchestrators give a secret to one
+    // service.
+    let forbidden = |owner| if owner == 0 { 0o037 } else { 0o077 };
+    let open = fs::metadata(path).is_ok_and(|it| it.mode() & forbidden(it.uid()) != 0);
     let path = path.display();
     match open {
         true => Err(refusal(format!("Others can read {path}. Run: chmod 600 {path}"))),
@@ -113,6 +156,23 @@ fn private(path: &Path) -> Result<()> {
 #[cfg(not(unix))]
 fn private(_: &Path) -> Result<()> {
     Ok(())
+}
+
+/// The text of the next block with this label, and what follows it.
+fn take<'a>(text: &'a str, label: &str) -> Option<(Vec<u8>, &'a str)> {
+    let (begin, end) = (format!("-----BEGIN {label}-----"), format!("-----END {label}-----"));
+    let (base64, rest) = text.split_once(&begin)?.1.split_once(&end)?;
+    Some((format!("{begin}{base64}{end}\n").into(), rest))
+}
+
+/// The addresses in a bundle's line `endpoints:`, if it has one.
+fn endpoints(text: &str) -> Refused<Vec<String>> {
+    let mut lines = text.lines().filter_map(|it| it.strip_prefix("endpoints:"));
+    let line = lines.next().unwrap_or_default().replace(',', " ");
+    match lines.next() {
+        None => Ok(line.split_whitespace().map(String::from).collect()),
+        Some(_) => Err("it has more than one line `endpoints:`. Keep one."),
+    }
 }
 
 /// Label and bytes of every block.
@@ -262,3 +322,7 @@ fn unlock(ops: u64, memory: u64, salt: Value, sealed: Value, passphrase: &str) -
     let opened = opened.map_err(|_| "the passphrase does not open it.")?;
     opened.try_into().map_err(|_| DAMAGED)
 }
+
+#[cfg(all(test, unix))]
+#[path = "credentials_test.rs"]
+mod tests;

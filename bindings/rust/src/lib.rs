@@ -2,8 +2,7 @@
 //!
 //! ```no_run
 //! # fn main() -> Result<(), dkv::Error> {
-//! let identity = dkv::Credentials::read("trust", "app.cert", "app.key")?;
-//! let kv = dkv::Client::connect(["127.0.0.1:3000"], identity)?;
+//! let kv = dkv::Client::from_bundle("app.dkvkey")?;
 //! kv.put("greeting", "hello").wait()?;
 //! if let Some(item) = kv.get("greeting").wait()? {
 //!     kv.put("greeting", "hi").expected(item.key_revision).wait()?;

@@ -42,7 +42,9 @@ impl Repeat {
         match name {
             "put" | "delete" | "delete_range" | "compact" => Repeat::InSession,
             "txn" | "add" | "copy" | "grant" | "revoke" => Repeat::InSession,
-            "read" | "watch" | "history" | "leases" | "renew" => Repeat::Freely,
+            "access_grant" | "access_remove" | "access_forget" => Repeat::InSession,
+            "access_require" | "access_revoke" => Repeat::InSession,
+            "read" | "watch" | "history" | "leases" | "renew" | "access" => Repeat::Freely,
             "get" | "list" | "hash" | "snapshot" | "space" | "members" | "status"
             | "member_list" | "open_session" | "keep_alive" | "close_session" => Repeat::Freely,
             _ => Repeat::AfterRefusal,

@@ -20,13 +20,15 @@ namespace dkv {
 using Milliseconds = std::chrono::milliseconds;
 
 struct Options {
-  // host:port of at least one node; the others are learned from it.
-  std::vector<std::string> endpoints;
-  // Paths of the client's three files. All empty: a cluster without encryption (`--insecure`).
+  // host:port of at least one node; the others are learned from it. Empty: those of the bundle.
+  std::vector<std::string> endpoints = {};
+  // Paths of the client's three files, or of the bundle (NAME.dkvkey) that holds them all. All four
+  // empty: a cluster without encryption (`--insecure`).
   std::string trust = {};
   std::string certificate = {};
   std::string key = {};
-  std::string passphrase = {};  // of a key file that is locked
+  std::string bundle = {};
+  std::string passphrase = {};  // of a key that is locked
   // How long a call may take, retries included, where it does not say. 1 ms to 10 minutes.
   Milliseconds timeout{5000};
 };

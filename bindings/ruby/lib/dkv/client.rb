@@ -20,8 +20,9 @@ module Dkv
     ADDRESS = /\A.+:\d+\z/
     KINDS = Hash.new(:once).merge!(
       %w[put delete delete_range compact txn add copy grant revoke].to_h { |it| [it, :write] },
+      %w[grant remove forget require revoke].to_h { |it| ["access_#{it}", :write] },
       %w[get list hash snapshot space members status tail member_list].to_h { |it| [it, :read] },
-      %w[read watch history leases renew].to_h { |it| [it, :read] }
+      %w[read watch history leases renew access].to_h { |it| [it, :read] }
     ).freeze
 
     # Makes a client, yields it, and closes it.
@@ -32,16 +33,22 @@ module Dkv
       client&.close
     end
 
-    # `endpoints`: an Array of "host:port", of one node at least; the others are learned. `trust`,
-    # `certificate` and `key`: paths; all nil for a cluster without encryption. `passphrase`: of a
-    # locked key file. Raises Rejected (code `credentials` or `bad_request`); waits for nothing.
-    def initialize(endpoints, trust: nil, certificate: nil, key: nil, passphrase: nil, timeout: 5.0)
+    # `bundle`: the path of a bundle (NAME.dkvkey). Or `trust`, `certificate` and `key`: the paths
+    # of three files. All nil: a cluster without encryption. `passphrase`: of a locked key.
+    # `endpoints`: an Array of "host:port", of one node at least; the others are learned. By default
+    # those of the bundle. Raises Rejected (code `credentials` or `bad_request`); waits for nothing.
+    def initialize(endpoints = nil, bundle: nil, trust: nil, certificate: nil, key: nil,
+                   passphrase: nil, timeout: 5.0)
+      own = credentials(bundle, { trust: trust, certificate: certificate, key: key }, passphrase)
       endpoints = Array(endpoints)
+      endpoints = own.endpoints if endpoints.empty? && bundle
+      if endpoints.empty?
+        refuse("#{"#{bundle} has no endpoints. " if bundle}Name at least one node, as host:port.")
+      end
       bad = endpoints.find { |it| !ADDRESS.match?(it) }
-      refuse("Name at least one node, as host:port.") if endpoints.empty?
       refuse("'#{bad}' is no address. Write host:port.") if bad
       @timeout = timeout
-      @engine = Engine.new(endpoints, credentials(trust, certificate, key, passphrase))
+      @engine = Engine.new(endpoints, own)
     end
 
     # Ends every call that is under way, and closes the session (half a second at most).
@@ -119,12 +126,12 @@ module Dkv
 
     def refuse(words) = raise(Rejected, Failure.of("bad_request", words))
 
-    def credentials(trust, certificate, key, passphrase)
-      files = [trust, certificate, key]
-      return if files.none?
+    def credentials(bundle, files, passphrase)
+      return bundle && Credentials.bundle(bundle, passphrase: passphrase) if files.values.none?
 
-      refuse("Give all of trust, certificate and key, or none of them.") unless files.all?
-      Credentials.new(trust: trust, certificate: certificate, key: key, passphrase: passphrase)
+      refuse("Give either a bundle, or trust, certificate and key.") if bundle
+      refuse("Give all of trust, certificate and key, or none of them.") unless files.values.all?
+      Credentials.files(**files, passphrase: passphrase)
     end
   end
 end

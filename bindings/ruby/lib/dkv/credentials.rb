@@ -5,7 +5,7 @@ require_relative "errors"
 require_relative "sodium"
 
 module Dkv
-  # Certificates, the trust file and key files: what a client shows, and whom it believes.
+  # Certificates, the trust file, key files and bundles: what a client shows, and whom it believes.
   #
   # Owns the reading and checking of these files. It never opens a socket, and believes nothing that
   # is not signed by the authority: the comments of a file are for people. Every method raises
@@ -15,23 +15,40 @@ module Dkv
       def valid?(now) = (not_before..not_after).cover?(now)
     end
 
-    # `server_keys`: valid now, newest first. `certificate`: the file's text, as `present` wants it.
-    attr_reader :server_keys, :public_key, :secret_key, :certificate
+    # `server_keys`: valid now, newest first. `certificate`: its text, as `present` wants it.
+    # `endpoints`: those that a bundle names.
+    attr_reader :server_keys, :public_key, :secret_key, :certificate, :endpoints
 
-    def initialize(trust:, certificate:, key:, passphrase: nil, now: Time.now.to_i)
-      authority, @server_keys = Credentials.trust(read(trust), now)
-      @certificate = read(certificate)
-      @public_key = Credentials.own(@certificate, authority, now).curve_key
-      @secret_key = Credentials.secret(read(key), passphrase)
-      unless (File.stat(key).mode & 0o077).zero?
-        Credentials.refuse("others can read #{key}. Run: chmod 600 #{key}")
-      end
+    # From the texts of the three files.
+    def initialize(trust, certificate, key, passphrase, now, endpoints = [])
+      authority, @server_keys = Credentials.trust(trust, now)
+      @certificate = certificate
+      @endpoints = endpoints
+      @public_key = Credentials.own(certificate, authority, now).curve_key
+      @secret_key = Credentials.secret(key, passphrase)
       return if Sodium.public_key(@secret_key) == @public_key
 
-      Credentials.refuse("#{key} is not the key of #{certificate}.")
+      Credentials.refuse("The key is not the key of the certificate. Use two that belong together.")
     end
 
     class << self
+      # From the paths of the three files.
+      def files(trust:, certificate:, key:, passphrase: nil, now: Time.now.to_i)
+        new(read(trust), read(certificate), read(key, secret: true), passphrase, now)
+      end
+
+      # From the path of a bundle, with the same checks.
+      def bundle(path, passphrase: nil, now: Time.now.to_i)
+        text = read(path, secret: true)
+        sound(path) do
+          certificate, rest = take(text, "DKV CERTIFICATE")
+          key, trust = take(rest, "DKV SECRET KEY")
+          lines = text.scan(/^endpoints:(.*)/).flatten
+          refuse("it has more than one line `endpoints:`. Keep one.") if lines.size > 1
+          new(trust, certificate, key, passphrase, now, lines.join.tr(",", " ").split)
+        end
+      end
+
       def refuse(words) = raise(Rejected, Failure.of("credentials", words))
 
       # The authority's public key, and the Curve keys of its servers.
@@ -68,6 +85,26 @@ module Dkv
       end
 
       private
+
+      # If root owns a secret, its group may read it: that is how orchestrators give it to one
+      # service.
+      def read(path, secret: false)
+        facts = File.stat(path)
+        if secret && facts.mode.anybits?(facts.uid.zero? ? 0o037 : 0o077)
+          refuse("others can read #{path}. Run: chmod 600 #{path}")
+        end
+        File.binread(path)
+      rescue SystemCallError => e
+        refuse("Cannot read #{path}: #{e.message}.")
+      end
+
+      # The text of the next block with this label, and what follows it.
+      def take(text, label)
+        _before, block, rest = text.partition(/-----BEGIN #{label}-----.*?-----END #{label}-----/m)
+        return ["#{block}\n".b, rest] unless block.empty?
+
+        refuse("it is damaged, or no bundle: a block #{label} is missing. Copy it again.")
+      end
 
       def blocks(text, label)
         text.b.scan(/-----BEGIN #{label}-----(.*?)-----END #{label}-----/m).map do |base64,|
@@ -131,14 +168,6 @@ module Dkv
         refuse("not enough memory to unlock it.") unless key
         Sodium.open(sealed, key) || refuse("the passphrase does not open it.")
       end
-    end
-
-    private
-
-    def read(path)
-      File.binread(path)
-    rescue SystemCallError => e
-      Credentials.refuse("Cannot read #{path}: #{e.message}.")
     end
   end
 end
