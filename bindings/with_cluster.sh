@@ -3,11 +3,12 @@
 #
 #   with_cluster.sh [--kill] CMD ARG...
 #
-# CMD finds in its environment DKV_ENDPOINTS, DKV_TRUST, DKV_CERTIFICATE and DKV_KEY. With --kill
-# each node is killed (kill -9) in turn, 2 s apart, while CMD runs, so that one of them was the
-# leader; its supervisor starts it again. Exits as CMD does; with 77, and a line that says why,
-# where there is no dkv to be tried against; with 1, and the cluster's log, where that did not come
-# up or ended before CMD did.
+# CMD finds in its environment the admin's DKV_BUNDLE, and the same in parts: DKV_ENDPOINTS,
+# DKV_TRUST, DKV_CERTIFICATE and DKV_KEY. DKV_WRITER_BUNDLE is that of the writer `app`, without
+# endpoints. With --kill each node is killed (kill -9) in turn, 2 s apart, while CMD runs, so that
+# one of them was the leader; its supervisor starts it again. Exits as CMD does; with 77, and a line
+# that says why, where there is no dkv to be tried against; with 1, and the cluster's log, where that
+# did not come up or ended before CMD did.
 #
 # Many may run at once: a run's folder is named after its ports, so that no other run takes them, not
 # even while a node is down. DKV_TEST_PORT: where the search for free ones begins.
@@ -83,6 +84,12 @@ start() {
   done
 }
 
+# bundle NAME OPTION...: makes a client's bundle. With this HOME dkvctl knows no endpoints itself.
+bundle() {
+  HOME=$dir/nobody "${dkv}ctl" certs client "$@" --dir "$dir/cluster/certs" >>"$dir/log" 2>&1 \
+    || fail "the bundle of $1 was not made"
+}
+
 code=$port_taken
 for _ in 1 2 3 4 5; do
   claim
@@ -96,6 +103,9 @@ export DKV_ENDPOINTS="127.0.0.1:$port,127.0.0.1:$((port + 1)),127.0.0.1:$((port 
 export DKV_TRUST="$dir/cluster/certs/trust"
 export DKV_CERTIFICATE="$dir/cluster/certs/admin.cert"
 export DKV_KEY="$dir/cluster/certs/admin.key"
+export DKV_BUNDLE="$dir/admin.dkvkey" DKV_WRITER_BUNDLE="$dir/app.dkvkey"
+bundle admin --role admin --bundle "$DKV_BUNDLE" --endpoint "$DKV_ENDPOINTS"
+bundle app --role writer --bundle "$DKV_WRITER_BUNDLE"
 name=$1
 exec 3<&0 # for a command in the background stdin is /dev/null
 "$@" <&3 3<&- &

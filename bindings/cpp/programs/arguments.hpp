@@ -27,8 +27,8 @@ inline std::vector<std::string> read_endpoints(const std::string& text) {
 }
 
 // `--endpoints H:P,H:P --trust F --certificate F --key F`, or the environment's DKV_ENDPOINTS and
-// so on; and `--NAME N` for each of `numbers`, which holds their defaults. Ends the program if it
-// does not understand.
+// so on; without a key, the bundle that DKV_BUNDLE names; and `--NAME N` for each of `numbers`,
+// which holds their defaults. Ends the program if it does not understand.
 inline Arguments read_arguments(int count, char** words, std::map<std::string, int> numbers) {
   Arguments read{{.endpoints = read_endpoints(environment("DKV_ENDPOINTS")),
                   .trust = environment("DKV_TRUST"),
@@ -56,5 +56,6 @@ inline Arguments read_arguments(int count, char** words, std::map<std::string, i
       std::exit(2);
     }
   }
+  if (read.client.key.empty()) read.client.bundle = environment("DKV_BUNDLE");
   return read;
 }

@@ -145,7 +145,8 @@ int main(int count, char** words) {
   std::mutex mutex;
   std::condition_variable fewer;
   int outstanding = 0;
-  std::cout << R"({"ready":"dkv-cpp 0.1.0","outstanding":)" << outstanding_max << "}" << std::endl;
+  std::cout << R"({"ready":"dkv-cpp 0.1.0","bundle":true,"outstanding":)" << outstanding_max << "}"
+            << std::endl;
   for (std::string text; std::getline(std::cin, text);) {
     std::unique_lock lock(mutex);
     fewer.wait(lock, [&] { return outstanding < outstanding_max; });

@@ -20,7 +20,7 @@ constexpr std::size_t signature_bytes = 64;
 constexpr std::size_t curve_key_bytes = 32;
 constexpr std::size_t certificate_text_bytes_max = 4096;
 constexpr std::size_t trust_text_bytes_max = 64 * 1024;
-constexpr std::size_t bundle_text_bytes_max = 80 * 1024;
+constexpr std::size_t bundle_text_bytes_max = 64 * 1024;
 
 [[noreturn]] void refuse(const std::string& words) {
   throw Rejected({.code = "credentials", .words = words});

@@ -331,7 +331,7 @@ void a_bundle_is_checked_like_three_files() {
   refused(own + key_text(std::string(32, 'x')) + trust, "is not the key of");
   refused(theirs.certificate("writer", fitting) + key + trust, "another authority's");
   refused(ours.certificate("writer", fitting, 1, now - 9, now - 1) + key + trust, "expired");
-  refused(whole + std::string(80 * 1024, '#'), "too long");
+  refused(whole + std::string(64 * 1024, '#'), "too long");
   for (std::size_t length = 0; length < whole.size() - 1; length += 7)
     refused(whole.substr(0, length), "");
 }

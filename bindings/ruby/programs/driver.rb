@@ -68,10 +68,10 @@ end
 
 # The client of the environment, or what raises why there is none.
 def client_of(environment)
-  files = { trust: "DKV_TRUST", certificate: "DKV_CERTIFICATE", key: "DKV_KEY" }
+  files = { trust: "DKV_TRUST", certificate: "DKV_CERTIFICATE", key: "DKV_KEY", bundle: "DKV_BUNDLE" }
   files = environment["DKV_INSECURE"] == "1" ? {} : files.transform_values { |it| environment[it] }
   timeout = (environment["DKV_TIMEOUT_MS"] || 5000).to_i / 1000.0
-  client = Dkv::Client.new(environment.fetch("DKV_ENDPOINTS").split(","), **files, timeout: timeout)
+  client = Dkv::Client.new(environment["DKV_ENDPOINTS"]&.split(","), **files, timeout: timeout)
   -> { client }
 rescue Dkv::Rejected => e
   -> { raise e }
@@ -79,7 +79,8 @@ end
 
 client = client_of(ENV)
 $stdout.sync = true
-puts JSON.generate("ready" => "dkv-ruby #{Dkv::VERSION}", "outstanding" => OUTSTANDING_MAX)
+puts JSON.generate("ready" => "dkv-ruby #{Dkv::VERSION}", "outstanding" => OUTSTANDING_MAX,
+                   "bundle" => true)
 lines = Thread::SizedQueue.new(1)
 said = Mutex.new
 threads = Array.new(OUTSTANDING_MAX) do

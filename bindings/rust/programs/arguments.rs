@@ -1,6 +1,6 @@
 //! What the programs share: where the cluster is, and as whom, from the environment
-//! (`DKV_ENDPOINTS`; `DKV_TRUST`, `DKV_CERTIFICATE`, `DKV_KEY`, or `DKV_INSECURE=1`;
-//! `DKV_TIMEOUT_MS`); and `--NAME N` options.
+//! (`DKV_ENDPOINTS`; `DKV_TRUST`, `DKV_CERTIFICATE`, `DKV_KEY`, or else `DKV_BUNDLE`, or
+//! `DKV_INSECURE=1`; `DKV_TIMEOUT_MS`); and `--NAME N` options.
 
 use std::env;
 use std::time::Duration;
@@ -12,6 +12,10 @@ pub fn client() -> dkv::Result<Client> {
     let endpoints: Vec<_> = given("DKV_ENDPOINTS").split(',').map(String::from).collect();
     let client = if given("DKV_INSECURE") == "1" {
         Client::connect_insecure(endpoints)?
+    } else if given("DKV_KEY").is_empty() && given("DKV_ENDPOINTS").is_empty() {
+        Client::from_bundle(given("DKV_BUNDLE"))?
+    } else if given("DKV_KEY").is_empty() {
+        Client::connect(endpoints, Credentials::read_bundle(given("DKV_BUNDLE"))?)?
     } else {
         let (trust, certificate) = (given("DKV_TRUST"), given("DKV_CERTIFICATE"));
         Client::connect(endpoints, Credentials::read(trust, certificate, given("DKV_KEY"))?)?

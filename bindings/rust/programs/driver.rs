@@ -13,7 +13,7 @@ use serde_json::{json, Value};
 fn main() {
     let client = arguments::client();
     let name = concat!("dkv-rust ", env!("CARGO_PKG_VERSION"));
-    say(&json!({"ready": name, "outstanding": 64}));
+    say(&json!({"ready": name, "outstanding": 64, "bundle": true}));
     thread::scope(|scope| {
         for text in io::stdin().lock().lines().map_while(Result::ok) {
             let client = client.as_ref();

@@ -20,7 +20,7 @@ use crate::wire::bytes;
 
 const CERTIFICATE_BYTES_MAX: u64 = 4096;
 const TRUST_BYTES_MAX: u64 = 64 * 1024;
-const BUNDLE_BYTES_MAX: u64 = 80 * 1024;
+const BUNDLE_BYTES_MAX: u64 = 64 * 1024;
 const SIGNATURE_BYTES: usize = 64;
 const NONCE_BYTES: usize = 24;
 

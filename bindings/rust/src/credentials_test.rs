@@ -96,7 +96,7 @@ fn a_bundle_is_checked_like_three_files() {
     refused(&(own(OURS, FOR_EVER) + &key([9; 32]) + &trust()), "not the certificate's key");
     refused(&(own(THEIRS, FOR_EVER) + &key(SECRET) + &trust()), "another authority's");
     refused(&(own(OURS, 1) + &key(SECRET) + &trust()), "expired");
-    refused(&("#".repeat(80 * 1024) + &whole), "too long");
+    refused(&("#".repeat(64 * 1024) + &whole), "too long");
     for length in (0..whole.len() - 1).step_by(7) {
         refused(&whole[..length], "");
     }
