@@ -3,7 +3,7 @@
 A contender is a key NAME/LEASE that has the lease after which it is named, in hex. The oldest one
 holds the lock. etcd's clients use the same keys.
 
-Any writer can take such a key out of the queue, by a delete or by a put without that lease. A put
+Whoever may write it can take it out of the queue, by a delete or by a put without that lease. A put
 with the lease brings it back with its old age, although another client may hold the lock by then.
 So a client has its place only while its key has been a contender **without a break**.
 """

@@ -17,7 +17,7 @@ def lease() -> None:
     """Manage leases. When a lease ends, its keys are deleted.
 
     A lease ends when it is revoked, or when nobody has renewed it for its TTL. Give a key a lease
-    with `dkvctl put --lease`. Every writer may renew or revoke every lease.
+    with `dkvctl put --lease`. Only its owner, or an admin, may use, renew or revoke a lease.
     """
 
 
