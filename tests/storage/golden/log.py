@@ -12,6 +12,7 @@ from dkv.kv.answer import OperationError, read_answer
 from dkv.kv.apply import Applier, EntryResults
 from dkv.kv.state import State
 from dkv.letters.entries import (
+    Caller,
     Entry,
     Kind,
     genesis,
@@ -39,6 +40,9 @@ LIMITS = ClusterLimits(
     state_hash_entries=8,
 )
 MEMBERS = (MemberRecord("n1", 1), MemberRecord("n2", 2))
+ADMIN = Caller("admin", True, 1, b"a" * 32)
+WEB = Caller("web", False, 5, b"w" * 32)
+OTHER = Caller("other", False, 5, b"o" * 32)
 Outcome = tuple[str, list[Any]]  # of an entry: its state hash, and its answers
 
 
@@ -55,6 +59,9 @@ def records() -> list[dict[str, Any]]:
     _raise_level(log)
     _use_level_2(log)
     _end(log)
+    _own_leases(log)
+    _grant(log)
+    _revoke(log)
     return log.records
 
 
@@ -123,6 +130,12 @@ def _request(
     level: int = TXN_LEVEL,
 ) -> bytes:
     return pack_request(author, session, first, first if lowest is None else lowest, ops, level)
+
+
+def _by(caller: Caller, *ops: Op, session: int = 0, first: int = 0) -> bytes:
+    """Return a request of level 3, which says more of its caller than the name."""
+    request = _request(*ops, author=caller.name, session=session, first=first, level=THIRD_LEVEL)
+    return pack((*unpack(request)[:6], caller[1:]))
 
 
 def _put(key: bytes, value: bytes = b"v", expected: int | None = None) -> Op:
@@ -297,4 +310,52 @@ def _end(log: _Log) -> None:
     log.enter("the nonce of a new cluster", Kind.OPENED, pack_opened(THIS.level, b"a nonce."))
     log.write("it chooses the ids of sessions", _request(("open_session",)))
     log.enter("replicas compare their states", Kind.AGREED, pack_agreed(*log.agreed))
-    log.write("the last write", _request(_put(b"a", b"last")))
+    log.write("a write after the comparison", _request(_put(b"a", b"last")))
+
+
+def _own_leases(log: _Log) -> None:
+    leased = operation("put", key=b"w/l", value=b"1", lease=70)
+    uses = leased, ("renew", 70), ("copy", b"w/", b"o/", True), ("revoke", 70)
+    log.write("a lease has an owner", _by(WEB, ("grant", 70, 9_000), leased, ("renew", 70)))
+    log.write("another name may not use it", _by(OTHER, *uses))
+    kept = operation("put", key=b"w/l", value=b"2", keep_lease=True)
+    log.write("but it may keep it", _by(OTHER, kept, ("add", b"w/l")))
+    log.write("an admin may use it", _by(ADMIN, *uses))
+
+
+def _grant(log: _Log) -> None:
+    write, read = ("access_grant", "web", b"w/", True), ("access_grant", "web", b"c/")
+    log.write("grants, one twice, one to no name", _by(ADMIN, write, read, read, (read[0], "a b")))
+    log.write(
+        "writes inside and outside of the grants",
+        _by(
+            WEB,
+            *[_put(key) for key in (b"w/a", b"c/a", b"x")],
+            *[("delete_range", b"w/b", end) for end in (b"w0", b"w1", b"")],
+            *[("copy", b"c/", b"w/c/", move) for move in (False, True)],
+            ("txn", pack(((("version", "=", 0, b"c/a"),), (_put(b"w/t"),), ()))),
+            ("txn", pack(((("version", "=", 0, b"x"),), (), ()))),
+            ("txn", pack(((), (), (("txn", pack(((), (("get", b"x"),), ()))),)))),
+        ),
+    )
+    [[session, _ttl_ms]] = log.write("a restricted session", _by(WEB, ("open_session",)))
+    known = _by(WEB, _put(b"w/a"), _put(b"x"), session=session, first=1)
+    remove = ("access_remove", *write[1:])
+    log.write("a retry after its grant was removed", known, _by(ADMIN, remove, remove), known)
+    tries = _by(WEB, _put(b"w/a"), ("grant", 71, 9_000)), _by(OTHER, _put(b"w/a"))
+    for about, change in {
+        "a name without its last grant has nothing": ("access_remove", "web"),
+        "a name that is forgotten has its role": ("access_forget", "web"),
+        "grants are required": ("access_require", True),
+        "grants are no longer required": ("access_require", False),
+    }.items():
+        log.write(about, _by(ADMIN, change, change), *tries)
+
+
+def _revoke(log: _Log) -> None:
+    revoke = ("access_revoke", "web", WEB.serial, 1, WEB.key)
+    renewed, anew = WEB._replace(serial=6), WEB._replace(serial=6, key=b"n" * 32)
+    callers = WEB, renewed, anew._replace(serial=4), anew, OTHER
+    tries = [_by(caller, _put(b"w/a")) for caller in callers]
+    log.write("a revocation is of a key, and of older serials", _by(ADMIN, revoke, revoke), *tries)
+    log.write("one that has ended is dropped", _by(ADMIN, ("access_revoke", "x", 9_000, 9)), *tries)

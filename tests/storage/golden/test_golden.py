@@ -16,9 +16,9 @@ import msgpack
 import pytest
 
 from dkv.errors import Code
-from dkv.kv import apply, sessions, state, txn
+from dkv.kv import access, apply, sessions, state, txn
 from dkv.letters.codec import seal, unseal
-from dkv.letters.entries import Entry, Kind, read_batch
+from dkv.letters.entries import Entry, Kind, Request, read_batch
 from dkv.letters.messages import CATALOGUE
 from dkv.packing import unpack
 from dkv.wire import checking
@@ -78,12 +78,12 @@ def test_the_log_of_this_release_has_everything_that_can_be_applied() -> None:
     done = {
         op[0]
         for request, (errors, _revision, _results) in zip(requests, answers, strict=True)
-        for place, op in enumerate(request[-1])
+        for place, op in enumerate(Request(*request).ops)
         if not {None, place} & {error[0] for error in errors}
     }
     assert done == {name for name, row in TABLE.items() if row.route == "write"}
     refused = {Code(error[1]).name for errors, *_rest in answers for error in errors}
-    sources = "".join(map(getsource, (apply, state, sessions, checking, txn, bodies)))
+    sources = "".join(map(getsource, (access, apply, state, sessions, checking, txn, bodies)))
     assert refused == set(re.findall(r"\bCode\.([A-Z_]+)", sources))
 
 

@@ -44,6 +44,14 @@ _SPECIAL = {
 }
 _VERSION = (b"a", b"2", 8, 5, 2, "app", 1_700_000_000_000, 9)
 _EXPIRED = (b"a", None, 9, 0, 0, "", 1_700_000_010_000, 9)
+_REVOCATION = (
+    "anna",
+    1_700_000_000_000,
+    1_731_536_000,
+    bytes(range(32)),
+    "admin",
+    1_700_000_000_007,
+)
 _CURSOR = bytes(range(16)) + (10 * 4_096 - 1).to_bytes(8)
 _PARTS: dict[str, Any] = {
     "nil": None,
@@ -70,6 +78,8 @@ def parts_of(returns: str) -> list[tuple[str, str]]:
 def messages() -> Iterator[tuple[str, Any]]:
     for name, row in TABLE.items():
         arguments = [_SPECIAL.get(each.name, _ARGUMENTS[each.type]) for each in row.arguments]
+        if name == "access_revoke":
+            arguments[-1] = _REVOCATION[3]
         yield name, (PROTOCOL, 1, 0, 0, 0, 5_000, ((name, *arguments),))
     yield "writes of a session", (PROTOCOL, 2**63 - 1, 7, 12, 9, 2_500, _PUTS)
     yield "arguments left out", (PROTOCOL, 0, 0, 0, 0, 0, (("list", b"a", None, 10), ("get", b"a")))
@@ -99,6 +109,9 @@ def replies() -> Iterator[tuple[str, Any]]:
     newer = ((b"v", 5, 5, 1, "app", 1_700_000_000_000, "novel"), {"novel": 1})
     yield "of a newer node", (PROTOCOL, (1, 0, None, 300, newer, None, "novel"))
     yield from _replies_of_level_2()
+    names = (("old", ()), ("web", ((b"apps/web/", True, "admin", 1_700_000_000_000),)))
+    access = {"required": True, "names": names, "revoked": (_REVOCATION,)}
+    yield "grants and revocations", (PROTOCOL, (1, 0, None, 9, (access,)))
 
 
 def _replies_of_level_2() -> Iterator[tuple[str, Any]]:
