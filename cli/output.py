@@ -22,6 +22,7 @@ from dkv.cli.files import is_output
 
 FORMATS = ("table", "json", "jsonl", "raw")
 _WIDTH_MIN = 16  # cells that the last column of a table keeps on a narrow terminal
+_YEAR_9999_S = 253_402_300_799
 
 Record = dict[str, Any]
 
@@ -44,6 +45,11 @@ def bar(share: float, cells: int) -> str:
 def now_ms() -> int:
     """The present moment as JSON has it: in Unix milliseconds."""
     return time.time_ns() // 1_000_000
+
+
+def moment(unix_ms: int) -> str:
+    """A time in UTC, as in 2026-11-24T09:30:00Z. One beyond the year 9999 is shown as its end."""
+    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(min(unix_ms // 1_000, _YEAR_9999_S)))
 
 
 def counted(count: int, one: str, several: str = "") -> str:

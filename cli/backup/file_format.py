@@ -15,7 +15,7 @@ or left out. The sum of the ids (`row_sum`) shows that the file has the versions
 had at that entry.
 
 A backup with leases has format 3 and is otherwise the same. Older versions refuse it; they would
-restore its leased keys for ever.
+restore its leased keys for ever. For the same reason, one with grants or revocations has format 4.
 
 Format 1, of dkv 0.1, is also read. A record of versions was a msgpack array in which each version
 was packed by itself, and `row_sum` was the sum of the CRC-32 of these. Two fields had other names,
@@ -29,14 +29,17 @@ from typing import IO, Any, NamedTuple, cast
 from zlib import crc32
 
 from dkv.errors import Misconfigured
+from dkv.kv.access import read_access
 from dkv.kv.key_index import is_live
 from dkv.kv.keys import Keys, Unfollowed
+from dkv.kv.reads.backup import ACCESS_LIMIT
 from dkv.kv.store import SUM_MASK
 from dkv.kv.version import VersionTuple, floor_of, link_of, pack_versions, unpack_versions
 from dkv.limits import LEASE_ID_MAX, LEASE_TTL_MS_MAX, MIB, SUB_MAX, ClusterLimits
 from dkv.packing import pack, unpack
 
-FORMAT = 3
+FORMAT = 4
+_WITHOUT_ACCESS = 3
 _WITHOUT_LEASES = 2
 DIGEST_BYTES = 32
 _MAGIC = b"dkv-backup "
@@ -65,7 +68,8 @@ class Origin(NamedTuple):
     `index` and `term` are those of the last entry that the store had applied, `revision` is the
     store's after it. `row_sum` is as in `Meta`. `sessions` is their number; sessions end with their
     cluster and are not saved. `wall` is when the backup began (Unix ms). `leases` has id, TTL in ms
-    and owner of each lease with keys."""
+    and owner of each lease with keys. `access` is the packed record of grants and revocations;
+    empty if the cluster has none."""
 
     cluster: bytes
     index: int
@@ -78,6 +82,12 @@ class Origin(NamedTuple):
     limits: ClusterLimits
     wall: int
     leases: tuple[tuple[int, int, str], ...] = ()
+    access: bytes = b""
+
+    @property
+    def format(self) -> int:
+        """The oldest format whose readers restore all of it."""
+        return FORMAT if self.access else _WITHOUT_ACCESS if self.leases else _WITHOUT_LEASES
 
     def pack(self) -> bytes:
         fields = self._asdict() | {"limits": self.limits._asdict()}
@@ -93,14 +103,15 @@ def origin_of(fields: dict[str, Any], wall: int = 0) -> Origin:
     known: dict[str, Any] = {"wall": wall}
     known |= {name: fields[name] for name in Origin._fields if name in fields}
     limits = _with_new_names(fields["limits"])
-    for name in _LIMITS_OF_FORMAT_1:
+    for name in (*_LIMITS_OF_FORMAT_1, ACCESS_LIMIT):
         limits.pop(name, None)
     known["limits"] = ClusterLimits(**limits)
     known["leases"] = tuple(_lease_of(*lease) for lease in fields.get("leases", ()))
     origin = Origin(**known)
-    for value, kind in zip(origin[:-1], Origin.__annotations__.values(), strict=False):
-        if type(value) is not kind:
+    for value, (name, kind) in zip(origin, Origin.__annotations__.items(), strict=True):
+        if name != "leases" and type(value) is not kind:
             raise TypeError(f"{value!r} is not of type {kind.__name__}")
+    read_access(origin.access)
     return origin
 
 
@@ -133,7 +144,7 @@ class Contents(NamedTuple):
 # -- writing -------------------------------------------------------------------------------------
 def pack_backup(origin: Origin, parts: Iterable[list[VersionTuple]]) -> Iterator[bytes]:
     """Yield the first line of a backup, and then each record. No part may be empty."""
-    start = _MAGIC + b"%d\n" % (FORMAT if origin.leases else _WITHOUT_LEASES)
+    start = _MAGIC + b"%d\n" % origin.format
     head = _pack_record(_HEAD, origin.pack())
     digest, count = blake2b(start + head, digest_size=DIGEST_BYTES), 0
     yield from (start, head)
@@ -268,7 +279,7 @@ def _read_packed_alone(content: bytes) -> tuple[list[VersionTuple], int]:
 
 
 # By format: what reads a record of versions.
-_READERS = {1: _read_packed_alone, _WITHOUT_LEASES: _read_columns, FORMAT: _read_columns}
+_READERS = {1: _read_packed_alone} | dict.fromkeys(range(2, FORMAT + 1), _read_columns)
 
 
 def examine(reader: BackupReader) -> Contents:

@@ -14,6 +14,9 @@ in a range that no other cluster uses. The nonce chooses it when the cluster ope
 Leases begin with their full TTL. The revision jumps ahead, because revisions are fencing tokens,
 and the old cluster may have handed out many after the backup.
 
+Grants and revocations are restored. They hold only from feature level 3 on, so such a directory has
+a format that 0.3 refuses, and no node starts on it while it holds a lower level.
+
 The same restore may be repeated. The file `unfinished` is in the directory while the state is being
 written, so the rest of a killed restore can be deleted safely. A directory that the same restore
 has completed is left as it is.
@@ -28,6 +31,7 @@ from dkv.actors.start_checks import NOTHING
 from dkv.actors.storage.data_dir import DataDirectory, check_vacant, written_in
 from dkv.actors.storage.interfaces import (
     DIRECTORY_FORMAT,
+    FORMAT_WITH_ACCESS,
     HardState,
     LogStore,
     Watermark,
@@ -41,8 +45,9 @@ from dkv.cli.backup.file_format import Contents
 from dkv.errors import Fault
 from dkv.host.files import sync_folder
 from dkv.ids import ClusterSeed, draw_id
+from dkv.kv.access import read_access
 from dkv.kv.leases import LeaseRecord, Leases
-from dkv.kv.records import Records
+from dkv.kv.records import ACCESS, Records
 from dkv.kv.store import STATE_COMMIT_BYTES, Meta, Store
 from dkv.kv.version import VersionTuple, version_bytes
 from dkv.letters.entries import Entry, Position, genesis
@@ -185,6 +190,8 @@ def fill(
     leases = Leases(records)
     for lease, ttl_ms, owner in contents.origin.leases:
         leases.set(lease, LeaseRecord(ttl_ms, contents.tick + ttl_ms, owner))
+    if contents.origin.access:
+        records.changed[ACCESS] = read_access(contents.origin.access)
     meta = _meta(blank.disk, seed, contents)._replace(record_sum=records.checksum())
     store.commit(meta, *records.take_changes())
     store.settle(wait=True)
@@ -224,7 +231,7 @@ def begin_log(
     first = _genesis(seed, contents)
     watermark_store.write(Watermark(*base, base.term, 0))
     hard = HardState(
-        format=DIRECTORY_FORMAT,
+        format=FORMAT_WITH_ACCESS if contents.origin.access else DIRECTORY_FORMAT,
         name=name,
         disk=disk,
         joining=False,

@@ -19,6 +19,7 @@ from typing import IO, Any, NamedTuple
 
 import click
 
+from dkv.cli.access_summary import access_summary
 from dkv.cli.backup.file_format import BackupReader, examine
 from dkv.cli.backup.restore import REVISION_JUMP, clear_if_blank
 from dkv.cli.backup.restore import restore as make_directory
@@ -168,9 +169,10 @@ def restore(
     run prints a salt; give it to the other runs with --salt. Then start all members: the cluster
     serves clients when every member has voted once.
 
-    Keys, values and their revisions are those of the backup. New revisions are a billion higher, so
-    that fencing tokens do not fall. Leases get their full TTL; sessions are not kept. The new
-    cluster never talks to members of the old one. If the command is interrupted, run it again.
+    Keys, values, their revisions, grants and revocations are those of the backup. New revisions are
+    a billion higher, so that fencing tokens do not fall. Leases get their full TTL; sessions are
+    not kept. The new cluster never talks to members of the old one. If the command is interrupted,
+    run it again.
     """
     options = restore_options(given)
     name, folder = options.name, data_dir or Path(f"{options.name}.dkv")
@@ -256,6 +258,12 @@ def make_member(
     if contents.orphans:
         keys = counted(len(contents.orphans), "key")
         click.echo(f"orphans     {keys} outlived a lease under dkv 0.3.0, and will be deleted")
+    summary = access_summary(contents.origin.access)
+    grants, revoked = (
+        counted(summary["grants"], "grant"),
+        counted(summary["revocations"], "revocation"),
+    )
+    click.echo(f"access      {grants}, {revoked}; repeat what was revoked after the backup")
     first = contents.origin.revision + REVISION_JUMP + 1
     click.echo(f"revisions   continue at {first}, so that fencing tokens do not fall")
     click.echo(f"salt        {seed.salt.hex()}")

@@ -5,7 +5,6 @@ The format of a backup is in `dkv.cli.backup.file_format`.
 """
 
 import os
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -13,11 +12,12 @@ from typing import Any
 import click
 from rich.filesize import decimal
 
+from dkv.cli.access_summary import access_summary
 from dkv.cli.backup.file_format import BackupReader, Contents, examine, origin_of, save_backup
 from dkv.cli.backup.rotation import Rotation
 from dkv.cli.ctl.options import Choices, Group
 from dkv.cli.files import is_output, writing
-from dkv.cli.output import Record, beside, counted, emit, note, now_ms
+from dkv.cli.output import Record, beside, counted, emit, moment, note, now_ms
 from dkv.cli.parameter_types import FILE, PLACE
 from dkv.cli.progress import Bar
 from dkv.client import Client
@@ -46,7 +46,7 @@ def snapshot() -> None:
 )
 @click.pass_obj
 def save(run: Choices, file: Path, force: bool, keep: int | None) -> None:
-    """Save all keys, with their history, to FILE. Needs a certificate with the role admin.
+    """Save all keys with their history, and all grants and revocations, to FILE. Needs an admin.
 
     If FILE is -, it goes to standard output. The backup has the data of one moment, even if the
     cluster is written to meanwhile. The file appears only when it is complete and has passed the
@@ -117,7 +117,7 @@ def inspect(run: Choices, file: Path) -> None:
         contents = examine(BackupReader(stream, name_of(file)))
     record = _record(contents)
     width = max(map(len, record))
-    saved = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(record["wall"] // 1_000))
+    saved = moment(record["wall"])
     shown = {"saved" if k == "wall" else k: saved if k == "wall" else v for k, v in record.items()}
     lines = (f"{name.replace('_', ' '):<{width}}  {value}" for name, value in shown.items())
     message = "\n".join((*lines, "\nSound: its hash was verified."))
@@ -136,6 +136,7 @@ def _record(contents: Contents) -> Record:
         "versions": contents.versions,
         "sessions": origin.sessions,
         "leases": len(origin.leases),
+        **access_summary(origin.access),
         "state_hash": f"{origin.state_hash:016x}",
         "wall": origin.wall,
         "bytes": contents.size,

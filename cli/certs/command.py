@@ -1,7 +1,7 @@
 """`dkvctl certs`: make, renew and check keys and certificates.
 
-Everything here is done offline, with the authority's key. What is in a folder of certificates, and
-how it is completed, is in `dkv.cli.certs.folder`.
+Everything but `revoke` is done offline, with the authority's key. What is in a folder of
+certificates, and how it is completed, is in `dkv.cli.certs.folder`.
 """
 
 import sys
@@ -21,6 +21,7 @@ from dkv.cli.certs.folder import (
 )
 from dkv.cli.certs.kubernetes import check_label, client_secret, cluster_secrets, pods
 from dkv.cli.ctl.options import Choices
+from dkv.cli.entry_point import Deferred
 from dkv.cli.files import is_output
 from dkv.cli.parameter_types import FILE, FOLDER
 from dkv.security.bundle import BUNDLE_BYTES_MAX, is_bundle, load_bundle
@@ -62,7 +63,7 @@ _LOCK_AUTHORITY = click.option(
 
 @click.group()
 def certs() -> None:
-    """Make, renew and check certificates and keys.
+    """Make, renew, check and revoke certificates and keys.
 
     An authority signs the certificates of all nodes and clients of a cluster. Its key, the file
     authority.key, stays on the machine where you run these commands.
@@ -246,9 +247,9 @@ def client(
 def renew(names: tuple[str, ...], folder: Path, days: int | None, new_key: bool) -> None:
     """Renew the certificates with these names, or all that end within 30 days.
 
-    The keys stay the same. Copy each new .cert file over the old one wherever it is used, and the
-    file `trust` too if `server` was renewed. Running nodes and clients notice the new files.
-    A bundle is written anew by the `dkvctl certs client` command that made it.
+    The keys stay the same, unless they were revoked. Copy each new .cert file over the old one
+    wherever it is used, and the file `trust` too if `server` was renewed. Running nodes and clients
+    notice the new files. A bundle is written anew by the `dkvctl certs client` that made it.
     """
     if new_key and not names:
         raise click.UsageError("--new-key needs the names of the certificates to replace")
@@ -258,6 +259,11 @@ def renew(names: tuple[str, ...], folder: Path, days: int | None, new_key: bool)
         for certificate in made.named(names) if names else made.expiring():
             name, role = certificate.name, certificate.role
             _show(made, made.rekey(name) if new_key else made.certify(name, role, days, renew=True))
+
+
+certs.add_command(
+    Deferred("revoke", "Revoke the certificates of a client.", "dkv.cli.certs.revoke_command")
+)
 
 
 @certs.command()

@@ -4,13 +4,15 @@
     trust           public: every node and client needs it
     server.*        the pair that all nodes show to clients
     NAME.key        secret, NAME.cert public: the pair of a node or a client
+    revoked         public: what `dkvctl certs revoke` has revoked, one line each
 
 What is missing is decided from the files alone. Each step writes last the file that shows that it
 is done (`trust` after authority.key, NAME.cert after NAME.key), and every step may be repeated. So
 the next run completes one that was interrupted.
 
 A key is never overwritten. A certificate that expires is renewed for the same key, so the owner of
-the key only needs the new certificate.
+the key only needs the new certificate. A revoked key is never certified again: its pair is renamed,
+and a new one is made.
 """
 
 import fcntl
@@ -29,6 +31,7 @@ from dkv.cli.certs.authority import (
     create_authority,
     load_authority,
 )
+from dkv.cli.certs.revoked_file import Revoked, add_revoked, read_revoked
 from dkv.cli.certs.writing import draw_curve_pair, replace_file, write_secret
 from dkv.ids import check_name
 from dkv.security.certificate import Certificate, read_certificate
@@ -155,7 +158,7 @@ class Folder:
         renew: bool = False,
     ) -> Made:
         """Make a key and its certificate, or complete the pair. A certificate that expires soon is
-        renewed; with `renew`, in any case.
+        renewed; with `renew`, in any case. A revoked pair is replaced.
 
         A certificate is valid for `days`. The default is a year, and for a renewed one the validity
         of the old one. Raises `CertificateError`."""
@@ -163,6 +166,9 @@ class Folder:
         old = self._certificate(name)
         if old is not None:
             self._check(old, name, role)
+            if any(each.covers(old) for each in read_revoked(self.path)):
+                made = self._replace(old, days, new_passphrase)
+                return made._replace(news=f"was revoked; {made.news}")
             if renew or (self._ends_soon(old) and self._may_sign(old, self._cert(name))):
                 renewed = self._sign(name, role, old.curve_key, days or _days(old))
                 return Made(renewed, "renewed, for the same key")
@@ -181,23 +187,37 @@ class Folder:
     def rekey(self, name: str) -> Made:
         """Make a new key and its certificate. The old pair is renamed to NAME-SERIAL.*."""
         (old,) = self.named([name])
+        return self._replace(old, None, lambda: None)
+
+    def _replace(
+        self, old: Certificate, days: int | None, new_passphrase: Callable[[], str | None]
+    ) -> Made:
+        name = old.name
         self._open_authority()
         if self._cert(name).exists():
             self._cert(name).rename(self._cert(f"{name}-{old.serial}"))
         # `certify` renames the old key too, also after an interruption: _key_without_certificate.
-        made = self.certify(name, old.role, _days(old))
+        made = self.certify(name, old.role, days or _days(old), new_passphrase)
         return made._replace(news=f"made, with a new key (the old pair is {name}-{old.serial}.*)")
 
+    def revoke(self, revoked: Iterable[Revoked]) -> None:
+        """Note revocations, so that their keys are never certified again."""
+        add_revoked(self.path, revoked)
+
+    def newest(self, name: str) -> Certificate | None:
+        """Return the newest certificate of a name, also if its file was renamed by `rekey`."""
+        return max((c for c in self._all() if c.name == name), key=lambda c: c.serial, default=None)
+
     def named(self, names: Iterable[str]) -> list[Certificate]:
-        """Return the newest certificate of each name, also if its file was renamed by `rekey`."""
+        """Return the `newest` certificate of each name. Raises `CertificateError` for none."""
         found = []
         for name in names:
-            known = [c for c in self._all() if c.name == name]
-            if not known:
+            newest = self.newest(name)
+            if newest is None:
                 raise CertificateError(
                     f"{self._cert(name)} does not exist, or is not a certificate"
                 )
-            found.append(max(known, key=lambda c: c.serial))
+            found.append(newest)
         return found
 
     def expiring(self) -> list[Certificate]:
@@ -208,7 +228,8 @@ class Folder:
     def _sign(self, name: str, role: str, key: bytes, days: int) -> Certificate:
         """Sign a certificate and write it. A server's certificate is added to `trust` first,
         because clients must know it before nodes use it."""
-        last = max((c.serial for c in self._all() if c.name == name), default=0)
+        known: list[Certificate | Revoked] = [*self._all(), *read_revoked(self.path)]
+        last = max((each.serial for each in known if each.name == name), default=0)
         now_ms = max(self._now_ms, last + 1)  # a higher serial wins, even if the clock went back
         certificate = self._open_authority().certify(name, key, role, now_ms, days)
         if role == SERVER:
@@ -234,8 +255,8 @@ class Folder:
             )
 
     def _key_without_certificate(self, name: str) -> bytes | None:
-        """Return the public key of NAME.key, or None if a new key is needed. A damaged key file, or
-        one that `rekey` has replaced, is renamed."""
+        """Return the public key of NAME.key, or None if a new key is needed. A key file is renamed
+        if it is damaged or revoked, or if `rekey` has replaced it."""
         path = self.path / f"{name}.key"
         if path.exists() and _is_damaged(path, KIND):
             _set_aside(path)
@@ -245,6 +266,10 @@ class Folder:
         for old in self._all():
             if old.name == name and old.curve_key == public:  # `rekey` was interrupted
                 path.rename(self.path / f"{name}-{old.serial}.key")
+                return None
+        for revoked in read_revoked(self.path):
+            if revoked.key == public:  # its certificate was deleted
+                path.rename(self.path / f"{name}-{revoked.serial}.key")
                 return None
         return public
 

@@ -104,7 +104,8 @@ for deferred in (
     Deferred("top", "Show the load of every node, live.", "dkv.cli.ctl.commands.top"),
     Deferred("compact", "Delete old versions of keys.", "dkv.cli.ctl.commands.space"),
     Deferred("df", "Show how much space keys take.", "dkv.cli.ctl.commands.space"),
-    Deferred("certs", "Make and check certificates and keys.", "dkv.cli.certs.command"),
+    Deferred("access", "Say who may read and write which keys.", "dkv.cli.ctl.commands.access"),
+    Deferred("certs", "Make, check and revoke certificates and keys.", "dkv.cli.certs.command"),
     Deferred("context", "Save clusters by name, and choose one.", "dkv.cli.ctl.commands.context"),
     Deferred(
         "check",

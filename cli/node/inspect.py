@@ -21,10 +21,11 @@ from dkv.actors.storage.data_dir import open_state
 from dkv.actors.storage.interfaces import HardState
 from dkv.actors.storage.log_db import SqliteLogStore
 from dkv.actors.storage.watermark import FileWatermarkStore
+from dkv.cli.access_summary import access_summary
 from dkv.cli.parameter_types import FOLDER
 from dkv.errors import ExitCode, Fault, Misconfigured
 from dkv.kv.incarnation import Incarnation
-from dkv.kv.records import NONCE, Records
+from dkv.kv.records import ACCESS, NONCE, Records
 from dkv.kv.store import Store
 
 _FILES = ("log.db*", "state*.db", "state*.db-wal", "watermark")  # state.N.db: of a snapshot
@@ -136,6 +137,7 @@ def _read(folder: Path, log_store: SqliteLogStore, report: dict[str, Any]) -> No
         "revision": meta.revision,
         "compacted": meta.compacted,
         "state_hash": f"{meta.state_hash & (2**64 - 1):016x}",
+        **access_summary(dict(store.sessions()).get(ACCESS, b"")),
     }
     report |= _cluster_of(start_checks.examine(log_store, watermark_store, meta), store)
     if meta.diverged:

@@ -41,7 +41,18 @@ the event loop share messages automatically. `Rejected` means that the call had 
 from typing import TYPE_CHECKING
 
 from dkv.client.pipeline import PendingResult, Pipeline
-from dkv.client.results import Deleted, Event, Item, LeaseInfo, Page, SpaceRow, Written
+from dkv.client.results import (
+    AccessList,
+    Deleted,
+    Event,
+    Grant,
+    Item,
+    LeaseInfo,
+    Page,
+    Revocation,
+    SpaceRow,
+    Written,
+)
 from dkv.client.sync_client import Client
 from dkv.client.sync_wrappers import Election, Lease, Lock, Watch
 from dkv.client.txn import Compare, Do, If, Outcome
@@ -68,6 +79,7 @@ if TYPE_CHECKING:
     from dkv.client.watch import AsyncWatch
 
 __all__ = [
+    "AccessList",
     "AsyncClient",
     "AsyncElection",
     "AsyncLease",
@@ -85,6 +97,7 @@ __all__ = [
     "Do",
     "Election",
     "Event",
+    "Grant",
     "If",
     "Invalid",
     "Item",
@@ -99,6 +112,7 @@ __all__ = [
     "Pipeline",
     "Rejected",
     "RequestError",
+    "Revocation",
     "SpaceRow",
     "Unavailable",
     "Uncertain",

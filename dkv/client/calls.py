@@ -4,18 +4,31 @@
 elsewhere.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from numbers import Real
 from typing import Any, Generic, NamedTuple, Protocol, TypedDict, TypeVar
 
-from dkv.client.grouping import ALONE, Answer
-from dkv.client.results import Deleted, Event, Item, LeaseInfo, Page, SpaceRow, Written, event_of
+from dkv.client.grouping import ACCESS, ALONE, Answer
+from dkv.client.results import (
+    AccessList,
+    Deleted,
+    Event,
+    Grant,
+    Item,
+    LeaseInfo,
+    Page,
+    Revocation,
+    SpaceRow,
+    Written,
+    event_of,
+)
 from dkv.errors import Code, ConditionFailed, Invalid
 from dkv.limits import LEASE_TTL_MS_MAX, MS, TXN_KEYS_MAX
 from dkv.wire.frames import Op
 from dkv.wire.operations import TABLE, end_of_prefix, operation
 
 Key = str | bytes
+Prefixes = Key | Iterable[Key]  # one, or several
 T = TypeVar("T")
 Part = tuple[list[T], bytes]  # of a long answer, with the token for the next; b"": it was the last
 LINEARIZABLE = "linearizable"
@@ -241,6 +254,30 @@ def space(prefix: Key, depth: int, level: str, token: bytes) -> CallSpec[Part[Sp
 def _part_of(read: Callable[[Any], T]) -> Callable[[Answer], Part[T]]:
     """Return a function that reads a result of elements and a token; `read` reads an element."""
     return lambda answer: ([read(element) for element in answer[0][0]], answer[0][1])
+
+
+# -- access --------------------------------------------------------------------------------------
+def access(level: str) -> CallSpec[AccessList]:
+    return CallSpec(("access", may_be_old(level)), _access_list)
+
+
+def _access_list(answer: Answer) -> AccessList:
+    facts = answer[0]
+    names = {row[0]: tuple(Grant(*each[:4]) for each in row[1]) for row in facts["names"]}
+    return AccessList(facts["required"], names, tuple(Revocation(*x[:6]) for x in facts["revoked"]))
+
+
+def change_access(op: str, *values: Any) -> CallSpec[bool]:
+    return CallSpec((op, *values), _result, kind=ACCESS)
+
+
+def change_grants(op: str, name: str, read: Prefixes, write: Prefixes) -> list[CallSpec[bool]]:
+    """One call for each prefix."""
+    return [
+        change_access(op, name, as_bytes(prefix), is_write)
+        for is_write, given in ((False, read), (True, write))
+        for prefix in ([given] if isinstance(given, str | bytes) else given)
+    ]
 
 
 # -- the cluster ---------------------------------------------------------------------------------

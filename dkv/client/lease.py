@@ -15,7 +15,7 @@ from dkv.client import calls
 from dkv.client.loop_client import LoopClient
 from dkv.client.txn import Do, Outcome, draw_lease
 from dkv.client.watch import RETRY_S
-from dkv.errors import LeaseLost, RequestError
+from dkv.errors import Code, LeaseLost, RequestError
 
 _TRUSTED = 0.9
 _RENEWALS = 3  # per TTL
@@ -160,6 +160,8 @@ class AsyncLease:
                     self._sent = sent
             except RequestError as error:
                 self._why_not = f"it was not renewed in time ({error})"
+                if error.code is Code.DENIED:
+                    self._lose(f"its renewal was denied ({error})")
 
     async def _count_down(self) -> None:
         while left := self.left:

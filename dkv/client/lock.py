@@ -207,8 +207,10 @@ class _Contender:
 
     # -- holding ---------------------------------------------------------------------------------
     async def _guard(self, lease: AsyncLease, place: QueuePlace) -> None:
-        """Give up when the key leaves the queue, for example by an operator's delete or put."""
+        """Give up when the key leaves the queue, for example by an operator's delete or put; or
+        when this client may no longer read the key, because it would not notice that."""
         await asyncio.sleep(_GUARD_S)
+        why = _OUT_OF_QUEUE
         with suppress(LeaseLost):
             while True:
                 try:
@@ -217,9 +219,12 @@ class _Contender:
                         break
                     async with self._turn:
                         await self._read_queue(own=place)
-                except RequestError:
+                except RequestError as error:
+                    if error.code is Code.DENIED:
+                        why = str(error)
+                        break
                     await asyncio.sleep(_GUARD_S)
-        lease._lose(_OUT_OF_QUEUE)
+        lease._lose(why)
         lease._end()  # so that no put brings the key back into the queue
 
     def _lose(self, lease: AsyncLease) -> None:

@@ -13,7 +13,7 @@ collected and closed.
 
 import asyncio
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
@@ -64,6 +64,9 @@ class LoopClient(AsyncMethods):
             self._engine.cancel(call)
             self._flush_soon()  # a poll is withdrawn
             raise
+
+    async def _do_together(self, requests: Sequence[CallSpec[T]]) -> Sequence[T]:
+        return await asyncio.gather(*map(self._do, requests))
 
     def _clean_up(self, request: CallSpec[Any]) -> asyncio.Future[Answer]:
         """Begin a call that belongs to no task, so that no cancellation withdraws it. Wait for it

@@ -78,6 +78,38 @@ class SpaceRow(NamedTuple):
     history_bytes: int
 
 
+class Grant(NamedTuple):
+    """The right to read the keys with a prefix (b"": all keys); with `write`, also to change them.
+    `author` is the admin who gave it, and `wall` the time (Unix ms)."""
+
+    prefix: bytes
+    write: bool
+    author: str
+    wall: int
+
+
+class Revocation(NamedTuple):
+    """It covers the certificates of `name` whose serial is at most `serial`, and all certificates
+    of the public `key`, unless that is empty. It is kept at least until `until` (Unix seconds).
+    `author` and `wall` are as in `Grant`."""
+
+    name: str
+    serial: int
+    until: int
+    key: bytes
+    author: str
+    wall: int
+
+
+class AccessList(NamedTuple):
+    """Who may do what. Each of `names` has only its grants, even if there are none. Any other name
+    has what its role gives; if grants are `required`, nothing. Admins are never restricted."""
+
+    required: bool
+    names: dict[str, tuple[Grant, ...]]
+    revoked: tuple[Revocation, ...]
+
+
 class Event(NamedTuple):
     """One change of a key, from a watch or from its history. `kind` is one of
 

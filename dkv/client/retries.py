@@ -505,7 +505,7 @@ class Core:
             if others and group.only is None:  # this node's clock may be wrong
                 self._make_ready(group)
             else:
-                self._end_all(group, lambda: read_error(refusal))
+                self._end_all(group, partial(self._error_of, group, refusal))
 
     def renew_certificate(self) -> bool:
         """Read the certificate files again. Returns whether there is another certificate, which is

@@ -3,7 +3,7 @@
 The methods for keys, transactions, history and the cluster are defined in `async_methods.py`.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from copy import copy
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
@@ -182,6 +182,11 @@ class Client(SyncMethods):
 
     def _do(self, request: CallSpec[T]) -> T:
         return request.read(self._driver.do(request, self.timeout))
+
+    def _do_together(self, requests: Sequence[CallSpec[T]]) -> Sequence[T]:
+        with self.pipeline() as many:
+            pending = [many._start(request) for request in requests]
+        return [each.result() for each in pending]
 
     def _begin(self, request: CallSpec[Any], done: Done) -> int:
         return self._driver.begin(request, self.timeout, done)

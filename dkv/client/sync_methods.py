@@ -5,7 +5,7 @@
 import operator
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Iterator, Callable, Iterable
+from collections.abc import Iterator, Callable, Iterable, Sequence
 from functools import partial
 from random import Random, SystemRandom
 from typing import Any, TypeVar, Unpack
@@ -19,11 +19,22 @@ from dkv.client.calls import (
     ListOptions,
     PageOptions,
     Part,
+    Prefixes,
     as_bytes,
 )
-from dkv.client.results import Deleted, Difference, Event, Item, LeaseInfo, Page, SpaceRow, Written
+from dkv.client.results import (
+    AccessList,
+    Deleted,
+    Difference,
+    Event,
+    Item,
+    LeaseInfo,
+    Page,
+    SpaceRow,
+    Written,
+)
 from dkv.client.txn import Compare, Do, Outcome
-from dkv.errors import Code, ConditionFailed
+from dkv.errors import Code, ConditionFailed, Invalid
 from dkv.limits import TXN_KEYS_MAX
 from dkv.wire.operations import end_of_prefix
 
@@ -31,7 +42,7 @@ T = TypeVar("T")
 
 
 class SyncMethods(ABC):
-    """Keys, transactions, history, leases by id and the cluster. A subclass makes the calls."""
+    """Keys, transactions, history, leases, access and the cluster. A subclass makes the calls."""
 
     timeout: float
     read_level: str
@@ -278,6 +289,52 @@ class SyncMethods(ABC):
             totals[row.name] = SpaceRow(row.name, *map(operator.add, before[1:], row[1:]))
         return tuple(sorted(totals.values()))
 
+    # -- access ----------------------------------------------------------------------------------
+    def access(self, *, level: str | None = None) -> AccessList:
+        """Return the grants and revocations: all for an admin, else those of the own name."""
+        return self._do(calls.access(level or self.read_level))
+
+    def access_grant(self, name: str, *, read: Prefixes = (), write: Prefixes = ()) -> bool:
+        """Let a certificate name read, or read and write, the keys with these prefixes ("": all
+        keys). From its first grant on, the name has only its grants. Up to 256 prefixes, or 64 KiB,
+        take effect at the same moment.
+
+        Like all changes of access, it needs the role admin, and returns whether anything changed.
+        Raises `Invalid` without a prefix, or if the cluster's grants would become too large."""
+        changes = calls.change_grants("access_grant", name, read, write)
+        if not changes:
+            raise Invalid(Code.BAD_REQUEST, "a grant needs a prefix in `read` or `write`")
+        return any(self._do_together(changes))
+
+    def access_remove(
+        self, name: str, *, read: Prefixes | None = None, write: Prefixes | None = None
+    ) -> bool:
+        """Remove exactly these grants of a name; without `read` and `write`, all. A name whose last
+        grant is removed may do nothing."""
+        if read is None and write is None:
+            return self._do(calls.change_access("access_remove", name))
+        read, write = (() if given is None else given for given in (read, write))
+        return any(self._do_together(calls.change_grants("access_remove", name, read, write)))
+
+    def access_forget(self, name: str) -> bool:
+        """Remove a name and its grants. It has what its role gives again, unless grants are
+        required. Its revocations stay."""
+        return self._do(calls.change_access("access_forget", name))
+
+    def access_require(self, on: bool) -> bool:
+        """Set whether a name without grants has nothing (True), or what its role gives."""
+        return self._do(calls.change_access("access_require", on))
+
+    def access_revoke(
+        self, name: str, *, serial: int, until: int, key: bytes | None = None
+    ) -> bool:
+        """Revoke the certificates of a name that were made up to `serial` (Unix ms), and all
+        certificates of a public `key` (32 bytes). They must all have ended at `until` (Unix
+        seconds). This cannot be undone.
+
+        Prefer `dkvctl certs revoke`: it also keeps the authority from renewing the key."""
+        return self._do(calls.change_access("access_revoke", name, serial, until, key))
+
     # -- the cluster -----------------------------------------------------------------------------
     def members(self) -> dict[str, Any]:
         """Return the members, leader, term and limits, as the node that answers knows them."""
@@ -336,6 +393,10 @@ class SyncMethods(ABC):
                 yield element
             if not token:
                 return
+
+    def _do_together(self, requests: Sequence[CallSpec[T]]) -> Sequence[T]:
+        """Make several calls, and return their results. A subclass lets them share a message."""
+        return [self._do(request) for request in requests]
 
     @abstractmethod
     def _do(self, request: CallSpec[T]) -> T:

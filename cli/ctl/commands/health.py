@@ -21,7 +21,7 @@ from dkv.cli.ctl.node_set import client_address, out_of_reach
 from dkv.cli.ctl.options import Choices, SharedOptions
 from dkv.cli.exit_codes import Ended, Exit
 from dkv.cli.output import emit
-from dkv.client import Client, RequestError
+from dkv.client import Client, Denied, RequestError
 
 _TIMEOUT_S = 2.0  # for each node's own status
 
@@ -80,7 +80,10 @@ def _live(kv: Client) -> tuple[str, dict[str, Any], list[str]]:
 
 
 def _ready(kv: Client) -> tuple[str, dict[str, Any], list[str]]:
-    kv.get(b"health", level="linearizable")
+    try:
+        kv.get(b"health", level="linearizable")
+    except Denied:
+        kv.access(level="linearizable")  # a name with grants may read these, but not any key
     return "it serves", {"ready": True}, []
 
 

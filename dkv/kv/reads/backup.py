@@ -18,7 +18,12 @@ from dkv.kv.steps import TURN_WORK_US
 from dkv.kv.store import SUM_MASK
 from dkv.kv.version import floor_of, last_id_of
 from dkv.letters.messages import CHUNK_BYTES
+from dkv.limits import GRANT_BYTES_MAX
 from dkv.wire.operations import Malformed
+
+# dkvctl 0.3 ignores unknown fields, and would save a backup without its grants and revocations. But
+# it fails at an unknown limit.
+ACCESS_LIMIT = "grant_bytes_max"
 
 
 def backup_part(state: State, fields: dict[str, Any]) -> bytes:
@@ -42,6 +47,7 @@ def backup_part(state: State, fields: dict[str, Any]) -> bytes:
 
 def facts_of(state: State) -> dict[str, Any]:
     """Return the fields of a backup's `Origin`, except `wall`, for the state as it is now."""
+    access = state.records.get(ACCESS)
     return {
         "cluster": state.incarnation.cluster,
         "index": state.applied,
@@ -51,8 +57,8 @@ def facts_of(state: State) -> dict[str, Any]:
         "row_sum": state.row_sum & SUM_MASK,
         "state_hash": state.state_hash & SUM_MASK,
         "sessions": len(state.sessions),
-        "limits": state.limits._asdict(),
-        "access": state.records.get(ACCESS),
+        "limits": state.limits._asdict() | ({ACCESS_LIMIT: GRANT_BYTES_MAX} if access else {}),
+        "access": access,
         "leases": [
             (lease, record.ttl_ms, record.owner)
             for lease, record in sorted(state.leases.by_id.items())

@@ -253,7 +253,7 @@ def test_a_damaged_hard_state_is_a_storage_fault(file: Path, statement: str) -> 
 
 @pytest.mark.parametrize(
     ("step", "code", "advice"),
-    [(-1, ExitCode.WRONG_DIRECTORY, "dkv restore"), (1, ExitCode.NEWER_NEEDED, "install")],
+    [(-1, ExitCode.WRONG_DIRECTORY, "dkv restore"), (2, ExitCode.NEWER_NEEDED, "install")],
 )
 def test_another_format_is_refused_with_advice(
     tmp_path: Path, step: int, code: ExitCode, advice: str

@@ -128,8 +128,8 @@ def test_a_file_that_is_no_backup_is_called_so(data: bytes) -> None:
 
 
 def test_a_newer_format_is_called_so() -> None:
-    newer = SAVED.replace(b"dkv-backup 2\n", b"dkv-backup 4\n")
-    with pytest.raises(BackupError, match=r"has format 4, and this version of dkv reads up to 3"):
+    newer = SAVED.replace(b"dkv-backup 2\n", b"dkv-backup 5\n")
+    with pytest.raises(BackupError, match=r"has format 5, and this version of dkv reads up to 4"):
         read(newer)
 
 

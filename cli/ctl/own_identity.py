@@ -1,0 +1,37 @@
+"""Whose certificate this run of `dkvctl` presents, for commands whose answer depends on it."""
+
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from dkv.security.armor import unarmored
+from dkv.security.certificate import LABEL, Certificate, open_certificate
+from dkv.security.errors import CertificateError
+from dkv.security.files import read_file
+from dkv.security.trust_file import load_trust
+
+_BYTES_MAX = 64 * 1024
+
+
+class OwnIdentity(NamedTuple):
+    """The caller's certificate, and the public key of the cluster's authority."""
+
+    certificate: Certificate
+    authority: bytes
+
+
+def own_identity(options: dict[str, Any]) -> OwnIdentity | None:
+    """Return the identity in the options of a `Client`; None if it has no certificate."""
+    if options.get("insecure"):
+        return None
+    cert, trust = (Path(options.get("bundle") or options[name]) for name in ("cert", "cacert"))
+    authority = load_trust(trust).authority
+    return OwnIdentity(certificate_in(cert, authority), authority)
+
+
+def certificate_in(path: Path, authority: bytes) -> Certificate:
+    """Return the certificate in a file, or the client's in a bundle, whatever its dates. Raises
+    `CertificateError` unless this authority has signed it."""
+    blobs = unarmored(LABEL, read_file(path, bytes_max=_BYTES_MAX), str(path))
+    if not blobs:
+        raise CertificateError(f"{path} is neither a certificate nor a bundle")
+    return open_certificate(blobs[0], authority, str(path))
