@@ -86,18 +86,23 @@ async def serve(kv: AsyncClient, lines: asyncio.StreamReader, timeout_s: float) 
 
 async def main() -> None:
     env = os.environ
-    say({"ready": "dkv for Python", "outstanding": 2_000, "lacks": ["sessionless"]})
+    say({"ready": "dkv for Python", "outstanding": 2_000, "lacks": ["sessionless"], "bundle": True})
     loop = asyncio.get_running_loop()
     lines = asyncio.StreamReader(limit=1 << 26)
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
-    names = {"cert": "DKV_CERTIFICATE", "key": "DKV_KEY", "cacert": "DKV_TRUST"}
+    names = {
+        "cert": "DKV_CERTIFICATE",
+        "key": "DKV_KEY",
+        "cacert": "DKV_TRUST",
+        "bundle": "DKV_BUNDLE",
+    }
     files: dict[str, Any] = {
         name: env[variable] for name, variable in names.items() if variable in env
     }
     timeout_s = int(env["DKV_TIMEOUT_MS"]) / 1_000
     try:
         insecure = env.get("DKV_INSECURE") == "1"
-        kv = AsyncClient(env["DKV_ENDPOINTS"].split(","), insecure=insecure, **files)
+        kv = AsyncClient(env.get("DKV_ENDPOINTS"), insecure=insecure, **files)
     except DkvError as error:
         while text := await lines.readline():
             say({"n": json.loads(text)["n"], **failed(error)})
