@@ -6,26 +6,28 @@ from dkv.cli.certs.writing import replace_file
 from dkv.cli.files import is_stream
 from dkv.client.target import Named, authority_of, find_target, parse_endpoints
 from dkv.errors import Misconfigured
-from dkv.security.bundle import Bundle, bundle_text, load_bundle
-from dkv.security.certificate import Certificate
-from dkv.security.errors import CertificateError, Damaged
+from dkv.security.bundle import BUNDLE_BYTES_MAX, Bundle, bundle_text, is_bundle, load_bundle
+from dkv.security.certificate import CLIENT_ROLES
+from dkv.security.errors import CertificateError
 from dkv.security.files import read_file
+from dkv.security.identity import load_certificate
 from dkv.security.trust_file import Trust, load_trust
 
 
-def write_bundle(path: Path, folder: Path, certificate: Certificate, typed: Named) -> str:
+def write_bundle(path: Path, folder: Path, name: str, typed: Named) -> str:
     """Write the bundle of a client in the folder, or replace an older one of that client. Returns
     in words what was done, and what is in it. Raises `Misconfigured`."""
-    trust, key = load_trust(folder / "trust"), folder / f"{certificate.name}.key"
+    trust, key = load_trust(folder / "trust"), folder / f"{name}.key"
     if not trust.server_certificates:
         message = f"{folder / 'trust'} names no server yet"
         raise CertificateError(f"{message}: type `dkvctl certs server --dir {folder}` first")
     if not key.exists():
         raise CertificateError(
             f"{key} does not exist, and a bundle contains the key: bring it back, or make a new "
-            f"one with `dkvctl certs renew --new-key {certificate.name}`"
+            f"one with `dkvctl certs renew --new-key {name}`"
         )
-    old = _older(path, certificate.name, trust)
+    certificate = load_certificate(folder / f"{name}.cert", trust, None, CLIENT_ROLES)
+    old = _older(path, name, trust)
     endpoints, words = _endpoints(typed, old, trust)
     text = bundle_text(certificate, read_file(key, private=True), trust, endpoints)
     if old is not None and old.text == text:
@@ -41,10 +43,9 @@ def _older(path: Path, name: str, trust: Trust) -> Bundle | None:
     if is_stream(path) or not path.is_file():
         return None
     advice = "give another name, or move it away"
-    try:
-        old = load_bundle(path)
-    except Damaged as error:
-        raise CertificateError(f"{path} exists already, and is not a bundle: {advice}") from error
+    if not is_bundle(read_file(path, bytes_max=BUNDLE_BYTES_MAX)):
+        raise CertificateError(f"{path} exists already, and is not a bundle: {advice}")
+    old = load_bundle(path)
     if old.trust.authority != trust.authority:
         raise CertificateError(f"{path} is a bundle of another cluster: {advice}")
     if old.certificate.name != name:

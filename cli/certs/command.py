@@ -233,7 +233,7 @@ def client(
 
             typed = click.get_current_context().ensure_object(Choices).typed()
             typed = typed._replace(endpoint=endpoints or typed.endpoint)
-            news = write_bundle(bundle, folder, pair.certificate, typed)
+            news = write_bundle(bundle, folder, name, typed)
             click.echo(f"{bundle}  {news}", err=is_piped)
 
 

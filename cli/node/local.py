@@ -19,11 +19,13 @@ from typing import Any
 import click
 
 from dkv.actors.reminder import Reminder
+from dkv.cli.certs.bundle import write_bundle
 from dkv.cli.certs.command import complete_certificates
 from dkv.cli.ctl.contexts import offer_context
 from dkv.cli.parameter_types import FOLDER, WORD
 from dkv.client import Client
 from dkv.client.contexts import Context
+from dkv.client.target import Named
 from dkv.errors import DkvError, ExitCode, Fault
 from dkv.ids import check_name
 from dkv.security.errors import CertificateError
@@ -215,6 +217,11 @@ class _Cluster:
         except DkvError as error:
             self._explain(error)
             return False
+        certs = self._folder / "certs"
+        try:
+            write_bundle(certs / "admin.dkvkey", certs, "admin", Named(context.endpoints))
+        except DkvError as error:
+            click.echo(f"The admin's bundle was not written: {error}")
         options, remark = offer_context(context)
         click.echo(_welcome(self._nodes, self._clients, self._folder, options))
         if remark:

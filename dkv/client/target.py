@@ -69,6 +69,8 @@ def find_target(typed: Named = _NOTHING, lasting: Callable[[str], str] = str) ->
 def find_for_client() -> Context:
     """Return what a client without arguments uses. Raises `Misconfigured` if it is incomplete."""
     found = find_target()
+    if found.bundle and not found.endpoints:
+        raise Misconfigured(f"{found.bundle} names no node: set DKVCTL_ENDPOINT to HOST:PORT")
     if not found.endpoints:
         raise Misconfigured(
             'no cluster is named: give bundle="FILE", or endpoints and certificates; or set '

@@ -12,8 +12,10 @@ from pathlib import Path
 import pytest
 
 from dkv.cli.certs.authority import DAY_S, load_authority
+from dkv.cli.certs.bundle import write_bundle
 from dkv.cli.certs.writing import draw_curve_pair, replace_file, write_secret
 from dkv.client import Client
+from dkv.client.target import Named
 from dkv.errors import DkvError
 from dkv.security.identity import KIND
 from dkv.security.secrets import curve_pair, read_secret
@@ -148,6 +150,34 @@ def test_a_program_that_outlives_its_certificate_goes_on_after_a_renewal(
         item = kv.get("k")
         assert item is not None
         assert item.value == b"after"
+
+
+def test_a_program_goes_on_when_its_expired_bundle_is_written_anew(
+    single: Cluster, tmp_path: Path
+) -> None:
+    certs, bundle = tmp_path / "certs", tmp_path / "app.dkvkey"
+    shutil.copytree(single.folder / "certs", certs)
+    certify(certs, "writer", "writer", time.time() + 2)
+    write_bundle(bundle, certs, "writer", Named(tuple(single.endpoints())))
+    with Client(bundle=bundle, timeout=PATIENCE_S) as kv:
+        kv.put("k", "before")
+        wait_until(lambda: refuses(single, {"bundle": bundle}), "the certificate has expired")
+        with pytest.raises(DkvError, match="expired"):
+            wait_until(lambda: kv.get("k") is None, "the node refuses the certificate")
+        assert "rewritten" in run(f"dkvctl certs client writer --bundle {bundle}", tmp_path).stdout
+        kv.put("k", "after")
+
+
+def test_commands_with_connections_of_their_own_take_a_bundle(
+    single: Cluster, tmp_path: Path
+) -> None:
+    make = (
+        f"dkvctl certs client admin --role admin --dir {single.folder / 'certs'} --bundle - "
+        f"--endpoint {single.endpoints()[0]}"
+    )
+    for command in ("bench put --duration 0.2 --warmup 0", "check hash", "lock a -- true"):
+        done = run(f"{make} | dkvctl --bundle - {command}", tmp_path)
+        assert done.returncode == 0, done.stderr
 
 
 def test_a_program_learns_a_new_server_key_from_its_trust_file(

@@ -1,5 +1,6 @@
 """The programs in docs/ do what their pages say, on three real nodes."""
 
+import os
 import re
 import sys
 from collections.abc import Iterator
@@ -20,22 +21,30 @@ class Reader(ExitStack):
 
     def __init__(self, nodes: Cluster, folder: Path) -> None:
         super().__init__()
-        self._nodes, self._folder, self.unused = nodes, folder, set[str]()
+        self._folder, self.unused = folder, set[str]()
         self.kv: Client = self.enter_context(nodes.client(timeout=30))
         self.kv.delete_prefix("")
-        (folder / ".local").mkdir()
-        (folder / ".local/certs").symlink_to(Path(nodes.client_options()["cert"]).parent)
+        files = nodes.client_options()
+        self._environment = {k: v for k, v in os.environ.items() if not k.startswith("DKV")} | {
+            "DKVCTL_ENDPOINT": ",".join(nodes.endpoints()),
+            **{f"DKVCTL_{name.upper()}": str(path) for name, path in files.items()},
+        }
 
     def save(self, page: str) -> None:
-        endpoints = ",".join(self._nodes.endpoints())
         for text in re.findall(r"```python\n(.*?)```", (DOCS / page).read_text(), re.DOTALL):
             name = text.split()[1]
-            (self._folder / name).write_text(re.sub(r'127\.0\.0\.1:3000[^"]*', endpoints, text))
-            self.unused |= {name} - {"connect.py"}
+            (self._folder / name).write_text(text)
+            self.unused.add(name)
 
     def start(self, *words: str) -> Popen[str]:
         self.unused -= {*words}
-        process = Popen((sys.executable, *words), cwd=self._folder, stdout=PIPE, text=True)
+        process = Popen(
+            (sys.executable, *words),
+            cwd=self._folder,
+            env=self._environment,
+            stdout=PIPE,
+            text=True,
+        )
         self.callback(self.enter_context(process).kill)
         return process
 

@@ -19,6 +19,7 @@ from dkv.errors import ExitCode
 from tests.system.real.cluster import PATIENCE_S
 from tests.system.real.ports import free_ports
 
+README = Path(__file__).parents[3] / "README.md"
 # Variables for a real node that are left in the shell or the folder. `dkv local` ignores them.
 OTHERS = {"DKV_INSECURE": "1", "DKV_JOIN": "10.0.0.1:3000", "DKV_ELECTION_TIMEOUT_MS": "50"}
 
@@ -89,7 +90,8 @@ def local(tmp_path: Path) -> Iterator[Local]:
 @pytest.mark.main_path
 def test_the_first_five_minutes(local: Local) -> None:
     local.start()
-    assert local.ctl("put", "greeting", "hello").returncode == 0
+    example = README.read_text().split("```python\n")[1].partition("```")[0]
+    subprocess.run([sys.executable, "-c", example], env=local.environment, check=True)
     assert local.ctl("get", "greeting").stdout.strip() == "hello"
     members = json.loads(local.ctl("member", "list", "-o", "json").stdout)
     leader = next(m["name"] for m in members if m["role"] == "leader")
@@ -101,8 +103,8 @@ def test_the_first_five_minutes(local: Local) -> None:
     assert local.ctl(*other).returncode == 0
     local.start()
     assert "dkvctl uses production, which is still the current context" in local.said
-    told = local.ctl("--context", "local", "get", "greeting", "--timeout", "20")
-    assert told.stdout.strip() == "hello"
+    for option in ("--context=local", "--bundle=.local/certs/admin.dkvkey"):
+        assert local.ctl(option, "get", "greeting", "--timeout", "20").stdout.strip() == "hello"
     with (local.folder / "second").open("w+b") as said, local.launch(said) as second:
         assert second.wait(PATIENCE_S) == ExitCode.LOCKED
     assert "another `dkv local` runs in" in (local.folder / "second").read_text()

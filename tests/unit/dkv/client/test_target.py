@@ -1,0 +1,161 @@
+"""Which cluster and credentials `dkvctl` and `Client()` use. `a` and `b` are two clusters."""
+
+import json
+import os
+from pathlib import Path
+from typing import Any
+
+import pytest
+from click.testing import CliRunner
+
+from dkv.cli.certs.bundle import write_bundle
+from dkv.cli.ctl.contexts import save_context, use_context
+from dkv.cli.ctl.main import cli
+from dkv.cli.ctl.options import Choices
+from dkv.client import AsyncClient, Client, Misconfigured
+from dkv.client.contexts import Context
+from dkv.client.target import VARIABLES, Named, find_target
+from tests.system.real.cluster import make_certificates
+
+
+@pytest.fixture(autouse=True)
+def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each cluster has a context, a writer's bundle, and a reader's without endpoints."""
+    for name in VARIABLES.values():
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    monkeypatch.chdir(tmp_path)
+    for name in "ab":
+        folder = tmp_path / name
+        make_certificates(folder, ())
+        write_bundle(folder / "full", folder, "writer", Named((f"{name}-bundle:1",)))
+        write_bundle(folder / "bare", folder, "reader", Named())
+        files = (str(folder / file) for file in ("admin.cert", "admin.key", "trust"))
+        save_context(Context(name, (f"{name}-context:1",), *files))
+
+
+def set_variables(monkeypatch: pytest.MonkeyPatch, pairs: str) -> None:
+    for pair in pairs.split():
+        monkeypatch.setenv(*f"DKVCTL_{pair}".split("="))
+
+
+def in_words(target: Context) -> str:
+    files = (target.bundle, target.cert, target.key, target.cacert)
+    return " ".join([*target.endpoints, *(os.path.relpath(file) for file in files if file)])
+
+
+def used_by(kind: type[Client | AsyncClient] = Client, **arguments: Any) -> str:
+    """The endpoints of a client, and the name in its certificate."""
+    engine = kind(**arguments)._engine
+    name = engine._files.loaded.certificate.partition(b"# name ")[2].partition(b",")[0]
+    return " ".join([*engine._addresses, name.decode() or "nobody"])
+
+
+@pytest.mark.parametrize("kind", [Client, AsyncClient])
+@pytest.mark.parametrize(
+    ("variables", "used"),
+    [
+        ("", "a-context:1 admin"),
+        ("CONTEXT=b", "b-context:1 admin"),
+        ("BUNDLE=b/full", "b-bundle:1 writer"),
+        ("BUNDLE=b/full ENDPOINT=x:1,y:2", "x:1 y:2 writer"),
+        ("BUNDLE=a/bare INSECURE=0", "a-context:1 reader"),
+        ("CERT=a/reader.cert KEY=a/reader.key", "a-context:1 reader"),
+        ("CERTS=b ENDPOINT=x:1", "x:1 admin"),
+        ("INSECURE=true ENDPOINT=x:1", "x:1 nobody"),
+    ],
+)
+def test_a_client_without_arguments_uses_variables_and_then_the_context(
+    monkeypatch: pytest.MonkeyPatch, kind: type[Client | AsyncClient], variables: str, used: str
+) -> None:
+    use_context("a")
+    set_variables(monkeypatch, variables)
+    assert used_by(kind) == used
+
+
+@pytest.mark.parametrize(
+    ("variables", "why"),
+    [
+        ("", "no cluster is named: .*DKVCTL_BUNDLE.*dkvctl context save"),
+        ("BUNDLE=a/bare", "a/bare names no node: set DKVCTL_ENDPOINT"),
+        ("ENDPOINT=x:1 CERT=a/admin.cert", "no complete credentials are named for x:1"),
+        ("CONTEXT=c", "there is no context 'c'; saved contexts: a, b"),
+        ("CONTEXT=a BUNDLE=b/bare", "another cluster than the endpoints of the context a"),
+        ("CONTEXT=a CERTS=b", "b/trust belongs to another cluster"),
+        ("BUNDLE=a/full CERTS=a", "DKVCTL_BUNDLE excludes DKVCTL_CERTS"),
+        ("BUNDLE=a/full INSECURE=1", "DKVCTL_INSECURE excludes DKVCTL_BUNDLE"),
+        ("INSECURE=perhaps", "set it to 1 or 0"),
+    ],
+)
+def test_a_client_without_arguments_says_what_is_wrong(
+    monkeypatch: pytest.MonkeyPatch, variables: str, why: str
+) -> None:
+    set_variables(monkeypatch, variables)
+    with pytest.raises(Misconfigured, match=why):
+        Client()
+
+
+def test_arguments_are_never_completed_from_variables_or_contexts(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    use_context("a")
+    set_variables(monkeypatch, "ENDPOINT=variable:1")
+    assert used_by(bundle="b/full") == used_by(AsyncClient, bundle="b/full") == "b-bundle:1 writer"
+    assert used_by(endpoints="x:1", bundle="b/full") == "x:1 writer"
+    for arguments, why in (
+        ({"endpoints": "x:1"}, "are needed"),
+        ({"endpoints": ""}, "no endpoint"),
+        ({"insecure": True}, "no endpoint"),
+        ({"cert": "a/reader.cert", "key": "a/reader.key"}, "no endpoint"),
+        ({"bundle": "a/bare"}, "a/bare names no node"),
+        ({"bundle": ""}, "cannot be read"),
+        ({"bundle": "a/full", "insecure": True}, "bundle excludes"),
+    ):
+        with pytest.raises(Misconfigured, match=why):
+            Client(**arguments)
+
+
+def test_a_variable_has_the_passphrase(monkeypatch: pytest.MonkeyPatch) -> None:
+    make = "certs client web --dir=a --lock --bundle=locked --endpoint=x:1"
+    CliRunner().invoke(cli, make, input="sesame\nsesame\n")
+    set_variables(monkeypatch, "BUNDLE=locked PASSPHRASE=sesame")
+    assert used_by() == used_by(**Choices().client_options()) == "x:1 web"
+
+
+@pytest.mark.parametrize(
+    ("typed", "variables", "used"),
+    [
+        (Named(bundle="b/full"), "ENDPOINT=x:1 CERTS=a", "b-bundle:1 b/full"),
+        (Named(bundle="b/bare"), "ENDPOINT=x:1 INSECURE=1", "x:1 b/bare"),
+        (Named(("x:1",)), "BUNDLE=b/full", "x:1 b/full"),
+        (Named(cert="c", key="k"), "BUNDLE=b/full", "b-bundle:1 c k b/full"),
+        (Named(context="b"), "BUNDLE=a/full", "b-context:1 b/admin.cert b/admin.key b/trust"),
+    ],
+)
+def test_options_win_over_variables(
+    monkeypatch: pytest.MonkeyPatch, typed: Named, variables: str, used: str
+) -> None:
+    use_context("a")
+    set_variables(monkeypatch, variables)
+    assert in_words(find_target(typed)) == used
+
+
+def test_a_saved_bundle_brings_the_endpoints_that_it_has_later() -> None:
+    CliRunner().invoke(cli, "context save app --bundle=a/full")
+    write_bundle(Path("a/full"), Path("a"), "writer", Named(("moved:1",)))
+    assert used_by() == "moved:1 writer"
+    CliRunner().invoke(cli, "context save app --bundle=a/full --endpoint=tunnel:1")
+    assert used_by() == "tunnel:1 writer"
+    shown = json.loads(CliRunner().invoke(cli, "context show -o json").stdout)
+    assert shown["bundle"] == os.path.abspath("a/full")
+
+
+def test_a_bundle_may_come_through_a_pipe() -> None:
+    source, sink = os.pipe()
+    os.write(sink, Path("a/full").read_bytes())
+    os.close(sink)
+    run = Choices()
+    run.bundle = Path(f"/dev/fd/{source}")
+    used = [used_by(**run.client_options()) for _ in range(2)]
+    os.close(source)
+    assert used == ["a-bundle:1 writer"] * 2
