@@ -175,7 +175,7 @@ def test_commands_with_connections_of_their_own_take_a_bundle(
         f"dkvctl certs client admin --role admin --dir {single.folder / 'certs'} --bundle - "
         f"--endpoint {single.endpoints()[0]}"
     )
-    for command in ("bench put --duration 0.2 --warmup 0", "check hash", "lock a -- true"):
+    for command in ("bench put --seconds 0.2 --warmup 0", "check hash", "lock a -- true"):
         done = run(f"{make} | dkvctl --bundle - {command}", tmp_path)
         assert done.returncode == 0, done.stderr
 
