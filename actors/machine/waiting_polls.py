@@ -17,6 +17,7 @@ from dkv.kv.reads.poll import FEW, WatchPoll
 from dkv.kv.reads.watch_matching import ALL_KEYS, KeyRange, RangeIndex, contains_any
 from dkv.kv.sorted_set import SortedSet
 from dkv.kv.state import State
+from dkv.kv.steps import OPERATION_US, STEP_US
 from dkv.letters.address import Local
 from dkv.letters.messages import AwaitChanges, ReadAnswered
 from dkv.limits import MS, NEVER_US, SUB_MAX, WATCH_ANSWER_BYTES, WATCH_MARGIN_MS
@@ -115,11 +116,26 @@ class Watches:
                 del self._groups[poll.awaited]
                 self._ranges.remove(poll.awaited)
 
-    def check_access(self, state: State) -> None:
-        """Refuse the polls that are not allowed any more. Call this before any job runs again."""
+    def check_access(self) -> None:
+        """Begin to refuse the polls that are not allowed any more."""
+        if self._polls:
+            self._runner.start("access of watches", self._refuse_denied)
+
+    def _refuse_denied(self, state: State) -> Job:
+        end_us = state.work_us + STEP_US
         for poll in list(self._polls.values()):
-            if objection := state.objection(poll.caller, poll.op):
-                self._answer(poll.batch, refusal(Code.DENIED, state.revision, objection))
+            state.work_us += OPERATION_US
+            if poll.batch in self._polls:
+                self._is_allowed(state, poll)
+            if state.work_us >= end_us:
+                yield None
+                end_us = state.work_us + STEP_US
+
+    def _is_allowed(self, state: State, poll: _Poll) -> bool:
+        """Whether a poll may be told anything now. If not, it is refused."""
+        if objection := state.objection(poll.caller, poll.op):
+            self._answer(poll.batch, refusal(Code.DENIED, state.revision, objection))
+        return not objection
 
     def replace_state(self, state: State) -> None:
         """Call this before the runner gets the state of a snapshot. Its changes were never applied
@@ -186,7 +202,8 @@ class Watches:
                 poll = self._polls[batch]
                 self._timers.remove(timer)
                 poll.timer = 0
-                if batch in self._groups[poll.awaited][poll.name].waiting:
+                is_waiting = batch in self._groups[poll.awaited][poll.name].waiting
+                if is_waiting and self._is_allowed(state, poll):
                     poll.after = max(poll.after, state.last_id)
                     self._answer(batch, poll.answer(state, []))
             yield self._timer_us if self._timer_us > self._runner.now_us else None
@@ -214,7 +231,8 @@ class Watches:
             groups.move_to_end(keys)
             group.behind.move_to_end(poll.batch)
             try:
-                self._step(state, poll, group)
+                if self._is_allowed(state, poll):
+                    self._step(state, poll, group)
             except OperationRefused as refused:
                 self._answer(poll.batch, refused.answer(state.revision))
             yield None

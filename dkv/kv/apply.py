@@ -264,6 +264,8 @@ class Applier:
         self._state.sessions.close(session_id)
 
     def _change_access(self, *op: Any) -> bool:
+        if not self._caller.is_admin:  # a gateway of 0.3 forwards what it does not know, unchecked
+            raise OperationRefused(Code.DENIED)
         state, stamp = self._state, (self._author, self._wall)
         old: Access = state.access
         values = [*arguments_of(op).values()]

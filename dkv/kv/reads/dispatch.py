@@ -32,6 +32,7 @@ def answer_read(state: State, op: tuple[Any, ...], caller: Caller) -> Steps[byte
         if objection := state.objection(caller, op):
             raise Malformed(Code.DENIED, objection)
         if name == "access":
+            state.work_us += (len(state.access.names) + len(state.access.revoked)) // 8
             return pack_answer(state.revision, (state.access.facts(caller),))
         if name == "leases":
             return list_leases(state, arguments_of(op), caller)

@@ -45,11 +45,11 @@ def _all(state: State, caller: Caller, start: int) -> tuple[list[Any], bytes]:
     size, end_us = 0, state.work_us + LEASE_KEYS_MAX
     is_restricted = state.access.is_restricted(caller)
     for lease in state.leases.ids.since(start):
-        if state.work_us >= end_us or size >= LIST_BYTES_MAX:
-            return items, lease.to_bytes(8)
         if is_restricted and state.leases.by_id[lease].owner != caller.name:
             state.work_us += 1
-            continue
+            continue  # before the page may end, because the token is a lease's id
+        if state.work_us >= end_us or size >= LIST_BYTES_MAX:
+            return items, lease.to_bytes(8)
         keys = _visible_keys(state, caller, lease)[:_SHOWN_KEYS]
         items.append(_item(state, lease, keys))
         size += sum(map(len, keys))
