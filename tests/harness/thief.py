@@ -2,7 +2,8 @@
 
 The thief knows everything that a member knows. It sends one lie of each kind of letter, as harmful
 as possible for the receiving node. Nodes that have not heard of a removal still take the removed
-node for a member, as Raft does; they get no lies here.
+node for a member, as Raft does; they get no lies here. A node that is joining knows no disk ids, so
+it gets no lies under a key that a member still uses.
 """
 
 from collections.abc import Iterator
@@ -97,10 +98,18 @@ def lie_to_everybody(world: Any, dice: Random, *others: MemberRecord) -> bool:
         node = world.nodes[name]
         if hasattr(node.raft, "role"):
             for stolen in (*node.raft.config_history.settled.removed, _SPARE, *others):
+                if _passes_for_a_member(node, stolen):
+                    continue
                 for frame in _frames(node, stolen, dice):
                     told = True
                     world.deliver(name, *frame)
     return told
+
+
+def _passes_for_a_member(node: Any, stolen: MemberRecord) -> bool:
+    book, config = node.address_book, node.raft.config
+    is_in_use = stolen.name in book.names(config) and book.key_of(stolen.name) == stolen.key
+    return bool(book.is_new(config) and is_in_use)
 
 
 def _frames(node: Any, stolen: MemberRecord, dice: Random) -> Iterator[tuple[Any, FromPeer]]:
