@@ -1,6 +1,7 @@
 """Clients that may not write, and random messages with which they try.
 
-Their certificates are texts that `verify` reads: a name, and after a colon a role or `node`.
+Their certificates are texts that `verify` reads: a name, and after a colon a role or `node`. A
+client's may go on with its serial and the name of its key.
 """
 
 from random import Random
@@ -25,10 +26,12 @@ _JUNK = (None, True, 0, -1, INT_MAX, "", "x", b"", b"put", bytes(5_000), (), ("p
 
 def verify(certificate: bytes, _user: str, _wall_s: int) -> Principal:
     """A text without a role, such as an intruder's junk, gives no rights."""
-    name, _, role = certificate.decode(errors="replace").partition(":")
+    name, role, serial, key_name, *_ = *certificate.decode(errors="replace").split(":"), "", "", ""
     if role == "node":
         return Principal(name, Role.GUEST, INT_MAX, True, key_of(name))
-    return Principal(name, Role.__members__.get(role.upper(), Role.GUEST), INT_MAX)
+    known = Role.__members__.get(role.upper(), Role.GUEST)
+    number = int(serial) if serial.isdecimal() else 0
+    return Principal(name, known, INT_MAX, key=key_of(key_name or name), serial=number)
 
 
 def intrude(world: Any, node: str, certificate: str, dice: Random, count: int) -> list[bytes]:

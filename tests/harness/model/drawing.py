@@ -67,7 +67,7 @@ class Drawing:
             case "delete_range":
                 return name, *self._range()
             case "copy":
-                prefix, to = dice.sample(PREFIXES, 2)
+                prefix, to = self._copied()
                 return name, prefix, self._rarely(ROOT) or to, dice.random() < 0.5
             case "grant":
                 return name, self._lease(exists=False), dice.choice((1, 2_500, 3_000))
@@ -93,6 +93,9 @@ class Drawing:
     def _item(self) -> Item:
         key = self._dice.choice(KEYS)
         return self._model.keys.get(key, Item(key))
+
+    def _copied(self) -> list[bytes]:
+        return self._dice.sample(PREFIXES, 2)
 
     def _range(self) -> tuple[bytes, ...]:
         if self._dice.random() < 0.3:

@@ -53,7 +53,8 @@ def items_within(keys: dict[bytes, Item], start: bytes, end: bytes) -> list[Item
 
 class Interpreter:
     """`past` has the keys as of each revision; the last are those before the transaction. `ttls`
-    has the leases. Afterwards `keys`, `ttls` and `changes` say what the transaction has done."""
+    has the leases, of which those in `foreign` belong to others. Afterwards `keys`, `ttls` and
+    `changes` say what the transaction has done."""
 
     def __init__(
         self,
@@ -62,7 +63,9 @@ class Interpreter:
         ttls: dict[int, int],
         author: str = "",
         wall: int = 0,
+        foreign: frozenset[int] = frozenset(),
     ) -> None:
+        self._foreign = foreign
         self._past, self._compacted, self._signature = past, compacted, (author, wall)
         self._before, self._revision = past[-1], len(past)
         self.keys, self.ttls = dict(self._before), dict(ttls)
@@ -135,6 +138,7 @@ class Interpreter:
         refuse_if(prefix.startswith(to) or to.startswith(prefix), "invalid")
         items = self._claim(prefix, prefix + b"\xff")  # no key of the tests has this byte
         for item in items:
+            refuse_if(move and item.lease in self._foreign, "denied")
             target = self._writable(to + item.key.removeprefix(prefix))
             self._set(target, item.value, item.lease if move else 0)
             self._remove([item] if move else [])

@@ -15,6 +15,7 @@ class ModelStore:
         self.changes: list[list[Item]] = [[]]  # by revision
         self.ttls: dict[int, int] = {}  # by lease
         self.deadlines: dict[int, int] = {}
+        self.foreign: frozenset[int] = frozenset()  # leases that the next write may not move
         self.compacted = 0
         self.level = 1
 
@@ -75,7 +76,7 @@ class ModelStore:
         return self.ttls.get(lease, 0)
 
     def _transact(self, op: tuple[Any, ...], author: str, entry: Entry) -> Any:
-        run = Interpreter(self.past, self.compacted, self.ttls, author, entry.wall)
+        run = Interpreter(self.past, self.compacted, self.ttls, author, entry.wall, self.foreign)
         result = run.execute(op)
         if run.changes:
             self.past.append(run.keys)
@@ -84,4 +85,6 @@ class ModelStore:
         self.deadlines = {x: self.deadlines.get(x, entry.tick + ms) for x, ms in run.ttls.items()}
         if op[0] == "txn":
             return *result, self.revision, len(run.changes)
+        if op[0] == "delete_range":
+            return result, False  # its limit is not modelled
         return self.revision if op[0] in ("put", "delete") and result else result

@@ -31,6 +31,7 @@ from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.mutants import profiles as to
 from tests.simulation.mutants.data_model import DATA_MODEL, EXPIRY_FORGOTTEN
 from tests.simulation.mutants.made_anew import MADE_ANEW
+from tests.simulation.mutants.rights import RIGHTS
 from tests.simulation.mutants.space import SPACE
 from tests.simulation.scenarios import test_reads
 
@@ -875,6 +876,7 @@ CATALOGUE = (
     ),
     *DATA_MODEL,
     *MADE_ANEW,
+    *RIGHTS,
     *SPACE,
 )
 

@@ -1,0 +1,67 @@
+"""The mutants of grants, revocations and owners of leases."""
+
+from dkv.actors.machine.waiting_polls import Watches
+from dkv.kv import access
+from dkv.kv.reads import list_leases, txn
+from dkv.kv.state import State
+from dkv.wire.txn import Txn
+from tests.simulation.mutants import Edit, Mutant
+from tests.simulation.rights.play import play
+from tests.simulation.rights.test_no_leak import nothing_leaks
+
+RIGHTS = (
+    Mutant(
+        "inner_transaction_unchecked",
+        "The check of rights does not look into a transaction inside a transaction.",
+        play,
+        (Edit(Txn, "parts", "yield from op[1].parts()", "pass"),),
+    ),
+    Mutant(
+        "range_without_an_end_allowed",
+        "A range from a permitted key to the end of all keys is taken as permitted.",
+        play,
+        (Edit(access.Rights, "covers", 'b"" < end <=', "end <="),),
+    ),
+    Mutant(
+        "move_only_reads_its_source",
+        "A name that may only read a prefix can move its keys away.",
+        play,
+        (Edit(access, "_objection", "any(op[place + 2 :])", "False"),),
+    ),
+    Mutant(
+        "move_takes_a_foreign_lease",
+        "A move attaches new keys to a lease of another name.",
+        play,
+        (Edit(State, "objection", ", self.leases.by_id", ""),),
+    ),
+    Mutant(
+        "revoked_key_with_a_new_certificate",
+        "A revoked key works again with a later certificate.",
+        play,
+        (Edit(access.Access, "is_revoked", "caller.key in self._keys or ", ""),),
+    ),
+    Mutant(
+        "watch_outlives_its_grant",
+        "A poll that waits is not checked again when grants change.",
+        play,
+        (Edit(Watches, "check_access", "list(self._polls.values())", "()"),),
+    ),
+    Mutant(
+        "retry_reads_without_a_grant",
+        "The retry of a transaction gets its reads although the grant was removed.",
+        play,
+        (Edit(txn, "of_executed", "if objection:", "if False:"),),
+    ),
+    Mutant(
+        "grants_not_loaded",
+        "A node forgets grants and revocations at a restart and with a snapshot.",
+        play,
+        (Edit(State, "__init__", "self.records.get(ACCESS)", 'b""'),),
+    ),
+    Mutant(
+        "lease_shows_hidden_keys",
+        "The owner of a lease sees the names of attached keys that it may not read.",
+        nothing_leaks,
+        (Edit(list_leases, "_visible_keys", "if rights else", "if False else"),),
+    ),
+)
