@@ -80,4 +80,5 @@ def _value(dice: Random, argument: Argument, name: str) -> Any:
     if argument.name == "body":
         return pack(((), dice.choice(((), (("get", b"k"),), (("put", b"k", b"v"),))), ()))
     values: dict[Any, Any] = {bytes: (b"k",), int: (1, 2), str: (name, "n1", "n9")}
+    values[bool] = (False, True)
     return dice.choice(values[argument.type])

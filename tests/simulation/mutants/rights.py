@@ -44,7 +44,7 @@ RIGHTS = (
         "watch_outlives_its_grant",
         "A poll that waits is not checked again when grants change.",
         play,
-        (Edit(Watches, "check_access", "list(self._polls.values())", "()"),),
+        (Edit(Watches, "_is_allowed", "state.objection(poll.caller, poll.op)", "str()"),),
     ),
     Mutant(
         "retry_reads_without_a_grant",
