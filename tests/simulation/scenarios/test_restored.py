@@ -8,11 +8,13 @@ import pytest
 
 from dkv.cli.backup.file_format import BackupReader, Contents, examine, origin_of, save_backup
 from dkv.cli.backup.restore import begin_log, fill, first_session
+from dkv.errors import Misconfigured
 from dkv.ids import ClusterSeed
 from dkv.limits import SECOND
 from dkv.release import TXN_LEVEL, Release
 from tests.harness.stores import MemoryLogStore, MemoryStateStore, MemoryWatermarkStore
 from tests.harness.world import World
+from tests.simulation.scenarios.test_held_level import hold
 
 SALT = b"s" * 16
 NAMES = ("n1", "n2", "n3")
@@ -82,6 +84,24 @@ def test_a_restored_cluster_has_keys_revisions_and_hash_of_the_backup(seed: int)
         world.restart(name)
     world.run_until(world.is_serving)
     assert len(items(world, "n1")) == len(expected) + 1
+
+
+def test_grants_are_restored_and_no_founder_may_hold_the_level_below_them() -> None:
+    world = filled(3, keys=1)
+    assert world.call("n1", "access_require", on=True).ok
+    expected, data = world.call("n1", "access").result, save(world, lambda _: "n1")
+    for name in world.names:
+        restore(world, name, data)
+    world.new_era()
+    hold(world, "n2", TXN_LEVEL)
+    with pytest.raises(Misconfigured, match="take --feature-level-max away"):
+        world.start("n2")
+    hold(world, "n2", None)
+    world.serve()
+    hold(world, "n2", TXN_LEVEL)  # now it is too late, as in any cluster
+    world.restart("n2")
+    world.run_until(world.is_serving)
+    assert world.call("n2", "access").result == expected
 
 
 def test_a_backup_continues_at_another_node_and_shows_its_first_moment() -> None:

@@ -18,8 +18,8 @@ from tests.system.real.cluster import PATIENCE_S, Cluster
 class Ctl:
     """Runs `dkvctl` in a folder of the test."""
 
-    def __init__(self, cluster: Cluster, folder: Path) -> None:
-        files = [f"--{name}={path}" for name, path in cluster.client_options().items()]
+    def __init__(self, cluster: Cluster, folder: Path, who: str = "admin") -> None:
+        files = [f"--{name}={path}" for name, path in cluster.client_options(who).items()]
         self._options = [f"--endpoint={','.join(cluster.endpoints())}", *files]
         self._how: dict[str, Any] = {
             "cwd": folder,

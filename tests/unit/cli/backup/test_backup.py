@@ -127,6 +127,13 @@ def test_a_file_that_is_no_backup_is_called_so(data: bytes) -> None:
         read(data)
 
 
+def test_a_malformed_record_of_grants_is_refused() -> None:
+    for access in (b"\xc1", pack(7), pack({"names": [1]}), "text"):
+        head = origin(replica())._replace(access=access)  # type: ignore[arg-type]
+        with pytest.raises(BackupError, match="its head cannot be read"):
+            read(b"".join(pack_backup(head, ())))
+
+
 def test_a_newer_format_is_called_so() -> None:
     newer = SAVED.replace(b"dkv-backup 2\n", b"dkv-backup 5\n")
     with pytest.raises(BackupError, match=r"has format 5, and this version of dkv reads up to 4"):

@@ -2,6 +2,7 @@
 
 import fcntl
 import hashlib
+import json
 from pathlib import Path
 from typing import NamedTuple
 
@@ -16,13 +17,15 @@ from dkv.cli.backup.file_format import examine
 from dkv.cli.backup.quorum_loss import Loss, forwarded, furthest, loss
 from dkv.cli.backup.recover_command import recover, words_of
 from dkv.cli.backup.restore_command import restore
-from dkv.cli.node.inspect import copy_of
+from dkv.cli.ctl.main import cli
+from dkv.cli.node.inspect import copy_of, inspect
 from dkv.errors import ExitCode, Fault, Misconfigured
 from dkv.ids import ClusterSeed
 from dkv.kv.apply import Applier
 from dkv.kv.state import State
 from dkv.letters.entries import Entry, Kind, follow, genesis, pack_batch, pack_opened, pack_request
 from dkv.limits import ClusterLimits
+from dkv.wire.frames import Op
 from tests.unit.cli.backup.test_restore import reader
 
 LIMITS = ClusterLimits()
@@ -42,6 +45,7 @@ class Log(NamedTuple):
     applied: int
     token: str = "token"
     nonce: bytes = b""  # of an OPENED after the puts
+    last: tuple[Op, ...] = ()  # an admin's operations after that
 
     def entries(self) -> list[Entry]:
         found = [genesis(FOUNDING._replace(token=self.token), LIMITS)]
@@ -52,6 +56,10 @@ class Log(NamedTuple):
             found.append(follow(found[-1].checksum, row))
         if self.nonce:
             row = (len(found) + 1, found[-1].term, Kind.OPENED, 9, 9, pack_opened(3, self.nonce))
+            found.append(follow(found[-1].checksum, row))
+        if self.last:
+            payload = pack_batch("n1", 1, 1, (pack_request("", 0, 0, 0, self.last),))
+            row = (len(found) + 1, found[-1].term, Kind.COMMANDS, 9, 9, payload)
             found.append(follow(found[-1].checksum, row))
         return found
 
@@ -258,3 +266,18 @@ def test_a_newcomer_that_had_received_nothing_cannot_be_recovered(tmp_path: Path
     result = run(tmp_path / "a", "--save", tmp_path / "f")
     assert "not received any data yet" in str(result.exception)
     assert sorted(path.name for path in tmp_path.iterdir()) == ["a", "b"]
+
+
+def test_grants_that_only_the_log_has_are_recovered(tmp_path: Path) -> None:
+    ops = ("access_grant", "web", b"a/"), ("access_revoke", "old", 5, 9), ("access_require", True)
+    old, new, file = tmp_path / "old", tmp_path / "new", tmp_path / "a.dkv"
+    make(old, SHORT._replace(nonce=b"n" * 8, last=ops))
+    names = "--name=n1", "--initial-cluster=n1=h:1", "--insecure"
+    assert (
+        "access      1 grant, 1 revocation"
+        in run(old, "--save", file, "--make", new, *names).output
+    )
+    assert file.read_bytes().startswith(b"dkv-backup 4\n")
+    for command, words in ((cli, ["snapshot", "inspect", str(file)]), (inspect, [str(new)])):
+        found = json.loads(CliRunner().invoke(command, [*words, "-o", "json"]).stdout)
+        assert (found["grants"], found["grants_required"], found["revocations"]) == (1, True, 1)

@@ -12,6 +12,7 @@ import pytest
 
 from dkv.cli.certs.authority import DAY_S, load_authority
 from dkv.cli.certs.folder import Folder, complete
+from dkv.cli.certs.revoked_file import Revoked
 from dkv.security.certificate import Certificate
 from dkv.security.errors import CertificateError
 from dkv.security.identity import load_identity
@@ -135,6 +136,50 @@ def test_a_replaced_key_is_new_even_if_the_replacement_was_interrupted(certs: Ce
         assert old in interrupted.trust().server_certificates, "clients know both"
         aside = interrupted.path / f"server-{old.serial}.key"
         assert aside.read_bytes() == certs.files()["server.key"]
+
+
+def revoke_admin(certs: Certs, *, knows_key: bool = True) -> Revoked:
+    """The clock of the machine that revokes is a minute ahead."""
+    key = certs.load("admin").curve_key if knows_key else None
+    revoked = Revoked("admin", (NOW_S + 60) * 1_000, key)
+    with certs.open() as folder:
+        folder.revoke([revoked])
+    return revoked
+
+
+@pytest.mark.parametrize("knows_key", [True, False])
+def test_a_revoked_pair_is_replaced_once_wherever_that_is_interrupted(
+    certs: Certs, knows_key: bool
+) -> None:
+    def renew(certs: Certs) -> None:
+        with certs.open() as folder:
+            folder.certify("admin", "admin", renew=True)
+
+    certs.complete()
+    old, revoked = certs.load("admin"), revoke_admin(certs, knows_key=knows_key)
+    for interrupted in each_interruption(certs.path, renew):
+        interrupted.complete()
+        new = interrupted.load("admin")
+        assert new.curve_key != old.curve_key
+        assert new.serial > revoked.serial
+        assert interrupted.files()[f"admin-{old.serial}.key"] == certs.files()["admin.key"]
+    assert interrupted.complete()["admin"] == ""
+
+
+def test_a_revoked_key_is_not_certified_after_its_certificate_was_deleted(certs: Certs) -> None:
+    certs.complete()
+    revoked = revoke_admin(certs)
+    (certs.path / "admin.cert").unlink()
+    certs.complete()
+    assert not revoked.covers(certs.load("admin"))
+
+
+def test_a_damaged_list_of_revocations_stops_renewals(certs: Certs) -> None:
+    certs.complete()
+    revoke_admin(certs)
+    (certs.path / "revoked").write_bytes(certs.files()["revoked"][:-9])
+    with pytest.raises(CertificateError, match="revoked is damaged in line 2"):
+        certs.complete()
 
 
 def test_the_trust_file_names_only_the_last_two_server_keys(certs: Certs) -> None:

@@ -588,6 +588,17 @@ def test_a_refused_certificate_ends_the_calls_sent_with_it() -> None:
     assert table.error.code is Code.CERTIFICATE_EXPIRED
 
 
+@pytest.mark.parametrize("refused", ["present", "put"])
+def test_a_write_without_an_answer_stays_uncertain_if_its_retry_is_denied(refused: str) -> None:
+    table = ClientHarness(1, certificate=b"text")
+    table.answer(table.take("present"), {})
+    table.put()
+    table.disconnect(0)
+    table.connect(0)
+    table.refuse(next(sent for sent in table.sent if sent.name == refused), Code.DENIED)
+    assert (type(table.error), table.error.code) == (Uncertain, Code.DENIED)
+
+
 def test_a_node_whose_clock_is_wrong_does_not_speak_for_the_others() -> None:
     table = ClientHarness(2, certificate=b"text")
     shown = [table.take("present"), table.take("present")]
