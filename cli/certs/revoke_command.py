@@ -24,7 +24,6 @@ from dkv.cli.exit_codes import Ended, Exit, exit_of, sentences
 from dkv.cli.output import emit, moment, note, now_ms
 from dkv.cli.parameter_types import FILE, FOLDER
 from dkv.client import Client, RequestError
-from dkv.client.calls import change_access
 from dkv.ids import check_name
 from dkv.security.certificate import Certificate
 from dkv.security.identity import AUTHORITY_KEY
@@ -93,7 +92,7 @@ def revoke(run: Choices, name: str, folder: Path, file: Path | None, force: bool
         # A renewal overwrites the certificate before it, which may have been valid for longer. So
         # only the longest possible validity is certain to cover all.
         until = serial // 1_000 + (AUTHORITY_DAYS + 1) * DAY_S
-        _tell_cluster(kv, revoked, until)
+        _tell_cluster(kv, revoked, until, own.certificate)
     record = {"name": name, "serial": serial, "keys": [key.hex() for key in keys]}
     emit(run.form, record, f"{name}  revoked: all its certificates made until {moment(serial)}")
     note(
@@ -150,13 +149,14 @@ def _check_client(name: str, known: list[Certificate], members: list[str]) -> No
         )
 
 
-def _tell_cluster(kv: Client, revoked: list[Revoked], until: int) -> None:
-    """They share a message, because the first may revoke the caller."""
-    changes = [
-        change_access("access_revoke", name, serial, until, key) for name, serial, key in revoked
-    ]
+def _tell_cluster(kv: Client, revoked: list[Revoked], until: int, own: Certificate) -> None:
+    """Send the revocations. Only the last may cover the caller, who can send nothing after it."""
+    *others, last = sorted(revoked, key=lambda each: each.key == own.curve_key)
+    if own.name == last.name:
+        others = [each._replace(serial=own.serial - 1) for each in others]
     try:
-        kv._do_together(changes)
+        for name, serial, key in (*others, last):
+            kv.access_revoke(name, serial=serial, until=until, key=key)
     except RequestError as error:
         advice = "The certificates may still work: repeat this command."
         raise Ended(sentences(str(error), advice), exit_of(error)) from error

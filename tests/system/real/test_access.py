@@ -184,12 +184,12 @@ def test_one_grant_is_enough_for_the_commands_within_its_prefix(ctl: Terminal, n
         ("move NAME/b/ NAME/c/", "1 key"),
         ("list NAME/", "NAME/c/1"),
         ("history NAME/a/1", "one"),
-        ("export - --prefix NAME/", "exported 3 keys"),
+        ("export a.jsonl --prefix NAME/", "exported 3 keys"),
         ("df NAME/", "NAME/a/"),
         ("lease list", "NAME/leased"),
         (f"lease keep-alive {lease} --once", "60 s"),
         (f"lease revoke {lease}", "1 key deleted"),
-        ("delete NAME/c/ --prefix", ""),
+        ("delete NAME/c/ --prefix --yes", ""),
         ("health", "n1 leads"),
         ("health --live", "alive"),
         ("health --ready", "serves"),
@@ -262,7 +262,7 @@ def test_a_test_says_what_the_command_then_does(ctl: Terminal, name: str) -> Non
             ("add NAME/%sk", "", True),
             ("copy NAME/%sk NAME/w/copy", "", False),
             ("move NAME/%sk NAME/w/moved", "", True),
-            ("delete NAME/%s --prefix", "", True),
+            ("delete NAME/%s --prefix", " --yes", True),
         ):
             is_allowed = is_written or (is_written is False and not writes)
             said = ctl.json(f"access test NAME {line % place}", 0 if is_allowed else Exit.UNMET)

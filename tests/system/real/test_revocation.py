@@ -63,7 +63,7 @@ def add_member_by_snapshot(cluster: Cluster) -> None:
             return bool(kv.status()["log"]["base"] > last)
 
         wait_until(is_trimmed, "the log has lost the revocation")
-    added = Operator(cluster).add()
+    added = Operator(cluster).grow()
     with cluster.client(added) as kv:
         kv.get("k")
         assert kv.status()["consensus"]["counters"]["snapshots_installed"] == 1
