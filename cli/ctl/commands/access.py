@@ -165,7 +165,7 @@ def list_access(run: Choices, name: str | None) -> None:
     with run.client() as kv:
         now = kv.access()
     names = {each: grants for each, grants in now.names.items() if name in (None, each)}
-    revoked = [
+    revoked: list[Record] = [
         each._asdict() | {"key": each.key.hex() or None}
         for each in now.revoked
         if name in (None, each.name)

@@ -267,7 +267,7 @@ def test_a_test_says_what_the_command_then_does(ctl: Terminal, name: str) -> Non
             is_allowed = is_written or (is_written is False and not writes)
             said = ctl.json(f"access test NAME {line % place}", 0 if is_allowed else Exit.UNMET)
             done = ctl.run(line % place + rest, 0 if is_allowed else Exit.DENIED, name)
-            assert is_allowed or said["reason"].split(",")[0] in done.stderr
+            assert is_allowed or said["reason"].partition(";")[2] in done.stderr
     ctl.run("access test NAME lock NAME/w")
     ctl.run("access test NAME lock NAME/r", Exit.UNMET)
     ctl.run("access test NAME watch NAME/r/ --prefix")
