@@ -23,8 +23,18 @@ from dkv.errors import ExitCode, Fault, Misconfigured
 from dkv.ids import ClusterSeed
 from dkv.kv.apply import Applier
 from dkv.kv.state import State
-from dkv.letters.entries import Entry, Kind, follow, genesis, pack_batch, pack_opened, pack_request
+from dkv.letters.entries import (
+    NO_CERTIFICATE,
+    Entry,
+    Kind,
+    follow,
+    genesis,
+    pack_batch,
+    pack_opened,
+    pack_request,
+)
 from dkv.limits import ClusterLimits
+from dkv.packing import pack
 from dkv.wire.frames import Op
 from tests.unit.cli.backup.test_restore import reader
 
@@ -58,7 +68,8 @@ class Log(NamedTuple):
             row = (len(found) + 1, found[-1].term, Kind.OPENED, 9, 9, pack_opened(3, self.nonce))
             found.append(follow(found[-1].checksum, row))
         if self.last:
-            payload = pack_batch("n1", 1, 1, (pack_request("", 0, 0, 0, self.last),))
+            request = pack(("admin", 0, 0, 0, 0, self.last, NO_CERTIFICATE[1:]))
+            payload = pack_batch("n1", 1, 1, (request,))
             row = (len(found) + 1, found[-1].term, Kind.COMMANDS, 9, 9, payload)
             found.append(follow(found[-1].checksum, row))
         return found
