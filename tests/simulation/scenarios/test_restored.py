@@ -8,7 +8,6 @@ import pytest
 
 from dkv.cli.backup.file_format import BackupReader, Contents, examine, origin_of, save_backup
 from dkv.cli.backup.restore import begin_log, fill, first_session
-from dkv.errors import Misconfigured
 from dkv.ids import ClusterSeed
 from dkv.limits import SECOND
 from dkv.release import TXN_LEVEL, Release
@@ -94,8 +93,8 @@ def test_grants_are_restored_and_no_founder_may_hold_the_level_below_them() -> N
         restore(world, name, data)
     world.new_era()
     hold(world, "n2", TXN_LEVEL)
-    with pytest.raises(Misconfigured, match="take --feature-level-max away"):
-        world.start("n2")
+    world.start("n2")
+    assert "take --feature-level-max away" in str(world.nodes["n2"].ended)
     hold(world, "n2", None)
     world.serve()
     hold(world, "n2", TXN_LEVEL)  # now it is too late, as in any cluster

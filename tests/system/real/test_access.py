@@ -308,7 +308,8 @@ def test_without_the_folder_a_bundle_names_the_key(ctl: Terminal, name: str) -> 
     assert "of NAME, not of x" in ctl.said("certs revoke x --file stolen.dkvkey", Exit.USAGE)
     assert "--new-key NAME" in ctl.said("certs revoke NAME --file stolen.dkvkey")
     assert "for the same key" in ctl.said("certs renew NAME --dir DIR")
-    ctl.run("get k", Exit.DENIED, name)
+    keys = {row["key"] for row in ctl.json("access list NAME")["revoked"]}
+    assert keys == {None, ctl.certificate().curve_key.hex()}
 
 
 def test_a_refused_revocation_changes_nothing(ctl: Terminal, admin: Client, name: str) -> None:
