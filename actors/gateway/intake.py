@@ -67,7 +67,7 @@ class Intake:
     def receive(self, letter: FromClient) -> None:
         """Read a message now, let it wait, or refuse it. A flow may always have one small message
         waiting, so that floods keep nobody out."""
-        flow, user, frame = letter
+        flow, user, frame, _address = letter
         name = self._unsent.names[flow] = self._admission.account_of(user)
         if self.budget > 0 and not self.queue.flows:
             self.budget -= self._read(letter)

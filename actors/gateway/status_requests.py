@@ -8,6 +8,7 @@ has a turn at each heartbeat.
 from collections.abc import Callable
 from typing import Any
 
+from dkv.actors.gateway.admission import Admission
 from dkv.actors.gateway.answers import UNREAD, Answers
 from dkv.actors.gateway.pending import Pending, PendingRequests
 from dkv.actors.gateway.turn import Turn
@@ -20,6 +21,8 @@ from dkv.letters.messages import Identified, Roster
 from dkv.limits import MS, NEVER_US, WATCH_MARGIN_MS, ClusterLimits
 from dkv.wire.operations import arguments_of
 
+_OF_ALL_KEYS = {"state_hash": None, "keys": None}  # what a restricted name must not learn
+
 
 class LocalRequests:
     """`status` returns the facts of the node and its actors. Unless `due_us` is NEVER_US, call
@@ -31,6 +34,7 @@ class LocalRequests:
         turn: Turn,
         pending_requests: PendingRequests,
         answers: Answers,
+        admission: Admission,
         unsent: Unsent,
         applied: AppliedEntries,
         limits: ClusterLimits,
@@ -40,6 +44,7 @@ class LocalRequests:
         self._node, self._turn, self._applied = node, turn, applied
         self._pending_requests, self._answers, self._unsent = pending_requests, answers, unsent
         self._limits, self._seed, self._status = limits, seed, status
+        self._admission = admission
         self.roster = Roster(())
         self._cluster = b""  # until the state machine tells it
         self._shared: dict[str, bytes] = {}  # answers that are the same for everybody in a turn
@@ -76,9 +81,12 @@ class LocalRequests:
         """Answer each `status`, and the oldest `tail` that is ready. Other tails wait a turn."""
         self._shared.clear()
         if self._statuses:
-            status = pack_answer(0, (self._status(),))
+            status = self._status()
+            whole = pack_answer(0, (status,))
+            part = pack_answer(0, (status | {"machine": status["machine"] | _OF_ALL_KEYS},))
             for pending in self._statuses:
-                self._answers.answer(pending, status)
+                is_restricted = self._admission.access.is_restricted(pending.principal.caller)
+                self._answers.answer(pending, part if is_restricted else whole)
             self._statuses.clear()
         self.due_us = NEVER_US
         is_answered = False
@@ -86,7 +94,9 @@ class LocalRequests:
             until_us, query = self._tails[pending]
             if query.after < self._applied.last:
                 until_us = 0
-            if is_answered or until_us > self._turn.now.us:
+            if why := self._admission.revocation_of(pending.principal):
+                self._answers.fail(pending, Code.DENIED, why)
+            elif is_answered or until_us > self._turn.now.us:
                 self.due_us = min(self.due_us, until_us)
             else:
                 self._answer_tail(pending, query)

@@ -36,6 +36,11 @@ class Commits:
         elif self._due_us == NEVER_US:
             self._due_us = now_us + STATE_COMMIT_US
 
+    def hurry(self) -> None:
+        """Let the changes so far be committed as soon as possible."""
+        if self._due_us != NEVER_US:
+            self._due_us = 0
+
     def begin(self, state: State) -> None:
         """Begin a commit, if anything has changed since the last one. No entry may be half
         applied."""

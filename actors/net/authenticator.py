@@ -197,7 +197,7 @@ class ZapHandler(threading.Thread):
                 elif event == zmq.EVENT_DISCONNECTED:
                     connections.leave(descriptor)
                 elif event == zmq.EVENT_CLOSED and endpoint:
-                    for each in list(connections.all()):
+                    for each in connections.all():
                         connections.leave(each.descriptor)
 
     def _hang_up(self, connections: Connections, connection: Connection) -> str:

@@ -28,7 +28,7 @@ read all remains. Guests count as one key.
 
 import os
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from hashlib import blake2b
 from hmac import compare_digest
 from itertools import count
@@ -72,7 +72,7 @@ def trust_all(user: str) -> KeyHolder | None:
 
 class Connection:
     """One connection. `descriptor` is its file descriptor, which may belong to another connection
-    as soon as `is_open` is false. `id` and `user` are empty until its first message.
+    as soon as `is_open` is false. `id`, `user` and `address` are empty until its first message.
     `guest_messages` counts its messages as a guest. `read` counts the bytes that the port has read
     from it, as they were on the wire, or a few more. `overhead` counts those of handshake and
     heartbeats up to `settled_us`, when the other side had `acked` bytes. `name` is set if it keeps
@@ -83,7 +83,7 @@ class Connection:
         self.is_open, self.is_unwanted = True, False
         self.id, self.user, self.guest_messages = b"", "", 0
         self.read = self.acked = 0
-        self.name = ""
+        self.name = self.address = ""
         self.overhead, self.settled_us = _HANDSHAKE_BYTES, since_us
 
 
@@ -159,9 +159,9 @@ class Connections:
         self._turn_out(guest)
         return True
 
-    def all(self) -> Iterable[Connection]:
-        """All open connections."""
-        return self._open.values()
+    def all(self) -> list[Connection]:
+        """All open connections. Both threads may call this: the list is made in one step."""
+        return list(self._open.values())
 
     @property
     def _count(self) -> int:
@@ -253,8 +253,7 @@ class Connections:
         self.remains[key] = after = before + 1 + size // _FRAME_BYTES
         if not before <= REMAINS_FRAMES_MAX < after:
             return []
-        everybody = list(self._open.values())  # in one step: the other thread changes it
-        return [each for each in everybody if each.user == key or self.is_guest(each.user)]
+        return [each for each in self.all() if each.user == key or self.is_guest(each.user)]
 
     def dismiss(self, connection: Connection) -> bool:
         """Ask the ZAP handler to end this connection. Returns False if that was asked before. Both

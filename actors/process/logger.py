@@ -1,8 +1,9 @@
 """Writes the node's log lines to standard error, as text or JSON.
 
 There is at most one line per second for each reason, and the next one says how many were left out.
-(Errors are always written, and who leads: the last line about it must be true.) Lines never contain
-keys, values or secrets.
+Errors are always written, and who leads: the last line about it must be true. `denied` and `admin`
+have limits of their own (actors/gateway/audit.py), and only they name keys. Lines never contain
+values or secrets.
 
     text  2026-11-24T09:00:00.123Z n1 info    leader: n2 leads, term 4
     json  {"ts": "2026-…Z", "level": "info", "node": "n1", "reason": "leader", "message": "n2 …"}
@@ -40,7 +41,7 @@ class Logger:
         if _LEVELS.index(severity) < self._floor:
             return
         now_s = self._clock()
-        is_limited = severity != "error" and reason != "leader"
+        is_limited = severity != "error" and reason not in ("leader", "denied", "admin")
         if is_limited and 0 <= now_s - self._last_s.get(reason, 0) < _PER_REASON_S:
             self._left_out[reason] = self._left_out.get(reason, 0) + 1
             return

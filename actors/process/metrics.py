@@ -129,6 +129,14 @@ TABLE = tuple(
         ("dkv_connections_peers", "gauge", "Connections at the peer port."),
         # security
         ("dkv_refusals_total", "counter", "Requests refused before they began.", ("reason",)),
+        ("dkv_access_denied_total", "counter", "Refusals with the code denied."),
+        ("dkv_access_grants", "gauge", "Grants of all names."),
+        ("dkv_access_revocations", "gauge", "Records of revoked certificates."),
+        (
+            "dkv_admin_actions_total",
+            "counter",
+            "Changes of access or members, compactions and snapshots that admins have asked for.",
+        ),
         (
             "dkv_handshakes_total",
             "counter",
@@ -168,6 +176,7 @@ _GAUGES: dict[str, dict[str, str | Callable[[dict[str, Any]], int]]] = {
     "gateway": {
         "dkv_gateway_in_flight_requests": "in_flight",
         "dkv_gateway_in_flight_bytes": "in_flight_bytes",
+        **{f"dkv_access_{fact}": fact for fact in ("grants", "revocations")},
     },
     "connections": {
         f"dkv_connections_{fact}": fact for fact in ("clients", "clients_max", "full", "peers")
@@ -181,6 +190,8 @@ _NAMED = {
     ("consensus", "step_downs"): "dkv_raft_step_downs_total",
     ("gateway", "batches"): "dkv_raft_proposals_total",
     ("gateway", "commands"): "dkv_raft_proposed_commands_total",
+    ("gateway", "denied"): "dkv_access_denied_total",
+    ("gateway", "admin_actions"): "dkv_admin_actions_total",
 }
 _OF_TURNS = ("turns", "letters", "busy_us", "turn_us_max")
 _REFUSED = "refused_"  # prefix of the gateway's counters

@@ -95,6 +95,7 @@ class Core:
         self._wire, self._rng = wire, rng
         self._certificate, self._pipeline = certificate, pipeline
         self._ids = 0
+        self._renewed_after = 0  # the last message that was sent with an earlier certificate
         self._groups: dict[CallGroup, None] = {}  # those with calls that have not ended
         self._attempts: dict[int, tuple[CallGroup, list[Call]]] = {}  # by the message's id
         self._unanswered_bytes = 0
@@ -513,7 +514,7 @@ class Core:
         renewed = self._wire.renew_credentials()
         if renewed is None:
             return False
-        self._certificate = renewed
+        self._certificate, self._renewed_after = renewed, self._ids
         for endpoint in self.nodes.endpoints.values():
             endpoint.presented, endpoint.denied = 0, None
         return True
@@ -526,7 +527,7 @@ class Core:
         del self._attempts[group.attempts.pop()]
         error = read_error(refusal)
         self.nodes.leader = error.leader or self.nodes.leader
-        if self._is_forgotten(group, endpoint, error):
+        if self._is_forgotten(group, endpoint, number, error):
             return
         if error.applied == "no":
             group.refusal = refusal
@@ -538,9 +539,11 @@ class Core:
         else:
             self._end_all(group, lambda: self._error_of(group, refusal))
 
-    def _is_forgotten(self, group: CallGroup, endpoint: int, error: RequestError) -> bool:
-        """Handle the errors of a node that does not know the certificate any more, and of a cluster
-        that does not know the session. Returns whether the group is sent again."""
+    def _is_forgotten(
+        self, group: CallGroup, endpoint: int, number: int, error: RequestError
+    ) -> bool:
+        """Handle the errors of a node that does not know or accept the certificate any more, and of
+        a cluster that does not know the session. Returns whether the group is sent again."""
         is_lost = error.code is Code.SESSION_LOST
         if is_lost and group.session == self._session.id:
             self._session.id = 0
@@ -550,11 +553,15 @@ class Core:
             self.nodes.endpoints[endpoint].presented = 0
         elif is_lost and group.first and error.applied == "no" and not group.unsure:
             self._release_numbers(group)
-        else:
+        elif error.code is not Code.DENIED or not self._is_renewed_since(number):
             return False
         group.forgotten += 1
         self._make_ready(group)
         return True
+
+    def _is_renewed_since(self, number: int) -> bool:
+        """Whether the files have another certificate than this message was sent with."""
+        return number <= self._renewed_after or self.renew_certificate()
 
     def _back_off(self, group: CallGroup, endpoint: int, error: RequestError) -> None:
         if error.retry == "other":

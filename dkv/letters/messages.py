@@ -39,11 +39,18 @@ class FromPeer(NamedTuple):
 
 
 class FromClient(NamedTuple):
-    """A frame that the client port received, and its sender (routing id and User-Id)."""
+    """A frame that the client port received, and its sender (routing id, User-Id, IP address)."""
 
     client: bytes
     user: str
     frame: bytes
+    address: str = ""
+
+
+class EndConnections(NamedTuple):
+    """The client port must end all connections of these keys (User-Ids)."""
+
+    users: frozenset[str]
 
 
 # == gateway → consensus; one that does not lead forwards them to the leader, once ================
@@ -347,8 +354,10 @@ class Probe(NamedTuple):
 
 # What a line of the node's log is about. `make docs-tables` copies the comments.
 Reason = Literal[
+    "admin",  # an admin asks for a change of access or members, a compaction or a snapshot
     "certificate",  # a certificate is renewed or ends, a file is not used, or the clock is late
     "connections_full",  # so many clients are connected that new ones are refused
+    "denied",  # a client's role, grants or revoked certificate did not allow an operation
     "disk_replaced",  # a member came with another disk; `QUORUM LOST` if a majority is now lost
     "disk_stalled",  # this node gave up leadership, because its disk took seconds for a write
     "disowned",  # the cluster does not count this disk, so the node starts again to join
@@ -623,7 +632,7 @@ Letter = (
     | AccessChanged | Applied | StateCommitted | Roster | Probe | LogLine | Stop | Stopped | Hello
     | ClusterMismatched | DiskReplaced | Removed | PreVote | PreVoted | RequestVote | Voted
     | Append | Appended | Mismatched | Heartbeat | HeartbeatAcked | Commit | TakeOver
-    | InstallSnapshot | AskChunk | Chunk
+    | InstallSnapshot | AskChunk | Chunk | EndConnections
 )
 # fmt: on
 

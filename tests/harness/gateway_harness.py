@@ -87,6 +87,7 @@ class GatewayHarness:
         )
         self.now_us = 1_000_000
         self.inside: list[Any] = []  # letters to the other actors
+        self.said: list[LogLine] = []
         self.told: list[Told] = []
         self.frames: list[tuple[bytes, bytes]] = []  # (client, frame) that brought these
         self._sent = 0
@@ -97,7 +98,9 @@ class GatewayHarness:
             if isinstance(to, ClientConnection):
                 self.frames.append((to.routing_id, letter))
                 self.told += [Told(to.routing_id, *told) for told in outcomes(letter)]
-            elif not isinstance(letter, LogLine):
+            elif isinstance(letter, LogLine):
+                self.said.append(letter)
+            else:
                 assert isinstance(to, Local)
                 self.inside.append(letter)
 

@@ -189,7 +189,7 @@ def _nodes(present: list[Record]) -> Table:
             *(_time(r[f"write_{share}_us"]) for share in ("p50", "p99")),
             "" if r["cpu"] is None else f"{r['cpu']:.0%}",
             _time(r["sync_us"]),
-            _size(r["keys"]),
+            "" if r["keys"] is None else _size(r["keys"]),
             _size(r["log_bytes"]),
             _size(r["state_bytes"]),
         )

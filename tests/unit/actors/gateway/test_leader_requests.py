@@ -8,10 +8,20 @@ import pytest
 from dkv.actors.gateway.pending import Principal
 from dkv.cluster.admin_requests import AdminRequest, read_request
 from dkv.errors import Code
-from dkv.letters.messages import AskLeader, LeaderAnswered, Propose, ReadAt, Refused, Roster
+from dkv.letters.messages import (
+    AskLeader,
+    LeaderAnswered,
+    Propose,
+    Read,
+    ReadAnswered,
+    ReadAt,
+    ReadIndex,
+    Refused,
+    Roster,
+)
 from dkv.wire.frames import Op
 from dkv.wire.operations import TABLE, Malformed, Role, operation
-from tests.harness.gateway_harness import TTL_US, GatewayHarness
+from tests.harness.gateway_harness import DONE, TTL_US, GatewayHarness
 
 LEAD = [op for op, row in TABLE.items() if row.route == "lead"]
 REMOVE, LIST = ("member_remove", "n2"), ("member_list",)
@@ -29,9 +39,20 @@ def verify(text: bytes, user: str, _wall_s: int) -> Principal:
     return Principal(name, Role[role.upper()], 2**40)
 
 
+class Confirming(GatewayHarness):
+    """The reads that confirm an admin's requests are answered at once."""
+
+    def handle(self, *letters: Any) -> None:
+        super().handle(*letters)
+        if self.inside and isinstance(self.inside[-1], ReadIndex):
+            self.handle(ReadAt(self.inside.pop().batch, 1))
+        elif self.inside and isinstance(self.inside[-1], Read):
+            self.handle(ReadAnswered(self.inside.pop().batch, (0,), (DONE,), 1))
+
+
 def front(role: str, name: str = "n4") -> GatewayHarness:
     """A secured gateway, to which a client of this role has presented itself with the key `k`."""
-    made = GatewayHarness(secure=True)
+    made = Confirming(secure=True)
     made.admission._verify = verify
     made.present(name, role, "k")
     return made

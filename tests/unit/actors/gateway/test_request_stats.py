@@ -9,8 +9,7 @@ from dkv.actors.gateway.gateway import Gateway
 from dkv.actors.process.logger import Logger
 from dkv.actors.unsent import Unsent
 from dkv.counters import Counters
-from dkv.letters.address import Local
-from dkv.letters.messages import Applied, LeaderChanged, LogLine, Stop
+from dkv.letters.messages import Applied, LeaderChanged, Stop
 from dkv.limits import MS
 from dkv.wire.operations import operation
 from tests.harness.gateway_harness import DONE, FOUNDING, GatewayHarness, no_key, other_facts
@@ -39,15 +38,8 @@ class SlowFront(GatewayHarness):
             no_key,
             slow_us=100 * MS,
         )
-        self.said: list[LogLine] = []
-        self.gateway_handle, self.gateway.handle = self.gateway.handle, self._listen  # type: ignore
         self.handle(LeaderChanged(1, "n1", True, ()))
         self.said.clear()
-
-    def _listen(self, batch, now):  # type: ignore[no-untyped-def]
-        out = self.gateway_handle(batch, now)
-        self.said += [letter for to, letter in out if to is Local.EVENT_LOOP]
-        return out
 
 
 def test_a_slow_put_is_logged_with_its_stages_and_neither_key_nor_value() -> None:

@@ -635,6 +635,20 @@ def test_a_renewed_certificate_is_used_once_the_old_one_is_refused() -> None:
     assert table.outcomes[0][0] is not None
 
 
+def test_all_calls_that_were_denied_go_on_with_a_certificate_that_has_replaced_theirs() -> None:
+    table = ClientHarness(1, certificate=b"old")
+    table.answer(table.take("present"), {})
+    table.start("get")
+    table.start("status")
+    sent, table.renewed = [table.take("get"), table.take("status")], b"new"
+    for each in sent:
+        table.refuse(each, Code.DENIED)
+    assert table.take("present").op[1] == b"new"
+    table.answer(table.take("get"), None)
+    table.refuse(table.take("status"), Code.DENIED)
+    assert [type(error) for _answer, error in table.outcomes] == [type(None), Denied]
+
+
 def test_a_stopping_node_has_not_refused_the_certificate() -> None:
     """A stopping node refuses every request so. The call goes to another node."""
     table = ClientHarness(2, certificate=b"text")

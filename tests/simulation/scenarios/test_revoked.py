@@ -1,0 +1,265 @@
+"""What the gateway does about grants and revocations, also if its node lags."""
+
+from typing import Any
+
+import pytest
+
+from dkv.actors.gateway.gateway import REVOKED_GRACE_US
+from dkv.actors.gateway.pending import CONFIRM_US, Principal
+from dkv.errors import Code
+from dkv.letters.address import Local
+from dkv.letters.messages import Apply, AskLeader, EndConnections, FromClient, Refused
+from dkv.limits import INT_MAX, MS, SECOND
+from dkv.release import THIS
+from dkv.wire.frames import pack_message
+from dkv.wire.operations import Role, operation
+from tests.harness.outcome import Outcome
+from tests.harness.world import Node, World, everything
+
+ROOT, EVE, WEB = "root:admin:1", "eve:admin:1", "web:writer:1"
+CHANGES = {
+    "member_add": {"name": "n4"},
+    "member_remove": {"name": "n1"},
+    "leader_transfer": {},
+    "join": {"name": "n4", "disk": 1},
+}
+
+
+def verify(text: bytes, _user: str, _wall_s: int) -> Principal:
+    name, role, serial = text.decode().split(":")
+    return Principal(name, Role[role.upper()], INT_MAX, serial=int(serial))
+
+
+class Secured(World):
+    """A certificate is `name:role:serial`, and is also its key and the id of its connection."""
+
+    def __init__(self) -> None:
+        super().__init__(seed=3)
+        self.cut_off: list[tuple[str, frozenset[str], int]] = []  # node, keys, time
+        self._late: list[tuple[str, Apply]] = []
+        for node in self.nodes.values():
+            node.plan = node.plan._replace(verify=verify)
+        self.first = self.serve()
+        self.follower = next(name for name in self.names if name != self.first)
+        self.run_until(lambda: all(n.raft.config.level == THIS.level for n in self.nodes.values()))
+        self.wait(200 * MS)
+        for name in self.names:
+            for who in (ROOT, EVE, WEB):
+                assert self.present(who, name).ok
+
+    def _post(self, node: Node, outbox: Any) -> None:
+        ends = [letter for _to, letter in outbox if type(letter) is EndConnections]
+        self.cut_off += [(node.name, letter.users, self.now_us) for letter in ends]
+        super()._post(node, outbox)
+
+    def begin(self, who: str, node: str, op: str, /, **values: Any) -> int:
+        self._asked += 1
+        frame = pack_message(self._asked, (operation(op, **values),))
+        self.deliver(node, Local.GATEWAY, FromClient(who.encode(), who, frame, "10.0.0.7"))
+        return self._asked
+
+    def do(self, who: str, node: str, op: str, /, **values: Any) -> Outcome:
+        return self.reply(self.begin(who, node, op, **values))
+
+    def present(self, who: str, node: str) -> Outcome:
+        return self.do(who, node, "present", certificate=who.encode())
+
+    def change(self, op: str, /, **values: Any) -> None:
+        assert self.do(ROOT, self.first, op, **values).result is True
+
+    def revoke(self, name: str) -> None:
+        self.change("access_revoke", name=name, serial=1, until=INT_MAX)
+
+    def wait(self, us: int) -> None:
+        end_us = self.now_us + us
+        self.run_until(lambda: self.now_us >= end_us)
+
+    def lag(self) -> None:
+        """The follower applies nothing until `catch_up`."""
+
+        def passes(node: str, _actor: Local, letter: Any) -> bool:
+            is_late = node == self.follower and type(letter) is Apply
+            self._late += [(node, letter)] * is_late
+            return not is_late
+
+        self.letter_filter = passes
+
+    def catch_up(self) -> None:
+        self.letter_filter = everything
+        for node, letter in self._late:
+            self.deliver(node, Local.MACHINE, letter)
+
+    def said(self, node: str, reason: str) -> list[str]:
+        return [line.message for line in self.nodes[node].said if line.reason == reason]
+
+
+def is_revoked(outcome: Outcome) -> bool:
+    return outcome.code == "denied" and "is revoked: ask an admin" in outcome.error["words"]
+
+
+# -- revocation ----------------------------------------------------------------------------------
+def test_a_revoked_key_is_told_so_whatever_it_sends_and_holds_no_share() -> None:
+    world = Secured()
+    world.revoke("eve")
+    for op in ("status", "members", "member_list", "tail", "leader_transfer", "open_session"):
+        assert is_revoked(world.do(EVE, world.first, op)), op
+    assert is_revoked(world.present(EVE, world.first))
+    assert is_revoked(world.present("eve:admin:0", world.first))  # a key that was not connected
+    assert is_revoked(world.do("eve:admin:0", world.first, "status"))
+    gateway = world.nodes[world.first].actors.gateway
+    assert (gateway.holder_of(EVE), gateway.holder_of("eve:admin:0")) == (None, None)
+    assert world.present("eve:admin:2", world.first).ok
+    assert world.do(WEB, world.first, "status").ok
+
+
+def test_what_waits_is_denied_first_and_then_the_connections_end() -> None:
+    world = Secured()
+    tail = world.begin(EVE, world.follower, "tail", wait_ms=4_000)
+    poll = world.begin(EVE, world.follower, "watch", revision=1, wait_ms=4_000)
+    world.wait(50 * MS)
+    world.revoke("eve")
+    assert is_revoked(world.reply(tail, 200 * MS))
+    assert is_revoked(world.reply(poll, 200 * MS))
+    told_us = world.now_us
+    world.run_until(lambda: len(world.cut_off) == 3, SECOND)
+    assert sorted(each[:2] for each in world.cut_off) == [(name, {EVE}) for name in world.names]
+    assert min(each[2] for each in world.cut_off) > told_us + REVOKED_GRACE_US // 2
+
+
+@pytest.mark.parametrize("op", [*CHANGES, "tail"])
+def test_a_revoked_admin_gets_nothing_from_a_follower_that_lags(op: str) -> None:
+    world = Secured()
+    world.lag()
+    world.revoke("eve")
+    leader = world.nodes[world.first].raft
+    before = leader.term, leader.config
+    late = world.reply(world.begin(EVE, world.follower, op, **CHANGES.get(op, {})), 2 * CONFIRM_US)
+    assert (late.code, late.applied, late.error["retry"]) == ("not_ready", "no", "other")
+    asked = world.begin(EVE, world.follower, op, **CHANGES.get(op, {}))
+    world.wait(100 * MS)
+    world.catch_up()
+    assert is_revoked(world.reply(asked))
+    assert (leader.term, leader.config) == before
+
+
+def test_a_change_that_has_waited_for_a_leader_is_confirmed_again() -> None:
+    """1. The follower confirms the request. 2. It is refused for a passing reason. 3. The admin is
+    revoked, which the follower does not apply."""
+    world = Secured()
+
+    def refuses_once(node: str, _actor: Local, letter: Any) -> bool:
+        if type(letter) is not AskLeader:
+            return True
+        world.lag()
+        world.begin(ROOT, world.first, "access_revoke", name="eve", serial=1, until=INT_MAX)
+        world.deliver(node, Local.GATEWAY, Refused(letter.batch, Code.NO_LEADER))
+        return False
+
+    world.letter_filter = refuses_once
+    refused = world.do(EVE, world.follower, "member_add", name="n4")
+    assert (refused.code, refused.applied) == ("no_leader", "no")
+
+
+def test_members_change_while_one_is_down_and_a_node_without_a_leader_shows_its_log() -> None:
+    world = Secured()
+    (third,) = set(world.names) - {world.first, world.follower}
+    world.cut(third)
+    assert world.do(EVE, world.follower, "member_remove", name=third).ok
+    world.wait(2 * SECOND)
+    assert world.do(EVE, third, "tail").result["leader"] == ""
+
+
+def test_a_revocation_holds_after_a_crash_before_the_log_is_applied_again() -> None:
+    world = Secured()
+    world.wait(4 * SECOND)
+    world.revoke("eve")
+    world.wait(200 * MS)  # much less than the time between two commits of state.db
+    world.lag()
+    world.restart(world.follower)
+    world.wait(MS)
+    assert is_revoked(world.present(EVE, world.follower))
+
+
+def test_a_node_that_has_missed_a_revocation_ends_the_key_when_it_catches_up() -> None:
+    world = Secured()
+    world.crash(world.follower)
+    world.revoke("eve")
+    world.start(world.follower)
+    assert world.present(EVE, world.follower).ok
+    while (outcome := world.do(EVE, world.follower, "leader_transfer")).code != "denied":
+        assert outcome.applied == "no"
+    world.run_until(lambda: (world.follower, {EVE}) in [each[:2] for each in world.cut_off])
+
+
+# -- watches -------------------------------------------------------------------------------------
+def watch(world: Secured, start: bytes) -> int:
+    fields = {"start": start, "end": start + b"~", "revision": 1, "wait_ms": 4_000}
+    return world.begin(WEB, world.follower, "watch", **fields)
+
+
+def test_a_watch_works_right_after_its_grant_at_a_follower_that_lags() -> None:
+    world = Secured()
+    world.change("access_grant", name="web", prefix=b"a")
+    world.wait(200 * MS)
+    world.lag()
+    world.change("access_grant", name="web", prefix=b"b")
+    granted, other = watch(world, b"b"), watch(world, b"c")
+    world.wait(100 * MS)
+    world.catch_up()
+    assert world.reply(other, 100 * MS).code == "denied"
+    assert world.do(ROOT, world.first, "put", key=b"b1", value=b"v").ok
+    assert [event[0] for event in world.reply(granted).result[0]] == [b"b1"]
+
+
+def test_a_watch_ends_soon_after_its_grant_is_removed() -> None:
+    world = Secured()
+    world.change("access_grant", name="web", prefix=b"a")
+    poll = watch(world, b"a")
+    world.wait(200 * MS)
+    world.change("access_remove", name="web")
+    assert world.reply(poll, 200 * MS).code == "denied"
+    assert world.nodes[world.follower].actors.gateway.facts()["in_flight"] == 0
+    assert len(world.said(world.follower, "denied")) == 1
+
+
+# -- status and the log --------------------------------------------------------------------------
+def test_a_restricted_name_sees_nothing_of_other_keys_in_the_status() -> None:
+    world = Secured()
+    assert world.do(WEB, world.first, "status").result["machine"]["state_hash"]
+    world.change("access_grant", name="web", prefix=b"a")
+    asked = [world.begin(who, world.first, "status") for who in (WEB, ROOT)]
+    restricted, whole = (world.reply(each).result for each in asked)
+    assert (restricted["machine"]["state_hash"], restricted["machine"]["keys"]) == (None, None)
+    assert whole["machine"]["state_hash"]
+    assert (whole["gateway"]["grants"], whole["gateway"]["revocations"]) == (1, 0)
+
+
+def test_refusals_and_actions_are_logged_with_name_address_operation_and_key() -> None:
+    world, value = Secured(), b"the-secret"
+    node = world.first
+    world.change("access_grant", name="web", prefix=b"a/", write=True)
+    assert world.do(WEB, node, "put", key=b"a/1", value=value).ok
+    world.do(WEB, node, "put", key=b"b\n\x1b\xff", value=value)
+    world.do(WEB, node, "get", key=b"c")
+    world.do(WEB, node, "list", start=b"d", end=b"e")
+    world.do(WEB, node, "compact", keep=1)
+    world.revoke("web")
+    world.do(WEB, node, "put", key=b"a/2", value=value)
+    world.do(EVE, node, "member_add", name="n4")
+    assert [line.split(": ")[:2] for line in world.said(node, "denied")] == [
+        ["web at 10.0.0.7", what]
+        for what in (
+            r"put key='b\n\x1b\xff'",
+            "get",
+            "list start='d' end='e'",
+            "compact keep=1",
+            "put key='a/2'",
+        )
+    ]
+    assert 'no grant to read "c"' in world.said(node, "denied")[1]
+    assert world.said(node, "admin") == [
+        "root at 10.0.0.7: access_grant name='web' prefix='a/' write=True",
+        f"root at 10.0.0.7: access_revoke name='web' serial=1 until={INT_MAX}",
+        "eve at 10.0.0.7: member_add name='n4'",
+    ]
+    assert not [line for line in world.nodes[node].said if "secret" in line.message]

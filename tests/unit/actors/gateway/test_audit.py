@@ -1,0 +1,55 @@
+"""The limits of the log lines about refusals and admins' actions."""
+
+import pytest
+
+from dkv.actors.process.logger import Logger
+from dkv.limits import ADMIN_LINES_PER_S_MAX, DENIED_LINES_PER_S_MAX, SECOND
+from dkv.wire.operations import operation
+from tests.harness.gateway_harness import GatewayHarness
+
+PUT, COMPACT = ("put", b"k" * 1_000, b"v"), ("compact", 1)
+
+
+def front() -> GatewayHarness:
+    made = GatewayHarness(secure=True)
+    made.present("web", "reader", "w")
+    made.present("root", "admin", "r")
+    made.said.clear()
+    return made
+
+
+def test_a_flood_of_refusals_is_counted_and_hides_no_action(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    made = front()
+    for _ in range(DENIED_LINES_PER_S_MAX + 5):
+        made.send(PUT, user="w")
+    made.send(("put", b"k", b"v"), COMPACT, COMPACT, user="r", session=1, first=1, lowest=1)
+    made.wait(SECOND)
+    made.send(PUT, user="w")
+    logger = Logger("n1", "info", clock=lambda: 5.0)
+    for line in made.said:
+        logger.say(*line)
+    lines = capsys.readouterr().err.splitlines()
+    reasons = [line.split()[3] for line in lines]
+    assert reasons == ["denied:"] * DENIED_LINES_PER_S_MAX + ["admin:", "admin:", "denied:"]
+    assert lines[-1].endswith("put needs writer (and 5 more like this)")
+    assert max(map(len, lines)) < 400
+    counts = made.counters.facts()
+    assert (counts["denied"], counts["admin_actions"]) == (DENIED_LINES_PER_S_MAX + 6, 2)
+
+
+def test_the_lines_of_actions_have_a_limit_too() -> None:
+    made = front()
+    for client in (b"c1", b"c2"):
+        made.send(*[COMPACT] * (ADMIN_LINES_PER_S_MAX // 2 + 1), user="r", client=client)
+    assert len(made.said) == ADMIN_LINES_PER_S_MAX
+    assert made.counters.facts()["admin_actions"] == ADMIN_LINES_PER_S_MAX + 2
+
+
+def test_a_snapshot_has_one_line_even_if_its_first_part_is_left_out() -> None:
+    made, counts = front(), []
+    for client, after in ((b"c1", 0), (b"c1", 9), (b"c2", 9), (b"c2", 20), (b"c2", 0)):
+        made.send(operation("snapshot", after=after), user="r", client=client)
+        counts.append(len(made.said))
+    assert counts == [1, 1, 2, 2, 3]
