@@ -3,6 +3,7 @@
 import subprocess
 import sys
 import time
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -10,6 +11,8 @@ import zmq
 from zmq.utils import z85
 
 from dkv.client import Denied
+from dkv.client.node_socket import CurveKeys, NodeSocket
+from dkv.host.resolver import Resolver
 from dkv.security.identity import load_identity
 from dkv.wire.frames import pack_message
 from tests.harness.outcome import outcomes
@@ -75,3 +78,18 @@ def test_a_restricted_name_can_look_at_the_nodes(node: Cluster) -> None:
     for words in (["status"], ["health"], ["top", "--once"]):
         done = ctl(node, "reader", *words)
         assert done.returncode == 0, done.stderr
+
+
+def test_a_connection_with_the_old_key_takes_no_message_for_the_new_one(node: Cluster) -> None:
+    who = load_identity(*node.client_options("reader").values(), None)
+    servers = (z85.encode(who.trust.servers(int(time.time()))[0].curve_key),)
+    with zmq.Context() as context:
+        keys = CurveKeys(*zmq.curve_keypair(), servers)
+        with closing(NodeSocket(context, Resolver(), node.endpoints()[0], keys, 1_000)) as socket:
+            socket.renew(0)
+            wait_until(lambda: socket.send(b""), "it is connected")
+            socket.adopt(CurveKeys(*zmq.curve_keypair(), servers))
+            assert not socket.send(b"")
+            assert [is_up for is_up, _why in socket.news(0)] == [False]
+            assert socket.renew(0)
+            wait_until(lambda: socket.send(b""), "it is connected again")
