@@ -527,12 +527,11 @@ class Core:
         del self._attempts[group.attempts.pop()]
         error = read_error(refusal)
         self.nodes.leader = error.leader or self.nodes.leader
+        group.unsure |= error.applied != "no"
         if self._is_forgotten(group, endpoint, number, error):
             return
         if error.applied == "no":
             group.refusal = refusal
-        else:
-            group.unsure = True
         again = error.retry != "never" and (error.applied == "no" or group.may_repeat)
         if again and group.tries < _TRIES_MAX.get(error.code, NEVER_US):
             self._back_off(group, endpoint, error)
@@ -545,6 +544,7 @@ class Core:
         """Handle the errors of a node that does not know or accept the certificate any more, and of
         a cluster that does not know the session. Returns whether the group is sent again."""
         is_lost = error.code is Code.SESSION_LOST
+        is_denied = error.code is Code.DENIED and (error.applied == "no" or group.may_repeat)
         if is_lost and group.session == self._session.id:
             self._session.id = 0
         if group.forgotten >= _FORGOTTEN_MAX:
@@ -553,7 +553,7 @@ class Core:
             self.nodes.endpoints[endpoint].presented = 0
         elif is_lost and group.first and error.applied == "no" and not group.unsure:
             self._release_numbers(group)
-        elif error.code is not Code.DENIED or not self._is_renewed_since(number):
+        elif not (is_denied and self._is_renewed_since(number)):
             return False
         group.forgotten += 1
         self._make_ready(group)

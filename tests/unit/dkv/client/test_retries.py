@@ -649,6 +649,16 @@ def test_all_calls_that_were_denied_go_on_with_a_certificate_that_has_replaced_t
     assert [type(error) for _answer, error in table.outcomes] == [type(None), Denied]
 
 
+def test_a_write_that_was_denied_with_an_unknown_outcome_stays_in_doubt() -> None:
+    table = ClientHarness(1, certificate=b"old")
+    table.answer(table.take("present"), {})
+    sent, table.renewed = table.put(), b"new"
+    table.refuse(sent, Code.DENIED, "unknown")
+    table.answer(table.take("present"), {})
+    table.refuse(table.take("put"), Code.SESSION_LOST)
+    assert (table.error.applied, table.sent) == ("unknown", [])
+
+
 def test_a_stopping_node_has_not_refused_the_certificate() -> None:
     """A stopping node refuses every request so. The call goes to another node."""
     table = ClientHarness(2, certificate=b"text")
