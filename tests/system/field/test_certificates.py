@@ -20,7 +20,7 @@ from dkv.errors import DkvError
 from dkv.security.identity import KIND
 from dkv.security.secrets import curve_pair, read_secret
 from dkv.security.trust_file import load_trust
-from tests.system.real.cluster import PATIENCE_S, Cluster
+from tests.system.real.cluster import PATIENCE_S, Cluster, issue
 from tests.system.real.strangers import wait_until
 from tests.system.real.test_local import Local
 
@@ -157,14 +157,15 @@ def test_a_program_goes_on_when_its_expired_bundle_is_written_anew(
 ) -> None:
     certs, bundle = tmp_path / "certs", tmp_path / "app.dkvkey"
     shutil.copytree(single.folder / "certs", certs)
-    certify(certs, "writer", "writer", time.time() + 2)
-    write_bundle(bundle, certs, "writer", Named(tuple(single.endpoints())))
+    issue(single.authority, certs, "app", "writer")  # a key that the shared node has not seen
+    certify(certs, "app", "writer", time.time() + 2)
+    write_bundle(bundle, certs, "app", Named(tuple(single.endpoints())))
     with Client(bundle=bundle, timeout=PATIENCE_S) as kv:
         kv.put("k", "before")
         wait_until(lambda: refuses(single, {"bundle": bundle}), "the certificate has expired")
         with pytest.raises(DkvError, match="expired"):
             wait_until(lambda: kv.get("k") is None, "the node refuses the certificate")
-        assert "rewritten" in run(f"dkvctl certs client writer --bundle {bundle}", tmp_path).stdout
+        assert "rewritten" in run(f"dkvctl certs client app --bundle {bundle}", tmp_path).stdout
         kv.put("k", "after")
 
 
