@@ -119,7 +119,6 @@ void bundles() {
         "a bundle and a key are one too many");
 }
 
-// A client that did not take `denied` as final would end with `timeout`.
 void denials(dkv::Client& admin) {
   const dkv::Options writer{.endpoints = options().endpoints,
                             .bundle = std::getenv("DKV_WRITER_BUNDLE")};

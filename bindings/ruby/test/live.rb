@@ -113,7 +113,6 @@ class LiveTest < Minitest::Test
     assert_equal "denied", assert_raises(Dkv::Rejected) { kv.get(key) }.code
   end
 
-  # A client that did not take `denied` as final would end with `timeout`.
   def test_a_missing_grant_and_a_revoked_key_are_denied
     as_writer do |kv|
       @kv.call("access_grant", "app", "app/".b, true)

@@ -29,7 +29,6 @@ fn a_bundle_is_all_that_it_takes() {
     assert!(bare.is_err_and(|it| it.to_string().contains("has no endpoints")));
 }
 
-/// A client that did not take `denied` as final would end with `timeout`.
 #[test]
 fn a_missing_grant_and_a_revoked_key_are_denied() {
     let (admin, kv) = (Client::from_bundle(given("DKV_BUNDLE")).unwrap(), writer());
