@@ -84,12 +84,6 @@ start() {
   done
 }
 
-# bundle NAME OPTION...: makes a client's bundle. With this HOME dkvctl knows no endpoints itself.
-bundle() {
-  HOME=$dir/nobody "${dkv}ctl" certs client "$@" --dir "$dir/cluster/certs" >>"$dir/log" 2>&1 \
-    || fail "the bundle of $1 was not made"
-}
-
 code=$port_taken
 for _ in 1 2 3 4 5; do
   claim
@@ -103,9 +97,11 @@ export DKV_ENDPOINTS="127.0.0.1:$port,127.0.0.1:$((port + 1)),127.0.0.1:$((port 
 export DKV_TRUST="$dir/cluster/certs/trust"
 export DKV_CERTIFICATE="$dir/cluster/certs/admin.cert"
 export DKV_KEY="$dir/cluster/certs/admin.key"
-export DKV_BUNDLE="$dir/admin.dkvkey" DKV_WRITER_BUNDLE="$dir/app.dkvkey"
-bundle admin --role admin --bundle "$DKV_BUNDLE" --endpoint "$DKV_ENDPOINTS"
-bundle app --role writer --bundle "$DKV_WRITER_BUNDLE"
+export DKV_BUNDLE="$dir/cluster/certs/admin.dkvkey"
+export DKV_WRITER_BUNDLE="$dir/app.dkvkey"
+# With this HOME dkvctl knows no endpoints that it could write into the bundle.
+HOME=$dir/nobody "${dkv}ctl" certs client app --dir "$dir/cluster/certs" \
+  --bundle "$DKV_WRITER_BUNDLE" >>"$dir/log" 2>&1 || fail "the writer's bundle was not made"
 name=$1
 exec 3<&0 # for a command in the background stdin is /dev/null
 "$@" <&3 3<&- &
