@@ -2,9 +2,11 @@
 
 import asyncio
 import os
+from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
-from typing import Self, TypedDict, TypeVar, Unpack
+from itertools import chain
+from typing import Any, Self, TypedDict, TypeVar, Unpack
 
 import zmq
 
@@ -17,17 +19,23 @@ from dkv.ids import INSECURE_NAME
 from dkv.letters.messages import FromClient
 from dkv.limits import MS
 from dkv.packing import pack
+from dkv.testing.certificates import grants_of
 from dkv.testing.node import MemoryNode
 from dkv.wire.frames import PROTOCOL, Message, Unanswerable, read_message, read_replies
 
 AnyClient = TypeVar("AnyClient", Client, AsyncClient)
+_IDENTITY = ("name", "role", "read", "write")
 _POLL_MS = 5  # replies that a method of the cluster has caused are sent after this time
 _LOST = (replies.error(Code.TIMEOUT, "the test has dropped the answer", "unknown", ""),)
 
 
 class ClientOptions(TypedDict, total=False):
-    """The options of `Client` that matter for a cluster without security."""
+    """Who a client is (see `MemoryCluster.client`), and the options of `Client` that matter."""
 
+    name: str
+    role: str
+    read: Iterable[str | bytes]
+    write: Iterable[str | bytes]
     timeout: float
     read_level: str
     pin: bool
@@ -48,13 +56,14 @@ class MemoryCluster:
         self._mutex = unpatched("_thread", "allocate_lock")()
         # Each client has its own port, so that it can be disconnected. Only the thread uses them.
         self._ports: list[zmq.Socket[bytes]] = []
+        self._users: list[str] = []  # by port: the `user` of its letters
         self._clients: dict[Client | AsyncClient, int] = {}
         self._disconnected: set[int] = set()
         self._held_back: list[tuple[bytes, bytes]] = []  # replies for disconnected clients
         self._to_lose = 0
         self._losing: set[tuple[bytes, int]] = set()  # connection and id of such messages
         self._is_closed = False
-        self.endpoint = self._listen()
+        self.endpoint = self._listen(INSECURE_NAME)
         self._ended = SharedEvent()
         start_thread(self._run)
 
@@ -65,28 +74,43 @@ class MemoryCluster:
         self.close()
 
     def client(self, **options: Unpack[ClientOptions]) -> Client:
-        """Return a new `Client` with these options. It is closed with the cluster."""
+        """Return a new `Client` with these options. It is closed with the cluster.
+
+        Without `name` it is an admin. With one, it acts as if it had a new certificate with that
+        name and `role`: "reader", "writer" (the default) or "admin". `read` and `write` are
+        prefixes that are granted to the name first; if they are given and have none, the name
+        loses all grants. Raises `Misconfigured`."""
         return self._connect(Client, options)
 
     def async_client(self, **options: Unpack[ClientOptions]) -> AsyncClient:
         """Return a new `AsyncClient` with these options. Close it in its event loop."""
         return self._connect(AsyncClient, options)
 
+    def revoke(self, name: str) -> None:
+        """Revoke the certificates of the clients that have this name, as `dkvctl certs revoke`
+        does. A client that is made later has a new certificate. Raises `Misconfigured` if no client
+        has the name."""
+        with self._mutex:
+            self._node.write(self._node.certificates.revocation(name), user=INSECURE_NAME)
+
     def advance(self, seconds: float) -> None:
-        """Let time pass at once. Connected clients keep their leases and locks; all other leases
-        that are due expire before this returns. `lost` is set by then; of an `AsyncClient`, when
-        its loop has run."""
+        """Let time pass at once. Connected clients keep their leases and locks, if they may still
+        renew them; all other leases that are due expire before this returns. `lost` is set by then;
+        of an `AsyncClient`, when its loop has run."""
         if not 0 <= as_seconds("seconds", seconds) <= 10**9:
             raise Misconfigured(f"time can advance by 0 to 1e9 seconds, not by {seconds}")
         with self._mutex:
             node = self._node
-            held = [(lease, port) for kv, port in self._clients.items() for lease in _leases_of(kv)]
+            held = {port: _leases_of(kv) for kv, port in self._clients.items()}
             node.tick += round(seconds * 1_000)
-            node.write(
-                *[("renew", lease.id) for lease, port in held if port not in self._disconnected]
-            )
+            for port, leases in held.items():
+                if leases and port not in self._disconnected:
+                    node.write(*[("renew", lease.id) for lease in leases], user=self._users[port])
+            node.write()  # the state learns of the time only from an entry
             node.expire()
-            ended = [lease for lease, _port in held if lease.id not in node.state.leases.by_id]
+            ended = [
+                each for each in chain(*held.values()) if each.id not in node.state.leases.by_id
+            ]
         for lease in ended:  # the holder's own clock would tell it by now
             lease._sent = float("-inf")
             for task in lease._tasks[:1]:
@@ -135,8 +159,14 @@ class MemoryCluster:
     def _connect(self, kind: type[AnyClient], options: ClientOptions) -> AnyClient:
         if self._is_closed:
             raise Misconfigured("this MemoryCluster is closed: make a new one")
+        rest: dict[str, Any] = {**options}
+        name, role, read, write = (rest.pop(each, None) for each in _IDENTITY)
         with self._mutex:
-            client = kind(self._listen(), insecure=True, **options)
+            user = self._node.certificates.issue(name, role)
+            grants = grants_of(self._node.certificates.owners[user], read, write)
+            client = kind(self._listen(user), insecure=True, **rest)
+            if grants:
+                self._node.write(*grants, user=INSECURE_NAME)
             self._clients[client] = len(self._ports) - 1
         return client
 
@@ -145,7 +175,9 @@ class MemoryCluster:
             raise Misconfigured("this cluster has not made that client: use `cluster.client()`")
         return self._clients[client]
 
-    def _listen(self) -> str:
+    def _listen(self, user: str) -> str:
+        self._node.present(user)
+        self._users.append(user)
         port = self._context.socket(zmq.ROUTER)
         port.set(zmq.SNDHWM, 0)
         port.bind("tcp://127.0.0.1:*")
@@ -182,7 +214,7 @@ class MemoryCluster:
             if isinstance(message, Message) and message.session:
                 self._to_lose -= 1
                 self._losing.add((connection, message.id))
-        return FromClient(connection, INSECURE_NAME, frame)
+        return FromClient(connection, self._users[number], frame)
 
     def _send(self, connection: bytes, frame: bytes) -> None:
         number, receiver = int.from_bytes(connection[:4]), connection[4:]

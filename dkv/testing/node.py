@@ -26,6 +26,7 @@ from dkv.letters.entries import (
 from dkv.letters.messages import (
     Apply,
     AskLeader,
+    FromClient,
     LeaderAnswered,
     LeaderChanged,
     LeaderHeard,
@@ -36,10 +37,12 @@ from dkv.letters.messages import (
 from dkv.limits import LEASE_TTL_MS_MAX, ClusterLimits
 from dkv.packing import pack
 from dkv.release import THIS
+from dkv.testing.certificates import Certificates
 from dkv.testing.store import DictStore
-from dkv.wire.frames import Op
+from dkv.wire.frames import Op, pack_message
 
 _NAME = "memory"
+_OWN = b"own"  # the connection of `present`; those of clients are longer
 _NO_RAFT = "a MemoryCluster has no members"
 # Clients judge the age of their sessions by the real clock, so these must not expire.
 _LIMITS = ClusterLimits(session_ttl_ms=LEASE_TTL_MS_MAX)
@@ -53,7 +56,8 @@ class MemoryNode:
         store: Any = DictStore()
         seed, counters = ClusterSeed(b"", token, (_NAME,)), Counters()
         self.state = State(store, _LIMITS, seed.cluster_id())
-        admission = Admission(_LIMITS, None, counters)
+        self.certificates = Certificates()
+        admission = Admission(_LIMITS, self.certificates.verify, counters)
         self._machine = machine = Machine(self.state, store, _NAME, 1, Counters())
         gateway = Gateway(
             _NAME,
@@ -92,9 +96,17 @@ class MemoryNode:
             elif answer := self._stand_in(to, letter):
                 self._letters.append((Local.GATEWAY, answer))
 
-    def write(self, *ops: Op) -> None:
-        """Execute operations that no client has sent."""
-        request = pack(Request("", 0, 0, 0, 0, ops, NO_CERTIFICATE[1:]))
+    def present(self, user: str) -> None:
+        """Show the gateway the certificate of `user`, because its client has none to show."""
+        self.run(FromClient(_OWN, user, pack_message(1, (("present", user.encode()),))))
+        while not (answers := [each for each in self.replies if each[0] == _OWN]):
+            self.run()
+        self.replies.remove(answers[0])
+
+    def write(self, *ops: Op, user: str = "") -> None:
+        """Execute operations that no client has sent: as `user`, or else as the node itself."""
+        caller = self.certificates.owners[user].caller if user else NO_CERTIFICATE._replace(name="")
+        request = pack(Request(caller.name, 0, 0, 0, 0, ops, caller[1:]))
         self._append(Kind.COMMANDS, pack_batch("", 0, 0, (request,)))
         self.run()
 

@@ -2,10 +2,12 @@
 
 import asyncio
 from queue import SimpleQueue
+from typing import Any
 
 import pytest
 
-from dkv.client import Invalid, LeaseLost, Uncertain
+from dkv.client import Denied, Invalid, LeaseLost, Uncertain
+from dkv.errors import Misconfigured
 from dkv.testing import MemoryCluster
 from tests.system.library.conftest import PATIENCE_S
 
@@ -71,3 +73,88 @@ def test_a_write_whose_answers_are_lost_is_executed_once(memory: MemoryCluster) 
 def test_what_needs_members_is_refused_in_words(memory: MemoryCluster) -> None:
     with pytest.raises(Invalid, match="MemoryCluster"):
         memory.client().ask("member_list")
+
+
+# -- restricted rights ---------------------------------------------------------------------------
+def test_a_named_client_has_its_role_until_it_is_restricted(memory: MemoryCluster) -> None:
+    admin, web = memory.client(), memory.client(name="web")
+    web.put("k", "v")
+    assert memory.client(name="eye", role="reader").get("k").author == "web"
+    with pytest.raises(Denied, match="eye has the role reader"):
+        memory.client(name="eye", role="reader").put("k", "w")
+    with pytest.raises(Denied, match="web has the role writer"):
+        web.compact()
+    admin.access_require(True)
+    with pytest.raises(Denied, match="no grant to read"):
+        web.get("k")
+    memory.client(name="boss", role="admin").access_grant("web", read=["k"])
+    assert web.get("k").value == b"v"
+    memory.compact()
+
+
+def test_read_and_write_restrict_a_name_to_these_prefixes(memory: MemoryCluster) -> None:
+    web = memory.client(name="web", read="config/", write=[b"a/", "b/"])
+    assert (web.add("a/n"), web.add("b/n"), web.get("config/x")) == (1, 1, None)
+    with pytest.raises(Denied, match="no grant to write"):
+        web.put("config/x", "v")
+    with pytest.raises(Denied, match="no grant to read"):
+        web.get("c")  # a str is one prefix, not a list of letters
+    with pytest.raises(Denied, match="do nothing"):
+        memory.client(name="none", read=[]).get("k")
+
+
+def test_a_lease_belongs_to_its_name_and_lasts_while_that_may_renew_it(
+    memory: MemoryCluster,
+) -> None:
+    one, other = (memory.client(name=name, write=["l/"]) for name in ("one", "other"))
+    lock = one.lock("l", ttl=60)
+    assert lock.acquire()
+    with pytest.raises(Denied, match="another name"):
+        other.revoke(next(other.list("l/")).lease)
+    memory.advance(3_600)
+    assert not other.lock("l").acquire(0)
+    memory.client().access_remove("one")
+    memory.advance(60)
+    assert lock.lost.is_set()
+    assert other.lock("l").acquire(0)
+
+
+def test_revoking_a_name_ends_its_clients_so_far(memory: MemoryCluster) -> None:
+    old, other = memory.client(name="web"), memory.client(name="other")
+    lease, watch = old.lease(60), old.watch("k")
+    memory.revoke("web")
+    new = memory.client(name="web")
+    for call in (lambda: old.get("k"), lambda: old.put("k", "v"), lambda: next(watch)):
+        with pytest.raises(Denied, match="revoked"):
+            call()
+    assert (new.add("n"), other.add("n")) == (1, 2)
+    memory.advance(60)
+    assert lease.lost.is_set()
+
+
+def test_a_client_whose_certificate_is_revoked_in_advance_is_denied(memory: MemoryCluster) -> None:
+    memory.client().access_revoke("web", serial=2**50, until=2**50)
+    with pytest.raises(Denied, match="revoked"):
+        memory.client(name="web").get("k")
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ({"role": "reader"}, "needs a name"),
+        ({"read": ["a"]}, "never restricted"),
+        ({"name": "a", "role": "admin", "write": []}, "never restricted"),
+        ({"name": "a", "role": "node"}, "one of"),
+        ({"name": "a b"}, "not usable"),
+        ({"name": "insecure"}, "another name"),
+        ({"name": "a", "read": [1]}, "a prefix is"),
+        ({"name": "a", "read": ["k" * 5_000]}, "a prefix is"),
+    ],
+)
+def test_rights_that_make_no_sense_are_refused(
+    memory: MemoryCluster, options: dict[str, Any], words: str
+) -> None:
+    with pytest.raises(Misconfigured, match=words):
+        memory.client(**options)
+    with pytest.raises(Misconfigured, match="no client has the name"):
+        memory.revoke("unknown")

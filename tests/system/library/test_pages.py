@@ -104,4 +104,4 @@ def test_service_registry(reader: Reader) -> None:
 
 def test_testing(reader: Reader) -> None:
     reader.save("testing.md")
-    assert "1 passed" in reader.run("-m", "pytest", "test_takeover.py")[-1]
+    assert "2 passed" in reader.run("-m", "pytest", "test_takeover.py", "test_rights.py")[-1]

@@ -1,0 +1,76 @@
+"""Who the clients of a `MemoryCluster` are: what their certificates would say, and their grants."""
+
+import os
+import time
+from collections.abc import Iterable
+
+from dkv.actors.gateway.pending import EVERYBODY, Principal
+from dkv.errors import Misconfigured
+from dkv.ids import INSECURE_NAME, check_name
+from dkv.limits import ClusterLimits
+from dkv.security.certificate import CLIENT_ROLES
+from dkv.wire.frames import Op
+from dkv.wire.operations import Role
+
+Prefixes = Iterable[str | bytes]
+_KEY_BYTES = 32
+
+
+class Certificates:
+    """`owners` has the owner of each certificate by its `user`, which stands for its key."""
+
+    def __init__(self) -> None:
+        self.owners = {INSECURE_NAME: EVERYBODY}
+        self._serial = 0
+
+    def issue(self, name: str | None, role: str | None) -> str:
+        """Return the `user` of a new certificate; without a name, that of `EVERYBODY`."""
+        if name is None:
+            if role is not None:
+                raise Misconfigured('a client with a role needs a name: add name="…"')
+            return INSECURE_NAME
+        if role not in (None, *CLIENT_ROLES):
+            raise Misconfigured(f"the role is one of {', '.join(CLIENT_ROLES)}, not {role!r}")
+        if check_name(name) == INSECURE_NAME:
+            raise Misconfigured(f"clients without a name are called {name}: choose another name")
+        self._serial = max(time.time_ns() // 1_000_000, self._serial + 1)
+        rank = Role[(role or "writer").upper()]
+        key, not_after = os.urandom(_KEY_BYTES), EVERYBODY.not_after
+        self.owners[key.hex()] = Principal(name, rank, not_after, key=key, serial=self._serial)
+        return key.hex()
+
+    def verify(self, _text: bytes, user: str, _wall_s: int) -> Principal:
+        """See `dkv.actors.gateway.admission.Verifier`."""
+        return self.owners[user]
+
+    def revocation(self, name: str) -> Op:
+        """Return the operation that revokes all certificates that `name` has so far."""
+        if name == INSECURE_NAME or all(each.name != name for each in self.owners.values()):
+            raise Misconfigured(f"no client has the name {name!r}: use `cluster.client(name=…)`")
+        return "access_revoke", name, self._serial, EVERYBODY.not_after
+
+
+def grants_of(owner: Principal, read: Prefixes | None, write: Prefixes | None) -> list[Op]:
+    """Return the operations that grant these prefixes. Raises `Misconfigured`."""
+    if read is None and write is None:
+        return []
+    if owner.role is Role.ADMIN:
+        raise Misconfigured("an admin is never restricted: give a name, and another role")
+    grants: list[Op] = [
+        ("access_grant", owner.name, _prefix(each), is_write)
+        for is_write, given in ((False, read), (True, write))
+        for each in ([given] if isinstance(given, str | bytes) else given or ())
+    ]
+    return grants or [("access_remove", owner.name)]
+
+
+def _prefix(given: object) -> bytes:
+    prefix, most = (
+        given.encode() if isinstance(given, str) else given,
+        ClusterLimits().key_bytes_max,
+    )
+    if not isinstance(prefix, bytes) or len(prefix) > most:
+        raise Misconfigured(
+            f"a prefix is a str or bytes of at most {most} bytes, not {given!r:.80}"
+        )
+    return prefix
