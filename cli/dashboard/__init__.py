@@ -1,5 +1,5 @@
 """`dkvctl dashboard`: show the cluster and its log on a web page, live.
 
-The dashboard is an ordinary client with a certificate. It shows only what any client with the role
-admin may ask for.
+The dashboard is an ordinary client with a certificate. It shows only what the nodes tell that
+certificate.
 """

@@ -41,8 +41,8 @@ def dashboard(run: Choices, listen: str, names: tuple[str, ...], allow_writes: b
     """Watch a cluster and its log in a browser.
 
     The command prints a link for the browser. The link ends in a secret, and everybody who has it
-    can read all keys and values. Each start makes a new secret, unless the variable
-    DKVCTL_DASHBOARD_SECRET has one. Needs a certificate with the role admin.
+    can read whatever the certificate may read. Each start makes a new secret, unless the variable
+    DKVCTL_DASHBOARD_SECRET has one. The log needs a certificate with the role admin.
     """
     address = parse_address(listen, "--listen", needs_host=False)
     secret = variable("DKVCTL_DASHBOARD_SECRET") or ""

@@ -20,6 +20,7 @@ class Feed:
         self._model, self._wanted, self._token = model, wanted, token
         self._begun = self._is_log_read = False
         self._leases: dict[str, Any] = {}
+        self._access: dict[str, Any] = {}
         self._arrival = self._version = self._terms = self._sampled = 0
         self._facts: list[dict[str, Any]] = []
         self._marks: dict[str, tuple[int, int]] = {}
@@ -29,6 +30,8 @@ class Feed:
         news = self._news_of_nodes() | self._news_of_log() | self._news_of_samples()
         if self._leases != self._model.leases:
             news["leases"] = self._leases = self._model.leases
+        if self._access != self._model.access:
+            news["access"] = self._access = self._model.access
         if not self._begun:
             self._begun = True
             news |= {"whole": True, "token": self._token}

@@ -11,7 +11,7 @@ from typing import Any
 from dkv.cli.ctl.item_output import lease_text
 from dkv.cli.dashboard.model import ClusterModel
 from dkv.cli.output import Record, as_json
-from dkv.client import AsyncClient, Invalid, Item, Page, RequestError
+from dkv.client import AsyncClient, Denied, Invalid, Item, Page, RequestError
 from dkv.client.lock_contenders import lock_of, queue_of
 
 LEASES_SHOWN, LOCKS_SHOWN, WAITERS_SHOWN = 100, 50, 5
@@ -72,8 +72,13 @@ class LeasePoller:
     async def _read_locks(self) -> None:
         room = QUEUE_KEYS_MAX
         for name in [*self._locks][:_LOCKS_PER_ROUND]:
-            page = await self._kv.page(name + b"/", limit=QUEUE_KEYS_MAX, keys_only=True, full=True)
             del self._locks[name]
+            try:
+                page = await self._kv.page(
+                    name + b"/", limit=QUEUE_KEYS_MAX, keys_only=True, full=True
+                )
+            except Denied:  # the certificate may read its own key, but not the whole queue
+                continue
             if lock := _lock(name, page):
                 self._locks[name] = lock
             room -= page.count

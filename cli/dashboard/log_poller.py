@@ -16,6 +16,7 @@ from dkv.cli.dashboard.model import ClusterModel, NodeView
 from dkv.cli.dashboard.recent_log import CommandView, EntryView, Sight
 from dkv.cli.output import now_ms
 from dkv.client import AsyncClient, Denied, RequestError
+from dkv.errors import Code
 
 _WAIT_MS = 1_500  # how long a node waits for a new entry; less than the client's timeout
 _PACE_S = 0.05  # between two requests, so that a busy node sends many entries in each answer
@@ -49,8 +50,11 @@ class LogPoller:
             try:
                 pause_s = await self.ask(kv)
             except RequestError as error:
-                if isinstance(error, Denied):
-                    self._model.denied(self._node, str(error))
+                if error.code is Code.DENIED:
+                    self._model.log_denied(self._node)
+                    self._after = 0
+                elif isinstance(error, Denied):
+                    self._model.denied(self._node, str(error), now_ms())
                 else:
                     self._model.silent(self._node, str(error), now_ms())
                 pause_s = _AGAIN_S
@@ -66,7 +70,8 @@ class LogPoller:
         wait_ms = _WAIT_MS if self._after else 0
         page = await kv.tail(after=self._after, wait_ms=wait_ms, brief=not is_source)
         facts = ("role", "term", "leader", "last", "saved", "commit", "applied")
-        self._model.answered(self._node, now_ms(), denied="", **{f: page[f] for f in facts})
+        told = {fact: page[fact] for fact in facts}
+        self._model.answered(self._node, now_ms(), is_log_denied=False, **told)
         if self._is_new_cluster(page.get("cluster", b"")):
             self._after = 0
             return 0.0
@@ -129,15 +134,16 @@ def _commands(item: dict[str, Any]) -> list[CommandView]:
     kind = item["kind"]
     if kind != "commands":
         return [CommandView(_KINDS.get(kind, kind), None, "", 0, None, "")]
-    return [
-        CommandView(
-            _OPS.get(op, op.replace("_", " ") or "?"),
-            key or None,
-            author,
-            revision or 0,
-            size if op == "put" or size else None,
-            "" if code in (None, "ok") else code,
-        )
-        for op, key, author, revision, size, _session, code in item["commands"]
-        if op != "renew"
-    ]
+    return [_command(*command) for command in item["commands"] if command[0] != "renew"]
+
+
+def _command(
+    op: str, key: bytes, author: str, revision: int, size: int, _session: int, code: str | None
+) -> CommandView:
+    refused = "" if code in (None, "ok") else str(code)
+    if op.startswith("access_"):  # it takes no revision, and `key` has its arguments in words
+        detail = op.removeprefix("access_").encode() + b" " + key
+        return CommandView("access", None, author, 0, None, refused, detail)
+    name = _OPS.get(op, op.replace("_", " ") or "?")
+    shown_size = size if op == "put" or size else None
+    return CommandView(name, key or None, author, revision or 0, shown_size, refused)

@@ -32,7 +32,8 @@ class NodeView:
     up: bool = False
     why: str = ""  # why it does not answer, or the problem that it reports itself
     seen: str = ""  # the problem that the leader reports
-    denied: str = ""  # why it refuses this certificate
+    denied: str = ""  # why it refuses this certificate altogether
+    is_log_denied: bool = False  # it does not show its log to this certificate
     role: str = ""
     term: int = 0
     leader: str = ""
@@ -55,6 +56,7 @@ class NodeView:
             "address": self.address,
             "up": self.up,
             "denied": self.denied,
+            "is_log_denied": self.is_log_denied,
             "role": self.role,
             "term": self.term,
             "applied": self.applied,
@@ -79,6 +81,7 @@ class ClusterModel:
         self._cluster = b""  # the id of the cluster whose entries `recent_log` has
         self.pages = 0  # that are open
         self.leases: dict[str, Any] = {}  # see `LeasePoller`
+        self.access: dict[str, Any] = {}  # see `read_access`
         self.is_log_read = False  # up to its end, at least once
         self.samples: deque[list[Any]] = deque(maxlen=SAMPLES_MAX)
         self.sampled = 0  # how many there ever were
@@ -107,16 +110,24 @@ class ClusterModel:
         node.up, node.why, node.denied, node.rate = False, why, "", 0.0
         self._changed(now_ms)
 
-    def denied(self, node: NodeView, why: str) -> None:
-        """The node answered, but refuses this certificate: at least its log cannot be read."""
+    def denied(self, node: NodeView, why: str, now_ms: int) -> None:
+        """The node refuses this certificate, for example because it is revoked."""
+        self.silent(node, "", now_ms)
         node.denied = why
-        self.version += 1
+
+    def log_denied(self, node: NodeView) -> None:
+        """The node does not show its log to this certificate. Pages must not get from the dashboard
+        what the cluster refuses now, so the entries that were read earlier are forgotten."""
+        if not node.is_log_denied:
+            node.is_log_denied = True
+            self.recent_log.clear()
+            self.version += 1
 
     def answered(self, node: NodeView, now_ms: int, **facts: Any) -> None:
         """The node answered: set these fields of its `NodeView`."""
         for name, value in facts.items():
             setattr(node, name, value)
-        node.up = True
+        node.up, node.denied = True, ""
         self._changed(now_ms)
 
     def identified(self, cluster: bytes) -> None:

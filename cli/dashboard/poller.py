@@ -12,6 +12,7 @@ from typing import Any
 from dkv.cli.ctl.health_rules import own_problem, seen_by_leader
 from dkv.cli.ctl.node_set import NodeSet
 from dkv.cli.ctl.rates import Sample, rates
+from dkv.cli.dashboard.access_poller import poll_access
 from dkv.cli.dashboard.lease_poller import LeasePoller
 from dkv.cli.dashboard.log_poller import LogPoller
 from dkv.cli.dashboard.model import ClusterModel, NodeView
@@ -49,6 +50,7 @@ async def poll(model: ClusterModel, cluster: AsyncClient, options: dict[str, Any
     async with node_set, asyncio.TaskGroup() as tasks:
         tasks.create_task(node_set.follow(poll_node, refreshed))
         tasks.create_task(LeasePoller(cluster).run(model))
+        tasks.create_task(poll_access(model, cluster))
         while True:
             model.sample(int(time.time()))
             await asyncio.sleep(_STATUS_S)
@@ -62,7 +64,7 @@ async def _poll_status(
         try:
             status = await kv.status(0)
         except Denied as error:
-            model.denied(node, str(error))
+            model.denied(node, str(error), now_ms())
         except RequestError as error:
             model.silent(node, str(error), now_ms())
         else:

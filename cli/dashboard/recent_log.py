@@ -4,7 +4,7 @@ Owns: how much is kept. Readers are not known here: each remembers the last arri
 read.
 
 A row is a command as a page shows it: [index, term, position, op, key, author, revision, size,
-wall, latency, refused]. It is made once, and shared by all pages.
+wall, latency, refused, detail]. It is made once, and shared by all pages.
 """
 
 from collections import deque
@@ -20,7 +20,7 @@ _EARLY_MAX = 4_096
 class CommandView(NamedTuple):
     """One command. `key` None: an entry that is no client's command. `size`: bytes of the value;
     None: it has no value. `revision` 0: not known. `refused`: the error code if the command
-    was refused; empty: it was applied."""
+    was refused; empty: it was applied. `detail`: what a change of access says."""
 
     op: str
     key: bytes | None
@@ -28,6 +28,7 @@ class CommandView(NamedTuple):
     revision: int
     size: int | None
     refused: str
+    detail: bytes | None = None
 
 
 class Sight(NamedTuple):
@@ -43,7 +44,7 @@ class Sight(NamedTuple):
 class EntryView:
     """A log entry with its rows. `latency` is in ms; None: not known."""
 
-    __slots__ = ("arrival", "index", "keys", "rows", "sights", "term", "wall")
+    __slots__ = ("arrival", "index", "keys", "rows", "sights", "size", "term", "wall")
 
     def __init__(
         self,
@@ -68,16 +69,13 @@ class EntryView:
                 wall,
                 latency,
                 c.refused,
+                as_json(c.detail),
             ]
             for i, c in enumerate(commands)
         ]
         self.sights: dict[str, Sight] = {}  # by the node's name
         self.arrival = 0
-
-    @property
-    def size(self) -> int:
-        """The bytes of its keys and authors."""
-        return sum(len(k or b"") + len(r[5]) for k, r in zip(self.keys, self.rows, strict=True))
+        self.size = sum(len(c.key or c.detail or b"") + len(c.author) for c in commands)  # bytes
 
 
 class EntryFilter(NamedTuple):
@@ -144,7 +142,7 @@ class RecentLog:
         return True
 
     def clear(self) -> None:
-        """Forget all entries, because they are those of an earlier cluster."""
+        """Forget all entries, because they are of an earlier cluster, or no longer allowed."""
         while self._entries:
             self._forget(self._entries.pop())
         self._early.clear()

@@ -45,6 +45,7 @@ function showEntry (row) {
     ['Size', row.size === null ? '–' : bytes(row.size)], ['Term', count(row.term)],
     ['Proposed', timeOfDay(row.wall)], ['Latency', ms(row.ms)]
   ]
+  if (row.detail) facts.splice(1, 0, ['Change', shown(row.detail)])
   $('inspect-entry').replaceChildren(heading('In the log'), list(facts))
   showNodes(row, opened)
 }

@@ -2,7 +2,7 @@
 // the visible rows have elements, which are reused, so the page never grows.
 
 import { ask } from './requests.js'
-import { newerThan, ROWS_MAX, rowOf, skippedLately, store } from './store.js'
+import { isLimited, isRefused, newerThan, ROWS_MAX, rowOf, skippedLately, store } from './store.js'
 import { bytes, count, ms, plural, shown } from './words.js'
 
 const VIEW_MAX = 20_000 // rows of a paused list, including older ones that were fetched
@@ -170,11 +170,11 @@ export class LogView {
       element.ariaRowIndex = String(fromTop + 2)
     }
     element.tabIndex = fromTop === this.chosen ? 0 : -1
-    const style = `row ${row.refused ? 'refused' : row.key === null ? 'inner' : row.op}`
+    const style = `row ${row.refused ? 'refused' : row.key === null && !row.detail ? 'inner' : row.op}`
     if (element.className !== style) element.className = style
     put(cells.index, count(row.index))
     put(cells.op, row.refused ? 'refused' : row.op)
-    put(cells.key, row.key === null ? '' : shown(row.key))
+    put(cells.key, shown(row.key ?? row.detail ?? ''))
     put(cells.author, row.author)
     put(cells.revision, row.revision ? count(row.revision) : '')
     put(cells.size, row.size === null ? '' : bytes(row.size))
@@ -207,6 +207,8 @@ export class LogView {
   }
 
   sentence () {
+    if (isLimited()) return 'Only an admin may read the log.'
+    if (isRefused() && !this.list.length) return 'The log is not shown, because the certificate is refused.'
     const skipped = skippedLately()
     const left = skipped
       ? ` ${plural(skipped, 'command was', 'commands were')} left out, because there are too many to show.`

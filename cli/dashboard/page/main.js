@@ -1,12 +1,13 @@
 // Connects the parts of the page. Messages of the stream are stored at once, and drawn once per frame.
 
+import { drawAccess } from './access.js'
 import { inspect, start as startInspect } from './inspect.js'
 import { drawLeases } from './leases.js'
 import { LogView } from './log.js'
 import { drawNodes } from './nodes.js'
 import { makePlots } from './plots.js'
 import { messages, secret } from './requests.js'
-import { store, take } from './store.js'
+import { isLimited, store, take } from './store.js'
 import { drawTerms } from './terms.js'
 import { base64, plural, typed } from './words.js'
 
@@ -82,7 +83,7 @@ function drawHealth () {
 }
 
 // -- once a frame --------------------------------------------------------------------------------
-const dirty = { nodes: true, terms: true, samples: true, leases: true }
+const dirty = { nodes: true, terms: true, samples: true, leases: true, access: true }
 let due = false
 
 function drawSoon () {
@@ -94,8 +95,10 @@ function drawSoon () {
     if (dirty.nodes) drawNodes($('nodes'))
     if (dirty.nodes || dirty.terms) drawTerms(terms)
     if (dirty.nodes || dirty.leases) drawLeases()
+    if (dirty.nodes || dirty.access) drawAccess()
+    if (dirty.nodes) document.body.classList.toggle('limited', isLimited())
     if (dirty.samples) drawPlots()
-    Object.assign(dirty, { nodes: false, terms: false, samples: false, leases: false })
+    Object.assign(dirty, { nodes: false, terms: false, samples: false, leases: false, access: false })
     log.draw()
   })
 }

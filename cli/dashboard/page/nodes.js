@@ -101,11 +101,11 @@ function say (element, words) {
 const ROLES = { leader: 'leads', candidate: 'campaigns', follower: 'follows', learner: 'learns' }
 
 function fill (card, node) {
-  const role = node.up ? ROLES[node.role] ?? node.role : 'does not answer'
+  const role = node.up ? ROLES[node.role] ?? node.role : node.denied ? 'refuses' : 'does not answer'
   card.element.className = `card node${node.role === 'leader' && node.up ? ' leads' : ''}${node.up ? '' : ' silent'}`
   say(card.title, `${node.name} ${role}`)
   say(card.name, node.name)
-  say(card.role, node.up ? role : 'silent')
+  say(card.role, node.up || node.denied ? role : 'silent')
   const told = ACTORS.map((name, i) => fillActor(card.actors[i], name, node.up ? node.actors[i] : null))
   card.svg.setAttribute('aria-label', `${node.name} ${role}. ${told.join('; ')}`)
   card.facts.hidden = !node.up

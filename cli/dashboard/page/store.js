@@ -11,6 +11,7 @@ export const store = {
   rows: [], // commands, the oldest first
   isLogRead: false, // until then, an empty list does not mean that nothing was written
   leases: {}, // { rows, locks, more_leases, more_locks }, or { why } they are not known
+  access: {}, // { required, grants, grant_count, revoked, revoked_count }, or { why }
   skipped: 0, // rows that were left out lately, because this page was too slow
   skippedAt: 0,
   samples: [], // [second, commands per second, p50, p99, lag]
@@ -22,23 +23,28 @@ export const store = {
 // Apply a message of the stream to the store.
 export function take (update) {
   if (update.whole) {
-    Object.assign(store, { rows: [], samples: [], skipped: 0, leases: {}, isLogRead: false })
+    Object.assign(store, { rows: [], samples: [], skipped: 0, leases: {}, access: {}, isLogRead: false })
     store.token = update.token
   }
   store.ahead = update.now - Date.now()
   if (update.nodes) store.nodes = update.nodes
   if (update.terms) store.terms = update.terms
   if (update.leases) store.leases = update.leases
+  if (update.access) store.access = update.access
   if (update.log_read) store.isLogRead = true
   if (update.marks) store.marks = update.marks
-  if (update.cleared) store.rows = [] // the cluster was made anew
+  if (update.cleared) store.rows = [] // the cluster was made anew, or refuses the certificate
   if (update.rows) addRows(update.rows)
   if (update.skipped) noteSkipped(update.skipped)
   if (update.samples) addSamples(update.samples)
 }
 
-export function rowOf ([index, term, position, op, key, author, revision, size, wall, ms, refused]) {
-  return { index, term, position, op, key, author, revision, size, wall, ms, refused }
+// Whether a node refuses the dashboard's certificate, and whether that is not an admin's.
+export const isRefused = () => store.nodes.some(n => n.denied)
+export const isLimited = () => store.nodes.some(n => n.up && n.is_log_denied)
+
+export function rowOf ([index, term, position, op, key, author, revision, size, wall, ms, refused, detail]) {
+  return { index, term, position, op, key, author, revision, size, wall, ms, refused, detail }
 }
 
 function addRows (told) {

@@ -15,7 +15,7 @@ from dkv.letters.entries import Entry, Kind, read_batch
 from dkv.letters.messages import EntryTimes
 from dkv.limits import INT_MAX, MS, TAIL_HISTORY_BYTES, ClusterLimits
 from dkv.wire.checking import Checker
-from dkv.wire.operations import Malformed
+from dkv.wire.operations import Malformed, arguments_of
 from dkv.wire.txn import READS, read_txn
 from dkv.wire.writes import UNKNOWN, name_of
 
@@ -113,6 +113,8 @@ class AppliedEntries:
         """Name, key and bytes of values. The key of a transaction is the first one that it may
         change, preferably one with the prefix."""
         name, key = _subject(op)
+        if name.startswith("access_"):  # it changes no key, so no prefix selects it
+            return name, b"" if prefix else self._access_words(op), 0
         if name not in ("txn", "read"):
             return name, key if len(key) <= self._key_bytes_max else b"", _value_bytes(op)
         try:
@@ -122,6 +124,22 @@ class AppliedEntries:
         keys = [key for kind, key in map(_subject, parts) if key and kind not in READS]
         keys.sort(key=lambda key: not key.startswith(prefix))
         return name, keys[0] if keys else b"", sum(map(_value_bytes, parts))
+
+    def _access_words(self, op: Any) -> bytes:
+        """What a change of access is about, in place of a key: `web write apps/*`, `web`, `on`."""
+        try:
+            self._checker.check(op)
+        except Malformed:
+            return b""
+        fields = arguments_of(op)
+        if "on" in fields:
+            return b"on" if fields["on"] else b"off"
+        name: bytes = fields["name"].encode()
+        if "prefix" not in fields:
+            return name
+        if fields["prefix"] is None:
+            return name + b" all grants"
+        return b"%b %b %b*" % (name, b"write" if fields["write"] else b"read", fields["prefix"])
 
 
 def _subject(op: Any) -> tuple[str, bytes]:

@@ -1,10 +1,12 @@
 """The dashboard as a person sees it: in a real browser, with three real nodes."""
 
+import json
 import signal
 import statistics
 import subprocess
 import sys
 import time
+from base64 import b64encode
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -14,7 +16,7 @@ pytest.importorskip("aiohttp", reason="aiohttp is not installed")
 
 from tests.system.dashboard.browser import Browser, Page, chromium
 from tests.system.dashboard.running import Dashboard
-from tests.system.real.cluster import Cluster
+from tests.system.real.cluster import Cluster, issue
 
 ROWS = "[...document.querySelectorAll('#window .row:not([hidden])')]"
 pytestmark = pytest.mark.skipif(chromium() is None, reason="chromium is not installed")
@@ -280,6 +282,115 @@ def test_a_lock_is_shown_with_its_holder_and_its_waiter(page: Page, served: Clus
     page.wait("document.getElementById('leases-words').textContent === '0 in all'")
 
 
+# -- grants and revocations ----------------------------------------------------------------------
+def cells_of(table: str) -> str:
+    """A JavaScript expression for the text of a table: a line per row, with | between cells."""
+    rows = f"[...document.getElementById('{table}').rows]"
+    return f"{rows}.map(row => [...row.cells].map(cell => cell.textContent).join('|')).join('\\n')"
+
+
+def test_grants_and_revocations_are_shown_live_and_never_executed(
+    page: Page, served: Cluster
+) -> None:
+    hostile, long = "<img src=x onerror=alert(1)>\u202e\n", "k" * 1_000
+    shown = "<img src=x onerror=alert(1)>\\u{202e}\\n*"
+    words = "document.getElementById('grants-words').textContent"
+    with served.client() as kv:
+        kv.access_grant("app", read=[hostile], write=[long, b"\xff"])
+        kv.access_revoke("thief", serial=1_700_000_000_000, until=2**40, key=b"k" * 32)
+        for line in (f"app|read|{shown}|admin, ", "app|write|\\xff*|admin, "):
+            page.wait(f"{cells_of('grants')}.includes({line!r})")
+        page.wait(f"/thief.certificates .* 2023.*, and a key.admin, /.test({cells_of('revoked')})")
+        page.wait(f"{words}.startsWith('Grants are not required')")
+        page.wait(row_of(f"grant app read {shown}"))
+        page.run(f"{row_of('revoke thief')}.click()")
+        assert "Changerevoke thief" in page.text("#inspect-entry")
+        assert page.run("document.getElementById('inspect-form').hidden")
+        page.press("Escape")
+        assert page.run("document.querySelector('main img')") is None
+        for dark in (False, True):
+            page.resize(360, 780, dark=dark)
+            assert [c for c in page.run(CONTRASTS) if c[0] < 4.5] == []
+        page.wait("document.documentElement.scrollWidth <= 360")
+        kv.access_remove("app")
+        kv.access_require(True)
+        try:
+            page.wait(f"{cells_of('grants')}.includes('app|nothing')")
+            page.wait(f"{words}.startsWith('Grants are required')")
+        finally:
+            kv.access_require(False)
+
+
+def test_a_restricted_dashboard_says_so_and_gives_a_visitor_no_more_than_its_grants(
+    browser: Browser, served: Cluster
+) -> None:
+    issue(served.authority, served.folder / "certs", "team", "writer")
+    with served.client() as kv, Dashboard(served, "--allow-writes", who="team") as dashboard:
+        kv.access_grant("team", read=["team/"])
+        kv.access_grant("rival", write=["hidden/"])
+        kv.put("team/k", "ours")
+        with kv.lock("hidden/lock", ttl=600):
+            kv.put("hidden/k", "theirs")
+            page = browser.open(dashboard.link)
+            page.wait("document.getElementById('limited').checkVisibility()")
+            page.wait("document.getElementById('health-words').textContent.includes('are well')")
+            page.wait(f"/^team.read.team\\/\\*.admin, .*$/.test({cells_of('grants')})")
+            page.wait(
+                "import('./page/store.js').then(m => (window.store = m.store)) && store.leases.rows"
+            )
+            known = page.run("JSON.stringify(store)")
+        assert ("hidden" in known, "rival" in known) == (False, False)
+        assert page.text("#log-words") == "Only an admin may read the log."
+        assert [c for c in page.run(CONTRASTS) if c[0] < 4.5] == []
+        assert page.complaints == []
+
+        def status_of(url: str, **body: object) -> object:
+            post = f"method: 'POST', body: {json.dumps(body)!r}, " if body else ""
+            options = f"{{ {post}headers: {{ 'X-Dkv-Token': store.token }} }}"
+            asked = f"import('./page/requests.js').then(m => m.ask({url!r}, {options}))"
+            return page.run(f"{asked}.then(() => 200, error => error.status)")
+
+        ours, theirs = (b64encode(key).decode() for key in (b"team/k", b"hidden/k"))
+        for what in ("key", "history"):
+            assert [status_of(f"api/{what}?key={key}") for key in (ours, theirs)] == [200, 403]
+        assert status_of("api/put", key=ours, value="v", expected=0) == 403
+        assert status_of("api/delete", key=theirs, expected=1) == 403
+        browser.close(page)
+
+
+def test_a_readers_dashboard_shows_leases_without_their_keys(
+    browser: Browser, served: Cluster
+) -> None:
+    with served.client() as kv, kv.lock("not/shown"), Dashboard(served, who="reader") as dashboard:
+        page = browser.open(dashboard.link)
+        page.wait("document.getElementById('limited').checkVisibility()")
+        page.wait(f"{cells_of('leases')}.includes('|1, not shown')")
+        assert page.text("#locks-words").startswith("Only those")
+        assert page.complaints == []
+        browser.close(page)
+
+
+def test_a_revoked_dashboard_says_so_and_forgets_what_it_has_read(
+    browser: Browser, served: Cluster
+) -> None:
+    made = issue(served.authority, served.folder / "certs", "stolen", "admin")
+    with served.client() as kv, Dashboard(served, who="stolen") as dashboard:
+        kv.put("read/before", "v")
+        kv.access_grant("known", read=["read/"])
+        page = browser.open(dashboard.link)
+        page.wait(f"{row_of('read/before')} && {cells_of('grants')}.includes('known')")
+        kv.access_revoke("stolen", serial=made.serial, until=made.not_after)
+        for _visit in range(2):
+            page.wait("/refuses .* revoked/.test(document.getElementById('health').textContent)")
+            page.wait(f"{ROWS}.length === 0 && {cells_of('grants')} === ''")
+            page.wait(
+                "[...document.querySelectorAll('.role')].every(e => e.textContent === 'refuses')"
+            )
+            assert not page.run("document.getElementById('limited').checkVisibility()")
+            page.reload()
+        browser.close(page)
+
+
 # -- appearance ------------------------------------------------------------------------------------
 def test_all_text_has_the_contrast_of_wcag_aa(page: Page, served: Cluster) -> None:
     put(served, "contrast")
@@ -368,19 +479,6 @@ def test_without_a_majority_the_page_says_that_there_is_no_leader(
     page.wait(f"{words}.includes('{gone[0]}, {gone[1]} do not answer')")
     served.start(*gone)
     page.wait(f"{words}.includes('are well')")
-
-
-def test_a_certificate_without_the_needed_role_is_reported(
-    browser: Browser, served: Cluster
-) -> None:
-    with Dashboard(served, who="reader") as dashboard:
-        page = browser.open(dashboard.link)
-        page.wait(
-            "/refuses this dashboard/.test(document.getElementById('health-words').textContent)"
-        )
-        assert "admin" in page.text("#health-words")
-        assert page.text("#log-words") == "Waiting for the log…"
-        browser.close(page)
 
 
 def test_a_page_says_that_its_dashboard_is_gone_and_reconnects(

@@ -260,7 +260,7 @@ def test_an_entry_is_only_counted_until_it_is_applied(log: NodeLog) -> None:
     log.apply(3)
     follow(log, model, tail, 1)
     assert log.asked[-1]["after"] == 2
-    assert feed.next(2)["rows"] == [[3, 1, 0, "put", "k3", "web", 30, 3, 5, 1.5, ""]]
+    assert feed.next(2)["rows"] == [[3, 1, 0, "put", "k3", "web", 30, 3, 5, 1.5, "", None]]
     follow(log, model, tail, 1)
     assert log.asked[-1]["after"] == 3
 

@@ -1,0 +1,53 @@
+"""Read the grants and revocations, while a page is open.
+
+Owns: how many of them a page is told, and how often they are read. The cluster answers with all of
+them for an admin, and with those of its own name for anybody else.
+"""
+
+import asyncio
+from typing import Any
+
+from dkv.cli.dashboard.model import ClusterModel
+from dkv.cli.output import Record, as_json
+from dkv.client import AsyncClient, Invalid, RequestError
+
+ROWS_SHOWN = 200  # of each table
+_ROUND_S = 1.0
+_ROW_S = 0.001  # each row delays the next round, because the answer always has all rows
+
+
+async def poll_access(model: ClusterModel, kv: AsyncClient) -> None:
+    while True:
+        model.access = told = await read_access(kv) if model.pages else {}
+        rows = told.get("grant_count", 0) + told.get("revoked_count", 0)
+        await asyncio.sleep(_ROUND_S + rows * _ROW_S)
+
+
+async def read_access(kv: AsyncClient) -> Record:
+    """Return what pages are told: the grants by name, and the newest revocations."""
+    try:
+        facts = await kv.ask("access")
+    except Invalid:  # a cluster below feature level 3 has no grants
+        return {}
+    except RequestError as error:
+        return {"why": str(error)}
+    names = sorted(facts["names"])
+    rows = [(name, grant) for name, grants in names for grant in sorted(grants) or [None]]
+    revoked = sorted(facts["revoked"], key=lambda row: -row[5])
+    return {
+        "required": facts["required"],
+        "grants": [{"name": n} | (_grant(*g) if g else {}) for n, g in rows[:ROWS_SHOWN]],
+        "grant_count": len(rows),
+        "revoked": [_revocation(*row) for row in revoked[:ROWS_SHOWN]],
+        "revoked_count": len(revoked),
+    }
+
+
+def _grant(prefix: bytes, write: bool, author: str, wall: int, *_more: Any) -> Record:
+    return {"prefix": as_json(prefix), "write": write, "author": author, "wall": wall}
+
+
+def _revocation(
+    name: str, serial: int, _until: int, key: bytes | None, author: str, wall: int, *_more: Any
+) -> Record:
+    return {"name": name, "serial": serial, "has_key": bool(key), "author": author, "wall": wall}
