@@ -21,6 +21,7 @@ from dkv.errors import Code
 _WAIT_MS = 1_500  # how long a node waits for a new entry; less than the client's timeout
 _PACE_S = 0.05  # between two requests, so that a busy node sends many entries in each answer
 _AGAIN_S = 1.0  # after a node did not answer
+_DENIED_ROUNDS = 300  # of `_AGAIN_S`, after a node has refused its log
 _HISTORY = 500  # entries from before the start
 _FAR = 4_096  # entries by which the dashboard may lag before it leaves some out
 
@@ -53,12 +54,21 @@ class LogPoller:
                 if error.code is Code.DENIED:
                     self._model.log_denied(self._node)
                     self._after = 0
+                    await self._wait_after_denial()
                 elif isinstance(error, Denied):
                     self._model.denied(self._node, str(error), now_ms())
                 else:
                     self._model.silent(self._node, str(error), now_ms())
                 pause_s = _AGAIN_S
             await asyncio.sleep(pause_s)
+
+    async def _wait_after_denial(self) -> None:
+        """A role seldom changes, and the node logs each refusal. But a revoked certificate may be
+        replaced at any time."""
+        for _ in range(_DENIED_ROUNDS):
+            if self._node.denied:
+                return
+            await asyncio.sleep(_AGAIN_S)
 
     async def ask(self, kv: AsyncClient) -> float:
         """Send one request and store its answer. Returns the seconds until the next request. Raises

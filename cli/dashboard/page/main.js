@@ -7,7 +7,7 @@ import { LogView } from './log.js'
 import { drawNodes } from './nodes.js'
 import { makePlots } from './plots.js'
 import { messages, secret } from './requests.js'
-import { isLimited, store, take } from './store.js'
+import { isLimited, isRefused, store, take } from './store.js'
 import { drawTerms } from './terms.js'
 import { base64, plural, typed } from './words.js'
 
@@ -97,6 +97,8 @@ function drawSoon () {
     if (dirty.nodes || dirty.leases) drawLeases()
     if (dirty.nodes || dirty.access) drawAccess()
     if (dirty.nodes) document.body.classList.toggle('limited', isLimited())
+    // A dashboard that is refused does not know who leads.
+    if (dirty.nodes) terms.list.parentElement.hidden = isRefused() && !store.nodes.some(n => n.up)
     if (dirty.samples) drawPlots()
     Object.assign(dirty, { nodes: false, terms: false, samples: false, leases: false, access: false })
     log.draw()

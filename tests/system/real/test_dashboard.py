@@ -386,6 +386,7 @@ def test_a_revoked_dashboard_says_so_and_forgets_what_it_has_read(
             page.wait(
                 "[...document.querySelectorAll('.role')].every(e => e.textContent === 'refuses')"
             )
+            page.wait("!document.getElementById('terms').checkVisibility()")
             assert not page.run("document.getElementById('limited').checkVisibility()")
             page.reload()
         browser.close(page)
