@@ -1,8 +1,7 @@
 """Who the clients of a `MemoryCluster` are: what their certificates would say, and their grants."""
 
 import os
-import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from dkv.actors.gateway.pending import EVERYBODY, Principal
 from dkv.errors import Misconfigured
@@ -19,7 +18,8 @@ _KEY_BYTES = 32
 class Certificates:
     """`owners` has the owner of each certificate by its `user`, which stands for its key."""
 
-    def __init__(self) -> None:
+    def __init__(self, wall_ms: Callable[[], int]) -> None:
+        self._wall_ms = wall_ms
         self.owners = {INSECURE_NAME: EVERYBODY}
         self._serial = 0
 
@@ -33,7 +33,7 @@ class Certificates:
             raise Misconfigured(f"the role is one of {', '.join(CLIENT_ROLES)}, not {role!r}")
         if check_name(name) == INSECURE_NAME:
             raise Misconfigured(f"clients without a name are called {name}: choose another name")
-        self._serial = max(time.time_ns() // 1_000_000, self._serial + 1)
+        self._serial = max(self._wall_ms(), self._serial + 1)
         rank = Role[(role or "writer").upper()]
         key, not_after = os.urandom(_KEY_BYTES), EVERYBODY.not_after
         self.owners[key.hex()] = Principal(name, rank, not_after, key=key, serial=self._serial)

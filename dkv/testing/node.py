@@ -56,7 +56,7 @@ class MemoryNode:
         store: Any = DictStore()
         seed, counters = ClusterSeed(b"", token, (_NAME,)), Counters()
         self.state = State(store, _LIMITS, seed.cluster_id())
-        self.certificates = Certificates()
+        self.certificates = Certificates(lambda: _now().wall_ms)
         admission = Admission(_LIMITS, self.certificates.verify, counters)
         self._machine = machine = Machine(self.state, store, _NAME, 1, Counters())
         gateway = Gateway(
