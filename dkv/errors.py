@@ -114,7 +114,7 @@ RULES: dict[Code, Rule] = {
     Code.CERTIFICATE_NEEDED: Rule("same", "Present your certificate, then send this again."),
     Code.CERTIFICATE_REFUSED: Rule("never", "Ask the cluster's operator for a certificate."),
     Code.CERTIFICATE_EXPIRED: Rule("never", "Ask the cluster's operator for a new certificate."),
-    Code.DENIED: Rule("never", "Use a certificate whose role and grants allow this."),
+    Code.DENIED: Rule("never", "Ask an admin for the right, or for a new certificate."),
     Code.BUSY: Rule("later", "The node has too much work; try again shortly."),
     Code.FORMING: Rule("later", "The cluster is forming; start the members it waits for."),
     Code.NO_LEADER: Rule("later", "No leader is known here; try again or another node."),

@@ -4,9 +4,9 @@ from pathlib import Path
 
 from dkv.cli.certs.writing import replace_file
 from dkv.cli.files import is_stream
+from dkv.client.bundle import BUNDLE_BYTES_MAX, Bundle, bundle_text, is_bundle, load_bundle
 from dkv.client.target import Named, authority_of, find_target, parse_endpoints
 from dkv.errors import Misconfigured
-from dkv.security.bundle import BUNDLE_BYTES_MAX, Bundle, bundle_text, is_bundle, load_bundle
 from dkv.security.certificate import CLIENT_ROLES
 from dkv.security.errors import CertificateError
 from dkv.security.files import read_file

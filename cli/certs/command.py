@@ -24,7 +24,7 @@ from dkv.cli.ctl.options import Choices
 from dkv.cli.entry_point import Deferred
 from dkv.cli.files import is_output
 from dkv.cli.parameter_types import FILE, FOLDER
-from dkv.security.bundle import BUNDLE_BYTES_MAX, is_bundle, load_bundle
+from dkv.client.bundle import BUNDLE_BYTES_MAX, is_bundle, load_bundle
 from dkv.security.certificate import CLIENT_ROLES, ROLES, Certificate, read_certificate
 from dkv.security.dates import day, end_in_words
 from dkv.security.errors import CertificateError

@@ -33,6 +33,7 @@ the event loop share messages automatically. `Rejected` means that the call had 
     shared_engine      lets threads drive an engine; loop_client.py lets an event loop do so
     connections        all connections of a client; node_socket.py: one of them
     credentials        certificate, key and trust file, or a bundle; read again after a renewal
+    bundle             certificate, key, trust file and endpoints in one file
     target             which cluster `Client()` and dkvctl use; contexts.py reads the saved ones
     forks              what a forked child does first
     gevent_compat      starting threads and waiting for them, with and without gevent

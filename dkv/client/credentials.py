@@ -10,9 +10,9 @@ from typing import NamedTuple
 
 from zmq.utils import z85
 
+from dkv.client.bundle import load_bundle
 from dkv.client.node_socket import CurveKeys
 from dkv.errors import DkvError, Misconfigured
-from dkv.security.bundle import load_bundle
 from dkv.security.certificate import CLIENT_ROLES
 from dkv.security.identity import load_identity
 

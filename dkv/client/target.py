@@ -15,12 +15,12 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+from dkv.client.bundle import load_bundle
 from dkv.client.contexts import Context, current_context, find_context
 from dkv.errors import Misconfigured
 from dkv.host.files import descriptor_of
 from dkv.host.variables import variable
 from dkv.ids import parse_address
-from dkv.security.bundle import load_bundle
 from dkv.security.errors import CertificateError
 from dkv.security.trust_file import load_trust
 

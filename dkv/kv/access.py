@@ -130,7 +130,7 @@ class Access:
         """Return why a caller may not do a valid operation, or "" if it may. A transaction must
         have a `Txn` in place of its body. The gateway has checked the role."""
         if self.revoked and self.is_revoked(caller):
-            return f"this certificate of {caller.name} is revoked: ask an admin for a new one"
+            return f"this certificate of {caller.name} is revoked"
         if caller.is_admin:
             return ""
         rights = self.names.get(caller.name, _NO_RIGHTS if self.required else None)

@@ -12,9 +12,9 @@ from dkv.cli.ctl.contexts import delete_context, save_context, use_context
 from dkv.cli.ctl.options import Choices, Group
 from dkv.cli.files import is_stream
 from dkv.cli.output import Record, emit, emit_rows
+from dkv.client.bundle import load_bundle
 from dkv.client.contexts import Context, all_contexts, current_context, find_context
 from dkv.errors import Misconfigured
-from dkv.security.bundle import load_bundle
 
 
 @click.group(cls=Group)

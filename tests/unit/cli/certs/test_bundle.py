@@ -10,10 +10,10 @@ import pytest
 from dkv.cli.ctl.contexts import save_context, use_context
 from dkv.cli.exit_codes import Exit
 from dkv.client import CertificateError, Client, Code, Misconfigured
+from dkv.client.bundle import BUNDLE_BYTES_MAX, load_bundle
 from dkv.client.contexts import Context
 from dkv.client.credentials import CredentialFiles
 from dkv.client.target import VARIABLES
-from dkv.security.bundle import BUNDLE_BYTES_MAX, load_bundle
 from tests.unit.cli.certs.test_command import Folder
 
 MAKE = ("client", "web", "--bundle=web.dkvkey")
