@@ -143,8 +143,8 @@ class Folder:
                 "where it is, with --dir naming its folder"
             )
         return (
-            f"there is no authority in {self.path}: name its folder with --dir or, for a new "
-            f"cluster, make one: `dkvctl certs init --dir {self.path}`"
+            f"there is no authority in {self.path}: name its folder with --dir (`make run` uses "
+            f".local/certs) or, for a new cluster, make one: `dkvctl certs init --dir {self.path}`"
         )
 
     # == pairs ===================================================================================

@@ -84,7 +84,7 @@ def revoke(run: Choices, name: str, folder: Path, file: Path | None, force: bool
         if not force and any(each.covers(own.certificate) for each in revoked):
             raise Ended(
                 "this would revoke the certificate that you use now: use another admin's, or add "
-                f"--force and then make a new one with `dkvctl certs renew {name}`",
+                f"--force and then make a new one with `dkvctl certs renew {name} --dir {folder}`",
                 Exit.UNMET,
             )
         if made:
@@ -96,7 +96,8 @@ def revoke(run: Choices, name: str, folder: Path, file: Path | None, force: bool
     record = {"name": name, "serial": serial, "keys": [key.hex() for key in keys]}
     emit(run.form, record, f"{name}  revoked: all its certificates made until {moment(serial)}")
     note(
-        f"For a new key and certificate, type `dkvctl certs renew {name} --dir {folder}`."
+        f"For a new key and bundle, type `dkvctl certs client {name} --role {known[0].role} "
+        f"--dir {folder} --bundle {name}.dkvkey`."
         if made and known
         else _advice(name, keys, is_noted=bool(made))
     )

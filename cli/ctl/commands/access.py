@@ -110,6 +110,8 @@ def remove(run: Choices, name: str, read: Prefixes, write: Prefixes, forget: boo
             changed = kv.access_remove(name, read=read or None, write=write or None)
         after = kv.access(level="linearizable")
     _show_name(run.form, after, name, changed)
+    if name not in before.names:
+        note(f"warning: {name} had no grants. If you mistyped the name, undo this with --forget.")
     for prefix, _write in rights:
         if left := [x[:2] for x in after.names.get(name, ()) if prefix.startswith(x.prefix)]:
             note(f"warning: {_quoted(prefix)} is still covered, by the grant to {_words(left)}")
@@ -162,7 +164,11 @@ def list_access(run: Choices, name: str | None) -> None:
 
     Only an admin sees those of other names.
     """
-    with run.client() as kv:
+    options = run.client_options()
+    own = own_identity(options)
+    if own is not None and name not in (None, own.certificate.name):
+        _check_admin(options, "listing another name")
+    with Client(**options) as kv:
         now = kv.access()
     names = {each: grants for each, grants in now.names.items() if name in (None, each)}
     revoked: list[Record] = [

@@ -199,6 +199,7 @@ def test_one_grant_is_enough_for_the_commands_within_its_prefix(ctl: Terminal, n
     ):
         assert words in ctl.said(line, who=name), line
     assert "may write" in ctl.said("list", Exit.DENIED, name)
+    assert "needs admin" in ctl.said("access list other", Exit.DENIED, name)
 
 
 def test_one_grant_is_enough_for_the_commands_that_wait(
@@ -236,6 +237,7 @@ def test_grants_are_given_listed_and_removed(ctl: Terminal, app: Client) -> None
     assert not ctl.json("access remove NAME --forget")["restricted"]
     assert app.get("config/db") is None
     ctl.run("access remove NAME --forget", Exit.NOT_FOUND)
+    assert "had no grants" in ctl.said("access remove NAME")
 
 
 def test_required_grants_restrict_a_name_that_has_none(ctl: Terminal, app: Client) -> None:
