@@ -13,6 +13,7 @@ from typing import Any
 from dkv.actors.gateway.pending import Pending, ReplyAddress
 from dkv.actors.gateway.turn import Turn
 from dkv.counters import Counters
+from dkv.errors import Code
 from dkv.letters.messages import Reason
 from dkv.limits import ADMIN_LINES_PER_S_MAX, DENIED_LINES_PER_S_MAX, SECOND
 from dkv.wire.operations import TABLE, Role
@@ -45,23 +46,25 @@ def _text_of(op: Any) -> str:
 
 
 class _Lines:
-    """The lines of one reason: at most `most` in a second. The next one says how many were left
-    out."""
+    """The lines of one reason: at most `most` in a second, and beyond that the first of each name,
+    so that nobody can hide another. The next line says how many were left out."""
 
     def __init__(self, turn: Turn, severity: str, reason: Reason, most: int) -> None:
         self._turn, self._severity, self._most = turn, severity, most
         self._reason: Reason = reason
         self._room = self._until_us = self._left_out = 0
+        self._names: set[str] = set()  # that have a line in this second
 
     def add(self, name: str, reply_to: ReplyAddress, op: Any, why: str) -> None:
         if self._turn.now.us >= self._until_us:
-            self._room, self._until_us = self._most, self._turn.now.us + SECOND
-        if not self._room:
+            self._names, self._room, self._until_us = set(), self._most, self._turn.now.us + SECOND
+        if self._room <= 0 and name in self._names:
             self._left_out += 1
             return
         message = f"{name} at {reply_to.address or 'an unknown address'}: {_text_of(op)}"
         message += f": {why}" if why else ""
         message += f" (and {self._left_out} more like this)" if self._left_out else ""
+        self._names.add(name)
         self._room, self._left_out = self._room - 1, 0
         self._turn.log(self._severity, self._reason, message)
 
@@ -73,10 +76,11 @@ class Audit:
         self._actions = _Lines(turn, "info", "admin", ADMIN_LINES_PER_S_MAX)
         self._snapshot_reader = b""  # the connection that has last asked for a part of a snapshot
 
-    def denied(self, name: str, reply_to: ReplyAddress, op: Any, why: str) -> None:
-        """Note that an operation of `name` was denied, or a whole message that begins with it."""
-        self._counters.add("denied")
-        self._denied.add(name, reply_to, op, why)
+    def refused(self, name: str, reply_to: ReplyAddress, op: Any, code: Code, why: str) -> None:
+        """Note it if an operation of `name` was denied, or a whole message that begins with it."""
+        if code is Code.DENIED:
+            self._counters.add("denied")
+            self._denied.add(name, reply_to, op, why)
 
     def accepted(self, pending: Pending) -> None:
         """Note the ACTIONS in a request. A snapshot has one line, not one for each part."""

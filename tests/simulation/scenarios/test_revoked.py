@@ -263,3 +263,23 @@ def test_refusals_and_actions_are_logged_with_name_address_operation_and_key() -
         "eve at 10.0.0.7: member_add name='n4'",
     ]
     assert not [line for line in world.nodes[node].said if "secret" in line.message]
+
+
+def test_a_write_in_the_session_of_another_name_is_told_and_logged_why() -> None:
+    world = Secured()
+    session = world.do(EVE, world.first, "open_session").result[0]
+    frame = pack_message(999, (("put", b"k", b"v"),), session=session, first=1, lowest=1)
+    world.deliver(world.first, Local.GATEWAY, FromClient(WEB.encode(), WEB, frame))
+    assert "belongs to another name" in world.reply(999).error["words"]
+    assert "belongs to another name" in world.said(world.first, "denied")[0]
+
+
+def test_a_revoked_key_gets_no_list_of_members_that_has_waited_for_a_leader() -> None:
+    world = Secured()
+    world.letter_filter = lambda _node, _actor, letter: type(letter) is not AskLeader
+    asked = world.begin(WEB, world.follower, "member_list")
+    world.revoke("web")
+    world.wait(100 * MS)
+    world.letter_filter = everything
+    assert world.do(ROOT, world.first, "leader_transfer", name=world.follower).ok
+    assert is_revoked(world.reply(asked))

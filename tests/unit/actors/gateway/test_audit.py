@@ -53,3 +53,15 @@ def test_a_snapshot_has_one_line_even_if_its_first_part_is_left_out() -> None:
         made.send(operation("snapshot", after=after), user="r", client=client)
         counts.append(len(made.said))
     assert counts == [1, 1, 2, 2, 3]
+
+
+def test_a_flood_of_refusals_hides_no_other_name() -> None:
+    made = front()
+    made.present("thief", "reader", "t")
+    for _ in range(2):
+        made.said.clear()
+        for user in "w" * DENIED_LINES_PER_S_MAX + "wttw":
+            made.send(PUT, user=user)
+        names = [line.message.split()[0] for line in made.said]
+        assert names == ["web"] * DENIED_LINES_PER_S_MAX + ["thief"]
+        made.wait(SECOND)
