@@ -96,6 +96,7 @@ class Core:
         self._certificate, self._pipeline = certificate, pipeline
         self._ids = 0
         self._renewed_after = 0  # the last message that was sent with an earlier certificate
+        self._earlier_session = 0  # opened with an earlier certificate, perhaps of another name
         self._groups: dict[CallGroup, None] = {}  # those with calls that have not ended
         self._attempts: dict[int, tuple[CallGroup, list[Call]]] = {}  # by the message's id
         self._unanswered_bytes = 0
@@ -515,6 +516,7 @@ class Core:
         if renewed is None:
             return False
         self._certificate, self._renewed_after = renewed, self._ids
+        self._earlier_session = self._session.id
         for endpoint in self.nodes.endpoints.values():
             endpoint.presented, endpoint.denied = 0, None
         return True
@@ -543,7 +545,8 @@ class Core:
     ) -> bool:
         """Handle the errors of a node that does not know or accept the certificate any more, and of
         a cluster that does not know the session. Returns whether the group is sent again."""
-        is_lost = error.code is Code.SESSION_LOST
+        is_inherited = number > self._renewed_after and 0 < group.session == self._earlier_session
+        is_lost = error.code is Code.SESSION_LOST or (error.code is Code.DENIED and is_inherited)
         is_denied = error.code is Code.DENIED and (error.applied == "no" or group.may_repeat)
         if is_lost and group.session == self._session.id:
             self._session.id = 0

@@ -71,6 +71,18 @@ def test_clients_say_why_and_go_on_with_a_new_key(node: Cluster, tmp_path: Path)
         assert watches[1].next(30).value == b"3"
 
 
+def test_a_client_goes_on_with_the_certificate_of_another_name(node: Cluster) -> None:
+    certs = node.folder / "certs"
+    for name in ("old", "new"):
+        issue(node.authority, certs, name, "writer")
+    with node.client(who="old") as kv:
+        kv.put("renamed", "1")
+        revoke(node, "old")
+        for suffix in ("cert", "key"):
+            (certs / f"new.{suffix}").replace(certs / f"old.{suffix}")
+        kv.put("renamed", "2")  # its session belongs to the old name
+
+
 def test_a_restricted_name_can_look_at_the_nodes(node: Cluster) -> None:
     with node.client() as admin:
         admin.ask("access_require", True)
