@@ -17,7 +17,7 @@ and a new one is made.
 
 import fcntl
 import os
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
@@ -196,12 +196,23 @@ class Folder:
         self._open_authority()
         if self._cert(name).exists():
             self._cert(name).rename(self._cert(f"{name}-{old.serial}"))
-        # `certify` renames the old key too, also after an interruption: _key_without_certificate.
+            self._retire_key(name, old.serial)
+        # After an interruption, `certify` renames the old key: _key_without_certificate.
         made = self.certify(name, old.role, days or _days(old), new_passphrase)
         return made._replace(news=f"made, with a new key (the old pair is {name}-{old.serial}.*)")
 
-    def revoke(self, revoked: Iterable[Revoked]) -> None:
-        """Note revocations, so that their keys are never certified again."""
+    def _retire_key(self, name: str, serial: int) -> None:
+        """Rename NAME.key to NAME-SERIAL.key, which needs no passphrase."""
+        path, retired = self.path / f"{name}.key", self.path / f"{name}-{serial}.key"
+        if path.exists() and not retired.exists():
+            path.rename(retired)
+
+    def revoke(self, revoked: Sequence[Revoked]) -> None:
+        """Note revocations, so that their keys are never certified again. A key of such a name
+        that has lost its certificate is renamed, because no line may name it."""
+        for each in revoked:
+            if self._certificate(each.name) is None:
+                self._retire_key(each.name, each.serial)
         add_revoked(self.path, revoked)
 
     def newest(self, name: str) -> Certificate | None:

@@ -89,8 +89,8 @@ def revoke(run: Choices, name: str, folder: Path, file: Path | None, force: bool
             )
         if made:
             made.revoke(revoked)
-        # A renewal overwrites the certificate before it, which may have been valid for longer. So
-        # only the longest possible validity is certain to cover all.
+        # A renewal overwrites the certificate before it, which may have been valid for longer, and
+        # a folder may be a copy. So only the longest possible validity is certain to cover all.
         until = serial // 1_000 + (AUTHORITY_DAYS + 1) * DAY_S
         _tell_cluster(kv, revoked, until, own.certificate)
     record = {"name": name, "serial": serial, "keys": [key.hex() for key in keys]}
@@ -166,9 +166,7 @@ def _tell_cluster(kv: Client, revoked: list[Revoked], until: int, own: Certifica
 def _advice(name: str, keys: list[bytes], *, is_noted: bool) -> str:
     """What is left to do if the authority's folder, or the certificate in it, is not here."""
     if is_noted:
-        return (
-            f"warning: the key of {name} is not known. If {name}.key is in the folder, delete it."
-        )
+        return f"For a new key and certificate, type `dkvctl certs client {name}`."
     danger = "would be refused" if keys else "would let the old key in again"
     return (
         f"warning: the authority's folder is not here, and a renewal there {danger}. Repeat this "

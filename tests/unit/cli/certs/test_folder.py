@@ -174,6 +174,24 @@ def test_a_revoked_key_is_not_certified_after_its_certificate_was_deleted(certs:
     assert not revoked.covers(certs.load("admin"))
 
 
+def test_a_key_is_not_certified_if_its_certificate_was_gone_at_the_revocation(certs: Certs) -> None:
+    certs.complete()
+    stolen = certs.load("admin")
+    (certs.path / "admin.cert").unlink()
+    with certs.open() as folder:
+        folder.revoke([Revoked("admin", stolen.serial, None)])
+    certs.complete()
+    assert certs.load("admin").curve_key != stolen.curve_key
+
+
+def test_a_revoked_key_is_replaced_without_its_passphrase(certs: Certs) -> None:
+    certs.complete()
+    with certs.open() as folder:
+        old = folder.certify("anna", "writer", new_passphrase=lambda: "only hers").certificate
+        folder.revoke([Revoked("anna", old.serial, old.curve_key)])
+        assert folder.certify("anna", "writer").certificate.curve_key != old.curve_key
+
+
 def test_a_damaged_list_of_revocations_stops_renewals(certs: Certs) -> None:
     certs.complete()
     revoke_admin(certs)
