@@ -303,6 +303,12 @@ class KeyTest < Minitest::Test
     refused(/Give its passphrase/, @app, path)
   end
 
+  # The text of the certificate's file goes to the node.
+  def test_a_certificate_file_with_the_key_in_it_is_refused
+    both = file("both.cert", File.read(@app) + key, 0o600)
+    refused(/exactly one block DKV CERTIFICATE/, both, file("app.key", key, 0o600))
+  end
+
   def bundle(*parts, mode: 0o600)
     Dkv::Credentials.bundle(file("app.dkvkey", parts.join, mode), passphrase: "sesame", now: NOW)
   end

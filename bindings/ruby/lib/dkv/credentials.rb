@@ -62,9 +62,10 @@ module Dkv
         end
       end
 
-      # The client's certificate in a text.
+      # The client's certificate in a text. Nodes get that text, so it must have no other block.
       def own(text, authority, now)
         sound("The certificate") do
+          refuse("it must have exactly one block DKV CERTIFICATE.") if text.b.scan("-----BEGIN ")[1]
           certificate = parse(only(text, "DKV CERTIFICATE"), authority)
           role = certificate.role
           refuse("it is of a #{role}. Use a client's.") if %w[node server].include?(role)
