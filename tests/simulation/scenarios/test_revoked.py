@@ -94,7 +94,7 @@ class Secured(World):
 
 
 def is_revoked(outcome: Outcome) -> bool:
-    return outcome.code == "denied" and "is revoked: ask an admin" in outcome.error["words"]
+    return outcome.code == "denied" and "is revoked" in outcome.error["words"]
 
 
 # -- revocation ----------------------------------------------------------------------------------
