@@ -39,7 +39,7 @@ from dkv.security.trust_file import load_trust
     default=Path("certs"),
     show_default=True,
     envvar="DKVCTL_CERTS_DIR",
-    help="The authority's folder.",
+    help="The authority's folder. By default also that of your own certificate.",
 )
 @click.option(
     "--file",
@@ -68,6 +68,7 @@ def revoke(run: Choices, name: str, folder: Path, file: Path | None, force: bool
         kv = opened.enter_context(Client(**options))
         members = _ask_members(kv)
         made = None
+        folder = _likely_folder(folder, options.get("bundle") or options.get("cacert"))
         if _is_authority(folder, own.authority):
             made = opened.enter_context(Folder(folder, now_ms(), lambda _path: None))
         known = [found] if made and (found := made.newest(name)) else []
@@ -119,6 +120,17 @@ def _ask_members(kv: Client) -> list[str]:
         return [member["name"] for member in kv.members()["members"]]
     except RequestError as error:
         raise Ended(f"nothing was revoked: {error}", exit_of(error)) from error
+
+
+def _likely_folder(folder: Path, own_file: str | Path | None) -> Path:
+    """Without --dir, prefer the folder of the caller's own files if it has an authority, as that
+    of `dkv local` does."""
+    is_default = (
+        click.get_current_context().get_parameter_source("folder") is ParameterSource.DEFAULT
+    )
+    if is_default and own_file and (Path(own_file).parent / AUTHORITY_KEY).exists():
+        return Path(own_file).parent
+    return folder
 
 
 def _is_authority(folder: Path, authority: bytes) -> bool:

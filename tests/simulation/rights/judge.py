@@ -109,6 +109,8 @@ class Judge:
         for place, (op, told) in enumerate(zip(message.ops, outcomes, strict=True)):
             if told.code in _UNAVAILABLE:
                 continue
+            if (op[0], told.code) == ("renew", "certificate_needed"):
+                continue  # renewals pass the queue, in which the certificate may still wait
             if not all(map(who.has_role_for, message.ops)):
                 fits = told.code == "denied"
             elif told.code == "denied" and self.model.rules.is_revoked(who):

@@ -12,7 +12,7 @@ from dkv.letters.entries import Request, digest_at, digest_of
 from dkv.letters.messages import Propose
 from dkv.limits import INT_MAX, MS, RETENTION, LogRetention
 from dkv.packing import pack, unpack
-from dkv.release import THIS, TXN_LEVEL, Release
+from dkv.release import THIRD_LEVEL, THIS, TXN_LEVEL, Release
 from dkv.wire.frames import Op
 from dkv.wire.operations import TABLE
 from tests.harness.replica import Replica
@@ -79,7 +79,8 @@ def force_collisions(world: World) -> None:
 
 
 def test_the_answer_to_other_writes_ends_no_node_and_changes_nothing() -> None:
-    assert {op[0] for op in ALONE} == {name for name, row in TABLE.items() if row.numbered}
+    of_old = [row for row in TABLE.values() if row.level < THIRD_LEVEL]  # digests are short there
+    assert {op[0] for op in ALONE} == {row.name for row in of_old if row.numbered}
     world = old_world("n1")
     session, state, tail = world.open_session("n1"), world.nodes["n1"].state, Reader(world, "n1")
     force_collisions(world)

@@ -149,7 +149,7 @@ def test_export_and_import_work_at_feature_level_1(ctl: Ctl, tmp_path: Path) -> 
 def test_inspect_counts_the_leases_of_a_backup(ctl: Ctl, tmp_path: Path) -> None:
     ctl.kv.put("k", "v", ttl=60)
     ctl.run(f"snapshot save {tmp_path}/file")
-    assert "leases      1" in ctl.lines(f"snapshot inspect {tmp_path}/file")
+    assert ["leases", "1"] in map(str.split, ctl.lines(f"snapshot inspect {tmp_path}/file"))
 
 
 # -- watch and history ---------------------------------------------------------------------------

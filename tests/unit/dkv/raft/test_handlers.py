@@ -40,7 +40,9 @@ OF_THIS_NODE = {
 }
 OF_OTHERS = frozenset(CATALOGUE.values()) - READ_BY_THE_FILTER - READ_BY_THE_ACTOR
 ELSEWHERE = {  # other actors or event loops read them
+    "AccessChanged",
     "AwaitChanges",
+    "EndConnections",
     "FromClient",
     "LeaderChanged",
     "LeaderHeard",
@@ -72,7 +74,9 @@ def test_every_letter_of_the_catalogue_has_its_reader() -> None:
     """Add a new letter to one of the sets above, after deciding whether Raft can receive it."""
     known = OF_THIS_NODE | OF_OTHERS | READ_BY_THE_ACTOR | READ_BY_THE_FILTER
     letters = {x for x in vars(messages).values() if hasattr(x, "_fields")}
-    assert {x for x in letters if x.__name__ not in {*ELSEWHERE, "Entry", "Envelope"}} == known
+    assert {
+        x for x in letters if x.__name__ not in {*ELSEWHERE, "Caller", "Entry", "Envelope"}
+    } == known
 
 
 def test_every_letter_with_its_senders_term_passes_the_check_of_terms() -> None:

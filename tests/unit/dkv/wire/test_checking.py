@@ -74,7 +74,7 @@ def test_what_is_not_known_is_unsupported_and_never_ignored() -> None:
 def test_an_argument_of_another_type_is_refused_by_name(op: str) -> None:
     good = {bytes: b"x", int: 1, str: "x", bool: True}
     arguments = TABLE[op].arguments
-    sound = [good[argument.type] for argument in arguments]
+    sound = [b"x" * a.least if a.least > 1 else good[a.type] for a in arguments]
     assert refusal(op, *sound) is None
     for place, argument in enumerate(arguments):
         for value in (*good.values(), 1.0, (), {}):
@@ -87,7 +87,8 @@ def test_an_argument_of_another_type_is_refused_by_name(op: str) -> None:
 @pytest.mark.parametrize("op", sorted(TABLE))
 def test_nil_and_what_is_left_out_have_the_default(op: str) -> None:
     arguments = TABLE[op].arguments
-    given_ = {a.name: {str: "x", int: 1, bytes: b"x"}[a.type] for a in arguments if a.required}
+    good = {bytes: b"x", int: 1, str: "x", bool: True}
+    given_ = {a.name: good[a.type] for a in arguments if a.required}
     short = operation(op, **given_)
     full = (*short, *[None] * (1 + len(arguments) - len(short)))
     assert refusal(*short) is refusal(*full) is None
