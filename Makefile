@@ -12,7 +12,7 @@ DRAW := $(VENV)/.ready-bench
 
 .PHONY: help run test test-system test-long sim mutants chaos check certs format clean
 .PHONY: compose-up compose-test compose-down kubernetes-yaml kubernetes-test
-.PHONY: bindings docs-tables
+.PHONY: bindings docs-tables etcd-test
 .PHONY: bench bench-check bench-scale bench-tail bench-plots wheel compiled
 
 FROM ?= 1
@@ -85,6 +85,10 @@ kubernetes-yaml:  ## Render kubernetes/dkv.yaml from the chart, and give the cha
 kubernetes-test: $(DEV)  ## The chart on a real Kubernetes, under load (15 minutes): TESTS=word.
 	@test -n "$(KUBE_CLUSTER)" || sh tests/system/kubernetes/cluster.sh check
 	@$(BIN)/python -m pytest tests/system/kubernetes -vv -s -rsf --tb short --timeout 1200 -k "$(TESTS)"
+
+etcd-test: $(DEV)  ## The etcd port under Kubernetes, Patroni, kills and junk (30 minutes): TESTS=word.
+	@DKV_ETCD_LONG=1 $(BIN)/python -m pytest tests/system/etcd -m etcd_long -vv -s -rsf --tb short \
+		--timeout 1800 -k "$(TESTS)"
 
 docs-tables: $(READY)  ## Write the documents' tables of options, metrics, log reasons and codes.
 	@$(BIN)/python -m tests.docs_tables

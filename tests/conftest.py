@@ -3,8 +3,10 @@
 make test           every test without the marks `slow` and `long`
 make test-system    `slow`. Each test in tests/system has it, unless it is marked `main_path`.
 make test-long      `long`, and at their full size those marked `grows`
+make etcd-test      `etcd_long`, which no other target runs
 """
 
+import os
 from pathlib import Path
 
 import pytest
@@ -20,6 +22,8 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker(pytest.mark.slow)
     if item.get_closest_marker("long") and not IS_LONG:
         item.add_marker(pytest.mark.skip(reason="make test-long runs it, or DKV_LONG=1"))
+    if item.get_closest_marker("etcd_long") and not os.environ.get("DKV_ETCD_LONG"):
+        item.add_marker(pytest.mark.skip(reason="make etcd-test runs it, or DKV_ETCD_LONG=1"))
 
 
 @pytest.fixture(scope="session", autouse=True)

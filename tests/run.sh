@@ -83,7 +83,7 @@ quick)
     echo "Testing dkv. This takes about three minutes on two cores."
     ;;
 system)
-    marks="slow and not long" first=7 seeds=14
+    marks="slow and not long and not etcd_long" first=7 seeds=14
     echo "Running what \`make test\` leaves out. This takes about twelve minutes on two cores."
     ;;
 long)
