@@ -6,7 +6,7 @@
     3       0.4.0: open until that release is cut; builds before it need not agree with each other
             the nonce in OPENED; session ids skip at a leader's first entry;
             a name's share of leases; the operation `withdraw`; grants, revocations and the
-            caller in a request; only its owner uses a lease
+            caller in a request; only its owner uses a lease; users; the operation `begin`
 
 The configuration holds the cluster's level (`dkv.raft.configuration`); its leader raises
 the level when the software of all members knows it and none holds it back

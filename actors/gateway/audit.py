@@ -22,7 +22,7 @@ from dkv.wire.writes import UNKNOWN, name_of
 # `tail` changes nothing and shows no values, and a dashboard asks for it all the time.
 ACTIONS = frozenset([name for name, kind in TABLE.items() if kind.role is Role.ADMIN]) - {"tail"}
 _OF_KEYS = ("key", "start", "end", "prefix", "to", "lease", "revision", "keep")
-_OF_ACCESS = ("name", "write", "on", "serial", "until")
+_OF_ACCESS = ("name", "role", "write", "on", "serial", "until")
 _SHOWN = frozenset((*_OF_KEYS, *_OF_ACCESS, "peer_address", "client_address", "learner", "force"))
 _SHOWN_BYTES_MAX = 128  # of one argument
 

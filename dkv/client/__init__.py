@@ -44,6 +44,7 @@ from typing import TYPE_CHECKING
 from dkv.client.pipeline import PendingResult, Pipeline
 from dkv.client.results import (
     AccessList,
+    Answer,
     Deleted,
     Event,
     Grant,
@@ -52,6 +53,7 @@ from dkv.client.results import (
     Page,
     Revocation,
     SpaceRow,
+    User,
     Written,
 )
 from dkv.client.sync_client import Client
@@ -81,6 +83,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "AccessList",
+    "Answer",
     "AsyncClient",
     "AsyncElection",
     "AsyncLease",
@@ -117,6 +120,7 @@ __all__ = [
     "SpaceRow",
     "Unavailable",
     "Uncertain",
+    "User",
     "Watch",
     "Written",
 ]

@@ -19,6 +19,7 @@ from dkv.client.results import (
     Page,
     Revocation,
     SpaceRow,
+    User,
     Written,
     event_of,
 )
@@ -71,6 +72,7 @@ class CallSpec(NamedTuple, Generic[T]):
     only: int | None = None  # the number of the endpoint to ask; None: any
     kind: str | None = None  # of the calls that may share its message; None: by its name
     wait_us: int = 0  # how long the node may hold it back; its deadline is so much later
+    timeout: float | None = None  # seconds; None: the client's
 
 
 def as_bytes(text: Key) -> bytes:
@@ -264,7 +266,9 @@ def access(level: str) -> CallSpec[AccessList]:
 def _access_list(answer: Answer) -> AccessList:
     facts = answer[0]
     names = {row[0]: tuple(Grant(*each[:4]) for each in row[1]) for row in facts["names"]}
-    return AccessList(facts["required"], names, tuple(Revocation(*x[:6]) for x in facts["revoked"]))
+    revoked = tuple(Revocation(*each[:6]) for each in facts["revoked"])
+    users = tuple(User(*each[:6]) for each in facts["users"])
+    return AccessList(facts["required"], names, revoked, users, facts["version"])
 
 
 def change_access(op: str, *values: Any) -> CallSpec[bool]:

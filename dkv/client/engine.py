@@ -23,14 +23,15 @@ import zmq
 
 from dkv.client.calls import CallSpec
 from dkv.client.connections import NodeSockets, no_sockets
-from dkv.client.credentials import CredentialFiles, FilePath
+from dkv.client.credentials import CredentialFiles, FilePath, Loaded
 from dkv.client.grouping import Call, Done
-from dkv.client.node_socket import UNPROVEN
+from dkv.client.node_socket import UNPROVEN, CurveKeys
 from dkv.client.retries import Core
 from dkv.errors import Code, Misconfigured, Rejected
 from dkv.host.variables import variable
 from dkv.ids import parse_address
 from dkv.limits import MEMBERS_MAX, MIB, MS
+from dkv.packing import pack
 from dkv.security.certificate import CLIENT_ROLES
 
 _REPLY_BYTES_MAX = 32 * MIB
@@ -90,6 +91,7 @@ class Engine:
             raise Misconfigured(f"{bundle} names no node: give endpoints too, as host:port")
         self._addresses, self._pin, self._pipeline = addresses, pin, pipeline
         self.is_closed = False
+        self._user = b""  # see `CallGroup.frame`
         self._called_us = 0  # when the last call was made
         self._begin_anew()
 
@@ -100,6 +102,16 @@ class Engine:
         other.is_closed = False
         other._begin_anew()
         return other
+
+    def use_keys(self, keys: CurveKeys) -> None:
+        """Before the first call: use a key that a node admits without a certificate."""
+        self._files.loaded = Loaded(keys, b"-")
+        self._begin_anew()
+
+    def act_for(self, name: str, serial: int) -> None:
+        """Before the first call: name this user in every message."""
+        self._user = pack(name) + pack(serial)
+        self._begin_anew()
 
     def __reduce__(self) -> str:
         raise TypeError(
@@ -119,6 +131,7 @@ class Engine:
             Random(),
             certificate=certificate,
             pipeline=self._pipeline,
+            user=self._user,
         )
 
     def open(self) -> None:
@@ -162,7 +175,12 @@ class Engine:
     def call(self, request: CallSpec[Any], timeout_s: float, done: Done) -> Call:
         """Make a call without beginning it. Any thread may do this at any time."""
         self._called_us = now_us = _now_us()
-        return Call(request.op, done, now_us + int(timeout_s * 1_000_000), *request[2:])
+        return Call(
+            request.op,
+            done,
+            now_us + int((request.timeout or timeout_s) * 1_000_000),
+            *request[2:5],
+        )
 
     def begin(self, call: Call) -> None:
         """Begin a call. The next `flush` sends it."""

@@ -101,13 +101,37 @@ class Revocation(NamedTuple):
     wall: int
 
 
+class User(NamedTuple):
+    """A name that may use the etcd port. `password` is the argon2id hash of its password; it is
+    empty if there is none, and for callers who are no admins. `serial` says when the password was
+    set (Unix ms). `author` and `wall` are as in `Grant`."""
+
+    name: str
+    role: str
+    password: str
+    serial: int
+    author: str
+    wall: int
+
+
+class Answer(NamedTuple):
+    """The result of an operation as docs/protocol.md describes it, and the store's revision when it
+    was answered. That may be the revision of a later write in the same message."""
+
+    result: Any
+    revision: int
+
+
 class AccessList(NamedTuple):
     """Who may do what. Each of `names` has only its grants, even if there are none. Any other name
-    has what its role gives; if grants are `required`, nothing. Admins are never restricted."""
+    has what its role gives; if grants are `required`, nothing. Admins are never restricted.
+    `version` is another number after any change."""
 
     required: bool
     names: dict[str, tuple[Grant, ...]]
     revoked: tuple[Revocation, ...]
+    users: tuple[User, ...] = ()
+    version: int = 0
 
 
 class Event(NamedTuple):

@@ -90,10 +90,11 @@ class Core:
         *,
         certificate: bytes = b"",
         pipeline: bool = True,
+        user: bytes = b"",
     ) -> None:
         self.nodes = NodeChoice(addresses, rng)
         self._wire, self._rng = wire, rng
-        self._certificate, self._pipeline = certificate, pipeline
+        self._certificate, self._pipeline, self._user = certificate, pipeline, user
         self._ids = 0
         self._renewed_after = 0  # the last message that was sent with an earlier certificate
         self._earlier_session = 0  # opened with an earlier certificate, perhaps of another name
@@ -339,7 +340,10 @@ class Core:
         self._ids = number = self._ids + 1
         session = self._session
         frame = group.frame(
-            number, session.lowest if group.session == session.id else group.first, self.now_us
+            number,
+            session.lowest if group.session == session.id else group.first,
+            self.now_us,
+            self._user,
         )
         group.at = endpoint  # set before sending, so that `end` counts it as sent
         if not self._wire.send(endpoint, frame):

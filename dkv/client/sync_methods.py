@@ -24,6 +24,7 @@ from dkv.client.calls import (
 )
 from dkv.client.results import (
     AccessList,
+    Answer,
     Deleted,
     Difference,
     Event,
@@ -335,6 +336,12 @@ class SyncMethods(ABC):
         Prefer `dkvctl certs revoke`: it also keeps the authority from renewing the key."""
         return self._do(calls.change_access("access_revoke", name, serial, until, key))
 
+    def access_user(self, name: str, role: str, password_hash: str | None = None) -> bool:
+        """Let a name use the etcd port with a role: admin, writer or reader. The role "" removes
+        the user. `password_hash` is what `nacl.pwhash.argon2id.str` makes; "" takes the password
+        away, and None leaves it as it is."""
+        return self._do(calls.change_access("access_user", name, role, password_hash))
+
     # -- the cluster -----------------------------------------------------------------------------
     def members(self) -> dict[str, Any]:
         """Return the members, leader, term and limits, as the node that answers knows them."""
@@ -350,6 +357,11 @@ class SyncMethods(ABC):
         that page describes it. Arguments are given in their order or by name:
         `ask("member_add", "n4", learner=True)`."""
         return self._do(calls.ask(op, values, named))
+
+    def request(self, op: str, timeout: float | None = None, **named: Any) -> Answer:
+        """As `ask`, but return the store's revision too. `timeout` (seconds) replaces the client's
+        for this call. The `body` of a transaction may be a `dkv.wire.txn.Txn`."""
+        return self._do(txn.request(op, timeout, named))
 
     def state_hash(self, index: int = 0, *, level: str | None = None) -> dict[str, Any]:
         """Return `index` and `hash`: the state hash of the node that answers, after a log entry (0:

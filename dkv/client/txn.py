@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from random import Random
 from typing import Any, NamedTuple, NoReturn, Unpack
 
-from dkv.client import calls
+from dkv.client import calls, results
 from dkv.client.calls import CallSpec, HasId, Key, PageOptions, as_bytes, lease_id
 from dkv.client.grouping import ALONE, PUTS, WRITES, Answer
 from dkv.client.results import Difference, Item, Written
@@ -15,7 +15,7 @@ from dkv.errors import Code, Invalid
 from dkv.limits import KIB, LEASE_ID_MAX, TXN_LIST_MAX, first_within
 from dkv.wire.frames import Op
 from dkv.wire.operations import end_of_prefix
-from dkv.wire.txn import Txn, pack_txn, traits_of
+from dkv.wire.txn import Traits, Txn, pack_txn, traits_of
 
 _REVERT_BYTES = 256 * KIB  # per transaction
 
@@ -249,8 +249,26 @@ def transact(do: Do, level: str = calls.LINEARIZABLE) -> CallSpec[Outcome]:
 
     if not traits.writes:
         return CallSpec(("read", body, calls.may_be_old(level)), read)
-    kind = ALONE if traits.is_alone else PUTS if traits.grows else WRITES
-    return CallSpec(("txn", body), read, kind=kind)
+    return CallSpec(("txn", body), read, kind=_kind_of(traits))
+
+
+def _kind_of(traits: Traits) -> str:
+    return ALONE if traits.is_alone else PUTS if traits.grows else WRITES
+
+
+def request(op: str, timeout: float | None, named: dict[str, Any]) -> CallSpec[results.Answer]:
+    """The call for any operation. Its `body` may be a `Txn`."""
+    body = named.get("body")
+    if isinstance(body, Txn):
+        named["body"] = pack_txn(body)
+    sent, _read, only, kind, wait_us, _timeout = calls.ask(op, (), named)
+    if op == "txn" and isinstance(body, Txn):
+        kind = _kind_of(traits_of(body))
+    return CallSpec(sent, _whole, only, kind, wait_us, timeout)
+
+
+def _whole(answer: Answer) -> results.Answer:
+    return results.Answer(answer[0], answer[1])
 
 
 def draw_lease(rng: Random) -> int:

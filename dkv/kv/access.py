@@ -1,4 +1,4 @@
-"""Who may do what: grants on prefixes, revoked certificates, and the one check of an operation.
+"""Who may do what: grants on prefixes, revoked certificates, users, and the one check.
 
 All of it is one record of the state, and an immutable value: a change makes a new `Access`. The
 check knows no operation by name. It follows what the table of operations declares (`Touch`), and
@@ -9,6 +9,7 @@ from bisect import bisect_right
 from collections.abc import Iterable, Mapping
 from types import MappingProxyType
 from typing import Any, NamedTuple
+from zlib import crc32
 
 from dkv.errors import Code
 from dkv.host.text import printable
@@ -16,8 +17,9 @@ from dkv.ids import is_name
 from dkv.kv.answer import OperationRefused
 from dkv.kv.leases import LeaseRecord
 from dkv.letters.entries import Caller
-from dkv.limits import GRANT_BYTES_MAX, REVOCATIONS_MAX
+from dkv.limits import GRANT_BYTES_MAX, REVOCATIONS_MAX, USERS_MAX
 from dkv.packing import pack, unpack
+from dkv.security.certificate import CLIENT_ROLES
 from dkv.wire.operations import TABLE, OperationKind, Touch, end_of_prefix
 from dkv.wire.txn import TARGETS, Txn
 
@@ -44,6 +46,18 @@ class Revocation(NamedTuple):
     serial: int
     until: int
     key: bytes
+    author: str
+    wall: int
+
+
+class User(NamedTuple):
+    """A name that may use the etcd port. `password` is a hash, or empty. `serial` says when that
+    was set, and `wall` when anything was (Unix ms)."""
+
+    name: str
+    role: str
+    password: str
+    serial: int
     author: str
     wall: int
 
@@ -105,15 +119,28 @@ class Access:
     restricted too, and have none. Admins are never restricted."""
 
     def __init__(
-        self, required: bool, names: dict[str, Rights], revoked: tuple[Revocation, ...]
+        self,
+        required: bool,
+        names: dict[str, Rights],
+        revoked: tuple[Revocation, ...],
+        users: Iterable[User] = (),
     ) -> None:
         self.required, self.names, self.revoked = required, MappingProxyType(names), revoked
+        self.users = MappingProxyType({each.name: each for each in users})
+        self._version = 0  # until somebody asks
         self._serials = {each.name: each.serial for each in sorted(revoked)}  # the highest stays
         self._keys = {each.key for each in revoked if each.key}
 
     # -- the check -------------------------------------------------------------------------------
     def is_revoked(self, caller: Caller) -> bool:
+        """Whether its certificate is revoked, or it is no user with that role any more."""
+        if caller.user_role and self.role_of(caller.name) != caller.user_role:
+            return True
         return caller.key in self._keys or caller.serial <= self._serials.get(caller.name, -1)
+
+    def role_of(self, user: str) -> str:
+        """Return a user's role; empty if there is no such user."""
+        return self.users[user].role if user in self.users else ""
 
     def rights_of(self, caller: Caller) -> Rights | None:
         """Return the rights to which a caller is restricted; None if only its role limits it."""
@@ -129,7 +156,9 @@ class Access:
     ) -> str:
         """Return why a caller may not do a valid operation, or "" if it may. A transaction must
         have a `Txn` in place of its body. The gateway has checked the role."""
-        if self.revoked and self.is_revoked(caller):
+        if (self.revoked or caller.user_role) and self.is_revoked(caller):
+            if caller.user_role:
+                return f"the user {caller.name} was removed, revoked or given another role"
             return f"this certificate of {caller.name} is revoked"
         if caller.is_admin:
             return ""
@@ -154,10 +183,10 @@ class Access:
 
     def forget(self, name: str) -> "Access":
         names = self.names.copy()
-        return self if names.pop(name, None) is None else Access(self.required, names, self.revoked)
+        return self if names.pop(name, None) is None else self._but(names=names)
 
     def require(self, on: bool) -> "Access":
-        return self if on == self.required else Access(on, self.names.copy(), self.revoked)
+        return self if on == self.required else self._but(required=on)
 
     def revoke(self, new: Revocation) -> "Access":
         """Add a revocation, and drop those that have ended. Both the admin's clock (`serial`) and
@@ -176,7 +205,24 @@ class Access:
                 kept.append(old)
         if len(kept) >= REVOCATIONS_MAX:
             raise OperationRefused(Code.TOO_LARGE)
-        return Access(self.required, self.names.copy(), (*kept, new))
+        return self._but(revoked=(*kept, new))
+
+    def user(self, name: str, role: str, password: str | None, author: str, wall: int) -> "Access":
+        """Add or change a user, or remove it if `role` is empty. The password None stays as it is.
+        A new one is later than all revocations of the name, whatever the clocks say."""
+        if not is_name(name) or (role and role not in CLIENT_ROLES):
+            raise OperationRefused(Code.INVALID)
+        users = self.users.copy()
+        old = users.pop(name, None)
+        if role == self.role_of(name) and (old is None or password in (None, old.password)):
+            return self
+        if len(users) >= USERS_MAX and role:
+            raise OperationRefused(Code.TOO_LARGE)
+        serial = max(wall, self._serials.get(name, 0) + 1)
+        if old is not None and password is None:
+            password, serial = old.password, old.serial
+        added = [User(name, role, password or "", serial, author, wall)] if role else []
+        return self._but(users=[*users.values(), *added])
 
     def _with(self, name: str, rights: Rights) -> "Access":
         if not is_name(name):
@@ -184,15 +230,34 @@ class Access:
         names = self.names | {name: rights}
         if sum([_ROW_BYTES + len(each) + names[each].size for each in names]) > GRANT_BYTES_MAX:
             raise OperationRefused(Code.TOO_LARGE)
-        return Access(self.required, names, self.revoked)
+        return self._but(names=names)
+
+    def _but(self, **changed: Any) -> "Access":
+        kept: dict[str, Any] = {"required": self.required, "names": self.names.copy()}
+        kept |= {"revoked": self.revoked, "users": self.users.values()}
+        return Access(**kept | changed)
 
     # -- as data ---------------------------------------------------------------------------------
     def facts(self, caller: Caller | None = None) -> dict[str, Any]:
-        """Return the result of the operation `access`. Who is no admin sees only its own name."""
+        """Return the result of the operation `access`. Who is no admin sees only its own name,
+        and no hash."""
         own = "" if caller is None or caller.is_admin else caller.name
         names = [(name, self.names[name].grants) for name in self.names if own in ("", name)]
         revoked = [each for each in self.revoked if own in ("", each.name)]
-        return {"required": self.required, "names": sorted(names), "revoked": revoked}
+        users = [each for each in self.users.values() if own in ("", each.name)]
+        users = sorted([each._replace(password="") for each in users] if own else users)
+        return {
+            "required": self.required,
+            "names": sorted(names),
+            "revoked": revoked,
+            "users": users,
+        }
+
+    @property
+    def version(self) -> int:
+        """A number above 1 that tells this value from others, on every node."""
+        self._version = self._version or crc32(self.pack()) + 2
+        return self._version
 
     def pack(self) -> bytes:
         """Return it as a record of the state (`dkv.kv.records`)."""
@@ -205,7 +270,8 @@ OPEN = Access(False, {}, ())  # of a new cluster: everybody has what its role gi
 def access_of(facts: Mapping[str, Any]) -> Access:
     """The reverse of `Access.facts`."""
     names = {name: Rights(map(Grant._make, grants)) for name, grants in facts["names"]}
-    return Access(facts["required"], names, tuple(map(Revocation._make, facts["revoked"])))
+    revoked, users = map(Revocation._make, facts["revoked"]), map(User._make, facts["users"])
+    return Access(facts["required"], names, tuple(revoked), users)
 
 
 def read_access(packed: bytes) -> Access:

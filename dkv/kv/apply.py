@@ -72,6 +72,7 @@ class Applier:
             "delete": self._delete,
             "delete_range": self._delete_range,
             "compact": self._compact,
+            "begin": self._begin,
             "open_session": self._open_session,
             "keep_alive": self._keep_alive,
             "close_session": self._close_session,
@@ -160,7 +161,7 @@ class Applier:
         author, session_id, first, lowest, digest, ops = request[:6]
         self._author = author
         caller = self._caller = Caller(author, *(request[6] if len(request) > 6 else ()))
-        if state.access.revoked and state.access.is_revoked(caller):  # before it can use a session
+        if state.access.is_revoked(caller):  # before it can use a session
             return refusal(Code.DENIED, state.revision, count=len(ops))
         if not session_id:
             return (yield from self._execute(ops))
@@ -246,6 +247,10 @@ class Applier:
             state.state_hash += crc32(b"compacted %d" % end)
         return (state.compacted,)
 
+    def _begin(self) -> None:
+        """Let an empty store be at revision 1, as etcd's clients expect it."""
+        self._state.revision = max(self._state.revision, 1)
+
     def _open_session(self) -> tuple[int, int]:
         state = self._state
         state.work_us += len(state.sessions) // 4  # it may search them for an idle one
@@ -277,10 +282,16 @@ class Applier:
             access = old.forget(*values)
         elif op[0] == "access_require":
             access = old.require(*values)
+        elif op[0] == "access_user":
+            access = old.user(values[0], values[1], values[2], self._author, self._wall)
         else:
             access = old.revoke(Revocation._make((*values, *stamp)))
         own = access.names.get(values[0])
-        state.work_us += len(old.names) // 4 + len(old.revoked) + (own.size // 8 if own else 0)
+        state.work_us += (
+            (len(old.names) + len(old.users)) // 4
+            + len(old.revoked)
+            + (own.size // 8 if own else 0)
+        )
         if access is not old:
             state.access = state.records.changed[ACCESS] = access
             state.state_hash += crc32(pack((op, stamp)))

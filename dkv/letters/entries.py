@@ -117,12 +117,16 @@ def read_genesis(entry: Entry) -> tuple[ClusterSeed, ClusterLimits]:
 
 class Caller(NamedTuple):
     """Who asks: name, role, serial and Curve key (32 bytes) of a certificate. A name alone has the
-    least rights that it can have, and is revoked if any of its certificates is."""
+    least rights that it can have, and is revoked if any of its certificates is.
+
+    A user of the etcd port has no key. It has the role by which the gateway has admitted it, and
+    its serial says when its password or X.509 certificate was made."""
 
     name: str
     is_admin: bool = False
     serial: int = 0
     key: bytes = b""
+    user_role: str = ""
 
 
 # The node itself, and every client of a cluster without security. No revocation reaches its serial.

@@ -226,10 +226,17 @@ _OPERATIONS = (
         Argument("until", int, required=True),
         _plain("key", bytes, 32, b"", 32),
     ),
+    _access(
+        "access_user",
+        _NAME,
+        Argument("role", str, 16, ""),  # empty: remove the user
+        Argument("password", str, 128),  # a hash; empty: none; nil: as before
+    ),
+    _write("begin", returns="nil", level=THIRD_LEVEL, role=Role.ADMIN, touches=Touch.NOTHING),
     _read(
         "access",
         _SERIALIZABLE,
-        returns="{required bool, names array, revoked array}",
+        returns="{required bool, names array, revoked array, users array, version int}",
         level=THIRD_LEVEL,
         touches=Touch.NOTHING,
     ),

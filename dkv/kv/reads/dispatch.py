@@ -32,8 +32,12 @@ def answer_read(state: State, op: tuple[Any, ...], caller: Caller) -> Steps[byte
         if objection := state.objection(caller, op):
             raise Malformed(Code.DENIED, objection)
         if name == "access":
-            state.work_us += (len(state.access.names) + len(state.access.revoked)) // 8
-            return pack_answer(state.revision, (state.access.facts(caller),))
+            state.work_us += (
+                len(state.access.names) + len(state.access.revoked) + len(state.access.users)
+            ) // 8
+            return pack_answer(
+                state.revision, (state.access.facts(caller) | {"version": state.access.version},)
+            )
         if name == "leases":
             return list_leases(state, arguments_of(op), caller)
         if name in _AT_ONCE:

@@ -135,6 +135,8 @@ class AppliedEntries:
         if "on" in fields:
             return b"on" if fields["on"] else b"off"
         name: bytes = fields["name"].encode()
+        if "role" in fields:
+            return b"%b %b" % (name, fields["role"].encode() or b"removed")
         if "prefix" not in fields:
             return name
         if fields["prefix"] is None:
