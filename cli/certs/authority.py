@@ -3,6 +3,7 @@
 Its secret key is needed to make certificates, but not to run a node. Keep it away from the nodes.
 """
 
+from hashlib import blake2b
 from pathlib import Path
 
 from nacl.signing import SigningKey
@@ -16,7 +17,7 @@ from dkv.security.secrets import read_secret
 from dkv.security.trust_file import AUTHORITY_PREFIX, Trust
 
 _KIND = "authority"
-_EARLIER_S = 3_600  # certificates are valid from an hour ago, because clocks differ
+EARLIER_S = 3_600  # certificates are valid from an hour ago, because clocks differ
 AUTHORITY_DAYS = 3_650  # for how long a new authority is valid
 CERTIFICATE_DAYS = 365  # and a new certificate
 DAY_S = 86_400
@@ -32,9 +33,13 @@ class Authority:
     def public(self) -> bytes:
         return bytes(self._key.verify_key)
 
+    def derive(self, purpose: bytes) -> bytes:
+        """Return a secret of 32 bytes for a purpose of at most 16. It tells nothing of the key."""
+        return blake2b(key=bytes(self._key), person=purpose, digest_size=32).digest()
+
     def found(self, now_s: int, days: int) -> Trust:
         """Return a trust file that names this authority and no server certificate yet."""
-        not_before, not_after = now_s - _EARLIER_S, now_s + days * DAY_S
+        not_before, not_after = now_s - EARLIER_S, now_s + days * DAY_S
         body = pack([1, self.public, not_before, not_after])
         blob = self._key.sign(AUTHORITY_PREFIX + body).signature + body
         return Trust(self.public, not_before, not_after, blob, ())
@@ -48,7 +53,7 @@ class Authority:
         if role not in ROLES:
             raise CertificateError(f"{role!r} is not a role; the roles are {', '.join(ROLES)}")
         now_s = now_ms // 1000
-        times = (now_s - _EARLIER_S, now_s + days * DAY_S)
+        times = (now_s - EARLIER_S, now_s + days * DAY_S)
         body = pack([1, name, curve_key, role, *times, now_ms])
         blob = self._key.sign(PREFIX + body).signature + body
         return open_certificate(blob, self.public, name)

@@ -6,20 +6,29 @@ certificates, and how it is completed, is in `dkv.cli.certs.folder`.
 
 import sys
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import redirect_stdout
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
 from dkv.cli.certs.authority import AUTHORITY_DAYS, CERTIFICATE_DAYS
 from dkv.cli.certs.folder import (
+    ADMIN,
     SERVER,
     Folder,
     Made,
     complete,
 )
-from dkv.cli.certs.kubernetes import check_label, client_secret, cluster_secrets, pods
+from dkv.cli.certs.kubernetes import (
+    check_label,
+    client_secret,
+    cluster_secrets,
+    etcd_secret,
+    pods,
+    service_hosts,
+)
 from dkv.cli.ctl.options import Choices
 from dkv.cli.entry_point import Deferred
 from dkv.cli.files import is_output
@@ -32,6 +41,9 @@ from dkv.security.files import read_file
 from dkv.security.identity import KIND, load_certificate
 from dkv.security.secrets import curve_pair, is_locked, read_secret
 from dkv.security.trust_file import load_trust
+
+if TYPE_CHECKING:
+    from dkv.cli.certs.x509_files import X509Files
 
 _FOLDER = click.option(
     "--dir",
@@ -59,6 +71,15 @@ _LOCK = click.option("--lock", is_flag=True, help="Protect the key with a passph
 _LOCK_AUTHORITY = click.option(
     "--lock", is_flag=True, help="Protect the authority's key with a passphrase; asks for it."
 )
+_ETCD = click.option("--etcd", is_flag=True, help="Also make the X.509 files of the etcd port.")
+_HOSTS = click.option(
+    "--host",
+    "hosts",
+    multiple=True,
+    metavar="HOST",
+    help="A further name or IP address under which clients reach the etcd ports. Can be given "
+    "several times.",
+)
 
 
 @click.group()
@@ -69,7 +90,7 @@ def certs() -> None:
     authority.key, stays on the machine where you run these commands.
 
     All commands can be repeated. They keep valid certificates, make missing ones, and renew those
-    that end within 30 days. They never overwrite a key.
+    that end within 30 days. They never overwrite a key, except those of the etcd port.
     """
 
 
@@ -78,16 +99,29 @@ def certs() -> None:
 @_FOLDER
 @_DAYS
 @_LOCK_AUTHORITY
-def cluster(nodes: tuple[str, ...], folder: Path, days: int | None, lock: bool) -> None:
+@_ETCD
+@_HOSTS
+def cluster(
+    nodes: tuple[str, ...],
+    folder: Path,
+    days: int | None,
+    lock: bool,
+    etcd: bool,
+    hosts: tuple[str, ...],
+) -> None:
     """Make all certificates for a new cluster with nodes of these names.
 
     These are an authority, a certificate for each node, the server certificate that all nodes show
     to clients, and an admin's certificate for you.
     """
+    if hosts and not etcd:
+        raise click.UsageError("--host is for the etcd port: give --etcd too")
     with _open(folder, create=True) as made:
         _show_authority(made, made.found(new_passphrase=lambda: _new_passphrase(lock)))
         for each in complete(made, nodes, days):
             _show(made, each)
+        if etcd:
+            click.echo(_complete_x509(_x509(made), [ADMIN], nodes, hosts, days))
 
 
 @certs.command()
@@ -108,6 +142,8 @@ def cluster(nodes: tuple[str, ...], folder: Path, days: int | None, lock: bool) 
 @_FOLDER
 @_DAYS
 @_LOCK_AUTHORITY
+@_ETCD
+@_HOSTS
 def kubernetes(
     name: str,
     namespace: str | None,
@@ -116,6 +152,8 @@ def kubernetes(
     folder: Path,
     days: int | None,
     lock: bool,
+    etcd: bool,
+    hosts: tuple[str, ...],
 ) -> None:
     """Make all certificates for the Helm release NAME (default: dkv), and print them as Secrets.
 
@@ -126,14 +164,24 @@ def kubernetes(
     NAME-admin is for the chart's Jobs. The authority's key is in none of them: keep the folder, and
     type the command there again after `dkvctl certs renew`. In another folder it makes a new
     authority, and Kubernetes refuses to replace the Secrets: "type: ... field is immutable".
+
+    --etcd adds NAME-etcd for the etcd ports, and NAME-etcd-admin. With --client it prints only
+    NAME-etcd-client-CLIENT. Each has ca.crt, tls.crt and tls.key.
     """
     for what, label in (("NAME", name), ("--namespace", namespace), ("--client", client)):
         if label is not None:
             check_label(label, what)
     if client and lock:
         raise click.UsageError("--lock is for a new authority, and --client makes none")
+    if hosts and (client or not etcd):
+        raise click.UsageError("--host is for the etcd ports: it needs --etcd, and no --client")
+    if etcd and not client and not namespace:
+        raise click.UsageError("--etcd needs --namespace, which is part of the ports' host names")
     with redirect_stdout(sys.stderr), _open(folder, create=not client) as made:
-        if client:
+        if client and etcd:
+            click.echo(_complete_x509(_x509(made), [client], (), (), days))
+            secrets = etcd_secret(folder, name, namespace, f"etcd-client-{client}", client)
+        elif client:
             _show(made, made.certify(client, role, days))
             secrets = client_secret(folder, name, namespace, client)
         else:
@@ -142,6 +190,11 @@ def kubernetes(
                 if each.news:
                     _show(made, each)
             secrets = cluster_secrets(folder, name, namespace)
+            if etcd and namespace:
+                hosts = (*service_hosts(name, namespace), *hosts)
+                click.echo(_complete_x509(_x509(made), [ADMIN], [name], hosts, days))
+                secrets += etcd_secret(folder, name, namespace, "etcd", name)
+                secrets += etcd_secret(folder, name, namespace, "etcd-admin", ADMIN)
     click.echo(secrets, nl=False)
 
 
@@ -237,6 +290,43 @@ def client(
             click.echo(f"{bundle}  {news}", err=is_piped)
 
 
+@certs.command(name="etcd")
+@click.argument("users", nargs=-1)
+@click.option(
+    "--node",
+    "nodes",
+    multiple=True,
+    metavar="NAME",
+    help="Make the pair that this node's port shows to clients. Can be given several times.",
+)
+@_HOSTS
+@_FOLDER
+@_DAYS
+def etcd_files(
+    users: tuple[str, ...],
+    nodes: tuple[str, ...],
+    hosts: tuple[str, ...],
+    folder: Path,
+    days: int | None,
+) -> None:
+    """Make X.509 files for the etcd port: of these users, and of nodes.
+
+    \b
+    dkvctl certs etcd --node n1 --host n1.example.com
+    dkvctl certs etcd patroni
+
+    Each gets NAME.etcd.crt and NAME.etcd.key, and needs etcd-ca.crt too. A node's pair is valid for
+    its name, for localhost, and for the hosts that were last given. A renewal replaces the key, so
+    copy both files. A user also needs a role: `dkvctl access user NAME --role ROLE`.
+    """
+    if not users and not nodes:
+        raise click.UsageError("give the name of a user, or --node NAME")
+    if hosts and not nodes:
+        raise click.UsageError("--host is for a node's pair: give --node NAME too")
+    with _open(folder) as made:
+        click.echo(_complete_x509(_x509(made), users, nodes, hosts, days))
+
+
 @certs.command()
 @click.argument("names", nargs=-1)
 @_FOLDER
@@ -250,15 +340,20 @@ def renew(names: tuple[str, ...], folder: Path, days: int | None, new_key: bool)
     The keys stay the same, unless they were revoked. Copy each new .cert file over the old one
     wherever it is used, and the file `trust` too if `server` was renewed. Running nodes and clients
     notice the new files. A bundle is written anew by the `dkvctl certs client` that made it.
+    A pair for the etcd port gets a new key: copy NAME.etcd.crt and NAME.etcd.key.
     """
     if new_key and not names:
         raise click.UsageError("--new-key needs the names of the certificates to replace")
     with _open(folder) as made:
         if not names:
             _show_authority(made, made.found())
-        for certificate in made.named(names) if names else made.expiring():
+        own = [name for name in names if made.newest(name) or not made.has_x509(name)]
+        for certificate in made.named(own) if names else made.expiring():
             name, role = certificate.name, certificate.role
             _show(made, made.rekey(name) if new_key else made.certify(name, role, days, renew=True))
+        if any(map(made.has_x509, names)) if names else (folder / "etcd-ca.crt").exists():
+            for line in _x509(made).renew(names, days):
+                click.echo(line)
 
 
 certs.add_command(
@@ -301,17 +396,42 @@ def verify(files: tuple[Path, ...], cacert: Path | None) -> None:
             click.echo(f"warning: {path} {soon}", err=True)
 
 
-def complete_certificates(path: Path, nodes: Iterable[str]) -> None:
+def complete_certificates(path: Path, nodes: Sequence[str], *, etcd: bool = False) -> None:
     """Do the same as `dkvctl certs cluster`, but print only what has changed."""
     with _open(path, create=True) as folder:
         for made in complete(folder, nodes):
             if made.news:
                 _show(folder, made)
+        if etcd:
+            files = _x509(folder)
+            lines = _complete_x509(files, [ADMIN], nodes, (), None)
+            if files.is_changed:
+                click.echo(lines)
 
 
 # -- making --------------------------------------------------------------------------------------
 def _open(path: Path, *, create: bool = False) -> Folder:
     return Folder(path, time.time_ns() // 1_000_000, _ask_passphrase, create=create)
+
+
+def _x509(folder: Folder) -> "X509Files":
+    try:
+        from dkv.cli.certs.x509_files import X509Files  # its library is optional, and slow to load
+    except ImportError as error:
+        message = "the etcd port's certificates need cryptography: type `pip install 'dkv[etcd]'`"
+        raise CertificateError(message) from error
+    return X509Files(folder)
+
+
+def _complete_x509(
+    files: "X509Files",
+    users: Iterable[str],
+    nodes: Iterable[str],
+    hosts: Sequence[str],
+    days: int | None,
+) -> str:
+    lines = [files.authority(), *(files.node(name, hosts, days) for name in nodes)]
+    return "\n".join([*lines, *(files.user(name, days) for name in users)])
 
 
 def _ask_passphrase(key: Path) -> str:

@@ -66,7 +66,7 @@ class Folder:
         """`passphrase` returns the passphrase of a locked key file. `create`: make the folder if it
         does not exist."""
         self.path, self._create = path, create
-        self._now_ms, self._now_s = now_ms, now_ms // 1_000
+        self._now_ms, self.now_s = now_ms, now_ms // 1_000
         self._passphrase = passphrase
         self._authority: Authority | None = None
 
@@ -99,11 +99,11 @@ class Folder:
         trust = self._read_trust()
         if trust is None:
             news = self._make_authority(new_passphrase)
-            trust = self._open_authority().found(self._now_s, days)
+            trust = self.authority().found(self.now_s, days)
             self._write_trust(trust, (c for c in self._all(trust) if c.role == SERVER))
             return news
         if self._ends_soon(trust) and self._may_sign(trust, self.path / _TRUST):
-            renewed = self._open_authority().found(self._now_s, _days(trust))
+            renewed = self.authority().found(self.now_s, _days(trust))
             self._write_trust(renewed, trust.server_certificates)
             return "renewed"
         return ""
@@ -123,7 +123,8 @@ class Folder:
         self._authority = create_authority(path, new_passphrase())
         return "made"
 
-    def _open_authority(self) -> Authority:
+    def authority(self) -> Authority:
+        """Return the authority. Asks once for its passphrase, and raises `CertificateError`."""
         if self._authority is None:
             path = self.path / AUTHORITY_KEY
             if not path.exists():
@@ -175,7 +176,7 @@ class Folder:
             if role == SERVER:
                 self._trust_server(old)
             return Made(old, "")
-        self._open_authority()  # before a key is made that nobody could certify
+        self.authority()  # before a key is made that nobody could certify
         key = self._key_without_certificate(name)
         news = "made" if key is None else "made, for the key that was there"
         if key is None:
@@ -193,7 +194,7 @@ class Folder:
         self, old: Certificate, days: int | None, new_passphrase: Callable[[], str | None]
     ) -> Made:
         name = old.name
-        self._open_authority()
+        self.authority()
         if self._cert(name).exists():
             self._cert(name).rename(self._cert(f"{name}-{old.serial}"))
             self._retire_key(name, old.serial)
@@ -214,6 +215,10 @@ class Folder:
             if self._certificate(each.name) is None:
                 self._retire_key(each.name, each.serial)
         add_revoked(self.path, revoked)
+
+    def has_x509(self, name: str) -> bool:
+        """Whether the name has a certificate for the etcd port."""
+        return (self.path / f"{name}.etcd.crt").exists()
 
     def newest(self, name: str) -> Certificate | None:
         """Return the newest certificate of a name, also if its file was renamed by `rekey`."""
@@ -242,7 +247,7 @@ class Folder:
         known: list[Certificate | Revoked] = [*self._all(), *read_revoked(self.path)]
         last = max((each.serial for each in known if each.name == name), default=0)
         now_ms = max(self._now_ms, last + 1)  # a higher serial wins, even if the clock went back
-        certificate = self._open_authority().certify(name, key, role, now_ms, days)
+        certificate = self.authority().certify(name, key, role, now_ms, days)
         if role == SERVER:
             self._trust_server(certificate)
         replace_file(self._cert(name), certificate.text, 0o644)
@@ -338,18 +343,23 @@ class Folder:
 
     # == time ====================================================================================
     def _ends_soon(self, what: Certificate | Trust) -> bool:
-        """Whether it expires within 30 days, or within a third of its validity if that is less."""
-        return what.not_after - self._now_s < min(WARN_S, (what.not_after - what.not_before) // 3)
+        return ends_soon(what.not_before, what.not_after, self.now_s)
 
     def _may_sign(self, what: Certificate | Trust, path: Path) -> bool:
         """Whether the authority's key is in the folder. Raises `CertificateError` if it is not, and
         the certificate has expired, because then it cannot be renewed here."""
         if (self.path / AUTHORITY_KEY).exists():
             return True
-        if what.not_after < self._now_s:
+        if what.not_after < self.now_s:
             message = f"{path} expired on {day(what.not_after)}"
             raise CertificateError(f"{message}: {how_to_renew(self.path)}")
         return False
+
+
+def ends_soon(not_before: int, not_after: int, now_s: int) -> bool:
+    """Whether a certificate expires within 30 days, or within a third of its validity if that is
+    less."""
+    return not_after - now_s < min(WARN_S, (not_after - not_before) // 3)
 
 
 def _days(what: Certificate | Trust) -> int:

@@ -52,10 +52,29 @@ def client_secret(folder: Path, release: str, namespace: str | None, client: str
     return _secret(folder, release, namespace, f"client-{client}", files)
 
 
+def service_hosts(release: str, namespace: str) -> list[str]:
+    """Return the host names under which the Service and the pods are reached."""
+    domains = ("", f".{namespace}", f".{namespace}.svc", f".{namespace}.svc.cluster.local")
+    return [host + domain for host in (release, f"*.{release}-peers") for domain in domains]
+
+
+def etcd_secret(folder: Path, release: str, namespace: str | None, part: str, name: str) -> str:
+    """Return a Secret with the X.509 pair of `name`, laid out as cert-manager's are. Raises
+    `CertificateError`."""
+    files = {"ca.crt": "etcd-ca.crt", "tls.crt": f"{name}.etcd.crt", "tls.key": f"{name}.etcd.key"}
+    return _secret(folder, release, namespace, part, files)
+
+
 def _secret(
-    folder: Path, release: str, namespace: str | None, part: str, files: Iterable[str]
+    folder: Path,
+    release: str,
+    namespace: str | None,
+    part: str,
+    files: Iterable[str] | dict[str, str],
 ) -> str:
-    """Names are quoted, because YAML reads some as numbers or truth values."""
+    """A dict gives the files other names in the Secret. The Secret's own names are quoted, because
+    YAML reads some as numbers or truth values."""
+    named = files if isinstance(files, dict) else {file: file for file in files}
     lines = [
         "---",
         "apiVersion: v1",
@@ -68,14 +87,14 @@ def _secret(
         f'    app.kubernetes.io/instance: "{release}"',
         f"type: dkv/authority-{load_trust(folder / 'trust').authority.hex()[:16]}",
         "data:",
-        *(f"  {file}: {b64encode(_content(folder / file)).decode()}" for file in files),
+        *(f"  {key}: {b64encode(_content(folder / named[key])).decode()}" for key in named),
     ]
     return "".join(f"{line}\n" for line in lines)
 
 
 def _content(path: Path) -> bytes:
     content = read_file(path)
-    if path.suffix == ".key" and is_locked(path):
+    if path.suffix == ".key" and b"BEGIN DKV" in content and is_locked(path):
         raise CertificateError(
             f"{path} is locked, and a pod cannot type a passphrase: make a key without one, with "
             f"`dkvctl certs renew --new-key {path.stem}`"

@@ -66,7 +66,8 @@ def revoke(run: Choices, name: str, folder: Path, file: Path | None, force: bool
     own = _admin(own_identity(options))
     with ExitStack() as opened:
         kv = opened.enter_context(Client(**options))
-        members = _ask_members(kv)
+        members, users = _ask_names(kv)
+        is_user = name in users
         made = None
         folder = _likely_folder(folder, options.get("bundle") or options.get("cacert"))
         if _is_authority(folder, own.authority):
@@ -75,7 +76,7 @@ def revoke(run: Choices, name: str, folder: Path, file: Path | None, force: bool
         if file is not None:
             known.append(certificate_in(file, own.authority))
         _check_client(name, known, members)
-        if made and not known and not force:
+        if made and not (known or is_user or made.has_x509(name) or force):
             message = f"{folder} has no certificate of {name}: check the name, or add --force"
             raise Ended(message, Exit.NOT_FOUND)
         # The authority's clock may have been ahead of this one.
@@ -96,6 +97,13 @@ def revoke(run: Choices, name: str, folder: Path, file: Path | None, force: bool
         _tell_cluster(kv, revoked, until, own.certificate)
     record = {"name": name, "serial": serial, "keys": [key.hex() for key in keys]}
     emit(run.form, record, f"{name}  revoked: all its certificates made until {moment(serial)}")
+    if is_user:
+        note(
+            f"The user {name} of the etcd port needs a new certificate (`dkvctl certs etcd {name}`)"
+            f" or a new password (`dkvctl access user {name} --password`)."
+        )
+        if not known:
+            return
     note(
         f"For a new key and bundle, type `dkvctl certs client {name} --role {known[0].role} "
         f"--dir {folder} --bundle {name}.dkvkey`."
@@ -113,11 +121,13 @@ def _admin(own: OwnIdentity | None) -> OwnIdentity:
     return own
 
 
-def _ask_members(kv: Client) -> list[str]:
-    """Return the members' names, if the cluster has a leader and knows revocations."""
+def _ask_names(kv: Client) -> tuple[list[str], list[str]]:
+    """Return the names of the members and of the users, if the cluster has a leader and knows
+    revocations."""
     try:
         kv.access(level="linearizable")
-        return [member["name"] for member in kv.members()["members"]]
+        users = [row[0] for row in kv.ask("access").get("users", ())]
+        return [member["name"] for member in kv.members()["members"]], users
     except RequestError as error:
         raise Ended(f"nothing was revoked: {error}", exit_of(error)) from error
 

@@ -1,0 +1,87 @@
+"""TLS for the etcd port, from files that are read again when they change."""
+
+import asyncio
+import ssl
+from pathlib import Path
+from typing import Any
+
+from dkv.cli.etcd.log import say
+from dkv.limits import MIB
+from dkv.security.errors import CertificateError
+from dkv.security.files import read_file
+
+_LOOK_S = 1.0
+
+
+class _Newest(ssl.SSLContext):
+    """Gives each new connection to the context `newest`. A context cannot forget an authority, or
+    the sessions that it has accepted, so new files need a new one."""
+
+    newest: ssl.SSLContext
+
+    def wrap_bio(self, *arguments: Any, **options: Any) -> ssl.SSLObject:
+        return self.newest.wrap_bio(*arguments, **options)
+
+
+class ServerTls:
+    """`context` is for asyncio's server. `cert` may have a chain. With `client_ca`, a client may
+    show a certificate of one of the authorities in that file. Raises `CertificateError`."""
+
+    def __init__(self, cert: Path, key: Path, client_ca: Path | None) -> None:
+        self._cert, self._key, self._client_ca = cert, key, client_ca
+        self.context = _Newest(ssl.PROTOCOL_TLS_SERVER)
+        self._loaded = self._read()
+        self.context.newest = self._load()
+        self._problem = ""
+
+    async def follow(self) -> None:
+        while True:
+            await asyncio.sleep(_LOOK_S)
+            self.refresh()
+
+    def refresh(self) -> None:
+        """Use the files for new connections, if they have changed and are good."""
+        try:
+            content = self._read()
+            if content != self._loaded:
+                self.context.newest, self._loaded = self._load(), content
+                say("info", f"uses the new TLS files ({self._cert})")
+            self._problem = ""
+        except CertificateError as error:
+            if str(error) != self._problem:
+                self._problem = str(error)
+                say("warning", f"keeps the TLS files that it had: {error}")
+
+    def _read(self) -> list[bytes]:
+        paths = (self._cert, self._key, self._client_ca)
+        return [read_file(path, bytes_max=MIB) for path in paths if path]
+
+    def _load(self) -> ssl.SSLContext:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.minimum_version = ssl.TLSVersion.TLSv1_2
+        context.options |= ssl.OP_NO_RENEGOTIATION
+        context.set_alpn_protocols(["http/1.1", "h2"])  # gRPC clients offer only h2
+        try:
+            context.load_cert_chain(self._cert, self._key, password=b"")  # never ask for one
+        except OSError as error:
+            raise CertificateError(
+                f"{self._cert} and {self._key} are not an X.509 certificate and its key, in PEM "
+                f"and without a passphrase ({_reason(error)}): `dkvctl certs etcd` makes such files"
+            ) from error
+        if self._client_ca:
+            context.verify_mode = ssl.CERT_OPTIONAL  # a client may have a password instead
+            context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an intermediate may be named
+            try:
+                context.load_verify_locations(self._client_ca)
+            except OSError as error:
+                raise CertificateError(
+                    f"{self._client_ca} is not the X.509 certificate of an authority, in PEM "
+                    f"({_reason(error)}): `dkvctl certs etcd` makes etcd-ca.crt"
+                ) from error
+        return context
+
+
+def _reason(error: OSError) -> str:
+    if isinstance(error, ssl.SSLError):
+        return (error.reason or "cannot be parsed").lower().replace("_", " ")
+    return error.strerror or "cannot be read"
