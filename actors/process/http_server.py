@@ -26,15 +26,13 @@ from http.server import BaseHTTPRequestHandler
 from io import BytesIO
 
 from dkv.actors.process.health_check import FRESH_S, HealthCheck, Starting
-from dkv.errors import ExitCode, Fault, Misconfigured
-from dkv.host.resolver import look_up_now
-from dkv.ids import Address, parse_address
+from dkv.actors.process.tcp_port import listen
+from dkv.ids import Address
 from dkv.limits import KIB
 
 _REQUEST_BYTES_MAX = 8_192
 _TIMEOUT_S = 2.0  # for each: reading a request, sending the answer
 _CONNECTIONS_MAX = 16
-_BACKLOG = 4_096  # connections that wait in the kernel, where they take no descriptor
 _PACE_S = 0.005  # between two rounds, so that a flood takes little of the processor
 _SEND_BUFFER_BYTES = 128 * KIB  # so that the kernel takes a whole answer at once
 _LIVE = ("loop", "log")
@@ -105,7 +103,7 @@ class HttpServer(threading.Thread):
         self.check, self.render = check, render
         self._rendered, self._rendered_until_s = b"", 0.0
         self._exchanges: list[_Exchange] = []  # the oldest first
-        self._socket = _listen(address)
+        self._socket = listen(address, "--metrics-address")
         self._socket.setblocking(False)
         # Connections inherit these. With the first, the kernel keeps a connection until it has sent
         # something; with the second, it drops an answer that nobody takes.
@@ -196,20 +194,3 @@ class HttpServer(threading.Thread):
         ]
         lines.append(f"{name}: {'ok' if well else 'failed'}\n")
         return 200 if well else 503, _TEXT, "\n".join(lines).encode()
-
-
-def _listen(address: Address) -> socket.socket:
-    """Open the port. "All interfaces" includes IPv6 if this machine has it; for a host name, its
-    first IP address is used."""
-    try:
-        if address.host in ("", "::") and socket.has_dualstack_ipv6():
-            where = ("::", address.port)
-            return socket.create_server(
-                where, family=socket.AF_INET6, backlog=_BACKLOG, dualstack_ipv6=True
-            )
-        host = parse_address(look_up_now(address)[0]).host if address.host else ""
-        family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        return socket.create_server((host, address.port), family=family, backlog=_BACKLOG)
-    except (OSError, Misconfigured) as error:
-        message = f"cannot listen on {address} for metrics: {getattr(error, 'strerror', error)}"
-        raise Fault(ExitCode.PORT_TAKEN, message) from error

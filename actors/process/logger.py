@@ -2,8 +2,8 @@
 
 There is at most one line per second for each reason, and the next one says how many were left out.
 Errors are always written, and who leads: the last line about it must be true. `denied` and `admin`
-have limits of their own (actors/gateway/audit.py), and only they name keys. Lines never contain
-values or secrets.
+have limits of their own (actors/gateway/audit.py), and only they name keys. `etcd` has its limit in
+child.py. Lines never contain values or secrets.
 
     text  2026-11-24T09:00:00.123Z n1 info    leader: n2 leads, term 4
     json  {"ts": "2026-…Z", "level": "info", "node": "n1", "reason": "leader", "message": "n2 …"}
@@ -19,7 +19,7 @@ from datetime import UTC, datetime
 from dkv.host.text import printable
 from dkv.letters.messages import Reason
 
-_LEVELS = ("debug", "info", "warning", "error")
+LEVELS = ("debug", "info", "warning", "error")
 _PER_REASON_S = 1.0
 
 
@@ -32,16 +32,16 @@ class Logger:
     ) -> None:
         self.form, self._clock = form, clock
         self._node = node
-        self._floor = _LEVELS.index(level)
+        self._floor = LEVELS.index(level)
         self._last_s: dict[str, float] = {}
         self._left_out: dict[str, int] = {}
 
     def say(self, severity: str, reason: Reason, message: str, request_id: bytes = b"") -> None:
         """Write a line. Control characters are escaped."""
-        if _LEVELS.index(severity) < self._floor:
+        if LEVELS.index(severity) < self._floor:
             return
         now_s = self._clock()
-        is_limited = severity != "error" and reason not in ("leader", "denied", "admin")
+        is_limited = severity != "error" and reason not in ("leader", "denied", "admin", "etcd")
         if is_limited and 0 <= now_s - self._last_s.get(reason, 0) < _PER_REASON_S:
             self._left_out[reason] = self._left_out.get(reason, 0) + 1
             return

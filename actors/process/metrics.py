@@ -127,6 +127,11 @@ TABLE = tuple(
             "1 while clients are refused because there are too many.",
         ),
         ("dkv_connections_peers", "gauge", "Connections at the peer port."),
+        (
+            "dkv_etcd_restarts_total",
+            "counter",
+            "Times the process of the etcd port has ended by itself or was killed.",
+        ),
         # security
         ("dkv_refusals_total", "counter", "Requests refused before they began.", ("reason",)),
         ("dkv_access_denied_total", "counter", "Refusals with the code denied."),
@@ -208,6 +213,7 @@ class Sources(NamedTuple):
     handshakes: Counters
     ends: Callable[[], dict[str, int]]
     folder: Path
+    etcd_restarts: Callable[[], int] = int
 
 
 class Exposition(Collector):
@@ -246,6 +252,7 @@ class Exposition(Collector):
             yield "dkv_handshakes_total", [event], count
         for certificate, end in sources.ends().items():
             yield "dkv_certificate_end_timestamp_seconds", [certificate], end
+        yield "dkv_etcd_restarts_total", [], sources.etcd_restarts()
         yield from _storage(sources.folder)
 
     def _histograms(self) -> Iterator[tuple[str, list[str], Histogram]]:

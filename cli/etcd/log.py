@@ -1,7 +1,7 @@
 """How the etcd port's process adds a line to its node's log.
 
 The node reads the process's output, and gives each line its own format, level and rate limit
-(cli/node/etcd_process.py). It logs any other output, such as a traceback, as a warning.
+(actors/process/child.py). It logs any other output, such as a traceback, as a warning.
 """
 
 import json

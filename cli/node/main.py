@@ -31,6 +31,7 @@ from dkv.raft.settings import RaftSettings
 from dkv.security.errors import CertificateError
 
 if TYPE_CHECKING:
+    from dkv.actors.process.child import ChildPlan
     from dkv.actors.process.crash_dump import Crashed
     from dkv.actors.process.logger import Logger
 
@@ -275,6 +276,43 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
     "[default: nowhere]",
 )
 @click.option(
+    "--listen-etcd",
+    default="",
+    metavar="HOST:PORT",
+    help="Where to serve etcd's v3 API, as gRPC and JSON. It needs the extra dkv[etcd]. On a "
+    "secured node, clients need TLS and a user.  [default: nowhere]",
+)
+@click.option(
+    "--etcd-cert",
+    type=FILE,
+    help="The etcd port's X.509 certificate (PEM).  [default: NAME.etcd.crt in --certs; none if "
+    "the port is open]",
+)
+@click.option(
+    "--etcd-key",
+    type=FILE,
+    help="The key of --etcd-cert.  [default: NAME.etcd.key in --certs]",
+)
+@click.option(
+    "--etcd-client-ca",
+    type=FILE,
+    help="The authorities whose client certificates name a user at the etcd port.  [default: "
+    "etcd-ca.crt in --certs, if it exists]",
+)
+@click.option(
+    "--etcd-open",
+    is_flag=True,
+    help="Let anybody read and write every key through the etcd port, without a user. The port "
+    "then has TLS only with --etcd-cert.",
+)
+@click.option(
+    "--advertise-etcd",
+    default="",
+    metavar="NAME=URL,…",
+    help="Where clients reach the members' etcd ports, for etcd's list of members.  [default: "
+    "each member's host, with the scheme and the port of this node]",
+)
+@click.option(
     "--slow-request-ms",
     type=click.IntRange(0),
     default=1_000,
@@ -321,13 +359,14 @@ def dkv(ctx: click.Context, /, **given: Any) -> None:
     settle(given, ctx.get_parameter_source, ("insecure",), ("certs", *_FILES))
     settle(given, ctx.get_parameter_source, ("log_keep_all",), ("log_keep_entries", "log_keep_mib"))
     settings = _settings(given, _typed(ctx))
+    etcd = _etcd(given, _typed(ctx), settings)
     for name, value in given.items():  # for a start by `exec`: the file may have been a pipe
         if value is not None and ctx.get_parameter_source(name) is _FROM_FILE:
             os.environ[f"DKV_{name.upper()}"] = str(ctx.lookup_default(name))
     end_at_once()
     logger = Logger(settings.name, given["log_level"], given["log_format"])
     try:
-        Node(settings, logger).run(Joiner(settings) if settings.contacts else None)
+        Node(settings, logger, etcd).run(Joiner(settings) if settings.contacts else None)
     except (DkvError, Crashed) as error:
         _end(error, logger)
 
@@ -407,6 +446,17 @@ def _settings(given: dict[str, Any], typed: set[str]) -> Settings:
         slow_us=given["slow_request_ms"] * MS,
         metrics=_metrics(given["metrics_address"]),
     )
+
+
+def _etcd(given: dict[str, Any], typed: set[str], settings: Settings) -> "ChildPlan | None":
+    if given["listen_etcd"].strip():
+        from dkv.cli.node.etcd_options import etcd_plan
+
+        return etcd_plan(given, settings)
+    for name in sorted(typed):
+        if "etcd" in name and "listen_etcd" not in typed:
+            raise Misconfigured(f"--{name.replace('_', '-')} needs --listen-etcd HOST:PORT")
+    return None
 
 
 def _metrics(text: str) -> Address | None:

@@ -362,6 +362,7 @@ Reason = Literal[
     "disk_stalled",  # this node gave up leadership, because its disk took seconds for a write
     "disowned",  # the cluster does not count this disk, so the node starts again to join
     "ended",  # why the run ended; as text, this is the last line, `dkv: …`
+    "etcd",  # the etcd port serves, is open to anybody, has ended, or has something else to say
     "file_damaged",  # a file that the node does not need was damaged, and was renamed
     "forming",  # the cluster waits for the members that are named
     "insecure",  # the node runs without certificates

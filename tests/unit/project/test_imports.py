@@ -123,6 +123,7 @@ ONLY_IN = {
     "secrets": ("dkv/security/*.py", "cli/*.py"),
     "socket": (
         "actors/process/http_server.py",
+        "actors/process/tcp_port.py",
         "actors/net/descriptors.py",
         "dkv/host/resolver.py",
         "dkv/client/*.py",
