@@ -103,7 +103,7 @@ class HttpServer(threading.Thread):
         self.check, self.render = check, render
         self._rendered, self._rendered_until_s = b"", 0.0
         self._exchanges: list[_Exchange] = []  # the oldest first
-        self._socket = listen(address, "--metrics-address")
+        self._socket = listen(address, "metrics", "--metrics-address")
         self._socket.setblocking(False)
         # Connections inherit these. With the first, the kernel keeps a connection until it has sent
         # something; with the second, it drops an answer that nobody takes.

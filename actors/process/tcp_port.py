@@ -10,7 +10,7 @@ from dkv.ids import Address, parse_address
 _BACKLOG = 4_096  # connections that wait in the kernel, where they take no descriptor
 
 
-def listen(address: Address, option: str) -> socket.socket:
+def listen(address: Address, purpose: str, option: str) -> socket.socket:
     """Open the port that `option` names, or raise `Fault`. "All interfaces" includes IPv6 if this
     machine has it; for a host name, its first IP address is used."""
     try:
@@ -25,5 +25,5 @@ def listen(address: Address, option: str) -> socket.socket:
     except (OSError, Misconfigured) as error:
         number = getattr(error, "errno", None)
         why = os.strerror(number) if number else error
-        message = f"cannot listen on {address}: {why}. Give {option} another address"
+        message = f"cannot listen on {address} for {purpose}: {why}. Give {option} another address"
         raise Fault(ExitCode.PORT_TAKEN, message) from error

@@ -22,7 +22,7 @@ class PortSettings(NamedTuple):
     cert, key   paths of the port's X.509 certificate and its key; empty: no TLS
     client_ca   path of the authorities that sign clients' certificates; empty: none is asked for
     is_open     a call needs no user: the node is insecure, or has --etcd-open
-    advertised  member's name → URL of its etcd port, for those that --advertise-etcd names
+    advertised  member's name → URL of its etcd port (empty: it has none), as in --advertise-etcd
     """
 
     node: str

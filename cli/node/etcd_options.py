@@ -101,13 +101,14 @@ def _readable(path: Path) -> str:
 def _advertised(text: str) -> dict[str, str]:
     found = {}
     for entry in text.split(",") if text.strip() else ():
-        name, _, url = entry.strip().partition("=")
+        name, equals, url = entry.strip().partition("=")
         scheme, _, place = url.partition("://")
-        if scheme not in ("http", "https") or name in found:
+        if not equals or name in found or (url and scheme not in ("http", "https")):
             raise Misconfigured(
                 f"--advertise-etcd {entry.strip()!r}: name each member once, with its URL, as in "
                 "n1=https://10.0.0.1:2379"
             )
-        address = parse_address(place.removesuffix("/"), f"--advertise-etcd: {name}")
-        found[check_name(name, "--advertise-etcd")] = f"{scheme}://{address}"
+        if url:
+            url = f"{scheme}://{parse_address(place.removesuffix('/'), '--advertise-etcd')}"
+        found[check_name(name, "--advertise-etcd")] = url
     return found

@@ -309,8 +309,8 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
     "--advertise-etcd",
     default="",
     metavar="NAME=URL,…",
-    help="Where clients reach the members' etcd ports, for etcd's list of members.  [default: "
-    "each member's host, with the scheme and the port of this node]",
+    help="Where clients reach the members' etcd ports, for etcd's list of members; NAME= for a "
+    "member without one.  [default: each member's host, with the scheme and port of this node]",
 )
 @click.option(
     "--slow-request-ms",
