@@ -70,7 +70,7 @@ class Judge:
         model = self.model
         if entry.kind == Kind.COMMANDS:
             for request in starmap(Request, read_batch(entry.payload).requests):
-                who = self._persons[request.author, *request.caller]
+                who = self._persons[request.author, *request.caller[:3]]
                 message = Message(who, request.ops, request.session, request.first)
                 self._logged[message].append((entry.index, self._execute(message, entry)))
         elif entry.kind == Kind.TICK:

@@ -4,6 +4,7 @@ from typing import Any
 
 import pytest
 
+from dkv.actors.gateway.admission import Verifier
 from dkv.actors.gateway.gateway import REVOKED_GRACE_US
 from dkv.actors.gateway.pending import CONFIRM_US, Principal
 from dkv.errors import Code
@@ -33,12 +34,12 @@ def verify(text: bytes, _user: str, _wall_s: int) -> Principal:
 class Secured(World):
     """A certificate is `name:role:serial`, and is also its key and the id of its connection."""
 
-    def __init__(self) -> None:
+    def __init__(self, verifier: Verifier = verify) -> None:
         super().__init__(seed=3)
         self.cut_off: list[tuple[str, frozenset[str], int]] = []  # node, keys, time
         self._late: list[tuple[str, Apply]] = []
         for node in self.nodes.values():
-            node.plan = node.plan._replace(verify=verify)
+            node.plan = node.plan._replace(verify=verifier)
         self.first = self.serve()
         self.follower = next(name for name in self.names if name != self.first)
         self.run_until(lambda: all(n.raft.config.level == THIS.level for n in self.nodes.values()))

@@ -62,6 +62,7 @@ def records() -> list[dict[str, Any]]:
     _own_leases(log)
     _grant(log)
     _revoke(log)
+    _add_users(log)
     return log.records
 
 
@@ -350,6 +351,14 @@ def _grant(log: _Log) -> None:
         "grants are no longer required": ("access_require", False),
     }.items():
         log.write(about, _by(ADMIN, change, change), *tries)
+
+
+def _add_users(log: _Log) -> None:
+    add, user = ("access_user", "pg", "writer", "hash"), Caller("pg", False, 1, b"", "writer")
+    put = _by(user, _put(b"pg"))
+    log.write("a user writes once it exists", put, _by(ADMIN, add, add, ("begin",)), put)
+    log.write("not with another role", _by(ADMIN, (*add[:2], "reader"), (*add[:2], "x")), put)
+    log.write("a user is removed", _by(ADMIN, add[:2], add[:2]))
 
 
 def _revoke(log: _Log) -> None:

@@ -111,6 +111,8 @@ def replies() -> Iterator[tuple[str, Any]]:
     yield from _replies_of_level_2()
     names = (("old", ()), ("web", ((b"apps/web/", True, "admin", 1_700_000_000_000),)))
     access = {"required": True, "names": names, "revoked": (_REVOCATION,)}
+    user = "web", "writer", "", 1_700_000_000_000, "admin", 1_700_000_000_000
+    access |= {"users": (user,), "version": 7}
     yield "grants and revocations", (PROTOCOL, (1, 0, None, 9, (access,)))
 
 

@@ -79,7 +79,8 @@ def test_the_limits_of_transactions_leases_and_watches_have_their_real_values() 
         f"{fixed.WATCHES_OF_A_CLIENT_MAX:,} per connection",
         f"{fixed.WATCHED_PREFIX_LENGTHS_MAX} different lengths",
         f"{fixed.WATCHED_RANGES_MAX} other ranges",
-        f"{fixed.GRANT_BYTES_MAX // MIB} MiB of grants or {fixed.REVOCATIONS_MAX:,} revocations",
+        f"{fixed.GRANT_BYTES_MAX // MIB} MiB of grants, {fixed.REVOCATIONS_MAX:,} revocations",
+        f"or {fixed.USERS_MAX:,} users",
     )
     assert [phrase for phrase in phrases if phrase not in " ".join(PAGE.split())] == []
 

@@ -5,10 +5,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dkv.errors import Code
-from dkv.kv.access import OPEN, Access, Grant, Revocation, Rights, read_access
+from dkv.kv.access import OPEN, Access, Grant, Revocation, Rights, User, read_access
 from dkv.kv.answer import OperationRefused
 from dkv.letters.entries import NO_CERTIFICATE, Caller
-from dkv.limits import GRANT_BYTES_MAX, INT_MAX, KIB, REVOCATIONS_MAX
+from dkv.limits import GRANT_BYTES_MAX, INT_MAX, KIB, REVOCATIONS_MAX, USERS_MAX
 
 _BYTES = (b"\0", b"\1", b"\2", b"\xfe", b"\xff")
 _TEXTS = st.lists(st.sampled_from((b"\0", b"\1", b"\xff")), max_size=2).map(b"".join)
@@ -65,3 +65,25 @@ def test_a_revocation_reaches_older_certificates_of_the_name_and_all_of_the_key(
 def test_nobody_is_locked_out_of_a_cluster_without_security() -> None:
     revoked = OPEN.revoke(Revocation(NO_CERTIFICATE.name, INT_MAX - 1, INT_MAX, b"", "", 0))
     assert not revoked.require(True).objection(NO_CERTIFICATE, ("put", b"k", b""))
+
+
+def test_users_have_a_limit_and_can_be_changed_at_it() -> None:
+    full = Access(False, {}, (), [User(f"u{n}", "reader", "", 1, "", 1) for n in range(USERS_MAX)])
+    with pytest.raises(OperationRefused) as caught:
+        full.user("pg", "reader", None, "admin", 2)
+    assert caught.value.code is Code.TOO_LARGE
+    assert full.user("u1", "writer", None, "admin", 2).role_of("u1") == "writer"
+
+
+def test_a_new_password_outlasts_a_revocation_from_a_clock_that_is_ahead() -> None:
+    access = OPEN.user("pg", "writer", "old", "admin", 5).revoke(_revocation("pg", 100, 999))
+    for password, is_revoked in ((None, True), ("new", False)):
+        user = access.user("pg", "writer", password, "admin", 6).users["pg"]
+        assert access.is_revoked(Caller("pg", False, user.serial, b"", "writer")) == is_revoked
+
+
+def test_only_admins_see_hashes_and_the_record_keeps_them() -> None:
+    access = read_access(OPEN.user("pg", "writer", "hash", "admin", 5).require(True).pack())
+    assert access.facts(NO_CERTIFICATE)["users"][0].password == "hash"
+    assert access.facts(Caller("pg"))["users"][0].password == ""
+    assert access.facts(Caller("web"))["users"] == []

@@ -1,0 +1,82 @@
+"""The node decides what the users of its etcd port may do."""
+
+from typing import Any
+
+import pytest
+
+from dkv.actors.gateway.pending import ETCD_PORT, Principal
+from dkv.letters.address import Local
+from dkv.letters.messages import FromClient
+from dkv.limits import INT_MAX
+from dkv.packing import pack
+from dkv.wire.frames import PROTOCOL, Op
+from tests.harness.outcome import Outcome
+from tests.simulation.scenarios.test_revoked import ROOT, Secured, verify
+
+PORT = "port"
+PUT, GET = ("put", b"pg/a", b"1"), ("get", b"pg/a")
+
+
+class WithPort(Secured):
+    def __init__(self) -> None:
+        super().__init__(_verify)
+        for name in self.names:
+            assert self.present(PORT, name).ok
+        self.change("access_user", name="pg", role="writer")
+        self.wait(200_000)
+
+    def send_for(self, user: str, op: Op, node: str = "", by: str = PORT, serial: int = 5) -> int:
+        self._asked += 1
+        frame = pack((PROTOCOL, self._asked, 0, 0, 0, 5_000, (op,), user, serial))
+        self.deliver(node or self.first, Local.GATEWAY, FromClient(by.encode(), by, frame))
+        return self._asked
+
+    def do_for(self, user: str, op: Op, **more: Any) -> Outcome:
+        return self.reply(self.send_for(user, op, **more))
+
+
+def _verify(text: bytes, user: str, wall_s: int) -> Principal:
+    return ETCD_PORT if user == PORT else verify(text, user, wall_s)
+
+
+def test_a_user_is_the_author_and_has_its_role_and_the_grants_of_its_name() -> None:
+    world = WithPort()
+    world.change("access_grant", name="pg", prefix=b"pg/", write=True)
+    assert world.do_for("pg", PUT).ok
+    assert world.do_for("pg", GET).result[4] == "pg"
+    for op in (("put", b"other", b""), ("get", b"other"), ("compact",), ("access_require", False)):
+        assert world.do_for("pg", op).code == "denied"
+    assert world.do_for("unknown", GET).code == "denied"
+
+
+def test_not_even_an_admin_can_act_for_a_user() -> None:
+    assert WithPort().do_for("pg", GET, by=ROOT).code == "denied"
+
+
+@pytest.mark.parametrize("op", [PUT, GET])
+@pytest.mark.parametrize(
+    ("change", "values"),
+    [
+        ("access_user", {}),
+        ("access_user", {"role": "reader"}),
+        ("access_revoke", {"serial": 5, "until": INT_MAX}),
+    ],
+    ids=["removed", "another role", "revoked"],
+)
+def test_a_change_of_a_user_holds_at_a_gateway_that_has_not_heard_of_it(
+    op: Op, change: str, values: dict[str, Any]
+) -> None:
+    world = WithPort()
+    world.lag()
+    world.change(change, name="pg", **values)
+    asked = world.send_for("pg", op, world.follower)
+    world.wait(100_000)
+    world.catch_up()
+    assert world.reply(asked).code == "denied"
+
+
+def test_begin_raises_only_the_revision_of_an_empty_store_and_makes_no_key() -> None:
+    world = WithPort()
+    assert [world.do(PORT, world.first, "begin").revision for _ in range(2)] == [1, 1]
+    assert not world.do(PORT, world.first, "list").result[0]
+    assert world.do_for("pg", PUT).result == 2
