@@ -40,7 +40,8 @@ class _Poll(WatchPoll):
         if objection := state.objection(self.caller, self.op):
             raise Malformed(Code.DENIED, objection)
         super().__init__(state, arguments_of(self.op))
-        self.batch, self.until_us = letter.batch, now_us + letter.wait_ms * MS
+        wait_ms = 0 if self.has_other_access(state) else letter.wait_ms
+        self.batch, self.until_us = letter.batch, now_us + wait_ms * MS
         self.name, self.deadline_us = self.caller.name, now_us + letter.ttl_ms * MS
         self.awaited = self.range  # a change of these keys wakes it
         self.timer = 0  # its element of `_timers`, if it has one
@@ -117,7 +118,8 @@ class Watches:
                 self._ranges.remove(poll.awaited)
 
     def check_access(self) -> None:
-        """Begin to refuse the polls that are not allowed any more."""
+        """Begin to refuse the polls that are not allowed any more, and to answer those that asked
+        to hear of the change."""
         if self._polls:
             self._runner.start("access of watches", self._refuse_denied)
 
@@ -125,8 +127,9 @@ class Watches:
         end_us = state.work_us + STEP_US
         for poll in list(self._polls.values()):
             state.work_us += OPERATION_US
-            if poll.batch in self._polls:
-                self._is_allowed(state, poll)
+            is_allowed = poll.batch in self._polls and self._is_allowed(state, poll)
+            if is_allowed and poll.has_other_access(state):
+                self._answer(poll.batch, poll.answer(state, []))
             if state.work_us >= end_us:
                 yield None
                 end_us = state.work_us + STEP_US

@@ -272,6 +272,7 @@ _OPERATIONS = (
         Argument("limit", int, WATCH_EVENTS_MAX, 1_000, 1),
         Argument("only", str, 16, ""),
         *_flags("previous"),
+        Argument("access", int, default=0, level=THIRD_LEVEL),  # it adds a part to the result
         returns="[events array, cursor bin, through int, whole bool]",
         waits=True,
         level=TXN_LEVEL,

@@ -27,7 +27,7 @@ class WatchPoll:
     def __init__(self, state: State, fields: dict[str, Any]) -> None:
         self.range: tuple[bytes, bytes] = fields["start"], fields["end"]
         self._limit, self._only = fields["limit"], fields["only"]
-        self._previous = fields["previous"]
+        self._previous, self._access = fields["previous"], fields["access"]
         check_range(*self.range)
         if self._only not in _ONLY:
             raise Malformed(Code.BAD_REQUEST, "`only` must be puts or deletes")
@@ -51,6 +51,10 @@ class WatchPoll:
     def is_before_history(self, state: State, version_id: int) -> bool:
         """Whether compaction may delete what an event at this id needs."""
         return version_id // SUB_MAX < self._first_revision(state)
+
+    def has_other_access(self, state: State) -> bool:
+        """Whether the caller has named a version of the rights, and it is not the state's."""
+        return self._access != 0 and self._access != state.access.version
 
     def compacted(self, state: State) -> OperationRefused:
         return OperationRefused(Code.COMPACTED, self._first_revision(state))
@@ -106,7 +110,8 @@ class WatchPoll:
     def answer(self, state: State, events: list[tuple[Any, ...]]) -> bytes:
         cursor = Cursor(state.incarnation.cluster, self.after)
         result = events, cursor.pack(), cursor.through, cursor.is_whole
-        return pack_answer(state.revision, (result,))
+        more = (state.access.version,) if self._access else ()
+        return pack_answer(state.revision, ((*result, *more),))
 
 
 def watch_from_now(state: State, fields: dict[str, Any]) -> bytes:

@@ -1,0 +1,343 @@
+"""etcd's Watch service: a stream with many watches.
+
+All messages of a stream pass one queue, in their order, so progress cannot overtake an event. The
+feed fills the queue. Between two rounds of sending, the stream reads from history for one of its
+watches that are behind; so a client that does not read causes no work.
+"""
+
+import asyncio
+from collections import OrderedDict, deque
+from collections.abc import AsyncIterator, Coroutine
+from itertools import groupby
+from typing import Any
+
+from dkv.cli.etcd.call import Call, Message
+from dkv.cli.etcd.changes import (
+    OBJECT_BYTES,
+    UNKNOWN_ACCESS,
+    Batch,
+    Change,
+    Position,
+    RevisionTooLarge,
+    read_changes,
+    read_present,
+)
+from dkv.cli.etcd.errors import UNAVAILABLE, EtcdError, etcd_error, no_leader
+from dkv.cli.etcd.feed import Feed, weight_of
+from dkv.cli.etcd.range_tree import KeyRange
+from dkv.client import Compacted, Denied, Invalid, RequestError
+from dkv.limits import INT_MAX, SUB_MAX
+
+_NO_WATCH = -1  # the id in a message that is of no watch, or of all
+_NO_PUT, _NO_DELETE = 0, 1  # of etcd's `FilterType`
+_REVISION_MAX = INT_MAX // SUB_MAX - 1
+_SEPARATE_MAX = 16  # if more revisions come at once, they share a message
+_RETRY_S = 0.1  # while other streams take all the room
+
+# etcd's reasons, which its clients know by their text
+_DENIED = "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
+_EMPTY = "mvcc: watcher range is empty"
+_DUPLICATE = "mvcc: duplicate watch ID provided on the WatchStream"
+_NEGATIVE = "etcdserver: mvcc: required revision has been compacted"
+_TOO_MANY = "etcdserver: dkv: too many watches of this stream, user or node: cancel some"
+
+
+async def watch(call: Call, requests: AsyncIterator[Message]) -> AsyncIterator[Message]:
+    """Serve a stream until its client goes away. It ends with `Unavailable` if the node has no
+    leader or does not answer, so that the client continues at another node."""
+    if not call.node.has_leader:
+        raise no_leader()
+    stream = _Stream(call)
+    tasks = [
+        asyncio.create_task(stream.run(work))
+        for work in (stream.serve(requests), stream.tell_progress(), _need_leader(call))
+    ]
+    try:
+        while True:
+            for _ in range(await stream.fill()):
+                yield stream.next_message()
+                stream.sent()
+    finally:
+        for task in tasks:
+            task.cancel()
+        stream.close()
+
+
+async def _need_leader(call: Call) -> None:
+    await call.node.until_leaderless()
+    raise no_leader()
+
+
+class _Watch:
+    """See `feed.Watcher`. `is_idle`: it has had no event since the last time for progress."""
+
+    def __init__(
+        self, stream: "_Stream", number: int, keys: KeyRange, position: Position, request: Message
+    ) -> None:
+        self._stream, self.id, self.keys, self.position = stream, number, keys, position
+        self.user = stream.call.user
+        self.previous = bool(request.get("prev_kv"))
+        self.fragment = bool(request.get("fragment"))
+        self.wants_progress, self.is_idle = bool(request.get("progress_notify")), True
+        filters = request.get("filters", ())
+        self._is_wanted = _NO_PUT not in filters, _NO_DELETE not in filters  # by `is_deletion`
+
+    def has_room(self) -> bool:
+        return self._stream.has_room()
+
+    def fall_behind(self) -> None:
+        self._stream.fall_behind(self)
+
+    def fail(self, error: Exception) -> None:
+        self._stream.fail(error)
+
+    def take(self, changes: list[Change]) -> None:
+        if changes := self.wanted(changes):
+            if changes[-1].revision - changes[0].revision >= _SEPARATE_MAX:
+                self.tell(changes, changes[-1].revision)
+                return
+            for revision, together in groupby(changes, lambda change: change.revision):
+                self.tell([*together], revision)
+
+    def wanted(self, changes: list[Change]) -> list[Change]:
+        after, is_wanted = self.position.revision, self._is_wanted
+        return [each for each in changes if each.revision > after and is_wanted[each.is_deletion]]
+
+    def tell(self, changes: list[Change], revision: int) -> None:
+        """Queue whole revisions as one message, or as its fragments."""
+        stream, self.is_idle = self._stream, False
+        most = stream.feed.limits.fragment_bytes
+        events: list[Message] = []
+        size = 0
+        for change in changes:
+            event = change.events[self.previous]
+            if self.fragment and events and size + event.size > most:
+                stream.queue(revision, size, watch_id=self.id, events=events, fragment=True)
+                events, size = [], 0
+            events.append(event.message)
+            size += event.size
+        stream.queue(revision, size, watch_id=self.id, events=events)
+
+
+class _Stream:
+    def __init__(self, call: Call) -> None:
+        self.call, self.feed = call, call.node.part(Feed)
+        self._watches: dict[int, _Watch] = {}
+        self._behind: OrderedDict[int, _Watch] = OrderedDict()  # they take turns
+        self._next_id = self._weight = 0
+        self._queue: deque[tuple[Message, int]] = deque()
+        self._bytes = self._sending_bytes = 0  # the first includes the second
+        self._progress_owed = 0  # requests that have no answer yet
+        self._newest = 0  # progress is not told below this revision, or clients would go back
+        self._error: Exception | None = None
+        self._has_work, self._has_sent = asyncio.Event(), asyncio.Event()
+
+    # -- the queue -------------------------------------------------------------------------------
+    def has_room(self) -> bool:
+        """Whether a watch may queue one more batch. Clients that do not read cannot use up the room
+        of those that do, unless they are very many."""
+        most, total = self.feed.limits, self.feed.queued_bytes
+        if not self._bytes:
+            return total < most.total_bytes
+        return self._bytes < most.stream_bytes and total < most.shared_bytes
+
+    def queue(self, revision: int, size: int = 0, **message: Any) -> None:
+        message["header"] = self.call.header(revision)
+        size += OBJECT_BYTES
+        self._queue.append((message, size))
+        self._bytes += size
+        self.feed.queued_bytes += size
+        self._newest = max(self._newest, revision)
+        self._has_work.set()
+
+    async def fill(self) -> int:
+        """Wait until there are messages, and return their number. Raises `EtcdError`."""
+        while self._error is None:
+            self._has_work.clear()
+            if self._behind and self.has_room():
+                await self.run(self._catch_up(next(iter(self._behind.values()))))
+            if self._progress_owed and not self._behind:
+                self._answer_progress()
+            if self._queue:
+                return len(self._queue)
+            if not self._behind:
+                await self._has_work.wait()
+            else:
+                await asyncio.sleep(0 if self.has_room() else _RETRY_S)
+        raise self._error
+
+    def next_message(self) -> Message:
+        """Take a message from the queue. It counts until `sent`."""
+        message, self._sending_bytes = self._queue.popleft()
+        return message
+
+    def sent(self) -> None:
+        self._bytes -= self._sending_bytes
+        self.feed.queued_bytes -= self._sending_bytes
+        self._has_sent.set()
+
+    # -- the end ---------------------------------------------------------------------------------
+    async def run(self, work: Coroutine[Any, Any, None]) -> None:
+        """Do a part of the stream's work. If it fails, the stream does."""
+        try:
+            await work
+        except Exception as error:
+            self.fail(error)
+
+    def fail(self, error: Exception) -> None:
+        """End the stream after the queued messages. Clients resume only after `Unavailable`."""
+        if isinstance(error, RequestError):
+            error = EtcdError(UNAVAILABLE, etcd_error(error).message)
+        self._error = self._error or error
+        self._remove_all()
+        self._has_work.set()
+
+    def close(self) -> None:
+        self._remove_all()
+        self.feed.waiting.discard(self._has_work)
+        self.feed.queued_bytes -= self._bytes
+
+    def _remove_all(self) -> None:
+        self._progress_owed = 0
+        for each in [*self._watches.values()]:
+            self._remove(each)
+
+    def _remove(self, watch: _Watch) -> None:
+        del self._watches[watch.id]
+        self._behind.pop(watch.id, None)
+        self._weight -= weight_of(watch.keys)
+        self.feed.remove(watch)
+
+    # -- requests --------------------------------------------------------------------------------
+    async def serve(self, requests: AsyncIterator[Message]) -> None:
+        """Answer the requests in their order. They wait while the client does not read."""
+        async for request in requests:
+            while self._bytes and not self.has_room():
+                self._has_sent.clear()
+                await self._has_sent.wait()
+            if "create_request" in request:
+                await self._create(request["create_request"])
+            elif "cancel_request" in request:
+                if found := self._watches.get(request["cancel_request"].get("watch_id", 0)):
+                    revision = max(self._newest, self.feed.position.revision)
+                    self._cancel(found, revision)
+            elif "progress_request" in request:
+                revision = await self._stores_revision()
+                self._newest = max(self._newest, revision)
+                self._progress_owed += self._error is None
+                self._has_work.set()
+
+    async def _stores_revision(self) -> int:
+        """The feed may not have heard yet of a write that the client knows."""
+        return (await self.call.node.kv.request("get", key=b"\0", serializable=True)).revision
+
+    async def _create(self, request: Message) -> None:
+        start, end = request.get("key") or b"\0", request.get("range_end", b"")
+        keys = start, b"" if end == b"\0" else end or start + b"\0"
+        if keys[1] and keys[1] <= start:
+            return await self._refuse(_EMPTY)
+        first, number = request.get("start_revision", 0), request.get("watch_id", 0)
+        if first < 0:
+            return await self._refuse(_NEGATIVE)
+        try:
+            position = present = await read_present(self.call.ask, *keys)
+        except Denied:
+            return await self._refuse(_DENIED)
+        except Invalid as error:
+            return await self._refuse(etcd_error(error).message)
+        if number and number in self._watches:
+            return await self._refuse(_DUPLICATE)
+        if first:  # only a read from history tells whether a past revision is compacted
+            access = present.access if first > present.revision else UNKNOWN_ACCESS
+            position = Position(present.cluster, min(first, _REVISION_MAX) - 1, access)
+        while not number and self._next_id in self._watches:
+            self._next_id += 1
+        new = _Watch(self, number or self._next_id, keys, position, request)
+        weight = self._weight + weight_of(keys)
+        is_allowed = self._error is None and weight <= self.feed.limits.watches_of_a_stream
+        if not (is_allowed and self.feed.add(new, present)):
+            return None if self._error else await self._refuse(_TOO_MANY)
+        self._watches[new.id], self._weight = new, weight
+        self._next_id += not number
+        self.queue(present.revision, watch_id=new.id, created=True)
+        return None if self.has_room() and self.feed.join(new) else self.fall_behind(new)
+
+    async def _refuse(self, reason: str) -> None:
+        await self.call.node.begin()
+        revision = await self._stores_revision()
+        self.queue(revision, watch_id=_NO_WATCH, created=True, canceled=True, cancel_reason=reason)
+
+    def _cancel(self, watch: _Watch, revision: int, **why: Any) -> None:
+        self._remove(watch)
+        self.queue(revision, watch_id=watch.id, canceled=True, **why)
+
+    # -- watches that are behind -----------------------------------------------------------------
+    def fall_behind(self, watch: _Watch) -> None:
+        self._behind[watch.id] = watch
+        self._has_work.set()
+
+    async def _catch_up(self, watch: _Watch) -> None:
+        """Let a watch join the feed, or else read its next events. The node checks each read."""
+        self._behind.move_to_end(watch.id)
+        if self.feed.join(watch):
+            del self._behind[watch.id]
+            return
+        why: Message = {}
+        try:
+            async with self.feed.reads:
+                batch = await self._read(watch)
+        except Denied:
+            why = {"cancel_reason": _DENIED}
+        except Compacted as error:
+            why = {"compact_revision": max(error.first - watch.previous, 1)}
+        except RevisionTooLarge:  # the client reads the keys anew, as after a compaction
+            why = {"compact_revision": watch.position.revision + 2}
+        if self._watches.get(watch.id) is not watch:
+            return  # it was cancelled meanwhile
+        if why:
+            self._cancel(watch, 0, **why)
+            return
+        if changes := watch.wanted(batch.changes):
+            watch.tell(changes, batch.position.revision)
+        watch.position = batch.position
+        if self.feed.join(watch):
+            del self._behind[watch.id]
+
+    async def _read(self, watch: _Watch) -> Batch:
+        (start, end), after, most = watch.keys, watch.position, self.feed.limits
+        sizes = most.revision_bytes, 2 * most.fragment_bytes * watch.fragment
+        try:
+            return await read_changes(
+                self.call.ask, after, *sizes, start=start, end=end, previous=watch.previous
+            )
+        except Compacted as error:
+            compacted = error.first - 1
+            if not watch.previous or compacted != after.revision + 1:
+                raise
+        # The compacted revision has its events, but not the values before them.
+        batch = await read_changes(self.call.ask, after, most.revision_bytes, start=start, end=end)
+        changes = [change for change in batch.changes if change.revision == compacted]
+        revision = min(compacted, batch.position.revision)
+        return Batch(changes, batch.position._replace(revision=revision))
+
+    # -- progress --------------------------------------------------------------------------------
+    def _answer_progress(self) -> None:
+        """Answer a request, if the feed is far enough. No watch is behind."""
+        revision = self.feed.position.revision if self._watches else self._newest
+        has_begun = (each.position.revision <= revision for each in self._watches.values())
+        if revision >= self._newest and (not self._watches or any(has_begun)):
+            self._progress_owed -= 1
+            self.queue(revision, watch_id=_NO_WATCH)
+        else:
+            self.feed.waiting.add(self._has_work)
+
+    async def tell_progress(self) -> None:
+        """Tell the idle watches that want it how far the feed is, for ever."""
+        while True:
+            await asyncio.sleep(self.feed.limits.progress_s)
+            revision = self.feed.position.revision
+            for each in self._watches.values():
+                is_current = each.id not in self._behind and each.position.revision <= revision
+                if each.wants_progress and each.is_idle and is_current and self.has_room():
+                    self.queue(revision, watch_id=each.id)
+                each.is_idle = True
