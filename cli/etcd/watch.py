@@ -289,7 +289,7 @@ class _Stream:
         except Denied:
             why = {"cancel_reason": _DENIED}
         except Compacted as error:
-            why = {"compact_revision": max(error.first - watch.previous, 1)}
+            why = {"compact_revision": max(error.first, 1)}
         except RevisionTooLarge:  # the client reads the keys anew, as after a compaction
             why = {"compact_revision": watch.position.revision + 2}
         if self._watches.get(watch.id) is not watch:
@@ -304,6 +304,7 @@ class _Stream:
             del self._behind[watch.id]
 
     async def _read(self, watch: _Watch) -> Batch:
+        """Raises `Compacted` with the compacted revision as `first`, and as `read_changes` does."""
         (start, end), after, most = watch.keys, watch.position, self.feed.limits
         sizes = most.revision_bytes, 2 * most.fragment_bytes * watch.fragment
         try:
@@ -311,7 +312,7 @@ class _Stream:
                 self.call.ask, after, *sizes, start=start, end=end, previous=watch.previous
             )
         except Compacted as error:
-            compacted = error.first - 1
+            compacted = error.first = error.first - watch.previous
             if not watch.previous or compacted != after.revision + 1:
                 raise
         # The compacted revision has its events, but not the values before them.

@@ -1,0 +1,325 @@
+"""The Watch service: its messages, rights and limits."""
+
+import asyncio
+
+import pytest
+
+from dkv.cli.etcd.errors import UNAVAILABLE, EtcdError
+from dkv.client import Do
+from dkv.testing import MemoryCluster
+from tests.unit.cli.etcd.watching import Port, told, until, with_port
+
+DENIED = "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
+ALL = {"range_end": b"\0"}
+
+
+@with_port
+async def test_events_have_etcds_fields_and_each_revision_its_message(port: Port) -> None:
+    stream = port.stream()
+    assert await stream.create(b"k", prev_kv=True) == {"header": 1, "watch_id": 0, "created": True}
+    stream.send()  # events go on when the client's half is closed
+    lease = await port.kv.lease(60)
+    await port.kv.put("k", "1", lease=lease)
+    await port.kv.put("k2", "not watched")
+    await lease.revoke()
+    pair = {"key": b"k", "value": b"1", "create_revision": 2, "mod_revision": 2, "version": 1}
+    pair["lease"] = lease.id
+    assert await stream.read() == {"header": 2, "watch_id": 0, "events": [{"kv": pair}]}
+    deletion = {"type": 1, "kv": {"key": b"k", "mod_revision": 4}, "prev_kv": pair}
+    assert await stream.read() == {"header": 4, "watch_id": 0, "events": [deletion]}
+
+
+@with_port
+async def test_a_watch_from_the_past_goes_on_with_the_present(port: Port) -> None:
+    await asyncio.gather(*[port.kv.put(f"k{n}", "v") for n in range(2_500)])
+    stream = port.stream()
+    await stream.create(b"", start_revision=3, **ALL)
+    messages = [await stream.read()]
+    await port.kv.put("later", "v")
+    messages += await stream.until_progress()
+    assert [revision for _key, revision in told(messages)] == [*range(3, 2_503)]
+    assert messages[-1] == {"header": 2_502, "watch_id": -1}
+
+
+@with_port
+async def test_a_revision_is_whole_although_the_node_sends_it_in_parts(port: Port) -> None:
+    keys = [b"k%04d" % n for n in range(1_500)]
+    await asyncio.gather(*[port.kv.put(key, bytes(500)) for key in keys])
+    live, late = port.stream(), port.stream()
+    await live.create(b"k", range_end=b"l")
+    await port.kv.txn(then=[Do.delete_prefix("k")])
+    await late.create(b"k", range_end=b"l", start_revision=1_502, prev_kv=True)
+    for stream in (live, late):
+        assert told([await stream.read()]) == [(key, 1_502) for key in keys]
+
+
+@with_port
+async def test_only_a_watch_that_allows_it_gets_fragments(port: Port) -> None:
+    port.limit(fragment_bytes=25_000)
+    stream = port.stream()
+    await stream.create(b"", **ALL)
+    await stream.create(b"", fragment=True, **ALL)
+    await port.kv.txn(then=[Do.put(key, bytes(10_000)) for key in "abcde"])
+    *messages, _progress = await stream.until_progress()
+    parts = [(each["watch_id"], len(each["events"]), each.get("fragment")) for each in messages]
+    assert parts == [(0, 5, None), (1, 2, True), (1, 2, True), (1, 1, None)]
+
+
+@with_port
+async def test_filters_and_starts_in_the_future(port: Port) -> None:
+    stream = port.stream()
+    for fields in ({"filters": [0]}, {"filters": [1]}, {"filters": [0, 1]}, {"start_revision": 4}):
+        await stream.create(b"k", **fields)
+    await stream.create(b"k", start_revision=2**63 - 1)
+    await port.kv.put("k", "1")
+    await port.kv.delete("k")
+    await port.kv.put("k", "2")
+    found = sorted((each["watch_id"], each["header"]) for each in await stream.until_progress())
+    assert found == [(-1, 4), (0, 3), (1, 2), (1, 4), (3, 4)]
+
+
+@with_port
+async def test_ids_refusals_and_cancellations(port: Port) -> None:
+    stream = port.stream()
+    ids = [(await stream.create(b"k", watch_id=own))["watch_id"] for own in (1, 0, 0, 77)]
+    assert ids == [1, 0, 2, 77]
+    for key, fields, reason in [
+        (b"k", {"watch_id": 77}, "mvcc: duplicate watch ID provided on the WatchStream"),
+        (b"k", {"range_end": b"k"}, "mvcc: watcher range is empty"),
+        (b"k", {"start_revision": -1}, "etcdserver: mvcc: required revision has been compacted"),
+        (bytes(5_000), {}, "etcdserver: request is too large"),
+    ]:
+        refusal = {"header": 1, "watch_id": -1, "created": True, "canceled": True}
+        assert await stream.create(key, **fields) == {**refusal, "cancel_reason": reason}
+    stream.send(cancel_request={"watch_id": 5})  # it gets no answer
+    stream.send(cancel_request={})
+    assert await stream.read() == {"header": 1, "watch_id": 0, "canceled": True}
+    await port.kv.put("k", "v")
+    assert [each["watch_id"] for each in await stream.until_progress()] == [1, 2, 77, -1]
+
+
+@with_port
+async def test_the_node_has_one_poll_and_only_while_somebody_watches(port: Port) -> None:
+    streams = [port.stream() for _ in range(3)]
+    for number, stream in enumerate(streams * 5):
+        await stream.create(b"k%d" % number)
+    assert await port.polls() == 1
+    for stream in streams:
+        await stream.close()
+    await port.node.kv.get("k")  # after the withdrawal
+    await port.node.kv.get("k")
+    assert await port.polls() == 0
+
+
+# -- progress ------------------------------------------------------------------------------------
+@with_port
+async def test_progress_is_the_stores_revision_also_without_watches(port: Port) -> None:
+    stream = port.stream()
+    await port.kv.put("other", "v")
+    assert await stream.until_progress() == [{"header": 2, "watch_id": -1}]
+    await stream.create(b"k")
+    port.cluster.disconnect(port.node.kv)  # so the feed is late
+    await port.kv.put("other", "v")
+    await port.kv.put("other", "v")
+    stream.send(progress_request={})
+    await until(lambda: not stream.unread_requests())
+    port.cluster.reconnect(port.node.kv)
+    assert await stream.read() == {"header": 4, "watch_id": -1}
+
+
+@with_port
+async def test_idle_watches_that_have_begun_hear_of_progress_if_they_want(port: Port) -> None:
+    stream = port.stream()
+    port.limit(progress_s=0.01)
+    await stream.create(b"k")
+    await stream.create(b"k", progress_notify=True, start_revision=100)
+    await stream.create(b"k", progress_notify=True)
+    await port.kv.put("other", "v")
+    while (message := await stream.read()) != {"header": 2, "watch_id": 2}:
+        assert message == {"header": 1, "watch_id": 2}
+
+
+@with_port
+async def test_progress_waits_while_all_watches_begin_later(port: Port) -> None:
+    stream = port.stream()
+    await stream.create(b"k", start_revision=4)
+    stream.send(progress_request={})
+    await stream.create(b"k", start_revision=5)  # so the request has been read
+    await port.kv.put("other", "v")
+    await port.kv.put("other", "v")
+    assert await stream.read() == {"header": 3, "watch_id": -1}
+
+
+# -- compaction ----------------------------------------------------------------------------------
+@with_port
+async def test_a_watch_begins_at_the_compacted_revision_but_not_before(port: Port) -> None:
+    stream = port.stream()
+    await stream.create(b"other")  # so the feed and the node remember the events
+    for value in "abc":
+        await port.kv.put("k", value)
+    port.cluster.compact()
+    await port.kv.put("k", "d")
+    for previous in (False, True):
+        number = (await stream.create(b"k", start_revision=3, prev_kv=previous))["watch_id"]
+        cancelled = {"header": 0, "watch_id": number, "canceled": True, "compact_revision": 4}
+        assert await stream.read() == cancelled
+    await stream.create(b"k", start_revision=4, prev_kv=True)
+    events = [x for each in await stream.until_progress() for x in each.get("events", ())]
+    assert [(x["kv"]["value"], "prev_kv" in x) for x in events] == [(b"c", False), (b"d", True)]
+
+
+@with_port
+async def test_a_cluster_that_is_made_anew_cancels_the_watches(port: Port) -> None:
+    stream = port.stream()
+    await stream.create(b"k", prev_kv=True)
+    with MemoryCluster() as other:
+        async with other.async_client() as kv:
+            for _ in range(5):
+                await kv.put("k", "of another history")
+            old, port.node.kv, stream.call.kv = port.node.kv, kv, kv
+            await old.put("other", "v")  # ends the poll that waits at the old cluster
+            cancelled = {"header": 0, "watch_id": 0, "canceled": True, "compact_revision": 1}
+            assert await stream.read() == cancelled
+            assert (await stream.create(b"k"))["header"] == 5
+            await kv.put("k", "new")
+            assert told([await stream.read()]) == [(b"k", 6)]
+            await stream.close()
+
+
+# -- rights --------------------------------------------------------------------------------------
+@with_port
+async def test_the_node_approves_the_whole_range(port: Port) -> None:
+    stream = port.stream("app", read=["a/"])
+    assert (await stream.create(b"a/", range_end=b"a1"))["cancel_reason"] == DENIED
+    assert "canceled" not in await stream.create(b"a/", range_end=b"a0")
+
+
+@with_port
+async def test_a_lost_grant_cancels_an_idle_watch_and_spares_the_others(port: Port) -> None:
+    stream = port.stream("app", read=["a/", "b/"])
+    await stream.create(b"a/k")
+    await stream.create(b"b/k")
+    await port.kv.ask("access_remove", name="app", prefix=b"a/")
+    message = await stream.read_within(5)  # less than a poll of the feed waits
+    assert message == {"header": 0, "watch_id": 0, "canceled": True, "cancel_reason": DENIED}
+    await port.kv.txn(then=[Do.put("a/k", "secret"), Do.put("b/k", "v")])
+    assert told(await stream.until_progress()) == [(b"b/k", 2)]
+
+
+@with_port
+async def test_no_event_leaves_that_comes_together_with_a_revocation(port: Port) -> None:
+    stream = port.stream("app")
+    await stream.create(b"k")
+    port.cluster.disconnect(port.node.kv)
+    await port.kv.put("other", "v")  # ends the poll; the next one finds both of the following
+    port.cluster.revoke("app")
+    await port.kv.put("k", "secret")
+    port.cluster.reconnect(port.node.kv)
+    assert (await stream.read())["cancel_reason"] == DENIED
+
+
+# -- limits --------------------------------------------------------------------------------------
+@with_port
+async def test_a_slow_reader_has_a_bounded_queue_and_misses_nothing(port: Port) -> None:
+    port.limit(stream_bytes=10_000, recent_bytes=10_000)
+    slow, quick = port.stream(), port.stream()
+    for stream in (slow, quick):
+        await stream.create(b"k")
+    for revision in range(2, 102):
+        await port.kv.put("k", bytes(1_000))
+        assert told([await quick.read()]) == [(b"k", revision)]
+    assert 10_000 < port.feed.queued_bytes < 15_000
+    assert told(await slow.until_progress()) == [(b"k", n) for n in range(2, 102)]
+
+
+@with_port
+async def test_a_slow_reader_is_cancelled_when_its_events_are_compacted(port: Port) -> None:
+    port.limit(stream_bytes=1, recent_bytes=0)
+    stream = port.stream()
+    await stream.create(b"k")
+    for _ in range(3):
+        await port.kv.put("k", "v")
+    await until(lambda: port.feed.position.revision == 4)
+    port.cluster.compact()
+    await port.kv.put("k", "v")
+    port.cluster.compact()
+    assert (await stream.read())["compact_revision"] == 5
+
+
+@with_port
+async def test_the_queues_of_all_streams_are_bounded(port: Port) -> None:
+    port.limit(shared_bytes=30_000, total_bytes=45_000)
+    stalled, quick = [port.stream() for _ in range(2)], port.stream()
+    for stream in (*stalled, quick):
+        await stream.create(b"k")
+    for revision in range(2, 12):
+        await port.kv.put("k", bytes(5_000))
+        assert told([await quick.read()]) == [(b"k", revision)]
+    assert port.feed.queued_bytes < 45_000
+    port.limit(total_bytes=20_000)
+    await port.kv.put("k", "waits")
+    assert await quick.read_within(0.05) is None
+    for stream in stalled:
+        await stream.close()
+    assert told([await quick.read()]) == [(b"k", 12)]
+
+
+@with_port
+async def test_requests_wait_while_their_answers_are_not_read(port: Port) -> None:
+    port.limit(stream_bytes=1_000)
+    stream = port.stream()
+    for _ in range(20):
+        stream.send(create_request={"key": b"k"})
+    await stream.read()
+    await until(lambda: port.feed.queued_bytes >= 1_000)
+    for _ in range(20):
+        await port.node.kv.get("k")
+    assert stream.unread_requests() > 10
+    assert [(await stream.read())["watch_id"] for _ in range(19)] == [*range(1, 20)]
+
+
+@with_port
+async def test_a_revision_that_is_too_large_cancels_only_its_watches(port: Port) -> None:
+    port.limit(revision_bytes=300_000)
+    await asyncio.gather(*[port.kv.put(f"k{n}", bytes(100_000)) for n in range(10)])
+    stream = port.stream()
+    await stream.create(b"k", range_end=b"l", prev_kv=True)
+    await stream.create(b"k", range_end=b"l")
+    await port.kv.txn(then=[Do.delete_prefix("k")])
+    cancelled, events, _progress = await stream.until_progress()
+    assert (cancelled["watch_id"], cancelled["compact_revision"]) == (0, 13)
+    assert (events["watch_id"], len(events["events"])) == (1, 10)
+
+
+@with_port
+async def test_watches_are_limited_by_stream_by_user_and_in_all(port: Port) -> None:
+    port.limit(watches_of_a_stream=2, watches_of_a_user=3, watches=5)
+    streams = [port.stream(user) for user in ("app", "app", "", "")]
+    answers = [[await stream.create(b"k") for _ in range(3)] for stream in streams]
+    assert [sum("canceled" not in each for each in three) for three in answers] == [2, 1, 2, 0]
+    assert "too many watches" in answers[3][0]["cancel_reason"]
+    await streams[0].close()
+    assert "canceled" in await streams[3].create(bytes(1_024))  # it counts three times
+    assert "canceled" not in await streams[1].create(b"k")
+
+
+# -- the end of a stream -------------------------------------------------------------------------
+@with_port
+async def test_streams_end_and_are_refused_without_a_leader(port: Port) -> None:
+    stream = port.stream()
+    await stream.create(b"k")
+    port.node.has_leader = False
+    port.node._leaderless.set()
+    for each in (stream, port.stream()):
+        with pytest.raises(EtcdError, match="^etcdserver: no leader$"):
+            await each.read()
+
+
+@with_port
+async def test_streams_end_as_unavailable_when_the_feed_fails(port: Port) -> None:
+    stream = port.stream("app")
+    await stream.create(b"k")
+    await port.node.kv.close()
+    with pytest.raises(EtcdError) as raised:
+        await stream.read()
+    assert raised.value.code == UNAVAILABLE
