@@ -311,7 +311,7 @@ async def test_streams_end_and_are_refused_without_a_leader(port: Port) -> None:
     port.node.has_leader = False
     port.node._leaderless.set()
     for each in (stream, port.stream()):
-        with pytest.raises(EtcdError, match="^etcdserver: no leader$"):
+        with pytest.raises(EtcdError, match=r"^etcdserver: no leader$"):
             await each.read()
 
 

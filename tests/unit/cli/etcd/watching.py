@@ -119,7 +119,7 @@ def with_port(test: Callable[[Port], Awaitable[None]]) -> Callable[[], None]:
 
 async def until(condition: Callable[[], object]) -> None:
     async with asyncio.timeout(PATIENCE_S):
-        while not condition():  # noqa: ASYNC110
+        while not condition():
             await asyncio.sleep(0.001)
 
 
