@@ -49,6 +49,14 @@ def no_leader() -> EtcdError:
     return EtcdError(_NO_LEADER[0], f"etcdserver: {_NO_LEADER[1]}")
 
 
+def too_many_requests() -> EtcdError:
+    return EtcdError(_TOO_MANY[0], f"etcdserver: {_TOO_MANY[1]}")
+
+
+def permission_denied() -> EtcdError:
+    return EtcdError(PERMISSION_DENIED, "etcdserver: permission denied")
+
+
 def etcd_error(error: RequestError) -> EtcdError:
     """Return what an etcd client is told. A write that may have happened has always timed out,
     because clients take every other error for a refusal."""

@@ -1,0 +1,57 @@
+"""The clients that act for users: one for each user and credential, while it is in use."""
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+
+from dkv.cli.etcd.errors import too_many_requests
+from dkv.client import AsyncClient
+from dkv.limits import ETCD_USER_CLIENTS_MAX
+
+
+@dataclass(slots=True)
+class _Held:
+    kv: AsyncClient
+    calls: int = 0
+    is_used: bool = True  # since the last `close_idle`
+
+
+class UserClients:
+    """`kv` is the port's own client."""
+
+    def __init__(self, kv: AsyncClient) -> None:
+        self._kv = kv
+        self._held: dict[tuple[str, int], _Held] = {}  # the one whose last call ended first is first
+        self._closing: set[asyncio.Task[None]] = set()
+
+    @contextmanager
+    def lend(self, name: str, serial: int) -> Iterator[AsyncClient]:
+        """A client that stays open during the block. Raises `EtcdError` if there is no room."""
+        key = name, serial
+        held = self._held.get(key)
+        if held is None:
+            if len(self._held) >= ETCD_USER_CLIENTS_MAX:
+                idle = next((x for x, other in self._held.items() if not other.calls), None)
+                if idle is None:
+                    raise too_many_requests()
+                self._close(idle)
+            held = self._held[key] = _Held(self._kv.acting_for(name, serial))
+        held.calls += 1
+        try:
+            yield held.kv
+        finally:
+            held.calls, held.is_used = held.calls - 1, True
+            self._held[key] = self._held.pop(key)
+
+    def close_idle(self) -> None:
+        """Close the clients that have had no call since the last time."""
+        for key, held in list(self._held.items()):
+            if not held.calls and not held.is_used:
+                self._close(key)
+            held.is_used = False
+
+    def _close(self, key: tuple[str, int]) -> None:
+        task = asyncio.create_task(self._held.pop(key).kv.close())
+        self._closing.add(task)
+        task.add_done_callback(self._closing.discard)

@@ -1,0 +1,229 @@
+"""Who makes a call at the etcd port: the user of a token or of a client certificate.
+
+The port only finds out who it is. Each message to the node names the user, and the node decides
+what that user may do. The port follows the cluster's users to check passwords and tokens, and to
+end the streams of a user that is gone.
+"""
+
+import asyncio
+import ssl
+import time
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager, suppress
+from typing import Any, NamedTuple
+
+from dkv.cli.etcd.errors import (
+    FAILED_PRECONDITION,
+    INVALID_ARGUMENT,
+    UNAUTHENTICATED,
+    EtcdError,
+    etcd_error,
+    permission_denied,
+)
+from dkv.cli.etcd.log import say
+from dkv.cli.etcd.node_view import NodeView
+from dkv.cli.etcd.passwords import PasswordChecker
+from dkv.cli.etcd.tokens import Tokens
+from dkv.cli.etcd.user_clients import UserClients
+from dkv.client import AsyncClient, RequestError, User
+from dkv.limits import NAME_BYTES_MAX
+
+# Patroni asks for the members before it logs in.
+WITHOUT_USER = frozenset(("Auth.Authenticate", "Auth.AuthStatus", "Cluster.MemberList"))
+# These last as long as the client likes. Other calls are left to end, because the client would take
+# the port's error for a refusal of a write that may have happened.
+_LASTING = frozenset(
+    ("Watch.Watch", "Lease.LeaseKeepAlive", "Lock.Lock", "Election.Campaign", "Election.Observe")
+)
+_WAIT_S, _RETRY_S = 20, 0.2
+_IDLE_S = 60  # a user's client is closed after once or twice this time without a call
+
+
+class _Credential(NamedTuple):
+    """`serial` says when it was made, in Unix ms. A token has the `password` hash for which it was
+    given; a certificate has none, and ends at `end_s`."""
+
+    name: str
+    serial: int
+    password: str = ""
+    end_s: float = float("inf")
+
+
+class Users:
+    """The users of one port. `follow` must run."""
+
+    def __init__(self, node: NodeView) -> None:
+        self._node = node
+        self._is_secured = node.settings.keys is not None
+        self._users: dict[str, User] = {}
+        self._revoked: dict[str, int] = {}  # by name: up to which serial
+        self._version = 0  # until the node has answered
+        self._reading = asyncio.Lock()
+        self._asked = self._answered = 0  # calls of `_catch_up`
+        self._tokens = Tokens(bytes.fromhex(node.settings.token_key))
+        self._passwords = PasswordChecker()
+        self._clients = UserClients(node.kv)
+        self._lasting: dict[asyncio.Timeout, _Credential] = {}
+
+    async def is_enabled(self) -> bool:
+        """Whether clients can log in. An open port without users is as etcd without
+        authentication, and an insecure node has no users. Raises `RequestError`."""
+        if self._is_secured and self._node.settings.is_open:
+            if not self._users:
+                await self._catch_up()
+            return bool(self._users)
+        return self._is_secured
+
+    async def log_in(self, name: str, password: str) -> str:
+        """Return a token. Raises `EtcdError` and `RequestError`."""
+        if not await self.is_enabled():
+            raise EtcdError(FAILED_PRECONDITION, "etcdserver: authentication is not enabled")
+        await self._catch_up()
+        user = self._users.get(name)
+        fits = await self._passwords.fits(password, user.password if user else "")
+        if user and fits and self._holds(_Credential(name, user.serial, user.password)):
+            return self._tokens.issue(user, time.time())
+        # An unknown name may be a password in the wrong field.
+        say("warning", f"refused a login of {name if user else 'a name that is no user'}")
+        message = "etcdserver: authentication failed, invalid user ID or password"
+        raise EtcdError(INVALID_ARGUMENT, message)
+
+    @asynccontextmanager
+    async def admit(
+        self, method: str, token: str, certificate: Mapping[str, Any] | None
+    ) -> AsyncIterator[tuple[str, AsyncClient]]:
+        """The caller's name and the client that acts for it, for the whole of a call; "" and the
+        port's own client if the call needs no user. `certificate` is one that TLS has verified.
+
+        Raises `EtcdError` at once, or when a stream's user loses its credential."""
+        credential = None
+        if self._is_secured and method not in WITHOUT_USER:
+            try:
+                credential = await self._identify(token.removeprefix("Bearer "), certificate)
+            except RequestError as error:
+                raise etcd_error(error) from error
+        if credential is None:
+            yield "", self._node.kv
+            return
+        with self._clients.lend(credential.name, credential.serial) as kv:
+            if method not in _LASTING:
+                yield credential.name, kv
+                return
+            ending = asyncio.timeout(credential.end_s - time.time() if not token else None)
+            try:
+                async with ending:
+                    self._lasting[ending] = credential
+                    yield credential.name, kv
+            except TimeoutError:
+                if not ending.expired():
+                    raise
+                raise (_invalid_token() if token else permission_denied()) from None
+            finally:
+                self._lasting.pop(ending, None)
+
+    async def _identify(
+        self, token: str, certificate: Mapping[str, Any] | None
+    ) -> _Credential | None:
+        if not token and not certificate:
+            if self._node.settings.is_open:
+                return None
+            raise EtcdError(INVALID_ARGUMENT, "etcdserver: user name is empty")
+        if found := self._valid(token, certificate):
+            return found
+        await self._catch_up()  # the user or its password may be newer than what this port knows
+        if found := self._valid(token, certificate):
+            return found
+        if self._node.settings.is_open and not self._users:
+            return None
+        if token:
+            raise _invalid_token()
+        name = _common_name(certificate or {})[:NAME_BYTES_MAX]
+        say("warning", f"refused the certificate of {name!r}: no such user, revoked, or expired")
+        raise permission_denied()
+
+    def _valid(self, token: str, certificate: Mapping[str, Any] | None) -> _Credential | None:
+        """A token counts instead of a certificate, as in etcd."""
+        found = None
+        if token:
+            if user := self._tokens.user_of(token, self._users, time.time()):
+                found = _Credential(user.name, user.serial, user.password)
+        elif certificate:
+            name = _common_name(certificate)
+            # Another authority's certificate for a node may also be valid for a client.
+            if all(name != member["name"] for member in self._node.facts.get("members", ())):
+                start_s = ssl.cert_time_to_seconds(certificate["notBefore"])
+                end_s = ssl.cert_time_to_seconds(certificate["notAfter"])
+                found = _Credential(name, max(start_s, 0) * 1_000, end_s=end_s)
+        return found if found and self._holds(found) else None
+
+    def _holds(self, credential: _Credential) -> bool:
+        user = self._users.get(credential.name)
+        return (
+            user is not None
+            and credential.password in ("", user.password)
+            and credential.serial > self._revoked.get(user.name, -1)
+            and time.time() < credential.end_s
+        )
+
+    # -- following the cluster -------------------------------------------------------------------
+    async def follow(self) -> None:
+        """Hear of every change of access, and close idle clients, for ever."""
+        if self._is_secured:
+            await asyncio.gather(self._follow_access(), self._close_idle_clients())
+        await asyncio.Future()
+
+    async def _follow_access(self) -> None:
+        while True:
+            with suppress(RequestError):
+                if await self._has_changed(_WAIT_S):
+                    async with self._reading:
+                        await self._read()
+                continue
+            await asyncio.sleep(_RETRY_S)
+
+    async def _close_idle_clients(self) -> None:
+        while True:
+            await asyncio.sleep(_IDLE_S)
+            self._clients.close_idle()
+
+    async def _catch_up(self) -> None:
+        """Learn all changes that were made before now; without a leader, those that the node has.
+        Callers share the reads, so a flood of bad tokens costs the node one at a time."""
+        self._asked = own = self._asked + 1
+        async with self._reading:
+            if self._answered < own:
+                asked = self._asked
+                if not self._node.has_leader or await self._has_changed(0):
+                    await self._read()
+                self._answered = asked
+
+    async def _has_changed(self, wait_s: int) -> bool:
+        """Ask linearizably, with a watch of a key that nobody uses."""
+        answer = await self._node.kv.request(
+            "watch",
+            wait_s + self._node.kv.timeout,
+            start=b"\0",
+            end=b"\0\0",
+            wait_ms=wait_s * 1_000,
+            access=self._version or 1,
+        )
+        return bool(answer.result[4] != self._version)
+
+    async def _read(self) -> None:
+        access = await self._node.kv.access(level="serializable")
+        self._users, self._version = {user.name: user for user in access.users}, access.version
+        self._revoked = {each.name: each.serial for each in sorted(access.revoked)}
+        for ending, credential in self._lasting.items():
+            if not self._holds(credential) and not ending.expired():
+                ending.reschedule(0)
+
+
+def _common_name(certificate: Mapping[str, Any]) -> str:
+    """Return the name in a certificate; "" unless it has exactly one."""
+    parts = [part for group in certificate.get("subject", ()) for part in group]
+    names: list[str] = [value for kind, value in parts if kind == "commonName"]
+    return names[0] if len(names) == 1 else ""
+
+
+def _invalid_token() -> EtcdError:
+    return EtcdError(UNAUTHENTICATED, "etcdserver: invalid auth token")
