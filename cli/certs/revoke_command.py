@@ -125,8 +125,7 @@ def _ask_names(kv: Client) -> tuple[list[str], list[str]]:
     """Return the names of the members and of the users, if the cluster has a leader and knows
     revocations."""
     try:
-        kv.access(level="linearizable")
-        users = [row[0] for row in kv.ask("access").get("users", ())]
+        users = [user.name for user in kv.access(level="linearizable").users]
         return [member["name"] for member in kv.members()["members"]], users
     except RequestError as error:
         raise Ended(f"nothing was revoked: {error}", exit_of(error)) from error

@@ -1,4 +1,4 @@
-"""Read the grants and revocations, while a page is open.
+"""Read the grants, users and revocations, while a page is open.
 
 Owns: how many of them a page is told, and how often they are read. The cluster answers with all of
 them for an admin, and with those of its own name for anybody else.
@@ -19,12 +19,12 @@ _ROW_S = 0.001  # each row delays the next round, because the answer always has 
 async def poll_access(model: ClusterModel, kv: AsyncClient) -> None:
     while True:
         model.access = told = await read_access(kv) if model.pages else {}
-        rows = told.get("grant_count", 0) + told.get("revoked_count", 0)
+        rows = sum(told.get(f"{kind}_count", 0) for kind in ("grant", "user", "revoked"))
         await asyncio.sleep(_ROUND_S + rows * _ROW_S)
 
 
 async def read_access(kv: AsyncClient) -> Record:
-    """Return what pages are told: the grants by name, and the newest revocations."""
+    """Return what pages are told: the grants and users by name, and the newest revocations."""
     try:
         facts = await kv.ask("access")
     except Invalid:  # a cluster below feature level 3 has no grants
@@ -38,6 +38,8 @@ async def read_access(kv: AsyncClient) -> Record:
         "required": facts["required"],
         "grants": [{"name": n} | (_grant(*g) if g else {}) for n, g in rows[:ROWS_SHOWN]],
         "grant_count": len(rows),
+        "users": [_user(*row) for row in facts["users"][:ROWS_SHOWN]],
+        "user_count": len(facts["users"]),
         "revoked": [_revocation(*row) for row in revoked[:ROWS_SHOWN]],
         "revoked_count": len(revoked),
     }
@@ -45,6 +47,18 @@ async def read_access(kv: AsyncClient) -> Record:
 
 def _grant(prefix: bytes, write: bool, author: str, wall: int, *_more: Any) -> Record:
     return {"prefix": as_json(prefix), "write": write, "author": author, "wall": wall}
+
+
+def _user(
+    name: str, role: str, password: str, _serial: int, author: str, wall: int, *_more: Any
+) -> Record:
+    return {
+        "name": name,
+        "role": role,
+        "has_password": bool(password),
+        "author": author,
+        "wall": wall,
+    }
 
 
 def _revocation(

@@ -23,6 +23,7 @@ class PortSettings(NamedTuple):
     client_ca   path of the authorities that sign clients' certificates; empty: none is asked for
     is_open     a call needs no user: the node is insecure, or has --etcd-open
     advertised  member's name → URL of its etcd port (empty: it has none), as in --advertise-etcd
+    token_key   a secret that all nodes share, in hex; empty if the node is insecure
     """
 
     node: str
@@ -34,6 +35,7 @@ class PortSettings(NamedTuple):
     client_ca: str = ""
     is_open: bool = False
     advertised: Mapping[str, str] = MappingProxyType({})
+    token_key: str = ""
 
     def to_line(self) -> bytes:
         return json.dumps({**self._asdict(), "advertised": dict(self.advertised)}).encode() + b"\n"

@@ -22,7 +22,9 @@ class UserClients:
 
     def __init__(self, kv: AsyncClient) -> None:
         self._kv = kv
-        self._held: dict[tuple[str, int], _Held] = {}  # the one whose last call ended first is first
+        self._held: dict[
+            tuple[str, int], _Held
+        ] = {}  # the one whose last call ended first is first
         self._closing: set[asyncio.Task[None]] = set()
 
     @contextmanager

@@ -3,6 +3,7 @@
 It loads none of the libraries that serve the port: only the child needs their memory.
 """
 
+from hashlib import blake2b
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -47,7 +48,8 @@ def etcd_plan(given: dict[str, Any], settings: Settings) -> ChildPlan:
         if server is None:
             return port_settings.to_line()
         keys = child.public.decode(), child.secret.decode(), server.public.decode()
-        return port_settings._replace(keys=keys).to_line()
+        token_key = blake2b(key=server.secret, person=b"etcd tokens", digest_size=32).hexdigest()
+        return port_settings._replace(keys=keys, token_key=token_key).to_line()
 
     warning = f"the etcd port is open: anybody who reaches {listen} can read and write every key"
     return ChildPlan("dkv.cli.etcd.main", first_line, listen, warning if is_open else "")

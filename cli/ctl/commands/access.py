@@ -1,6 +1,7 @@
-"""`dkvctl access`: grant and remove rights on prefixes, list them, and try them out."""
+"""`dkvctl access`: grant and remove rights on prefixes, set users, list all, and try it out."""
 
 import shlex
+import sys
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -11,12 +12,12 @@ from dkv.cli.ctl.own_identity import own_identity
 from dkv.cli.exit_codes import Ended, Exit
 from dkv.cli.output import Record, emit, emit_rows, moment, note, shown
 from dkv.cli.parameter_types import BYTES
-from dkv.client import AccessList, Client, Grant
+from dkv.client import AccessList, Client, Grant, User
 from dkv.client.lock_contenders import key_of
 from dkv.ids import check_name
 from dkv.kv.access import access_of
 from dkv.letters.entries import Caller
-from dkv.limits import INT_MAX
+from dkv.limits import INT_MAX, PASSWORD_BYTES_MAX
 from dkv.security.certificate import CLIENT_ROLES
 from dkv.wire.frames import Op
 from dkv.wire.operations import TABLE, Role, end_of_prefix
@@ -136,6 +137,79 @@ def require(run: Choices, state: str) -> None:
     emit(run.form, {"required": now.required, "changed": changed}, message)
 
 
+@access.command()
+@_NAME
+@click.option(
+    "--role",
+    type=click.Choice(CLIENT_ROLES),
+    help="What the user may do: read; also write; or also compact and see all users.  "
+    "[default: as before]",
+)
+@click.option(
+    "--password/--no-password",
+    default=None,
+    help="Ask for a password, or read it from standard input if that is no terminal; or take the "
+    "password away.  [default: as before]",
+)
+@click.option("--remove", is_flag=True, help="Remove the user. The name keeps its grants.")
+@click.pass_obj
+def user(run: Choices, name: str, role: str | None, password: bool | None, remove: bool) -> None:
+    """Let NAME use the etcd port, or change or remove this user.
+
+    \b
+    dkvctl access user patroni --role writer --password
+
+    A user shows a password, or a certificate of `dkvctl certs etcd NAME`. It has the grants of
+    NAME, and is the author of its writes. A new password ends the tokens of the old one.
+    """
+    if remove and (role or password is not None):
+        raise click.UsageError("--remove excludes --role, --password and --no-password")
+    if not (remove or role or password is not None):
+        raise click.UsageError("give --role ROLE, --password, --no-password or --remove")
+    options = run.client_options()
+    _check_admin(options, "changing users")
+    with Client(**options) as kv:
+        old = _user(kv, name)
+        if old is None and not role:
+            advice = "" if remove else ": give --role ROLE to add it"
+            raise Ended(f"there is no user {name}{advice}", Exit.NOT_FOUND)
+        role = "" if remove else role or (old.role if old else "")
+        hashed = _ask_password() if password else None if password is None else ""
+        changed = kv.access_user(name, role, hashed)
+        now = _user(kv, name)
+    has_password = bool(now and now.password)
+    record = {"name": name, "role": role or None, "has_password": has_password, "changed": changed}
+    words = f"has the role {role}, and {_shows(has_password)}" if role else "is removed"
+    emit(run.form, record, f"the user {name} {words}" + ("" if changed else " (unchanged)"))
+    if own_identity(options) is None:
+        note("warning: the nodes of this cluster are insecure, so their etcd ports ask for no user")
+
+
+def _user(kv: Client, name: str) -> User | None:
+    return next((x for x in kv.access(level="linearizable").users if x.name == name), None)
+
+
+def _ask_password() -> str:
+    """Return the hash of a new password."""
+    from dkv.cli.etcd.passwords import hash_password  # it loads asyncio
+
+    if sys.stdin.isatty():
+        typed = click.prompt("New password", hide_input=True, confirmation_prompt=True, err=True)
+        password = typed.encode(errors="surrogateescape")
+    else:
+        password = sys.stdin.buffer.readline(PASSWORD_BYTES_MAX + 2).rstrip(b"\r\n")
+    text = password.decode(errors="ignore")
+    if not 0 < len(password) <= PASSWORD_BYTES_MAX or text.encode() != password:
+        raise click.UsageError(
+            f"a password is one line of UTF-8, of 1 to {PASSWORD_BYTES_MAX} bytes"
+        )
+    return hash_password(text)
+
+
+def _shows(has_password: bool) -> str:
+    return f"shows {'its password or ' if has_password else ''}a certificate"
+
+
 def _show_name(form: str, now: AccessList, name: str, changed: bool) -> None:
     record = {
         "name": name,
@@ -160,7 +234,7 @@ def _check_admin(options: dict[str, Any], what: str) -> None:
 @click.argument("name", required=False)
 @click.pass_obj
 def list_access(run: Choices, name: str | None) -> None:
-    """List the grants and revocations of all names, or of NAME.
+    """List the grants, users and revocations of all names, or of NAME.
 
     Only an admin sees those of other names.
     """
@@ -177,10 +251,21 @@ def list_access(run: Choices, name: str | None) -> None:
         if name in (None, each.name)
     ]
     listed = [{"name": x, "grants": [each._asdict() for each in names[x]]} for x in names]
+    is_admin = own is None or own.certificate.role == "admin"  # others are not told of passwords
+    users: list[Record] = [
+        {"name": x.name, "role": x.role, "has_password": bool(x.password) if is_admin else None}
+        | {"author": x.author, "wall": x.wall}
+        for x in now.users
+        if name in (None, x.name)
+    ]
     if run.form in ("json", "jsonl"):
-        emit(run.form, {"required": now.required, "names": listed, "revoked": revoked}, "")
+        record = {"required": now.required, "names": listed, "revoked": revoked, "users": users}
+        emit(run.form, record, "")
         return
     rows = [row for each, grants in names.items() for row in _rows(each, grants)]
+    for each in users:
+        what = each["role"] + (", with a password" if each["has_password"] else "")
+        rows.append(_row(each["name"], "user", what, each["author"], moment(each["wall"])))
     for each in revoked:
         what = f"certificates made until {moment(each['serial'])}"
         rows.append(_row(each["name"], "revoked", what, each["author"], moment(each["wall"])))
@@ -238,7 +323,7 @@ _COMMANDS: dict[str, tuple[str, Callable[..., list[Op]]]] = {
     "--role",
     type=click.Choice(CLIENT_ROLES),
     help="The role in the certificate of NAME, which the cluster does not know.  "
-    "[default: writer; for your own name, yours]",
+    "[default: yours for your own name, that of a user, or else writer]",
 )
 @click.pass_obj
 def try_out(
@@ -266,6 +351,7 @@ def try_out(
         _check_admin(options, "testing another name")
     with Client(**options) as kv:
         rules = access_of(kv.ask("access"))
+    role = role or rules.role_of(name) or None
     caller = Caller(name, role == "admin", INT_MAX, b"")  # with a certificate that is not revoked
     objections = (
         f"{name} has the role reader; {op[0]} needs writer"

@@ -1,5 +1,5 @@
-// The tables of grants and revocations. They appear with the first of either and then stay. What a
-// certificate that is not an admin's may see is said here, too.
+// The tables of grants, revocations and users. They appear with their first row and then stay.
+// What a certificate that is not an admin's may see is said here, too.
 
 import { isLimited, isRefused, store } from './store.js'
 import { fill } from './tables.js'
@@ -9,7 +9,10 @@ const $ = id => document.getElementById(id)
 
 export function drawAccess () {
   const { grants = [], revoked = [], required, why, grant_count: allGrants, revoked_count: allRevoked } = store.access
-  if (grants.length || revoked.length || required) $('access').hidden = false
+  const { users = [], user_count: allUsers } = store.access
+  if (grants.length || revoked.length || users.length || required) $('access').hidden = false
+  if (users.length) $('users-card').hidden = false
+  fill($('users'), users.map(userCells), 2)
   fill($('grants'), grants.map(grantCells), 3)
   fill($('revoked'), revoked.map(revokedCells), 2)
   const unknown = why || (store.access.grants ? '' : 'Not known now.')
@@ -22,6 +25,9 @@ export function drawAccess () {
   $('revoked-words').textContent = unknown || part(revoked, allRevoked) || (isLimited()
     ? "Only those of this certificate's name."
     : `${count(revoked.length)} in all`)
+  $('users-words').textContent = unknown || part(users, allUsers) || (isLimited()
+    ? "Only that of this certificate's name."
+    : `${count(users.length)} in all`)
   $('limited').hidden = !isLimited() || isRefused()
 }
 
@@ -32,6 +38,10 @@ const part = (rows, all) => (
 function grantCells ({ name, prefix, write, author, wall }) {
   if (prefix === undefined) return [[name], ['nothing'], [], []]
   return [[name], [write ? 'write' : 'read'], [`${shown(prefix)}*`], [`${author}, ${dayAndTime(wall)}`]]
+}
+
+function userCells ({ name, role, has_password: hasPassword, author, wall }) {
+  return [[name], [hasPassword ? `${role}, with a password` : role], [`${author}, ${dayAndTime(wall)}`]]
 }
 
 function revokedCells ({ name, serial, has_key: hasKey, author, wall }) {
