@@ -151,12 +151,12 @@ $(VENV)/bin/pip:
 	@sh tests/venv.sh "$(PYTHON)" "$(VENV)"
 
 $(READY): pyproject.toml | $(VENV)/bin/pip
-	@$(BIN)/pip install --quiet --disable-pip-version-check --use-pep517 --editable '.[dashboard]'
+	@$(BIN)/pip install --quiet --disable-pip-version-check --use-pep517 --editable '.[dashboard,etcd]'
 	@$(BIN)/python -m compileall -q actors cli dkv
 	@touch $@
 
 $(TEST): pyproject.toml | $(VENV)/bin/pip
-	@$(BIN)/pip install --quiet --disable-pip-version-check --use-pep517 --editable '.[test,dashboard]'
+	@$(BIN)/pip install --quiet --disable-pip-version-check --use-pep517 --editable '.[test,dashboard,etcd]'
 	@$(BIN)/python -m compileall -q actors cli dkv
 	@touch $@ $(READY)
 

@@ -77,7 +77,10 @@ ONLY_IN = {
     "msgspec": ("dkv/letters/codec.py",),
     "nacl": ("dkv/security/*.py", "cli/certs/*.py", "cli/etcd/passwords.py"),
     "cryptography": ("cli/certs/x509_files.py",),
-    "aiohttp": ("cli/dashboard/*.py",),
+    "aiohttp": ("cli/dashboard/*.py", "cli/etcd/json_gateway.py"),
+    "grpclib": ("cli/etcd/grpc_*.py",),
+    "h2": ("cli/etcd/grpc_*.py",),
+    "google": ("cli/etcd/protobuf_codec.py",),
     "click": ("cli/*.py",),
     "rich": ("cli/*.py",),
     "time": (

@@ -1,0 +1,261 @@
+"""Serves gRPC on the HTTP/2 streams of grpclib and h2.
+
+grpclib's own `Server` is not used. It reads a message of any size, it keeps a stream that is reset
+before its task has begun, and Go's clients cannot read its answer to an unknown method.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
+from typing import cast
+
+from grpclib.config import Configuration
+from grpclib.metadata import decode_timeout, encode_grpc_message
+from grpclib.protocol import AbstractHandler, Buffer, H2Protocol, Stream
+from h2 import events
+from h2.config import H2Configuration
+from h2.connection import H2Connection
+from h2.errors import ErrorCodes
+from h2.exceptions import ProtocolError
+from h2.settings import SettingCodes
+from hpack import NeverIndexedHeaderTuple
+
+from dkv.cli.etcd.call import Message
+from dkv.cli.etcd.connection import CALL_BYTES, Connection
+from dkv.cli.etcd.dispatcher import Caller, Dispatcher
+from dkv.cli.etcd.errors import INVALID_ARGUMENT, RESOURCE_EXHAUSTED, UNIMPLEMENTED, EtcdError
+from dkv.cli.etcd.methods import METHODS, Method
+from dkv.cli.etcd.protobuf_codec import decode, encode
+from dkv.cli.etcd.services import not_served
+from dkv.limits import (
+    ETCD_HEADER_BYTES_MAX,
+    ETCD_REQUEST_BYTES_MAX,
+    ETCD_REQUEST_PARTS_MAX,
+    ETCD_STREAMS_MAX,
+)
+
+_BY_PATH = {method.grpc_path: method for method in METHODS.values()}
+_CONTENT_TYPES = ("application/grpc", "application/grpc+proto")
+_HEAD = [(":status", "200"), ("content-type", "application/grpc")]
+_OK = [("grpc-status", "0")]
+_PREFIX_BYTES = 5  # before each message: whether it is compressed, and its length
+_UNREAD_BYTES_MAX = 2 * ETCD_REQUEST_BYTES_MAX
+
+# Frames that ask for no work have an allowance. Time and replies refill it, because clients ping
+# when data arrives, and may reset each stream.
+_FRAME_COSTS: dict[type, int] = {
+    events.StreamReset: 1,
+    events.PingReceived: 1,
+    events.PriorityUpdated: 1,
+    events.UnknownFrameReceived: 1,
+    events.RemoteSettingsChanged: 100,
+}
+_ALLOWANCE_MAX = 4 * ETCD_STREAMS_MAX
+_ALLOWANCE_PER_S, _ALLOWANCE_PER_REPLY = 100, 4
+_SETTINGS_MAX = 32  # h2 keeps those that it does not know, too
+
+H2Connection.DEFAULT_MAX_HEADER_LIST_SIZE = ETCD_HEADER_BYTES_MAX
+H2Connection.MAX_CLOSED_STREAMS = 256  # that it remembers; its default takes megabytes
+_CONFIG = Configuration(_keepalive_time=None).__for_server__()
+_H2_CONFIG = H2Configuration(
+    client_side=False,
+    header_encoding="latin-1",
+    validate_inbound_headers=False,
+    validate_outbound_headers=False,
+    normalize_inbound_headers=False,
+    normalize_outbound_headers=False,
+)
+
+
+class GrpcConnection(H2Protocol, AbstractHandler):
+    """One HTTP/2 connection. Each of its streams is a call, and has a task."""
+
+    def __init__(self, dispatcher: Dispatcher, client: Connection) -> None:
+        super().__init__(self, _CONFIG, _H2_CONFIG)
+        self._dispatcher, self._client = dispatcher, client
+        self._loop = asyncio.get_running_loop()
+        self._tasks: dict[Stream, asyncio.Task[None]] = {}
+        self._allowance, self._refilled_s = float(_ALLOWANCE_MAX), self._loop.time()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        self._h2 = self.connection._connection
+        self._h2.update_settings({SettingCodes.MAX_CONCURRENT_STREAMS: ETCD_STREAMS_MAX})
+
+    def data_received(self, data: bytes) -> None:
+        try:
+            happened = self.connection.feed(data)
+            for event in happened:
+                if type(event) in _FRAME_COSTS and not self._allows(_FRAME_COSTS[type(event)]):
+                    self._h2.close_connection(ErrorCodes.ENHANCE_YOUR_CALM)
+                    raise ProtocolError
+                if not isinstance(event, _IGNORED):
+                    self.processor.process(event)
+        except ProtocolError:  # h2 has prepared the GOAWAY that says why
+            self._client.write(self._h2.data_to_send())
+            self.processor.close()
+            return
+        if happened:
+            self._client.parsed()
+        self._client.write(self._h2.data_to_send())
+
+    def _allows(self, cost: int) -> bool:
+        now_s = self._loop.time()
+        refilled = self._allowance + (now_s - self._refilled_s) * _ALLOWANCE_PER_S
+        self._allowance, self._refilled_s = min(refilled, _ALLOWANCE_MAX) - cost, now_s
+        return self._allowance >= 0 and len(self._h2.remote_settings) <= _SETTINGS_MAX
+
+    # -- what grpclib tells its handler ----------------------------------------------------------
+    def accept(
+        self, stream: Stream, headers: list[tuple[str, str]], release_stream: Callable[[], None]
+    ) -> None:
+        inbox = _Inbox(stream, self._client)
+        stream.buffer = cast(Buffer, inbox)
+
+        def release(_task: object) -> None:
+            del self._tasks[stream]
+            release_stream()
+            inbox.release()
+
+        task = self._tasks[stream] = self._loop.create_task(self._run(stream, dict(headers), inbox))
+        task.add_done_callback(release)
+
+    def cancel(self, stream: Stream) -> None:
+        if not self._tasks[stream].cancelling():  # a second time would end the handler's clean-up
+            self._tasks[stream].cancel()
+
+    def close(self) -> None:
+        for stream in self._tasks:
+            self.cancel(stream)
+
+    # -- one call --------------------------------------------------------------------------------
+    async def _run(self, stream: Stream, headers: dict[str, str], inbox: "_Inbox") -> None:
+        head, trailers = _HEAD, _OK
+
+        async def send(reply: Message) -> None:
+            nonlocal head
+            body = encode(method.response, reply)
+            self._allowance += _ALLOWANCE_PER_REPLY * (1 + len(body) // CALL_BYTES)
+            self._client.hold(2 * len(body))  # the handler has the reply, too
+            try:
+                if head:
+                    await stream.send_headers(head)
+                    head = []
+                await stream.send_data(len(body).to_bytes(_PREFIX_BYTES) + body)
+            except ProtocolError:
+                raise ConnectionResetError from None
+            finally:
+                self._client.hold(-2 * len(body))
+
+        with suppress(ConnectionError, ProtocolError):  # the client has left
+            try:
+                if headers.get("content-type") not in _CONTENT_TYPES:
+                    head = [(":status", "415")]
+                    raise EtcdError(UNIMPLEMENTED, "dkv: HTTP/2 is for gRPC; send JSON by HTTP/1.1")
+                method, caller = _method(headers), _caller(headers, self._client)
+                requests = inbox.messages(method) if method.streams_requests else None
+                request = requests or await inbox.next_message(method)
+                if request is None:
+                    raise EtcdError(INVALID_ARGUMENT, "etcdserver: dkv: the call has no request")
+                await self._dispatcher.serve(method, caller, request, send)
+            except EtcdError as error:
+                text = NeverIndexedHeaderTuple("grpc-message", encode_grpc_message(error.message))
+                trailers = [("grpc-status", str(error.code)), cast(tuple[str, str], text)]
+            await stream.send_headers(head + trailers, end_stream=True)
+            if not inbox.has_ended and stream.closable:
+                await stream.reset()
+
+
+_IGNORED = events.UnknownFrameReceived, events.AlternativeServiceAvailable
+
+
+def _method(headers: dict[str, str]) -> Method:
+    path = headers.get(":path", "")
+    if path not in _BY_PATH:
+        raise not_served(path.rpartition(".")[2].replace("/", "."))
+    return _BY_PATH[path]
+
+
+def _caller(headers: dict[str, str], client: Connection) -> Caller:
+    try:
+        timeout = headers.get("grpc-timeout")
+        timeout_s = None if timeout is None else float(decode_timeout(timeout))
+    except (ValueError, OverflowError):
+        raise EtcdError(INVALID_ARGUMENT, "etcdserver: dkv: grpc-timeout is malformed") from None
+    return Caller(
+        client,
+        token=headers.get("token") or headers.get("authorization", ""),
+        authority=headers.get(":authority", ""),
+        timeout=timeout_s,
+        needs_leader=headers.get("hasleader") == "true",
+        is_browser="origin" in headers or "sec-fetch-site" in headers,
+    )
+
+
+class _Inbox:
+    """The messages that a stream receives. It takes the place of grpclib's `Buffer`, which cannot
+    tell how much it holds. The last message counts as held, because its handler has it."""
+
+    def __init__(self, stream: Stream, client: Connection) -> None:
+        self.has_ended = False
+        self._acknowledge, self._id, self._client = stream.connection.ack, stream.id or 0, client
+        self._unread, self._taken = bytearray(), 0
+        self._is_overrun = False
+        self._arrival: asyncio.Future[None] | None = None
+        client.hold(CALL_BYTES)
+
+    def add(self, data: bytes, ack_size: int) -> None:
+        """The window opens at once, or a stream that waits would stop the connection's others."""
+        if not self._client.is_closing():
+            self._acknowledge(self._id, ack_size)
+        self._is_overrun |= len(self._unread) > _UNREAD_BYTES_MAX
+        if not self._is_overrun:
+            self._unread += data
+            self._client.hold(len(data))
+        self._wake()
+
+    def eof(self) -> None:
+        self.has_ended = True
+        self._wake()
+
+    def unacked_size(self) -> int:
+        return 0
+
+    def release(self) -> None:
+        self._client.hold(-CALL_BYTES - len(self._unread) - self._taken)
+        self._unread, self._taken = bytearray(), 0
+
+    async def messages(self, method: Method) -> AsyncIterator[Message]:
+        while (message := await self.next_message(method)) is not None:
+            yield message
+
+    async def next_message(self, method: Method) -> Message | None:
+        """Return None if the client has sent its last one. Raises `EtcdError`."""
+        while True:
+            unread = self._unread
+            if self._is_overrun:
+                raise EtcdError(RESOURCE_EXHAUSTED, "etcdserver: too many requests")
+            if len(unread) >= _PREFIX_BYTES:
+                size = int.from_bytes(unread[1:_PREFIX_BYTES])
+                if unread[0]:
+                    raise EtcdError(UNIMPLEMENTED, "etcdserver: not supported by dkv: compression")
+                if size > ETCD_REQUEST_BYTES_MAX:
+                    sizes = f"{size} vs. {ETCD_REQUEST_BYTES_MAX}"
+                    text = f"grpc: received message larger than max ({sizes})"
+                    raise EtcdError(RESOURCE_EXHAUSTED, text)
+                if len(unread) >= (end := _PREFIX_BYTES + size):
+                    body = bytes(unread[_PREFIX_BYTES:end])
+                    del unread[:end]
+                    self._client.hold(-self._taken)
+                    self._taken = end
+                    return decode(method.request, body, ETCD_REQUEST_PARTS_MAX)
+            if self.has_ended:
+                if unread:
+                    raise EtcdError(INVALID_ARGUMENT, "etcdserver: dkv: the request is cut off")
+                return None
+            self._arrival = asyncio.get_running_loop().create_future()
+            await self._arrival
+
+    def _wake(self) -> None:
+        if self._arrival is not None and not self._arrival.done():
+            self._arrival.set_result(None)
