@@ -110,7 +110,7 @@ class Dispatcher:
             for limit, (method, caller) in self._running.items():
                 if method.streams_replies and caller.needs_leader:
                     self._end(limit, no_leader())
-                elif method.name == "Watch.Watch":
+                elif method.name in ("Watch.Watch", "Election.Observe"):
                     # After etcd's exact words, Go's client would give up, and not watch again.
                     self._end(limit, EtcdError(UNAVAILABLE, "etcdserver: no leader; watch again"))
             await asyncio.sleep(_LOOK_EVERY_S)

@@ -15,8 +15,8 @@ from dkv.cli.etcd.connection import CALL_BYTES, PIECE_BYTES, Connection
 from dkv.cli.etcd.dispatcher import Caller, Dispatcher
 from dkv.cli.etcd.errors import INVALID_ARGUMENT, RESOURCE_EXHAUSTED, EtcdError
 from dkv.cli.etcd.json_codec import from_json, to_json
+from dkv.cli.etcd.maintenance import VERSION
 from dkv.cli.etcd.methods import METHODS, Method
-from dkv.cli.etcd.services import VERSION
 from dkv.limits import ETCD_HEADER_BYTES_MAX, ETCD_REQUEST_BYTES_MAX
 
 _BY_PATH = {path: method for method in METHODS.values() for path in method.json_paths}

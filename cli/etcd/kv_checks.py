@@ -46,7 +46,12 @@ def check_put(request: Message, limits: dict[str, int]) -> None:
         raise invalid("request is too large")
     if len(key) > limits["key_bytes_max"]:
         raise invalid(f"key is too long: dkv's limit is {limits['key_bytes_max']} bytes")
-    if not 0 <= lease <= LEASE_ID_MAX:
+    check_lease(lease)
+
+
+def check_lease(lease: int, least: int = 0) -> None:
+    """Refuse an id that no lease can have."""
+    if not least <= lease <= LEASE_ID_MAX:
         raise EtcdError(NOT_FOUND, "etcdserver: requested lease not found")
 
 

@@ -3,10 +3,8 @@
 from collections.abc import Callable
 from typing import Any
 
-from dkv.cli.etcd import auth, kv, watch
+from dkv.cli.etcd import auth, cluster, kv, leases, locks, maintenance, watch
 from dkv.cli.etcd.errors import UNIMPLEMENTED, EtcdError
-
-VERSION = "3.5.21"  # of the etcd whose API this is; clients choose their features by it
 
 # A handler takes a `Call` and the request, or an async iterator if the requests are a stream. It
 # is a coroutine that returns the reply, or an async generator if the replies are a stream.
@@ -17,8 +15,24 @@ HANDLERS: dict[str, Callable[..., Any]] = {
     "KV.Txn": kv.txn,
     "KV.Compact": kv.compact,
     "Watch.Watch": watch.watch,
-    # Lease, Lock and Election
-    # Cluster and Maintenance
+    "Lease.LeaseGrant": leases.grant,
+    "Lease.LeaseRevoke": leases.revoke,
+    "Lease.LeaseKeepAlive": leases.keep_alive,
+    "Lease.LeaseTimeToLive": leases.time_to_live,
+    "Lease.LeaseLeases": leases.list_leases,
+    "Lock.Lock": locks.lock,
+    "Lock.Unlock": locks.unlock,
+    "Election.Campaign": locks.campaign,
+    "Election.Proclaim": locks.proclaim,
+    "Election.Leader": locks.leader,
+    "Election.Observe": locks.observe,
+    "Election.Resign": locks.resign,
+    "Cluster.MemberList": cluster.member_list,
+    "Maintenance.Status": maintenance.status,
+    "Maintenance.Alarm": maintenance.alarm,
+    "Maintenance.Defragment": maintenance.defragment,
+    "Maintenance.Hash": maintenance.hash_,
+    "Maintenance.HashKV": maintenance.hash_kv,
     "Auth.Authenticate": auth.authenticate,
     "Auth.AuthStatus": auth.status,
     "Auth.UserList": auth.user_list,

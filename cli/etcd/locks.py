@@ -1,0 +1,224 @@
+"""etcd's Lock and Election services. An election is a lock whose keys have values.
+
+A contender puts the key NAME/LEASE, with its lease in hex, and the oldest key under NAME/ holds the
+lock. etcd's clients and `dkv.client.lock` use the same keys, so they all exclude each other.
+Everything is asked as the user, who needs only a grant to write NAME/.
+"""
+
+import asyncio
+from collections.abc import AsyncGenerator, Coroutine
+from contextlib import suppress
+from typing import Any
+
+from dkv.cli.etcd import leases
+from dkv.cli.etcd.call import Call, Message
+from dkv.cli.etcd.errors import UNKNOWN, EtcdError
+from dkv.cli.etcd.kv_checks import check_key, check_put
+from dkv.cli.etcd.node_view import NodeView
+from dkv.cli.etcd.ranges import pair_of
+from dkv.client import Compacted, Do, If, Item, RequestError, Unavailable
+from dkv.wire.operations import end_of_prefix
+from dkv.wire.txn import Txn
+
+_OWN_LEASE_S = 60  # of a request without a lease, as in etcd
+_RETRY_S = 0.1
+
+
+class Withdrawals(dict[bytes, asyncio.Task[None]]):
+    """The deletions that are under way for calls that have ended, by key."""
+
+    def __init__(self, _node: NodeView) -> None:
+        super().__init__()
+
+    def begin(self, key: bytes, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = self[key] = asyncio.create_task(work)
+        task.add_done_callback(lambda _: self.get(key) is task and self.pop(key))
+        return task
+
+
+# -- Lock ----------------------------------------------------------------------------------------
+async def lock(call: Call, request: Message) -> Message:
+    """Wait for a lock, and return the key that holds it."""
+    own, revision = await _acquire(call, request)
+    return {"header": call.header(revision), "key": own.key}
+
+
+async def unlock(call: Call, request: Message) -> Message:
+    """Delete the key of a lock."""
+    check_key(request)
+    deleted_at, revision = await call.ask("delete", key=request["key"])
+    return {"header": call.header(deleted_at or revision)}
+
+
+# -- Election ------------------------------------------------------------------------------------
+async def campaign(call: Call, request: Message) -> Message:
+    """Wait until a candidate leads. If its lease has campaigned before, it keeps its place."""
+    own, revision = await _acquire(call, request, request.get("value", b""))
+    key = {"name": request.get("name", b""), "key": own.key, "rev": own.created, "lease": own.lease}
+    return {"header": call.header(revision), "leader": key}
+
+
+async def proclaim(call: Call, request: Message) -> Message:
+    """Give the leader's key another value."""
+    leader_key, value = _leader_key(request), request.get("value", b"")
+    key, lease = leader_key["key"], leader_key.get("lease", 0)
+    check_put({"key": key, "value": value, "lease": lease}, call.node.facts["limits"])
+    put = "put", key, value, None, lease, not lease  # without a lease it keeps the key's
+    succeeded, revision = await _if_created(call, key, leader_key.get("rev", 0), put)
+    if not succeeded:
+        raise EtcdError(UNKNOWN, "election: not leader")
+    return {"header": call.header(revision)}
+
+
+async def resign(call: Call, request: Message) -> Message:
+    """Delete the leader's key, unless it was deleted before."""
+    leader_key = _leader_key(request)
+    key = leader_key["key"]
+    _done, revision = await _if_created(call, key, leader_key.get("rev", 0), ("delete", key))
+    return {"header": call.header(revision)}
+
+
+async def leader(call: Call, request: Message) -> Message:
+    """Return the leader's key and value."""
+    item, revision = await _read_leader(call, _prefix_of(request))
+    if item is None:
+        raise EtcdError(UNKNOWN, "election: no leader")
+    return {"header": call.header(revision), "kv": pair_of(item)}
+
+
+async def observe(call: Call, request: Message) -> AsyncGenerator[Message, None]:
+    """Tell the leader's key and each put of it, then those of the next leader."""
+    prefix, told = _prefix_of(request), 0
+    while True:
+        item, revision = await _read_leader(call, prefix)
+        if item is not None and item.key_revision != told:
+            told = item.key_revision
+            yield {"header": call.header(revision), "kv": pair_of(item)}
+        key = None if item is None else item.key
+        with suppress(Compacted):
+            async with call.kv.watch(prefix=prefix, revision=revision + 1) as events:
+                async for event in events:
+                    key = key or event.key  # without candidates, the first one leads
+                    if event.key != key:
+                        continue
+                    if event.kind == "delete":
+                        break
+                    told = event.revision
+                    yield {"header": call.header(told), "kv": pair_of(Item(*event[1:9]))}
+
+
+# -- the queue -----------------------------------------------------------------------------------
+async def _acquire(call: Call, request: Message, value: bytes | None = None) -> tuple[Item, int]:
+    """Return the own key once it is the oldest, and the revision at which it was. A call that ends
+    before that deletes the key. With `value`, a key that exists gets that value."""
+    prefix, withdrawals = _prefix_of(request), call.node.part(Withdrawals)
+    lease = request.get("lease", 0) or (await leases.grant(call, {"TTL": _OWN_LEASE_S}))["ID"]
+    key = b"%b%x" % (prefix, lease)
+    check_put({"key": key, "value": value or b"", "lease": lease}, call.node.facts["limits"])
+    if key in withdrawals:  # the client tries again: the key must not vanish after it is told
+        await asyncio.wait([withdrawals[key]])
+    joining = asyncio.create_task(_join(call, key, lease, value))
+    has_waited = False
+    try:
+        created, _is_new = await asyncio.shield(joining)
+        while True:
+            try:
+                own, before, revision = await _read_place(call, prefix, key, created)
+                if own is None or own.lease != lease:
+                    raise EtcdError(UNKNOWN, "mutex: session is expired")
+                if before is None:
+                    return own, revision
+                has_waited = True
+                # Its deletion proves nothing: it may have been a waiter that gave up.
+                async with call.kv.watch(before.key, revision=revision + 1, only="deletes") as ends:
+                    await anext(ends)
+            except (Unavailable, Compacted):  # a contender keeps its place during an outage
+                await asyncio.sleep(_RETRY_S)
+    except BaseException:
+        await asyncio.wait([withdrawals.begin(key, _withdraw(call, key, joining, has_waited))])
+        raise
+
+
+async def _join(call: Call, key: bytes, lease: int, value: bytes | None) -> tuple[int, bool]:
+    """Put a key unless it exists. Returns its creation revision, and whether it is new."""
+    put = "put", key, value or b"", None, lease
+    txn = Txn((("created", "=", 0, key),), (put,), (("get", key),))
+    (is_new, results, revision, *_more), _ = await call.ask("txn", body=txn)
+    if is_new:
+        return revision, True
+    item = Item(key, *results[0][:7])
+    if value not in (None, item.value):
+        await _if_created(call, key, item.created, put)
+    return item.created, False
+
+
+async def _withdraw(
+    call: Call, key: bytes, joining: asyncio.Task[tuple[int, bool]], has_waited: bool
+) -> None:
+    """Delete the key of a call that has ended. A key of an earlier call that may hold the lock
+    stays. If the cluster does not answer, the key ends with its lease."""
+    with suppress(EtcdError, RequestError):
+        created, is_new = await joining
+        if is_new or has_waited:
+            await call.kv.txn([If.created(key) == created], [Do.delete(key)])
+
+
+async def _read_place(
+    call: Call, prefix: bytes, key: bytes, created: int
+) -> tuple[Item | None, Item | None, int]:
+    """Return the own key, the one before it in the queue, and the revision. Values are left out."""
+    own = before = None
+    token = b""
+    while True:
+        page = await call.kv.page(prefix, keys_only=True, token=token)
+        for item in page.items:
+            if (item.key, item.created) == (key, created):
+                own = item
+            elif (before.created if before else 0) < item.created < created:
+                before = item
+        if not (token := page.token):
+            return own, before, page.revision
+
+
+async def _read_leader(call: Call, prefix: bytes) -> tuple[Item | None, int]:
+    """Return the oldest key with a prefix, and the revision."""
+    arguments = {"start": prefix, "end": end_of_prefix(prefix), "keys_only": True}
+    while True:
+        with suppress(Compacted):  # between two reads
+            oldest: list[tuple[int, bytes]] = []
+            token = b""
+            while True:
+                (items, _count, token, *_), revision = await call.ask(
+                    "list", token=token, **arguments
+                )
+                oldest = sorted([*oldest, *[(item[3], item[0]) for item in items]])[:1]
+                if not token:
+                    break
+            if not oldest:
+                return None, revision
+            key = oldest[0][1]
+            found, _ = await call.ask("get", key=key, revision=revision)
+            return Item(key, *found[:7]), revision
+
+
+async def _if_created(call: Call, key: bytes, created: int, op: Any) -> tuple[bool, int]:
+    """Execute an operation if a key exists and has this creation revision. Returns whether it did,
+    and the revision."""
+    compares = ("created", "=", max(created, 0), key), ("version", ">", 0, key)
+    (succeeded, _results, revision, *_more), _ = await call.ask(
+        "txn", body=Txn(compares, (op,), ())
+    )
+    return succeeded, revision
+
+
+def _prefix_of(request: Message) -> bytes:
+    name: bytes = request.get("name", b"")
+    return name + b"/"
+
+
+def _leader_key(request: Message) -> Message:
+    if "leader" not in request:
+        raise EtcdError(UNKNOWN, '"leader" field must be provided')
+    leader_key: Message = request["leader"]
+    check_key(leader_key)
+    return leader_key
