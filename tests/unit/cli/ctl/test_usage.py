@@ -46,6 +46,8 @@ def _save(run: Run, name: str, *more: str) -> Result:
         ("access grant web", "give --read PREFIX or --write PREFIX"),
         ("access grant a,b --read k", "is not usable"),
         ("access remove web --forget --read k", "--forget excludes"),
+        ("access user web", "give --role ROLE"),
+        ("access user web --remove --no-password", "--remove excludes"),
         ("access test web copy a/", "copy PREFIX TO"),
         ("access test web get a --prefix", "only for delete and watch"),
         ("certs revoke web --endpoint a:1 --insecure", "no certificates to revoke"),

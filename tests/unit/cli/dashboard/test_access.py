@@ -58,6 +58,17 @@ def test_only_an_admin_is_told_of_other_names(cluster: MemoryCluster) -> None:
     assert (own["grants"], own["revoked"]) == (everything["grants"][1:], [])
 
 
+def test_users_are_shown_without_their_hashes(cluster: MemoryCluster) -> None:
+    admin = cluster.client(timeout=30)
+    admin.access_user("web", "writer", "$argon2id$secret")
+    admin.access_user("anna", "admin")
+    found = told(cluster)
+    users = [(row["name"], row["role"], row["has_password"]) for row in found["users"]]
+    assert users == [("anna", "admin", False), ("web", "writer", True)]
+    log = str(admin.ask("tail", commands=100))
+    assert ("web writer" in log, "secret" in f"{found} {log}") == (True, False)
+
+
 def test_a_page_gets_a_bounded_number_of_rows(cluster: MemoryCluster) -> None:
     admin = cluster.client(timeout=30)
     cluster.client(name="web", read=[f"{i}/" for i in range(ROWS_SHOWN + 1)])

@@ -1,0 +1,117 @@
+"""Passwords, tokens, and the clients that act for users."""
+
+import asyncio
+from contextlib import ExitStack
+
+import pytest
+from nacl.pwhash import argon2id
+
+from dkv.cli.etcd.errors import EtcdError
+from dkv.cli.etcd.passwords import PasswordChecker, hash_password
+from dkv.cli.etcd.tokens import Tokens
+from dkv.cli.etcd.user_clients import UserClients
+from dkv.client import AsyncClient, User
+from dkv.limits import (
+    ETCD_LOGINS_MAX,
+    ETCD_TOKEN_IDLE_S,
+    ETCD_TOKEN_S,
+    ETCD_TOKENS_IN_USE_MAX,
+    ETCD_USER_CLIENTS_MAX,
+    KIB,
+    PASSWORD_BYTES_MAX,
+    PASSWORD_MEMORY_BYTES_MAX,
+    PASSWORD_PASSES_MAX,
+)
+
+WEB = User("web.1", "writer", "a hash", 7, "admin", 7)
+USERS = {WEB.name: WEB, "root": WEB._replace(name="root")}
+
+
+def fits(password: str, hashed: str) -> bool:
+    return asyncio.run(PasswordChecker().fits(password, hashed))
+
+
+def cheap_hash(password: str, passes: int = 1, memory_bytes: int = 8 * KIB) -> str:
+    return argon2id.str(password.encode(), passes, memory_bytes).decode()
+
+
+def test_only_its_password_fits_a_hash() -> None:
+    hashed = hash_password("sésame")
+    assert [fits(each, hashed) for each in ("sésame", "sesame", "", "\ud800")] == [
+        True,
+        *[False] * 3,
+    ]
+    assert not any(fits(each, each) for each in ("", "plain", hashed[:-9], hashed))
+
+
+def test_a_password_or_hash_that_costs_too_much_never_fits() -> None:
+    longest = "x" * PASSWORD_BYTES_MAX
+    assert fits(longest, cheap_hash(longest, PASSWORD_PASSES_MAX))
+    assert not fits(longest + "x", cheap_hash(longest + "x"))
+    assert not fits("x", cheap_hash("x", PASSWORD_PASSES_MAX + 1))
+    assert not fits("x", cheap_hash("x", 1, PASSWORD_MEMORY_BYTES_MAX + KIB))
+
+
+def test_too_many_logins_at_once_are_refused() -> None:
+    async def log_in() -> None:
+        checker, hashed = PasswordChecker(), cheap_hash("x")
+        logins = [checker.fits("x", hashed) for _ in range(ETCD_LOGINS_MAX + 1)]
+        *first, last = await asyncio.gather(*logins, return_exceptions=True)
+        assert (set(first), str(last)) == ({True}, "etcdserver: too many requests")
+        assert await checker.fits("x", hashed)
+
+    asyncio.run(log_in())
+
+
+def test_a_token_holds_only_for_its_user_password_and_cluster() -> None:
+    token, other_port = Tokens(b"key").issue(WEB, 0), Tokens(b"key")
+    assert other_port.user_of(token, USERS, 1) == WEB
+    assert other_port.user_of(token, {WEB.name: WEB._replace(role="reader")}, 1)
+    assert not Tokens(b"another key").user_of(token, USERS, 1)
+    for now in (WEB._replace(password="another"), WEB._replace(serial=8)):
+        assert not other_port.user_of(token, {WEB.name: now}, 1)
+    longer = token.replace(f".{ETCD_TOKEN_S}.", ".99999.")
+    for forged in (token.replace(WEB.name, "root"), longer, token[:-1], "root.x.é", "root..", "."):
+        assert not other_port.user_of(forged, USERS, 1)
+
+
+def test_a_token_ends_when_it_is_old_and_not_in_use() -> None:
+    port = Tokens(b"key")
+    token = port.issue(WEB, 0)
+    assert not Tokens(b"key").user_of(token, USERS, ETCD_TOKEN_S + 1)
+    for pauses in range(3):
+        assert port.user_of(token, USERS, ETCD_TOKEN_S + pauses * ETCD_TOKEN_IDLE_S)
+    assert not port.user_of(token, USERS, ETCD_TOKEN_S + 3 * ETCD_TOKEN_IDLE_S + 1)
+
+
+def test_the_use_of_the_oldest_of_too_many_tokens_is_forgotten() -> None:
+    port, now_s = Tokens(b"key"), ETCD_TOKEN_S
+    first, second, *others = (port.issue(WEB, at) for at in range(ETCD_TOKENS_IN_USE_MAX + 1))
+    assert all(port.user_of(token, USERS, now_s) for token in (first, second, *others))
+    assert [port.user_of(token, USERS, now_s + 2) for token in (first, second)] == [None, WEB]
+
+
+def test_clients_are_shared_limited_and_closed_when_idle() -> None:
+    async def lend() -> None:
+        clients = UserClients(AsyncClient("127.0.0.1:1", insecure=True))
+        with ExitStack() as calls:
+            serials = range(ETCD_USER_CLIENTS_MAX - 1)
+            busy = [calls.enter_context(clients.lend("web", serial)) for serial in serials]
+            with clients.lend("anna", 0) as anna:
+                with pytest.raises(EtcdError, match="too many requests"), clients.lend("bert", 0):
+                    pass
+                with clients.lend("anna", 0) as again:
+                    assert again is anna
+            with clients.lend("bert", 0) as bert:
+                pass
+            clients.close_idle()
+            assert [await is_closed(each) for each in (anna, bert)] == [True, False]
+            clients.close_idle()
+            assert [await is_closed(each) for each in (bert, busy[0])] == [True, False]
+
+    async def is_closed(kv: AsyncClient) -> bool:
+        for _ in range(3):
+            await asyncio.sleep(0)
+        return kv._engine.is_closed
+
+    asyncio.run(lend())
