@@ -48,7 +48,7 @@ async def _serve(settings: PortSettings) -> int:
     if settings.keys is None:
         kv = AsyncClient(settings.endpoint, insecure=True, pin=True)
     else:
-        kv = AsyncClient.with_keys(settings.endpoint, *settings.keys)
+        kv = AsyncClient.with_keys(settings.endpoint, *(key.encode() for key in settings.keys))
     node = NodeView(kv, settings)
     dispatcher = Dispatcher(node)
     port = Port(listener, tls.context if tls else None, dispatcher)
