@@ -68,7 +68,7 @@ claim() {
 # start: the cluster, until it is up.
 start() {
   HOME=$dir "$dkv" local --dir "$dir/cluster" --client-port "$port" --peer-port $((port + 8)) \
-    >"$dir/log" 2>&1 &
+    --etcd-port 0 >"$dir/log" 2>&1 &
   cluster=$!
   tries=0
   until grep -qs 'The cluster is up' "$dir/log"; do

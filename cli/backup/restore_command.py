@@ -7,7 +7,7 @@ members.
 import secrets
 import select
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from functools import reduce
@@ -15,6 +15,7 @@ from hashlib import blake2b
 from pathlib import Path
 from random import SystemRandom
 from tempfile import TemporaryFile
+from types import MappingProxyType
 from typing import IO, Any, NamedTuple
 
 import click
@@ -26,11 +27,11 @@ from dkv.cli.backup.restore import restore as make_directory
 from dkv.cli.exclusive_options import settle
 from dkv.cli.node.addresses import nodes_of
 from dkv.cli.output import counted
-from dkv.cli.parameter_types import FILE, FOLDER, WORD
+from dkv.cli.parameter_types import FILE, FOLDER, SIZE, WORD
 from dkv.errors import Misconfigured
 from dkv.host.files import descriptor_of, name_of, reading
 from dkv.ids import ClusterSeed, check_name
-from dkv.limits import RESTORE_AHEAD_HOURS_MAX
+from dkv.limits import RESTORE_AHEAD_HOURS_MAX, ClusterLimits, Timing, check_limits
 from dkv.security.trust_file import load_trust
 
 SALT_BYTES = 16
@@ -155,6 +156,19 @@ def restore_options(given: dict[str, Any]) -> RestoreOptions:
     help=f"When --if-empty stops restoring, such as 2027-01-31T12:00:00Z: at most "
     f"{RESTORE_AHEAD_HOURS_MAX} hours ahead, and the same for all founders. It replaces --salt.",
 )
+@click.option(
+    "--value-bytes-max",
+    type=SIZE,
+    envvar="DKV_VALUE_BYTES_MAX",
+    help="Raise the new cluster's limit of a value; the same for all members.  [default: that of "
+    "the backup]",
+)
+@click.option(
+    "--request-bytes-max",
+    type=SIZE,
+    envvar="DKV_REQUEST_BYTES_MAX",
+    help="Raise its limit of a request in the same way.",
+)
 def restore(
     file: Path,
     data_dir: Path | None,
@@ -174,6 +188,8 @@ def restore(
     not kept. The new cluster never talks to members of the old one. If the command is interrupted,
     run it again.
     """
+    sizes = {limit: given.pop(limit) for limit in ("value_bytes_max", "request_bytes_max")}
+    raised = {limit: size for limit, size in sizes.items() if size is not None}
     options = restore_options(given)
     name, folder = options.name, data_dir or Path(f"{options.name}.dkv")
     if if_empty != (until is not None):
@@ -190,12 +206,12 @@ def restore(
         seed = options.seed(b"")
         click.echo(f"{name} has no data: waiting for the backup from {name_of(file)}")
         if _begins_before(file, until):
-            make_member(file, folder, name, seed, until)
+            make_member(file, folder, name, seed, until, raised)
         else:
             click.echo(f"nothing is restored: {_too_late(name, until)}")
         return
     seed = options.seed(draw_salt() if salt is None else _read_salt(salt))
-    make_member(file, folder, name, seed)
+    make_member(file, folder, name, seed, raised=raised)
     others = [other for other in seed.names if other != name]
     if others and salt is None:
         click.echo(f"\nFor {', '.join(others)}: the same with --salt {seed.salt.hex()}")
@@ -237,15 +253,23 @@ def _begins_before(file: Path, until: datetime) -> bool:
 
 
 def make_member(
-    file: Path, folder: Path, name: str, seed: ClusterSeed, until: datetime | None = None
+    file: Path,
+    folder: Path,
+    name: str,
+    seed: ClusterSeed,
+    until: datetime | None = None,
+    raised: Mapping[str, int] = MappingProxyType({}),
 ) -> None:
     """Verify the backup, make the directory, and print what was made. Repeating it is safe.
 
     With `until`, the salt follows from that time and the backup. So founders agree on it without
-    talking, and every other restore makes another cluster."""
+    talking, and every other restore makes another cluster. `raised` has the limits that replace
+    those of the backup."""
     with _twice(file) as stream:
         start = stream.tell()
         contents = examine(BackupReader(stream, name_of(file)))
+        limits = _raise(contents.origin.limits, raised)
+        contents = contents._replace(origin=contents.origin._replace(limits=limits))
         if until is not None:
             source = b"%d " % until.timestamp() + contents.digest
             seed = seed._replace(salt=blake2b(source, digest_size=SALT_BYTES).digest())
@@ -264,9 +288,28 @@ def make_member(
         counted(summary["revocations"], "revocation"),
     )
     click.echo(f"access      {grants}, {revoked}; repeat what was revoked after the backup")
+    click.echo(
+        f"limits      --value-bytes-max {limits.value_bytes_max} "
+        f"--request-bytes-max {limits.request_bytes_max}"
+    )
     first = contents.origin.revision + REVISION_JUMP + 1
     click.echo(f"revisions   continue at {first}, so that fencing tokens do not fall")
     click.echo(f"salt        {seed.salt.hex()}")
+
+
+def _raise(saved: ClusterLimits, raised: Mapping[str, int]) -> ClusterLimits:
+    """The limits of the new cluster. Raises `Misconfigured` if one would fall, or they do not fit
+    together."""
+    for limit, size in raised.items():
+        if size < getattr(saved, limit):
+            raise Misconfigured(
+                f"--{limit.replace('_', '-')} is {size}, but the backup has "
+                f"{getattr(saved, limit)}: a restore only raises limits. Give that much or more"
+            )
+    limits = saved._replace(**raised)
+    if raised:
+        check_limits(limits, Timing())
+    return limits
 
 
 @contextmanager

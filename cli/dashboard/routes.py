@@ -39,7 +39,7 @@ from dkv.limits import INT_MAX
 
 PAGES_MAX = 32
 VALUE_BYTES_SHOWN = 16 * 1024
-_BODY_BYTES_MAX = 8 * 1024 * 1024  # a value of 1 MiB, each byte written as \uNNNN, and its key
+_BODY_BYTES_MAX = 10 * 1024 * 1024  # a value of 1.5 MiB, each byte as \uNNNN, and its key
 _FORM_BYTES_MAX = 4 * 1024
 _OLDER_MAX = 1_000
 _VERSIONS = 20  # of a key, per request

@@ -6,8 +6,10 @@ from contextlib import suppress
 from hashlib import blake2b
 from typing import Any, TypeVar, cast
 
+from dkv.cli.etcd.log import say
 from dkv.cli.etcd.settings import PortSettings
 from dkv.client import AsyncClient, RequestError
+from dkv.limits import ClusterLimits
 
 Message = dict[str, Any]  # a request or response, with the names of etcd's fields
 T = TypeVar("T")
@@ -73,9 +75,24 @@ class NodeView:
                 self.has_begun = True
 
     async def _ask_members(self) -> None:
-        self.facts = facts = await self.kv.members()
+        facts = await self.kv.members()
+        if not self.facts:
+            _warn_of_low(facts["limits"])
+        self.facts = facts
         self._header = {
             "cluster_id": int.from_bytes(blake2b(facts["cluster"], digest_size=8).digest()) >> 1,
             "member_id": self.member_id(facts["node"]),
             "raft_term": max(facts["term"], self._header["raft_term"]),
         }
+
+
+def _warn_of_low(limits: dict[str, int]) -> None:
+    value, request, usual = limits["value_bytes_max"], limits["request_bytes_max"], ClusterLimits()
+    if value < usual.value_bytes_max or request < usual.request_bytes_max:
+        say(
+            "warning",
+            f"this cluster takes values of {value} bytes and requests of {request}, and etcd's "
+            "clients, such as Kubernetes, may send more. To raise the limits, restore a backup "
+            f"with `dkv restore --value-bytes-max {max(value, usual.value_bytes_max)} "
+            f"--request-bytes-max {max(request, usual.request_bytes_max)}`",
+        )

@@ -22,6 +22,7 @@ from dkv.actors.reminder import Reminder
 from dkv.cli.certs.bundle import write_bundle
 from dkv.cli.certs.command import complete_certificates
 from dkv.cli.ctl.contexts import offer_context
+from dkv.cli.node.local_etcd import LocalEtcd
 from dkv.cli.parameter_types import FOLDER, WORD
 from dkv.client import Client
 from dkv.client.contexts import Context
@@ -62,13 +63,21 @@ _PR_SET_PDEATHSIG = 1
     help="The first node's port for clients; the others use the two ports after it.",
 )
 @click.option(
+    "--etcd-port",
+    type=click.IntRange(0, 65527),
+    default=2379,
+    show_default=True,
+    help="The first node's port for etcd's clients; the others use the next two that the cluster "
+    "has no other use for. 0: none.",
+)
+@click.option(
     "--context",
     type=WORD,
     default="local",
     show_default=True,
     help="The name of the context that is saved for dkvctl, unless another cluster has it.",
 )
-def local(folder: Path, peer_port: int, client_port: int, context: str) -> None:
+def local(folder: Path, peer_port: int, client_port: int, etcd_port: int, context: str) -> None:
     """Run three secured nodes on this machine until Ctrl-C.
 
     Their data is kept for later runs. A node that dies is started again after a second.
@@ -77,7 +86,9 @@ def local(folder: Path, peer_port: int, client_port: int, context: str) -> None:
     check_name(context, "--context")
     _lock(folder)
     _complete_certificates(folder)
-    cluster = _Cluster(folder, peer_port, client_port, context)
+    used = {first + i for first in (peer_port, client_port) for i in range(len(_NAMES))}
+    etcd = LocalEtcd(folder / "certs", _NAMES, etcd_port, used)
+    cluster = _Cluster(folder, peer_port, client_port, etcd, context)
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, cluster.end)
     try:
@@ -121,8 +132,11 @@ def _now_us() -> int:
 class _Cluster:
     """The three processes: started, watched, started again, and stopped together."""
 
-    def __init__(self, folder: Path, peer_port: int, client_port: int, context: str) -> None:
+    def __init__(
+        self, folder: Path, peer_port: int, client_port: int, etcd: LocalEtcd, context: str
+    ) -> None:
         self.code = 0
+        self._etcd = etcd
         self._context = context
         self._folder = folder
         self._peers = {name: f"127.0.0.1:{peer_port + i}" for i, name in enumerate(_NAMES)}
@@ -139,10 +153,11 @@ class _Cluster:
 
     # -- life ------------------------------------------------------------------------------------
     def run(self) -> None:
-        greeted = False
+        greeted = is_etcd_shown = False
         while not self._ending:
             self._watch()
             greeted = greeted or self._greet()
+            is_etcd_shown = is_etcd_shown or (greeted and self._etcd.greet(self._client))
             time.sleep(0.1)
 
     def end(self, _number: int, _frame: Any) -> None:
@@ -161,6 +176,8 @@ class _Cluster:
             if code == ExitCode.REMOVED:
                 click.echo(f"{name} was removed from the cluster; the others go on", err=True)
                 del self._start_at[name]
+                continue
+            if code == ExitCode.PORT_TAKEN and self._etcd.give_up(name):
                 continue
             if code in _FINAL or code == 2:
                 message = f"{name} ended with exit code {code}; its last lines say why"
@@ -190,6 +207,7 @@ class _Cluster:
             ),
             "initial-cluster-token": "local",
             "certs": self._folder / "certs",
+            **self._etcd.options(name),
         }
         flags = [f"--{option}={value}" for option, value in options.items()]
         return subprocess.Popen(
@@ -200,19 +218,23 @@ class _Cluster:
             env={k: v for k, v in os.environ.items() if not k.startswith("DKV_")},
         )
 
+    def _client(self) -> Client:
+        context = self.context()
+        return Client(
+            list(context.endpoints),
+            cert=context.cert,
+            key=context.key,
+            cacert=context.cacert,
+            timeout=0.5,
+        )
+
     def _greet(self) -> bool:
         """Print what to do next, if the cluster serves clients. Returns whether it does."""
         context = self.context()
         if len(self._nodes) < len(self._start_at):  # a removed node is in neither
             return False
         try:
-            with Client(
-                list(context.endpoints),
-                cert=context.cert,
-                key=context.key,
-                cacert=context.cacert,
-                timeout=0.5,
-            ) as kv:
+            with self._client() as kv:
                 kv.count(b"")
         except DkvError as error:
             self._explain(error)

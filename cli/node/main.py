@@ -358,6 +358,8 @@ def dkv(ctx: click.Context, /, **given: Any) -> None:
 
     settle(given, ctx.get_parameter_source, ("insecure",), ("certs", *_FILES))
     settle(given, ctx.get_parameter_source, ("log_keep_all",), ("log_keep_entries", "log_keep_mib"))
+    if ctx.get_parameter_source("value_bytes_max") is _DEFAULT and not _limits_of(given).has_room:
+        given["value_bytes_max"] = 1 * MIB  # the default of 0.3, whose options must stay valid
     settings = _settings(given, _typed(ctx))
     etcd = _etcd(given, _typed(ctx), settings)
     for name, value in given.items():  # for a start by `exec`: the file may have been a pipe
@@ -434,7 +436,7 @@ def _settings(given: dict[str, Any], typed: set[str]) -> Settings:
         **_places(given, typed, listen["peer"], listen["client"]),
         token=given["initial_cluster_token"],
         files=_files(given),
-        limits=ClusterLimits(*(given[field] for field in ClusterLimits._fields)),
+        limits=_limits_of(given),
         raft=RaftSettings(
             timing,
             None if given["log_keep_all"] else retention,
@@ -446,6 +448,10 @@ def _settings(given: dict[str, Any], typed: set[str]) -> Settings:
         slow_us=given["slow_request_ms"] * MS,
         metrics=_metrics(given["metrics_address"]),
     )
+
+
+def _limits_of(given: dict[str, Any]) -> ClusterLimits:
+    return ClusterLimits(*(given[field] for field in ClusterLimits._fields))
 
 
 def _etcd(given: dict[str, Any], typed: set[str], settings: Settings) -> "ChildPlan | None":

@@ -50,7 +50,7 @@ def test_a_value_of_maximum_size_has_an_entry_of_its_own() -> None:
     asked = [world.ask(leader, "put", key=b"%d" % n, value=value) for n in range(5)]
     assert all(world.reply(request).ok for request in asked)
     assert [count for count, _size in sizes(world, leader)] == [1] * 5
-    refused = world.put(leader, b"k", bytes(MIB + 1))
+    refused = world.put(leader, b"k", bytes(world.limits.value_bytes_max + 1))
     assert (refused.code, refused.applied) == ("too_large", "no")
 
 

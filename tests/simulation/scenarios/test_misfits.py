@@ -65,7 +65,7 @@ OTHER_PLANS: dict[str, tuple[dict[str, Any], str]] = {
     ),
     "limits": (
         {"limits": ClusterLimits(value_bytes_max=1000)},
-        "--value-bytes-max is 1000, but the cluster was created with 1048576",
+        "--value-bytes-max is 1000, but the cluster was created with 1572864",
     ),
     "name": ({"name": "n3"}, "/data/n2 is the data directory of n2, not of n3"),
 }

@@ -107,7 +107,7 @@ def test_errors_have_the_usual_exit_codes(cluster: Cluster, tmp_path: Path) -> N
     assert code == Exit.USAGE, said
     code, said = reader.run("bench", "put", "--value-size=2000000", "--outstanding=1")
     assert code == Exit.USAGE, said
-    assert "the limit of this cluster is 1048576" in said
+    assert "the limit of this cluster is 1572864" in said
     follower = next(name for name in cluster.names if name != cluster.leader())
     alone = ("--pin", f"--endpoint={cluster.endpoints(follower)[0]}")
     code, said = reader.run("bench", "put", *alone)

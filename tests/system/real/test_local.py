@@ -34,7 +34,7 @@ class Local:
         self.environment |= OTHERS
         (folder / ".env").write_text("DKV_METRICS_ADDRESS=127.0.0.1:9464\n")
         peer, client = free_ports(6)[::3]  # three nodes count up from each
-        self.ports = [f"--peer-port={peer}", f"--client-port={client}"]
+        self.ports = [f"--peer-port={peer}", f"--client-port={client}", "--etcd-port=0"]
         self.process: subprocess.Popen[bytes] | None = None
 
     @property

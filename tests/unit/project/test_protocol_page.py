@@ -57,8 +57,8 @@ def test_each_limit_has_its_real_value() -> None:
     limits = ClusterLimits()
     shown = {
         "key_bytes_max": f"{limits.key_bytes_max:,}",
-        "value_bytes_max": f"{limits.value_bytes_max // MIB} MiB",
-        "request_bytes_max": f"{limits.request_bytes_max / MIB} MiB",
+        "value_bytes_max": f"{limits.value_bytes_max / MIB} MiB",
+        "request_bytes_max": f"{limits.request_bytes_max // MIB} MiB",
         "session_ttl_ms": f"{limits.session_ttl_ms:,}",
         "sessions_max`, `sessions_per_name_max": (
             f"{limits.sessions_max:,}, {limits.sessions_per_name_max:,}"

@@ -180,13 +180,13 @@ def test_a_changed_key_keeps_its_lease_and_a_new_key_has_none() -> None:
     with_dashboard(test)
 
 
-def test_a_value_may_have_1_mib_however_it_is_written() -> None:
+def test_a_value_may_have_the_default_limit_however_it_is_written() -> None:
     async def test(dashboard: Dashboard) -> None:
         token = {"X-Dkv-Token": dashboard.auth.token}
-        for mib, status in ((1, 200), (1.5, 413)):
+        for mib, status in ((1.5, 200), (2, 413)):
             body = {"key": told(b"k"), "value": "\0" * int(mib * 2**20), "expected": 1}
             assert (await dashboard.post("/api/put", body, **token)).status == status
-        assert await dashboard.value() == bytes(2**20)
+        assert await dashboard.value() == bytes(3 * 2**19)
 
     with_dashboard(test)
 
