@@ -97,7 +97,7 @@ class LocalEtcd:
         return True
 
     def _answering(self) -> Address:
-        """The first port that shows a certificate of this cluster. Raises `OSError` if none does."""
+        """The first port that shows a certificate of this cluster, or `OSError`."""
         context = ssl.create_default_context(cafile=self._certs / "etcd-ca.crt")
         errors = []
         for address in self._addresses.values():
