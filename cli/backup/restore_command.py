@@ -167,7 +167,8 @@ def restore_options(given: dict[str, Any]) -> RestoreOptions:
     "--request-bytes-max",
     type=SIZE,
     envvar="DKV_REQUEST_BYTES_MAX",
-    help="Raise its limit of a request in the same way.",
+    help="Raise the new cluster's limit of a request; the same for all members.  [default: that "
+    "of the backup]",
 )
 def restore(
     file: Path,

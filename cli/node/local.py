@@ -67,8 +67,8 @@ _PR_SET_PDEATHSIG = 1
     type=click.IntRange(0, 65527),
     default=2379,
     show_default=True,
-    help="The first node's port for etcd's clients; the others use the next two that the cluster "
-    "has no other use for. 0: none.",
+    help="The first node's port for etcd's clients; n2 and n3 get higher ones that are no peer "
+    "or client ports. 0: none.",
 )
 @click.option(
     "--context",

@@ -1,0 +1,67 @@
+"""The etcd ports of `dkv local`."""
+
+import re
+import shutil
+import socket
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from dkv.cli.node.local_etcd import LocalEtcd
+from tests.system.real.cluster import PATIENCE_S
+from tests.system.real.ports import free_ports
+from tests.system.real.test_local import Local
+
+
+def local_with_etcd(folder: Path) -> tuple[Local, int]:
+    """As with the default ports, the peers' come right after the first etcd port."""
+    local, ports = Local(folder), free_ports(9)
+    local.ports = [
+        f"--etcd-port={ports[0]}",
+        f"--peer-port={ports[1]}",
+        f"--client-port={ports[6]}",
+    ]
+    return local, ports[0]
+
+
+@pytest.mark.skipif(not all(map(shutil.which, ("etcdctl", "curl"))), reason="install etcdctl, curl")
+def test_the_printed_commands_work(tmp_path: Path) -> None:
+    local, first = local_with_etcd(tmp_path)
+
+    def run(line: str) -> "subprocess.CompletedProcess[str]":
+        return subprocess.run(
+            ["sh", "-c", line], cwd=tmp_path, capture_output=True, text=True, timeout=PATIENCE_S
+        )
+
+    try:
+        local.start()
+        local.wait_for("  curl ")
+        etcdctl, curl = re.findall(r"^  ((?:etcdctl|curl) .*)$", local.said, re.MULTILINE)
+        assert run(etcdctl).stdout == "OK\n"
+        assert '"aGVsbG8="' in run(curl).stdout
+        assert '"aGVsbG8="' not in run(re.sub(r"--(cert|key) \S+", "", curl)).stdout
+        assert f"127.0.0.1:{first}, 127.0.0.1:{first + 4}, 127.0.0.1:{first + 5}:" in local.said
+    finally:
+        assert local.stop() == 0
+    assert "warning etcd" not in local.said
+
+
+def test_a_taken_port_is_only_a_warning(tmp_path: Path) -> None:
+    local, first = local_with_etcd(tmp_path)
+    with socket.create_server(("127.0.0.1", first + 4)):
+        try:
+            local.start()
+            assert local.ctl("put", "greeting", "hello").returncode == 0
+        finally:
+            assert local.stop() == 0
+    assert "warning: the cluster runs without etcd ports: cannot listen on" in local.said
+    assert "etcdctl" not in local.said
+
+
+def test_a_node_gives_up_a_port_that_was_taken_later(tmp_path: Path) -> None:
+    first, second = free_ports(2)
+    etcd = LocalEtcd(tmp_path / "certs", ("n1", "n2"), first, set())
+    with socket.create_server(("127.0.0.1", first)):
+        assert [etcd.give_up(name) for name in ("n1", "n2", "n1")] == [True, False, False]
+    assert (etcd.options("n1"), etcd.options("n2")["listen-etcd"]) == ({}, f"127.0.0.1:{second}")
