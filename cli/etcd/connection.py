@@ -10,13 +10,22 @@ from collections.abc import Callable
 from operator import attrgetter
 from typing import Any, cast
 
+from dkv.cli.etcd.errors import RESOURCE_EXHAUSTED, EtcdError
 from dkv.cli.etcd.log import warn_rarely
-from dkv.limits import ETCD_HELD_BYTES_MAX, KIB, MIB
+from dkv.limits import ETCD_HELD_BYTES_MAX, ETCD_REPLY_BYTES_MAX, KIB, MIB
 
 PIECE_BYTES = 32 * KIB  # read or written at once, so that connections take turns
 CALL_BYTES = 16 * KIB  # what a call counts beside its messages: its task, stream and headers
 _UNPARSED_BYTES_MAX = 8 * PIECE_BYTES
 _STALLED_BYTES = 3 * PIECE_BYTES  # in asyncio and OpenSSL, while a client does not read
+_held = attrgetter("held")
+
+
+def check_reply_size(size: int) -> None:
+    """Raise `EtcdError` for a reply that would cost its client the connection."""
+    if size > ETCD_REPLY_BYTES_MAX:
+        text = f"a reply may have {ETCD_REPLY_BYTES_MAX // MIB} MiB; ask for fewer keys at once"
+        raise EtcdError(RESOURCE_EXHAUSTED, f"etcdserver: dkv: {text}")
 
 
 class Connections:
@@ -54,11 +63,13 @@ class Connections:
         return connection
 
     def shed(self) -> None:
-        """Close the connections that hold most, until the others fit."""
+        """Close connections until the others fit: the one that holds most, or the oldest stranger
+        while strangers hold more than an eighth. So strangers cannot crowd out a large request."""
         while self.held > ETCD_HELD_BYTES_MAX:
-            max(self.all, key=attrgetter("held")).drop(
-                f"it held most of the {ETCD_HELD_BYTES_MAX // MIB} MiB for requests and replies"
-            )
+            strangers = [connection for connection in self.strangers if connection.held]
+            are_many = sum(map(_held, strangers)) > ETCD_HELD_BYTES_MAX // 8
+            leaving = strangers[0] if are_many else max(self.all, key=_held)
+            leaving.drop(f"requests and replies took more than {ETCD_HELD_BYTES_MAX // MIB} MiB")
 
 
 class Connection(asyncio.BufferedProtocol, asyncio.Transport):

@@ -2,8 +2,9 @@
 deadline, when the leader is lost, or when the port stops."""
 
 import asyncio
+import re
 import traceback
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import aclosing
 from typing import NamedTuple
 
@@ -12,6 +13,7 @@ from dkv.cli.etcd.connection import Connection
 from dkv.cli.etcd.errors import (
     DEADLINE_EXCEEDED,
     INTERNAL,
+    INVALID_ARGUMENT,
     PERMISSION_DENIED,
     UNAVAILABLE,
     EtcdError,
@@ -27,7 +29,12 @@ from dkv.client import RequestError
 from dkv.limits import REQUEST_TTL_MS_DEFAULT, REQUEST_TTL_MS_MAX
 
 _LOOK_EVERY_S = 0.5
+_SILENT_IF_CUT_OFF = ("Watch.Watch", "Election.Observe")
 _STOPPED = "etcdserver: server stopped"
+
+
+_TIMEOUT = re.compile(r"([0-9]{1,18})([HMSmun])")
+_UNITS_S = {"H": 3_600, "M": 60, "S": 1, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 
 
 class Caller(NamedTuple):
@@ -38,10 +45,30 @@ class Caller(NamedTuple):
     authority: str
     timeout: float | None
     needs_leader: bool
-    is_browser: bool
+
+
+def caller_of(connection: Connection, method: Method, headers: Mapping[str, str]) -> Caller:
+    """Read the headers of either protocol. Raises `EtcdError`."""
+    get = headers.get
+    # A browser adds Origin to every POST, also to the page's own host. So this holds even if a
+    # page's name has been made to point here (DNS rebinding), and Host may be anything.
+    if "origin" in headers or "sec-fetch-site" in headers:
+        raise EtcdError(PERMISSION_DENIED, "etcdserver: dkv: web pages may not use this port")
+    timeout = None
+    if (given := get("grpc-timeout")) is not None:
+        if not (parts := _TIMEOUT.fullmatch(given)):
+            raise EtcdError(INVALID_ARGUMENT, "etcdserver: dkv: grpc-timeout is malformed")
+        timeout = int(parts[1]) * _UNITS_S[parts[2]]
+    needs_leader = (get("hasleader") or get("grpc-metadata-hasleader")) == "true"
+    if method.name in _SILENT_IF_CUT_OFF:  # see `end_streams_without_leader`
+        needs_leader |= "grpc-go" not in get("user-agent", "")
+    token = get("token") or get("authorization") or get("grpc-metadata-token", "")
+    return Caller(connection, token, get(":authority") or get("host", ""), timeout, needs_leader)
 
 
 class Dispatcher:
+    """The calls of one port. `end_streams_without_leader` must run."""
+
     def __init__(self, node: NodeView) -> None:
         self.node, self._users = node, node.part(Users)
         self._is_tls = bool(node.settings.cert)
@@ -61,8 +88,6 @@ class Dispatcher:
         handler = HANDLERS.get(method.name)
         if handler is None:
             raise not_served(method.name)
-        if caller.is_browser:
-            raise EtcdError(PERMISSION_DENIED, "etcdserver: dkv: web pages may not use this port")
         if self._is_stopping:
             raise EtcdError(UNAVAILABLE, _STOPPED)
         if caller.needs_leader and not self.node.has_leader:
@@ -75,8 +100,9 @@ class Dispatcher:
             async with limit:
                 self._running[limit] = method, caller
                 client = caller.connection
-                async with self._users.admit(method.name, caller.token, client.certificate) as who:
-                    call = Call(self.node, who[1], who[0], caller.authority, self._is_tls, timeout)
+                admission = self._users.admit(method.name, caller.token, client.certificate)
+                async with admission as (user, kv):
+                    call = Call(self.node, kv, user, caller.authority, self._is_tls, timeout)
                     client.begin_call()
                     try:
                         if method.streams_replies:
@@ -104,14 +130,14 @@ class Dispatcher:
 
     async def end_streams_without_leader(self) -> None:
         """Run for ever. A watch ends even if its client did not ask for that, because at a node
-        that is cut off it would be silent, and nobody would notice."""
+        that is cut off it would be silent, and nobody would notice. Go's client is then told other
+        words than etcd's: after those it would give up, and after these it resumes the watch."""
         while True:
             await self.node.until_leaderless()
             for limit, (method, caller) in self._running.items():
                 if method.streams_replies and caller.needs_leader:
                     self._end(limit, no_leader())
-                elif method.name in ("Watch.Watch", "Election.Observe"):
-                    # After etcd's exact words, Go's client would give up, and not watch again.
+                elif method.name in _SILENT_IF_CUT_OFF:
                     self._end(limit, EtcdError(UNAVAILABLE, "etcdserver: no leader; watch again"))
             await asyncio.sleep(_LOOK_EVERY_S)
 

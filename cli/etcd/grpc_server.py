@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import cast
 
 from grpclib.config import Configuration
-from grpclib.metadata import decode_timeout, encode_grpc_message
+from grpclib.metadata import encode_grpc_message
 from grpclib.protocol import AbstractHandler, Buffer, H2Protocol, Stream
 from h2 import events
 from h2.config import H2Configuration
@@ -21,9 +21,15 @@ from h2.settings import SettingCodes
 from hpack import NeverIndexedHeaderTuple
 
 from dkv.cli.etcd.call import Message
-from dkv.cli.etcd.connection import CALL_BYTES, Connection
-from dkv.cli.etcd.dispatcher import Caller, Dispatcher
-from dkv.cli.etcd.errors import INVALID_ARGUMENT, RESOURCE_EXHAUSTED, UNIMPLEMENTED, EtcdError
+from dkv.cli.etcd.connection import CALL_BYTES, Connection, check_reply_size
+from dkv.cli.etcd.dispatcher import Dispatcher, caller_of
+from dkv.cli.etcd.errors import (
+    INVALID_ARGUMENT,
+    RESOURCE_EXHAUSTED,
+    UNIMPLEMENTED,
+    EtcdError,
+    too_many_requests,
+)
 from dkv.cli.etcd.methods import METHODS, Method
 from dkv.cli.etcd.protobuf_codec import decode, encode
 from dkv.cli.etcd.services import not_served
@@ -50,6 +56,7 @@ _FRAME_COSTS: dict[type, int] = {
     events.UnknownFrameReceived: 1,
     events.RemoteSettingsChanged: 100,
 }
+_IGNORED = events.UnknownFrameReceived, events.AlternativeServiceAvailable
 _ALLOWANCE_MAX = 4 * ETCD_STREAMS_MAX
 _ALLOWANCE_PER_S, _ALLOWANCE_PER_REPLY = 100, 4
 _SETTINGS_MAX = 32  # h2 keeps those that it does not know, too
@@ -135,24 +142,28 @@ class GrpcConnection(H2Protocol, AbstractHandler):
         async def send(reply: Message) -> None:
             nonlocal head
             body = encode(method.response, reply)
+            check_reply_size(len(body))
+            body = len(body).to_bytes(_PREFIX_BYTES) + body
             self._allowance += _ALLOWANCE_PER_REPLY * (1 + len(body) // CALL_BYTES)
-            self._client.hold(2 * len(body))  # the handler has the reply, too
+            self._client.hold(len(body))
             try:
                 if head:
                     await stream.send_headers(head)
                     head = []
-                await stream.send_data(len(body).to_bytes(_PREFIX_BYTES) + body)
+                await stream.send_data(body)
             except ProtocolError:
                 raise ConnectionResetError from None
             finally:
-                self._client.hold(-2 * len(body))
+                self._client.hold(-len(body))
 
         with suppress(ConnectionError, ProtocolError):  # the client has left
             try:
                 if headers.get("content-type") not in _CONTENT_TYPES:
                     head = [(":status", "415")]
                     raise EtcdError(UNIMPLEMENTED, "dkv: HTTP/2 is for gRPC; send JSON by HTTP/1.1")
-                method, caller = _method(headers), _caller(headers, self._client)
+                method = _method(headers)
+                caller = caller_of(self._client, method, headers)
+                headers.clear()  # hundreds of short ones take more than CALL_BYTES
                 requests = inbox.messages(method) if method.streams_requests else None
                 request = requests or await inbox.next_message(method)
                 if request is None:
@@ -166,30 +177,11 @@ class GrpcConnection(H2Protocol, AbstractHandler):
                 await stream.reset()
 
 
-_IGNORED = events.UnknownFrameReceived, events.AlternativeServiceAvailable
-
-
 def _method(headers: dict[str, str]) -> Method:
     path = headers.get(":path", "")
     if path not in _BY_PATH:
         raise not_served(path.rpartition(".")[2].replace("/", "."))
     return _BY_PATH[path]
-
-
-def _caller(headers: dict[str, str], client: Connection) -> Caller:
-    try:
-        timeout = headers.get("grpc-timeout")
-        timeout_s = None if timeout is None else float(decode_timeout(timeout))
-    except (ValueError, OverflowError):
-        raise EtcdError(INVALID_ARGUMENT, "etcdserver: dkv: grpc-timeout is malformed") from None
-    return Caller(
-        client,
-        token=headers.get("token") or headers.get("authorization", ""),
-        authority=headers.get(":authority", ""),
-        timeout=timeout_s,
-        needs_leader=headers.get("hasleader") == "true",
-        is_browser="origin" in headers or "sec-fetch-site" in headers,
-    )
 
 
 class _Inbox:
@@ -234,7 +226,7 @@ class _Inbox:
         while True:
             unread = self._unread
             if self._is_overrun:
-                raise EtcdError(RESOURCE_EXHAUSTED, "etcdserver: too many requests")
+                raise too_many_requests()
             if len(unread) >= _PREFIX_BYTES:
                 size = int.from_bytes(unread[1:_PREFIX_BYTES])
                 if unread[0]:

@@ -55,7 +55,7 @@ def _written(kind: str, value: Any) -> Any:
     return ENUMS[kind][value] if kind in ENUMS else value
 
 
-def from_json(kind: str, body: bytes) -> list[Message]:
+def from_json(kind: str, body: bytes | bytearray) -> list[Message]:
     """Return the messages that follow each other in `body`, with the fields that are set.
     Unknown fields are ignored. Raises `EtcdError`."""
     if sum(map(body.count, (b",", b"{", b"["))) > ETCD_REQUEST_PARTS_MAX:
@@ -107,8 +107,9 @@ def _value(field: Field, given: Any, depth: int) -> Any:
         return _message(kind, given, depth + 1)
     if kind == "bytes":
         try:
-            return b64decode(given + "=" * (-len(given) % 4), b"-_", validate=True)
-        except (TypeError, ValueError):
+            text = given.replace("\n", "").replace("\r", "")
+            return b64decode(text + "=" * (-len(text) % 4), b"-_", validate=True)
+        except (AttributeError, ValueError):
             raise ValueError(f"{field.name} must be text in base64") from None
     if kind == "string" and isinstance(given, str):
         return given.encode().decode()  # refuses half of a surrogate pair

@@ -11,8 +11,8 @@ from aiohttp import HttpVersion11, web
 from aiohttp.http import HttpProcessingError
 
 from dkv.cli.etcd.call import Message
-from dkv.cli.etcd.connection import CALL_BYTES, PIECE_BYTES, Connection
-from dkv.cli.etcd.dispatcher import Caller, Dispatcher
+from dkv.cli.etcd.connection import CALL_BYTES, PIECE_BYTES, Connection, check_reply_size
+from dkv.cli.etcd.dispatcher import Caller, Dispatcher, caller_of
 from dkv.cli.etcd.errors import INVALID_ARGUMENT, RESOURCE_EXHAUSTED, EtcdError
 from dkv.cli.etcd.json_codec import from_json, to_json
 from dkv.cli.etcd.maintenance import VERSION
@@ -57,6 +57,14 @@ class JsonGateway:
         client = cast(Connection | None, request.transport)
         if client is None:
             raise ConnectionResetError
+        header_bytes = len(request.raw_path) + 64
+        header_bytes += sum(len(name) + len(value) + 4 for name, value in request.raw_headers)
+        client.parsed(header_bytes)
+        if header_bytes > ETCD_HEADER_BYTES_MAX:
+            refusal = web.Response(status=431, text="Request Header Fields Too Large\n")
+            refusal.force_close()
+            client.hold(2 * header_bytes)  # until the connection has ended
+            return refusal
         body = bytearray()
         client.hold(CALL_BYTES)
         try:
@@ -66,7 +74,7 @@ class JsonGateway:
                 return self._page(request)
             if request.method != "POST":
                 return web.Response(status=405, text="Method Not Allowed\n")
-            return await self._call(method, request, client, bytes(body))
+            return await self._call(method, request, client, body)
         except EtcdError as error:
             told = {"error": error.message, "message": error.message, "code": error.code}
             return _response(told, _STATUS_BY_CODE.get(error.code, 500))
@@ -93,29 +101,27 @@ class JsonGateway:
         )
 
     async def _call(
-        self, method: Method, request: web.BaseRequest, client: Connection, body: bytes
+        self, method: Method, request: web.BaseRequest, client: Connection, body: bytearray
     ) -> web.StreamResponse:
-        headers = request.headers
-        caller = Caller(
-            client,
-            token=headers.get("Authorization") or headers.get("Grpc-Metadata-Token", ""),
-            authority=headers.get("Host", ""),
-            timeout=None,
-            needs_leader=headers.get("Grpc-Metadata-Hasleader") == "true",
-            # A browser adds Origin to every POST, also to the page's own host. So this holds if a
-            # page's name has been made to point here (DNS rebinding), and Host may be anything.
-            is_browser="Origin" in headers or "Sec-Fetch-Site" in headers,
-        )
+        caller = caller_of(client, method, request.headers)
         messages = from_json(method.request, body)
         asked = _each(messages) if method.streams_requests else messages[0] if messages else {}
         if method.streams_replies:
             return await self._stream(method, caller, asked, request)
-        response = web.Response(headers=_JSON)
+        # A `Response` would keep its body for as long as the connection waits for its next request.
+        response = web.StreamResponse(headers=_JSON)
 
         async def send(reply: Message) -> None:
-            response.body = _dumps(to_json(method.response, reply)).encode()
+            text = _encoded(to_json(method.response, reply))
+            response.content_length = len(text)
+            await response.prepare(request)
+            await response.write(text)
 
-        await self._dispatcher.serve(method, caller, asked, send)
+        try:
+            await self._dispatcher.serve(method, caller, asked, send)
+        except EtcdError:
+            if not response.prepared:  # else the client is only slow to read the whole reply
+                raise
         return response
 
     async def _stream(
@@ -129,9 +135,10 @@ class JsonGateway:
         response = web.StreamResponse(headers=_JSON)
 
         async def write(document: dict[str, Any]) -> None:
+            line = _encoded(document) + b"\n"
             if not response.prepared:
                 await response.prepare(request)
-            await response.write(_dumps(document).encode() + b"\n")
+            await response.write(line)
 
         async def send(reply: Message) -> None:
             await write({"result": to_json(method.response, reply)})
@@ -152,9 +159,10 @@ class JsonGateway:
 async def _read(request: web.BaseRequest, client: Connection, body: bytearray) -> None:
     """Add the request's body to `body`, and hold it. Raises `EtcdError`. A body that is too large
     is read to its end, because clients read no answer before they have sent all."""
-    header_bytes = sum(len(name) + len(value) + 4 for name, value in request.raw_headers)
-    client.parsed(header_bytes + len(request.raw_path) + 64)
-    if request.version == HttpVersion11 and request.headers.get("Expect") == "100-continue":
+    if (
+        request.version == HttpVersion11
+        and request.headers.get("Expect", "").lower() == "100-continue"
+    ):
         client.write(b"HTTP/1.1 100 Continue\r\n\r\n")
     size, weight = 0, 1 if request.content_length else 6  # a chunk of one byte takes six
     try:
@@ -166,8 +174,6 @@ async def _read(request: web.BaseRequest, client: Connection, body: bytearray) -
                 client.hold(len(piece))
     except (HttpProcessingError, web.RequestPayloadError):
         raise EtcdError(INVALID_ARGUMENT, "etcdserver: dkv: the body is malformed") from None
-    if header_bytes > ETCD_HEADER_BYTES_MAX:
-        raise EtcdError(INVALID_ARGUMENT, "etcdserver: dkv: the headers are too long")
     if size > _BODY_BYTES_MAX:
         text = f"grpc: received message larger than max ({size} vs. {_BODY_BYTES_MAX})"
         raise EtcdError(RESOURCE_EXHAUSTED, text)
@@ -178,5 +184,11 @@ async def _each(messages: list[Message]) -> AsyncIterator[Message]:
         yield message
 
 
+def _encoded(document: dict[str, Any]) -> bytes:
+    text = _dumps(document)
+    check_reply_size(len(text))
+    return text.encode()
+
+
 def _response(document: dict[str, Any], status: int = 200) -> web.Response:
-    return web.Response(status=status, body=_dumps(document).encode(), headers=_JSON)
+    return web.Response(status=status, body=_encoded(document), headers=_JSON)

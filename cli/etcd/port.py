@@ -19,7 +19,7 @@ _HANDSHAKE_S = 10.0
 _KEEPALIVE = {"TCP_KEEPIDLE": 30, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 3}
 
 # asyncio would fill 256 KiB for each TLS connection, before its first byte.
-asyncio.sslproto.SSLProtocol.max_size = PIECE_BYTES // 2  # type: ignore[misc]
+asyncio.sslproto.SSLProtocol.max_size = PIECE_BYTES // 2
 
 
 class Port:
