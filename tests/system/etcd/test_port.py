@@ -1,17 +1,226 @@
 """gRPC and JSON on one port, as real clients see it."""
 
+import json
+import shutil
+import subprocess
 from base64 import b64encode
+from contextlib import ExitStack
+from pathlib import Path
 
+import grpc
 import pytest
 
+from dkv.cli.certs.command import complete_certificates
+from dkv.cli.etcd.errors import EtcdError
+from dkv.cli.etcd.methods import METHODS
+from dkv.cli.etcd.services import HANDLERS
+from tests.system.etcd import raw
 from tests.system.etcd.clients import Grpc, Json
+from tests.system.etcd.cluster import EtcdCluster
+
+LARGE = bytes(1_000_000)
+needs_curl = pytest.mark.skipif(not shutil.which("curl"), reason="install curl")
+
+
+def b64(key: bytes) -> str:
+    return b64encode(key).decode()
+
+
+def curl(*arguments: str | Path, body: str = "") -> str:
+    command = ["curl", "-sS", "--noproxy", "*", "-m", "20", "--data-binary", "@-", *arguments]
+    return subprocess.run(command, input=body, capture_output=True, text=True, check=True).stdout
 
 
 @pytest.mark.main_path
 def test_grpc_and_json_share_the_port(etcd: Grpc, gateway: Json, prefix: bytes) -> None:
     revision = etcd("KV.Put", key=prefix, value=b"\xff")["header"]["revision"]
-    key = b64encode(prefix).decode()
-    status, reply = gateway("/v3/kv/range", {"key": key})
-    assert (status, reply["count"]) == (200, "1")
     revisions = {"create_revision": str(revision), "mod_revision": str(revision)}
-    assert reply["kvs"] == [{"key": key, **revisions, "version": "1", "value": "/w=="}]
+    for version in ("v3", "v3beta"):
+        status, reply = gateway(f"/{version}/kv/range", {"key": b64(prefix)})
+        assert (status, reply["count"]) == (200, "1")
+        assert reply["kvs"] == [{"key": b64(prefix), **revisions, "version": "1", "value": "/w=="}]
+
+
+def test_the_pages_and_errors_of_the_gateway_come_on_one_connection(gateway: Json) -> None:
+    version = {"etcdserver": "3.5.21", "etcdcluster": "3.5.0"}
+    assert gateway("/version", {}, "GET") == (200, version)  # Patroni sends this body
+    first = gateway.connection.sock
+    assert gateway("/health", method="GET") == (200, {"health": "true"})
+    assert gateway("/v3/kv/range", method="GET")[0] == 405
+    assert gateway("/v2/keys/a", method="GET")[0] == 404
+    text = "etcdserver: key is not provided"
+    assert gateway("/v3/kv/range") == (400, {"error": text, "message": text, "code": 3})
+    assert gateway("/v3/kv/lease/revoke", {"ID": 77})[0] == 404
+    status, reply = gateway("/v3/kv/put", {"key": "not base64!"})
+    assert (status, reply["code"]) == (400, 3)
+    assert gateway.connection.sock is first
+
+
+def test_each_message_of_a_stream_is_one_chunk(one: EtcdCluster, etcd: Grpc, prefix: bytes) -> None:
+    body = json.dumps({"create_request": {"key": b64(prefix)}}).encode()
+    head = b"POST /v3/watch HTTP/1.1\r\nHost: h\r\nContent-Length: %d\r\n\r\n" % len(body)
+    with raw.connect(one.address(), head + body) as watching, watching.makefile("rb") as file:
+        assert b"Transfer-Encoding: chunked\r\n" in list(iter(file.readline, b"\r\n"))
+
+        def chunk() -> dict:
+            text = file.read(int(file.readline(), 16) + 2)
+            assert text.endswith(b"}\n\r\n")
+            return json.loads(text)["result"]
+
+        assert chunk()["created"] is True
+        for value in (b"short", LARGE):
+            etcd("KV.Put", key=prefix, value=value)
+            assert chunk()["events"][0]["kv"]["value"] == b64(value)
+
+
+def test_a_keepalive_answers_the_ids_of_its_body_and_ends(etcd: Grpc, gateway: Json) -> None:
+    lease = etcd("Lease.LeaseGrant", TTL=60)["ID"]
+    lines = gateway.open("/v3/lease/keepalive", b'{"ID": "%d"}\n{"ID": 5}' % lease)
+    results = [json.loads(line)["result"] for line in lines]
+    assert [(x["ID"], x.get("TTL")) for x in results] == [(str(lease), "60"), ("5", None)]
+
+
+@pytest.mark.parametrize("how", ["socket closed", "call cancelled", "deadline"])
+def test_a_call_ends_with_its_client(one: EtcdCluster, etcd: Grpc, prefix: bytes, how: str) -> None:
+    """A call that waits for a lock has a key, so its end can be seen."""
+    holder, waiter = (etcd("Lease.LeaseGrant", TTL=600)["ID"] for _ in range(2))
+    etcd("Lock.Lock", name=prefix, lease=holder)
+    key = prefix + b"/%x" % waiter
+    with etcd.stream("Watch.Watch", create_request={"key": key}) as events, ExitStack() as client:
+        next(events)
+        request = {"name": prefix, "lease": waiter}
+        if how == "socket closed":
+            body = json.dumps({"name": b64(prefix), "lease": waiter})
+            client.enter_context(one.json()).connection.request("POST", "/v3/lock/lock", body)
+        elif how == "call cancelled":
+            client.enter_context(etcd.stream("Lock.Lock", **request))
+        else:  # this client does not cancel its call by itself
+            block = raw.header_block("Lock.Lock", **{"grpc-timeout": "1500m"})
+            frames = raw.PREFACE + raw.call(1, block, raw.prefixed("Lock.Lock", request))
+            waiting = client.enter_context(raw.connect(one.address(), frames))
+            assert next(raw.endings_of(waiting))["grpc-status"] == "4"
+        assert "type" not in next(events)["events"][0]
+        client.close()
+        assert next(events)["events"][0]["type"] == 1
+
+
+@pytest.mark.parametrize("name", sorted(set(METHODS) - set(HANDLERS)))
+def test_what_is_not_served_names_dkvs_command(etcd: Grpc, gateway: Json, name: str) -> None:
+    with pytest.raises(EtcdError, match=f"not supported by dkv: {name}; .*`dkv") as refused:
+        etcd(name)
+    assert (refused.value.code, "--help" in refused.value.message) == (12, False)
+    status, reply = gateway(METHODS[name].json_paths[0])
+    error = reply["error"] if METHODS[name].streams_replies else reply
+    assert (status, error["code"], error["message"]) == (501, 12, refused.value.message)
+
+
+def test_an_unknown_method_is_refused_in_words(etcd: Grpc) -> None:
+    with pytest.raises(grpc.RpcError, match=r"KV\.RangeStream; use Range") as refused:
+        etcd.channel.unary_unary("/etcdserverpb.KV/RangeStream")(b"")
+    assert refused.value.code() == grpc.StatusCode.UNIMPLEMENTED
+
+
+@pytest.mark.parametrize(
+    "headers",
+    [
+        {"Origin": "https://evil.example", "Content-Type": "text/plain"},
+        {"Origin": "null"},
+        {"Origin": "http://evil.example:2379", "Host": "evil.example:2379"},  # DNS rebinding
+        {"Sec-Fetch-Site": "same-origin"},
+    ],
+)
+def test_a_web_page_cannot_write(
+    one: EtcdCluster, etcd: Grpc, prefix: bytes, headers: dict[str, str]
+) -> None:
+    with one.json(**headers) as page:
+        assert page("/v3/kv/put", {"key": b64(prefix)})[0] == 403
+    assert "kvs" not in etcd("KV.Range", key=prefix)
+    with one.json(Host="any.name", **{"Sec-Fetch-Mode": "cors"}) as program:  # as Node.js does
+        assert program("/v3/kv/put", {"key": b64(prefix)})[0] == 200
+
+
+@needs_curl
+@pytest.mark.parametrize(
+    "options",
+    [
+        ["--http1.0"],
+        ["--http2"],  # asks for an upgrade, as Java's client does
+        ["-H", "Transfer-Encoding: chunked"],
+        ["-H", "Expect: 100-continue", "--expect100-timeout", "60"],
+    ],
+)
+def test_curl_puts_a_large_value(
+    one: EtcdCluster, etcd: Grpc, prefix: bytes, options: list[str]
+) -> None:
+    body = json.dumps({"key": b64(prefix), "value": b64(LARGE)})
+    assert "revision" in curl(*options, f"http://{one.address()}/v3/kv/put", body=body)
+    assert etcd("KV.Range", key=prefix)["kvs"][0]["value"] == LARGE
+
+
+@needs_curl
+def test_with_tls_curl_gets_http_1_and_grpc_gets_http_2(tmp_path: Path) -> None:
+    certs = tmp_path / "certs"
+    options = [f"--etcd-cert={certs}/n1.etcd.crt", f"--etcd-key={certs}/n1.etcd.key"]
+    complete_certificates(certs, ["n1"], etcd=True)
+    with EtcdCluster(tmp_path / "cluster", 1, options=options) as cluster:
+        cluster.start()
+        with cluster.grpc(ca=certs / "etcd-ca.crt") as etcd:
+            grpc.channel_ready_future(etcd.channel).result(cluster.patience_s)
+            cluster.wait_serving()
+            etcd("KV.Put", key=b"k", value=LARGE)
+            assert etcd("KV.Range", key=b"k")["kvs"][0]["value"] == LARGE
+        url = f"https://{cluster.address()}/v3/kv/range"
+        reply = curl("--cacert", certs / "etcd-ca.crt", url, body='{"key": "aw=="}')
+        assert json.loads(reply)["kvs"][0]["value"] == b64(LARGE)
+
+
+def test_pings_and_unknown_frames_are_borne_without_any_call(one: EtcdCluster) -> None:
+    frames = raw.PREFACE + raw.frame(0xEE) + 100 * raw.frame(raw.PING, payload=b"12345678")
+    with raw.connect(one.address(), frames) as pinging:
+        answers = (x for x in raw.frames_of(pinging) if x[0] == raw.PING)
+        assert [next(answers) for _ in range(100)] == 100 * [(raw.PING, raw.ACK, 0, b"12345678")]
+
+
+def test_without_a_leader_streams_end(tmp_path: Path) -> None:
+    with EtcdCluster(tmp_path, 3) as cluster, ExitStack() as stack:
+        cluster.serve()
+        required = stack.enter_context(cluster.grpc(hasleader="true"))
+        plain = stack.enter_context(cluster.grpc())
+        streams = [x.stream("Watch.Watch", create_request={"key": b"k"}) for x in (required, plain)]
+        streams.append(required.stream("Lease.LeaseKeepAlive", ID=1))
+        lines = stack.enter_context(cluster.json()).open("/v3/watch", {"create_request": {}})
+        block = raw.header_block("Watch.Watch", **{"user-agent": "grpc-go/1.60"})
+        go = stack.enter_context(raw.connect(cluster.address(), raw.PREFACE))
+        go.sendall(raw.call(1, block, b""))
+        for stream in (*streams, lines):
+            next(stream)
+        cluster.kill("n2")
+        cluster.kill("n3")
+        for stream in streams:
+            with pytest.raises(EtcdError, match=r"^etcdserver: no leader$"):
+                next(stream)
+        error = {"grpc_code": 14, "code": 14, "message": "etcdserver: no leader", "http_code": 503}
+        error["http_status"] = "Service Unavailable"
+        assert [json.loads(line) for line in lines] == [{"error": error}]
+        assert next(raw.endings_of(go))["grpc-message"] == "etcdserver: no leader; watch again"
+        status, reply = stack.enter_context(cluster.json())("/health", method="GET")
+        assert (status, reply["health"]) == (503, "false")
+        plain("KV.Range", key=b"k", serializable=True)
+        with pytest.raises(EtcdError, match="no leader"):
+            required("KV.Range", key=b"k", serializable=True)
+
+
+def test_when_the_node_stops_every_call_is_told(own: EtcdCluster) -> None:
+    with own.grpc() as etcd:
+        holder, waiter = (etcd("Lease.LeaseGrant", TTL=600)["ID"] for _ in range(2))
+        etcd("Lock.Lock", name=b"l", lease=holder)
+        events = etcd.stream("Watch.Watch", create_request={"key": b"l/%x" % waiter})
+        next(events)
+        waiting = etcd.stream("Lock.Lock", name=b"l", lease=waiter)
+        next(events)
+        assert own.stop() == {"n1": 0}
+        with pytest.raises(EtcdError, match="etcdserver: server stopped"):
+            next(events)
+        with pytest.raises(EtcdError, match="etcdserver: request timed out"):
+            next(waiting)
+    assert "warning etcd" not in own.lines("n1").partition("serves etcd")[2]
