@@ -1,9 +1,10 @@
 """Reads whole revisions from the node's history, and makes etcd's events of their changes."""
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 
 from dkv.cli.etcd.call import Message
+from dkv.cli.etcd.ranges import pair_of
 from dkv.client import Answer
 from dkv.limits import SUB_MAX
 from dkv.wire.cursor import Cursor, read_cursor
@@ -86,26 +87,15 @@ async def read_changes(
     return Batch(changes, Position(after.cluster, through, access))
 
 
-def _change(event: Sequence[Any]) -> Change:
+def _change(event: tuple[Any, ...]) -> Change:
     key, value, revision, previous = event[0], event[1], event[2], event[9]
     size = OBJECT_BYTES + len(key) + len(value or b"")
     if value is None:
         plain = Event({"type": _DELETE, "kv": {"key": key, "mod_revision": revision}}, size)
     else:
-        plain = Event({"kv": _pair(event)}, size)
+        plain = Event({"kv": pair_of(event)}, size)
     full = plain
     if previous:
         size += OBJECT_BYTES + len(key) + len(previous[1])
-        full = Event({**plain.message, "prev_kv": _pair(previous)}, size)
+        full = Event({**plain.message, "prev_kv": pair_of(previous)}, size)
     return Change(key, revision, value is None, (plain, full))
-
-
-def _pair(version: Sequence[Any]) -> Message:
-    return {
-        "key": version[0],
-        "value": version[1],
-        "mod_revision": version[2],
-        "create_revision": version[3],
-        "version": version[4],
-        "lease": version[7],
-    }

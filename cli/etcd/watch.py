@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Coroutine
 from itertools import groupby
 from typing import Any
 
+from dkv.cli.etcd.approval import approve_together
 from dkv.cli.etcd.call import Call, Message
 from dkv.cli.etcd.changes import (
     OBJECT_BYTES,
@@ -32,6 +33,7 @@ _NO_WATCH = -1  # the id in a message that is of no watch, or of all
 _NO_PUT, _NO_DELETE = 0, 1  # of etcd's `FilterType`
 _REVISION_MAX = INT_MAX // SUB_MAX - 1
 _SEPARATE_MAX = 16  # if more revisions come at once, they share a message
+_APPROVED_ALONE_MAX = 4  # if more watches need the node's approval again, they ask together
 _RETRY_S = 0.1  # while other streams take all the room
 
 # etcd's reasons, which its clients know by their text
@@ -129,6 +131,7 @@ class _Stream:
         self._bytes = self._sending_bytes = 0  # the first includes the second
         self._progress_owed = 0  # requests that have no answer yet
         self._newest = 0  # progress is not told below this revision, or clients would go back
+        self._access = self.feed.position.access  # for which `_approve_again` has run
         self._error: Exception | None = None
         self._has_work, self._has_sent = asyncio.Event(), asyncio.Event()
 
@@ -155,7 +158,8 @@ class _Stream:
         while self._error is None:
             self._has_work.clear()
             if self._behind and self.has_room():
-                await self.run(self._catch_up(next(iter(self._behind.values()))))
+                is_new = self.call.user and self._access != self.feed.position.access
+                await self.run(self._approve_again() if is_new else self._catch_up())
             if self._progress_owed and not self._behind:
                 self._answer_progress()
             if self._queue:
@@ -276,8 +280,22 @@ class _Stream:
         self._behind[watch.id] = watch
         self._has_work.set()
 
-    async def _catch_up(self, watch: _Watch) -> None:
-        """Let a watch join the feed, or else read its next events. The node checks each read."""
+    async def _approve_again(self) -> None:
+        """After a change of rights, spare most watches a read of their own. The others go first, so
+        that a refused one hears it soon."""
+        self._access = self.feed.position.access
+        current = UNKNOWN_ACCESS, self._access
+        old = [each for each in self._behind.values() if each.position.access not in current]
+        if len(old) > _APPROVED_ALONE_MAX:
+            approved = await approve_together(self.call, [each.keys for each in old])
+            for each in old:
+                if each.keys in approved and self._behind.get(each.id) is each:
+                    each.position = each.position._replace(access=approved[each.keys])
+                    self._behind.move_to_end(each.id)
+
+    async def _catch_up(self) -> None:
+        """Let the next watch join the feed, or else read its events. The node checks each read."""
+        watch = next(iter(self._behind.values()))
         self._behind.move_to_end(watch.id)
         if self.feed.join(watch):
             del self._behind[watch.id]

@@ -7,7 +7,7 @@ import pytest
 from dkv.cli.etcd.errors import UNAVAILABLE, EtcdError
 from dkv.client import Do
 from dkv.testing import MemoryCluster
-from tests.unit.cli.etcd.watching import Port, told, until, with_port
+from tests.unit.cli.etcd.watching import PATIENCE_S, Port, told, until, with_port
 
 DENIED = "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
 ALL = {"range_end": b"\0"}
@@ -207,6 +207,27 @@ async def test_a_lost_grant_cancels_an_idle_watch_and_spares_the_others(port: Po
 
 
 @with_port
+async def test_many_watches_are_approved_again_with_few_reads(port: Port) -> None:
+    stream = port.stream("app", read=["a/", "a0", "b/"])
+    for number in range(100):
+        await stream.create(b"a/%d" % number)
+    await stream.create(b"a/", range_end=b"a1")  # it needs two grants
+    await stream.create(b"b/k")
+    before = await port.messages()
+    for prefix, number in ((b"b/", 101), (b"a0", 100)):
+        await port.kv.ask("access_remove", name="app", prefix=prefix)
+        assert await stream.read() == {
+            "header": 0,
+            "watch_id": number,
+            "canceled": True,
+            "cancel_reason": DENIED,
+        }
+    await port.kv.put("a/7", "v")
+    assert told(await stream.until_progress()) == [(b"a/7", 2)]
+    assert await port.messages() - before < 40
+
+
+@with_port
 async def test_no_event_leaves_that_comes_together_with_a_revocation(port: Port) -> None:
     stream = port.stream("app")
     await stream.create(b"k")
@@ -216,6 +237,21 @@ async def test_no_event_leaves_that_comes_together_with_a_revocation(port: Port)
     await port.kv.put("k", "secret")
     port.cluster.reconnect(port.node.kv)
     assert (await stream.read())["cancel_reason"] == DENIED
+
+
+@with_port
+async def test_a_poll_that_names_a_version_of_the_rights_hears_of_another(port: Port) -> None:
+    kv = port.node.kv
+    known = (await kv.access()).version
+    assert len(await kv.ask("watch")) == 4
+    assert (await kv.ask("watch", access=1))[4] == known
+    poll = asyncio.create_task(kv.ask("watch", revision=2, wait_ms=60_000, access=known))
+    while not await port.polls():
+        pass
+    await port.kv.ask("access_grant", name="app", prefix=b"a/")
+    async with asyncio.timeout(PATIENCE_S):
+        late = await kv.ask("watch", revision=2, wait_ms=60_000, access=known)
+        assert (await poll)[4] == late[4] == (await kv.access()).version != known
 
 
 # -- limits --------------------------------------------------------------------------------------
