@@ -27,7 +27,8 @@ class WatchPoll:
     def __init__(self, state: State, fields: dict[str, Any]) -> None:
         self.range: tuple[bytes, bytes] = fields["start"], fields["end"]
         self._limit, self._only = fields["limit"], fields["only"]
-        self._previous, self._access = fields["previous"], fields["access"]
+        self._previous = fields["previous"]
+        self._access: int = fields["access"]
         check_range(*self.range)
         if self._only not in _ONLY:
             raise Malformed(Code.BAD_REQUEST, "`only` must be puts or deletes")

@@ -213,7 +213,7 @@ async def test_many_watches_are_approved_again_with_few_reads(port: Port) -> Non
         await stream.create(b"a/%d" % number)
     await stream.create(b"a/", range_end=b"a1")  # it needs two grants
     await stream.create(b"b/k")
-    before = await port.messages()
+    before = stream.call.asked
     for prefix, number in ((b"b/", 101), (b"a0", 100)):
         await port.kv.ask("access_remove", name="app", prefix=prefix)
         assert await stream.read() == {
@@ -224,7 +224,7 @@ async def test_many_watches_are_approved_again_with_few_reads(port: Port) -> Non
         }
     await port.kv.put("a/7", "v")
     assert told(await stream.until_progress()) == [(b"a/7", 2)]
-    assert await port.messages() - before < 40
+    assert stream.call.asked - before < 20
 
 
 @with_port

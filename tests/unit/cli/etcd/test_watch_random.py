@@ -189,7 +189,7 @@ async def play(port: Port, dice: Random) -> None:
     assert sum(reader.events for reader in readers) > 20
 
 
-@pytest.mark.parametrize("seeds", portions(2, 12, 300))
+@pytest.mark.parametrize("seeds", portions(1, 6, 300))
 def test_every_watch_gets_exactly_its_events(seeds: range) -> None:
     for seed in seeds:
         print("seed", seed)

@@ -11,16 +11,25 @@ from dkv.cli.etcd.feed import Feed
 from dkv.cli.etcd.node_view import NodeView
 from dkv.cli.etcd.settings import PortSettings
 from dkv.cli.etcd.watch import watch
+from dkv.client import Answer
 from dkv.ids import Address
 from dkv.testing import MemoryCluster
 
 PATIENCE_S = 20  # only a test that fails waits so long
 
 
+class CountingCall(Call):
+    asked = 0
+
+    async def ask(self, op: str, **arguments: Any) -> Answer:
+        self.asked += 1
+        return await super().ask(op, **arguments)
+
+
 class Stream:
     """The client's end. The service sends only while the test reads."""
 
-    def __init__(self, call: Call) -> None:
+    def __init__(self, call: CountingCall) -> None:
         self.call = call
         self._requests: asyncio.Queue[Message | None] = asyncio.Queue()
         self._messages = cast(AsyncGenerator[Message], watch(call, self._sent()))
@@ -89,7 +98,7 @@ class Port:
         if user:
             kv = self.cluster.async_client(name=user, **grants)
             self._stack.push_async_callback(kv.close)
-        stream = Stream(Call(self.node, kv, user))
+        stream = Stream(CountingCall(self.node, kv, user))
         self._stack.push_async_callback(stream.close)
         return stream
 
