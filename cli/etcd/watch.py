@@ -23,7 +23,7 @@ from dkv.cli.etcd.changes import (
     read_changes,
     read_present,
 )
-from dkv.cli.etcd.errors import UNAVAILABLE, EtcdError, etcd_error, no_leader
+from dkv.cli.etcd.errors import UNAVAILABLE, EtcdError, etcd_error
 from dkv.cli.etcd.feed import Feed, weight_of
 from dkv.cli.etcd.range_tree import KeyRange
 from dkv.client import Compacted, Denied, Invalid, RequestError
@@ -34,7 +34,7 @@ _NO_PUT, _NO_DELETE = 0, 1  # of etcd's `FilterType`
 _REVISION_MAX = INT_MAX // SUB_MAX - 1
 _SEPARATE_MAX = 16  # if more revisions come at once, they share a message
 _APPROVED_ALONE_MAX = 4  # if more watches need the node's approval again, they ask together
-_RETRY_S = 0.1  # while other streams take all the room
+_RETRY_S = 0.1  # while other streams take all the room, and after a failure
 
 # etcd's reasons, which its clients know by their text
 _DENIED = "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
@@ -45,14 +45,12 @@ _TOO_MANY = "etcdserver: dkv: too many watches of this stream, user or node: can
 
 
 async def watch(call: Call, requests: AsyncIterator[Message]) -> AsyncIterator[Message]:
-    """Serve a stream until its client goes away. It ends with `Unavailable` if the node has no
-    leader or does not answer, so that the client continues at another node."""
-    if not call.node.has_leader:
-        raise no_leader()
+    """Serve a stream until its client goes away. It ends with `Unavailable` if the node does
+    not answer, so that the client watches again. Without a leader, the dispatcher ends it."""
     stream = _Stream(call)
     tasks = [
         asyncio.create_task(stream.run(work))
-        for work in (stream.serve(requests), stream.tell_progress(), _need_leader(call))
+        for work in (stream.serve(requests), stream.tell_progress())
     ]
     try:
         while True:
@@ -63,11 +61,6 @@ async def watch(call: Call, requests: AsyncIterator[Message]) -> AsyncIterator[M
         for task in tasks:
             task.cancel()
         stream.close()
-
-
-async def _need_leader(call: Call) -> None:
-    await call.node.until_leaderless()
-    raise no_leader()
 
 
 class _Watch:
@@ -168,6 +161,7 @@ class _Stream:
                 await self._has_work.wait()
             else:
                 await asyncio.sleep(0 if self.has_room() else _RETRY_S)
+        await asyncio.sleep(_RETRY_S)  # some clients watch again without a pause
         raise self._error
 
     def next_message(self) -> Message:
@@ -189,9 +183,12 @@ class _Stream:
             self.fail(error)
 
     def fail(self, error: Exception) -> None:
-        """End the stream after the queued messages. Clients resume only after `Unavailable`."""
+        """End the stream after the queued messages. Go's client watches again only after
+        `Unavailable`, and not if the message is exactly etcd's "no leader"."""
         if isinstance(error, RequestError):
             error = EtcdError(UNAVAILABLE, etcd_error(error).message)
+        if isinstance(error, EtcdError) and error.code == UNAVAILABLE:
+            error = EtcdError(UNAVAILABLE, f"{error.message}; watch again")
         self._error = self._error or error
         self._remove_all()
         self._has_work.set()

@@ -47,7 +47,7 @@ def test_the_json_gateway_tells_each_message_in_a_line(
 def test_a_stream_hears_of_other_nodes_writes_and_ends_without_a_leader(tmp_path: Path) -> None:
     with (
         EtcdCluster(tmp_path, 2) as cluster,
-        cluster.serve().grpc("n1") as here,
+        cluster.serve().grpc("n1", hasleader="true") as here,
         cluster.grpc("n2") as there,
         here.stream("Watch.Watch", create_request={"key": b"k"}) as stream,
     ):

@@ -159,8 +159,8 @@ async def test_a_watch_begins_at_the_compacted_revision_but_not_before(port: Por
         await port.kv.put("k", value)
     port.cluster.compact()
     await port.kv.put("k", "d")
-    for previous in (False, True):
-        number = (await stream.create(b"k", start_revision=3, prev_kv=previous))["watch_id"]
+    for key, previous in ((b"k", False), (b"k", True), (b"unchanged", False)):
+        number = (await stream.create(key, start_revision=3, prev_kv=previous))["watch_id"]
         cancelled = {"header": 0, "watch_id": number, "canceled": True, "compact_revision": 4}
         assert await stream.read() == cancelled
     await stream.create(b"k", start_revision=4, prev_kv=True)
@@ -341,14 +341,10 @@ async def test_watches_are_limited_by_stream_by_user_and_in_all(port: Port) -> N
 
 # -- the end of a stream -------------------------------------------------------------------------
 @with_port
-async def test_streams_end_and_are_refused_without_a_leader(port: Port) -> None:
-    stream = port.stream()
-    await stream.create(b"k")
+async def test_no_watch_begins_without_a_leader(port: Port) -> None:
     port.node.has_leader = False
-    port.node._leaderless.set()
-    for each in (stream, port.stream()):
-        with pytest.raises(EtcdError, match=r"^etcdserver: no leader$"):
-            await each.read()
+    with pytest.raises(EtcdError, match=r"^etcdserver: no leader; watch again$"):
+        await port.stream().create(b"k")
 
 
 @with_port
