@@ -139,8 +139,9 @@ class RangeRead:
                 share.give_back(kept[limit:])
                 del kept[limit:]
                 more = True
-            if token and not self._reads_all and len(kept) == limit:
-                more = True
+            if not self._reads_all and len(kept) == limit:
+                more = total > limit  # a token may lead only to keys that did not exist then
+                break
             if not token or (more and not self._sorts):
                 break
             # This node has answered the first page, so it has that revision without the leader.

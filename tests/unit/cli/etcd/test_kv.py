@@ -126,6 +126,13 @@ def test_a_limit_may_exceed_that_of_a_page(port: Port) -> None:
     assert (keys_of(reply), reply["more"], reply["count"]) == (keys[:-1], True, len(keys))
 
 
+def test_a_key_that_was_created_later_is_not_more(port: Port) -> None:
+    revision = port.ask(kv.put, key=b"a")["header"]["revision"]
+    port.ask(kv.put, key=b"b")
+    reply = port.ask(kv.range_, **ALL, limit=1, revision=revision)
+    assert (keys_of(reply), reply["more"], reply["count"]) == ([b"a"], False, 1)
+
+
 def test_the_header_has_the_revision_that_the_pages_show(port: Port) -> None:
     keys = port.fill(4, b"x" * 600 * KIB)
     port.call.meanwhile = lambda: port.admin.put(keys[-1], "new")

@@ -1,0 +1,172 @@
+"""Random requests of etcd's KV service, over few keys, so that they meet.
+
+They avoid four accidents of etcd 3.4, where the port does what the API describes:
+
+- With a sort target and no order, etcd applies the limit before it sorts.
+- Its check for duplicate keys misses deletions to the end of all keys, and a deletion in a nested
+  transaction after a put in another one.
+- It takes a negative revision for none, but in a transaction for a compacted one.
+- Of several faults in a transaction, it names those of puts first. So a request has only one kind.
+"""
+
+from random import Random
+from typing import Any
+
+Message = dict[str, Any]
+
+# No more than 12: up to there Go's sort is stable, so ties have one order.
+KEYS = b"\0", b"a", b"a\0", b"a/", b"a/1", b"a/2", b"a0", b"b", b"b\xff", b"c", b"\xff", b"\xff\xff"
+LEASES = 101, 102  # they exist
+_VALUES = b"", b"\0", b"1", b"10", b"2", b"\xff", b"x" * 300
+_FILTERS = "min_mod_revision", "max_mod_revision", "min_create_revision", "max_create_revision"
+_OPERANDS = "version", "create_revision", "mod_revision", "value", "lease"  # by target
+_FAULTS = "absent key", "lease", "revision", "none"
+
+
+class RandomRequests:
+    """The caller keeps `revision` at that of the store."""
+
+    def __init__(self, seed: int) -> None:
+        self._rng, self._fault = Random(seed), ""
+        self.revision = 1
+
+    def draw(self) -> tuple[str, Message]:
+        """Return a method of the service, and its request."""
+        rng = self._rng
+        self._fault = rng.choice(_FAULTS)
+        method, make = rng.choices(
+            [
+                ("Range", self._range),
+                ("Put", self._put),
+                ("DeleteRange", self._delete),
+                ("Txn", self._whole_txn),
+                ("Txn", self._swap),
+                ("Compact", lambda: {"revision": self._revision(), "physical": self._chance(0.5)}),
+            ],
+            (25, 22, 4, 40, 7, 2),
+        )[0]
+        return method, make()
+
+    def _chance(self, probability: float) -> bool:
+        return self._rng.random() < probability
+
+    def _flags(self, probability: float, *names: str) -> Message:
+        return {name: True for name in names if self._chance(probability)}
+
+    def _revision(self) -> int:
+        if self._chance(0.05):
+            return self._rng.choice((-1, 1, 2**62, 2**63 - 1))
+        return self.revision + 1 - int(self._rng.expovariate(1 / 10))
+
+    def _key(self) -> bytes:
+        return b"" if self._chance(0.003) else self._rng.choice(KEYS)
+
+    def _keys(self, of_range: float) -> Message:
+        if not self._chance(of_range):
+            return {"key": self._key()}
+        keys = [self._key(), self._rng.choice(KEYS)]
+        start, end = sorted(keys) if self._chance(0.85) else keys
+        return {"key": start, "range_end": b"\0" if self._chance(0.3) else end}
+
+    def _range(self) -> Message:
+        rng = self._rng
+        request = self._keys(0.75) | self._flags(0.15, "keys_only", "count_only", "serializable")
+        request |= {name: self._revision() for name in _FILTERS if self._chance(0.1)}
+        if self._chance(0.4):
+            request["limit"] = rng.choice((-1, 1, 1, 2, 3, 5, 2**63 - 1))
+        if self._chance(0.4):
+            request["sort_target"] = rng.randrange(5)
+            request["sort_order"] = rng.randrange("limit" in request, 3)
+        if self._fault == "revision" and self._chance(0.7):
+            request["revision"] = self._revision()
+        return request
+
+    def _put(self) -> Message:
+        rng = self._rng
+        request = {"key": self._key(), "value": rng.choice(_VALUES)} | self._flags(0.4, "prev_kv")
+        if self._chance(0.3):
+            request["lease"] = rng.choice((*LEASES, 999) if self._fault == "lease" else LEASES)
+        if self._fault == "absent key":
+            for field in "value", "lease":
+                if self._chance(0.3):
+                    request[f"ignore_{field}"] = True
+                    if self._chance(0.95):
+                        request.pop(field, None)
+        return request
+
+    def _delete(self) -> Message:
+        return self._keys(0.4) | self._flags(0.6, "prev_kv")
+
+    def _compare(self) -> Message:
+        rng = self._rng
+        target = rng.randrange(5)
+        field = _OPERANDS[target if self._chance(0.95) else rng.randrange(5)]
+        operands = {"value": _VALUES, "lease": (-1, 0, *LEASES), "version": range(-1, 4)}
+        operand = rng.choice(operands.get(field, (0, self._revision())))  # type: ignore[arg-type]
+        return self._keys(0.25) | {"target": target, "result": rng.randrange(4), field: operand}
+
+    def _swap(self) -> Message:
+        """The shape in which Kubernetes writes, and near misses."""
+        key = self._key()
+        other = self._key() if self._chance(0.1) else key
+        revision = 0 if self._chance(0.4) else self.revision - self._rng.randrange(3)
+        put = {"request_put": self._put() | {"key": other}}
+        return {
+            "compare": [{"key": key, "target": 2, "mod_revision": revision}],
+            "success": [put if self._chance(0.6) else {"request_delete_range": {"key": other}}],
+            "failure": [{"request_range": {"key": key}}] * self._chance(0.7),
+        }
+
+    def _whole_txn(self) -> Message:
+        while True:
+            request = self._txn(1)
+            if not _has_unseen_duplicate(request):
+                return request
+
+    def _txn(self, level: int) -> Message:
+        rng = self._rng
+        return {
+            "compare": [self._compare() for _ in range(rng.choice((0, 1, 1, 1, 2)))],
+            "success": [self._op(level) for _ in range(rng.randrange(5 if level == 1 else 3))],
+            "failure": [self._op(level) for _ in range(rng.randrange(5 if level == 1 else 3))],
+        }
+
+    def _op(self, level: int) -> Message:
+        draw = self._rng.random()
+        if draw < 0.002:
+            return {}
+        if draw < 0.15 and level < 4:
+            return {"request_txn": self._txn(level + 1)}
+        if draw < 0.55:
+            read = self._range()
+            return {"request_range": read | {"revision": max(read.get("revision", 0), 0)}}
+        if draw < 0.85:
+            return {"request_put": self._put()}
+        return {"request_delete_range": self._delete()}
+
+
+def _within(op: Message, kind: str) -> list[Message]:
+    """Return the requests of one kind in an operation, in all its branches."""
+    nested = op.get("request_txn")
+    if nested is None:
+        return [op[kind]] if kind in op else []
+    return [x for each in nested["success"] + nested["failure"] for x in _within(each, kind)]
+
+
+def _has_unseen_duplicate(txn: Message) -> bool:
+    for ops in txn["success"], txn["failure"]:
+        for op in ops:
+            others = [each for each in ops if each is not op]
+            for deletion in _within(op, "request_delete_range"):
+                start = deletion["key"]
+                end = deletion.get("range_end", start + b"\0")
+                for other in others:
+                    keys = [put["key"] for put in _within(other, "request_put")]
+                    both_nested = "request_txn" in op and "request_txn" in other
+                    if end == b"\0" and any(start <= key for key in keys):
+                        return True
+                    if both_nested and any(start <= key < end for key in keys):
+                        return True
+            if "request_txn" in op and _has_unseen_duplicate(op["request_txn"]):
+                return True
+    return False

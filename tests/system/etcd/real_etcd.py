@@ -1,0 +1,36 @@
+"""A real etcd of one member, to compare the port with."""
+
+import shutil
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import grpc
+import pytest
+
+from tests.system.etcd.clients import Grpc
+from tests.system.real.cluster import PATIENCE_S
+from tests.system.real.ports import free_ports
+
+
+@contextmanager
+def real_etcd(folder: Path) -> Iterator[str]:
+    """Yield the address of an etcd with an empty store. Skips the test if etcd is missing."""
+    if shutil.which("etcd") is None:
+        pytest.skip("install etcd (Debian: etcd-server)")
+    address, peer = (f"127.0.0.1:{port}" for port in free_ports(2))
+    command = [
+        "etcd", "--name=e", f"--data-dir={folder}", "--logger=zap", "--log-level=error",
+        f"--listen-client-urls=http://{address}", f"--advertise-client-urls=http://{address}",
+        f"--listen-peer-urls=http://{peer}", f"--initial-advertise-peer-urls=http://{peer}",
+        f"--initial-cluster=e=http://{peer}",
+    ]  # fmt: skip
+    with subprocess.Popen(command) as process:
+        try:
+            with Grpc(address) as etcd:
+                grpc.channel_ready_future(etcd.channel).result(PATIENCE_S)
+                etcd("KV.Range", key=b"health")
+            yield address
+        finally:
+            process.kill()
