@@ -36,6 +36,7 @@ _LASTING = frozenset(
     ("Watch.Watch", "Lease.LeaseKeepAlive", "Lock.Lock", "Election.Campaign", "Election.Observe")
 )
 _WAIT_S, _RETRY_S = 20, 0.2
+_CONFIRM_S = 1.5  # for the leader's word; a client must hear within two seconds that there is none
 _IDLE_S = 60  # a user's client is closed after once or twice this time without a call
 
 
@@ -193,7 +194,11 @@ class Users:
         async with self._reading:
             if self._answered < own:
                 asked = self._asked
-                if not self._node.has_leader or await self._has_changed(0):
+                has_changed = True
+                if self._node.has_leader:
+                    with suppress(RequestError):
+                        has_changed = await self._has_changed(0)
+                if has_changed:
                     await self._read()
                 self._answered = asked
 
@@ -201,7 +206,7 @@ class Users:
         """Ask linearizably, with a watch of a key that nobody uses."""
         answer = await self._node.kv.request(
             "watch",
-            wait_s + self._node.kv.timeout,
+            wait_s + _CONFIRM_S,
             start=b"\0",
             end=b"\0\0",
             wait_ms=wait_s * 1_000,

@@ -9,17 +9,20 @@ import ssl
 import subprocess
 from base64 import b64encode
 from collections.abc import Iterator
+from contextlib import ExitStack
 from itertools import count
 from pathlib import Path
 from typing import Any
 
 import pytest
 from click.testing import CliRunner
+from nacl.pwhash import argon2id
 
 from dkv.cli.ctl.main import cli
 from dkv.cli.etcd.errors import EtcdError
 from dkv.cli.etcd.services import HANDLERS
 from dkv.cli.exit_codes import Exit
+from dkv.limits import ETCD_USER_CLIENTS_MAX
 from tests.harness.x509_authority import OtherAuthority
 from tests.system.etcd.clients import Grpc, Json, Stream
 from tests.system.etcd.cluster import EtcdCluster
@@ -162,7 +165,7 @@ def test_a_failed_login_does_not_tell_why(secured: Secured, name: str) -> None:
     with secured.by_grpc() as etcd:
         for who, password in ((name, "x"), (name, ""), ("nobody", "sesame"), (f"{name}-b", "")):
             assert refusal(etcd, "Auth.Authenticate", name=who, password=password) == BAD_LOGIN
-    wait_until(lambda: f"refused a login of {name}" in secured.lines("n1"))
+    wait_until(lambda: f"refused a login of {name}" in secured.lines("n1"), "the log's line")
 
 
 def test_a_certificate_is_not_enough(secured: Secured, name: str) -> None:
@@ -305,7 +308,7 @@ def test_a_port_takes_a_renewed_certificate(secured: Secured) -> None:
     secured.ctl(f"certs renew n2 --dir {secured.certs}")
     host, port = secured.address("n2").split(":")
     renewed = secured.pair("n2")[0].read_text()
-    wait_until(lambda: ssl.get_server_certificate((host, int(port))) == renewed)
+    wait_until(lambda: ssl.get_server_certificate((host, int(port))) == renewed, "the new one")
 
 
 @pytest.mark.skipif(not shutil.which("etcdctl"), reason="etcdctl is not installed")
@@ -321,6 +324,28 @@ def test_etcdctl_logs_in(secured: Secured, name: str) -> None:
     assert etcdctl(f"--cert={cert}", f"--key={key}", "get", name) == f"{name}\nv\n"
     assert BAD_LOGIN[1] in etcdctl(f"--user={name}:wrong", "get", name)
     assert "dkvctl access user" in etcdctl(f"--user={name}:sesame", "user", "delete", name)
+
+
+@pytest.mark.long
+def test_a_port_acts_for_as_many_users_as_it_may(tmp_path: Path) -> None:
+    cluster = Secured(tmp_path, 1)
+    with cluster, ExitStack() as calls:
+        cluster.serve()
+        etcd, kv = calls.enter_context(cluster.by_grpc()), calls.enter_context(cluster.client())
+        hashed, watches = argon2id.str(b"sesame", 1, 8_192).decode(), []
+        for number in range(ETCD_USER_CLIENTS_MAX + 1):
+            kv.access_user(f"u{number}", "writer", hashed)
+        for number in range(ETCD_USER_CLIENTS_MAX):
+            token = etcd("Auth.Authenticate", name=f"u{number}", password="sesame")["token"]
+            own = calls.enter_context(cluster.by_grpc(token=token))
+            watches.append(calls.enter_context(watching(own, b"k")))
+        etcd.metadata["token"] = cluster.log_in(f"u{ETCD_USER_CLIENTS_MAX}")
+        assert refusal(etcd) == (8, "etcdserver: too many requests")
+        kv.access_user("u0", "")
+        with pytest.raises(EtcdError, match=BAD_TOKEN[1]):
+            list(watches[0])
+        etcd("KV.Put", key=b"k")
+        assert all(next(watch)["events"] for watch in watches[1:])
 
 
 def test_an_open_port_has_no_logins_until_it_has_users(tmp_path: Path) -> None:

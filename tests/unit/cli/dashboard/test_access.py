@@ -65,7 +65,7 @@ def test_users_are_shown_without_their_hashes(cluster: MemoryCluster) -> None:
     found = told(cluster)
     users = [(row["name"], row["role"], row["has_password"]) for row in found["users"]]
     assert users == [("anna", "admin", False), ("web", "writer", True)]
-    log = str(admin.ask("tail", commands=100))
+    log = str(Feed(log_of(cluster), EntryFilter(), "").next(1)["rows"])
     assert ("web writer" in log, "secret" in f"{found} {log}") == (True, False)
 
 
