@@ -11,9 +11,10 @@ from dkv.cli.etcd.dispatcher import Dispatcher
 from dkv.cli.etcd.grpc_server import GrpcConnection
 from dkv.cli.etcd.json_gateway import JsonGateway
 from dkv.cli.etcd.log import warn_rarely
-from dkv.limits import ETCD_CONNECTIONS_MAX
+from dkv.limits import ETCD_CONNECTIONS_MAX, ETCD_USER_CLIENTS_MAX
 
-_OWN_FILES = 1_280  # for the clients that act for users, and for connections that are closing
+# For the clients that act for users, and for connections that are closing.
+_OWN_FILES = 10 * ETCD_USER_CLIENTS_MAX + 256
 _HANDSHAKE_S = 10.0
 # The kernel ends the connection of a client that has vanished, and with it its watches and waits.
 _KEEPALIVE = {"TCP_KEEPIDLE": 30, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 3}

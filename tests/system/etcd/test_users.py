@@ -117,8 +117,8 @@ def json_put(gateway: Json, key: bytes = b"k") -> tuple[int, str]:
     return reply.get("code", 0), reply.get("message", "")
 
 
-def watching(etcd: Grpc, key: bytes) -> Stream:
-    stream = etcd.stream("Watch.Watch", create_request={"key": key})
+def watching(etcd: Grpc, key: bytes, timeout: float = PATIENCE_S) -> Stream:
+    stream = etcd.stream("Watch.Watch", timeout, create_request={"key": key})
     assert next(stream).keys() == {"header", "created"}
     return stream
 
@@ -338,7 +338,7 @@ def test_a_port_acts_for_as_many_users_as_it_may(tmp_path: Path) -> None:
         for number in range(ETCD_USER_CLIENTS_MAX):
             token = etcd("Auth.Authenticate", name=f"u{number}", password="sesame")["token"]
             own = calls.enter_context(cluster.by_grpc(token=token))
-            watches.append(calls.enter_context(watching(own, b"k")))
+            watches.append(calls.enter_context(watching(own, b"k", 600)))
         etcd.metadata["token"] = cluster.log_in(f"u{ETCD_USER_CLIENTS_MAX}")
         assert refusal(etcd) == (8, "etcdserver: too many requests")
         kv.access_user("u0", "")
