@@ -16,7 +16,8 @@ RUN test "$COMPILE" != 1 || { apt-get update \
 COPY pyproject.toml /src/
 RUN python3 -m venv /opt/dkv \
     && python3 -c "import tomllib; p = tomllib.load(open('/src/pyproject.toml', 'rb'))['project']; \
-       print(*p['dependencies'], *p['optional-dependencies']['dashboard'], sep='\n')" >/src/needs \
+       extras = p['optional-dependencies']; \
+       print(*p['dependencies'], *extras['dashboard'], *extras['etcd'], sep='\n')" >/src/needs \
     && /opt/dkv/bin/pip install --no-cache-dir --index-url "$PIP_INDEX_URL" -r /src/needs
 COPY setup.py README.md LICENSE /src/
 COPY dkv /src/dkv
@@ -26,7 +27,7 @@ COPY cli /src/cli
 RUN DKV_COMPILE=$COMPILE /opt/dkv/bin/pip install --no-cache-dir --index-url "$PIP_INDEX_URL" --no-deps /src \
     && /opt/dkv/bin/pip uninstall --yes --quiet setuptools pip \
     && python3 -m compileall -q -f --invalidation-mode checked-hash /opt/dkv/lib \
-    && /opt/dkv/bin/python -c 'import dkv.actors.process.node' \
+    && /opt/dkv/bin/python -c 'import dkv.actors.process.node, dkv.cli.etcd.main' \
     && /opt/dkv/bin/dkv --version
 
 FROM ${BASE_IMAGE}
@@ -49,7 +50,7 @@ ENV PATH=/opt/dkv/bin:$PATH PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1 \
 # Kubernetes can verify runAsNonRoot only for a number.
 USER 10001
 WORKDIR /data
-EXPOSE 2380 3000
+EXPOSE 2379 2380 3000
 # Ready is who answers a linearizable read. (By a bare socket: it costs half of what urllib does.)
 HEALTHCHECK --interval=5s --timeout=5s --start-period=20s --retries=3 \
     CMD ["python3", "-ISc", "from socket import create_connection; s = create_connection(('127.0.0.1', 9464), 4); s.sendall(b'GET /readyz HTTP/1.0\\r\\n\\r\\n'); raise SystemExit(b' 200 ' not in s.recv(99))"]

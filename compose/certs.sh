@@ -7,6 +7,9 @@
 # /authority holds all there is, the authority's key too, and no other container has it. /certs/NAME
 # is the volume of one node, or of those who administer: a node that is broken into gives away the
 # keys of that node.
+#
+# DKV_CERT_ETCD_HOSTS   if set, also make the X.509 files of the etcd port, valid for these hosts
+# DKV_CERT_ETCD_USERS   more users of that port than admin; each has a volume /certs/NAME
 set -eu
 umask 077
 owner=10001:10001
@@ -17,7 +20,9 @@ if [ "${1:-}" = renew ]; then
     set -- $(cat nodes)
 fi
 [ $# -gt 0 ] || { echo "say which nodes: dkv-certs n1 n2 n3" >&2; exit 2; }
-dkvctl certs cluster "$@" --dir . --days "${DKV_CERT_DAYS:-365}"
+etcd=${DKV_CERT_ETCD_HOSTS+--etcd}
+hosts=$(for host in ${DKV_CERT_ETCD_HOSTS:-}; do echo "--host=$host"; done)
+dkvctl certs cluster "$@" $etcd $hosts --dir . --days "${DKV_CERT_DAYS:-365}"
 echo "$@" >nodes
 
 give() { # TO FILE…, each in one step, so that nobody reads half a file
@@ -37,3 +42,10 @@ for node; do
     give "$node" trust server.cert server.key $members "$node.key"
 done
 give admin trust admin.cert admin.key
+
+[ -n "$etcd" ] || exit 0
+users=${DKV_CERT_ETCD_USERS:-}
+[ -z "$users" ] || dkvctl certs etcd $users --dir . --days "${DKV_CERT_DAYS:-365}"
+for name in "$@" admin $users; do
+    give "$name" etcd-ca.crt "$name.etcd.key" "$name.etcd.crt"
+done

@@ -2,7 +2,7 @@
 # Docker). Every knob is in .env. To speak with the cluster:
 #   docker compose run --rm ctl put greeting hello
 #   docker compose run --rm ctl status
-# Overlays, each after `-f compose.yaml`: five.yaml, chaos.yaml, monitoring.yaml.
+# Overlays, each after `-f compose.yaml`: five.yaml, chaos.yaml, monitoring.yaml, etcd.yaml, patroni.yaml.
 
 x-admin: &admin
   DKVCTL_ENDPOINT: n1:3000 n2:3000 n3:3000

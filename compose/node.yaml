@@ -1,4 +1,4 @@
-# What every node has in common; compose.yaml and five.yaml extend it.
+# What every node has in common; compose.yaml and its overlays extend it.
 services:
   node:
     image: ${DKV_IMAGE}
@@ -33,3 +33,16 @@ services:
       DKV_COMPACT_KEEP_REVISIONS: ${DKV_COMPACT_KEEP_REVISIONS}
       DKV_COMPACT_KEEP_AGE: ${DKV_COMPACT_KEEP_AGE}
       DKV_QUOTA: ${DKV_QUOTA}
+
+  setup: # a command of the admin that runs at each `up`, as soon as the cluster serves
+    image: ${DKV_IMAGE}
+    init: true
+    read_only: true
+    cap_drop: [ALL]
+    security_opt: ["no-new-privileges:true"]
+    entrypoint: []
+    healthcheck: {disable: true}
+    environment:
+      DKVCTL_ENDPOINT: n1:3000 n2:3000 n3:3000
+      DKVCTL_CERTS: /certs
+      DKVCTL_TIMEOUT: 60s

@@ -48,6 +48,14 @@ outside: # clients outside Kubernetes; they need a certificate like all others
   nodePort: null # the default is a free port
   annotations: {}
 
+etcd: # etcd's API on port 2379 of the Services, with TLS and users
+  enabled: false
+  # A Secret with tls.crt and tls.key, such as cert-manager's. The default is RELEASE-etcd, which
+  # `dkvctl certs kubernetes --etcd` prints.
+  secretName: ""
+  # Whether a certificate that the Secret's ca.crt has signed names a user. Otherwise users need passwords.
+  clientCertificates: true
+
 dashboard:
   enabled: false
   hosts: [] # names under which an Ingress serves it
@@ -66,7 +74,7 @@ restore:
 
 networkPolicy: # only members reach the peer port; both lists are a NetworkPolicy's `from`
   enabled: false
-  clients: [{podSelector: {}}] # this namespace; with outside.enabled, everybody
+  clients: [{podSelector: {}}] # this namespace; with outside.enabled, everybody. Also for the etcd port
   monitors: [{namespaceSelector: {}}] # all namespaces
 
 monitoring: # a ServiceMonitor and the alerts, for the Prometheus Operator

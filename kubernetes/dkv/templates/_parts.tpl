@@ -66,6 +66,14 @@ env:
   {{- with .Values.featureLevelMax }}
   - {name: DKV_FEATURE_LEVEL_MAX, value: "{{ . }}"}
   {{- end }}
+  {{- if .Values.etcd.enabled }}
+  - {name: DKV_LISTEN_ETCD, value: ":2379"}
+  - {name: DKV_ETCD_CERT, value: /etcd/tls.crt}
+  - {name: DKV_ETCD_KEY, value: /etcd/tls.key}
+  {{- if .Values.etcd.clientCertificates }}
+  - {name: DKV_ETCD_CLIENT_CA, value: /etcd/ca.crt}
+  {{- end }}
+  {{- end }}
   {{- range $name, $value := .Values.env }}
   - {name: {{ $name }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}}
   {{- end }}
@@ -75,6 +83,9 @@ volumeMounts:
   - {name: certs, mountPath: /certs, readOnly: true}
   # A pod sees only its own key.
   - {name: keys, mountPath: /key/node.key, subPathExpr: $(DKV_NAME).key, readOnly: true}
+  {{- if .Values.etcd.enabled }}
+  - {name: etcd, mountPath: /etcd, readOnly: true} # without subPath, so that renewals arrive
+  {{- end }}
 {{- end }}
 
 {{/*

@@ -14,7 +14,7 @@ spec:
       from:
         - podSelector:
             matchLabels: {{- $nodes | nindent 14 }}
-    - ports: [{port: 3000}]
+    - ports: [{port: 3000}{{ if .Values.etcd.enabled }}, {port: 2379}{{ end }}]
       {{- if not .Values.outside.enabled }}
       from:
         - podSelector: # the Jobs, the dashboard, and nodes that ask for their invitation

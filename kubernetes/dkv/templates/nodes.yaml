@@ -52,6 +52,9 @@ spec:
             - {name: peer, containerPort: 2380}
             - {name: client, containerPort: 3000}
             - {name: metrics, containerPort: 9464}
+            {{- if .Values.etcd.enabled }}
+            - {name: etcd, containerPort: 2379}
+            {{- end }}
           # /livez needs no quorum, so Kubernetes never restarts a node for the others' fault.
           startupProbe:
             httpGet: {path: /livez, port: metrics}
@@ -72,6 +75,12 @@ spec:
         - {name: tmp, emptyDir: {}}
         - {name: certs, secret: {secretName: {{ .Release.Name }}-certs, defaultMode: 288}} # 0440
         - {name: keys, secret: {secretName: {{ .Release.Name }}-keys, defaultMode: 288}}
+        {{- if .Values.etcd.enabled }}
+        - name: etcd
+          secret:
+            secretName: {{ .Values.etcd.secretName | default (printf "%s-etcd" .Release.Name) | quote }}
+            defaultMode: 288
+        {{- end }}
   volumeClaimTemplates:
     - apiVersion: v1
       kind: PersistentVolumeClaim

@@ -16,6 +16,9 @@ spec:
       {{- if and .Values.outside.enabled .Values.outside.nodePort }}
       nodePort: {{ .Values.outside.nodePort }}
       {{- end }}
+    {{- if .Values.etcd.enabled }}
+    - {name: etcd, port: 2379}
+    {{- end }}
 ---
 apiVersion: v1
 kind: Service
@@ -30,3 +33,6 @@ spec:
     - {name: peer, port: 2380}
     - {name: client, port: 3000}
     - {name: metrics, port: 9464}
+    {{- if .Values.etcd.enabled }}
+    - {name: etcd, port: 2379} # etcd's list of members names the pods by this Service
+    {{- end }}

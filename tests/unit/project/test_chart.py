@@ -18,7 +18,7 @@ from dkv.cli.node.main import dkv
 
 ROOT = Path(__file__).resolve().parents[3]
 CHART = ROOT / "kubernetes/dkv"
-SWITCHES = ("outside", "dashboard", "backup", "networkPolicy", "monitoring")
+SWITCHES = ("outside", "etcd", "dashboard", "backup", "networkPolicy", "monitoring")
 EVERYTHING = (
     *(f"{switch}.enabled=true" for switch in SWITCHES),
     "replicas=5",
@@ -141,16 +141,53 @@ def test_a_node_sees_its_own_key_and_never_the_admins() -> None:
     secrets = {
         v["secret"]["secretName"]: v["name"] for v in pod["spec"]["volumes"] if "secret" in v
     }
-    assert set(secrets) == {"dkv-certs", "dkv-keys"}
+    assert set(secrets) == {"dkv-certs", "dkv-keys", "dkv-etcd"}
     for container in _containers(pod):
         [mount] = [m for m in container["volumeMounts"] if m["name"] == secrets["dkv-keys"]]
         assert mount["subPathExpr"] == "$(DKV_NAME).key"
 
 
+def _ports(objects: Objects) -> dict[str, set[int]]:
+    """The ports of the nodes' Services, and those that the policy opens for clients."""
+    lists = {name: objects[name]["spec"]["ports"] for name in ("Service/dkv", "Service/dkv-peers")}
+    lists["policy"] = objects["NetworkPolicy/dkv"]["spec"]["ingress"][1]["ports"]
+    return {name: {each["port"] for each in ports} for name, ports in lists.items()}
+
+
+def test_the_etcd_port_is_reached_wherever_the_client_port_is() -> None:
+    without = _ports(_render("networkPolicy.enabled=true"))
+    assert all(3000 in ports and 2379 not in ports for ports in without.values())
+    with_port = _ports(_render("networkPolicy.enabled=true,etcd.enabled=true"))
+    assert with_port == {name: ports | {2379} for name, ports in without.items()}
+
+
+@pytest.mark.parametrize(
+    ("values", "secret", "files"),
+    [
+        ("", "dkv-etcd", {"CERT": "tls.crt", "KEY": "tls.key", "CLIENT_CA": "ca.crt"}),
+        (
+            ",etcd.secretName=issued,etcd.clientCertificates=false",
+            "issued",
+            {"CERT": "tls.crt", "KEY": "tls.key"},
+        ),
+    ],
+)
+def test_the_etcd_port_reads_its_secret(values: str, secret: str, files: dict[str, str]) -> None:
+    pod = _pods(_render(f"etcd.enabled=true{values}"))["StatefulSet/dkv"]
+    [node] = _containers(pod)
+    [volume] = [
+        v for v in pod["spec"]["volumes"] if v.get("secret", {}).get("secretName") == secret
+    ]
+    [mount] = [m for m in node["volumeMounts"] if m["name"] == volume["name"]]
+    assert "subPath" not in mount, "a renewal would not arrive"
+    given = {v["name"]: v["value"] for v in node["env"] if v["name"].startswith("DKV_ETCD_")}
+    assert given == {f"DKV_ETCD_{k}": f"{mount['mountPath']}/{file}" for k, file in files.items()}
+
+
 @pytest.mark.parametrize(("replicas", "needed"), [(1, 0), (2, 2), (4, 3), (9, 8)])
 def test_replicas_change_members_and_budget_but_restart_no_pod(replicas: int, needed: int) -> None:
-    before = _render("dashboard.enabled=true")
-    after = _render("dashboard.enabled=true", f"replicas={replicas}", options=("--is-upgrade",))
+    before = _render(parts := "dashboard.enabled=true,etcd.enabled=true")
+    after = _render(parts, f"replicas={replicas}", options=("--is-upgrade",))
     for name in ("StatefulSet/dkv", "Deployment/dkv-admin", "Deployment/dkv-dashboard"):
         assert _pods(after)[name] == _pods(before)[name]
     assert after["PodDisruptionBudget/dkv"]["spec"]["minAvailable"] == needed

@@ -20,7 +20,7 @@ from dkv.cli.node.main import dkv
 FOLDER = Path(__file__).resolve().parents[3] / "compose"
 YAML = sorted(FOLDER.glob("*.yaml"))
 DASHBOARD = json.loads((FOLDER / "grafana/dkv.json").read_text())
-OVERLAYS = ("five", "chaos", "monitoring")
+OVERLAYS = ("five", "chaos", "monitoring", "etcd", "patroni")
 
 
 def _knobs() -> dict[str, str]:
@@ -46,13 +46,13 @@ def test_every_knob_is_explained() -> None:
 
 def test_a_nodes_knobs_are_options_of_dkv_with_the_same_defaults() -> None:
     knobs, options = _knobs(), _options()
-    for file in ("node.yaml", "compose.yaml"):
+    for file in ("node.yaml", "compose.yaml", "etcd.yaml"):
         text = (FOLDER / file).read_text()
         given = re.findall(r"^ +(DKV_\w+): (.+)", text, re.MULTILINE)
         assert given
         for name, value in given:
             knob = re.fullmatch(r"\$\{(\w+)\}", value)
-            if name == "DKV_CERT_DAYS":
+            if name.startswith("DKV_CERT_"):
                 continue  # an option of dkv-certs
             assert name in options, f"{file}: {name} is no option of dkv"
             if knob and name != "DKV_INITIAL_CLUSTER_TOKEN":
@@ -84,7 +84,7 @@ def services() -> dict[str, Any]:
 
 def test_all_overlays_fit_together(services: dict[str, Any]) -> None:
     assert {"n1", "n2", "n3", "n4", "n5", "certs", "invite", "ctl", "dashboard"} < set(services)
-    assert {"chaos", "prometheus", "grafana"} < set(services)
+    assert {"chaos", "prometheus", "grafana", "etcd-admin", "pg1", "pg2", "pg3"} < set(services)
 
 
 def test_every_container_is_confined(services: dict[str, Any]) -> None:
