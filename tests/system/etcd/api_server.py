@@ -1,0 +1,134 @@
+"""A real API server and controller manager of Kubernetes, without a node, and a client of them."""
+
+import json
+import ssl
+import subprocess
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from http.client import HTTPSConnection
+from pathlib import Path
+from secrets import token_hex
+from typing import Any
+
+from tests.system.compose.project import run
+from tests.system.etcd.programs import program
+from tests.system.kubernetes.namespace import eventually
+from tests.system.real.ports import free_ports
+
+NAMESPACE = "/api/v1/namespaces/t"
+_ADVICE = "install conda-forge's kubernetes-server and kubernetes-client"
+_PROGRAMS = ("kube-apiserver", "kube-controller-manager", "kubectl")
+_TIMEOUT_S = 60
+
+
+class ApiServer:
+    """Its store is at `urls`. It compacts every 15 s, and its Events last 20 s.
+
+    ConfigMaps have no watch cache, so their lists and watches reach the store. Other kinds have one.
+    """
+
+    def __init__(self, folder: Path, urls: list[str]) -> None:
+        self._paths = {name: program(name, "KUBE_BIN", _ADVICE) for name in _PROGRAMS}
+        self._folder, self._urls = folder, urls
+        self._token = token_hex(16)
+        [self._port] = free_ports(1)
+        self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        self._tls.check_hostname, self._tls.verify_mode = False, ssl.CERT_NONE
+        self.processes: list[subprocess.Popen[bytes]] = []
+        server = {"server": f"https://127.0.0.1:{self._port}", "insecure-skip-tls-verify": True}
+        settings = {
+            "current-context": "c",
+            "contexts": [{"name": "c", "context": {"cluster": "c", "user": "u", "namespace": "t"}}],
+            "clusters": [{"name": "c", "cluster": server}],
+            "users": [{"name": "u", "user": {"token": self._token}}],
+        }
+        (folder / "kubeconfig").write_text(json.dumps(settings))
+        (folder / "tokens").write_text(f"{self._token},admin,1,system:masters\n")
+        run("openssl", "genrsa", "-out", "accounts.key", "2048", cwd=folder)
+
+    # -- processes -------------------------------------------------------------------------------
+    def start(self) -> None:
+        """Start the API server, and wait until it is ready."""
+        self._start(
+            "kube-apiserver",
+            f"--etcd-servers={','.join(self._urls)} --etcd-compaction-interval=15s "
+            "--watch-cache-sizes=configmaps#0 --event-ttl=20s --lease-reuse-duration-seconds=2 "
+            f"--cert-dir=. --bind-address=127.0.0.1 --secure-port={self._port} "
+            "--advertise-address=192.0.2.1 --token-auth-file=tokens --authorization-mode=RBAC "
+            "--service-cluster-ip-range=10.0.0.0/24 --service-account-issuer=https://test "
+            "--service-account-key-file=accounts.key "
+            "--service-account-signing-key-file=accounts.key",
+            "/readyz",
+        )
+
+    def start_controllers(self) -> None:
+        self._start(
+            "kube-controller-manager",
+            "--kubeconfig=kubeconfig --secure-port=0 --kube-api-qps=200 --kube-api-burst=200 "
+            "--service-account-private-key-file=accounts.key",
+            f"{NAMESPACE}/serviceaccounts/default",
+        )
+
+    def close(self) -> None:
+        """Kill both programs."""
+        while self.processes:
+            with self.processes.pop() as process:
+                process.kill()
+
+    def lines(self) -> list[str]:
+        """Return what both programs have logged."""
+        return [line for log in self._folder.glob("*.log") for line in log.read_text().split("\n")]
+
+    def _start(self, name: str, options: str, awaited: str) -> None:
+        path = self._folder / f"{name}.log"
+        with path.open("ab") as log:
+            command = [self._paths[name], *options.split()]
+            process = subprocess.Popen(command, cwd=self._folder, stdout=log, stderr=log)
+        self.processes.append(process)
+
+        def is_there() -> bool:
+            with suppress(OSError):
+                return self.ask(awaited)[0] == 200
+            return False
+
+        eventually(lambda: process.poll() is not None or is_there(), f"{awaited} is there: {path}")
+        assert process.poll() is None, path.read_text()[-2_000:]
+
+    # -- requests --------------------------------------------------------------------------------
+    def kubectl(self, *words: str, sent: Any = None) -> str:
+        options = ("--kubeconfig=kubeconfig", "--cache-dir=cache")
+        command = (self._paths["kubectl"], *options, *words)
+        return run(*command, cwd=self._folder, input=json.dumps(sent).encode())
+
+    def ask(self, path: str, method: str = "GET", sent: Any = None) -> tuple[int, bytes]:
+        """Return the status and the body of the response."""
+        with self._request(path, method, sent) as response:
+            return response.status, response.read()
+
+    def __call__(self, path: str, method: str = "GET", sent: Any = None) -> Any:
+        """Return the document with which a request succeeds."""
+        status, body = self.ask(path, method, sent)
+        assert status < 300, body[:500]
+        return json.loads(body)
+
+    def create(self, kind: str, name: str, **fields: Any) -> Any:
+        return self(f"{NAMESPACE}/{kind}", "POST", {"metadata": {"name": name}, **fields})
+
+    def names(self, kind: str) -> list[str]:
+        return [item["metadata"]["name"] for item in self(f"{NAMESPACE}/{kind}")["items"]]
+
+    @contextmanager
+    def watch(self, kind: str, version: str = "") -> Iterator[Iterator[Any]]:
+        """Yield the events after this version (default: the present one)."""
+        version = version or self(f"{NAMESPACE}/{kind}?limit=1")["metadata"]["resourceVersion"]
+        with self._request(f"{NAMESPACE}/{kind}?watch=1&resourceVersion={version}") as response:
+            yield map(json.loads, response)
+
+    @contextmanager
+    def _request(self, path: str, method: str = "GET", sent: Any = None) -> Iterator[Any]:
+        connection = HTTPSConnection("127.0.0.1", self._port, timeout=_TIMEOUT_S, context=self._tls)
+        headers = {"Authorization": f"Bearer {self._token}", "Content-Type": "application/json"}
+        with closing(connection):
+            connection.request(method, path, sent and json.dumps(sent), headers)
+            with connection.getresponse() as response:
+                yield response
