@@ -25,6 +25,7 @@ postgresql:
   data_dir: /data/postgresql
   pgpass: /tmp/pgpass
   parameters: {unix_socket_directories: /tmp}
+  basebackup: {checkpoint: fast}
   pg_hba:
     - local all all peer
     - host all all all scram-sha-256

@@ -24,7 +24,7 @@ _TIMEOUT_S = 60
 class ApiServer:
     """Its store is at `urls`. It compacts every 15 s, and its Events last 20 s.
 
-    ConfigMaps have no watch cache, so their lists and watches reach the store. Other kinds have one.
+    ConfigMaps have no watch cache, so their lists and watches reach the store. All others have one.
     """
 
     def __init__(self, folder: Path, urls: list[str]) -> None:

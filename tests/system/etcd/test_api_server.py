@@ -58,7 +58,9 @@ def _continued(page: Any) -> str:
 
 def _write_twice(api: ApiServer, path: str, size: int, fields: dict[str, str]) -> None:
     """The event of the update has two values of this size."""
-    made = api(path, "POST", {**fields, "metadata": {"name": f"b{size}"}, "data": {"v": "a" * size}})
+    made = api(
+        path, "POST", {**fields, "metadata": {"name": f"b{size}"}, "data": {"v": "a" * size}}
+    )
     api(f"{path}/b{size}", "PUT", {**made, "data": {"v": "b" * size}})
     assert api(f"{path}/b{size}")["data"]["v"].count("b") == size
 
@@ -91,7 +93,7 @@ def test_a_watch_tells_creation_change_and_deletion(api: ApiServer, kind: str) -
 
 
 def test_a_list_from_the_cache_sees_the_write_before_it(api: ApiServer) -> None:
-    """The write of another kind moves the revision, so the cache must ask the store for progress."""
+    """A write of another kind moves the revision, so the cache must ask the store for progress."""
     for number in range(1, 21):
         api.create("secrets", f"s{number}")
         api.create("configmaps", f"x{number}")

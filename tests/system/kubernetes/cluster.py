@@ -79,20 +79,31 @@ def chosen_cluster() -> Iterator[Cluster]:
             raise Missing(f"no cluster runs in {choice}: sh {_SCRIPT[1]} up {choice}")
         yield Cluster(Path(choice).resolve())
     else:
-        with _started() as folder:
+        with started() as folder:
             yield Cluster(folder)
 
 
-@contextmanager
-def _started() -> Iterator[Path]:
-    """The script ends the cluster when its input ends, so also if this process is killed."""
-    checked = subprocess.run([*_SCRIPT, "check"], capture_output=True, text=True)
+def check_machine(**variables: str) -> None:
+    """Raise `Missing` if this machine lacks something that cluster.sh needs."""
+    environment = {**os.environ, **variables}
+    checked = subprocess.run([*_SCRIPT, "check"], capture_output=True, text=True, env=environment)
     if checked.returncode:
         raise Missing(checked.stderr.strip())
+
+
+@contextmanager
+def started(**variables: str) -> Iterator[Path]:
+    """Run cluster.sh with these variables, and yield its folder.
+
+    The script ends the cluster when its input ends, so also if this process is killed.
+    """
+    check_machine(**variables)
     folder = Path(tempfile.mkdtemp(prefix="dkv-kubernetes-"))
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     with privileges():
-        script = subprocess.Popen([*_SCRIPT, "hold", folder], start_new_session=True, **pipes)
+        script = subprocess.Popen(
+            [*_SCRIPT, "hold", folder], start_new_session=True, env=os.environ | variables, **pipes
+        )
     with script:
         assert script.stdout.readline() == "up\n", f"Kubernetes did not start: see {folder}/log"
         yield folder

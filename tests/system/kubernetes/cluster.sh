@@ -11,6 +11,8 @@
 #   KUBE_BIN        the folder of kube-apiserver, kubelet, kubectl, coredns …  (default: the PATH)
 #   KUBE_CNI        the folder of the plugins bridge, host-local and loopback  (default: /usr/lib/cni)
 #   KUBE_DNS_CACHE  for how many seconds CoreDNS repeats an answer, up to 30   (default: 0)
+#   KUBE_STORE      the API server's options --etcd-… for a store that runs    (default: start etcd)
+#   KUBE_NETNS      the file of that store's network namespace, to run in      (default: a new one)
 #
 # The cluster has its own network without a route out, and its own mounts, processes and cgroups.
 # It pulls no image, and enforces neither a NetworkPolicy nor the size of a volume.
@@ -19,7 +21,7 @@ set -eu
 here=$(cd "$(dirname "$0")" && pwd)
 node=10.244.0.1 # the address of the node, which is also the pods' gateway and name server
 PATH=${KUBE_BIN:+$KUBE_BIN:}$PATH:/usr/sbin:/sbin
-: "${KUBE_CNI:=/usr/lib/cni}" "${KUBE_DNS_CACHE:=0}"
+: "${KUBE_CNI:=/usr/lib/cni}" "${KUBE_DNS_CACHE:=0}" "${KUBE_STORE:=}" "${KUBE_NETNS:=}"
 
 fail() { echo "cluster.sh: $*" >&2; exit 1; }
 
@@ -187,7 +189,9 @@ make_cgroups() {
 
 enter() {
     while read -r _ path; do echo $$ >"$path/cgroup.procs"; done <"$dir/cgroups"
-    unshare --net --mount --pid --uts --ipc --cgroup --fork sh "$here/cluster.sh" inside "$dir" || true
+    unshare="unshare --net"
+    [ -z "$KUBE_NETNS" ] || unshare="nsenter --net=$KUBE_NETNS unshare"
+    $unshare --mount --pid --uts --ipc --cgroup --fork sh "$here/cluster.sh" inside "$dir" || true
     echo "the node" >>"$dir/ended"
 }
 
@@ -243,8 +247,8 @@ inside() {
     cd "$dir/etc"
     export KUBECONFIG="$dir/etc/kubeconfig" KUBECACHEDIR="$dir/cache"
     start containerd containerd --config containerd.toml
-    start etcd etcd --data-dir /run/etcd
-    start kube-apiserver kube-apiserver --etcd-servers http://127.0.0.1:2379 \
+    [ -n "$KUBE_STORE" ] || start etcd etcd --data-dir /run/etcd
+    start kube-apiserver kube-apiserver ${KUBE_STORE:---etcd-servers http://127.0.0.1:2379} \
         --advertise-address $node --service-cluster-ip-range 10.96.0.0/16 --authorization-mode RBAC \
         --client-ca-file ca.crt --tls-cert-file all.crt --tls-private-key-file all.key \
         --kubelet-client-certificate all.crt --kubelet-client-key all.key \
@@ -273,7 +277,8 @@ check() {
   make kubernetes-test KUBE_CLUSTER=kubeconfig KUBE_LOAD='kind load docker-image'"
     [ -d /sys/fs/cgroup/memory ] || fail "this needs cgroups v1, which this machine lacks. $kind"
     [ "$(id -u)" -eq 0 ] || fail "this needs root. $kind"
-    debian=$(missing containerd ctr runc "$KUBE_CNI/bridge" etcd iptables ip conntrack openssl cc)
+    debian=$(missing containerd ctr runc "$KUBE_CNI/bridge" iptables ip conntrack openssl cc)
+    [ -n "$KUBE_STORE" ] || debian=$debian$(missing etcd)
     conda=$(missing kube-apiserver kube-controller-manager kube-scheduler kubelet kube-proxy kubectl \
         coredns helm)
     # Debian's containerd is 1.6, and no kubelet after 1.34 was tried with it.

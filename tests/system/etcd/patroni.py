@@ -1,0 +1,149 @@
+"""Three PostgreSQL servers under Patroni, and the three members of etcd to compare dkv with."""
+
+import json
+import subprocess
+from base64 import b64encode
+from contextlib import suppress
+from glob import glob
+from pathlib import Path
+from typing import Any
+
+from tests.privileges import privileges
+from tests.system.compose.project import run
+from tests.system.etcd.clients import Json
+from tests.system.etcd.programs import program
+from tests.system.kubernetes.namespace import eventually
+from tests.system.real.ports import free_ports
+
+NAMES = ("pg1", "pg2", "pg3")
+# PostgreSQL refuses to run as root. When this command is killed, all processes under it die at
+# once, as on a host that loses its power.
+_HOST = "unshare --map-user=65534 --map-group=65534 --ipc --pid --mount-proc --kill-child"
+_PIP = "pip install 'patroni[etcd3,psycopg3]' in a virtual environment"
+
+
+class Etcd:
+    """Three members of etcd, with the methods of `EtcdCluster` that a failover needs."""
+
+    def __init__(self, folder: Path) -> None:
+        self._program = program("etcd", "ETCD_BIN", "apt-get install etcd-server")
+        self._folder, self.names = folder, ["n1", "n2", "n3"]
+        self._clients, self._peers = (
+            {name: f"127.0.0.1:{port}" for name, port in zip(self.names, ports, strict=True)}
+            for ports in (free_ports(3), free_ports(3))
+        )
+        self._processes: dict[str, subprocess.Popen[bytes]] = {}
+
+    def address(self, name: str) -> str:
+        return self._clients[name]
+
+    def serve(self, *names: str) -> None:
+        members = ",".join(f"{name}=http://{peer}" for name, peer in self._peers.items())
+        for name in names or self.names:
+            client, peer = f"http://{self._clients[name]}", f"http://{self._peers[name]}"
+            options = (
+                f"--name={name} --initial-cluster={members} "
+                f"--listen-client-urls={client} --advertise-client-urls={client} "
+                f"--listen-peer-urls={peer} --initial-advertise-peer-urls={peer}"
+            )
+            with (self._folder / f"{name}.log").open("ab") as log:
+                command = [self._program, *options.split()]
+                self._processes[name] = subprocess.Popen(command, cwd=self._folder, stderr=log)
+        eventually(lambda: all(self._status(n).get("leader") for n in self.names), "etcd serves")
+
+    def leader(self) -> str:
+        statuses = {name: self._status(name) for name in self._processes}
+        [name] = [n for n, s in statuses.items() if s["leader"] == s["header"]["member_id"]]
+        return name
+
+    def kill(self, name: str) -> None:
+        with self._processes.pop(name) as process:
+            process.kill()
+
+    def close(self) -> None:
+        for name in list(self._processes):
+            self.kill(name)
+
+    def _status(self, name: str) -> Any:
+        with suppress(OSError), Json(self.address(name)) as ask:
+            return ask("/v3/maintenance/status", {})[1]
+        return {}
+
+
+class Patroni:
+    """The servers keep their state at these `addresses`. The primary's lease lasts 20 s."""
+
+    def __init__(self, folder: Path, addresses: list[str]) -> None:
+        debian = max(glob("/usr/lib/postgresql/*/bin"), default="")
+        initdb = program("initdb", "POSTGRES_BIN", "apt-get install postgresql", debian)
+        self._bin = Path(initdb).resolve().parent
+        self._patroni = program("patroni", "PATRONI_BIN", _PIP)
+        self._folder, self._addresses = folder, addresses
+        self._ports = dict(zip(NAMES, free_ports(3), strict=True))
+        self._apis = {n: f"127.0.0.1:{p}" for n, p in zip(NAMES, free_ports(3), strict=True)}
+        self._processes: dict[str, subprocess.Popen[bytes]] = {}
+
+    def start(self, name: str) -> None:
+        settings = self._folder / f"{name}.yml"
+        settings.write_text(json.dumps(self._settings(name)))
+        with (self._folder / f"{name}.log").open("ab") as log, privileges():
+            command = [*_HOST.split(), self._patroni, settings]
+            self._processes[name] = subprocess.Popen(command, stdout=log, stderr=log)
+
+    def kill(self, name: str) -> None:
+        with privileges(), self._processes.pop(name) as process:
+            process.kill()
+
+    def close(self) -> None:
+        for name in list(self._processes):
+            self.kill(name)
+
+    def sql(self, name: str, statement: str) -> str:
+        server = f"host=127.0.0.1 port={self._ports[name]} user=postgres"
+        return run(str(self._bin / "psql"), "-XAt", server, "-c", statement)
+
+    def primaries(self) -> list[str]:
+        """Return the running servers whose Patroni says that they are the primary."""
+        return [name for name in self._processes if self._is_primary(name)]
+
+    def lease_left_s(self) -> int:
+        """Return the whole seconds for which the primary's lease still lasts."""
+        with Json(self._addresses[0]) as ask:
+            key = b64encode(b"/service/demo/leader").decode()
+            [leader] = ask("/v3/kv/range", {"key": key})[1]["kvs"]
+            return int(ask("/v3/lease/timetolive", {"ID": leader["lease"]})[1]["TTL"])
+
+    def _is_primary(self, name: str) -> bool:
+        with suppress(OSError), Json(self._apis[name]) as ask:
+            return ask("/primary", method="GET")[0] == 200
+        return False
+
+    def _settings(self, name: str) -> dict[str, Any]:
+        address = f"127.0.0.1:{self._ports[name]}"
+        # Memory that is shared in another way would outlive a killed server.
+        parameters = {"shared_buffers": "16MB", "dynamic_shared_memory_type": "mmap"}
+        shared = {"use_pg_rewind": True, "parameters": parameters}
+        return {
+            "scope": "demo",
+            "name": name,
+            "restapi": {"listen": self._apis[name], "connect_address": self._apis[name]},
+            "etcd3": {"hosts": self._addresses},
+            "bootstrap": {
+                "dcs": {"ttl": 20, "loop_wait": 3, "retry_timeout": 5, "postgresql": shared},
+                "initdb": ["data-checksums", "no-sync"],
+            },
+            "postgresql": {
+                "listen": address,
+                "connect_address": address,
+                "data_dir": str(self._folder / name),
+                "bin_dir": str(self._bin),
+                "pgpass": str(self._folder / f"{name}.pgpass"),
+                "basebackup": {"checkpoint": "fast"},
+                "pg_hba": ["host all all all trust", "host replication all all trust"],
+                "parameters": {"unix_socket_directories": ""},
+                "authentication": {
+                    "superuser": {"username": "postgres"},
+                    "replication": {"username": "replicator"},
+                },
+            },
+        }

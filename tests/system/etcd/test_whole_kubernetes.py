@@ -1,0 +1,87 @@
+"""The Kubernetes of tests/system/kubernetes/cluster.sh, with dkv as its store: TLS and a user."""
+
+import json
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from dkv.cli.certs.command import complete_certificates
+from tests.privileges import WITHOUT_CAPABILITIES, privileges
+from tests.system.compose.project import Missing, run
+from tests.system.etcd.cluster import EtcdCluster
+from tests.system.kubernetes.cluster import Cluster, check_machine, started
+from tests.system.kubernetes.namespace import PATIENCE_S, eventually
+
+pytestmark = pytest.mark.etcd_long
+
+_DKVCTL = str(Path(sys.executable).with_name("dkvctl"))
+
+
+class Store(EtcdCluster):
+    """Three secured nodes in the network namespace that the file `network` stands for."""
+
+    def __init__(self, folder: Path, network: str) -> None:
+        self.certs = folder / "certs"
+        super().__init__(folder, secure=True, options=[f"--certs={self.certs}"])
+        complete_certificates(self.certs, self.names, etcd=True)
+        self._enter = ["nsenter", f"--net={network}", *WITHOUT_CAPABILITIES]
+
+    def launcher(self, name: str) -> list[str]:
+        return [*self._enter, *super().launcher(name)]
+
+    def ctl(self, *words: str) -> str:
+        endpoints = [f"--endpoint={self.hosts[n]}:{self.clients[n]}" for n in self.processes]
+        with privileges():
+            return run(*self._enter, _DKVCTL, f"--certs={self.certs}", *endpoints, *words)
+
+    def leader(self) -> str:
+        return str(json.loads(self.ctl("leader", "-o", "json"))["leader"])
+
+
+@pytest.fixture
+def network() -> Iterator[str]:
+    """A new network namespace. It ends with the input of the process that holds it."""
+    try:
+        check_machine(KUBE_STORE="dkv")
+    except Missing as missing:
+        pytest.skip(str(missing))
+    command = ["unshare", "--net", "sh", "-ec", "ip link set lo up; echo up; cat"]
+    with privileges():
+        holder = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+    with holder:
+        assert holder.stdout.readline() == b"up\n"
+        yield f"/proc/{holder.pid}/ns/net"
+
+
+def _start_pod(kubernetes: Cluster, name: str) -> None:
+    """A Deployment's pod needs the controllers, the scheduler and the kubelet."""
+    kubernetes.run("kubectl", "create", "deployment", name, "--image=localhost/pause:1")
+    kubernetes.run("kubectl", "rollout", "status", f"deploy/{name}", f"--timeout={PATIENCE_S}s")
+
+
+def test_a_pod_starts_after_dkvs_leader_was_killed(network: str, tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        store = Store(tmp_path, network)
+        stack.enter_context(store)
+        with privileges():
+            store.start()
+        store.ctl("certs", "etcd", "kubernetes", f"--dir={store.certs}")
+        store.ctl("access", "user", "kubernetes", "--role=admin", "--timeout=60s")
+        options = (
+            f"--etcd-servers={','.join(f'https://{store.address(n)}' for n in store.names)} "
+            f"--etcd-cafile={store.certs}/etcd-ca.crt "
+            f"--etcd-certfile={store.certs}/kubernetes.etcd.crt "
+            f"--etcd-keyfile={store.certs}/kubernetes.etcd.key"
+        )
+        kubernetes = Cluster(stack.enter_context(started(KUBE_STORE=options, KUBE_NETNS=network)))
+        _start_pod(kubernetes, "before")
+
+        store.kill(store.leader())
+        eventually(lambda: kubernetes.run("kubectl", "get", "--raw=/readyz"), "it is ready again")
+        _start_pod(kubernetes, "after")
+
+        assert store.ctl("list", "/registry/pods/default/after-", "-o", "jsonl")
