@@ -169,10 +169,17 @@ def _pair(name: str, fields: Any, prefix: bytes, limits: Limits) -> Pair | Skip:
         pair = Pair(prefix + from_json(fields["key"]), from_json(fields["value"]))
     except ValueError:
         return Skip(name, 'key and value must each be a string, or {"base64": "..."}')
+    if why := oversize(pair, limits):
+        return Skip(name, why)
+    return pair if pair.key else Skip(name, "its key is empty")
+
+
+def oversize(pair: Pair, limits: Limits) -> str:
+    """Which limit the key or its value exceeds, in words; empty if none."""
     for what, size, most in (
         ("key", len(pair.key), limits.key_bytes),
         ("value", len(pair.value), limits.value_bytes),
     ):
         if size > most:
-            return Skip(name, f"its {what} has {size} bytes, and the limit is {most}")
-    return pair if pair.key else Skip(name, "its key is empty")
+            return f"its {what} has {size} bytes, and the limit is {most}"
+    return ""

@@ -86,7 +86,7 @@ for deferred in (
     Deferred("revert", "Make keys what they were at a revision.", "dkv.cli.ctl.commands.history"),
     Deferred(
         "import",
-        "Put many keys from a folder or a file.",
+        "Put many keys from a folder, a file or etcd.",
         "dkv.cli.ctl.commands.import_keys",
         "import_keys",
     ),

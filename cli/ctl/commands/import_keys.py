@@ -1,30 +1,36 @@
-"""`dkvctl import`: put many keys from a folder or from JSON lines.
+"""`dkvctl import`: put many keys from a folder, from JSON lines or from etcd.
 
 Owns: which files of a folder are read, and how many puts are under way. Links never lead to a file
 outside the folder. Files and lines that cannot be imported are named and skipped. The format of a
-line is in `export_format`.
+line is in `export_format`, and `etcd_source` reads etcd.
 """
 
 import asyncio
 import os
 import stat
+import sys
+import tempfile
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, TYPE_CHECKING, Any
 
 import click
 
-from dkv.cli.ctl.export_format import Flaw, Limits, Pair, Skip, read_lines
+from dkv.cli.ctl.export_format import Flaw, JsonLinesWriter, Limits, Pair, Skip, oversize, read_lines
 from dkv.cli.ctl.options import Choices, SharedOptions
 from dkv.cli.exit_codes import Ended, Exit, exit_of, sentences
 from dkv.cli.output import counted, emit, shown
-from dkv.cli.parameter_types import BYTES, PLACE
+from dkv.cli.parameter_types import BYTES, FILE, PLACE, WORD
 from dkv.cli.progress import Bar
 from dkv.client import AsyncClient, ConditionFailed, Do, If, Invalid, Uncertain
 from dkv.errors import Code, RequestError
 from dkv.host.files import name_of, reading
+from dkv.host.variables import variable
+
+if TYPE_CHECKING:
+    from dkv.cli.ctl.etcd_source import EtcdSource
 
 OUTSTANDING = 64
 _NAMED = 10  # keys of unknown outcome that are printed by name
@@ -92,9 +98,11 @@ class ImportCounts:
     """The result of an import so far."""
 
     bar: Bar
+    is_dry: bool = False  # keys are counted, and not put
     total: int | None = None  # keys in the source, if that is known
     put: int = 0
     skipped: int = 0
+    revision: int | None = None  # of etcd, if that is the source
     flaw: str = ""  # why the source did not come to its end
     under_way: dict[bytes, "asyncio.Task[None]"] = field(default_factory=dict)
     unknown: list[bytes] = field(default_factory=list)
@@ -123,6 +131,9 @@ async def put_all(
         if isinstance(found, Flaw):
             tally.flaw = found.why
             break
+        if tally.is_dry:
+            tally.put += 1
+            continue
         while len(under_way) >= OUTSTANDING or found.key in under_way:
             await asyncio.wait(under_way.values(), return_when=asyncio.FIRST_COMPLETED)
         if tally.error:
@@ -162,15 +173,91 @@ async def _put_unless_leased(kv: AsyncClient, pair: Pair) -> bool:
     return True
 
 
+# -- etcd ----------------------------------------------------------------------------------------
+def _etcd_source(run: Choices, url: str, given: dict[str, Any]) -> "EtcdSource":
+    try:
+        from dkv.cli.ctl.etcd_source import EtcdSource
+    except ModuleNotFoundError as error:
+        message = f"--from-etcd needs {error.name}: type `pip install 'dkv[etcd]'`"
+        raise Ended(message, Exit.USAGE) from None
+    if given["etcd_key"] and not given["etcd_cert"]:
+        raise click.UsageError("--etcd-key needs --etcd-cert")
+    return EtcdSource(
+        url,
+        prefix=given["etcd_prefix"] or b"",
+        cacert=given["etcd_cacert"],
+        cert=given["etcd_cert"],
+        key=given["etcd_key"],
+        user=given["etcd_user"],
+        password=_etcd_password(given["etcd_user"]) if given["etcd_user"] else "",
+        timeout=run.client_options()["timeout"],
+    )
+
+
+def _etcd_password(user: str) -> str:
+    if (given := variable("DKVCTL_ETCD_PASSWORD")) is not None:
+        return given
+    if not sys.stdin.isatty():
+        raise click.UsageError("--etcd-user needs a password: set DKVCTL_ETCD_PASSWORD")
+    return str(click.prompt(f"Password of {user} in etcd", hide_input=True, err=True))
+
+
+async def _read_etcd(
+    source: "EtcdSource", file: IO[bytes], prefix: bytes, limits: Limits, tally: ImportCounts
+) -> None:
+    """Write etcd's keys into `file` as an export, and name those that are left out. So the user
+    hears of them before the first put, and etcd need not keep the revision until the last."""
+    from dkv.cli.ctl.etcd_source import read_pages
+
+    export: JsonLinesWriter | None = None
+    async for page in read_pages(source):
+        export = export or JsonLinesWriter(file, page.revision)
+        for item in page.items:
+            if item.lease:
+                tally.skip(Skip(shown(item.key), f"it has the lease {item.lease:x} in etcd"))
+            elif why := oversize(Pair(prefix + item.key, item.value), limits):
+                tally.skip(Skip(shown(item.key), why))
+            else:
+                export.add(item.key, item.value)
+        read = export.keys + tally.skipped
+        tally.bar.show(f"reading etcd, {counted(read, 'key')}", read, page.total)
+        tally.revision, tally.total = page.revision, export.keys
+    assert export is not None
+    export.finish()
+    file.seek(0)
+    if not tally.total and not tally.skipped:
+        tally.flaw = "it has no key" + (" with this prefix" if source.prefix else "")
+
+
 # -- the command ---------------------------------------------------------------------------------
 @click.command(name="import", cls=SharedOptions)
-@click.argument("path", type=PLACE)
+@click.argument("path", type=PLACE, required=False)
 @click.option(
     "--prefix", type=BYTES, default=b"", metavar="TEXT", help="Add this text before every key."
 )
+@click.option("--dry-run", is_flag=True, help="Only read the source, and name what it would skip.")
+@click.option(
+    "--from-etcd",
+    "url",
+    type=WORD,
+    metavar="URL",
+    help="Copy from a running etcd instead of PATH, for example https://10.0.0.1:2379.",
+)
+@click.option("--etcd-prefix", type=BYTES, metavar="TEXT", help="Copy only keys that begin so.")
+@click.option("--etcd-cacert", type=FILE, help="The authority of etcd's certificate.")
+@click.option("--etcd-cert", type=FILE, help="Your X.509 certificate for etcd.")
+@click.option("--etcd-key", type=FILE, help="The key of that certificate.")
+@click.option(
+    "--etcd-user",
+    type=WORD,
+    metavar="NAME",
+    help="Your user in etcd. The password is asked for, or taken from DKVCTL_ETCD_PASSWORD.",
+)
 @click.pass_obj
-def import_keys(run: Choices, path: Path, prefix: bytes) -> None:
-    """Put many keys from the folder or file PATH.
+def import_keys(
+    run: Choices, path: Path | None, prefix: bytes, dry_run: bool, url: str | None, **etcd: Any
+) -> None:
+    """Put many keys from the folder or file PATH, or from etcd.
 
     For a folder, the path of each file inside it becomes a key, and the file's content its value.
     A file must hold JSON lines, as `dkvctl export` and `dkvctl list -o jsonl` print them. If PATH
@@ -180,32 +267,55 @@ def import_keys(run: Choices, path: Path, prefix: bytes) -> None:
     skipped. So are links that lead out of the folder, and keys that have a lease in the cluster. If
     an export was cut short, nothing is put; from a pipe, this is noticed only at the end. It is
     safe to import again: the same keys get the same values.
+
+    --from-etcd copies keys and values as of one revision. It first reads them all into a temporary
+    file, and names those that it leaves out: keys that have a lease in etcd, or are too large. The
+    copies get new revisions.
     """
+    source: Path | EtcdSource
+    if url and not path:
+        source, name = _etcd_source(run, url, etcd), url
+    elif url or not path:
+        raise click.UsageError("give either PATH or --from-etcd URL")
+    elif any(value is not None for value in etcd.values()):
+        raise click.UsageError("the options --etcd-... need --from-etcd URL")
+    else:
+        source, name = path, name_of(path)
     with Bar() as bar:
-        tally = ImportCounts(bar)
+        tally = ImportCounts(bar, dry_run)
         try:
-            asyncio.run(_import(run, path, prefix, tally))
+            asyncio.run(_import(run, source, prefix, tally))
         except KeyboardInterrupt:
             more = f"; {n} more may have been put" if (n := len(tally.under_way)) else ""
             message = f"interrupted after {counted(tally.put, 'key')}{more}"
             raise Ended(message, Exit.INTERRUPTED) from None
-    _conclude(run, path, tally)
+    _conclude(run, name, tally)
 
 
-async def _import(run: Choices, path: Path, prefix: bytes, tally: ImportCounts) -> None:
+async def _import(
+    run: Choices, source: "Path | EtcdSource", prefix: bytes, tally: ImportCounts
+) -> None:
     async with run.async_client() as kv:
         found: dict[str, Any] = (await kv.members())["limits"]
         limits = Limits(found["key_bytes_max"], found["value_bytes_max"])
-        if path.is_dir():
-            tally.total = sum(len(files) for _, _, files in os.walk(path))
+        if not isinstance(source, Path):
+            try:
+                with tempfile.TemporaryFile() as export:
+                    await _read_etcd(source, export, prefix, limits, tally)
+                    await put_all(kv, read_lines(export, prefix, limits), tally)
+            except OSError as error:
+                message = f"a temporary file cannot hold etcd's keys: {error.strerror}"
+                raise Ended(sentences(message, "Set TMPDIR to another folder"), Exit.USAGE) from None
+        elif source.is_dir():
+            tally.total = sum(len(files) for _, _, files in os.walk(source))
             tally.flaw = "" if tally.total else "there is no file in it"
-            await put_all(kv, walk(path, prefix, limits), tally)
-            return
-        with reading(path) as file:
-            if file.seekable():
-                tally.total, tally.flaw = _check_file(file, limits)
-            if not tally.flaw:
-                await put_all(kv, read_lines(file, prefix, limits), tally)
+            await put_all(kv, walk(source, prefix, limits), tally)
+        else:
+            with reading(source) as file:
+                if file.seekable():
+                    tally.total, tally.flaw = _check_file(file, limits)
+                if not tally.flaw:
+                    await put_all(kv, read_lines(file, prefix, limits), tally)
 
 
 def _check_file(file: IO[bytes], limits: Limits) -> tuple[int, str]:
@@ -220,9 +330,15 @@ def _check_file(file: IO[bytes], limits: Limits) -> tuple[int, str]:
     return count, ""
 
 
-def _conclude(run: Choices, path: Path, tally: ImportCounts) -> None:
-    message = f"put {tally.put:,}" + (f", skipped {tally.skipped:,}" if tally.skipped else "")
-    emit(run.form, {"put": tally.put, "skipped": tally.skipped}, message)
+def _conclude(run: Choices, source: str, tally: ImportCounts) -> None:
+    record = {"put": tally.put, "skipped": tally.skipped}
+    message = f"{'would put' if tally.is_dry else 'put'} {tally.put:,}"
+    message += f", skipped {tally.skipped:,}" if tally.skipped else ""
+    if tally.revision is not None:
+        record["etcd_revision"] = tally.revision
+        message += f", as of etcd's revision {tally.revision}"
+    emit(run.form, record, message)
+    put = 0 if tally.is_dry else tally.put
     if tally.unknown:
         names = ", ".join(map(shown, tally.unknown[:_NAMED]))
         more = ", ..." if len(tally.unknown) > _NAMED else ""
@@ -233,8 +349,8 @@ def _conclude(run: Choices, path: Path, tally: ImportCounts) -> None:
         ending = Exit.UNMET if tally.put else exit_of(tally.error)
         raise Ended(sentences(str(tally.error), "The rest was not put: import again"), ending)
     if tally.flaw:
-        done = f"{counted(tally.put, 'key')} of it were put" if tally.put else "Nothing was put"
-        message = sentences(f"{name_of(path)}: {tally.flaw}", done)
-        raise Ended(message, Exit.UNMET if tally.put else Exit.USAGE)
+        done = f"{counted(put, 'key')} of it were put" if put else "Nothing was put"
+        message = sentences(f"{source}: {tally.flaw}", done)
+        raise Ended(message, Exit.UNMET if put else Exit.USAGE)
     if tally.skipped:
         raise Ended(f"{tally.skipped:,} could not be imported; each was named", Exit.UNMET)

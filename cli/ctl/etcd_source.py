@@ -1,0 +1,140 @@
+"""Reads the keys of a running etcd as of one revision, for `dkvctl import --from-etcd`.
+
+It speaks gRPC, because etcd's JSON gateway may be turned off, and does not take a user from a
+client certificate.
+"""
+
+import ssl
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any, NamedTuple
+from urllib.parse import urlsplit
+
+from grpclib.client import Channel, UnaryUnaryMethod
+from grpclib.const import Status
+from grpclib.exceptions import GRPCError, ProtocolError, StreamTerminatedError
+
+from dkv.cli.etcd.messages import CLASSES
+from dkv.cli.exit_codes import Ended, Exit, sentences
+from dkv.wire.operations import end_of_prefix
+
+PAGE_KEYS = 500  # as in Kubernetes' lists. etcd puts a page into one message, whatever its size
+_PORT = 2379
+_NOTHING = "Nothing was put"
+_REFUSALS = (Status.INVALID_ARGUMENT, Status.PERMISSION_DENIED, Status.UNAUTHENTICATED)
+
+
+class EtcdSource(NamedTuple):
+    """Where etcd is, which keys to read, and as whom. `timeout` is in seconds, for each page."""
+
+    url: str
+    prefix: bytes
+    cacert: Path | None
+    cert: Path | None
+    key: Path | None
+    user: str | None
+    password: str
+    timeout: float
+
+
+class EtcdPage(NamedTuple):
+    """Some keys, each with `key`, `value` and `lease`, and the number of keys in all pages."""
+
+    revision: int
+    total: int
+    items: list[Any]
+
+
+async def read_pages(source: EtcdSource) -> AsyncIterator[EtcdPage]:
+    """Yield at least one page. All are of the revision of the first. Raises `Ended`."""
+    start, end = source.prefix or b"\0", end_of_prefix(source.prefix) or b"\0"
+    revision = total = 0
+    try:
+        async with _channel(source) as channel:
+            metadata = await _log_in(channel, source)
+            read = _method(channel, "KV", "Range")
+            while True:
+                request = read.request_type(
+                    key=start, range_end=end, limit=PAGE_KEYS, revision=revision
+                )
+                reply = await read(request, metadata=metadata, timeout=source.timeout)
+                if not revision:
+                    revision, total = reply.header.revision, reply.count
+                yield EtcdPage(revision, total, reply.kvs)
+                if not (reply.more and reply.kvs):
+                    return
+                start = reply.kvs[-1].key + b"\0"
+    except GRPCError as error:
+        raise _refused(source, error, revision) from None
+    except (OSError, ProtocolError, StreamTerminatedError) as error:
+        raise _unreachable(source, error) from None
+
+
+async def _log_in(channel: Channel, source: EtcdSource) -> dict[str, str]:
+    """Return the metadata that names the user in each call."""
+    if source.user is None:
+        return {}
+    authenticate = _method(channel, "Auth", "Authenticate")
+    request = authenticate.request_type(name=source.user, password=source.password)
+    return {"token": (await authenticate(request, timeout=source.timeout)).token}
+
+
+def _method(channel: Channel, service: str, name: str) -> UnaryUnaryMethod[Any, Any]:
+    path = f"/etcdserverpb.{service}/{name}"
+    return UnaryUnaryMethod(channel, path, CLASSES[f"{name}Request"], CLASSES[f"{name}Response"])
+
+
+def _channel(source: EtcdSource) -> Channel:
+    try:
+        url = urlsplit(source.url)
+        host, port = url.hostname, url.port or _PORT
+        is_valid = url.scheme in ("http", "https") and "@" not in url.netloc
+    except ValueError:
+        is_valid = False
+    if not is_valid or not host:  # the URL is not repeated, because it may hold a password
+        raise Ended("--from-etcd needs http://HOST:PORT or https://HOST:PORT", Exit.USAGE)
+    if url.scheme == "https":
+        return Channel(host, port, ssl=_tls(source))
+    if source.cacert or source.cert:
+        raise Ended("--etcd-cacert and --etcd-cert need a URL with https://", Exit.USAGE)
+    return Channel(host, port)
+
+
+def _tls(source: EtcdSource) -> ssl.SSLContext:
+    options = "--etcd-cacert"
+    try:
+        context = ssl.create_default_context(cafile=source.cacert)
+        options = "--etcd-cert and --etcd-key"
+        if source.cert:
+            context.load_cert_chain(source.cert, source.key)
+    except OSError as error:
+        message = f"{options} cannot be used ({error.strerror}): give the files that etcdctl takes"
+        raise Ended(message, Exit.USAGE) from None
+    context.set_alpn_protocols(["h2"])
+    return context
+
+
+def _refused(source: EtcdSource, error: GRPCError, revision: int) -> Ended:
+    said = error.message or error.status.name
+    if said.endswith("required revision has been compacted"):
+        message = f"etcd compacted revision {revision} while its keys were being read"
+        advice = "Import again, or pause etcd's compaction first"
+        return Ended(sentences(message, _NOTHING, advice), Exit.UNMET)
+    message = f"{source.url} answered: {said}"
+    if error.status in _REFUSALS:
+        advice = "Name a user who may read these keys, with --etcd-user or --etcd-cert"
+        return Ended(sentences(message, _NOTHING, advice), Exit.DENIED)
+    return Ended(sentences(message, _NOTHING), Exit.UNAVAILABLE)
+
+
+def _unreachable(source: EtcdSource, error: Exception) -> Ended:
+    if isinstance(error, ssl.SSLCertVerificationError):
+        message = f"the certificate of {source.url} is not trusted: {error.verify_message}"
+        advice = "Give its authority with --etcd-cacert, and use a host that it names"
+        return Ended(sentences(message, _NOTHING, advice), Exit.USAGE)
+    if isinstance(error, TimeoutError):
+        message = f"{source.url} did not answer within {source.timeout:g} s"
+        return Ended(sentences(message, _NOTHING, "Try a longer --timeout"), Exit.UNAVAILABLE)
+    advice = "Check the address, http or https, and whether etcd demands --etcd-cert"
+    message = f"{source.url} cannot be read: {error}"
+    return Ended(sentences(message, _NOTHING, advice), Exit.UNAVAILABLE)
