@@ -12,9 +12,12 @@ from urllib.parse import urlsplit
 
 from grpclib.client import Channel, UnaryUnaryMethod
 from grpclib.const import Status
+from grpclib.encoding.base import CodecBase
 from grpclib.exceptions import GRPCError, ProtocolError, StreamTerminatedError
 
-from dkv.cli.etcd.messages import CLASSES
+from dkv.cli.etcd.call import Message
+from dkv.cli.etcd.methods import METHODS
+from dkv.cli.etcd.protobuf_codec import decode, encode
 from dkv.cli.exit_codes import Ended, Exit, sentences
 from dkv.wire.operations import end_of_prefix
 
@@ -38,11 +41,11 @@ class EtcdSource(NamedTuple):
 
 
 class EtcdPage(NamedTuple):
-    """Some keys, each with `key`, `value` and `lease`, and the number of keys in all pages."""
+    """Some keys as etcd's `KeyValue`, and the number of keys in all pages."""
 
     revision: int
     total: int
-    items: list[Any]
+    items: list[Message]
 
 
 async def read_pages(source: EtcdSource) -> AsyncIterator[EtcdPage]:
@@ -51,37 +54,40 @@ async def read_pages(source: EtcdSource) -> AsyncIterator[EtcdPage]:
     revision = total = 0
     try:
         async with _channel(source) as channel:
-            metadata = await _log_in(channel, source)
-            read = _method(channel, "KV", "Range")
+            metadata = {}
+            if source.user is not None:
+                login = {"name": source.user, "password": source.password}
+                reply = await _method(channel, "Auth.Authenticate")(login, timeout=source.timeout)
+                metadata["token"] = reply["token"]
+            read = _method(channel, "KV.Range")
             while True:
-                request = read.request_type(
-                    key=start, range_end=end, limit=PAGE_KEYS, revision=revision
-                )
+                request = {"key": start, "range_end": end, "limit": PAGE_KEYS, "revision": revision}
                 reply = await read(request, metadata=metadata, timeout=source.timeout)
                 if not revision:
-                    revision, total = reply.header.revision, reply.count
-                yield EtcdPage(revision, total, reply.kvs)
-                if not (reply.more and reply.kvs):
+                    revision, total = reply["header"]["revision"], reply.get("count", 0)
+                yield EtcdPage(revision, total, reply.get("kvs", []))
+                if not reply.get("more"):
                     return
-                start = reply.kvs[-1].key + b"\0"
+                start = reply["kvs"][-1]["key"] + b"\0"
     except GRPCError as error:
         raise _refused(source, error, revision) from None
     except (OSError, ProtocolError, StreamTerminatedError) as error:
         raise _unreachable(source, error) from None
 
 
-async def _log_in(channel: Channel, source: EtcdSource) -> dict[str, str]:
-    """Return the metadata that names the user in each call."""
-    if source.user is None:
-        return {}
-    authenticate = _method(channel, "Auth", "Authenticate")
-    request = authenticate.request_type(name=source.user, password=source.password)
-    return {"token": (await authenticate(request, timeout=source.timeout)).token}
+class _Codec(CodecBase):
+    __content_subtype__ = "proto"
+
+    def encode(self, message: Any, message_type: Any) -> bytes:
+        return encode(message_type, message)
+
+    def decode(self, data: bytes, message_type: Any) -> Message:
+        return decode(message_type, data)
 
 
-def _method(channel: Channel, service: str, name: str) -> UnaryUnaryMethod[Any, Any]:
-    path = f"/etcdserverpb.{service}/{name}"
-    return UnaryUnaryMethod(channel, path, CLASSES[f"{name}Request"], CLASSES[f"{name}Response"])
+def _method(channel: Channel, name: str) -> UnaryUnaryMethod[Message, Message]:
+    method: Any = METHODS[name]  # grpclib expects classes, and gives them only to the codec
+    return UnaryUnaryMethod(channel, method.grpc_path, method.request, method.response)
 
 
 def _channel(source: EtcdSource) -> Channel:
@@ -94,10 +100,10 @@ def _channel(source: EtcdSource) -> Channel:
     if not is_valid or not host:  # the URL is not repeated, because it may hold a password
         raise Ended("--from-etcd needs http://HOST:PORT or https://HOST:PORT", Exit.USAGE)
     if url.scheme == "https":
-        return Channel(host, port, ssl=_tls(source))
+        return Channel(host, port, ssl=_tls(source), codec=_Codec())
     if source.cacert or source.cert:
         raise Ended("--etcd-cacert and --etcd-cert need a URL with https://", Exit.USAGE)
-    return Channel(host, port)
+    return Channel(host, port, codec=_Codec())
 
 
 def _tls(source: EtcdSource) -> ssl.SSLContext:

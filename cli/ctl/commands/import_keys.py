@@ -177,8 +177,8 @@ async def _put_unless_leased(kv: AsyncClient, pair: Pair) -> bool:
 def _etcd_source(run: Choices, url: str, given: dict[str, Any]) -> "EtcdSource":
     try:
         from dkv.cli.ctl.etcd_source import EtcdSource
-    except ModuleNotFoundError as error:
-        message = f"--from-etcd needs {error.name}: type `pip install 'dkv[etcd]'`"
+    except ModuleNotFoundError:
+        message = "--from-etcd needs more libraries: type `pip install 'dkv[etcd]'`"
         raise Ended(message, Exit.USAGE) from None
     if given["etcd_key"] and not given["etcd_cert"]:
         raise click.UsageError("--etcd-key needs --etcd-cert")
@@ -213,12 +213,13 @@ async def _read_etcd(
     async for page in read_pages(source):
         export = export or JsonLinesWriter(file, page.revision)
         for item in page.items:
-            if item.lease:
-                tally.skip(Skip(shown(item.key), f"it has the lease {item.lease:x} in etcd"))
-            elif why := oversize(Pair(prefix + item.key, item.value), limits):
-                tally.skip(Skip(shown(item.key), why))
+            key, value = item["key"], item.get("value", b"")
+            if "lease" in item:
+                tally.skip(Skip(shown(key), f"it has the lease {item['lease']:x} in etcd"))
+            elif why := oversize(Pair(prefix + key, value), limits):
+                tally.skip(Skip(shown(key), why))
             else:
-                export.add(item.key, item.value)
+                export.add(key, value)
         read = export.keys + tally.skipped
         tally.bar.show(f"reading etcd, {counted(read, 'key')}", read, page.total)
         tally.revision, tally.total = page.revision, export.keys
