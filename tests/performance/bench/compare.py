@@ -1,7 +1,7 @@
-"""`make bench`: both builds of dkv beside etcd, in interleaved rounds, with the same guarantees.
+"""`make bench`: both builds of dkv and its etcd port beside etcd, with the same guarantees.
 
     python -m tests.performance.bench.compare [--rounds 5] [--seconds 2] [--works put@64 …]
-        [--wait-rounds 20] [--wait-seconds 0.25] [--only dkv compiled etcd zookeeper]
+        [--wait-rounds 20] [--wait-seconds 0.25] [--only dkv compiled port etcd zookeeper]
 
 All systems run, but only one is loaded at a time. Each round goes through all works, and each work
 through all systems, in an order that changes with the round. The speed of a machine changes from
@@ -18,7 +18,7 @@ from typing import Any, Protocol
 
 from tests.performance.bench import figures, machine, orderly
 from tests.performance.bench.dkv import Compiled, Dkv
-from tests.performance.bench.etcd import Etcd
+from tests.performance.bench.etcd import Etcd, EtcdPort
 from tests.performance.bench.machine import Unfit
 from tests.performance.bench.meter import metered
 from tests.performance.bench.processes import NotStarted
@@ -43,7 +43,7 @@ class System(Protocol):
     def close(self) -> None: ...
 
 
-KINDS: dict[str, Any] = {kind.name: kind for kind in (Dkv, Compiled, Etcd, ZooKeeper)}
+KINDS: dict[str, Any] = {kind.name: kind for kind in (Dkv, Compiled, EtcdPort, Etcd, ZooKeeper)}
 
 
 def one_run(system: System, client: str, work: Work, seconds: float) -> figures.Record:

@@ -1,4 +1,4 @@
-"""Three nodes of etcd, and its two clients: h2load, and one in Python.
+"""Three nodes that speak etcd's API, etcd's own or dkv's, and two clients for both.
 
 etcd's defaults sync the log before a write is acknowledged. They are unchanged except for the quota
 of the database, which a long run of puts would reach. After each run of puts, its revision must
@@ -13,10 +13,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from tests.performance.bench import h2load, http2
-from tests.performance.bench.processes import Processes
+from dkv.errors import DkvError
+from tests.performance.bench import h2load, http2, machine
+from tests.performance.bench.processes import NotStarted, Processes
 from tests.performance.bench.sockets import Broken, Loop
 from tests.performance.bench.work import KEYS, Measured, Work, warmup_s
+from tests.system.etcd.cluster import EtcdCluster
 from tests.system.real.ports import free_ports
 
 _NODES = 3
@@ -70,8 +72,11 @@ class Etcd:
                 "--logger", "zap", "--log-level", "warn",
             ])  # fmt: skip
         self._processes.wait_until(self._all_follow, "leader of etcd")
+        self._fill()
+
+    def _fill(self) -> None:
         fill = partial(http2.Calls, Work("put", 64))
-        Loop("etcd's filling", fill, [self._port()], 64, lambda turn: turn).run_turns(KEYS)
+        Loop(f"{self.name}'s filling", fill, [self._port()], 64, lambda turn: turn).run_turns(KEYS)
 
     def run(self, client: str, work: Work, seconds: float) -> Measured:
         before, port = self._revision(), self._port(work.at_follower)
@@ -83,7 +88,7 @@ class Etcd:
             done = loop.run(seconds, warmup_s(seconds))
         grown = self._revision() - before
         if work.operation == "put" and grown < done.operations:
-            raise Broken(f"etcd: {done.operations} puts were counted, and {grown} took place")
+            raise Broken(f"{self.name}: {done.operations} puts were counted, and {grown} took place")
         return done
 
     def close(self) -> None:
@@ -94,7 +99,7 @@ class Etcd:
         """Return the leader's port, or that of a follower."""
         leader = self._leader()
         if leader is None:
-            raise Broken("etcd has lost its leader")
+            raise Broken(f"{self.name} has lost its leader")
         return next(port for port in self._clients if (port != leader) == at_follower)
 
     def _leader(self) -> int | None:
@@ -110,6 +115,45 @@ class Etcd:
 
     def _revision(self) -> int:
         return int(_status(self._port())["header"]["revision"])
+
+
+class EtcdPort(Etcd):
+    """The plain build of dkv. Its nodes are secured, and their etcd ports are opened: like etcd
+    here, they need neither TLS nor a user."""
+
+    name = "port"
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.cluster = EtcdCluster(folder, _NODES, secure=True, options=["--etcd-open"])
+        self._clients = list(self.cluster.etcd_ports.values())
+
+    @staticmethod
+    def absent() -> list[str]:
+        return [] if h2load.is_here() else ["nghttp2-client"]
+
+    @staticmethod
+    def can_run() -> bool:
+        return True
+
+    @property
+    def pids(self) -> list[int]:
+        nodes = self.cluster.processes
+        return [*(node.pid for node in nodes.values()), *map(self.cluster.child, nodes)]
+
+    def version(self) -> str:
+        return machine.commit()
+
+    def start(self) -> None:
+        try:
+            self.cluster.serve()
+        except (DkvError, AssertionError) as error:
+            raise NotStarted(f"dkv's etcd port does not serve: {error}") from error
+        self._fill()
+
+    def close(self) -> None:
+        for name in list(self.cluster.processes):
+            self.cluster.kill(name)
 
 
 def _url(port: int) -> str:

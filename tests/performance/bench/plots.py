@@ -22,8 +22,8 @@ from matplotlib.axes import Axes
 from tests.performance.bench import figures, machine
 
 _OUT = machine.ROOT / "docs" / "plots"
-_COLOURS = {"dkv": "#6fb1c7", "compiled": "#1f6f8b", "etcd": "#c97b2e", "zookeeper": "#7a7a7a"}
-_BUILDS = {"dkv": "dkv, plain", "compiled": "dkv, compiled"}
+_COLOURS = {"dkv": "#6fb1c7", "compiled": "#1f6f8b", "port": "#7fa86b", "etcd": "#c97b2e", "zookeeper": "#7a7a7a"}
+_BUILDS = {"dkv": "dkv, plain", "compiled": "dkv, compiled", "port": "dkv, etcd port"}
 _SERIES = {
     "keys": "keys in the store",
     "values": "bytes per value",
@@ -68,7 +68,7 @@ def _bars(told: Told, name: str, words: str, figure: str, *, alone: bool) -> Pat
     middle_of_group = 0.4 - width / 2
     axes.set_xticks([x + middle_of_group for x in range(len(works))], works)
     axes.set_ylabel(words)
-    axes.legend(frameon=False, ncols=3, loc="lower left", bbox_to_anchor=(0, 1))
+    axes.legend(frameon=False, ncols=4, loc="lower left", bbox_to_anchor=(0, 1))
     return _save(told, f"compare-{name}")
 
 
