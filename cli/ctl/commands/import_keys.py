@@ -18,7 +18,15 @@ from typing import IO, TYPE_CHECKING, Any
 
 import click
 
-from dkv.cli.ctl.export_format import Flaw, JsonLinesWriter, Limits, Pair, Skip, oversize, read_lines
+from dkv.cli.ctl.export_format import (
+    Flaw,
+    JsonLinesWriter,
+    Limits,
+    Pair,
+    Skip,
+    oversize,
+    read_lines,
+)
 from dkv.cli.ctl.options import Choices, SharedOptions
 from dkv.cli.exit_codes import Ended, Exit, exit_of, sentences
 from dkv.cli.output import counted, emit, shown
@@ -306,7 +314,9 @@ async def _import(
                     await put_all(kv, read_lines(export, prefix, limits), tally)
             except OSError as error:
                 message = f"a temporary file cannot hold etcd's keys: {error.strerror}"
-                raise Ended(sentences(message, "Set TMPDIR to another folder"), Exit.USAGE) from None
+                raise Ended(
+                    sentences(message, "Set TMPDIR to another folder"), Exit.USAGE
+                ) from None
         elif source.is_dir():
             tally.total = sum(len(files) for _, _, files in os.walk(source))
             tally.flaw = "" if tally.total else "there is no file in it"

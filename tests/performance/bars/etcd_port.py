@@ -66,7 +66,9 @@ def main() -> None:
             whole = _cpu_ms(cluster.child(leader), cluster.etcd_ports[leader])
             if number:  # the first warms up
                 rounds.append((whole, framing, whole - framing))
-    for name, values in zip(("all", "framing", "translation"), zip(*rounds, strict=True), strict=True):
+    for name, values in zip(
+        ("all", "framing", "translation"), zip(*rounds, strict=True), strict=True
+    ):
         print(f"{name:12} {median(values):.3f} ms per put ({min(values):.3f} to {max(values):.3f})")
 
 

@@ -88,7 +88,9 @@ class Etcd:
             done = loop.run(seconds, warmup_s(seconds))
         grown = self._revision() - before
         if work.operation == "put" and grown < done.operations:
-            raise Broken(f"{self.name}: {done.operations} puts were counted, and {grown} took place")
+            raise Broken(
+                f"{self.name}: {done.operations} puts were counted, and {grown} took place"
+            )
         return done
 
     def close(self) -> None:

@@ -22,7 +22,13 @@ from matplotlib.axes import Axes
 from tests.performance.bench import figures, machine
 
 _OUT = machine.ROOT / "docs" / "plots"
-_COLOURS = {"dkv": "#6fb1c7", "compiled": "#1f6f8b", "port": "#7fa86b", "etcd": "#c97b2e", "zookeeper": "#7a7a7a"}
+_COLOURS = {
+    "dkv": "#6fb1c7",
+    "compiled": "#1f6f8b",
+    "port": "#7fa86b",
+    "etcd": "#c97b2e",
+    "zookeeper": "#7a7a7a",
+}
 _BUILDS = {"dkv": "dkv, plain", "compiled": "dkv, compiled", "port": "dkv, etcd port"}
 _SERIES = {
     "keys": "keys in the store",

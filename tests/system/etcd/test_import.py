@@ -101,7 +101,9 @@ def test_all_pages_are_of_one_revision(source: Source) -> None:
 
 
 def test_a_compaction_between_pages_is_explained(source: Source) -> None:
-    with pytest.raises(Ended, match=r"etcd compacted revision \d+ .* Nothing was put. Import again"):
+    with pytest.raises(
+        Ended, match=r"etcd compacted revision \d+ .* Nothing was put. Import again"
+    ):
         _read_many(source, compacts=True)
 
 
