@@ -264,7 +264,7 @@ async def _read_etcd(
 )
 @click.pass_obj
 def import_keys(
-    run: Choices, path: Path | None, prefix: bytes, dry_run: bool, url: str | None, **etcd: Any
+    run: Choices, /, path: Path | None, prefix: bytes, dry_run: bool, url: str | None, **etcd: Any
 ) -> None:
     """Put many keys from the folder or file PATH, or from etcd.
 

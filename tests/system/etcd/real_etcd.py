@@ -15,16 +15,17 @@ from tests.system.real.ports import free_ports
 
 
 @contextmanager
-def real_etcd(folder: Path) -> Iterator[str]:
+def real_etcd(folder: Path, *options: str, second_url: str = "") -> Iterator[str]:
     """Yield the address of an etcd with an empty store. Skips the test if etcd is missing."""
     if shutil.which("etcd") is None:
         pytest.skip("install etcd (Debian: etcd-server)")
     address, peer = (f"127.0.0.1:{port}" for port in free_ports(2))
+    urls = ",".join(filter(None, [f"http://{address}", second_url]))
     command = [
         "etcd", "--name=e", f"--data-dir={folder}", "--logger=zap", "--log-level=error",
-        f"--listen-client-urls=http://{address}", f"--advertise-client-urls=http://{address}",
+        f"--listen-client-urls={urls}", f"--advertise-client-urls=http://{address}",
         f"--listen-peer-urls=http://{peer}", f"--initial-advertise-peer-urls=http://{peer}",
-        f"--initial-cluster=e=http://{peer}",
+        f"--initial-cluster=e=http://{peer}", *options,
     ]  # fmt: skip
     with subprocess.Popen(command) as process:
         try:
