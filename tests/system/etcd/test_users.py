@@ -253,6 +253,19 @@ def test_a_revocation_reaches_both_protocols_and_open_streams(secured: Secured, 
         assert refusal(etcd) == DENIED
 
 
+def test_a_watch_ends_with_its_grant_and_its_stream_goes_on(secured: Secured, name: str) -> None:
+    lost, kept = f"{name}/a", f"{name}/b"
+    secured.ctl(f"access grant {name} --read {lost} --write {kept}")
+    with secured.by_grpc(secured.certify(name)) as etcd, watching(etcd, lost.encode()) as watch:
+        for key, is_refused in ((name, True), (kept, False)):
+            watch.send(create_request={"key": key.encode()})
+            assert ("cancel_reason" in next(watch)) == is_refused
+        secured.ctl(f"access remove {name} --read {lost}")
+        assert next(watch)["cancel_reason"].endswith(DENIED[1])
+        etcd("KV.Put", key=kept.encode())
+        assert next(watch)["watch_id"] == 1
+
+
 def test_a_certificate_ends_on_an_open_connection(secured: Secured, name: str) -> None:
     pair = secured.other.pair(name, valid_s=4)
     with secured.by_grpc(pair) as etcd, watching(etcd, name.encode()) as watch:
