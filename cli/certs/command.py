@@ -384,7 +384,8 @@ def verify(files: tuple[Path, ...], cacert: Path | None) -> None:
     """Check the signature and dates of certificates and bundles, and their keys."""
     now_s = int(time.time())
     for path in files:
-        if is_bundle(read_file(path, bytes_max=BUNDLE_BYTES_MAX)):
+        # A pipe can be read only once, and is taken for a certificate.
+        if path.is_file() and is_bundle(read_file(path, bytes_max=BUNDLE_BYTES_MAX)):
             certificate, key = _verify_bundle(path, cacert, now_s)
         else:
             trust = load_trust(cacert or _trust_beside(path))

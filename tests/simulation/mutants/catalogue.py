@@ -545,8 +545,8 @@ CATALOGUE = (
             Edit(
                 Applier,
                 "_execute",
-                "            check(op)\n",
-                "            if errors:\n                raise OperationRefused(Code.INVALID)\n",
+                'if check(op).route != "write":',
+                'if check(op).route != "write" or errors:',
             ),
         ),
     ),

@@ -204,7 +204,7 @@ DATA_MODEL = (
         "holder_is_not_told",
         "A holder whose key has left the queue goes on renewing its lease.",
         to.MEDDLING,
-        (Edit(_Contender, "_guard", "lease._lose(_OUT_OF_QUEUE)", "await lease.lost.wait()"),),
+        (Edit(_Contender, "_guard", "lease._lose(why)", "await lease.lost.wait()"),),
     ),
     Mutant(
         "waiter_hears_only_deletes",

@@ -38,9 +38,12 @@ class Terminal:
 
     def __init__(self, cluster: Cluster, name: str) -> None:
         self.cluster, self.name, self.certs = cluster, name, cluster.folder / "certs"
+        self.own = self.certs  # where the caller's files are
 
     def run(self, line: str, code: int = 0, who: str = "admin", endpoint: str = "") -> Result:
-        files = [f"--{k}={path}" for k, path in self.cluster.client_options(who).items()]
+        files = [
+            f"--{k}={self.own / path.name}" for k, path in self.cluster.client_options(who).items()
+        ]
         shared = [f"--endpoint={endpoint or ','.join(self.cluster.endpoints())}", "--timeout=20"]
         words = shlex.split(line.replace("NAME", self.name).replace("DIR", str(self.certs)))
         result = CliRunner().invoke(cli, [*files, *shared, *words], catch_exceptions=False)
@@ -303,8 +306,16 @@ def test_a_revocation_covers_a_certificate_from_a_fast_clock_for_its_whole_life(
     assert "are revoked" in ctl.said("access test NAME get k")
 
 
+def test_the_folder_is_found_beside_the_callers_files(ctl: Terminal) -> None:
+    ctl.run("certs revoke NAME")
+    assert "for the same key" not in ctl.said("certs renew NAME --dir DIR")
+
+
 def test_without_the_folder_a_bundle_names_the_key(ctl: Terminal, name: str) -> None:
     ctl.run("certs client NAME --dir DIR --bundle stolen.dkvkey")
+    ctl.own = shutil.copytree(
+        ctl.certs, Path("laptop"), ignore=shutil.ignore_patterns("authority*")
+    )
     assert "would let the old key in again" in ctl.said("certs revoke NAME")
     ctl.run("get k", Exit.DENIED, name)
     assert "of NAME, not of x" in ctl.said("certs revoke x --file stolen.dkvkey", Exit.USAGE)
