@@ -15,10 +15,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from click.testing import CliRunner
 from nacl.pwhash import argon2id
 
-from dkv.cli.ctl.main import cli
 from dkv.cli.etcd.errors import EtcdError
 from dkv.cli.etcd.services import HANDLERS
 from dkv.cli.exit_codes import Exit
@@ -26,6 +24,7 @@ from dkv.limits import ETCD_USER_CLIENTS_MAX
 from tests.harness.x509_authority import OtherAuthority
 from tests.system.etcd.clients import Grpc, Json, Stream
 from tests.system.etcd.cluster import EtcdCluster
+from tests.system.etcd.secured import Secured
 from tests.system.real.cluster import PATIENCE_S
 from tests.system.real.strangers import wait_until
 
@@ -35,58 +34,7 @@ BAD_TOKEN = 16, "etcdserver: invalid auth token"
 BAD_LOGIN = 3, "etcdserver: authentication failed, invalid user ID or password"
 NOT_ENABLED = 9, "etcdserver: authentication is not enabled"
 
-Pair = tuple[Path, Path]
 _NUMBERS = count(1)
-
-
-class Secured(EtcdCluster):
-    """Its ports have the files of `dkvctl certs`, and trust another authority's clients too."""
-
-    def __init__(self, folder: Path, size: int, *options: str) -> None:
-        super().__init__(folder, size, secure=True, options=options)
-        self.certs = folder / "certs"
-        self.ctl(f"certs etcd --dir {self.certs} --node " + " --node ".join(self.names))
-        self.ca, self.other = self.certs / "etcd-ca.crt", OtherAuthority(folder, "other")
-        (folder / "both.crt").write_bytes(self.ca.read_bytes() + self.other.file.read_bytes())
-
-    def flags(self, name: str, **changes: str) -> list[str]:
-        cert, key = map(str, self.pair(name))
-        files = {"etcd_cert": cert, "etcd_key": key, "etcd_client_ca": f"{self.folder}/both.crt"}
-        return super().flags(name, **files | changes)
-
-    def wait_ports(self, *names: str, **options: Any) -> None:
-        super().wait_ports(*names, tls=self.tls())
-
-    def pair(self, name: str) -> Pair:
-        return self.certs / f"{name}.etcd.crt", self.certs / f"{name}.etcd.key"
-
-    def tls(self, pair: Pair | None = None) -> ssl.SSLContext:
-        context = ssl.create_default_context(cafile=self.ca)
-        if pair:
-            context.load_cert_chain(*pair)
-        return context
-
-    def by_grpc(self, pair: Pair | None = None, node: str = "n1", **metadata: str) -> Grpc:
-        cert, key = pair or (None, None)
-        return self.grpc(node, ca=self.ca, cert=cert, key=key, **metadata)
-
-    def by_json(self, pair: Pair | None = None, node: str = "n1", **headers: str) -> Json:
-        return self.json(node, tls=self.tls(pair), **headers)
-
-    def ctl(self, line: str, typed: str = "", code: int = 0, who: str = "admin") -> str:
-        files = [f"--{k}={path}" for k, path in self.client_options(who).items()]
-        shared = [f"--endpoint={self.endpoints()[0]}", "--timeout=20"]
-        result = CliRunner().invoke(cli, [*files, *shared, *line.split()], input=typed)
-        assert result.exit_code == code, result.output
-        return result.output
-
-    def certify(self, name: str) -> Pair:
-        self.ctl(f"certs etcd {name} --dir {self.certs}")
-        return self.pair(name)
-
-    def log_in(self, name: str, password: str = "sesame") -> str:
-        with self.by_grpc() as etcd:
-            return str(etcd("Auth.Authenticate", name=name, password=password)["token"])
 
 
 @pytest.fixture(scope="module")

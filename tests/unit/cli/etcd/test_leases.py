@@ -36,7 +36,8 @@ async def test_a_client_may_choose_an_id_once(port: Calling) -> None:
     assert error == (9, "etcdserver: lease already exists")
     for lease in IMPOSSIBLE[1:]:
         code, message = await error_of(leases.grant(port.call, {"ID": lease}))
-        assert code == 3 and "2^62-1" in message
+        assert code == 3
+        assert "2^62-1" in message
 
 
 @with_port
@@ -79,7 +80,8 @@ async def test_keys_and_leases_are_listed_beyond_one_page(port: Calling) -> None
     keys = [b"%04d" % number + bytes(4_000) for number in range(300)]
     await asyncio.gather(*[port.kv.put(key, "", lease=1) for key in keys])
     await asyncio.gather(*[port.kv.put(key + b"x", "", lease=2 + n) for n, key in enumerate(keys)])
-    assert (await port.kv.ask("leases"))[1] and (await port.kv.ask("leases", 1))[1]  # tokens
+    assert (await port.kv.ask("leases"))[1]
+    assert (await port.kv.ask("leases", 1))[1]
 
     listed = (await leases.list_leases(port.call, {}))["leases"]
     assert listed == [{"ID": lease} for lease in range(1_024, 0, -1)]

@@ -93,7 +93,8 @@ async def test_a_call_that_ends_during_its_put_deletes_only_a_new_key(port: Call
         may_answer.set()
         await asyncio.wait([task, again])
         item = await port.kv.get("a/1")
-        assert item is not None and item.created == 4, is_held  # put, withdrawn, and put again
+        assert item is not None, is_held
+        assert item.created == 4  # put, withdrawn, and put again
     assert not port.node.part(locks.Withdrawals)
 
 
@@ -136,7 +137,8 @@ async def test_the_oldest_key_counts_on_whichever_page_it_is(port: Calling) -> N
 async def test_a_lock_without_a_lease_gets_one_of_a_minute(port: Calling) -> None:
     key = (await locks.lock(port.call, {"name": b"a"}))["key"]
     lease = await port.kv.lease_info(int(key[2:], 16))
-    assert lease is not None and (lease.ttl, lease.keys) == (60, (key,))
+    assert lease is not None
+    assert (lease.ttl, lease.keys) == (60, (key,))
 
 
 @with_port

@@ -15,7 +15,8 @@ async def test_only_the_present_revision_has_a_hash(port: Calling) -> None:
     assert empty["hash"] != reply["hash"] == (await maintenance.hash_(port.call, {}))["hash"]
     assert (await error_of(maintenance.hash_kv(port.call, {"revision": revision + 1})))[0] == 11
     code, message = await error_of(maintenance.hash_kv(port.call, {"revision": revision - 1}))
-    assert code == 12 and "dkvctl health" in message
+    assert code == 12
+    assert "dkvctl health" in message
 
 
 @with_port
@@ -31,5 +32,6 @@ async def test_a_restricted_user_gets_the_status_but_no_hash(port: Calling) -> N
 @with_port
 async def test_a_client_cannot_raise_an_alarm(port: Calling) -> None:
     code, message = await error_of(maintenance.alarm(port.call, {"action": 1, "alarm": 1}))
-    assert code == 12 and "dkv --quota" in message
+    assert code == 12
+    assert "dkv --quota" in message
     assert (await maintenance.alarm(port.call, {"action": 2}))["alarms"] == []
