@@ -71,16 +71,26 @@ class LocalEtcd:
         if not self._addresses:
             return True
         try:
-            address = self._answering()
             with connect() as kv:
+                members = [each["name"] for each in kv.members()["members"]]  # one may be removed
+                addresses = [at for name, at in self._addresses.items() if name in members]
+                if not addresses:
+                    return True
+                for address in addresses:
+                    self._shake_hands(address)
                 if all(user.name != _USER for user in kv.access().users):
                     kv.access_user(_USER, "admin")
+        except ssl.SSLCertVerificationError as error:  # two clusters have started at once
+            message = f"{address} is not this cluster's etcd port ({error.verify_message})"
+            click.echo(f"warning: {message}: give another --etcd-port", err=True)
+            return True
         except (OSError, DkvError) as error:
             now_us = time.monotonic_ns() // 1_000
             self._reminder = self._reminder or Reminder(now_us)
             if self._reminder.is_due(now_us):
                 click.echo(f"The etcd port is not up yet: {error}", err=True)
             return False
+        url = f"https://{addresses[0]}"
         files = " ".join(
             f"--{option} {_shortest(self._certs / name)}"
             for option, name in (
@@ -90,24 +100,17 @@ class LocalEtcd:
             )
         )
         click.echo(
-            f"\nPrograms for etcd connect to {', '.join(map(str, self._addresses.values()))}:\n"
-            f"  etcdctl {files} --endpoints https://{address} put greeting hello\n"
-            f"""  curl {files} https://{address}/v3/kv/range -d '{{"key": "Z3JlZXRpbmc="}}'\n"""
+            f"\nPrograms for etcd connect to {', '.join(map(str, addresses))}:\n"
+            f"  etcdctl {files} --endpoints {url} put greeting hello\n"
+            f"""  curl {files} {url}/v3/kv/range -d '{{"key": "Z3JlZXRpbmc="}}'\n"""
         )
         return True
 
-    def _answering(self) -> Address:
-        """The first port that shows a certificate of this cluster, or `OSError`."""
+    def _shake_hands(self, address: Address) -> None:
+        """Raise `OSError` unless the port shows a certificate of this cluster."""
         context = ssl.create_default_context(cafile=self._certs / "etcd-ca.crt")
-        errors = []
-        for address in self._addresses.values():
-            try:
-                with socket.create_connection(address, timeout=0.5) as connection:
-                    context.wrap_socket(connection, server_hostname=address.host).close()
-                return address
-            except OSError as error:
-                errors.append(error)
-        raise errors[0]
+        with socket.create_connection(address, timeout=0.5) as connection:
+            context.wrap_socket(connection, server_hostname=address.host).close()
 
 
 def _check_free(address: Address) -> None:

@@ -38,6 +38,7 @@ def test_the_printed_commands_work(tmp_path: Path) -> None:
         local.start()
         local.wait_for("  curl ")
         etcdctl, curl = re.findall(r"^  ((?:etcdctl|curl) .*)$", local.said, re.MULTILINE)
+        assert f" https://127.0.0.1:{first} " in etcdctl
         assert run(etcdctl).stdout == "OK\n"
         assert '"aGVsbG8="' in run(curl).stdout
         assert '"aGVsbG8="' not in run(re.sub(r"--(cert|key) \S+", "", curl)).stdout
