@@ -83,7 +83,7 @@ async def keep_alive(call: Call, requests: AsyncIterator[Message]) -> AsyncGener
 
 async def time_to_live(call: Call, request: Message) -> Message:
     """Tell how many whole seconds a lease has left; -1 if it has ended."""
-    lease, keys, token = request.get("ID", 0), [], b""
+    lease, keys, token = request.get("ID", 0), list[bytes](), b""
     if not 0 < lease <= LEASE_ID_MAX:
         return {"header": await _present_header(call), "ID": lease, "TTL": -1}
     while True:

@@ -125,7 +125,9 @@ async def test_the_oldest_key_counts_on_whichever_page_it_is(port: Calling) -> N
     await port.kv.put("a/z", "oldest")
     await asyncio.gather(*[port.kv.put(f"a/x{n}", "") for n in range(LIST_LIMIT_DEFAULT)])
     assert (await locks.leader(port.call, {"name": b"a"}))["kv"]["value"] == b"oldest"
+    await port.kv.delete("a/z")
     await port.kv.put("a/y", "newest")
+    assert (await locks.leader(port.call, {"name": b"a"}))["kv"]["key"].startswith(b"a/x")
     waiter = await contend(port.call, 1)
     await port.until_polls(1)
     await port.kv.delete_prefix("a/x")
