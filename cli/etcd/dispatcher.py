@@ -30,6 +30,7 @@ from dkv.limits import REQUEST_TTL_MS_DEFAULT, REQUEST_TTL_MS_MAX
 
 _LOOK_EVERY_S = 0.5
 _SILENT_IF_CUT_OFF = ("Watch.Watch", "Election.Observe")
+_READ = "KV.Range"  # unlike a write, it may be told "no leader" when it is under way
 _STOPPED = "etcdserver: server stopped"
 
 
@@ -90,6 +91,8 @@ class Dispatcher:
             raise not_served(method.name)
         if self._is_stopping:
             raise EtcdError(UNAVAILABLE, _STOPPED)
+        if method.name == _READ and isinstance(request, dict) and not request.get("serializable"):
+            caller = caller._replace(needs_leader=True)
         if caller.needs_leader and not self.node.has_leader:
             raise no_leader()
         timeout = REQUEST_TTL_MS_DEFAULT / 1000
@@ -135,7 +138,7 @@ class Dispatcher:
         while True:
             await self.node.until_leaderless()
             for limit, (method, caller) in self._running.items():
-                if method.streams_replies and caller.needs_leader:
+                if caller.needs_leader and (method.streams_replies or method.name == _READ):
                     self._end(limit, no_leader())
                 elif method.name in _SILENT_IF_CUT_OFF:
                     self._end(limit, EtcdError(UNAVAILABLE, "etcdserver: no leader; watch again"))

@@ -1,0 +1,32 @@
+"""Which calls the dispatcher ends when the node has no leader."""
+
+import asyncio
+
+from dkv.cli.etcd.call import Message
+from dkv.cli.etcd.connection import Connection, Connections
+from dkv.cli.etcd.dispatcher import Caller, Dispatcher
+from dkv.cli.etcd.methods import METHODS
+from tests.unit.cli.etcd.calling import Calling, error_of, with_port
+
+
+@with_port
+async def test_a_read_that_waits_for_a_lost_leader_is_told_so(port: Calling) -> None:
+    dispatcher, replies = Dispatcher(port.node), asyncio.Queue[Message]()
+    connection = Connection(Connections(1, lambda *_: asyncio.Protocol()))
+
+    def begin(method: str, **request: object) -> asyncio.Task[None]:
+        caller = Caller(connection, "", "", None, needs_leader=False)
+        work = dispatcher.serve(METHODS[method], caller, {"key": b"k", **request}, replies.put)
+        return asyncio.create_task(work)
+
+    port.cluster.disconnect(port.node.kv)
+    read = begin("KV.Range")
+    others = begin("KV.Range", serializable=True), begin("KV.Put")  # the put may happen
+    port.node._leaderless.set()
+    ending = asyncio.create_task(dispatcher.end_streams_without_leader())
+    assert await error_of(read) == (14, "etcdserver: no leader")
+    port.cluster.reconnect(port.node.kv)
+    await asyncio.gather(*others)
+    assert replies.qsize() == 2
+    ending.cancel()
+    await asyncio.wait([ending])
