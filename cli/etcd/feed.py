@@ -71,7 +71,7 @@ class Feed:
     def __init__(self, node: NodeView) -> None:
         self.limits = WatchLimits()
         self.position = _NOWHERE
-        self.queued_bytes = 0
+        self.queued_bytes, self.queued_by_user = 0, Counter[str]()
         self.waiting: set[asyncio.Event] = set()
         self.reads = asyncio.Semaphore(_READS_AT_ONCE)
         self._node = node

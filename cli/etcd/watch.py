@@ -123,6 +123,9 @@ class _Stream:
         self._queue: deque[tuple[Message, int]] = deque()
         self._bytes = self._sending_bytes = 0  # the first includes the second
         self._progress_owed = 0  # requests that have no answer yet
+        # The revisions that the next answer and the last one must reach. With one for both, a
+        # client that asks again and again would never hear from a feed that is a little late.
+        self._next_goal = self._last_goal = 0
         self._newest = 0  # progress is not told below this revision, or clients would go back
         self._access = self.feed.position.access  # for which `_approve_again` has run
         self._error: Exception | None = None
@@ -131,18 +134,19 @@ class _Stream:
     # -- the queue -------------------------------------------------------------------------------
     def has_room(self) -> bool:
         """Whether a watch may queue one more batch. Clients that do not read cannot use up the room
-        of those that do, unless they are very many."""
+        of those that do, unless they are very many. One user gets half of it."""
         most, total = self.feed.limits, self.feed.queued_bytes
         if not self._bytes:
-            return total < most.total_bytes
+            user = self.call.user
+            own = self.feed.queued_by_user[user] if user else 0
+            return total < most.total_bytes and 2 * own < most.total_bytes
         return self._bytes < most.stream_bytes and total < most.shared_bytes
 
     def queue(self, revision: int, size: int = 0, **message: Any) -> None:
         message["header"] = self.call.header(revision)
         size += OBJECT_BYTES
         self._queue.append((message, size))
-        self._bytes += size
-        self.feed.queued_bytes += size
+        self._count(size)
         self._newest = max(self._newest, revision)
         self._has_work.set()
 
@@ -170,9 +174,16 @@ class _Stream:
         return message
 
     def sent(self) -> None:
-        self._bytes -= self._sending_bytes
-        self.feed.queued_bytes -= self._sending_bytes
+        self._count(-self._sending_bytes)
         self._has_sent.set()
+
+    def _count(self, size: int) -> None:
+        by_user, user = self.feed.queued_by_user, self.call.user
+        self._bytes += size
+        self.feed.queued_bytes += size
+        by_user[user] += size
+        if not by_user[user]:
+            del by_user[user]
 
     # -- the end ---------------------------------------------------------------------------------
     async def run(self, work: Coroutine[Any, Any, None]) -> None:
@@ -183,7 +194,7 @@ class _Stream:
             self.fail(error)
 
     def fail(self, error: Exception) -> None:
-        """End the stream after the queued messages. Go's client watches again only after
+        """End the stream. Go's client watches again only after
         `Unavailable`, and not if the message is exactly etcd's "no leader"."""
         if isinstance(error, RequestError):
             error = EtcdError(UNAVAILABLE, etcd_error(error).message)
@@ -196,7 +207,7 @@ class _Stream:
     def close(self) -> None:
         self._remove_all()
         self.feed.waiting.discard(self._has_work)
-        self.feed.queued_bytes -= self._bytes
+        self._count(-self._bytes)
 
     def _remove_all(self) -> None:
         self._progress_owed = 0
@@ -223,8 +234,9 @@ class _Stream:
                     revision = max(self._newest, self.feed.position.revision)
                     self._cancel(found, revision)
             elif "progress_request" in request:
-                revision = await self._stores_revision()
-                self._newest = max(self._newest, revision)
+                self._last_goal = await self._stores_revision()
+                if not self._progress_owed:
+                    self._next_goal = self._last_goal
                 self._progress_owed += self._error is None
                 self._has_work.set()
 
@@ -300,6 +312,8 @@ class _Stream:
         why: Message = {}
         try:
             async with self.feed.reads:
+                if not self.has_room():  # the streams before it have taken it
+                    return
                 batch = await self._read(watch)
         except Denied:
             why = {"cancel_reason": _DENIED}
@@ -339,10 +353,11 @@ class _Stream:
     # -- progress --------------------------------------------------------------------------------
     def _answer_progress(self) -> None:
         """Answer a request, if the feed is far enough. No watch is behind."""
-        revision = self.feed.position.revision if self._watches else self._newest
+        goal = max(self._newest, self._next_goal)
+        revision = self.feed.position.revision if self._watches else goal
         has_begun = (each.position.revision <= revision for each in self._watches.values())
-        if revision >= self._newest and (not self._watches or any(has_begun)):
-            self._progress_owed -= 1
+        if revision >= goal and (not self._watches or any(has_begun)):
+            self._progress_owed, self._next_goal = self._progress_owed - 1, self._last_goal
             self.queue(revision, watch_id=_NO_WATCH)
         else:
             self.feed.waiting.add(self._has_work)

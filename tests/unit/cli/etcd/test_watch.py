@@ -128,6 +128,26 @@ async def test_progress_is_the_stores_revision_also_without_watches(port: Port) 
 
 
 @with_port
+async def test_later_requests_do_not_put_off_the_progress_of_a_late_feed(port: Port) -> None:
+    stream, late = port.stream(), port.node.kv
+    await stream.create(b"k")
+    while not await port.polls():
+        pass
+    port.cluster.disconnect(late)
+    port.node.kv = port.kv
+    for _ in range(2):
+        await port.kv.put("other", "v")  # the first one ends the feed's poll
+        stream.send(progress_request={})
+        stream.send(cancel_request={"watch_id": 9})  # it is read when the request is done
+        await until(lambda: not stream.unread_requests())
+    port.cluster.disconnect(port.kv)  # so the feed's next poll is late too
+    port.cluster.reconnect(late)
+    assert await stream.read() == {"header": 2, "watch_id": -1}
+    port.cluster.reconnect(port.kv)
+    assert await stream.read() == {"header": 3, "watch_id": -1}
+
+
+@with_port
 async def test_idle_watches_that_have_begun_hear_of_progress_if_they_want(port: Port) -> None:
     stream = port.stream()
     port.limit(progress_s=0.01)
@@ -301,6 +321,28 @@ async def test_the_queues_of_all_streams_are_bounded(port: Port) -> None:
 
 
 @with_port
+async def test_streams_that_read_from_history_at_once_stay_within_the_bound(port: Port) -> None:
+    port.limit(shared_bytes=100_000, total_bytes=200_000)
+    await port.kv.put("k", bytes(100_000))
+    streams = [port.stream() for _ in range(40)]
+    await asyncio.gather(*[each.create(b"k", start_revision=2) for each in streams])
+    await asyncio.gather(*[each.read_within(0.2) for each in streams])
+    assert 100_000 < port.feed.queued_bytes < 1_100_000  # 8 reads are under way at most
+
+
+@with_port
+async def test_a_user_that_does_not_read_leaves_room_for_the_others(port: Port) -> None:
+    port.limit(shared_bytes=10_000, total_bytes=40_000)
+    stalled, quick = [port.stream("stalled") for _ in range(10)], port.stream("quick")
+    for stream in (*stalled, quick):
+        await stream.create(b"k")
+    for stream in stalled:
+        assert await stream.read_within(0) is None  # it takes one more message
+    await port.kv.put("k", bytes(5_000))
+    assert told([await quick.read()]) == [(b"k", 2)]
+
+
+@with_port
 async def test_requests_wait_while_their_answers_are_not_read(port: Port) -> None:
     port.limit(stream_bytes=1_000)
     stream = port.stream()
@@ -355,3 +397,15 @@ async def test_streams_end_as_unavailable_when_the_feed_fails(port: Port) -> Non
     with pytest.raises(EtcdError) as raised:
         await stream.read()
     assert raised.value.code == UNAVAILABLE
+
+
+# -- the first revision --------------------------------------------------------------------------
+@with_port
+async def test_the_revision_without_a_change_can_be_watched_and_compacted(port: Port) -> None:
+    stream = port.stream()
+    await stream.create(b"k", start_revision=1, prev_kv=True)
+    assert await stream.until_progress() == [{"header": 1, "watch_id": -1}]
+    port.cluster.compact()
+    await stream.create(b"k", start_revision=1, prev_kv=True)
+    await port.kv.put("k", "v")
+    assert told(await stream.until_progress()) == [(b"k", 2)] * 2
