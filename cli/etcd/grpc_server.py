@@ -102,9 +102,10 @@ class GrpcConnection(H2Protocol, AbstractHandler):
             self._client.write(self._h2.data_to_send())
             self.processor.close()
             return
-        if happened:
+        answers = self._h2.data_to_send()
+        if happened or answers:  # data for a stream that was reset gets only an answer
             self._client.parsed()
-        self._client.write(self._h2.data_to_send())
+        self._client.write(answers)
 
     def _allows(self, cost: int) -> bool:
         now_s = self._loop.time()

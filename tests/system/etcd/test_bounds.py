@@ -1,0 +1,290 @@
+"""Each bound of the etcd port's connections is reached, and the port serves on."""
+
+import json
+import socket
+import ssl
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from itertools import islice
+from pathlib import Path
+
+import pytest
+
+from dkv.cli.certs.command import complete_certificates
+from dkv.cli.etcd.errors import EtcdError
+from dkv.limits import (
+    ETCD_HEADER_BYTES_MAX,
+    ETCD_HELD_BYTES_MAX,
+    ETCD_REPLY_BYTES_MAX,
+    ETCD_REQUEST_BYTES_MAX,
+    ETCD_STREAMS_MAX,
+    MIB,
+)
+from tests.system.etcd import raw
+from tests.system.etcd.clients import Json
+from tests.system.etcd.cluster import EtcdCluster
+from tests.system.etcd.raw import PREFACE, frame
+
+RANGE, PUT, WATCH = map(raw.header_block, ("KV.Range", "KV.Put", "Watch.Watch"))
+ASK = raw.prefixed("KV.Range", {"key": b"k"})
+PING = frame(raw.PING, payload=bytes(8))
+PROTOCOL_ERROR, CALM_DOWN = 1, 11
+
+
+@pytest.fixture(scope="module")
+def _node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]:
+    with EtcdCluster(tmp_path_factory.mktemp("bounds"), 1) as cluster:
+        yield cluster.serve()
+
+
+@pytest.fixture
+def node(_node: EtcdCluster) -> Iterator[EtcdCluster]:
+    """A connection that was there before the test must outlast it."""
+    with _node.json() as bystander:
+        assert bystander("/v3/kv/range", {"key": "aw=="})[0] == 200
+        yield _node
+        assert bystander("/v3/kv/range", {"key": "aw=="})[0] == 200
+    for word in ("Traceback", "unexpected", "a bug"):
+        assert word not in _node.lines("n1")
+
+
+def goaway_of(connection: socket.socket) -> int:
+    frames = raw.frames_of(connection)
+    return next(int.from_bytes(payload[4:8]) for kind, *_, payload in frames if kind == raw.GOAWAY)
+
+
+def flood(connection: socket.socket, frames: bytes, times: int) -> bool:
+    """Return whether the port has closed the connection meanwhile."""
+    try:
+        for _ in range(times):
+            connection.sendall(frames)
+    except ConnectionError:
+        return True
+    return False
+
+
+# -- one request ----------------------------------------------------------------------------------
+def test_a_request_that_is_too_large_is_refused_and_not_kept(node: EtcdCluster) -> None:
+    memory = raw.Memory(node.child())
+    with node.grpc() as etcd, node.json() as gateway:
+        for size in (ETCD_REQUEST_BYTES_MAX, 64 * MIB):
+            with pytest.raises(EtcdError, match="larger than max") as refused:
+                etcd("KV.Put", key=b"k", value=bytes(size))
+            assert refused.value.code == 8
+        assert gateway("/v3/kv/put", b" " * (64 * MIB))[0] == 429
+        assert gateway("/v3/kv/range", b'{"key": "aw=="}'.rjust(3 * MIB))[0] == 200
+    assert memory.growth_mib < 32
+
+
+def test_the_rest_of_a_refused_request_does_not_end_the_connection(node: EtcdCluster) -> None:
+    first = PREFACE + raw.call(1, PUT, (3 * MIB).to_bytes(5), 0)
+    with raw.connect(node.address(), first) as connection:
+        endings = raw.endings_of(connection)
+        assert next(endings)["grpc-status"] == "8"
+        connection.sendall(100 * frame(raw.DATA, 0, 1, bytes(16_000)) + raw.call(3, RANGE, ASK))
+        assert next(endings)["grpc-status"] == "0"
+
+
+@pytest.mark.parametrize(
+    ("block", "body", "status", "words"),
+    [
+        (RANGE, b"\1" + ASK[1:], "12", "compression"),
+        (RANGE, ASK[:-1], "3", "cut off"),
+        (RANGE, b"", "3", "no request"),
+        (RANGE, b"\0\0\0\0\1\xff", "3", "no RangeRequest"),
+        (WATCH, b"\0\0\0\0\1\xff", "3", "no WatchRequest"),
+        (raw.header_block("Lease.LeaseKeepAlive"), b"\0\0\0\0\1\xff", "3", "no LeaseKeepAlive"),
+        (raw.header_block("KV.Range", **{"grpc-timeout": "soon"}), ASK, "3", "grpc-timeout"),
+        (raw.header_block("KV.Range", **{"content-type": "text/plain"}), ASK, "12", "HTTP/1.1"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_a_malformed_call_is_told_why(
+    node: EtcdCluster, block: bytes, body: bytes, status: str, words: str
+) -> None:
+    with raw.connect(node.address(), PREFACE + raw.call(1, block, body)) as connection:
+        ending = next(raw.endings_of(connection))
+    assert (ending["grpc-status"], words in ending["grpc-message"]) == (status, True)
+
+
+@pytest.mark.long
+def test_a_reply_that_is_too_large_is_refused(node: EtcdCluster) -> None:
+    with node.grpc() as etcd, node.json() as gateway:
+        for number in range(ETCD_REPLY_BYTES_MAX // 1_000_000 + 1):
+            etcd("KV.Put", key=b"big/%d" % number, value=bytes(1_000_000))
+        with pytest.raises(EtcdError, match="a reply may have"):
+            etcd("KV.Range", key=b"big/", range_end=b"big0")
+        assert gateway("/v3/kv/range", {"key": "YmlnLw==", "range_end": "YmlnMA=="})[0] == 429
+        assert len(etcd("KV.Range", key=b"big/", range_end=b"big0", limit=20)["kvs"]) == 20
+
+
+def test_headers_are_bounded(node: EtcdCluster) -> None:
+    half = "x" * (ETCD_HEADER_BYTES_MAX // 2)
+    with node.json(a=half) as fits, node.json(a=half, b=half) as too_long:
+        assert fits("/version", method="GET")[0] == 200
+        assert too_long("/version", method="GET")[0] == 431
+    # HPACK repeats the long header for one byte.
+    bomb = RANGE + b"\x40\1a\x7f\xb1\x16" + b"x" * 2_992 + b"\xbe" * 6
+    with raw.connect(node.address(), PREFACE + raw.call(1, bomb, ASK)) as connection:
+        assert goaway_of(connection) == CALM_DOWN
+
+
+@pytest.mark.parametrize(
+    ("first", "more"),
+    [
+        (b"GET /version HTTP/1.1\r\n", b"a: " + b"x" * 16_000 + b"\r\n"),
+        (PREFACE + frame(raw.HEADERS, 0, 1), frame(raw.CONTINUATION, 0, 1, bytes(16_000))),
+        (PREFACE + frame(raw.HEADERS, 0, 1), 4 * frame(raw.CONTINUATION, 0, 1)),
+        (
+            b"POST /v3/watch HTTP/1.1\r\nHost: h\r\n\r\n",
+            b"GET / HTTP/1.1\r\nHost: " + b"x" * 16_000 + b"\r\n\r\n",
+        ),
+    ],
+    ids=["HTTP/1", "CONTINUATION", "empty CONTINUATION", "requests after a watch"],
+)
+def test_headers_without_end_close_the_connection(
+    node: EtcdCluster, first: bytes, more: bytes
+) -> None:
+    with raw.connect(node.address(), first) as connection:
+        flood(connection, more, 20)
+        with suppress(ConnectionError):
+            while connection.recv(65_536):  # a connection that stays open times out
+                pass
+
+
+# -- one HTTP/2 connection ------------------------------------------------------------------------
+def test_streams_per_connection_are_bounded(node: EtcdCluster) -> None:
+    waiting = b"".join(raw.call(2 * i + 1, RANGE, b"", 0) for i in range(ETCD_STREAMS_MAX - 1))
+    last = 2 * ETCD_STREAMS_MAX
+    with raw.connect(node.address(), PREFACE + waiting + raw.call(last + 1, RANGE, ASK)) as client:
+        assert next(raw.endings_of(client))["grpc-status"] == "0"
+        client.sendall(raw.call(last + 3, RANGE, b"", 0) + raw.call(last + 5, RANGE, b"", 0))
+        assert goaway_of(client) == PROTOCOL_ERROR
+
+
+def _resets(count: int) -> bytes:
+    streams = range(1, 2 * count, 2)
+    return b"".join(raw.call(i, RANGE, ASK) + frame(raw.RESET, 0, i, bytes(4)) for i in streams)
+
+
+@pytest.mark.parametrize(
+    "frames",
+    [
+        _resets(8_000),
+        20_000 * PING,
+        20_000 * frame(raw.PRIORITY, 0, 1, bytes(5)),
+        20_000 * frame(0xEE),
+        200 * frame(raw.SETTINGS),
+        frame(raw.SETTINGS, payload=b"".join(i.to_bytes(2) + bytes(4) for i in range(100, 200))),
+    ],
+    ids=["rapid reset", "pings", "priorities", "unknown frames", "settings", "unknown settings"],
+)
+def test_a_flood_of_frames_closes_the_connection(node: EtcdCluster, frames: bytes) -> None:
+    with raw.connect(node.address(), PREFACE) as connection:
+        flood(connection, frames, 1)
+        assert goaway_of(connection) == CALM_DOWN
+
+
+def test_a_client_may_ping_after_every_reply(node: EtcdCluster) -> None:
+    """Go's client does so to measure the bandwidth."""
+    wide = frame(raw.WINDOW, payload=(2**30).to_bytes(4))
+    with raw.connect(node.address(), PREFACE + wide) as connection:
+        endings = raw.endings_of(connection)
+        for first in range(1, 6_000, 200):
+            streams = range(first, first + 200, 2)
+            connection.sendall(b"".join(raw.call(i, RANGE, ASK) + 3 * PING for i in streams))
+            assert len(list(islice(endings, 100))) == 100
+
+
+def test_a_stream_whose_requests_pile_up_is_ended(node: EtcdCluster) -> None:
+    """The client opens no window, so no reply leaves, and the handler stops reading."""
+    closed, opened = (frame(raw.SETTINGS, payload=b"\0\4" + x.to_bytes(4)) for x in (0, 2**30))
+    renewal = raw.prefixed("Lease.LeaseKeepAlive", {"ID": 0})
+    first = raw.call(1, raw.header_block("Lease.LeaseKeepAlive"), b"", 0)
+    with raw.connect(node.address(), PREFACE + closed + first) as connection:
+        assert not flood(connection, frame(raw.DATA, 0, 1, 3_200 * renewal), 400)
+        connection.sendall(opened + frame(raw.WINDOW, payload=(2**30).to_bytes(4)))
+        assert next(raw.endings_of(connection))["grpc-message"] == "etcdserver: too many requests"
+
+
+def test_a_client_that_does_not_read_is_not_heard(node: EtcdCluster) -> None:
+    with node.grpc() as etcd:
+        etcd("KV.Put", key=b"large", value=bytes(1_000_000))
+    wide = frame(raw.SETTINGS, payload=b"\0\4" + (2**30).to_bytes(4))
+    wide += frame(raw.WINDOW, payload=(2**30).to_bytes(4))
+    ask = raw.prefixed("KV.Range", {"key": b"large"})
+    calls = b"".join(raw.call(i, RANGE, ask) for i in range(1, 32, 2))
+    with raw.connect(node.address(), PREFACE + wide + calls) as connection, node.grpc() as etcd:
+        for _ in range(16):  # meanwhile its replies fill the kernel's buffers
+            etcd("KV.Range", key=b"large")
+        connection.settimeout(1)
+        with pytest.raises(TimeoutError):
+            flood(connection, 1_000 * PING, 10_000)
+
+
+# -- all connections ------------------------------------------------------------------------------
+def test_half_sent_requests_hold_bounded_memory_and_keep_nobody_out(node: EtcdCluster) -> None:
+    memory = raw.Memory(node.child())
+    grpc_half = PREFACE + raw.call(1, PUT, (2 * MIB).to_bytes(5) + bytes(MIB), 0)
+    json_half = b"POST /v3/kv/put HTTP/1.1\r\nHost: h\r\nContent-Length: 2000000\r\n\r\n"
+    with ExitStack() as stack, node.json() as honest:
+        assert honest("/v3/kv/range", {"key": "aw=="})[0] == 200
+        for half in ETCD_HELD_BYTES_MAX // MIB * [grpc_half, json_half + bytes(MIB)]:
+            flood(stack.enter_context(raw.connect(node.address())), half, 1)
+        largest = {"key": "bGFyZ2U=", "value": "A" * 1_360_000}
+        assert honest("/v3/kv/put", largest)[0] == 200
+    assert memory.growth_mib < 1.4 * ETCD_HELD_BYTES_MAX / MIB
+    # Hundreds of connections were closed.
+    assert 1 <= node.lines("n1").count("closed a connection") < 10
+
+
+def test_the_connection_that_holds_most_is_closed(node: EtcdCluster) -> None:
+    with node.grpc() as etcd:
+        etcd("KV.Put", key=b"large", value=bytes(1_000_000))
+    ask = raw.prefixed("KV.Range", {"key": b"large"})
+    with raw.connect(node.address(), PREFACE) as greedy:  # its window stays closed
+        for stream in range(1, 4 * ETCD_HELD_BYTES_MAX // MIB, 2):
+            if flood(greedy, raw.call(stream, RANGE, ask), 1) or raw.is_closed(greedy):
+                return
+            with node.json() as pace:
+                pace("/v3/kv/range", {"key": "aw=="})
+        pytest.fail("the port keeps all replies")
+
+
+@pytest.mark.parametrize("has_tls", [False, True], ids=["plain", "TLS"])
+def test_with_few_files_idle_connections_make_room(tmp_path: Path, has_tls: bool) -> None:
+    certs, options, tls = tmp_path / "certs", [], None
+    if has_tls:
+        complete_certificates(certs, ["n1"], etcd=True)
+        options = [f"--etcd-cert={certs}/n1.etcd.crt", f"--etcd-key={certs}/n1.etcd.key"]
+        tls = ssl.create_default_context(cafile=certs / "etcd-ca.crt")
+    with EtcdCluster(tmp_path / "cluster", 1, options=options) as cluster, ExitStack() as stack:
+        cluster.ulimit = "-n 200"  # for 100 connections
+        cluster.start()
+        cluster.wait_ports(tls=tls)
+
+        def client() -> Json:
+            return stack.enter_context(cluster.json(tls=tls))
+
+        known = client()
+        assert known("/v3/kv/put", {"key": "aw=="})[0] == 200
+        memory = raw.Memory(cluster.child())
+        beginnings = [b"\x16\3\1"] if has_tls else [b"", b"P", b"POST /", PREFACE]
+        for first in 400 // len(beginnings) * beginnings:
+            stack.enter_context(raw.connect(cluster.address(), first))
+        assert client()("/v3/kv/put", {"key": "aw=="})[0] == 200
+        assert known("/v3/kv/put", {"key": "aw=="})[0] == 200
+        assert memory.growth_mib < 16
+
+        # Connections with calls are never closed. When they have all places, a new one is.
+        watches = [
+            client().open("/v3/watch", {"create_request": {"key": "aw=="}}) for _ in range(100)
+        ]
+        with pytest.raises((ConnectionError, ssl.SSLError)):
+            client()("/version", method="GET")
+        with cluster.client() as kv:
+            kv.put(b"k", b"v")
+        for lines in watches:
+            assert "events" in json.loads(list(islice(lines, 2))[1])["result"]
+        assert "connections are taken" in cluster.lines("n1")
+        assert "cannot accept" not in cluster.lines("n1")
