@@ -19,6 +19,7 @@ from dkv.cli.etcd.errors import (
     EtcdError,
     etcd_error,
     no_leader,
+    too_many_requests,
 )
 from dkv.cli.etcd.log import warn_rarely
 from dkv.cli.etcd.methods import Method
@@ -26,7 +27,7 @@ from dkv.cli.etcd.node_view import NodeView
 from dkv.cli.etcd.services import HANDLERS, not_served
 from dkv.cli.etcd.users import Users
 from dkv.client import RequestError
-from dkv.limits import REQUEST_TTL_MS_DEFAULT, REQUEST_TTL_MS_MAX
+from dkv.limits import ETCD_ABANDONED_BYTES_MAX, KIB, REQUEST_TTL_MS_DEFAULT, REQUEST_TTL_MS_MAX
 
 _LOOK_EVERY_S = 0.5
 _SILENT_IF_CUT_OFF = ("Watch.Watch", "Election.Observe")
@@ -74,6 +75,7 @@ class Dispatcher:
         self.node, self._users = node, node.part(Users)
         self._is_tls = bool(node.settings.cert)
         self._is_stopping = False
+        self._abandoned, self._facts = 0, node.facts
         self._running: dict[asyncio.Timeout, tuple[Method, Caller]] = {}
         self._ended: dict[asyncio.Timeout, EtcdError] = {}
 
@@ -82,10 +84,11 @@ class Dispatcher:
         method: Method,
         caller: Caller,
         request: Message | AsyncIterator[Message],
+        size: int,
         send: Callable[[Message], Awaitable[None]],
     ) -> None:
-        """Serve one call, and give each reply to `send`. Raises `EtcdError`, and the
-        `ConnectionError` of `send`."""
+        """Serve one call, and give each reply to `send`. `size` is the bytes of its request. Raises
+        `EtcdError`, and the `ConnectionError` of `send`."""
         handler = HANDLERS.get(method.name)
         if handler is None:
             raise not_served(method.name)
@@ -95,6 +98,8 @@ class Dispatcher:
             caller = caller._replace(needs_leader=True)
         if caller.needs_leader and not self.node.has_leader:
             raise no_leader()
+        if self._abandoned and self._abandon(0) > ETCD_ABANDONED_BYTES_MAX:
+            raise too_many_requests()
         timeout = REQUEST_TTL_MS_DEFAULT / 1000
         if caller.timeout is not None and not method.streams_replies:
             timeout = min(max(caller.timeout, 0.001), REQUEST_TTL_MS_MAX / 1000)
@@ -114,6 +119,9 @@ class Dispatcher:
                                     await send(reply)
                         else:
                             await send(await handler(call, request))
+                    except (asyncio.CancelledError, RequestError):
+                        self._abandon(size + KIB)
+                        raise
                     finally:
                         client.end_call()
         except RequestError as error:
@@ -156,6 +164,14 @@ class Dispatcher:
                 elif clock() > late_s:  # it may have happened
                     self._end(limit, EtcdError(UNAVAILABLE, "etcdserver: request timed out"))
             await asyncio.sleep(0.01)
+
+    def _abandon(self, size: int) -> int:
+        """Count a request that may still wait in libzmq, and return the bytes of all such. New
+        facts show that the node reads what it is sent, so the count then begins again."""
+        if self._facts is not self.node.facts:
+            self._abandoned, self._facts = 0, self.node.facts
+        self._abandoned += size
+        return self._abandoned
 
     def _end(self, limit: asyncio.Timeout, error: EtcdError) -> None:
         if not limit.expired():

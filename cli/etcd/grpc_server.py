@@ -169,7 +169,7 @@ class GrpcConnection(H2Protocol, AbstractHandler):
                 request = requests or await inbox.next_message(method)
                 if request is None:
                     raise EtcdError(INVALID_ARGUMENT, "etcdserver: dkv: the call has no request")
-                await self._dispatcher.serve(method, caller, request, send)
+                await self._dispatcher.serve(method, caller, request, inbox.taken, send)
             except EtcdError as error:
                 text = NeverIndexedHeaderTuple("grpc-message", encode_grpc_message(error.message))
                 trailers = [("grpc-status", str(error.code)), cast(tuple[str, str], text)]
@@ -187,12 +187,12 @@ def _method(headers: dict[str, str]) -> Method:
 
 class _Inbox:
     """The messages that a stream receives. It takes the place of grpclib's `Buffer`, which cannot
-    tell how much it holds. The last message counts as held, because its handler has it."""
+    tell how much it holds. `taken` is the size of the last message, which its handler has."""
 
     def __init__(self, stream: Stream, client: Connection) -> None:
         self.has_ended = False
         self._acknowledge, self._id, self._client = stream.connection.ack, stream.id or 0, client
-        self._unread, self._taken = bytearray(), 0
+        self._unread, self.taken = bytearray(), 0
         self._is_overrun = False
         self._arrival: asyncio.Future[None] | None = None
         client.hold(CALL_BYTES)
@@ -215,8 +215,8 @@ class _Inbox:
         return 0
 
     def release(self) -> None:
-        self._client.hold(-CALL_BYTES - len(self._unread) - self._taken)
-        self._unread, self._taken = bytearray(), 0
+        self._client.hold(-CALL_BYTES - len(self._unread) - self.taken)
+        self._unread, self.taken = bytearray(), 0
 
     async def messages(self, method: Method) -> AsyncIterator[Message]:
         while (message := await self.next_message(method)) is not None:
@@ -239,8 +239,8 @@ class _Inbox:
                 if len(unread) >= (end := _PREFIX_BYTES + size):
                     body = bytes(unread[_PREFIX_BYTES:end])
                     del unread[:end]
-                    self._client.hold(-self._taken)
-                    self._taken = end
+                    self._client.hold(-self.taken)
+                    self.taken = end
                     return decode(method.request, body, ETCD_REQUEST_PARTS_MAX)
             if self.has_ended:
                 if unread:

@@ -118,7 +118,7 @@ class JsonGateway:
             await response.write(text)
 
         try:
-            await self._dispatcher.serve(method, caller, asked, send)
+            await self._dispatcher.serve(method, caller, asked, len(body), send)
         except EtcdError:
             if not response.prepared:  # else the client is only slow to read the whole reply
                 raise
@@ -145,7 +145,7 @@ class JsonGateway:
 
         with suppress(ConnectionError):
             try:
-                await self._dispatcher.serve(method, caller, asked, send)
+                await self._dispatcher.serve(method, caller, asked, 0, send)
             except EtcdError as error:
                 status = HTTPStatus(_STATUS_BY_CODE.get(error.code, 500))
                 if not response.prepared:

@@ -53,8 +53,7 @@ async def _serve(settings: PortSettings) -> int:
     dispatcher = Dispatcher(node)
     port = Port(listener, tls.context if tls else None, dispatcher)
     say("info", f"serves etcd's API at {settings.listen}, with{'' if settings.cert else 'out'} TLS")
-    gc.freeze()
-    gc.set_threshold(10_000, 5, 5)  # a call makes hundreds of objects, and few cycles
+    gc.freeze()  # the collector need not visit the libraries again and again
 
     ended = asyncio.Event()
     loop.add_reader(sys.stdin, ended.set)

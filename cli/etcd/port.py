@@ -77,9 +77,9 @@ class Port:
         except OSError as error:
             if reason := getattr(error, "reason", None):
                 warn_rarely(f"a client's TLS handshake failed: {reason}")
-            connection.handshake = None
             connection.abort()
-        connection.handshake = None
+        finally:  # a cancelled task would hold the connection in a cycle
+            connection.handshake = None
 
     def _speak(self, connection: Connection, is_http2: bool) -> asyncio.Protocol:
         return GrpcConnection(self._dispatcher, connection) if is_http2 else self._json.protocol()

@@ -13,6 +13,7 @@ import pytest
 from dkv.cli.certs.command import complete_certificates
 from dkv.cli.etcd.errors import EtcdError
 from dkv.limits import (
+    ETCD_ABANDONED_BYTES_MAX,
     ETCD_HEADER_BYTES_MAX,
     ETCD_HELD_BYTES_MAX,
     ETCD_REPLY_BYTES_MAX,
@@ -249,6 +250,26 @@ def test_the_connection_that_holds_most_is_closed(node: EtcdCluster) -> None:
             with node.json() as pace:
                 pace("/v3/kv/range", {"key": "aw=="})
         pytest.fail("the port keeps all replies")
+
+
+def test_requests_that_are_given_up_do_not_pile_up_before_a_slow_node(own: EtcdCluster) -> None:
+    block = raw.header_block("KV.Put", **{"grpc-timeout": "10m"})
+    body = raw.prefixed("KV.Put", {"key": b"large", "value": bytes(1_000_000)})
+    with own.grpc() as etcd, raw.connect(own.address(), PREFACE) as connection:
+        etcd("KV.Put", key=b"k")
+        own.pause("n1")
+        endings, streams = raw.endings_of(connection), iter(range(1, 10**6, 2))
+
+        def put(frames: bytes) -> str:
+            connection.sendall(frames)
+            return next(endings)["grpc-status"]
+
+        count = ETCD_ABANDONED_BYTES_MAX // len(body) + 5
+        codes = [put(raw.call(next(streams), block, body)) for _ in range(count)]
+        assert (codes[0] in ("4", "14"), codes[-1]) == (True, "8")
+        own.resume("n1")
+        own.wait_serving()
+        assert any(put(raw.call(stream, RANGE, ASK)) == "0" for stream in streams)
 
 
 @pytest.mark.parametrize("has_tls", [False, True], ids=["plain", "TLS"])
