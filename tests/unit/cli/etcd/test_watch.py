@@ -83,12 +83,13 @@ async def test_ids_refusals_and_cancellations(port: Port) -> None:
     stream = port.stream()
     ids = [(await stream.create(b"k", watch_id=own))["watch_id"] for own in (1, 0, 0, 77)]
     assert ids == [1, 0, 2, 77]
-    for key, fields, reason in [
+    refused: list[tuple[bytes, dict[str, object], str]] = [
         (b"k", {"watch_id": 77}, "mvcc: duplicate watch ID provided on the WatchStream"),
         (b"k", {"range_end": b"k"}, "mvcc: watcher range is empty"),
         (b"k", {"start_revision": -1}, "etcdserver: mvcc: required revision has been compacted"),
         (bytes(5_000), {}, "etcdserver: request is too large"),
-    ]:
+    ]
+    for key, fields, reason in refused:
         refusal = {"header": 1, "watch_id": -1, "created": True, "canceled": True}
         assert await stream.create(key, **fields) == {**refusal, "cancel_reason": reason}
     stream.send(cancel_request={"watch_id": 5})  # it gets no answer
