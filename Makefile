@@ -46,12 +46,12 @@ chaos: $(DEV)  ## Harm real processes: RUNS=5 SECONDS=30 SEED=… KIND=… (need
 	@$(BIN)/python -m tests.system.chaos --runs $(RUNS) --seconds $(SECONDS) \
 		$(if $(SEED),--seed $(SEED)) $(if $(KIND),--kind $(KIND))
 
-bench: $(READY)  ## Both builds beside etcd (8 minutes): ROUNDS=5 BENCH="--only dkv zookeeper …".
+bench: $(TEST)  ## dkv and its etcd port beside etcd (11 minutes): ROUNDS=5 BENCH="--only dkv zookeeper …".
 	@if $(CAN_COMPILE); then $(MAKE) -s compiled; fi
 	@$(BIN)/python -m tests.performance.bench.compare --rounds $(ROUNDS) $(BENCH)
 
 ROUNDS ?= 5
-bench-check: $(READY)  ## CPU an operation against the commit BASE=…; fails beyond 10 % worse.
+bench-check: $(TEST)  ## CPU an operation against the commit BASE=…; fails beyond 10 % worse.
 	@test -n "$(BASE)" || { echo "say against which commit: make bench-check BASE=…"; exit 2; }
 	@$(BIN)/python -m tests.performance.bench.check --rounds $(ROUNDS) $(BENCH) "$(BASE)"
 

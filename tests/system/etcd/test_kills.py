@@ -70,10 +70,14 @@ def _kill_in_turn(cluster: EtcdCluster, seconds: float) -> int:
     """Kill each kind of victim at least once, and the next when the last serves again."""
     rng, end_s = Random(1), time.monotonic() + seconds
     for kills, (is_node, leads) in enumerate(cycle(_VICTIMS)):
-        time.sleep(rng.uniform(0.3, 1))
         if kills >= len(_VICTIMS) and time.monotonic() > end_s:
             break
         leader = cluster.leader()
+        for name in sorted(set(cluster.names) - {leader}):
+            cluster.pause(name)  # it falls behind, and then finds reads that wait for it
+            time.sleep(rng.uniform(0.1, 0.3))
+            cluster.resume(name)
+            time.sleep(rng.uniform(0.1, 0.3))
         name = rng.choice([name for name in cluster.names if (name == leader) == leads])
         if is_node:
             cluster.kill(name)

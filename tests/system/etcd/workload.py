@@ -68,19 +68,20 @@ def read_and_write(etcd: Roaming) -> list[Operation]:
         return history[-1]
 
     for turn in count():
-        if etcd.done.wait(etcd.rng.uniform(0, _PAUSE_S)):
+        if etcd.done.is_set():
             break
-        key = b"key/%d/%d" % (etcd.rng.randrange(2), time.monotonic() // _KEYS_CHANGE_S)
+        key = b"key/%d/%d" % (etcd.number % 2, time.monotonic() // _KEYS_CHANGE_S)
         value, pick = b"%d.%d" % (etcd.number, turn), etcd.rng.random()
         with suppress(EtcdError):
             seen = do("get", key).revision
+            time.sleep(etcd.rng.uniform(0, _PAUSE_S))
             if pick < 0.3:
                 do("put", key, value=value)
             elif pick < 0.8:
                 do("cap", key, value=value, expected=seen)
             else:
                 do("delete", key, expected=seen if seen and pick < 0.9 else None)
-            etcd.turn += etcd.rng.randrange(2)  # another node must know the write at once
+            etcd.turn += 1  # another node must know the write at once
     return history
 
 
@@ -187,7 +188,7 @@ def contend(etcd: Roaming, acquire: Callable[[Roaming, int], bytes]) -> list[Hol
 
 
 def by_service(etcd: Roaming, lease: int) -> bytes:
-    return etcd("Lock.Lock", name=LOCK, lease=lease)["key"]
+    return etcd("Lock.Lock", _patience_s(etcd.rng), name=LOCK, lease=lease)["key"]
 
 
 def by_recipe(etcd: Roaming, lease: int) -> bytes:
@@ -200,7 +201,9 @@ def by_recipe(etcd: Roaming, lease: int) -> bytes:
     youngest = {"sort_order": _DESCEND, "sort_target": _BY_CREATE, "limit": 1}
     while "kvs" in (reply := etcd("KV.Range", **older, **youngest)):
         create = {"key": _only(reply)["key"], "start_revision": _at(reply)}
-        with etcd.port.stream("Watch.Watch", _TIMEOUT_S, create_request=create) as stream:
+        with etcd.port.stream(
+            "Watch.Watch", _patience_s(etcd.rng), create_request=create
+        ) as stream:
             for told in stream:
                 if any(event.get("type") == _DELETE for event in told.get("events", [])):
                     break
@@ -222,5 +225,10 @@ def contend_natively(kv: Client, done: Event) -> list[Hold]:
     return holds
 
 
+def _patience_s(rng: Random) -> float:
+    """Many waiters give up. The next in the queue must not take that for its turn."""
+    return rng.choice([0.1, _TIMEOUT_S])
+
+
 def _work(rng: Random) -> None:
-    time.sleep(rng.uniform(0.02, 0.15))
+    time.sleep(rng.uniform(0.02, 0.3))
