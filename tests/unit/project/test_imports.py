@@ -78,7 +78,7 @@ ONLY_IN = {
     "nacl": ("dkv/security/*.py", "cli/certs/*.py", "cli/etcd/passwords.py"),
     "cryptography": ("cli/certs/x509_files.py",),
     "aiohttp": ("cli/dashboard/*.py", "cli/etcd/json_gateway.py"),
-    "grpclib": ("cli/etcd/grpc_*.py",),
+    "grpclib": ("cli/etcd/grpc_*.py", "cli/ctl/etcd_source.py"),
     "h2": ("cli/etcd/grpc_*.py",),
     "google": ("cli/etcd/protobuf_codec.py",),
     "click": ("cli/*.py",),
