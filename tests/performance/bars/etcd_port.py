@@ -12,13 +12,11 @@ import gc
 import socket
 import subprocess
 import sys
-from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from functools import partial
 from statistics import median
 from typing import Any, cast
 
-from dkv.cli.etcd.call import Message
 from dkv.cli.etcd.port import Port
 from tests.performance.bench import http2, machine, orderly
 from tests.performance.bench.sockets import Loop
@@ -33,16 +31,14 @@ _REPLY = {"header": {"cluster_id": 2**62, "member_id": 2**62, "revision": 1_000,
 class _Idle:
     """Takes the place of the port's `Dispatcher`."""
 
-    async def serve(
-        self, _method: Any, _caller: Any, _request: Any, send: Callable[[Message], Awaitable[None]]
-    ) -> None:
+    async def serve(self, *call: Any) -> None:
+        send = call[-1]
         await send(_REPLY)
 
 
 async def _serve_idly(listener: int) -> None:
     port = Port(socket.socket(fileno=listener), None, cast(Any, _Idle()))
-    gc.freeze()
-    gc.set_threshold(10_000, 5, 5)  # as the port does
+    gc.freeze()  # as the port does
     await port.accept()
 
 
