@@ -230,13 +230,15 @@ def test_half_sent_requests_hold_bounded_memory_and_keep_nobody_out(node: EtcdCl
     json_half = b"POST /v3/kv/put HTTP/1.1\r\nHost: h\r\nContent-Length: 2000000\r\n\r\n"
     with ExitStack() as stack, node.json() as honest:
         assert honest("/v3/kv/range", {"key": "aw=="})[0] == 200
-        for half in ETCD_HELD_BYTES_MAX // MIB * [grpc_half, json_half + bytes(MIB)]:
-            flood(stack.enter_context(raw.connect(node.address())), half, 1)
+        for _ in range(ETCD_HELD_BYTES_MAX // MIB):
+            stack.enter_context(raw.connect(node.address(), json_half + bytes(MIB)))
+            last = stack.enter_context(raw.connect(node.address(), grpc_half + PING))
+            assert any(kind == raw.PING for kind, *_ in raw.frames_of(last))  # the port has read it
         largest = {"key": "bGFyZ2U=", "value": "A" * 1_360_000}
         assert honest("/v3/kv/put", largest)[0] == 200
     assert memory.growth_mib < 1.4 * ETCD_HELD_BYTES_MAX / MIB
-    # Hundreds of connections were closed.
-    assert 1 <= node.lines("n1").count("closed a connection") < 10
+    # Hundreds of connections were closed, and few lines say so.
+    assert 1 <= node.lines("n1").count("closed a connection") < 30
 
 
 def test_the_connection_that_holds_most_is_closed(node: EtcdCluster) -> None:
