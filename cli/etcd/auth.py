@@ -16,7 +16,7 @@ _COMMON_ROLES = ("reader", "root", "writer")
 
 async def authenticate(call: Call, request: Message) -> Message:
     users = call.node.part(Users)
-    token = await users.log_in(request.get("name", ""), request.get("password", ""))
+    token = await users.log_in(request.get("name", ""), request.get("password", ""), call.host)
     return {"header": await _header(call), "token": token}
 
 

@@ -13,9 +13,9 @@ _WITHOUT_LEADER = ("members", "status")
 
 class Call:
     """`kv` acts for `user`, or is the port's own client if that is empty. `authority` is the
-    address by which the client came. `timeout` is in seconds."""
+    address by which the client came. `timeout` is in seconds. `host` is the client's."""
 
-    __slots__ = ("authority", "is_tls", "kv", "node", "timeout", "user")
+    __slots__ = ("authority", "host", "is_tls", "kv", "node", "timeout", "user")
 
     def __init__(
         self,
@@ -28,6 +28,7 @@ class Call:
     ) -> None:
         self.node, self.kv, self.user = node, kv, user
         self.authority, self.is_tls, self.timeout = authority, is_tls, timeout
+        self.host = ""
 
     async def ask(self, op: str, **arguments: Any) -> Answer:
         """Send an operation of docs/protocol.md as the user. Raises `EtcdError` at once if it needs

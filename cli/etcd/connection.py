@@ -36,7 +36,7 @@ class Connections:
     def __init__(self, places: int, speak: Callable[["Connection", bool], asyncio.Protocol]):
         self.speak, self.held = speak, 0
         self.all: set[Connection] = set()
-        # Those without a call, the longest idle first. A stranger has never had a call admitted.
+        # Those without a call, the longest idle first. A stranger has never had a `begin_call`.
         self.strangers: OrderedDict[Connection, None] = OrderedDict()
         self.idle: OrderedDict[Connection, None] = OrderedDict()
         self.read_buffer = memoryview(bytearray(PIECE_BYTES))
@@ -78,7 +78,7 @@ class Connection(asyncio.BufferedProtocol, asyncio.Transport):
     `held` is the bytes that it keeps in memory. `handshake` is the task that sets it up."""
 
     def __init__(self, connections: Connections) -> None:
-        self.held = 0
+        self.held, self.host = 0, ""
         self.handshake: asyncio.Task[None] | None = None
         self.certificate: dict[str, Any] | None = None
         self._connections, self._loop = connections, asyncio.get_running_loop()
@@ -105,7 +105,7 @@ class Connection(asyncio.BufferedProtocol, asyncio.Transport):
         self.hold(-count)
 
     def begin_call(self) -> None:
-        """Keep its place until `end_call`. Only a call that was admitted does so."""
+        """Keep its place until `end_call`. Only a user's call does so, or any at an open port."""
         self._calls += 1
         self._connections.strangers.pop(self, None)
         self._connections.idle.pop(self, None)
@@ -117,14 +117,14 @@ class Connection(asyncio.BufferedProtocol, asyncio.Transport):
 
     def drop(self, why: str) -> None:
         """Close it at once, and log why."""
-        host = self.get_extra_info("peername", ("a client",))[0]
-        warn_rarely(f"closed a connection from {host}: {why}")
+        warn_rarely(f"closed a connection from {self.host or 'a client'}: {why}")
         self.abort()
 
     # -- as the socket's protocol ----------------------------------------------------------------
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._socket = cast(asyncio.Transport, transport)
         self._socket.set_write_buffer_limits(PIECE_BYTES)
+        self.host = self.get_extra_info("peername", ("",))[0]
         self.certificate = transport.get_extra_info("peercert") or None
         if self._is_gone:
             self._socket.abort()

@@ -111,7 +111,11 @@ class Dispatcher:
                 admission = self._users.admit(method.name, caller.token, client.certificate)
                 async with admission as (user, kv):
                     call = Call(self.node, kv, user, caller.authority, self._is_tls, timeout)
-                    client.begin_call()
+                    call.host = client.host
+                    # A stranger's call keeps no place, and its request does not go to the node.
+                    is_known = bool(user) or self.node.settings.is_open
+                    if is_known:
+                        client.begin_call()
                     try:
                         if method.streams_replies:
                             async with aclosing(handler(call, request)) as replies:
@@ -120,10 +124,11 @@ class Dispatcher:
                         else:
                             await send(await handler(call, request))
                     except (asyncio.CancelledError, RequestError):
-                        self._abandon(size + KIB)
+                        self._abandon(size * is_known + KIB)
                         raise
                     finally:
-                        client.end_call()
+                        if is_known:
+                            client.end_call()
         except RequestError as error:
             raise etcd_error(error) from None
         except (EtcdError, ConnectionError):

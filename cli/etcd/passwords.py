@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
 from nacl.exceptions import CryptoError
@@ -28,26 +29,31 @@ def hash_password(password: str) -> str:
 
 
 class PasswordChecker:
-    """Checks a few passwords at a time, on other threads."""
+    """Checks a few passwords at a time, on other threads. The clients' hosts take turns, so
+    one that floods the port does not keep the others out."""
 
     def __init__(self) -> None:
         self._threads = ThreadPoolExecutor(_THREADS, "passwords")
-        self._under_way = 0
+        self._under_way = Counter[str]()  # by host
+        self._turns: dict[str, asyncio.Semaphore] = {}
 
-    async def fits(self, password: str, hashed: str) -> bool:
+    async def fits(self, password: str, hashed: str, host: str = "") -> bool:
         """Whether it is the password of this hash. No password fits an empty hash, or one that
         costs too much, and the answer takes the usual time. Raises `EtcdError` if too many wait."""
         typed = password.encode(errors="surrogatepass")
         if len(typed) > PASSWORD_BYTES_MAX:
             return False
-        if self._under_way >= ETCD_LOGINS_MAX:
+        if self._under_way[host] >= ETCD_LOGINS_MAX:
             raise too_many_requests()
-        self._under_way += 1
+        self._under_way[host] += 1
         try:
-            job = self._threads.submit(_verify, typed, hashed if _is_usable(hashed) else _DECOY)
-            return await asyncio.wrap_future(job)
+            async with self._turns.setdefault(host, asyncio.Semaphore(_THREADS)):
+                job = self._threads.submit(_verify, typed, hashed if _is_usable(hashed) else _DECOY)
+                return await asyncio.wrap_future(job)
         finally:
-            self._under_way -= 1
+            self._under_way[host] -= 1
+            if not self._under_way[host]:
+                del self._under_way[host], self._turns[host]
 
 
 def _is_usable(hashed: str) -> bool:

@@ -33,10 +33,15 @@ class Tokens:
             return None
         if now_s > max(int(end), self._used_s.pop(token, 0) + ETCD_TOKEN_IDLE_S):
             return None
+        self.note_use(token, now_s)
+        return user
+
+    def note_use(self, token: str, now_s: float) -> None:
+        """Keep a token that `user_of` has accepted valid for ETCD_TOKEN_IDLE_S more."""
         self._used_s[token] = now_s
+        self._used_s.move_to_end(token)
         if len(self._used_s) > ETCD_TOKENS_IN_USE_MAX:
             self._used_s.popitem(last=False)
-        return user
 
     def _token(self, user: User, end: str) -> str:
         covered = f"{user.name} {user.serial} {user.password} {end}".encode()

@@ -8,7 +8,7 @@ end the streams of a user that is gone.
 import asyncio
 import ssl
 import time
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from typing import Any, NamedTuple
 
@@ -51,10 +51,10 @@ class _Credential(NamedTuple):
 
 
 class Users:
-    """The users of one port. `follow` must run."""
+    """The users of one port. `follow` must run. `clock` returns Unix seconds."""
 
-    def __init__(self, node: NodeView) -> None:
-        self._node = node
+    def __init__(self, node: NodeView, clock: Callable[[], float] = time.time) -> None:
+        self._node, self._clock = node, clock
         self._is_secured = node.settings.keys is not None
         self._users: dict[str, User] = {}
         self._revoked: dict[str, int] = {}  # by name: up to which serial
@@ -75,17 +75,18 @@ class Users:
             return bool(self._users)
         return self._is_secured
 
-    async def log_in(self, name: str, password: str) -> str:
-        """Return a token. Raises `EtcdError` and `RequestError`."""
+    async def log_in(self, name: str, password: str, host: str) -> str:
+        """Return a token for a client at `host`. Raises `EtcdError` and `RequestError`."""
         if not await self.is_enabled():
             raise EtcdError(FAILED_PRECONDITION, "etcdserver: authentication is not enabled")
         await self._catch_up()
         user = self._users.get(name)
-        fits = await self._passwords.fits(password, user.password if user else "")
+        fits = await self._passwords.fits(password, user.password if user else "", host)
         if user and fits and self._holds(_Credential(name, user.serial, user.password)):
-            return self._tokens.issue(user, time.time())
+            return self._tokens.issue(user, self._clock())
         # An unknown name may be a password in the wrong field.
-        say("warning", f"refused a login of {name if user else 'a name that is no user'}")
+        who = name if user else "a name that is no user"
+        say("warning", f"refused a login of {who} from {host}")
         message = "etcdserver: authentication failed, invalid user ID or password"
         raise EtcdError(INVALID_ARGUMENT, message)
 
@@ -97,10 +98,10 @@ class Users:
         port's own client if the call needs no user. `certificate` is one that TLS has verified.
 
         Raises `EtcdError` at once, or when a stream's user loses its credential."""
-        credential = None
+        credential, token = None, token.removeprefix("Bearer ")
         if self._is_secured and method not in WITHOUT_USER:
             try:
-                credential = await self._identify(token.removeprefix("Bearer "), certificate)
+                credential = await self._identify(token, certificate)
             except RequestError as error:
                 raise etcd_error(error) from error
         if credential is None:
@@ -110,7 +111,7 @@ class Users:
             if method not in _LASTING:
                 yield credential.name, kv
                 return
-            ending = asyncio.timeout(credential.end_s - time.time() if not token else None)
+            ending = asyncio.timeout(credential.end_s - self._clock() if not token else None)
             try:
                 async with ending:
                     self._lasting[ending] = credential
@@ -121,6 +122,8 @@ class Users:
                 raise (_invalid_token() if token else permission_denied()) from None
             finally:
                 self._lasting.pop(ending, None)
+                if token:  # it was in use until now, and the client may resume with it
+                    self._tokens.note_use(token, self._clock())
 
     async def _identify(
         self, token: str, certificate: Mapping[str, Any] | None
@@ -146,7 +149,7 @@ class Users:
         """A token counts instead of a certificate, as in etcd."""
         found = None
         if token:
-            if user := self._tokens.user_of(token, self._users, time.time()):
+            if user := self._tokens.user_of(token, self._users, self._clock()):
                 found = _Credential(user.name, user.serial, user.password)
         elif certificate:
             name = _common_name(certificate)
@@ -163,7 +166,7 @@ class Users:
             user is not None
             and credential.password in ("", user.password)
             and credential.serial > self._revoked.get(user.name, -1)
-            and time.time() < credential.end_s
+            and self._clock() < credential.end_s
         )
 
     # -- following the cluster -------------------------------------------------------------------
