@@ -90,11 +90,12 @@ async def _delete_at_once(call: Call, request: Message, share: Share) -> Message
 
 async def _delete_in_parts(call: Call, request: Message, share: Share) -> Message:
     """Delete a range that is too large for one revision, from its start on."""
-    bounds = bounds_of(request, key_bytes_max(call))
+    longest = key_bytes_max(call)
+    bounds = bounds_of(request, longest)
     assert bounds
-    start, end = bounds
     deleted, pairs, limit = 0, [], TXN_KEYS_MAX
     while True:
+        start, end = bounds
         page = await call.ask("list", start=start, end=end, limit=limit, keys_only=True)
         items, _count, more = page.result[:3]
         stop = items[-1][0] + b"\0" if more and items else end or b"\0"
@@ -105,9 +106,9 @@ async def _delete_in_parts(call: Call, request: Message, share: Share) -> Messag
             continue
         deleted += part["deleted"]
         pairs += part["prev_kvs"]
-        if not (more and items):
+        bounds = bounds_of(request | {"key": stop}, longest) if more and items else None
+        if not bounds:
             return part | {"deleted": deleted, "prev_kvs": pairs}
-        start = stop
 
 
 async def txn(call: Call, request: Message) -> Message:

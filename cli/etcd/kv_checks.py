@@ -9,10 +9,11 @@ from bisect import bisect_left
 from dkv.cli.etcd.call import Message
 from dkv.cli.etcd.errors import INVALID_ARGUMENT, NOT_FOUND, EtcdError
 from dkv.cli.etcd.ranges import SORT_ORDERS, SORT_TARGETS
-from dkv.limits import LEASE_ID_MAX, TXN_LIST_MAX
+from dkv.limits import KIB, LEASE_ID_MAX, TXN_LIST_MAX
 
 KEY_NOT_FOUND = "key not found"
 DUPLICATE_KEY = "duplicate key given in txn request"
+_PUT_BYTES = 1_536 * KIB  # etcd's limit, which counts the key, too
 _COMPARE_TARGETS, _COMPARE_RESULTS = range(5), range(4)
 # The keys that operations may put, and the `key` and `range_end` of their deletions.
 _Writes = tuple[set[bytes], list[tuple[bytes, bytes]]]
@@ -42,7 +43,8 @@ def check_put(request: Message, limits: dict[str, int]) -> None:
         raise invalid("value is provided")
     if lease and request.get("ignore_lease"):
         raise invalid("lease is provided")
-    if len(key) + len(value) > limits["value_bytes_max"]:  # etcd's limit counts the key, too
+    most = limits["value_bytes_max"]
+    if len(value) > most or len(key) + len(value) > max(most, _PUT_BYTES):
         raise invalid("request is too large")
     if len(key) > limits["key_bytes_max"]:
         raise invalid(f"key is too long: dkv's limit is {limits['key_bytes_max']} bytes")

@@ -263,6 +263,25 @@ def test_a_deletion_in_parts_takes_keys_that_are_put_meanwhile(port: Port) -> No
     assert port.ask(kv.delete_range, **ALL)["deleted"] == len(keys) + 1
 
 
+def test_a_part_of_a_deletion_may_end_with_the_longest_key(port: Port) -> None:
+    keys = port.fill(TXN_KEYS_MAX)
+    port.admin.put(keys[-2].ljust(4096, b"x"), "")
+    assert port.ask(kv.delete_range, **ALL)["deleted"] == len(keys) + 1
+
+
+def test_a_value_may_fill_a_low_limit(port: Port) -> None:
+    too_large, limits = (3, "etcdserver: request is too large"), port.node.facts["limits"]
+    assert port.error(kv.put, key=b"k", value=b"x" * limits["value_bytes_max"]) == too_large
+    limits["value_bytes_max"] = KIB
+    port.ask(kv.put, key=b"k", value=b"x" * KIB)
+    assert port.error(kv.put, key=b"k", value=b"x" * (KIB + 1)) == too_large
+
+
+def test_a_swap_whose_compare_fails_needs_no_lease(port: Port) -> None:
+    compare = {"key": b"k", "target": MOD, "mod_revision": 9}
+    assert not port.ask(kv.txn, compare=[compare], success=[put(b"k", lease=7)])["succeeded"]
+
+
 @pytest.mark.parametrize("innermost", [put(b"k"), get(b"k")])
 def test_a_transaction_has_four_levels(port: Port, innermost: Message) -> None:
     ops = [innermost]
