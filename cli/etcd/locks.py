@@ -6,9 +6,11 @@ Everything is asked as the user, who needs only a grant to write NAME/.
 """
 
 import asyncio
+from collections import deque
 from collections.abc import AsyncGenerator, Coroutine
 from contextlib import suppress
-from typing import Any
+from copy import copy
+from typing import Any, NamedTuple
 
 from dkv.cli.etcd import leases
 from dkv.cli.etcd.call import Call, Message
@@ -16,12 +18,30 @@ from dkv.cli.etcd.errors import UNKNOWN, EtcdError
 from dkv.cli.etcd.kv_checks import check_key, check_put
 from dkv.cli.etcd.node_view import NodeView
 from dkv.cli.etcd.ranges import pair_of
-from dkv.client import Compacted, Do, If, Item, RequestError, Unavailable
+from dkv.client import Compacted, Item, RequestError, Unavailable
+from dkv.limits import REQUEST_TTL_MS_DEFAULT
 from dkv.wire.operations import end_of_prefix
 from dkv.wire.txn import Txn
 
 _OWN_LEASE_S = 60  # of a request without a lease, as in etcd
 _RETRY_S = 0.1
+_ACQUIRED_KEPT = 1_000
+
+
+class _Joined(NamedTuple):
+    """A call's key: the revisions of its creation and of its last put."""
+
+    created: int
+    revision: int
+    is_new: bool
+
+
+class Acquired(deque[int]):
+    """The creation revisions of the last keys that got their lock at this port. If such a holder
+    asks again, nothing is written, as in etcd."""
+
+    def __init__(self, _node: NodeView) -> None:
+        super().__init__(maxlen=_ACQUIRED_KEPT)
 
 
 class Withdrawals(dict[bytes, asyncio.Task[None]]):
@@ -117,16 +137,20 @@ async def _acquire(call: Call, request: Message, value: bytes | None = None) -> 
     check_put({"key": key, "value": value or b"", "lease": lease}, call.node.facts["limits"])
     if key in withdrawals:  # the client tries again: the key must not vanish after it is told
         await asyncio.wait([withdrawals[key]])
-    joining = asyncio.create_task(_join(call, key, lease, value))
+    # The put outlasts a short deadline, because only its answer tells which key to delete.
+    patient = copy(call)
+    patient.timeout = max(call.timeout, REQUEST_TTL_MS_DEFAULT / 1_000)
+    joining = asyncio.create_task(_join(patient, key, lease, value))
     has_waited = False
     try:
-        created, _is_new = await asyncio.shield(joining)
+        created = (await asyncio.shield(joining)).created
         while True:
             try:
                 own, before, revision = await _read_place(call, prefix, key, created)
                 if own is None or own.lease != lease:
                     raise EtcdError(UNKNOWN, "mutex: session is expired")
                 if before is None:
+                    call.node.part(Acquired).append(created)
                     return own, revision
                 has_waited = True
                 # Its deletion proves nothing: it may have been a waiter that gave up.
@@ -135,32 +159,39 @@ async def _acquire(call: Call, request: Message, value: bytes | None = None) -> 
             except (Unavailable, Compacted):  # a contender keeps its place during an outage
                 await asyncio.sleep(_RETRY_S)
     except BaseException:
-        await asyncio.wait([withdrawals.begin(key, _withdraw(call, key, joining, has_waited))])
+        withdrawal = _withdraw(call, key, lease, joining, has_waited)
+        await asyncio.wait([withdrawals.begin(key, withdrawal)])
         raise
 
 
-async def _join(call: Call, key: bytes, lease: int, value: bytes | None) -> tuple[int, bool]:
-    """Put a key unless it exists. Returns its creation revision, and whether it is new."""
+async def _join(call: Call, key: bytes, lease: int, value: bytes | None) -> _Joined:
+    """Put a key, or take over that of an earlier call."""
     put = "put", key, value or b"", None, lease
     txn = Txn((("created", "=", 0, key),), (put,), (("get", key),))
     (is_new, results, revision, *_more), _ = await call.ask("txn", body=txn)
     if is_new:
-        return revision, True
+        return _Joined(revision, revision, is_new=True)
     item = Item(key, *results[0][:7])
-    if value not in (None, item.value):
-        await _if_created(call, key, item.created, put)
-    return item.created, False
+    revision, value = item.key_revision, item.value if value is None else value
+    # The earlier call may still run, also at another port. After a put it cannot delete the key.
+    if value != item.value or item.created not in call.node.part(Acquired):
+        keeping_lease = "put", key, value, None, 0, True
+        _done, revision = await _if_created(call, key, item.created, keeping_lease)
+    return _Joined(item.created, revision, is_new=False)
 
 
 async def _withdraw(
-    call: Call, key: bytes, joining: asyncio.Task[tuple[int, bool]], has_waited: bool
+    call: Call, key: bytes, lease: int, joining: asyncio.Task[_Joined], has_waited: bool
 ) -> None:
-    """Delete the key of a call that has ended. A key of an earlier call that may hold the lock
-    stays. If the cluster does not answer, the key ends with its lease."""
+    """Delete the key of a call that has ended. The key stays if another call with this lease may
+    hold the lock. If the cluster does not answer, the key ends with its lease."""
     with suppress(EtcdError, RequestError):
-        created, is_new = await joining
+        created, revision, is_new = await joining
         if is_new or has_waited:
-            await call.kv.txn([If.created(key) == created], [Do.delete(key)])
+            delete = (("delete", key),)
+            if_lost = Txn((("created", "=", created, key), ("lease", "!=", lease, key)), delete, ())
+            txn = Txn((("revision", "=", revision, key),), delete, (("txn", if_lost),))
+            await call.kv.request("txn", body=txn)
 
 
 async def _read_place(

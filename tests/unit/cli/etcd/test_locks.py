@@ -209,3 +209,43 @@ async def test_an_observer_goes_on_after_a_compaction_and_repeats_nothing(port: 
         await port.until_polls(1)
         await locks.proclaim(port.call, {"leader": key, "value": b"two"})
         assert (await following)["kv"]["value"] == b"two"
+
+
+@with_port
+async def test_a_call_that_ends_late_leaves_the_lock_to_its_repetition(port: Calling) -> None:
+    """The client has given up at a port that is cut off, and has asked another one."""
+    for more in {}, {"value": b"same"}:
+        await (await contend(port.call, 1))
+        cut_off = port.call_of()
+        first = await contend(cut_off, 2, **more)
+        await port.until_polls(1)
+        port.cluster.disconnect(cut_off.kv)
+        await port.kv.revoke(1)
+        handler = locks.campaign if more else locks.lock
+        await handler(port.call, {"name": b"a", "lease": 2, **more})
+        first.cancel()
+        port.cluster.reconnect(cut_off.kv)
+        await asyncio.wait([first])
+        assert await keys_of(port) == [b"a/2"]
+        await port.kv.revoke(2)
+
+
+@with_port
+async def test_a_deadline_during_the_put_leaves_no_key(port: Calling) -> None:
+    await leases.grant(port.call, {"ID": 1, "TTL": 60})
+    call = Call(port.node, port.node.kv, timeout=0.05)
+    port.cluster.lose_answers(10**6)
+    task = asyncio.create_task(locks.lock(call, {"name": b"a", "lease": 1}))
+    while not await keys_of(port):
+        pass
+    task.cancel()
+    assert (await error_of(call.ask("put", key=b"k", value=b"")))[0] == 14  # the deadline is over
+    port.cluster.lose_answers(0)
+    await asyncio.wait([task])
+    assert await keys_of(port) == []
+
+
+@with_port
+async def test_an_old_key_without_its_lease_does_not_pass_the_leader(port: Calling) -> None:
+    await port.kv.put("a/2", "old")  # dkv's elections do not count it, and may have a leader
+    assert await error_of(await contend(port.call, 2, value=b"new")) == EXPIRED
