@@ -10,7 +10,7 @@ from dkv.cli.etcd import leases
 from dkv.cli.etcd.call import Call, Message
 from dkv.cli.etcd.errors import EtcdError
 from dkv.client import Answer, Do
-from dkv.limits import ETCD_RENEWALS_MAX, LEASE_ID_MAX
+from dkv.limits import ETCD_PORT_RENEWALS_MAX, ETCD_RENEWALS_MAX, LEASE_ID_MAX
 from tests.unit.cli.etcd.calling import DENIED, NO_LEASE, Calling, error_of, with_port
 
 IMPOSSIBLE = 0, -1, LEASE_ID_MAX + 1
@@ -115,6 +115,23 @@ async def test_renewals_of_a_stream_run_together_up_to_their_limit(port: Calling
         assert next(read) == ETCD_RENEWALS_MAX + 1
         ids = [(await anext(replies))["ID"] for _ in range(ETCD_RENEWALS_MAX)]
         assert ids == [*range(2, ETCD_RENEWALS_MAX + 1), ETCD_RENEWALS_MAX + 2]
+
+
+@with_port
+async def test_all_streams_share_a_limit_and_each_can_still_renew(port: Calling) -> None:
+    shared, read = port.node.part(leases.Renewals), count(1)
+    shared.count = others = ETCD_PORT_RENEWALS_MAX - 3
+
+    async def flood() -> AsyncIterator[Message]:
+        for lease in read:
+            yield {"ID": lease}
+
+    async with aclosing(leases.keep_alive(port.call, flood())) as replies:
+        await anext(replies)
+        assert next(read) == 4
+        shared.count += 3
+        assert [(await anext(replies))["ID"] for _ in range(4)] == [2, 3, 5, 6]
+    assert shared.count == others + 3
 
 
 @with_port
