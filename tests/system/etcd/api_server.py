@@ -3,7 +3,7 @@
 import json
 import ssl
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
 from http.client import HTTPSConnection
 from pathlib import Path
@@ -30,7 +30,8 @@ class ApiServer:
     def __init__(self, folder: Path, urls: list[str]) -> None:
         self._paths = {name: program(name, "KUBE_BIN", _ADVICE) for name in _PROGRAMS}
         self._folder, self._urls = folder, urls
-        self._token = token_hex(16)
+        token = token_hex(16)
+        self._headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
         [self._port] = free_ports(1)
         self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         self._tls.check_hostname, self._tls.verify_mode = False, ssl.CERT_NONE
@@ -40,10 +41,10 @@ class ApiServer:
             "current-context": "c",
             "contexts": [{"name": "c", "context": {"cluster": "c", "user": "u", "namespace": "t"}}],
             "clusters": [{"name": "c", "cluster": server}],
-            "users": [{"name": "u", "user": {"token": self._token}}],
+            "users": [{"name": "u", "user": {"token": token}}],
         }
         (folder / "kubeconfig").write_text(json.dumps(settings))
-        (folder / "tokens").write_text(f"{self._token},admin,1,system:masters\n")
+        (folder / "tokens").write_text(f"{token},admin,1,system:masters\n")
         run("openssl", "genrsa", "-out", "accounts.key", "2048", cwd=folder)
 
     # -- processes -------------------------------------------------------------------------------
@@ -111,6 +112,15 @@ class ApiServer:
         assert status < 300, body[:500]
         return json.loads(body)
 
+    def create_all(self, kind: str, objects: Iterable[Any]) -> None:
+        """Create the objects one by one, on one connection."""
+        with closing(self._connection()) as connection:
+            for each in objects:
+                connection.request("POST", f"{NAMESPACE}/{kind}", json.dumps(each), self._headers)
+                response = connection.getresponse()
+                body = response.read()
+                assert response.status == 201, body[:500]
+
     def create(self, kind: str, name: str, **fields: Any) -> Any:
         return self(f"{NAMESPACE}/{kind}", "POST", {"metadata": {"name": name}, **fields})
 
@@ -126,9 +136,10 @@ class ApiServer:
 
     @contextmanager
     def _request(self, path: str, method: str = "GET", sent: Any = None) -> Iterator[Any]:
-        connection = HTTPSConnection("127.0.0.1", self._port, timeout=_TIMEOUT_S, context=self._tls)
-        headers = {"Authorization": f"Bearer {self._token}", "Content-Type": "application/json"}
-        with closing(connection):
-            connection.request(method, path, sent and json.dumps(sent), headers)
+        with closing(self._connection()) as connection:
+            connection.request(method, path, sent and json.dumps(sent), self._headers)
             with connection.getresponse() as response:
                 yield response
+
+    def _connection(self) -> HTTPSConnection:
+        return HTTPSConnection("127.0.0.1", self._port, timeout=_TIMEOUT_S, context=self._tls)

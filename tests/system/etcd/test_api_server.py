@@ -33,6 +33,7 @@ def ports(request: pytest.FixtureRequest) -> list[str]:
 @pytest.fixture(scope="module")
 def store(ports: list[str], tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]:
     with EtcdCluster(tmp_path_factory.mktemp("dkv"), secure=True, options=["--etcd-open"]) as made:
+        made.patience_s = 60
         yield made.serve()
 
 
@@ -135,12 +136,12 @@ def test_so_is_a_custom_resource_of_1_500_000_bytes(api: ApiServer) -> None:
 
 
 def test_many_objects_are_created_16_at_a_time(api: ApiServer) -> None:
-    def create(number: int) -> int:
-        metadata = {"name": f"m{number:05}", "labels": {"many": "1"}}
-        return api.ask(MAPS, "POST", {"metadata": metadata, "data": {"v": "x" * 1_000}})[0]
-
+    objects = [
+        {"metadata": {"name": f"m{number:05}", "labels": {"many": "1"}}, "data": {"v": "x" * 1_000}}
+        for number in range(OBJECTS)
+    ]
     with ThreadPoolExecutor(16) as pool:
-        assert set(pool.map(create, range(OBJECTS))) == {201}
+        list(pool.map(lambda first: api.create_all("configmaps", objects[first::16]), range(16)))
 
 
 def test_kubectl_lists_them_in_pages(api: ApiServer) -> None:

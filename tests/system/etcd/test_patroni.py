@@ -36,6 +36,7 @@ def sides(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Side]]:
         dkv = stack.enter_context(
             EtcdCluster(new_folder("dkv"), secure=True, options=["--etcd-open"])
         )
+        dkv.patience_s = PATIENCE_S
         made = []
         for store in (dkv, stack.enter_context(closing(Etcd(new_folder("etcd"))))):
             servers = Patroni(new_folder("patroni"), [store.address(n) for n in store.names])
