@@ -1,6 +1,5 @@
 """The Kubernetes of tests/system/kubernetes/cluster.sh, with dkv as its store: TLS and a user."""
 
-import json
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -39,7 +38,7 @@ class Store(EtcdCluster):
             return run(*self._enter, _DKVCTL, f"--certs={self.certs}", *endpoints, *words)
 
     def leader(self) -> str:
-        return str(json.loads(self.ctl("leader", "-o", "json"))["leader"])
+        return self.ctl("leader", "show")
 
 
 @pytest.fixture
