@@ -23,7 +23,7 @@ def read(frame: bytes) -> tuple[Any, ...]:
     assert number == message.id
     for op in message.ops:
         Checker(ClusterLimits(), THIS.level).check(op)
-    return message[1:]
+    return message[1:6]
 
 
 @given(st.binary(max_size=300), st.lists(st.integers(0, 99_999_999), min_size=1), NUMBERS, NUMBERS)

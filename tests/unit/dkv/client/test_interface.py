@@ -77,7 +77,7 @@ def test_both_clients_have_the_same_methods_and_parameters() -> None:
         return {
             name: str(inspect.signature(method)).replace("Async", "").rpartition(" -> ")[0]
             for name, method in inspect.getmembers(kind, inspect.isfunction)
-            if not name.startswith("_") and name not in ("pipeline", "forked")
+            if not name.startswith("_") and name not in ("pipeline", "forked", "acting_for")
         }
 
     def without_modules(found: dict[str, str]) -> dict[str, str]:

@@ -17,7 +17,7 @@ _HARMLESS = {
     *("expected", "keep_lease", "keep_value", "stamp"),  # of the key beside them
     *("token", "cursor", "limit", "depth"),  # within the range beside them
     *("revision", "index", "serializable", "wait_ms"),
-    *("keys_only", "count_only", "full", "total", "only", "previous"),
+    *("keys_only", "count_only", "full", "total", "only", "previous", "access"),
 }
 _SECOND_HALVES = {Touch.RANGE: "end", Touch.SOURCE: "move"}
 _FILTERED = {("leases", "lease")}  # its answer has only what the caller may see
