@@ -55,7 +55,7 @@ class SimulatedEngine:
     # -- for the driver --------------------------------------------------------------------------
     def call(self, request: CallSpec[Any], timeout_s: float, done: Done) -> Call:
         self.core.now_us = self._loop.now_us
-        return Call(request.op, done, self.core.now_us + int(timeout_s * SECOND), *request[2:])
+        return Call(request.op, done, self.core.now_us + int(timeout_s * SECOND), *request[2:5])
 
     def begin(self, call: Call) -> None:
         if not self.is_closed:

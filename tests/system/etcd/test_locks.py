@@ -1,7 +1,6 @@
 """Locks, leases and members through real etcd ports."""
 
 import json
-import signal
 import sys
 from base64 import b64encode
 from collections.abc import Callable, Iterator
@@ -42,7 +41,7 @@ def contender(kind: str, cluster: EtcdCluster, node: str, name: str) -> Iterator
         command = [sys.executable, "-m", "dkv.cli.ctl.main", *options, "lock", name]
     with running(command) as program:
         yield lambda: program.lines() != [""] or pytest.fail(f"{kind} has ended")
-        program.process.send_signal(signal.SIGINT)
+        program.process.terminate()  # a job in the background ignores SIGINT
         program.process.wait()
 
 

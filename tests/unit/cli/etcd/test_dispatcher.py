@@ -16,7 +16,7 @@ async def test_a_read_that_waits_for_a_lost_leader_is_told_so(port: Calling) -> 
 
     def begin(method: str, **request: object) -> asyncio.Task[None]:
         caller = Caller(connection, "", "", None, needs_leader=False)
-        work = dispatcher.serve(METHODS[method], caller, {"key": b"k", **request}, replies.put)
+        work = dispatcher.serve(METHODS[method], caller, {"key": b"k", **request}, 1, replies.put)
         return asyncio.create_task(work)
 
     port.cluster.disconnect(port.node.kv)
