@@ -97,7 +97,10 @@ class X509Files:
             raise CertificateError(f"{path} is of another authority: move it and its key away")
         elif bool(_hosts(old)) != bool(hosts):
             owner = "a node" if _hosts(old) else "a user"
-            raise CertificateError(f"{path} belongs to {owner}: take another name")
+            raise CertificateError(
+                f"{path} belongs to {owner}: take another name or, if it was made by mistake, "
+                "delete it and its key"
+            )
         elif self._is_revoked(name, old):
             news = "was revoked; made, with a new key"
         elif (

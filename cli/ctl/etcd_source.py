@@ -142,5 +142,5 @@ def _unreachable(source: EtcdSource, error: Exception) -> Ended:
         message = f"{source.url} did not answer within {source.timeout:g} s"
         return Ended(sentences(message, _NOTHING, "Try a longer --timeout"), Exit.UNAVAILABLE)
     advice = "Check the address, http or https, and whether etcd demands --etcd-cert"
-    message = f"{source.url} cannot be read: {error}"
+    message = f"{source.url} cannot be read: {str(error) or 'the connection was closed'}"
     return Ended(sentences(message, _NOTHING, advice), Exit.UNAVAILABLE)

@@ -84,7 +84,8 @@ def _tls_files(given: dict[str, Any], *, is_open: bool) -> tuple[str, str, str]:
             missing = f", and {cert} does not exist" if cert else ""
             raise CertificateError(
                 f"the etcd port of a secured node needs TLS{missing}. Make the files with `dkvctl "
-                f"certs etcd --node {name}`, or name yours with --etcd-cert and --etcd-key. "
+                f"certs etcd --node {name} --host HOST` where the authority's key is, or name "
+                "yours with --etcd-cert and --etcd-key. "
                 "--etcd-open serves without TLS and users: anybody may then read and write"
             )
         key = folder / f"{name}.etcd.key"

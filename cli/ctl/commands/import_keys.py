@@ -279,7 +279,7 @@ def import_keys(
 
     --from-etcd copies keys and values as of one revision. It first reads them all into a temporary
     file, and names those that it leaves out: keys that have a lease in etcd, or are too large. The
-    copies get new revisions.
+    copies get new revisions, and overwrite keys that exist.
     """
     source: Path | EtcdSource
     if url and not path:
