@@ -56,7 +56,8 @@ _FRAME_COSTS: dict[type, int] = {
     events.UnknownFrameReceived: 1,
     events.RemoteSettingsChanged: 100,
 }
-_IGNORED = events.UnknownFrameReceived, events.AlternativeServiceAvailable
+# grpclib does not know the first two, and would keep trailers, which gRPC's clients never send.
+_IGNORED = events.UnknownFrameReceived, events.AlternativeServiceAvailable, events.TrailersReceived
 _ALLOWANCE_MAX = 4 * ETCD_STREAMS_MAX
 _ALLOWANCE_PER_S, _ALLOWANCE_PER_REPLY = 100, 4
 _SETTINGS_MAX = 32  # h2 keeps those that it does not know, too
@@ -143,6 +144,7 @@ class GrpcConnection(H2Protocol, AbstractHandler):
         async def send(reply: Message) -> None:
             nonlocal head
             body = encode(method.response, reply)
+            del reply  # it takes twenty times as much, and the client may never read
             check_reply_size(len(body))
             body = len(body).to_bytes(_PREFIX_BYTES) + body
             self._allowance += _ALLOWANCE_PER_REPLY * (1 + len(body) // CALL_BYTES)

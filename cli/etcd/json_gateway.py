@@ -180,8 +180,10 @@ async def _read(request: web.BaseRequest, client: Connection, body: bytearray) -
 
 
 async def _each(messages: list[Message]) -> AsyncIterator[Message]:
-    for message in messages:
-        yield message
+    """Empty the list, which takes far more memory than the body that is counted."""
+    messages.reverse()
+    while messages:
+        yield messages.pop()
 
 
 def _encoded(document: dict[str, Any]) -> bytes:

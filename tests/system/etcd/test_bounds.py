@@ -12,12 +12,14 @@ import pytest
 
 from dkv.cli.certs.command import complete_certificates
 from dkv.cli.etcd.errors import EtcdError
+from dkv.client import Do
 from dkv.limits import (
     ETCD_ABANDONED_BYTES_MAX,
     ETCD_HEADER_BYTES_MAX,
     ETCD_HELD_BYTES_MAX,
     ETCD_REPLY_BYTES_MAX,
     ETCD_REQUEST_BYTES_MAX,
+    ETCD_REQUEST_PARTS_MAX,
     ETCD_STREAMS_MAX,
     MIB,
 )
@@ -29,6 +31,7 @@ from tests.system.etcd.raw import PREFACE, frame
 RANGE, PUT, WATCH = map(raw.header_block, ("KV.Range", "KV.Put", "Watch.Watch"))
 ASK = raw.prefixed("KV.Range", {"key": b"k"})
 PING = frame(raw.PING, payload=bytes(8))
+CLOSED_WINDOW = frame(raw.SETTINGS, payload=b"\0\4" + bytes(4))
 PROTOCOL_ERROR, CALM_DOWN = 1, 11
 
 
@@ -199,10 +202,10 @@ def test_a_client_may_ping_after_every_reply(node: EtcdCluster) -> None:
 
 def test_a_stream_whose_requests_pile_up_is_ended(node: EtcdCluster) -> None:
     """The client opens no window, so no reply leaves, and the handler stops reading."""
-    closed, opened = (frame(raw.SETTINGS, payload=b"\0\4" + x.to_bytes(4)) for x in (0, 2**30))
+    opened = frame(raw.SETTINGS, payload=b"\0\4" + (2**30).to_bytes(4))
     renewal = raw.prefixed("Lease.LeaseKeepAlive", {"ID": 0})
     first = raw.call(1, raw.header_block("Lease.LeaseKeepAlive"), b"", 0)
-    with raw.connect(node.address(), PREFACE + closed + first) as connection:
+    with raw.connect(node.address(), PREFACE + CLOSED_WINDOW + first) as connection:
         assert not flood(connection, frame(raw.DATA, 0, 1, 3_200 * renewal), 400)
         connection.sendall(opened + frame(raw.WINDOW, payload=(2**30).to_bytes(4)))
         assert next(raw.endings_of(connection))["grpc-message"] == "etcdserver: too many requests"
@@ -224,6 +227,44 @@ def test_a_client_that_does_not_read_is_not_heard(node: EtcdCluster) -> None:
 
 
 # -- all connections ------------------------------------------------------------------------------
+def test_trailers_are_not_kept(own: EtcdCluster) -> None:
+    """HPACK repeats a header for one byte, and each copy is an object."""
+    trailers = b"\x40\2aa\2bb" + b"\xbe" * 440
+    ask = raw.header_block("Cluster.MemberList"), bytes(5), 0
+    memory = raw.Memory(own.child())
+    with raw.connect(own.address(), PREFACE + CLOSED_WINDOW) as connection:
+        frames = raw.frames_of(connection)
+        for stream in range(1, 1_000, 2):
+            last = frame(raw.HEADERS, raw.END_HEADERS | raw.END_STREAM, stream, trailers)
+            connection.sendall(raw.call(stream, *ask) + last)
+            assert any(kind == raw.HEADERS for kind, *_ in frames)
+        assert memory.growth_mib < 16
+
+
+def test_an_unread_reply_is_kept_only_as_bytes(own: EtcdCluster) -> None:
+    """Its objects take twenty times as much, and are not counted."""
+    with own.client() as kv:
+        for first in range(0, 2_000, 100):
+            kv.txn(then=[Do.put(b"%d" % key, b"") for key in range(first, first + 100)])
+    ask = raw.prefixed("KV.Range", {"key": b"0", "range_end": b"a"})
+    memory = raw.Memory(own.child())
+    with raw.connect(own.address(), PREFACE + CLOSED_WINDOW) as connection:
+        frames = raw.frames_of(connection)
+        for stream in range(1, 100, 2):
+            connection.sendall(raw.call(stream, RANGE, ask))
+            assert any(kind == raw.HEADERS for kind, *_ in frames)
+        assert memory.growth_mib < 16
+
+
+def test_a_json_stream_does_not_keep_the_requests_that_it_has_served(own: EtcdCluster) -> None:
+    body = b"{}" * (ETCD_REQUEST_PARTS_MAX - 2) + b'{"create_request": {"key": "aw=="}}'
+    memory = raw.Memory(own.child())
+    with ExitStack() as stack:
+        for _ in range(50):
+            assert b"created" in stack.enter_context(own.json()).open("/v3/watch", body).readline()
+        assert memory.growth_mib < 16
+
+
 def test_half_sent_requests_hold_bounded_memory_and_keep_nobody_out(node: EtcdCluster) -> None:
     memory = raw.Memory(node.child())
     grpc_half = PREFACE + raw.call(1, PUT, (2 * MIB).to_bytes(5) + bytes(MIB), 0)
