@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -15,6 +14,7 @@ from dkv.cli.ctl.main import cli
 from dkv.cli.exit_codes import Ended, Exit
 from tests.system.etcd.clients import Grpc
 from tests.system.etcd.cluster import EtcdCluster
+from tests.system.etcd.etcdctl import Etcdctl, needs_etcdctl
 from tests.system.etcd.real_etcd import real_etcd
 from tests.system.real.ports import free_ports
 
@@ -107,6 +107,7 @@ def test_a_compaction_between_pages_is_explained(source: Source) -> None:
         _read_many(source, compacts=True)
 
 
+@needs_etcdctl
 def test_tls_with_a_certificate_or_a_password(
     one: EtcdCluster, prefix: bytes, tmp_path: Path
 ) -> None:
@@ -123,7 +124,7 @@ def test_tls_with_a_certificate_or_a_password(
 
     with real_etcd(tmp_path / "etcd", *tls, second_url=url) as address:
         for line in ("put k v", "user add root:secret", "auth enable"):
-            subprocess.run(["etcdctl", f"--endpoints={address}", *line.split()], check=True)
+            Etcdctl(address)(line)
         as_root = [*files("admin"), "--etcd-user=root"]
         for at, options, password, code, words in (
             (url, [], None, Exit.USAGE, "is not trusted"),

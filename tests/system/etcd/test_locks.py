@@ -75,9 +75,10 @@ def test_a_waiter_leaves_the_queue_with_its_call(one: EtcdCluster, prefix: bytes
             wait_until(lambda: kv.count(prefix) == 2, "the waiter's key")
         wait_until(lambda: kv.count(prefix) == 1, "its deletion")
 
+        lease = etcd("Lease.LeaseGrant", TTL=600)["ID"]  # so the deadline cannot end its grant
         before = kv.page(prefix).revision
         with pytest.raises(EtcdError) as raised:
-            etcd("Lock.Lock", timeout=1, name=prefix)
+            etcd("Lock.Lock", timeout=1, name=prefix, lease=lease)
         assert raised.value.code == DEADLINE_EXCEEDED
         with kv.watch(prefix=prefix, revision=before + 1) as events:
             assert [getattr(events.next(PATIENCE_S), "kind", "") for _ in "12"] == ["put", "delete"]

@@ -328,7 +328,8 @@ async def test_streams_that_read_from_history_at_once_stay_within_the_bound(port
     streams = [port.stream() for _ in range(40)]
     await asyncio.gather(*[each.create(b"k", start_revision=2) for each in streams])
     await asyncio.gather(*[each.read_within(0.2) for each in streams])
-    assert 100_000 < port.feed.queued_bytes < 1_100_000  # 8 reads are under way at most
+    await until(lambda: port.feed.queued_bytes > 100_000)
+    assert port.feed.queued_bytes < 1_100_000  # 8 reads are under way at most
 
 
 @with_port
