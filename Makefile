@@ -108,9 +108,9 @@ bindings: $(READY)  ## Build and test the clients in other languages: NAMES="cpp
 certs: $(READY)  ## Make an authority and certificates for n1, n2, n3 and an admin in certs/.
 	@$(BIN)/dkvctl certs cluster n1 n2 n3
 
-wheel: $(READY)  ## Build dist/*.whl: dkv, plain and compiled, and all that it needs.
+wheel: $(READY)  ## Build dist/*.whl: dkv, plain and compiled, and all that it and its etcd port need.
 	@rm -rf dist build/lib build/bdist.*
-	@$(BIN)/pip wheel --quiet --disable-pip-version-check --use-pep517 --wheel-dir dist .
+	@$(BIN)/pip wheel --quiet --disable-pip-version-check --use-pep517 --wheel-dir dist '.[etcd]'
 	@rm -rf build/lib
 	@if $(CAN_COMPILE); then $(MAKE) -s $(COMPILED) && cp build/compiled/*.whl dist; fi
 	@ls dist

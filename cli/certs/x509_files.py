@@ -65,6 +65,9 @@ class X509Files:
 
     def user(self, name: str, days: int | None = None) -> str:
         """Make a user's pair, unless it is good."""
+        own = self._folder.newest(check_name(name))
+        if own is not None and own.role == "node":
+            raise CertificateError(f"this name belongs to a node: give it as --node {name}")
         return self._pair(name, [], days, renew=False)
 
     def node(self, name: str, hosts: Iterable[str] = (), days: int | None = None) -> str:

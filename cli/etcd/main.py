@@ -53,6 +53,8 @@ async def _serve(settings: PortSettings) -> int:
     dispatcher = Dispatcher(node)
     port = Port(listener, tls.context if tls else None, dispatcher)
     say("info", f"serves etcd's API at {settings.listen}, with{'' if settings.cert else 'out'} TLS")
+    if not settings.is_open and not settings.client_ca:
+        say("info", "users need a password: for certificates, give --etcd-client-ca or etcd-ca.crt")
     gc.freeze()  # the collector need not visit the libraries again and again
 
     ended = asyncio.Event()

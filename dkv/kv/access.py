@@ -294,7 +294,7 @@ def _objection(
                 return _lacks(name, rights, op[0], is_write, _shown(op[place]))
         elif touch is _LEASE:
             if value and value in leases and leases[value].owner != name:
-                return f"{name} may not use lease {value}, which another name has granted"
+                return f"{name} may not use lease {value:x}, which another name has granted"
             if value and rights is not None and not rights.bounds[True]:
                 return _lacks(name, rights, op[0], True, "any key")
         elif touch is Touch.BODY:

@@ -109,7 +109,9 @@ def lie_to_everybody(world: Any, dice: Random, *others: MemberRecord) -> bool:
 def _passes_for_a_member(node: Any, stolen: MemberRecord) -> bool:
     book, config = node.address_book, node.raft.config
     is_in_use = stolen.name in book.names(config) and book.key_of(stolen.name) == stolen.key
-    return bool(book.is_new(config) and is_in_use)
+    disk = node.actors.disk  # not `book.is_new`, whose bugs the thief shall find
+    is_known = config.holds(node.name, disk) or config.has_removed(disk)
+    return bool(is_in_use and not (config.is_formed and is_known))
 
 
 def _frames(node: Any, stolen: MemberRecord, dice: Random) -> Iterator[tuple[Any, FromPeer]]:

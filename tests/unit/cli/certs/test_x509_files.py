@@ -17,6 +17,7 @@ from dkv.cli.certs.authority import DAY_S
 from dkv.cli.certs.revoked_file import Revoked, add_revoked
 from dkv.cli.certs.x509_files import X509Files
 from dkv.cli.exit_codes import Exit
+from dkv.security.errors import CertificateError
 from tests.unit.cli.certs.test_command import Folder
 from tests.unit.cli.certs.test_kubernetes import secrets
 
@@ -57,6 +58,16 @@ def test_a_node_keeps_its_hosts_until_others_are_given(folder: Folder) -> None:
     assert changed(folder, "etcd", "--node=n1", "--host=[::2]") == {"n1.etcd.crt", "n1.etcd.key"}
     folder.make("renew", "n1")
     assert hosts(folder, "n1") == {*local, "::2"}
+
+
+def test_a_node_gets_no_pair_of_a_user(tmp_path: Path) -> None:
+    made = Folder(tmp_path / "certs")
+    made.make("cluster", "n1")
+    with open_folder.Folder(made.path, int(time.time() * 1_000), lambda _path: None) as opened:
+        files = X509Files(opened)
+        files.authority()
+        with pytest.raises(CertificateError, match="--node n1"):
+            files.user("n1")
 
 
 def test_a_renewal_makes_a_new_key(folder: Folder) -> None:
