@@ -19,6 +19,7 @@ from h2.errors import ErrorCodes
 from h2.exceptions import ProtocolError
 from h2.settings import SettingCodes
 from hpack import NeverIndexedHeaderTuple
+from hyperframe.frame import FRAMES
 
 from dkv.cli.etcd.call import Message
 from dkv.cli.etcd.connection import CALL_BYTES, Connection, check_reply_size
@@ -56,14 +57,17 @@ _FRAME_COSTS: dict[type, int] = {
     events.UnknownFrameReceived: 1,
     events.RemoteSettingsChanged: 100,
 }
-# grpclib does not know the first two, and would keep trailers, which gRPC's clients never send.
-_IGNORED = events.UnknownFrameReceived, events.AlternativeServiceAvailable, events.TrailersReceived
+# grpclib does not know the first, and would keep trailers, which gRPC's clients never send.
+_IGNORED = events.UnknownFrameReceived, events.TrailersReceived
 _ALLOWANCE_MAX = 4 * ETCD_STREAMS_MAX
 _ALLOWANCE_PER_S, _ALLOWANCE_PER_REPLY = 100, 4
 _SETTINGS_MAX = 32  # h2 keeps those that it does not know, too
 
 H2Connection.DEFAULT_MAX_HEADER_LIST_SIZE = ETCD_HEADER_BYTES_MAX
 H2Connection.MAX_CLOSED_STREAMS = 256  # that it remembers; its default takes megabytes
+# Extensions must be ignored (RFC 9113 §5.5). h2 raises KeyError for some that hyperframe can read.
+for _extension in FRAMES.keys() - range(10):
+    del FRAMES[_extension]
 _CONFIG = Configuration(_keepalive_time=None).__for_server__()
 _H2_CONFIG = H2Configuration(
     client_side=False,

@@ -189,6 +189,12 @@ def test_a_flood_of_frames_closes_the_connection(node: EtcdCluster, frames: byte
         assert goaway_of(connection) == CALM_DOWN
 
 
+def test_frames_of_extensions_are_ignored(node: EtcdCluster) -> None:
+    frames = b"".join(frame(kind, payload=b"\0\0\0\1") for kind in range(10, 256))
+    with raw.connect(node.address(), PREFACE + frames + raw.call(1, RANGE, ASK)) as connection:
+        assert next(raw.endings_of(connection))["grpc-status"] == "0"
+
+
 def test_a_client_may_ping_after_every_reply(node: EtcdCluster) -> None:
     """Go's client does so to measure the bandwidth."""
     wide = frame(raw.WINDOW, payload=(2**30).to_bytes(4))

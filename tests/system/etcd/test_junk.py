@@ -3,6 +3,7 @@ of the node notices nothing."""
 
 import asyncio
 import json
+import re
 import resource
 import time
 from collections import Counter
@@ -111,7 +112,7 @@ async def http2(reader: asyncio.StreamReader, send, random: Random, seen: Counte
     last = random.choice(ALL).http2(stream, random)
     if random.random() < 0.5:
         payload = random.randbytes(random.choice((0, 4, 5, 6, 8, 20)))
-        kind, flags = random.randrange(12), random.randrange(64)
+        kind, flags = random.randrange(20), random.randrange(64)
         send(last + raw.frame(kind, flags, random.choice((0, 1, stream, stream + 2)), payload))
     else:
         send(mutated(last, random))
@@ -189,5 +190,4 @@ def test_junk_and_idle_connections(own: EtcdCluster, count: int) -> None:
     assert min(seen["gRPC replies"], seen["JSON replies"]) > count // 50  # handlers were reached
     assert own.child() == child
     assert memory.growth_mib < 100
-    for word in ("Traceback", "unexpected", "a bug"):
-        assert word not in own.lines("n1")
+    assert not re.findall(".*(?:Traceback|unexpected|a bug).*", own.lines("n1"))

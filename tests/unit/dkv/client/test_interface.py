@@ -20,9 +20,9 @@ from tests import sync_methods
 
 EXPORTS = {name: getattr(x, name) for x in (dkv.client, dkv.testing) for name in x.__all__}
 # Their types depend on the operation that the caller has chosen, or are maps of the protocol.
-_MAPS = "ask members snapshot_part state_hash status tail tails"
+_MAPS = "request ask members snapshot_part state_hash status tail tails"
 UNTYPED = {f"{kind}.{name}" for kind in ("Client", "AsyncClient") for name in _MAPS.split()}
-UNTYPED |= {"Outcome.results", "Pipeline.results"}
+UNTYPED |= {"Outcome.results", "Pipeline.results", "Answer.result"}
 
 PROGRAM = """\
 from collections.abc import AsyncIterator, Iterator
