@@ -2,8 +2,9 @@
 
     python -m tests.performance.bars.versions COMMIT
 
-The commit is extracted to a temporary folder and run by this interpreter, as n3. With each node in
-turn as leader, it writes and reads through every node. Then n3 is started with the present code.
+The commit is extracted to a temporary folder and run by this interpreter. It founds the cluster,
+because versions differ in their default limits, and n1 and n2 are upgraded. With each node in turn
+as leader, the script writes and reads through every node. Then n3 is upgraded too.
 """
 
 import argparse
@@ -48,9 +49,14 @@ def exercise(cluster: Cluster, leader: str) -> None:
 def run(commit: str) -> None:
     with tempfile.TemporaryDirectory() as folder, Mixed(Path(folder) / "nodes") as cluster:
         cluster.earlier = lay_out(commit, Path(folder) / "earlier")
-        cluster.old = frozenset([OLD])
+        cluster.old = frozenset(cluster.names)
         cluster.start()
         cluster.wait_serving()
+        for name in ("n1", "n2"):
+            cluster.stop(name)
+            cluster.old -= {name}
+            cluster.start(name)
+            cluster.wait_serving(name)
         for leader in cluster.names:
             lead(cluster, leader)
             exercise(cluster, leader)
