@@ -85,6 +85,14 @@ class _Codec(CodecBase):
         return decode(message_type, data)
 
 
+class _Channel(Channel):
+    def close(self) -> None:
+        # An orderly end of TLS waits for etcd's answer, but the event loop does not.
+        if self._protocol is not None and self._connected:
+            self._protocol.connection._transport.abort()
+        super().close()
+
+
 def _method(channel: Channel, name: str) -> UnaryUnaryMethod[Message, Message]:
     method: Any = METHODS[name]  # grpclib expects classes, and gives them only to the codec
     return UnaryUnaryMethod(channel, method.grpc_path, method.request, method.response)
@@ -100,10 +108,10 @@ def _channel(source: EtcdSource) -> Channel:
     if not is_valid or not host:  # the URL is not repeated, because it may hold a password
         raise Ended("--from-etcd needs http://HOST:PORT or https://HOST:PORT", Exit.USAGE)
     if url.scheme == "https":
-        return Channel(host, port, ssl=_tls(source), codec=_Codec())
+        return _Channel(host, port, ssl=_tls(source), codec=_Codec())
     if source.cacert or source.cert:
         raise Ended("--etcd-cacert and --etcd-cert need a URL with https://", Exit.USAGE)
-    return Channel(host, port, codec=_Codec())
+    return _Channel(host, port, codec=_Codec())
 
 
 def _tls(source: EtcdSource) -> ssl.SSLContext:

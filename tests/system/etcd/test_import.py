@@ -1,6 +1,7 @@
 """`dkvctl import --from-etcd` against a real etcd."""
 
 import asyncio
+import gc
 import json
 from collections.abc import Iterator
 from pathlib import Path
@@ -138,6 +139,21 @@ def test_tls_with_a_certificate_or_a_password(
             result = _import(one, at, *options, password=password)
             assert (result.exit_code, words in result.stderr) == (code, True), result.output
     assert _under(one, prefix) == {b"password/k": b"v", b"cert/k": b"v"}
+
+
+def test_no_tls_connection_outlives_the_event_loop(tmp_path: Path) -> None:
+    assert _dkvctl("certs", "cluster", "n1", "--etcd", f"--dir={tmp_path}").exit_code == Exit.DONE
+    url, ca = f"https://127.0.0.1:{free_ports(1)[0]}", tmp_path / "etcd-ca.crt"
+    tls = [f"--cert-file={tmp_path}/n1.etcd.crt", f"--key-file={tmp_path}/n1.etcd.key"]
+
+    async def read() -> None:
+        async for _ in read_pages(EtcdSource(url, b"", ca, None, None, None, "", 20)):
+            pass
+
+    with real_etcd(tmp_path / "etcd", *tls, second_url=url):
+        for _ in range(40):  # each is a race between etcd's answer and the end of the loop
+            asyncio.run(read())
+    gc.collect()  # an open socket warns, and a warning fails the test
 
 
 @pytest.mark.parametrize(
