@@ -3,10 +3,11 @@
     level   new in it: kinds of entries, commands and formats that older nodes cannot read
     1       every log until OPENED; puts, deletes, sessions and compaction
     2       0.3.0: transactions, leases, watches and history
-    3       0.4.0: open until that release is cut; builds before it need not agree with each other
-            the nonce in OPENED; session ids skip at a leader's first entry;
+    3       0.4.0: the nonce in OPENED; session ids skip at a leader's first entry;
             a name's share of leases; the operation `withdraw`; grants, revocations and the
             caller in a request; only its owner uses a lease; users; the operation `begin`
+
+A level that was released never changes: `tests/storage/golden` has what it wrote.
 
 The configuration holds the cluster's level (`dkv.raft.configuration`); its leader raises
 the level when the software of all members knows it and none holds it back

@@ -36,6 +36,7 @@ def live(place: Path, folder: Path) -> dict[str, Any]:
         facts: dict[str, Any] = {
             "session": _open_session(cluster),
             "exchanges": _use_level_2(cluster),
+            "access": _use_level_3(cluster),
         }
         with cluster.client() as kv:
             facts |= told(kv)
@@ -75,10 +76,11 @@ def _use_level_2(cluster: Cluster) -> list[dict[str, Any]]:
             puts = [("put", key, b"v", None, lease) for key in keys]
             done(caller.send(txn(("grant", lease, LEASE_TTL_MS), *puts)))
         done(caller.send(("revoke", 3)))
-        cursor = done(caller.ask("watch", revision=EARLIER, limit=1))[1]
         token = done(caller.ask("history", key=b"key/3", limit=1))[1]
         remembered = txn(("add", b"sum", -2), ("list", b"key/", b"", 7), ("delete", b"key/7"))
         first = exchange(caller, remembered, open_session(caller))
+        # After the last write: a node keeps what it read for a poll, and later answers end there.
+        cursor = done(caller.ask("watch", revision=EARLIER, limit=1))[1]
         reads = (
             operation("list", start=b"key/", token=from_json(first["result"])[1][1][2], limit=1),
             operation("watch", end=b"l", revision=EARLIER),
@@ -86,6 +88,29 @@ def _use_level_2(cluster: Cluster) -> list[dict[str, Any]]:
             operation("history", key=b"key/3", token=token),
         )
         return [first, *(exchange(caller, op, 0) for op in reads)]
+
+
+def _use_level_3(cluster: Cluster) -> dict[str, Any]:
+    """Leave grants, a name without any, a revocation and a user. Returns `access`."""
+    changes = (
+        ("access_grant", "web", b"web/", True),
+        ("access_grant", "web", b"\xff"),
+        ("access_grant", "former", b"f/"),
+        ("access_remove", "former"),
+        ("access_revoke", "thief", 7, 2**45, b"t" * 32),
+        ("access_user", "pg", "writer", "hash"),
+        ("access_require", True),
+    )
+    with connected(cluster) as caller:
+        for change in changes:
+            done(caller.send(change))
+    return access(cluster)
+
+
+def access(cluster: Cluster) -> dict[str, Any]:
+    """Return the grants, revocations and users."""
+    with connected(cluster) as caller:
+        return {name: to_json(part) for name, part in done(caller.ask("access")).items()}
 
 
 def exchange(caller: Caller, op: Any, session: int) -> dict[str, Any]:

@@ -28,6 +28,7 @@ from tests.storage.golden import RELEASES, letters, life, log
 from tests.system.real.cluster import Cluster
 
 WITHOUT_LEASES = ("0.1", "0.2")
+WITHOUT_RIGHTS = (*WITHOUT_LEASES, "0.3")
 
 
 def with_file(name: str) -> pytest.MarkDecorator:
@@ -100,6 +101,7 @@ def test_a_node_starts_on_a_directory_and_serves_everything(release: Path, tmp_p
             now = life.told(kv)
         assert still_says(now, {name: then[name] for name in now})
         check_level_2(cluster, then["exchanges"])
+        check_level_3(cluster, release)
         session = then["session"]
         assert life.write_in(cluster, session["session"]) == session["answer"]
         with cluster.client() as kv:  # the retry was not executed again
@@ -112,6 +114,12 @@ def check_level_2(cluster: Cluster, exchanges: list[dict[str, Any]]) -> None:
     with life.connected(cluster) as caller:
         for then in exchanges:
             assert life.exchange(caller, letters.from_json(then["op"]), then["session"]) == then
+
+
+def check_level_3(cluster: Cluster, release: Path) -> None:
+    if release.name not in WITHOUT_RIGHTS:
+        then = json.loads((release / "facts.json").read_text())
+        assert still_says(life.access(cluster), then["access"])
 
 
 # -- a backup and an export ------------------------------------------------------------------------
@@ -133,6 +141,7 @@ def test_a_backup_and_an_export_bring_back_the_same_keys(release: Path, tmp_path
             restored = {item.key: item.value for item in kv.list()}
             with_keys = {lease: keys for lease, keys in life.LEASES.items() if keys}
             assert life.leases(cluster) == ({} if release.name in WITHOUT_LEASES else with_keys)
+            check_level_3(cluster, release)
             assert kv.delete_prefix(b"") == len(restored) > 1
             life.ctl(cluster, "import", str(release / "export.jsonl"))
             for key in chain(*with_keys.values()):  # an export leaves them out
@@ -187,5 +196,5 @@ def test_a_field_of_a_letter_keeps_its_position(release: Path) -> None:
 def test_the_golden_files_exist() -> None:
     """Without files there would be no tests, and nothing could fail."""
     names = {path.parent.name for path in RELEASES.glob("*/backup.dkv")}
-    assert names >= {"0.1", "0.2", "0.3"}
+    assert names >= {"0.1", "0.2", "0.3", "0.4"}
     assert {path.parent.name for path in RELEASES.glob("*/log.jsonl")} == names - {"0.1", "0.2"}
