@@ -9,11 +9,13 @@ READY := $(VENV)/.ready
 TEST := $(VENV)/.ready-test
 DEV := $(VENV)/.ready-dev
 DRAW := $(VENV)/.ready-bench
+RELEASE := $(VENV)/.ready-release
 
 .PHONY: help run test test-system test-long sim mutants chaos check certs format clean
 .PHONY: compose-up compose-test compose-down kubernetes-yaml kubernetes-test
 .PHONY: bindings docs-tables etcd-test
 .PHONY: bench bench-check bench-scale bench-tail bench-plots wheel compiled
+.PHONY: check-workflows packages pins
 
 FROM ?= 1
 SEEDS ?= 300
@@ -93,7 +95,7 @@ etcd-test: $(DEV)  ## The etcd port under Kubernetes, Patroni, kills and junk (3
 docs-tables: $(READY)  ## Write the documents' tables of options, metrics, log reasons and codes.
 	@$(BIN)/python -m tests.docs_tables
 
-check: $(DEV)  ## Format, lint, types, import directions, tables, links and the chart.
+check: $(DEV) check-workflows  ## Format, lint, types, import directions, tables, links and the chart.
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/mypy
@@ -101,6 +103,11 @@ check: $(DEV)  ## Format, lint, types, import directions, tables, links and the 
 	$(BIN)/python -m pytest tests/unit/project/test_imports.py tests/unit/project/test_markdown.py
 	@if command -v helm >/dev/null; then helm lint --strict --quiet kubernetes/dkv; \
 		else echo "The chart is not linted: Helm is not installed."; fi
+
+check-workflows: $(DEV)
+	$(BIN)/zizmor --offline --quiet --strict-collection .github
+	@if command -v actionlint >/dev/null; then actionlint .github/workflows/*.yml; \
+		else echo "The workflows are audited, but not linted: actionlint is not installed."; fi
 
 bindings: $(READY)  ## Build and test the clients in other languages: NAMES="cpp ruby rust".
 	@nice sh bindings/run.sh $(NAMES)
@@ -114,6 +121,17 @@ wheel: $(READY)  ## Build dist/*.whl: dkv, plain and compiled, and all that it a
 	@rm -rf build/lib
 	@if $(CAN_COMPILE); then $(MAKE) -s $(COMPILED) && cp build/compiled/*.whl dist; fi
 	@ls dist
+
+packages: $(RELEASE)  ## Build and check what a release publishes: source archive and plain wheel.
+	@rm -rf build/packages
+	@$(BIN)/python -m build --quiet --outdir build/packages
+	@$(BIN)/twine check --strict build/packages/*
+
+pins: $(RELEASE)  ## Pin the image's packages, and those that build it, to their newest versions.
+	@{ echo setuptools; sed -n 's/^COMPILER = "\([^"]*\)".*/\1/p' setup.py; } \
+		| $(BIN)/uv pip compile pyproject.toml - --extra dashboard --extra etcd --quiet --upgrade \
+		--universal --python-version 3.11 --no-annotate --custom-compile-command 'make pins' \
+		--output-file compose/constraints.txt
 
 OPTIMIZE ?= 2
 COMPILED := build/compiled/.ready-O$(OPTIMIZE)
@@ -164,6 +182,10 @@ $(DEV): pyproject.toml | $(VENV)/bin/pip
 	@$(BIN)/pip install --quiet --disable-pip-version-check --use-pep517 --editable '.[dev]'
 	@$(BIN)/python -m compileall -q actors cli dkv
 	@touch $@ $(TEST) $(READY)
+
+$(RELEASE): pyproject.toml | $(VENV)/bin/pip
+	@$(BIN)/pip install --quiet --disable-pip-version-check --use-pep517 --editable '.[release]'
+	@touch $@
 
 $(DRAW): pyproject.toml | $(VENV)/bin/pip
 	@$(BIN)/pip install --quiet --disable-pip-version-check --use-pep517 --editable '.[bench]'

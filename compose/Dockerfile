@@ -1,9 +1,10 @@
 # A node of dkv, and its command line. Build from the project's folder:
 #   docker build -f compose/Dockerfile -t dkv .
-# Any base of the Debian family with python3 (3.11 or newer) will do; the packages come from an index.
+# Any base of the Debian family with python3 (3.11 or newer) will do. The packages come from an index,
+# in the versions of compose/constraints.txt.
 # The node is compiled, which takes minutes; --build-arg COMPILE=0 leaves it plain.
 # No BuildKit is needed. The image has no init of its own: run it with --init.
-ARG BASE_IMAGE=python:3.12-slim-bookworm
+ARG BASE_IMAGE=python:3.12.15-slim-bookworm
 
 FROM ${BASE_IMAGE} AS build
 ARG PIP_INDEX_URL=https://pypi.org/simple
@@ -13,7 +14,9 @@ RUN test "$COMPILE" != 1 || { apt-get update \
     && apt-get install --yes --no-install-recommends gcc libc6-dev \
        $(test "$(command -v python3)" != /usr/bin/python3 || echo python3-dev); }
 # What dkv needs first, for that changes seldom; then dkv; then without pip, which nobody calls.
-COPY pyproject.toml /src/
+COPY pyproject.toml compose/constraints.txt /src/
+# The pins hold for the tools of a build, too. For those, pip reads the second variable from 25.3 on.
+ENV PIP_CONSTRAINT=/src/constraints.txt PIP_BUILD_CONSTRAINT=/src/constraints.txt
 RUN python3 -m venv /opt/dkv \
     && python3 -c "import tomllib; p = tomllib.load(open('/src/pyproject.toml', 'rb'))['project']; \
        extras = p['optional-dependencies']; \

@@ -1,5 +1,5 @@
 # PostgreSQL from Debian and Patroni from the package index, for compose/patroni.yaml.
-ARG BASE_IMAGE=python:3.12-slim-bookworm
+ARG BASE_IMAGE=python:3.12.15-slim-bookworm
 FROM ${BASE_IMAGE}
 ARG PIP_INDEX_URL=https://pypi.org/simple
 # The user has the number of dkv's, because that owns the certificates. Patroni creates the database.

@@ -1,4 +1,7 @@
-"""The wheel, as a user installs it: in a new virtual environment, beside files of their own."""
+"""The wheel, as a user installs it: in a new virtual environment, beside files of their own.
+
+It is built from the source archive, which must have the files behind dkv/actors and dkv/cli.
+"""
 
 import os
 import shutil
@@ -46,7 +49,7 @@ def user(tmp_path_factory: pytest.TempPathFactory) -> Path:
     for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
         shutil.copy(_ROOT / name, source)
     pip = (sys.executable, "-m", "pip")
-    _run(folder, *pip, "wheel", "--no-deps", "--use-pep517", source)
+    _run(folder, sys.executable, "-m", "build", "--outdir", folder, source)
     _run(folder, sys.executable, "-m", "venv", "--without-pip", "env")
     _run(folder, *pip, "--python", "env/bin/python", "install", *folder.glob("*.whl"))
     for name in ("actors", "cli"):

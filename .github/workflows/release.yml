@@ -1,0 +1,99 @@
+# The tag vX.Y.Z publishes that version: the image and the chart in the repository's registry, then
+# a release with the wheel, the source archive and the chart. CONTRIBUTING.md has the steps before.
+name: Release
+
+on:
+  push:
+    tags: ["v*"]
+
+permissions:
+  contents: read
+
+defaults:
+  run:
+    shell: bash
+
+jobs:
+  files:
+    name: Wheel, source archive and chart
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - name: Refuse a tag that is not the version
+        run: |
+          version=$(sed -n 's/^version = "\(.*\)"$/\1/p' pyproject.toml)
+          if [[ $GITHUB_REF_NAME != "v$version" || $version == *dev* ]]; then
+            echo "::error::The tag is $GITHUB_REF_NAME, but the version is $version. Tag a finished version as vX.Y.Z."
+            exit 1
+          fi
+      - run: make packages
+      - name: Pack the chart, with the published image as its default
+        run: |
+          sed -i "s|^  repository: .*|  repository: ghcr.io/${GITHUB_REPOSITORY,,}|" kubernetes/dkv/values.yaml
+          helm package kubernetes/dkv --destination build/packages
+      - uses: actions/upload-artifact@v7
+        with:
+          name: packages
+          path: build/packages
+          if-no-files-found: error
+
+  test:
+    needs: files
+    uses: ./.github/workflows/ci.yml # zizmor: ignore[self-repository] actionlint refuses `$/`
+
+  registry:
+    name: Publish image and chart
+    needs: test
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    permissions:
+      contents: read
+      packages: write
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: actions/download-artifact@v8
+        with:
+          name: packages
+          path: build/packages
+      - name: Build the image
+        run: |
+          docker build --file compose/Dockerfile --tag dkv \
+            --label "org.opencontainers.image.source=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" \
+            --label "org.opencontainers.image.version=${GITHUB_REF_NAME#v}" \
+            --label "org.opencontainers.image.revision=$GITHUB_SHA" .
+          docker run --rm dkv --version | grep -F "${GITHUB_REF_NAME#v}"
+      - name: Push both
+        env:
+          TOKEN: ${{ github.token }}
+        run: |
+          image=ghcr.io/${GITHUB_REPOSITORY,,}:${GITHUB_REF_NAME#v}
+          docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
+          helm registry login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
+          docker tag dkv "$image"
+          docker push "$image"
+          helm push build/packages/dkv-*.tgz "oci://ghcr.io/${GITHUB_REPOSITORY_OWNER,,}/charts"
+
+  release:
+    name: Publish the release
+    needs: registry
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/download-artifact@v8
+        with:
+          name: packages
+      - name: Create it, with checksums
+        env:
+          GH_TOKEN: ${{ github.token }}
+        run: |
+          sha256sum dkv-* >SHA256SUMS
+          gh release create "$GITHUB_REF_NAME" dkv-* SHA256SUMS --repo "$GITHUB_REPOSITORY" \
+            --verify-tag --title "dkv ${GITHUB_REF_NAME#v}" \
+            --notes "[What is new, and how to upgrade]($GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME/CHANGELOG.md)"

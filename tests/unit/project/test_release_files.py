@@ -1,0 +1,51 @@
+"""What a release is made from agrees: the version, the supported Pythons, the image's pins."""
+
+import re
+import tomllib
+from pathlib import Path
+
+import yaml
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+from dkv import __version__
+
+ROOT = Path(__file__).parents[3]
+PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
+PROJECT = PYPROJECT["project"]
+
+
+def _find(pattern: str, file: str) -> list[str]:
+    found = re.findall(pattern, (ROOT / file).read_text(), re.MULTILINE)
+    assert found, f"{file} has no {pattern}"
+    return found
+
+
+def test_the_package_has_the_version_that_the_programs_tell() -> None:
+    assert PROJECT["version"] == __version__
+
+
+def test_ci_runs_the_oldest_and_the_newest_supported_python() -> None:
+    oldest, *_, newest = re.findall(r"Python :: (3\.\d+)", " ".join(PROJECT["classifiers"]))
+    job = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())["jobs"]["test"]
+    assert PROJECT["requires-python"] == f">={oldest}"
+    assert job["strategy"]["matrix"]["python"] == [oldest, newest]
+    assert ".ci/run" in [step.get("run") for step in job["steps"]]
+
+
+def test_all_that_the_image_asks_for_is_pinned_to_a_version_that_fits() -> None:
+    pins = dict(_find(r"^([\w-]+)==(\S+)", "compose/constraints.txt"))
+    needs = [*PROJECT["dependencies"], *PYPROJECT["build-system"]["requires"]]
+    needs += _find(r'^COMPILER = "(.+?)"', "setup.py")
+    for extra in _find(r"extras\['(\w+)'\]", "compose/Dockerfile"):
+        needs += PROJECT["optional-dependencies"][extra]
+    for need in map(Requirement, needs):
+        pin = pins.get(canonicalize_name(need.name))
+        assert pin, f"{need} has no pin: run `make pins`"
+        assert pin in need.specifier, f"{need} is pinned to {pin}: run `make pins`"
+
+
+def test_all_images_build_on_one_precise_base() -> None:
+    files = ("compose/.env", "compose/Dockerfile", "compose/patroni/Dockerfile")
+    [base] = {base for file in files for base in _find(r"^(?:ARG |DKV_)BASE_IMAGE=(.+)", file)}
+    assert re.match(r"python:\d+\.\d+\.\d+-", base)
