@@ -12,9 +12,10 @@ kit=$PWD/../.venv/bin/dkvctl
 build=$PWD/../build
 failed=
 
-# kept NAME DRIVER...: the kit finds no rule broken.
+# kept DRIVER...: the kit finds no rule broken, and the driver offers all that the kit can test.
 kept() {
   "$kit" conformance client -- "$@" >"$build/conformance.log" 2>&1 \
+    && ! grep -q 'does not offer' "$build/conformance.log" \
     && tail -1 "$build/conformance.log" && return
   cat "$build/conformance.log"
   return 1

@@ -7,7 +7,8 @@ something goes wrong. Its answers and its messages are judged by the numbered ru
     rules         the numbers and the sentences
     driver        runs the program under test
     credentials   keys, certificates and trust files, valid and invalid
-    fake_store    keys and sessions of the simulated nodes
+    fake_keys     keys, leases and history of the simulated nodes
+    fake_store    their sessions
     fake_node     frames to requests, replies to frames
     transcript    what the nodes received and sent, as lines for people
     harness       one loop over the sockets, the driver and the clock

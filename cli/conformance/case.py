@@ -1,5 +1,6 @@
 """What test cases are written with: their declaration, and what they expect of an answer."""
 
+import time
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -9,6 +10,8 @@ from dkv.cli.conformance.harness import Harness
 
 CLASSES = ("rejected", "uncertain")
 _SHOWN = 160  # characters of a driver's words
+_ASKS_S = 0.05  # between two questions whether something is still held
+_OPERATIONS = {"lease": ("grant", "txn"), "lock": ("txn",)}  # of lines that have another name
 
 Fields = dict[str, Any]
 React = Callable[[Seen], list[FakeReply] | None]
@@ -17,7 +20,7 @@ React = Callable[[Seen], list[FakeReply] | None]
 class Case(NamedTuple):
     """A test case of one rule. It needs `size` nodes, and a driver that works on `outstanding`
     lines at once. `sessionless`: the binding must offer writes without a session.
-    `bundle`: it must read bundles."""
+    `bundle`: it must read bundles. `needs`: what the driver must name in `offers`."""
 
     rule: str
     go: Callable[[Harness], None]
@@ -25,6 +28,7 @@ class Case(NamedTuple):
     outstanding: int
     sessionless: bool
     bundle: bool
+    needs: str
 
     @property
     def name(self) -> str:
@@ -41,11 +45,12 @@ def client_case(
     outstanding: int = 1,
     sessionless: bool = False,
     bundle: bool = False,
+    needs: str = "",
 ) -> Callable[[Callable[[Harness], None]], Callable[[Harness], None]]:
     """Declare a test case of a rule."""
 
     def declare(go: Callable[[Harness], None]) -> Callable[[Harness], None]:
-        CLIENT_CASES.append(Case(rule, go, size, outstanding, sessionless, bundle))
+        CLIENT_CASES.append(Case(rule, go, size, outstanding, sessionless, bundle, needs))
         return go
 
     return declare
@@ -63,10 +68,25 @@ def done(harness: Harness, number: int, what: str = "the call") -> Fields:
     found = line.get("ok")
     if type(found) is not dict:
         raise Broken(f"{what} should have succeeded and ended as {_error(line)}")
-    op = harness.ops[number]
-    message = f"{what} is said to have succeeded: no operation `{op}` arrived"
-    expect(harness.asked(op), message)
+    names = _OPERATIONS.get(harness.ops[number], (harness.ops[number],))
+    message = f"{what} is said to have succeeded: no operation `{names[0]}` arrived"
+    expect(harness.asked(*names), message)
     return found
+
+
+def is_held(harness: Harness) -> bool:
+    """Return whether the client says that it holds its lease or lock. An error says no."""
+    found = harness.answer(harness.call("held")).get("ok")
+    return type(found) is dict and found.get("held") is not False
+
+
+def is_lost_within(harness: Harness, for_s: float) -> bool:
+    """Ask until the client says that it has lost its lease or lock, for the last time after
+    `for_s`. Returns whether it did."""
+    give_up = time.monotonic() + for_s
+    while time.monotonic() < give_up and is_held(harness):
+        harness.run(lambda: False, _ASKS_S)
+    return not is_held(harness)
 
 
 def _failed(harness: Harness, number: int, kind: str, what: str) -> Fields:
@@ -102,6 +122,12 @@ def _error(line: Fields) -> str:
 
 # -- what nodes do -------------------------------------------------------------------------------
 SILENCE: list[FakeReply] = []
+
+
+def unheard(harness: Harness, seen: Seen) -> list[FakeReply]:
+    """Execute a write and send no reply."""
+    harness.carry_out(seen)
+    return SILENCE
 
 
 def refuse(code: str, applied: str = "no", leader: str = "", **more: Any) -> list[FakeReply]:

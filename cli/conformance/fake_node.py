@@ -8,7 +8,8 @@ from itertools import groupby
 from typing import Any, NamedTuple
 
 from dkv.cli.conformance import transcript
-from dkv.cli.conformance.fake_store import FakeStore, RefusedOperation, StoreRefusal
+from dkv.cli.conformance.fake_keys import RefusedOperation
+from dkv.cli.conformance.fake_store import FakeStore, StoreRefusal
 from dkv.errors import CODE_BY_NAME, RULES
 from dkv.limits import GUEST_BYTES_MAX, MESSAGE_BYTES_MAX, SEQUENCE_WINDOW, ClusterLimits
 from dkv.release import THIS
@@ -18,8 +19,10 @@ from dkv.security.errors import Damaged
 from dkv.wire.checking import Checker
 from dkv.wire.frames import Message, Op, Unanswerable, read_message
 from dkv.wire.operations import TABLE, Malformed, arguments_of
+from dkv.wire.txn import read_txn, traits_of
 
 _CHECKER = Checker(ClusterLimits(), THIS.level)
+_MARGIN_MS = 500  # a poll stops waiting so long before the end of its `ttl_ms`
 
 
 class Seen(NamedTuple):
@@ -104,6 +107,15 @@ def _is_same(present: Seen, certificate: bytes) -> bool:
     return shown == unarmored(LABEL, certificate, "the certificate")
 
 
+def _must_wait(asked: Seen, reply: FakeReply, now_s: float) -> bool:
+    """Return whether this is a poll that has no events yet, and still has time."""
+    if asked.name != "watch" or reply.errors or reply.results[0][0]:
+        return False
+    given = asked.arguments
+    wait_ms = min(given["wait_ms"], asked.message.ttl_ms - _MARGIN_MS)
+    return bool(given["revision"] or given["cursor"]) and now_s < asked.at_s + wait_ms / 1_000
+
+
 class FakeNode:
     """`certificate`: the text that each connection must present, or None without security. `react`
     may answer operations before the store does. `members` answers the operation `members`."""
@@ -122,6 +134,7 @@ class FakeNode:
         self.refuses = ""  # refuse certificates with this code
         self.splits = False  # answer each read by itself
         self.seen: list[Seen] = []
+        self.polls: list[Seen] = []  # of watches, while they wait for a change
         self.messages: list[tuple[bytes, int]] = []  # (connection, id), without `present`
         self.breaches: list[Breach] = []
         self.notes: list[transcript.Note] = []
@@ -136,6 +149,7 @@ class FakeNode:
         later connection may begin without `present`, and then C30 applies instead of C4.
         """
         self._has_hung_up = bool(self._met)
+        self.polls.clear()
 
     # -- in --------------------------------------------------------------------------------------
     def receive(
@@ -174,6 +188,11 @@ class FakeNode:
             if message.session and not row.numbered:
                 why = f"{op[0]} has no sequence number: it is sent with `session` 0"
                 raise Malformed(CODE_BY_NAME["bad_request"], why)
+            if op[0] in ("txn", "read"):
+                is_alone = traits_of(read_txn(op[1], _CHECKER)).is_alone
+                if is_alone and message.session and len(message.ops) > 1:
+                    why = "a transaction with a read or a range must be alone in its message"
+                    raise Malformed(CODE_BY_NAME["bad_request"], why)
         if len(message.ops) > 1 and size > MESSAGE_BYTES_MAX:
             why = f"{len(message.ops)} operations with {size} bytes in one message"
             raise Malformed(CODE_BY_NAME["too_large"], why)
@@ -235,6 +254,9 @@ class FakeNode:
             replies = self._react(each)
             if replies is None:
                 replies = [self.carry_out(each)]
+                if _must_wait(each, replies[0], each.at_s):
+                    self.polls.append(each)
+                    continue
             if not replies:
                 self.note(each.at_s, f"says nothing to id {each.message.id}[{each.place}]")
             answers += [(each, reply) for reply in replies]
@@ -262,6 +284,11 @@ class FakeNode:
             return FakeReply(({"node": self.name, **self._members()},))
         if asked.name == "status":
             return FakeReply(({"node": {"name": self.name}},))
+        if asked.name == "withdraw":
+            poll = asked.client, asked.arguments["id"]
+            count = len(self.polls)
+            self.polls[:] = [each for each in self.polls if (each.client, each.message.id) != poll]
+            return FakeReply((len(self.polls) < count,))
         ops = asked.message.ops[asked.place : asked.place + asked.span]
         try:
             found = self.store.carry_out(asked.message, ops, asked.at_s)
@@ -279,6 +306,16 @@ class FakeNode:
         return FakeReply(results, errors or None, self.store.revision, more)
 
     # -- out -------------------------------------------------------------------------------------
+    def answer_polls(self, now_s: float) -> list[Post]:
+        """Return the replies to the polls that have events now, or whose time is over."""
+        posts = []
+        for poll in list(self.polls):
+            reply = self.carry_out(poll)
+            if not _must_wait(poll, reply, now_s):
+                self.polls.remove(poll)
+                posts.append(self._posted(poll, reply._replace(after_s=now_s - poll.at_s)))
+        return posts
+
     def _posted(self, asked: Seen, reply: FakeReply) -> Post:
         number = asked.message.id if reply.id is None else reply.id
         place = asked.place if reply.place is None else reply.place

@@ -198,7 +198,7 @@ class Harness:
         line |= {k: v.hex() if isinstance(v, bytes) else v for k, v in fields.items()}
         if timeout_ms is not None:
             line["timeout_ms"] = timeout_ms
-        deadline_s = (timeout_ms or self.timeout_ms) / 1_000
+        deadline_s = ((timeout_ms or self.timeout_ms) + fields.get("wait_ms", 0)) / 1_000
         self._due_s[number] = time.monotonic() + deadline_s + LATE_S + _LOAD_S
         self.driver.send(line)
         return number
@@ -231,7 +231,14 @@ class Harness:
             self._turn(left_s)
         return True
 
+    def run_until(self, moment_s: float) -> None:
+        """Let time pass until this moment of the monotonic clock."""
+        self.run(lambda: False, moment_s - time.monotonic())
+
     def _turn(self, patience_s: float) -> None:
+        for name, node in self.nodes.items():
+            for post in node.answer_polls(time.monotonic()):
+                heapq.heappush(self._posts, (post.due_s, next(self._count), name, post))
         due_s = self._posts[0][0] - time.monotonic() if self._posts else patience_s
         patience_ms = min(int(max(min(due_s, patience_s), 0) * 1_000) + 1, _TURN_MS)
         ready = dict(self._poller.poll(patience_ms))

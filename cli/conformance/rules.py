@@ -71,6 +71,23 @@ RULES: dict[str, str] = {
     # the end
     "C80": "A program ends within 2 s, also if nobody takes what it sent.",
     "C81": "A session is closed when its owner ends (advice).",
+    # transactions
+    "C90": "A transaction is done once, also if it is sent again; its outcome is its branch's.",
+    # leases
+    "C100": "A lease is renewed in time, through another node if one is silent.",
+    "C101": "A lease is lost 90% of its TTL after its last confirmed grant or renewal was sent.",
+    "C102": "A lease is lost when `renew` returns 0, and is not renewed again.",
+    "C103": "A lease that is given up is revoked before the program ends.",
+    # watches
+    "C110": "A watch goes on from its cursor, also at another node: no gap, no event twice.",
+    "C111": "A watch whose next changes are compacted says so; it does not skip them.",
+    # locks
+    "C120": "A lock is held only if no older contender exists; its token is its key's `created`.",
+    "C121": "When the contender before it has gone, a waiter lists the queue again.",
+    "C122": "A waiter whose key has left the queue begins again with a new lease.",
+    "C123": "A lock guards a transaction with the whole fence: `created`, `lease` and `version`.",
+    "C124": "No key stays in the queue after a release, a timeout or an unknown outcome.",
+    "C125": "A lock is not held after its lease is lost, or its key has left the queue.",
 }
 
 ADVISED = frozenset(("C43", "C44", "C71", "C81"))

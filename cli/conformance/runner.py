@@ -8,7 +8,18 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dkv.cli.conformance.case import CLIENT_CASES, Case
-from dkv.cli.conformance.client_cases import answers, nodes, retries, security, shared, writes
+from dkv.cli.conformance.client_cases import (
+    answers,
+    leases,
+    locks,
+    nodes,
+    retries,
+    security,
+    shared,
+    transactions,
+    watches,
+    writes,
+)
 from dkv.cli.conformance.credentials import TestCredentials
 from dkv.cli.conformance.driver import Broken
 from dkv.cli.conformance.fake_node import Breach
@@ -17,7 +28,7 @@ from dkv.cli.conformance.rules import ADVISED, OF_MESSAGES
 from dkv.wire.frames import Op
 
 # Importing these declares their cases.
-SUBJECTS = (answers, nodes, retries, security, shared, writes)
+SUBJECTS = (answers, leases, locks, nodes, retries, security, shared, transactions, watches, writes)
 _TRACE = 80  # lines shown for a broken rule
 PASSED, BROKEN, ADVICE, SKIPPED = "passed", "BROKEN", "advice", "skipped"
 
@@ -116,8 +127,10 @@ def _trace(harness: Harness) -> tuple[str, ...]:
 
 def _missing(case: Case, harness: Harness) -> str:
     """Return what the test case needs and the driver cannot do, or an empty text."""
-    if case.outstanding > 1 or case.sessionless or case.bundle:
+    if case.outstanding > 1 or case.sessionless or case.bundle or case.needs:
         harness.start()
+    if case.needs and case.needs not in (harness.ready.get("offers") or ()):
+        return f"the driver does not offer `{case.needs}`"
     if harness.outstanding < case.outstanding:
         many = f"{case.outstanding:,} lines at once, the driver on {harness.outstanding:,}"
         return f"the test works on {many}"

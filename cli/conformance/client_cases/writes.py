@@ -10,6 +10,7 @@ from dkv.cli.conformance.case import (
     refuse,
     rejected,
     uncertain,
+    unheard,
 )
 from dkv.cli.conformance.driver import Broken
 from dkv.cli.conformance.fake_node import FakeReply, Seen
@@ -19,16 +20,10 @@ _PATIENT_MS = 6_000
 _IDLE_MS = 1_200
 
 
-def _unheard(harness: Harness, seen: Seen) -> list[FakeReply]:
-    """Execute the write and send no reply."""
-    harness.carry_out(seen)
-    return SILENCE
-
-
 def _lose_an_answer(harness: Harness, value: bytes, **more: int) -> int:
     """Begin a put whose first attempt is executed, but gets no reply."""
     done(harness, harness.call("put", key=b"k", value=b"before"), "a put")
-    harness.react = first("put", 1, lambda seen: _unheard(harness, seen))
+    harness.react = first("put", 1, lambda seen: unheard(harness, seen))
     return harness.call("put", key=b"k", value=value, timeout_ms=_PATIENT_MS, **more)
 
 
@@ -179,7 +174,7 @@ def _plain(harness: Harness, value: bytes) -> int:
 @client_case("C61", size=2, sessionless=True)
 def silence_without_a_session(harness: Harness) -> None:
     done(harness, _plain(harness, b"before"), "a put")
-    harness.react = first("put", 9, lambda seen: _unheard(harness, seen))
+    harness.react = first("put", 9, lambda seen: unheard(harness, seen))
     uncertain(harness, _plain(harness, b"once"), "a put without a session and without an answer")
     attempts = _attempts(harness, b"once")
     expect(len(attempts) == 1, f"it was sent {len(attempts)} times")

@@ -12,10 +12,20 @@ import sys
 from collections.abc import Coroutine
 from typing import Any
 
-from dkv.client import AsyncClient, ConditionFailed, Rejected, RequestError
+from dkv.client import (
+    AsyncClient,
+    AsyncLease,
+    AsyncLock,
+    ConditionFailed,
+    Do,
+    If,
+    Rejected,
+    RequestError,
+)
 from dkv.errors import DkvError
 
 Line = dict[str, Any]
+holdings: list[AsyncLease | AsyncLock] = []  # at most one
 
 
 def say(line: Line) -> None:
@@ -38,6 +48,21 @@ def failed(error: DkvError) -> Line:
     return {"error": found}
 
 
+async def release() -> None:
+    while holdings:
+        await holdings.pop().__aexit__()
+
+
+async def transact(kv: AsyncClient, key: bytes, value: bytes, line: Line) -> Line:
+    when = [If.revision(key) == line["expected"]] if "expected" in line else []
+    if line.get("guard"):
+        when += [lock.held for lock in holdings if isinstance(lock, AsyncLock)]
+    outcome = await kv.txn(when, [Do.put(key, value)], [Do.get(key)])
+    item = None if outcome else outcome.results[0]
+    found = {"succeeded": outcome.succeeded, "revision": outcome.revision}
+    return found | {"value": item and told(item.value)}
+
+
 async def carry_out(kv: AsyncClient, line: Line) -> Line:
     def sent(name: str) -> bytes | None:
         return None if line.get(name) is None else bytes.fromhex(line[name])
@@ -57,6 +82,22 @@ async def carry_out(kv: AsyncClient, line: Line) -> Line:
         options = {"start": sent("start"), "end": sent("end"), "limit": line.get("limit")}
         pages = kv.list(sent("prefix"), **options)
         return {"items": [told(item[:5]) async for item in pages]}
+    if op == "txn":
+        return await transact(kv, key, sent("value") or b"", line)
+    if op == "lease":
+        holdings.append(await kv.lease(line["ttl_ms"] / 1_000))
+        return {}
+    if op == "lock":
+        holdings.append(lock := kv.lock(key, ttl=line["ttl_ms"] / 1_000))
+        return {"token": await lock.acquire(line["wait_ms"] / 1_000)}
+    if op == "held":
+        return {"held": any(holding.left for holding in holdings)}
+    if op == "release":
+        await release()
+        return {}
+    if op == "watch":
+        async with kv.watch(prefix=sent("prefix"), revision=line.get("after", -1) + 1) as watch:
+            return {"events": [told((await anext(watch))[1:4]) for _ in range(line["count"])]}
     return {"node": (await kv.status())["node"]["name"]}
 
 
@@ -81,12 +122,14 @@ async def serve(kv: AsyncClient, lines: asyncio.StreamReader, timeout_s: float) 
         begin(answer(kv, json.loads(text), timeout_s))
     if tasks:
         await asyncio.wait(tasks)
+    await release()
     await kv.close()
 
 
 async def main() -> None:
     env = os.environ
-    say({"ready": "dkv for Python", "outstanding": 2_000, "lacks": ["sessionless"], "bundle": True})
+    can = {"lacks": ["sessionless"], "bundle": True, "offers": ["txn", "lease", "watch", "lock"]}
+    say({"ready": "dkv for Python", "outstanding": 2_000, **can})
     loop = asyncio.get_running_loop()
     lines = asyncio.StreamReader(limit=1 << 26)
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)

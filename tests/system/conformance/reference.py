@@ -26,12 +26,14 @@ import nacl.signing
 import zmq
 from zmq.utils import z85 as zmq_z85
 
-FAULTS = frozenset(sys.argv[1:])
+from tests.system.conformance.faults import has
+from tests.system.conformance.recipes import COMMANDS, OFFERS, Failed, Recipes, Steps, after
+
 Op = tuple[Any, ...]
 Error = dict[str, Any]
 TRY_S, GRACE_S, RENEW_S = 1.2, 0.25, 0.3
 TOGETHER, TOGETHER_BYTES, WINDOW = 64, 128 * 1024, 1024
-WRITES = ("put", "delete")
+WRITES = ("put", "delete", "txn", "grant", "revoke")
 MONITORED = (
     zmq.EVENT_HANDSHAKE_SUCCEEDED
     | zmq.EVENT_DISCONNECTED
@@ -40,10 +42,6 @@ MONITORED = (
     | zmq.EVENT_HANDSHAKE_FAILED_AUTH
     | zmq.EVENT_CONNECT_RETRIED
 )
-
-
-def has(fault: str) -> bool:
-    return fault in FAULTS
 
 
 # -- files -----------------------------------------------------------------------------------------
@@ -162,6 +160,7 @@ class Call:
         self.message: Message | None = None
         self.refusal: Error | None = None
         self.items: list[Any] = []
+        self.outcome: dict[str, Any] = {}
 
 
 class Message:
@@ -404,6 +403,8 @@ class Client:
         elif name == "open_session":
             self.session, self.next, self.used_at = result[0], 1, time.monotonic()
             self.session_ttl_s = result[1] / 1_000
+        elif not call.number:
+            told = result
         elif name == "put":
             told = {"key_revision": result}
         elif name == "delete":
@@ -419,7 +420,7 @@ class Client:
             if result[2] and not has("stops_at_a_page"):
                 call.op, call.message = (name, *given[:3], result[2]), None
                 return
-        if has("counts_in_doubles"):
+        if has("counts_in_doubles") and call.number:
             told = {k: int(float(v)) if type(v) is int else v for k, v in told.items()}
         self._end(call, {"ok": told})
 
@@ -501,7 +502,10 @@ class Client:
     def _lost(self, message: Message, code: str) -> None:
         """An attempt ended without an answer."""
         message.unsure = True
-        if message.may_repeat and not has("retries_nothing"):
+        if message.session and has("numbers_retries_anew"):
+            for call in message.open:
+                call.message = None
+        elif message.may_repeat and not has("retries_nothing"):
             self._again(message, message.open, 0.0, message.line)
         elif code == "lost":
             for call in message.open:
@@ -513,10 +517,10 @@ class Client:
 
     def _end(self, call: Call, outcome: dict[str, Any]) -> None:
         if not call.is_over:
-            call.is_over = True
+            call.is_over, call.outcome = True, outcome
             self.calls.remove(call)
             if call.number:
-                print(json.dumps({"n": call.number, **_hex(outcome)}), flush=True)
+                say(call.number, outcome)
 
     # -- time --------------------------------------------------------------------------------------
     def tick(self) -> None:
@@ -612,10 +616,39 @@ def call_of(line: dict[str, Any], timeout_ms: int) -> Call:
     return call
 
 
-def after(prefix: bytes) -> bytes:
-    """Return the first key after those that begin with `prefix`; empty if there is none."""
-    stem = prefix.rstrip(b"\xff")
-    return stem[:-1] + bytes((stem[-1] + 1,)) if stem else b""
+def say(number: int, outcome: dict[str, Any]) -> None:
+    print(json.dumps({"n": number, **_hex(outcome)}), flush=True)
+
+
+class Task:
+    """Runs a recipe. `number` is the line that it answers, if any."""
+
+    def __init__(self, steps: Steps[Any], number: int = 0) -> None:
+        self.steps, self.number = steps, number
+        self.call: Call | None = None
+
+    def advance(self, client: Client, timeout_ms: int) -> bool:
+        """Take the next step, unless a call is under way. Returns whether more steps follow."""
+        if self.call is not None and not self.call.is_over:
+            return True
+        outcome, self.call = self.call.outcome if self.call else {}, None
+        try:
+            if "error" in outcome:
+                op = self.steps.throw(Failed(outcome["error"]))
+            else:
+                op = self.steps.send(outcome.get("ok"))
+        except StopIteration as stop:
+            outcome = {"ok": stop.value}
+        except Failed as failed:
+            outcome = {"error": failed.error}
+        else:
+            if op is not None:
+                self.call = client.begin(Call(op, timeout_ms / 1_000))
+                self.call.numbered = op[0] in WRITES
+            return True
+        if self.number:
+            say(self.number, outcome)
+        return False
 
 
 def refuse_all(why: str) -> None:
@@ -628,9 +661,16 @@ def serve(client: Client, timeout_ms: int) -> None:
     poller = zmq.Poller()
     poller.register(0, zmq.POLLIN)
     rest, is_open, closing = b"", True, None
+    recipes, releasing = Recipes(), None
+    tasks: list[Task] = []
     while True:
         ready = client.turn_once(poller)
-        if not is_open and not any(call.number or call is closing for call in client.calls):
+        while recipes.background:
+            tasks.append(Task(recipes.background.pop()))
+        tasks = [task for task in tasks if task.advance(client, timeout_ms)]
+        is_busy = any(task.number or task is releasing for task in tasks)
+        is_busy |= any(call.number or call is closing for call in client.calls)
+        if not is_open and not is_busy:
             if closing is not None or not client.session or has("leaves_its_session"):
                 break
             closing = client.begin(Call(("close_session", client.session), 0.5))
@@ -638,9 +678,14 @@ def serve(client: Client, timeout_ms: int) -> None:
             data = os.read(0, 1 << 20)
             *lines, rest = (rest + data).split(b"\n")
             for text in lines:
-                client.begin(call_of(json.loads(text), timeout_ms))
+                asked = json.loads(text)
+                if asked["op"] in COMMANDS:
+                    tasks.append(Task(recipes.carry_out(asked), asked["n"]))
+                else:
+                    client.begin(call_of(asked, timeout_ms))
             if not data:
-                is_open = False
+                is_open, releasing = False, Task(recipes.carry_out({"op": "release"}))
+                tasks.append(releasing)
                 poller.unregister(0)
     for line in client.lines:
         line.close()
@@ -648,7 +693,8 @@ def serve(client: Client, timeout_ms: int) -> None:
 
 
 def main() -> None:
-    print(json.dumps({"ready": "reference 1", "outstanding": 2_000, "bundle": True}), flush=True)
+    ready = {"ready": "reference 1", "outstanding": 2_000, "bundle": True, "offers": OFFERS}
+    print(json.dumps(ready), flush=True)
     timeout_ms = int(os.environ["DKV_TIMEOUT_MS"])
     try:
         credentials, endpoints = None, os.environ.get("DKV_ENDPOINTS", "")

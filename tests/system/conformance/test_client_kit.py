@@ -105,6 +105,31 @@ MISTAKES = (
     mistake("repeats_what_was_rejected", "C74"),
     mistake("lingers", "C80"),
     mistake("leaves_its_session", "C81"),
+    mistake("numbers_retries_anew", "C90"),
+    mistake("takes_an_answer_for_success", "C90"),
+    mistake("renews_late", "C100"),
+    mistake("counts_from_the_answer", "C101"),
+    mistake("counts_from_the_grant", "C101"),
+    mistake("takes_zero_for_a_ttl", "C102"),
+    mistake("renews_what_is_lost", "C102"),
+    mistake("lets_it_expire", "C103"),
+    mistake("resumes_at_a_revision", "C110"),
+    mistake("resumes_after_its_last_event", "C110"),
+    mistake("skips_what_is_compacted", "C111"),
+    mistake("counts_every_key", "C120"),
+    mistake("queues_by_key", "C120"),
+    mistake("reads_one_page_of_the_queue", "C120"),
+    mistake("takes_the_lease_for_the_token", "C120"),
+    mistake("trusts_its_predecessor", "C121"),
+    mistake("lists_without_a_fence", "C122"),
+    mistake("fences_without_created", "C123"),
+    mistake("fences_without_lease", "C123"),
+    mistake("fences_without_version", "C123"),
+    mistake("stays_in_the_queue", "C124"),
+    mistake("only_revokes", "C124"),
+    mistake("takes_unknown_for_no", "C124"),
+    mistake("waits_for_a_verdict", "C125"),
+    mistake("ignores_its_key", "C125"),
 )
 
 
@@ -117,13 +142,15 @@ def is_of_pauses(made: Mistake) -> bool:
     return made.rules == ("C52",)
 
 
-def find(made: Mistake) -> list[Verdict]:
-    """The kit's verdicts on a mistake.
+def may_hide(made: Mistake) -> bool:
+    """Whether a busy machine may hide it: equal pauses, or a lease that is trusted too long."""
+    return is_of_pauses(made) or made.rules == ("C101",)
 
-    Pauses are measured three times: a busy machine may hide that they are equal.
-    """
+
+def find(made: Mistake) -> list[Verdict]:
+    """The kit's verdicts on a mistake. One that may hide is looked for three times."""
     verdicts: list[Verdict] = []
-    for _ in range(3 if is_of_pauses(made) else 1):
+    for _ in range(3 if may_hide(made) else 1):
         verdicts = judge("reference", made.switch, rules=made.rules[-1:])
         if any(verdict.outcome == BROKEN for verdict in verdicts):
             break
@@ -174,6 +201,14 @@ def test_a_driver_that_only_claims_success_is_found() -> None:
     (dead, mute) = judge_client((sys.executable, "-c", _SAYS_SO), ("C40",))
     words = "a put is said to have succeeded: no operation `put` arrived"
     assert {(verdict.outcome, verdict.message) for verdict in (dead, mute)} == {(BROKEN, words)}
+
+
+def test_what_a_driver_does_not_offer_is_skipped() -> None:
+    verdicts = judge_client((sys.executable, "-c", _SAYS_SO), ("C90", "C100", "C111", "C121"))
+    assert {(verdict.outcome, verdict.message) for verdict in verdicts} == {
+        (SKIPPED, f"the driver does not offer `{what}`")
+        for what in ("txn", "lease", "watch", "lock")
+    }
 
 
 _SAYS_SO = """

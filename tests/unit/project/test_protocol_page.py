@@ -86,7 +86,7 @@ def test_the_limits_of_transactions_leases_and_watches_have_their_real_values() 
 
 
 def test_each_rule_for_clients_is_explained() -> None:
-    assert set(re.findall(r"\bC\d{1,2}\b", PAGE)) == set(rules.RULES)
+    assert set(re.findall(r"\bC\d{1,3}\b", PAGE)) == set(rules.RULES)
 
 
 # -- the examples --------------------------------------------------------------------------------

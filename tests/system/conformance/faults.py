@@ -1,0 +1,9 @@
+"""The mistakes that the reference client makes on purpose: those on its command line."""
+
+import sys
+
+_FAULTS = frozenset(sys.argv[1:])
+
+
+def has(fault: str) -> bool:
+    return fault in _FAULTS
