@@ -5,12 +5,14 @@
 #
 # A binding is tested by its own tests, by the conformance kit (all rules), and against a secured
 # three-node cluster whose nodes are killed while it counts; the counter, against a played cluster.
+# Last, those that passed contend with Python for one lock while leaders are killed.
 # Goes on after a failure; exits with 1 if there was one.
 set -u
 cd "$(dirname "$0")" || exit 1
 kit=$PWD/../.venv/bin/dkvctl
 build=$PWD/../build
 failed=
+passed=
 
 # kept DRIVER...: the kit finds no rule broken, and the driver offers all that the kit can test.
 kept() {
@@ -60,7 +62,7 @@ binding() {
     return
   fi
   echo "$1:"
-  "try_$1" || { echo "$1: FAILED"; failed="$failed $1"; }
+  if "try_$1"; then passed="$passed $1"; else echo "$1: FAILED"; failed="$failed $1"; fi
 }
 
 mkdir -p "$build"
@@ -72,4 +74,9 @@ for name in ${*:-cpp ruby rust}; do
     *) echo "$name: there is no such binding"; failed="$failed $name" ;;
   esac
 done
+if [ -n "$passed" ]; then
+  echo "one lock and one watch for python$passed:"
+  (cd .. && .venv/bin/python -m tests.system.bindings.contention $passed) \
+    || failed="$failed contention"
+fi
 [ -z "$failed" ] || { echo "failed:$failed"; exit 1; }
