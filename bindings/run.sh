@@ -47,9 +47,31 @@ try_ruby() {
     && sound ruby "$PWD/ruby/programs/counter.rb"
 }
 
+# packaged_rust: the programs of the README build against the packaged crate; the first one runs,
+# and the second one is elected.
+packaged_rust() (
+  app=$build/rust-app
+  export CARGO_TARGET_DIR="$PWD/rust/target"
+  rm -rf "$app" && mkdir -p "$app/src/bin" \
+    && (cd rust && cargo package --quiet --allow-dirty --no-verify) \
+    && version=$(cd rust && cargo pkgid | sed 's/.*[@#]//') \
+    && tar -xmzf "rust/target/package/dkv-$version.crate" -C "$app" \
+    && cd "$app" && cp "dkv-$version/Cargo.lock" . \
+    && printf '[package]\nname = "app"\nedition = "2024"\n' >Cargo.toml \
+    && awk '/^```/ { file = /rust/ ? "src/bin/readme-" ++n ".rs" : ""; next } file { print >file }' \
+      "dkv-$version/README.md" \
+    && cargo add --quiet dkv --path "dkv-$version" && cargo build --quiet \
+    && cd "$CARGO_TARGET_DIR/debug" && sh "$build/../bindings/with_cluster.sh" sh -ec '
+      test "$(./readme-1 | xargs)" = "written: true seen: done"
+      mkfifo "$0/said"
+      ./readme-2 a >"$0/said" &
+      head -1 "$0/said" | grep "^a leads with token" && kill $!' "$app"
+)
+
 try_rust() {
   (cd rust && cargo test --quiet && cargo build --quiet --release --examples) \
     && (cd rust && sh ../with_cluster.sh cargo test --quiet --test live) \
+    && packaged_rust \
     && kept rust/target/release/examples/dkv-driver \
     && sound "$PWD/rust/target/release/examples/dkv-counter" \
     && exact rust/target/release/examples/dkv-counter

@@ -3,6 +3,7 @@
 //! Owns the translation between Rust's types and the protocol's values. It knows nothing of nodes,
 //! attempts and sessions.
 
+use std::borrow::Cow;
 use std::time::{Duration, Instant};
 
 use rmpv::Value;
@@ -10,8 +11,11 @@ use rmpv::Value;
 use crate::client::Client;
 use crate::error::Result;
 use crate::message::{Message, Repeat};
-use crate::pending::{self, Answer, Pending};
+use crate::pending::{self, Convert, Pending};
 use crate::wire::{bytes, elements, text};
+
+/// As good as for ever, and an `Instant` can hold it.
+const TIMEOUT_MAX: Duration = Duration::from_secs(1 << 32);
 
 /// A call that has not been sent yet.
 #[must_use = "nothing is sent before `wait` or `send`"]
@@ -22,18 +26,24 @@ pub struct Call<'a, T> {
     repeat: Repeat,
     timeout: Duration,
     node: Option<u64>,
-    convert: fn(Answer) -> Option<T>,
+    is_clean_up: bool,
+    convert: Convert<T>,
 }
 
 impl<'a, T> Call<'a, T> {
-    pub(crate) fn new(
-        client: &'a Client,
-        name: &str,
-        timeout: Duration,
-        convert: fn(Answer) -> Option<T>,
-    ) -> Self {
-        let (operation, repeat) = (vec![name.into()], Repeat::of(name));
-        Call { client, operation, repeat, timeout, node: None, convert }
+    pub(crate) fn new(client: &'a Client, name: &str, convert: Convert<T>) -> Self {
+        let (operation, repeat, timeout) = (vec![name.into()], Repeat::of(name), client.timeout());
+        Call { client, operation, repeat, timeout, node: None, is_clean_up: false, convert }
+    }
+
+    /// Prefers this connection.
+    pub(crate) fn at(self, node: Option<u64>) -> Self {
+        Call { node, ..self }
+    }
+
+    /// The client finishes it before it closes.
+    pub(crate) fn clean_up(self) -> Self {
+        Call { is_clean_up: true, ..self }
     }
 
     /// The operation's next argument: bytes, a string, an integer or a bool. [`Value::Nil`]
@@ -58,9 +68,9 @@ impl<'a, T> Call<'a, T> {
     /// Sends it, to be waited for later.
     pub fn send(self) -> Pending<T> {
         let (promise, pending) = pending::pair(self.convert);
-        let deadline = Instant::now() + self.timeout;
+        let deadline = Instant::now() + self.timeout.min(TIMEOUT_MAX);
         let mut message = Message::new(self.operation, self.repeat, deadline, promise);
-        message.node = self.node;
+        (message.node, message.is_clean_up) = (self.node, self.is_clean_up);
         self.client.submit(message);
         pending
     }
@@ -74,8 +84,11 @@ impl<'a, T> Call<'a, T> {
 impl Call<'_, u64> {
     /// Only if the key is at this revision; 0: only if it is absent. Otherwise it is `Rejected`, and
     /// [`Error::conflict`](crate::Error::conflict) says where the key is.
-    pub fn expected(self, revision: u64) -> Self {
-        self.with(revision)
+    pub fn expected(mut self, revision: u64) -> Self {
+        let place = if self.operation[0].as_str() == Some("put") { 3 } else { 2 };
+        self.operation.resize(self.operation.len().max(place + 1), Value::Nil);
+        self.operation[place] = revision.into();
+        self
     }
 }
 
@@ -88,6 +101,7 @@ impl Call<'_, Option<Item>> {
 
 /// What is known of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Item {
     /// Empty in a list of keys only.
     pub value: Vec<u8>,
@@ -97,103 +111,36 @@ pub struct Item {
     pub created: u64,
     /// How many times it was put since then, from 1.
     pub version: u64,
-    /// The certificate name that put it; empty in a list.
+    /// The certificate name that put it. In a list it may be empty, unless that is
+    /// [`full`](crate::Keys::full).
     pub author: String,
+    /// The id of its lease; 0 if it has none.
+    pub lease: u64,
 }
 
 impl Item {
-    fn of(mut fields: impl Iterator<Item = Value>) -> Option<Self> {
+    /// The value as text. What is not UTF-8 becomes `�`.
+    pub fn text(&self) -> Cow<'_, str> {
+        String::from_utf8_lossy(&self.value)
+    }
+
+    /// Reads the fields from the value to the lease.
+    pub(crate) fn of(mut fields: impl Iterator<Item = Value>) -> Option<Self> {
         Some(Item {
             value: bytes(fields.next()?).unwrap_or_default(),
             key_revision: fields.next()?.as_u64()?,
             created: fields.next()?.as_u64()?,
             version: fields.next()?.as_u64()?,
             author: fields.next().as_ref().map(text).unwrap_or_default(),
+            lease: fields.nth(1).and_then(|it| it.as_u64()).unwrap_or(0),
         })
     }
 
-    pub(crate) fn found(answer: Answer) -> Option<Option<Self>> {
-        match answer.result {
+    /// Reads the result of `get`.
+    pub(crate) fn found(result: Value) -> Option<Option<Self>> {
+        match result {
             Value::Nil => Some(None),
             found => Self::of(elements(found)?).map(Some),
         }
-    }
-}
-
-/// Which keys to list, and how: `Keys { keys_only: true, ..Keys::prefix("users/") }`.
-#[derive(Clone, Debug, Default)]
-pub struct Keys {
-    /// The first key.
-    pub start: Vec<u8>,
-    /// Only keys before this one; empty: no end.
-    pub end: Vec<u8>,
-    /// Leaves out the values.
-    pub keys_only: bool,
-    /// What the asked node has, as it is, instead of every write acknowledged before.
-    pub serializable: bool,
-    /// Keys asked for at a time, up to 10,000; 1,000 if it is `None`.
-    pub page: Option<u64>,
-    /// The deadline for all pages together; the client's if it is `None`.
-    pub timeout: Option<Duration>,
-}
-
-impl Keys {
-    /// Those that begin so.
-    pub fn prefix(prefix: impl Into<Vec<u8>>) -> Self {
-        let start = prefix.into();
-        let mut end = start.clone();
-        while end.pop_if(|it| *it == 0xff).is_some() {}
-        if let Some(last) = end.last_mut() {
-            *last += 1;
-        }
-        Keys { start, end, ..Self::default() }
-    }
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Listing {
-    pub items: Vec<(Vec<u8>, Item)>,
-    /// The store's revision that all items are of.
-    pub revision: u64,
-    token: Vec<u8>,
-    node: u64,
-}
-
-impl Listing {
-    /// Asks for all pages. Those of a serializable list are of one node: another may be behind.
-    pub(crate) fn read(client: &Client, keys: &Keys, timeout: Duration) -> Result<Self> {
-        let deadline = Instant::now() + timeout;
-        let mut items = Vec::new();
-        let (mut token, mut node) = (Vec::new(), None);
-        loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            let mut call = Call::new(client, "list", left, Self::page)
-                .with(keys.start.as_slice())
-                .with(keys.end.as_slice())
-                .with(keys.page.map_or(Value::Nil, Value::from))
-                .with(token.as_slice())
-                .with(Value::Nil) // revision
-                .with(keys.keys_only)
-                .with(Value::Nil) // count_only
-                .with(keys.serializable);
-            call.node = node;
-            let mut page = call.wait()?;
-            items.append(&mut page.items);
-            if page.token.is_empty() {
-                return Ok(Listing { items, ..page });
-            }
-            (token, node) = (page.token, Some(page.node));
-        }
-    }
-
-    fn page(answer: Answer) -> Option<Self> {
-        let mut result = elements(answer.result)?;
-        let items = elements(result.next()?)?.map(|it| {
-            let mut fields = elements(it)?;
-            Some((bytes(fields.next()?)?, Item::of(fields.take(4))?))
-        });
-        let items = items.collect::<Option<_>>()?;
-        let token = bytes(result.nth(1)?)?;
-        Some(Listing { items, revision: answer.revision, token, node: answer.node })
     }
 }

@@ -26,8 +26,10 @@ const IDLE_WAIT: Duration = Duration::from_secs(1);
 const SILENCE: Duration = Duration::from_millis(1500);
 /// A node answers at the deadline: wait for that.
 const GRACE: Duration = Duration::from_millis(250);
+/// A client that closes waits so long for revokes, and then so long for the end of its session.
+const CLEAN_UP_TIMEOUT: Duration = Duration::from_millis(750);
 const CLOSING_TIMEOUT: Duration = Duration::from_millis(500);
-/// Operations that nodes are asked for at a time.
+/// Operations that nodes are asked for at a time. Polls do not count: they would starve the rest.
 const IN_FLIGHT_MAX: usize = 4096;
 const TTL_MS_MAX: u128 = 600_000;
 /// Every node takes an operation as long as this.
@@ -74,7 +76,7 @@ impl Engine {
 
     /// Works until the client is closed.
     pub fn run(mut self) {
-        while !(self.is_closing && self.messages.is_empty()) {
+        while !self.has_closed() {
             self.wait();
             self.now = Instant::now();
             self.hear();
@@ -82,7 +84,7 @@ impl Engine {
             // A call may have begun meanwhile: `ttl_ms` must not exceed its timeout.
             self.now = Instant::now();
             self.open();
-            let live = self.messages.values().filter(|it| it.live.is_some());
+            let live = self.messages.values().filter(|it| it.live.is_some() && !it.is_poll());
             self.room = IN_FLIGHT_MAX.saturating_sub(live.map(Message::count).sum());
             for number in self.numbers() {
                 self.look_after(number);
@@ -92,7 +94,9 @@ impl Engine {
     }
 
     fn wait(&self) {
-        let wait = if self.messages.is_empty() { IDLE_WAIT } else { TICK };
+        let rests =
+            |it: &Message| it.live.is_some_and(|at| self.now + IDLE_WAIT < at.sent + it.wait);
+        let wait = if self.messages.values().all(rests) { IDLE_WAIT } else { TICK };
         let mut items = vec![self.woken.as_poll_item(zmq::POLLIN)];
         items.extend(self.nodes.poll_items());
         // An interrupted wait is a short one.
@@ -126,21 +130,39 @@ impl Engine {
         }
     }
 
+    /// Ends every call but those that clean up, and the opening of a session for them.
     fn close(&mut self) {
         self.is_closing = true;
+        let cleans_up = self.messages.values().any(|it| it.is_clean_up);
+        let opening = self.opening.as_ref().filter(|_| cleans_up).map(|(number, _)| *number);
         for number in self.numbers() {
-            let words = "The client was closed before the answer came.";
-            self.end(number, Some(Failure::new("lost", Retry::Never, words)));
+            let message = self.messages.get_mut(&number).expect("it has a number");
+            if message.is_clean_up || Some(number) == opening {
+                message.deadline = message.deadline.min(self.now + CLEAN_UP_TIMEOUT);
+            } else {
+                let words = "The client was closed before the answer came.";
+                self.end(number, Some(Failure::new("lost", Retry::Never, words)));
+            }
         }
-        if let Some(session) = self.session.take() {
-            let close = vec!["close_session".into(), session.id.into()];
-            let _ = self.ask(close, self.now + CLOSING_TIMEOUT);
+    }
+
+    /// Whether all is done. The session is closed last.
+    fn has_closed(&mut self) -> bool {
+        if !(self.is_closing && self.messages.is_empty()) {
+            return false;
         }
+        let Some(session) = self.session.take() else {
+            return true;
+        };
+        let close = vec!["close_session".into(), session.id.into()];
+        let (number, _) = self.ask(close, self.now + CLOSING_TIMEOUT);
+        self.send(number);
+        false
     }
 
     /// A call of the client's own: its message, and what comes of it.
     fn ask(&mut self, operation: Vec<Value>, deadline: Instant) -> (u64, Pending<Answer>) {
-        let (promise, pending) = pending::pair(Some);
+        let (promise, pending) = pending::pair(Box::new(Some));
         let number = self.add(Message::new(operation, Repeat::Freely, deadline, promise));
         (number, pending)
     }
@@ -164,6 +186,9 @@ impl Engine {
         let Some(message) = self.messages.get_mut(&number) else {
             return;
         };
+        if message.is_cancelled() {
+            return self.withdraw(number);
+        }
         let Some(live) = message.live else {
             return match self.now {
                 now if now >= message.deadline => self.expire(number),
@@ -187,6 +212,13 @@ impl Engine {
         // It may have happened all the same.
         if message.refuse(live.id, Failure { applied: Applied::Unknown, ..failure }, self.now) {
             self.end(number, None);
+        }
+    }
+
+    /// Forgets a message, and frees its place at the node if it is a poll.
+    fn withdraw(&mut self, number: u64) {
+        if let Some(poll) = self.forget(number).filter(Message::is_poll).and_then(|it| it.live) {
+            self.tell(poll.node, vec!["withdraw".into(), poll.id.into()]);
         }
     }
 

@@ -4,31 +4,42 @@
 
 use std::fmt;
 
+/// The result of a call.
 pub type Result<T> = std::result::Result<T, Error>;
 
 /// Whether what was asked for has happened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Applied {
+    /// It has not, and will not.
     No,
+    /// It has, but its result is lost.
     Yes,
+    /// It may have, or may yet.
     Unknown,
 }
 
 /// What the same call may do next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retry {
+    /// Nothing: it would fail again.
     Never,
+    /// It may be made again at once.
     Same,
+    /// It may be made again after a pause.
     Later,
+    /// It may be made again at another node.
     Other,
 }
 
 /// What a node, or this library, says of a call that has no result.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
-    /// A code of the protocol's table, or this library's `timeout`, `lost` and `credentials`.
+    /// A code of the protocol's table, or this library's `timeout`, `lost`, `lease_lost`,
+    /// `bad_reply` and `credentials`.
     pub code: String,
+    /// Whether it has happened all the same.
     pub applied: Applied,
+    /// Whether it can succeed another time.
     pub retry: Retry,
     /// The leader's name, or empty.
     pub leader: String,
@@ -73,14 +84,47 @@ impl Error {
         Error::Rejected(Failure::new(code, Retry::Never, words))
     }
 
+    pub(crate) fn lease_lost(words: String) -> Self {
+        Self::rejected("lease_lost", words)
+    }
+
+    pub(crate) fn cannot_start(why: impl fmt::Display) -> Self {
+        Self::rejected(
+            "lost",
+            format!("The system refuses the client: {why}. Free some resources."),
+        )
+    }
+
+    /// Of a write that nobody waits for any longer.
+    pub(crate) fn unanswered(advice: &str) -> Self {
+        let words = format!("No node has answered in time. {advice}");
+        Error::Unknown(Failure {
+            applied: Applied::Unknown,
+            ..Failure::new("timeout", Retry::Same, words)
+        })
+    }
+
+    /// All that is known of it.
     pub fn failure(&self) -> &Failure {
         match self {
             Error::Rejected(failure) | Error::Unknown(failure) => failure,
         }
     }
 
+    /// Its [code](Failure::code), such as `denied`.
     pub fn code(&self) -> &str {
         &self.failure().code
+    }
+
+    /// Whether its cause may pass, as an outage does. If it is [`Unknown`](Error::Unknown), the
+    /// call may have happened all the same.
+    pub fn is_transient(&self) -> bool {
+        self.failure().retry != Retry::Never
+    }
+
+    /// Whether the history that was asked for is deleted. Begin again with the present.
+    pub fn is_compacted(&self) -> bool {
+        self.code() == "compacted"
     }
 
     /// Where the key is (0: absent), if somebody was faster: the key was not at `expected`.

@@ -11,9 +11,18 @@
 //! # }
 //! ```
 //!
+//! | | |
+//! |---|---|
+//! | [`Client::txn`] | a [`Txn`]: compares, and several operations in one revision |
+//! | [`Client::lease`] | a [`Lease`] that renews itself, for keys that end with their program |
+//! | [`Client::watch_prefix`] | a [`Watch`]: an iterator of changes that resumes on any node |
+//! | [`Client::lock`] | a [`Lock`] with a fencing token, which is also an election |
+//!
 //! Every write is in a session by itself: it is sent again until its deadline, and executed once.
 //! What goes wrong is one of two: [`Error::Rejected`] (it did not happen) or [`Error::Unknown`] (it
 //! may have: read before you repeat it).
+
+#![warn(missing_docs)]
 
 mod call;
 mod client;
@@ -21,17 +30,31 @@ mod connection;
 mod credentials;
 mod engine;
 mod error;
+mod holders;
+mod lease;
+mod list;
+mod lock;
 mod message;
 mod nodes;
 mod pending;
+mod queue;
 mod route;
 mod session;
+mod txn;
+mod waiting;
+mod watch;
 mod wire;
 
-pub use call::{Call, Item, Keys, Listing};
+pub use call::{Call, Item};
 pub use client::Client;
 pub use credentials::Credentials;
 pub use error::{Applied, Error, Failure, Result, Retry};
+pub use holders::{Holder, Holders};
+pub use lease::Lease;
+pub use list::{Keys, Listing};
+pub use lock::{Lock, LockGuard};
 pub use message::Repeat;
 pub use pending::{Answer, Pending};
 pub use rmpv::Value;
+pub use txn::{Compare, Op, OpResult, Outcome, Subject, Txn};
+pub use watch::{Event, Stopper, Watch, WatchBuilder};

@@ -68,6 +68,8 @@ pub(crate) struct Message {
     pub wait: Duration,
     /// It shares no message: it waits, or a node may refuse it among other writes.
     is_alone: bool,
+    /// It revokes a lease, so a client that closes still sends it.
+    pub is_clean_up: bool,
     /// The connection to prefer.
     pub node: Option<u64>,
     /// The packed operations, one after the other.
@@ -93,7 +95,7 @@ impl Message {
         let name = text(&operation[0]);
         let wait_ms = operation.get(WAIT_MS).filter(|_| name == "watch").and_then(Value::as_u64);
         let wait = Duration::from_millis(wait_ms.unwrap_or(0).min(WAIT_MS_MAX));
-        let is_alone = matches!(name.as_str(), "txn" | "copy" | "watch")
+        let is_alone = matches!(name.as_str(), "txn" | "read" | "copy" | "watch")
             || (name == "put" && operation.len() > KEEP_VALUE);
         Message {
             name,
@@ -101,6 +103,7 @@ impl Message {
             deadline: deadline + wait,
             wait,
             is_alone,
+            is_clean_up: false,
             node: None,
             operations: pack(operation),
             calls: vec![Some(call)],
@@ -132,6 +135,7 @@ impl Message {
         }
         self.operations.extend(other.operations);
         self.calls.extend(other.calls);
+        self.is_clean_up |= other.is_clean_up;
         None
     }
 
@@ -163,6 +167,15 @@ impl Message {
             }
         }
         refusal
+    }
+
+    pub fn is_cancelled(&self) -> bool {
+        self.calls.iter().flatten().all(Promise::is_cancelled)
+    }
+
+    /// Whether a node may hold it back until something changes.
+    pub fn is_poll(&self) -> bool {
+        !self.wait.is_zero()
     }
 
     pub fn is_settled(&self) -> bool {

@@ -2,7 +2,7 @@ use super::*;
 use crate::pending::{pair, Pending};
 
 fn message(name: &str, repeat: Repeat, deadline: Instant) -> (Message, Pending<Answer>) {
-    let (promise, pending) = pair(Some);
+    let (promise, pending) = pair(Box::new(Some));
     (Message::new(vec![name.into()], repeat, deadline, promise), pending)
 }
 
@@ -140,7 +140,7 @@ fn pauses_grow_to_half_a_second_and_are_drawn() {
 
 fn with_last(name: &str, place: usize, last: Value, deadline: Instant) -> Message {
     let operation = [vec![name.into()], vec![Value::Nil; place - 1], vec![last]].concat();
-    Message::new(operation, Repeat::of(name), deadline, pair(Some).0)
+    Message::new(operation, Repeat::of(name), deadline, pair(Box::new(Some)).0)
 }
 
 #[test]

@@ -4,14 +4,17 @@
 //! dropped unsettled settles itself, so nobody waits for ever.
 
 use std::future::Future;
-use std::pin::{pin, Pin};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll, Wake, Waker};
-use std::thread::{self, Thread};
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Waker};
 
 use rmpv::Value;
 
 use crate::error::{Applied, Error, Failure, Result, Retry};
+use crate::waiting::{block, lock};
+
+/// Makes a call's result of an answer; `None` if that has another form.
+pub(crate) type Convert<T> = Box<dyn Fn(Answer) -> Option<T> + Send + Sync>;
 
 /// A node's answer to an operation.
 #[derive(Clone, Debug, PartialEq)]
@@ -28,6 +31,7 @@ pub struct Answer {
 struct Slot {
     outcome: Option<Result<Answer>>,
     waker: Option<Waker>,
+    is_cancelled: bool,
 }
 
 /// The answer to a call that has been started: [`wait`](Pending::wait) for it, or `.await` it, in
@@ -35,24 +39,18 @@ struct Slot {
 #[must_use = "a call's outcome is known only to who waits for it"]
 pub struct Pending<T> {
     slot: Arc<Mutex<Slot>>,
-    convert: fn(Answer) -> Option<T>,
-}
-
-fn lock(slot: &Mutex<Slot>) -> MutexGuard<'_, Slot> {
-    slot.lock().unwrap_or_else(PoisonError::into_inner)
+    convert: Convert<T>,
 }
 
 impl<T> Pending<T> {
     /// Waits for the answer: a quarter of a second beyond the call's deadline at most.
-    pub fn wait(self) -> Result<T> {
-        let waker = Waker::from(Arc::new(Parked(thread::current())));
-        let mut this = pin!(self);
-        loop {
-            match this.as_mut().poll(&mut Context::from_waker(&waker)) {
-                Poll::Ready(result) => return result,
-                Poll::Pending => thread::park(),
-            }
-        }
+    pub fn wait(mut self) -> Result<T> {
+        block(|context| Pin::new(&mut self).poll(context))
+    }
+
+    /// Nobody wants the answer any more, so the client need not ask again.
+    pub(crate) fn cancel(self) {
+        lock(&self.slot).is_cancelled = true;
     }
 
     /// The outcome, if it is there.
@@ -77,23 +75,19 @@ impl<T> Future for Pending<T> {
     }
 }
 
-struct Parked(Thread);
-
-impl Wake for Parked {
-    fn wake(self: Arc<Self>) {
-        self.0.unpark();
-    }
-}
-
 /// The other end: who settles.
 pub(crate) struct Promise(Arc<Mutex<Slot>>);
 
-pub(crate) fn pair<T>(convert: fn(Answer) -> Option<T>) -> (Promise, Pending<T>) {
+pub(crate) fn pair<T>(convert: Convert<T>) -> (Promise, Pending<T>) {
     let slot = Arc::new(Mutex::default());
     (Promise(slot.clone()), Pending { slot, convert })
 }
 
 impl Promise {
+    pub fn is_cancelled(&self) -> bool {
+        lock(&self.0).is_cancelled
+    }
+
     pub fn settle(self, outcome: Result<Answer>) {
         lock(&self.0).outcome = Some(outcome); // and its end wakes who waits
     }

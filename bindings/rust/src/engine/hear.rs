@@ -62,10 +62,10 @@ impl Engine {
         self.attempts.remove(&id);
         let failure = self.of_certificates(node, id, failure);
         self.nodes.hint(&failure);
-        if failure.retry == Retry::Other {
+        let message = self.messages.get_mut(&number).expect("it has an attempt");
+        if failure.retry == Retry::Other || (message.is_poll() && failure.code == "no_leader") {
             self.nodes.avoid(node, self.now);
         }
-        let message = self.messages.get_mut(&number).expect("it has an attempt");
         if failure.code == "session_lost" {
             self.session.take_if(|it| message.place.is_some_and(|(session, _)| session == it.id));
         }
@@ -75,7 +75,7 @@ impl Engine {
     }
 
     /// Sends an operation that is not repeated. Returns the message's id.
-    fn tell(&mut self, node: u64, operation: Vec<Value>) -> Option<u64> {
+    pub(super) fn tell(&mut self, node: u64, operation: Vec<Value>) -> Option<u64> {
         let id = self.new_id();
         let frame = wire::frame(id, [0; 3], TTL_MS, 1, &wire::pack(operation));
         self.nodes.get(node)?.send(&frame).then_some(id)

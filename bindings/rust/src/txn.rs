@@ -1,0 +1,367 @@
+//! Transactions: compares, the operations of two branches, and their results.
+//!
+//! Owns the translation into a transaction's body, and back from its result. It sends nothing.
+
+use std::marker::PhantomData;
+use std::time::Duration;
+
+use rmpv::Value;
+
+use crate::call::Item;
+use crate::list::{end_of_prefix, Keys, Listing};
+use crate::wire::{elements, pack};
+
+/// If all compares hold, the operations of `then`; else those of `otherwise`. The cluster executes
+/// all of a branch, in one revision, or nothing.
+///
+/// ```no_run
+/// # use dkv::{Compare, Op, OpResult, Txn};
+/// # fn main() -> dkv::Result<()> {
+/// # let kv = dkv::Client::from_bundle("app.dkvkey")?;
+/// let claim = Txn::new()
+///     .when(Compare::absent("users/ada"))
+///     .then(Op::put("users/ada", "Ada"))
+///     .then(Op::add("user-count", 1))
+///     .otherwise(Op::get("users/ada"));
+/// match &kv.txn(claim).wait()?.results[..] {
+///     [OpResult::Get(Some(user))] => println!("{} has that name", user.text()),
+///     [_, OpResult::Add(count)] => println!("user number {count}"),
+///     _ => unreachable!(),
+/// }
+/// # Ok(())
+/// # }
+/// ```
+///
+/// It is `invalid` if it changes a key twice, and `txn_too_large` beyond 128 compares, 128
+/// operations in a branch, or 4,096 changes. If one operation is refused, nothing changes, and
+/// [`Failure::at`](crate::Failure::at) says which.
+#[derive(Clone, Debug, Default)]
+#[must_use = "nothing happens before `Client::txn`"]
+pub struct Txn {
+    when: Vec<Value>,
+    then: Vec<Op>,
+    otherwise: Vec<Op>,
+}
+
+impl Txn {
+    /// A transaction without compares and operations.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Adds a compare. All compares see the state before the transaction.
+    pub fn when(mut self, compare: Compare) -> Self {
+        self.when.extend(compare.0);
+        self
+    }
+
+    /// Adds an operation to the branch that is executed if all compares hold.
+    pub fn then(mut self, operation: Op) -> Self {
+        self.then.push(operation);
+        self
+    }
+
+    /// Adds an operation to the branch that is executed if a compare does not hold.
+    pub fn otherwise(mut self, operation: Op) -> Self {
+        self.otherwise.push(operation);
+        self
+    }
+
+    /// Its packed body, and how to read its result.
+    pub(crate) fn into_parts(self) -> (Vec<u8>, Branches) {
+        let split = |branch: Vec<Op>| -> (Vec<_>, Vec<_>) {
+            branch.into_iter().map(|it| (Value::Array(it.operation), it.kind)).unzip()
+        };
+        let ((then, then_kinds), (otherwise, other_kinds)) =
+            (split(self.then), split(self.otherwise));
+        let body = pack(vec![self.when.into(), then.into(), otherwise.into()]);
+        (body, Branches { then: then_kinds, otherwise: other_kinds })
+    }
+}
+
+/// A condition of a transaction: `Compare::version("k").less_than(3)`.
+#[derive(Clone, Debug, PartialEq)]
+#[must_use]
+pub struct Compare(Vec<Value>);
+
+impl Compare {
+    /// The key's value. No compare of it holds for an absent key, not even `differs_from`.
+    pub fn value(key: impl AsRef<[u8]>) -> Subject<[u8]> {
+        Subject::new("value", key.as_ref())
+    }
+
+    /// The revision of the key's last put; 0 if it is absent.
+    pub fn revision(key: impl AsRef<[u8]>) -> Subject<u64> {
+        Subject::new("revision", key.as_ref())
+    }
+
+    /// The revision at which the key was created; 0 if it is absent.
+    pub fn created(key: impl AsRef<[u8]>) -> Subject<u64> {
+        Subject::new("created", key.as_ref())
+    }
+
+    /// The number of puts since the key was created; 0 if it is absent.
+    pub fn version(key: impl AsRef<[u8]>) -> Subject<u64> {
+        Subject::new("version", key.as_ref())
+    }
+
+    /// The id of the key's lease; 0 if it has none or is absent.
+    pub fn lease(key: impl AsRef<[u8]>) -> Subject<u64> {
+        Subject::new("lease", key.as_ref())
+    }
+
+    /// The number of keys with this prefix.
+    pub fn count(prefix: impl AsRef<[u8]>) -> Subject<u64> {
+        Subject::new("count", prefix.as_ref()).with_prefix()
+    }
+
+    /// Holds if the key exists.
+    pub fn exists(key: impl AsRef<[u8]>) -> Self {
+        Self::version(key).greater_than(0)
+    }
+
+    /// Holds if the key does not exist.
+    pub fn absent(key: impl AsRef<[u8]>) -> Self {
+        Self::version(key).equals(0)
+    }
+
+    /// Holds if both hold.
+    pub fn and(mut self, other: Compare) -> Self {
+        self.0.extend(other.0);
+        self
+    }
+}
+
+/// What a [`Compare`] looks at: a number (`u64`) or a value (`[u8]`) of a key.
+#[derive(Debug)]
+#[must_use]
+pub struct Subject<T: ?Sized> {
+    target: &'static str,
+    start: Vec<u8>,
+    end: Option<Vec<u8>>,
+    operand: PhantomData<T>,
+}
+
+impl<T: ?Sized> Subject<T> {
+    fn new(target: &'static str, key: &[u8]) -> Self {
+        Subject { target, start: key.into(), end: None, operand: PhantomData }
+    }
+
+    /// Looks at each key that begins with this one. If there is none, at one absent key.
+    pub fn with_prefix(self) -> Self {
+        let end = end_of_prefix(&self.start);
+        self.up_to(end)
+    }
+
+    /// Looks at each key from this one to before `end`; an empty `end` means no end.
+    pub fn up_to(self, end: impl AsRef<[u8]>) -> Self {
+        Subject { end: Some(end.as_ref().into()), ..self }
+    }
+
+    fn is(self, relation: &str, operand: impl Into<Value>) -> Compare {
+        let mut parts = vec![self.target.into(), relation.into(), operand.into()];
+        parts.extend([Some(self.start), self.end].into_iter().flatten().map(Value::Binary));
+        Compare(vec![parts.into()])
+    }
+}
+
+impl Subject<u64> {
+    /// Holds if it is this number.
+    pub fn equals(self, number: u64) -> Compare {
+        self.is("=", number)
+    }
+
+    /// Holds if it is another number.
+    pub fn differs_from(self, number: u64) -> Compare {
+        self.is("!=", number)
+    }
+
+    /// Holds if it is below this number.
+    pub fn less_than(self, number: u64) -> Compare {
+        self.is("<", number)
+    }
+
+    /// Holds if it is above this number.
+    pub fn greater_than(self, number: u64) -> Compare {
+        self.is(">", number)
+    }
+}
+
+impl Subject<[u8]> {
+    /// Holds if the key has this value.
+    pub fn equals(self, value: impl AsRef<[u8]>) -> Compare {
+        self.is("=", value.as_ref())
+    }
+
+    /// Holds if the key exists and has another value.
+    pub fn differs_from(self, value: impl AsRef<[u8]>) -> Compare {
+        self.is("!=", value.as_ref())
+    }
+
+    /// Holds if the key's value sorts before this one, byte by byte.
+    pub fn less_than(self, value: impl AsRef<[u8]>) -> Compare {
+        self.is("<", value.as_ref())
+    }
+
+    /// Holds if the key's value sorts after this one, byte by byte.
+    pub fn greater_than(self, value: impl AsRef<[u8]>) -> Compare {
+        self.is(">", value.as_ref())
+    }
+}
+
+/// An operation in a branch of a [`Txn`]. Reads see the changes before them in their branch.
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct Op {
+    operation: Vec<Value>,
+    kind: Kind,
+}
+
+impl Op {
+    fn new(kind: Kind, name: &str, arguments: impl IntoIterator<Item = Value>) -> Self {
+        Op { operation: [name.into()].into_iter().chain(arguments).collect(), kind }
+    }
+
+    /// Sets a key, and takes its lease away if it has one.
+    pub fn put(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
+        Self::new(Kind::Put, "put", [key.as_ref().into(), value.as_ref().into()])
+    }
+
+    /// Sets a key that is deleted when the lease with this [id](crate::Lease::id) ends.
+    pub fn put_with_lease(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, lease: u64) -> Self {
+        let mut put = Self::put(key, value);
+        put.operation.extend([Value::Nil, lease.into()]);
+        put
+    }
+
+    /// Changes a key's value and keeps its lease. `condition_failed` if the key is absent.
+    pub fn update(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
+        let mut put = Self::put(key, value);
+        put.operation.extend([Value::Nil, Value::Nil, true.into()]);
+        put
+    }
+
+    /// Deletes a key.
+    pub fn delete(key: impl AsRef<[u8]>) -> Self {
+        Self::new(Kind::Delete, "delete", [key.as_ref().into()])
+    }
+
+    /// Deletes all keys with a prefix, 4,096 at most.
+    pub fn delete_prefix(prefix: impl AsRef<[u8]>) -> Self {
+        Self::delete_range(&prefix, end_of_prefix(prefix.as_ref()))
+    }
+
+    /// Deletes all keys from `start` to before `end`, 4,096 at most. An empty `end` means no end.
+    pub fn delete_range(start: impl AsRef<[u8]>, end: impl AsRef<[u8]>) -> Self {
+        Self::new(Kind::Delete, "delete_range", [start.as_ref().into(), end.as_ref().into()])
+    }
+
+    /// Adds to a value that is decimal text; an absent key counts as 0. `condition_failed` if the
+    /// value or the sum is no `i64`.
+    pub fn add(key: impl AsRef<[u8]>, by: i64) -> Self {
+        Self::new(Kind::Add, "add", [key.as_ref().into(), by.into()])
+    }
+
+    /// Reads a key.
+    pub fn get(key: impl AsRef<[u8]>) -> Self {
+        Self::new(Kind::Get, "get", [key.as_ref().into()])
+    }
+
+    /// Reads the first page of these keys; [`Client::list_rest`](crate::Client::list_rest) reads
+    /// the others.
+    pub fn list(keys: &Keys) -> Self {
+        Self::new(Kind::List, "list", Keys { serializable: false, ..keys.clone() }.arguments(&[]))
+    }
+
+    /// A transaction within the transaction, up to 4 levels deep.
+    pub fn txn(txn: Txn) -> Self {
+        let (body, branches) = txn.into_parts();
+        Self::new(Kind::Txn(branches), "txn", [body.into()])
+    }
+
+    pub(crate) fn grant(lease: u64, ttl: Duration) -> Self {
+        let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
+        Self::new(Kind::Add, "grant", [lease.into(), ttl_ms.into()]) // its result is a number, too
+    }
+}
+
+/// What came of a [`Txn`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[must_use = "a compare that does not hold is no error: look at `succeeded`"]
+pub struct Outcome {
+    /// Whether all compares held, so that `then` was executed.
+    pub succeeded: bool,
+    /// One result for each operation of the branch that was executed.
+    pub results: Vec<OpResult>,
+    /// The revision of its changes; without changes, the store's revision.
+    pub revision: u64,
+}
+
+/// What came of an [`Op`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum OpResult {
+    /// The key was set.
+    Put,
+    /// So many keys were deleted.
+    Delete(u64),
+    /// The sum.
+    Add(i64),
+    /// The key; `None` if it is absent.
+    Get(Option<Item>),
+    /// The first page.
+    List(Listing),
+    /// The outcome of a nested transaction.
+    Txn(Outcome),
+}
+
+/// Which [`OpResult`] an operation has. The wire does not say that.
+#[derive(Clone, Debug)]
+enum Kind {
+    Put,
+    Delete,
+    Add,
+    Get,
+    List,
+    Txn(Branches),
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Branches {
+    then: Vec<Kind>,
+    otherwise: Vec<Kind>,
+}
+
+impl Branches {
+    pub fn writes(&self) -> bool {
+        self.then.iter().chain(&self.otherwise).any(|kind| match kind {
+            Kind::Get | Kind::List => false,
+            Kind::Txn(nested) => nested.writes(),
+            Kind::Put | Kind::Delete | Kind::Add => true,
+        })
+    }
+
+    pub fn outcome(&self, result: Value) -> Option<Outcome> {
+        let revision = result[2].as_u64()?;
+        self.outcome_at(result, revision)
+    }
+
+    fn outcome_at(&self, result: Value, revision: u64) -> Option<Outcome> {
+        let mut fields = elements(result)?;
+        let succeeded = fields.next()?.as_bool()?;
+        let mut said = elements(fields.next()?)?;
+        let kinds = if succeeded { &self.then } else { &self.otherwise };
+        let results = kinds.iter().map(|kind| {
+            let result = said.next()?;
+            Some(match kind {
+                Kind::Put => OpResult::Put,
+                Kind::Delete => OpResult::Delete(result.as_u64()?),
+                Kind::Add => OpResult::Add(result.as_i64()?),
+                Kind::Get => OpResult::Get(Item::found(result)?),
+                Kind::List => OpResult::List(Listing::page(result, revision, None)?),
+                Kind::Txn(nested) => OpResult::Txn(nested.outcome_at(result, revision)?),
+            })
+        });
+        Some(Outcome { succeeded, results: results.collect::<Option<_>>()?, revision })
+    }
+}

@@ -1,0 +1,60 @@
+//! A lock, a lease and a watch go on while leaders are killed.
+
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::thread;
+
+use dkv::{Client, Op, Txn};
+
+use crate::{admin, cluster, count, next, PATIENCE};
+
+/// Its supervisor starts it again.
+fn kill_the_leader(kv: &Client) {
+    loop {
+        let leader = kv.call("members").wait().unwrap().result;
+        for _ in 0..3 {
+            let status = kv.status().wait().unwrap().result;
+            if status["node"]["name"] == leader["leader"] {
+                let pid = status["node"]["pid"].as_i64().unwrap() as libc::pid_t;
+                // SAFETY: the call touches no memory.
+                return assert_eq!(unsafe { libc::kill(pid, libc::SIGKILL) }, 0);
+            }
+        }
+    }
+}
+
+/// Reads and writes without a compare, so two holders at once would write a number twice.
+fn count_under_the_lock(is_over: &AtomicBool) {
+    let kv = admin();
+    let lock = kv.lock("counting").ttl(PATIENCE);
+    while !is_over.load(SeqCst) {
+        let guard = lock.acquire().unwrap();
+        let read = kv.get("counter").wait().unwrap();
+        let number = read.map_or(0, |it| it.text().parse::<u64>().unwrap()) + 1;
+        let write = Txn::new().when(guard.fence()).then(Op::put("counter", number.to_string()));
+        assert!(kv.txn(write).wait().unwrap().succeeded);
+    }
+}
+
+#[test]
+fn no_step_is_lost_or_told_twice_while_leaders_are_killed() {
+    let (_turn, kv) = cluster();
+    static IS_OVER: AtomicBool = AtomicBool::new(false);
+    let lease = kv.lease(PATIENCE).unwrap();
+    kv.put_with_lease("alive/k", "", lease.id()).wait().unwrap();
+    let mut watch = kv.watch("counter").start().unwrap();
+    let counters = [(); 3].map(|()| thread::spawn(|| count_under_the_lock(&IS_OVER)));
+    let mut number = 0;
+    for kills in (0..3).rev() {
+        let now = kv.get("counter").wait().unwrap().map_or(0, |it| it.version);
+        while number < now + 10 {
+            number += 1;
+            assert_eq!(next(&mut watch).item.unwrap().text(), number.to_string());
+        }
+        if kills > 0 {
+            kill_the_leader(&kv);
+        }
+    }
+    IS_OVER.store(true, SeqCst);
+    counters.into_iter().for_each(|it| it.join().unwrap());
+    assert_eq!((count(&kv, "counting/"), count(&kv, "alive/"), lease.is_held()), (0, 1, true));
+}

@@ -1,0 +1,63 @@
+//! Compares, branches and their typed results.
+
+use dkv::{Compare, Error, Keys, Op, OpResult, Txn};
+
+use crate::{cluster, count};
+
+#[test]
+fn each_operation_has_its_result() {
+    let (_turn, kv) = cluster();
+    kv.put("t/old", "v").wait().unwrap();
+    let nested = Txn::new().when(Compare::absent("t/old")).otherwise(Op::add("t/n", -2));
+    let txn = Txn::new()
+        .then(Op::put("t/a", "1"))
+        .then(Op::delete("t/old"))
+        .then(Op::txn(nested))
+        .then(Op::get("t/a"))
+        .then(Op::get("t/old"))
+        .then(Op::list(&Keys { page: Some(1), ..Keys::prefix("t/") }));
+    let outcome = kv.txn(txn).wait().unwrap();
+    use OpResult as Is;
+    let [Is::Put, Is::Delete(1), Is::Txn(nested), Is::Get(Some(a)), Is::Get(None), Is::List(page)] =
+        &outcome.results[..]
+    else {
+        panic!("{outcome:?}");
+    };
+    assert_eq!((nested.succeeded, &nested.results[..]), (false, &[Is::Add(-2)][..]));
+    assert_eq!((&*a.text(), a.key_revision), ("1", outcome.revision));
+    assert!(page.has_more());
+    assert_eq!(kv.list_rest(&Keys::prefix("t/"), page.clone()).unwrap().items.len(), 2);
+    let wipe = kv.txn(Txn::new().then(Op::delete_prefix("t/"))).wait().unwrap();
+    assert_eq!(wipe.results, [Is::Delete(2)]);
+}
+
+#[test]
+fn compares_choose_the_branch() {
+    let (_turn, kv) = cluster();
+    let created = kv.put("c/k", "a").wait().unwrap();
+    let revision = kv.update("c/k", "b").expected(created).wait().unwrap();
+    for (compare, holds) in [
+        (Compare::value("c/k").equals("b"), true),
+        (Compare::value("c/k").differs_from("b"), false),
+        (Compare::value("c/k").less_than("c"), true),
+        (Compare::value("c/k").greater_than("c"), false),
+        (Compare::created("c/k").equals(created), true),
+        (Compare::revision("c/k").differs_from(revision), false),
+        (Compare::version("c/").with_prefix().greater_than(1), true),
+        (Compare::lease("c/k").less_than(1), true),
+        (Compare::count("c/").equals(1), true),
+        (Compare::exists("c/k").and(Compare::exists("c/none")), false),
+    ] {
+        let outcome = kv.txn(Txn::new().when(compare.clone())).wait().unwrap();
+        assert_eq!(outcome.succeeded, holds, "{compare:?}");
+    }
+}
+
+#[test]
+fn a_refused_operation_refuses_all() {
+    let (_turn, kv) = cluster();
+    let txn = Txn::new().then(Op::put("r/a", "1")).then(Op::update("r/absent", "1"));
+    let refused = kv.txn(txn).wait();
+    assert!(matches!(&refused, Err(Error::Rejected(it)) if it.at == Some(1)), "{refused:?}");
+    assert_eq!(count(&kv, "r/"), 0);
+}

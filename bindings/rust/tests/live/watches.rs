@@ -1,0 +1,90 @@
+//! Where watches begin, what they tell, and how they end.
+
+use std::thread;
+use std::time::Duration;
+
+use dkv::{Op, Txn, Value};
+
+use crate::{cluster, next};
+
+#[test]
+fn a_watch_begins_now_after_a_revision_or_with_the_keys() {
+    let (_turn, kv) = cluster();
+    let b = kv.put("w/b", "1").wait().unwrap();
+    let a = kv.put("w/a", "2").wait().unwrap();
+    let mut now = kv.watch("w/b").previous().start().unwrap();
+    let mut after = kv.watch_prefix("w/").after(b).start().unwrap();
+    let mut initial = kv.watch_prefix("w/").initial().start().unwrap();
+    let mut one = kv.watch("w/b").initial().start().unwrap();
+    assert_eq!(now.next_timeout(Duration::ZERO), Ok(None));
+    kv.put("w/bb", "3").wait().unwrap();
+    let deleted = kv.delete("w/b").wait().unwrap();
+
+    let event = next(&mut now);
+    assert_eq!(
+        (event.revision, event.item, event.previous.unwrap().value),
+        (deleted, None, b"1".into())
+    );
+    assert_eq!([(); 3].map(|()| next(&mut after).revision), [a, a + 1, deleted]);
+    assert_eq!([(); 2].map(|()| next(&mut one).revision), [b, deleted]);
+    let told = [(); 3].map(|()| {
+        let event = next(&mut initial);
+        (event.revision, event.is_last, initial.revision().is_some())
+    });
+    assert_eq!(told, [(a, false, false), (b, true, true), (a + 1, true, true)]);
+}
+
+#[test]
+fn a_revision_that_takes_several_answers_is_told_whole() {
+    let (_turn, kv) = cluster();
+    let puts: Vec<_> = (0..1500).map(|it| kv.put(format!("many/{it:04}"), "").send()).collect();
+    let last = puts.into_iter().map(|it| it.wait().unwrap()).max().unwrap();
+    let mut watch = kv.watch_prefix("many/").start().unwrap();
+    assert!(kv.txn(Txn::new().then(Op::delete_prefix("many/"))).wait().unwrap().succeeded);
+    for place in 0..1500 {
+        let event = next(&mut watch);
+        assert_eq!((event.key, event.is_last), (format!("many/{place:04}").into(), place == 1499));
+        assert_eq!(watch.revision(), Some(last + u64::from(event.is_last)));
+    }
+}
+
+#[test]
+fn a_compaction_is_an_error_and_the_end() {
+    let (_turn, kv) = cluster();
+    // Again if the node that is asked has not applied the compaction yet.
+    let (error, mut watch) = loop {
+        let mut watch = kv.watch("gone").start().unwrap();
+        let revisions = [(); 4].map(|()| kv.put("gone", "v").wait().unwrap());
+        kv.call("compact").with(revisions[3]).wait().unwrap();
+        match watch.next().unwrap() {
+            Ok(event) => assert_eq!(event.revision, revisions[0]),
+            Err(error) => break (error, watch),
+        }
+    };
+    assert!(error.is_compacted() && watch.next().is_none(), "{error}");
+}
+
+#[test]
+fn another_thread_stops_a_watch() {
+    let (_turn, kv) = cluster();
+    let mut watch = kv.watch("quiet").start().unwrap();
+    let stopper = watch.stopper();
+    let waiter = thread::spawn(move || watch.next());
+    kv.get("quiet").wait().unwrap();
+    stopper.stop();
+    assert_eq!(waiter.join().unwrap(), None);
+}
+
+#[test]
+fn more_polls_than_calls_in_flight_leave_room_for_calls() {
+    let (_turn, kv) = cluster();
+    let before = kv.put("crowd", "1").wait().unwrap();
+    let poll = || {
+        let range = kv.call("watch").with(&b"crowd"[..]).with(&b"crowd\0"[..]);
+        range.with(before + 1).with(Value::Nil).with(60_000).send()
+    };
+    let polls = [(); 4200].map(|()| poll());
+    kv.get("crowd").wait().unwrap();
+    kv.put("crowd", "2").wait().unwrap();
+    assert!(polls.into_iter().all(|it| it.wait().unwrap().result[0][0].is_array()));
+}
