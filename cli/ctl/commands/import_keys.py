@@ -44,6 +44,7 @@ OUTSTANDING = 64
 _NAMED = 10  # keys of unknown outcome that are printed by name
 _NAME_MAX = 200  # characters of a path that are printed
 _LEASED = "the key has a lease, which a put would take from it: delete the key first"
+_DIFFERS = "the key exists with another value: --overwrite replaces it"
 
 
 # -- a folder ------------------------------------------------------------------------------------
@@ -107,6 +108,7 @@ class ImportCounts:
 
     bar: Bar
     is_dry: bool = False  # keys are counted, and not put
+    overwrites: bool = False  # keys that exist with another value
     total: int | None = None  # keys in the source, if that is known
     put: int = 0
     skipped: int = 0
@@ -139,9 +141,6 @@ async def put_all(
         if isinstance(found, Flaw):
             tally.flaw = found.why
             break
-        if tally.is_dry:
-            tally.put += 1
-            continue
         while len(under_way) >= OUTSTANDING or found.key in under_way:
             await asyncio.wait(under_way.values(), return_when=asyncio.FIRST_COMPLETED)
         if tally.error:
@@ -154,13 +153,13 @@ async def put_all(
 
 async def _put(kv: AsyncClient, pair: Pair, tally: ImportCounts) -> None:
     try:
-        if await _put_unless_leased(kv, pair):
+        if why := await _try_put(kv, pair, tally):
+            tally.skip(Skip(shown(pair.key), why))
+        else:
             tally.put += 1
             if tally.put % OUTSTANDING == 0:
                 message = f"importing, {counted(tally.put, 'key')}"
                 tally.bar.show(message, tally.put, tally.total)
-        else:
-            tally.skip(Skip(shown(pair.key), _LEASED))
     except Invalid as error:
         tally.skip(Skip(shown(pair.key), str(error)))
     except RequestError as error:
@@ -168,10 +167,23 @@ async def _put(kv: AsyncClient, pair: Pair, tally: ImportCounts) -> None:
     del tally.under_way[pair.key]
 
 
+async def _try_put(kv: AsyncClient, pair: Pair, tally: ImportCounts) -> str:
+    """Give the key its value, or return why it must stay as it is."""
+    if not tally.is_dry:
+        with suppress(ConditionFailed):  # most keys are new
+            await kv.put(pair.key, pair.value, expected=0)
+            return ""
+        if tally.overwrites:
+            return "" if await _put_unless_leased(kv, pair) else _LEASED
+    item = await kv.get(pair.key, level="linearizable")
+    if item is None:
+        return "" if tally.is_dry else "the key has just been deleted: import again"
+    if item.lease:
+        return _LEASED
+    return "" if tally.overwrites or item.value == pair.value else _DIFFERS
+
+
 async def _put_unless_leased(kv: AsyncClient, pair: Pair) -> bool:
-    with suppress(ConditionFailed):  # most keys are new, and a put costs less than a transaction
-        await kv.put(pair.key, pair.value, expected=0)
-        return True
     try:
         return bool(await kv.txn([If.lease(pair.key) == 0], [Do.put(pair.key, pair.value)]))
     except Invalid as error:
@@ -244,7 +256,8 @@ async def _read_etcd(
 @click.option(
     "--prefix", type=BYTES, default=b"", metavar="TEXT", help="Add this text before every key."
 )
-@click.option("--dry-run", is_flag=True, help="Only read the source, and name what it would skip.")
+@click.option("--overwrite", is_flag=True, help="Replace keys that exist with another value.")
+@click.option("--dry-run", is_flag=True, help="Put nothing, and name what would be skipped.")
 @click.option(
     "--from-etcd",
     "url",
@@ -264,7 +277,14 @@ async def _read_etcd(
 )
 @click.pass_obj
 def import_keys(
-    run: Choices, /, path: Path | None, prefix: bytes, dry_run: bool, url: str | None, **etcd: Any
+    run: Choices,
+    /,
+    path: Path | None,
+    prefix: bytes,
+    overwrite: bool,
+    dry_run: bool,
+    url: str | None,
+    **etcd: Any,
 ) -> None:
     """Put many keys from the folder or file PATH, or from etcd.
 
@@ -273,13 +293,13 @@ def import_keys(
     is -, such lines are read from standard input.
 
     What cannot be imported, for example because it is too large or unreadable, is named and
-    skipped. So are links that lead out of the folder, and keys that have a lease in the cluster. If
-    an export was cut short, nothing is put; from a pipe, this is noticed only at the end. It is
-    safe to import again: the same keys get the same values.
+    skipped. So are links that lead out of the folder, keys that have a lease in the cluster, and
+    without --overwrite keys that exist with another value. If an export was cut short, nothing is
+    put; from a pipe, this is noticed only at the end. It is safe to import again.
 
     --from-etcd copies keys and values as of one revision. It first reads them all into a temporary
     file, and names those that it leaves out: keys that have a lease in etcd, or are too large. The
-    copies get new revisions, and overwrite keys that exist.
+    copies get new revisions.
     """
     source: Path | EtcdSource
     if url and not path:
@@ -291,7 +311,7 @@ def import_keys(
     else:
         source, name = path, name_of(path)
     with Bar() as bar:
-        tally = ImportCounts(bar, dry_run)
+        tally = ImportCounts(bar, dry_run, overwrite)
         try:
             asyncio.run(_import(run, source, prefix, tally))
         except KeyboardInterrupt:

@@ -3,6 +3,7 @@
 Owns: its arguments, the token that continues a list, and how each output format prints a list.
 """
 
+import re
 from base64 import b64decode, urlsafe_b64encode
 from collections.abc import Iterator
 from typing import Any
@@ -12,7 +13,7 @@ import click
 from dkv.cli.ctl.item_output import record_of
 from dkv.cli.ctl.options import Choices, SharedOptions
 from dkv.cli.output import Record, Table, emit, json_text, note, write_raw
-from dkv.cli.parameter_types import BYTES
+from dkv.cli.parameter_types import BYTES, REVISION
 from dkv.client import Client, Page
 from dkv.limits import LIST_LIMIT_DEFAULT
 
@@ -25,10 +26,16 @@ from dkv.limits import LIST_LIMIT_DEFAULT
 @click.option(
     "--token", metavar="TOKEN", help="Continue a list that --limit ended; it printed the token."
 )
+@click.option(
+    "--revision", type=REVISION, metavar="N", help="List the keys as they were at revision N."
+)
+@click.option("--tree", is_flag=True, help="Indent the keys as a tree, with / between its levels.")
 @click.option("--keys-only", is_flag=True, help="Print no values.")
 @click.option("--count-only", is_flag=True, help="Print only the number of keys.")
 @click.pass_obj
-def list_keys(run: Choices, /, prefix: bytes | None, count_only: bool, **options: Any) -> None:
+def list_keys(
+    run: Choices, /, prefix: bytes | None, tree: bool, count_only: bool, **options: Any
+) -> None:
     """List keys in order: all keys, those that begin with PREFIX, or a range.
 
     The list shows the data of one moment, even if the cluster is written to meanwhile. If --limit
@@ -38,21 +45,20 @@ def list_keys(run: Choices, /, prefix: bytes | None, count_only: bool, **options
         raise click.UsageError("PREFIX excludes --from and --to")
     if options["end"] and options["end"] <= (options["start"] or b""):
         raise click.UsageError("--to must come after --from in the order of keys")
-    area = (
-        {"prefix": prefix or b""}
-        if not (options["start"] or options["end"])
-        else {
-            "start": options["start"],
-            "end": options["end"],
-        }
-    )
+    if tree and count_only:
+        raise click.UsageError("--tree excludes --count-only; `dkvctl df` counts keys by level")
+    if tree and run.form != "table":
+        raise click.UsageError(f"--tree excludes the output format {run.form}: use -o table")
+    area = {name: options[name] for name in ("start", "end", "revision")}
+    if not (options["start"] or options["end"]):
+        area["prefix"] = prefix or b""
     with run.client() as kv:
         if count_only:
             count = kv.count(**area)
             emit(run.form, {"count": count}, str(count))
             return
         pages = _pages(kv, {**area, "keys_only": options["keys_only"]}, options)
-        token = _PRINTERS[run.form](pages, options["keys_only"])
+        token = (_print_tree if tree else _PRINTERS[run.form])(pages, options["keys_only"])
     if token and run.form != "json":
         note(f"there are more keys: continue with --token {token}")
 
@@ -82,10 +88,35 @@ def token_text(page: Page) -> str:
     return urlsafe_b64encode(page.token).decode()
 
 
+def _table(keys_only: bool) -> Table:
+    return Table(("key", "revision", *(() if keys_only else ("value",))))
+
+
 def _print_table(pages: Iterator[Page], keys_only: bool) -> str:
-    table, token = Table(("key", "revision", *(() if keys_only else ("value",)))), ""
+    table, token = _table(keys_only), ""
     for page in pages:
         table.add([{**record_of(i, keys_only), "revision": i.key_revision} for i in page.items])
+        token = token_text(page)
+    return token
+
+
+def _print_tree(pages: Iterator[Page], keys_only: bool) -> str:
+    """The keys of a branch follow each other, so only the last key must be remembered. A row
+    without a revision is a branch that is no key itself."""
+    table, token = _table(keys_only), ""
+    last: list[bytes] = []
+    for page in pages:
+        rows: list[Record] = []
+        for item in page.items:
+            levels = re.findall(rb"[^/]*/|[^/]+", item.key)
+            rows += [
+                {"key": b"  " * depth + name, "revision": None, "value": None}
+                for depth, name in enumerate(levels)
+                if levels[: depth + 1] != last[: depth + 1]
+            ]
+            rows[-1] |= {"revision": item.key_revision, "value": item.value}
+            last = levels
+        table.add(rows)
         token = token_text(page)
     return token
 

@@ -13,7 +13,7 @@ from dkv.cli.ctl.main import cli
 from dkv.cli.exit_codes import Exit
 from dkv.client import ConditionFailed
 from dkv.letters.messages import LeaderChanged
-from dkv.limits import ClusterLimits
+from dkv.limits import LIST_LIMIT_DEFAULT, ClusterLimits
 from dkv.release import FIRST_LEVEL
 from dkv.testing import MemoryCluster
 
@@ -56,6 +56,64 @@ def test_copy_and_move(ctl: Ctl) -> None:
     assert ctl.lines("copy a/ b/") + ctl.lines("move a/ c/") == ["copied 1 key", "moved 1 key"]
     assert ctl.keys() == {b"b/1": b"v", b"c/1": b"v"}
     ctl.run("move a/ c/", Exit.NOT_FOUND)
+
+
+def test_an_import_replaces_a_value_only_if_it_is_told_to(ctl: Ctl, tmp_path: Path) -> None:
+    ctl.kv.put("other", "old")
+    ctl.kv.put("same", "v")
+    before = ctl.keys()
+    for name in ("new", "other", "same"):
+        (tmp_path / name).write_text("v")
+    assert ctl.lines(f"import {tmp_path} --dry-run --overwrite") == ["would put 3"]
+    for option, keys in (("--dry-run", before), ("", before | {b"new": b"v"})):
+        said = ctl.run(f"import {tmp_path} {option}", Exit.UNMET)
+        assert said.stdout.endswith("put 2, skipped 1\n")
+        assert "skipped other: the key exists with another value" in said.stderr
+        assert ctl.keys() == keys
+    assert ctl.lines(f"import {tmp_path} --overwrite") == ["put 3"]
+    assert set(ctl.keys().values()) == {b"v"}
+
+
+# -- list ----------------------------------------------------------------------------------------
+def test_a_tree_has_a_row_for_each_key_and_each_branch(ctl: Ctl) -> None:
+    for key in ("/x", "a", "a-b", "a/", "a//\x1b", "a/b/c", "a/b/d", "b/b/c"):
+        ctl.kv.put(key, "v")
+    assert ctl.lines("list --tree") == [
+        "KEY       REVISION  VALUE",
+        "/",
+        "  x       1         v",
+        "a         2         v",
+        "a-b       3         v",
+        "a/        4         v",
+        "  /",
+        "    \\x1b  5         v",
+        "  b/",
+        "    c     6         v",
+        "    d     7         v",
+        "b/",
+        "  b/",
+        "    c     8         v",
+    ]
+    first = ctl.run("list a/b --tree --keys-only --limit 1")
+    assert first.stdout.splitlines() == ["KEY    REVISION", "a/", "  b/", "    c  6"]
+    rest = ctl.lines(f"list a/b --tree --keys-only --token={first.stderr.split()[-1]}")
+    assert rest[1:] == ["a/", "  b/", "    d  7"]
+
+
+def test_a_branch_goes_on_in_the_next_page(ctl: Ctl) -> None:
+    with ctl.kv.pipeline() as batch:
+        for number in range(LIST_LIMIT_DEFAULT + 1):
+            batch.put(f"a/{number}", "")
+    rows = ctl.lines("list --tree")
+    assert (rows.count("a/"), len(rows)) == (1, LIST_LIMIT_DEFAULT + 3)
+
+
+def test_a_list_as_of_a_revision(ctl: Ctl) -> None:
+    for line in ("put a 1", "put a 2", "put b 3"):
+        ctl.run(line)
+    assert ctl.lines("list --revision 1 -o raw") == ["a\t1"]
+    assert ctl.lines("list --from a --revision 2 --count-only") == ["1"]
+    ctl.run("list --revision 4", Exit.UNMET)
 
 
 # -- txn -----------------------------------------------------------------------------------------
@@ -107,7 +165,7 @@ def test_only_a_put_takes_a_key_from_its_lease_and_says_so(ctl: Ctl, tmp_path: P
         ctl.kv.revert("to/b", 1)
     for name in "abd":
         (tmp_path / name).write_text("3")
-    skipped = ctl.run(f"import {tmp_path} --prefix to/", Exit.UNMET).stderr
+    skipped = ctl.run(f"import {tmp_path} --prefix to/ --overwrite", Exit.UNMET).stderr
     assert "skipped to/b: the key has a lease" in skipped
     assert [item.value for item in ctl.kv.list("to/")] == [b"3", b"1", b"2", b"3"]
     ctl.run("add to/b")
