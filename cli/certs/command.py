@@ -29,6 +29,7 @@ from dkv.cli.certs.kubernetes import (
     pods,
     service_hosts,
 )
+from dkv.cli.certs.revoked_file import read_revoked
 from dkv.cli.ctl.options import Choices
 from dkv.cli.entry_point import Deferred
 from dkv.cli.files import is_output
@@ -381,7 +382,11 @@ def show(files: tuple[Path, ...]) -> None:
     help="The trust file of the authority.  [default: the file trust beside each certificate]",
 )
 def verify(files: tuple[Path, ...], cacert: Path | None) -> None:
-    """Check the signature and dates of certificates and bundles, and their keys."""
+    """Check the signature and dates of certificates and bundles, and their keys.
+
+    A revocation is found only in the authority's folder, beside the file or beside --cacert. The
+    cluster is not asked; `dkvctl access list NAME` shows what it has revoked.
+    """
     now_s = int(time.time())
     for path in files:
         # A pipe can be read only once, and is taken for a certificate.
@@ -391,10 +396,17 @@ def verify(files: tuple[Path, ...], cacert: Path | None) -> None:
             trust = load_trust(cacert or _trust_beside(path))
             certificate = load_certificate(path, trust, now_s, ROLES)
             key = _key_beside(path, certificate)
+        for folder in {path.parent, (cacert or path).parent}:
+            if any(each.covers(certificate) for each in read_revoked(folder)):
+                advice = f"`dkvctl certs renew {certificate.name}` makes a new key and certificate"
+                raise CertificateError(f"{path} is revoked, as {folder / 'revoked'} says: {advice}")
         soon = end_in_words(certificate.not_after, now_s)
         click.echo(f"{path}: good, {_sentence(certificate)}{key}")
         if soon:
             click.echo(f"warning: {path} {soon}", err=True)
+        if certificate.role in CLIENT_ROLES:
+            question = f"dkvctl access list {certificate.name}"
+            click.echo(f"Only the cluster knows all revocations: {question}", err=True)
 
 
 def complete_certificates(path: Path, nodes: Sequence[str], *, etcd: bool = False) -> None:

@@ -325,9 +325,20 @@ _COMMANDS: dict[str, tuple[str, Callable[..., list[Op]]]] = {
     help="The role in the certificate of NAME, which the cluster does not know.  "
     "[default: yours for your own name, that of a user, or else writer]",
 )
+@click.option(
+    "--renewed",
+    is_flag=True,
+    help="NAME was revoked, and has got a new certificate or password since.",
+)
 @click.pass_obj
 def try_out(
-    run: Choices, name: str, command: str, keys: Prefixes, prefix: bool, role: str | None
+    run: Choices,
+    name: str,
+    command: str,
+    keys: Prefixes,
+    prefix: bool,
+    role: str | None,
+    renewed: bool,
 ) -> None:
     """Say whether NAME may do a COMMAND of dkvctl, without doing it.
 
@@ -336,6 +347,9 @@ def try_out(
 
     COMMAND is get, history, list, watch, put, add, delete, copy, move, lock or elect. Exits with 0
     for yes, and with 4 for no. Only an admin can test other names than its own.
+
+    For a name that was revoked, the answer is no. The cluster does not know which certificates were
+    made since: add --renewed to test such a one.
     """
     typed = f"{command} --prefix" if prefix else command
     if typed not in _COMMANDS:
@@ -346,7 +360,7 @@ def try_out(
     options = run.client_options()
     own = own_identity(options)
     if own is not None and own.certificate.name == name:
-        role = role or own.certificate.role
+        role, renewed = role or own.certificate.role, True  # or the cluster would not answer
     else:
         _check_admin(options, "testing another name")
     with Client(**options) as kv:
@@ -360,12 +374,13 @@ def try_out(
         for op in make(*keys)
     )
     why = next(filter(None, objections), "")
+    if not renewed and (serials := [each.serial for each in rules.revoked if each.name == name]):
+        why = f"the certificates of {name} made until {moment(max(serials))} are revoked"
+        note("To test a newer certificate or password, add --renewed.")
     record = {"name": name, "role": role or "writer", "allowed": not why, "reason": why or None}
     emit(run.form, record, f"no: {why}" if why else "yes")
     if role is None and (why or TABLE[make(*keys)[0][0]].role > Role.READER):
         note(f"This holds if {name} has the role writer; for another one, add --role.")
-    if serials := [each.serial for each in rules.revoked if each.name == name]:
-        note(f"warning: the certificates of {name} made until {moment(max(serials))} are revoked")
     if why:
         raise click.exceptions.Exit(Exit.UNMET)
 

@@ -303,7 +303,21 @@ def test_a_revocation_covers_a_certificate_from_a_fast_clock_for_its_whole_life(
     assert (row["serial"], row["key"]) == (ahead_ms, key.hex())
     assert row["until"] >= longest.not_after
     assert "revoked" in ctl.said("access list NAME")
-    assert "are revoked" in ctl.said("access test NAME get k")
+    assert "no: the certificates of NAME" in ctl.said("access test NAME get k", Exit.UNMET)
+    assert ctl.json("access test NAME get k --renewed")["allowed"]
+
+
+def test_verify_finds_a_revocation_in_the_folder_and_else_says_that_it_cannot(
+    ctl: Terminal, tmp_path: Path
+) -> None:
+    ctl.run("certs revoke NAME --dir DIR")
+    for name in ("trust", f"{ctl.name}.cert"):
+        (tmp_path / name).write_bytes((ctl.certs / name).read_bytes())
+    for files in ("DIR/NAME.cert", "NAME.cert --cacert DIR/trust"):
+        assert "NAME.cert is revoked" in ctl.said(f"certs verify {files}", Exit.USAGE)
+    assert "Only the cluster knows all revocations" in ctl.said("certs verify NAME.cert")
+    ctl.run("certs renew NAME --dir DIR")
+    ctl.run("certs verify DIR/NAME.cert")
 
 
 def test_the_folder_is_found_beside_the_callers_files(ctl: Terminal) -> None:
