@@ -2,11 +2,16 @@
 
 import asyncio
 import ssl
+import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from cryptography import x509
+
 from dkv.cli.etcd.log import say
 from dkv.limits import MIB
+from dkv.security.dates import end_in_words
 from dkv.security.errors import CertificateError
 from dkv.security.files import read_file
 
@@ -33,9 +38,11 @@ class ServerTls:
         self._loaded = self._read()
         self.context.newest = self._load()
         self._problem = ""
+        self._ends, self._warning = _ends_in(self._loaded[0]), ""
 
     async def follow(self) -> None:
         while True:
+            self.warn_of_end(int(time.time()))
             await asyncio.sleep(_LOOK_S)
             self.refresh()
 
@@ -45,12 +52,21 @@ class ServerTls:
             content = self._read()
             if content != self._loaded:
                 self.context.newest, self._loaded = self._load(), content
+                self._ends = _ends_in(content[0])
                 say("info", f"uses the new TLS files ({self._cert})")
             self._problem = ""
         except CertificateError as error:
             if str(error) != self._problem:
                 self._problem = str(error)
                 say("warning", f"keeps the TLS files that it had: {error}")
+
+    def warn_of_end(self, now_s: int) -> None:
+        """Warn if a certificate of the chain ends soon: daily, because the words count days."""
+        soon = end_in_words(min(self._ends), now_s) if self._ends else None
+        warning = f"the X.509 certificate {self._cert} {soon}" if soon else ""
+        if warning and warning != self._warning:
+            say("warning", f"{warning}: renew it, with `dkvctl certs etcd` if dkv has made it")
+        self._warning = warning
 
     def _read(self) -> list[bytes]:
         paths = (self._cert, self._key, self._client_ca)
@@ -79,6 +95,14 @@ class ServerTls:
                     f"({_reason(error)}): `dkvctl certs etcd` makes etcd-ca.crt"
                 ) from error
         return context
+
+
+def _ends_in(chain: bytes) -> list[int]:
+    """When the certificates in a PEM file end, in Unix seconds."""
+    with suppress(ValueError, x509.InvalidVersion):  # OpenSSL accepts more than this parser
+        certificates = x509.load_pem_x509_certificates(chain)
+        return [int(each.not_valid_after_utc.timestamp()) for each in certificates]
+    return []
 
 
 def _reason(error: OSError) -> str:

@@ -76,7 +76,7 @@ ONLY_IN = {
     "msgpack": ("dkv/packing.py", "cli/conformance/*.py"),
     "msgspec": ("dkv/letters/codec.py",),
     "nacl": ("dkv/security/*.py", "cli/certs/*.py", "cli/etcd/passwords.py"),
-    "cryptography": ("cli/certs/x509_files.py",),
+    "cryptography": ("cli/certs/x509_files.py", "cli/etcd/tls.py"),
     "aiohttp": ("cli/dashboard/*.py", "cli/etcd/json_gateway.py"),
     "grpclib": ("cli/etcd/grpc_*.py", "cli/ctl/etcd_source.py"),
     "h2": ("cli/etcd/grpc_*.py",),

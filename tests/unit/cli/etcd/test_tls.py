@@ -1,6 +1,7 @@
 """Handshakes with the etcd port's TLS, in memory."""
 
 import ssl
+import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -91,6 +92,28 @@ def test_new_files_count_once_they_are_whole(
     assert names(tls, new.file, new_user) == ("second", "bert")
     with pytest.raises(ssl.SSLError):
         names(tls, new.file, old_user)
+
+
+def test_the_end_of_a_certificate_is_told_daily_until_it_is_renewed(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    authority, day_s = OtherAuthority(tmp_path, "root"), 86_400
+    tls = ServerTls(*authority.pair("port", valid_s=40 * day_s + day_s // 2), None)
+    now_s = int(time.time())
+
+    def said(days: int) -> str:
+        tls.warn_of_end(now_s + days * day_s)
+        return capsys.readouterr().err
+
+    assert said(10) == ""
+    assert "in 29 days" in said(11)
+    assert said(11) == ""
+    assert "in 28 days" in said(12)
+    assert "port.other.crt expired on" in said(41)
+    authority.pair("port", valid_s=100 * day_s)
+    tls.refresh()
+    assert "warning" not in said(13)
+    assert "in 20 days" in said(79) + said(80)
 
 
 def test_bad_files_at_the_start_are_named(tmp_path: Path) -> None:
