@@ -45,18 +45,22 @@ class TakesCommand(SharedOptions):
 
     def invoke(self, ctx: click.Context) -> object:
         """Look for the program first, so that nobody waits an hour to learn of a typing error."""
-        from shutil import which  # `dkvctl get` loads this module
-
         for name in ctx.params["command"][:1]:
-            if which(name, os.F_OK) is None:
-                advice = "give its path, or use sh -c '…' for a line of the shell"
-                raise Ended(f"{name}: there is no such program: {advice}", Exit.NO_PROGRAM)
-            if which(name) is None:
-                raise not_started(name, "it is not executable")
+            check_program(name, "give its path, or use sh -c '…' for a line of the shell")
         return super().invoke(ctx)
 
     def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
         return [*super().collect_usage_pieces(ctx), "[-- COMMAND...]"]
+
+
+def check_program(name: str, advice: str) -> None:
+    """Raise `Ended` unless the program can be started. `advice` is for one that is not found."""
+    from shutil import which  # `dkvctl get` loads this module
+
+    if which(name, os.F_OK) is None:
+        raise Ended(f"{name}: there is no such program: {advice}", Exit.NO_PROGRAM)
+    if which(name) is None:
+        raise not_started(name, "it is not executable")
 
 
 def not_started(name: str, why: str) -> Ended:

@@ -22,6 +22,7 @@ TYPES = {str: "string", bytes: "binary", bool: "boolean", int: "number", float: 
 COMMANDS = {  # and their arguments
     "put": "a/b 1 --lease 1",
     "get": "a/b",
+    "edit": "a/b",
     "add": "n",
     "copy": "a/ b/",
     "move": "b/ c/",
@@ -154,7 +155,7 @@ def _environment(cluster: Cluster) -> dict[str, str]:
     }
     kept = {k: v for k, v in os.environ.items() if not k.startswith("DKV")}
     source = str(Path(__file__).parents[2])
-    kept |= {"XDG_CONFIG_HOME": str(cluster.folder), "PYTHONPATH": source}
+    kept |= {"XDG_CONFIG_HOME": str(cluster.folder), "PYTHONPATH": source, "VISUAL": "true"}
     return kept | {f"DKVCTL_{name.upper()}": str(value) for name, value in given.items()}
 
 

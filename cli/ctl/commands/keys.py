@@ -71,8 +71,7 @@ def put(
     expected = 0 if if_absent else if_revision
     whole = _value(value, path)
     with run.client() as kv:
-        if len(whole) > _ALWAYS_FITS:
-            _check_size(kv, whole)
+        check_size(kv, whole)
         done = kv.put(key, whole, expected=expected, **lifetime)
         record = {"key": key, "key_revision": done.key_revision, "node": done.node}
         emit(run.form, record, f"{shown(key)}  revision {done.key_revision}")
@@ -107,8 +106,10 @@ def _value(value: bytes | None, path: Path | None) -> bytes:
     return whole
 
 
-def _check_size(kv: Client, value: bytes) -> None:
+def check_size(kv: Client, value: bytes) -> None:
     """Refuse a value above the cluster's limit here: a node would only end the connection."""
+    if len(value) <= _ALWAYS_FITS:
+        return
     largest = kv.members()["limits"]["value_bytes_max"]
     if len(value) > largest:
         message = f"the value has {len(value)} bytes, and this cluster's limit is {largest}"

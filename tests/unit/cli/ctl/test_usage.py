@@ -1,13 +1,14 @@
 """`dkvctl` without a cluster: usage errors, saved contexts, exit codes; never a traceback."""
 
 import json
+import re
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner, Result
 
-from dkv.cli.ctl.main import cli
+from dkv.cli.ctl.main import TASKS, cli
 from dkv.cli.exit_codes import Exit, ended
 from dkv.errors import Code, DkvError, Misconfigured, request_error
 
@@ -86,6 +87,8 @@ def _save(run: Run, name: str, *more: str) -> Result:
         ("lock k --", "COMMAND is missing"),
         ("lock k --grace 5", "at least --ttl 15s"),
         ("elect k --observe -- true", "--observe excludes"),
+        ("list --tree --count-only", "--tree excludes --count-only"),
+        ("list --tree -o json", "--tree excludes the output format json"),
         ("list x --from y", "PREFIX excludes"),
         ("list --from b --to a", "--to must come after --from"),
         ("compact 5 --keep 5", "REVISION excludes --keep"),
@@ -207,8 +210,9 @@ def test_each_shell_has_a_completion(run: Run) -> None:
         assert "dkvctl" in run("completion", shell).stdout
 
 
-@pytest.mark.parametrize(("typed", "words"), [("mv", "dkvctl move"), ("rm", "dkvctl delete")])
-def test_commands_of_other_stores_have_a_hint(run: Run, typed: str, words: str) -> None:
-    shown = run(typed, "key")
-    assert shown.exit_code == Exit.USAGE
-    assert words in shown.stderr
+def test_the_help_lists_every_command_once_under_its_task(run: Run) -> None:
+    sections = dict(re.findall(r"^(\w.*):\n((?:  .*\n)+)", run("--help").stdout, re.MULTILINE))
+    listed = {task: re.findall(r"^  (\S+) +\w", sections[task], re.MULTILINE) for task in TASKS}
+    assert listed["Coordinate programs"] == ["lock", "elect", "lease"]
+    assert sorted(name for names in listed.values() for name in names) == sorted(cli.commands)
+    assert "--endpoint" in sections["Options"]
