@@ -8,12 +8,13 @@ BIN := $(VENV)/bin
 READY := $(VENV)/.ready
 TEST := $(VENV)/.ready-test
 DEV := $(VENV)/.ready-dev
+DOCS := $(VENV)/.ready-docs
 DRAW := $(VENV)/.ready-bench
 RELEASE := $(VENV)/.ready-release
 
 .PHONY: help run test test-system test-long sim mutants chaos check certs format clean
 .PHONY: compose-up compose-test compose-down kubernetes-yaml kubernetes-test
-.PHONY: bindings docs-tables etcd-test
+.PHONY: bindings docs docs-tables etcd-test
 .PHONY: bench bench-check bench-scale bench-tail bench-plots wheel compiled
 .PHONY: check-workflows packages pins
 
@@ -92,15 +93,23 @@ etcd-test: $(DEV)  ## The etcd port under Kubernetes, Patroni, kills and junk (3
 	@DKV_ETCD_LONG=1 $(BIN)/python -m pytest tests/system/etcd -m etcd_long -vv -s -rsf --tb short \
 		--timeout 1800 -k "$(TESTS)"
 
-docs-tables: $(READY)  ## Write the documents' tables of options, metrics, log reasons and codes.
+# Always from nothing: Sphinx warns only of the pages that it reads, and keeps those that are gone.
+SITE = rm -rf build/site && $(BIN)/sphinx-build --quiet --fail-on-warning --conf-dir docs/site . build/site
+
+docs: $(DOCS)  ## Build the documentation site, with search, into build/site/.
+	@$(SITE)
+	@echo "Open build/site/index.html, or serve it: $(BIN)/python -m http.server -b localhost -d build/site"
+
+docs-tables: $(READY)  ## Write the documents' tables of metrics, log reasons and codes.
 	@$(BIN)/python -m tests.docs_tables
 
-check: $(DEV) check-workflows  ## Format, lint, types, import directions, tables, links and the chart.
+check: $(DEV) check-workflows  ## Format, lint, types, import directions, links, the site and the chart.
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/mypy
 	$(BIN)/python -m compileall -q actors cli dkv
 	$(BIN)/python -m pytest tests/unit/project/test_imports.py tests/unit/project/test_markdown.py
+	$(SITE)
 	@if command -v helm >/dev/null; then helm lint --strict --quiet kubernetes/dkv; \
 		else echo "The chart is not linted: Helm is not installed."; fi
 
@@ -181,7 +190,11 @@ $(TEST): pyproject.toml | $(VENV)/bin/pip
 $(DEV): pyproject.toml | $(VENV)/bin/pip
 	@$(BIN)/pip install --quiet --disable-pip-version-check --use-pep517 --editable '.[dev]'
 	@$(BIN)/python -m compileall -q actors cli dkv
-	@touch $@ $(TEST) $(READY)
+	@touch $@ $(TEST) $(DOCS) $(READY)
+
+$(DOCS): pyproject.toml | $(VENV)/bin/pip
+	@$(BIN)/pip install --quiet --disable-pip-version-check --use-pep517 --editable '.[docs]'
+	@touch $@
 
 $(RELEASE): pyproject.toml | $(VENV)/bin/pip
 	@$(BIN)/pip install --quiet --disable-pip-version-check --use-pep517 --editable '.[release]'

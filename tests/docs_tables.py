@@ -10,10 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import get_args
 
-import click
-
 from dkv.actors.process import metrics
-from dkv.cli.node.main import dkv
 from dkv.errors import RULES, Code
 from dkv.letters.messages import LogLine, Reason
 
@@ -22,16 +19,6 @@ PAGES = (DOCS / "operations" / "reference.md", DOCS / "protocol.md")
 PLACE = re.compile(r"(<!-- table (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
 Row = tuple[str, ...]
-
-
-def options() -> Iterator[Row]:
-    yield "option", "default", "meaning"
-    context = click.Context(dkv)
-    for option in dkv.params:
-        record = option.get_help_record(context)
-        if record and option.name != "version":
-            meaning, _, rest = record[1].partition("  [default: ")
-            yield f"`{option.opts[0]}`", re.sub(r"(; x>=.*)?\]$", "", rest), meaning
 
 
 def reasons() -> Iterator[Row]:
@@ -57,7 +44,7 @@ def codes() -> Iterator[Row]:
             yield f"`{code.name.lower()}`", retry, advice
 
 
-TABLES = {"options": options, "reasons": reasons, "metrics": metric_names, "codes": codes}
+TABLES = {"reasons": reasons, "metrics": metric_names, "codes": codes}
 
 
 def table(name: str) -> str:

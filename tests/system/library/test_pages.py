@@ -80,15 +80,16 @@ def test_locks(reader: Reader) -> None:
     assert reader.run("report.py") == ["rows written: 1", "key written: True"]
 
 
-def test_configuration(reader: Reader) -> None:
+def test_watches(reader: Reader) -> None:
     reader.save("watches.md")
     reader.kv.put("config/host", "first")
     follower = reader.start("follow.py")
-    assert line(follower) == "{'config/host': 'first'}"
+    assert line(follower) == "put b'config/host' b'first'"
     assert reader.run("change.py") == ["moved"]
     assert reader.run("undo.py")[1:] == ["b'a' -> b'b'", "b'1' -> b'2'", "2 keys reverted"]
     for host, port in ("a1", "b2", "a1"):
-        assert line(follower) == str({"config/host": host, "config/port": port})
+        changes = {line(follower), line(follower)}
+        assert changes == {f"put b'config/host' b'{host}'", f"put b'config/port' b'{port}'"}
 
 
 def test_service_registry(reader: Reader) -> None:

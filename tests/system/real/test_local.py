@@ -18,8 +18,8 @@ import pytest
 from dkv.errors import ExitCode
 from tests.system.real.cluster import PATIENCE_S
 from tests.system.real.ports import free_ports
+from tests.system.real.terminal import Terminal
 
-README = Path(__file__).parents[3] / "README.md"
 # Variables for a real node that are left in the shell or the folder. `dkv local` ignores them.
 OTHERS = {"DKV_INSECURE": "1", "DKV_JOIN": "10.0.0.1:3000", "DKV_ELECTION_TIMEOUT_MS": "50"}
 
@@ -34,6 +34,7 @@ class Local:
         self.environment |= OTHERS
         (folder / ".env").write_text("DKV_METRICS_ADDRESS=127.0.0.1:9464\n")
         peer, client = free_ports(6)[::3]  # three nodes count up from each
+        self.peer_port = peer
         self.ports = [f"--peer-port={peer}", f"--client-port={client}", "--etcd-port=0"]
         self.process: subprocess.Popen[bytes] | None = None
 
@@ -73,6 +74,9 @@ class Local:
             check=False,
         )
 
+    def terminal(self, page: str) -> Terminal:
+        return Terminal(page, self.folder, self.environment)
+
     def pids(self) -> dict[str, int]:
         found = re.findall(r"^  (n\d)  .*pid (\d+)$", self.said, re.MULTILINE)
         return {name: int(pid) for name, pid in found}
@@ -88,15 +92,16 @@ def local(tmp_path: Path) -> Iterator[Local]:
 
 
 @pytest.mark.main_path
-def test_the_first_five_minutes(local: Local) -> None:
+def test_the_tutorial(local: Local) -> None:
     local.start()
-    example = README.read_text().split("```python\n")[1].partition("```")[0]
-    subprocess.run([sys.executable, "-c", example], env=local.environment, check=True)
-    assert local.ctl("get", "greeting").stdout.strip() == "hello"
-    members = json.loads(local.ctl("member", "list", "-o", "json").stdout)
-    leader = next(m["name"] for m in members if m["role"] == "leader")
-    os.kill(local.pids()[leader], signal.SIGKILL)
-    assert local.ctl("get", "greeting", "--timeout", "20").stdout.strip() == "hello"
+    with local.terminal("tutorial.md") as terminal:
+        terminal.type_until("dkvctl watch")
+        terminal.leave_running()
+        terminal.type_until("dkvctl get squares/")
+        members = json.loads(local.ctl("member", "list", "-o", "json").stdout)
+        leader = next(m["name"] for m in members if m["role"] == "leader")
+        os.kill(local.pids()[leader], signal.SIGKILL)
+        terminal.type_until()
     local.wait_for(f"{leader} runs again, pid ")
     assert local.stop() == 0
     other = ("context", "save", "production", "--insecure", "--endpoint", "127.0.0.1:1")
@@ -104,11 +109,36 @@ def test_the_first_five_minutes(local: Local) -> None:
     local.start()
     assert "dkvctl uses production, which is still the current context" in local.said
     for option in ("--context=local", "--bundle=.local/certs/admin.dkvkey"):
-        assert local.ctl(option, "get", "greeting", "--timeout", "20").stdout.strip() == "hello"
+        assert local.ctl(option, "get", "greeting", "--timeout", "20").stdout.strip() == "hi"
     with (local.folder / "second").open("w+b") as said, local.launch(said) as second:
         assert second.wait(PATIENCE_S) == ExitCode.LOCKED
     assert "another `dkv local` runs in" in (local.folder / "second").read_text()
     assert local.stop() == 0
+
+
+def test_a_service_follows_its_configuration_with_restricted_rights(local: Local) -> None:
+    local.start()
+    with local.terminal("configuration.md") as terminal:
+        terminal.type_until("python service.py")
+        service = terminal.leave_running()
+        terminal.type_until()
+        assert service.stdout.readline() == "running with {'colour': 'green'}\n"
+        assert local.ctl("access", "remove", "web", "--timeout", "60").returncode == 0
+        assert "dkv.errors.Denied" in service.communicate()[0]
+
+
+def test_the_cluster_is_restored_from_a_backup(local: Local) -> None:
+    local.start()
+    with local.terminal("operations/backup.md") as terminal:
+        terminal.steps = [
+            (re.sub(r":238(\d)", lambda n: f":{local.peer_port + int(n[1])}", command), shown)
+            for command, shown in terminal.steps
+        ]
+        terminal.type_until("mv ")
+        assert local.stop() == 0
+        terminal.type_until("dkvctl get")
+        local.start()
+        terminal.type_until()
 
 
 @pytest.mark.parametrize("started", [1, 2, 3])

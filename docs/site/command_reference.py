@@ -1,0 +1,56 @@
+"""Replaces `<!-- commands PROGRAM -->` in a page by the help of the program and all its commands.
+
+sphinx-click does not fit: it reads help as reStructuredText, and sees no options in a `Deferred`.
+"""
+
+import inspect
+import re
+from collections.abc import Iterator
+
+import click
+from sphinx.application import Sphinx
+
+from dkv.cli.ctl.main import cli
+from dkv.cli.entry_point import Deferred
+from dkv.cli.node.main import dkv
+
+PROGRAMS = {"dkv": dkv, "dkvctl": cli}
+PLACE = re.compile(r"<!-- commands (\w+) -->")
+CODE = re.compile(r"(`[^`]+`|(?<![\w-])--[a-z][a-z0-9-]*)")
+
+
+def prose(text: str) -> str:
+    """Return help as Markdown. Options and text in backticks are code; nothing else is markup."""
+    pieces = CODE.split(" ".join(text.split()))
+    pieces[::2] = [re.sub(r"([^\w\s]|_)", r"\\\1", piece) for piece in pieces[::2]]
+    pieces[1::2] = [f"`{piece.strip('`')}`" for piece in pieces[1::2]]
+    return "".join(pieces)
+
+
+def blocks(command: click.Command, name: str, parent: click.Context | None = None) -> Iterator[str]:
+    """Yield the Markdown blocks that describe a command, and then those of its commands."""
+    if isinstance(command, Deferred):
+        command = command.load()
+    context = click.Context(command, parent, name, **command.context_settings)
+    path = context.command_path
+    if parent:
+        yield f"{'#' * (path.count(' ') + 1)} {path}"
+    yield f"```\n{' '.join([path, *command.collect_usage_pieces(context)])}\n```"
+    for paragraph in inspect.cleandoc(command.help or "").split("\n\n"):
+        verbatim = paragraph.removeprefix("\b\n")  # click's mark for lines that it must not wrap
+        yield prose(paragraph) if verbatim == paragraph else f"```\n{verbatim}\n```"
+    for parameter in command.params:
+        if record := parameter.get_help_record(context):
+            yield f"`{record[0]}`\n: {prose(record[1])}"
+    if isinstance(command, click.Group):
+        for child_name, child in sorted(command.commands.items()):
+            if not child.hidden:
+                yield from blocks(child, child_name, context)
+
+
+def insert_commands(_app: Sphinx, _page: str, source: list[str]) -> None:
+    source[0] = PLACE.sub(lambda at: "\n\n".join(blocks(PROGRAMS[at[1]], at[1])), source[0])
+
+
+def setup(app: Sphinx) -> None:
+    app.connect("source-read", insert_commands)

@@ -1,0 +1,67 @@
+# The navigation of the site. Paths begin at the project's root. Every page must be here.
+root: docs/README
+subtrees:
+  - caption: Tutorial
+    entries:
+      - file: docs/tutorial
+
+  - caption: Tasks
+    entries:
+      - file: docs/configuration
+      - file: docs/locks
+      - file: docs/watches
+      - file: docs/service-registry
+      - file: docs/testing
+      - file: bindings/README
+        title: C++, Ruby and Rust
+        entries:
+          - file: bindings/cpp/README
+          - file: bindings/ruby/README
+          - file: bindings/rust/README
+      - file: docs/access
+      - file: docs/dashboard
+      - file: docs/operations/backup
+      - file: docs/operations/README
+        entries:
+          - file: docs/operations/install
+          - file: docs/operations/compose
+          - file: docs/kubernetes
+          - file: docs/operations/monitoring
+          - file: docs/operations/members
+          - file: docs/operations/upgrade
+          - file: docs/operations/disks
+          - file: docs/operations/recovery
+      - file: docs/failures
+      - file: docs/from-etcd
+        entries:
+          - file: docs/patroni
+          - file: docs/kubernetes-store
+      - file: CONTRIBUTING
+      - file: SECURITY
+        title: Report a vulnerability
+
+  - caption: Reference
+    entries:
+      - file: docs/reference/dkvctl
+      - file: docs/reference/dkv
+      - file: docs/reference/client
+        entries:
+          - file: docs/reference/async-client
+          - file: docs/reference/errors
+          - file: docs/reference/testing
+      - file: docs/operations/reference
+      - file: docs/protocol
+        title: The client protocol
+      - file: docs/stability
+      - file: CHANGELOG
+
+  - caption: Explanation
+    entries:
+      - file: ARCHITECTURE
+      - file: docs/python
+      - file: docs/security
+      - file: docs/correctness
+      - file: docs/benchmarks
+      - file: docs/decisions/README
+        entries:
+          - glob: docs/decisions/[a-z]*
