@@ -36,7 +36,6 @@ highlight_language = "text"
 smartquotes = False  # they would make a dash of the two hyphens of an option
 
 autodoc_default_options = {"members": True, "inherited-members": "object, tuple, BaseException"}
-autodoc_member_order = "bysource"
 autodoc_preserve_defaults = True
 add_module_names = False
 python_use_unqualified_type_names = True
