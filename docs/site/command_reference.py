@@ -22,7 +22,7 @@ CODE = re.compile(r"(`[^`]+`|(?<![\w-])--[a-z][a-z0-9-]*)")
 def prose(text: str) -> str:
     """Return help as Markdown. Options and text in backticks are code; nothing else is markup."""
     pieces = CODE.split(" ".join(text.split()))
-    pieces[::2] = [re.sub(r"([^\w\s]|_)", r"\\\1", piece) for piece in pieces[::2]]
+    pieces[::2] = [re.sub(r"([][\\*_<&#`])", r"\\\1", piece) for piece in pieces[::2]]
     pieces[1::2] = [f"`{piece.strip('`')}`" for piece in pieces[1::2]]
     return "".join(pieces)
 

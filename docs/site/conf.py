@@ -48,6 +48,7 @@ html_static_path = ["static"]
 html_css_files = ["dkv.css"]
 templates_path = ["templates"]
 html_additional_pages = {"index": "to_first_page.html"}
+html_search_scorer = str(HERE / "search_scorer.js")
 html_copy_source = False
 html_show_copyright = False
 copybutton_exclude = ".linenos, .gp, .go"  # neither prompts nor output
