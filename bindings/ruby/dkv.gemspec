@@ -1,13 +1,19 @@
 # frozen_string_literal: true
 
+require_relative "lib/dkv/version"
+
 Gem::Specification.new do |spec|
   spec.name = "dkv"
-  spec.version = "0.1.0"
+  spec.version = Dkv::VERSION
   spec.summary = "A client of dkv, a replicated key-value store"
+  spec.description = "Keys, transactions, leases that renew themselves, watches that resume, " \
+                     "and locks with fencing tokens. Needs libzmq and libsodium."
   spec.authors = ["the dkv authors"]
   spec.license = "MIT"
   spec.required_ruby_version = ">= 3.0"
-  spec.files = Dir["lib/**/*.rb", "README.md"]
+  spec.files = Dir.glob(["lib/**/*.rb", "README.md", "LICENSE"], base: __dir__)
+  spec.requirements = ["libzmq 4.2 or newer, with CURVE", "libsodium"]
+  spec.metadata = { "rubygems_mfa_required" => "true" }
   spec.add_dependency "ffi", "~> 1.15"
   spec.add_dependency "ffi-rzmq", "~> 2.0", ">= 2.0.7"
   spec.add_dependency "msgpack", "~> 1.4"

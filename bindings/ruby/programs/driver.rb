@@ -9,6 +9,15 @@ require_relative "../lib/dkv"
 
 OUTSTANDING_MAX = 64
 
+# The lease or the lock that the driver has.
+module Holding
+  class << self
+    attr_accessor :current
+
+    def release = current.is_a?(Dkv::Lock) ? current.release : current&.revoke
+  end
+end
+
 # One line of the kit, carried out.
 class Line
   def initialize(fields)
@@ -32,8 +41,39 @@ class Line
     when "get" then item(client.get(bytes("key"), timeout: seconds))
     when "list" then { "items" => list(client) }
     when "status" then { "node" => client.status(timeout: seconds)["node"]["name"] }
+    when "txn" then transaction(client)
+    when "lease" then {}.tap { Holding.current = client.lease(ttl: seconds("ttl_ms")) }
+    when "lock" then { "token" => lock(client) }
+    when "held" then { "held" => Holding.current.held? }
+    when "release" then {}.tap { Holding.release }
+    when "watch" then { "events" => events(client) }
     else raise Dkv::Rejected, Dkv::Failure.of("unsupported", "The driver has no such op.")
     end
+  end
+
+  def transaction(client)
+    outcome = client.transaction do |t|
+      t.if_revision bytes("key"), "=", @fields["expected"] if @fields["expected"]
+      t.if_held Holding.current if @fields["guard"]
+      t.then.put bytes("key"), bytes("value")
+      t.else.get bytes("key")
+    end
+    found = outcome.results.first unless outcome.succeeded?
+    { succeeded: outcome.succeeded?, revision: outcome.revision, value: hex(found&.value) }
+  end
+
+  def lock(client)
+    Holding.current = client.lock(bytes("key"), ttl: seconds("ttl_ms"), timeout: seconds("wait_ms"))
+    Holding.current.token
+  rescue Dkv::LockTimeout
+    0
+  end
+
+  def events(client)
+    watch = client.watch(prefix: bytes("prefix"), after: @fields["after"])
+    watch.first(@fields["count"]).map { |it| [hex(it.key), hex(it.value), it.revision] }
+  ensure
+    watch&.close
   end
 
   def deleted(revision) = { "deleted" => revision.positive? ? 1 : 0, "key_revision" => revision }
@@ -49,7 +89,7 @@ class Line
   def item(item)
     return { "found" => false } unless item
 
-    { found: true, **item.to_h.except(:key, :wall), value: hex(item.value) }
+    { found: true, **item.to_h.except(:key, :wall, :lease), value: hex(item.value) }
   end
 
   def writing
@@ -57,7 +97,7 @@ class Line
       kind: @fields["session"] == false ? :once : :write }
   end
 
-  def seconds = @fields["timeout_ms"] && @fields["timeout_ms"] / 1000.0
+  def seconds(name = "timeout_ms") = @fields[name]&.fdiv(1000)
   def bytes(name) = [@fields[name].to_s].pack("H*")
   def hex(bytes) = bytes&.unpack1("H*")
 
@@ -80,7 +120,7 @@ end
 client = client_of(ENV)
 $stdout.sync = true
 puts JSON.generate("ready" => "dkv-ruby #{Dkv::VERSION}", "outstanding" => OUTSTANDING_MAX,
-                   "bundle" => true)
+                   "bundle" => true, "offers" => %w[txn lease watch lock])
 lines = Thread::SizedQueue.new(1)
 said = Mutex.new
 threads = Array.new(OUTSTANDING_MAX) do
@@ -94,6 +134,7 @@ end
 $stdin.each_line { |text| lines << text }
 lines.close
 threads.each(&:join)
+Holding.release
 begin
   client.call.close
 rescue Dkv::Rejected

@@ -1,5 +1,7 @@
 # frozen_string_literal: true
 
+require_relative "future"
+require_relative "interrupts"
 require_relative "message"
 require_relative "nodes"
 require_relative "wire"
@@ -21,17 +23,20 @@ module Dkv
     MEMBERS_TIMEOUT = 2.0
     PRESENT_ID = 0
     PRESENT_TTL_MS = 5000
+    WITHDRAW_TTL_MS = 5000
     PRESENT_AGAIN = 1.0 # a certificate that was refused is not shown again sooner
     CLOSING_TIMEOUT = 0.5
+    RETRY = 0.1 # after a call that failed in an outage, for those that wait it out
 
-    def self.now = Process.clock_gettime(Process::CLOCK_MONOTONIC)
+    def self.now = Deadline.now
 
     def initialize(endpoints, credentials)
       @present = credentials && Wire.operation("present", credentials.certificate)
       @poller = ZMQ::Poller.new
       @nodes = Nodes.new(endpoints, credentials, @poller)
-      @mutex = Mutex.new # guards the next three
+      @mutex = Mutex.new # guards the next four
       @submitted = []
+      @withdrawn = []
       @outstanding = 0
       @stopping = false
       @wake, @waker = IO.pipe
@@ -41,38 +46,63 @@ module Dkv
       @last_id = PRESENT_ID
       @next_members = Engine.now + MEMBERS_EVERY
       @process = Process.pid
-      @thread = Thread.new { run }
+      @thread = Interrupts.thread("dkv") { run }
     end
 
-    # From any thread.
-    def submit(call)
-      failure = @mutex.synchronize { refusal || accept(call) }
-      call.done.call(Answer.new(failure: failure)) if failure
+    # Starts a call, from any thread, and returns its Future. An `essential` one is taken however
+    # many are outstanding: a program that is busy must not lose its leases.
+    def start(name, arguments, kind, timeout, to: nil, essential: false, &convert)
+      future = Future.new(&convert)
+      call = Call.of(name, arguments, kind, timeout, to, &future.method(:settle))
+      call.future = future
+      failure = @mutex.synchronize { refusal(essential) || accept(call) }
+      future.settle(Answer.new(failure: failure)) if failure
+      future
+    end
+
+    # Ends the poll of a watch, and frees its place at the node.
+    def withdraw(future)
+      @mutex.synchronize do
+        next if @stopping || forked? || future.settled?
+
+        @waker.write("!") if @withdrawn.empty?
+        @withdrawn << future
+      end
+    end
+
+    def forked? = Process.pid != @process
+    def check_process = forked? && raise(Rejected, refusal(true))
+
+    # Whether an error will pass. A cluster that has never answered is rather a wrong address.
+    def outage?(error)
+      !@operation_bytes_max.nil? && (error.failure.retry != "never" || error.code == "session_lost")
     end
 
     # Ends every call that is under way, and the thread.
     def stop
-      return if @mutex.synchronize { @stopping.tap { @stopping = true } }
-
-      @waker.write("!") if @thread.alive?
+      @mutex.synchronize do
+        @waker.write("!") if @thread.alive? && !@stopping
+        @stopping = true
+      end
       @thread.join
       [@wake, @waker].each(&:close)
     end
 
     private
 
-    def refusal
-      return Failure.of("lost", "Make a new client after fork.") if Process.pid != @process
+    def refusal(essential)
+      return Failure.of("lost", "Make a new client after fork.") if forked?
       return Failure.of("lost", "The client is closed. Make a new one.") if @stopping
-      return if @outstanding < OUTSTANDING_MAX
+      return if essential || @outstanding < OUTSTANDING_MAX
 
       Failure.of("busy", "Too many calls are outstanding. Wait for some of them.", retry: "later")
     end
 
+    # In this order, an interrupt of the caller leaves no call that the thread has not heard of.
     def accept(call)
+      @waker.write("!") if @submitted.empty?
       @outstanding += 1
       @submitted << call
-      @waker.write("!") if @submitted.one?
       nil
     end
 
@@ -96,7 +126,9 @@ module Dkv
     end
 
     def turn
-      @poller.poll(((@messages.empty? ? IDLE_WAIT : TICK) * 1000).to_i)
+      idle_until = Engine.now + IDLE_WAIT
+      idle = !@stopping && @messages.all? { |it| it.held_until?(idle_until) }
+      @poller.poll(((idle ? IDLE_WAIT : TICK) * 1000).to_i)
       @wake.read_nonblock(64, exception: false)
       @now = Engine.now
       hear
@@ -125,11 +157,23 @@ module Dkv
 
     # What was submitted since the last turn shares messages.
     def gather
-      calls = @mutex.synchronize { @submitted.tap { @submitted = [] } }
+      calls, withdrawn = @mutex.synchronize { [@submitted.slice!(0..), @withdrawn.slice!(0..)] }
       open = {}
       calls.each do |call|
         @messages << open[call.group] = Message.new(call) unless open[call.group]&.add(call)
       end
+      withdrawn.each { |future| end_poll(@messages.find { |it| it.for?(future) }) }
+    end
+
+    # Nobody waits for the answer to `withdraw`: at worst the poll keeps its place until it ends.
+    def end_poll(message)
+      return unless message
+
+      message.attempts.each do |id, connection|
+        header = [@last_id += 1, 0, 0, 0, WITHDRAW_TTL_MS]
+        connection.send(Wire.frame(header, [Wire.operation("withdraw", id)])) if @sent[id]
+      end
+      give_up(message, Failure.of("lost", "The poll was withdrawn."))
     end
 
     # A question of the engine's own. The block gets its Answer.
@@ -242,7 +286,7 @@ module Dkv
       @sent.delete(id)
       @nodes.hint(failure)
       failure = uncertified(from, message, failure) if failure.code == "certificate_needed"
-      from.avoid_until = @now + AVOID if failure.retry == "other"
+      from.avoid_until = @now + AVOID if failure.retry == "other" || failure.code == "no_leader"
       @session = nil if failure.code == "session_lost" && message.session.equal?(@session)
       give_up(message) if message.failed(id, failure, @now)
     end

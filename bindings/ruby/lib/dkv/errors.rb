@@ -4,7 +4,11 @@
 #
 #     Error
 #     ├── Rejected            it did not happen, and will not
-#     │   └── ConditionFailed   the key is not at the expected revision
+#     │   ├── ConditionFailed   the key is not at the expected revision
+#     │   ├── Compacted         the history that was asked for is deleted
+#     │   ├── Unavailable       no node could do it in time
+#     │   ├── LockTimeout       somebody else still has the lock
+#     │   └── LeaseLost         the lease or the lock is not held
 #     └── Uncertain           it may have happened, or may yet
 #
 # This file owns the kinds. It knows nothing of sockets and attempts.
@@ -27,7 +31,10 @@ module Dkv
     def self.of(failure)
       return Uncertain.new(failure) if failure.applied != "no"
 
-      (failure.code == "condition_failed" ? ConditionFailed : Rejected).new(failure)
+      return Unavailable.new(failure) if failure.retry != "never"
+
+      kinds = { "condition_failed" => ConditionFailed, "compacted" => Compacted }
+      kinds.fetch(failure.code, Rejected).new(failure)
     end
 
     def initialize(failure)
@@ -45,6 +52,18 @@ module Dkv
   class ConditionFailed < Rejected
     def key_revision = failure.key_revision || 0
   end
+
+  # The changes that were asked for are no longer kept. Read the keys again, and go on from there.
+  class Compacted < Rejected; end
+
+  # No node could do it before the deadline. It may work later.
+  class Unavailable < Rejected; end
+
+  # The time was over before the lock was free. No key of the attempt stays in its queue.
+  class LockTimeout < Rejected; end
+
+  # The lease or the lock is not held any more. Stop the work that it protects.
+  class LeaseLost < Rejected; end
 
   # It may have happened, or may yet. Read before you do it again; what a read does not show may
   # still come.

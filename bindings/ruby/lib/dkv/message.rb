@@ -15,13 +15,14 @@ module Dkv
   #
   # Calls of one `group` may share a message: they need the same rights, for a node may refuse it as
   # a whole, and bear to be sent again with it. `wait`: seconds for which a node may hold it.
-  Call = Struct.new(:operation, :kind, :deadline, :group, :to, :done, :wait) do
+  # `future`: by which its caller can withdraw it.
+  Call = Struct.new(:operation, :kind, :deadline, :group, :to, :done, :wait, :future) do
     def self.of(name, arguments, kind, timeout, to = nil, &done)
-      shares = kind != :once && %w[put delete get].include?(name)
+      shares = kind != :once && %w[put delete get renew].include?(name)
       shares &&= !arguments[5] # a put with `keep_value` must be alone
       wait_ms = arguments[4] if %w[watch tail].include?(name.to_s)
       wait = wait_ms.is_a?(Integer) ? wait_ms.clamp(0, 60_000) / 1000.0 : 0
-      group = shares ? [kind, timeout] : Object.new
+      group = shares ? [kind, timeout, name == "renew"] : Object.new
       new(Wire.operation(name, *arguments), kind, Engine.now + timeout + wait, group, to, done, wait)
     end
   end
@@ -88,6 +89,12 @@ module Dkv
     end
 
     def settled? = @calls.none?
+
+    # Whether it has the call of this Future.
+    def for?(future) = @calls.any? { |it| it&.future.equal?(future) }
+
+    # Whether it is a poll that a node may hold until after this time.
+    def held_until?(time) = live && time < sent + wait
 
     # Takes one more call; false if there is no room.
     def add(call)

@@ -32,6 +32,14 @@ module Dkv
       stem
     end
 
+    # The start and the end of a Range of keys, which may lack either.
+    def range(keys)
+      stop = keys.end && (keys.exclude_end? ? keys.end : "#{keys.end.b}\0")
+      raise ArgumentError, "the range #{keys.inspect} ends before the first key" if stop&.empty?
+
+      [keys.begin.to_s.b, stop.to_s.b]
+    end
+
     # A message of packed operations. `header`: id, session, first, lowest, ttl_ms.
     def frame(header, operations)
       packer = MessagePack::Packer.new.write_array_header(header.size + 2)

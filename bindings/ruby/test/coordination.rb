@@ -1,0 +1,300 @@
+# frozen_string_literal: true
+
+# Transactions, leases, watches and locks, against a cluster that stays up.
+
+require_relative "cluster_case"
+
+class TransactionTest < ClusterCase
+  def holds?(&compare) = @kv.transaction(&compare).succeeded?
+
+  def test_one_branch_is_executed_and_its_results_have_their_types
+    @kv.put(key("n"), "1")
+    take = lambda do |t|
+      t.if_absent key("owner")
+      t.then.put(key("owner"), "é").add(key("n"), -3).get(key("none")).list(Dkv.prefix(key))
+      t.else.get key("owner")
+    end
+    first = @kv.transaction(&take)
+    *plain, page = first.results
+    assert_equal [true, [1, -2, nil]], [first.succeeded?, plain]
+    assert_equal [["-2", "é".b], nil], [page.items.map(&:value), page.token]
+    second = @kv.transaction(&take)
+    assert_equal [false, [@kv.get(key("owner"))]], [second.succeeded?, second.results]
+    assert_equal first.revision, second.results.first.key_revision
+  end
+
+  def test_compares_of_keys_and_ranges
+    a = @kv.put(key("a"), "1")
+    @kv.put(key("b"), "2")
+    last = @kv.put(key("a"), "3")
+    assert(holds? { |t| t.if_created(key("a"), "=", a).if_revision(key("a"), :"=", last) })
+    assert(holds? { |t| t.if_version(key("a"), ">", 1).if_exists(key("b")).if_lease(key("b"), "=", 0) })
+    assert(holds? { |t| t.if_count(key("a")..key("b"), "=", 2).if_count(key("a")...key("b"), "=", 1) })
+    refute(holds? { |t| t.if_value Dkv.prefix(key), "=", "3" })
+    assert_raises(ArgumentError) { @kv.transaction { |t| t.then.delete(""..."") } }
+  end
+
+  def test_a_nested_write_and_a_refused_operation
+    @kv.put(key("text"), "x")
+    error = assert_raises(Dkv::ConditionFailed) do
+      @kv.transaction { |t| t.then.put(key("a"), "1").add(key("text")) }
+    end
+    assert_equal 1, error.failure.at
+    outcome = @kv.transaction { |t| t.then.transaction { |it| it.then.delete Dkv.prefix(key) } }
+    assert_equal [Dkv::Outcome.new(true, [1], outcome.revision)], outcome.results
+  end
+end
+
+class LeaseTest < ClusterCase
+  def test_its_keys_go_with_the_block
+    value = @kv.lease(ttl: LONG) do |lease|
+      @kv.put(key, "1", lease: lease)
+      @kv.put(key, "2", keep_lease: true)
+      assert_equal lease.id, @kv.get(key).lease
+      assert_operator lease.left, :<=, 0.9 * LONG
+      :done
+    end
+    assert_equal [:done, []], [value, queue]
+  end
+
+  def test_it_outlives_one_that_nobody_renews_and_tells_when_it_is_lost
+    lease = @kv.lease(ttl: 6)
+    lost = Thread::Queue.new
+    lease.on_lost { lost << :told }
+    @kv.transaction { |t| t.then.grant(77, ttl: 7).put(key, "", lease: 77) }
+    await_no_keys
+    assert_predicate lease, :held?
+    @kv.call("revoke", lease.id)
+    assert_equal :told, lost.pop
+    assert_match(/revoked, or has expired/, assert_raises(Dkv::LeaseLost) { lease.check! }.message)
+  end
+
+  def test_close_loses_it_and_does_not_revoke_it
+    other = client
+    lease = other.lease(ttl: LONG)
+    other.put(key, "", lease: lease)
+    other.close
+    assert_equal [false, 1], [lease.held?, queue.size]
+    assert_equal "lost", assert_raises(Dkv::Rejected) { other.lease }.code
+  end
+
+  def test_it_is_revoked_although_no_more_calls_may_be_outstanding
+    other = client
+    other.lease(ttl: LONG) do |lease|
+      other.put(key, "", lease: lease)
+      poll = ["watch", "quiet".b, "quiet\0".b, 1 << 40, nil, 60_000]
+      nil until other.call_async(*poll).settled?
+      assert_equal "busy", assert_raises(Dkv::Unavailable) { other.get(key) }.code
+    end
+    assert_empty queue
+  end
+end
+
+class WatchTest < ClusterCase
+  def test_it_begins_now_after_a_revision_or_with_the_present_keys
+    first = @kv.put(key("a"), "1")
+    @kv.put(key("a"), "2")
+    @kv.put(key("b"), "3")
+    watches = [@kv.watch(prefix: key), @kv.watch(prefix: key, after: first),
+               @kv.watch(prefix: key, initial: true), @kv.watch(key("a"), initial: true)]
+    @kv.put(key("ab"), "4")
+    @kv.delete(key("a"))
+    seen = watches.map { |watch| watch.take_while(&:put?).map(&:value) }
+    assert_equal [%w[4], %w[2 3 4], %w[2 3 4], %w[2]], seen
+  end
+
+  def test_break_and_timeouts_lose_no_event
+    watch = @kv.watch(key, previous: true)
+    assert_nil watch.pop(timeout: 0.01)
+    assert_raises(Timeout::Error) { Timeout.timeout(0.01) { watch.pop } }
+    %w[1 2 3].each { |it| @kv.put(key, it) }
+    assert_equal "1", watch.each { |event| break event.value }
+    assert_equal "2", watch.each.next.value
+    assert_equal %w[2], watch.lazy.map { |it| it.previous.value }.first(1)
+  end
+
+  def test_a_revision_of_several_answers_has_one_last_event
+    Array.new(1500) { |n| @kv.put_async(key(n), "") }.each(&:value)
+    watch = @kv.watch(prefix: key)
+    @kv.transaction { |t| t.then.delete Dkv.prefix(key) }
+    events = watch.first(1500)
+    assert_equal [1500, [events.last]], [events.uniq(&:key).size, events.select(&:last)]
+  end
+
+  def test_compaction_is_an_error
+    first = @kv.put(key, "1")
+    2.times { @kv.put(key, "2") }
+    @kv.call("compact", @kv.put(key, "3"))
+    assert_raises(Dkv::Compacted) { @kv.watch(key, after: first) { flunk } }
+  end
+
+  def test_another_thread_closes_it_or_its_client
+    watches = Array.new(2) { @kv.watch(key) }
+    readers = watches.map { |watch| aside { watch.to_a } }
+    Thread.pass until readers.all?(&:stop?)
+    watches.first.close
+    assert_empty readers.first.value
+    @kv.close
+    assert_equal "lost", assert_raises(Dkv::Rejected) { readers.last.value }.code
+  end
+
+  # The polls that wait at all three nodes. A client asks any node.
+  def polls
+    found = {}
+    @kv.status.then { |it| found[it["node"]["name"]] = it["machine"]["watches"] } until found.size == 3
+    found.values.sum
+  end
+
+  def test_a_closed_watch_frees_its_place_at_the_node
+    nil until polls.zero?
+    watch = @kv.watch(key)
+    watch.pop(timeout: 0) until polls == 1
+    watch.close
+    assert_equal 0, polls
+  end
+end
+
+class LockTest < ClusterCase
+  def lock(kv = @kv, **options, &block) = kv.lock(name, ttl: LONG, **options, &block)
+  def fenced?(lock) = @kv.transaction { |t| t.if_held lock }.succeeded?
+
+  def test_threads_take_turns_with_rising_tokens
+    turns = []
+    threads = Array.new(4) do
+      aside { 5.times { lock { |it| turns << it.token << (fenced?(it) && it.token) } } }
+    end
+    threads.each(&:join)
+    assert_equal [turns.sort, 20, []], [turns, turns.uniq.size, queue]
+  end
+
+  def test_try_and_timeout_leave_no_key
+    assert_nil @kv.holder(name)
+    @kv.try_lock(name, value: "me") do |held|
+      assert_equal ["me", held.token], @kv.holder(name).to_h.values_at(:value, :created)
+      assert_nil @kv.try_lock(name) { flunk }
+      assert_raises(Dkv::LockTimeout) { lock(timeout: 0.1) { flunk } }
+      assert_equal 1, queue.size
+    end || flunk
+  end
+
+  def test_other_keys_do_not_count_and_the_queue_may_have_pages
+    Array.new(1100) { |n| @kv.put_async(key("0#{n}"), "") }.each(&:value)
+    @kv.lock(key("longer")) do
+      lock { assert_raises(Dkv::LockTimeout) { lock(timeout: 0) } }
+    end
+  end
+
+  def test_a_waiter_does_not_take_over_from_a_waiter_that_gives_up
+    held = lock
+    quitter, = queued { lock { flunk } }
+    waiter, = queued { lock { held.held? } }
+    quitter.kill.join
+    assert_nil waiter.join(0.3)
+    held.release
+    refute waiter.value
+  end
+
+  def test_a_waiter_that_left_the_queue_and_was_put_back_queues_again
+    held = lock
+    waiter, place = queued { lock(&:token) }
+    @kv.put(place.key, "")
+    @kv.put(place.key, "", lease: place.lease)
+    held.release
+    assert_operator waiter.value, :>, place.created
+  end
+
+  def test_a_holder_whose_key_leaves_its_lease_is_fenced_and_told
+    lock do |held|
+      own = @kv.holder(name)
+      3.times do
+        @kv.put(own.key, "", keep_lease: true)
+        nil until fenced?(held)
+      end
+      assert_predicate held, :held?
+      @kv.put(own.key, "")
+      refute fenced?(held)
+      assert held.wait
+      await_no_keys
+    end
+  end
+
+  def test_the_fence_fails_after_a_break
+    lock do |held|
+      own = @kv.holder(name)
+      fenced = Dkv::Transaction.new { |t| t.if_held held }
+      @kv.put(own.key, "")
+      @kv.put_async(own.key, "", lease: own.lease).wait # unless the holder has revoked it
+      refute @kv.call("read", fenced.body).first
+    end
+  end
+
+  def test_every_way_out_of_the_block_releases_it
+    ways = [-> { lock { break } }, -> { lock { return } }, -> { catch { |it| lock { throw it } } },
+            -> { assert_raises(Dkv::LeaseLost) { lock { |it| it.tap(&:release).check! } } },
+            -> { queued { lock { sleep } }.first.kill.join }]
+    ways.each do |way|
+      way.call
+      await_no_keys
+    end
+  end
+
+  def test_an_interrupt_at_any_line_leaves_no_key
+    library = File.expand_path("../lib", __dir__)
+    (1..).each do |lines|
+      thread = Thread.current
+      trace = TracePoint.new(:line) do |it|
+        next unless Thread.current == thread && it.path.start_with?(library)
+
+        thread.raise(Timeout::Error) if (lines -= 1).zero?
+      end
+      break trace.enable { lock { trace.disable } }
+    rescue Timeout::Error
+      await_no_keys
+    end
+    await_no_keys
+  end
+
+  def test_ctrl_c_releases_it_before_the_program_ends
+    program = <<~RUBY
+      Dkv::Client.open(bundle: ENV["DKV_BUNDLE"], timeout: 30) do |kv|
+        trap(:INT, "DEFAULT")
+        kv.lock("#{name}", ttl: #{LONG}) { Process.kill(:INT, $$) && sleep }
+      end
+    RUBY
+    system("ruby", "-I#{__dir__}/../lib", "-rdkv", "-e", program, err: File::NULL)
+    assert_equal [Signal.list["INT"], []], [Process.last_status.termsig, queue]
+  end
+
+  def test_closing_the_client_takes_its_waiter_out_of_the_queue
+    other = client
+    lock do
+      waiter, = queued { lock(other) { flunk } }
+      other.close
+      assert_equal "lost", assert_raises(Dkv::Rejected) { waiter.value }.code
+    end
+    await_no_keys
+  end
+
+  def test_a_forked_child_holds_and_releases_nothing
+    watch = @kv.watch(key("quiet")).tap { |it| it.pop(timeout: 0) }
+    lock do |held|
+      child = fork do
+        assert_equal [false, true], [held.held?, held.wait]
+        assert_match(/fork/, assert_raises(Dkv::Rejected) { watch.pop }.message)
+        [held.release, watch.close, @kv.close]
+        exit!(true)
+      ensure
+        exit!(false)
+      end
+      assert_predicate Process.wait2(child).last, :success?
+      assert fenced?(held)
+    end
+  end
+
+  def test_a_wrong_address_is_not_waited_out
+    Dkv::Client.open("127.0.0.1:1", timeout: 0.1) do |nowhere|
+      assert_raises(Dkv::Unavailable) { lock(nowhere) }
+      assert_raises(Dkv::Unavailable) { nowhere.watch(key, after: 0).pop }
+    end
+  end
+end
