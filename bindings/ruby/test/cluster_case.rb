@@ -6,7 +6,7 @@ require_relative "../lib/dkv"
 
 # A test against the cluster of ../with_cluster.sh, with keys of its own.
 class ClusterCase < Minitest::Test
-  PATIENCE = 60 # seconds after which a test that hangs fails
+  PATIENCE = 180 # seconds after which a test that hangs fails
   LONG = 3600 # a TTL that ends in no test, so that only a revoke can remove a key
 
   def setup

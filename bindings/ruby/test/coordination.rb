@@ -83,8 +83,8 @@ class LeaseTest < ClusterCase
     other.lease(ttl: LONG) do |lease|
       other.put(key, "", lease: lease)
       poll = ["watch", "quiet".b, "quiet\0".b, 1 << 40, nil, 60_000]
-      nil until other.call_async(*poll).settled?
-      assert_equal "busy", assert_raises(Dkv::Unavailable) { other.get(key) }.code
+      refused = Enumerator.produce { other.call_async(*poll) }.find(&:settled?)
+      assert_equal "busy", assert_raises(Dkv::Unavailable) { refused.value }.code
     end
     assert_empty queue
   end
@@ -238,19 +238,27 @@ class LockTest < ClusterCase
     end
   end
 
-  def test_an_interrupt_at_any_line_leaves_no_key
+  # Does the work with an interrupt at the library's first line, then at its second, and so on.
+  def interrupted_at_each_line(&work)
     library = File.expand_path("../lib", __dir__)
-    (1..).each do |lines|
-      thread = Thread.current
+    thread = Thread.current
+    (1..).find do |lines|
       trace = TracePoint.new(:line) do |it|
         next unless Thread.current == thread && it.path.start_with?(library)
 
         thread.raise(Timeout::Error) if (lines -= 1).zero?
       end
-      break trace.enable { lock { trace.disable } }
+      trace.enable(&work)
+      true
     rescue Timeout::Error
       await_no_keys
+      false
     end
+  end
+
+  def test_an_interrupt_at_any_line_leaves_no_key
+    @kv.put(name, "") # opens the session
+    assert_operator interrupted_at_each_line { lock { nil } }, :>, 100
     await_no_keys
   end
 

@@ -159,10 +159,14 @@ module Dkv
     # which the caller revokes. Raises Rejected or Uncertain.
     def lease(ttl: 10)
       lease = Lease.new(self, @engine, @leases, ttl)
-      lease.grant
-      block_given? ? yield(lease) : kept = lease
+      begin
+        lease.grant
+        block_given? ? yield(lease) : kept = lease
+      ensure
+        lease.revoke unless kept
+      end
     ensure
-      lease&.revoke unless kept
+      lease&.start_revoking unless kept # an interrupt can also end an `ensure`
     end
 
     # Waits for the lock `name`, which waiters get in the order in which they came. With a block it
@@ -192,26 +196,30 @@ module Dkv
 
     private
 
-    # Each attempt has a new lease. `lock` is set before anything is sent, so that wherever an
-    # interrupt comes, `ensure` knows what to release.
+    # Each attempt has a new lease. `lease` is set before anything is sent, so that wherever an
+    # interrupt comes, `ensure` knows what to revoke.
     def contend(name, refused:, ttl: 10, value: "", timeout: nil)
       queue = LockQueue.new(self, name)
       deadline = Deadline.new(timeout)
       begin
-        lock = Lock.new(self, queue, Lease.new(self, @engine, @leases, ttl))
-        taken = lock.take(value, deadline)
-      rescue Error => e
-        raise unless e.is_a?(LeaseLost) || e.is_a?(Uncertain) || @engine.outage?(e)
-
-        lock.release
-        sleep Engine::RETRY
-        retry unless deadline.passed?
-      end
-      return refused.call unless taken
-
-      block_given? ? yield(lock) : kept = lock
+        lease = Lease.new(self, @engine, @leases, ttl)
+        lock = Lock.new(self, queue, lease)
+        return block_given? ? yield(lock) : kept = lock if taken?(lock, value, deadline)
+      ensure
+        lease&.revoke unless kept
+      end until deadline.passed?
+      refused.call
     ensure
-      lock&.release unless kept
+      lease&.start_revoking unless kept # an interrupt can also end an `ensure`
+    end
+
+    def taken?(lock, value, deadline)
+      lock.take(value, deadline)
+    rescue Error => e
+      raise unless e.is_a?(LeaseLost) || e.is_a?(Uncertain) || @engine.outage?(e)
+
+      sleep Engine::RETRY
+      false
     end
 
     def still_taken(name)
