@@ -34,6 +34,7 @@ class Desk:
         env = {
             "PATH": os.environ["PATH"],
             "TMPDIR": str(self.folder),
+            "XDG_CONFIG_HOME": str(self.folder),
             "EDITOR": shlex.join(["sh", "-c", script]),
             "DKVCTL_ENDPOINT": self.cluster.endpoint,
             "DKVCTL_INSECURE": "1",
@@ -136,8 +137,9 @@ def test_a_text_that_is_not_written_is_kept(
 
 
 def test_a_denied_text_is_kept_as_it_would_have_been_written(desk: Desk) -> None:
-    port = desk.cluster._port_of(desk.cluster.client(name="anna", role="reader"))
-    endpoint = desk.cluster._ports[port].last_endpoint.decode().removeprefix("tcp://")
+    cluster = desk.cluster
+    with cluster._mutex:
+        endpoint = cluster._listen(cluster._node.certificates.issue("anna", "reader"))
     said = desk.edit(TYPE, DKVCTL_ENDPOINT=endpoint, DKVCTL_PIN="1")
     assert (said.code, desk.kept(said)) == (Exit.DENIED, b"mine")
 
