@@ -25,6 +25,8 @@ const WAIT_MS: std::ops::Range<u64> = 12_000..20_000;
 /// For the rest of a revision, which the node has already.
 const WAIT_MS_REST: u64 = 10;
 
+type Items = Vec<(Vec<u8>, Item)>;
+
 /// A change of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -146,7 +148,7 @@ impl WatchBuilder {
     }
 
     /// The watched keys, and the revision that they are of.
-    fn present(&self) -> Result<(Vec<(Vec<u8>, Item)>, u64)> {
+    fn present(&self) -> Result<(Items, u64)> {
         let Keys { start, end, .. } = &self.keys;
         if start.is_empty() || end.strip_suffix(&[0]) != Some(start) {
             let listing = self.client.list(&Keys { full: true, ..self.keys.clone() })?;
@@ -265,7 +267,7 @@ impl Watch {
         poll.send()
     }
 
-    fn add_initial(&mut self, items: Vec<(Vec<u8>, Item)>) {
+    fn add_initial(&mut self, items: Items) {
         self.initial = items.len();
         self.events.extend(items.into_iter().zip(1..).map(|((key, item), place)| Event {
             key,
