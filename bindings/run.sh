@@ -38,7 +38,13 @@ try_cpp() {
     && cmake --build "$build/cpp" >/dev/null \
     && ctest --test-dir "$build/cpp" --output-on-failure \
     && kept "$build/cpp/dkv-driver" \
-    && sound "$build/cpp/dkv-counter"
+    && sound "$build/cpp/dkv-counter" \
+    && rm -rf "$build/cpp-installed" "$build/cpp-example" \
+    && cmake --install "$build/cpp" --prefix "$build/cpp-installed" >/dev/null \
+    && cmake -S cpp/example -B "$build/cpp-example" -DCMAKE_PREFIX_PATH="$build/cpp-installed" \
+      >/dev/null \
+    && cmake --build "$build/cpp-example" >/dev/null \
+    && sh with_cluster.sh sh cpp/test/readme.sh "$build/cpp-example"
 }
 
 try_ruby() {

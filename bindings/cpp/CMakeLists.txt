@@ -1,45 +1,71 @@
-cmake_minimum_required(VERSION 3.16)
-project(dkv VERSION 0.1.0 LANGUAGES CXX)
+cmake_minimum_required(VERSION 3.21)
+project(dkv VERSION 0.4.0 DESCRIPTION "The C++ client of dkv, a replicated key-value store"
+  LANGUAGES CXX)
+option(DKV_BUILD_TESTS "Build the tests and programs too" ${PROJECT_IS_TOP_LEVEL})
 
-if(NOT CMAKE_BUILD_TYPE)
+if(PROJECT_IS_TOP_LEVEL AND NOT CMAKE_BUILD_TYPE)
   set(CMAKE_BUILD_TYPE Release)
 endif()
-set(CMAKE_CXX_STANDARD 20)
-set(CMAKE_CXX_STANDARD_REQUIRED ON)
 set(CMAKE_CXX_EXTENSIONS OFF)
 
+include(GNUInstallDirs)
 find_package(Threads REQUIRED)
 find_package(PkgConfig REQUIRED)
-pkg_check_modules(ZMQ REQUIRED IMPORTED_TARGET libzmq>=4.2)
-pkg_check_modules(SODIUM REQUIRED IMPORTED_TARGET libsodium)
+set(dkv_needs libzmq>=4.2 libsodium)
+pkg_check_modules(DKV_NEEDS REQUIRED IMPORTED_TARGET ${dkv_needs})
+find_path(DKV_MSGPACK_INCLUDE msgpack.hpp REQUIRED)
 
 add_library(dkv
-  src/client.cpp src/connection.cpp src/credentials.cpp src/engine.cpp src/message.cpp
-  src/nodes.cpp src/route.cpp src/wire.cpp)
-target_include_directories(dkv PUBLIC include PRIVATE src)
-target_compile_options(dkv PRIVATE -Wall -Wextra -Wpedantic -Werror)
-target_link_libraries(dkv PUBLIC Threads::Threads PRIVATE PkgConfig::ZMQ PkgConfig::SODIUM)
+  src/client.cpp src/connection.cpp src/credentials.cpp src/engine.cpp src/inbox.cpp src/lease.cpp
+  src/lock.cpp src/message.cpp src/nodes.cpp src/place.cpp src/poller.cpp src/renewal.cpp
+  src/results.cpp src/route.cpp src/txn.cpp src/watch.cpp src/wire.cpp)
+add_library(dkv::dkv ALIAS dkv)
+# As one unit, because the headers of msgpack and the standard library take most of the time.
+set_target_properties(dkv PROPERTIES UNITY_BUILD ON UNITY_BUILD_BATCH_SIZE 0
+  POSITION_INDEPENDENT_CODE ON
+  VERSION ${PROJECT_VERSION} SOVERSION ${PROJECT_VERSION_MAJOR}.${PROJECT_VERSION_MINOR})
+target_compile_features(dkv PUBLIC cxx_std_20)
+target_include_directories(dkv PUBLIC
+  $<BUILD_INTERFACE:${PROJECT_SOURCE_DIR}/include> $<INSTALL_INTERFACE:${CMAKE_INSTALL_INCLUDEDIR}>)
+target_include_directories(dkv SYSTEM PUBLIC ${DKV_MSGPACK_INCLUDE})
+target_link_libraries(dkv PUBLIC Threads::Threads PRIVATE PkgConfig::DKV_NEEDS)
 
-foreach(program driver bench counter)
+include(CMakePackageConfigHelpers)
+set(package ${CMAKE_INSTALL_LIBDIR}/cmake/dkv)
+configure_package_config_file(dkvConfig.cmake.in dkvConfig.cmake INSTALL_DESTINATION ${package})
+write_basic_package_version_file(dkvConfigVersion.cmake COMPATIBILITY SameMinorVersion)
+install(TARGETS dkv EXPORT dkvTargets)
+install(EXPORT dkvTargets NAMESPACE dkv:: DESTINATION ${package})
+install(FILES ${PROJECT_BINARY_DIR}/dkvConfig.cmake ${PROJECT_BINARY_DIR}/dkvConfigVersion.cmake
+  DESTINATION ${package})
+install(DIRECTORY include/dkv TYPE INCLUDE)
+install(FILES LICENSE README.md TYPE DOC)
+
+if(NOT DKV_BUILD_TESTS)
+  return()
+endif()
+target_compile_options(dkv PRIVATE -Wall -Wextra -Wpedantic -Werror)
+
+foreach(program driver bench counter contender)
   add_executable(dkv-${program} programs/${program}.cpp)
   target_link_libraries(dkv-${program} PRIVATE dkv)
 endforeach()
-add_executable(greeting example/greeting.cpp)
-target_link_libraries(greeting PRIVATE dkv)
+target_compile_definitions(dkv-driver PRIVATE DKV_VERSION="${PROJECT_VERSION}")
 
 enable_testing()
-add_executable(test-paper test/paper.cpp)
+foreach(test paper live coordination failover)
+  add_executable(test-${test} test/${test}.cpp)
+  target_link_libraries(test-${test} PRIVATE dkv)
+endforeach()
 target_include_directories(test-paper PRIVATE src)
-target_link_libraries(test-paper PRIVATE dkv PkgConfig::SODIUM)
+target_link_libraries(test-paper PRIVATE PkgConfig::DKV_NEEDS)
 add_test(NAME paper COMMAND test-paper)
-add_executable(test-live test/live.cpp)
-target_link_libraries(test-live PRIVATE dkv)
 
 # Those against a cluster are skipped, and say so, where there is no dkv.
-set(with_cluster sh ${CMAKE_SOURCE_DIR}/../with_cluster.sh)
+set(with_cluster sh ${PROJECT_SOURCE_DIR}/../with_cluster.sh)
 add_test(NAME live COMMAND ${with_cluster} $<TARGET_FILE:test-live>)
+add_test(NAME coordination COMMAND ${with_cluster} $<TARGET_FILE:test-coordination>)
+add_test(NAME failover COMMAND ${with_cluster} --kill $<TARGET_FILE:test-failover>)
 add_test(NAME counter COMMAND ${with_cluster} --kill $<TARGET_FILE:dkv-counter> --seconds 9)
-set_tests_properties(live counter PROPERTIES SKIP_RETURN_CODE 77 RUN_SERIAL TRUE)
-
-install(TARGETS dkv)
-install(DIRECTORY include/dkv DESTINATION include)
+set_tests_properties(live coordination failover counter
+  PROPERTIES SKIP_RETURN_CODE 77 RUN_SERIAL TRUE TIMEOUT 300)

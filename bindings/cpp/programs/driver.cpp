@@ -65,22 +65,73 @@ class Line {
     const auto ms = integer("timeout_ms");
     return ms ? std::optional(dkv::Milliseconds(*ms)) : std::nullopt;
   }
-  dkv::WriteOptions write_options() const {
-    return {integer("expected"), text("session") != "false", timeout()};
+  dkv::Milliseconds duration(const std::string& name) const {
+    return dkv::Milliseconds(integer(name).value());
   }
 
  private:
   std::map<std::string, std::string> fields_;
 };
 
-std::string carry_out(dkv::Client& kv, const Line& line) {
+// At most one of the two. The kit sends the lines that use it one at a time.
+struct Holding {
+  std::optional<dkv::Lease> lease;
+  std::optional<dkv::Lock> lock;
+};
+
+std::string transact(dkv::Client& kv, const Holding& holding, const Line& line) {
+  const auto key = line.bytes("key");
+  dkv::Txn txn{.then = {dkv::Do::put(key, line.bytes("value"))}, .otherwise = {dkv::Do::get(key)}};
+  if (const auto expected = line.integer("expected"))
+    txn.when.push_back(dkv::Compare::revision(key) == *expected);
+  if (line.text("guard") == "true") txn.when.push_back(holding.lock.value().fence());
+  const auto done = kv.txn(txn);
+  std::ostringstream out;
+  out << R"({"succeeded":)" << std::boolalpha << done.succeeded << R"(,"revision":)"
+      << done.revision;
+  if (!done.succeeded && done.results[0].item())
+    out << R"(,"value":)" << to_hex(done.results[0].item()->value);
+  return out.str() + '}';
+}
+
+std::string follow(dkv::Client& kv, const Line& line) {
+  auto watch = kv.watch(dkv::prefix(line.bytes("prefix")), {.after = line.integer("after")});
+  std::ostringstream out;
+  out << R"({"events":[)";
+  for (std::int64_t taken = 0; taken < line.integer("count"); ++taken) {
+    const auto it = watch.next().value();
+    out << (taken ? ",[" : "[") << to_hex(it.key) << ',' << (it.deleted ? "null" : to_hex(it.value))
+        << ',' << it.key_revision << ']';
+  }
+  return out.str() + "]}";
+}
+
+std::string carry_out(dkv::Client& kv, Holding& holding, const Line& line) {
   const auto op = line.text("op");
   const auto key = line.bytes("key");
+  const auto expected = line.integer("expected");
+  const bool session = line.text("session") != "false";
+  if (op == "txn") return transact(kv, holding, line);
+  if (op == "watch") return follow(kv, line);
   std::ostringstream out;
-  if (op == "put") {
-    out << R"({"key_revision":)" << kv.put(key, line.bytes("value"), line.write_options());
+  if (op == "lease") {
+    holding = {.lease = kv.lease(line.duration("ttl_ms"))};
+    out << '{';
+  } else if (op == "lock") {
+    holding = {.lock = kv.try_lock_for(key, line.duration("wait_ms"), {line.duration("ttl_ms")})};
+    out << R"({"token":)" << (holding.lock ? holding.lock->token() : 0);
+  } else if (op == "held") {
+    out << R"({"held":)" << std::boolalpha
+        << (holding.lock ? holding.lock->held() : holding.lease && holding.lease->held());
+  } else if (op == "release") {
+    holding = {};
+    out << '{';
+  } else if (op == "put") {
+    out << R"({"key_revision":)"
+        << kv.put(key, line.bytes("value"),
+                  {.expected = expected, .session = session, .timeout = line.timeout()});
   } else if (op == "delete") {
-    const auto revision = kv.erase(key, line.write_options());
+    const auto revision = kv.erase(key, {expected, session, line.timeout()});
     out << R"({"deleted":)" << (revision > 0) << R"(,"key_revision":)" << revision;
   } else if (op == "get") {
     const auto item = kv.get(key, {.timeout = line.timeout()});
@@ -118,10 +169,11 @@ std::string told(const dkv::Error& error, const char* kind) {
   return out.str() + '}';
 }
 
-std::string answer(dkv::Client* kv, const dkv::Rejected& unusable, const Line& line) {
+std::string answer(dkv::Client* kv, const dkv::Rejected& unusable, Holding& holding,
+                   const Line& line) {
   try {
     if (!kv) throw unusable;
-    return R"("ok":)" + carry_out(*kv, line);
+    return R"("ok":)" + carry_out(*kv, holding, line);
   } catch (const dkv::Rejected& error) {
     return told(error, "rejected");
   } catch (const dkv::Uncertain& error) {
@@ -142,17 +194,18 @@ int main(int count, char** words) {
   } catch (const dkv::Rejected& error) {
     unusable = error;
   }
+  Holding holding;
   std::mutex mutex;
   std::condition_variable fewer;
   int outstanding = 0;
-  std::cout << R"({"ready":"dkv-cpp 0.1.0","bundle":true,"outstanding":)" << outstanding_max << "}"
-            << std::endl;
+  std::cout << R"({"ready":"dkv-cpp )" DKV_VERSION R"(","bundle":true,"outstanding":)"
+            << outstanding_max << R"(,"offers":["txn","lease","watch","lock"]})" << std::endl;
   for (std::string text; std::getline(std::cin, text);) {
     std::unique_lock lock(mutex);
     fewer.wait(lock, [&] { return outstanding < outstanding_max; });
     ++outstanding;
     std::thread([&, line = Line(text)] {
-      const auto said = answer(kv.get(), unusable, line);
+      const auto said = answer(kv.get(), unusable, holding, line);
       const std::lock_guard guard(mutex);
       std::cout << R"({"n":)" << line.text("n") << ',' << said << '}' << std::endl;
       --outstanding;
@@ -161,6 +214,4 @@ int main(int count, char** words) {
   }
   std::unique_lock lock(mutex);
   fewer.wait(lock, [&] { return outstanding == 0; });
-  lock.unlock();
-  kv.reset();
 }

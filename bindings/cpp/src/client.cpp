@@ -4,11 +4,12 @@
 #include <set>
 
 #include "engine.hpp"
+#include "results.hpp"
 
 namespace dkv {
 namespace {
 
-[[noreturn]] void refuse(const std::string& words) {
+[[noreturn]] void bad_request(const std::string& words) {
   throw Rejected({.code = "bad_request", .words = words});
 }
 
@@ -17,13 +18,13 @@ std::vector<std::string> endpoints_of(const Options& options,
   const auto endpoints =
       options.endpoints.empty() && credentials ? credentials->endpoints : options.endpoints;
   if (endpoints.empty())
-    refuse((options.bundle.empty() ? "" : options.bundle + " has no endpoints. ") +
-           "Name at least one node, as host:port.");
+    bad_request((options.bundle.empty() ? "" : options.bundle + " has no endpoints. ") +
+                "Name at least one node, as host:port.");
   for (const auto& address : endpoints) {
     const auto colon = address.rfind(':');
     const auto port = colon == std::string::npos ? "" : address.substr(colon + 1);
     if (colon == 0 || port.empty() || port.find_first_not_of("0123456789") != std::string::npos)
-      refuse("'" + address + "' is no address. Write host:port.");
+      bad_request("'" + address + "' is no address. Write host:port.");
   }
   return endpoints;
 }
@@ -32,11 +33,11 @@ std::optional<Credentials> credentials_of(const Options& options) {
   const int given = !options.trust.empty() + !options.certificate.empty() + !options.key.empty();
   const std::int64_t now = std::time(nullptr);
   if (!options.bundle.empty()) {
-    if (given > 0) refuse("Give either a bundle, or trust, certificate and key.");
+    if (given > 0) bad_request("Give either a bundle, or trust, certificate and key.");
     return read_bundle(options.bundle, options.passphrase, now);
   }
   if (given == 0) return std::nullopt;
-  if (given < 3) refuse("Give all of trust, certificate and key, or none of them.");
+  if (given < 3) bad_request("Give all of trust, certificate and key, or none of them.");
   return read_credentials(options.trust, options.certificate, options.key, options.passphrase, now);
 }
 
@@ -55,42 +56,29 @@ Kind kind_of(const std::string& name) {
                                  : Kind::change;
 }
 
-std::exception_ptr error_of(const Failure& failure) {
-  if (failure.applied != "no") return std::make_exception_ptr(Uncertain(failure));
-  if (failure.code == "condition_failed") return std::make_exception_ptr(ConditionFailed(failure));
-  return std::make_exception_ptr(Rejected(failure));
-}
-
-CallOptions call_options(const WriteOptions& options) {
-  return {options.timeout, options.session ? Kind::numbered : Kind::change};
-}
+Kind kind_of_write(bool session) { return session ? Kind::numbered : Kind::change; }
 
 Argument or_default(const std::optional<std::int64_t>& value) {
   return value ? Argument(*value) : nullptr;
 }
 
-std::int64_t read_revision(const Answer& answer) { return answer.result.as<std::int64_t>(); }
-
-struct Page {
-  Listing listing;
-  std::string token;
-};
-
-Page read_page(const Answer& answer) {
-  const auto [items, count, token] =
-      elements<std::vector<msgpack::object>, std::int64_t, std::string>(answer.result);
-  Page page{{{}, answer.revision}, token};
-  for (const auto& item : items) {
-    auto [key, value, key_revision, created, version] =
-        elements<std::string, std::optional<std::string>, std::int64_t, std::int64_t, std::int64_t>(
-            item);
-    page.listing.items.push_back(
-        {std::move(key), std::move(value).value_or(""), key_revision, created, version});
-  }
-  return page;
+// Appends the arguments up to the last one that is used: an older cluster refuses even their nil.
+Arguments with(Arguments arguments, Arguments newer) {
+  while (!newer.empty() && std::holds_alternative<std::nullptr_t>(newer.back())) newer.pop_back();
+  std::ranges::move(newer, std::back_inserter(arguments));
+  return arguments;
 }
 
+template <typename Value>
+Argument if_set(Value value) {
+  return value ? Argument(value) : nullptr;
+}
+
+std::int64_t read_revision(const Answer& answer) { return answer.result.as<std::int64_t>(); }
+
 }  // namespace
+
+Range key(std::string bytes) { return {bytes, bytes + '\0'}; }
 
 Range prefix(std::string bytes) {
   auto end = bytes;
@@ -101,11 +89,14 @@ Range prefix(std::string bytes) {
 
 Client::Client(const Options& options) : timeout_(options.timeout) {
   const auto credentials = credentials_of(options);
-  engine_ = std::make_unique<Engine>(endpoints_of(options, credentials), credentials);
+  engine_ = std::make_shared<Engine>(endpoints_of(options, credentials), credentials);
 }
 
 Client::~Client() {
-  if (engine_->is_inherited()) (void)engine_.release();  // to wait for its thread would be for ever
+  if (!engine_->is_inherited())
+    engine_->stop();
+  else
+    new std::shared_ptr(engine_);  // never destroyed: its thread and sockets are the parent's
 }
 
 // `read` makes the value of the answer. If that lacks what it must have, the operation was executed
@@ -113,6 +104,8 @@ Client::~Client() {
 template <typename Value>
 std::future<Value> Client::start(std::string name, Arguments arguments, const CallOptions& options,
                                  std::function<Value(const Answer&)> read) {
+  if (engine_->is_own_thread())
+    bad_request("A stop callback must not call the client: it would hang.");
   const auto promise = std::make_shared<std::promise<Value>>();
   auto future = promise->get_future();
   const auto kind = options.kind.value_or(kind_of(name));
@@ -122,9 +115,7 @@ std::future<Value> Client::start(std::string name, Arguments arguments, const Ca
     try {
       promise->set_value(read(std::get<Answer>(outcome)));
     } catch (const msgpack::type_error&) {
-      promise->set_exception(error_of({.code = "bad_reply",
-                                       .applied = kind == Kind::read ? "no" : "yes",
-                                       .words = "The result has another form than it must have."}));
+      promise->set_exception(error_of(bad_reply(kind)));
     }
   };
   engine_->submit({std::move(name), std::move(arguments), kind,
@@ -138,43 +129,50 @@ std::future<Answer> Client::call_async(std::string name, Arguments arguments, Ca
 }
 
 std::future<std::int64_t> Client::put_async(std::string key, std::string value,
-                                            WriteOptions options) {
-  return start<std::int64_t>("put",
-                             {std::move(key), std::move(value), or_default(options.expected)},
-                             call_options(options), read_revision);
+                                            PutOptions options) {
+  auto arguments = with({std::move(key), std::move(value), or_default(options.expected)},
+                        {if_set(options.lease), if_set(options.keep_lease)});
+  return start<std::int64_t>("put", std::move(arguments),
+                             {options.timeout, kind_of_write(options.session)}, read_revision);
 }
 
-std::future<std::int64_t> Client::erase_async(std::string key, WriteOptions options) {
+std::future<std::int64_t> Client::erase_async(std::string key, EraseOptions options) {
   return start<std::int64_t>("delete", {std::move(key), or_default(options.expected)},
-                             call_options(options), read_revision);
+                             {options.timeout, kind_of_write(options.session)}, read_revision);
 }
 
 std::future<std::optional<Item>> Client::get_async(std::string key, ReadOptions options) {
-  const auto read = [key](const Answer& answer) -> std::optional<Item> {
-    if (answer.result.is_nil()) return std::nullopt;
-    auto [value, key_revision, created, version, author] =
-        elements<std::string, std::int64_t, std::int64_t, std::int64_t, std::string>(answer.result);
-    return Item{key, std::move(value), key_revision, created, version, std::move(author)};
-  };
-  return start<std::optional<Item>>("get", {key, options.serializable},
-                                    {options.timeout, Kind::read}, read);
+  return start<std::optional<Item>>(
+      "get", with({key, options.serializable}, {if_set(options.revision)}),
+      {options.timeout, Kind::read},
+      [key](const Answer& answer) { return read_found(key, answer.result); });
+}
+
+std::future<TxnResult> Client::txn_async(Txn txn, std::optional<Milliseconds> timeout) {
+  const auto whole = Do::txn(std::move(txn));
+  return start<TxnResult>(whole.writes_ ? "txn" : "read", {whole.body_}, {timeout},
+                          [read = whole.read_](const Answer& answer) {
+                            using Any = msgpack::object;
+                            const auto parts = elements<Any, Any, std::int64_t>(answer.result);
+                            return read(answer.result, std::get<2>(parts)).txn();
+                          });
 }
 
 Listing Client::list(const Range& range, ListOptions options) {
   const auto deadline = Clock::now() + options.timeout.value_or(timeout_);
-  Listing listing;
-  std::string token;
+  const auto read = [](const Answer& answer) { return read_page(answer.result, answer.revision); };
+  Listing listing{.token = options.token};
   do {
     const auto rest = std::chrono::duration_cast<Milliseconds>(deadline - Clock::now());
-    auto page = start<Page>("list",
-                            {range.start, range.end, options.page, token, nullptr,
-                             options.keys_only, nullptr, options.serializable},
-                            {rest, Kind::read}, read_page)
-                    .get();
-    std::ranges::move(page.listing.items, std::back_inserter(listing.items));
-    listing.revision = page.listing.revision;
-    token = std::move(page.token);
-  } while (!token.empty());
+    auto arguments =
+        with({range.start, range.end, options.page, listing.token, if_set(options.revision),
+              options.keys_only, nullptr, options.serializable},
+             {if_set(options.full)});
+    auto page = start<Listing>("list", std::move(arguments), {rest, Kind::read}, read).get();
+    std::ranges::move(page.items, std::back_inserter(listing.items));
+    listing.revision = page.revision;
+    listing.token = std::move(page.token);
+  } while (!listing.token.empty());
   return listing;
 }
 
@@ -182,7 +180,7 @@ Answer Client::call(std::string name, Arguments arguments, CallOptions options) 
   return call_async(std::move(name), std::move(arguments), options).get();
 }
 
-std::int64_t Client::put(std::string key, std::string value, WriteOptions options) {
+std::int64_t Client::put(std::string key, std::string value, PutOptions options) {
   return put_async(std::move(key), std::move(value), options).get();
 }
 
@@ -190,8 +188,12 @@ std::optional<Item> Client::get(std::string key, ReadOptions options) {
   return get_async(std::move(key), options).get();
 }
 
-std::int64_t Client::erase(std::string key, WriteOptions options) {
+std::int64_t Client::erase(std::string key, EraseOptions options) {
   return erase_async(std::move(key), options).get();
+}
+
+TxnResult Client::txn(Txn txn, std::optional<Milliseconds> timeout) {
+  return txn_async(std::move(txn), timeout).get();
 }
 
 }  // namespace dkv

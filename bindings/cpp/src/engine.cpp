@@ -20,7 +20,7 @@ constexpr Milliseconds asking_timeout{5000}, closing_timeout{500};
 
 Engine::Engine(const std::vector<std::string>& endpoints, std::optional<Credentials> credentials)
     : credentials_(std::move(credentials)),
-      nodes_(endpoints, credentials_ ? &*credentials_ : nullptr, random_) {
+      nodes_(std::in_place, endpoints, credentials_ ? &*credentials_ : nullptr, random_) {
   int ends[2];
   if (pipe2(ends, O_NONBLOCK | O_CLOEXEC) != 0)
     throw std::system_error(errno, std::generic_category(), "pipe");
@@ -30,46 +30,94 @@ Engine::Engine(const std::vector<std::string>& endpoints, std::optional<Credenti
 }
 
 Engine::~Engine() {
+  ::close(wake_read_);
+  ::close(wake_write_);
+}
+
+void Engine::stop() {
   {
     const std::lock_guard lock(mutex_);
     stopping_ = true;
   }
   (void)!write(wake_write_, "", 1);
   thread_.join();
-  ::close(wake_read_);
-  ::close(wake_write_);
 }
 
-void Engine::submit(Message message) {
-  const auto refuse = [&](const char* code, const char* words) {
-    message.calls[0](Failure{.code = code, .retry = "later", .words = words});
+Failure Engine::gone() const {
+  return {.code = "lost",
+          .words = is_inherited() ? "This process was forked. Make a client of its own here."
+                                  : "The client was closed."};
+}
+
+MessageRef Engine::submit(Message message) {
+  const auto refuse = [&](Failure failure) {
+    message.calls[0](std::move(failure));
+    return nullptr;
   };
-  if (is_inherited())
-    return refuse("lost", "This process was forked. Make a client of its own here.");
-  if (outstanding_ >= outstanding_max)
-    return refuse("busy", "Too many calls are outstanding. Wait for some of them.");
+  if (is_inherited()) return refuse(gone());
+  // An application that fills the client must not lose its leases, nor keep its locks.
+  if (outstanding_ >= outstanding_max && !is_own_thread() && !message.releases)
+    return refuse({.code = "busy",
+                   .retry = "later",
+                   .words = "Too many calls are outstanding. Wait for some of them."});
+  std::unique_lock lock(mutex_);
+  if (stopping_) {
+    lock.unlock();
+    return refuse(gone());
+  }
   ++outstanding_;
-  const std::lock_guard lock(mutex_);
   if (submitted_.empty()) (void)!write(wake_write_, "", 1);
   if (submitted_.empty() || !submitted_.back()->join(message))
     submitted_.push_back(std::make_shared<Message>(std::move(message)));
+  return submitted_.back();
+}
+
+bool Engine::at(TimePoint time, std::function<void()> act) {
+  if (is_inherited()) return false;
+  const std::lock_guard lock(mutex_);
+  if (stopping_) return false;
+  const auto timer = timers_.emplace(time, std::move(act));
+  if (timer == timers_.begin() && !is_own_thread()) (void)!write(wake_write_, "", 1);
+  return true;
+}
+
+void Engine::withdraw(Message& poll) {
+  for (const auto id : poll.attempts)
+    if (const auto found = attempts_.find(id); found != attempts_.end())
+      ask(*found->second.to, "withdraw", {static_cast<std::int64_t>(id)});
+  poll.last = {.code = "lost", .words = "The poll was withdrawn."};
+  fail(poll);
 }
 
 void Engine::run() {
-  while (!closing_ || !active_.empty()) {
-    wait();
+  own_thread_ = std::this_thread::get_id();
+  while (!closing_ || !active_.empty() || session_) {
+    if (closing_ && active_.empty())  // only now: the last releases have needed the session
+      begin("close_session", {std::exchange(session_, nullptr)->id}, now_ + closing_timeout,
+            [](const auto&) {});
+    else
+      wait();
     now_ = Clock::now();
     hear();
+    ring();
     take();
     for (std::size_t at = 0; at < active_.size(); ++at) advance(MessageRef(active_[at]));
     std::erase_if(active_, [](const auto& it) { return it->unsettled == 0; });
   }
+  nodes_.reset();
+  own_thread_ = std::thread::id();  // a later thread may get the same id
 }
 
 void Engine::wait() {
   std::vector<zmq::pollitem_t> items{{nullptr, wake_read_, ZMQ_POLLIN, 0}};
-  for (const auto& it : nodes_.all()) it->poll_by(items);
-  const auto most = active_.empty() ? idle_wait : turn_every;
+  for (const auto& it : nodes_->all()) it->poll_by(items);
+  const auto is_parked = [&](const MessageRef& it) {  // a node holds it for long yet
+    return it->live && now_ + idle_wait < std::min(it->sent + it->wait, it->deadline);
+  };
+  auto most = std::ranges::all_of(active_, is_parked) ? idle_wait : turn_every;
+  if (const std::lock_guard lock(mutex_); !timers_.empty())
+    most = std::clamp(std::chrono::ceil<Milliseconds>(timers_.begin()->first - Clock::now()),
+                      Milliseconds(0), most);
   zmq_poll(items.data(), static_cast<int>(items.size()), most.count());  // a signal ends it: fine
   char bytes[64];
   while (read(wake_read_, bytes, sizeof bytes) > 0) {
@@ -80,8 +128,8 @@ void Engine::wait() {
 // ended is an answer. The list of nodes may grow meanwhile.
 void Engine::hear() {
   zmq::message_t frame;
-  for (std::size_t at = 0; at < nodes_.all().size(); ++at) {
-    auto& node = *nodes_.all()[at];
+  for (std::size_t at = 0; at < nodes_->all().size(); ++at) {
+    auto& node = *nodes_->all()[at];
     while (node.receive(frame))
       for (const auto& reply : read_replies(frame.to_string_view())) answered(node, reply);
     const auto change = node.watch(now_, random_);
@@ -93,15 +141,27 @@ void Engine::hear() {
   }
   if (active_.empty() || now_ < next_members_) return;
   next_members_ = now_ + members_every;
-  if (auto* node = nodes_.choose(false, now_)) ask_members(*node);
+  if (auto* node = nodes_->choose(false, now_)) ask_members(*node);
+}
+
+void Engine::ring() {
+  std::vector<std::function<void()>> due;
+  {
+    const std::lock_guard lock(mutex_);
+    while (!timers_.empty() && (stopping_ || timers_.begin()->first <= now_))
+      due.push_back(std::move(timers_.extract(timers_.begin()).mapped()));
+  }
+  for (const auto& act : due) act();
 }
 
 void Engine::take() {
-  const std::lock_guard lock(mutex_);
+  std::unique_lock lock(mutex_);
   std::ranges::move(submitted_, std::back_inserter(active_));
   submitted_.clear();
   now_ = Clock::now();  // none of them was started later: `ttl_ms` is never beyond a deadline
-  if (stopping_ && !closing_) close();
+  if (!stopping_ || closing_) return;
+  lock.unlock();
+  close();
 }
 
 void Engine::advance(const MessageRef& message) {
@@ -115,7 +175,7 @@ void Engine::advance(const MessageRef& message) {
   if (now_ >= it.deadline + (it.live ? grace : Milliseconds(0))) {
     if (it.kind == Kind::numbered && !it.session && opening_) it.last = opening_->last;
     if (it.live || it.last.code.empty() || it.last.code == "lost")
-      it.last = {.code = "timeout", .retry = "same", .words = nodes_.trouble()};
+      it.last = {.code = "timeout", .retry = "same", .words = nodes_->trouble()};
     fail(it);
   } else if (!it.live && now_ >= it.again) {
     send(message);
@@ -126,12 +186,12 @@ void Engine::send(const MessageRef& message) {
   auto& it = *message;
   // A node ends the connection on which too large a frame comes, and with it what others wait for.
   // How large it may be, `members` says.
-  if (it.operations.size() > std::max(bytes_safe, operation_bytes_max_)) {
+  if (it.operations.size() > std::max(bytes_safe, operation_bytes_max_.load())) {
     if (operation_bytes_max_ == 0) return;
     it.last = {.code = "too_large", .words = "Too large to be sent. Store it in parts."};
     return fail(it);
   }
-  auto* to = nodes_.choose(it.kind != Kind::read, now_);
+  auto* to = nodes_->choose(it.kind != Kind::read, now_);
   if (!to || (it.kind == Kind::numbered && !number(it))) return;
   const auto id = ++last_id_;
   if (!to->send(it.frame(id, now_))) return;  // nothing has left: this was no attempt
@@ -193,11 +253,13 @@ MessageRef Engine::begin(const std::string& name, const Arguments& arguments, Ti
 
 void Engine::close() {
   closing_ = true;
+  ring();
   for (const auto& it : active_) {
+    it->deadline = std::min(it->deadline, now_ + closing_timeout);
+    if (it->releases) continue;
     it->last = {.code = "lost", .words = "The client was closed before the answer came."};
     fail(*it);
   }
-  if (session_) begin("close_session", {session_->id}, now_ + closing_timeout, [](const auto&) {});
 }
 
 void Engine::present(Connection& to) {
@@ -221,7 +283,7 @@ void Engine::answered(Connection& from, const Reply& reply) {
   } else if (reply.id == from.members_id && !reply.answers.empty()) {
     const auto& members = reply.answers[0].result;
     from.name = field<std::string>(members, "node").value_or("");
-    nodes_.learn(members);
+    nodes_->learn(members);
     const auto limits = field<msgpack::object>(members, "limits").value_or(msgpack::object());
     operation_bytes_max_ = field<std::size_t>(limits, "request_bytes_max").value_or(1);
   }
@@ -242,7 +304,7 @@ void Engine::answered(Connection& from, const Reply& reply) {
 void Engine::refused(const Attempt& attempt, std::uint64_t id, Failure failure) {
   auto& [message, from, sent] = attempt;
   attempts_.erase(id);
-  if (!failure.leader.empty()) nodes_.leader = failure.leader;
+  if (!failure.leader.empty()) nodes_->leader = failure.leader;
   if (failure.code == "certificate_needed" && credentials_) {
     if (from->refusal && now_ < from->presented + present_every)
       failure = *from->refusal;  // it has seen the certificate, and will not have it

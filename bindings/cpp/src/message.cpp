@@ -35,9 +35,9 @@ Message::Message(std::string name_, Arguments arguments, Kind kind_, TimePoint d
 }
 
 bool Message::join(Message& next) {
-  const bool alike = name == next.name && kind == next.kind &&
-                     (kind == Kind::numbered || name == "get") && next.deadline >= deadline &&
-                     next.deadline <= deadline + joined_within;
+  const bool alike = name == next.name && kind == next.kind && releases == next.releases &&
+                     (kind == Kind::numbered || name == "get" || name == "renew") &&
+                     next.deadline >= deadline && next.deadline <= deadline + joined_within;
   if (!alike || alone || next.alone || calls.size() == joined_max ||
       operations.size() + next.operations.size() > joined_bytes_max)
     return false;
@@ -76,8 +76,7 @@ Message::Verdict Message::refuse(std::uint64_t id, const Failure& failure) {
     session.reset();  // no attempt has done anything: it may have a number in another session
     return Verdict::again;
   }
-  const bool allowed =
-      failure.retry == "same" || failure.retry == "later" || failure.retry == "other";
+  const bool allowed = failure.is_outage();
   return allowed && (kind != Kind::change || doubtful == 0) ? Verdict::again : Verdict::settled;
 }
 

@@ -39,7 +39,8 @@ struct Message {
   const Kind kind;
   const bool alone;         // it shares no message
   const Milliseconds wait;  // for so long a node may hold it; the deadline includes that
-  const TimePoint deadline;
+  TimePoint deadline;
+  bool releases = false;    // it frees what others wait for: a client that closes still sends it
   std::string operations;   // packed
   std::vector<Done> calls;  // by place; null: settled
   std::size_t unsettled = 1;

@@ -55,6 +55,12 @@ std::string pack(const Arguments& array) {
   return {packed.data(), packed.size()};
 }
 
+std::string pack_array(std::size_t count, std::string_view elements) {
+  msgpack::sbuffer packed;
+  Packer(packed).pack_array(static_cast<std::uint32_t>(count));
+  return std::string(packed.data(), packed.size()).append(elements);
+}
+
 std::string pack_message(const Heading& heading, std::size_t count, std::string_view operations) {
   msgpack::sbuffer packed;
   Packer out(packed);
@@ -63,8 +69,7 @@ std::string pack_message(const Heading& heading, std::size_t count, std::string_
   out.pack(heading.id);
   for (const auto number : {heading.session, heading.first, heading.lowest, heading.ttl_ms})
     out.pack(number);
-  out.pack_array(static_cast<std::uint32_t>(count));
-  return std::string(packed.data(), packed.size()).append(operations);
+  return std::string(packed.data(), packed.size()) + pack_array(count, operations);
 }
 
 std::vector<Reply> read_replies(std::string_view frame) {

@@ -13,6 +13,9 @@ namespace dkv {
 // An array: an operation is its name, then its arguments.
 std::string pack(const Arguments& array);
 
+// An array of `count` elements that are packed already.
+std::string pack_array(std::size_t count, std::string_view elements);
+
 struct Heading {
   std::uint64_t id = 0;
   std::int64_t session = 0, first = 0, lowest = 0, ttl_ms = 0;

@@ -10,6 +10,7 @@ inline void check(bool holds, const std::string& claim) {
   if (holds) return;
   ++broken;
   std::printf("BROKEN: %s\n", claim.c_str());
+  std::fflush(stdout);  // the test may hang next
 }
 
 inline int verdict() {

@@ -14,10 +14,10 @@
 
 #include "dkv/answer.hpp"
 #include "dkv/errors.hpp"
+#include "dkv/lock.hpp"
+#include "dkv/watch.hpp"
 
 namespace dkv {
-
-using Milliseconds = std::chrono::milliseconds;
 
 struct Options {
   // host:port of at least one node; the others are learned from it. Empty: those of the bundle.
@@ -55,43 +55,33 @@ struct CallOptions {
 
 struct ReadOptions {
   bool serializable = false;  // what the asked node has: quicker, perhaps a little old
+  std::int64_t revision = 0;  // as of this one, unless it is compacted; 0: now
   std::optional<Milliseconds> timeout = {};
 };
 
-struct WriteOptions {
+struct PutOptions {
   // Only if the key's revision is this; 0: only if the key is absent.
   std::optional<std::int64_t> expected = {};
-  bool session = true;  // false: as `Kind::change`
+  std::int64_t lease = 0;   // the key ends with this lease; 0: the key loses the one that it has
+  bool keep_lease = false;  // instead of `lease`; an absent key is ConditionFailed
+  bool session = true;      // false: as `Kind::change`
   std::optional<Milliseconds> timeout = {};
 };
 
-struct Item {
-  std::string key;
-  std::string value;
-  std::int64_t key_revision = 0;
-  std::int64_t created = 0;  // the revision at which the key was created
-  std::int64_t version = 0;  // the number of puts since then, from 1
-  std::string author = {};   // the certificate name that put it; empty in lists
+struct EraseOptions {
+  std::optional<std::int64_t> expected = {};  // only if the key's revision is this
+  bool session = true;                        // false: as `Kind::change`
+  std::optional<Milliseconds> timeout = {};
 };
-
-// The keys from `start` on that are before `end`; empty: no end.
-struct Range {
-  std::string start = {};
-  std::string end = {};
-};
-// All keys that begin with these bytes.
-Range prefix(std::string bytes);
 
 struct ListOptions {
   bool serializable = false;
   int page = 1000;                           // keys asked for at a time, 1 to 10,000
   bool keys_only = false;                    // values stay empty
+  bool full = false;                         // items have their author
+  std::int64_t revision = 0;                 // as of this one, unless it is compacted; 0: now
+  std::string token = {};                    // continues a Listing that has ended early
   std::optional<Milliseconds> timeout = {};  // for all pages together
-};
-
-struct Listing {
-  std::vector<Item> items;
-  std::int64_t revision = 0;  // all of it is the store as of this revision
 };
 
 class Engine;
@@ -101,7 +91,8 @@ class Client {
   // Throws Rejected (code `credentials` or `bad_request`) if the files or options cannot be used.
   // Does not wait for a connection.
   explicit Client(const Options& options);
-  // Ends every call that is under way, closes the session (at most half a second), and returns.
+  // Ends every call that is under way, finishes releases, closes the session, and returns: within
+  // 1.5 s. Leases and locks that outlive it are lost, and expire after their TTL; watches throw.
   ~Client();
   Client(const Client&) = delete;
   Client& operator=(const Client&) = delete;
@@ -111,30 +102,58 @@ class Client {
   Answer call(std::string name, Arguments arguments = {}, CallOptions options = {});
 
   // The key's new revision.
-  std::int64_t put(std::string key, std::string value, WriteOptions options = {});
+  std::int64_t put(std::string key, std::string value, PutOptions options = {});
   // Nothing if the key is absent.
   std::optional<Item> get(std::string key, ReadOptions options = {});
   // The revision of the deletion; 0 if the key was absent.
-  std::int64_t erase(std::string key, WriteOptions options = {});
+  std::int64_t erase(std::string key, EraseOptions options = {});
   // Every item of a range in the order of its keys, all of one revision. It is held in memory.
   Listing list(const Range& range = {}, ListOptions options = {});
+
+  // Executes one branch as a whole. A compare that fails is no error: see `succeeded`.
+  TxnResult txn(Txn txn, std::optional<Milliseconds> timeout = {});
 
   // The same, without waiting. At most 16,384 may be outstanding: beyond, the future holds a
   // Rejected with code `busy`. What is started together may be executed in any order.
   std::future<Answer> call_async(std::string name, Arguments arguments = {},
                                  CallOptions options = {});
-  std::future<std::int64_t> put_async(std::string key, std::string value,
-                                      WriteOptions options = {});
+  std::future<std::int64_t> put_async(std::string key, std::string value, PutOptions options = {});
   std::future<std::optional<Item>> get_async(std::string key, ReadOptions options = {});
-  std::future<std::int64_t> erase_async(std::string key, WriteOptions options = {});
+  std::future<std::int64_t> erase_async(std::string key, EraseOptions options = {});
+  std::future<TxnResult> txn_async(Txn txn, std::optional<Milliseconds> timeout = {});
+
+  // Grants a lease, and renews it from now on. The cluster raises a TTL below 2 s to that.
+  [[nodiscard]] Lease lease(Milliseconds ttl = std::chrono::seconds(10));
+
+  // Begins to follow `dkv::key(...)`, `dkv::prefix(...)` or any other range. Throws Rejected if no
+  // node answers within the client's timeout; later outages are waited out.
+  [[nodiscard]] Watch watch(Range range, WatchOptions options = {});
+
+  // Waits for a lock; waiters get it in the order in which they came. It is not reentrant.
+  // Outages are waited out, unless no node has ever answered this client: then it throws Rejected.
+  [[nodiscard]] Lock lock(const std::string& name, const LockOptions& options = {});
+  // The same, but these give up and return nothing: when a stop is requested, after a time, or if
+  // somebody else has the lock. In an outage they may be late by the client's timeout and a second.
+  [[nodiscard]] std::optional<Lock> lock(const std::string& name, const LockOptions& options,
+                                         std::stop_token stop);
+  [[nodiscard]] std::optional<Lock> try_lock_for(const std::string& name, Milliseconds timeout,
+                                                 const LockOptions& options = {},
+                                                 std::stop_token stop = {});
+  [[nodiscard]] std::optional<Lock> try_lock(const std::string& name,
+                                             const LockOptions& options = {});
+  // The key of a lock's holder, with its `value`, and its token as `created`; nothing if it is
+  // free.
+  std::optional<Item> holder(const std::string& name);
 
  private:
+  class Contender;
+
   template <typename Value>
   std::future<Value> start(std::string name, Arguments arguments, const CallOptions& options,
                            std::function<Value(const Answer&)> read);
 
   Milliseconds timeout_;
-  std::unique_ptr<Engine> engine_;
+  std::shared_ptr<Engine> engine_;
 };
 
 }  // namespace dkv

@@ -2,7 +2,9 @@
 //
 //     Error
 //     ├── Rejected            it did not happen, and will not
-//     │   └── ConditionFailed   the key is not at the expected revision
+//     │   ├── ConditionFailed   the key is not at the expected revision
+//     │   ├── Compacted         the history that it needs was deleted
+//     │   └── LeaseLost         a lease or a lock is not held
 //     └── Uncertain           it may have happened, or may yet
 //
 // This file owns the kinds. It knows nothing of sockets and attempts.
@@ -26,6 +28,10 @@ struct Failure {
   std::optional<std::int64_t> key_revision = {};  // with condition_failed
   std::optional<std::int64_t> at = {};            // the refused operation of a transaction
   std::optional<std::int64_t> first = {};         // with compacted: where a watch can begin
+
+  bool is_outage() const noexcept {
+    return retry == "same" || retry == "later" || retry == "other";
+  }
 };
 
 class Error : public std::runtime_error {
@@ -35,6 +41,8 @@ class Error : public std::runtime_error {
 
   const Failure& failure() const noexcept { return failure_; }
   const std::string& code() const noexcept { return failure_.code; }
+  // Whether the cause may pass by itself: no node or no leader answered, or they had too much work.
+  bool is_outage() const noexcept { return failure_.is_outage(); }
 
  private:
   Failure failure_;
@@ -51,6 +59,19 @@ class ConditionFailed : public Rejected {
  public:
   using Rejected::Rejected;
   std::int64_t key_revision() const { return failure().key_revision.value_or(0); }
+};
+
+// The revision is no longer kept, or is of a cluster that was made anew. Read the present state
+// again. `failure().first` is the first revision that can be watched.
+class Compacted : public Rejected {
+ public:
+  using Rejected::Rejected;
+};
+
+// A lease or a lock is not held. The code is `lease_lost`, and the words say why.
+class LeaseLost : public Rejected {
+ public:
+  explicit LeaseLost(std::string why) : Rejected({.code = "lease_lost", .words = std::move(why)}) {}
 };
 
 // It may have happened, or may yet. Read before you do it again; what a read does not show may

@@ -1,0 +1,17 @@
+#include <dkv/client.hpp>
+#include <iostream>
+
+using namespace std::chrono_literals;
+
+int main(int, char** argv) {
+  dkv::Client kv({.bundle = argv[1]});
+  if (auto leader = kv.holder("scheduler")) std::cout << leader->value << " leads" << std::endl;
+  for (;;) {
+    auto lead = kv.lock("scheduler", {.ttl = 10s, .value = argv[2]});
+    std::cout << "leading with token " << lead.token() << std::endl;
+    while (lead.lost().wait_for(1s) == std::future_status::timeout) {
+      // Do a piece of the leader's work here.
+    }
+    std::cout << "lost the leadership: " << lead.lost().get() << std::endl;
+  }
+}

@@ -1,0 +1,16 @@
+#include <dkv/client.hpp>
+#include <iostream>
+
+int main(int, char** argv) {
+  dkv::Client kv({.bundle = argv[1]});
+  auto changes = kv.watch(dkv::prefix("reports/"));  // from now on, whichever nodes fail
+  {
+    auto lock = kv.lock("reporter");  // waits for its turn; released at the end of the scope
+    auto done = kv.txn({.when = {lock.fence()}, .then = {dkv::Do::put("reports/today", "done")}});
+    if (!done.succeeded) return 1;  // the lock was lost, and nothing was written
+  }
+  for (const auto& event : changes) {  // each change once, and in order
+    std::cout << event.key << " = " << event.value << std::endl;
+    if (event.key == "reports/today") break;
+  }
+}

@@ -1,0 +1,60 @@
+#include "inbox.hpp"
+
+#include "results.hpp"
+
+namespace dkv {
+
+TimePoint deadline_after(std::optional<Milliseconds> timeout) {
+  constexpr Milliseconds longest = std::chrono::hours(24 * 365 * 100);
+  return Clock::now() + std::clamp(timeout.value_or(longest), Milliseconds(0), longest);
+}
+
+Inbox::Inbox(std::shared_ptr<Engine> engine, std::shared_ptr<Poller> poller,
+             std::vector<Event> first, std::stop_token stop)
+    : engine_(std::move(engine)),
+      poller_(std::move(poller)),
+      events_(std::move_iterator(first.begin()), std::move_iterator(first.end())),
+      on_stop_(std::move(stop), [this] { this->stop(); }) {}
+
+std::optional<Event> Inbox::next(TimePoint deadline) {
+  if (engine_->is_inherited()) throw Rejected(engine_->gone());
+  std::unique_lock lock(mutex_);
+  while (!is_stopped_) {
+    if (!events_.empty()) {
+      auto event = std::move(events_.front());
+      events_.pop_front();
+      return event;
+    }
+    if (failure_) std::rethrow_exception(error_of(*failure_));
+    if (!std::exchange(is_fetching_, true)) {  // it goes on after a timeout
+      lock.unlock();
+      poller_->fetch([weak = weak_from_this()](Poller::Fetched fetched) {
+        if (const auto self = weak.lock()) self->deliver(std::move(fetched));
+      });
+      lock.lock();
+    } else if (changed_.wait_until(lock, deadline) == std::cv_status::timeout) {
+      break;
+    }
+  }
+  return std::nullopt;
+}
+
+void Inbox::deliver(Poller::Fetched fetched) {
+  const std::lock_guard lock(mutex_);
+  is_fetching_ = false;
+  if (auto* events = std::get_if<std::vector<Event>>(&fetched))
+    std::ranges::move(*events, std::back_inserter(events_));
+  else
+    failure_ = std::get<Failure>(fetched);
+  changed_.notify_all();
+}
+
+void Inbox::stop() {
+  if (engine_->is_inherited()) return;
+  const std::lock_guard lock(mutex_);
+  if (std::exchange(is_stopped_, true)) return;
+  changed_.notify_all();
+  poller_->cancel();
+}
+
+}  // namespace dkv

@@ -1,0 +1,104 @@
+#include "dkv/txn.hpp"
+
+#include "results.hpp"
+#include "wire.hpp"
+
+namespace dkv {
+
+Compare::Compare(const char* target, const char* relation,
+                 const std::variant<std::int64_t, std::string>& operand, const Keys& keys) {
+  Arguments parts{Text{target}, Text{relation}};
+  std::visit([&](const auto& it) { parts.emplace_back(it); }, operand);
+  if (const auto* range = std::get_if<Range>(&keys))
+    parts.insert(parts.end(), {range->start, range->end});
+  else
+    parts.emplace_back(std::get<std::string>(keys));
+  packed_ = pack(parts);
+}
+
+Compare Compare::operator&&(const Compare& other) const {
+  auto both = *this;
+  both.count_ += other.count_;
+  both.packed_ += other.packed_;
+  return both;
+}
+
+Do::Do(std::string packed, bool writes, Read read)
+    : packed_(std::move(packed)), writes_(writes), read_(std::move(read)) {}
+
+// A write. Each returns a number.
+Do::Do(std::string packed)
+    : Do(std::move(packed), true, [](const msgpack::object& result, std::int64_t) {
+        return Result(result.as<std::int64_t>());
+      }) {}
+
+Do Do::put(std::string key, std::string value, std::int64_t lease) {
+  Arguments put{Text{"put"}, std::move(key), std::move(value)};
+  if (lease) put.insert(put.end(), {nullptr, lease});
+  return Do(pack(put));
+}
+
+Do Do::erase(std::string key) { return Do(pack({Text{"delete"}, std::move(key)})); }
+
+Do Do::erase(Range range) { return Do(pack({Text{"delete_range"}, range.start, range.end})); }
+
+Do Do::add(std::string key, std::int64_t by) { return Do(pack({Text{"add"}, std::move(key), by})); }
+
+Do Do::grant(std::int64_t lease, Milliseconds ttl) {
+  return Do(pack({Text{"grant"}, lease, ttl.count()}));
+}
+
+Do Do::get(std::string key) {
+  return {pack({Text{"get"}, key}), false, [key](const msgpack::object& result, std::int64_t) {
+            return Result(read_found(key, result));
+          }};
+}
+
+Do Do::list(Range range, int limit) {
+  const bool full = true;
+  return {pack({Text{"list"}, range.start, range.end, limit, nullptr, nullptr, nullptr, nullptr,
+                nullptr, full}),
+          false, [](const msgpack::object& result, std::int64_t revision) {
+            return Result(read_page(result, revision));
+          }};
+}
+
+Do Do::txn(Txn txn) {
+  std::size_t count = 0;
+  std::string compares;
+  for (const auto& it : txn.when) {
+    count += it.count_;
+    compares += it.packed_;
+  }
+  auto parts = pack_array(count, compares);
+  bool writes = false;
+  const auto add_branch = [&](const std::vector<Do>& branch) {
+    std::vector<Read> reads;
+    std::string operations;
+    for (const auto& it : branch) {
+      operations += it.packed_;
+      writes = writes || it.writes_;
+      reads.push_back(it.read_);
+    }
+    parts += pack_array(branch.size(), operations);
+    return reads;
+  };
+  auto then = add_branch(txn.then);
+  auto otherwise = add_branch(txn.otherwise);
+  auto read = [then = std::move(then), otherwise = std::move(otherwise)](
+                  const msgpack::object& result, std::int64_t revision) {
+    const auto [succeeded, results] = elements<bool, std::vector<msgpack::object>>(result);
+    const auto& reads = succeeded ? then : otherwise;
+    if (results.size() < reads.size()) throw msgpack::type_error();
+    TxnResult done{succeeded, {}, revision};
+    for (std::size_t at = 0; at < reads.size(); ++at)
+      done.results.push_back(reads[at](results[at], revision));
+    return Result(std::move(done));
+  };
+  auto body = pack_array(3, parts);
+  Do whole(pack({Text{"txn"}, body}), writes, std::move(read));
+  whole.body_ = std::move(body);
+  return whole;
+}
+
+}  // namespace dkv
