@@ -44,7 +44,7 @@ OUTSTANDING = 64
 _NAMED = 10  # keys of unknown outcome that are printed by name
 _NAME_MAX = 200  # characters of a path that are printed
 _LEASED = "the key has a lease, which a put would take from it: delete the key first"
-_DIFFERS = "the key exists with another value: --overwrite replaces it"
+_DIFFERS = "the key exists with another value, and --if-absent keeps that"
 
 
 # -- a folder ------------------------------------------------------------------------------------
@@ -108,7 +108,7 @@ class ImportCounts:
 
     bar: Bar
     is_dry: bool = False  # keys are counted, and not put
-    overwrites: bool = False  # keys that exist with another value
+    if_absent: bool = False  # keys that exist keep their values
     total: int | None = None  # keys in the source, if that is known
     put: int = 0
     skipped: int = 0
@@ -170,17 +170,17 @@ async def _put(kv: AsyncClient, pair: Pair, tally: ImportCounts) -> None:
 async def _try_put(kv: AsyncClient, pair: Pair, tally: ImportCounts) -> str:
     """Give the key its value, or return why it must stay as it is."""
     if not tally.is_dry:
-        with suppress(ConditionFailed):  # most keys are new
+        with suppress(ConditionFailed):  # most keys are new, and a transaction costs more
             await kv.put(pair.key, pair.value, expected=0)
             return ""
-        if tally.overwrites:
+        if not tally.if_absent:
             return "" if await _put_unless_leased(kv, pair) else _LEASED
     item = await kv.get(pair.key, level="linearizable")
     if item is None:
         return "" if tally.is_dry else "the key has just been deleted: import again"
     if item.lease:
         return _LEASED
-    return "" if tally.overwrites or item.value == pair.value else _DIFFERS
+    return _DIFFERS if tally.if_absent and item.value != pair.value else ""
 
 
 async def _put_unless_leased(kv: AsyncClient, pair: Pair) -> bool:
@@ -256,7 +256,7 @@ async def _read_etcd(
 @click.option(
     "--prefix", type=BYTES, default=b"", metavar="TEXT", help="Add this text before every key."
 )
-@click.option("--overwrite", is_flag=True, help="Replace keys that exist with another value.")
+@click.option("--if-absent", is_flag=True, help="Replace no value: name and skip such keys.")
 @click.option("--dry-run", is_flag=True, help="Put nothing, and name what would be skipped.")
 @click.option(
     "--from-etcd",
@@ -281,7 +281,7 @@ def import_keys(
     /,
     path: Path | None,
     prefix: bytes,
-    overwrite: bool,
+    if_absent: bool,
     dry_run: bool,
     url: str | None,
     **etcd: Any,
@@ -292,10 +292,12 @@ def import_keys(
     A file must hold JSON lines, as `dkvctl export` and `dkvctl list -o jsonl` print them. If PATH
     is -, such lines are read from standard input.
 
+    A key that exists gets the imported value in place of its own, unless you add --if-absent.
+
     What cannot be imported, for example because it is too large or unreadable, is named and
-    skipped. So are links that lead out of the folder, keys that have a lease in the cluster, and
-    without --overwrite keys that exist with another value. If an export was cut short, nothing is
-    put; from a pipe, this is noticed only at the end. It is safe to import again.
+    skipped. So are links that lead out of the folder, and keys that have a lease in the cluster. If
+    an export was cut short, nothing is put; from a pipe, this is noticed only at the end. It is
+    safe to import again: the same keys get the same values.
 
     --from-etcd copies keys and values as of one revision. It first reads them all into a temporary
     file, and names those that it leaves out: keys that have a lease in etcd, or are too large. The
@@ -311,7 +313,7 @@ def import_keys(
     else:
         source, name = path, name_of(path)
     with Bar() as bar:
-        tally = ImportCounts(bar, dry_run, overwrite)
+        tally = ImportCounts(bar, dry_run, if_absent)
         try:
             asyncio.run(_import(run, source, prefix, tally))
         except KeyboardInterrupt:

@@ -58,19 +58,19 @@ def test_copy_and_move(ctl: Ctl) -> None:
     ctl.run("move a/ c/", Exit.NOT_FOUND)
 
 
-def test_an_import_replaces_a_value_only_if_it_is_told_to(ctl: Ctl, tmp_path: Path) -> None:
+def test_an_import_replaces_a_value_unless_it_is_told_not_to(ctl: Ctl, tmp_path: Path) -> None:
     ctl.kv.put("other", "old")
     ctl.kv.put("same", "v")
     before = ctl.keys()
     for name in ("new", "other", "same"):
         (tmp_path / name).write_text("v")
-    assert ctl.lines(f"import {tmp_path} --dry-run --overwrite") == ["would put 3"]
+    assert ctl.lines(f"import {tmp_path} --dry-run") == ["would put 3"]
     for option, keys in (("--dry-run", before), ("", before | {b"new": b"v"})):
-        said = ctl.run(f"import {tmp_path} {option}", Exit.UNMET)
+        said = ctl.run(f"import {tmp_path} --if-absent {option}", Exit.UNMET)
         assert said.stdout.endswith("put 2, skipped 1\n")
         assert "skipped other: the key exists with another value" in said.stderr
         assert ctl.keys() == keys
-    assert ctl.lines(f"import {tmp_path} --overwrite") == ["put 3"]
+    assert ctl.lines(f"import {tmp_path}") == ["put 3"]
     assert set(ctl.keys().values()) == {b"v"}
 
 
@@ -165,7 +165,7 @@ def test_only_a_put_takes_a_key_from_its_lease_and_says_so(ctl: Ctl, tmp_path: P
         ctl.kv.revert("to/b", 1)
     for name in "abd":
         (tmp_path / name).write_text("3")
-    skipped = ctl.run(f"import {tmp_path} --prefix to/ --overwrite", Exit.UNMET).stderr
+    skipped = ctl.run(f"import {tmp_path} --prefix to/", Exit.UNMET).stderr
     assert "skipped to/b: the key has a lease" in skipped
     assert [item.value for item in ctl.kv.list("to/")] == [b"3", b"1", b"2", b"3"]
     ctl.run("add to/b")

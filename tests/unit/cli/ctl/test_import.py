@@ -158,7 +158,7 @@ def test_many_puts_are_under_way_but_never_more_than_the_limit() -> None:
     assert OUTSTANDING // 4 < cluster.most <= OUTSTANDING
 
 
-def test_the_values_of_one_key_are_put_in_their_order() -> None:
+def test_the_last_of_several_values_of_a_key_stays() -> None:
     cluster = FakeCluster()
     _put(cluster, [Pair(b"k", b"%d" % i) for i in range(200)])
     assert cluster.kept == {b"k": b"199"}
