@@ -273,6 +273,18 @@ class LockTest < ClusterCase
     assert_equal [Signal.list["INT"], []], [Process.last_status.termsig, queue]
   end
 
+  def test_a_program_ends_quietly_while_another_thread_has_it
+    program = <<~RUBY
+      kv = Dkv::Client.new(bundle: ENV["DKV_BUNDLE"], timeout: 30)
+      held = Thread::Queue.new
+      Thread.new { kv.lock("#{name}") { |it| held.push(it.on_lost { puts "lost" }) && sleep } }
+      held.pop
+    RUBY
+    command = ["ruby", "-I#{__dir__}/../lib", "-rdkv", "-e", program]
+    assert_empty IO.popen(command, err: %i[child out], &:read)
+    assert_predicate Process.last_status, :success?
+  end
+
   def test_closing_the_client_takes_its_waiter_out_of_the_queue
     other = client
     lock do

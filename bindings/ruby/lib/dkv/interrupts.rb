@@ -11,7 +11,10 @@ module Dkv
     def self.deferred(&block) = Thread.handle_interrupt(DEFERRED, &block)
 
     # Starts a thread that the end of the program can kill. A plain one would inherit `deferred`.
+    # Returns nil once the program is ending: Ruby starts no more threads then.
     def self.thread(name, &block)
+      return unless Thread.main.alive?
+
       Thread.new { Thread.handle_interrupt(ALLOWED, &block) }.tap { |it| it.name = name }
     end
   end

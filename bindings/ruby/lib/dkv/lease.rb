@@ -197,7 +197,7 @@ module Dkv
     # Runs the block in a thread that #close waits for, and returns that.
     def clean_up(&block)
       thread = Interrupts.thread("dkv revoke", &block)
-      @mutex.synchronize { @clean_ups = [*@clean_ups.select(&:alive?), thread] }
+      @mutex.synchronize { @clean_ups = [*@clean_ups.select(&:alive?), *thread] }
       thread
     end
 
