@@ -123,9 +123,11 @@ class WatchTest < ClusterCase
 
   def test_compaction_is_an_error
     first = @kv.put(key, "1")
-    2.times { @kv.put(key, "2") }
+    second, = Array.new(2) { @kv.put(key, "2") }
     @kv.call("compact", @kv.put(key, "3"))
-    assert_raises(Dkv::Compacted) { @kv.watch(key, after: first) { flunk } }
+    assert_raises(Dkv::Compacted) do # a node that has not compacted yet still has the change
+      loop { assert_equal second, @kv.watch(key, after: first) { |it| break it.revision } }
+    end
   end
 
   def test_another_thread_closes_it_or_its_client
