@@ -113,10 +113,10 @@ def _draft(key: bytes, value: bytes) -> Iterator[Path]:
         try:
             yield file
         except BaseException as error:
-            is_kept = not _is_untouched(file, value)
-            if not is_kept:
+            is_kept = True  # even if one more signal interrupts the next line
+            if not (where := _where_text_is(file, value)):
+                is_kept = False
                 raise
-            where = f"Your text is in {file}"
             if ending := _ending(error):
                 raise Ended(f"{ending.message}\n{where}", Exit(ending.exit_code)) from None
             error.add_note(where)
@@ -126,13 +126,14 @@ def _draft(key: bytes, value: bytes) -> Iterator[Path]:
             shutil.rmtree(folder)
 
 
-def _is_untouched(file: Path, value: bytes) -> bool:
-    """Whether the folder has nothing but the value. An editor that is killed leaves the text that
-    was not saved in a file beside it."""
-    try:
-        return all(each == file and each.read_bytes() == value for each in file.parent.iterdir())
-    except OSError:
-        return False
+def _where_text_is(file: Path, value: bytes) -> str:
+    """A sentence for the user; empty if the folder has nothing but the value. An editor that is
+    killed leaves the text that was not saved in a file beside it."""
+    with suppress(OSError):
+        if not file.exists() or file.read_bytes() == value:
+            has_more = any(each != file for each in file.parent.glob("*"))
+            return f"The editor may have left unsaved text in {file.parent}" if has_more else ""
+    return f"Your text is in {file}"
 
 
 def _ending(error: BaseException) -> click.ClickException | None:
@@ -164,10 +165,13 @@ def _editor() -> list[str]:
 
 
 def _run_editor(editor: list[str], file: Path) -> None:
-    """Return when the editor has ended well. Ctrl-C reaches the editor too, which decides whether
-    it means the end: in ed it does not. SIGTERM and SIGHUP end the editor."""
+    r"""Return when the editor has ended well. Ctrl-C and Ctrl-\ reach the editor too, which decides
+    whether they mean the end: in ed they do not. SIGTERM and SIGHUP end the editor."""
     screen = None if os.isatty(1) else 2  # a pipe gets only the result
-    before = signal.signal(signal.SIGINT, lambda *_: None)  # the editor would inherit SIG_IGN
+    before = {
+        number: signal.signal(number, lambda *_: None)  # the editor would inherit SIG_IGN
+        for number in (signal.SIGINT, signal.SIGQUIT)
+    }
     try:
         with subprocess.Popen([*editor, file], stdout=screen) as process:
             try:
@@ -179,7 +183,8 @@ def _run_editor(editor: list[str], file: Path) -> None:
     except OSError as error:
         raise not_started(editor[0], error.strerror or "") from None
     finally:
-        signal.signal(signal.SIGINT, before)
+        for number, handler in before.items():
+            signal.signal(number, handler)
     if code in (-signal.SIGINT, Exit.INTERRUPTED):
         raise KeyboardInterrupt
     if code:

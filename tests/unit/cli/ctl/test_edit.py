@@ -144,15 +144,24 @@ def test_a_denied_text_is_kept_as_it_would_have_been_written(desk: Desk) -> None
     assert (said.code, desk.kept(said)) == (Exit.DENIED, b"mine")
 
 
-def test_an_editor_may_have_its_own_use_for_ctrl_c(desk: Desk) -> None:
-    assert desk.edit(f"kill -INT $PPID; {TYPE}").code == Exit.DONE
+@pytest.mark.parametrize("name", ["INT", "QUIT"])
+def test_an_editor_may_have_its_own_use_for_the_terminals_signals(desk: Desk, name: str) -> None:
+    assert desk.edit(f"kill -{name} $PPID; {TYPE}").code == Exit.DONE
     assert desk.value() == b"mine"
 
 
 def test_a_failed_editor_leaves_a_secret_only_beside_unsaved_text(desk: Desk) -> None:
     desk.kv.put("k", "secret")
     assert (desk.edit("false").code, desk.is_tidy()) == (Exit.UNMET, True)
-    assert desk.kept(desk.edit('echo unsaved > "$0.swp"; false')) == b"secret"
+    said = desk.edit('echo unsaved > "${0%k}.k.swp"; false')
+    [swap] = desk.folder.glob("*/.k.swp")
+    assert said.err.endswith(f"may have left unsaved text in {swap.parent}\n")
+
+
+def test_a_signal_after_a_failure_deletes_no_text(desk: Desk) -> None:
+    """A terminal that closes sends two. The pipe delays this one until the file is being read."""
+    desk.edit('rm "$0"; mkfifo "$0"; (exec 3> "$0"; kill -TERM $PPID) & exit 1')
+    assert not desk.is_tidy()
 
 
 def test_a_long_key_fits_into_a_file_name(desk: Desk) -> None:
