@@ -397,9 +397,10 @@ def verify(files: tuple[Path, ...], cacert: Path | None) -> None:
             certificate = load_certificate(path, trust, now_s, ROLES)
             key = _key_beside(path, certificate)
         for folder in {path.parent, (cacert or path).parent}:
-            if any(each.covers(certificate) for each in read_revoked(folder)):
+            file = folder / "revoked"
+            if file.is_file() and any(each.covers(certificate) for each in read_revoked(folder)):
                 advice = f"`dkvctl certs renew {certificate.name}` makes a new key and certificate"
-                raise CertificateError(f"{path} is revoked, as {folder / 'revoked'} says: {advice}")
+                raise CertificateError(f"{path} is revoked, as {file} says: {advice}")
         soon = end_in_words(certificate.not_after, now_s)
         click.echo(f"{path}: good, {_sentence(certificate)}{key}")
         if soon:

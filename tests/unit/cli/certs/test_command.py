@@ -190,6 +190,12 @@ def test_verify_says_that_a_certificate_is_good_and_its_key_fits(folder: Folder)
     assert "its key fits" in said.out
 
 
+def test_verify_ignores_a_folder_that_is_named_revoked(folder: Folder) -> None:
+    folder.make("node", "n1")
+    (folder.path / "revoked").mkdir()
+    folder.make("verify", folder.file("n1.cert"))
+
+
 def test_verify_warns_of_an_end_within_thirty_days(folder: Folder) -> None:
     folder.make("node", "n1", "--days=29")
     said = folder.run("verify", folder.file("n1.cert"))
