@@ -19,6 +19,7 @@ SPELLINGS = {
         ("kv get", "dkvctl get KEY"),
         ("kv put", "dkvctl put KEY VALUE"),
         ("ls, keys, scan, get --prefix, get --recursive, kv get -recurse", "dkvctl list PREFIX"),
+        ("list --prefix", "dkvctl list PREFIX"),
         ("get --keys-only, kv get -keys", "dkvctl list PREFIX --keys-only"),
         ("get --count-only, dbsize", "dkvctl list --count-only"),
         ("get --from-key", "dkvctl list --from KEY"),
@@ -75,12 +76,12 @@ def with_advice(error: click.UsageError, typed: Sequence[str]) -> click.UsageErr
 
 
 def _spelling_in(typed: Sequence[str]) -> str:
-    """The foreign spelling that has most of the typed words; empty if there is none."""
+    """The foreign spelling that has most of the typed words, and the earliest; empty for none."""
     words = [word.partition("=")[0] for word in takewhile(lambda word: word != "--", typed)]
-    found = [
-        spelling
+    found = {
+        spelling: (len(parts), -sum(map(words.index, parts)))
         for spelling in SPELLINGS
         if set(parts := spelling.split()) <= set(words)
         and (spelling.startswith("-") or parts[0] == words[0])
-    ]
-    return max(found, key=lambda spelling: spelling.count(" "), default="")
+    }
+    return max(found, key=found.__getitem__, default="")

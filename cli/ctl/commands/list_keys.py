@@ -69,6 +69,9 @@ def _pages(kv: Client, ask: dict[str, Any], options: dict[str, Any]) -> Iterator
     while True:
         limit = LIST_LIMIT_DEFAULT if left is None else min(left, LIST_LIMIT_DEFAULT)
         page = kv.page(**ask, limit=limit, token=token)
+        if ask["revision"] not in (None, page.revision):
+            message = f"--token continues a list of revision {page.revision}"
+            raise click.UsageError(f"{message}: leave out --token or --revision")
         yield page
         token = page.token
         if left is not None:

@@ -116,6 +116,14 @@ def test_a_list_as_of_a_revision(ctl: Ctl) -> None:
     ctl.run("list --revision 4", Exit.UNMET)
 
 
+def test_a_token_continues_only_the_list_of_its_revision(ctl: Ctl) -> None:
+    for line in ("put a 1", "put b 1", "put b 2"):
+        ctl.run(line)
+    token = ctl.run("list --revision 2 --limit 1").stderr.split()[-1]
+    assert ctl.lines(f"list --revision 2 --token={token} -o raw") == ["b\t1"]
+    assert "of revision 2" in ctl.run(f"list --revision 3 --token={token}", Exit.USAGE).stderr
+
+
 # -- txn -----------------------------------------------------------------------------------------
 def test_the_exit_code_of_a_txn_tells_its_branch(ctl: Ctl) -> None:
     line = "txn --if 'absent(lead)' --then 'put lead n1' --then 'get x' --else 'list l'"

@@ -41,6 +41,8 @@ def test_a_spelling_is_foreign_and_its_advice_is_not(spelling: str, ours: str) -
         ("get k --rev=4", "--revision N"),
         ("del k", "dkvctl delete KEY"),
         ("del k --prefix", "dkvctl delete PREFIX --prefix"),
+        ("list --prefix config/", "dkvctl list PREFIX"),
+        ("kv put get v", "dkvctl put KEY VALUE"),
         ("member-leave n3", "dkvctl member remove NAME"),
     ],
 )
