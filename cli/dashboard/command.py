@@ -35,10 +35,10 @@ _SECRET_LETTERS_MIN = 16
     help="A host name under which browsers may open the dashboard, besides localhost and IP "
     "addresses. Can be given several times.",
 )
-@click.option("--allow-writes", is_flag=True, help="Let the dashboard's users put and delete keys.")
+@click.option("--allow-writes", is_flag=True, help="Let the dashboard's users change keys.")
 @click.pass_obj
 def dashboard(run: Choices, listen: str, names: tuple[str, ...], allow_writes: bool) -> None:
-    """Watch a cluster and its log in a browser.
+    """Watch a cluster, its log and its keys in a browser.
 
     The command prints a link for the browser. The link ends in a secret, and everybody who has it
     can read whatever the certificate may read. Each start makes a new secret, unless the variable

@@ -9,25 +9,32 @@ from typing import Any
 
 from dkv.cli.dashboard.model import ClusterModel
 from dkv.cli.dashboard.recent_log import EntryFilter
+from dkv.cli.dashboard.tree import Tree
 
 ROWS_MAX = 1_000  # per message
 
 
 class Feed:
-    """A page's position in the model. The first message also has the `token` for writes."""
+    """A page's position in the model. The page shows either rows of the log or a tree of keys:
+    `wanted` says which. The first message also has the `token` for writes."""
 
-    def __init__(self, model: ClusterModel, wanted: EntryFilter, token: str) -> None:
+    def __init__(self, model: ClusterModel, wanted: EntryFilter | Tree, token: str) -> None:
         self._model, self._wanted, self._token = model, wanted, token
         self._begun = self._is_log_read = False
         self._leases: dict[str, Any] = {}
         self._access: dict[str, Any] = {}
+        self._listing: dict[str, Any] = {}
         self._arrival = self._version = self._terms = self._sampled = 0
         self._facts: list[dict[str, Any]] = []
         self._marks: dict[str, tuple[int, int]] = {}
 
     def next(self, now_ms: int) -> dict[str, Any]:
         """The next message; empty if nothing has changed. The first one has everything."""
-        news = self._news_of_nodes() | self._news_of_log() | self._news_of_samples()
+        news = self._news_of_nodes() | self._news_of_samples()
+        if isinstance(self._wanted, EntryFilter):
+            news |= self._news_of_log(self._wanted)
+        elif self._listing != self._wanted.listing:
+            news["tree"] = self._listing = self._wanted.listing
         if self._leases != self._model.leases:
             news["leases"] = self._leases = self._model.leases
         if self._access != self._model.access:
@@ -50,7 +57,7 @@ class Feed:
             news["terms"] = model.terms.stretches
         return news
 
-    def _news_of_log(self) -> dict[str, Any]:
+    def _news_of_log(self, wanted: EntryFilter) -> dict[str, Any]:
         recent_log, after = self._model.recent_log, self._arrival
         news: dict[str, Any] = {}
         if self._model.is_log_read and not self._is_log_read:
@@ -61,7 +68,7 @@ class Feed:
         if after == recent_log.arrivals:
             return news
         self._arrival = recent_log.arrivals
-        rows, left_out = recent_log.newest(after, self._wanted, ROWS_MAX)
+        rows, left_out = recent_log.newest(after, wanted, ROWS_MAX)
         parts = {"rows": rows, "cleared": recent_log.cleared > after, "skipped": left_out}
         return news | {name: part for name, part in parts.items() if part}
 

@@ -15,6 +15,7 @@ from dkv.cli.output import as_json
 COMMANDS_MAX = 50_000
 BYTES_MAX = 32 * 1024 * 1024  # of keys and authors
 _EARLY_MAX = 4_096
+_CHANGE_KEYS = ("revoke", "delete range", "copy")  # even if they name none
 
 
 class CommandView(NamedTuple):
@@ -80,19 +81,21 @@ class EntryView:
 
 class EntryFilter(NamedTuple):
     """Which rows a page wants: those with this `prefix` of the key and exactly this `author`. An
-    empty field matches all."""
+    empty field matches all. `only_keys`: only commands that change keys."""
 
     prefix: bytes = b""
     author: str = ""
+    only_keys: bool = False
 
     def rows(self, entry: EntryView) -> list[list[Any]]:
-        if not self.prefix and not self.author:
+        if not any(self):
             return entry.rows
         return [
             row
             for key, row in zip(entry.keys, entry.rows, strict=True)
             if (not self.prefix or (key is not None and key.startswith(self.prefix)))
             and (not self.author or row[5] == self.author)
+            and (not self.only_keys or key is not None or row[3] in _CHANGE_KEYS)
         ]
 
 

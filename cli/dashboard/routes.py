@@ -24,22 +24,24 @@ from dkv.cli.dashboard.feed import Feed
 from dkv.cli.dashboard.listener import Handler, admit
 from dkv.cli.dashboard.model import ClusterModel
 from dkv.cli.dashboard.recent_log import EntryFilter
+from dkv.cli.dashboard.tree import Tree
 from dkv.cli.output import now_ms
 from dkv.client import AsyncClient
 from dkv.client.results import Event, event_of
 from dkv.errors import (
+    Code,
     ConditionFailed,
     Denied,
     DkvError,
     Invalid,
+    Rejected,
     Unavailable,
     Uncertain,
 )
 from dkv.limits import INT_MAX
 
 PAGES_MAX = 32
-VALUE_BYTES_SHOWN = 16 * 1024
-_BODY_BYTES_MAX = 10 * 1024 * 1024  # a value of 1.5 MiB, each byte as \uNNNN, and its key
+_BODY_BYTES_MAX = 10 * 1024 * 1024  # values are in base64; the nodes' default limit is 1.5 MiB
 _FORM_BYTES_MAX = 4 * 1024
 _OLDER_MAX = 1_000
 _VERSIONS = 20  # of a key, per request
@@ -72,6 +74,7 @@ _STATUS_OF: tuple[tuple[type[DkvError], HTTPStatus], ...] = (
     (Denied, HTTPStatus.FORBIDDEN),
     (Unavailable, HTTPStatus.SERVICE_UNAVAILABLE),
     (Invalid, HTTPStatus.BAD_REQUEST),
+    (Rejected, HTTPStatus.CONFLICT),
     (Uncertain, HTTPStatus.GATEWAY_TIMEOUT),
 )
 
@@ -104,6 +107,7 @@ class Routes:
         if writes:
             self._guarded["POST", "/api/put"] = _asked(self._put)
             self._guarded["POST", "/api/delete"] = _asked(self._delete)
+            self._guarded["POST", "/api/revert"] = _asked(self._revert)
 
     async def answer(self, request: web.BaseRequest) -> web.StreamResponse:
         """Answer any request, and end its connection: a proxy might use that for a stranger."""
@@ -130,7 +134,7 @@ class Routes:
         raise NotServed("there is no such page", HTTPStatus.NOT_FOUND)
 
     def close(self) -> None:
-        """Make open streams end, within `_LOOK_S`."""
+        """Make open streams end, within `_UPDATE_S`."""
         self._closing = True
 
     # -- files -----------------------------------------------------------------------------------
@@ -159,13 +163,27 @@ class Routes:
     async def _stream(self, request: web.BaseRequest) -> web.StreamResponse:
         """Send what changes as server-sent events. While a page has not read the last message, no
         new one is made for it."""
-        feed = Feed(self._model, _filter(request), self._auth.token if self._writes else "")
+        wanted = self._tree(request) if "tree" in request.query else _filter(request)
+        feed = Feed(self._model, wanted, self._auth.token if self._writes else "")
         if self._model.pages >= PAGES_MAX:
             message = f"{PAGES_MAX} pages are open, which is the limit: close one"
             raise NotServed(message, HTTPStatus.SERVICE_UNAVAILABLE)
         response = web.StreamResponse(headers=_STREAM_HEADERS)
         self._model.pages += 1
         try:
+            async with asyncio.TaskGroup() as tasks:
+                following = tasks.create_task(wanted.follow()) if isinstance(wanted, Tree) else None
+                await self._send(feed, request, response)
+                if following:
+                    following.cancel()
+        finally:
+            self._model.pages -= 1
+        return response
+
+    async def _send(
+        self, feed: Feed, request: web.BaseRequest, response: web.StreamResponse
+    ) -> None:
+        with suppress(ConnectionError, TimeoutError):  # the page is gone, or stuck
             await response.prepare(request)
             while not self._closing:
                 news = feed.next(now_ms())
@@ -174,11 +192,10 @@ class Routes:
                     async with asyncio.timeout(_STUCK_S):
                         await response.write(f"data: {text}\n\n".encode())
                 await asyncio.sleep(_UPDATE_S)
-        except (ConnectionError, TimeoutError):
-            pass  # the page is gone, or stuck
-        finally:
-            self._model.pages -= 1
-        return response
+
+    def _tree(self, request: web.BaseRequest) -> Tree:
+        prefix, start = (_bytes(request.query.get(name, "")) for name in ("tree", "start"))
+        return Tree(self._cluster, prefix, start)
 
     # -- on demand -------------------------------------------------------------------------------
     async def _log(self, request: web.BaseRequest) -> dict[str, Any]:
@@ -200,15 +217,22 @@ class Routes:
         item = await self._cluster.get(_bytes(request.query.get("key")), revision=revision)
         if item is None:
             return {"found": False}
-        value = item.value or b""
         return {
             "found": True,
-            "value": b64encode(value[:VALUE_BYTES_SHOWN]).decode(),
-            "size": len(value),
+            "value": b64encode(item.value or b"").decode(),
             "revision": item.key_revision,
-            "lease": lease_text(item.lease),
+            "lease": await self._lease(item.lease) if item.lease else None,
             **{f: getattr(item, f) for f in ("created", "version", "author", "wall")},
         }
+
+    async def _lease(self, lease: int) -> dict[str, Any]:
+        """A lease's id; and its owner and TTL, unless it has ended or may not be seen."""
+        facts = {"id": lease_text(lease)}
+        with suppress(Denied):
+            rows, *_more = await self._cluster.ask("leases", lease)
+            for _id, ttl_ms, _left_ms, owner, *_keys in rows:
+                return facts | {"ttl_ms": ttl_ms, "owner": owner}
+        return facts
 
     async def _history(self, request: web.BaseRequest) -> dict[str, Any]:
         """Some versions of a key, the newest first, without their values."""
@@ -223,7 +247,7 @@ class Routes:
     async def _put(self, request: web.BaseRequest) -> dict[str, Any]:
         """Change a value. The key keeps its lease: it may be that of a lock or a service."""
         body = await _body(request)
-        key, value, expected = _bytes(body.get("key")), _value(body), _expected(body)
+        key, value, expected = _bytes(body.get("key")), _bytes(body.get("value")), _expected(body)
         done = await self._cluster.put(key, value, expected=expected, keep_lease=expected != 0)
         return {"revision": done.key_revision}
 
@@ -231,6 +255,28 @@ class Routes:
         body = await _body(request)
         done = await self._cluster.delete(_bytes(body.get("key")), expected=_expected(body))
         return {"deleted": done.count}
+
+    async def _revert(self, request: web.BaseRequest) -> dict[str, Any]:
+        """Put an earlier value again. The key keeps its lease. A deleted key gets the lease that
+        it had then, so that it cannot outlive the program that it stands for."""
+        body = await _body(request)
+        key, expected, revision = _bytes(body.get("key")), _expected(body), body.get("revision")
+        if type(revision) is not int or not 0 < revision <= INT_MAX:
+            raise NotServed("`revision` must be that of the version to put again")
+        old = await self._cluster.get(key, revision=revision)
+        if old is None or old.value is None:
+            raise NotServed(f"the key did not exist at revision {revision}: choose another version")
+        lease = None if expected else old.lease
+        try:
+            done = await self._cluster.put(
+                key, old.value, expected=expected, lease=lease, keep_lease=expected != 0
+            )
+        except Rejected as error:
+            if not lease or error.code not in (Code.DENIED, Code.NO_SUCH_LEASE):
+                raise
+            message = f"that version had the lease {lease_text(lease)}, and nothing was done"
+            raise NotServed(f"{message}: {error}", _status_of(error)) from None
+        return {"revision": done.key_revision}
 
 
 def _version(event: Event) -> dict[str, Any]:
@@ -246,7 +292,9 @@ def _asked(answer: _Facts) -> Handler:
         try:
             return web.json_response(await answer(request))
         except ConditionFailed:
-            message = "it has changed meanwhile, and nothing was done: look at it again"
+            message = (
+                "somebody has changed this key meanwhile, so nothing was done: look at it again"
+            )
             raise NotServed(message, HTTPStatus.CONFLICT) from None
         except DkvError as error:
             raise NotServed(str(error), _status_of(error)) from None
@@ -270,7 +318,8 @@ def _go_to(url: str) -> web.Response:
 
 # -- what was asked ------------------------------------------------------------------------------
 def _filter(request: web.BaseRequest) -> EntryFilter:
-    return EntryFilter(_bytes(request.query.get("prefix", "")), request.query.get("author", ""))
+    query = request.query
+    return EntryFilter(_bytes(query.get("prefix", "")), query.get("author", ""), "all" not in query)
 
 
 def _number(request: web.BaseRequest, name: str) -> int:
@@ -281,17 +330,11 @@ def _number(request: web.BaseRequest, name: str) -> int:
 
 
 def _bytes(text: Any) -> bytes:
+    """Read base64. In URLs it has `-` and `_`, so that the longest key fits into a request line."""
     with suppress(ValueError):
         if isinstance(text, str):
-            return b64decode(text, validate=True)
-    raise NotServed("keys must be in base64")
-
-
-def _value(body: dict[str, Any]) -> bytes:
-    with suppress(UnicodeError):  # JSON can hold half of a surrogate pair
-        if isinstance(value := body.get("value"), str):
-            return value.encode()
-    raise NotServed("`value` must be a string")
+            return b64decode(text, b"-_", validate=True)
+    raise NotServed("keys and values must be in base64")
 
 
 def _expected(body: dict[str, Any]) -> int:

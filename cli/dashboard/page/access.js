@@ -1,17 +1,14 @@
-// The tables of grants, revocations and users. They appear with their first row and then stay.
+// The tables of grants, revocations and users.
 // What a certificate that is not an admin's may see is said here, too.
 
+import { $ } from './elements.js'
 import { isLimited, isRefused, store } from './store.js'
 import { fill } from './tables.js'
 import { count, dayAndTime, shown } from './words.js'
 
-const $ = id => document.getElementById(id)
-
 export function drawAccess () {
   const { grants = [], revoked = [], required, why, grant_count: allGrants, revoked_count: allRevoked } = store.access
   const { users = [], user_count: allUsers } = store.access
-  if (grants.length || revoked.length || users.length || required) $('access').hidden = false
-  if (users.length) $('users-card').hidden = false
   fill($('users'), users.map(userCells), 2)
   fill($('grants'), grants.map(grantCells), 3)
   fill($('revoked'), revoked.map(revokedCells), 2)

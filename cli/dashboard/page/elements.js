@@ -1,50 +1,36 @@
-// The small elements that the tables and the dialog share.
+// The small elements that the views share. Whatever they are given becomes text, never markup.
 
-export function line (kind, cells, headed = false) {
-  const row = document.createElement('tr')
-  row.append(...cells.map((words, i) => {
-    const cell = document.createElement(headed && i === 0 ? 'th' : kind)
-    cell.textContent = words
-    if (cell.tagName === 'TH') cell.scope = headed ? 'row' : 'col'
-    return cell
-  }))
-  return row
-}
+export const $ = id => document.getElementById(id)
 
-export function heading (words) {
-  const made = document.createElement('h3')
-  made.textContent = words
+// `kind` is a tag with its classes, as in `p.muted`.
+export function make (kind, children = [], properties = {}) {
+  const [tag, ...classes] = kind.split('.')
+  const made = Object.assign(document.createElement(tag), properties)
+  if (classes.length) made.className = classes.join(' ')
+  made.append(...[children].flat())
   return made
 }
 
-export function list (facts) {
-  const made = document.createElement('dl')
-  for (const [name, words] of facts) {
-    const [term, value] = [document.createElement('dt'), document.createElement('dd')]
-    term.textContent = name
-    value.textContent = words
-    made.append(term, value)
-  }
-  return made
+export const link = (children, href) => make('a', children, { href })
+export const button = (words, onclick, style = '') => make(`button${style}`, words, { type: 'button', onclick })
+export const facts = pairs => make('dl.facts', pairs.map(([name, value]) => make('div', [make('dt', name), make('dd', value)])))
+export const headRow = names => make('tr', names.map(name => make('th', name, { scope: 'col' })))
+export const row = ([first, ...rest]) => make('tr', [make('th', first, { scope: 'row' }), ...rest.map(cell => make('td', cell))])
+
+// Keeps a selection, and keeps a screen reader from saying the same again.
+export function say (element, words) {
+  if (element.textContent !== words) element.textContent = words
 }
 
-export function button (words, type, style = '') {
-  const made = document.createElement('button')
-  Object.assign(made, { type, textContent: words, className: style })
-  return made
-}
-
-// A button that looks like a link.
-export function link (words, clicked) {
-  const made = button(words, 'button', 'link')
-  made.addEventListener('click', clicked)
-  return made
-}
-
-export function sentence (words, style = '') {
-  return Object.assign(document.createElement('p'), { textContent: words, className: style })
-}
-
-export function valueBox (text) {
-  return Object.assign(document.createElement('pre'), { textContent: text, tabIndex: 0 })
+// Make `children` those of `parent`. A child that equals the one in its place is not replaced, and
+// a link that is drawn again keeps the keyboard.
+export function redraw (parent, children) {
+  const focused = parent.contains(document.activeElement) && document.activeElement.href
+  children.forEach((child, at) => {
+    const old = parent.children[at]
+    if (!old) parent.append(child)
+    else if (!old.isEqualNode(child)) old.replaceWith(child)
+  })
+  while (parent.children.length > children.length) parent.lastChild.remove()
+  if (focused) [...parent.querySelectorAll('a')].find(each => each.href === focused)?.focus({ preventScroll: true })
 }

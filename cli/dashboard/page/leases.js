@@ -1,15 +1,12 @@
-// The tables of locks and leases. They appear with the first lease and then stay, so that the page
-// does not jump.
+// The tables of locks and leases.
 
+import { $ } from './elements.js'
 import { isLimited, store } from './store.js'
 import { fill } from './tables.js'
 import { ago, count, shown } from './words.js'
 
-const $ = id => document.getElementById(id)
-
 export function drawLeases () {
   const { rows = [], locks = [], why, more_leases: moreLeases, more_locks: moreLocks } = store.leases
-  if (rows.length) $('held').hidden = false
   fill($('locks'), locks.map(lockCells))
   fill($('leases'), rows.map(leaseCells))
   const total = Math.max(rows.length, store.nodes.find(n => n.up && n.role === 'leader')?.leases ?? 0)

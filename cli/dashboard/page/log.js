@@ -1,6 +1,7 @@
 // The list of commands, the newest on top, with pause, scrolling back and a row for the keyboard. Only
 // the visible rows have elements, which are reused, so the page never grows.
 
+import { say } from './elements.js'
 import { ask } from './requests.js'
 import { isLimited, isRefused, newerThan, ROWS_MAX, rowOf, skippedLately, store } from './store.js'
 import { bytes, count, ms, plural, shown } from './words.js'
@@ -116,6 +117,7 @@ export class LogView {
 
   // -- drawing -----------------------------------------------------------------------------------
   measure () {
+    if (!this.rows.clientHeight) return // another view is shown
     const probe = this.pool[0] ?? this.addToPool()
     this.height = probe.element.offsetHeight || 30
     this.table.style.setProperty('--bar', `${this.rows.offsetWidth - this.rows.clientWidth}px`)
@@ -154,7 +156,7 @@ export class LogView {
       const fromTop = first + i
       this.fill(this.pool[fromTop % this.pool.length], fromTop, this.at(fromTop))
     }
-    this.say()
+    this.drawFooter()
   }
 
   fill (slot, fromTop, row) {
@@ -172,13 +174,13 @@ export class LogView {
     element.tabIndex = fromTop === this.chosen ? 0 : -1
     const style = `row ${row.refused ? 'refused' : row.key === null && !row.detail ? 'inner' : row.op}`
     if (element.className !== style) element.className = style
-    put(cells.index, count(row.index))
-    put(cells.op, row.refused ? 'refused' : row.op)
-    put(cells.key, shown(row.key ?? row.detail ?? ''))
-    put(cells.author, row.author)
-    put(cells.revision, row.revision ? count(row.revision) : '')
-    put(cells.size, row.size === null ? '' : bytes(row.size))
-    put(cells.ms, row.ms === null ? '' : ms(row.ms))
+    say(cells.index, count(row.index))
+    say(cells.op, row.refused ? 'refused' : row.op)
+    say(cells.key, shown(row.key ?? row.detail ?? ''))
+    say(cells.author, row.author)
+    say(cells.revision, row.revision ? count(row.revision) : '')
+    say(cells.size, row.size === null ? '' : bytes(row.size))
+    say(cells.ms, row.ms === null ? '' : ms(row.ms))
     this.fillMarks(cells.marks, row)
   }
 
@@ -199,11 +201,11 @@ export class LogView {
     }
   }
 
-  say () {
+  drawFooter () {
     const names = store.nodes.map(n => n.name).join(', ')
-    put(this.names, names && `on ${names}`)
+    say(this.names, names && `on ${names}`)
     this.table.style.setProperty('--marks', `${Math.max(3.25, store.nodes.length * 0.9 + 0.3)}rem`)
-    put(this.words, this.sentence())
+    say(this.words, this.sentence())
   }
 
   sentence () {
@@ -214,17 +216,13 @@ export class LogView {
       ? ` ${plural(skipped, 'command was', 'commands were')} left out, because there are too many to show.`
       : ''
     if (!this.frozen) {
-      const filtered = Object.values(this.filter()).some(Boolean)
+      const { prefix, author, all } = this.filter()
       if (!this.list.length && !store.isLogRead) return 'Waiting for the log…'
-      if (!this.list.length) return filtered ? 'No command matches yet.' : 'Nothing was written lately.'
+      if (!this.list.length) return prefix || author ? 'No command matches yet.' : `No ${all ? 'command came' : 'key was changed'} lately.`
       return `Live.${left}`
     }
     const newer = newerThan(this.frozen.at(-1)?.index ?? 0)
     const words = newer < ROWS_MAX ? `${count(newer)} newer` : `more than ${count(ROWS_MAX)} newer`
     return `Paused${newer ? `, ${words}` : ''}. ${this.end}`
   }
-}
-
-function put (element, words) {
-  if (element.textContent !== words) element.textContent = words
 }

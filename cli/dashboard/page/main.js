@@ -1,19 +1,21 @@
 // Connects the parts of the page. Messages of the stream are stored at once, and drawn once per frame.
 
 import { drawAccess } from './access.js'
-import { inspect, start as startInspect } from './inspect.js'
+import { $, say } from './elements.js'
+import { showEntry } from './entry.js'
+import { drawKey, forgetKey } from './key.js'
 import { drawLeases } from './leases.js'
 import { LogView } from './log.js'
 import { drawNodes } from './nodes.js'
 import { makePlots } from './plots.js'
 import { messages, secret } from './requests.js'
+import { here, replace } from './route.js'
 import { isLimited, isRefused, store, take } from './store.js'
 import { drawTerms } from './terms.js'
-import { base64, plural, typed } from './words.js'
+import { drawTree, place } from './tree.js'
+import { base64, named, plural, unnamed } from './words.js'
 
-const TYPING_MS = 250
 const RETRY_MS = 1_000
-const $ = id => document.getElementById(id)
 
 // -- colours -------------------------------------------------------------------------------------
 const system = matchMedia('(prefers-color-scheme: dark)')
@@ -37,8 +39,8 @@ nameTheme()
 
 // -- parts ---------------------------------------------------------------------------------------
 function filter () {
-  const form = new FormData($('filter'))
-  return { prefix: base64(typed(form.get('prefix'))), author: form.get('author').trim() }
+  const { prefix, author, all } = here()
+  return { prefix: base64(prefix), author, ...(all && { all }) }
 }
 
 const log = new LogView({
@@ -48,11 +50,9 @@ const log = new LogView({
   button: $('pause'),
   words: $('log-words'),
   names: $('legend-nodes')
-}, { filter, open: inspect })
+}, { filter, open: showEntry })
 const drawPlots = makePlots({ rate: $('plot-rate'), latency: $('plot-latency'), lag: $('plot-lag') })
 const terms = { list: $('terms'), words: $('terms-words'), from: $('terms-from') }
-startInspect()
-$('look-up').addEventListener('click', () => inspect(null))
 
 // -- the cluster in a sentence -------------------------------------------------------------------
 let lost = ''
@@ -78,12 +78,12 @@ function health () {
 
 function drawHealth () {
   const [words, wrong] = health()
-  if ($('health-words').textContent !== words) $('health-words').textContent = words
+  say($('health-words'), words)
   $('health').classList.toggle('wrong', wrong)
 }
 
 // -- once a frame --------------------------------------------------------------------------------
-const dirty = { nodes: true, terms: true, samples: true, leases: true, access: true }
+const dirty = { nodes: true, terms: true, samples: true, leases: true, access: true, tree: true }
 let due = false
 
 function drawSoon () {
@@ -100,7 +100,11 @@ function drawSoon () {
     // A dashboard that is refused does not know who leads.
     if (dirty.nodes) terms.list.parentElement.hidden = isRefused() && !store.nodes.some(n => n.up)
     if (dirty.samples) drawPlots()
-    Object.assign(dirty, { nodes: false, terms: false, samples: false, leases: false, access: false })
+    if (dirty.tree && here().view === 'keys' && query() === stream.query) {
+      drawTree()
+      drawKey()
+    }
+    for (const part of Object.keys(dirty)) dirty[part] = false
     log.draw()
   })
 }
@@ -108,18 +112,19 @@ function drawSoon () {
 // -- the stream ----------------------------------------------------------------------------------
 let stream = null
 let wasLetIn = false
+const enter = () => location.replace(`enter${location.hash}`)
 
 async function connect () {
   stream?.abort()
-  const mine = stream = new AbortController()
+  const mine = stream = Object.assign(new AbortController(), { query: query() })
   let words = 'This page has lost its connection to the dashboard, and tries to connect again.'
   try {
-    for await (const update of messages(`api/stream?${new URLSearchParams(filter())}`, mine.signal)) {
+    for await (const update of messages(`api/stream?${mine.query}`, mine.signal)) {
       if (stream !== mine) break
       show(update)
     }
   } catch (error) {
-    if (error.status === 401 && !wasLetIn) return location.replace('enter')
+    if (error.status === 401 && !wasLetIn) return enter()
     if (error.status === 401) words = 'The dashboard was restarted: open the new link that it has printed.'
     else if (error.status) words += ` ${error.message}`
     mine.abort()
@@ -131,8 +136,10 @@ async function connect () {
 
 function show (update) {
   wasLetIn = true
+  if (lost || (store.tree.why && update.tree)) forgetKey()
   lose('')
   take(update)
+  document.body.classList.toggle('writable', Boolean(store.token))
   for (const part of Object.keys(dirty)) dirty[part] ||= part in update
   drawSoon()
 }
@@ -140,18 +147,43 @@ function show (update) {
 function lose (words) {
   lost = words
   $('trouble').hidden = !words
-  if ($('trouble').textContent !== words) $('trouble').textContent = words
+  say($('trouble'), words)
   drawSoon()
 }
 
-let typing = 0
-$('filter').addEventListener('input', () => {
-  clearTimeout(typing)
-  typing = setTimeout(() => {
+// -- views ---------------------------------------------------------------------------------------
+function query () {
+  if (here().view !== 'keys') return String(new URLSearchParams(filter()))
+  const { prefix, from } = place()
+  return String(new URLSearchParams({ tree: base64(prefix), start: base64(from) }))
+}
+
+function showView () {
+  const { view, prefix, author, all, key } = here()
+  for (const tab of $('views').children) {
+    const isShown = tab.hash === `#${view}`
+    tab.ariaCurrent = isShown ? 'page' : null
+    $(`${tab.hash.slice(1)}-view`).hidden = !isShown
+    if (isShown) document.title = [named(key), tab.textContent, 'dkv'].filter(Boolean).join(' · ')
+  }
+  const fields = $('filter').elements
+  if (document.activeElement !== fields.prefix) fields.prefix.value = named(prefix)
+  if (document.activeElement !== fields.author) fields.author.value = author
+  fields.all.checked = Boolean(all)
+  if (query() !== stream?.query) {
+    store.tree = {}
     connect()
     log.resume()
-  }, TYPING_MS)
+  }
+  dirty.tree = true
+  drawSoon()
+}
+
+$('filter').addEventListener('input', () => {
+  const { prefix, author, all } = $('filter').elements
+  replace({ view: 'cluster', prefix: unnamed(prefix.value), author: author.value.trim(), all: all.checked && 1 })
 })
 $('filter').addEventListener('submit', event => event.preventDefault())
-if (secret()) connect()
-else location.replace('enter')
+addEventListener('hashchange', showView)
+if (secret()) showView()
+else enter()

@@ -27,6 +27,8 @@ export function secret () {
   }
 }
 
+const sentence = words => words.replace(/^[a-z]+ /, first => first[0].toUpperCase() + first.slice(1)).replace(/\.?$/, '.')
+
 // Throws an error with a sentence for the user, and with the `status` if there was an answer.
 async function request (url, options = {}) {
   const headers = { ...options.headers, 'X-Dkv-Secret': encodeURIComponent(secret() ?? '') }
@@ -35,7 +37,7 @@ async function request (url, options = {}) {
   })
   if (!answer.ok) {
     const { words } = await answer.json().catch(() => ({})) // a proxy's own errors are HTML
-    const error = new Error(words ?? `The dashboard does not answer (status ${answer.status}).`)
+    const error = new Error(words ? sentence(words) : `The dashboard does not answer (status ${answer.status}).`)
     throw Object.assign(error, { status: answer.status })
   }
   if (linked) keepSecret(linked)

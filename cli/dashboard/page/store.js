@@ -12,6 +12,7 @@ export const store = {
   isLogRead: false, // until then, an empty list does not mean that nothing was written
   leases: {}, // { rows, locks, more_leases, more_locks }, or { why } they are not known
   access: {}, // { required, grants, grant_count, revoked, revoked_count }, or { why }
+  tree: {}, // { rows, next, partial }, or { why }: see `Tree` in tree.py
   skipped: 0, // rows that were left out lately, because this page was too slow
   skippedAt: 0,
   samples: [], // [second, commands per second, p50, p99, lag]
@@ -30,6 +31,7 @@ export function take (update) {
   if (update.nodes) store.nodes = update.nodes
   if (update.terms) store.terms = update.terms
   if (update.leases) store.leases = update.leases
+  if (update.tree) store.tree = update.tree
   if (update.access) store.access = update.access
   if (update.log_read) store.isLogRead = true
   if (update.marks) store.marks = update.marks

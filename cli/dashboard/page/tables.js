@@ -2,7 +2,8 @@
 // its place and a selection stays.
 
 import { link } from './elements.js'
-import { inspectKey } from './inspect.js'
+import { urlOfKey } from './route.js'
+import { keyOf } from './words.js'
 
 // A row is a list of cells. A cell is a list of texts and of [text, key], which opens that key. The
 // first `naming` cells identify a row.
@@ -22,7 +23,7 @@ function fillCell (cell, parts) {
   if (cell.drawn === drawn) return
   cell.drawn = drawn
   cell.replaceChildren(...parts.map(part => (
-    typeof part === 'string' ? part : link(part[0], () => inspectKey(part[1]))
+    typeof part === 'string' ? part : link(part[0], urlOfKey(keyOf(part[1])))
   )))
   cell.title = cell.textContent
 }

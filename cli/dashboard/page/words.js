@@ -49,7 +49,7 @@ export function shown (said) {
   }).join('')
 }
 
-const hex = b => b.toString(16).padStart(2, '0')
+export const hex = b => b.toString(16).padStart(2, '0')
 
 function escaped (char) {
   if (char === '\\') return '\\\\'
@@ -59,43 +59,29 @@ function escaped (char) {
   return point < 0x80 ? `\\x${hex(point)}` : `\\u{${point.toString(16)}}`
 }
 
-// The bytes of a text that a user has typed, with the escapes that `shown` makes.
-export function typed (text) {
-  const parts = []
-  const marks = /\\(?:x([0-9a-f]{2})|u\{([0-9a-f]{1,6})\}|([nt\\]))/giy
-  for (let at = 0; at < text.length;) {
-    marks.lastIndex = at
-    const found = marks.exec(text)
-    if (found === null) {
-      const char = String.fromCodePoint(text.codePointAt(at))
-      parts.push(...new TextEncoder().encode(char))
-      at += char.length
-      continue
-    }
-    const [all, byte, point, letter] = found
-    if (byte) parts.push(parseInt(byte, 16))
-    else if (point) parts.push(...new TextEncoder().encode(String.fromCodePoint(parseInt(point, 16))))
-    else parts.push({ n: 10, t: 9, '\\': 92 }[letter])
-    at += all.length
+// The text of bytes, or null if they are not UTF-8.
+export function textOf (array) {
+  try {
+    return new TextDecoder('utf-8', { fatal: true, ignoreBOM: true }).decode(array)
+  } catch {
+    return null
   }
-  return Uint8Array.from(parts)
 }
 
-export const base64 = array => btoa(Array.from(array, b => String.fromCharCode(b)).join(''))
+// -- the page holds a key as a string with a character for each byte, which sorts as the key does --
+export const binary = array => Array.from(array, b => String.fromCharCode(b)).join('')
+export const keyOf = said => binary(bytesOf(said))
+export const base64 = key => btoa(key).replaceAll('+', '-').replaceAll('/', '_')
 
-// A value as text, or as a hex dump if it is not text. `cut`: it may end within a character.
-export function readable (array, cut) {
-  try {
-    const text = new TextDecoder('utf-8', { fatal: true }).decode(array, { stream: cut })
-    if (!/[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]/.test(text)) return text
-  } catch {
-    // not text
-  }
-  const lines = []
-  for (let at = 0; at < array.length; at += 16) {
-    const part = [...array.subarray(at, at + 16)]
-    const plain = part.map(b => (b >= 0x20 && b < 0x7f ? String.fromCharCode(b) : '·')).join('')
-    lines.push(`${at.toString(16).padStart(6, '0')}  ${part.map(hex).join(' ').padEnd(48)} ${plain}`)
-  }
-  return lines.join('\n')
+export function named (key) {
+  const said = { base64: btoa(key) }
+  return shown(textOf(bytesOf(said)) ?? said)
+}
+
+// The key of a text that a user has typed, with the escapes that `named` makes.
+export function unnamed (text) {
+  return keyOf(text).replace(/\\(?:x([0-9a-fA-F]{2})|u\{((?:10|[0-9a-fA-F])?[0-9a-fA-F]{1,4})\}|([nt\\]))/g, (_all, byte, point, letter) => {
+    if (byte) return String.fromCharCode(parseInt(byte, 16))
+    return point ? keyOf(String.fromCodePoint(parseInt(point, 16))) : { n: '\n', t: '\t', '\\': '\\' }[letter]
+  })
 }

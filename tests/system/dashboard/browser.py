@@ -32,7 +32,8 @@ _FLAGS = (
     "--host-resolver-rules=MAP *.example 127.0.0.1",
     "--remote-debugging-port=0",
 )
-_KEYS = {"Tab": 9, "Enter": 13, "Escape": 27, "ArrowDown": 40, "ArrowUp": 38, " ": 32}
+_KEYS = {"Tab": 9, "Enter": 13, "Escape": 27, " ": 32}
+_KEYS |= {"ArrowLeft": 37, "ArrowUp": 38, "ArrowRight": 39, "ArrowDown": 40}
 
 
 def chromium() -> str | None:
@@ -134,6 +135,7 @@ class Browser:
         page = self._pages[session] = Page(self, session, context)
         for domain in ("Page", "Runtime", "Log", "Performance"):
             await self.ask(f"{domain}.enable", session)
+        await self.ask("Emulation.setFocusEmulationEnabled", session, enabled=True)
         await page.shape(width, height, dark)
         await self.ask("Page.navigate", session, url=url)
         return page
@@ -212,6 +214,13 @@ class Page:
     def go(self, url: str) -> None:
         self._load("Page.navigate", url=url)
 
+    def visit(self, fragment: str) -> None:
+        """Go to another view of the same document, and wait until it was drawn."""
+        self.run(f"""new Promise(drawn => {{
+            location.hash = {json.dumps(fragment)}
+            setTimeout(() => requestAnimationFrame(() => requestAnimationFrame(drawn)))
+        }})""")
+
     def _load(self, method: str, **params: Any) -> None:
         self.wait("window.isOld = true")
         self._ask(method, **params)
@@ -220,12 +229,16 @@ class Page:
     def text(self, selector: str) -> str:
         return str(self.run(f"document.querySelector({selector!r}).textContent"))
 
+    def wait_for_text(self, selector: str, part: str) -> None:
+        self.wait(f"document.querySelector({selector!r}).textContent.includes({json.dumps(part)})")
+
     def click(self, selector: str) -> None:
         self.run(f"document.querySelector({selector!r}).click()")
 
     def type(self, selector: str, text: str) -> None:
-        """Type text into an empty field."""
-        self.run(f"document.querySelector({selector!r}).focus()")
+        """Type text at the end of a field."""
+        field = f"document.querySelector({selector!r})"
+        self.run(f"{field}.focus(); {field}.selectionStart = {field}.value.length")
         self._ask("Input.insertText", text=text)
 
     def press(self, key: str, *, shift: bool = False) -> None:

@@ -2,10 +2,11 @@
 
     python -m tests.system.dashboard.pictures [FOLDER]
 
-It starts a cluster of three with some load, and kills its leader once. FOLDER is docs/pictures by
-default.
+It starts a cluster of three with some load, and kills its leader once. Without FOLDER it writes
+those of the documents to docs/pictures. With it, it takes every view in every look.
 """
 
+import json
 import sys
 import tempfile
 import time
@@ -20,6 +21,19 @@ from tests.system.dashboard.running import Dashboard
 from tests.system.real.cluster import Cluster
 
 _WORK_S = 45.0
+_LOOKS = {
+    "light": (1440, 920, False),
+    "dark": (1440, 920, True),
+    "narrow": (360, 780, False),
+    "narrow-dark": (360, 780, True),
+}
+_IN_DOCUMENTS = {
+    ("cluster", "light"): "light",
+    ("key", "light"): "key",
+    ("changes", "dark"): "dark",
+    ("tree", "narrow"): "narrow",
+    ("key", "narrow-dark"): "key-narrow",
+}
 _CITIES = ("zürich", "lyon", "porto", "graz", "oslo")
 
 
@@ -52,33 +66,53 @@ def hold(cluster: Cluster, stack: ExitStack) -> None:
     kv.put("services/web/1", "10.0.0.8:80", lease=kv.lease(15))
 
 
-def take(browser: Browser, dashboard: Dashboard, folder: Path) -> None:
-    row = "[...document.querySelectorAll('#window .row')].find(r => !r.hidden && "
-    row += "r.querySelector('.key').textContent.startsWith('stock/'))"
-    for name, width, height, dark in (
-        ("dashboard-light", 1440, 1120, False),
-        ("dashboard-dark", 1440, 1120, True),
-        ("dashboard-narrow", 360, 780, False),
-    ):
+def furnish(cluster: Cluster) -> None:
+    """Write settings with a history, and give out rights."""
+    settings = {"listen": ":8443", "workers": 4, "timeouts": {"read": "5s", "write": "10s"}}
+    with cluster.client() as kv, cluster.client(who="writer") as deploy:
+        for name in ("db/host", "db/port", "web/flags/beta", "web/routes/api", "web/banner"):
+            kv.put(f"config/{name}", "on")
+        kv.put("config/web/session.key", Random(1).randbytes(96))
+        for author, change in (
+            (kv, {}),
+            (deploy, {"workers": 8}),
+            (kv, {"workers": 16, "tls": True}),
+        ):
+            author.put("config/web/server.json", json.dumps(settings | change))
+        kv.access_grant("web", read=["config/web/"], write=["services/web/", "locks/web/"])
+        kv.access_grant("reports", read=["orders/"])
+        kv.access_user("patroni", "writer", "$argon2id$")
+        kv.access_revoke("laptop", serial=time.time_ns() // 10**6, until=2**40, key=b"k" * 32)
+
+
+def take(browser: Browser, dashboard: Dashboard, folder: Path, is_all: bool) -> None:
+    key = "#keys?key=config/web/server.json"
+    views = {  # the URL, what to wait for, and what to click on
+        "cluster": ("#cluster", "#window .put", ""),
+        "entry": ("#cluster", "#window .put", "#window .put"),
+        "tree": ("#keys?prefix=orders/2026/", "#tree-pages a", ""),
+        "key": (key, "#key-value .field", ""),
+        "changes": (key, "#key-value .field", "#key-versions td a"),
+        "edit": (key, "#key-value .field", "#edit"),
+        "binary": ("#keys?key=config/web/session.key", "#key-value .binary", "#delete"),
+        "leases": ("#leases", "#locks a", ""),
+        "access": ("#access", "#users td", ""),
+    }
+    for look, (width, height, dark) in _LOOKS.items():
         page = browser.open(dashboard.link, width, height, dark=dark)
-        page.wait("document.getElementById('health-words').textContent.includes('well')")
-        page.wait(row)
-        page.wait("document.querySelector('#locks tr')")
-        if width < 600:
-            page.run("document.querySelector('.terms').scrollIntoView()")
-        page.run("new Promise(done => setTimeout(done, 1500))")
-        page.picture(folder / f"{name}.png")
-        if dark:
-            continue
-        page.run(f"{row}.click()")
-        page.click("#inspect-form button")
-        page.wait("document.querySelector('#inspect-now pre')")
-        page.wait("document.querySelector('#inspect-history tr:nth-child(3) button')")
-        page.click("#inspect-history tr:nth-child(3) button")
-        page.wait("document.querySelector('#inspect-history pre')")
-        if width < 600:
-            page.run("document.getElementById('inspect-now').scrollIntoView()")
-        page.picture(folder / f"{name.replace('light', 'key').replace('narrow', 'key-narrow')}.png")
+        page.wait_for_text("#health-words", "well")
+        for view, (fragment, drawn, clicked) in views.items():
+            name = _IN_DOCUMENTS.get((view, look), f"{view}-{look}" if is_all else "")
+            if not name:
+                continue
+            page.visit("#keys")
+            page.visit(fragment)
+            page.wait(f"document.querySelector({drawn!r})")
+            if clicked:
+                page.click(clicked)
+            page.run("new Promise(done => setTimeout(done, 1000))")
+            page.picture(folder / f"dashboard-{name}.png")
+        browser.close(page)
 
 
 def main() -> None:
@@ -94,7 +128,8 @@ def main() -> None:
         worker = Thread(target=work, args=(cluster, ended))
         worker.start()
         try:
-            with Dashboard(cluster) as dashboard, Browser() as browser, ExitStack() as held:
+            with Dashboard(cluster, "--allow-writes") as dashboard, Browser() as browser, ExitStack() as held:
+                furnish(cluster)
                 hold(cluster, held)
                 time.sleep(_WORK_S)
                 leader = cluster.leader()
@@ -104,7 +139,7 @@ def main() -> None:
                 cluster.start(leader)
                 cluster.wait_serving(leader)
                 time.sleep(_WORK_S / 2)
-                take(browser, dashboard, pictures)
+                take(browser, dashboard, pictures, is_all=len(sys.argv) > 1)
         finally:
             ended.set()
             worker.join()

@@ -14,45 +14,13 @@ import pytest
 
 pytest.importorskip("aiohttp", reason="aiohttp is not installed")
 
+from tests.system.dashboard.accessibility import obstacles
 from tests.system.dashboard.browser import Browser, Page, chromium
 from tests.system.dashboard.running import Dashboard
 from tests.system.real.cluster import Cluster, issue
 
 ROWS = "[...document.querySelectorAll('#window .row:not([hidden])')]"
 pytestmark = pytest.mark.skipif(chromium() is None, reason="chromium is not installed")
-
-# For each text on the page, the contrast between its colour and the background (WCAG 2.1).
-CONTRASTS = """(() => {
-  const canvas = document.createElement('canvas').getContext('2d', { willReadFrequently: true })
-  const rgba = colour => {
-    canvas.clearRect(0, 0, 1, 1)
-    canvas.fillStyle = colour
-    canvas.fillRect(0, 0, 1, 1)
-    return [...canvas.getImageData(0, 0, 1, 1).data]
-  }
-  const light = ([r, g, b]) => [r, g, b].map(c => c / 255)
-    .map(c => (c <= 0.03928 ? c / 12.92 : ((c + 0.055) / 1.055) ** 2.4))
-    .reduce((sum, c, i) => sum + c * [0.2126, 0.7152, 0.0722][i], 0)
-  const behind = element => {
-    for (let at = element; at; at = at.parentElement) {
-      const colour = rgba(getComputedStyle(at).backgroundColor)
-      if (colour[3] === 255) return colour
-    }
-    return [255, 255, 255]
-  }
-  const found = []
-  const texts = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT)
-  while (texts.nextNode()) {
-    const element = texts.currentNode.parentElement
-    if (!texts.currentNode.data.trim() || !element.checkVisibility()) continue
-    if (element.closest('script, style, noscript')) continue
-    const style = getComputedStyle(element)
-    const colour = rgba(element instanceof SVGElement ? style.fill : style.color)
-    const [high, low] = [light(colour), light(behind(element))].sort((a, b) => b - a)
-    found.push([(high + 0.05) / (low + 0.05), texts.currentNode.data.trim()])
-  }
-  return found
-})()"""
 
 
 @pytest.fixture(scope="module")
@@ -164,20 +132,35 @@ def test_scrolling_down_pauses_and_loads_older_entries(page: Page, served: Clust
     assert page.run(f"{ROWS}.length") < 80
 
 
-# -- a key ---------------------------------------------------------------------------------------
-def test_a_value_is_fetched_only_on_request(page: Page, served: Cluster) -> None:
-    put(served, "looked/at", "the value\nin two lines")
-    page.wait(row_of("looked/at"))
-    page.run(f"{row_of('looked/at')}.click()")
-    page.wait("document.querySelectorAll('#inspect-entry table tr').length === 4")
-    assert page.text("#inspect-now") == ""
-    page.click("#inspect-form button")
-    page.wait("document.querySelector('#inspect-now pre')")
-    assert page.text("#inspect-now pre") == "the value\nin two lines"
-    assert "Put by" in page.text("#inspect-now")
-    assert page.text("#inspect-write") == ""
-    page.press("Escape")
-    page.wait("!document.getElementById('inspect').open")
+def test_the_log_shows_changes_of_keys_and_the_rest_by_a_switch(
+    page: Page, served: Cluster
+) -> None:
+    session = f"{ROWS}.some(row => row.querySelector('.op').textContent === 'session end')"
+    put(served, "switched/1")
+    put(served, "switched/2")
+    page.wait(row_of("switched/2"))
+    assert not page.run(session)
+    page.click("#filter [name=all]")
+    page.wait(session)
+    page.reload()
+    page.wait(f"{session} && document.querySelector('#filter [name=all]').checked")
+
+
+# -- an entry ------------------------------------------------------------------------------------
+def test_a_row_leads_to_its_key_which_is_read_only_without_allow_writes(
+    page: Page, served: Cluster
+) -> None:
+    put(served, b"<img src=x onerror=alert(1)>\xff", "the value")
+    row = row_of("<img src=x onerror=alert(1)>\\xff")
+    page.wait(f"!{row}.click()")
+    page.wait("document.querySelectorAll('#entry-nodes tr').length === 4")
+    page.click("#entry a")
+    page.wait_for_text("#key-value", "the value")
+    assert (
+        page.run("[...document.querySelectorAll('#key button')].some(b => b.checkVisibility())")
+        is False
+    )
+    assert not page.run("document.getElementById('entry').open")
 
 
 def test_an_open_entry_shows_a_node_that_gets_it_later(page: Page, served: Cluster) -> None:
@@ -188,76 +171,10 @@ def test_an_open_entry_shows_a_node_that_gets_it_later(page: Page, served: Clust
         put(served, "comes/late")
         page.wait(row_of("comes/late"))
         page.run(f"{row_of('comes/late')}.click()")
-        page.wait("document.querySelector('#inspect-entry table')")
+        page.wait("document.querySelector('#entry-nodes table')")
     finally:
         late.send_signal(signal.SIGCONT)
-    page.wait("document.querySelectorAll('#inspect-entry table tr').length === 4")
-
-
-def test_foreign_keys_and_values_are_shown_and_never_executed(page: Page, served: Cluster) -> None:
-    put(served, "<img src=x onerror=alert(1)>", b"\x00\x01\xff" * 8)
-    put(served, b"\xff\n\\", "v")
-    page.wait(row_of("\\xff\\n\\\\"))
-    page.wait(row_of("<img src=x onerror=alert(1)>"))
-    page.run(f"{row_of('<img src=x onerror=alert(1)>')}.click()")
-    page.click("#inspect-form button")
-    page.wait("document.querySelector('#inspect-now pre')")
-    assert page.text("#inspect-now pre").startswith("000000  00 01 ff 00")
-    page.press("Escape")
-    page.click("#look-up")
-    page.type("#inspect-key", "\\xff\\x0a\\\\")
-    page.click("#inspect-form button")
-    page.wait("document.querySelector('#inspect-now pre')?.textContent === 'v'")
-
-
-def test_with_allow_writes_a_key_can_be_changed_and_deleted_but_no_unseen_change_is_lost(
-    browser: Browser, served: Cluster
-) -> None:
-    put(served, "changed", "before")
-    with Dashboard(served, "--allow-writes") as dashboard:
-        page = browser.open(dashboard.link)
-        page.wait(row_of("changed"))
-        page.run(f"{row_of('changed')}.click()")
-        page.click("#inspect-form button")
-        page.wait("document.querySelector('#inspect-write textarea')")
-        put(served, "changed", "by another")
-        page.run("document.querySelector('#inspect-write textarea').value = 'lost'")
-        page.click("#inspect-write button[type=submit]")
-        page.wait(
-            "/changed meanwhile/.test(document.querySelector('#inspect-write .wrong').textContent)"
-        )
-        page.click("#inspect-form button")
-        page.wait("document.querySelector('#inspect-write textarea')?.value === 'by another'")
-        page.run("document.querySelector('#inspect-write textarea').value = 'mine'")
-        page.click("#inspect-write button[type=submit]")
-        page.wait("document.querySelector('#inspect-now pre').textContent === 'mine'")
-        page.click("#inspect-write button[type=button]")
-        page.click("#inspect-write button[type=button]")
-        page.wait("/no such key/.test(document.getElementById('inspect-now').textContent)")
-        page.complaints = [c for c in page.complaints if "409" not in c]
-        assert page.complaints == []
-        browser.close(page)
-    with served.client() as kv:
-        assert kv.get("changed") is None
-
-
-def test_a_click_shows_the_history_and_old_values_only_on_request(
-    page: Page, served: Cluster
-) -> None:
-    with served.client() as kv:
-        for i in range(22):
-            kv.put("past", f"<b>secret {i}")
-        kv.delete("past")
-    page.wait(row_of("past"))
-    page.run(f"{row_of('past')}.click()")
-    page.wait("document.querySelectorAll('#inspect-history tr').length === 1 + 20")
-    assert page.text("#inspect-history tr:nth-child(2)").endswith("admindelete")
-    sent = page.run("import('./page/requests.js').then(m => m.ask('api/history?key=cGFzdA=='))")
-    assert sent["versions"][1].keys() == {"revision", "author", "wall", "size", "lease"}
-    page.click("#inspect-history div > button")
-    page.wait("document.querySelectorAll('#inspect-history tr').length === 1 + 23")
-    page.click("#inspect-history tr:last-child button")
-    page.wait("document.querySelector('#inspect-history pre')?.textContent === '<b>secret 0'")
+    page.wait("document.querySelectorAll('#entry-nodes tr').length === 4")
 
 
 # -- leases --------------------------------------------------------------------------------------
@@ -271,13 +188,9 @@ def test_a_lock_is_shown_with_its_holder_and_its_waiter(page: Page, served: Clus
             page.wait(
                 f"document.getElementById('leases').textContent.includes('{lease.id:x}writer')"
             )
-            page.click("#locks button")
-            page.wait("document.querySelector('#inspect-history td')")
             assert "the address" not in page.text("body")
-            for dark in (False, True):
-                page.resize(360, 780, dark=dark)
-                assert [c for c in page.run(CONTRASTS) if c[0] < 4.5] == []
-            page.wait("document.documentElement.scrollWidth <= 360")
+            page.click("#locks a")
+            page.wait_for_text("#key-value", "the address")
         page.wait(f"{cells} === '{name}|writer|{waiter:,}|\u2013'")
     page.wait("document.getElementById('leases-words').textContent === '0 in all'")
 
@@ -295,6 +208,7 @@ def test_grants_and_revocations_are_shown_live_and_never_executed(
     hostile, long = "<img src=x onerror=alert(1)>\u202e\n", "k" * 1_000
     shown = "<img src=x onerror=alert(1)>\\u{202e}\\n*"
     words = "document.getElementById('grants-words').textContent"
+    page.visit("#cluster?all=1")
     with served.client() as kv:
         kv.access_grant("app", read=[hostile], write=[long, b"\xff"])
         kv.access_revoke("thief", serial=1_700_000_000_000, until=2**40, key=b"k" * 32)
@@ -304,14 +218,10 @@ def test_grants_and_revocations_are_shown_live_and_never_executed(
         page.wait(f"{words}.startsWith('Grants are not required')")
         page.wait(row_of(f"grant app read {shown}"))
         page.run(f"{row_of('revoke thief')}.click()")
-        assert "Changerevoke thief" in page.text("#inspect-entry")
-        assert page.run("document.getElementById('inspect-form').hidden")
+        assert "Changerevoke thief" in page.text("#entry-facts")
+        assert page.run("document.querySelector('#entry a')") is None
         page.press("Escape")
         assert page.run("document.querySelector('main img')") is None
-        for dark in (False, True):
-            page.resize(360, 780, dark=dark)
-            assert [c for c in page.run(CONTRASTS) if c[0] < 4.5] == []
-        page.wait("document.documentElement.scrollWidth <= 360")
         kv.access_remove("app")
         kv.access_require(True)
         try:
@@ -341,7 +251,7 @@ def test_a_restricted_dashboard_says_so_and_gives_a_visitor_no_more_than_its_gra
             known = page.run("JSON.stringify(store)")
         assert ("hidden" in known, "rival" in known) == (False, False)
         assert page.text("#log-words") == "Only an admin may read the log."
-        assert [c for c in page.run(CONTRASTS) if c[0] < 4.5] == []
+        assert obstacles(page) == []
         assert page.complaints == []
 
         def status_of(url: str, **body: object) -> object:
@@ -353,7 +263,7 @@ def test_a_restricted_dashboard_says_so_and_gives_a_visitor_no_more_than_its_gra
         ours, theirs = (b64encode(key).decode() for key in (b"team/k", b"hidden/k"))
         for what in ("key", "history"):
             assert [status_of(f"api/{what}?key={key}") for key in (ours, theirs)] == [200, 403]
-        assert status_of("api/put", key=ours, value="v", expected=0) == 403
+        assert status_of("api/put", key=ours, value="", expected=0) == 403
         assert status_of("api/delete", key=theirs, expected=1) == 403
         browser.close(page)
 
@@ -393,19 +303,6 @@ def test_a_revoked_dashboard_says_so_and_forgets_what_it_has_read(
 
 
 # -- appearance ------------------------------------------------------------------------------------
-def test_all_text_has_the_contrast_of_wcag_aa(page: Page, served: Cluster) -> None:
-    put(served, "contrast")
-    page.wait(row_of("contrast"))
-    page.run(f"{row_of('contrast')}.click()")
-    page.click("#inspect-form button")
-    page.wait("document.querySelector('#inspect-now pre')")
-    for dark in (False, True):
-        page.resize(1440, 900, dark=dark)
-        contrasts = page.run(CONTRASTS)
-        assert len(contrasts) > 60
-        assert [c for c in contrasts if c[0] < 4.5] == []
-
-
 @pytest.mark.parametrize("width", [360, 768, 1200])
 def test_the_page_never_scrolls_sideways(
     browser: Browser, dashboard: Dashboard, served: Cluster, width: int
@@ -426,21 +323,23 @@ def test_the_keyboard_reaches_everything_in_order(page: Page, served: Cluster) -
     put(served, "reached")
     page.wait(row_of("reached"))
     reached = []
-    for _ in range(7):
+    for _ in range(10):
         page.press("Tab")
-        reached.append(page.run("(e => e.id || e.name || e.className)(document.activeElement)"))
+        reached.append(
+            page.run("(e => e.id || e.name || e.hash || e.className)(document.activeElement)")
+        )
         assert page.run(
             "(s => s.outlineStyle !== 'none' && s.outlineWidth !== '0px')"
             "(getComputedStyle(document.activeElement))"
         ), reached
-    assert reached[:6] == ["skip", "theme", "prefix", "author", "look-up", "pause"]
-    assert reached[6].startswith("row")
+    assert " ".join(reached[:9]) == "#cluster #keys #leases #access theme prefix author all pause"
+    assert reached[9].startswith("row")
     page.press("Tab", shift=True)
     page.press("Tab")
     page.press("ArrowDown")
     assert page.text("#pause") == "Resume"
     page.press("Enter")
-    page.wait("document.getElementById('inspect').open")
+    page.wait("document.getElementById('entry').open")
 
 
 def test_the_chosen_theme_stays_after_a_reload(page: Page) -> None:

@@ -115,6 +115,13 @@ def test_the_form_refuses_a_wrong_secret_and_lets_the_right_one_in(page: Page, u
     assert page.complaints == []
 
 
+def test_the_url_of_a_view_survives_the_form(page: Page, url: str) -> None:
+    page.go(f"{url}#keys?prefix=a/")
+    submit(page, SECRET)
+    page.wait(IS_IN)
+    assert page.run("location.href") == f"{url}#keys?prefix=a/"
+
+
 def test_the_link_opens_a_live_page_whose_save_keeps_the_leader_of_an_election(
     page: Page, url: str, dashboard: Dashboard, served: Cluster
 ) -> None:
@@ -129,15 +136,14 @@ def test_the_link_opens_a_live_page_whose_save_keeps_the_leader_of_an_election(
             before = election.leader()
             key = repr(before.key.decode())
             page.wait(f"document.getElementById('window').textContent.includes({key})")
-            page.click("#look-up")
-            page.type("#inspect-key", before.key.decode())
-            page.click("#inspect-form button")
-            page.wait("document.querySelector('#inspect-history td')")
-            page.wait("document.querySelector('textarea').value = '\"'.repeat(600_000)")
-            page.click("#inspect-write button[type=submit]")  # more than nginx takes by default
-            page.wait("document.querySelector('#inspect-now pre').textContent.startsWith('\"')")
+            page.visit(f"#keys?key={before.key.decode()}")
+            page.wait_for_text("#key-value", "the address")
+            page.click("#edit")
+            page.run("document.querySelector('textarea').value = '\"'.repeat(900_000); 0")
+            page.click("#key-form button")  # more than nginx takes by default
+            page.wait_for_text("#key-value", '"""')
             after = election.leader()
-            assert (after.value, after.lease) == (b'"' * 600_000, before.lease)
+            assert (after.value, after.lease) == (b'"' * 900_000, before.lease)
     assert page.complaints == []
 
 

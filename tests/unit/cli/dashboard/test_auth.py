@@ -11,7 +11,7 @@ pytest.importorskip("aiohttp", reason="aiohttp is not installed")
 from aiohttp import ClientResponse
 
 from dkv.cli.dashboard.recent_log import CommandView, EntryView
-from dkv.cli.dashboard.routes import PAGES_MAX, VALUE_BYTES_SHOWN
+from dkv.cli.dashboard.routes import PAGES_MAX
 from tests.unit.cli.dashboard.served import LINKED, SECRET, Dashboard, with_dashboard
 
 
@@ -143,9 +143,9 @@ def test_only_the_pages_own_files_are_sent(path: str) -> None:
 def test_without_allow_writes_there_is_no_path_for_writes() -> None:
     async def test(dashboard: Dashboard) -> None:
         token = {"X-Dkv-Token": dashboard.auth.token}
-        for path in ("/api/put", "/api/delete"):
+        for path in ("/api/put", "/api/delete", "/api/revert"):
             answer = await dashboard.post(
-                path, {"key": told(b"k"), "value": "w", "expected": 1}, **token
+                path, {"key": told(b"k"), "value": told(b"w"), "expected": 1}, **token
             )
             assert answer.status == 404
         assert await dashboard.value() == b"v"
@@ -155,7 +155,7 @@ def test_without_allow_writes_there_is_no_path_for_writes() -> None:
 
 def test_a_write_needs_the_token() -> None:
     async def test(dashboard: Dashboard) -> None:
-        body, token = {"key": told(b"k"), "value": "w", "expected": 1}, dashboard.auth.token
+        body, token = {"key": told(b"k"), "value": told(b"w"), "expected": 1}, dashboard.auth.token
         for headers in ({}, {"X-Dkv-Token": "wrong"}):
             assert (await dashboard.post("/api/put", body, **headers)).status == 403
         assert await dashboard.value() == b"v"
@@ -172,7 +172,7 @@ def test_a_changed_key_keeps_its_lease_and_a_new_key_has_none() -> None:
         revision = (await kv.put("leased", "v", ttl=60)).key_revision
         lease = (await kv.get("leased")).lease
         for key, expected, kept in ((b"leased", revision, lease), (b"new", 0, 0)):
-            body = {"key": told(key), "value": "w", "expected": expected}
+            body = {"key": told(key), "value": told(b"w"), "expected": expected}
             assert (await dashboard.post("/api/put", body, **token)).status == 200
             item = await kv.get(key)
             assert (item.value, item.lease or 0) == (b"w", kept)
@@ -180,11 +180,35 @@ def test_a_changed_key_keeps_its_lease_and_a_new_key_has_none() -> None:
     with_dashboard(test)
 
 
-def test_a_value_may_have_the_default_limit_however_it_is_written() -> None:
+def test_a_revert_keeps_the_lease_and_a_deleted_key_comes_back_only_with_its_own() -> None:
+    async def test(dashboard: Dashboard) -> None:
+        kv, token = dashboard.kv, {"X-Dkv-Token": dashboard.auth.token}
+
+        async def revert(revision: object, expected: int) -> Any:
+            body = {"key": told(b"k"), "revision": revision, "expected": expected}
+            return await (await dashboard.post("/api/revert", body, **token)).json()
+
+        lease = await kv.grant(600)
+        await kv.put("k", "leased", lease=lease)
+        assert await revert(1, expected=2) == {"revision": 3}
+        assert (await dashboard.value(), (await kv.get("k")).lease) == (b"v", lease)
+        await kv.delete("k")
+        assert "did not exist" in (await revert(4, expected=0))["words"]
+        assert "must be" in (await revert("2", expected=0))["words"]
+        await revert(2, expected=0)
+        assert (await dashboard.value(), (await kv.get("k")).lease) == (b"leased", lease)
+        await kv.revoke(lease)
+        assert f"had the lease {lease:x}" in (await revert(2, expected=0))["words"]
+        assert await dashboard.value() is None
+
+    with_dashboard(test)
+
+
+def test_a_value_may_have_the_default_limit() -> None:
     async def test(dashboard: Dashboard) -> None:
         token = {"X-Dkv-Token": dashboard.auth.token}
-        for mib, status in ((1.5, 200), (2, 413)):
-            body = {"key": told(b"k"), "value": "\0" * int(mib * 2**20), "expected": 1}
+        for mib, status in ((1.5, 200), (8, 413)):
+            body = {"key": told(b"k"), "value": told(bytes(int(mib * 2**20))), "expected": 1}
             assert (await dashboard.post("/api/put", body, **token)).status == status
         assert await dashboard.value() == bytes(3 * 2**19)
 
@@ -194,8 +218,8 @@ def test_a_value_may_have_the_default_limit_however_it_is_written() -> None:
 def test_a_write_based_on_an_old_revision_changes_nothing() -> None:
     async def test(dashboard: Dashboard) -> None:
         token = {"X-Dkv-Token": dashboard.auth.token}
-        for path in ("/api/put", "/api/delete"):
-            body = {"key": told(b"k"), "value": "w", "expected": 6}
+        for path in ("/api/put", "/api/delete", "/api/revert"):
+            body = {"key": told(b"k"), "value": told(b"w"), "expected": 6, "revision": 1}
             answer = await dashboard.post(path, body, **token)
             assert answer.status == 409
             assert "nothing was done" in (await answer.json())["words"]
@@ -217,10 +241,10 @@ def test_a_write_based_on_an_old_revision_changes_nothing() -> None:
         {"key": told(b"k")},
         {"key": told(b"k"), "value": 5, "expected": 7},
         {"key": told(b"k"), "value": "\ud800", "expected": 1},
-        {"key": told(b"k"), "value": "w"},
-        {"key": told(b"k"), "value": "w", "expected": -1},
-        {"key": told(b"k"), "value": "w", "expected": True},
-        {"key": told(b"k"), "value": "w", "expected": 1 << 70},
+        {"key": told(b"k"), "value": told(b"w")},
+        {"key": told(b"k"), "value": told(b"w"), "expected": -1},
+        {"key": told(b"k"), "value": told(b"w"), "expected": True},
+        {"key": told(b"k"), "value": told(b"w"), "expected": 1 << 70},
     ],
 )
 def test_a_malformed_write_is_refused_with_a_sentence(body: object) -> None:
@@ -247,6 +271,7 @@ def test_a_malformed_write_is_refused_with_a_sentence(body: object) -> None:
         "/api/log?before=9&position=0&limit=-1",
         "/api/log?before=9&position=0&limit=9&prefix=a",
         "/api/stream?prefix=a",
+        "/api/stream?tree=a",
     ],
 )
 def test_a_malformed_query_is_refused_with_a_sentence(path: str) -> None:
@@ -258,12 +283,12 @@ def test_a_malformed_query_is_refused_with_a_sentence(path: str) -> None:
     with_dashboard(test)
 
 
-def test_a_value_is_sent_on_request_and_a_large_one_is_cut() -> None:
+def test_a_value_is_sent_on_request() -> None:
     async def test(dashboard: Dashboard) -> None:
         await dashboard.kv.put("k", bytes(100_000))
         found = await (await dashboard.get("/api/key?key=aw==")).json()
-        assert found["value"] == told(bytes(VALUE_BYTES_SHOWN))
-        assert (found["size"], found["revision"], found["version"]) == (100_000, 2, 2)
+        assert found["value"] == told(bytes(100_000))
+        assert (found["revision"], found["version"]) == (2, 2)
         assert await (await dashboard.get("/api/key?key=eA==")).json() == {"found": False}
         answer = await dashboard.get("/api/key?key=aw==&revision=99")
         assert answer.status >= 400

@@ -103,6 +103,13 @@ def test_a_filter_matches_key_prefixes_and_whole_authors() -> None:
     assert recent.newest(0, EntryFilter(b"", "we"), 9) == ([], 0)
 
 
+def test_a_filter_leaves_out_what_changes_no_key() -> None:
+    others = [CommandView(op, None, "web", 7, None, "") for op in ("session", "grant", "revoke")]
+    recent = recent_log_of(EntryView(1, 1, 0, [put(b"k"), *others]))
+    rows, _left_out = recent.newest(0, EntryFilter(only_keys=True), 9)
+    assert [row[3] for row in rows] == ["put", "revoke"]
+
+
 def test_a_members_times_are_kept_until_the_leader_reports_the_entry() -> None:
     recent = RecentLog()
     recent.see(1, 1, "n2", Sight(1_000, 0.5))
