@@ -16,7 +16,8 @@ export const folderOf = name => name.slice(0, name.lastIndexOf('/') + 1)
 
 // The route, with a `prefix` and a `from` that fit its key. `from` is what follows the prefix.
 export function place () {
-  const { prefix, from, key, revision, against } = here()
+  const { prefix: given, from, key, revision, against } = here()
+  const prefix = given || folderOf(key)
   const fits = !key || (key.startsWith(prefix) && folderOf(key) === folderOf(prefix))
   const where = fits ? { prefix, from } : { prefix: folderOf(key), from: '' }
   if (key && key < where.prefix + where.from) where.from = ''

@@ -37,8 +37,12 @@ _CONTRASTS = """(() => {
   }
   return found
 })()"""
-_FINDINGS = """axe.run({ resultTypes: ['violations'] }).then(({ violations }) => violations.flatMap(
+_FINDINGS = """axe.run(%s).then(({ violations }) => violations.flatMap(
   ({ id, impact, nodes }) => nodes.map(node => `${impact} ${id}: ${node.html.slice(0, 200)}`)))"""
+_OPTIONS = {  # the themes differ only in their colours
+    "light": "{ resultTypes: ['violations'] }",
+    "dark": "{ resultTypes: ['violations'], runOnly: ['cat.color'] }",
+}
 
 
 def obstacles(page: Page) -> list[str]:
@@ -46,9 +50,9 @@ def obstacles(page: Page) -> list[str]:
     if not page.run("'axe' in window"):
         page.run(files("axe_core_python").joinpath("axe.min.js").read_text() + ";0")
     found = []
-    for theme in ("light", "dark"):
+    for theme, options in _OPTIONS.items():
         page.run(f"document.documentElement.dataset.theme = {theme!r}")
         faint = [f"contrast: {text}" for ratio, text in page.run(_CONTRASTS) if ratio < 4.5]
-        found += [f"{theme}: {each}" for each in page.run(_FINDINGS) + faint]
+        found += [f"{theme}: {each}" for each in page.run(_FINDINGS % options) + faint]
     page.run("delete document.documentElement.dataset.theme")
     return found

@@ -128,7 +128,11 @@ def main() -> None:
         worker = Thread(target=work, args=(cluster, ended))
         worker.start()
         try:
-            with Dashboard(cluster, "--allow-writes") as dashboard, Browser() as browser, ExitStack() as held:
+            with (
+                Dashboard(cluster, "--allow-writes") as dashboard,
+                Browser() as browser,
+                ExitStack() as held,
+            ):
                 furnish(cluster)
                 hold(cluster, held)
                 time.sleep(_WORK_S)
