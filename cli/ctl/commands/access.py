@@ -374,12 +374,14 @@ def try_out(
         for op in make(*keys)
     )
     why = next(filter(None, objections), "")
-    if not renewed and (serials := [each.serial for each in rules.revoked if each.name == name]):
+    serials = [each.serial for each in rules.revoked if each.name == name and not renewed]
+    if serials:
         why = f"the certificates of {name} made until {moment(max(serials))} are revoked"
-        note("To test a newer certificate or password, add --renewed.")
     record = {"name": name, "role": role or "writer", "allowed": not why, "reason": why or None}
     emit(run.form, record, f"no: {why}" if why else "yes")
-    if role is None and (why or TABLE[make(*keys)[0][0]].role > Role.READER):
+    if serials:
+        note("To test a newer certificate or password, add --renewed.")
+    elif role is None and (why or TABLE[make(*keys)[0][0]].role > Role.READER):
         note(f"This holds if {name} has the role writer; for another one, add --role.")
     if why:
         raise click.exceptions.Exit(Exit.UNMET)

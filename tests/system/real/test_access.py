@@ -304,6 +304,7 @@ def test_a_revocation_covers_a_certificate_from_a_fast_clock_for_its_whole_life(
     assert row["until"] >= longest.not_after
     assert "revoked" in ctl.said("access list NAME")
     assert "no: the certificates of NAME" in ctl.said("access test NAME get k", Exit.UNMET)
+    assert "--role" not in ctl.said("access test NAME put k", Exit.UNMET)
     assert ctl.json("access test NAME get k --renewed")["allowed"]
 
 
