@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import click
 from sphinx.application import Sphinx
 
-from dkv.cli.ctl.main import cli
+from dkv.cli.ctl.main import TASKS, cli
 from dkv.cli.entry_point import Deferred
 from dkv.cli.node.main import dkv
 
@@ -27,14 +27,16 @@ def prose(text: str) -> str:
     return "".join(pieces)
 
 
-def blocks(command: click.Command, name: str, parent: click.Context | None = None) -> Iterator[str]:
-    """Yield the Markdown blocks that describe a command, and then those of its commands."""
+def blocks(command: click.Command, parent: click.Context | None, level: int) -> Iterator[str]:
+    """Yield the Markdown blocks that describe a command under a heading of this level, and then
+    those of its commands."""
+    name = "dkvctl" if command is cli else command.name  # before loading: `set` loads `put`
     if isinstance(command, Deferred):
         command = command.load()
     context = click.Context(command, parent, name, **command.context_settings)
     path = context.command_path
     if parent:
-        yield f"{'#' * (path.count(' ') + 1)} {path}"
+        yield f"{'#' * level} {path}"
     yield f"```\n{' '.join([path, *command.collect_usage_pieces(context)])}\n```"
     for paragraph in inspect.cleandoc(command.help or "").split("\n\n"):
         verbatim = paragraph.removeprefix("\b\n")  # click's mark for lines that it must not wrap
@@ -42,14 +44,19 @@ def blocks(command: click.Command, name: str, parent: click.Context | None = Non
     for parameter in command.params:
         if record := parameter.get_help_record(context):
             yield f"`{record[0]}`\n: {prose(record[1])}"
-    if isinstance(command, click.Group):
-        for child_name, child in sorted(command.commands.items()):
+    if command is cli:
+        for task, children in TASKS.items():
+            yield f"## {task}"
+            for child in children:
+                yield from blocks(child, context, 3)
+    elif isinstance(command, click.Group):
+        for child in command.commands.values():
             if not child.hidden:
-                yield from blocks(child, child_name, context)
+                yield from blocks(child, context, level + 1)
 
 
 def insert_commands(_app: Sphinx, _page: str, source: list[str]) -> None:
-    source[0] = PLACE.sub(lambda at: "\n\n".join(blocks(PROGRAMS[at[1]], at[1])), source[0])
+    source[0] = PLACE.sub(lambda at: "\n\n".join(blocks(PROGRAMS[at[1]], None, 1)), source[0])
 
 
 def setup(app: Sphinx) -> None:
