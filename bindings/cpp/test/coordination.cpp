@@ -86,7 +86,7 @@ void leases(dkv::Client& kv) {
   }
   check(!kv.get("l/b"), "the end of the scope revokes it");
 
-  const auto lease = kv.lease(2s);
+  const auto lease = kv.lease(9s);
   std::promise<std::string> called;
   const auto thread = std::this_thread::get_id();
   const std::stop_callback on_loss(lease.stop_token(), [&] {
