@@ -34,7 +34,7 @@ export async function drawKey () {
   drawKey() // the route or the key may have changed meanwhile
 }
 
-// Read the key again, as after a lost connection.
+// Read the key again, because the connection or the certificate's rights have come or gone.
 export function forgetKey () {
   open.drawn = null
 }
@@ -53,7 +53,7 @@ function begin ({ key }) {
 
 function fail (error) {
   say($('key-trouble'), error.message)
-  $('key-shown').hidden = true
+  $('key-shown').hidden = $('key-history').hidden = true
   $('key-facts').replaceChildren()
 }
 

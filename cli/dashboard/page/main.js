@@ -136,7 +136,7 @@ async function connect () {
 
 function show (update) {
   wasLetIn = true
-  if (lost || (store.tree.why && update.tree)) forgetKey()
+  if (lost || (update.tree && update.tree.why !== store.tree.why)) forgetKey()
   lose('')
   take(update)
   document.body.classList.toggle('writable', Boolean(store.token))

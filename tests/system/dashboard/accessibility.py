@@ -41,7 +41,7 @@ _FINDINGS = """axe.run(%s).then(({ violations }) => violations.flatMap(
   ({ id, impact, nodes }) => nodes.map(node => `${impact} ${id}: ${node.html.slice(0, 200)}`)))"""
 _OPTIONS = {  # the themes differ only in their colours
     "light": "{ resultTypes: ['violations'] }",
-    "dark": "{ resultTypes: ['violations'], runOnly: ['cat.color'] }",
+    "dark": "{ resultTypes: ['violations'], runOnly: ['color-contrast', 'link-in-text-block'] }",
 }
 
 

@@ -122,9 +122,10 @@ def test_scrolling_down_pauses_and_loads_older_entries(page: Page, served: Clust
     with served.client() as kv, kv.pipeline() as many:
         for i in range(2_500):
             many.put(f"many/{i}", "v")
-    page.wait(row_of("many/2499"))
+    put(served, "many/last")  # the puts of a pipeline may be applied in any order
+    page.wait(row_of("many/last"))
     page.reload()
-    page.wait(row_of("many/2499"))
+    page.wait(row_of("many/last"))
     page.run("document.getElementById('rows').scrollTop = 1e7")
     page.wait("document.getElementById('pause').textContent === 'Resume'")
     is_at_end = "document.getElementById('log-words').textContent.includes('no older entries')"

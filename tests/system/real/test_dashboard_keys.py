@@ -299,7 +299,7 @@ def test_a_restricted_certificate_browses_its_grants_and_cannot_take_a_foreign_l
         page.wait_for_text("#key-name", "team/k")
         kv.delete("team/k")
         begin(page, "revert")
-        submit(page, "which another name has granted")
+        submit(page, "a lease that belongs to another name")
         browser.close(page)
 
 
