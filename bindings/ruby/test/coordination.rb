@@ -103,6 +103,11 @@ class WatchTest < ClusterCase
     assert_equal [%w[4], %w[2 3 4], %w[2 3 4], %w[2]], seen
   end
 
+  # To a node the revision 0 means "now", so all earlier changes would be left out.
+  def test_it_does_not_begin_after_a_negative_revision
+    assert_raises(ArgumentError) { @kv.watch(key, after: -1) }
+  end
+
   def test_break_and_timeouts_lose_no_event
     watch = @kv.watch(key, previous: true)
     assert_nil watch.pop(timeout: 0.01)
@@ -177,6 +182,24 @@ class LockTest < ClusterCase
       assert_raises(Dkv::LockTimeout) { lock(timeout: 0.1) { flunk } }
       assert_equal 1, queue.size
     end || flunk
+  end
+
+  def test_timeouts_may_be_endless
+    [Float::INFINITY, Float::MAX, 1 << 64].each do |timeout|
+      held = lock
+      waiter, = queued { lock(client(timeout: timeout), timeout: timeout, &:held?) }
+      assert_nil waiter.join(0.1)
+      held.release
+      assert waiter.value
+      assert_empty queue
+    end
+  end
+
+  def test_a_timeout_that_is_no_number_ends_only_its_call
+    lock do |held|
+      assert_raises(ArgumentError) { @kv.get(key, timeout: Float::NAN) }
+      assert fenced?(held)
+    end
   end
 
   def test_other_keys_do_not_count_and_the_queue_may_have_pages

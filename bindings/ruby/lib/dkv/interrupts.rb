@@ -2,7 +2,8 @@
 
 module Dkv
   # Thread#raise, Thread#kill and Timeout can end a caller's code at any line. This module keeps
-  # them out of the few steps that must not be left half done.
+  # them out of the few steps that must not be left half done. Ruby does not defer Ctrl-C:
+  # one that falls into such a step can leave a lease to expire after its TTL.
   module Interrupts
     DEFERRED = { Object => :never }.freeze
     ALLOWED = { Object => :immediate }.freeze

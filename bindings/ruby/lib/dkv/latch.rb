@@ -28,9 +28,11 @@ module Dkv
 
   # The end of a wait, on the monotonic clock.
   class Deadline
+    NEVER = 1e9 # seconds: 31 years. Ruby refuses to wait for much longer
+
     # `timeout`: seconds from now; nil: never.
     def initialize(timeout)
-      @at = Deadline.now + timeout unless timeout.nil? || timeout.infinite? == 1
+      @at = Deadline.now + timeout unless timeout.nil? || timeout >= NEVER
     end
 
     def self.now = Process.clock_gettime(Process::CLOCK_MONOTONIC)

@@ -18,6 +18,8 @@ module Dkv
   # `future`: by which its caller can withdraw it.
   Call = Struct.new(:operation, :kind, :deadline, :group, :to, :done, :wait, :future) do
     def self.of(name, arguments, kind, timeout, to = nil, &done)
+      raise ArgumentError, "`timeout:` is a number of seconds" if timeout.to_f.nan?
+
       shares = kind != :once && %w[put delete get renew].include?(name)
       shares &&= !arguments[5] # a put with `keep_value` must be alone
       wait_ms = arguments[4] if %w[watch tail].include?(name.to_s)
@@ -115,7 +117,7 @@ module Dkv
     # What the next attempt says before its operations.
     def header(id, now)
       place = session ? [session.id, first, session.lowest] : [0, 0, 0]
-      [id, *place, ((deadline - now) * 1000).to_i.clamp(1, TTL_MS_MAX)]
+      [id, *place, ((deadline - now) * 1000).clamp(1, TTL_MS_MAX).to_i]
     end
 
     def sent_as(id, connection, now)

@@ -28,6 +28,7 @@ module Dkv
 
     def initialize(client, engine, keys, after: nil, initial: false, previous: false)
       raise ArgumentError, "give either `after:` or `initial:`" if after && initial
+      raise ArgumentError, "`after:` is a revision, 0 or more" if after&.negative?
 
       @client = client
       @engine = engine
