@@ -1,13 +1,14 @@
 """Passwords, tokens, and the clients that act for users."""
 
 import asyncio
+import threading
 from contextlib import ExitStack
 
 import pytest
 from nacl.pwhash import argon2id
 
 from dkv.cli.etcd.errors import EtcdError
-from dkv.cli.etcd.passwords import PasswordChecker, hash_password
+from dkv.cli.etcd.passwords import _THREADS, PasswordChecker, hash_password
 from dkv.cli.etcd.tokens import Tokens
 from dkv.cli.etcd.user_clients import UserClients
 from dkv.client import AsyncClient, User
@@ -55,8 +56,15 @@ def test_a_password_or_hash_that_costs_too_much_never_fits() -> None:
 def test_too_many_logins_at_once_are_refused() -> None:
     async def log_in() -> None:
         checker, hashed = PasswordChecker(), cheap_hash("x")
+        # Keep the threads busy. From Python 3.14 on, a login whose check is done at once ends
+        # without giving way to the others, and would make room for the last.
+        free = threading.Event()
+        for _ in range(_THREADS):
+            checker._threads.submit(free.wait)
         logins = [checker.fits("x", hashed) for _ in range(ETCD_LOGINS_MAX + 1)]
-        *first, last = await asyncio.gather(*logins, return_exceptions=True)
+        answers = asyncio.gather(*logins, return_exceptions=True)
+        asyncio.get_running_loop().call_soon(free.set)  # after the first step of each login
+        *first, last = await answers
         assert (set(first), str(last)) == ({True}, "etcdserver: too many requests")
         assert await checker.fits("x", hashed)
 
