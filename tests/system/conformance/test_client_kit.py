@@ -16,6 +16,7 @@ from dkv.cli.conformance.rules import RULES
 from dkv.cli.conformance.runner import ADVICE, BROKEN, PASSED, SKIPPED, Verdict, judge_client
 
 JOBS, JOBS_EACH = 5, 4
+pytestmark = pytest.mark.timeout(600)  # the first test waits for all cases, beside all mistakes
 
 
 class Mistake(NamedTuple):
