@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::pending::{Answer, Pending};
-use crate::txn::{Op, OpResult, Outcome, Txn};
+use crate::txn::{Compare, Op, OpResult, Outcome, Txn};
 use crate::waiting::{block_for, lock, Latch};
 
 const TRUSTED: f64 = 0.9;
@@ -240,10 +240,14 @@ impl Tenure {
         }
     }
 
-    /// Sends the calls that end the lease in the cluster.
+    /// Sends the calls that end the lease in the cluster. They may be executed in any order, so a
+    /// key that has the lease is left to the revoke: a lock is not free before its lease has ended.
     pub fn revoke(&self) -> Vec<Pending<Answer>> {
         let revoke = self.client.call("revoke").with(self.id);
-        let delete = self.key.as_deref().map(|key| self.client.call("delete").with(key));
+        let delete = self.key.as_deref().map(|key| {
+            let stray = Txn::new().when(Compare::lease(key).differs_from(self.id));
+            self.client.call("txn").with(stray.then(Op::delete(key)).into_parts().0)
+        });
         [Some(revoke), delete].into_iter().flatten().map(|it| it.clean_up().send()).collect()
     }
 

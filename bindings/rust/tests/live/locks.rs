@@ -59,6 +59,19 @@ fn the_next_candidate_leads_and_observers_see_it() {
     assert_eq!(seen, ["a", "a2", "a3", "a4", "b"]);
 }
 
+/// Otherwise the next holder could find the keys of the last one.
+#[test]
+fn the_keys_of_its_lease_go_in_the_revision_that_frees_a_lock() {
+    let (_turn, kv) = cluster();
+    for _ in 0..10 {
+        let guard = lock(&kv, "both/lock").acquire().unwrap();
+        let put = kv.put_with_lease("both/address", "", guard.lease().id()).wait().unwrap();
+        guard.release().unwrap();
+        let mut gone = kv.watch_prefix("both/").after(put).start().unwrap();
+        assert_eq!(next(&mut gone).revision, next(&mut gone).revision);
+    }
+}
+
 #[test]
 fn a_key_that_has_left_its_lease_has_lost_the_lock() {
     let (_turn, kv) = cluster();
