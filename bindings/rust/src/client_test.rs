@@ -5,6 +5,7 @@ use rmpv::Value;
 use super::Client;
 use crate::error::Error;
 use crate::waiting::Latch;
+use crate::wire::pack;
 
 extern "C" {
     fn fork() -> i32;
@@ -29,27 +30,62 @@ fn a_forked_child_is_refused_and_ends() {
     }
 }
 
-/// Returns the id and the first operation of the next message that has one of this name.
-fn expect(node: &zmq::Socket, name: &str) -> (Value, Value) {
+/// A node that the test plays, and its client.
+fn played_node() -> (zmq::Socket, Client) {
+    let node = zmq::Context::new().socket(zmq::ROUTER).unwrap();
+    node.set_rcvtimeo(60_000).unwrap();
+    node.set_linger(0).unwrap();
+    node.bind("tcp://127.0.0.1:*").unwrap();
+    let address = node.get_last_endpoint().unwrap().unwrap().replace("tcp://", "");
+    (node, Client::connect_insecure([address]).unwrap().with_timeout(Duration::from_secs(60)))
+}
+
+/// Returns the id and the first operation of the next message that has one of this name. With a
+/// `result` it answers that message.
+fn expect(node: &zmq::Socket, name: &str, result: Option<Vec<Value>>) -> (Value, Value) {
     loop {
         let frames = node.recv_multipart(0).unwrap();
         let message = rmpv::decode::read_value(&mut &frames[1][..]).unwrap();
-        if message[6][0][0].as_str() == Some(name) {
-            return (message[1].clone(), message[6][0].clone());
+        let (id, operation) = (message[1].clone(), message[6][0].clone());
+        if operation[0].as_str() != Some(name) {
+            continue;
         }
+        if let Some(result) = result {
+            let results = Value::Array(vec![result.into()]);
+            let reply = vec![id.clone(), 0.into(), Value::Nil, 5.into(), results];
+            node.send_multipart([&frames[0], &pack(vec![2.into(), reply.into()])], 0).unwrap();
+        }
+        return (id, operation);
     }
 }
 
 #[test]
 fn a_dropped_watch_withdraws_its_poll() {
-    let node = zmq::Context::new().socket(zmq::ROUTER).unwrap();
-    node.set_rcvtimeo(60_000).unwrap();
-    node.bind("tcp://127.0.0.1:*").unwrap();
-    let address = node.get_last_endpoint().unwrap().unwrap().replace("tcp://", "");
-    let kv = Client::connect_insecure([address]).unwrap();
+    let (node, kv) = played_node();
     let mut watch = kv.watch("k").lazily(Some(1), Latch::default());
     assert_eq!(watch.next_timeout(Duration::ZERO), Ok(None));
-    let (poll, _) = expect(&node, "watch");
+    let (poll, _) = expect(&node, "watch", None);
     drop(watch);
-    assert_eq!(expect(&node, "withdraw").1[1], poll);
+    assert_eq!(expect(&node, "withdraw", None).1[1], poll);
+}
+
+/// A cluster that is made anew refuses a cursor, but takes a revision for one of its own.
+#[test]
+fn a_watch_does_not_wait_without_a_cursor() {
+    let (node, kv) = played_node();
+    let mut watch = kv.watch("k").lazily(Some(1), Latch::default());
+    assert_eq!(watch.next_timeout(Duration::ZERO), Ok(None));
+    let wait_ms = expect(&node, "watch", None).1[5].as_u64().unwrap();
+    assert!(wait_ms < 100, "{wait_ms}");
+}
+
+/// The program may ask for the next holder much later, when the cluster is another one.
+#[test]
+fn an_observer_has_a_cursor_before_it_tells_a_holder() {
+    let (node, kv) = played_node();
+    let first = std::thread::spawn(move || kv.lock("l").observe().next());
+    let page = Value::Array(vec![Value::Array(vec![]), 0.into(), Value::Binary(vec![])]);
+    expect(&node, "read", Some(vec![true.into(), vec![page].into(), 5.into()]));
+    expect(&node, "watch", Some(vec![Value::Array(vec![]), Value::Binary(vec![1]), 5.into()]));
+    assert_eq!(first.join().unwrap(), Some(Ok(None)));
 }

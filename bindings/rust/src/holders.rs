@@ -61,7 +61,8 @@ impl Holders {
         let Some(changes) = &mut self.changes else {
             let listing = self.queue.read(None)?;
             let watch = self.queue.client.watch_prefix(&self.queue.keys.start);
-            self.changes = Some(watch.lazily(Some(listing.revision), self.stop.clone()));
+            let watch = watch.lazily(Some(listing.revision), self.stop.clone());
+            self.changes = Some(watch.with_cursor()?);
             self.contenders = listing.items.into_iter().collect();
             return Ok(());
         };

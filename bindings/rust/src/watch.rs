@@ -22,8 +22,9 @@ use crate::wire::{bytes, elements};
 
 /// How long a node may hold a poll. It varies, so that watches do not all ask again together.
 const WAIT_MS: std::ops::Range<u64> = 12_000..20_000;
-/// For the rest of a revision, which the node has already.
-const WAIT_MS_REST: u64 = 10;
+/// For the rest of a revision, which the node has already. Also for the first cursor: only with
+/// that a watch notices a cluster that was made anew.
+const WAIT_MS_SHORT: u64 = 10;
 
 type Items = Vec<(Vec<u8>, Item)>;
 
@@ -116,7 +117,7 @@ impl WatchBuilder {
     /// `compacted` if the history after the revision was deleted, `denied` without the right to
     /// read the keys, and `timeout` if no node answers within the client's timeout.
     pub fn start(self) -> Result<Watch> {
-        let mut watch = match self.beginning {
+        let watch = match self.beginning {
             Beginning::Now => self.lazily(None, Latch::default()),
             Beginning::After(revision) => self.lazily(Some(revision), Latch::default()),
             Beginning::Initial => {
@@ -126,9 +127,7 @@ impl WatchBuilder {
                 watch
             }
         };
-        let first = watch.ask(0).wait()?;
-        watch.add(first);
-        Ok(watch)
+        watch.with_cursor()
     }
 
     /// A watch that asks nothing before its first event is wanted, and that `stop` ends.
@@ -220,9 +219,10 @@ impl Watch {
                 self.initial = self.initial.saturating_sub(1);
                 return Poll::Ready(Some(Ok(event)));
             }
-            let poll = self.poll.take().unwrap_or_else(|| match self.partial.is_empty() {
+            let may_wait = self.cursor.is_some() && self.partial.is_empty();
+            let poll = self.poll.take().unwrap_or_else(|| match may_wait {
                 true => self.ask(fastrand::u64(WAIT_MS)),
-                false => self.ask(WAIT_MS_REST),
+                false => self.ask(WAIT_MS_SHORT),
             });
             let answer = ready!(Pin::new(self.poll.insert(poll)).poll(context));
             self.poll = None;
@@ -251,6 +251,13 @@ impl Watch {
     /// Whether it has been stopped, or has returned an error.
     pub fn has_ended(&self) -> bool {
         self.has_failed || self.stop.latch.is_set()
+    }
+
+    /// Waits for the answer to the first poll.
+    pub(crate) fn with_cursor(mut self) -> Result<Self> {
+        let first = self.ask(0).wait()?;
+        self.add(first);
+        Ok(self)
     }
 
     fn ask(&self, wait_ms: u64) -> Pending<Polled> {
