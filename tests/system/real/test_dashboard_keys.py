@@ -364,9 +364,8 @@ def test_among_many_keys_the_tree_opens_and_follows_and_refuses_a_lost_race(
             assert kv.count() == side * side
             page = browser.open(dashboard.link)
             page.wait("document.body.classList.contains('writable')")
-            page.go("about:blank")
             times = [time.monotonic()]
-            page.go(f"http://127.0.0.1:{dashboard.port}/#keys")
+            page.click("#views [href='#keys']")
             page.wait(f"{NAMES}.length >= 40")
             times.append(time.monotonic())
             kv.put("!", "first")
@@ -375,11 +374,15 @@ def test_among_many_keys_the_tree_opens_and_follows_and_refuses_a_lost_race(
             page.visit("#keys?prefix=039")
             page.wait(f"{NAMES}[0].startsWith('039')")
             times.append(time.monotonic())
+            page.reload()
+            page.wait(f"{NAMES}[0].startsWith('039')")
+            times.append(time.monotonic())
             page.visit("#keys?key=!")
             begin(page, "edit")
             kv.put("!", "by another")
             submit(page, "Somebody has changed this key meanwhile", "mine")
             browser.close(page)
-    opened, put, jumped = (after - before for before, after in pairwise(times))
-    print(f"{side**2:,} keys, {shape}: open {opened:.2f} s, put {put:.2f} s, jump {jumped:.2f} s")
-    assert not IS_LONG or max(opened, put, jumped) < 1
+    spans = [round(after - before, 2) for before, after in pairwise(times)]
+    steps = dict(zip(("open", "put", "jump", "reload"), spans, strict=True))
+    print(f"{side**2:,} keys, {shape}, seconds: {steps}")
+    assert not IS_LONG or max(steps["open"], steps["put"], steps["jump"]) < 1
