@@ -26,10 +26,11 @@ from dkv.cli.dashboard.model import ClusterModel
 from dkv.cli.dashboard.recent_log import EntryFilter
 from dkv.cli.dashboard.tree import Tree
 from dkv.cli.output import now_ms
-from dkv.client import AsyncClient
+from dkv.client import AsyncClient, Item
 from dkv.client.results import Event, event_of
 from dkv.errors import (
     Code,
+    Compacted,
     ConditionFailed,
     Denied,
     DkvError,
@@ -214,7 +215,7 @@ class Routes:
 
     async def _key(self, request: web.BaseRequest) -> dict[str, Any]:
         revision = _number(request, "revision") if "revision" in request.query else None
-        item = await self._cluster.get(_bytes(request.query.get("key")), revision=revision)
+        item = await self._item(_bytes(request.query.get("key")), revision)
         if item is None:
             return {"found": False}
         return {
@@ -224,6 +225,18 @@ class Routes:
             "lease": await self._lease(item.lease) if item.lease else None,
             **{f: getattr(item, f) for f in ("created", "version", "author", "wall")},
         }
+
+    async def _item(self, key: bytes, revision: int | None) -> Item | None:
+        """A key as of a revision. The oldest version in its history may be from before the
+        compacted revision; the nodes give it only as of that one."""
+        try:
+            return await self._cluster.get(key, revision=revision)
+        except Compacted:
+            first = (await self._cluster.status())["machine"]["compacted"]
+            oldest = await self._cluster.get(key, revision=first)
+            if oldest is None or oldest.key_revision != revision:
+                raise
+            return oldest
 
     async def _lease(self, lease: int) -> dict[str, Any]:
         """A lease's id; and its owner and TTL, unless it has ended or may not be seen."""
@@ -263,7 +276,7 @@ class Routes:
         key, expected, revision = _bytes(body.get("key")), _expected(body), body.get("revision")
         if type(revision) is not int or not 0 < revision <= INT_MAX:
             raise NotServed("`revision` must be that of the version to put again")
-        old = await self._cluster.get(key, revision=revision)
+        old = await self._item(key, revision)
         if old is None or old.value is None:
             raise NotServed(f"the key did not exist at revision {revision}: choose another version")
         lease = None if expected else old.lease

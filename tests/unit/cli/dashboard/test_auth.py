@@ -204,6 +204,27 @@ def test_a_revert_keeps_the_lease_and_a_deleted_key_comes_back_only_with_its_own
     with_dashboard(test)
 
 
+def test_the_oldest_version_in_a_compacted_history_is_shown_and_reverted() -> None:
+    async def test(dashboard: Dashboard) -> None:
+        kv, token = dashboard.kv, {"X-Dkv-Token": dashboard.auth.token}
+        await kv.put("k", "kept")
+        await kv.put("another", "v")
+        await kv.compact()
+        await kv.put("k", "a mistake")
+        history = await (await dashboard.get("/api/history?key=aw==")).json()
+        assert [each["revision"] for each in history["versions"]] == [4, 2]
+        gone, kept = [
+            await (await dashboard.get(f"/api/key?key=aw==&revision={n}")).json() for n in (1, 2)
+        ]
+        assert "history begins at revision 3" in gone["words"]
+        assert kept["value"] == told(b"kept")
+        body = {"key": told(b"k"), "revision": 2, "expected": 4}
+        assert (await dashboard.post("/api/revert", body, **token)).status == 200
+        assert await dashboard.value() == b"kept"
+
+    with_dashboard(test)
+
+
 def test_a_value_may_have_the_default_limit() -> None:
     async def test(dashboard: Dashboard) -> None:
         token = {"X-Dkv-Token": dashboard.auth.token}
