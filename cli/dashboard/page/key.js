@@ -11,6 +11,7 @@ import { offerWrites, startOver } from './writes.js'
 
 const LETTERS_AT_FIRST = 50_000 // of a value; browsers are slow to lay out more
 const LINES_AT_FIRST = 1_000 // of a difference
+const AGAIN_MS = 1_000 // after a read that got no answer
 const narrow = matchMedia('(max-width: 46rem)')
 
 let open = { key: null } // what is known of the open key
@@ -28,6 +29,7 @@ export async function drawKey () {
     if (mine === open) show(at, read)
   } catch (error) {
     if (mine === open) fail(error)
+    if (!(error.status < 500)) setTimeout(readAgain, AGAIN_MS)
   }
   Object.assign(mine, { drawn: wanted, revision: revisionOf(at.key) ?? mine.revision })
   isReading = false
@@ -37,6 +39,11 @@ export async function drawKey () {
 // Read the key again, because the connection or the certificate's rights have come or gone.
 export function forgetKey () {
   open.drawn = null
+}
+
+function readAgain () {
+  forgetKey()
+  drawKey()
 }
 
 function begin ({ key }) {

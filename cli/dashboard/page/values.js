@@ -3,7 +3,8 @@
 import { hex, textOf } from './words.js'
 
 const DEPTH_MAX = 32 // of the indentation, which would otherwise grow with the square of the size
-const JSON_TOKENS = /"[^"\\]*(?:\\.[^"\\]*)*"|[{[]\s*[}\]]|[{}[\],:]|[^\s{}[\],:"]+/g
+// A string may lack its end, because a long value is cut off.
+const JSON_TOKENS = /"[^"\\]*(?:\\.[^"\\]*)*"?|[{[]\s*[}\]]|[{}[\],:]|[^\s{}[\],:"]+/g
 
 function plainText (value) {
   const text = textOf(value)

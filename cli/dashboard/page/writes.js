@@ -65,13 +65,15 @@ function open (kind, content, action, request) {
     event.preventDefault()
     if (form.ariaBusy === 'true') return
     form.ariaBusy = 'true'
+    const written = key
     try {
       const words = await write(...request())
-      if (!form.isConnected) return
+      if (key !== written) return
+      if (!form.isConnected) return tell(words) // to cancel the form does not stop its write
       finish(words)
-      location.assign(urlAt({ ...place(), revision: '', against: '' }))
+      if (place().key === key) location.assign(urlAt({ ...place(), revision: '', against: '' }))
     } catch (error) {
-      if (form.isConnected) tell(error.message, 'trouble')
+      if (key === written) tell(error.message, 'trouble')
     }
     form.ariaBusy = 'false'
   })
@@ -85,6 +87,9 @@ async function write (what, fields) {
     method: 'POST',
     headers: { 'Content-Type': 'application/json', 'X-Dkv-Token': store.token },
     body: JSON.stringify({ key: base64(key), expected, ...fields })
+  }).catch(error => {
+    if (error.status < 500 || error.status === 503) throw error // it was refused
+    throw new Error(`${error.message} It is not known whether the key was changed: look at its history. To try again is safe.`)
   })
   return revision ? `Saved as revision ${count(revision)}.` : 'Deleted.'
 }

@@ -208,6 +208,11 @@ class Page:
             }})"""
         )
 
+    def block(self, *patterns: str) -> None:
+        """From now on, the requests for exactly these URLs fail. `*` matches any text."""
+        self._ask("Network.enable")
+        self._ask("Network.setBlockedURLs", urls=patterns)
+
     def reload(self) -> None:
         self._load("Page.reload")
 

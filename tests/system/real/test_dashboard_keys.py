@@ -171,6 +171,14 @@ def test_json_is_indented_without_another_change_and_binary_is_hex(page: Page, k
     shows(page, f"000000  {'00 ff 41':48} ··A")
 
 
+def test_a_long_string_that_is_cut_off_is_still_one_string(page: Page, kv: Client) -> None:
+    """Else each of its quotes would begin a search to the end of the text."""
+    kv.put("quotes", json.dumps(['"' * 30_000]))
+    page.visit("#keys?key=quotes")
+    page.wait_for_text("#key-value button", "Show all 60.0 kB")
+    assert page.run("document.querySelectorAll('#key-value pre .string').length") == 1
+
+
 def test_any_two_versions_are_compared(page: Page, kv: Client) -> None:
     lines = [f"line {i}" for i in range(12)]
     first = kv.put("past", "\n".join(lines)).key_revision
@@ -255,6 +263,36 @@ def test_a_write_that_has_lost_a_race_is_refused_in_words(
         assert page.run("document.querySelector('textarea').value") == "mine"
         assert page.run("document.querySelector('#key-value pre').checkVisibility()")
         assert obstacles(page) == []
+
+
+def test_a_failed_read_is_repeated_and_a_write_without_an_answer_is_uncertain(
+    browser: Browser, dashboard: Dashboard, kv: Client
+) -> None:
+    kv.put("outage", "before")
+    page = browser.open(dashboard.link)
+    page.wait("document.body.classList.contains('writable')")
+    page.visit("#keys")
+    page.wait(f"{NAMES}.includes('outage')")
+    page.block("*/api/key*")
+    page.visit("#keys?key=outage")
+    page.wait_for_text("#key-trouble", "does not answer")
+    page.block("*/api/put")
+    shows(page, "before")
+    begin(page, "edit")
+    submit(page, "It is not known whether the key was changed", "after")
+    page.block()
+    submit(page, "Saved")
+    assert kv.get("outage").value == b"after"
+    browser.close(page)
+
+
+def test_a_write_tells_its_outcome_even_if_its_form_was_cancelled(page: Page, kv: Client) -> None:
+    kv.put("too/late", "v")
+    page.visit("#keys?key=too/late")
+    page.wait_for_text("#key-name", "too/late")
+    begin(page, "delete")
+    page.run("document.querySelectorAll('#key-form button').forEach(each => each.click())")
+    page.wait_for_text("#key-outcome", "Deleted.")
 
 
 def test_a_key_is_created_deleted_and_brought_back(page: Page, kv: Client) -> None:
