@@ -119,7 +119,7 @@ std::future<Value> Client::start(std::string name, Arguments arguments, const Ca
     }
   };
   engine_->submit({std::move(name), std::move(arguments), kind,
-                   Clock::now() + options.timeout.value_or(timeout_), done});
+                   deadline_after(options.timeout.value_or(timeout_)), done});
   return future;
 }
 
@@ -159,7 +159,7 @@ std::future<TxnResult> Client::txn_async(Txn txn, std::optional<Milliseconds> ti
 }
 
 Listing Client::list(const Range& range, ListOptions options) {
-  const auto deadline = Clock::now() + options.timeout.value_or(timeout_);
+  const auto deadline = deadline_after(options.timeout.value_or(timeout_));
   const auto read = [](const Answer& answer) { return read_page(answer.result, answer.revision); };
   Listing listing{.token = options.token};
   do {

@@ -4,11 +4,6 @@
 
 namespace dkv {
 
-TimePoint deadline_after(std::optional<Milliseconds> timeout) {
-  constexpr Milliseconds longest = std::chrono::hours(24 * 365 * 100);
-  return Clock::now() + std::clamp(timeout.value_or(longest), Milliseconds(0), longest);
-}
-
 Inbox::Inbox(std::shared_ptr<Engine> engine, std::shared_ptr<Poller> poller,
              std::vector<Event> first, std::stop_token stop)
     : engine_(std::move(engine)),

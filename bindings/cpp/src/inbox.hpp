@@ -8,9 +8,6 @@
 
 namespace dkv {
 
-// The end of a wait. No timeout, or one that would overflow the clock, is a hundred years.
-TimePoint deadline_after(std::optional<Milliseconds> timeout);
-
 class Inbox : public std::enable_shared_from_this<Inbox> {
  public:
   // Hands out `first`, and then what the poller fetches.

@@ -23,6 +23,11 @@ Milliseconds wait_of(const std::string& name, const Arguments& arguments) {
 
 }  // namespace
 
+TimePoint deadline_after(std::optional<Milliseconds> timeout) {
+  constexpr Milliseconds longest = std::chrono::hours(24 * 365 * 100);
+  return Clock::now() + std::clamp(timeout.value_or(longest), Milliseconds(0), longest);
+}
+
 Message::Message(std::string name_, Arguments arguments, Kind kind_, TimePoint deadline_, Done done)
     : name(std::move(name_)),
       kind(kind_),

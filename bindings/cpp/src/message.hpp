@@ -16,6 +16,9 @@ namespace dkv {
 using Clock = std::chrono::steady_clock;
 using TimePoint = Clock::time_point;
 
+// The end of a wait. No timeout, or one that would overflow the clock, is a hundred years.
+TimePoint deadline_after(std::optional<Milliseconds> timeout);
+
 // A session at the cluster. Its writes are numbered from 1; answers below `lowest` are forgotten.
 struct Session {
   std::int64_t id = 0;

@@ -7,7 +7,9 @@ namespace {
 
 // Watches that began together must not all poll again at the same moment.
 constexpr std::int64_t wait_ms_min = 12'000, wait_ms_max = 20'000;
-constexpr Milliseconds wait_for_rest{10};  // of a revision: it may have no more events in the range
+// For the rest of a revision, which may have no more events in the range. And for the first cursor:
+// a cluster that was made anew refuses a cursor, but takes a revision for one of its own.
+constexpr Milliseconds short_wait{10};
 constexpr Milliseconds poll_timeout{5000};
 constexpr std::size_t previous_place = 9;
 
@@ -31,7 +33,8 @@ Poller::Poller(std::shared_ptr<Engine> engine, Range range, std::optional<std::i
                bool previous)
     : engine_(std::move(engine)), range_(std::move(range)), after_(after), previous_(previous) {}
 
-Arguments Poller::arguments(Milliseconds wait) const {
+Arguments Poller::arguments() const {
+  const auto wait = cursor_.empty() || !partial_.empty() ? short_wait : draw_wait();
   const auto revision = cursor_.empty() && after_ ? Argument(*after_ + 1) : nullptr;
   const auto cursor = cursor_.empty() ? nullptr : Argument(cursor_);
   return {range_.start, range_.end, revision, cursor, wait.count(), nullptr, nullptr, previous_};
@@ -68,8 +71,7 @@ void Poller::cancel() {
 void Poller::poll(Done done) {
   if (is_cancelled_) return;
   polling_ = engine_->submit(
-      {"watch", arguments(partial_.empty() ? draw_wait() : wait_for_rest), Kind::read,
-       Clock::now() + poll_timeout,
+      {"watch", arguments(), Kind::read, Clock::now() + poll_timeout,
        [self = shared_from_this(), done](const auto& outcome) { self->polled(outcome, done); }});
 }
 

@@ -18,7 +18,7 @@ class Poller : public std::enable_shared_from_this<Poller> {
          bool previous = false);
 
   // The arguments of the next `watch`.
-  Arguments arguments(Milliseconds wait) const;
+  Arguments arguments() const;
   // Takes its result, and returns the events of whole revisions. Throws msgpack::type_error.
   std::vector<Event> take(const msgpack::object& result);
   // All changes up to this revision were returned.

@@ -104,8 +104,8 @@ void Renewal::lose(const std::string& why) {
     if (std::exchange(is_lost_, true)) return;
     why_not_ = why;
   }
+  losing_.set_value(why);  // first: a stop callback may read it
   stop_.request_stop();
-  losing_.set_value(why);
 }
 
 void Renewal::end(const std::string& why) {
@@ -115,7 +115,7 @@ void Renewal::end(const std::string& why) {
     const std::lock_guard lock(mutex_);
     if (std::exchange(is_ended_, true)) return;
     was_held = rest().count() > 0;
-    wait_until_ = Clock::now() + (was_held || ttl_.count() == 0 ? timeout_ : revoke_lost);
+    wait_until_ = deadline_after(was_held || ttl_.count() == 0 ? timeout_ : revoke_lost);
     unanswered_ = !may_exist_ ? 0 : key.empty() ? 1 : 2;
     repeat_for = std::max(timeout_, std::min(ttl_, revoke_max));
   }
@@ -129,7 +129,7 @@ void Renewal::end(const std::string& why) {
     self->answered_.notify_all();
   };
   const auto release = [&](const char* name, Argument what) {
-    Message message(name, {std::move(what)}, Kind::numbered, Clock::now() + repeat_for, done);
+    Message message(name, {std::move(what)}, Kind::numbered, deadline_after(repeat_for), done);
     message.releases = true;
     engine_->submit(std::move(message));
   };
@@ -146,7 +146,7 @@ bool Renewal::revoke(Milliseconds patience) noexcept {
   }
   if (engine_->is_own_thread()) return false;
   std::unique_lock lock(mutex_);
-  wait_until_ = std::min(wait_until_, Clock::now() + std::min(patience, timeout_));
+  wait_until_ = std::min(wait_until_, deadline_after(patience));
   const auto until = wait_until_;
   return answered_.wait_until(lock, until, [&] { return unanswered_ == 0; }) && !failed_;
 }

@@ -25,10 +25,12 @@ std::vector<Event> state_of(Client& kv, const Range& range, std::int64_t revisio
 Watch Client::watch(Range range, WatchOptions options) {
   if (options.initial && options.after)
     throw Rejected({.code = "bad_request", .words = "Give either `after` or `initial`."});
+  if (options.after && (*options.after < 0 || *options.after == INT64_MAX))
+    throw Rejected({.code = "bad_request", .words = "`after` must be a revision, or 0 for all."});
   for (;;) {
     const auto poller = std::make_shared<Poller>(engine_, range, options.after, options.previous);
     auto first = start<std::vector<Event>>(
-                     "watch", poller->arguments(Milliseconds(0)), {},
+                     "watch", poller->arguments(), {},
                      [poller](const Answer& answer) { return poller->take(answer.result); })
                      .get();
     try {

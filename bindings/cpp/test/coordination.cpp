@@ -90,6 +90,7 @@ void leases(dkv::Client& kv) {
   std::promise<std::string> called;
   const auto thread = std::this_thread::get_id();
   const std::stop_callback on_loss(lease.stop_token(), [&] {
+    check(lease.lost().wait_for(0s) == std::future_status::ready, "a callback can read why");
     const bool is_late = std::this_thread::get_id() == thread;  // it was lost already
     called.set_value(is_late ? "bad_request" : code_of<dkv::Rejected>([&] { kv.get("k"); }));
   });
@@ -227,6 +228,20 @@ void forked(dkv::Client& kv) {
   }
 }
 
+void extremes(dkv::Client& kv) {
+  constexpr auto endless = dkv::Milliseconds::max();
+  dkv::Client patient({.bundle = options().bundle, .timeout = endless});
+  check(code_of<dkv::Error>([&] {
+          check(patient.lock("e", {.ttl = long_ttl}).release() && keys(patient, "e/").empty(),
+                "a client with an endless timeout releases");
+        }) == "no error",
+        "an endless timeout does not overflow");
+  for (const std::int64_t after : {std::int64_t{-1}, INT64_MAX})
+    check(words_of<dkv::Rejected>([&] { (void)kv.watch({}, {.after = after}); })
+              .starts_with("bad_request: `after`"),
+          "a watch cannot begin after " + std::to_string(after));
+}
+
 void nobody_there() {
   dkv::Client kv({.endpoints = {"127.0.0.1:1"}, .timeout = 100ms});
   check(code_of<dkv::Rejected>([&] { (void)kv.lock("k"); }) == "timeout" &&
@@ -252,6 +267,7 @@ int main() {
   broken_locks(kv);
   outliving(kv);
   forked(kv);
+  extremes(kv);
   nobody_there();
 
   auto expiry = kv.watch(dkv::key("expires"));

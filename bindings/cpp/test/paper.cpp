@@ -12,6 +12,7 @@
 #include "check.hpp"
 #include "credentials.hpp"
 #include "message.hpp"
+#include "poller.hpp"
 #include "route.hpp"
 
 using namespace std::string_literals;
@@ -356,6 +357,16 @@ void hosts_become_numbers() {
   }
 }
 
+// Without one it would not notice a cluster that is made anew meanwhile.
+void a_poll_waits_only_with_a_cursor() {
+  dkv::Poller poller(nullptr, dkv::key("k"), 5);
+  const auto wait_ms = [&] { return std::get<std::int64_t>(poller.arguments()[4]); };
+  check(wait_ms() < 100, "the first poll is short");
+  const auto result = "\x93\x90\xc4\x01!\x05"sv;  // [[], b"!", 5]
+  poller.take(*msgpack::unpack(result.data(), result.size()));
+  check(wait_ms() > 10'000, "the next one waits");
+}
+
 }  // namespace
 
 int main() {
@@ -367,6 +378,7 @@ int main() {
   a_number_is_kept_after_it_may_have_been_used();
   only_what_is_alike_shares_a_message();
   pauses_grow_and_are_drawn();
+  a_poll_waits_only_with_a_cursor();
   only_what_is_signed_and_valid_is_trusted();
   keys_are_read_only_where_they_are_secret_and_fit();
   a_bundle_is_checked_like_three_files();

@@ -29,7 +29,7 @@ struct Options {
   std::string key = {};
   std::string bundle = {};
   std::string passphrase = {};  // of a key that is locked
-  // How long a call may take, retries included, where it does not say. 1 ms to 10 minutes.
+  // How long a call may take, retries included, where it does not say. `max()`: for ever.
   Milliseconds timeout{5000};
 };
 
@@ -91,8 +91,9 @@ class Client {
   // Throws Rejected (code `credentials` or `bad_request`) if the files or options cannot be used.
   // Does not wait for a connection.
   explicit Client(const Options& options);
-  // Ends every call that is under way, finishes releases, closes the session, and returns: within
-  // 1.5 s. Leases and locks that outlive it are lost, and expire after their TTL; watches throw.
+  // Fails the open futures, finishes releases, closes the session, and returns: within 1.5 s.
+  // Leases and locks that outlive it are lost, and expire after their TTL; watches throw.
+  // No thread may still be in one of its methods: first end a wait in `lock` by its stop token.
   ~Client();
   Client(const Client&) = delete;
   Client& operator=(const Client&) = delete;

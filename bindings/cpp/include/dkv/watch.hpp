@@ -18,7 +18,7 @@ struct Event : Item {
 };
 
 struct WatchOptions {
-  std::optional<std::int64_t> after = {};  // begin after this revision; by default, now
+  std::optional<std::int64_t> after = {};  // begin after this revision, from 0; by default, now
   bool initial = false;                    // instead: first a put for each key that exists now
   bool previous = false;                   // events have the version that they replaced
   std::stop_token stop = {};               // a request to stop does what `Watch::stop` does
