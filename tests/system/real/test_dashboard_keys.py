@@ -387,7 +387,8 @@ SHAPES = {"a thousand folders": "{}/{}", "one folder": "{}:{}", "a folder each":
 def test_among_many_keys_the_tree_opens_and_follows_and_refuses_a_lost_race(
     browser: Browser, tmp_path: Path, shape: str
 ) -> None:
-    """At its larger size there are a million keys, and the times count: use an idle machine."""
+    """At its larger size there are a million keys. It prints the times, which tell something only
+    on an idle machine; `test_tree.py` asserts that the work does not grow with the keys."""
     side = 1_000 if IS_LONG else 40
     with Cluster(tmp_path / "cluster", 1) as cluster:
         cluster.start()
@@ -423,4 +424,3 @@ def test_among_many_keys_the_tree_opens_and_follows_and_refuses_a_lost_race(
     spans = [round(after - before, 2) for before, after in pairwise(times)]
     steps = dict(zip(("open", "put", "jump", "reload"), spans, strict=True))
     print(f"{side**2:,} keys, {shape}, seconds: {steps}")
-    assert not IS_LONG or max(steps["open"], steps["put"], steps["jump"]) < 1
