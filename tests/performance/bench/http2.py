@@ -107,7 +107,8 @@ class Calls:
                 self._messages[stream] = self._messages.get(stream, 0) + length
             elif kind == _HEADERS and flags & _END_STREAM:
                 done.append((stream, self._messages.pop(stream, 0) >= self._least))
-            elif kind == _RESET:
+            elif kind == _RESET and any(packed[at + _HEAD_BYTES : end]):
+                # Not with code 0, which may follow a whole answer (RFC 9113, section 8.1).
                 self._messages.pop(stream, None)
                 done.append((stream, False))
             elif kind in (_SETTINGS, _PING) and not flags & _ACK:
