@@ -57,7 +57,7 @@ class CredentialFiles:
         """Read the files. Raises `Misconfigured` if they are not valid at `now_s`."""
         if not self._paths:
             return Loaded(None, b"")
-        self._seen = self._stamps()
+        stamps = self._stamps()
         cacert = self._paths[-1]
         if len(self._paths) == 1:
             bundle = load_bundle(cacert)
@@ -78,13 +78,16 @@ class CredentialFiles:
             z85.encode(identity.pair.public), z85.encode(identity.pair.secret), servers
         )
         self.loaded = Loaded(keys, identity.text)
+        self._seen = stamps  # last, because another thread may copy this object at any time
         return self.loaded
 
     def load_again(self, now_s: int) -> Loaded | None:
         """Read the files if they have changed. Returns None if they have not, or are not valid."""
+        stamps = self._stamps()
         try:
-            return self.load(now_s) if self._stamps() != self._seen else None
+            return self.load(now_s) if stamps != self._seen else None
         except (DkvError, OSError):
+            self._seen = stamps
             return None
 
     def _stamps(self) -> list[tuple[int, int]]:

@@ -16,6 +16,7 @@ removed when no member has them any more and connecting to them fails.
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from copy import copy
 from random import Random
 from typing import Any
 
@@ -99,6 +100,7 @@ class Engine:
         """Return an engine for the same nodes with its own sockets."""
         other = object.__new__(Engine)
         other.__dict__ |= self.__dict__
+        other._files = copy(self._files)  # each engine must notice a renewal by itself
         other.is_closed = False
         other._begin_anew()
         return other

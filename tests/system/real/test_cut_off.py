@@ -55,6 +55,7 @@ def test_clients_say_why_and_go_on_with_a_new_key(node: Cluster, tmp_path: Path)
     with node.client(who="writer") as kv, node.client(who="writer") as idle:
         watches = [each.watch("k") for each in (kv, idle)]
         kv.put("other", "1")
+        idle.get("other")
         revoke(node, "writer")
         for call in (lambda: watches[0].next(30), lambda: kv.put("k", "2"), kv.status):
             with pytest.raises(Denied, match="writer is revoked"):
@@ -69,6 +70,7 @@ def test_clients_say_why_and_go_on_with_a_new_key(node: Cluster, tmp_path: Path)
             (tmp_path / name).replace(node.folder / "certs" / name)
         kv.put("k", "3")
         assert watches[1].next(30).value == b"3"
+        assert idle.get("k").value == b"3"  # its watch has sockets of its own, and renewed first
 
 
 def test_a_client_goes_on_with_the_certificate_of_another_name(node: Cluster) -> None:
