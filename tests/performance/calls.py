@@ -2,12 +2,13 @@
 
     python -m tests.performance.calls [--top 40]
 
-A call is a Python function that is entered, in any thread: also a property, a lambda, the `__new__`
+A call is a Python function that is entered: also a property, a lambda, the `__new__`
 of a named tuple, a comprehension (before Python 3.12), or a generator that is resumed.
 
 Timers would make the count depend on the machine's speed. So during the count the nodes' clock
 advances by one millisecond per operation, which is about what an operation takes. Heartbeats and
-other periodic work are included at that rate.
+other periodic work are included at that rate. Two threads wake by the real clock, and no request
+passes through them, so they are not counted: the main thread and the authenticator.
 """
 
 import argparse
@@ -24,6 +25,7 @@ from collections import Counter
 from pathlib import Path
 from types import CodeType, FrameType
 
+from dkv.actors.net.authenticator import ZapHandler
 from tests.system.real.cluster import Cluster
 
 _OPERATIONS = 1_000
@@ -58,6 +60,9 @@ def run_node() -> None:
         if event == "call" and frame.f_code.co_filename != __file__:
             counts[frame.f_code] += 1
 
+    def begin_thread(*_event: object) -> None:
+        sys.setprofile(None if isinstance(threading.current_thread(), ZapHandler) else count)
+
     def tell() -> None:
         while True:
             with door.accept()[0] as line:
@@ -70,8 +75,7 @@ def run_node() -> None:
     door = socket.create_server(f"\0dkv-calls-{os.getpid()}", family=socket.AF_UNIX)
     threading.Thread(target=tell, daemon=True).start()
     time.monotonic_ns = monotonic_ns
-    threading.setprofile(count)
-    sys.setprofile(count)
+    threading.setprofile(begin_thread)
     runpy.run_module("dkv.cli.node.main", run_name="__main__")
 
 

@@ -152,7 +152,10 @@ class Page:
         elif method == "Runtime.consoleAPICalled" and params["type"] in ("error", "warning"):
             self.complaints.append(json.dumps(params["args"]))
         elif method == "Log.entryAdded" and params["entry"]["level"] in ("error", "warning"):
-            self.complaints.append(json.dumps(params["entry"]))
+            # Chromium ends its connections when the machine gets an address, as for a container.
+            entry = json.dumps(params["entry"])
+            if "ERR_NETWORK_CHANGED" not in entry:
+                self.complaints.append(entry)
 
     def _ask(self, method: str, **params: Any) -> dict[str, Any]:
         return self._browser.wait_for(self._browser.ask(method, self._session, **params))
