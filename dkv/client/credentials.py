@@ -50,7 +50,7 @@ class CredentialFiles:
         self._paths = () if insecure else tuple(Path(p) for p in files if p is not None)
         self.endpoints: tuple[str, ...] = ()  # those of the bundle
         self._passphrase, self._roles = passphrase, roles
-        self._seen: list[tuple[int, int]] = []  # the `_stamps` of the files that were last read
+        self._seen: list[tuple[int, int]] = []  # the `_stamps` of the files in `loaded`
         self.loaded = Loaded(None, b"")  # the last valid content
 
     def load(self, now_s: int) -> Loaded:
@@ -83,11 +83,9 @@ class CredentialFiles:
 
     def load_again(self, now_s: int) -> Loaded | None:
         """Read the files if they have changed. Returns None if they have not, or are not valid."""
-        stamps = self._stamps()
         try:
-            return self.load(now_s) if stamps != self._seen else None
+            return self.load(now_s) if self._stamps() != self._seen else None
         except (DkvError, OSError):
-            self._seen = stamps
             return None
 
     def _stamps(self) -> list[tuple[int, int]]:

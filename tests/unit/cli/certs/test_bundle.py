@@ -83,6 +83,18 @@ def test_the_same_command_renews_a_bundle_and_a_client_notices(folder: Folder) -
     assert after.keys.secret != before.keys.secret
 
 
+def test_a_renewal_that_could_not_be_read_is_read_once_it_can(folder: Folder) -> None:
+    folder.make(*MAKE)
+    files = files_of(BUNDLE)
+    files.load(now())
+    folder.make("renew", "web")
+    folder.make(*MAKE)
+    BUNDLE.chmod(0o644)
+    assert files.load_again(now()) is None
+    BUNDLE.chmod(0o600)
+    assert files.load_again(now()).certificate == (folder.path / "web.cert").read_bytes()
+
+
 def test_a_renewal_arrives_through_the_links_of_a_kubernetes_secret(folder: Folder) -> None:
     """Kubernetes writes a new folder, and turns the link `..data` to it."""
     files = files_of(Path("mounted.dkvkey"))
