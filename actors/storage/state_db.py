@@ -111,8 +111,9 @@ class SqliteStateStore:
                 self._chunks.add(first << _CHECKSUM_BITS | checksum)
                 if len(body) < THIN_BYTES:
                     self._thinned.add(first)
-                found += unpack_links(body)
-                size -= len(body)
+                links = unpack_links(body)
+                found += links
+                size -= max(len(body), len(links) * _KEY_BYTES)  # a chunk keeps equal fields once
                 if size <= 0:
                     break
         return found

@@ -16,7 +16,7 @@ from dkv.actors.storage.state_writer import FORMAT
 from dkv.errors import ExitCode, Fault
 from dkv.kv.key_index import read_latest
 from dkv.kv.keys import Keys
-from dkv.kv.steps import finish
+from dkv.kv.steps import STEP_US, finish
 from dkv.kv.store import Meta, Store
 from dkv.kv.version import Link, Version, id_at, pack_versions, unpack_versions
 from tests.harness.stores import MemoryStateStore, SimDisk
@@ -175,6 +175,19 @@ def test_versions_of_any_size_come_back_from_chunks_in_order(crash: Open, size: 
     assert scanned(again) == versions
     for each in reversed(versions):
         assert again.version(id_at(each.revision, 0)) == each
+
+
+@pytest.mark.parametrize("size", [0, 32, 1_000])
+@pytest.mark.parametrize("are_equal", [False, True])
+def test_a_step_of_the_startup_check_is_short_however_well_versions_pack(
+    crash: Open, size: int, are_equal: bool
+) -> None:
+    """A chunk keeps equal values once, so its bytes do not say how much work it is."""
+    table, value = crash(), bytes(size)
+    for n in range(1, 5_000):
+        table.add(version(n, b"%d" % n, value if are_equal else n.to_bytes(2) + value))
+    commit(table, META, [], [])
+    assert 0 < len(crash().load(-1)) <= STEP_US
 
 
 def test_sessions_change_and_end_with_a_commit(table: Store, crash: Open) -> None:
