@@ -4,6 +4,7 @@ A passphrase is stretched with argon2id, and the key is encrypted with SecretBox
 users may read is refused (`dkv/security/files.py`).
 """
 
+from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple
 
@@ -84,6 +85,7 @@ def _unlock(
         raise CertificateError(f"{path}: the passphrase does not open it") from error
 
 
+@lru_cache(maxsize=1)  # a client reads files that it cannot use again at each refusal
 def stretch(passphrase: str, salt: bytes, ops: int, memory: int) -> bytes:
     """Return the key that a passphrase stands for. `memory` is in bytes."""
     size = secret.SecretBox.KEY_SIZE

@@ -152,6 +152,21 @@ def test_a_locked_key_stays_locked(folder: Folder) -> None:
     assert "its key is locked" in folder.run("verify", str(BUNDLE)).out
 
 
+def test_a_renewal_with_another_passphrase_is_cheap_to_try_again(folder: Folder) -> None:
+    """A client tries at each refusal, in the thread that renews its leases."""
+    folder.run(*MAKE, "--lock", typed="sesame\nsesame\n")
+    files = files_of(BUNDLE, "sesame")
+    files.load(now())
+    BUNDLE.unlink()
+    folder.run("client", "other", f"--bundle={BUNDLE}", "--lock", typed="barley\nbarley\n")
+    cpu_s = []
+    for _ in range(5):
+        began_s = time.thread_time()
+        assert files.load_again(now()) is None
+        cpu_s.append(time.thread_time() - began_s)
+    assert 5 * min(cpu_s) < cpu_s[0]
+
+
 def test_show_and_verify_take_a_bundle(folder: Folder) -> None:
     folder.make(*MAKE, "--role=reader", "--endpoint=a:1")
     shown = folder.run("show", str(BUNDLE)).out
