@@ -30,7 +30,7 @@ run: $(READY)  ## Start a secured three-node cluster on this machine (Ctrl-C sto
 test: $(TEST)  ## Unit tests, simulated clusters, and the main paths with real processes (3 minutes).
 	@sh tests/run.sh quick
 
-test-system: $(TEST)  ## What `make test` leaves out: attacks, faults, all mutants (12 minutes).
+test-system: $(TEST)  ## What `make test` leaves out: attacks, faults, all mutants (15 minutes).
 	@sh tests/run.sh system
 
 test-long: $(TEST)  ## Many more seeds, crash images and kills, the bindings, the compiled build (40 minutes).

@@ -84,7 +84,7 @@ quick)
     ;;
 system)
     marks="slow and not long and not etcd_long" first=7 seeds=14
-    echo "Running what \`make test\` leaves out. This takes about twelve minutes on two cores."
+    echo "Running what \`make test\` leaves out. This takes about 15 minutes on two cores."
     ;;
 long)
     marks="long or grows" first=21 seeds=${DKV_SIM_SEEDS:-200}

@@ -1,10 +1,12 @@
 """The cluster in containers is harmed step by step while a checked load runs.
 
-The tests run in order on one cluster. The last one checks the load.
+The tests run in order on one cluster. The last two check the load, and restore a backup.
 """
 
 import re
+import secrets
 import time
+from pathlib import Path
 from urllib.request import Request, urlopen
 
 from dkv.errors import ExitCode
@@ -273,3 +275,22 @@ def test_no_acknowledged_write_is_lost(project: Project, load: Load) -> None:
     load.stop()
     print(f"  nothing is lost: {load.check()}")
     assert project.ctl("check", "hash")
+
+
+def test_a_backup_is_restored_on_new_volumes(project: Project, tmp_path: Path) -> None:
+    """These are the steps of docs/operations/compose.md."""
+    backup, once = tmp_path / "backup.dkv", ("run", "--rm", "-T", "--no-deps")
+    project.ctl("put", "restored", "before")
+    with backup.open("wb") as file:
+        streams = {"capture_output": False, "stdout": file}
+        project.compose(*once, "ctl", "snapshot", "save", "-", **streams)
+    project.ctl("put", "restored", "after")
+    project.compose(*once, "ctl", "snapshot", "inspect", "-", input=backup.read_bytes())
+    project.compose("down")
+    run("docker", "volume", "rm", *(f"{project.name}_{node}" for node in FOUNDERS))
+    project.files, salt = ["compose.yaml"], secrets.token_hex(16)
+    for node in FOUNDERS:
+        project.compose(*once, node, "restore", "-", "--salt", salt, input=backup.read_bytes())
+    project.compose("up", "--detach")
+    project.wait_ready()
+    assert project.ctl("get", "restored") == "before"

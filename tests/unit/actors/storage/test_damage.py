@@ -129,6 +129,7 @@ def test_a_hard_state_meta_or_session_row_of_another_type_is_a_storage_fault(
     assert caught.value.exit_code is ExitCode.STORAGE_FAULT
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "read"), [(make_log, read_log), (make_state, read_state)], ids=["log", "state"]
 )
