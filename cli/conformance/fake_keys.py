@@ -169,7 +169,7 @@ class FakeKeys:
             for name in names[:limit]
         ]
         token = msgpack.packb((revision, names[limit])) if len(names) > limit else b""
-        return items, len(items), token
+        return items, len(items), token, *((len(names), self.revision) if given["total"] else ())
 
     def _watch(self, given: dict[str, Any]) -> Any:
         """Return the changes that there are now; the node does the waiting."""

@@ -10,11 +10,13 @@ from dkv.cli.conformance.case import (
     is_held,
     is_lost_within,
     refuse,
+    unheard,
 )
 from dkv.cli.conformance.fake_node import FakeReply, Seen
 from dkv.cli.conformance.harness import Harness
 
 TRUSTED = 0.9  # of a TTL
+LATE_S = 0.1  # by which the timer that ends this trust may be late
 _SLOW_S = 1.0  # an answer that takes so long is still waited for
 
 
@@ -48,13 +50,21 @@ def a_slow_renewal_and_then_silence(harness: Harness) -> None:
     _slow_and_then_silent(harness, "renew")
 
 
-def _slow_and_then_silent(harness: Harness, *names: str) -> None:
-    """The first of these operations is answered late, and no renewal after it. A request is sent
-    before it arrives, so no delay on this machine can make a correct client fail."""
+@client_case("C101", needs="lease")
+def a_repeated_grant_and_then_silence(harness: Harness) -> None:
+    """The second attempt gets the answer of the first, and does not start the TTL again."""
+    _slow_and_then_silent(harness, "grant", "txn", is_heard=False)
+
+
+def _slow_and_then_silent(harness: Harness, *names: str, is_heard: bool = True) -> None:
+    """The first of these operations is answered late or never, and no renewal after it. A request
+    is sent before it arrives, so no delay on this machine can make a correct client fail."""
     ttl_s = 3
 
     def react(seen: Seen) -> list[FakeReply] | None:
         if seen.name in names and seen is harness.asked(*names)[0]:
+            if not is_heard:
+                return unheard(harness, seen)
             return [harness.carry_out(seen)._replace(after_s=_SLOW_S)]
         return SILENCE if seen.name == "renew" else None
 
@@ -64,7 +74,7 @@ def _slow_and_then_silent(harness: Harness, *names: str) -> None:
     harness.run(lambda: bool(harness.asked(*names)), ttl_s)
     last = harness.asked(*names) or harness.asked("grant", "txn")
     expect(last, "no lease was granted")
-    harness.run_until(last[0].at_s + TRUSTED * ttl_s)
+    harness.run_until(last[0].at_s + TRUSTED * ttl_s + LATE_S)
     message = f"the lease counts as held after 90% of its TTL since `{last[0].name}` was sent"
     expect(not is_held(harness), message)
 

@@ -13,7 +13,7 @@ from dkv.cli.conformance.case import (
     is_lost_within,
     refuse,
 )
-from dkv.cli.conformance.client_cases.leases import TRUSTED
+from dkv.cli.conformance.client_cases.leases import LATE_S, TRUSTED
 from dkv.cli.conformance.fake_keys import Key
 from dkv.cli.conformance.fake_node import FakeReply, Seen
 from dkv.cli.conformance.harness import Harness
@@ -60,10 +60,14 @@ def _acquired(harness: Harness, number: int) -> Key:
 
 
 def _let_it_wait(harness: Harness, number: int, why_not: str) -> None:
-    """Let time pass until the client waits in a new poll. It must not take the lock."""
-    since_s = time.monotonic()
-    polls = harness.nodes["n1"].polls
-    harness.run(lambda: number in harness.answers or any(p.at_s > since_s for p in polls), _SOON_S)
+    """Let time pass until the client waits for another contender in a new poll. It must not take
+    the lock. A poll of its own key says nothing, because a holder has one too."""
+    since_s, others = time.monotonic(), (_key(_HOLDER), _key(_WAITER))
+
+    def waits() -> bool:
+        return any(p.at_s > since_s and p.op[1] in others for p in harness.nodes["n1"].polls)
+
+    harness.run(lambda: number in harness.answers or waits(), _SOON_S)
     expect(number not in harness.answers, f"{why_not}: {harness.answers.get(number)}")
 
 
@@ -143,8 +147,8 @@ def _lose_the_place(harness: Harness, leave: Leave) -> None:
     old = _own(harness)
     leave(harness, old)
     harness.store.execute("revoke", _HOLDER)
-    message = "it took the lock with a key that had left the queue"
-    expect(_acquired(harness, number) != old, message)
+    message = "it took the lock with the lease of a key that had left the queue"
+    expect(_acquired(harness, number).lease != old.lease, message)
 
 
 # -- the fence -----------------------------------------------------------------------------------
@@ -220,7 +224,7 @@ def a_holder_whose_renewals_get_no_answer(harness: Harness) -> None:
     ttl_s = 3
     harness.react = always("renew", lambda _seen: SILENCE)
     harness.answer(_lock(harness, _SHORT_MS, ttl_s * 1_000))
-    harness.run(lambda: False, TRUSTED * ttl_s)
+    harness.run(lambda: False, TRUSTED * ttl_s + LATE_S)
     expect(not is_held(harness), "the lock counts as held after 90% of its TTL without a renewal")
 
 
@@ -228,3 +232,10 @@ def a_holder_whose_renewals_get_no_answer(harness: Harness) -> None:
 def a_holder_whose_key_is_deleted(harness: Harness) -> None:
     _delete(harness, _acquired(harness, _lock(harness)))
     expect(is_lost_within(harness, _SOON_S), "the lock counts as held after its key was deleted")
+
+
+@client_case("C125", needs="lock")
+def a_holder_whose_key_loses_its_lease(harness: Harness) -> None:
+    _take_from_lease(harness, _acquired(harness, _lock(harness)))
+    message = "the lock counts as held after its key was put without its lease"
+    expect(is_lost_within(harness, _SOON_S), message)

@@ -96,8 +96,10 @@ class Lease:
 class Contender(Lease):
     """One place in the queue of a lock."""
 
-    def __init__(self, name: bytes, ttl_ms: int) -> None:
+    def __init__(self, name: bytes, ttl_ms: int, lease: int) -> None:
+        """With `lease` 0 it draws one."""
         super().__init__(ttl_ms)
+        self.id = lease or self.id
         self.prefix, self.key = name + b"/", b"%b/%x" % (name, self.id)
         self.list = "list", self.prefix, after(self.prefix), *[None] * 6, True
         self.created, self.version = 0, 1
@@ -151,7 +153,8 @@ class Contender(Lease):
             events, cursor, *_more = yield "watch", key, key + b"\0", *position, WAIT_MS
             position = 0, cursor
             for _key, value, _revision, _created, version, _author, _wall, lease, *_ in events:
-                if value is None or key != b"%b%x" % (self.prefix, lease):
+                is_contender = key == b"%b%x" % (self.prefix, lease) or has("sees_only_deletes")
+                if value is None or not is_contender:
                     return
                 if key == self.key:
                     self.version = version
@@ -215,8 +218,10 @@ class Recipes:
 
     def _lock(self, line: Line) -> Steps[int]:
         until = time.monotonic() + line["wait_ms"] / 1_000
+        lease = 0
         while True:
-            own = Contender(bytes.fromhex(line["key"]), line["ttl_ms"])
+            own = Contender(bytes.fromhex(line["key"]), line["ttl_ms"], lease)
+            lease = own.id if has("queues_again_with_its_lease") else 0
             try:
                 page, revision = yield from own.enter()
                 self.background.append(own.renew())

@@ -123,6 +123,7 @@ MISTAKES = (
     mistake("takes_the_lease_for_the_token", "C120"),
     mistake("trusts_its_predecessor", "C121"),
     mistake("lists_without_a_fence", "C122"),
+    mistake("queues_again_with_its_lease", "C122"),
     mistake("fences_without_created", "C123"),
     mistake("fences_without_lease", "C123"),
     mistake("fences_without_version", "C123"),
@@ -131,6 +132,7 @@ MISTAKES = (
     mistake("takes_unknown_for_no", "C124"),
     mistake("waits_for_a_verdict", "C125"),
     mistake("ignores_its_key", "C125"),
+    mistake("sees_only_deletes", "C125"),
 )
 
 
