@@ -38,7 +38,7 @@ std::string told(dkv::Watch& watch, int count) {
 
 void compact(dkv::Client& kv) {
   kv.call("compact", {kv.put("compacted", "here")});
-  kv.get("compacted");  // the node that answers reads catches up
+  for (int node = 0; node < 3; ++node) kv.get("compacted");  // each that answers reads catches up
 }
 
 void transactions(dkv::Client& kv) {

@@ -56,6 +56,9 @@ fn a_compaction_is_an_error_and_the_end() {
         let mut watch = kv.watch("gone").start().unwrap();
         let revisions = [(); 4].map(|()| kv.put("gone", "v").wait().unwrap());
         kv.call("compact").with(revisions[3]).wait().unwrap();
+        for _node in 0..3 {
+            kv.get("gone").wait().unwrap(); // reads go to each node in turn, which then catches up
+        }
         match watch.next().unwrap() {
             Ok(event) => assert_eq!(event.revision, revisions[0]),
             Err(error) => break (error, watch),
