@@ -59,7 +59,7 @@ def a_repeated_grant_and_then_silence(harness: Harness) -> None:
 def _slow_and_then_silent(harness: Harness, *names: str, is_heard: bool = True) -> None:
     """The first of these operations is answered late or never, and no renewal after it. A request
     is sent before it arrives, so no delay on this machine can make a correct client fail."""
-    ttl_s = 3
+    ttl_s = 3 if is_heard else 4  # a repetition then comes within half of it
 
     def react(seen: Seen) -> list[FakeReply] | None:
         if seen.name in names and seen is harness.asked(*names)[0]:
@@ -74,6 +74,7 @@ def _slow_and_then_silent(harness: Harness, *names: str, is_heard: bool = True) 
     harness.run(lambda: bool(harness.asked(*names)), ttl_s)
     last = harness.asked(*names) or harness.asked("grant", "txn")
     expect(last, "no lease was granted")
+    last = [seen for seen in last if seen.op == last[-1].op]  # it may have drawn another id
     harness.run_until(last[0].at_s + TRUSTED * ttl_s + LATE_S)
     message = f"the lease counts as held after 90% of its TTL since `{last[0].name}` was sent"
     expect(not is_held(harness), message)
