@@ -86,10 +86,10 @@ def furnish(cluster: Cluster) -> None:
 
 
 def take(browser: Browser, dashboard: Dashboard, folder: Path, is_all: bool) -> None:
-    key = "#keys?key=config/web/server.json"
+    key, row = "#keys?key=config/web/server.json", "#window .put:not([hidden])"
     views = {  # the URL, what to wait for, and what to click on
-        "cluster": ("#cluster", "#window .put", ""),
-        "entry": ("#cluster", "#window .put", "#window .put"),
+        "cluster": ("#cluster", row, ""),
+        "entry": ("#cluster", row, row),
         "tree": ("#keys?prefix=orders/2026/", "#tree-pages a", ""),
         "key": (key, "#key-value .field", ""),
         "changes": (key, "#key-value .field", "#key-versions td a"),
@@ -102,7 +102,7 @@ def take(browser: Browser, dashboard: Dashboard, folder: Path, is_all: bool) -> 
         page = browser.open(dashboard.link, width, height, dark=dark)
         page.wait_for_text("#health-words", "well")
         for view, (fragment, drawn, clicked) in views.items():
-            name = _IN_DOCUMENTS.get((view, look), f"{view}-{look}" if is_all else "")
+            name = f"{view}-{look}" if is_all else _IN_DOCUMENTS.get((view, look))
             if not name:
                 continue
             page.visit("#keys")
