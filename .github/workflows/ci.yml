@@ -26,7 +26,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.14"] # the oldest and the newest of pyproject.toml
+        python: ["3.11", "3.12", "3.13", "3.14"] # all of pyproject.toml: one between may fail alone
     # .ci/run installs Debian's packages, and the tests under faults make namespaces as root.
     container:
       image: python:${{ matrix.python }}-bookworm

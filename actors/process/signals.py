@@ -19,13 +19,13 @@ class SignalThread(threading.Thread):
     def __init__(self, numbers: tuple[int, ...], handle: Callable[[int], None]) -> None:
         """`handle` is called on this thread, with the number of each signal."""
         super().__init__(name="signals", daemon=True)
-        self._numbers, self._handle = numbers, handle
+        self._numbers, self._on_signal = numbers, handle
         self._is_wanted = True
         signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
 
     def run(self) -> None:
         while self._is_wanted:
-            self._handle(signal.sigwait(self._numbers))
+            self._on_signal(signal.sigwait(self._numbers))
 
     def start_program_again(self) -> None:
         """Replace the process by `exec` of its own command line. No signal is lost: one that this

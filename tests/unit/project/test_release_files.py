@@ -25,11 +25,11 @@ def test_the_package_has_the_version_that_the_programs_tell() -> None:
     assert PROJECT["version"] == __version__
 
 
-def test_ci_runs_the_oldest_and_the_newest_supported_python() -> None:
-    oldest, *_, newest = re.findall(r"Python :: (3\.\d+)", " ".join(PROJECT["classifiers"]))
+def test_ci_runs_every_supported_python() -> None:
+    versions = re.findall(r"Python :: (3\.\d+)", " ".join(PROJECT["classifiers"]))
     job = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())["jobs"]["test"]
-    assert PROJECT["requires-python"] == f">={oldest}"
-    assert job["strategy"]["matrix"]["python"] == [oldest, newest]
+    assert PROJECT["requires-python"] == f">={versions[0]}"
+    assert job["strategy"]["matrix"]["python"] == versions
     assert ".ci/run" in [step.get("run") for step in job["steps"]]
 
 
