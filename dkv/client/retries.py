@@ -60,7 +60,7 @@ _EARLIER_US = 50 * MS
 # For each MiB without an answer. A message counts as unanswered only after all that was sent before
 # it had time. Else large puts are sent again and again while the first attempts are on their way.
 _PATIENCE_PER_MIB_US = 250 * MS
-_FORGOTTEN_MAX = 4  # how often a call renews a lost session or certificate before it reports that
+_FORGOTTEN_MAX = 4  # how often a call is sent again at once after a lost session or certificate
 _READS_TOGETHER = 16  # more reads that start together are divided among the nodes
 
 # The errors in a reply, by place. The place None stands for the whole message.
@@ -554,13 +554,15 @@ class Core:
         is_denied = error.code is Code.DENIED and (error.applied == "no" or group.may_repeat)
         if is_lost and group.session == self._session.id:
             self._session.id = 0
+        is_guest = error.code is Code.CERTIFICATE_NEEDED and bool(self._certificate)
+        known = self.nodes.endpoints[endpoint]
+        if is_guest and known.presented < number:  # else the verdict on a later `present` is due
+            known.presented = 0
         if group.forgotten >= _FORGOTTEN_MAX:
             return False
-        if error.code is Code.CERTIFICATE_NEEDED and self._certificate:
-            self.nodes.endpoints[endpoint].presented = 0
-        elif is_lost and group.first and error.applied == "no" and not group.unsure:
+        if is_lost and group.first and error.applied == "no" and not group.unsure:
             self._release_numbers(group)
-        elif not (is_denied and self._is_renewed_since(number)):
+        elif not (is_guest or (is_denied and self._is_renewed_since(number))):
             return False
         group.forgotten += 1
         self._make_ready(group)

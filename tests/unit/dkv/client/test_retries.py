@@ -580,6 +580,45 @@ def test_a_node_that_keeps_asking_for_the_certificate_is_given_up() -> None:
     assert isinstance(table.error, Denied)
 
 
+@pytest.mark.parametrize("calls", [1, 2, 3, 8])
+def test_all_calls_under_way_learn_that_the_certificate_has_expired(calls: int) -> None:
+    """The node answers in order, and the client may send after each answer."""
+    table = ClientHarness(1, certificate=b"text")
+    table.answer(table.take("present"), {})
+    for _ in range(calls):
+        table.start("get")
+    presented = 0
+    while table.sent:
+        sent = table.take()
+        is_present = sent.name == "present"
+        presented += is_present
+        table.refuse(sent, Code.CERTIFICATE_EXPIRED if is_present else Code.CERTIFICATE_NEEDED)
+    codes = [error and error.code for _answer, error in table.outcomes]
+    assert (codes, presented) == ([Code.CERTIFICATE_EXPIRED] * calls, 1)
+
+
+@pytest.mark.parametrize("calls", [1, 2, 8])
+@pytest.mark.parametrize("times", range(8))
+def test_calls_succeed_however_often_a_node_forgets_the_certificate(calls: int, times: int) -> None:
+    table = ClientHarness(1, certificate=b"text")
+    table.answer(table.take("present"), {})
+    for _ in range(calls):
+        table.start("get")
+    presented = 0
+    while len(table.outcomes) < calls:
+        if not table.sent:
+            table.wait(10 * MS)
+        elif (sent := table.take()).name == "present":
+            presented += 1
+            table.answer(sent, {})
+        elif presented <= times:
+            table.refuse(sent, Code.CERTIFICATE_NEEDED)
+        else:
+            table.answer(sent, None)
+    assert [error for _answer, error in table.outcomes] == [None] * calls
+    assert presented == times + 1
+
+
 def test_a_refused_certificate_ends_the_calls_sent_with_it() -> None:
     table = ClientHarness(1, certificate=b"text")
     table.start("get")

@@ -1,0 +1,31 @@
+"""A connection keeps its rights for exactly as long as its certificate would be accepted."""
+
+import pytest
+
+from dkv.actors.gateway.admission import Admission, Refusal
+from dkv.actors.gateway.pending import Principal
+from dkv.counters import Counters
+from dkv.letters.address import Instant
+from dkv.letters.messages import FromClient
+from dkv.limits import ClusterLimits
+from dkv.security.certificate import Certificate
+from dkv.wire.frames import Op, pack_message
+from dkv.wire.operations import Role
+
+NOT_AFTER = 1_700_000_000
+CERTIFICATE = Certificate("anna", bytes(32), "writer", 0, NOT_AFTER, 1, b"")
+
+
+@pytest.mark.parametrize("after_ms", [-1_000, -1, 0, 1, 500, 999, 1_000, 1_001, 2_000])
+def test_a_connection_has_its_rights_while_its_certificate_is_valid(after_ms: int) -> None:
+    owner = Principal(CERTIFICATE.name, Role.WRITER, CERTIFICATE.not_after)
+    admission = Admission(ClusterLimits(), lambda _text, _user, _wall_s: owner, Counters())
+
+    def is_admitted(op: Op, wall_ms: int) -> bool:
+        letter = FromClient(b"c1", "key", pack_message(1, (op,)))
+        (verdict,) = admission.read(letter, Instant(0, wall_ms))
+        return not isinstance(verdict, Refusal)
+
+    assert is_admitted(("present", CERTIFICATE.text), (NOT_AFTER - 60) * 1_000)
+    wall_ms = NOT_AFTER * 1_000 + after_ms
+    assert is_admitted(("get", b"k"), wall_ms) == CERTIFICATE.is_valid(wall_ms // 1_000)
