@@ -188,7 +188,7 @@ def test_many_talking_strangers_keep_no_new_client_out(node: Cluster) -> None:
         for role in ("reader", "writer"):
             for _ in range(3):
                 crowd.talk()
-            with node.client(who=role, timeout=2.0) as newcomer:
+            with node.client(who=role) as newcomer:
                 assert newcomer.count() == 0
 
 

@@ -24,6 +24,8 @@ from tests.system.real.cluster import PATIENCE_S, Cluster, issue
 from tests.system.real.strangers import wait_until
 from tests.system.real.test_local import Local
 
+LIFE_S = 5  # of a certificate that expires in a test; it must outlast a first put on a busy machine
+
 
 def certify(certs: Path, name: str, role: str, ends_s: float) -> None:
     """Make another certificate for the existing key, dated ten days before `ends_s`."""
@@ -121,13 +123,14 @@ def single(tmp_path_factory: pytest.TempPathFactory) -> Cluster:
         yield cluster
 
 
-def refuses(cluster: Cluster, files: dict[str, Path]) -> bool:
+def refusal(cluster: Cluster, files: dict[str, Path]) -> str:
+    """Return why a new client cannot read with these files; empty if it can."""
     try:
         with Client(cluster.endpoints(), timeout=1.0, **files) as kv:
             kv.get("k")
-    except DkvError:
-        return True
-    return False
+    except DkvError as error:
+        return str(error)
+    return ""
 
 
 @pytest.mark.parametrize("renewed", ["for the same key", "with another key"])
@@ -136,11 +139,11 @@ def test_a_program_that_outlives_its_certificate_goes_on_after_a_renewal(
 ) -> None:
     certs = tmp_path / "certs"
     shutil.copytree(single.folder / "certs", certs)
-    certify(certs, "writer", "writer", time.time() + 2)
+    certify(certs, "writer", "writer", time.time() + LIFE_S)
     files = {"cert": certs / "writer.cert", "key": certs / "writer.key", "cacert": certs / "trust"}
     with Client(single.endpoints(), timeout=PATIENCE_S, **files) as kv:
         kv.put("k", "before")
-        wait_until(lambda: refuses(single, files), "the certificate has expired")
+        wait_until(lambda: "expired" in refusal(single, files), "the certificate has expired")
         if renewed == "with another key":
             pair = draw_curve_pair()
             (certs / "writer.key").unlink()
@@ -158,13 +161,13 @@ def test_a_program_goes_on_when_its_expired_bundle_is_written_anew(
     certs, bundle = tmp_path / "certs", tmp_path / "app.dkvkey"
     shutil.copytree(single.folder / "certs", certs)
     issue(single.authority, certs, "app", "writer")  # a key that the shared node has not seen
-    certify(certs, "app", "writer", time.time() + 2)
+    certify(certs, "app", "writer", time.time() + LIFE_S)
     write_bundle(bundle, certs, "app", Named(tuple(single.endpoints())))
     with Client(bundle=bundle, timeout=PATIENCE_S) as kv:
         kv.put("k", "before")
-        wait_until(lambda: refuses(single, {"bundle": bundle}), "the certificate has expired")
+        wait_until(lambda: "expired" in refusal(single, {"bundle": bundle}), "it has expired")
         with pytest.raises(DkvError, match="expired"):
-            wait_until(lambda: kv.get("k") is None, "the node refuses the certificate")
+            kv.get("k")
         assert "rewritten" in run(f"dkvctl certs client app --bundle {bundle}", tmp_path).stdout
         kv.put("k", "after")
 
@@ -194,7 +197,7 @@ def test_a_program_learns_a_new_server_key_from_its_trust_file(
         assert renewed.returncode == 0, renewed.stderr
         single.stop()
         single.start()
-        wait_until(lambda: refuses(single, files), "the old trust file does not name the new key")
+        wait_until(lambda: refusal(single, files), "the old trust file does not name the new key")
         assert len(load_trust(certs / "trust").server_certificates) == 2
         replace_file(old, (certs / "trust").read_bytes(), 0o644)
         kv.put("k", "after")

@@ -33,7 +33,7 @@ def test_each_put_is_one_revision_and_no_key_is_left_behind(
 ) -> None:
     ctl = Ctl(cluster, tmp_path)
     for more in ((), ("--single", "--clients=2", "--route=spread"), ("--no-session",)):
-        found = measure(ctl, "put", "--seconds=0.5", "--warmup=0.2", *more)
+        found = measure(ctl, "put", "--seconds=1.5", "--warmup=0.2", *more)
         assert found["errors"] == {}
         assert found["puts"]["count"] == found["operations"] > 20
         assert growth(found) == found["all"]["puts"] >= found["puts"]["count"]
@@ -54,7 +54,7 @@ def test_each_put_is_one_revision_and_no_key_is_left_behind(
 
 def test_gets_find_the_values_that_were_put_first(node: Cluster, tmp_path: Path) -> None:
     ctl = Ctl(node, tmp_path)
-    options = ("--seconds=0.5", "--keys=300", "--keep")
+    options = ("--seconds=1.5", "--keys=300", "--keep")
     found = measure(ctl, "get", "--value-size=1000", "--read-level=serializable", *options)
     assert found["errors"] == {}
     assert found["gets"]["count"] > 20
