@@ -499,19 +499,24 @@ class Core:
             known.denied = None
             return
         refusal = next(iter(refusals.values()))
-        error = read_error(refusal)
-        if error.retry != "never" or self.renew_certificate():
-            known.presented = 0  # the calls get their own refusals, and are repeated
-            return
-        known.denied = error
-        others = any(e.connected and e.denied is None for e in self.nodes.endpoints.values())
+        presented, known.presented = known.presented, 0  # the next message there presents again
+        if read_error(refusal).retry != "never" or self.renew_certificate():
+            return  # the calls get their own refusals, and are repeated
+        known.denied = refusal
+        # What was sent before it is answered. A write waits for its own refusal, because another
+        # program with this key may have shown a valid certificate in between.
         for group in list(self._groups):
-            if group.at != endpoint or group.attempts[-1] < known.presented:
-                continue  # what was sent before it is answered
-            if others and group.only is None:  # this node's clock may be wrong
-                self._make_ready(group)
-            else:
-                self._end_all(group, partial(self._error_of, group, refusal))
+            if group.at == endpoint and group.attempts[-1] > presented and not group.is_write:
+                self._deny(group, refusal)
+
+    def _deny(self, group: CallGroup, refusal: dict[str, Any]) -> None:
+        """End a group with a node's refusal of the certificate. But that node's clock may be wrong,
+        so the nodes that have not refused it are asked first."""
+        others = any(e.connected and e.denied is None for e in self.nodes.endpoints.values())
+        if others and group.only is None:
+            self._make_ready(group)
+        else:
+            self._end_all(group, partial(self._error_of, group, refusal))
 
     def renew_certificate(self) -> bool:
         """Read the certificate files again. Returns whether there is another certificate, which is
@@ -534,7 +539,14 @@ class Core:
         error = read_error(refusal)
         self.nodes.leader = error.leader or self.nodes.leader
         group.unsure |= error.applied != "no"
-        if self._is_forgotten(group, endpoint, number, error):
+        if error.code is Code.CERTIFICATE_NEEDED:
+            known = self.nodes.endpoints[endpoint]
+            if known.presented < number:  # else the answer to a later `present` is on its way
+                known.presented = 0
+            if known.denied is not None and error.applied == "no":
+                self._deny(group, known.denied)
+                return
+        if self._is_forgotten(group, number, error):
             return
         if error.applied == "no":
             group.refusal = refusal
@@ -544,20 +556,15 @@ class Core:
         else:
             self._end_all(group, lambda: self._error_of(group, refusal))
 
-    def _is_forgotten(
-        self, group: CallGroup, endpoint: int, number: int, error: RequestError
-    ) -> bool:
+    def _is_forgotten(self, group: CallGroup, number: int, error: RequestError) -> bool:
         """Handle the errors of a node that does not know or accept the certificate any more, and of
         a cluster that does not know the session. Returns whether the group is sent again."""
         is_inherited = number > self._renewed_after and 0 < group.session == self._earlier_session
         is_lost = error.code is Code.SESSION_LOST or (error.code is Code.DENIED and is_inherited)
+        is_guest = error.code is Code.CERTIFICATE_NEEDED and bool(self._certificate)
         is_denied = error.code is Code.DENIED and (error.applied == "no" or group.may_repeat)
         if is_lost and group.session == self._session.id:
             self._session.id = 0
-        is_guest = error.code is Code.CERTIFICATE_NEEDED and bool(self._certificate)
-        known = self.nodes.endpoints[endpoint]
-        if is_guest and known.presented < number:  # else the verdict on a later `present` is due
-            known.presented = 0
         if group.forgotten >= _FORGOTTEN_MAX:
             return False
         if is_lost and group.first and error.applied == "no" and not group.unsure:

@@ -2,6 +2,7 @@
 
 import gc
 import weakref
+from random import Random
 from typing import Any
 
 import pytest
@@ -597,6 +598,44 @@ def test_all_calls_under_way_learn_that_the_certificate_has_expired(calls: int) 
     assert (codes, presented) == ([Code.CERTIFICATE_EXPIRED] * calls, 1)
 
 
+@pytest.mark.parametrize("nodes", [1, 3])
+@pytest.mark.parametrize("seed", range(20))
+def test_steady_calls_learn_without_a_pause_that_the_certificate_has_expired(
+    nodes: int, seed: int
+) -> None:
+    """Each node answers in order. Calls begin, and nodes take turns, at random."""
+    table, rng = ClientHarness(nodes, certificate=b"text"), Random(seed)
+    while table.sent:
+        table.answer(table.take("present"), {})
+    table.answer(table.put())
+    table.outcomes.clear()
+    begun = 0
+    while begun < 100 or table.sent:
+        if begun < 100 and (not table.sent or rng.random() < 0.3):
+            table.start(rng.choice(("get", "put")))
+            begun += 1
+            continue
+        endpoint = rng.choice(table.sent).endpoint
+        sent = next(each for each in table.sent if each.endpoint == endpoint)
+        table.sent.remove(sent)
+        is_present = sent.name == "present"
+        table.refuse(sent, Code.CERTIFICATE_EXPIRED if is_present else Code.CERTIFICATE_NEEDED)
+    told = [error and (error.code, error.applied) for _answer, error in table.outcomes]
+    assert told == [(Code.CERTIFICATE_EXPIRED, "no")] * begun
+
+
+@pytest.mark.parametrize("nodes", [1, 2])
+def test_a_write_that_follows_a_refused_certificate_may_still_be_executed(nodes: int) -> None:
+    """Another program has the same key, and shows a renewed certificate between the two."""
+    table = ClientHarness(nodes, certificate=b"text")
+    shown = [table.take("present") for _ in range(nodes)]
+    write = table.put()
+    table.refuse(shown[write.endpoint], Code.CERTIFICATE_EXPIRED)
+    assert (table.outcomes, table.sent) == ([], [])
+    table.answer(write)
+    assert [error for _answer, error in table.outcomes] == [None]
+
+
 @pytest.mark.parametrize("calls", [1, 2, 8])
 @pytest.mark.parametrize("times", range(8))
 def test_calls_succeed_however_often_a_node_forgets_the_certificate(calls: int, times: int) -> None:
@@ -627,14 +666,15 @@ def test_a_refused_certificate_ends_the_calls_sent_with_it() -> None:
     assert table.error.code is Code.CERTIFICATE_EXPIRED
 
 
-@pytest.mark.parametrize("refused", ["present", "put"])
-def test_a_write_without_an_answer_stays_uncertain_if_its_retry_is_denied(refused: str) -> None:
+@pytest.mark.parametrize("code", [Code.CERTIFICATE_NEEDED, Code.DENIED])
+def test_a_write_without_an_answer_stays_uncertain_if_its_retry_is_denied(code: Code) -> None:
     table = ClientHarness(1, certificate=b"text")
     table.answer(table.take("present"), {})
     table.put()
     table.disconnect(0)
     table.connect(0)
-    table.refuse(next(sent for sent in table.sent if sent.name == refused), Code.DENIED)
+    table.refuse(table.take("present"), Code.DENIED)
+    table.refuse(table.take("put"), code)
     assert (type(table.error), table.error.code) == (Uncertain, Code.DENIED)
 
 
