@@ -61,6 +61,7 @@ _EARLIER_US = 50 * MS
 # it had time. Else large puts are sent again and again while the first attempts are on their way.
 _PATIENCE_PER_MIB_US = 250 * MS
 _FORGOTTEN_MAX = 4  # how often a call is sent again at once after a lost session or certificate
+_PRESENT_AGAIN_US = 1_000 * MS  # after a node has refused the certificate
 _READS_TOGETHER = 16  # more reads that start together are divided among the nodes
 
 # The errors in a reply, by place. The place None stands for the whole message.
@@ -333,7 +334,7 @@ class Core:
         if endpoint is None:
             self._pause(group, _BACKOFF_US_MAX)
             return
-        if self._certificate and not self.nodes.endpoints[endpoint].presented:
+        if self._certificate and self.nodes.endpoints[endpoint].present_us <= self.now_us:
             self._present(endpoint)
         if not group.first:
             group.drop_ended()
@@ -374,7 +375,8 @@ class Core:
     def _present(self, endpoint: int) -> None:
         """Send the certificate, which must come before the first request on a connection."""
         self._ids += 1
-        self.nodes.endpoints[endpoint].presented = self._ids
+        known = self.nodes.endpoints[endpoint]
+        known.presented, known.present_us = self._ids, NEVER_US
         self._wire.send(endpoint, pack_message(self._ids, (("present", self._certificate),)))
 
     # -- who leads -------------------------------------------------------------------------------
@@ -499,14 +501,14 @@ class Core:
             known.denied = None
             return
         refusal = next(iter(refusals.values()))
-        presented, known.presented = known.presented, 0  # the next message there presents again
         if read_error(refusal).retry != "never" or self.renew_certificate():
-            return  # the calls get their own refusals, and are repeated
-        known.denied = refusal
+            known.present_us = 0  # the calls get their own refusals, and are repeated
+            return
+        known.denied, known.present_us = refusal, self.now_us + _PRESENT_AGAIN_US
         # What was sent before it is answered. A write waits for its own refusal, because another
         # program with this key may have shown a valid certificate in between.
         for group in list(self._groups):
-            if group.at == endpoint and group.attempts[-1] > presented and not group.is_write:
+            if group.at == endpoint and not group.is_write and group.attempts[-1] > known.presented:
                 self._deny(group, refusal)
 
     def _deny(self, group: CallGroup, refusal: dict[str, Any]) -> None:
@@ -527,7 +529,7 @@ class Core:
         self._certificate, self._renewed_after = renewed, self._ids
         self._earlier_session = self._session.id
         for endpoint in self.nodes.endpoints.values():
-            endpoint.presented, endpoint.denied = 0, None
+            endpoint.presented, endpoint.present_us, endpoint.denied = 0, 0, None
         return True
 
     def _refused(self, group: CallGroup, number: int, refusal: dict[str, Any]) -> None:
@@ -541,11 +543,11 @@ class Core:
         group.unsure |= error.applied != "no"
         if error.code is Code.CERTIFICATE_NEEDED:
             known = self.nodes.endpoints[endpoint]
-            if known.presented < number:  # else the answer to a later `present` is on its way
-                known.presented = 0
-            if known.denied is not None and error.applied == "no":
-                self._deny(group, known.denied)
+            if (denial := known.last_denial()) is not None and not self.renew_certificate():
+                self._deny(group, denial)
                 return
+            if known.presented < number:  # else the answer to a later `present` is on its way
+                known.present_us = 0
         if self._is_forgotten(group, number, error):
             return
         if error.applied == "no":

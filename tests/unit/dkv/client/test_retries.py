@@ -624,6 +624,65 @@ def test_steady_calls_learn_without_a_pause_that_the_certificate_has_expired(
     assert told == [(Code.CERTIFICATE_EXPIRED, "no")] * begun
 
 
+@pytest.mark.parametrize("nodes", [1, 2, 3])
+@pytest.mark.parametrize("mend", ["the files are renewed", "the nodes' clocks are set"])
+def test_calls_succeed_again_once_the_certificate_is_valid(nodes: int, mend: str) -> None:
+    """Busy nodes answer in any order, and sometimes have no room for a `present`."""
+    for seed in range(50):
+        table, rng = ClientHarness(nodes, certificate=b"old"), Random(seed)
+        while table.sent:
+            table.answer(table.take("present"), {})
+        table.answer(table.put())
+        assert outcomes_at_busy_nodes(table, rng, valid=b"") == {Code.CERTIFICATE_EXPIRED}, seed
+        if mend == "the files are renewed":
+            table.renewed = valid = b"new"
+        else:
+            valid = b"old"
+            table.wait(SECOND)
+        assert outcomes_at_busy_nodes(table, rng, valid) == {None}, seed
+
+
+def outcomes_at_busy_nodes(table: ClientHarness, rng: Random, valid: bytes) -> set[Code | None]:
+    """Make five calls at nodes that accept only the certificate `valid`; return their errors."""
+    table.outcomes.clear()
+    for _ in range(5):
+        table.start(rng.choice(("get", "put")), timeout_us=60 * SECOND)
+    knowing = set()
+    while table.sent or len(table.outcomes) < 5:
+        if not table.sent:
+            table.wait(10 * MS)
+            continue
+        sent = table.sent.pop(rng.randrange(len(table.sent)))
+        if sent.name != "present" and sent.endpoint in knowing:
+            table.answer(sent)
+        elif sent.name != "present":
+            table.refuse(sent, Code.CERTIFICATE_NEEDED)
+        elif rng.random() < 0.2:
+            table.refuse(sent, Code.BUSY)
+        elif sent.op[1] == valid:
+            knowing.add(sent.endpoint)
+            table.answer(sent, {})
+        else:
+            table.refuse(sent, Code.CERTIFICATE_EXPIRED)
+    return {error and error.code for _answer, error in table.outcomes}
+
+
+@pytest.mark.parametrize("code", [Code.CERTIFICATE_EXPIRED, Code.DENIED])
+def test_a_refused_certificate_is_presented_once_a_second(code: Code) -> None:
+    table = ClientHarness(1, certificate=b"text")
+    presented = 0
+    for _ in range(30):
+        table.start("get")
+        while table.sent:
+            sent = table.take()
+            presented += sent.name == "present"
+            is_told_why = sent.name == "present" or code is Code.DENIED
+            table.refuse(sent, code if is_told_why else Code.CERTIFICATE_NEEDED)
+        assert table.error.code is code
+        table.wait(100 * MS)
+    assert presented == 3
+
+
 @pytest.mark.parametrize("nodes", [1, 2])
 def test_a_write_that_follows_a_refused_certificate_may_still_be_executed(nodes: int) -> None:
     """Another program has the same key, and shows a renewed certificate between the two."""
