@@ -15,13 +15,14 @@ from random import Random
 import pytest
 
 from dkv.actors.storage.sqlite import PAGE_BYTES
+from dkv.letters.messages import StateCommitted
 from tests.sizes import IS_LONG
 from tests.storage.crash.disk import CUTS, Disk
 from tests.storage.crash.history import History
 from tests.storage.crash.marks import Promised, unpack
 from tests.storage.crash.recording import Event, Recording, build_recorder, compiler
 from tests.storage.crash.replay import judge_image, take
-from tests.storage.crash.workload import WAL_BYTES
+from tests.storage.crash.workload import WAL_BYTES, Life
 
 SEED = int(os.environ.get("DKV_SEED") or 0) or Random().randrange(1, 2**32)
 IMAGES = int(os.environ.get("DKV_IMAGES") or (20_000 if IS_LONG else 5_000))
@@ -135,3 +136,14 @@ def test_the_recorder_notices_losses_if_commits_do_not_sync(place: Path) -> None
     events = record(place, SEED, "normal")
     wrong = judge(events, place, SEED, moments(events, SEED, CONTROL_IMAGES))
     assert any("promised" in words or "acknowledged" in words for words in wrong), f"seed {SEED}"
+
+
+def test_a_commit_is_reported_although_the_store_has_noticed_its_end_first(place: Path) -> None:
+    life = Life(place, 1, 1, "full")
+    life.begin()
+    while (index := life.machine._commits.under_way) is None:
+        life.turn()
+    life.table.settle(wait=True)  # as compaction does, before it deletes a version of that commit
+    life.machine_turn(StateCommitted())
+    assert life.durable == index
+    life.live()

@@ -11,6 +11,7 @@ A commit of state.db goes on while the log works. In the mode `steady` it does n
 makes the same system calls in the same order.
 """
 
+import faulthandler
 import os
 import sys
 from pathlib import Path
@@ -71,6 +72,7 @@ WAL_BYTES = 256 * KIB  # prepared at each opening; less than in a node, so that 
 _SMALL = (0, 60, 700, 6_000)
 _ENTRY_MS = 200  # of cluster time per entry, so that leases expire
 _LEASES = (1, 2, 3, 4)
+_HUNG_S = 600  # before pytest gives up, so that the failure shows the seed and the stacks
 
 
 def plan_of(folder: Path) -> Plan:
@@ -266,8 +268,9 @@ class Life:
             self._machine_turn(StateCommitted())
 
     def _await_commit(self) -> None:
-        """Wait until the commit that goes on has ended, or has failed."""
-        while self.machine._commits.under_way is not None and self.table._writer.ended.empty():
+        """Wait until the commit that goes on has ended, or has failed. Only the store knows that:
+        compaction may let it notice the end before the state machine asks."""
+        while self.table._writes and self.table._writer.ended.empty():
             self._woken.wait()
             self._woken.clear()
 
@@ -329,6 +332,7 @@ class Life:
 
 
 def main(folder: str, seed: str, life: str, mode: str) -> None:
+    faulthandler.dump_traceback_later(_HUNG_S, exit=True)
     try:
         lived = Life(Path(folder), int(seed), int(life), mode)
         lived.live()
