@@ -299,7 +299,7 @@ def examine(reader: BackupReader) -> Contents:
     orphans = tuple(sorted(k for k, lease in keys.leased.lease_of.items() if lease not in leases))
     if orphans and not reader.knows_leases:
         raise BackupError("it lacks the leases of its keys: save it with dkvctl 0.3 or newer")
-    live, size = sum(map(is_live, keys.index.values())), reader.offset
+    live, size = sum(is_live(latest) for _key, latest in keys.index.items()), reader.offset
     return Contents(origin, keys.row_sum, versions, live, tick, size, reader.digest, orphans)
 
 

@@ -112,7 +112,7 @@ def _bring_forward(folder: Path, opened: ExitStack) -> tuple[Survivor, State]:
         found.start.commit,
         applied,
         state.revision,
-        sum(map(is_live, state.key_index.values())),
+        sum(is_live(latest) for _key, latest in state.key_index.items()),
         checksums,
         revisions,
     )

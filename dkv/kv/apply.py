@@ -370,7 +370,7 @@ class Applier:
         """Add a version of the present revision; the value None deletes an existing key.
         `applying` reduces the sums to 64 bits after the entry."""
         state = self._state
-        latest = state.key_index.get(key, ABSENT)
+        latest = state.key_index.get(key)
         # As `read_latest`, written out: every put comes here on every node.
         previous = latest >> ID_SHIFT
         created, count = latest >> PART_BITS & PART_MASK, latest & PART_MASK

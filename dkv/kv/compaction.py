@@ -19,7 +19,7 @@ Each step also lets the store close the gaps between the versions that are left.
 
 from collections.abc import Generator, Iterator
 
-from dkv.kv.key_index import ABSENT, id_of
+from dkv.kv.key_index import id_of
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_SIZES
 from dkv.kv.store import SUM_MASK
@@ -63,7 +63,7 @@ def _round(state: State, drops: int) -> Iterator[int]:
             state.row_sum = (state.row_sum - gone) & SUM_MASK
             for version_id in ids[:count]:
                 key = tombstones.get(dead.pop())
-                if key is not None and id_of(state.key_index.get(key, ABSENT)) == version_id:
+                if key is not None and id_of(state.key_index.get(key)) == version_id:
                     del state.key_index[key]  # only this tombstone was left of it
                     state.keys.deleted.remove(key)
             deleted += count

@@ -50,7 +50,7 @@ class Keys:
     """Filled from a store's versions by `follow` and then `sort`; after that by `Applier`."""
 
     def __init__(self) -> None:
-        self.index: KeyIndex = {}
+        self.index = KeyIndex()
         self.leased = LeasedKeys()
         self.live, self.deleted = SortedSet(b""), SortedSet(b"")
         self.creations, self.deletions = KeyLog(), KeyLog()
@@ -64,7 +64,7 @@ class Keys:
         for version_id, key, created, version, lease, previous in links:
             if version_id <= self.followed:
                 raise Unfollowed(f"version {version_id} is out of order")
-            latest = index.get(key, ABSENT)
+            latest = index.get(key)
             if previous != latest >> ID_SHIFT and not _may_be_compacted(previous, latest, floor):
                 raise Unfollowed(
                     f"version {version_id} does not follow the previous version of its key"
@@ -82,7 +82,7 @@ class Keys:
 
     def sort(self) -> Steps[None]:
         """Put the keys that were followed in order."""
-        items = iter(self.index.items())
+        items = self.index.items()
         sets: dict[bool, list[tuple[bytes, ...]]] = {True: [], False: []}  # by whether they exist
         while run := list(islice(items, 2 * STEP_US)):
             for exists, runs in sets.items():
@@ -106,9 +106,7 @@ class Keys:
             while log.keys:
                 del log.keys[-STEP_US:]
                 yield
-        while self.index:
-            for _ in range(min(len(self.index), STEP_US)):
-                self.index.popitem()
+        while self.index.drop(STEP_US):
             yield
 
     def create(self, key: bytes, version_id: int, *, was_deleted: bool) -> None:

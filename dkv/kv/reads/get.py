@@ -21,7 +21,7 @@ def get(state: State, ops: tuple[Any, ...], caller: Caller, end_us: int) -> tupl
     objection, errors = state.access.objection, []
     for op in ops:
         key = op[1]
-        latest = index.get(key, ABSENT)
+        latest = index.get(key)
         if why := objection(caller, op):
             errors.append((len(parts), int(Code.DENIED), 0, why))
             state.work_us += len(why) // 4

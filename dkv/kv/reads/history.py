@@ -10,7 +10,7 @@ from typing import Any
 from dkv.errors import Code
 from dkv.ids import NONCE_BYTES
 from dkv.kv.answer import pack_answer
-from dkv.kv.key_index import ABSENT, id_of, is_live
+from dkv.kv.key_index import id_of, is_live
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_US, Steps
 from dkv.kv.version import Version, version_bytes
@@ -56,7 +56,7 @@ def _last_shown(state: State, key: bytes, token: bytes) -> Version:
 def _next_id(state: State, key: bytes, last: Version | None) -> int:
     """Return the id of the next version to show, or 0."""
     if last is None:
-        latest = state.key_index.get(key, ABSENT)
+        latest = state.key_index.get(key)
         version_id, is_put = id_of(latest), is_live(latest)
     elif last.id > state.floor:
         version_id, is_put = last.previous, last.version != 1

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from dkv.errors import Code
 from dkv.kv.answer import pack_answer
-from dkv.kv.key_index import ABSENT, read_latest
+from dkv.kv.key_index import read_latest
 from dkv.kv.state import State
 from dkv.kv.steps import OPERATION_US, STEP_US, Steps
 from dkv.kv.version import id_at, last_id_of
@@ -53,7 +53,7 @@ def read_page(state: State, fields: dict[str, Any], through: int, room: int) -> 
         if len(items) >= fields["limit"] or room <= 0:
             token = _pack_token(through, key, state.incarnation.nonce)
             break
-        version_id, created, count = read_latest(state.key_index.get(key, ABSENT))
+        version_id, created, count = read_latest(state.key_index.get(key))
         is_leased = key in state.leased.lease_of
         while version_id > through:  # versions do not change, so writes do not disturb the walk
             newer = state.version(version_id)

@@ -9,7 +9,7 @@ from typing import Any
 
 from dkv.errors import Code
 from dkv.kv.answer import OperationRefused, pack_answer
-from dkv.kv.key_index import ABSENT, id_of
+from dkv.kv.key_index import id_of
 from dkv.kv.state import State
 from dkv.kv.version import Version, last_id_of, version_bytes
 from dkv.limits import INT_MAX, MS, SUB_MAX, WATCH_ANSWER_BYTES
@@ -65,9 +65,7 @@ class WatchPoll:
         its keys. Returns None if there are many keys or changes, or compaction may hide some."""
         (start, end), index = self.range, state.key_index
         if self.after < state.floor:
-            is_unchanged = (
-                end == start + b"\0" and 0 < id_of(index.get(start, ABSENT)) <= self.after
-            )
+            is_unchanged = end == start + b"\0" and 0 < id_of(index.get(start)) <= self.after
             return [] if is_unchanged else None
         if self._has_many:
             return None

@@ -12,7 +12,7 @@ from typing import Any
 
 from dkv.errors import Code
 from dkv.kv.answer import pack_answer
-from dkv.kv.key_index import ABSENT, id_of
+from dkv.kv.key_index import id_of
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_US, Steps
 from dkv.kv.store import SLICE_BYTES
@@ -38,7 +38,7 @@ def space_usage(state: State, fields: dict[str, Any]) -> Steps[bytes]:
             if key.startswith(prefix):
                 levels = key[len(prefix) :].split(_SEPARATOR)[:-1][: fields["depth"]]
                 counts = found.setdefault(prefix + _SEPARATOR.join([*levels, b""]), [0, 0, 0])
-                is_latest = id_of(state.key_index.get(key, ABSENT)) == version_id
+                is_latest = id_of(state.key_index.get(key)) == version_id
                 is_live = is_latest and value is not None
                 counts[0] += is_live
                 counts[1 if is_live else 2] += len(key) + len(value or b"")

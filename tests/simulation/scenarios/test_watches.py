@@ -125,7 +125,8 @@ def test_the_next_compaction_deletes_the_tombstones_that_were_kept() -> None:
     replica.request(put, put, ("compact",))
     replica.sweep()
     replica.state.commit()
-    assert ([*replica.restart().state.key_index], len(replica.disk.versions)) == ([b"0"], 1)
+    index = dict(replica.restart().state.key_index.items())
+    assert ([*index], len(replica.disk.versions)) == ([b"0"], 1)
 
 
 def test_a_revision_that_an_older_release_has_compacted_cannot_be_watched() -> None:

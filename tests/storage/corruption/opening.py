@@ -155,13 +155,12 @@ class Node:
         found, expected = _sessions(state), _sessions(model)
         if found != expected:
             raise Wrong(f"sessions {found!r:.300}, and they should be {expected!r:.300}")
-        if state.key_index != model.key_index:
+        index = dict(model.key_index.items())
+        if dict(state.key_index.items()) != index:
             raise Wrong("a key's newest version is another than was written")
         if alive(state) != alive(model):
             raise Wrong("the leases or their keys are others than were written")
-        if sorted([*state.keys.live.since(b""), *state.keys.deleted.since(b"")]) != sorted(
-            model.key_index
-        ):
+        if sorted([*state.keys.live.since(b""), *state.keys.deleted.since(b"")]) != sorted(index):
             raise Wrong("the keys are not in order, or not all there")
         self.compare_versions(origin)
 

@@ -110,7 +110,8 @@ class Receiver:
 
 def is_like(state: State, other: State) -> bool:
     def facts(s: State) -> Any:
-        return s.applied, s.checksum, s.row_sum, s.state_hash, s.key_index, s.records.packed()
+        index = dict(s.key_index.items())
+        return s.applied, s.checksum, s.row_sum, s.state_hash, index, s.records.packed()
 
     return bool(facts(state) == facts(other))
 

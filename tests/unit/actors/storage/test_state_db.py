@@ -81,8 +81,9 @@ def whole(table: Store) -> dict[bytes, int]:
     """The key index that a startup check builds. It fails unless the check finds all in order."""
     keys = Keys()
     finish(check_store(table, keys))
-    assert sorted([*keys.live.since(b""), *keys.deleted.since(b"")]) == sorted(keys.index)
-    return keys.index
+    index = dict(keys.index.items())
+    assert sorted([*keys.live.since(b""), *keys.deleted.since(b"")]) == sorted(index)
+    return index
 
 
 @pytest.fixture(params=["memory", "sqlite"])

@@ -86,7 +86,7 @@ def test_a_node_accepts_the_directory_and_finds_everything(tmp_path: Path) -> No
     assert found.start.config_history[-1].names == ("n1", "n2")
     state = State(table, LIMITS)
     finish(check_store(table, state.keys))
-    assert state.key_index == made.state.key_index
+    assert dict(state.key_index.items()) == dict(made.state.key_index.items())
     assert (state.applied, state.revision) == (made.state.applied, made.state.revision + 10**9)
     assert (state.state_hash, state.row_sum) == (made.state.state_hash, made.state.row_sum)
     assert len(state.sessions) == 0

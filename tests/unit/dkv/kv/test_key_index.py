@@ -1,7 +1,9 @@
-"""An entry of the key index is one integer, from which every part is read back unchanged."""
+"""The key index behaves as a dict, but grows in small steps. An entry is one integer, from which
+every part is read back unchanged."""
 
 import gc
 import sys
+import tracemalloc
 
 import pytest
 from hypothesis import given
@@ -18,7 +20,7 @@ from dkv.kv.key_index import (
     revision_of,
 )
 from dkv.kv.version import id_at
-from dkv.limits import INT_MAX, SUB_MAX
+from dkv.limits import INT_MAX, MIB, SUB_MAX
 
 REVISIONS = st.integers(1, INT_MAX // SUB_MAX - 1)
 
@@ -47,8 +49,42 @@ def test_a_key_that_was_never_written_has_revision_0() -> None:
     assert (read_latest(ABSENT), is_live(ABSENT), revision_of(ABSENT)) == ((0, 0, 0), False, 0)
 
 
+@given(st.lists(st.tuples(st.binary(max_size=1), st.integers(0, 3))), st.integers(1, 5))
+def test_the_key_index_behaves_as_a_dict(changes: list[tuple[bytes, int]], count: int) -> None:
+    index, model = KeyIndex(), dict[bytes, int]()
+    for key, latest in changes:
+        assert index.get(key) == model.get(key, ABSENT)
+        if latest:
+            index[key] = model[key] = latest
+            assert index[key] == latest
+        elif key in model:
+            del index[key], model[key]
+        assert sorted(index.items()) == sorted(model.items())
+    for left in range(len(model), 0, -count):
+        assert len(index) == left
+        assert index.drop(count)
+    assert not index.drop(count)
+
+
+def test_the_key_index_grows_in_small_steps() -> None:
+    """One dict would take 10 MiB at once, and move all keys there."""
+    index, keys = KeyIndex(), [b"%d" % n for n in range(200_000)]
+    tracemalloc.start()
+    try:
+        for start in range(0, len(keys), 1_000):
+            before = tracemalloc.get_traced_memory()[0]
+            tracemalloc.reset_peak()
+            for key in keys[start : start + 1_000]:
+                index[key] = 1
+            assert tracemalloc.get_traced_memory()[1] - before < MIB
+    finally:
+        tracemalloc.stop()
+
+
 @pytest.mark.skipif(sys.version_info >= (3, 14), reason="Python 3.14 tracks every dict")
 def test_the_garbage_collector_does_not_track_the_key_index() -> None:
     """A million entries in a tracked container would cause a pause at each full collection."""
-    heads: KeyIndex = {b"%d" % n: pack_latest(id_at(n, 0), n, n) for n in range(1, 100)}
-    assert not gc.is_tracked(heads)
+    index = KeyIndex()
+    for n in range(1, 100):
+        index[b"%d" % n] = pack_latest(id_at(n, 0), n, n)
+    assert not any(map(gc.is_tracked, index._shards))
