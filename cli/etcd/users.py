@@ -177,13 +177,16 @@ class Users:
         await asyncio.Future()
 
     async def _follow_access(self) -> None:
+        cursor = b""
         while True:
-            with suppress(RequestError):
-                if await self._has_changed(_WAIT_S):
+            try:
+                version, cursor = await self._watch_access(cursor)
+                if version != self._version:
                     async with self._reading:
                         await self._read()
-                continue
-            await asyncio.sleep(_RETRY_S)
+            except RequestError:
+                cursor = b""  # it may have been compacted
+                await asyncio.sleep(_RETRY_S)
 
     async def _close_idle_clients(self) -> None:
         while True:
@@ -200,22 +203,30 @@ class Users:
                 has_changed = True
                 if self._node.has_leader:
                     with suppress(RequestError):
-                        has_changed = await self._has_changed(0)
+                        version, _cursor = await self._watch_access()
+                        has_changed = version != self._version
                 if has_changed:
                     await self._read()
                 self._answered = asked
 
-    async def _has_changed(self, wait_s: int) -> bool:
-        """Ask linearizably, with a watch of a key that nobody uses."""
+    async def _watch_access(self, cursor: bytes = b"") -> tuple[int, bytes]:
+        """Return the version of the cluster's permissions, and the cursor for the next call.
+
+        The request watches a key that nobody uses. With a cursor it is a long poll, which returns
+        when the permissions change. Without one it is a linearizable read, which never waits.
+        """
+        wait_s = _WAIT_S if cursor else 0
         answer = await self._node.kv.request(
             "watch",
             wait_s + _CONFIRM_S,
             start=b"\0",
             end=b"\0\0",
+            cursor=cursor,
             wait_ms=wait_s * 1_000,
             access=self._version or 1,
         )
-        return bool(answer.result[4] != self._version)
+        _events, next_cursor, _through, _is_whole, version = answer.result
+        return version, next_cursor
 
     async def _read(self) -> None:
         access = await self._node.kv.access(level="serializable")

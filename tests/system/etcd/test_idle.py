@@ -1,0 +1,89 @@
+"""An idle secured cluster makes only the periodic requests that it needs."""
+
+import time
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from urllib.request import Request, urlopen
+
+from prometheus_client.parser import text_string_to_metric_families
+
+from tests.system.dashboard.running import Dashboard
+from tests.system.etcd.secured import Secured
+from tests.system.real.ports import free_ports
+
+NODES = 3
+OBSERVE_S = 5
+# Requests per second in the whole cluster, by operation. Any other operation fails the test. A slow
+# machine makes fewer requests, so it cannot exceed these.
+RATES_MAX = {
+    "present": NODES,  # the dashboard may still be opening its connections
+    "members": 8 * NODES,  # the etcd ports and the dashboard track the leader
+    "status": 2 * NODES,  # the dashboard's node cards
+    "tail": 3 * NODES,  # its log view: long polls, which each renewal of the lock wakes
+    "member_list": 2,
+    "leases": 2,
+    "list": 2,
+    "access": 2,
+    "renew": 2,  # the lock
+    "watch": 2,  # long polls that time out
+}
+
+
+class Monitored(Secured):
+    """A secured cluster whose nodes serve metrics."""
+
+    def __init__(self, folder: Path) -> None:
+        super().__init__(folder, NODES)
+        self._metrics_ports = dict(zip(self.names, free_ports(NODES), strict=True))
+
+    def flags(self, name: str, **changes: str) -> list[str]:
+        address = f"127.0.0.1:{self._metrics_ports[name]}"
+        return super().flags(name, metrics_address=address, **changes)
+
+    def request_counts(self) -> Counter[str]:
+        """Return how many requests all nodes have answered, by operation."""
+        counts: Counter[str] = Counter()
+        for port in self._metrics_ports.values():
+            with urlopen(f"http://127.0.0.1:{port}/metrics") as response:
+                families = text_string_to_metric_families(response.read().decode())
+            [requests] = [each for each in families if each.name == "dkv_gateway_requests"]
+            for sample in requests.samples:
+                counts[sample.labels["op"]] += int(sample.value)
+        return counts
+
+
+def test_an_idle_cluster_makes_only_periodic_requests(tmp_path: Path) -> None:
+    with Monitored(tmp_path) as cluster, cluster.serve().client() as kv:
+        kv.access_user("app", "writer")
+        secret = "the-secret-of-this-dashboard"
+        with (
+            ThreadPoolExecutor() as pool,
+            Dashboard(cluster, secret=secret) as dashboard,
+            urlopen(
+                Request(
+                    f"http://127.0.0.1:{dashboard.port}/api/stream",
+                    headers={"X-Dkv-Secret": secret},
+                )
+            ),
+            cluster.by_grpc(cluster.certify("app")) as etcd,
+            etcd.stream("Watch.Watch", create_request={"key": b"config"}) as etcd_watch,
+            kv.watch("config") as watch,
+            kv.lock("job"),
+        ):
+            assert next(etcd_watch)["created"]
+            event = pool.submit(next, iter(watch))
+            started = time.monotonic()
+            before = cluster.request_counts()
+            time.sleep(OBSERVE_S)
+            requests = cluster.request_counts() - before
+            # A periodic request can fall on both ends of the interval.
+            seconds = time.monotonic() - started + 1
+
+            # The watches were quiet because they were waiting, not because they were broken.
+            kv.put("config", "new")
+            assert event.result().value == b"new"
+            assert next(etcd_watch)["events"][0]["kv"]["value"] == b"new"
+
+    excess = {op: n for op, n in requests.items() if n > RATES_MAX.get(op, 0) * seconds}
+    assert not excess
