@@ -6,4 +6,4 @@ sockets; exceptions are the client, the tools, `resolver.py`, `files.py` and `se
 runs it as a node, and `cli` has the programs.
 """
 
-__version__ = "0.4.0"
+__version__ = "0.5.0.dev0"

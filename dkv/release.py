@@ -6,6 +6,7 @@
     3       0.4.0: the nonce in OPENED; session ids skip at a leader's first entry;
             a name's share of leases; the operation `withdraw`; grants, revocations and the
             caller in a request; only its owner uses a lease; users; the operation `begin`
+    4       0.5.0, open until that release:
 
 A level that was released never changes: `tests/storage/golden` has what it wrote.
 
@@ -23,6 +24,7 @@ from dkv import __version__
 FIRST_LEVEL = 1  # of a node that does not state its level
 TXN_LEVEL = 2
 THIRD_LEVEL = 3
+FOURTH_LEVEL = 4
 
 
 class Release(NamedTuple):
@@ -32,4 +34,4 @@ class Release(NamedTuple):
     version: str
 
 
-THIS = Release(THIRD_LEVEL, __version__)
+THIS = Release(FOURTH_LEVEL, __version__)

@@ -88,7 +88,7 @@ spec:
         - name: admin
           command: [sleep, infinity]
           workingDir: /tmp
-          image: "dkv:0.4.0"
+          image: "dkv:0.5.0.dev0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -185,7 +185,7 @@ spec:
                     app.kubernetes.io/component: node
       containers:
         - name: dkv
-          image: "dkv:0.4.0"
+          image: "dkv:0.5.0.dev0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
