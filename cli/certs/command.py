@@ -32,6 +32,7 @@ from dkv.cli.certs.kubernetes import (
 from dkv.cli.certs.revoked_file import read_revoked
 from dkv.cli.ctl.options import Choices
 from dkv.cli.entry_point import Deferred
+from dkv.cli.extras import missing_extra
 from dkv.cli.files import is_output
 from dkv.cli.parameter_types import FILE, FOLDER
 from dkv.client.bundle import BUNDLE_BYTES_MAX, is_bundle, load_bundle
@@ -432,7 +433,7 @@ def _x509(folder: Folder) -> "X509Files":
     try:
         from dkv.cli.certs.x509_files import X509Files  # its library is optional, and slow to load
     except ImportError as error:
-        message = "the etcd port's certificates need cryptography: type `pip install 'dkv[etcd]'`"
+        message = missing_extra("creating certificates for the etcd port", "etcd")
         raise CertificateError(message) from error
     return X509Files(folder)
 

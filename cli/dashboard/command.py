@@ -10,6 +10,7 @@ import click
 
 from dkv.cli.ctl.options import Choices, SharedOptions
 from dkv.cli.exit_codes import Ended, Exit
+from dkv.cli.extras import missing_extra
 from dkv.cli.parameter_types import WORD
 from dkv.host.variables import variable
 from dkv.ids import parse_address
@@ -55,6 +56,6 @@ def dashboard(run: Choices, listen: str, names: tuple[str, ...], allow_writes: b
     except ModuleNotFoundError as error:
         if error.name != "aiohttp":
             raise
-        message = "the dashboard needs aiohttp: type `pip install 'dkv[dashboard]'`"
+        message = missing_extra("the dashboard", "dashboard")
         raise Ended(message, Exit.USAGE) from None
     asyncio.run(serve(options, Orders(address, secret, names, allow_writes)))

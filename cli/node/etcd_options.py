@@ -12,6 +12,7 @@ from dkv.actors.net.credentials import NodeCredentials
 from dkv.actors.process.child import ChildPlan
 from dkv.actors.settings import Settings
 from dkv.cli.etcd.settings import PortSettings
+from dkv.cli.extras import missing_extra
 from dkv.errors import Misconfigured
 from dkv.host.files import reading
 from dkv.ids import EVERYWHERE, Address, check_name, parse_address
@@ -23,7 +24,7 @@ _EXTRA = ("grpclib", "aiohttp", "google", "google.protobuf")  # a package before
 def check_extra() -> None:
     """Raise `Misconfigured` if the libraries of the etcd port are not installed."""
     if not all(map(find_spec, _EXTRA)):
-        raise Misconfigured("the etcd port needs more packages: pip install 'dkv[etcd]'")
+        raise Misconfigured(missing_extra("the etcd port", "etcd"))
 
 
 def etcd_plan(given: dict[str, Any], settings: Settings) -> ChildPlan:
@@ -75,9 +76,16 @@ def _tls_files(given: dict[str, Any], *, is_open: bool) -> tuple[str, str, str]:
     name = given["name"]
     if (cert is None) != (key is None):
         raise Misconfigured("--etcd-cert and --etcd-key need each other: give both")
+    if is_open and client_ca is not None:
+        # This looks like etcd's --client-cert-auth, but would not require a certificate.
+        option = "--etcd-open" if given["etcd_open"] else "--insecure"
+        raise Misconfigured(
+            f"--etcd-client-ca cannot be combined with {option}: clients without a certificate "
+            f"could still read and write every key. To require authentication, remove {option} and "
+            "add each certificate's common name with `dkvctl access user NAME --role ROLE`. "
+            "To keep the port open, remove --etcd-client-ca"
+        )
     if cert is None and is_open:
-        if client_ca is not None:
-            raise Misconfigured("--etcd-client-ca needs TLS: give --etcd-cert and --etcd-key too")
         return "", "", ""
     if cert is None:
         if folder is None or not (cert := folder / f"{name}.etcd.crt").exists():

@@ -279,7 +279,7 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
     "--listen-etcd",
     default="",
     metavar="HOST:PORT",
-    help="Where to serve etcd's v3 API, as gRPC and JSON. It needs the extra dkv[etcd]. On a "
+    help="Where to serve etcd's v3 API, as gRPC and JSON. It needs dkv's `etcd` extra. On a "
     "secured node, clients need TLS and a user.  [default: nowhere]",
 )
 @click.option(
@@ -303,7 +303,7 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
     "--etcd-open",
     is_flag=True,
     help="Let anybody read and write every key through the etcd port, without a user. The port "
-    "then has TLS only with --etcd-cert.",
+    "then has TLS only with --etcd-cert. Cannot be combined with --etcd-client-ca.",
 )
 @click.option(
     "--advertise-etcd",

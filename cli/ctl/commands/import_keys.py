@@ -29,6 +29,7 @@ from dkv.cli.ctl.export_format import (
 )
 from dkv.cli.ctl.options import Choices, SharedOptions
 from dkv.cli.exit_codes import Ended, Exit, exit_of, sentences
+from dkv.cli.extras import missing_extra
 from dkv.cli.output import counted, emit, shown
 from dkv.cli.parameter_types import BYTES, FILE, PLACE, WORD
 from dkv.cli.progress import Bar
@@ -198,7 +199,7 @@ def _etcd_source(run: Choices, url: str, given: dict[str, Any]) -> "EtcdSource":
     try:
         from dkv.cli.ctl.etcd_source import EtcdSource
     except ModuleNotFoundError:
-        message = "--from-etcd needs more libraries: type `pip install 'dkv[etcd]'`"
+        message = missing_extra("--from-etcd", "etcd")
         raise Ended(message, Exit.USAGE) from None
     if given["etcd_key"] and not given["etcd_cert"]:
         raise click.UsageError("--etcd-key needs --etcd-cert")

@@ -26,7 +26,11 @@ class Secured(EtcdCluster):
 
     def flags(self, name: str, **changes: str) -> list[str]:
         cert, key = map(str, self.pair(name))
-        files = {"etcd_cert": cert, "etcd_key": key, "etcd_client_ca": f"{self.folder}/both.crt"}
+        files = {"etcd_cert": cert, "etcd_key": key}
+        if "--etcd-open" in self.options:
+            files["certs"] = str(self.certs)  # an open port finds its client CA only there
+        else:
+            files["etcd_client_ca"] = f"{self.folder}/both.crt"
         return super().flags(name, **files | changes)
 
     def wait_ports(self, *names: str, **options: Any) -> None:

@@ -448,4 +448,4 @@ def test_without_aiohttp_the_command_says_what_to_install(tmp_path: Path) -> Non
         env={"PYTHONPATH": str(tmp_path), "PATH": ""},
     )
     assert done.returncode == 2
-    assert "pip install 'dkv[dashboard]'" in done.stderr
+    assert "pip install '.[dashboard]'" in done.stderr

@@ -49,3 +49,11 @@ def test_all_images_build_on_one_precise_base() -> None:
     files = ("compose/.env", "compose/Dockerfile", "compose/patroni/Dockerfile")
     [base] = {base for file in files for base in _find(r"^(?:ARG |DKV_)BASE_IMAGE=(.+)", file)}
     assert re.match(r"python:\d+\.\d+\.\d+-", base)
+
+
+def test_nothing_tells_users_to_install_dkv_from_pypi() -> None:
+    """dkv is not published there, so that name could install somebody else's code."""
+    by_name = re.compile(r"""install\s+(?:(?:-U|--upgrade|--user)\s+)?['"`]?dkv(?:\[|['"`\n])""")
+    patterns = ("*.md", "docs/**/*.md", "actors/**/*.py", "cli/**/*.py", "dkv/**/*.py")
+    files = [file for pattern in patterns for file in ROOT.glob(pattern)]
+    assert [file for file in files if by_name.search(file.read_text())] == []

@@ -157,5 +157,5 @@ def test_without_the_library_only_these_files_are_refused(tmp_path: Path) -> Non
     command = [sys.executable, "-c", program, "certs", "cluster", "n1", f"--dir={tmp_path}"]
     assert subprocess.run(command, capture_output=True, check=False).returncode == 0
     refused = subprocess.run([*command, "--etcd"], capture_output=True, text=True, check=False)
-    assert "pip install 'dkv[etcd]'" in refused.stderr
+    assert "pip install '.[etcd]'" in refused.stderr
     assert "Traceback" not in refused.stderr

@@ -15,6 +15,7 @@ from dkv.ids import Address
 from tests.system.real.cluster import make_certificates
 
 FILES = ("n1.etcd.crt", "n1.etcd.key", "etcd-ca.crt")
+MUTUAL_TLS = "--etcd-cert=a.crt --etcd-key=a.key --etcd-client-ca=ca.crt"
 
 
 @pytest.fixture(autouse=True)
@@ -87,7 +88,9 @@ def test_variables_say_the_same_as_options(
         ("--certs=certs --etcd-cert=a.crt", "need each other"),
         ("--certs=certs --etcd-cert=a.crt --etcd-key=b.key", "b.key does not exist"),
         ("--certs=certs --etcd-client-ca=/dev/null", "no plain file"),
-        ("--insecure --etcd-client-ca=ca.crt", "needs TLS"),
+        ("--insecure --etcd-client-ca=ca.crt", "cannot be combined with --insecure"),
+        (f"--insecure {MUTUAL_TLS}", "cannot be combined with --insecure"),
+        (f"--certs=certs --etcd-open {MUTUAL_TLS}", "cannot be combined with --etcd-open"),
         ("--insecure --listen-etcd=2379", "--listen-etcd '2379': it must be host:port"),
         ("--insecure --listen-etcd=a:2380", "the port of --listen-peer-address"),
         ("--insecure --metrics-address=a:1", "the port of --metrics-address"),
@@ -109,5 +112,5 @@ def test_a_typed_companion_needs_the_port() -> None:
 
 def test_a_missing_library_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "grpclib", None)  # Python's way to say that it is missing
-    with pytest.raises(DkvError, match=r"pip install 'dkv\[etcd\]'"):
+    with pytest.raises(DkvError, match=r"pip install '\.\[etcd\]'"):
         planned("--insecure --listen-etcd=:1")
