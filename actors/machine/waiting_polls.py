@@ -37,8 +37,8 @@ _Changes = list[tuple[int, bytes]]  # (id, key), in the order of the ids
 class _Poll(WatchPoll):
     def __init__(self, state: State, letter: AwaitChanges, now_us: int) -> None:
         self.caller, self.op = letter.caller, unpack_fast(letter.read, use_list=False)[0]
-        if objection := state.objection(self.caller, self.op):
-            raise Malformed(Code.DENIED, objection)
+        if denial := state.check_access(self.caller, self.op):
+            raise Malformed(Code.DENIED, denial.message())
         super().__init__(state, arguments_of(self.op))
         wait_ms = 0 if self.has_other_access(state) else letter.wait_ms
         self.batch, self.until_us = letter.batch, now_us + wait_ms * MS
@@ -136,9 +136,9 @@ class Watches:
 
     def _is_allowed(self, state: State, poll: _Poll) -> bool:
         """Whether a poll may be told anything now. If not, it is refused."""
-        if objection := state.objection(poll.caller, poll.op):
-            self._answer(poll.batch, refusal(Code.DENIED, state.revision, objection))
-        return not objection
+        if denial := state.check_access(poll.caller, poll.op):
+            self._answer(poll.batch, refusal(Code.DENIED, state.revision, denial.message()))
+        return denial is None
 
     def replace_state(self, state: State) -> None:
         """Call this before the runner gets the state of a snapshot. Its changes were never applied

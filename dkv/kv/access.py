@@ -7,6 +7,7 @@ takes whatever declares nothing as touching all keys. docs/access.md has the rul
 
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Any, NamedTuple
 from zlib import crc32
@@ -70,6 +71,18 @@ class Rights:
         self.grants = tuple(sorted(grants))
         self.bounds = _bounds(self.grants), _bounds([each for each in self.grants if each.write])
         self.size = sum([_ROW_BYTES + len(each.prefix) + len(each.author) for each in self.grants])
+        self._summary = ""
+
+    def summary(self) -> str:
+        """Return the first grants as text. It is cached, because every denial repeats it."""
+        if not self._summary:
+            shown = [
+                f"{'write' if each.write else 'read'} {_shown(each.prefix)}"
+                for each in self.grants[:_SHOWN_PREFIXES]
+            ]
+            more = ", …" if len(self.grants) > _SHOWN_PREFIXES else ""
+            self._summary = (", ".join(shown) or "do nothing") + more
+        return self._summary
 
     def covers(self, start: bytes, end: bytes, write: bool) -> bool:
         """Whether the grants together cover a range. An empty `end` is the end of all keys."""
@@ -94,6 +107,53 @@ def _bounds(grants: Iterable[Grant]) -> list[bytes]:
 
 
 _NO_RIGHTS = Rights(())
+
+
+@dataclass
+class Revoked:
+    """The caller's credentials are no longer valid."""
+
+    caller: Caller
+
+    def message(self) -> str:
+        if self.caller.user_role:
+            return f"the user {self.caller.name} was removed, revoked or given another role"
+        return f"this certificate of {self.caller.name} is revoked"
+
+
+@dataclass
+class ForeignLease:
+    """The lease belongs to another user."""
+
+    name: str
+    lease: int
+
+    def message(self) -> str:
+        return f"{self.name} may not use lease {self.lease:x}, which another name has granted"
+
+
+@dataclass
+class MissingGrant:
+    """No grant covers `keys`, a start and an end. None means that any grant would have done."""
+
+    name: str
+    rights: Rights
+    operation: str
+    write: bool
+    keys: tuple[bytes, bytes] | None
+
+    def message(self) -> str:
+        keys = "any key" if self.keys is None else _shown_range(*self.keys)
+        return (
+            f"{self.name} has no grant to {'write' if self.write else 'read'} {keys}, which "
+            f"{'a compare' if self.operation in TARGETS else self.operation} needs; "
+            f"it may {self.rights.summary()}"
+        )
+
+
+# Why an operation is not permitted. A message costs many times as much as the check, and a request
+# can cause a thousand denials. So `message` is called only for those that somebody will read.
+Denial = Revoked | ForeignLease | MissingGrant
 
 
 def _plan(kind: OperationKind) -> tuple[tuple[int, Touch], ...]:
@@ -151,19 +211,30 @@ class Access:
     def is_restricted(self, caller: Caller) -> bool:
         return self.rights_of(caller) is not None
 
-    def objection(
+    def check(
         self, caller: Caller, op: tuple[Any, ...], leases: Mapping[int, LeaseRecord] = _NO_LEASES
-    ) -> str:
-        """Return why a caller may not do a valid operation, or "" if it may. A transaction must
-        have a `Txn` in place of its body. The gateway has checked the role."""
+    ) -> Denial | None:
+        """Decide whether a caller may do an operation. The gateway has checked the role.
+
+        Args:
+            caller: Who asks.
+            op: A valid operation. A transaction must have a `Txn` in place of its body.
+            leases: The existing leases, by id.
+
+        Returns:
+            None if the operation is permitted.
+        """
         if (self.revoked or caller.user_role) and self.is_revoked(caller):
-            if caller.user_role:
-                return f"the user {caller.name} was removed, revoked or given another role"
-            return f"this certificate of {caller.name} is revoked"
+            return Revoked(caller)
         if caller.is_admin:
-            return ""
+            return None
         rights = self.names.get(caller.name, _NO_RIGHTS if self.required else None)
-        return _objection(caller.name, rights, op, _PLANS[op[0]], leases)
+        return _check(caller.name, rights, op, _PLANS[op[0]], leases)
+
+    def objection(self, caller: Caller, op: tuple[Any, ...]) -> str:
+        """Return the message of `check`'s denial, or "" if the operation is permitted."""
+        denial = self.check(caller, op)
+        return denial.message() if denial else ""
 
     # -- changes: each returns the new value, or this one if nothing changes ---------------------
     def grant(self, name: str, grant: Grant) -> "Access":
@@ -279,36 +350,36 @@ def read_access(packed: bytes) -> Access:
     return access_of(unpack(packed)) if packed else OPEN
 
 
-def _objection(
+def _check(
     name: str,
     rights: Rights | None,
     op: tuple[Any, ...],
     plan: tuple[bool, tuple[tuple[int, Touch], ...]],
     leases: Mapping[int, LeaseRecord],
-) -> str:
+) -> Denial | None:
     is_write, touches = plan
     for place, touch in touches:
         value = op[place] if place < len(op) else None
         if touch is _KEY:  # every put and get comes here, so this is `covers`, written out
             if rights is not None and not bisect_right(rights.bounds[is_write], op[place]) % 2:
-                return _lacks(name, rights, op[0], is_write, _shown(op[place]))
+                return MissingGrant(name, rights, op[0], is_write, (op[place], op[place] + b"\0"))
         elif touch is _LEASE:
             if value and value in leases and leases[value].owner != name:
-                return f"{name} may not use lease {value:x}, which another name has granted"
+                return ForeignLease(name, value)
             if value and rights is not None and not rights.bounds[True]:
-                return _lacks(name, rights, op[0], True, "any key")
+                return MissingGrant(name, rights, op[0], True, None)
         elif touch is Touch.BODY:
             txn: Txn = op[place]
             for part in txn.parts():
                 of_part = _COMPARES[len(part)] if part[0] in TARGETS else _PLANS[part[0]]
-                if found := _objection(name, rights, part, of_part, leases):
+                if found := _check(name, rights, part, of_part, leases):
                     return found
         elif rights is not None:
             start, end = _range(op, place, touch)
             write = is_write and (touch is not Touch.SOURCE or any(op[place + 2 :]))
             if not rights.covers(start, end, write):
-                return _lacks(name, rights, op[0], write, _shown_range(start, end))
-    return ""
+                return MissingGrant(name, rights, op[0], write, (start, end))
+    return None
 
 
 def _range(op: tuple[Any, ...], place: int, touch: Touch) -> tuple[bytes, bytes]:
@@ -319,19 +390,6 @@ def _range(op: tuple[Any, ...], place: int, touch: Touch) -> tuple[bytes, bytes]
 
 
 # -- sentences -----------------------------------------------------------------------------------
-def _lacks(name: str, rights: Rights, operation: str, write: bool, keys: str) -> str:
-    has = [
-        f"{'write' if each.write else 'read'} {_shown(each.prefix)}"
-        for each in rights.grants[:_SHOWN_PREFIXES]
-    ]
-    more = ", …" if len(rights.grants) > _SHOWN_PREFIXES else ""
-    return (
-        f"{name} has no grant to {'write' if write else 'read'} {keys}, which "
-        f"{'a compare' if operation in TARGETS else operation} needs; "
-        f"it may {', '.join(has) or 'do nothing'}{more}"
-    )
-
-
 def _shown_range(start: bytes, end: bytes) -> str:
     if end == end_of_prefix(start):
         return f"the prefix {_shown(start)}" if start else "all keys"

@@ -195,7 +195,7 @@ class Applier:
                     raise OperationRefused(Code.INVALID)
                 if op[0] == "txn":
                     op = "txn", self._read_txn(op[1])
-                if has_rules and state.access.objection(caller, op, leases):  # `State.objection`
+                if has_rules and state.access.check(caller, op, leases):  # `State.check_access`
                     raise OperationRefused(Code.DENIED)
                 results.append(handlers[op[0]](*op[1:]))
             except OperationRefused as refused:

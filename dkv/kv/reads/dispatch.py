@@ -29,8 +29,8 @@ def answer_read(state: State, op: tuple[Any, ...], caller: Caller) -> Steps[byte
             return (yield from of_executed(state, txn, op[2], objection))
         if name == "read":
             op = name, txn_of(state, op[1])
-        if objection := state.objection(caller, op):
-            raise Malformed(Code.DENIED, objection)
+        if denial := state.check_access(caller, op):
+            raise Malformed(Code.DENIED, denial.message())
         if name == "access":
             state.work_us += (
                 len(state.access.names) + len(state.access.revoked) + len(state.access.users)

@@ -6,9 +6,11 @@ from dkv.errors import Code
 from dkv.kv.key_index import ABSENT, id_of, is_live
 from dkv.kv.state import State
 from dkv.letters.entries import Caller
+from dkv.limits import EXPLAINED_ERRORS_MAX
 from dkv.packing import new_packer, pack, pack_array_header
 
 ANSWER_BYTES_PER_US = 100  # as work: so a turn's answers have about 1 MiB
+_DENIAL_US = 20  # of work, mostly the gateway's, which builds an error for each
 _NIL = pack(None)
 _pack = new_packer()
 
@@ -18,13 +20,15 @@ def get(state: State, ops: tuple[Any, ...], caller: Caller, end_us: int) -> tupl
     answer, and how many of the last gets it lacks."""
     index, cache = state.key_index, state.get_cache
     parts: list[bytes] = []
-    objection, errors = state.access.objection, []
+    check = state.access.check
+    errors: list[tuple[int, int, int, str]] = []
     for op in ops:
         key = op[1]
         latest = index.get(key)
-        if why := objection(caller, op):
+        if denial := check(caller, op):
+            why = denial.message() if len(errors) < EXPLAINED_ERRORS_MAX else ""
             errors.append((len(parts), int(Code.DENIED), 0, why))
-            state.work_us += len(why) // 4
+            state.work_us += _DENIAL_US + len(why) // 4
             latest = ABSENT
         packed = cache.of(key, latest)
         if packed is None:

@@ -26,13 +26,13 @@ RIGHTS = (
         "move_only_reads_its_source",
         "A name that may only read a prefix can move its keys away.",
         play,
-        (Edit(access, "_objection", "any(op[place + 2 :])", "False"),),
+        (Edit(access, "_check", "any(op[place + 2 :])", "False"),),
     ),
     Mutant(
         "move_takes_a_foreign_lease",
         "A move attaches new keys to a lease of another name.",
         play,
-        (Edit(State, "objection", ", self.leases.by_id", ""),),
+        (Edit(State, "check_access", ", self.leases.by_id", ""),),
     ),
     Mutant(
         "revoked_key_with_a_new_certificate",
@@ -44,7 +44,7 @@ RIGHTS = (
         "watch_outlives_its_grant",
         "A poll that waits is not checked again when grants change.",
         play,
-        (Edit(Watches, "_is_allowed", "state.objection(poll.caller, poll.op)", "str()"),),
+        (Edit(Watches, "_is_allowed", "state.check_access(poll.caller, poll.op)", "None"),),
     ),
     Mutant(
         "retry_reads_without_a_grant",

@@ -8,7 +8,9 @@ from dkv.actors.machine.machine import Machine
 from dkv.counters import Counters
 from dkv.errors import Code
 from dkv.kv.access import Access, Rights
+from dkv.kv.answer import read_answer
 from dkv.kv.reads.dispatch import answer_read
+from dkv.kv.reads.get import get
 from dkv.kv.steps import finish
 from dkv.letters.address import Instant
 from dkv.letters.entries import (
@@ -21,7 +23,7 @@ from dkv.letters.entries import (
     pack_request,
 )
 from dkv.letters.messages import Apply, AwaitChanges, Read
-from dkv.limits import LEASE_KEYS_MAX, SECOND
+from dkv.limits import EXPLAINED_ERRORS_MAX, LEASE_KEYS_MAX, NEVER_US, SECOND
 from dkv.packing import pack
 from dkv.wire.frames import Op
 from dkv.wire.operations import operation
@@ -96,3 +98,10 @@ def test_a_writer_cannot_change_access_through_a_gateway_that_does_not_know_the_
     answers = replica.request(*ops, author="web", session=replica.session("web"), first=1)
     assert [answer.code for answer in answers] == [Code.OK, Code.DENIED, Code.DENIED]
     assert replica.state.access is before
+
+
+def test_only_the_first_denied_gets_are_explained() -> None:
+    answer, _left = get(restricted().state, (("get", b"secret"),) * 100, WEB, NEVER_US)
+    errors = read_answer(answer)[0]
+    assert [error.code for error in errors] == [Code.DENIED] * 100
+    assert sum(bool(error.message) for error in errors) == EXPLAINED_ERRORS_MAX
