@@ -7,6 +7,7 @@
             a name's share of leases; the operation `withdraw`; grants, revocations and the
             caller in a request; only its owner uses a lease; users; the operation `begin`
     4       0.5.0, open until that release:
+            token keys; a request with a superseded password is denied;
 
 A level that was released never changes: `tests/storage/golden` has what it wrote.
 

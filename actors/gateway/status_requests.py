@@ -166,6 +166,7 @@ class LocalRequests:
             ],
             "limits": self._limits._asdict(),
             "cluster": self._cluster,
+            "level": led.level,
         }
 
     def _introduction(self) -> dict[str, Any]:

@@ -23,7 +23,7 @@ class PortSettings(NamedTuple):
     client_ca   path of the authorities that sign clients' certificates; empty: none is asked for
     is_open     a call needs no user: the node is insecure, or has --etcd-open
     advertised  member's name → URL of its etcd port (empty: it has none), as in --advertise-etcd
-    token_key   a secret that all nodes share, in hex; empty if the node is insecure
+    token_key   the MAC key of legacy tokens (see `tokens`), in hex; empty if the node is insecure
     """
 
     node: str

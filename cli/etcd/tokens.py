@@ -1,48 +1,94 @@
 """The tokens that users get for their passwords. Every port accepts those of the others.
 
-A token is `NAME.END.MAC`. The MAC covers the password's hash, so a new password ends the token. Its
-key is known only to the nodes, so the hashes in a backup are not enough to make one.
+A token is `NAME.EXPIRY.SIGNATURE`, signed with an Ed25519 key that is derived from the password at
+each login. The cluster stores only the public key, the user's *token key*. So nothing on a node or
+in a backup can sign a token, and a token contains nothing that could sign another one.
+
+Below feature level 4 the cluster cannot store token keys, and ports of dkv 0.4 must accept the
+tokens too. These *legacy* tokens have a MAC in place of the signature, whose key every node has.
 """
 
 import hmac
+import re
 from collections import OrderedDict
-from collections.abc import Mapping
+from functools import lru_cache
+from typing import NamedTuple
 
-from dkv.client import User
+from nacl.exceptions import CryptoError
+from nacl.signing import SigningKey, VerifyKey
+
+from dkv.kv.access import Access, User
 from dkv.limits import ETCD_TOKEN_IDLE_S, ETCD_TOKEN_S, ETCD_TOKENS_IN_USE_MAX
+
+_TOKEN = re.compile(
+    r"(?P<name>.+)\.(?P<expiry>[0-9]{1,12})\.((?P<signature>[0-9a-f]{128})|(?P<mac>[0-9a-f]{64}))"
+)
+
+
+class VerifiedToken(NamedTuple):
+    user: User
+    is_legacy: bool
 
 
 class Tokens:
-    """Times are Unix seconds."""
+    """Issues and verifies tokens. All times are Unix seconds.
 
-    def __init__(self, key: bytes) -> None:
-        self._key = key
-        # As in etcd, a token does not end while it is in use: some clients log in only once.
+    Args:
+        legacy_key: The MAC key of legacy tokens.
+    """
+
+    def __init__(self, legacy_key: bytes) -> None:
+        self._legacy_key = legacy_key
+        # As in etcd, a token does not expire while it is in use: some clients log in only once.
         self._used_s: OrderedDict[str, float] = OrderedDict()
 
-    def issue(self, user: User, now_s: float) -> str:
-        return self._token(user, str(int(now_s) + ETCD_TOKEN_S))
+    def issue(self, user: User, key: SigningKey, now_s: float) -> str:
+        """Return a token that is signed with the key of the user's password."""
+        claim = f"{user.name}.{int(now_s) + ETCD_TOKEN_S}"
+        return f"{claim}.{key.sign(claim.encode()).signature.hex()}"
 
-    def user_of(self, token: str, users: Mapping[str, User], now_s: float) -> User | None:
-        """Return the user whose valid token this is, or None."""
-        name, _dot, end = token.rpartition(".")[0].rpartition(".")
-        user = users.get(name)
-        if user is None or not token.isascii():
+    def issue_legacy(self, user: User, now_s: float) -> str:
+        """Return a token in the format of dkv 0.4."""
+        expiry = str(int(now_s) + ETCD_TOKEN_S)
+        return f"{user.name}.{expiry}.{self._mac(user, expiry)}"
+
+    def verify(
+        self, token: str, access: Access, now_s: float, *, allow_legacy: bool = False
+    ) -> VerifiedToken | None:
+        """Return whose token this is, or None if it is invalid or has expired."""
+        parts = _TOKEN.fullmatch(token)
+        user = access.users.get(parts["name"]) if parts else None
+        if parts is None or user is None or not user.password:
             return None
-        if not hmac.compare_digest(token, self._token(user, end)):
-            return None
-        if now_s > max(int(end), self._used_s.pop(token, 0) + ETCD_TOKEN_IDLE_S):
+        if parts["mac"]:
+            expected = self._mac(user, parts["expiry"])
+            if not allow_legacy or not hmac.compare_digest(parts["mac"], expected):
+                return None
+        else:
+            try:
+                _check_signature(token, access.token_keys[user.name])
+            except (KeyError, CryptoError):
+                return None
+        if now_s > max(int(parts["expiry"]), self._used_s.pop(token, 0) + ETCD_TOKEN_IDLE_S):
             return None
         self.note_use(token, now_s)
-        return user
+        return VerifiedToken(user, is_legacy=bool(parts["mac"]))
 
     def note_use(self, token: str, now_s: float) -> None:
-        """Keep a token that `user_of` has accepted valid for ETCD_TOKEN_IDLE_S more."""
+        """Keep a token that `verify` has accepted valid for ETCD_TOKEN_IDLE_S more."""
         self._used_s[token] = now_s
         self._used_s.move_to_end(token)
         if len(self._used_s) > ETCD_TOKENS_IN_USE_MAX:
             self._used_s.popitem(last=False)
 
-    def _token(self, user: User, end: str) -> str:
-        covered = f"{user.name} {user.serial} {user.password} {end}".encode()
-        return f"{user.name}.{end}.{hmac.digest(self._key, covered, 'sha256').hex()}"
+    def _mac(self, user: User, expiry: str) -> str:
+        covered = f"{user.name} {user.serial} {user.password} {expiry}".encode()
+        return hmac.digest(self._legacy_key, covered, "sha256").hex()
+
+
+@lru_cache(maxsize=ETCD_TOKENS_IN_USE_MAX)
+def _check_signature(token: str, token_key: bytes) -> None:
+    """Raise `CryptoError` for a wrong signature. Exceptions are not cached, so invalid tokens
+    cannot push valid ones out of the cache."""
+    claim, _dot, signature = token.rpartition(".")
+    VerifyKey(token_key).verify(claim.encode(), bytes.fromhex(signature))

@@ -23,14 +23,14 @@ class UserClients:
     def __init__(self, kv: AsyncClient) -> None:
         self._kv = kv
         self._held: dict[
-            tuple[str, int], _Held
+            tuple[str, int, bytes], _Held
         ] = {}  # the one whose last call ended first is first
         self._closing: set[asyncio.Task[None]] = set()
 
     @contextmanager
-    def lend(self, name: str, serial: int) -> Iterator[AsyncClient]:
+    def lend(self, name: str, serial: int, password_id: bytes = b"") -> Iterator[AsyncClient]:
         """A client that stays open during the block. Raises `EtcdError` if there is no room."""
-        key = name, serial
+        key = name, serial, password_id
         held = self._held.get(key)
         if held is None:
             if len(self._held) >= ETCD_USER_CLIENTS_MAX:
@@ -38,7 +38,7 @@ class UserClients:
                 if idle is None:
                     raise too_many_requests()
                 self._close(idle)
-            held = self._held[key] = _Held(self._kv.acting_for(name, serial))
+            held = self._held[key] = _Held(self._kv.acting_for(*key))
         held.calls += 1
         try:
             yield held.kv
@@ -53,7 +53,7 @@ class UserClients:
                 self._close(key)
             held.is_used = False
 
-    def _close(self, key: tuple[str, int]) -> None:
+    def _close(self, key: tuple[str, int, bytes]) -> None:
         task = asyncio.create_task(self._held.pop(key).kv.close())
         self._closing.add(task)
         task.add_done_callback(self._closing.discard)

@@ -16,6 +16,7 @@ from dkv.cli.etcd.errors import (
     FAILED_PRECONDITION,
     INVALID_ARGUMENT,
     UNAUTHENTICATED,
+    UNAVAILABLE,
     EtcdError,
     etcd_error,
     permission_denied,
@@ -25,8 +26,11 @@ from dkv.cli.etcd.node_view import NodeView
 from dkv.cli.etcd.passwords import PasswordChecker
 from dkv.cli.etcd.tokens import Tokens
 from dkv.cli.etcd.user_clients import UserClients
-from dkv.client import AsyncClient, RequestError, User
+from dkv.client import AsyncClient, Code, RequestError
+from dkv.kv.access import OPEN, User, access_of
+from dkv.letters.entries import Caller
 from dkv.limits import NAME_BYTES_MAX
+from dkv.release import FOURTH_LEVEL
 
 # Patroni asks for the members before it logs in.
 WITHOUT_USER = frozenset(("Auth.Authenticate", "Auth.AuthStatus", "Cluster.MemberList"))
@@ -35,19 +39,21 @@ WITHOUT_USER = frozenset(("Auth.Authenticate", "Auth.AuthStatus", "Cluster.Membe
 _LASTING = frozenset(
     ("Watch.Watch", "Lease.LeaseKeepAlive", "Lock.Lock", "Election.Campaign", "Election.Observe")
 )
+_UPGRADED = "etcdserver: dkv: the cluster was upgraded; log in again"
 _WAIT_S, _RETRY_S = 20, 0.2
 _CONFIRM_S = 1.5  # for the leader's word; a client must hear within two seconds that there is none
 _IDLE_S = 60  # a user's client is closed after once or twice this time without a call
 
 
 class _Credential(NamedTuple):
-    """`serial` says when it was made, in Unix ms. A token has the `password` hash for which it was
+    """`serial` says when it was made, in Unix ms. A token has the `password_id` for which it was
     given; a certificate has none, and ends at `end_s`."""
 
     name: str
     serial: int
-    password: str = ""
+    password_id: bytes = b""
     end_s: float = float("inf")
+    is_legacy_token: bool = False
 
 
 class Users:
@@ -56,8 +62,8 @@ class Users:
     def __init__(self, node: NodeView, clock: Callable[[], float] = time.time) -> None:
         self._node, self._clock = node, clock
         self._is_secured = node.settings.keys is not None
-        self._users: dict[str, User] = {}
-        self._revoked: dict[str, int] = {}  # by name: up to which serial
+        self._access = OPEN
+        self._level = 0  # the feature level at which `_access` was read
         self._version = 0  # until the node has answered
         self._reading = asyncio.Lock()
         self._asked = self._answered = 0  # calls of `_catch_up`
@@ -70,9 +76,9 @@ class Users:
         """Whether clients can log in. An open port without users is as etcd without
         authentication, and an insecure node has no users. Raises `RequestError`."""
         if self._is_secured and self._node.settings.is_open:
-            if not self._users:
+            if not self._access.users:
                 await self._catch_up()
-            return bool(self._users)
+            return bool(self._access.users)
         return self._is_secured
 
     async def log_in(self, name: str, password: str, host: str) -> str:
@@ -80,15 +86,45 @@ class Users:
         if not await self.is_enabled():
             raise EtcdError(FAILED_PRECONDITION, "etcdserver: authentication is not enabled")
         await self._catch_up()
-        user = self._users.get(name)
-        fits = await self._passwords.fits(password, user.password if user else "", host)
-        if user and fits and self._holds(_Credential(name, user.serial, user.password)):
-            return self._tokens.issue(user, self._clock())
+        user = self._access.users.get(name)
+        if user is None:
+            await self._passwords.fits(password, "", host)  # takes as long as a wrong password
+        elif token := await self._issue_token(user, password, host):
+            return token
         # An unknown name may be a password in the wrong field.
         who = name if user else "a name that is no user"
         say("warning", f"refused a login of {who} from {host}")
         message = "etcdserver: authentication failed, invalid user ID or password"
         raise EtcdError(INVALID_ARGUMENT, message)
+
+    async def _issue_token(self, user: User, password: str, host: str) -> str | None:
+        """Return None if the password is wrong, revoked, or was changed during the check."""
+        credential = _Credential(user.name, user.serial, user.password_id)
+        if self._uses_legacy_tokens():
+            if await self._passwords.fits(password, user.password, host) and self._holds(
+                credential
+            ):
+                return self._tokens.issue_legacy(user, self._clock())
+            return None
+        token_key = self._access.token_keys.get(user.name)
+        key = await self._passwords.signing_key(password, user, token_key, host)
+        if key is None or not self._holds(credential):
+            return None
+        if user.name not in self._access.token_keys:
+            public_key = bytes(key.verify_key)
+            try:
+                await self._node.kv.ask("access_token_key", user.name, user.password_id, public_key)
+            except RequestError as error:
+                if error.code is Code.CONDITION_FAILED:
+                    return None
+                raise
+            await self._catch_up()
+        return self._tokens.issue(user, key, self._clock())
+
+    def _uses_legacy_tokens(self) -> bool:
+        # The permissions are not read again when the level rises, but the node's facts are.
+        level: int = self._node.facts.get("level", 0)
+        return max(self._level, level) < FOURTH_LEVEL
 
     @asynccontextmanager
     async def admit(
@@ -107,7 +143,7 @@ class Users:
         if credential is None:
             yield "", self._node.kv
             return
-        with self._clients.lend(credential.name, credential.serial) as kv:
+        with self._clients.lend(credential.name, credential.serial, credential.password_id) as kv:
             if method not in _LASTING:
                 yield credential.name, kv
                 return
@@ -119,6 +155,9 @@ class Users:
             except TimeoutError:
                 if not ending.expired():
                     raise
+                if credential.is_legacy_token and not self._uses_legacy_tokens():
+                    # Go's client logs in again and resumes its streams only after this status.
+                    raise EtcdError(UNAVAILABLE, _UPGRADED) from None
                 raise (_invalid_token() if token else permission_denied()) from None
             finally:
                 self._lasting.pop(ending, None)
@@ -137,7 +176,7 @@ class Users:
         await self._catch_up()  # the user or its password may be newer than what this port knows
         if found := self._valid(token, certificate):
             return found
-        if self._node.settings.is_open and not self._users:
+        if self._node.settings.is_open and not self._access.users:
             return None
         if token:
             raise _invalid_token()
@@ -149,8 +188,13 @@ class Users:
         """A token counts instead of a certificate, as in etcd."""
         found = None
         if token:
-            if user := self._tokens.user_of(token, self._users, self._clock()):
-                found = _Credential(user.name, user.serial, user.password)
+            if verified := self._tokens.verify(
+                token, self._access, self._clock(), allow_legacy=self._uses_legacy_tokens()
+            ):
+                user = verified.user
+                found = _Credential(
+                    user.name, user.serial, user.password_id, is_legacy_token=verified.is_legacy
+                )
         elif certificate:
             name = _common_name(certificate)
             # Another authority's certificate for a node may also be valid for a client.
@@ -161,11 +205,12 @@ class Users:
         return found if found and self._holds(found) else None
 
     def _holds(self, credential: _Credential) -> bool:
-        user = self._users.get(credential.name)
+        role = self._access.role_of(credential.name)
+        caller = Caller(credential.name, False, credential.serial, credential.password_id, role)
         return (
-            user is not None
-            and credential.password in ("", user.password)
-            and credential.serial > self._revoked.get(user.name, -1)
+            bool(role)
+            and not self._access.is_revoked(caller)
+            and (not credential.is_legacy_token or self._uses_legacy_tokens())
             and self._clock() < credential.end_s
         )
 
@@ -184,6 +229,8 @@ class Users:
                 if version != self._version:
                     async with self._reading:
                         await self._read()
+                else:
+                    self._end_invalid_streams()  # the feature level may have risen
             except RequestError:
                 cursor = b""  # it may have been compacted
                 await asyncio.sleep(_RETRY_S)
@@ -229,9 +276,13 @@ class Users:
         return version, next_cursor
 
     async def _read(self) -> None:
-        access = await self._node.kv.access(level="serializable")
-        self._users, self._version = {user.name: user for user in access.users}, access.version
-        self._revoked = {each.name: each.serial for each in sorted(access.revoked)}
+        facts = await self._node.kv.ask("access", serializable=True)
+        self._access = access_of(facts)
+        self._version = facts["version"]
+        self._level = facts["level"]
+        self._end_invalid_streams()
+
+    def _end_invalid_streams(self) -> None:
         for ending, credential in self._lasting.items():
             if not self._holds(credential) and not ending.expired():
                 ending.reschedule(0)

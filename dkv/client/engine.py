@@ -110,9 +110,9 @@ class Engine:
         self._files.loaded = Loaded(keys, b"-")
         self._begin_anew()
 
-    def act_for(self, name: str, serial: int) -> None:
+    def act_for(self, name: str, serial: int, password_id: bytes) -> None:
         """Before the first call: name this user in every message."""
-        self._user = pack(name) + pack(serial)
+        self._user = pack(name) + pack(serial) + pack(password_id)
         self._begin_anew()
 
     def __reduce__(self) -> str:

@@ -8,6 +8,7 @@ takes whatever declares nothing as touching all keys. docs/access.md has the rul
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from hashlib import sha256
 from types import MappingProxyType
 from typing import Any, NamedTuple
 from zlib import crc32
@@ -27,6 +28,7 @@ from dkv.wire.txn import TARGETS, Txn
 _ROW_BYTES = 20  # what a name or a grant counts beside its texts
 _SHOWN_PREFIXES, _SHOWN_BYTES = 8, 80  # in a sentence
 _NO_LEASES: Mapping[int, LeaseRecord] = MappingProxyType({})
+_NO_TOKEN_KEYS: Mapping[str, bytes] = MappingProxyType({})
 _KEY, _LEASE, _NOTHING = Touch.KEY, Touch.LEASE, Touch.NOTHING  # an enum's members are slow
 
 
@@ -61,6 +63,12 @@ class User(NamedTuple):
     serial: int
     author: str
     wall: int
+
+    @property
+    def password_id(self) -> bytes:
+        """Identifies the current password, also among those of an earlier user of this name. The
+        serial alone would not: two changes in one millisecond have the same."""
+        return sha256(pack((self.name, self.serial, self.password))).digest()
 
 
 class Rights:
@@ -117,7 +125,8 @@ class Revoked:
 
     def message(self) -> str:
         if self.caller.user_role:
-            return f"the user {self.caller.name} was removed, revoked or given another role"
+            name = self.caller.name
+            return f"the user {name} was removed, revoked or given another role or password"
         return f"this certificate of {self.caller.name} is revoked"
 
 
@@ -176,7 +185,8 @@ _COMPARES = {4: (False, ((3, _KEY),)), 5: (False, ((3, Touch.RANGE),))}  # by th
 
 class Access:
     """`names` has the names that are restricted to their grants. If `required`, all others are
-    restricted too, and have none. Admins are never restricted."""
+    restricted too, and have none. Admins are never restricted. `token_keys` has the public key
+    that verifies a user's tokens, from the first login with its current password on."""
 
     def __init__(
         self,
@@ -184,18 +194,23 @@ class Access:
         names: dict[str, Rights],
         revoked: tuple[Revocation, ...],
         users: Iterable[User] = (),
+        token_keys: Mapping[str, bytes] = _NO_TOKEN_KEYS,
     ) -> None:
         self.required, self.names, self.revoked = required, MappingProxyType(names), revoked
         self.users = MappingProxyType({each.name: each for each in users})
+        self.token_keys = MappingProxyType(dict(token_keys))
         self._version = 0  # until somebody asks
         self._serials = {each.name: each.serial for each in sorted(revoked)}  # the highest stays
         self._keys = {each.key for each in revoked if each.key}
 
     # -- the check -------------------------------------------------------------------------------
     def is_revoked(self, caller: Caller) -> bool:
-        """Whether its certificate is revoked, or it is no user with that role any more."""
-        if caller.user_role and self.role_of(caller.name) != caller.user_role:
-            return True
+        """Whether its certificate is revoked, or its user no longer has that role or password."""
+        if caller.user_role:
+            if self.role_of(caller.name) != caller.user_role:
+                return True
+            if caller.key and caller.key != self.users[caller.name].password_id:
+                return True
         return caller.key in self._keys or caller.serial <= self._serials.get(caller.name, -1)
 
     def role_of(self, user: str) -> str:
@@ -293,7 +308,19 @@ class Access:
         if old is not None and password is None:
             password, serial = old.password, old.serial
         added = [User(name, role, password or "", serial, author, wall)] if role else []
-        return self._but(users=[*users.values(), *added])
+        token_keys = self.token_keys.copy()
+        if not (added and old and added[0].password_id == old.password_id):
+            token_keys.pop(name, None)
+        return self._but(users=[*users.values(), *added], token_keys=token_keys)
+
+    def set_token_key(self, name: str, password_id: bytes, key: bytes) -> "Access":
+        """Store a token key, unless the password from which it was derived has changed since."""
+        user = self.users.get(name)
+        if user is None or not user.password or user.password_id != password_id:
+            raise OperationRefused(Code.CONDITION_FAILED)
+        if self.token_keys.get(name) == key:
+            return self
+        return self._but(token_keys=self.token_keys | {name: key})
 
     def _with(self, name: str, rights: Rights) -> "Access":
         if not is_name(name):
@@ -306,6 +333,7 @@ class Access:
     def _but(self, **changed: Any) -> "Access":
         kept: dict[str, Any] = {"required": self.required, "names": self.names.copy()}
         kept |= {"revoked": self.revoked, "users": self.users.values()}
+        kept["token_keys"] = self.token_keys
         return Access(**kept | changed)
 
     # -- as data ---------------------------------------------------------------------------------
@@ -317,12 +345,16 @@ class Access:
         revoked = [each for each in self.revoked if own in ("", each.name)]
         users = [each for each in self.users.values() if own in ("", each.name)]
         users = sorted([each._replace(password="") for each in users] if own else users)
-        return {
+        facts: dict[str, Any] = {
             "required": self.required,
             "names": sorted(names),
             "revoked": revoked,
             "users": users,
         }
+        # These are no field of `User`, because dkv 0.4 cannot read longer rows.
+        if self.token_keys and not own:
+            facts["token_keys"] = sorted(self.token_keys.items())
+        return facts
 
     @property
     def version(self) -> int:
@@ -342,7 +374,9 @@ def access_of(facts: Mapping[str, Any]) -> Access:
     """The reverse of `Access.facts`."""
     names = {name: Rights(map(Grant._make, grants)) for name, grants in facts["names"]}
     revoked, users = map(Revocation._make, facts["revoked"]), map(User._make, facts["users"])
-    return Access(facts["required"], names, tuple(revoked), users)
+    return Access(
+        facts["required"], names, tuple(revoked), users, dict(facts.get("token_keys", ()))
+    )
 
 
 def read_access(packed: bytes) -> Access:

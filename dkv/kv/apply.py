@@ -26,10 +26,18 @@ from dkv.kv.store import SUM_MASK
 from dkv.kv.txn import Decision, KeyChanges
 from dkv.kv.version import floor_of, version_hash
 from dkv.kv.version_cache import VersionCache
-from dkv.letters.entries import Caller, Entry, Kind, read_agreed, read_level, read_nonce
+from dkv.letters.entries import (
+    NO_CERTIFICATE,
+    Caller,
+    Entry,
+    Kind,
+    read_agreed,
+    read_level,
+    read_nonce,
+)
 from dkv.limits import KIB, SUB_MAX
 from dkv.packing import new, new_packer, pack, unpack_fast
-from dkv.release import THIRD_LEVEL, TXN_LEVEL
+from dkv.release import FOURTH_LEVEL, THIRD_LEVEL, TXN_LEVEL
 from dkv.wire.checking import Checker
 from dkv.wire.operations import TABLE, Malformed, arguments_of
 from dkv.wire.txn import Txn, read_txn
@@ -80,6 +88,7 @@ class Applier:
             "renew": self._renew,
             **{name: partial(self._alone, name) for name in ("add", "copy", "grant", "revoke")},
             **{name: partial(self._change_access, name) for name in TABLE if "access_" in name},
+            "access_token_key": self._set_token_key,
         }
 
     # -- entries ---------------------------------------------------------------------------------
@@ -161,6 +170,9 @@ class Applier:
         author, session_id, first, lowest, digest, ops = request[:6]
         self._author = author
         caller = self._caller = Caller(author, *(request[6] if len(request) > 6 else ()))
+        if caller.user_role and state.checker.level < FOURTH_LEVEL:
+            # Members that run dkv 0.4 ignore the password id, and all must decide alike.
+            caller = self._caller = caller._replace(key=b"")
         if state.access.is_revoked(caller):  # before it can use a session
             return refusal(Code.DENIED, state.revision, count=len(ops))
         if not session_id:
@@ -296,6 +308,17 @@ class Applier:
             state.access = state.records.changed[ACCESS] = access
             state.state_hash += crc32(pack((op, stamp)))
         return access is not old
+
+    def _set_token_key(self, name: str, password_id: bytes, key: bytes) -> None:
+        # Only a node's own etcd port may do this. Otherwise a stolen admin certificate could plant
+        # a key that outlasts its revocation, and that no list of users shows.
+        if self._caller.serial != NO_CERTIFICATE.serial:
+            raise OperationRefused(Code.DENIED)
+        state = self._state
+        access = state.access.set_token_key(name, password_id, key)
+        state.access = state.records.changed[ACCESS] = access
+        state.work_us += len(access.names) + len(access.users) + len(access.revoked)
+        state.state_hash += crc32(password_id + key)
 
     # -- transactions and leases -----------------------------------------------------------------
     def _read_txn(self, body: bytes) -> Txn:

@@ -119,8 +119,9 @@ class Caller(NamedTuple):
     """Who asks: name, role, serial and Curve key (32 bytes) of a certificate. A name alone has the
     least rights that it can have, and is revoked if any of its certificates is.
 
-    A user of the etcd port has no key. It has the role by which the gateway has admitted it, and
-    its serial says when its password or X.509 certificate was made."""
+    A user of the etcd port has the role by which the gateway has admitted it, and its serial says
+    when its password or X.509 certificate was made. Its `key` is the `User.password_id` with which
+    it has logged in, or empty if it has shown a certificate."""
 
     name: str
     is_admin: bool = False

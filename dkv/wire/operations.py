@@ -28,7 +28,7 @@ from dkv.limits import (
     WATCH_EVENTS_MAX,
     WATCH_WAIT_MS_MAX,
 )
-from dkv.release import FIRST_LEVEL, THIRD_LEVEL, TXN_LEVEL
+from dkv.release import FIRST_LEVEL, FOURTH_LEVEL, THIRD_LEVEL, TXN_LEVEL
 
 
 class Role(IntEnum):
@@ -231,6 +231,15 @@ _OPERATIONS = (
         _NAME,
         Argument("role", str, 16, ""),  # empty: remove the user
         Argument("password", str, 128),  # a hash; empty: none; nil: as before
+    ),
+    _access(
+        "access_token_key",
+        _NAME,
+        _plain("password_id", bytes, 32, least=32, required=True),
+        _plain("public_key", bytes, 32, least=32, required=True),
+        returns="nil",
+        numbered=False,
+        level=FOURTH_LEVEL,
     ),
     _write("begin", returns="nil", level=THIRD_LEVEL, role=Role.ADMIN, touches=Touch.NOTHING),
     _read(

@@ -36,7 +36,11 @@ def answer_read(state: State, op: tuple[Any, ...], caller: Caller) -> Steps[byte
                 len(state.access.names) + len(state.access.revoked) + len(state.access.users)
             ) // 8
             return pack_answer(
-                state.revision, (state.access.facts(caller) | {"version": state.access.version},)
+                state.revision,
+                (
+                    state.access.facts(caller)
+                    | {"version": state.access.version, "level": state.checker.level},
+                ),
             )
         if name == "leases":
             return list_leases(state, arguments_of(op), caller)

@@ -5,6 +5,7 @@ from typing import Any
 import pytest
 
 from dkv.actors.gateway.pending import ETCD_PORT, Principal
+from dkv.kv.access import access_of
 from dkv.letters.address import Local
 from dkv.letters.messages import FromClient
 from dkv.limits import INT_MAX
@@ -25,11 +26,24 @@ class WithPort(Secured):
         self.change("access_user", name="pg", role="writer")
         self.wait(200_000)
 
-    def send_for(self, user: str, op: Op, node: str = "", by: str = PORT, serial: int = 5) -> int:
+    def send_for(
+        self,
+        user: str,
+        op: Op,
+        node: str = "",
+        by: str = PORT,
+        serial: int = 5,
+        password_id: bytes = b"",
+    ) -> int:
         self._asked += 1
-        frame = pack((PROTOCOL, self._asked, 0, 0, 0, 5_000, (op,), user, serial))
+        frame = pack((PROTOCOL, self._asked, 0, 0, 0, 5_000, (op,), user, serial, password_id))
         self.deliver(node or self.first, Local.GATEWAY, FromClient(by.encode(), by, frame))
         return self._asked
+
+    def set_password(self, hashed: str) -> bytes:
+        """Give pg a password, and return its id."""
+        self.change("access_user", name="pg", role="writer", password=hashed)
+        return access_of(self.do(ROOT, self.first, "access").result).users["pg"].password_id
 
     def do_for(self, user: str, op: Op, **more: Any) -> Outcome:
         return self.reply(self.send_for(user, op, **more))
@@ -73,6 +87,34 @@ def test_a_change_of_a_user_holds_at_a_gateway_that_has_not_heard_of_it(
     world.wait(100_000)
     world.catch_up()
     assert world.reply(asked).code == "denied"
+
+
+@pytest.mark.parametrize("is_recreated", [False, True])
+def test_an_old_password_is_denied_behind_a_gateway_that_lags(is_recreated: bool) -> None:
+    world = WithPort()
+    old = world.set_password("old")
+    world.wait(200_000)
+    world.lag()
+    if is_recreated:
+        world.change("access_user", name="pg")
+    new = world.set_password("old" if is_recreated else "new")
+    watch = ("watch", b"a", b"b", 1, b"", 4_000)
+    asked = [world.send_for("pg", op, world.follower, password_id=old) for op in (PUT, GET, watch)]
+    world.wait(100_000)
+    world.catch_up()
+    assert [world.reply(each).code for each in asked] == ["denied"] * 3
+    assert world.do_for("pg", PUT, password_id=new).ok
+    assert world.do_for("pg", PUT).ok  # with a certificate
+
+
+def test_only_the_port_stores_a_token_key_and_only_for_the_current_password() -> None:
+    world = WithPort()
+    fields = {"name": "pg", "password_id": world.set_password("old"), "public_key": bytes(32)}
+    assert world.do(ROOT, world.first, "access_token_key", **fields).code == "denied"
+    assert world.do(PORT, world.first, "access_token_key", **fields).ok
+    world.set_password("new")
+    assert world.do(PORT, world.first, "access_token_key", **fields).code == "condition_failed"
+    assert "token_keys" not in world.do(ROOT, world.first, "access").result
 
 
 def test_begin_raises_only_the_revision_of_an_empty_store_and_makes_no_key() -> None:

@@ -12,6 +12,7 @@ from dkv.kv.answer import OperationError, read_answer
 from dkv.kv.apply import Applier, EntryResults
 from dkv.kv.state import State
 from dkv.letters.entries import (
+    NO_CERTIFICATE,
     Caller,
     Entry,
     Kind,
@@ -357,6 +358,14 @@ def _add_users(log: _Log) -> None:
     add, user = ("access_user", "pg", "writer", "hash"), Caller("pg", False, 1, b"", "writer")
     put = _by(user, _put(b"pg"))
     log.write("a user writes once it exists", put, _by(ADMIN, add, add, ("begin",)), put)
+    password_id = log.replica.state.access.users["pg"].password_id
+    store = ("access_token_key", "pg", password_id, b"k" * 32)
+    stale = ("access_token_key", "pg", bytes(32), b"k" * 32)
+    log.write(
+        "only a port stores a token key", _by(ADMIN, store), _by(NO_CERTIFICATE, store, stale)
+    )
+    logins = [_by(user._replace(key=each), _put(b"pg")) for each in (password_id, bytes(32))]
+    log.write("only the current password writes", *logins)
     log.write("not with another role", _by(ADMIN, (*add[:2], "reader"), (*add[:2], "x")), put)
     log.write("a user is removed", _by(ADMIN, add[:2], add[:2]))
 

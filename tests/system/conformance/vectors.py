@@ -36,6 +36,8 @@ _READ_BODY = msgpack.packb(((("version", ">", 0, b"a"),), (("get", b"b"),), ()))
 # Arguments that need a particular value.
 _SPECIAL = {
     "depth": 2,
+    "password_id": bytes(range(32)),
+    "public_key": bytes(range(32)),
     "cluster": bytes(range(16)),
     "body": _READ_BODY,
     "to": b"new/",

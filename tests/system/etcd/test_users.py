@@ -10,23 +10,27 @@ import subprocess
 from base64 import b64encode
 from collections.abc import Iterator
 from contextlib import ExitStack
+from hashlib import blake2b
 from itertools import count
 from pathlib import Path
 from typing import Any
 
 import pytest
 from nacl.pwhash import argon2id
+from zmq.utils import z85
 
 from dkv.cli.etcd.errors import EtcdError
 from dkv.cli.etcd.services import HANDLERS
+from dkv.cli.etcd.tokens import Tokens
 from dkv.cli.exit_codes import Exit
+from dkv.kv.access import access_of
 from dkv.limits import ETCD_USER_CLIENTS_MAX
 from tests.harness.x509_authority import OtherAuthority
 from tests.system.etcd.clients import Grpc, Json, Stream
 from tests.system.etcd.cluster import EtcdCluster
 from tests.system.etcd.secured import Secured
 from tests.system.real.cluster import PATIENCE_S
-from tests.system.real.strangers import wait_until
+from tests.system.real.strangers import pair_of, wait_until
 
 DENIED = 7, "etcdserver: permission denied"
 NO_USER = 3, "etcdserver: user name is empty"
@@ -114,6 +118,15 @@ def test_a_failed_login_does_not_tell_why(secured: Secured, name: str) -> None:
         for who, password in ((name, "x"), (name, ""), ("nobody", "sesame"), (f"{name}-b", "")):
             assert refusal(etcd, "Auth.Authenticate", name=who, password=password) == BAD_LOGIN
     wait_until(lambda: f"refused a login of {name}" in secured.lines("n1"), "the log's line")
+
+
+def test_the_files_of_a_node_do_not_make_a_token(secured: Secured, name: str) -> None:
+    server_key = z85.encode(pair_of(secured, "server").secret)
+    forger = Tokens(blake2b(key=server_key, person=b"etcd tokens", digest_size=32).digest())
+    with secured.client() as kv:
+        user = access_of(kv.ask("access")).users[name]
+    with secured.by_json(Authorization=forger.issue_legacy(user, 4e9)) as gateway:
+        assert json_put(gateway) == BAD_TOKEN
 
 
 def test_a_certificate_is_not_enough(secured: Secured, name: str) -> None:

@@ -75,7 +75,7 @@ ONLY_IN = {
     "sqlitedict": ("actors/storage/local_settings.py",),
     "msgpack": ("dkv/packing.py", "cli/conformance/*.py"),
     "msgspec": ("dkv/letters/codec.py",),
-    "nacl": ("dkv/security/*.py", "cli/certs/*.py", "cli/etcd/passwords.py"),
+    "nacl": ("dkv/security/*.py", "cli/certs/*.py", "cli/etcd/passwords.py", "cli/etcd/tokens.py"),
     "cryptography": ("cli/certs/x509_files.py", "cli/etcd/tls.py"),
     "aiohttp": ("cli/dashboard/*.py", "cli/etcd/json_gateway.py"),
     "grpclib": ("cli/etcd/grpc_*.py", "cli/ctl/etcd_source.py"),

@@ -2,16 +2,19 @@
 
 import asyncio
 import threading
+from base64 import b64encode
 from contextlib import ExitStack
 
 import pytest
 from nacl.pwhash import argon2id
+from nacl.signing import SigningKey
 
 from dkv.cli.etcd.errors import EtcdError
 from dkv.cli.etcd.passwords import _THREADS, PasswordChecker, hash_password
 from dkv.cli.etcd.tokens import Tokens
 from dkv.cli.etcd.user_clients import UserClients
-from dkv.client import AsyncClient, User
+from dkv.client import AsyncClient
+from dkv.kv.access import Access, User
 from dkv.limits import (
     ETCD_LOGINS_MAX,
     ETCD_TOKEN_IDLE_S,
@@ -25,7 +28,11 @@ from dkv.limits import (
 )
 
 WEB = User("web.1", "writer", "a hash", 7, "admin", 7)
-USERS = {WEB.name: WEB, "root": WEB._replace(name="root")}
+KEY = SigningKey(bytes(32))
+PUBLIC_KEY = bytes(KEY.verify_key)
+ACCESS = Access(
+    False, {}, (), [WEB, WEB._replace(name="root")], dict.fromkeys((WEB.name, "root"), PUBLIC_KEY)
+)
 
 
 def fits(password: str, hashed: str) -> bool:
@@ -71,32 +78,59 @@ def test_too_many_logins_at_once_are_refused() -> None:
     asyncio.run(log_in())
 
 
-def test_a_token_holds_only_for_its_user_password_and_cluster() -> None:
-    token, other_port = Tokens(b"key").issue(WEB, 0), Tokens(b"key")
-    assert other_port.user_of(token, USERS, 1) == WEB
-    assert other_port.user_of(token, {WEB.name: WEB._replace(role="reader")}, 1)
-    assert not Tokens(b"another key").user_of(token, USERS, 1)
-    for now in (WEB._replace(password="another"), WEB._replace(serial=8)):
-        assert not other_port.user_of(token, {WEB.name: now}, 1)
+def test_a_token_holds_only_for_its_user_and_password() -> None:
+    token = Tokens(b"key").issue(WEB, KEY, 0)
+    other_port = Tokens(b"another key")
+    assert other_port.verify(token, ACCESS, 1) == (WEB, False)
+    assert other_port.verify(token, ACCESS.user(WEB.name, "reader", None, "admin", 8), 1)
+    for password in ("another", ""):
+        assert not other_port.verify(token, ACCESS.user(WEB.name, "writer", password, "", 7), 1)
     longer = token.replace(f".{ETCD_TOKEN_S}.", ".99999.")
     for forged in (token.replace(WEB.name, "root"), longer, token[:-1], "root.x.é", "root..", "."):
-        assert not other_port.user_of(forged, USERS, 1)
+        assert not other_port.verify(forged, ACCESS, 1)
 
 
 def test_a_token_ends_when_it_is_old_and_not_in_use() -> None:
     port = Tokens(b"key")
-    token = port.issue(WEB, 0)
-    assert not Tokens(b"key").user_of(token, USERS, ETCD_TOKEN_S + 1)
+    token = port.issue(WEB, KEY, 0)
+    assert not Tokens(b"key").verify(token, ACCESS, ETCD_TOKEN_S + 1)
     for pauses in range(3):
-        assert port.user_of(token, USERS, ETCD_TOKEN_S + pauses * ETCD_TOKEN_IDLE_S)
-    assert not port.user_of(token, USERS, ETCD_TOKEN_S + 3 * ETCD_TOKEN_IDLE_S + 1)
+        assert port.verify(token, ACCESS, ETCD_TOKEN_S + pauses * ETCD_TOKEN_IDLE_S)
+    assert not port.verify(token, ACCESS, ETCD_TOKEN_S + 3 * ETCD_TOKEN_IDLE_S + 1)
 
 
 def test_the_use_of_the_oldest_of_too_many_tokens_is_forgotten() -> None:
-    port, now_s = Tokens(b"key"), ETCD_TOKEN_S
-    first, second, *others = (port.issue(WEB, at) for at in range(ETCD_TOKENS_IN_USE_MAX + 1))
-    assert all(port.user_of(token, USERS, now_s) for token in (first, second, *others))
-    assert [port.user_of(token, USERS, now_s + 2) for token in (first, second)] == [None, WEB]
+    port = Tokens(b"key")
+    first, second = (port.issue(WEB, KEY, at) for at in range(2))
+    for token in (first, second, *map(str, range(ETCD_TOKENS_IN_USE_MAX - 1))):
+        port.note_use(token, ETCD_TOKEN_S)
+    assert not port.verify(first, ACCESS, ETCD_TOKEN_S + 2)
+    assert port.verify(second, ACCESS, ETCD_TOKEN_S + 2)
+
+
+def test_a_legacy_token_needs_a_password_and_the_clusters_key() -> None:
+    port = Tokens(b"key")
+    token = port.issue_legacy(WEB, 0)
+    assert port.verify(token, ACCESS, 1, allow_legacy=True) == (WEB, True)
+    assert not port.verify(token, ACCESS, 1)
+    assert not Tokens(b"another key").verify(token, ACCESS, 1, allow_legacy=True)
+    access = ACCESS.user("kube", "admin", None, "admin", 8)
+    assert not port.verify(port.issue_legacy(access.users["kube"], 0), access, 1, allow_legacy=True)
+
+
+def test_only_the_password_gives_the_signing_key() -> None:
+    user = WEB._replace(password=cheap_hash("sesame"))
+
+    def derive(password: str, token_key: bytes | None) -> SigningKey | None:
+        return asyncio.run(PasswordChecker().signing_key(password, user, token_key))
+
+    key = derive("sesame", None)
+    assert key is not None
+    assert b64encode(bytes(key)).decode().rstrip("=") not in user.password
+    assert derive("sesame", bytes(key.verify_key)) == key
+    for wrong in ("", "sesam", user.password):
+        assert derive(wrong, None) is None
+        assert derive(wrong, bytes(key.verify_key)) is None
 
 
 def test_clients_are_shared_limited_and_closed_when_idle() -> None:

@@ -89,6 +89,7 @@ def test_nil_and_what_is_left_out_have_the_default(op: str) -> None:
     arguments = TABLE[op].arguments
     good = {bytes: b"x", int: 1, str: "x", bool: True}
     given_ = {a.name: good[a.type] for a in arguments if a.required}
+    given_ |= {a.name: bytes(a.least) for a in arguments if a.required and a.least > 1}
     short = operation(op, **given_)
     full = (*short, *[None] * (1 + len(arguments) - len(short)))
     assert refusal(*short) is refusal(*full) is None
@@ -155,7 +156,7 @@ def test_every_argument_may_reach_its_limit_and_no_more(op: str) -> None:
         return {int: 1, bytes: b"x", str: "x"}[argument.type] * size
 
     arguments = [each for each in TABLE[op].arguments if each.type is not bool]
-    required = {each.name: of_size(each, 1) for each in arguments if each.required}
+    required = {each.name: of_size(each, max(each.least, 1)) for each in arguments if each.required}
     for each in arguments:
         most = getattr(LIMITS, each.limit) if isinstance(each.limit, str) else each.limit
         assert refusal(*operation(op, **required | {each.name: of_size(each, most)})) is None
