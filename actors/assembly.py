@@ -29,6 +29,7 @@ from dkv.cluster.peer_filter import ClusterIdentity
 from dkv.counters import Counters
 from dkv.errors import Code, ExitCode, Fault, Misconfigured
 from dkv.ids import ClusterSeed, draw_id
+from dkv.kv.revision_gaps import genesis_gaps
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_SIZES, StepSizes
 from dkv.kv.store import Stores
@@ -123,7 +124,7 @@ def _assemble(
         found.configuring,
         Counters(),
     )
-    state = State(store, limits, cluster)
+    state = State(store, limits, cluster, gaps=genesis_gaps(found.seed))
     machine = Machine(state, stores, settings.name, boot, Counters(), settings.policy, plan.sizes)
     counters = Counters()
     gateway = Gateway(

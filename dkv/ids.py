@@ -14,6 +14,7 @@ from dkv.limits import INT_MAX, MEMBERS_MAX, NAME_BYTES_MAX
 from dkv.packing import pack
 
 UNKNOWN = 0
+BACKUP_DIGEST_BYTES = 32
 NONCE_BYTES = 8  # of a cluster (dkv/kv/incarnation.py)
 CLUSTER_ID_BYTES = 16
 
@@ -174,7 +175,8 @@ class ClusterSeed(NamedTuple):
     `authority` is the public key that signs its certificates (empty without security). `salt` is
     empty for a new cluster, and 16 bytes for a restored or recovered one. `backup` is the hash of
     the file that such a cluster began with. It is in the first entry but not in the id, and keeps
-    members that were restored from two files apart.
+    members that were restored from two files apart. The packed revision gaps follow the hash
+    (`dkv.kv.revision_gaps`): 0.4 passes this field on unread, so they survive a rollback.
     """
 
     authority: bytes

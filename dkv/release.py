@@ -8,6 +8,8 @@
             caller in a request; only its owner uses a lease; users; the operation `begin`
     4       0.5.0, open until that release:
             token keys; a request with a superseded password is denied;
+            a restored cluster takes its revision from the time in OPENED; transactions and
+            compaction respect the revisions that it skipped;
 
 A level that was released never changes: `tests/storage/golden` has what it wrote.
 

@@ -25,8 +25,11 @@ class Compactor:
     def due_request(self, is_full: bool) -> tuple[bytes, ...]:
         """Return the request that compacts history as far as the policy asks, if it does."""
         state = self._runner.state
+        gaps = state.incarnation.gaps
+        if gaps.ranges and not state.is_identified:
+            return ()  # the revision of a restored cluster is provisional until OPENED
         self._retention.note(state.revision, state.tick)
-        end = self._retention.due(state.revision, state.compacted, is_full)
+        end = self._retention.due(state.revision, state.compacted, is_full, gaps)
         if end is None:
             return ()
         return (pack_request("", 0, 0, 0, (operation("compact", revision=end),)),)

@@ -18,7 +18,8 @@ from dkv.counters import Counters
 from dkv.errors import Fault
 from dkv.kv.keys import Keys, Unfollowed
 from dkv.kv.leases import Leases
-from dkv.kv.records import Records
+from dkv.kv.records import GAPS, Records
+from dkv.kv.revision_gaps import read_gaps
 from dkv.kv.sessions import Sessions
 from dkv.kv.snapshot_format import read_meta, running_checksum
 from dkv.kv.state import State
@@ -149,7 +150,8 @@ class SnapshotReceiver:
     def _whole(self, meta: Meta) -> Meta:
         records = Records(dict(self.sessions))
         Sessions(self._runner.state.limits, records, meta.sessions)
-        Leases(records)  # both raise if a record cannot be read
+        read_gaps(records.get(GAPS))
+        Leases(records)  # these raise if a record cannot be read
         if (self.keys.row_sum, records.checksum()) != (meta.row_sum, meta.record_sum):
             raise ValueError("the checksums differ from those of what was received")
         return meta._replace(swept=0)
@@ -164,7 +166,7 @@ class SnapshotReceiver:
         yield from self._until_settled(store)
         self._stores.adopt()
         self._begin(None)
-        return State(store, old.limits, old.incarnation.founded, keys)
+        return State(store, old.limits, old.incarnation.founded, keys, old.incarnation.gaps)
 
     def discard(self) -> None:
         self._stores.discard()

@@ -29,10 +29,12 @@ from typing import IO, Any, NamedTuple, cast
 from zlib import crc32
 
 from dkv.errors import Misconfigured
+from dkv.ids import BACKUP_DIGEST_BYTES
 from dkv.kv.access import read_access
 from dkv.kv.key_index import is_live
 from dkv.kv.keys import Keys, Unfollowed
 from dkv.kv.reads.backup import ACCESS_LIMIT
+from dkv.kv.revision_gaps import Gap, merge_gaps
 from dkv.kv.store import SUM_MASK
 from dkv.kv.version import VersionTuple, floor_of, link_of, pack_versions, unpack_versions
 from dkv.limits import LEASE_ID_MAX, LEASE_TTL_MS_MAX, MIB, SUB_MAX, ClusterLimits
@@ -41,7 +43,6 @@ from dkv.packing import pack, unpack
 FORMAT = 4
 _WITHOUT_ACCESS = 3
 _WITHOUT_LEASES = 2
-DIGEST_BYTES = 32
 _MAGIC = b"dkv-backup "
 _LINE_BYTES_MAX = 32
 _RECORD_BYTES_MAX = 64 * MIB
@@ -69,7 +70,8 @@ class Origin(NamedTuple):
     store's after it. `row_sum` is as in `Meta`. `sessions` is their number; sessions end with their
     cluster and are not saved. `wall` is when the backup began (Unix ms). `leases` has id, TTL in ms
     and owner of each lease with keys. `access` is the packed record of grants and revocations;
-    empty if the cluster has none."""
+    empty if the cluster has none. `gaps` are the revisions that clients may know from a lost
+    history (`dkv.kv.revision_gaps`); 0.4 neither writes nor reads them."""
 
     cluster: bytes
     index: int
@@ -83,6 +85,7 @@ class Origin(NamedTuple):
     wall: int
     leases: tuple[tuple[int, int, str], ...] = ()
     access: bytes = b""
+    gaps: tuple[Gap, ...] = ()
 
     @property
     def format(self) -> int:
@@ -107,10 +110,14 @@ def origin_of(fields: dict[str, Any], wall: int = 0) -> Origin:
         limits.pop(name, None)
     known["limits"] = ClusterLimits(**limits)
     known["leases"] = tuple(_lease_of(*lease) for lease in fields.get("leases", ()))
+    known["gaps"] = tuple(Gap(*pair) for pair in fields.get("gaps", ()))
     origin = Origin(**known)
     for value, (name, kind) in zip(origin, Origin.__annotations__.items(), strict=True):
-        if name != "leases" and type(value) is not kind:
+        if name not in ("leases", "gaps") and type(value) is not kind:
             raise TypeError(f"{value!r} is not of type {kind.__name__}")
+    for first, last in origin.gaps:
+        if not (type(first) is type(last) is int and 0 < first <= last <= origin.revision):
+            raise ValueError("a revision gap is malformed")
     read_access(origin.access)
     return origin
 
@@ -129,7 +136,8 @@ def _with_new_names(fields: dict[str, Any]) -> dict[str, Any]:
 class Contents(NamedTuple):
     """Summary of a backup that was read to its end and verified. `tick` is the cluster time (ms) of
     its last version. `row_sum` is as in `Meta`, whatever the file's format. `orphans` are the keys
-    that have outlived their lease, which 0.3.0 allowed; a restored cluster deletes them."""
+    that have outlived their lease, which 0.3.0 allowed; a restored cluster deletes them.
+    `gaps` are those of `origin` and those that the versions show, unless they are compacted."""
 
     origin: Origin
     row_sum: int
@@ -139,6 +147,7 @@ class Contents(NamedTuple):
     size: int  # bytes of the file
     digest: bytes
     orphans: tuple[bytes, ...] = ()
+    gaps: tuple[Gap, ...] = ()
 
 
 # -- writing -------------------------------------------------------------------------------------
@@ -146,7 +155,7 @@ def pack_backup(origin: Origin, parts: Iterable[list[VersionTuple]]) -> Iterator
     """Yield the first line of a backup, and then each record. No part may be empty."""
     start = _MAGIC + b"%d\n" % origin.format
     head = _pack_record(_HEAD, origin.pack())
-    digest, count = blake2b(start + head, digest_size=DIGEST_BYTES), 0
+    digest, count = blake2b(start + head, digest_size=BACKUP_DIGEST_BYTES), 0
     yield from (start, head)
     for versions in parts:
         record = _pack_record(_VERSIONS, pack_versions(versions))
@@ -169,7 +178,7 @@ class BackupReader:
 
     def __init__(self, file: IO[bytes], name: str) -> None:
         self._file, self._name = file, name
-        self._hash = blake2b(digest_size=DIGEST_BYTES)
+        self._hash = blake2b(digest_size=BACKUP_DIGEST_BYTES)
         self.offset = 0
         self.digest = b""
         self._read_first_line()
@@ -282,15 +291,43 @@ def _read_packed_alone(content: bytes) -> tuple[list[VersionTuple], int]:
 _READERS = {1: _read_packed_alone} | dict.fromkeys(range(2, FORMAT + 1), _read_columns)
 
 
+class _GapFinder:
+    """Finds the jumps of earlier restores, including those that 0.4 did not record.
+
+    From the compacted revision on, every revision has a version, except in a gap and right after
+    it, where the restored cluster began.
+    """
+
+    def __init__(self, origin: Origin) -> None:
+        self._origin = origin
+        # A watcher that resumes at the compacted revision has seen the one before it.
+        self._expected = max(origin.compacted - 1, 1)
+        self._gaps = [gap for gap in origin.gaps if gap.last >= self._expected]
+
+    def add(self, revision: int) -> None:
+        """Note the revision of the next version."""
+        if revision > self._expected + 1:
+            self._gaps.append(Gap(self._expected, revision - 2))
+        if revision >= self._expected:
+            self._expected = revision + 1
+
+    def finish(self) -> tuple[Gap, ...]:
+        self.add(self._origin.revision + 1)
+        return merge_gaps(self._gaps)
+
+
 def examine(reader: BackupReader) -> Contents:
     """Read the whole backup and verify the hash, the sum and the order of its versions. Raises
     `BackupError`."""
     origin, keys = reader.origin, Keys()
     versions = tick = 0
+    gap_finder = _GapFinder(origin)
     try:
         for found in reader.versions():
             keys.follow(list(map(link_of, found)), floor_of(origin.compacted))
             versions, tick = versions + len(found), found[-1][7]
+            for version in found:
+                gap_finder.add(version[0] // SUB_MAX)
     except (Unfollowed, ValueError, TypeError, OverflowError) as error:
         raise BackupError(f"its versions cannot be those of a store: {error}") from error
     if keys.followed // SUB_MAX > origin.revision:
@@ -300,7 +337,8 @@ def examine(reader: BackupReader) -> Contents:
     if orphans and not reader.knows_leases:
         raise BackupError("it lacks the leases of its keys: save it with dkvctl 0.3 or newer")
     live, size = sum(is_live(latest) for _key, latest in keys.index.items()), reader.offset
-    return Contents(origin, keys.row_sum, versions, live, tick, size, reader.digest, orphans)
+    gaps = gap_finder.finish()
+    return Contents(origin, keys.row_sum, versions, live, tick, size, reader.digest, orphans, gaps)
 
 
 # -- saving --------------------------------------------------------------------------------------

@@ -26,6 +26,7 @@ from dkv.errors import ExitCode, Fault, Misconfigured
 from dkv.kv.apply import Applier
 from dkv.kv.key_index import is_live
 from dkv.kv.reads.backup import facts_of
+from dkv.kv.revision_gaps import Gap, genesis_gaps
 from dkv.kv.state import State
 from dkv.kv.steps import finish
 from dkv.kv.store import STATE_COMMIT_BYTES
@@ -56,6 +57,17 @@ class Survivor(NamedTuple):
     def unsure(self) -> int:
         """The number of entries at the end that this node did not know to be committed."""
         return self.last.index - self.committed
+
+    @property
+    def unconfirmed(self) -> Gap | None:
+        """The revisions of the entries that this node did not know to be committed.
+
+        A later leader may have used the same revisions for other writes, which clients have seen.
+        """
+        # The first one is not always the lowest: OPENED may lower a provisional revision.
+        recent = [revision for index, revision in self.revisions.items() if index >= self.committed]
+        confirmed = min(recent, default=self.revision)
+        return Gap(confirmed + 1, self.revision) if confirmed < self.revision else None
 
 
 class Loss(NamedTuple):
@@ -97,7 +109,7 @@ def _bring_forward(folder: Path, opened: ExitStack) -> tuple[Survivor, State]:
         opened.callback(each.close, orderly=False)
     applied = store.meta().applied
     found = start_checks.examine(log_store, watermark_store, store.meta())
-    state = State(store, found.limits, found.seed.cluster_id())
+    state = State(store, found.limits, found.seed.cluster_id(), gaps=genesis_gaps(found.seed))
     if not state.is_checked:
         finish(check_store(store, state.keys))
     base = found.hard.base
@@ -167,15 +179,18 @@ def _both_hold(index: int, one: Survivor, other: Survivor) -> bool:
 
 
 # -- the backup ----------------------------------------------------------------------------------
-def save(state: State, file: IO[bytes], wall: int) -> None:
-    """Write the whole store as a backup; `wall` as in `Origin`. Raises `Misconfigured` if the node
-    had never received anything."""
+def save(state: State, file: IO[bytes], wall: int, unconfirmed: Gap | None = None) -> None:
+    """Write the whole store as a backup; `wall` as in `Origin`, `unconfirmed` as in `Survivor`.
+    Raises `Misconfigured` if the node had never received anything."""
     if not state.applied:
         raise Misconfigured(
             "this node had joined and not received any data yet, so there is nothing to save. Use "
             "another directory"
         )
-    save_backup(file, origin_of(facts_of(state), wall), _all_versions(state))
+    origin = origin_of(facts_of(state), wall)
+    if unconfirmed is not None:
+        origin = origin._replace(gaps=(*origin.gaps, unconfirmed))
+    save_backup(file, origin, _all_versions(state))
 
 
 def _all_versions(state: State) -> Iterator[list[VersionTuple]]:

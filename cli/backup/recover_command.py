@@ -96,7 +96,7 @@ def _check_places(file: Path | None, made: Path | None) -> None:
 
 def _save(folder: Path, file: Path) -> None:
     with copy_of(folder) as copy, writing(file) as growing, forwarded(copy) as (it, state):
-        save(state, growing, time.time_ns() // 1_000_000)
+        save(state, growing, time.time_ns() // 1_000_000, it.unconfirmed)
     click.echo(f"\nTaken: {folder}, {counted(it.keys, 'key')}, revision {it.revision}.")
     if it.unsure:
         click.echo(

@@ -12,7 +12,7 @@ in a range that no other cluster uses. The nonce chooses it when the cluster ope
 (`dkv.kv.incarnation`); below feature level 3 the salt does.
 
 Leases begin with their full TTL. The revision jumps ahead, because revisions are fencing tokens,
-and the old cluster may have handed out many after the backup.
+and the old cluster may have handed out many after the backup (`dkv.kv.revision_gaps`).
 
 Grants and revocations are restored. They hold only from feature level 3 on, so such a directory has
 a format that 0.3 refuses, and no node starts on it while it holds a lower level.
@@ -42,17 +42,17 @@ from dkv.actors.storage.sqlite import fault_of
 from dkv.actors.storage.state_db import SqliteStateStore
 from dkv.actors.storage.watermark import FileWatermarkStore
 from dkv.cli.backup.file_format import Contents
-from dkv.errors import Fault
+from dkv.errors import Fault, Misconfigured
 from dkv.host.files import sync_folder
 from dkv.ids import ClusterSeed, draw_id
 from dkv.kv.access import read_access
 from dkv.kv.leases import LeaseRecord, Leases
 from dkv.kv.records import ACCESS, Records
+from dkv.kv.revision_gaps import RESTORABLE_REVISION_MAX, Gap, RevisionGaps, fallback_revision
 from dkv.kv.store import STATE_COMMIT_BYTES, Meta, Store
 from dkv.kv.version import VersionTuple, version_bytes
 from dkv.letters.entries import Entry, Position, genesis
 
-REVISION_JUMP = 10**9
 _UNFINISHED = "unfinished"
 
 
@@ -67,6 +67,11 @@ def restore(
     """Create the data directory `folder` of member `name`. Returns False if the same restore has
     created it before. Raises `Misconfigured` if it may contain a node's data, `Fault` if it cannot
     be written. After a failure the folder is as it was."""
+    if not 0 <= contents.origin.revision <= RESTORABLE_REVISION_MAX:
+        raise Misconfigured(
+            f"the backup is at revision {contents.origin.revision}, which leaves no room for new "
+            "revisions: use an older backup, or move the keys with `dkvctl export` and `import`"
+        )
     was_there = folder.exists()
     with closing(DataDirectory(folder)) as directory:
         if (folder / _UNFINISHED).exists():
@@ -163,8 +168,14 @@ def _fill_directory(
         begin_log(log_store, watermark_store, name, disk, seed, contents)
 
 
+def _provisional_revision(seed: ClusterSeed, contents: Contents) -> int:
+    return fallback_revision(contents.origin.revision, int.from_bytes(seed.cluster_id()))
+
+
 def _genesis(seed: ClusterSeed, contents: Contents) -> Entry:
-    return genesis(seed._replace(backup=contents.digest), contents.origin.limits)
+    jump = Gap(contents.origin.revision + 1, _provisional_revision(seed, contents) - 1)
+    gaps = RevisionGaps((*contents.gaps, jump))
+    return genesis(seed._replace(backup=contents.digest + gaps.pack()), contents.origin.limits)
 
 
 def base_of(seed: ClusterSeed, contents: Contents) -> Position:
@@ -204,7 +215,7 @@ def _meta(disk: int, seed: ClusterSeed, contents: Contents) -> Meta:
         applied=base.index,
         term=base.term,
         checksum=base.checksum,
-        revision=origin.revision + REVISION_JUMP,
+        revision=_provisional_revision(seed, contents),
         compacted=origin.compacted,
         row_sum=contents.row_sum,
         state_hash=origin.state_hash,

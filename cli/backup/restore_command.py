@@ -22,15 +22,16 @@ import click
 
 from dkv.cli.access_summary import access_summary
 from dkv.cli.backup.file_format import BackupReader, examine
-from dkv.cli.backup.restore import REVISION_JUMP, clear_if_blank
+from dkv.cli.backup.restore import clear_if_blank
 from dkv.cli.backup.restore import restore as make_directory
 from dkv.cli.exclusive_options import settle
 from dkv.cli.node.addresses import nodes_of
-from dkv.cli.output import counted
+from dkv.cli.output import counted, note, now_ms
 from dkv.cli.parameter_types import FILE, FOLDER, SIZE, WORD
 from dkv.errors import Misconfigured
 from dkv.host.files import descriptor_of, name_of, reading
 from dkv.ids import ClusterSeed, check_name
+from dkv.kv.revision_gaps import clock_revision
 from dkv.limits import RESTORE_AHEAD_HOURS_MAX, ClusterLimits, Timing, check_limits
 from dkv.security.trust_file import load_trust
 
@@ -185,9 +186,9 @@ def restore(
     serves clients when every member has voted once.
 
     Keys, values, their revisions, grants and revocations are those of the backup. New revisions are
-    a billion higher, so that fencing tokens do not fall. Leases get their full TTL; sessions are
-    not kept. The new cluster never talks to members of the old one. If the command is interrupted,
-    run it again.
+    derived from the time at which the cluster starts, so that fencing tokens keep rising: check the
+    members' clocks first. Leases get their full TTL; sessions are not kept. The new cluster never
+    talks to members of the old one. If the command is interrupted, run it again.
     """
     sizes = {limit: given.pop(limit) for limit in ("value_bytes_max", "request_bytes_max")}
     raised = {limit: size for limit, size in sizes.items() if size is not None}
@@ -293,8 +294,13 @@ def make_member(
         f"limits      --value-bytes-max {limits.value_bytes_max} "
         f"--request-bytes-max {limits.request_bytes_max}"
     )
-    first = contents.origin.revision + REVISION_JUMP + 1
-    click.echo(f"revisions   continue at {first}, so that fencing tokens do not fall")
+    click.echo("revisions   jump ahead at the first start, by the leader's clock")
+    if clock_revision(contents.origin.revision, now_ms()) is None:
+        note(
+            "warning: this machine's clock is wrong, or an earlier restore jumped ahead of it. New "
+            "fencing tokens will exceed the backup's, but maybe not those of other restores. Check "
+            "the clocks of all members before you start them"
+        )
     click.echo(f"salt        {seed.salt.hex()}")
 
 

@@ -39,6 +39,7 @@ from dkv.errors import (
     Unavailable,
     Uncertain,
 )
+from dkv.kv.revision_gaps import gaps_from_pairs
 from dkv.limits import INT_MAX
 
 PAGES_MAX = 32
@@ -228,11 +229,13 @@ class Routes:
 
     async def _item(self, key: bytes, revision: int | None) -> Item | None:
         """A key as of a revision. The oldest version in its history may be from before the
-        compacted revision; the nodes give it only as of that one."""
+        compacted revision, or in a revision gap; the nodes give it only as of a later one."""
         try:
             return await self._cluster.get(key, revision=revision)
         except Compacted:
-            first = (await self._cluster.status())["machine"]["compacted"]
+            machine = (await self._cluster.status())["machine"]
+            gaps = gaps_from_pairs(machine.get("revision_gaps", ()))
+            first = gaps.next_valid(max(revision or 0, machine["compacted"]))
             oldest = await self._cluster.get(key, revision=first)
             if oldest is None or oldest.key_revision != revision:
                 raise

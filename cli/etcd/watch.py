@@ -27,11 +27,10 @@ from dkv.cli.etcd.errors import UNAVAILABLE, EtcdError, etcd_error
 from dkv.cli.etcd.feed import Feed, weight_of
 from dkv.cli.etcd.range_tree import KeyRange
 from dkv.client import Compacted, Denied, Invalid, RequestError
-from dkv.limits import INT_MAX, SUB_MAX
+from dkv.limits import REVISION_MAX, WATCH_AHEAD_REVISIONS_MAX
 
 _NO_WATCH = -1  # the id in a message that is of no watch, or of all
 _NO_PUT, _NO_DELETE = 0, 1  # of etcd's `FilterType`
-_REVISION_MAX = INT_MAX // SUB_MAX - 1
 _SEPARATE_MAX = 16  # if more revisions come at once, they share a message
 _APPROVED_ALONE_MAX = 4  # if more watches need the node's approval again, they ask together
 _RETRY_S = 0.1  # while other streams take all the room, and after a failure
@@ -260,9 +259,10 @@ class _Stream:
             return await self._refuse(etcd_error(error).message)
         if number and number in self._watches:
             return await self._refuse(_DUPLICATE)
-        if first:  # only a read from history tells whether a past revision is compacted
-            access = present.access if first > present.revision else UNKNOWN_ACCESS
-            position = Position(present.cluster, min(first, _REVISION_MAX) - 1, access)
+        if first:  # only a read from history tells whether a revision is compacted or lost
+            is_upcoming = 0 < first - present.revision <= WATCH_AHEAD_REVISIONS_MAX
+            access = present.access if is_upcoming else UNKNOWN_ACCESS
+            position = Position(present.cluster, min(first, REVISION_MAX - 1) - 1, access)
         while not number and self._next_id in self._watches:
             self._next_id += 1
         new = _Watch(self, number or self._next_id, keys, position, request)

@@ -13,6 +13,7 @@
     steps           long work as a generator, and how work is measured
     compaction      deletes superseded versions; retention.py says when history should end
     incarnation     what tells a cluster from an earlier one with the same settings
+    revision_gaps   the revisions that a restored cluster skips
     snapshot_format the state as it is sent to a member that lags too far behind
     reads/          get, list, history, space, leases, watch, tail
 

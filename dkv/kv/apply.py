@@ -19,7 +19,8 @@ from dkv.kv.access import Access, Grant, Revocation
 from dkv.kv.answer import OperationRefused, refusal
 from dkv.kv.key_index import ABSENT, ID_SHIFT, PART_BITS, PART_MASK, id_of
 from dkv.kv.leases import LeaseRecord
-from dkv.kv.records import ACCESS, NONCE
+from dkv.kv.records import ACCESS, GAPS, NONCE
+from dkv.kv.revision_gaps import FIXED_JUMP, final_gaps
 from dkv.kv.state import State
 from dkv.kv.steps import OPERATION_US, TURN_WORK_US, Steps, finish
 from dkv.kv.store import SUM_MASK
@@ -122,6 +123,7 @@ class Applier:
             # Copies of all directories that are put back have the same nonce, but elect a leader.
             state.sessions.skip_ids(entry.checksum[:_SKIP_BYTES])
         elif entry.kind == Kind.OPENED:
+            self._finalize_restore(entry)
             self._set_level(read_level(entry.payload))
             self._set_nonce(read_nonce(entry.payload))
         elif entry.kind == Kind.MEMBERS:
@@ -141,9 +143,31 @@ class Applier:
         state.hashes.append(state.state_hash)
         return outcome
 
+    def _finalize_restore(self, opened: Entry) -> None:
+        """Replace the provisional revision of a restored cluster (see `revision_gaps`)."""
+        state = self._state
+        is_restored = state.revision >= FIXED_JUMP  # nothing is written before OPENED
+        if is_restored and read_level(opened.payload) >= FOURTH_LEVEL:
+            gaps = final_gaps(state.incarnation.gaps, state.revision, opened.wall)
+            state.revision = gaps.ranges[-1].last + 1
+            state.incarnation = state.incarnation._replace(gaps=gaps)
+            state.records.changed[GAPS] = gaps
+            state.state_hash += crc32(gaps.pack())
+
+    def _keeps_compacted_revision(self, level: int) -> bool:
+        """Whether a restored cluster's history still begins at the backup's compacted revision.
+
+        Operators often compact just before they save. A watch must be able to resume from there.
+        """
+        state = self._state
+        if level < FOURTH_LEVEL or not state.incarnation.gaps.is_lost(state.compacted + 1):
+            return False
+        return bool(state.store.scan(state.floor - SUB_MAX, 1, state.floor))
+
     def _set_level(self, level: int) -> None:
         state = self._state
-        if state.checker.level < TXN_LEVEL <= level and state.compacted:
+        gains_watches = state.checker.level < TXN_LEVEL <= level
+        if gains_watches and state.compacted and not self._keeps_compacted_revision(level):
             # A restored cluster comes here at OPENED. A watch may begin at the compacted revision,
             # whose tombstones an old backup lacks. So history now begins with the next one.
             state.revision = max(state.revision, state.compacted + 1)
@@ -254,6 +278,10 @@ class Applier:
         end = max(state.revision - (keep or 0), 0) if revision is None else revision
         if end > state.revision:
             raise OperationRefused(Code.FUTURE_REVISION)
+        if state.checker.level >= FOURTH_LEVEL:
+            # A lost revision is no error: Kubernetes compacts to one that it noted minutes ago.
+            start = state.revision if revision is None else revision
+            end = state.incarnation.gaps.count_back(start, keep or 0)
         if end > state.compacted:
             state.compacted, state.floor = end, floor_of(end)
             state.state_hash += crc32(b"compacted %d" % end)

@@ -12,17 +12,20 @@ hold stays valid through an upgrade.
 from typing import NamedTuple
 
 from dkv.ids import CLUSTER_ID_BYTES
+from dkv.kv.revision_gaps import NO_GAPS, RevisionGaps
 
 
 class Incarnation(NamedTuple):
     """`founded` is the id that follows from the settings (`ClusterSeed.cluster_id`), by which
-    members know each other. `nonce` is empty if the cluster has none, or is not open yet."""
+    members know each other. `nonce` is empty if the cluster has none, or is not open yet.
+    `gaps` are the revisions that belong to the clusters which this one was restored to replace."""
 
     founded: bytes
     nonce: bytes = b""
+    gaps: RevisionGaps = NO_GAPS
 
     def pack(self) -> bytes:
-        """Return it as a record of the state (`dkv.kv.records`)."""
+        """Return the nonce as a record of the state (`dkv.kv.records`)."""
         return self.nonce
 
     @property

@@ -16,6 +16,7 @@ from dkv.limits import LEASE_ID_MAX
 NONCE = 0  # the number of the cluster's nonce (dkv/kv/incarnation.py); no session has it
 FIRST_LEASE = LEASE_ID_MAX + 1  # a lease's number is this plus its id; sessions have lower ones
 ACCESS = FIRST_LEASE  # the number of grants and revocations (dkv/kv/access.py); no lease has id 0
+GAPS = FIRST_LEASE - 1  # the number of the revision gaps (dkv/kv/revision_gaps.py); above sessions
 
 
 class Packable(Protocol):

@@ -12,6 +12,8 @@ can be given up without losing a key.
 from collections import deque
 from typing import NamedTuple
 
+from dkv.kv.revision_gaps import NO_GAPS, RevisionGaps
+
 _MARKS = 16  # the age is measured in steps of keep_age_ms / 16, but of at least a second
 _MARK_MS_MIN = 1_000
 _STEP = 10  # compact when a tenth of `keep_revisions` is due: each compaction costs a log entry
@@ -43,14 +45,16 @@ class HistoryRetention:
         while self._marks and self._marks[0][0] + age <= tick:
             self._old = self._marks.popleft()[1]
 
-    def due(self, revision: int, compacted: int, is_full: bool) -> int | None:
-        """Return the revision to compact to, or None if nothing is due."""
+    def due(
+        self, revision: int, compacted: int, is_full: bool, gaps: RevisionGaps = NO_GAPS
+    ) -> int | None:
+        """Return the revision to compact to, or None if nothing is due. Gaps do not count."""
         policy = self._policy
         if policy.keep_revisions <= 0 and policy.keep_age_ms <= 0:
             return None
         if is_full:
             return revision if revision > compacted else None
-        end = revision - policy.keep_revisions
+        end = gaps.count_back(revision, policy.keep_revisions)
         if policy.keep_age_ms:
             end = min(end, self._old)
         return end if end >= compacted + max(policy.keep_revisions // _STEP, 1) else None

@@ -8,6 +8,7 @@ from rich.filesize import decimal
 from dkv.cli.ctl.options import Choices, SharedOptions
 from dkv.cli.output import Record, emit, emit_rows, note
 from dkv.cli.parameter_types import BYTES
+from dkv.kv.revision_gaps import gaps_from_pairs
 from dkv.limits import INT_MAX, SPACE_DEPTH_MAX
 
 _COLUMNS = ("prefix", "keys", "live", "history")
@@ -43,9 +44,10 @@ def compact(run: Choices, revision: int | None, keep: int | None, dry_run: bool)
 
 def _plan(machine: dict[str, Any], revision: int | None, keep: int | None) -> Record:
     newest, now = machine["revision"], machine["compacted"]
-    asked = max(newest - (keep or 0), 0) if revision is None else revision
+    asked = newest if revision is None else revision
     if asked > newest:
         raise click.UsageError(f"there is no revision {asked} yet: the newest is {newest}")
+    asked = gaps_from_pairs(machine.get("revision_gaps", ())).count_back(asked, keep or 0)
     return {"revision": newest, "compacted": now, "compacted_after": max(asked, now)}
 
 

@@ -59,6 +59,7 @@ def facts_of(state: State) -> dict[str, Any]:
         "sessions": len(state.sessions),
         "limits": state.limits._asdict() | ({ACCESS_LIMIT: GRANT_BYTES_MAX} if access else {}),
         "access": access,
+        "gaps": state.incarnation.gaps.ranges,
         "leases": [
             (lease, record.ttl_ms, record.owner)
             for lease, record in sorted(state.leases.by_id.items())

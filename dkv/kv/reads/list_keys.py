@@ -40,6 +40,8 @@ def read_page(state: State, fields: dict[str, Any], through: int, room: int) -> 
     start, end = fields["start"], fields["end"]
     check_range(start, end)
     if fields["revision"]:
+        if state.incarnation.gaps.is_lost(fields["revision"]):
+            raise _lost_revision_error(state, fields["revision"])
         through = last_id_of(fields["revision"])
     if fields["token"]:
         through, start, nonce = _read_token(fields["token"], start, end)
@@ -81,6 +83,13 @@ def read_page(state: State, fields: dict[str, Any], through: int, room: int) -> 
     result = items, total if fields["count_only"] else len(items), token
     more = (total, state.revision) if fields["total"] else ()
     return PageRead(through // SUB_MAX, (*result, *more), room)
+
+
+def _lost_revision_error(state: State, revision: int) -> Malformed:
+    if not state.is_identified:  # the gap is provisional, and the revision may turn out valid
+        return Malformed(Code.FUTURE_REVISION, "this node has not caught up with the restore yet")
+    message = f"revision {revision} was lost when the cluster was restored: read the current one"
+    return Malformed(Code.COMPACTED, message)
 
 
 def _begin_step(state: State, through: int) -> int:

@@ -44,6 +44,19 @@ class WatchPoll:
             self.after = min(last_id_of(fields["revision"] - 1), INT_MAX)
             if self.is_before_history(state, self.after + 1):
                 raise self.compacted(state)
+            self._check_not_lost(state, fields["revision"])
+
+    def _check_not_lost(self, state: State, start: int) -> None:
+        """Refuse a watcher that has seen writes which a restore has lost.
+
+        Cursors need no such check, because they name their cluster.
+        """
+        gaps = state.incarnation.gaps
+        first = gaps.first_watchable(start)
+        if gaps.is_far_ahead(start, state.revision):
+            first = state.revision
+        if first != start:
+            raise OperationRefused(Code.COMPACTED, first + bool(self._previous))
 
     def _first_revision(self, state: State) -> int:
         """The versions that the compacted revision has replaced are deleted, its own are not."""
@@ -58,7 +71,8 @@ class WatchPoll:
         return self._access != 0 and self._access != state.access.version
 
     def compacted(self, state: State) -> OperationRefused:
-        return OperationRefused(Code.COMPACTED, self._first_revision(state))
+        first = state.incarnation.gaps.first_watchable(state.compacted)
+        return OperationRefused(Code.COMPACTED, max(first + bool(self._previous), 1))
 
     def ids_by_keys(self, state: State) -> list[int] | None:
         """Return all changes in the range that were not passed yet, by following the versions of

@@ -6,6 +6,7 @@ is in dkv/ or actors/.
     catalogue.py     the mutants: a sentence and a change of the source for each
     data_model.py    those of transactions, leases, watches and locks
     made_anew.py     those of a cluster that is wiped and started again
+    lost_revisions.py  those of the revisions that a restore skips
     rights.py        those of grants, revocations and owners of leases
     profiles.py      which faults the search for a mutant prefers
     make mutants     the search: from seed 1 on until each mutant is found, 2,000 seeds at most

@@ -78,7 +78,7 @@ def test_a_restored_cluster_has_keys_revisions_and_hash_of_the_backup(seed: int)
         assert items(world, name) == expected
         assert world.call(name, "hash", index=named[0]).result == named
     before = contents.pop().origin.revision
-    assert world.put("n3", b"new", b"v").revision == before + 10**9 + 1
+    assert world.put("n3", b"new", b"v").revision > before + 10**9
     for name in world.names:
         world.restart(name)
     world.run_until(world.is_serving)

@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
-from dkv.cli.backup.restore import REVISION_JUMP
 from dkv.cli.exit_codes import Exit
 from dkv.client import Client
 from dkv.errors import ExitCode
+from dkv.kv.revision_gaps import FIXED_JUMP
 from dkv.kv.state import STATE_HASHES_MAX
 from tests.system.real.cluster import Cluster
 from tests.system.real.test_checks import Ctl
@@ -71,7 +71,7 @@ def restore_all(cluster: Cluster, file: Path) -> None:
     for name in cluster.names:
         made = restore(cluster, file, name, *salt)
         assert made.returncode == 0, made.stderr
-        assert "revisions   continue at 100" in made.stdout
+        assert "revisions   jump ahead" in made.stdout
         salt = ["--salt", made.stdout.split("salt ")[1].split()[0]]
 
 
@@ -116,7 +116,7 @@ def test_a_backup_made_under_load_is_restored_with_the_same_hash(
                 assert [i[:5] for i in kv.list(b"key/")] == expected
                 assert [i[:5] for i in kv.list(b"")] == then
         with new.client() as kv:
-            assert kv.put(b"new", b"v").revision == found["revision"] + REVISION_JUMP + 1
+            assert kv.put(b"new", b"v").revision > found["revision"] + FIXED_JUMP
         assert Ctl(new, tmp_path).run("check", "hash")[0] == Exit.DONE
         new.stop("n2")
         new.start("n2")

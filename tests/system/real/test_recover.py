@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from dkv.cli.backup.restore import REVISION_JUMP
 from dkv.client import Client
 from dkv.errors import DkvError, ExitCode
+from dkv.kv.revision_gaps import FIXED_JUMP
 from tests.system.real.cluster import Cluster
 from tests.system.real.test_backup import _wait, restore
 
@@ -72,4 +72,4 @@ def test_one_of_three_directories_is_enough_for_a_new_cluster_with_all_its_data(
         with cluster.client(name) as kv:
             assert items(kv) == expected
     with cluster.client() as kv:
-        assert kv.put(b"new", b"v").revision == REVISION_JUMP + 201
+        assert kv.put(b"new", b"v").revision > FIXED_JUMP + 200

@@ -22,6 +22,7 @@ from dkv.cli.node.inspect import copy_of, inspect
 from dkv.errors import ExitCode, Fault, Misconfigured
 from dkv.ids import ClusterSeed
 from dkv.kv.apply import Applier
+from dkv.kv.revision_gaps import Gap
 from dkv.kv.state import State
 from dkv.letters.entries import (
     NO_CERTIFICATE,
@@ -229,6 +230,17 @@ def test_a_directory_of_the_cluster_before_a_wipe_is_not_compared(tmp_path: Path
     )
     assert "to different clusters" in str(run(old, new).exception)
     assert run(new, late).exit_code == 0  # its log ends before OPENED
+
+
+@pytest.mark.parametrize(("committed", "gaps"), [(4, (Gap(4, 7),)), (8, ())])
+def test_revisions_that_another_leader_may_have_used_become_a_gap(
+    tmp_path: Path, committed: int, gaps: tuple[Gap, ...]
+) -> None:
+    file = tmp_path / "backup"
+    run(make(tmp_path / "a", STALE._replace(committed=committed)), "--save", file)
+    contents = examine(reader(file.read_bytes()))
+    assert contents.keys == 7
+    assert contents.gaps == gaps
 
 
 def test_a_directory_in_use_is_refused(tmp_path: Path) -> None:

@@ -27,7 +27,7 @@ from dkv.kv.reads.backup import facts_of
 from dkv.kv.state import State
 from dkv.kv.steps import finish
 from dkv.kv.version import VersionTuple
-from dkv.limits import ClusterLimits
+from dkv.limits import REVISION_MAX, ClusterLimits
 from tests.harness.replica import Replica
 
 LIMITS = ClusterLimits(value_bytes_max=2_000_000, request_bytes_max=2_100_000)
@@ -79,7 +79,8 @@ def test_a_node_accepts_the_directory_and_finds_everything(tmp_path: Path) -> No
     assert hard is not None
     table = directory.state_store(hard.disk)
     found = start_checks.examine(log_store, watermark_store, table.meta())
-    assert (found.seed, found.limits) == (FOUNDING._replace(backup=contents().digest), LIMITS)
+    assert (found.seed._replace(backup=b""), found.limits) == (FOUNDING, LIMITS)
+    assert found.seed.backup.startswith(contents().digest)
     assert found.last == found.start.base == base_of(FOUNDING, contents())
     assert (found.start.name, found.start.vote, found.start.joining) == ("n1", 0, False)
     assert not found.start.config_history[-1].is_formed
@@ -87,11 +88,19 @@ def test_a_node_accepts_the_directory_and_finds_everything(tmp_path: Path) -> No
     state = State(table, LIMITS)
     finish(check_store(table, state.keys))
     assert dict(state.key_index.items()) == dict(made.state.key_index.items())
-    assert (state.applied, state.revision) == (made.state.applied, made.state.revision + 10**9)
+    assert state.applied == made.state.applied
+    assert state.revision >= made.state.revision + 10**9
     assert (state.state_hash, state.row_sum) == (made.state.state_hash, made.state.row_sum)
     assert len(state.sessions) == 0
     for each in (table, log_store, watermark_store, directory):
         each.close()
+
+
+def test_a_backup_without_room_for_new_revisions_is_refused(tmp_path: Path) -> None:
+    full = contents()._replace(origin=contents().origin._replace(revision=REVISION_MAX - 9))
+    with pytest.raises(Misconfigured, match="no room for new revisions"):
+        restore(tmp_path / "d", "n1", FOUNDING, full, reader().versions(), Random(1))
+    assert not (tmp_path / "d").exists()
 
 
 def test_two_members_of_one_restoration_differ_only_in_disk_id_and_name(tmp_path: Path) -> None:

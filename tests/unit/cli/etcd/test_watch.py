@@ -6,6 +6,7 @@ import pytest
 
 from dkv.cli.etcd.errors import UNAVAILABLE, EtcdError
 from dkv.client import Do
+from dkv.kv.revision_gaps import Gap, RevisionGaps
 from dkv.testing import MemoryCluster
 from tests.unit.cli.etcd.watching import PATIENCE_S, Port, told, until, with_port
 
@@ -187,6 +188,22 @@ async def test_a_watch_begins_at_the_compacted_revision_but_not_before(port: Por
     await stream.create(b"k", start_revision=4, prev_kv=True)
     events = [x for each in await stream.until_progress() for x in each.get("events", ())]
     assert [(x["kv"]["value"], "prev_kv" in x) for x in events] == [(b"c", False), (b"d", True)]
+
+
+@with_port
+async def test_a_watch_from_a_lost_revision_is_cancelled_as_compacted(port: Port) -> None:
+    state = port.cluster._node.state
+    state.incarnation = state.incarnation._replace(gaps=RevisionGaps((Gap(2, 99),)))
+    state.revision = 100
+    stream = port.stream()
+    for previous in (False, True):
+        for start in (3, 99, 10**15):
+            await stream.create(b"k", start_revision=start, prev_kv=previous)
+            assert (await stream.read())["compact_revision"] == 100
+    await port.kv.put("k", "v")
+    for start in (2, 100, 101):
+        await stream.create(b"k", start_revision=start, prev_kv=True)
+        assert told([await stream.read()]) == [(b"k", 101)]
 
 
 @with_port

@@ -1,0 +1,28 @@
+"""The mutants with which a client continues from a revision that a restore has lost."""
+
+from dkv.cli.backup import restore
+from dkv.kv.apply import Applier
+from dkv.kv.reads.poll import WatchPoll
+from tests.simulation.mutants import Edit, Mutant
+from tests.simulation.scenarios.lost_revisions import check_lost_revisions
+
+LOST_REVISIONS = (
+    Mutant(
+        "watch_from_lost_revision",
+        "A watch may begin inside a gap, so its client keeps data that a restore has lost.",
+        check_lost_revisions,
+        (Edit(WatchPoll, "_check_not_lost", "first != start", "False"),),
+    ),
+    Mutant(
+        "jump_ignores_the_time",
+        "Every restore of a backup jumps equally far, so fencing tokens repeat.",
+        check_lost_revisions,
+        (Edit(Applier, "_finalize_restore", "opened.wall", "0"),),
+    ),
+    Mutant(
+        "restore_forgets_earlier_gaps",
+        "A restore keeps only its own gap, so revisions that an earlier one lost are accepted.",
+        check_lost_revisions,
+        (Edit(restore, "_genesis", "*contents.gaps, jump", "jump,"),),
+    ),
+)

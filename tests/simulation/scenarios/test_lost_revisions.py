@@ -1,0 +1,146 @@
+"""Clients that hold revisions which a restore has lost."""
+
+import io
+
+import pytest
+
+from dkv.cli.backup.file_format import BackupReader, pack_backup
+from dkv.kv.retention import Policy
+from dkv.kv.revision_gaps import Gap
+from dkv.limits import SECOND, LogRetention
+from dkv.release import THIRD_LEVEL
+from tests.harness.client_process import ClientProcess
+from tests.harness.plans import changed
+from tests.harness.world import World
+from tests.simulation.scenarios.lost_revisions import (
+    check_lost_revisions,
+    check_refused,
+    restore_cluster,
+    watched_revisions,
+    write,
+)
+from tests.simulation.scenarios.seeds import seeds
+from tests.simulation.scenarios.test_held_level import hold
+from tests.simulation.scenarios.test_restored import save
+
+YEAR_MS = 365 * 86_400_000
+
+
+@pytest.fixture
+def world() -> World:
+    """A single node at revision 5."""
+    world = World(1, ["n1"], traced=False)
+    world.serve()
+    write(world, 5)
+    return world
+
+
+def backup_of(world: World) -> bytes:
+    return save(world, lambda _: "n1")
+
+
+def with_recorded_gaps(data: bytes, *gaps: Gap) -> bytes:
+    reader = BackupReader(io.BytesIO(data), "backup")
+    return b"".join(pack_backup(reader.origin._replace(gaps=gaps), reader.versions()))
+
+
+@pytest.mark.parametrize("seed", seeds(2))
+def test_no_client_continues_from_a_lost_revision(seed: int) -> None:
+    check_lost_revisions(seed)
+
+
+def test_a_backup_without_recorded_gaps_still_shows_earlier_restores(world: World) -> None:
+    start = restore_cluster(world, backup_of(world))
+    written = write(world, 1)
+    restore_cluster(world, with_recorded_gaps(backup_of(world)))  # as 0.4 saves it
+    check_refused(world, "n1", 6)
+    assert world.call("n1", "list", revision=start).ok
+    assert watched_revisions(world, "n1", 6) == written
+
+
+def test_unconfirmed_revisions_of_a_recovery_stay_refused_but_keep_their_data(world: World) -> None:
+    restore_cluster(world, with_recorded_gaps(backup_of(world), Gap(4, 5)))
+    restore_cluster(world, backup_of(world))
+    for seen in (4, 5, 6):
+        check_refused(world, "n1", seen)
+    assert watched_revisions(world, "n1", 4) == [4, 5]
+
+
+@pytest.mark.parametrize("years", [(30, 0), (0, -1), (0, -50), (-50, -50), (200, 200), (200, 0)])
+def test_watchers_are_told_despite_wrong_clocks(world: World, years: tuple[int, int]) -> None:
+    data = backup_of(world)
+    seen = write(world, 1)
+    for offset in years:
+        world.nodes["n1"].wall_offset_ms = offset * YEAR_MS
+        start = restore_cluster(world, data)
+        assert write(world, 1) == [start + 1]
+        for revision in seen:
+            assert world.call("n1", "watch", revision=revision + 1).code == "compacted"
+        seen.append(start)
+
+
+def test_watchers_are_told_while_the_feature_level_is_held(world: World) -> None:
+    data = backup_of(world)
+    seen = write(world, 1)
+    hold(world, "n1", THIRD_LEVEL)
+    for salt in (b"a" * 16, b"b" * 16, b"c" * 16):
+        start = restore_cluster(world, data, salt)
+        assert world.nodes["n1"].state.checker.level == THIRD_LEVEL
+        for revision in seen:
+            assert world.call("n1", "watch", revision=revision + 1).code == "compacted"
+        assert write(world, 1) == watched_revisions(world, "n1", 6)
+        seen.append(start)
+
+
+@pytest.mark.parametrize("level", [None, THIRD_LEVEL])
+def test_a_follower_has_the_gaps_after_a_snapshot(level: int | None) -> None:
+    world = World(1, traced=False)
+    for name, node in world.nodes.items():
+        node.plan = changed(node.plan, retention=LogRetention(tail=4, entries=8, step=4))
+        hold(world, name, level)
+    world.serve()
+    start = restore_cluster(world, backup_of(world))
+    world.crash("n3")
+    world.run_until(lambda: world.is_serving("n1", "n2"))
+    write(world, 20)
+    world.run(3 * SECOND)
+    world.start("n3")
+    world.run_until(lambda: world.nodes["n3"].state.meta().installed and world.is_serving())
+    assert world.call("n3", "list", revision=start - 1).code == "compacted"
+    assert world.call("n3", "list", revision=start).ok
+
+
+def test_a_watch_resumes_after_a_backup_that_was_just_compacted(world: World) -> None:
+    assert world.call("n1", "compact").ok
+    restore_cluster(world, backup_of(world))
+    assert write(world, 1) == watched_revisions(world, "n1", 6, previous=True)
+
+
+def test_compaction_does_not_count_lost_revisions(world: World) -> None:
+    restore_cluster(world, backup_of(world))
+    written = write(world, 1)
+    assert world.call("n1", "compact", keep=4).result[0] == 3
+    assert world.call("n1", "compact", revision=9).result[0] == 5
+    check_refused(world, "n1", 9)
+    assert watched_revisions(world, "n1", 6) == written
+
+
+def test_retention_does_not_count_lost_revisions(world: World) -> None:
+    data = backup_of(world)
+    node = world.nodes["n1"]
+    node.plan = changed(node.plan, policy=Policy(keep_revisions=4, keep_age_ms=0))
+    restore_cluster(world, data)
+    write(world, 1)
+    world.run(5 * SECOND)
+    assert node.state.compacted == 3
+
+
+def test_a_lock_of_an_earlier_restore_is_lost_and_has_a_lower_token(world: World) -> None:
+    data = backup_of(world)
+    restore_cluster(world, data)
+    with ClientProcess(world, "old") as old, ClientProcess(world, "new") as new:
+        lock = old.kv.lock("job")
+        token = old.run(lock.acquire())
+        restore_cluster(world, data)
+        assert new.run(new.kv.lock("job").acquire()) > token
+        world.run_until(lock.lost.is_set)
