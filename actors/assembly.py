@@ -3,9 +3,8 @@
 It creates a new directory or checks an existing one, and compares that with the node's settings.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from random import Random
-from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from dkv.actors import start_checks
@@ -33,9 +32,10 @@ from dkv.kv.revision_gaps import genesis_gaps
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_SIZES, StepSizes
 from dkv.kv.store import Stores
-from dkv.letters.entries import CONFIGURING, genesis
+from dkv.letters.entries import CONFIGURING, genesis, is_intact
 from dkv.letters.messages import Roster
 from dkv.limits import INT_MAX, ClusterLimits
+from dkv.raft.configuration import Configuration, after
 from dkv.raft.core import Raft
 from dkv.release import THIRD_LEVEL
 from dkv.wire.operations import Malformed
@@ -48,13 +48,13 @@ def no_certificates(_text: bytes, _name: str, _wall_s: int) -> bytes:
 class Plan(NamedTuple):
     """A node's settings, and what its process has found out.
 
-    `keys` are the members' keys as they were when this node joined. `facts` returns what `status`
+    `joined` is the cluster's configuration when this node joined. `facts` returns what `status`
     says about the process. `verify`, `read_key` and `serial_of` read certificates."""
 
     settings: Settings
     seed: ClusterSeed
     roster: Roster
-    keys: Mapping[str, bytes] = MappingProxyType({})
+    joined: Configuration | None = None
     facts: Callable[[], dict[str, Any]] = dict
     verify: Verifier | None = None
     read_key: KeyReader = no_certificates
@@ -109,10 +109,7 @@ def _assemble(
     folder = str(settings.data_dir)
     identity = ClusterIdentity(found.seed, limits, cluster, hard.genesis_check, folder)
     raft = Raft(found.start, boot, settings.raft, rng)
-    if not raft.config.is_formed:  # afterwards the log has the keys
-        members = [(n, peer, key or plan.keys.get(n, b""), c) for n, peer, key, c in roster.members]
-        roster = roster._replace(members=tuple(members))
-    consensus = Consensus(raft, identity, roster, plan.serial_of)
+    consensus = Consensus(raft, identity, roster, plan.serial_of, plan.joined)
     log = Log(
         log_store,
         watermark_store,
@@ -158,6 +155,30 @@ def is_formed(log_store: LogStore) -> bool:
         )
     except log_store.errors as error:
         raise log_store.fault(error) from error
+
+
+def lacks_own_entry(log_store: LogStore) -> bool:
+    """Return whether the log ends before the entry that made its disk a member.
+
+    A damaged log gives False, so that the start goes on to the checks that report the damage.
+
+    Raises:
+        Fault: The log cannot be read.
+    """
+    try:
+        hard = log_store.hard()
+        if hard is None:
+            return True
+        config = hard.configuration()
+        checksum = hard.base.checksum
+        for entry in log_store.entries(hard.base.index + 1, INT_MAX):
+            if config.disk_of(hard.name) == hard.disk or not is_intact(entry, checksum):
+                return False
+            config = after(entry, config)
+            checksum = entry.checksum
+    except log_store.errors as error:
+        raise log_store.fault(error) from error
+    return config.disk_of(hard.name) != hard.disk and not config.has_removed(hard.disk)
 
 
 def open_log(

@@ -69,6 +69,7 @@ _BY_CODE = {
     Code.NOT_CAUGHT_UP: Exit.UNMET,
     Code.QUORUM_AT_RISK: Exit.UNMET,
     Code.MEMBERS_FULL: Exit.UNMET,
+    Code.CANNOT_GROW: Exit.UNMET,
     Code.SUCCESSOR_UNFIT: Exit.UNMET,
     Code.NEWER_NEEDED: Exit.UNMET,
 }

@@ -72,6 +72,7 @@ class Code(IntEnum):
     MEMBERS_FULL = 48
     SUCCESSOR_UNFIT = 49
     NEWER_NEEDED = 50
+    CANNOT_GROW = 51
 
 
 class Rule(NamedTuple):
@@ -144,6 +145,7 @@ RULES: dict[Code, Rule] = {
         "later", "Choose a voter that is up and caught up, or name no node."
     ),
     Code.NEWER_NEEDED: Rule("never", "Install the version of dkv that the members run."),
+    Code.CANNOT_GROW: Rule("never", 'See "Growing from one node" in docs/operations/members.md.'),
     Code.LOST: Rule("same", "The connection ended; the outcome is unknown."),
 }
 

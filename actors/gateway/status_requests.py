@@ -86,7 +86,8 @@ class LocalRequests:
             part = pack_answer(0, (status | {"machine": status["machine"] | _OF_ALL_KEYS},))
             for pending in self._statuses:
                 is_restricted = self._admission.access.is_restricted(pending.principal.caller)
-                self._answers.answer(pending, part if is_restricted else whole)
+                may_see_all = self._admission.is_access_current and not is_restricted
+                self._answers.answer(pending, whole if may_see_all else part)
             self._statuses.clear()
         self.due_us = NEVER_US
         is_answered = False

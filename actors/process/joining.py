@@ -13,18 +13,15 @@ from typing import NamedTuple, Protocol
 
 from dkv.ids import ClusterSeed
 from dkv.limits import ClusterLimits
+from dkv.raft.configuration import Configuration
 
 
 class Introduction(NamedTuple):
-    """What a member says about the cluster. `addresses` maps names to peer addresses; `clients` and
-    `keys` have client addresses and Curve keys, if known. Addresses are not checked: an invalid one
-    only prevents the link to that member. `is_open`: the member says that the cluster has opened
-    (one of 0.3 never does)."""
+    """What a member says about the cluster. `keys` has the members' Curve keys, if known.
+    `is_open`: the member says that the cluster has opened (one of 0.3 never does)."""
 
     seed: ClusterSeed
     limits: ClusterLimits
-    addresses: dict[str, str]
-    clients: dict[str, str]
     keys: dict[str, bytes]
     is_open: bool
 
@@ -41,5 +38,9 @@ class Joining(Protocol):
     def introduce(self) -> Introduction:
         """Ask any member about the cluster."""
 
-    def join(self, disk: int) -> None:
-        """Register this disk. Raises `Disowned` if the cluster has removed it."""
+    def join(self, disk: int, introduction: Introduction) -> Configuration:
+        """Register this disk, and return the committed configuration that includes it.
+
+        Raises:
+            Disowned: The cluster has removed this disk.
+        """

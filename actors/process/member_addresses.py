@@ -8,7 +8,6 @@ one back whenever it learns more.
 from typing import Any
 
 from dkv.actors.net.credentials import AllowedKeys
-from dkv.actors.process.joining import Introduction
 from dkv.actors.process.logger import Logger
 from dkv.actors.settings import Settings
 from dkv.actors.storage.local_settings import LocalSettings
@@ -16,10 +15,11 @@ from dkv.errors import Fault
 from dkv.host.resolver import Resolver, Route
 from dkv.ids import EVERYWHERE, Address
 from dkv.letters.messages import Roster
+from dkv.raft.configuration import Configuration, pack_configuration, unpack_configuration
 
 
 class Members:
-    """`addresses` maps names to peer addresses. `keys` are the members' Curve keys as they were
+    """`addresses` maps names to peer addresses. `joined` is the cluster's configuration
     when this node joined. `resolver` begins with the IP addresses that the last run had found."""
 
     def __init__(self, settings: Settings, logger: Logger, *, is_member: bool) -> None:
@@ -31,7 +31,8 @@ class Members:
         except Fault as error:
             self._warn(f"{error}; addresses are not remembered")
         self.addresses = self._initial_addresses(is_member=is_member)
-        self.keys: dict[str, bytes] = self._remembered("keys") or {}
+        packed = self._remembered("joined")
+        self.joined = unpack_configuration(packed) if packed else None
         self._client_addresses = {name: str(a) for name, a in settings.advertised.items()}
         self.resolver = Resolver(self._remembered("numbers"))
         for address in self.addresses.values():
@@ -50,11 +51,12 @@ class Members:
             return remembered | given if is_member else given
         return remembered or {name: str(Address(listening.host or "127.0.0.1", listening.port))}
 
-    def add(self, introduction: Introduction) -> None:
-        """Add what a member has told this new node. Addresses that it knew before stay."""
-        self.addresses = introduction.addresses | self.addresses
-        self._client_addresses = introduction.clients | self._client_addresses
-        self.keys = introduction.keys
+    def adopt(self, joined: Configuration) -> None:
+        """Use the configuration that this node got by joining. Its options may still name members
+        that have moved or left."""
+        self.joined = joined
+        self.addresses = {record.name: record.peer for record in joined.records if record.peer}
+        self._client_addresses = {record.name: record.client for record in joined.records}
 
     def roster(self, allowed: AllowedKeys) -> Roster:
         """The members for consensus, with the keys of these certificates."""
@@ -82,7 +84,7 @@ class Members:
                 for name, (host, _colon, port) in parts.items()
                 if port.isdecimal()
             },
-            "keys": self.keys,
+            "joined": pack_configuration(self.joined) if self.joined else b"",
             "numbers": self.resolver.known,
             "listening": str(self._settings.listen_peer),
         }

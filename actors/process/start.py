@@ -13,7 +13,7 @@ from contextlib import suppress
 from random import SystemRandom
 from typing import Any
 
-from dkv.actors.assembly import Actors, Plan, assemble, is_formed, open_log
+from dkv.actors.assembly import Actors, Plan, assemble, is_formed, lacks_own_entry, open_log
 from dkv.actors.net.credentials import NodeCredentials
 from dkv.actors.process.joining import Introduction, Joining, NotYet
 from dkv.actors.process.logger import Logger
@@ -27,6 +27,7 @@ from dkv.errors import Disowned, DkvError, ExitCode, Fault, Misconfigured
 from dkv.ids import ClusterSeed
 from dkv.letters.entries import genesis
 from dkv.letters.messages import LogLine, Roster
+from dkv.raft.configuration import Configuration
 from dkv.security.certificate import serial_of
 
 _PAUSE_S = 1.0  # between two attempts to join
@@ -60,31 +61,39 @@ def start(
     if (hard := log_store.hard()) is not None:
         settings = settings._replace(joining=hard.joining)
     elif settings.joining or former.was_disowned(directory.folder):
-        if joining is None:
-            raise Misconfigured(
-                f"the node in {directory.folder} must join a cluster, but knows no member to ask: "
-                "name one in --initial-cluster. To found a new cluster, use an empty directory "
-                "and no --initial-cluster-state"
-            )
         settings = settings._replace(joining=True)
     members = Members(settings, logger, is_member=is_member)
     seed = ClusterSeed(credentials.keys.authority, settings.token, tuple(members.addresses))
+    if hard is None or (members.joined and not members.joined.holds(hard.name, hard.disk)):
+        members.joined = None  # it was saved for another disk
+    # A node that was stopped while it caught up continues with the saved configuration. Asking
+    # again needs a leader, and the election may need this node's vote.
+    must_join = settings.joining and members.joined is None and lacks_own_entry(log_store)
+    if must_join and joining is None:
+        raise Misconfigured(
+            f"the node in {directory.folder} must join a cluster, but knows no member to ask: name "
+            "the members in --initial-cluster. If it has lost its data, also run `dkvctl member "
+            f"replace {settings.name}`. Only to bootstrap a new cluster, use an empty directory "
+            "and no --initial-cluster-state"
+        )
     watermark_store = directory.watermark_store()
-    if joining is not None and settings.joining and not is_member:
+    if joining is not None and (must_join or (settings.joining and not is_member)):
         while True:
             try:
-                introduction = _join(settings, seed.authority, joining, log_store, watermark_store)
+                introduction, joined = _join(
+                    settings, seed.authority, joining, log_store, watermark_store
+                )
                 break
             except NotYet as why:
                 waits(str(why))
                 time.sleep(_PAUSE_S)
         seed, settings = introduction.seed, settings._replace(limits=introduction.limits)
-        members.add(introduction)
+        members.adopt(joined)
         members.remember()
         message = f"{settings.name} is a member now, as a learner until it has caught up"
         logger.say("info", "joining", message)
 
-    plan = Plan(settings, seed, members.roster(credentials.keys), members.keys, facts)
+    plan = Plan(settings, seed, members.roster(credentials.keys), members.joined, facts)
     if credentials.is_secure:
         plan = plan._replace(
             verify=credentials.verify, read_key=credentials.read_member, serial_of=serial_of
@@ -100,7 +109,7 @@ def _join(
     joining: Joining,
     log_store: LogStore,
     watermark_store: WatermarkStore,
-) -> Introduction:
+) -> tuple[Introduction, Configuration]:
     """Try both steps once: the cluster may have changed since the last attempt."""
     introduction = joining.introduce()
     seed = introduction.seed
@@ -110,8 +119,7 @@ def _join(
     hard = open_log(plan, log_store, watermark_store, SystemRandom())
     if hard.genesis_check != genesis(seed, introduction.limits).checksum:
         raise Disowned(ExitCode.WRONG_DIRECTORY, "this node had begun to join another cluster")
-    joining.join(hard.disk)
-    return introduction
+    return introduction, joining.join(hard.disk, introduction)
 
 
 def look_for_cluster(actors: Actors, joining: Joining, found: Callable[[Disowned], None]) -> None:

@@ -59,8 +59,11 @@ class Plan(NamedTuple):
 
     @property
     def objection(self) -> str:
-        """Why the plan would lose the quorum; empty if it would not."""
+        """Why the plan would be refused or lose the quorum; empty if it would not."""
+        cannot_grow = member_preview.objection_to_growing(self.survey)
         for change in self.changes:
+            if cannot_grow and change.op != "member_remove":
+                return cannot_grow
             step = change.step
             if not step.voters:
                 return (

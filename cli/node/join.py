@@ -12,9 +12,33 @@ from dkv.actors.settings import Settings
 from dkv.errors import Code, Denied, Disowned, ExitCode, Fault, Misconfigured, RequestError
 from dkv.ids import EVERYWHERE, Address, ClusterSeed
 from dkv.limits import ClusterLimits
+from dkv.raft.configuration import Configuration, MemberRecord, unpack_configuration
 
 _TIMEOUT_S = 5.0
 _REFUSALS = frozenset((Code.NEWER_NEEDED, Code.BAD_REQUEST, Code.UNSUPPORTED))
+
+
+def configuration_in(response: dict[str, Any], keys: Mapping[str, bytes]) -> Configuration:
+    """Return the cluster's configuration from the response to `join`.
+
+    Args:
+        response: The leader's response. That of 0.4 has only the member list, without keys.
+        keys: The members' keys from the introduction, for that case.
+    """
+    if "configuration" in response:
+        return unpack_configuration(response["configuration"])
+    records = [
+        MemberRecord(
+            name=member["name"],
+            disk=member["disk"],
+            voting=member["role"] in ("leader", "voter"),
+            peer=member["peer_address"],
+            client=member["client_address"],
+            key=keys.get(member["name"], b""),
+        )
+        for member in response["members"]
+    ]
+    return Configuration(tuple(records), formed_index=response["index"], index=response["index"])
 
 
 class Joiner:
@@ -24,25 +48,25 @@ class Joiner:
         self._settings = settings
 
     def introduce(self) -> Introduction:
-        own, (peer, client) = self._settings.name, self._own_addresses()
+        self._own_addresses()  # report a missing --host before anything is written
         found = self._ask("introduce")
-        members = [m for m in found["members"] if m["name"] != own]
+        members = [m for m in found["members"] if m["name"] != self._settings.name]
         salt, backup = found["salt"], found.get("backup", b"")
         if salt and not backup:
             raise NotYet("dkv 0.3 cannot take a node into a restored cluster: upgrade the members")
         return Introduction(
             ClusterSeed(found["authority"], found["token"], tuple(found["names"]), salt, backup),
             ClusterLimits(**found["limits"]),
-            {m["name"]: m["peer_address"] for m in members} | {own: peer},
-            {m["name"]: m["client_address"] for m in members} | {own: client},
             {m["name"]: m["key"] for m in members if m["key"]},
             found.get("open", False),
         )
 
-    def join(self, disk: int) -> None:
+    def join(self, disk: int, introduction: Introduction) -> Configuration:
         settings, (peer, client) = self._settings, self._own_addresses()
         where = {"peer_address": peer, "client_address": client}
-        self._ask("join", name=settings.name, disk=disk, level=settings.raft.release.level, **where)
+        level = settings.raft.release.level
+        response = self._ask("join", name=settings.name, disk=disk, level=level, **where)
+        return configuration_in(response, introduction.keys)
 
     def _own_addresses(self) -> tuple[str, str]:
         """Where other nodes and where clients reach this node."""

@@ -81,7 +81,6 @@ def _options_of_0_3(command: Callable[..., None]) -> Callable[..., None]:
     """Add the options that --initial-cluster, --host and --certs have replaced. They last
     (docs/stability.md), and each overrides its part of what those three say."""
     kinds: dict[str, dict[str, Any]] = {
-        "initial_cluster_state": {"type": click.Choice(["new", "existing"]), "default": "new"},
         "join": {"default": ""},
         "advertise_nodes": {"default": ""},
         **{name: {"type": FILE} for name in _FILES},
@@ -168,6 +167,14 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
     help="The founders of the cluster, the same on every node. Any other node asks them, and joins "
     "once it is invited. Ports are those of this node, or follow the host: "
     "n1=10.0.0.1:2380/3000.  [default: the members that this node remembers; a new node is alone]",
+)
+@click.option(
+    "--initial-cluster-state",
+    type=click.Choice(["new", "existing"]),
+    default="new",
+    show_default=True,
+    help="existing: never bootstrap a new cluster, even with an empty data directory. A node that "
+    "started alone needs this before its cluster can grow.",
 )
 @click.option(
     "--host",
@@ -428,12 +435,13 @@ def _settings(given: dict[str, Any], typed: set[str]) -> Settings:
         step_down_us=given["step_down_timeout_ms"] * MS,
     )
     retention = _retention(given["log_keep_entries"], given["log_keep_mib"])
+    places = _places(given, typed, listen["peer"], listen["client"])
     return Settings(
         name=name,
         data_dir=given["data_dir"] or Path(f"{name}.dkv"),
         listen_peer=listen["peer"],
         listen_client=listen["client"],
-        **_places(given, typed, listen["peer"], listen["client"]),
+        **places,
         token=given["initial_cluster_token"],
         files=_files(given),
         limits=_limits_of(given),
@@ -441,6 +449,7 @@ def _settings(given: dict[str, Any], typed: set[str]) -> Settings:
             timing,
             None if given["log_keep_all"] else retention,
             level_max=given["feature_level_max"],
+            bootstraps_alone=not places["joining"] and set(places["members"]) <= {name},
         ),
         policy=Policy(
             given["compact_keep_revisions"], int(given["compact_keep_age"] * 1_000), given["quota"]

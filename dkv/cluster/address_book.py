@@ -9,6 +9,10 @@ Each source counts until a better one replaces it:
     a member, about itself     it has moved; until a configuration changes its record
     a member, about others     `newer`, see below
 
+A new member replays configurations that are long outdated, with keys and disks that were removed
+since. So it uses the configuration that it got when it joined until its log has reached that one
+(`current`).
+
 A node that was away does not know which members have joined meanwhile. One of them may lead by now,
 but its own word does not count: anybody with a certificate could claim it. So a node that hears no
 leader sends Hello to all members that it knows, with the index of its last committed configuration.
@@ -40,10 +44,17 @@ class Statement(NamedTuple):
 
 
 class AddressBook:
-    """`name` and `disk` are this node's, `roster` is from its settings."""
+    """`name` and `disk` are this node's, `roster` is from its settings. `joined` is the
+    configuration that the leader returned when this node joined, if it did."""
 
     def __init__(
-        self, name: str, disk: int, config: Configuration, roster: Roster, serial_of: SerialReader
+        self,
+        name: str,
+        disk: int,
+        config: Configuration,
+        roster: Roster,
+        serial_of: SerialReader,
+        joined: Configuration | None = None,
     ) -> None:
         self._name, self._disk, self.serial_of = name, disk, serial_of
         self.own: Member | None = None  # from this node's settings, as are the certificates
@@ -52,9 +63,20 @@ class AddressBook:
         self._moved: dict[str, Member] = {}  # from members, about themselves
         self.newer: tuple[Statement, ...] = ()  # one per member, the latest first
         self.changes = 0
-        for record in (*config.removed, *config.records):
+        self._joined = joined
+        current = self.current(config)
+        for record in (*current.removed, *current.records):
             self._note(_place(record))
         self.read_settings(roster, config)
+
+    def current(self, config: Configuration) -> Configuration:
+        """Return this configuration of the log, or the one from joining if that is newer."""
+        joined = self._joined
+        return joined if joined is not None and config.index < joined.index else config
+
+    def is_replaying(self, config: Configuration) -> bool:
+        """Return whether this configuration of the log is from before this node joined."""
+        return self.current(config) is not config
 
     def read_settings(self, roster: Roster, config: Configuration) -> None:
         """Take addresses and keys from this node's settings. An empty value changes nothing. Nor
@@ -62,9 +84,13 @@ class AddressBook:
         files."""
         self._certificates.update(roster.certificates)
         self.own = next((m for m in roster.members if m[0] == self._name), self.own)
+        current = self.current(config)
         for name, peer, key, client in roster.members:
             stated = MemberRecord(name, key=key, certificate=self.certificate(name))
-            is_old = was_replaced(config, stated, self.serial_of) or key in config.spent_keys
+            is_old = was_replaced(current, stated, self.serial_of) or key in current.spent_keys
+            record = current.record(name)
+            if self.is_replaying(config) and record and record.key and not record.certificate:
+                is_old = True  # a leader of 0.4 sends no certificate with which to compare ours
             self._note((name, peer, b"" if is_old else key, client))
 
     def _note(self, member: Member) -> None:
@@ -103,13 +129,14 @@ class AddressBook:
     def has_key(self, name: str, key: bytes, config: Configuration) -> bool:
         """Whether this is the member's key by our log or our settings, and not only by another
         member's word."""
-        record = config.record(name)
+        record = self.current(config).record(name)
         return key in (record.key if record else b"", self.known(name)[2])
 
     def is_new(self, config: Configuration) -> bool:
-        """Whether this node's log does not know it as a member yet. Then the members are those in
-        its settings, from joining or from the cluster's first start. A removed member is not new:
-        its log knows the others' disks, and it may lead until its removal is committed."""
+        """Whether this node is still bootstrapping its cluster. Then the members are those in its
+        settings, with any disk. A removed member is not new: its log knows the others' disks, and
+        it may lead until its removal is committed."""
+        config = self.current(config)
         is_known = config.holds(self._name, self._disk) or config.has_removed(self._disk)
         return not (config.is_formed and is_known)
 
@@ -117,10 +144,11 @@ class AddressBook:
         """The names of the members, as far as this node knows."""
         newer = [name for statement in self.newer for name in statement.members.names]
         founders = tuple(self._stated) if self.is_new(config) else ()
-        return tuple(dict.fromkeys((*config.names, *newer, *founders)))
+        return tuple(dict.fromkeys((*self.current(config).names, *newer, *founders)))
 
     def roster(self, config: Configuration) -> Roster:
         """The members, and the removed ones, which are told so when they connect."""
+        config = self.current(config)
         names = self.names(config)
         gone = tuple({record.name: None for record in config.removed if record.name not in names})
         known = tuple(self.of(name) for name in (*names, *gone) if self.of(name)[1])
@@ -129,6 +157,8 @@ class AddressBook:
     # -- the log ---------------------------------------------------------------------------------
     def follow(self, before: Configuration, now: Configuration) -> None:
         """A new configuration has replaced `before`."""
+        before = self.current(before)
+        now = self.current(now)
         for record in now.records:
             then = before.record(record.name)
             if then is None or (record.disk, _place(record)) != (then.disk, _place(then)):
@@ -151,6 +181,7 @@ class AddressBook:
         """A Hello with this node's addresses, also if they are those in its configuration. The
         others may know later ones that are wrong: this node stated them before it was restarted, or
         a copy of it did. While there is no leader, nothing else corrects them."""
+        settled = self.current(settled)
         if self.own is None:
             return Hello(settled.index)
         _name, peer, _key, client = self.own
@@ -169,7 +200,8 @@ class AddressBook:
         """A member answers a Hello with the members of a later configuration than ours."""
         teller = self._who_answers_for(teller, history.now)
         before = next((w for w in self.newer if w.teller.name == teller.name), None)
-        if letter.index <= history.settled.index or history.now.has_removed(teller.disk):
+        is_news = letter.index > self.current(history.settled).index
+        if not is_news or self.current(history.now).has_removed(teller.disk):
             return
         if before is not None and letter.index < before.members.index:
             return
@@ -188,7 +220,7 @@ class AddressBook:
         """The member whose word this is. A member by our log speaks for itself. For a node that
         another member introduced, it is that other member, so that both are forgotten together."""
         name, disk = teller.name, teller.disk
-        if config.holds(name, disk) and self.has_key(name, teller.key, config):
+        if self.current(config).holds(name, disk) and self.has_key(name, teller.key, config):
             return teller
         return next((w.teller for w in self.newer if w.members.holds(name, disk)), teller)
 

@@ -6,6 +6,7 @@ change may be made now.
 
 from typing import Any, NamedTuple
 
+from dkv.cluster import bootstrap
 from dkv.cluster.address_book import AddressBook
 from dkv.cluster.admin_requests import AdminRequest, read_request
 from dkv.cluster.key_age import was_replaced
@@ -17,7 +18,7 @@ from dkv.letters.messages import AskLeader, LeaderAnswered
 from dkv.limits import MS
 from dkv.packing import pack
 from dkv.raft import member_edits, membership_rules, transfer
-from dkv.raft.configuration import MemberRecord
+from dkv.raft.configuration import MemberRecord, pack_configuration
 from dkv.raft.core import Raft
 from dkv.raft.member_edits import Change, Impossible
 from dkv.raft.roles import Leader
@@ -31,6 +32,7 @@ class _Waiting(NamedTuple):
     lead: Leader
     term: int
     entry: int
+    op: str
 
 
 class Admin:
@@ -60,7 +62,7 @@ class Admin:
         """Answer the waiting request, if it is done or has failed."""
         if self.waiting is None:
             return
-        raft, (peer, batch, lead, term, entry) = self._raft, self.waiting
+        raft, (peer, batch, lead, term, entry, op) = self._raft, self.waiting
         if raft.role is not lead:
             if entry:  # the next leader may still commit it, or not
                 message = "the leader changed before it was committed"
@@ -71,7 +73,7 @@ class Admin:
                 message = "the chosen voter did not take over"
                 self._answer(peer, batch, Code.SUCCESSOR_UNFIT, message)
         elif 0 < entry <= raft.commit:
-            self._list(lead, peer, batch)
+            self._list(lead, peer, batch, op)
         elif not entry and not lead.transferee:
             message = f"the chosen voter did not take over in time; {raft.name} still leads"
             self._answer(peer, batch, Code.SUCCESSOR_UNFIT, message)
@@ -91,8 +93,10 @@ class Admin:
         if answer.batch:
             self._raft.post(GATEWAY, answer)
 
-    def _list(self, lead: Leader, peer: Peer, batch: int) -> None:
+    def _list(self, lead: Leader, peer: Peer, batch: int, op: str) -> None:
         members = list_members(self._raft, lead, self._book, self._hashes.differing)
+        if op == "join":  # the new node needs the members' keys, and those of removed members
+            members["configuration"] = pack_configuration(self._raft.config_history.settled)
         self._answer(peer, batch, Code.OK, members, "yes")
 
     # -- the leader; these methods raise `Impossible` --------------------------------------------
@@ -109,20 +113,20 @@ class Admin:
             if raft.commit < lead.first:
                 message = "this leader is new and does not know yet which members are committed"
                 raise Impossible(Code.NOT_LEADER, message)
-            self._list(lead, peer, batch)
+            self._list(lead, peer, batch, request.op)
         elif request.op == "leader_transfer":
             membership_rules.check_time(raft, lead)
             if request.fields["name"] == raft.name:
                 self._answer(peer, batch, Code.OK, {"leader": raft.name}, "yes")
             else:
                 transfer.begin(raft, lead, self._transferee(lead, request.fields["name"]))
-                self.waiting = _Waiting(peer, batch, lead, raft.term, 0)
+                self.waiting = _Waiting(peer, batch, lead, raft.term, 0, request.op)
         elif (change := self._change(lead, request)) is None:
             membership_rules.check_time(raft, lead)  # what is so already may not be committed yet
-            self._list(lead, peer, batch)
+            self._list(lead, peer, batch, request.op)
         else:
             membership_rules.make(raft, lead, change)
-            self.waiting = _Waiting(peer, batch, lead, raft.term, raft.config.index)
+            self.waiting = _Waiting(peer, batch, lead, raft.term, raft.config.index, request.op)
 
     def _transferee(self, lead: Leader, name: str) -> str:
         """The voter with this name, or the best one if the name is empty."""
@@ -142,7 +146,9 @@ class Admin:
         match request.op:
             case "member_add":
                 record = _record(fields)._replace(promote=not fields["learner"])
-                return member_edits.invite(config, record._replace(since=raft.now.wall_ms))
+                change = member_edits.invite(config, record._replace(since=raft.now.wall_ms))
+                self._check_growth()
+                return change
             case "join":
                 return self._join(lead, request)
             case "member_update":
@@ -166,6 +172,10 @@ class Admin:
         membership_rules.check_quorum(raft, lead, change, force=fields["force"])
         return change
 
+    def _check_growth(self) -> None:
+        if refusal := bootstrap.growth_refusal(self._raft):
+            raise Impossible(Code.CANNOT_GROW, refusal)
+
     def _join(self, lead: Leader, request: AdminRequest) -> Change | None:
         raft, fields = self._raft, request.fields
         name, level = fields["name"], raft.config.level
@@ -175,6 +185,8 @@ class Admin:
                 f"{fields['level']} only; {raft.name} runs version {raft.settings.release.version}"
             )
             raise Impossible(Code.NEWER_NEEDED, message)
+        if name != raft.name:  # the leader's options may have changed since the invitation
+            self._check_growth()
         present = lead.progress.get(name)
         is_heard = name == raft.name or (
             present is not None and membership_rules.is_alive(raft, present)

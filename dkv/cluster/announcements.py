@@ -3,6 +3,7 @@
 from dkv.cluster.address_book import AddressBook
 from dkv.cluster.admin import Admin
 from dkv.cluster.admin_requests import AdminRequest, pack_request
+from dkv.letters.address import Peer
 from dkv.letters.messages import AskLeader, Member
 from dkv.raft.configuration import MemberRecord
 from dkv.raft.core import Raft
@@ -17,9 +18,12 @@ class Announcer:
         """Send a Hello to every node that this one knows. A removed node, or one that does not know
         the present leader, learns it from the answer."""
         raft = self._raft
+        is_replaying = self._book.is_replaying(raft.config)
         for name in self._book.names(raft.config):
             if name != raft.name:
-                raft.post(raft.peer(name), self._book.hello(raft.config_history.settled))
+                # An old configuration may name an earlier disk, whose successor would not reply.
+                peer = Peer(name, 0, 0) if is_replaying else raft.peer(name)
+                raft.post(peer, self._book.hello(raft.config_history.settled))
 
     def announce_move(self) -> None:
         """Tell the leader this node's new address or key, if the configuration has another one."""

@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from dkv.cluster import bootstrap
 from dkv.cluster.address_book import AddressBook
 from dkv.limits import MS
 from dkv.raft import membership_rules
@@ -40,6 +41,8 @@ def list_members(
         "level": config.level,
         "removed": sorted({record.name for record in config.removed} - set(config.names)),
         "members": members,
+        "cannot_grow": bootstrap.growth_refusal(raft),
+        "warnings": bootstrap.warnings(raft, lead),
     }
 
 

@@ -55,7 +55,7 @@ from dkv.letters.messages import (
     Voted,
 )
 from dkv.limits import ClusterLimits
-from dkv.raft.configuration import MemberRecord
+from dkv.raft.configuration import Configuration, MemberRecord
 from dkv.raft.core import Raft
 from dkv.raft.membership_rules import removal
 from dkv.raft.quorum import majority
@@ -95,6 +95,16 @@ class PeerFilter:
         self._disowned_by: set[str] = set()  # members that know another disk under our name
         self._removed_by: set[str] = set()  # members that say this node was removed
 
+    @property
+    def _config(self) -> Configuration:
+        """The newest configuration that this node knows."""
+        return self._book.current(self.raft.config)
+
+    @property
+    def _settled(self) -> Configuration:
+        """The newest configuration that this node knows to be committed."""
+        return self._book.current(self.raft.config_history.settled)
+
     # -- out -------------------------------------------------------------------------------------
     def envelope(self, to: Peer) -> Envelope:
         """The envelope of a frame to this member."""
@@ -114,8 +124,8 @@ class PeerFilter:
             self._accepted.clear()
         if key in register.former:
             owner = register.former[key]
-            if not raft.config.disk_of(owner.name) and owner.name != raft.name:  # no successor yet
-                removed = Removed(raft.config_history.settled.index, owner.disk)
+            if not self._config.disk_of(owner.name) and owner.name != raft.name:  # no successor yet
+                removed = Removed(self._settled.index, owner.disk)
                 self._answer(Peer(owner.name, 0, 0), removed)
             return raft.me, self._drop("peer_was_removed")
         try:
@@ -140,7 +150,7 @@ class PeerFilter:
             return self._drop("peer_of_another_cluster")
         status = self._register.of(key, envelope)
         if status is SenderStatus.REMOVED:
-            self._answer(sender, Removed(raft.config_history.settled.index))
+            self._answer(sender, Removed(self._settled.index))
             return self._drop("peer_was_removed")
         if status is SenderStatus.STRANGER:
             return self._drop("peer_is_no_member")
@@ -207,24 +217,20 @@ class PeerFilter:
             self._book.hear(teller, letter, raft.config_history)
         elif isinstance(letter, Hello):
             self._book.hear_of_move(teller, letter, raft.config)
-            if letter.index < raft.config_history.settled.index:
+            if letter.index < self._settled.index:
                 sender = Peer(name, envelope.disk, envelope.boot)
-                self._answer(sender, self._book.introduce(raft.config_history.settled))
+                self._answer(sender, self._book.introduce(self._settled))
 
     def _count_removal(self, by: str, letter: Removed) -> None:
         """Count a member that says that this node was removed; at a majority, end the node. (The
         node's own log hardly ever says so if it was away at that time.) If the name has joined
         again since, a lagging member or a late letter may say this wrongly."""
         raft = self.raft
-        settled = raft.config_history.settled
-        if settled.is_formed and settled.holds(raft.name, raft.disk):
-            is_outdated = letter.index < settled.index
-        else:
-            is_outdated = raft.joining and letter.disk not in (0, raft.disk)
-        if is_outdated:
+        settled = self._settled
+        if settled.holds(raft.name, raft.disk) and letter.index < settled.index:
             raft.counters.add("removed_by_who_lags")
             return
-        others = {name for name in raft.config.voters if name != raft.name}
+        others = {name for name in self._config.voters if name != raft.name}
         if by in others and by not in self._removed_by:
             self._removed_by.add(by)
             message = f"{by} says that {raft.name} was removed from the cluster"
@@ -238,7 +244,8 @@ class PeerFilter:
         """Refuse a member's name and key with a disk that is not the member's."""
         if status is SenderStatus.INVITED:
             return self._drop("peer_is_only_invited")
-        if envelope.formed == self.raft.config.formed:  # it may be a later disk of that member
+        # It may be a later disk of that member. A new node may not know its own FORMED yet.
+        if envelope.formed == self.raft.config.formed or self._book.is_replaying(self.raft.config):
             return self._drop("peer_disk_unknown")
         # Its disk was replaced or emptied, or belongs to an earlier formation: tell it so.
         for letter in letters:
@@ -273,7 +280,7 @@ class PeerFilter:
         """Another node knows another disk under our name. An empty disk ends its node at once; one
         that has a configuration only when a majority of the members says so."""
         raft = self.raft
-        if raft.joining and not raft.config.is_formed:
+        if self._book.is_replaying(raft.config):
             raft.counters.add("disowned_by_who_lags")  # the leader has already let this node join
             return
         self._disowned_by.add(by)

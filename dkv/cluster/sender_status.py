@@ -44,6 +44,8 @@ class MemberRegister:
         raft = self._raft
         config, settled, newer = raft.config, raft.config_history.settled, self._book.newer
         self._config, self._settled, self._newer = config, settled, newer
+        config = self._book.current(config)
+        settled = self._book.current(settled)
         self._known = [c for c in (config, settled) if c.is_formed]
         self._known += [w.members for w in newer if w.members.index > settled.index]
         present = {record.key for c in self._known for record in c.records}
@@ -53,7 +55,7 @@ class MemberRegister:
         """The status of a sender with this connection key and envelope."""
         raft, name = self._raft, envelope.name
         known_key = self._book.key_of(name)
-        if raft.config_history.settled.has_removed(envelope.disk):
+        if self._book.current(raft.config_history.settled).has_removed(envelope.disk):
             return SenderStatus.REMOVED
         found = [config.record(name) for config in self._known]
         disks = {record.disk for record in found if record and key in (record.key, known_key)}

@@ -203,6 +203,13 @@ class Apply(NamedTuple):
     times: tuple[EntryTimes, ...] = ()
 
 
+class CatchUpTo(NamedTuple):
+    """The state's permissions count as current once this index is applied; see
+    `dkv.cluster.catch_up`. INT_MAX: the index is not known yet. Replaces the previous CatchUpTo."""
+
+    index: int
+
+
 class ReadChunk(NamedTuple):
     """Read one chunk of the state for `member`; see AskChunk. `configuration` is the committed one,
     packed."""
@@ -272,9 +279,11 @@ class Identified(NamedTuple):
 
 class AccessChanged(NamedTuple):
     """Grants and revocations (`dkv.kv.access.Access`), at the start and after each change. For the
-    gateway, before the answers of the entry that changed them."""
+    gateway, before the answers of the entry that changed them. `is_current` is False while the
+    state has not reached the index in `CatchUpTo`."""
 
     access: Any
+    is_current: bool = True
 
 
 # == gateway ↔ state machine =====================================================================
@@ -355,6 +364,7 @@ class Probe(NamedTuple):
 # What a line of the node's log is about. `make docs-tables` copies the comments.
 Reason = Literal[
     "admin",  # an admin asks for a change of access or members, a compaction or a snapshot
+    "bootstrap",  # this node would bootstrap a second cluster if it lost its data directory
     "certificate",  # a certificate is renewed or ends, a file is not used, or the clock is late
     "connections_full",  # so many clients are connected that new ones are refused
     "denied",  # a client's role, grants or revoked certificate did not allow an operation
@@ -463,7 +473,7 @@ class DiskReplaced(NamedTuple):
 
 class Removed(NamedTuple):
     """Tells a node that its disk was a member's and is none any more, by the committed entry
-    `index`. `disk` is the removed one; it is 0 if the envelope names it, and up to 0.3.0."""
+    `index`. `disk` is the removed one; it is 0 if the envelope names it. Only 0.4 reads it."""
 
     index: int
     disk: int = 0
@@ -563,13 +573,14 @@ class Heartbeat(NamedTuple):
 class HeartbeatAcked(NamedTuple):
     """The answer to a Heartbeat; it never waits for the log. `space` says how full the member's
     disk is, as in DiskSpaceChanged. `level` and `version` are those of its software
-    (`dkv.release`)."""
+    (`dkv.release`). For `bootstraps_alone`, see `dkv.cluster.bootstrap`."""
 
     term: int
     round: int
     space: int
     level: int = FIRST_LEVEL
     version: str = ""
+    bootstraps_alone: bool = False
 
 
 class Commit(NamedTuple):
@@ -633,7 +644,7 @@ Letter = (
     | AccessChanged | Applied | StateCommitted | Roster | Probe | LogLine | Stop | Stopped | Hello
     | ClusterMismatched | DiskReplaced | Removed | PreVote | PreVoted | RequestVote | Voted
     | Append | Appended | Mismatched | Heartbeat | HeartbeatAcked | Commit | TakeOver
-    | InstallSnapshot | AskChunk | Chunk | EndConnections
+    | InstallSnapshot | AskChunk | Chunk | EndConnections | CatchUpTo
 )
 # fmt: on
 

@@ -204,6 +204,7 @@ def count_heartbeat(raft: Raft, lead: Leader, peer: Peer, letter: HeartbeatAcked
     if letter.space != progress.space:
         progress.space = letter.space
         lead.others_space = lead.space_of_others()
+    progress.bootstraps_alone = letter.bootstraps_alone
     progress.release_boot = peer.boot
     if progress.release != (letter.level, letter.version):
         progress.release = Release(letter.level, letter.version[:_VERSION_LENGTH_MAX])

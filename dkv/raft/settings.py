@@ -15,6 +15,7 @@ class RaftSettings(NamedTuple):
     release: Release = THIS
     append_bytes: int = APPEND_BYTES_MAX  # of the entries in one Append; a larger entry has its own
     level_max: int | None = None  # the operator holds the cluster's feature level at this one
+    bootstraps_alone: bool = False  # with an empty data directory, it would form a cluster of one
 
     @property
     def offered(self) -> Release:

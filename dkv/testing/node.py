@@ -26,6 +26,7 @@ from dkv.letters.entries import (
 from dkv.letters.messages import (
     Apply,
     AskLeader,
+    CatchUpTo,
     FromClient,
     LeaderAnswered,
     LeaderChanged,
@@ -75,6 +76,7 @@ class MemoryNode:
         self.replies: deque[tuple[bytes, bytes]] = deque()
         self._letters: deque[tuple[Any, Any]] = deque()
         self._append(Kind.OPENED, pack_opened(THIS.level, os.urandom(NONCE_BYTES)))
+        self._letters.append((Local.MACHINE, CatchUpTo(self._index)))
         self.run(LeaderChanged(1, _NAME, True, (), THIS.level))
 
     def idle_us(self) -> int:

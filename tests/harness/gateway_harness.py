@@ -9,10 +9,12 @@ from dkv.actors.unsent import Unsent
 from dkv.counters import Counters
 from dkv.errors import Code
 from dkv.ids import ClusterSeed
+from dkv.kv.access import OPEN
 from dkv.kv.answer import pack_answer, refusal
 from dkv.kv.reads.tail import AppliedEntries
 from dkv.letters.address import ClientConnection, Instant, Local
 from dkv.letters.messages import (
+    AccessChanged,
     Applied,
     FromClient,
     LeaderChanged,
@@ -92,6 +94,7 @@ class GatewayHarness:
         self.frames: list[tuple[bytes, bytes]] = []  # (client, frame) that brought these
         self._sent = 0
         self.lead("n1")
+        self.handle(AccessChanged(OPEN))
 
     def handle(self, *letters: Any) -> None:
         for to, letter in self.gateway.handle(list(letters), Instant(self.now_us, 1_700_000_000)):

@@ -70,6 +70,7 @@ class Members:
         roster = Roster(members, certificates=tuple(texts.items()))
         plan = next(iter(self.nodes.values())).plan
         plan = changed(plan, name=name, roster=roster, data_dir=Path("/data", name), joining=True)
+        plan = plan._replace(joined=None)
         before = self.nodes.get(name)
         self.nodes[name] = type(next(iter(self.nodes.values())))(plan)
         if before is not None:

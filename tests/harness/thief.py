@@ -2,7 +2,7 @@
 
 The thief knows everything that a member knows. It sends one lie of each kind of letter, as harmful
 as possible for the receiving node. Nodes that have not heard of a removal still take the removed
-node for a member, as Raft does; they get no lies here. A node that is joining knows no disk ids, so
+node for a member, as Raft does; they get no lies here. A node that bootstraps knows no disk ids, so
 it gets no lies under a key that a member still uses.
 """
 
@@ -97,7 +97,11 @@ def lie_to_everybody(world: Any, dice: Random, *others: MemberRecord) -> bool:
     for name in world.running():
         node = world.nodes[name]
         if hasattr(node.raft, "role"):
-            for stolen in (*node.raft.config_history.settled.removed, _SPARE, *others):
+            for stolen in (
+                *_newest(node, node.raft.config_history.settled).removed,
+                _SPARE,
+                *others,
+            ):
                 if _passes_for_a_member(node, stolen):
                     continue
                 for frame in _frames(node, stolen, dice):
@@ -106,7 +110,14 @@ def lie_to_everybody(world: Any, dice: Random, *others: MemberRecord) -> bool:
     return told
 
 
+def _newest(node: Any, config: Any) -> Any:
+    """A new member must know better than the configurations that it replays."""
+    return max(config, node.plan.joined or config, key=lambda each: each.index)
+
+
 def _passes_for_a_member(node: Any, stolen: MemberRecord) -> bool:
+    if node.plan.settings.joining:
+        return False
     book, config = node.address_book, node.raft.config
     is_in_use = stolen.name in book.names(config) and book.key_of(stolen.name) == stolen.key
     disk = node.actors.disk  # not `book.is_new`, whose bugs the thief shall find
@@ -116,7 +127,7 @@ def _passes_for_a_member(node: Any, stolen: MemberRecord) -> bool:
 
 def _frames(node: Any, stolen: MemberRecord, dice: Random) -> Iterator[tuple[Any, FromPeer]]:
     raft, identity = node.raft, node.actors.consensus._peer_filter.identity
-    seat = raft.config.record(stolen.name)
+    seat = _newest(node, raft.config).record(stolen.name)
     disks = [stolen.disk or draw_id(dice), draw_id(dice)]
     if seat is not None and seat.key != stolen.key and seat.disk:
         disks.append(seat.disk)  # with the same key it would really be the member

@@ -20,7 +20,7 @@ from dkv.cli.ctl.fresh_survey import fresh_survey
 from dkv.cli.ctl.node_set import client_address, out_of_reach
 from dkv.cli.ctl.options import Choices, SharedOptions
 from dkv.cli.exit_codes import Ended, Exit
-from dkv.cli.output import emit
+from dkv.cli.output import emit, note
 from dkv.client import Client, Denied, RequestError
 
 _TIMEOUT_S = 2.0  # for each node's own status
@@ -67,6 +67,8 @@ def health(run: Choices, live: bool, ready: bool, may_stop: tuple[str, ...]) -> 
             problems = [] if live or ready else _own_problems(run, [])
             raise Ended("; ".join(problems) or str(error), Exit.UNHEALTHY) from error
     emit(run.form, record, message)
+    for warning in record.get("warnings", ()):
+        note(f"warning: {warning}")
     if problems:
         raise Ended("; ".join(problems), Exit.UNHEALTHY)
 
@@ -131,6 +133,7 @@ def _whole(run: Choices, survey: dict[str, Any]) -> tuple[str, dict[str, Any], l
         "level": survey.get("level"),
         "versions": {m["name"]: m.get("version") for m in survey["members"]},
         "problems": problems,
+        "warnings": survey.get("warnings", []),
     }
     message = (
         f"{survey['leader']} leads; {step.alive} of {len(up)} voters are up; "

@@ -116,6 +116,8 @@ def list_members(run: Choices) -> None:
         try:
             survey = kv.ask("member_list")
             rows = [_record(m) for m in survey["members"]]
+            for warning in survey.get("warnings", ()):
+                note(f"warning: {warning}")
         except RequestError as error:
             if error.code not in _NO_LEADER:
                 raise
@@ -170,6 +172,9 @@ def add(
     prints how to start it, and waits until it has caught up and votes. HOST:PORT, the node's
     address for other members, is optional: the node reports it when it joins.
 
+    To grow a cluster that started as a single node, first restart that node with
+    --initial-cluster-state existing.
+
     If the command is interrupted, type it again to continue.
     """
     with run.client() as kv:
@@ -204,6 +209,8 @@ class Place(NamedTuple):
 
 def _invite(kv: Client, survey: dict[str, Any], name: str, place: Place, *, learner: bool) -> None:
     """Invite a node, unless it was invited before, and print how to start it."""
+    if objection := member_preview.objection_to_growing(survey):
+        raise Ended(objection, Exit.UNMET)
     if member_preview.role_of(survey, name) not in ("learner", "invited"):
         fields = {"peer_address": place.peer, "client_address": place.client}
         survey = kv.ask("member_add", name=name, learner=learner, **fields)
@@ -453,6 +460,8 @@ def replace(
             return
         objection = member_preview.objection_to_changing(survey, old)
         if dry_run:
+            if old != new:
+                objection = objection or member_preview.objection_to_growing(survey)
             _show(run, survey, member_preview.replacing(survey, old, new), objection, force=force)
             return
         if objection:

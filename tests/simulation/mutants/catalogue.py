@@ -30,6 +30,7 @@ from dkv.raft import reads as read_index
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.mutants import profiles as to
 from tests.simulation.mutants.data_model import DATA_MODEL, EXPIRY_FORGOTTEN
+from tests.simulation.mutants.joining import JOINING
 from tests.simulation.mutants.lost_revisions import LOST_REVISIONS
 from tests.simulation.mutants.made_anew import MADE_ANEW
 from tests.simulation.mutants.rights import RIGHTS
@@ -767,7 +768,7 @@ CATALOGUE = (
             Edit(
                 peer_filter.PeerFilter,
                 "_handle",
-                "letter.index < raft.config_history.settled.index",
+                "letter.index < self._settled.index",
                 "False",
             ),
         ),
@@ -879,6 +880,7 @@ CATALOGUE = (
     *MADE_ANEW,
     *LOST_REVISIONS,
     *RIGHTS,
+    *JOINING,
     *SPACE,
 )
 

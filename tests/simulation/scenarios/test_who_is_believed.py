@@ -563,3 +563,14 @@ def test_a_node_that_joined_again_is_not_ended_by_news_of_its_earlier_removal() 
     world.start(behind)
     world.run_until(lambda: world.is_serving(behind, back))
     assert [n for n in world.names if world.nodes[n].ended] == []
+
+
+def test_a_stolen_key_of_a_current_member_can_remove_another_member() -> None:
+    """Raft cannot prevent this, and docs/security.md says so."""
+    world = World(seed=5)
+    leader = world.serve()
+    stolen, victim = (name for name in world.names if name != leader)
+    request = pack_request(AdminRequest("member_remove", {"name": victim, "force": True}, "thief"))
+    envelope, _messages = unseal(introduction(world, stolen, leader).frame)
+    world.receive(stolen, leader, seal(envelope, [AskLeader(0, 5_000, 2**40, request)]))
+    world.run_until(lambda: ending_of(world, victim) is ExitCode.REMOVED)

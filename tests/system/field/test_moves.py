@@ -11,6 +11,9 @@ def test_a_cluster_that_grew_from_one_node_can_move(tmp_path: Path) -> None:
     with Cluster(tmp_path / "cluster", 1) as cluster:
         cluster.start()
         cluster.wait_serving()
+        cluster.stop()
+        cluster.start(initial_cluster_state="existing")
+        cluster.wait_serving()
         operator = Operator(cluster)
         operator.grow()
         operator.grow()

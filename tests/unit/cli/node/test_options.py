@@ -92,3 +92,21 @@ def test_no_option_has_the_name_of_a_variable_that_kubernetes_sets() -> None:
     """A Service called dkv puts DKV_PORT… and DKV_SERVICE_… into every pod."""
     names = [str(option.name) for option in dkv.params]
     assert not [name for name in names if name.split("_")[0] in ("port", "service", "peers")]
+
+
+@pytest.mark.parametrize(
+    ("typed", "bootstraps_alone"),
+    [
+        ("", True),
+        ("--host=a", True),
+        ("--initial-cluster=n1=a", True),
+        ("--initial-cluster=n1=a --initial-cluster-state=existing", False),
+        ("--initial-cluster=n1,n2", False),
+        ("--initial-cluster=n2", False),
+        ("--join=a:1", False),
+    ],
+)
+def test_the_options_tell_whether_an_empty_node_would_bootstrap_alone(
+    monkeypatch: pytest.MonkeyPatch, typed: str, bootstraps_alone: bool
+) -> None:
+    assert settings(monkeypatch, *typed.split()).raft.bootstraps_alone is bootstraps_alone

@@ -1,0 +1,46 @@
+"""Keeps a node that loses its disk from bootstrapping a second cluster.
+
+A new cluster needs the votes of all its initial members. That protects a cluster that started with
+several nodes, but a node whose options name only itself needs nobody's vote. Nothing in its data
+directory can prevent this, because the directory is what gets lost. So its options must change
+before the cluster grows.
+"""
+
+from dkv.raft.core import Raft
+from dkv.raft.roles import Leader
+
+
+def growth_refusal(raft: Raft) -> str:
+    """Return why this leader must not accept a second node, or "" if it may.
+
+    A cluster that has grown already is only warned: it must stay able to replace failed members.
+    """
+    if raft.settings.bootstraps_alone and not _has_grown(raft):
+        return f"this cluster cannot grow yet: {_advice(raft.name)}"
+    return ""
+
+
+def own_warning(raft: Raft) -> str:
+    """Return the warning for this node's log, or "" if its options are safe."""
+    return _advice(raft.name) if raft.settings.bootstraps_alone and _has_grown(raft) else ""
+
+
+def warnings(raft: Raft, lead: Leader) -> list[str]:
+    """Return a warning for each member that this leader knows to have unsafe options."""
+    found = [_advice(progress.name) for progress in lead.others if progress.bootstraps_alone]
+    if own := own_warning(raft):
+        found.append(own)
+    return sorted(found)
+
+
+def _has_grown(raft: Raft) -> bool:
+    return any(record.disk and record.name != raft.name for record in raft.config.records)
+
+
+def _advice(name: str) -> str:
+    return (
+        f"{name} is configured as the only founder (initial member), so it would bootstrap a "
+        f"second cluster if it lost its data directory. Restart {name} with "
+        "--initial-cluster-state existing (DKV_INITIAL_CLUSTER_STATE=existing), and keep that "
+        "option"
+    )

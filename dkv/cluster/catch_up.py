@@ -1,0 +1,62 @@
+"""Decides how much of the log a node must apply before it may rely on its own permissions.
+
+Grants, revocations and users are part of the state, so a node that replays the log passes through
+all their earlier versions, starting with "everybody may do everything". Writes and linearizable
+reads are safe, because they are checked at a log index that the leader chooses. Other requests are
+checked against the local state, so the gateway refuses them until the node has caught up.
+
+A node catches up after every start, and after it was cut off from the leader. While it is cut off,
+it serves what it knows to be committed, so that the survivor of a lost quorum can still be read.
+A new member does that only if it has come as far as the entry that added it.
+"""
+
+from dkv.letters.address import MACHINE
+from dkv.letters.messages import CatchUpTo
+from dkv.limits import INT_MAX
+from dkv.raft.core import Raft
+from dkv.raft.roles import Follower
+
+_CUT_OFF_ELECTION_TIMEOUTS = 2  # enough for a leader to reconnect, or for an election
+
+
+class CatchUp:
+    """Tells the state machine which log index it must reach."""
+
+    def __init__(self, raft: Raft) -> None:
+        self._raft = raft
+        self._index = INT_MAX
+        self._is_in_sync = False
+        self._leaderless_since_us: int | None = None
+
+    def update(self) -> None:
+        """Send a `CatchUpTo` if the index has changed. Call it with Raft's periodic work."""
+        raft = self._raft
+        timeout_us = _CUT_OFF_ELECTION_TIMEOUTS * raft.timing.election_us_max
+        if raft.role.leader is not None:
+            self._leaderless_since_us = None
+            if not self._is_in_sync:
+                self._is_in_sync = self._has_own_entry() and self._has_leaders_commit()
+                self._require(raft.commit if self._is_in_sync else INT_MAX)
+        elif self._leaderless_since_us is None:
+            self._leaderless_since_us = raft.now.us
+        elif raft.now.us - self._leaderless_since_us >= timeout_us:
+            self._is_in_sync = False
+            if self._has_own_entry():
+                self._require(raft.commit)
+
+    def _has_own_entry(self) -> bool:
+        raft = self._raft
+        return raft.is_open and raft.config_history.settled.holds(raft.name, raft.disk)
+
+    def _has_leaders_commit(self) -> bool:
+        # A snapshot offer names a leader, too, but not its commit index. That comes with the first
+        # Append or heartbeat, which also checks the disk.
+        role = self._raft.role
+        if isinstance(role, Follower) and not role.is_disk_checked:
+            return False
+        return self._raft.has_caught_up
+
+    def _require(self, index: int) -> None:
+        if index != self._index:
+            self._index = index
+            self._raft.post(MACHINE, CatchUpTo(index))

@@ -1,0 +1,39 @@
+"""The mutants of nodes that join, and of clusters that grow."""
+
+from dkv.actors.gateway.admission import Admission
+from dkv.cluster import bootstrap
+from dkv.cluster.address_book import AddressBook
+from dkv.cluster.catch_up import CatchUp
+from tests.simulation.mutants import Edit, Mutant
+from tests.simulation.scenarios.test_catching_up import (
+    new_member_ignores_former_members,
+    new_member_waits_for_permissions,
+)
+from tests.simulation.scenarios.test_growing import growth_needs_safe_options
+
+JOINING = (
+    Mutant(
+        "replayed_permissions_used",
+        "A node that replays the log serves clients by the permissions of the past.",
+        new_member_waits_for_permissions,
+        (Edit(Admission, "set_access_current", "self._verify is None", "True"),),
+    ),
+    Mutant(
+        "half_replayed_member_serves",
+        "A new member that is cut off during its replay serves what it has.",
+        new_member_waits_for_permissions,
+        (Edit(CatchUp, "update", "if self._has_own_entry():", "if True:"),),
+    ),
+    Mutant(
+        "replayed_members_trusted",
+        "A new member accepts messages from the members of the configurations that it replays.",
+        new_member_ignores_former_members,
+        (Edit(AddressBook, "current", "config.index < joined.index", "False"),),
+    ),
+    Mutant(
+        "unsafe_single_node_grows",
+        "A node that would bootstrap again after losing its disk accepts other members.",
+        growth_needs_safe_options,
+        (Edit(bootstrap, "growth_refusal", "raft.settings.bootstraps_alone", "False"),),
+    ),
+)

@@ -1,0 +1,184 @@
+"""A node that replays the log never takes earlier permissions or members for the current ones."""
+
+import pytest
+
+from dkv.actors.gateway.pending import ETCD_PORT, Principal
+from dkv.errors import Code
+from dkv.letters.address import Local
+from dkv.letters.messages import Append, Apply
+from dkv.limits import MS, SECOND
+from dkv.wire.operations import Role
+from tests.harness.plans import changed
+from tests.harness.thief import lie_to_everybody
+from tests.harness.world import World, everything
+from tests.simulation.scenarios.test_revoked import EVE, ROOT, Secured, is_revoked, verify
+from tests.simulation.scenarios.test_who_is_believed import replace
+
+PORT = "port"
+NODE = "n9"
+LOCAL_REQUESTS = (
+    (EVE, "get", {"key": b"secret", "serializable": True}),
+    (EVE, "list", {"serializable": True}),
+    (EVE, "watch", {"revision": 1}),
+    (EVE, "tail", {"after": 1}),
+    (EVE, "member_list", {}),
+    (PORT, "access", {"serializable": True}),
+    (NODE, "introduce", {}),
+)
+
+
+def verify_all(text: bytes, user: str, wall_s: int) -> Principal:
+    if user == NODE:
+        return Principal(NODE, Role.GUEST, wall_s + 1_000, is_node=True)
+    return ETCD_PORT if user == PORT else verify(text, user, wall_s)
+
+
+def send_entries_singly(world: World) -> None:
+    """Let a test stop a replay at any entry."""
+    for node in world.nodes.values():
+        node.plan = changed(node.plan, append_bytes=1)
+        node.raft.settings = node.plan.settings.raft
+
+
+def cluster_with_a_secret() -> Secured:
+    world = Secured(verify_all)
+    send_entries_singly(world)
+    assert world.do(ROOT, world.first, "put", key=b"secret", value=b"v").ok
+    return world
+
+
+def stop_replay(world: World, name: str, index: int) -> None:
+    """Withhold the entries after `index` from a node."""
+
+    def passes(_sender: str, receiver: str, message: object) -> bool:
+        if receiver != name or not isinstance(message, Append):
+            return True
+        return not message.prev_index <= index < message.prev_index + len(message.entries)
+
+    world.peer_filter = passes
+
+
+def assert_not_served(world: Secured, name: str) -> None:
+    for who, op, arguments in LOCAL_REQUESTS:
+        assert world.present(who, name).ok
+        assert world.do(who, name, op, **arguments).code == "not_ready", op
+    assert world.do(EVE, name, "status").result["machine"]["state_hash"] is None
+
+
+def assert_served(world: Secured, name: str) -> None:
+    world.wait(4 * SECOND)
+    world.present(ROOT, name)
+    assert world.do(ROOT, name, "get", key=b"secret", serializable=True).found
+    assert is_revoked(world.present(EVE, name))
+
+
+def new_member_waits_for_permissions(_seed: int, *, replaces: bool = False) -> None:
+    world = cluster_with_a_secret()
+    name = world.follower if replaces else "n4"
+    index = world.nodes[world.first].raft.commit
+    world.revoke("eve")
+    stop_replay(world, name, index)
+    if replaces:
+        replace(world, world.first, name)
+    else:
+        world.join(name, world.first)
+    world.run_until(lambda: world.nodes[name].state.applied == index)
+    world.wait(SECOND)
+    assert_not_served(world, name)
+
+    world.cut(name)
+    world.restart(name)
+    world.wait(4 * SECOND)
+    assert_not_served(world, name)
+
+    world.heal()
+    world.peer_filter = everything
+    assert_served(world, name)
+
+
+@pytest.mark.parametrize("replaces", [False, True])
+def test_a_new_member_waits_for_the_current_permissions_also_after_a_restart(
+    replaces: bool,
+) -> None:
+    new_member_waits_for_permissions(0, replaces=replaces)
+
+
+@pytest.mark.parametrize("was_down", [False, True])
+def test_a_member_that_returns_waits_for_the_permissions_that_it_missed(was_down: bool) -> None:
+    world = cluster_with_a_secret()
+    world.wait(SECOND)
+    stop_replay(world, world.follower, world.nodes[world.first].raft.commit)
+    world.cut(world.follower)
+    world.revoke("eve")
+    world.wait(5 * SECOND)
+    if was_down:
+        world.restart(world.follower)
+        world.wait(10 * MS)
+        assert_not_served(world, world.follower)
+    world.heal()
+    world.wait(SECOND)
+    assert_not_served(world, world.follower)
+    world.peer_filter = everything
+    assert_served(world, world.follower)
+
+
+def test_a_lone_survivor_serves_once_its_state_has_reached_its_log() -> None:
+    world = cluster_with_a_secret()
+    world.letter_filter = lambda name, actor, message: (
+        (name, actor, type(message)) != (world.follower, Local.MACHINE, Apply)
+    )
+    world.revoke("eve")
+    world.wait(SECOND)
+    for name in world.names:
+        world.crash(name)
+    world.lag()
+    world.start(world.follower)
+    world.wait(4 * SECOND)
+    assert_not_served(world, world.follower)
+    world.catch_up()
+    assert_served(world, world.follower)
+
+
+def new_member_ignores_former_members(seed: int, *, is_replaced: bool = True) -> None:
+    world = World(seed)
+    leader = world.serve()
+    send_entries_singly(world)
+    former = next(name for name in world.names if name != leader)
+    index = world.nodes[leader].raft.commit
+    if is_replaced:
+        replace(world, leader, former)
+    else:
+        world.manage(leader, "member_remove", name=former)
+    stop_replay(world, "n4", 1)
+    assert not isinstance(world.join("n4", leader, learner=True), Code)
+    node = world.nodes["n4"]
+    for last, restarts in ((1, False), (index, False), (index, True)):
+        stop_replay(world, "n4", last)
+        if restarts:
+            world.restart("n4")
+        world.run(SECOND)
+        assert lie_to_everybody(world, world.rng)
+        world.run(100 * MS)
+        assert node.ended is None
+        assert node.raft.term == world.nodes[leader].raft.term
+        assert node.raft.tail.last.index == last
+    world.peer_filter = everything
+    assert world.put("n4", b"k", b"v").ok
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_a_new_member_ignores_former_members_throughout_its_replay(is_replaced: bool) -> None:
+    new_member_ignores_former_members(1, is_replaced=is_replaced)
+
+
+def test_a_new_member_follows_a_leader_that_joined_after_it() -> None:
+    world = World(seed=2)
+    leader = world.serve()
+    stop_replay(world, "n4", 1)
+    world.join("n4", leader, learner=True)
+    world.run(SECOND)
+    world.join("n5", leader)
+    world.run_until(lambda: "n5" in world.voters())
+    assert world.manage(leader, "leader_transfer", name="n5") == {"leader": "n5"}
+    world.peer_filter = everything
+    world.run_until(lambda: world.is_serving("n4"))

@@ -1,0 +1,59 @@
+"""What a new node learns from the response to `join`, and keeps for its next start."""
+
+from pathlib import Path
+
+import pytest
+
+from dkv.actors.assembly import lacks_own_entry
+from dkv.actors.process.logger import Logger
+from dkv.actors.process.member_addresses import Members
+from dkv.actors.settings import Settings
+from dkv.cli.node.join import configuration_in
+from dkv.cluster.address_book import AddressBook
+from dkv.letters.messages import Roster
+from dkv.limits import SECOND
+from dkv.raft.configuration import founders
+from tests.harness.operator import certificate_of, key_of, serial_of
+from tests.harness.stores import MemoryLogStore
+from tests.harness.world import World
+
+
+@pytest.mark.parametrize("is_leader_of_0_4", [False, True])
+def test_the_members_in_the_response_overrule_old_certificates_also_after_a_restart(
+    tmp_path: Path, is_leader_of_0_4: bool
+) -> None:
+    world = World(seed=1, names=("n1",))
+    world.serve()
+    response = world.join("n2", "n1", learner=True)
+    if is_leader_of_0_4:
+        del response["configuration"]
+    settings = Settings("n2", tmp_path)
+    logger = Logger("n2", "error", "text")
+    members = Members(settings, logger, is_member=False)
+    members.adopt(configuration_in(response, {"n1": key_of("n1")}))
+    members.remember()
+    members.close()
+    restarted = Members(settings, logger, is_member=True)
+    restarted.close()
+
+    outdated = Roster(
+        members=(("n1", "n1:2380", key_of("n1", -1), ""), ("n9", "n9:2380", key_of("n9"), "")),
+        certificates=(("n1", certificate_of("n1", -1)),),
+    )
+    replayed = founders(("n1", "n9"))
+    disk = world.nodes["n2"].raft.disk
+    book = AddressBook("n2", disk, replayed, outdated, serial_of, restarted.joined)
+    assert not book.is_new(replayed)
+    assert book.current(replayed).members == world.nodes["n1"].raft.config.members
+    assert book.names(replayed) == ("n1", "n2")
+    assert book.key_of("n1") == key_of("n1")
+
+
+def test_a_log_tells_whether_it_has_reached_the_entry_that_added_its_node() -> None:
+    world = World(seed=1, names=("n1",))
+    world.serve()
+    world.join("n2", "n1")
+    disk = world.nodes["n2"].disk
+    assert lacks_own_entry(MemoryLogStore(disk))
+    world.run(2 * SECOND)
+    assert not lacks_own_entry(MemoryLogStore(disk))
