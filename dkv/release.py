@@ -10,6 +10,7 @@
             token keys; a request with a superseded password is denied;
             a restored cluster takes its revision from the time in OPENED; transactions and
             compaction respect the revisions that it skipped;
+            reserved revocations, `access_unrevoke`, and priority for sessions of admins;
 
 A level that was released never changes: `tests/storage/golden` has what it wrote.
 

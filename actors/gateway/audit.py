@@ -36,7 +36,7 @@ def _text_of(op: Any) -> str:
     for argument, value in zip(TABLE[name].arguments, op[1:], strict=False):
         if argument.name not in _SHOWN or type(value) is not argument.type:
             continue
-        if (name, argument.name) == ("access_revoke", "key"):
+        if name in ("access_revoke", "access_unrevoke") and argument.name == "key":
             value = value.hex()
         if isinstance(value, bytes | str):
             more = "..." if len(value) > _SHOWN_BYTES_MAX else ""

@@ -1,6 +1,6 @@
 """`dkvctl certs`: make, renew and check keys and certificates.
 
-Everything but `revoke` is done offline, with the authority's key. What is in a folder of
+Everything but `revoke` and `prune` is offline, with the authority's key. What is in a folder of
 certificates, and how it is completed, is in `dkv.cli.certs.folder`.
 """
 
@@ -359,7 +359,16 @@ def renew(names: tuple[str, ...], folder: Path, days: int | None, new_key: bool)
 
 
 certs.add_command(
-    Deferred("revoke", "Revoke the certificates of a client.", "dkv.cli.certs.revoke_command")
+    Deferred(
+        "revoke", "Revoke the certificates of a client or a node.", "dkv.cli.certs.revoke_command"
+    )
+)
+certs.add_command(
+    Deferred(
+        "prune",
+        "Delete the revocations that a stolen key has made.",
+        "dkv.cli.certs.revoke_command",
+    )
 )
 
 

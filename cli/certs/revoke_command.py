@@ -1,6 +1,7 @@
-"""`dkvctl certs revoke`: revoke a client's certificates in the cluster, and note it in the folder.
+"""`dkvctl certs revoke` and `dkvctl certs prune`.
 
-The order of the steps matters, because the command can end after each:
+`revoke` revokes certificates in the cluster, and notes that in the folder. The order of the steps
+matters, because the command can end after each:
 
 1. It asks the cluster and checks everything. If that fails, nothing has changed.
 2. It notes the revocation in the folder. From now on no renewal keeps the key.
@@ -11,28 +12,27 @@ The folder is locked meanwhile, so no certificate is made between the steps.
 
 from contextlib import ExitStack
 from pathlib import Path
+from typing import NamedTuple
 
 import click
 from click.core import ParameterSource
 
-from dkv.cli.certs.authority import AUTHORITY_DAYS, DAY_S
 from dkv.cli.certs.folder import ADMIN, SERVER, Folder
-from dkv.cli.certs.revoked_file import Revoked
+from dkv.cli.certs.revocations import Comparison, send
+from dkv.cli.certs.revoked_file import Revoked, read_revoked
+from dkv.cli.ctl.commands.keys import confirm
 from dkv.cli.ctl.options import Choices, SharedOptions
 from dkv.cli.ctl.own_identity import OwnIdentity, certificate_in, own_identity
 from dkv.cli.exit_codes import Ended, Exit, exit_of, sentences
-from dkv.cli.output import emit, moment, note, now_ms
+from dkv.cli.output import counted, emit, moment, note, now_ms
 from dkv.cli.parameter_types import FILE, FOLDER
-from dkv.client import Client, RequestError
+from dkv.client import Client, Code, RequestError, User
 from dkv.ids import check_name
 from dkv.security.certificate import Certificate
 from dkv.security.identity import AUTHORITY_KEY
 from dkv.security.trust_file import load_trust
 
-
-@click.command(cls=SharedOptions)
-@click.argument("name")
-@click.option(
+_FOLDER = click.option(
     "--dir",
     "folder",
     type=FOLDER,
@@ -41,6 +41,25 @@ from dkv.security.trust_file import load_trust
     envvar="DKVCTL_CERTS_DIR",
     help="The authority's folder. By default also that of your own certificate.",
 )
+_SHOWN_NAMES_MAX = 20
+_LIST_IS_FULL = (
+    "the list of revocations is full, so the certificates still work. From feature level 4, each "
+    "admin has a reserve: make one with `dkvctl certs client NEW --role admin`, and repeat this "
+    "command with its certificate. `dkvctl certs prune` then deletes what a stolen key has added"
+)
+
+
+class _Status(NamedTuple):
+    """What the cluster knows of a name. A node that is only invited is no member yet."""
+
+    is_node: bool
+    is_member: bool
+    user: User | None
+
+
+@click.command(cls=SharedOptions)
+@click.argument("name")
+@_FOLDER
 @click.option(
     "--file",
     type=FILE,
@@ -53,10 +72,10 @@ from dkv.security.trust_file import load_trust
 )
 @click.pass_obj
 def revoke(run: Choices, name: str, folder: Path, file: Path | None, force: bool) -> None:
-    """Revoke all certificates that the client NAME has got until now. Needs the role admin.
+    """Revoke all certificates that the client or node NAME has had so far. Needs the role admin.
 
     The cluster refuses them from now on, and ends their connections. This cannot be undone. NAME
-    keeps its grants, and its leases expire.
+    keeps its grants, and its leases expire. Remove a member first, with `dkvctl member remove`.
 
     Type it where the authority's folder is: there `dkvctl certs renew` and `dkvctl certs client`
     then make a new key for NAME. They would otherwise renew the stolen one.
@@ -66,8 +85,11 @@ def revoke(run: Choices, name: str, folder: Path, file: Path | None, force: bool
     own = _admin(own_identity(options))
     with ExitStack() as opened:
         kv = opened.enter_context(Client(**options))
-        members, users = _ask_names(kv)
-        is_user = name in users
+        try:
+            status = _status_of(kv, name)
+        except RequestError as error:
+            raise Ended(f"nothing was revoked: {error}", exit_of(error)) from error
+        is_user = status.user is not None
         made = None
         folder = _likely_folder(folder, options.get("bundle") or options.get("cacert"))
         if _is_authority(folder, own.authority):
@@ -75,7 +97,13 @@ def revoke(run: Choices, name: str, folder: Path, file: Path | None, force: bool
         known = [found] if made and (found := made.newest(name)) else []
         if file is not None:
             known.append(certificate_in(file, own.authority))
-        _check_client(name, known, members)
+        _check_certificates(name, known)
+        is_node = any(each.role == "node" for each in known) if known else status.is_node
+        if is_node and status.is_member:
+            raise click.UsageError(
+                f"{name} is a member, and its key counts until it is removed. Type `dkvctl member "
+                f"remove {name}`, which checks the quorum, and then repeat this command"
+            )
         if made and not (known or is_user or made.has_x509(name) or force):
             message = f"{folder} has no certificate of {name}: check the name, or add --force"
             raise Ended(message, Exit.NOT_FOUND)
@@ -91,12 +119,25 @@ def revoke(run: Choices, name: str, folder: Path, file: Path | None, force: bool
             )
         if made:
             made.revoke(revoked)
-        # A renewal overwrites the certificate before it, which may have been valid for longer, and
-        # a folder may be a copy. So only the longest possible validity is certain to cover all.
-        until = serial // 1_000 + (AUTHORITY_DAYS + 1) * DAY_S
-        _tell_cluster(kv, revoked, until, own.certificate)
+        if status.user and status.user.password and status.user.serial > serial:
+            # The password is dated in the future, so the revocation would not cover it.
+            kv.access_user(name, status.user.role, "")
+        _tell_cluster(kv, revoked, own.certificate)
+        if is_node and _status_of(kv, name).is_member:
+            message = f"{name} has joined just before it was revoked, and is still a member"
+            raise Ended(f"{message}: type `dkvctl member remove {name}`", Exit.UNMET)
     record = {"name": name, "serial": serial, "keys": [key.hex() for key in keys]}
     emit(run.form, record, f"{name}  revoked: all its certificates made until {moment(serial)}")
+    if is_node:
+        note(_node_advice(name, folder))
+        if not made:
+            note(_advice(name, keys, is_noted=False))
+        return
+    if any(each.role == ADMIN for each in known):
+        note(
+            "An admin can add users, grants and members: check `dkvctl access list` and `dkvctl "
+            f"member list`. `dkvctl certs prune {name}` deletes revocations that a thief has made."
+        )
     if is_user:
         note(
             f"The user {name} of the etcd port needs a new certificate (`dkvctl certs etcd {name}`)"
@@ -112,6 +153,45 @@ def revoke(run: Choices, name: str, folder: Path, file: Path | None, force: bool
     )
 
 
+@click.command(cls=SharedOptions)
+@click.argument("name")
+@_FOLDER
+@click.option("--yes", is_flag=True, help="Do not ask before deleting.")
+@click.pass_obj
+def prune(run: Choices, name: str, folder: Path, yes: bool) -> None:
+    """Delete the revocations that were made with the stolen key of the admin NAME.
+
+    Revoke NAME first. The revocations that the authority's folder records are kept, and added again
+    if the cluster lacks them. All others that NAME has made are deleted, so their certificates work
+    again. Your own certificate must have the role admin, and be newer than these revocations.
+    """
+    check_name(name, "NAME")
+    options = run.client_options()
+    own = _admin(own_identity(options))
+    folder = _likely_folder(folder, options.get("bundle") or options.get("cacert"))
+    if not _is_authority(folder, own.authority):
+        raise click.UsageError("name the authority's folder with --dir")
+    with Client(**options) as kv:
+        found = Comparison(kv.access(level="linearizable").revoked, read_revoked(folder), name)
+        if not found.is_author_revoked:
+            raise Ended(f"first type `dkvctl certs revoke {name} --dir {folder}`", Exit.UNMET)
+        if any(each.wall >= own.certificate.serial for each in found.unrecorded):
+            raise Ended(
+                "your certificate is older than these revocations: type `dkvctl certs renew "
+                f"--new-key {own.certificate.name} --dir {folder}`, and use the new one",
+                Exit.DENIED,
+            )
+        deleted = counted(len(found.unrecorded), "revocation")
+        if found.unrecorded and not yes:
+            names = sorted({each.name for each in found.unrecorded})
+            more = ", …" if len(names) > _SHOWN_NAMES_MAX else ""
+            shown = ", ".join(names[:_SHOWN_NAMES_MAX]) + more
+            confirm(f"Delete {deleted} ({shown})?", "nothing was deleted")
+        found.repair(kv)
+    record = {"name": name, "deleted": len(found.unrecorded), "restored": len(found.missing)}
+    emit(run.form, record, f"{deleted} deleted, {len(found.missing)} restored")
+
+
 def _admin(own: OwnIdentity | None) -> OwnIdentity:
     if own is None:
         raise click.UsageError("a cluster with --insecure has no certificates to revoke")
@@ -121,14 +201,16 @@ def _admin(own: OwnIdentity | None) -> OwnIdentity:
     return own
 
 
-def _ask_names(kv: Client) -> tuple[list[str], list[str]]:
-    """Return the names of the members and of the users, if the cluster has a leader and knows
-    revocations."""
-    try:
-        users = [user.name for user in kv.access(level="linearizable").users]
-        return [member["name"] for member in kv.members()["members"]], users
-    except RequestError as error:
-        raise Ended(f"nothing was revoked: {error}", exit_of(error)) from error
+def _status_of(kv: Client, name: str) -> _Status:
+    """Raises `RequestError` unless the cluster has a leader and knows revocations."""
+    users = {user.name: user for user in kv.access(level="linearizable").users}
+    listed = kv.ask("member_list")
+    roles = {member["name"]: member["role"] for member in listed["members"]}
+    return _Status(
+        is_node=name in roles or name in listed["removed"],
+        is_member=roles.get(name, "invited") != "invited",
+        user=users.get(name),
+    )
 
 
 def _likely_folder(folder: Path, own_file: str | Path | None) -> Path:
@@ -153,17 +235,12 @@ def _is_authority(folder: Path, authority: bytes) -> bool:
     return False
 
 
-def _check_client(name: str, known: list[Certificate], members: list[str]) -> None:
-    """Raise `UsageError` unless the name is a client's, and the certificates are its own."""
+def _check_certificates(name: str, known: list[Certificate]) -> None:
+    """Raise `UsageError` if the certificates are another name's, or the server's."""
     for each in known:
         if each.name != name:
             raise click.UsageError(f"--file has a certificate of {each.name}, not of {name}")
     roles = {each.role for each in known}
-    if "node" in roles or (not known and name in members):
-        raise click.UsageError(
-            f"{name} is a node, and only clients are revoked. To shut its key out, type `dkvctl "
-            f"member remove {name}`; to come back, it needs `dkvctl certs renew --new-key {name}`"
-        )
     if SERVER in roles or (not known and name == SERVER):
         raise click.UsageError(
             "clients trust the server's key, so the cluster cannot revoke it. Replace it with "
@@ -171,17 +248,36 @@ def _check_client(name: str, known: list[Certificate], members: list[str]) -> No
         )
 
 
-def _tell_cluster(kv: Client, revoked: list[Revoked], until: int, own: Certificate) -> None:
+def _tell_cluster(kv: Client, revoked: list[Revoked], own: Certificate) -> None:
     """Send the revocations. Only the last may cover the caller, who can send nothing after it."""
     *others, last = sorted(revoked, key=lambda each: each.key == own.curve_key)
     if own.name == last.name:
         others = [each._replace(serial=own.serial - 1) for each in others]
     try:
-        for name, serial, key in (*others, last):
-            kv.access_revoke(name, serial=serial, until=until, key=key)
+        for each in others:
+            try:
+                send(kv, each)
+            except RequestError as error:
+                # The last one covers these certificates by their serial, and may still have room.
+                if error.code is not Code.TOO_LARGE:
+                    raise
+        send(kv, last)
     except RequestError as error:
+        if error.code is Code.TOO_LARGE:
+            raise Ended(_LIST_IS_FULL, exit_of(error)) from error
         advice = "The certificates may still work: repeat this command."
         raise Ended(sentences(str(error), advice), exit_of(error)) from error
+
+
+def _node_advice(name: str, folder: Path) -> str:
+    return (
+        f"To bring {name} back, type `dkvctl certs renew --new-key {name} --dir {folder}`. Copy "
+        f"{name}.cert to every node and send it SIGHUP, type `dkvctl member add {name}`, and start "
+        f"{name} with its new key and an empty data directory.\n"
+        "If its files were stolen, the thief also has the server key, and can pose as a node to "
+        "clients. Replace that key, change the passwords of all users, and check `dkvctl access "
+        'list` and `dkvctl member list`: see "What a stolen key means" in docs/security.md.'
+    )
 
 
 def _advice(name: str, keys: list[bytes], *, is_noted: bool) -> str:

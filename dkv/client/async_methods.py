@@ -339,7 +339,7 @@ class AsyncMethods(ABC):
     ) -> bool:
         """Revoke the certificates of a name that were made up to `serial` (Unix ms), and all
         certificates of a public `key` (32 bytes). They must all have ended at `until` (Unix
-        seconds). This cannot be undone.
+        seconds). It needs no session, so after a retry it may return False.
 
         Prefer `dkvctl certs revoke`: it also keeps the authority from renewing the key."""
         return await self._do(calls.change_access("access_revoke", name, serial, until, key))

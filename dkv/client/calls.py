@@ -272,7 +272,8 @@ def _access_list(answer: Answer) -> AccessList:
 
 
 def change_access(op: str, *values: Any) -> CallSpec[bool]:
-    return CallSpec((op, *values), _result, kind=ACCESS)
+    # A revocation is sent without a session, so it cannot share a message with the others.
+    return CallSpec((op, *values), _result, kind=ALONE if op == "access_revoke" else ACCESS)
 
 
 def change_grants(op: str, name: str, read: Prefixes, write: Prefixes) -> list[CallSpec[bool]]:

@@ -30,6 +30,8 @@ from typing import NamedTuple
 
 from dkv.cluster.key_age import SerialReader, was_replaced
 from dkv.ids import is_address, is_name
+from dkv.kv.access import OPEN, Access
+from dkv.letters.entries import Caller
 from dkv.letters.messages import Hello, Member, Roster
 from dkv.limits import MEMBERS_MAX
 from dkv.raft.configuration import Configuration, ConfigurationHistory, MemberRecord
@@ -58,6 +60,7 @@ class AddressBook:
     ) -> None:
         self._name, self._disk, self.serial_of = name, disk, serial_of
         self.own: Member | None = None  # from this node's settings, as are the certificates
+        self.access: Access = OPEN  # only its revocations are kept up to date
         self._certificates: dict[str, bytes] = {}
         self._stated: dict[str, Member] = {}  # from settings and configurations
         self._moved: dict[str, Member] = {}  # from members, about themselves
@@ -107,6 +110,11 @@ class AddressBook:
     def certificate(self, name: str) -> bytes:
         """A member's certificate in this node's settings; empty if there is none."""
         return self._certificates.get(name, b"")
+
+    def is_revoked(self, name: str, key: bytes, certificate: bytes) -> bool:
+        """Return whether a node's key or certificate is revoked. Without security, none is."""
+        caller = Caller(name, serial=self.serial_of(certificate), key=key)
+        return bool(key) and self.access.is_revoked(caller)
 
     def describe(self, name: str) -> MemberRecord:
         """A founder's record for the first configuration, without its disk."""

@@ -202,6 +202,12 @@ class Admin:
         """An older certificate of a member's present key changes nothing. A key that was replaced
         is refused: whoever still has it may have stolen it."""
         raft, serial_of = self._raft, self._book.serial_of
+        if self._book.is_revoked(stated.name, stated.key, stated.certificate):
+            message = (
+                f"this certificate of {stated.name} is revoked. Make a new key with `dkvctl certs "
+                f"renew --new-key {stated.name}`"
+            )
+            raise Impossible(Code.CERTIFICATE_REFUSED, message)
         if was_replaced(raft.config, stated, serial_of):
             message = (
                 f"this key of {stated.name} was replaced by one with a newer certificate, and does "

@@ -37,6 +37,7 @@ class MemberRegister:
             raft.config is not self._config
             or raft.config_history.settled is not self._settled
             or self._book.newer is not self._newer
+            or self._book.access is not self._access
         )
 
     def renew(self) -> None:
@@ -49,6 +50,8 @@ class MemberRegister:
         self._known = [c for c in (config, settled) if c.is_formed]
         self._known += [w.members for w in newer if w.members.index > settled.index]
         present = {record.key for c in self._known for record in c.records}
+        self._present = present
+        self._access = self._book.access
         self.former = {k: owner for k, owner in settled.spent_keys.items() if k not in present}
 
     def of(self, key: bytes, envelope: Envelope) -> SenderStatus:
@@ -57,6 +60,8 @@ class MemberRegister:
         known_key = self._book.key_of(name)
         if self._book.current(raft.config_history.settled).has_removed(envelope.disk):
             return SenderStatus.REMOVED
+        if self._is_revoked(name, key):
+            return SenderStatus.STRANGER
         found = [config.record(name) for config in self._known]
         disks = {record.disk for record in found if record and key in (record.key, known_key)}
         if envelope.disk in disks:
@@ -69,3 +74,13 @@ class MemberRegister:
         if not self._book.has_key(name, key, raft.config):
             return SenderStatus.STRANGER  # only another member names this key, with another disk
         return SenderStatus.INVITED if disks == {UNKNOWN} else SenderStatus.OTHER_DISK
+
+    def _is_revoked(self, name: str, key: bytes) -> bool:
+        """Return whether this key is revoked and belongs to no member.
+
+        A member counts until it is removed. Otherwise a revocation could take the quorum away, and
+        nothing could be committed to undo it, not even in a cluster restored from a backup.
+        """
+        if key in self._present or self._book.is_new(self._raft.config):
+            return False
+        return self._book.is_revoked(name, key, self._book.certificate(name))

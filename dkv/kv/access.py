@@ -18,8 +18,8 @@ from dkv.host.text import printable
 from dkv.ids import is_name
 from dkv.kv.answer import OperationRefused
 from dkv.kv.leases import LeaseRecord
-from dkv.letters.entries import Caller
-from dkv.limits import GRANT_BYTES_MAX, REVOCATIONS_MAX, USERS_MAX
+from dkv.letters.entries import NO_CERTIFICATE, Caller
+from dkv.limits import GRANT_BYTES_MAX, RESERVED_REVOCATIONS_MAX, REVOCATIONS_MAX, USERS_MAX
 from dkv.packing import pack, unpack
 from dkv.security.certificate import CLIENT_ROLES
 from dkv.wire.operations import TABLE, OperationKind, Touch, end_of_prefix
@@ -51,6 +51,11 @@ class Revocation(NamedTuple):
     key: bytes
     author: str
     wall: int
+
+    @property
+    def identity(self) -> tuple[str, int, str, bytes]:
+        """Name, serial, author and key. No two revocations of a cluster have the same."""
+        return self.name, self.serial, self.author, self.key
 
 
 class User(NamedTuple):
@@ -274,12 +279,46 @@ class Access:
     def require(self, on: bool) -> "Access":
         return self if on == self.required else self._but(required=on)
 
-    def revoke(self, new: Revocation) -> "Access":
-        """Add a revocation, and drop those that have ended. Both the admin's clock (`serial`) and
-        the leader's must say so, because one wrong clock must not let a thief in again."""
+    def revoke(self, new: Revocation, caller: Caller = NO_CERTIFICATE) -> "Access":
+        """Add a revocation, and drop those that have expired.
+
+        A stolen admin key must not become irrevocable by filling the list. So each author has a
+        reserve beyond the limit, and a caller can always revoke itself: the thief may have the
+        same name. Revocations are not merged, so that the thief's can be deleted one by one.
+        """
         if not is_name(new.name):
             raise OperationRefused(Code.INVALID)
-        now_s, kept = min(new.serial, new.wall) // 1_000, []
+        now_s = _earlier_clock_s(new)
+        identity = new.identity
+        kept = []
+        for old in self.revoked:
+            if old.identity == identity:
+                if old.until >= new.until:
+                    return self
+            elif old.until >= now_s:
+                kept.append(old)
+        access = self._but(revoked=(*kept, new))
+        reserved = [each for each in kept[REVOCATIONS_MAX:] if each.author == new.author]
+        if len(reserved) >= RESERVED_REVOCATIONS_MAX and not access.is_revoked(caller):
+            raise OperationRefused(Code.TOO_LARGE)
+        return access
+
+    def unrevoke(self, identity: tuple[str, int, str, bytes], caller: Caller) -> "Access":
+        """Delete a revocation. The caller's certificate must be newer than it, which takes the
+        CA's key. Otherwise two stolen admin keys could undo each other's revocation for ever."""
+        found = [each for each in self.revoked if each.identity == identity]
+        if not found:
+            return self
+        if caller.serial <= found[0].wall:
+            raise OperationRefused(Code.DENIED)
+        return self._but(revoked=tuple([each for each in self.revoked if each not in found]))
+
+    def revoke_at_level_3(self, new: Revocation) -> "Access":
+        """As `revoke`, but without a reserve, and merged with one of the same name and key."""
+        if not is_name(new.name):
+            raise OperationRefused(Code.INVALID)
+        now_s = _earlier_clock_s(new)
+        kept = []
         for old in self.revoked:
             if (old.name, old.key) == (new.name, new.key):
                 if old.serial >= new.serial and old.until >= new.until:
@@ -368,6 +407,12 @@ class Access:
 
 
 OPEN = Access(False, {}, ())  # of a new cluster: everybody has what its role gives
+
+
+def _earlier_clock_s(revocation: Revocation) -> int:
+    """Return the earlier of the admin's time (`serial`) and the leader's, in Unix seconds. One
+    wrong clock must not expire other revocations, and so let a thief in again."""
+    return min(revocation.serial, revocation.wall) // 1_000
 
 
 def access_of(facts: Mapping[str, Any]) -> Access:

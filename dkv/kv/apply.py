@@ -294,7 +294,8 @@ class Applier:
     def _open_session(self) -> tuple[int, int]:
         state = self._state
         state.work_us += len(state.sessions) // 4  # it may search them for an idle one
-        session_id = state.sessions.open(self._author, state.tick)
+        has_priority = self._caller.is_admin and state.checker.level >= FOURTH_LEVEL
+        session_id = state.sessions.open(self._author, state.tick, has_priority)
         if session_id is None:
             raise OperationRefused(Code.SESSIONS_FULL)
         return session_id, state.limits.session_ttl_ms
@@ -324,8 +325,12 @@ class Applier:
             access = old.require(*values)
         elif op[0] == "access_user":
             access = old.user(values[0], values[1], values[2], self._author, self._wall)
+        elif op[0] == "access_unrevoke":
+            access = old.unrevoke((values[0], values[1], values[2], values[3]), self._caller)
+        elif state.checker.level < FOURTH_LEVEL:
+            access = old.revoke_at_level_3(Revocation._make((*values, *stamp)))
         else:
-            access = old.revoke(Revocation._make((*values, *stamp)))
+            access = old.revoke(Revocation._make((*values, *stamp)), self._caller)
         own = access.names.get(values[0])
         state.work_us += (
             (len(old.names) + len(old.users)) // 4

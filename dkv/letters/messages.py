@@ -280,7 +280,8 @@ class Identified(NamedTuple):
 class AccessChanged(NamedTuple):
     """Grants and revocations (`dkv.kv.access.Access`), at the start and after each change. For the
     gateway, before the answers of the entry that changed them. `is_current` is False while the
-    state has not reached the index in `CatchUpTo`."""
+    state has not reached the index in `CatchUpTo`. If revocations have changed, the
+    gateway passes it on to consensus."""
 
     access: Any
     is_current: bool = True

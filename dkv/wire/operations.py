@@ -227,6 +227,14 @@ _OPERATIONS = (
         _plain("key", bytes, 32, b"", 32),
     ),
     _access(
+        "access_unrevoke",
+        _NAME,
+        Argument("serial", int, required=True),
+        _NAME._replace(name="author"),
+        _plain("key", bytes, 32, b"", 32),
+        level=FOURTH_LEVEL,
+    ),
+    _access(
         "access_user",
         _NAME,
         Argument("role", str, 16, ""),  # empty: remove the user

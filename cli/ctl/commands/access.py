@@ -181,6 +181,8 @@ def user(run: Choices, name: str, role: str | None, password: bool | None, remov
     record = {"name": name, "role": role or None, "has_password": has_password, "changed": changed}
     words = f"has the role {role}, and {_shows(has_password)}" if role else "is removed"
     emit(run.form, record, f"the user {name} {words}" + ("" if changed else " (unchanged)"))
+    if remove:
+        note(f"If a certificate of {name} was stolen, also type `dkvctl certs revoke {name}`.")
     if own_identity(options) is None:
         note("warning: the nodes of this cluster are insecure, so their etcd ports ask for no user")
 

@@ -1,6 +1,7 @@
 """The mutants of grants, revocations and owners of leases."""
 
 from dkv.actors.machine.waiting_polls import Watches
+from dkv.cluster.address_book import AddressBook
 from dkv.kv import access
 from dkv.kv.reads import list_leases, txn
 from dkv.kv.state import State
@@ -8,6 +9,7 @@ from dkv.wire.txn import Txn
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.rights.play import play
 from tests.simulation.rights.test_no_leak import nothing_leaks
+from tests.simulation.scenarios.test_revoked_nodes import only_a_new_key_takes_the_invitation
 
 RIGHTS = (
     Mutant(
@@ -39,6 +41,12 @@ RIGHTS = (
         "A revoked key works again with a later certificate.",
         play,
         (Edit(access.Access, "is_revoked", "caller.key in self._keys or ", ""),),
+    ),
+    Mutant(
+        "revoked_node_joins",
+        "The revoked key of a removed member takes the next invitation of its name.",
+        only_a_new_key_takes_the_invitation,
+        (Edit(AddressBook, "is_revoked", "bool(key)", "False"),),
     ),
     Mutant(
         "watch_outlives_its_grant",

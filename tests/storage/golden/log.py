@@ -377,3 +377,8 @@ def _revoke(log: _Log) -> None:
     tries = [_by(caller, _put(b"w/a")) for caller in callers]
     log.write("a revocation is of a key, and of older serials", _by(ADMIN, revoke, revoke), *tries)
     log.write("one that has ended is dropped", _by(ADMIN, ("access_revoke", "x", 9_000, 9)), *tries)
+    delete = ("access_unrevoke", "x", 9_000, ADMIN.name)
+    newer = ADMIN._replace(serial=2**62)
+    log.write(
+        "only a newer certificate deletes one", _by(ADMIN, delete), _by(newer, delete, delete)
+    )

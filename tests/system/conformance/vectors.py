@@ -80,7 +80,7 @@ def parts_of(returns: str) -> list[tuple[str, str]]:
 def messages() -> Iterator[tuple[str, Any]]:
     for name, row in TABLE.items():
         arguments = [_SPECIAL.get(each.name, _ARGUMENTS[each.type]) for each in row.arguments]
-        if name == "access_revoke":
+        if name in ("access_revoke", "access_unrevoke"):
             arguments[-1] = _REVOCATION[3]
         yield name, (PROTOCOL, 1, 0, 0, 0, 5_000, ((name, *arguments),))
     yield "writes of a session", (PROTOCOL, 2**63 - 1, 7, 12, 9, 2_500, _PUTS)

@@ -340,6 +340,50 @@ def test_without_the_folder_a_bundle_names_the_key(ctl: Terminal, name: str) -> 
     assert keys == {None, ctl.certificate().curve_key.hex()}
 
 
+def test_prune_undoes_what_a_stolen_admin_key_has_done_to_the_revocations(
+    ctl: Terminal, shared: Cluster, admin: Client, name: str
+) -> None:
+    ctl.run("certs client NAME-lost --dir DIR")
+    ctl.run("certs revoke NAME-lost --dir DIR")
+    lost = admin.access().revoked[-1]
+    ctl.run("certs client NAME-boss --role admin --dir DIR")
+    with shared.client(who=f"{name}-boss") as thief:
+        thief.access_revoke(name, serial=2**62, until=2**62)
+        assert thief.ask("access_unrevoke", lost.name, lost.serial, lost.author, lost.key)
+    prune = "certs prune NAME-boss --dir DIR --yes"
+    assert "certs revoke NAME-boss" in ctl.said(prune, Exit.UNMET)
+    ctl.run("certs revoke NAME-boss --dir DIR")
+    assert "--new-key admin" in ctl.said(prune, Exit.DENIED)
+    ctl.run("certs client NAME-rescue --role admin --dir DIR")
+    assert "1 revocation deleted" in ctl.said(prune, who=f"{name}-rescue")
+    left = {each.name for each in admin.access().revoked if each.name.startswith(name)}
+    assert left == {f"{name}-lost", f"{name}-boss"}
+    with shared.client(who=name) as app:
+        app.put(name, "back")
+
+
+def test_a_revocation_needs_no_session(admin: Client, name: str) -> None:
+    before = admin.status()["machine"]["sessions"]
+    assert admin.access_revoke(name, serial=1, until=2**40)
+    assert admin.status()["machine"]["sessions"] <= before
+
+
+def test_a_revoked_node_gets_in_only_with_a_new_key(
+    ctl: Terminal, shared: Cluster, name: str
+) -> None:
+    def introduce() -> Any:
+        files: dict[str, Any] = shared.client_options(f"{name}-node")
+        with Client(shared.endpoints(), role="node", timeout=PATIENCE_S, **files) as kv:
+            return kv.ask("introduce")
+
+    ctl.run("certs node NAME-node --dir DIR")
+    assert "renew --new-key NAME-node" in ctl.said("certs revoke NAME-node --dir DIR")
+    with pytest.raises(Denied, match="revoked"):
+        introduce()
+    ctl.run("certs renew --new-key NAME-node --dir DIR")
+    assert introduce()["members"]
+
+
 def test_a_refused_revocation_changes_nothing(ctl: Terminal, admin: Client, name: str) -> None:
     def state() -> Any:
         return admin.access(), {path: path.read_bytes() for path in ctl.certs.iterdir()}

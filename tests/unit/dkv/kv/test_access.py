@@ -8,7 +8,14 @@ from dkv.errors import Code
 from dkv.kv.access import OPEN, Access, Grant, Revocation, Rights, User, read_access
 from dkv.kv.answer import OperationRefused
 from dkv.letters.entries import NO_CERTIFICATE, Caller
-from dkv.limits import GRANT_BYTES_MAX, INT_MAX, KIB, REVOCATIONS_MAX, USERS_MAX
+from dkv.limits import (
+    GRANT_BYTES_MAX,
+    INT_MAX,
+    KIB,
+    RESERVED_REVOCATIONS_MAX,
+    REVOCATIONS_MAX,
+    USERS_MAX,
+)
 
 _BYTES = (b"\0", b"\1", b"\2", b"\xfe", b"\xff")
 _TEXTS = st.lists(st.sampled_from((b"\0", b"\1", b"\xff")), max_size=2).map(b"".join)
@@ -46,9 +53,32 @@ def test_a_revocation_is_dropped_only_if_both_clocks_say_that_it_has_ended() -> 
     full = Access(False, {}, tuple(_revocation(f"n{n}", 1, 100) for n in range(REVOCATIONS_MAX)))
     for admin_s, leader_s in ((100, 100), (101, 99), (99, 101)):
         with pytest.raises(OperationRefused) as caught:
-            full.revoke(_revocation("web", admin_s, 200, leader_s))
+            full.revoke_at_level_3(_revocation("web", admin_s, 200, leader_s))
+        assert full.revoke(_revocation("web", admin_s, 200, leader_s)).revoked[:-1] == full.revoked
         assert caught.value.code is Code.TOO_LARGE
     assert [each.name for each in full.revoke(_revocation("web", 101, 200)).revoked] == ["web"]
+
+
+def test_a_thief_that_has_filled_the_list_can_be_revoked() -> None:
+    thief = Caller("anna", True, 5, b"a" * 32)
+    count = REVOCATIONS_MAX + RESERVED_REVOCATIONS_MAX
+    *junk, extra = (Revocation(f"x{n}", 1, INT_MAX, b"", "anna", 6) for n in range(count + 1))
+    full = Access(False, {}, tuple(junk))
+    with pytest.raises(OperationRefused):
+        full.revoke(extra, thief)
+    for owner in (Caller("root", True, 5), thief):
+        revocation = Revocation("anna", 7, 99, thief.key, owner.name, 7)
+        assert full.revoke(revocation, owner).is_revoked(thief)
+
+
+def test_only_a_newer_certificate_deletes_a_revocation_and_only_that_one() -> None:
+    genuine = Revocation("web", 7, 99, b"", "admin", 7)
+    junk = Revocation("web", 2**62, INT_MAX, b"", "admin", 8)
+    for access in (OPEN.revoke(genuine).revoke(junk), OPEN.revoke(junk).revoke(genuine)):
+        with pytest.raises(OperationRefused) as caught:
+            access.unrevoke(junk.identity, Caller("root", True, 8))
+        assert caught.value.code is Code.DENIED
+        assert access.unrevoke(junk.identity, Caller("root", True, 9)).revoked == (genuine,)
 
 
 def test_a_revocation_reaches_older_certificates_of_the_name_and_all_of_the_key() -> None:

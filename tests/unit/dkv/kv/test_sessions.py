@@ -6,10 +6,11 @@ from dkv.errors import Code
 from dkv.kv.apply import Applier
 from dkv.kv.records import Records
 from dkv.kv.sessions import Sessions
-from dkv.letters.entries import Kind, follow, pack_opened
+from dkv.letters.entries import Caller, Kind, follow, pack_opened
 from dkv.limits import SEQUENCE_WINDOW, SESSION_IDLE_MS, ClusterLimits
-from dkv.release import THIS
+from dkv.release import FOURTH_LEVEL, THIRD_LEVEL, THIS
 from tests.harness.replica import Answer, Replica
+from tests.unit.actors.machine.test_restricted_names import write
 
 LIMITS = ClusterLimits()
 
@@ -289,3 +290,15 @@ def test_ids_skip_only_at_the_first_entry_of_a_leader() -> None:
     state = replica.state
     Applier(state).apply(follow(state.checksum, (state.applied + 1, 2, Kind.NOOP, 0, 0, b"")))
     assert replica.session() > first + 2
+
+
+@pytest.mark.parametrize(
+    ("level", "code"), [(THIRD_LEVEL, Code.SESSIONS_FULL), (FOURTH_LEVEL, Code.OK)]
+)
+def test_an_admin_gets_a_session_while_others_use_all(level: int, code: Code) -> None:
+    replica = Replica(ClusterLimits(sessions_max=2, sessions_per_name_max=2))
+    replica.enter(Kind.OPENED, pack_opened(level, b"a nonce."))
+    write(replica, Caller("flood"), ("open_session",), ("open_session",))
+    assert write(replica, Caller("web"), ("open_session",))[0].code is Code.SESSIONS_FULL
+    assert write(replica, Caller("root", True), ("open_session",))[0].code is code
+    assert len(replica.state.sessions) == 2

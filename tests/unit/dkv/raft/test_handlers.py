@@ -40,7 +40,6 @@ OF_THIS_NODE = {
 }
 OF_OTHERS = frozenset(CATALOGUE.values()) - READ_BY_THE_FILTER - READ_BY_THE_ACTOR
 ELSEWHERE = {  # other actors or event loops read them
-    "AccessChanged",
     "CatchUpTo",
     "AwaitChanges",
     "EndConnections",

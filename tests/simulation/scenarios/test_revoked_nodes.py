@@ -1,0 +1,74 @@
+"""A revoked node key cannot become a member's, and a revocation never costs the quorum."""
+
+from dkv.errors import Code
+from dkv.letters.address import Local
+from dkv.letters.messages import Roster
+from dkv.limits import INT_MAX, MS, SECOND
+from tests.harness.intruder import verify
+from tests.harness.operator import certificate_of, key_of
+from tests.harness.world import World
+from tests.simulation.scenarios.test_revoked import ROOT, Secured, is_revoked
+
+
+def revoke(world: World, leader: str, name: str, serial: int = 1) -> None:
+    assert world.call(leader, "access_revoke", name=name, serial=serial, until=INT_MAX).ok
+    world.run(200 * MS)
+
+
+def only_a_new_key_takes_the_invitation(seed: int) -> None:
+    world = World(seed)
+    leader = world.serve()
+    name = next(each for each in world.names if each != leader)
+    world.wipe(name)
+    assert not isinstance(world.manage(leader, "member_remove", name=name), Code)
+    revoke(world, leader, name)
+    assert world.join(name, leader) is Code.CERTIFICATE_REFUSED
+    updated = world.manage(leader, "member_update", name=name, certificate=b"-", shown=0)
+    assert updated is Code.CERTIFICATE_REFUSED
+    world.wipe(name)
+    world.newcomer(name, 1)
+    world.start(name)
+    assert not isinstance(world.come(name, leader), Code)
+    world.run_until(lambda: name in world.voters())
+
+
+def test_only_a_new_key_takes_the_invitation() -> None:
+    only_a_new_key_takes_the_invitation(1)
+
+
+def test_a_follower_that_lags_does_not_forward_the_join_of_a_revoked_node() -> None:
+    world = Secured(verify)
+    assert world.present("n4:node", world.follower).ok
+    assert world.do(ROOT, world.first, "member_add", name="n4").ok
+    world.lag()
+    world.revoke("n4")
+    asked = world.begin("n4:node", world.follower, "join", name="n4", disk=1)
+    world.wait(100 * MS)
+    world.catch_up()
+    assert is_revoked(world.reply(asked))
+
+
+def test_the_peer_port_ignores_a_revoked_key_whose_certificate_is_in_the_folder() -> None:
+    world = World(1)
+    leader = world.serve()
+    name = next(each for each in world.names if each != leader)
+    revoke(world, leader, name, serial=2)
+    member = (name, f"{name}:2380", key_of(name, 1), f"{name}:3000")
+    roster = Roster((member,), certificates=((name, certificate_of(name, 1)),))
+    world.deliver(leader, Local.CONSENSUS, roster)
+    node = world.nodes[name]
+    node.plan = node.plan._replace(roster=roster)  # its messages now come with the revoked key
+    world.run(2 * SECOND)
+    members = world.manage(leader, "member_list")["members"]
+    assert [each["name"] for each in members if not each["alive"]] == [name]
+
+
+def test_revoking_all_members_does_not_stop_the_cluster() -> None:
+    world = World(1)
+    leader = world.serve()
+    for name in world.names:
+        revoke(world, leader, name)
+    for name in world.names:
+        world.restart(name)
+    world.run_until(lambda: world.is_serving(*world.names))
+    assert world.put(leader, b"k", b"v").ok
