@@ -10,6 +10,7 @@
 #
 # DKV_CERT_ETCD_HOSTS   if set, also make the X.509 files of the etcd port, valid for these hosts
 # DKV_CERT_ETCD_USERS   more users of that port than admin; each has a volume /certs/NAME
+# DKV_CERT_DASHBOARD_ROLE   if set, the volume /certs/dashboard gets a certificate with this role
 set -eu
 umask 077
 owner=10001:10001
@@ -42,6 +43,13 @@ for node; do
     give "$node" trust server.cert server.key $members "$node.key"
 done
 give admin trust admin.cert admin.key
+
+if [ -n "${DKV_CERT_DASHBOARD_ROLE:-}" ]; then
+    name=dashboard-$DKV_CERT_DASHBOARD_ROLE
+    dkvctl certs client "$name" --role "$DKV_CERT_DASHBOARD_ROLE" --dir . --days "${DKV_CERT_DAYS:-365}"
+    find /certs/dashboard -name 'dashboard-*' ! -name "$name.*" -delete # the key of an earlier role
+    give dashboard trust "$name.cert" "$name.key"
+fi
 
 [ -n "$etcd" ] || exit 0
 users=${DKV_CERT_ETCD_USERS:-}

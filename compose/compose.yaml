@@ -4,15 +4,13 @@
 #   docker compose run --rm ctl status
 # Overlays, each after `-f compose.yaml`: five.yaml, chaos.yaml, monitoring.yaml, etcd.yaml, patroni.yaml.
 
-x-admin: &admin
-  DKVCTL_ENDPOINT: n1:3000 n2:3000 n3:3000
-  DKVCTL_CERTS: /certs
+x-endpoints: &endpoints n1:3000 n2:3000 n3:3000
 
 x-certified: &certified
   certs: {condition: service_completed_successfully}
 
 services:
-  certs: # once: an authority, a server pair, a pair for each node and for an admin
+  certs: # once: an authority, a server pair, a pair for each node, an admin and the dashboard
     image: ${DKV_IMAGE}
     build:
       context: ..
@@ -25,6 +23,7 @@ services:
     command: [n1, n2, n3]
     environment:
       DKV_CERT_DAYS: ${DKV_CERT_DAYS}
+      DKV_CERT_DASHBOARD_ROLE: ${DKV_DASHBOARD_ROLE}
     user: "0:0" # to hand the files to their owner
     read_only: true
     cap_drop: [ALL]
@@ -35,6 +34,7 @@ services:
     volumes:
       - authority:/authority
       - admin-certs:/certs/admin
+      - dashboard-certs:/certs/dashboard
       - n1-certs:/certs/n1
       - n2-certs:/certs/n2
       - n3-certs:/certs/n3
@@ -60,7 +60,7 @@ services:
     ports: ["${DKV_BIND}:${DKV_PORT_N3}:3000"]
     volumes: ["n3:/data", "n3-certs:/certs:ro"]
 
-  dashboard: # http://127.0.0.1:8080; `docker compose logs dashboard` has the link
+  dashboard: # http://127.0.0.1:8080; `docker compose exec dashboard cat /tmp/link` prints the link
     image: ${DKV_IMAGE}
     init: true
     read_only: true
@@ -72,14 +72,17 @@ services:
     pids_limit: 64
     depends_on: *certified
     entrypoint: [dkvctl]
-    command: [dashboard, --listen, "0.0.0.0:8080"]
+    command: [dashboard, --listen, "0.0.0.0:8080", --link-file, /tmp/link]
     healthcheck:
       test: [CMD, python3, -c, "from socket import *; create_connection(('127.0.0.1', 8080), 3)"]
     environment:
-      <<: *admin
+      DKVCTL_ENDPOINT: *endpoints
+      DKVCTL_CACERT: /certs/trust
+      DKVCTL_CERT: /certs/dashboard-${DKV_DASHBOARD_ROLE}.cert
+      DKVCTL_KEY: /certs/dashboard-${DKV_DASHBOARD_ROLE}.key
       DKVCTL_DASHBOARD_SECRET: ${DKV_DASHBOARD_SECRET}
     ports: ["127.0.0.1:${DKV_DASHBOARD_PORT}:8080"]
-    volumes: ["admin-certs:/certs:ro"]
+    volumes: ["dashboard-certs:/certs:ro"]
 
   ctl: # docker compose run --rm ctl COMMAND
     image: ${DKV_IMAGE}
@@ -93,12 +96,15 @@ services:
     command: [status]
     working_dir: /tmp
     healthcheck: {disable: true}
-    environment: *admin
+    environment:
+      DKVCTL_ENDPOINT: *endpoints
+      DKVCTL_CERTS: /certs
     volumes: ["admin-certs:/certs:ro"]
 
 volumes:
   authority: {}
   admin-certs: {}
+  dashboard-certs: {}
   n1: {}
   n2: {}
   n3: {}

@@ -5,13 +5,14 @@ without it.
 """
 
 import asyncio
+from pathlib import Path
 
 import click
 
 from dkv.cli.ctl.options import Choices, SharedOptions
 from dkv.cli.exit_codes import Ended, Exit
 from dkv.cli.extras import missing_extra
-from dkv.cli.parameter_types import WORD
+from dkv.cli.parameter_types import FILE, WORD
 from dkv.host.variables import variable
 from dkv.ids import parse_address
 
@@ -37,8 +38,16 @@ _SECRET_LETTERS_MIN = 16
     "addresses. Can be given several times.",
 )
 @click.option("--allow-writes", is_flag=True, help="Let the dashboard's users change keys.")
+@click.option(
+    "--link-file",
+    type=FILE,
+    help="Write the link to this file, which only its owner can read, instead of printing it. Use "
+    "it wherever the output goes to a log.",
+)
 @click.pass_obj
-def dashboard(run: Choices, listen: str, names: tuple[str, ...], allow_writes: bool) -> None:
+def dashboard(
+    run: Choices, listen: str, names: tuple[str, ...], allow_writes: bool, link_file: Path | None
+) -> None:
     """Watch a cluster, its log and its keys in a browser.
 
     The command prints a link for the browser. The link ends in a secret, and everybody who has it
@@ -58,4 +67,4 @@ def dashboard(run: Choices, listen: str, names: tuple[str, ...], allow_writes: b
             raise
         message = missing_extra("the dashboard", "dashboard")
         raise Ended(message, Exit.USAGE) from None
-    asyncio.run(serve(options, Orders(address, secret, names, allow_writes)))
+    asyncio.run(serve(options, Orders(address, secret, names, allow_writes, link_file)))

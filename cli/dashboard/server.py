@@ -6,8 +6,10 @@ Owns: the order in which they start and stop, and the link that is printed.
 import asyncio
 import ipaddress
 import signal
+import stat
 from collections.abc import Coroutine
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
@@ -19,6 +21,7 @@ from dkv.cli.dashboard.model import ClusterModel
 from dkv.cli.dashboard.poller import poll
 from dkv.cli.dashboard.routes import Routes
 from dkv.cli.exit_codes import Ended, Exit
+from dkv.cli.files import writing
 from dkv.cli.output import note
 from dkv.client import AsyncClient
 from dkv.host.resolver import look_up_now
@@ -27,12 +30,14 @@ from dkv.ids import Address
 
 class Orders(NamedTuple):
     """The command's options. `names`: host names that browsers may use. `secret`: if empty, a
-    random one is made. `writes`: whether pages may change keys."""
+    random one is made. `writes`: whether pages may change keys. `link_file`: where the link goes
+    instead of standard output."""
 
     listen: Address
     secret: str
     names: tuple[str, ...]
     writes: bool
+    link_file: Path | None = None
 
 
 async def serve(options: dict[str, Any], orders: Orders) -> None:
@@ -84,7 +89,17 @@ def _greet(orders: Orders, auth: Auth) -> None:
     address = orders.listen
     if _is_everywhere(address.host):
         address = address._replace(host="localhost")
-    click.echo(f"http://{address}/?secret={quote(auth.secret)}")
+    link = f"http://{address}/?secret={quote(auth.secret)}"
+    if orders.link_file is None:
+        click.echo(link)
+    else:
+        # Replacing an old file would keep its mode and owner. `writing` reports one that stays.
+        with suppress(OSError):
+            if stat.S_ISREG(orders.link_file.lstat().st_mode):
+                orders.link_file.unlink()
+        with writing(orders.link_file) as stream:
+            stream.write(f"{link}\n".encode())
+        note(f"The link is in {orders.link_file}.")
     note("Ctrl-C ends the dashboard." + (" Its pages may change keys." if orders.writes else ""))
     if not _is_here(orders.listen.host):
         note(

@@ -56,7 +56,7 @@ etcd: # etcd's API on port 2379 of the Services, with TLS and users
   # Whether a certificate that the Secret's ca.crt has signed names a user. Otherwise users need passwords.
   clientCertificates: true
 
-dashboard:
+dashboard: # needs the Secret of `dkvctl certs kubernetes --client dashboard --role reader`
   enabled: false
   hosts: [] # names under which an Ingress serves it
 
@@ -72,10 +72,11 @@ restore:
   # volume waits for a backup on its standard input. While this is set, no empty cluster is formed.
   until: ""
 
-networkPolicy: # only members reach the peer port; both lists are a NetworkPolicy's `from`
+networkPolicy: # only members reach the peer port; each list is a NetworkPolicy's `from`
   enabled: false
   clients: [{podSelector: {}}] # this namespace; with outside.enabled, everybody. Also for the etcd port
   monitors: [{namespaceSelector: {}}] # all namespaces
+  dashboard: [] # nobody, except through `kubectl port-forward`; name your Ingress controller here
 
 monitoring: # a ServiceMonitor and the alerts, for the Prometheus Operator
   enabled: false

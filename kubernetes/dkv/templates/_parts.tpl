@@ -89,7 +89,7 @@ volumeMounts:
 {{- end }}
 
 {{/*
-A container in which dkvctl is the admin. It asks the founders by their own names, because the Service
+A container that runs dkvctl. It asks the founders by their own names, because the Service
 has no pods while there is no quorum. The list of mounts comes last, so that a caller can add to it.
 */}}
 {{- define "dkv.tool" -}}
@@ -108,11 +108,16 @@ volumeMounts:
   - {name: certs, mountPath: /certs, readOnly: true}
 {{- end }}
 
-{{/* The pod around "dkv.tool". The list of volumes comes last, so that a caller can add to it. */}}
+{{/* The pod around "dkv.tool", with the admin's key. */}}
 {{- define "dkv.toolPod" -}}
-{{ include "dkv.pod" . }}
+{{ include "dkv.clientPod" (list . "admin") }}
+{{- end }}
+
+{{/* The same with the Secret RELEASE-NAME: (list $ "NAME"). The list of volumes comes last, so that a caller can add to it. */}}
+{{- define "dkv.clientPod" -}}
+{{ include "dkv.pod" (first .) }}
 terminationGracePeriodSeconds: 1 # process 1 ignores SIGTERM, and a Job that was ended must do no more
 volumes:
   - {name: tmp, emptyDir: {}}
-  - {name: certs, secret: {secretName: {{ .Release.Name }}-admin, defaultMode: 288}} # 0440
+  - {name: certs, secret: {secretName: {{ (first .).Release.Name }}-{{ last . }}, defaultMode: 288}} # 0440
 {{- end }}

@@ -14,11 +14,20 @@ spec:
     spec:
       containers:
         - name: dashboard
-          command: [dkvctl, dashboard, "--listen=:8080"{{ range .Values.dashboard.hosts }}, "--host={{ . }}"{{ end }}]
+          command:
+            - dkvctl
+            - dashboard
+            - --listen=:8080
+            - --link-file=/tmp/link # more people can read logs than can exec
+            - --cert=/certs/dashboard.cert
+            - --key=/certs/dashboard.key
+            {{- range .Values.dashboard.hosts }}
+            - "--host={{ . }}"
+            {{- end }}
           ports: [{name: http, containerPort: 8080}]
           readinessProbe: {tcpSocket: {port: http}, periodSeconds: 5}
           {{- include "dkv.tool" . | nindent 10 }}
-      {{- include "dkv.toolPod" . | nindent 6 }}
+      {{- include "dkv.clientPod" (list . "client-dashboard") | nindent 6 }}
 ---
 apiVersion: v1
 kind: Service

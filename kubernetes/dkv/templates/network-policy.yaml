@@ -25,4 +25,23 @@ spec:
       {{- end }}
     - ports: [{port: 9464}]
       from: {{- toYaml .Values.networkPolicy.monitors | nindent 8 }}
+{{- if .Values.dashboard.enabled }}
+{{- $dashboard := include "dkv.labels" (list . "dashboard") }}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ .Release.Name }}-dashboard
+  labels: {{- $dashboard | nindent 4 }}
+spec:
+  podSelector:
+    matchLabels: {{- $dashboard | nindent 6 }}
+  policyTypes: [Ingress]
+  {{- /* An empty `from` would admit everybody; no rule admits nobody. */}}
+  {{- with .Values.networkPolicy.dashboard }}
+  ingress:
+    - ports: [{port: 8080}]
+      from: {{- toYaml . | nindent 8 }}
+  {{- end }}
+{{- end }}
 {{- end }}

@@ -197,8 +197,11 @@ def test_the_cluster_survives_the_faults_of_the_chaos_overlay(
 
 
 def test_the_dashboard_is_served(project: Project) -> None:
-    """Only with the link, which the dashboard's log shows."""
-    [link] = re.findall(r"http://\S+", project.compose("logs", "--no-color", "dashboard"))
+    """Only with the link, which the dashboard's log does not show."""
+    assert "secret=" not in project.compose("logs", "--no-color", "dashboard")
+    [link] = re.findall(
+        r"http://\S+", project.compose("exec", "-T", "dashboard", "cat", "/tmp/link")
+    )
     link = re.sub(r"//[^/]+/", f"//127.0.0.1:{DASHBOARD_PORT}/", link)
     page, _, secret = link.partition("?secret=")
     with urlopen(link) as answer:

@@ -7,6 +7,7 @@ from tests.system.real.cluster import Cluster, command_in
 
 ROOT = Path(__file__).resolve().parents[3]
 COMMIT_0_3_0 = "391ae417b6208c0e630a822940408207f10bddb3"
+COMMIT_0_4_0 = "c654c61a57cde61771fc16910e0fe66c5e9d3ef6"
 
 
 class Mixed(Cluster):

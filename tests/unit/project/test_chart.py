@@ -147,6 +147,22 @@ def test_a_node_sees_its_own_key_and_never_the_admins() -> None:
         assert mount["subPathExpr"] == "$(DKV_NAME).key"
 
 
+def test_the_dashboard_has_its_own_key_logs_no_link_and_has_a_network_policy() -> None:
+    objects = _render(*EVERYTHING)
+    pod = _pods(objects)["Deployment/dkv-dashboard"]
+    secrets = [v["secret"]["secretName"] for v in pod["spec"]["volumes"] if "secret" in v]
+    assert secrets == ["dkv-client-dashboard"]
+    assert "--link-file=/tmp/link" in _containers(pod)[0]["command"]
+    assert objects["NetworkPolicy/dkv-dashboard"]["spec"] == {
+        "podSelector": {"matchLabels": pod["metadata"]["labels"]},
+        "policyTypes": ["Ingress"],
+    }
+    opened = _render(*EVERYTHING, "networkPolicy.dashboard[0].ipBlock.cidr=10.0.0.0/8")
+    assert opened["NetworkPolicy/dkv-dashboard"]["spec"]["ingress"] == [
+        {"ports": [{"port": 8080}], "from": [{"ipBlock": {"cidr": "10.0.0.0/8"}}]}
+    ]
+
+
 def _ports(objects: Objects) -> dict[str, set[int]]:
     """The ports of the nodes' Services, and those that the policy opens for clients."""
     lists = {name: objects[name]["spec"]["ports"] for name in ("Service/dkv", "Service/dkv-peers")}

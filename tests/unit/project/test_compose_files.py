@@ -109,6 +109,13 @@ def test_no_node_sees_the_authority(services: dict[str, Any]) -> None:
 
 
 # -- metrics ---------------------------------------------------------------------------------------
+def test_the_dashboard_has_its_own_key_and_logs_no_link() -> None:
+    yaml = pytest.importorskip("yaml", reason="PyYAML is not installed")
+    dashboard = yaml.safe_load((FOLDER / "compose.yaml").read_text())["services"]["dashboard"]
+    assert dashboard["volumes"] == ["dashboard-certs:/certs:ro"]
+    assert "--link-file" in dashboard["command"]
+
+
 def test_dashboard_and_alerts_name_existing_metrics() -> None:
     known = {meaning.name for meaning in TABLE}
     for file in ("alerts.yml", "grafana/dkv.json"):
