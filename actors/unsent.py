@@ -13,6 +13,7 @@ from dkv.actors.shares import Shares
 from dkv.limits import KIB, UNSENT_BYTES_MAX, UNSENT_BYTES_OF_A_CLIENT_MAX
 
 MARK_BYTES = 64 * KIB  # between two marks; a mark costs several times as much as a plain message
+_NAME_BYTES_MAX = UNSENT_BYTES_MAX // 4
 _MESSAGE_BYTES = 256  # memory that a message takes beside its last frame
 
 
@@ -37,8 +38,9 @@ class Unsent:
         self._shares = Shares(
             "unread replies",
             connection=UNSENT_BYTES_OF_A_CLIENT_MAX,
-            name=UNSENT_BYTES_MAX // 4,
+            name=_NAME_BYTES_MAX,
             node=UNSENT_BYTES_MAX,
+            admits_light_users=True,
         )
 
     def add(self, client: bytes, size: int) -> bool:
@@ -78,6 +80,26 @@ class Unsent:
             return False
         most = min(2 * UNSENT_BYTES_OF_A_CLIENT_MAX, UNSENT_BYTES_MAX // 2 // len(self._marks))
         return self._shares.held_by(client) >= most
+
+    def evict(self, name: str) -> list[bytes]:
+        """Forget and return the connections of a user that the caller must close.
+
+        Refusing requests does not bound the memory, because a refusal is a response too. So a user
+        that exceeds its limit by half loses the connections that hold most, down to the limit.
+        """
+        shares = self._shares
+        limit = _NAME_BYTES_MAX if name else UNSENT_BYTES_MAX
+        if shares.held_by_name(name) < limit + limit // 2:
+            return []
+        self.refresh()
+        clients = [client for client in self._marks if self.names[client] == name]
+        evicted = []
+        for client in sorted(clients, key=shares.held_by, reverse=True):
+            if shares.held_by_name(name) <= limit:
+                break
+            self.drop(client)
+            evicted.append(client)
+        return evicted
 
     def refresh(self) -> None:
         """Note what all connections have taken."""

@@ -1,76 +1,176 @@
 """Decides whose turn it is when clients ask for more than a node can do at once.
 
-This is weighted fair queuing. Each connection is a flow. The certificate names that have something
-waiting share the node equally, and the flows of a name share its part. So a flood delays only its
-sender, a name gains nothing by many connections, and what costs little hardly waits.
+This is hierarchical fair queuing. The users that have something waiting share the node equally, and
+the connections of a user share its part. So a flood delays only its sender, a user gains nothing by
+many connections, and what costs little hardly waits.
 
-The first item of a flow is due when it would have been served with the flow's part of the node, and
-the item that is due first is served first. The queue's clock counts the cost that it has served,
-but never passes an item that waits: a newcomer is not put behind all whose cost was underrated.
+Urgent items, which are lease renewals, go before the other items of the same user. They are charged
+to that user like any other, so a sender takes nothing from others by choosing them.
 """
 
 from collections import deque
 from collections.abc import Callable
-from heapq import heapify, heappop, heappush
+from heapq import heapify, heappop, heappush, heapreplace
 from typing import Generic, TypeVar
 
 T = TypeVar("T")
+K = TypeVar("K")
+
+# The cost by which a user's urgent items may get ahead of its others. Beyond it, both kinds get
+# half. Without security all clients are one user, and strict priority would let one starve them.
+URGENT_LEAD_MAX = 4_096
+
+Flow = tuple[bytes, bool]  # a connection, and whether these are its urgent items
+
+
+class _Schedule(Generic[K]):
+    """Orders competitors, either users or flows, so that each is served an equal cost.
+
+    A competitor is due when its next item would be finished at an equal share of the speed. The
+    clock counts the cost that was served, but never passes a waiting competitor. Otherwise a
+    newcomer would wait for all those whose cost was underestimated.
+    """
+
+    def __init__(self) -> None:
+        self.heap: list[tuple[int, K, int]] = []  # when it is due, who, and the expected cost
+        self._clock = 0
+
+    def add(self, key: K, expected: int, debt: int) -> None:
+        due = self._clock + (expected + debt) * (len(self.heap) + 1)
+        heappush(self.heap, (due, key, expected))
+
+    def charge_first(self, cost: int, next_expected: int | None) -> int:
+        """Charge the first competitor for an item, and remove it unless it has a next one.
+
+        Returns:
+            The debt with which it leaves: what the item has cost beyond the estimate.
+        """
+        heap = self.heap
+        due, key, expected = heap[0]
+        debt = 0
+        if next_expected is None:
+            heappop(heap)
+            debt = max(cost - expected, 0)
+        else:
+            due += (cost - expected + next_expected) * len(heap)
+            heapreplace(heap, (due, key, next_expected))
+        self._clock += cost
+        if heap and heap[0][0] < self._clock:
+            self._clock = heap[0][0]
+        return debt
+
+    def keep(self, is_wanted: Callable[[K], bool]) -> None:
+        self.heap = [each for each in self.heap if is_wanted(each[1])]
+        heapify(self.heap)
+
+
+class _User:
+    """The flows of one user."""
+
+    def __init__(self) -> None:
+        self.urgent: _Schedule[Flow] = _Schedule()
+        self.regular: _Schedule[Flow] = _Schedule()
+        self.urgent_lead = 0
+
+    def next_schedule(self) -> _Schedule[Flow]:
+        """Return the schedule to serve next. It is empty only if both are."""
+        if not self.regular.heap or (self.urgent.heap and self.urgent_lead < URGENT_LEAD_MAX):
+            return self.urgent
+        return self.regular
+
+
+class Queued(Generic[T]):
+    """A waiting item, the user who pays for it, and its expected cost."""
+
+    def __init__(self, item: T, name: str, cost: int) -> None:
+        self.item = item
+        self.name = name
+        self.cost = cost
 
 
 class FairQueue(Generic[T]):
-    """`serve` handles an item whose turn has come, and returns what it has cost. `flows` has the
-    waiting items of each flow with their expected costs. What an item costs beyond that delays the
-    flow's next item; `debts` keeps it for flows that are empty."""
+    """The queue. `flows` has the waiting items, and is empty if there are none.
+
+    Args:
+        serve: Handles an item whose turn has come, and returns its actual cost. What exceeds the
+            expected cost delays the next item of its flow and of its user.
+    """
 
     def __init__(self, serve: Callable[[T], int]) -> None:
-        self.flows: dict[bytes, deque[tuple[T, int]]] = {}
-        self.debts: dict[bytes, int] = {}
+        self.flows: dict[Flow, deque[Queued[T]]] = {}
         self._serve = serve
-        self._names: dict[str, int] = {}  # how many flows each has
-        self._due: list[tuple[int, bytes, str]] = []  # a heap of (clock, flow, name)
-        self._clock = 0
+        self._users: dict[str, _User] = {}
+        self._schedule: _Schedule[str] = _Schedule()
+        # Of those with nothing waiting. Otherwise, sending one item at a time would avoid them.
+        self._flow_debts: dict[Flow, int] = {}
+        self._user_debts: dict[str, int] = {}
 
-    def add(self, flow: bytes, name: str, item: T, cost: int) -> None:
-        """Let an item wait behind the others of its flow. `cost` is what it is expected to cost."""
+    def add(self, flow: Flow, name: str, item: T, cost: int) -> None:
+        """Let an item of the user `name` wait after the others of its flow, at an expected cost."""
+        queued = Queued(item, name, cost)
         if flow in self.flows:
-            self.flows[flow].append((item, cost))
-            return
-        self.flows[flow] = deque([(item, cost)])
-        self._names[name] = self._names.get(name, 0) + 1
-        self._schedule(flow, name, self._clock, cost + self.debts.pop(flow, 0))
+            self.flows[flow].append(queued)
+        else:
+            self.flows[flow] = deque([queued])
+            self._schedule_flow(flow, queued)
 
     def serve(self, budget: int) -> None:
         """Serve items until they have cost at least `budget`, or none is left."""
-        while budget > 0 and self._due:
-            due, flow, name = heappop(self._due)
+        while budget > 0 and self.flows:
+            _due, name, _expected = self._schedule.heap[0]
+            user = self._users[name]
+            schedule = user.next_schedule()
+            _due, flow, _expected = schedule.heap[0]
             items = self.flows[flow]
-            item, expected = items.popleft()
-            cost = self._serve(item)
-            debt = max(cost - expected, 0)
-            if items:
-                self._schedule(flow, name, due, items[0][1] + debt)
-            else:
-                self._close(flow, name)
-                if debt:
-                    self.debts[flow] = debt
-            self._clock += cost
-            if self._due:
-                self._clock = min(self._clock, self._due[0][0])
+            cost = self._serve(items.popleft().item)
             budget -= cost
+
+            has_more = bool(items) and items[0].name == name
+            if debt := schedule.charge_first(cost, items[0].cost if has_more else None):
+                self._flow_debts[flow] = debt
+            if schedule is user.regular:
+                user.urgent_lead = max(user.urgent_lead - cost, 0)
+            elif user.regular.heap:
+                user.urgent_lead += cost
+
+            if following := user.next_schedule().heap:
+                _due, _flow, expected = following[0]
+                self._schedule.charge_first(cost, expected)
+            else:
+                self._user_debts[name] = self._schedule.charge_first(cost, None)
+                del self._users[name]
+
+            if not items:
+                del self.flows[flow]
+            elif not has_more:  # the connection has authenticated, so another user pays from here
+                self._schedule_flow(flow, items[0])
+        if not self.flows:
+            self._user_debts.clear()
 
     def keep(self, is_wanted: Callable[[T], bool]) -> None:
         """Remove all items but those that are wanted. This looks at each item once."""
-        for _due, flow, name in self._due:
-            self.flows[flow] = deque([each for each in self.flows[flow] if is_wanted(each[0])])
+        for flow, items in list(self.flows.items()):
+            self.flows[flow] = deque([each for each in items if is_wanted(each.item)])
             if not self.flows[flow]:
-                self._close(flow, name)
-        self._due = [each for each in self._due if each[1] in self.flows]
-        heapify(self._due)
+                del self.flows[flow]
+        for name, user in list(self._users.items()):
+            for schedule in (user.urgent, user.regular):
+                schedule.keep(lambda each: each in self.flows)
+            if not user.next_schedule().heap:
+                del self._users[name]
+        self._schedule.keep(lambda each: each in self._users)
 
-    def _schedule(self, flow: bytes, name: str, start: int, cost: int) -> None:
-        heappush(self._due, (start + cost * self._names[name] * len(self._names), flow, name))
+    def forget_debts(self, connections: set[bytes]) -> None:
+        """Forget what closed connections owe. Their users still owe it."""
+        for connection in connections:
+            for is_urgent in (False, True):
+                self._flow_debts.pop((connection, is_urgent), 0)
 
-    def _close(self, flow: bytes, name: str) -> None:
-        del self.flows[flow]
-        if others := self._names.pop(name) - 1:
-            self._names[name] = others
+    def _schedule_flow(self, flow: Flow, first: Queued[T]) -> None:
+        if first.name not in self._users:
+            self._users[first.name] = _User()
+            self._schedule.add(first.name, first.cost, self._user_debts.pop(first.name, 0))
+        user = self._users[first.name]
+        _connection, is_urgent = flow
+        schedule = user.urgent if is_urgent else user.regular
+        schedule.add(flow, first.cost, self._flow_debts.pop(flow, 0))

@@ -2,8 +2,8 @@
 
 A turn reads messages as they come, until their cost has used up its budget. The others wait in a
 `FairQueue`, unread: the first bytes of a frame say how many operations it has. Renewals of leases
-have flows and turns of their own there, so that they wait for no flood, not even for one of their
-own connection. But they take the room of their name: anybody can begin a message with one.
+go before the other messages of their user, even those of their own connection. Anybody can begin a
+message with one, so it counts against its user's share like any other.
 
 A message that finds no room to wait is refused with `busy`, which costs next to nothing. So the
 client port reads as fast as clients send, and one that ignores its window is slowed down, not ended
@@ -12,7 +12,7 @@ client port reads as fast as clients send, and one that ignores its window is sl
 
 from collections.abc import Callable
 
-from dkv.actors.gateway.admission import Admission
+from dkv.actors.gateway.admission import GUESTS, Admission
 from dkv.actors.gateway.answers import Answers
 from dkv.actors.gateway.fair_queue import FairQueue
 from dkv.actors.gateway.pending import COST_BYTES, Pending
@@ -34,10 +34,9 @@ from dkv.wire.txn import parts_within
 TURN_COST = 256  # some milliseconds, here and in the state machine
 _MESSAGE_BYTES = 512  # memory that a waiting message takes beside its frame
 _RENEWALS_BYTES = 20 * OPERATIONS_PER_MESSAGE_MAX  # a message that is full of renewals has less
-_RENEWS = " renews"  # ends the flow and the name of renewals
 _TAKES_NOTHING = "this connection does not read its replies"
 
-_Waiting = tuple[FromClient, bytes, str]  # with its flow and name
+_Waiting = tuple[FromClient, str]  # with the name that it counts for
 
 
 class Intake:
@@ -62,45 +61,47 @@ class Intake:
             connection=CLIENT_WINDOW_BYTES + REQUESTS_OF_A_CLIENT_MAX * _MESSAGE_BYTES,
             name=WAITING_BYTES_MAX // 2,
             node=WAITING_BYTES_MAX,
+            admits_light_users=True,
         )
 
     def receive(self, letter: FromClient) -> None:
-        """Read a message now, let it wait, or refuse it. A flow may always have one small message
-        waiting, so that floods keep nobody out."""
-        flow, user, frame, _address = letter
-        name = self._unsent.names[flow] = self._admission.account_of(user)
+        """Read a message now, let it wait, or refuse it. One small message of each flow may use
+        its user's reserve, so that a user's flood keeps out neither its renewals nor its other
+        connections."""
+        client, user, frame, _address = letter
+        name = self._unsent.names[client] = self._admission.account_of(user, frame)
         if self.budget > 0 and not self.queue.flows:
             self.budget -= self._read(letter)
             return
         operations, first = peek_operations(frame)
-        suffix = _RENEWS if first == "renew" else ""
-        flow += suffix.encode()
-        needs_room = flow in self.queue.flows or len(frame) > _RENEWALS_BYTES
-        if needs_room and (message := self._room.obstacle(flow, name)):
-            self._refuse(letter, message)
-            return
-        self._room.add(flow, name, len(frame) + _MESSAGE_BYTES)
-        cost = operations + len(frame) // COST_BYTES
-        self.queue.add(flow, name + suffix, (letter, flow, name), cost)
+        # A guest's renewal must not overtake the certificate that was sent before it.
+        flow = (client, first == "renew" and name != GUESTS)
+        size = len(frame) + _MESSAGE_BYTES
+        if message := self._room.obstacle(client, name):
+            may_use_reserve = len(frame) <= _RENEWALS_BYTES and flow not in self.queue.flows
+            if not (may_use_reserve and self._room.fits_reserve(client, name, size)):
+                self._refuse(letter, message)
+                return
+        self._room.add(client, name, size)
+        self.queue.add(flow, name, (letter, name), operations + len(frame) // COST_BYTES)
 
     def drop(self, clients: set[bytes]) -> None:
         """Forget connections that have ended, with their messages."""
-        flows = clients | {client + _RENEWS.encode() for client in clients}
-        for flow in flows:
-            self.queue.debts.pop(flow, 0)
+        flows = {(client, is_urgent) for client in clients for is_urgent in (False, True)}
+        self.queue.forget_debts(clients)
 
         def is_wanted(waiting: _Waiting) -> bool:
-            letter, flow, name = waiting
-            if flow in flows:
-                self._room.add(flow, name, -len(letter.frame) - _MESSAGE_BYTES)
-            return flow not in flows
+            letter, name = waiting
+            if letter.client in clients:
+                self._room.add(letter.client, name, -len(letter.frame) - _MESSAGE_BYTES)
+            return letter.client not in clients
 
         if not flows.isdisjoint(self.queue.flows):
             self.queue.keep(is_wanted)
 
     def _read_waiting(self, waiting: _Waiting) -> int:
-        letter, flow, name = waiting
-        self._room.add(flow, name, -len(letter.frame) - _MESSAGE_BYTES)
+        letter, name = waiting
+        self._room.add(letter.client, name, -len(letter.frame) - _MESSAGE_BYTES)
         return self._read(letter)
 
     def _read(self, letter: FromClient) -> int:

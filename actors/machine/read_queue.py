@@ -4,9 +4,9 @@ A request of 60 bytes may have an answer of a megabyte, and nobody knows before 
 read begins only while its connection has few unsent bytes (`Unsent`), and an answer's size counts
 as work of the turn.
 
-Each connection has a queue for each kind of read, and the queues take turns. So a read waits for
-one step of other connections, and a get does not wait for a count of its own connection. Gets are
-answered here. Every other queue is a job of the runner while it can go on.
+Each connection has a queue for each kind of read. Users take turns, and so do the queues of a user.
+So a read waits for one step of other users, and a get does not wait for a count of its own
+connection. Gets are answered here. Every other queue is a job of the runner while it can go on.
 
 A read that needs several steps collects its answer where `Unsent` does not see it. So only a few
 such reads go on at once. The others drop what their first step has found, and begin again later.
@@ -15,6 +15,7 @@ such reads go on at once. The others drop what their first step has found, and b
 from collections import defaultdict, deque
 from collections.abc import Callable
 from functools import partial
+from itertools import chain, zip_longest
 from typing import Any
 
 from dkv.actors.machine.runner import Job, Runner
@@ -49,6 +50,8 @@ class ReadQueue:
         # The queues that `serve` looks at, in their order. Full connections wait for `_sweep_us`.
         self._awake: dict[_Queue, deque[_Waiting]] = {}
         self._long: dict[_Queue, str] = {}  # those whose read may take several steps, with the name
+        # `State.work_us` at the last get of each user. Empty unless a turn has left gets waiting.
+        self._last_served: dict[str, int] = {}
         self._sweep_us = 0
 
     def __len__(self) -> int:
@@ -88,10 +91,25 @@ class ReadQueue:
             elif queue[1] == _GETS:
                 ready.append(queue)
             else:
-                runner.start(queue, partial(self._read_in_steps, queue))
+                user = self._unsent.names.get(queue[0], "")
+                runner.start(queue, partial(self._read_in_steps, queue), user)
         if ready:
+            if self._last_served:
+                ready = self._interleave_users(ready)
             self._get(ready, applied)
+        if not ready:
+            self._last_served.clear()
         return 0 if ready else self._sweep_us if queues else NEVER_US
+
+    def _interleave_users(self, ready: deque[_Queue]) -> deque[_Queue]:
+        """Return each user's first queue, then each one's second, and so on. The user that has
+        waited longest begins, because one large answer can use up a turn."""
+        by_user: defaultdict[str, list[_Queue]] = defaultdict(list)
+        for queue in ready:
+            by_user[self._unsent.names.get(queue[0], "")].append(queue)
+        users = sorted(by_user, key=lambda user: self._last_served.get(user, 0))
+        rounds = zip_longest(*[by_user[user] for user in users])
+        return deque(filter(None, chain.from_iterable(rounds)))
 
     def _get(self, ready: deque[_Queue], applied: int) -> None:
         """Answer one request of each queue in turn, until the turn's work is done. Queues that
@@ -105,6 +123,7 @@ class ReadQueue:
             reads = awake.pop(queue)  # to be the last in the next turn
             index, deadline_us, batch, place, ops, caller = reads.popleft()
             state.work_us += _REQUEST_US
+            self._last_served[self._unsent.names.get(queue[0], "")] = state.work_us
             answer, left = get(state, ops, caller, end_us)
             if left:
                 reads.appendleft((index, deadline_us, batch, place, ops[-left:], caller))

@@ -63,7 +63,18 @@ def crowd(unsent: Unsent, name: str) -> list[Pipe]:
 
 def test_a_name_has_a_quarter_of_what_the_node_may_have_unsent() -> None:
     unsent, quarter = Unsent(), UNSENT_BYTES_MAX // 4 // MIB
-    assert [len(crowd(unsent, name)) for name in "abcde"] == [quarter] * 4 + [0]
+    assert [len(crowd(unsent, name)) for name in "abcde"] == [quarter] * 4 + [quarter // 16]
+
+
+def test_a_user_far_beyond_its_limit_loses_the_connections_that_hold_most() -> None:
+    unsent = Unsent()
+    pipes = crowd(unsent, "anna")
+    crowd(unsent, "bert")[0].post(30 * MIB)
+    pipes[3].post(20 * MIB)
+    assert unsent.evict("anna") == []
+    pipes[5].post(15 * MIB)
+    assert unsent.evict("anna") == [b"anna 3", b"anna 5"]
+    assert not unsent.is_full(b"anna 0")
 
 
 def test_a_name_has_room_again_when_its_other_connections_have_taken_their_replies() -> None:

@@ -2,7 +2,7 @@
 
 from collections import Counter
 
-from dkv.actors.gateway.fair_queue import FairQueue
+from dkv.actors.gateway.fair_queue import URGENT_LEAD_MAX, FairQueue
 
 
 class Table:
@@ -18,7 +18,7 @@ class Table:
 
     def add(self, line: bytes, name: str, cost: int, count: int = 1, expected: int = 0) -> None:
         for _ in range(count):
-            self.queue.add(line, name, (line, cost), expected or cost)
+            self.queue.add((line, line == b"urgent"), name, (line, cost), expected or cost)
 
     def costs(self, budget: int) -> Counter[bytes]:
         """Serve so much, and return what each line has got."""
@@ -67,10 +67,41 @@ def test_a_line_keeps_its_debt_while_it_is_empty() -> None:
     table.add(b"honest", "anna", 1, 10_000)
     got: Counter[bytes] = Counter()
     while got.total() < 10_000:
-        if b"costly" not in table.queue.flows:
+        if (b"costly", False) not in table.queue.flows:
             table.add(b"costly", "anna", 100, expected=1)
         got += table.costs(1)
     assert got[b"costly"] <= 5_100
+
+
+def test_urgent_items_go_first_but_do_not_starve_the_others() -> None:
+    table = Table()
+    table.add(b"regular", "anna", 8, 2_000)
+    table.add(b"urgent", "anna", 8, 2_000)
+    assert table.costs(URGENT_LEAD_MAX) == {b"urgent": URGENT_LEAD_MAX}
+    assert table.costs(1_600) == {b"urgent": 800, b"regular": 800}
+
+
+def test_a_user_gains_nothing_by_urgent_items() -> None:
+    table = Table()
+    for line, name in ((b"regular", "anna"), (b"urgent", "anna"), (b"other", "bert")):
+        table.add(line, name, 10, 2_000)
+    assert table.costs(20_000)[b"other"] >= 9_900
+
+
+def test_a_user_gains_nothing_by_underestimated_items_on_new_connections() -> None:
+    table = Table()
+    table.add(b"honest", "bert", 100, 100)
+    for number in range(100):
+        table.add(b"%d" % number, "anna", 1_000, expected=1)
+    assert table.costs(10_000)[b"honest"] >= 4_000
+
+
+def test_a_connection_keeps_its_order_when_its_user_changes() -> None:
+    table = Table()
+    table.add(b"new", "guests", 50)
+    table.add(b"new", "anna", 1)
+    table.queue.serve(100)
+    assert table.served == [(b"new", 50), (b"new", 1)]
 
 
 def test_items_that_are_removed_leave_nothing_behind() -> None:
@@ -81,4 +112,4 @@ def test_items_that_are_removed_leave_nothing_behind() -> None:
     table.queue.keep(lambda item: item[1] != 2)
     table.queue.serve(100)
     assert table.served == [(b"stays", 1), (b"stays", 3)]
-    assert (table.queue.flows, table.queue._names) == ({}, {})
+    assert (table.queue.flows, table.queue._users) == ({}, {})

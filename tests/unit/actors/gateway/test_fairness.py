@@ -226,24 +226,6 @@ def test_the_window_follows_the_time_of_a_commit_and_a_backlog_does_not_widen_it
             apply(front, letter)
 
 
-def test_a_renewal_passes_a_full_window() -> None:
-    front = GatewayHarness()
-    front.send(*[COPY] * 9)
-    proposed(front)
-    front.send(("renew", 7))
-    assert count_proposed(front) == 1
-
-
-def test_renewals_leave_the_window_to_other_writes() -> None:
-    """Between distant members some are always under way."""
-    front = GatewayHarness()
-    front.handle(*messages(*[("renew", 7)] * 1_000, count=3))
-    front.wait(300 * MS)
-    assert count_proposed(front) == 3
-    front.send(PUT, client=GENTLE)
-    assert count_proposed(front) == 1
-
-
 @pytest.mark.parametrize("ops", [[COPY] * 9, [txn(("revoke", 1))]], ids=["copy", "revoke"])
 def test_short_deadlines_do_not_let_a_client_pile_up_heavy_writes(ops: list[Op]) -> None:
     front = GatewayHarness()

@@ -23,7 +23,7 @@ from dkv.letters.entries import (
     pack_request,
 )
 from dkv.letters.messages import Apply, AwaitChanges, Read
-from dkv.limits import EXPLAINED_ERRORS_MAX, LEASE_KEYS_MAX, NEVER_US, SECOND
+from dkv.limits import EXPLAINED_ERRORS_MAX, LEASE_KEYS_MAX, MIB, NEVER_US, SECOND
 from dkv.packing import pack
 from dkv.wire.frames import Op
 from dkv.wire.operations import operation
@@ -98,6 +98,20 @@ def test_a_writer_cannot_change_access_through_a_gateway_that_does_not_know_the_
     answers = replica.request(*ops, author="web", session=replica.session("web"), first=1)
     assert [answer.code for answer in answers] == [Code.OK, Code.DENIED, Code.DENIED]
     assert replica.state.access is before
+
+
+@pytest.mark.parametrize("op", [("get", b"web/a"), ("list", b"web/", b"web0")], ids=["get", "list"])
+def test_many_connections_give_a_user_no_more_turns_to_read(op: Op) -> None:
+    replica = restricted()
+    write(replica, WEB, ("put", b"web/a", bytes(MIB)))
+    machine = machine_of(replica)
+    clients = [b"%d" % number for number in range(50)]
+    machine.unsent.names.update(dict.fromkeys(clients, "web") | {b"other": "other"})
+    turn(machine, [Read(1, 0, tuple((each, SECOND, pack([op]), WEB) for each in clients))])
+
+    other = Read(2, 0, ((b"other", SECOND, pack([op]), Caller("other")),))
+    out = [each for batch in ([other], [], []) for each in machine.handle(batch, Instant(1, 1))]
+    assert 2 in [getattr(letter, "batch", 0) for _to, letter in out]
 
 
 def test_only_the_first_denied_gets_are_explained() -> None:

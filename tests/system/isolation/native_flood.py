@@ -1,0 +1,130 @@
+"""Floods a node's client port with one operation, whose arguments come from the table."""
+
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from itertools import cycle
+from typing import Any, NamedTuple
+
+import zmq
+
+from dkv.cli.certs.writing import draw_curve_pair
+from dkv.limits import KIB, MESSAGE_BYTES_MAX, OPERATIONS_PER_MESSAGE_MAX
+from dkv.packing import pack
+from dkv.wire.frames import Op, pack_message
+from dkv.wire.operations import Argument, OperationKind, Touch, end_of_prefix, operation
+from dkv.wire.txn import Txn, pack_txn
+from tests.system.isolation.harness import ATTACKER, ATTACKER_PREFIX, VICTIM_PREFIX, SharedNode
+from tests.system.real.cluster import PATIENCE_S
+from tests.system.real.strangers import curve, pair_of, text_of
+
+LEASE = 7
+_TXN_OPERATIONS = 100
+_PAUSE_S = 0.1  # between two messages of a connection; the node cannot keep up with that
+
+
+class Attacker(NamedTuple):
+    """Who floods: whether it has a certificate, and whether it reads its responses."""
+
+    authenticated: bool
+    reads: bool
+    connections: int
+
+
+def store_data(node: SharedNode) -> None:
+    """Give the attacker a lease and enough data to make its operations expensive."""
+    with node.client(who=ATTACKER) as kv:
+        kv.put(ATTACKER_PREFIX + b"data/", bytes(256 * KIB))
+        for batch in range(10):
+            keys = [b"%bdata/%d/%d" % (ATTACKER_PREFIX, batch, n) for n in range(_TXN_OPERATIONS)]
+            kv.ask("txn", pack_txn(Txn((), tuple(("put", key, b"v") for key in keys), ())))
+        if not kv.renew(LEASE):
+            kv.ask("grant", LEASE, 3_600_000)
+
+
+def sample(kind: OperationKind, prefix: bytes) -> Op:
+    """Return a well-formed operation on the keys under `prefix`."""
+    arguments = {each.name: _value(kind, each, prefix) for each in kind.arguments}
+    return operation(kind.name, **arguments)
+
+
+def _value(kind: OperationKind, argument: Argument, prefix: bytes) -> Any:
+    data = prefix + b"data/"
+    if argument.touches is Touch.BODY:
+        keys = [b"%b0/%d" % (data, n) for n in range(_TXN_OPERATIONS)]
+        ops = [("put", key, b"v") if kind.route == "write" else ("get", key) for key in keys]
+        return pack_txn(Txn((), tuple(ops), ()))
+    if argument.name == "to":
+        return prefix + b"copy/"
+    if argument.name == "end":
+        return end_of_prefix(data)
+    if argument.name == "revision" and kind.waits:
+        return 1  # the whole history
+    if argument.touches in (Touch.KEY, Touch.RANGE, Touch.PREFIX, Touch.SOURCE):
+        return data
+    if not argument.required:
+        return None
+    return {bytes: b"x", str: "x", int: LEASE, bool: True}[argument.type]
+
+
+def _messages(kind: OperationKind) -> list[bytes]:
+    """Return full batches on the attacker's keys and on forbidden keys, and a single operation."""
+    own = sample(kind, ATTACKER_PREFIX)
+    count = min(OPERATIONS_PER_MESSAGE_MAX, (MESSAGE_BYTES_MAX - KIB) // len(pack(own)))
+    batches = [(own,) * count, (sample(kind, VICTIM_PREFIX),) * count, (own,)]
+    return [pack_message(1, ops, ttl_ms=60_000) for ops in batches]
+
+
+def _connect(
+    context: zmq.Context[Any], node: SharedNode, attacker: Attacker
+) -> list[zmq.Socket[bytes]]:
+    """Open the connections, and wait until the node has answered on each."""
+    pair = pair_of(node, ATTACKER) if attacker.authenticated else draw_curve_pair()
+    options = [*curve(pair, pair_of(node, "server").public), (zmq.SNDHWM, 4)]
+    if not attacker.reads:  # otherwise libzmq and the kernel would read on the attacker's behalf
+        options += [(zmq.RCVHWM, 1), (zmq.RCVBUF, 4 * KIB)]
+    # The certificate is refused unless the connection has its key.
+    present = pack_message(1, (("present", text_of(node, ATTACKER)),))
+    sockets = [context.socket(zmq.DEALER) for _ in range(attacker.connections)]
+    for socket in sockets:
+        for option, value in options:
+            socket.set(option, value)
+        socket.connect(f"tcp://{node.endpoints()[0]}")
+        socket.send(present)
+        assert socket.poll(int(PATIENCE_S * 1_000)), "the attacker could not connect"
+        socket.recv()
+    return sockets
+
+
+@contextmanager
+def flood(node: SharedNode, kind: OperationKind, attackers: list[Attacker]) -> Iterator[None]:
+    """Flood the node during the block. Every connection has sent a message before it begins."""
+    messages = cycle(_messages(kind))
+    stop = threading.Event()
+    context: zmq.Context[Any] = zmq.Context()
+
+    def send_round() -> None:
+        for socket, attacker in sockets.items():
+            with suppress(zmq.Again):
+                socket.send(next(messages), zmq.NOBLOCK)
+            with suppress(zmq.Again):
+                while attacker.reads:
+                    socket.recv(zmq.NOBLOCK, copy=False)
+
+    def keep_sending() -> None:
+        while not stop.wait(_PAUSE_S):
+            send_round()
+
+    try:
+        sockets = {socket: each for each in attackers for socket in _connect(context, node, each)}
+        send_round()
+        with ThreadPoolExecutor() as pool:
+            sender = pool.submit(keep_sending)
+            try:
+                yield
+            finally:
+                stop.set()
+            sender.result()
+    finally:
+        context.destroy(linger=0)

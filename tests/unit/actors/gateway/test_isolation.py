@@ -1,0 +1,100 @@
+"""Whatever a user sends counts against its own share, and against nobody else's."""
+
+import pytest
+
+from dkv.actors.gateway.pending import ETCD_PORT
+from dkv.actors.gateway.writes import FAR_WINDOW
+from dkv.kv.access import OPEN
+from dkv.letters.messages import AccessChanged, FromClient
+from dkv.limits import KIB, MIB, MS, REQUESTS_OF_A_NAME_MAX, UNSENT_BYTES_MAX, WAITING_BYTES_MAX
+from dkv.packing import pack
+from dkv.wire.frames import PROTOCOL, Op
+from tests.harness.gateway_harness import GatewayHarness
+from tests.harness.pipes import Pipe
+from tests.unit.actors.gateway.test_fairness import GENTLE, LARGE, PUT, apply, messages, proposed
+
+RENEW = ("renew", 7)
+BATCH = 1_024
+
+
+@pytest.fixture
+def front() -> GatewayHarness:
+    """A gateway with three writers, who are also users of the etcd port."""
+    harness = GatewayHarness(secure=True)
+    harness.present(ETCD_PORT.name, "admin", "port")
+    access = OPEN
+    for name in ("anna", "bert", "cleo"):
+        harness.present(name, "writer", name)
+        access = access.user(name, "writer", None, "admin", 1)
+    harness.handle(AccessChanged(access))
+    return harness
+
+
+def flood(front: GatewayHarness, user: str, op: Op) -> None:
+    """Send a full batch on each of so many connections that the user's share overflows."""
+    for number in range(30):
+        front.send(*[op] * BATCH, user=user, client=f"{user} {number}".encode())
+    front.wait(300 * MS)
+
+
+def through_port(user: str, client: bytes, op: Op) -> FromClient:
+    return FromClient(client, "port", pack((PROTOCOL, 1, 0, 0, 0, 5_000, [op], user, 1)))
+
+
+def test_renewals_stay_within_their_users_share_and_the_window(front: GatewayHarness) -> None:
+    flood(front, "anna", RENEW)
+    assert front.gateway.facts()["in_flight"] <= 1.5 * REQUESTS_OF_A_NAME_MAX
+    assert sum(len(each.requests) for each in proposed(front)) * BATCH < FAR_WINDOW + BATCH
+
+
+@pytest.mark.parametrize("holder", ["anna", "bert"])
+@pytest.mark.parametrize("op", [PUT, RENEW], ids=["put", "renew"])
+def test_a_renewal_overtakes_a_flood(front: GatewayHarness, op: Op, holder: str) -> None:
+    flood(front, "anna", op)
+    under_way = proposed(front)
+    front.send(("renew", 123_456), user=holder, client=GENTLE)
+    front.wait(250 * MS)
+    for batch in under_way:
+        apply(front, batch)
+    front.wait(10 * MS)
+    assert any(pack(123_456) in request for each in proposed(front) for request in each.requests)
+
+
+def test_two_users_that_fill_the_node_do_not_lock_out_a_third(front: GatewayHarness) -> None:
+    flood(front, "anna", PUT)
+    flood(front, "bert", PUT)
+    assert "busy" in front.codes()
+    front.send(PUT, user="cleo")
+    assert front.codes() == []
+
+
+def test_small_messages_on_many_connections_take_bounded_memory(front: GatewayHarness) -> None:
+    (message,) = messages(("put", b"k", bytes(19 * KIB)), user="anna")
+    count = WAITING_BYTES_MAX // len(message.frame)
+    front.handle(*[message._replace(client=b"%d" % number) for number in range(count)])
+    assert front.codes().count("busy") > count // 5
+
+
+def test_an_unauthenticated_request_is_rejected_before_it_is_decoded(front: GatewayHarness) -> None:
+    """Decoding would find that the frame is cut short, and answer `bad_request`."""
+    (message,) = messages(*[PUT] * 100)
+    front.frame(message.frame[:-1], user="unknown")
+    assert front.codes() == ["certificate_needed"]
+
+
+def test_users_of_the_etcd_port_wait_in_separate_shares(front: GatewayHarness) -> None:
+    message = through_port("anna", b"", LARGE)
+    many = [message._replace(client=b"%d" % number) for number in range(WAITING_BYTES_MAX // MIB)]
+    front.handle(*many, through_port("bert", GENTLE, LARGE))
+    assert GENTLE not in [told.client for told in front.told]
+    assert "busy" in front.codes()
+
+
+def test_users_of_the_etcd_port_pay_for_their_own_unsent_responses(front: GatewayHarness) -> None:
+    front.handle(through_port("anna", b"slow", PUT), through_port("bert", GENTLE, PUT))
+    Pipe(front.gateway.unsent, b"slow").post(UNSENT_BYTES_MAX // 4)
+    assert not front.gateway.unsent.is_full(GENTLE)
+
+
+def test_only_the_etcd_port_can_charge_another_user(front: GatewayHarness) -> None:
+    assert front.admission.account_of("anna", through_port("bert", b"", PUT).frame) == "anna"
