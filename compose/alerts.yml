@@ -37,6 +37,12 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.node }} is {{ $value }} entries behind."
+      - alert: DkvStalled
+        expr: dkv_stalled == 1
+        for: 15s
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.node }} is stalled ({{ $labels.part }}). `dkvctl health` says what to check."
       - alert: DkvDiskLow
         expr: dkv_log_space_level > 0
         labels: {severity: page}

@@ -134,7 +134,7 @@ RULES: dict[Code, Rule] = {
     Code.NOT_A_LEARNER: Rule("never", "Only a learner that has joined can be promoted."),
     Code.NOT_CAUGHT_UP: Rule("later", "Wait until its lag is small: `dkvctl member list`."),
     Code.QUORUM_AT_RISK: Rule(
-        "never", "Bring the silent members back first, or repeat it with --force."
+        "never", "Repair the unhealthy members first, or repeat it with --force."
     ),
     Code.NOT_INVITED: Rule("never", "Run `dkvctl member add` against the running cluster first."),
     Code.ANOTHER_DISK: Rule(

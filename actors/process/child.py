@@ -2,23 +2,26 @@
 
 The child gets one line on its standard input, and must end when that input ends. Its output becomes
 lines of the node's log. Two threads do all the waiting, so no other part of the node waits for a
-child that hangs, dies or writes without end.
+child that hangs, dies or writes without end. A child that stops sending heartbeats is restarted.
 """
 
 import json
 import os
+import select
 import subprocess
 import sys
 import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import IO, NamedTuple
+from typing import NamedTuple
 
 from dkv.actors.net.credentials import NodeCredentials
+from dkv.actors.process.child_start import HEARTBEAT, HEARTBEAT_S
 from dkv.actors.process.logger import LEVELS
 from dkv.ids import Address
 from dkv.letters.messages import LogLine, Stopped
+from dkv.limits import SECOND
 
 CHILD = "the etcd port"  # its name in the log, and in `Stopped`
 LINES_MAX = 100  # of the child's output in the log, per period; a traceback fits
@@ -29,6 +32,8 @@ _READ_PAUSE_S = 0.02  # so that a flood takes little of the processor
 _PAUSE_S_MIN, _PAUSE_S_MAX = 0.1, 10.0  # before a restart; it doubles while runs are short
 _SHORT_RUN_S = 5.0
 _GRACE_S = 3.0
+_MISSED_HEARTBEATS_MAX = 15
+_MISSED_AT_START_MAX = 120  # loading the program can be slow on a busy machine
 
 
 class ChildPlan(NamedTuple):
@@ -54,6 +59,7 @@ class Child(threading.Thread):
         self._changed = threading.Condition()
         self._output = Output(report)
         self._is_output_open = False
+        self._expect_heartbeat()
 
     def use(self, line: bytes | None) -> None:
         """Replace the child, unless it has got this line. None ends it for good. Does not wait."""
@@ -93,7 +99,7 @@ class Child(threading.Thread):
         assert process.stdin is not None
         self._is_output_open = True
         reader = threading.Thread(
-            target=self._read, args=(process.stdout,), name="child_output", daemon=True
+            target=self._read, args=(process,), name="child_output", daemon=True
         )
         with process.stdin:
             reader.start()
@@ -110,10 +116,32 @@ class Child(threading.Thread):
         reader.join()
         return f"died of signal {-code}" if code < 0 else f"ended with exit code {code}"
 
-    def _read(self, pipe: IO[bytes]) -> None:
-        with pipe:
-            while data := pipe.read(_READ_BYTES):
-                self._output.take(data, time.monotonic())
+    def _expect_heartbeat(self) -> None:
+        self.heartbeat_due_us = int((time.monotonic() + HEARTBEAT_S) * SECOND)
+
+    def _await_output(self, process: subprocess.Popen[bytes], missed_max: int) -> None:
+        """Wait until the child writes or exits. Kill it if it misses this many heartbeats."""
+        assert process.stdout is not None
+        output = select.poll()
+        output.register(process.stdout, select.POLLIN)
+        # Many short waits, because one long wait would also expire while the machine is paused.
+        if not any(output.poll(HEARTBEAT_S * 1_000) for _ in range(missed_max)):
+            self._say(f"{CHILD} has not responded for {missed_max * HEARTBEAT_S:g} s; killing it")
+            process.kill()
+
+    def _read(self, process: subprocess.Popen[bytes]) -> None:
+        assert process.stdout is not None
+        missed_max = _MISSED_AT_START_MAX
+        with process.stdout as pipe:
+            while True:
+                self._await_output(process, missed_max)
+                data = pipe.read(_READ_BYTES)
+                if not data:
+                    break
+                if HEARTBEAT in data:
+                    missed_max = _MISSED_HEARTBEATS_MAX
+                    self._expect_heartbeat()
+                self._output.take(data.replace(HEARTBEAT, b""), time.monotonic())
                 time.sleep(_READ_PAUSE_S)
         self._output.end(time.monotonic())
         with self._changed:

@@ -11,6 +11,10 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+# The child writes this byte to its output at this interval, to show that it does not hang.
+HEARTBEAT = b"\x06"
+HEARTBEAT_S = 1.0
+
 _PR_SET_PDEATHSIG = 1
 
 

@@ -9,9 +9,9 @@ second.
 `http.server` parses and formats. Its own server is not used: that gives each connection a thread,
 which would compete with the event loop for the interpreter's lock.
 
-    /livez     The event loop turns and the log does not hang, so the node need not be restarted.
+    /livez     No vital part is stalled (`dkv.health`), so the node need not be restarted.
                Or the node is still starting, which may take any time.
-    /readyz    A linearizable read is answered too, so the node can serve clients.
+    /readyz    No part is stalled and a linearizable read succeeds, so the node can serve clients.
     ?verbose   Shows each check on a line of its own. Without it, this happens only if one fails.
 """
 
@@ -25,8 +25,9 @@ from contextlib import suppress
 from http.server import BaseHTTPRequestHandler
 from io import BytesIO
 
-from dkv.actors.process.health_check import FRESH_S, HealthCheck, Starting
+from dkv.actors.process.health_check import HealthCheck, Starting
 from dkv.actors.process.tcp_port import listen
+from dkv.health import PARTS, PROBE_CACHE_S, VITAL_PARTS
 from dkv.ids import Address
 from dkv.limits import KIB
 
@@ -35,8 +36,7 @@ _TIMEOUT_S = 2.0  # for each: reading a request, sending the answer
 _CONNECTIONS_MAX = 16
 _PACE_S = 0.005  # between two rounds, so that a flood takes little of the processor
 _SEND_BUFFER_BYTES = 128 * KIB  # so that the kernel takes a whole answer at once
-_LIVE = ("loop", "log")
-_READY = (*_LIVE, "read")
+_READY = (*PARTS, "read")
 _TEXT = "text/plain; charset=utf-8"
 _METRICS = "text/plain; version=0.0.4; charset=utf-8"
 _USAGE = "There are /metrics, /livez and /readyz, the last two with ?verbose too.\n"
@@ -169,7 +169,7 @@ class HttpServer(threading.Thread):
             case "/metrics":
                 return 200, _METRICS, self._metrics()
             case "/livez":
-                return self._health("livez", _LIVE, verbose)
+                return self._health("livez", VITAL_PARTS, verbose)
             case "/readyz":
                 return self._health("readyz", _READY, verbose)
             case _:
@@ -178,7 +178,7 @@ class HttpServer(threading.Thread):
     def _metrics(self) -> bytes:
         if time.monotonic() >= self._rendered_until_s:
             self._rendered = self.render()
-            self._rendered_until_s = time.monotonic() + FRESH_S
+            self._rendered_until_s = time.monotonic() + PROBE_CACHE_S
         return self._rendered
 
     def _health(self, name: str, checks: tuple[str, ...], verbose: bool) -> Answer | None:

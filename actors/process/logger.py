@@ -32,6 +32,7 @@ class Logger:
     ) -> None:
         self.form, self._clock = form, clock
         self._node = node
+        self.busy_since_us = 0  # when the current write began (monotonic); 0: there is none
         self._floor = LEVELS.index(level)
         self._last_s: dict[str, float] = {}
         self._left_out: dict[str, int] = {}
@@ -50,11 +51,13 @@ class Logger:
         more = f" (and {left_out} more like this)" if left_out else ""
         message = f"{printable(message)}{more}"
         line = self._line(severity, reason, message, now_s, request_id.hex())
+        self.busy_since_us = time.monotonic_ns() // 1_000
         try:
             sys.stderr.write(f"{line}\n")
             sys.stderr.flush()
         except OSError:  # nobody reads standard error any more
             pass
+        self.busy_since_us = 0
 
     def _line(self, severity: str, reason: str, message: str, now_s: float, request_id: str) -> str:
         stamp = datetime.fromtimestamp(now_s, UTC).strftime("%Y-%m-%dT%H:%M:%S.%f")[:-3] + "Z"

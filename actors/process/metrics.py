@@ -2,13 +2,14 @@
 
 This runs on a thread of its own and sends no letter to an actor. It reads their facts,
 which may be a moment old. So a scrape costs the actors nothing, and works even while
-one of them hangs, which is when it is needed most. File sizes and free space are read directly.
-Metrics never contain keys or values.
+one of them hangs, which is when it is needed most. File sizes and free space are read directly, and
+left out while the disk does not respond. Metrics never contain keys or values.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from os import statvfs
 from pathlib import Path
+from threading import Thread
 from typing import Any, NamedTuple
 
 from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
@@ -23,8 +24,10 @@ from prometheus_client.registry import Collector
 from dkv import __version__
 from dkv.actors.gateway.request_stats import RequestStats
 from dkv.counters import Counters, Histogram
+from dkv.health import PARTS
 
 _FIRST, _LAST = 6, 25  # the buckets that are exported: 64 us to 34 s
+_STORAGE_TIMEOUT_S = 0.5
 _MICRO = 1_000_000
 
 
@@ -42,6 +45,12 @@ TABLE = tuple(
     MetricDescription(*row)
     for row in (
         ("dkv_build_info", "gauge", "Always 1: version and name of the node.", ("version", "node")),
+        (
+            "dkv_stalled",
+            "gauge",
+            "1 while a part of the node has made no progress for 3 s.",
+            ("part",),
+        ),
         # raft
         ("dkv_raft_term", "gauge", "Current term."),
         ("dkv_raft_is_leader", "gauge", "1 if this node leads."),
@@ -214,6 +223,7 @@ class Sources(NamedTuple):
     ends: Callable[[], dict[str, int]]
     folder: Path
     etcd_restarts: Callable[[], int] = int
+    stalled: Callable[[], list[str]] = list
 
 
 class Exposition(Collector):
@@ -221,6 +231,7 @@ class Exposition(Collector):
 
     def __init__(self, sources: Sources) -> None:
         self._sources = sources
+        self._storage_reader: Thread | None = None
         self._registry = CollectorRegistry(auto_describe=False)
         self._registry.register(self)
         ProcessCollector(registry=self._registry)
@@ -253,7 +264,20 @@ class Exposition(Collector):
         for certificate, end in sources.ends().items():
             yield "dkv_certificate_end_timestamp_seconds", [certificate], end
         yield "dkv_etcd_restarts_total", [], sources.etcd_restarts()
-        yield from _storage(sources.folder)
+        stalled = sources.stalled()
+        for part in PARTS:
+            yield "dkv_stalled", [part], part in stalled
+        yield from self._storage_samples()
+
+    def _storage_samples(self) -> list[tuple[str, list[str], float]]:
+        """Ask the file system on another thread, because this one also serves the probes."""
+        samples: list[tuple[str, list[str], float]] = []
+        if self._storage_reader is None or not self._storage_reader.is_alive():
+            unread = _storage(self._sources.folder)
+            self._storage_reader = Thread(target=samples.extend, args=(unread,), daemon=True)
+            self._storage_reader.start()
+            self._storage_reader.join(_STORAGE_TIMEOUT_S)
+        return samples.copy()
 
     def _histograms(self) -> Iterator[tuple[str, list[str], Histogram]]:
         for name, find in self._sources.histograms.items():

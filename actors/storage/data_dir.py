@@ -10,6 +10,7 @@ The lock keeps a second process out. These files may be there:
 
 import fcntl
 import os
+import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
@@ -88,6 +89,7 @@ class DataDirectory:
         self._stores: list[SqliteLogStore | SqliteStateStore] = []
         self._deleter = ThreadPoolExecutor(1, "deleting")  # a large file takes longer than a turn
         self._deletions: list[Future[None]] = []
+        self._deleting_since_us = 0
         self.log: SqliteLogStore | None = None  # once it is open
         try:
             if not folder.exists():
@@ -206,10 +208,20 @@ class DataDirectory:
         self._deletions.append(self._deleter.submit(self._close_and_unlink, store))
 
     def _close_and_unlink(self, store: SqliteStateStore) -> None:
-        store.close(orderly=False)
-        for path in (store.path.with_name(f"{store.path.name}-wal"), store.path):
-            path.unlink(missing_ok=True)
-        sync_folder(self.folder)
+        self._deleting_since_us = time.monotonic_ns() // 1_000
+        try:
+            store.close(orderly=False)
+            for path in (store.path.with_name(f"{store.path.name}-wal"), store.path):
+                path.unlink(missing_ok=True)
+            sync_folder(self.folder)
+        finally:
+            self._deleting_since_us = 0
+
+    def snapshot_busy_since_us(self) -> int:
+        """Return when the current step of writing a snapshot, or of deleting the file that it
+        replaced, began (monotonic); 0 if there is none. Any thread may call this."""
+        staged = self._staged
+        return self._deleting_since_us or (staged.busy_since_us if staged else 0)
 
     def _await_deletions(self) -> None:
         """Raises what one of them has raised. A file that is left is deleted at the next start."""

@@ -339,6 +339,11 @@ class SqliteStateStore:
         return self._writer.durations
 
     @property
+    def busy_since_us(self) -> int:
+        """When the writing thread's current step began (monotonic); 0 while it is idle."""
+        return self._writer.busy_since_us
+
+    @property
     def path(self) -> Path:
         return self._db.path
 

@@ -3,18 +3,14 @@
 Each function returns the problem as the rest of a sentence that begins with the member's name
 ("is silent for 5 s"), or an empty string if there is none. There are two sources: what the leader
 reports about a member (does it take part?), and the member's own status (can it do its work?).
+They add to the definitions in `dkv.health` what an operator should know besides.
 """
 
 from typing import Any
 
 from dkv.cli.output import counted
+from dkv.health import MemberHealth, read_problem, space_problem, stalled_parts
 
-LAG_MAX = 1_000  # log entries by which a member may lag under load (measured: 10)
-_HANGS_US = 2_000_000  # as long as `/livez` waits
-_SPACE = {
-    1: "has a disk that is nearly full: free some space",
-    2: "has a full disk: free some space",
-}
 _DIFFERS = (
     "differs in its data from another member, and no majority agrees: "
     'see "Replicas differ" in docs/operations/recovery.md'
@@ -32,16 +28,18 @@ def seen_by_leader(member: dict[str, Any]) -> str:
         return f"is silent for {(member['heard_ms'] or 0) / 1000:.0f} s{message}"
     if member.get("differs"):
         return _DIFFERS
-    if member["role"] == "learner" and member["promote"]:
+    health = MemberHealth.of(member)
+    has_fault = health.stalled or health.space_level
+    if member["role"] == "learner" and member["promote"] and not has_fault:
         left = f": it still lacks {counted(lag, 'log entry', 'log entries')}" if lag else ""
         return f"does not vote yet{left}"
-    return lag_problem(lag) or _SPACE.get(member["space_level"] or 0, "")
+    return health.write_problem
 
 
 def own_problem(status: dict[str, Any]) -> str:
     """The problem that a node's own `status` shows. An older node does not report all fields."""
     consensus, machine = status["consensus"], status["machine"]
-    if message := log_problem(status):
+    if message := read_problem(stalled_parts(status)):
         return message
     waits = status["gateway"].get("waits", "")
     if waits or not consensus["leader"]:
@@ -54,21 +52,9 @@ def own_problem(status: dict[str, Any]) -> str:
     if machine.get("waiting_for_space"):
         return "has no room on its disk for the state that it must receive: free some space"
     if status["log"].get("space_level"):
-        return _SPACE[status["log"]["space_level"]]
+        return space_problem(status["log"]["space_level"])
     if status.get("node", {}).get("connections", {}).get("full"):
         return "refuses new clients, because too many are connected: its log says what to do"
     if machine.get("quota_reached"):
         return "has reached its quota: delete keys, or raise --quota"
     return ""
-
-
-def log_problem(status: dict[str, Any]) -> str:
-    """The problem of a node whose log is stuck in a turn. A node of 0.3 would not have answered."""
-    began_us = status["log"].get("turn_began_us", 0)
-    hangs = began_us and status["gateway"]["now_us"] - began_us > _HANGS_US
-    return "has waited for its disk for seconds: check the disk" if hangs else ""
-
-
-def lag_problem(lag: int) -> str:
-    """The problem of a node whose state lacks `lag` committed log entries."""
-    return f"is {lag:,} entries behind" if lag > LAG_MAX else ""

@@ -6,21 +6,25 @@ answer to `member_list`) tells.
 """
 
 from collections.abc import Iterable
+from itertools import pairwise
 from typing import Any, NamedTuple
 
 from dkv.cli.output import Record
+from dkv.errors import Code, request_error
+from dkv.health import MemberHealth, quorum_problem
 from dkv.limits import MEMBERS_MAX
-
-_DISK_FULL = 2  # a member's `space_level`
 
 
 class Step(NamedTuple):
-    """A step of a change, in words, and the voters after it. `alive`: how many of them were up when
-    the survey was made."""
+    """A step of a change, in words, and the voters after it, with their health at the survey."""
 
     what: str
-    voters: tuple[str, ...]
-    alive: int
+    voters: dict[str, MemberHealth]
+
+    @property
+    def alive(self) -> int:
+        """How many voters can persist a write."""
+        return sum(member.can_persist for member in self.voters.values())
 
     @property
     def majority(self) -> int:
@@ -42,57 +46,48 @@ class Step(NamedTuple):
         }
 
 
-def votes(survey: dict[str, Any]) -> dict[str, bool]:
-    """For each voter, whether it is up."""
+def votes(survey: dict[str, Any]) -> dict[str, MemberHealth]:
+    """Return the health of each voter, by name."""
     voting = ("leader", "voter")
-    return {m["name"]: bool(m["alive"]) for m in survey["members"] if m["role"] in voting}
-
-
-def writers(survey: dict[str, Any]) -> dict[str, bool]:
-    """For each voter, whether it is up and stores entries. One with a full disk only answers."""
-    full = {m["name"] for m in survey["members"] if (m["space_level"] or 0) >= _DISK_FULL}
-    return {name: is_up and name not in full for name, is_up in votes(survey).items()}
-
-
-def step(what: str, known: dict[str, bool]) -> Step:
-    return Step(what, tuple(sorted(known)), sum(known.values()))
+    return {m["name"]: MemberHealth.of(m) for m in survey["members"] if m["role"] in voting}
 
 
 def adding(survey: dict[str, Any], name: str, *, learner: bool) -> list[Step]:
     known = votes(survey)
-    steps = [step("now", known), step(f"{name} is invited, joins and catches up", known)]
-    return steps if learner else [*steps, step(f"{name} votes", {**known, name: True})]
+    steps = [Step("now", known), Step(f"{name} is invited, joins and catches up", known)]
+    return steps if learner else [*steps, Step(f"{name} votes", {**known, name: MemberHealth()})]
 
 
 def promoting(survey: dict[str, Any], name: str) -> list[Step]:
     known = votes(survey)
-    alive = any(m["alive"] for m in survey["members"] if m["name"] == name)
-    return [step("now", known), step(f"{name} votes", {**known, name: alive})]
+    members = {m["name"]: MemberHealth.of(m) for m in survey["members"]}
+    learner = members.get(name, MemberHealth(alive=False))
+    return [Step("now", known), Step(f"{name} votes", {**known, name: learner})]
 
 
 def removing(survey: dict[str, Any], name: str) -> list[Step]:
     known = votes(survey)
-    left = {n: up for n, up in known.items() if n != name}
-    return [step("now", known), step(f"{name} is removed", left)]
+    left = {n: health for n, health in known.items() if n != name}
+    return [Step("now", known), Step(f"{name} is removed", left)]
 
 
 def replacing(survey: dict[str, Any], old: str, new: str) -> list[Step]:
     """The steps of a replacement. A member with a new name votes before the old one is removed.
     With the same name, an empty disk takes the place of a lost one."""
     known = votes(survey)
-    left = {n: up for n, up in known.items() if n != old}
-    now = step("now", known)
+    left = {n: health for n, health in known.items() if n != old}
+    now = Step("now", known)
     if old == new:
         return [
             now,
-            step(f"{new} starts with an empty disk and catches up", left),
-            step(f"{new} votes", {**left, new: True}),
+            Step(f"{new} starts with an empty disk and catches up", left),
+            Step(f"{new} votes", {**left, new: MemberHealth()}),
         ]
     return [
         now,
-        step(f"{new} is invited, joins and catches up", known),
-        step(f"{new} votes", {**known, new: True}),
-        step(f"{old} is removed", {**left, new: True}),
+        Step(f"{new} is invited, joins and catches up", known),
+        Step(f"{new} votes", {**known, new: MemberHealth()}),
+        Step(f"{old} is removed", {**left, new: MemberHealth()}),
     ]
 
 
@@ -107,13 +102,23 @@ def objection(survey: dict[str, Any], steps: Iterable[Step], *, force: bool) -> 
     change is under way; empty if it would not."""
     if survey["pending"]:
         return f"an earlier change, log entry {survey['index']}, is not committed yet"
-    least = worst(steps)
-    if not least.voters:
-        return f"at the step '{least.what}' there would be no voter left"
-    if least.spare < 0 and not force:
-        up = f"only {least.alive} voters would be up, and {least.majority} are needed"
-        return f"at the step '{least.what}' {up}; --force allows it"
+    for before, after in pairwise(steps):
+        if not after.voters:
+            return f"at the step '{after.what}' there would be no voter left"
+        if not force and (problem := quorum_problem(before.voters, after.voters)):
+            return f"at the step '{after.what}' {problem}; --force allows it"
     return ""
+
+
+def check_for_older_leader(survey: dict[str, Any], before: Step, after: Step) -> None:
+    """Check the quorum in place of a leader of version 0.4, which counts only heartbeats.
+
+    Raises:
+        RequestError: With the code `quorum_at_risk`, if the change would stop writes.
+    """
+    is_older = "installing" not in survey["members"][0]
+    if is_older and after.voters and (problem := quorum_problem(before.voters, after.voters)):
+        raise request_error(Code.QUORUM_AT_RISK, f"afterwards {problem}", "no", survey["leader"])
 
 
 def role_of(survey: dict[str, Any], name: str) -> str:

@@ -6,15 +6,17 @@ run after an interruption all need no code of their own.
 
 The order keeps as many voters up as possible:
 
-1. Remove unwanted members that do not vote, are silent or have a full disk. That never costs the
+1. Remove unwanted members that do not vote or store no entries. That never costs the
    majority.
 2. Invite the missing nodes, as far as there is room, and wait until they vote.
-3. Remove the other unwanted voters. The leader comes last, and hands over first.
+3. Remove the other unwanted voters, those with low disks first. Among equals the leader comes last,
+   and hands over first.
 """
 
 import time
 from collections.abc import Callable, Iterator, Set
 from functools import partial
+from itertools import pairwise
 from typing import Any, NamedTuple, TypeVar
 
 from dkv.cli.ctl import health_rules, member_preview
@@ -22,6 +24,7 @@ from dkv.cli.ctl.fresh_survey import fresh_survey
 from dkv.cli.ctl.member_preview import Step
 from dkv.cli.exit_codes import Ended, Exit
 from dkv.errors import Denied, Invalid, RequestError
+from dkv.health import MemberHealth, quorum_problem
 from dkv.limits import MEMBERS_MAX
 
 _POLL_S = 0.3
@@ -31,15 +34,15 @@ T = TypeVar("T")
 
 
 class Change(NamedTuple):
-    """The request `op` for the member `name`, and the voters after it, as in `writers`."""
+    """The request `op` for the member `name`, and the voters after it."""
 
     op: str
     name: str
-    votes: dict[str, bool]
+    votes: dict[str, MemberHealth]
 
     @property
     def step(self) -> Step:
-        return member_preview.step(f"{self.name} {_RESULT[self.op]}", self.votes)
+        return Step(f"{self.name} {_RESULT[self.op]}", self.votes)
 
 
 class Plan(NamedTuple):
@@ -50,7 +53,7 @@ class Plan(NamedTuple):
 
     @property
     def steps(self) -> list[Step]:
-        now = member_preview.step("now", member_preview.writers(self.survey))
+        now = Step("now", member_preview.votes(self.survey))
         return [now, *(change.step for change in self.changes)]
 
     @property
@@ -61,21 +64,19 @@ class Plan(NamedTuple):
     def objection(self) -> str:
         """Why the plan would be refused or lose the quorum; empty if it would not."""
         cannot_grow = member_preview.objection_to_growing(self.survey)
-        for change in self.changes:
+        for change, (before, step) in zip(self.changes, pairwise(self.steps), strict=True):
             if cannot_grow and change.op != "member_remove":
                 return cannot_grow
-            step = change.step
             if not step.voters:
                 return (
                     f"after {step.what}, no voter would be left. Keep a present voter in the list, "
                     "or leave out --no-wait"
                 )
-            if step.spare < 0:
-                silent = ", ".join(name for name, is_up in change.votes.items() if not is_up)
+            if problem := quorum_problem(before.voters, step.voters):
+                unhealthy = [name for name, voter in step.voters.items() if not voter.can_persist]
                 return (
-                    f"the quorum would be lost: after {step.what}, {step.majority} of "
-                    f"{len(step.voters)} voters are needed, and only {step.alive} would be up. "
-                    f"Bring {silent} back first; `dkvctl health` says what is wrong"
+                    f"the quorum would be lost: after {step.what}, {problem}. "
+                    f"Bring {', '.join(unhealthy)} back first"
                 )
         return ""
 
@@ -83,17 +84,19 @@ class Plan(NamedTuple):
 def _changes(survey: dict[str, Any], wanted: Set[str], *, waits: bool) -> Iterator[Change]:
     """Yield the changes in their order, assuming that each new member comes up."""
     members = {member["name"] for member in survey["members"]}
-    votes = member_preview.writers(survey)
+    votes = member_preview.votes(survey)
     while True:
         unwanted = sorted(members - wanted, reverse=True)
-        unwanted.sort(key=lambda name: (votes.get(name, False), name == survey["leader"]))
-        is_first_useless = unwanted and not votes.get(unwanted[0])
+        healthy = {name for name, voter in votes.items() if voter.can_persist}
+        useful = {name for name, voter in votes.items() if voter.stores_entries}
+        unwanted.sort(key=lambda name: (name in useful, name in healthy, name == survey["leader"]))
+        is_first_useless = unwanted and unwanted[0] not in useful
         if not is_first_useless and wanted - members and len(members) < MEMBERS_MAX:
             op, name = "member_add", min(wanted - members)
             members.add(name)
         elif not is_first_useless and waits and members & wanted - votes.keys():
             op, name = "member_promote", min(members & wanted - votes.keys())
-            votes[name] = True
+            votes[name] = MemberHealth()
         elif unwanted:
             op, name = "member_remove", unwanted[0]
             members.remove(name)

@@ -14,6 +14,7 @@ from dkv.cli.etcd.call import Message
 from dkv.cli.etcd.connection import CALL_BYTES, PIECE_BYTES, Connection, check_reply_size
 from dkv.cli.etcd.dispatcher import Caller, Dispatcher, caller_of
 from dkv.cli.etcd.errors import INVALID_ARGUMENT, RESOURCE_EXHAUSTED, EtcdError
+from dkv.cli.etcd.health import HealthPages
 from dkv.cli.etcd.json_codec import from_json, to_json
 from dkv.cli.etcd.maintenance import VERSION
 from dkv.cli.etcd.methods import METHODS, Method
@@ -71,7 +72,7 @@ class JsonGateway:
             await _read(request, client, body)
             method = _BY_PATH.get(request.path)
             if method is None:
-                return self._page(request)
+                return await self._page(request)
             if request.method != "POST":
                 return web.Response(status=405, text="Method Not Allowed\n")
             return await self._call(method, request, client, body)
@@ -81,7 +82,7 @@ class JsonGateway:
         finally:
             client.hold(-CALL_BYTES - len(body))
 
-    def _page(self, request: web.BaseRequest) -> web.Response:
+    async def _page(self, request: web.BaseRequest) -> web.Response:
         if request.path not in ("/version", "/health", "/readyz", "/livez"):
             return web.Response(status=404, text="Not Found\n")
         if request.method not in ("GET", "HEAD"):
@@ -89,16 +90,7 @@ class JsonGateway:
         if request.path == "/version":
             cluster = VERSION.rpartition(".")[0] + ".0"
             return _response({"etcdserver": VERSION, "etcdcluster": cluster})
-        node = self._dispatcher.node
-        is_led = node.has_leader and bool(node.facts.get("leader"))
-        if request.path == "/health":
-            is_well = is_led or request.query.get("serializable") == "true"
-            ill = {"health": "false", "reason": "RAFT NO LEADER"}
-            return _response({"health": "true"}) if is_well else _response(ill, 503)
-        is_well = is_led or request.path == "/livez"
-        return web.Response(
-            status=200 if is_well else 503, text="ok\n" if is_well else "no leader\n"
-        )
+        return await self._dispatcher.node.part(HealthPages).respond(request)
 
     async def _call(
         self, method: Method, request: web.BaseRequest, client: Connection, body: bytearray

@@ -12,6 +12,7 @@ from typing import Any
 
 from dkv.actors.process.tcp_port import listen
 from dkv.cli.etcd.dispatcher import Dispatcher
+from dkv.cli.etcd.health import send_heartbeats
 from dkv.cli.etcd.log import say, warn_rarely
 from dkv.cli.etcd.node_view import NodeView
 from dkv.cli.etcd.port import Port
@@ -64,6 +65,7 @@ async def _serve(settings: PortSettings) -> int:
         accepting = group.create_task(_accept(port, node))
         chores = [node.follow(), node.part(Users).follow(), dispatcher.end_streams_without_leader()]
         chores += [tls.follow()] if tls else []
+        chores.append(send_heartbeats())
         tasks = [group.create_task(chore) for chore in chores]
         await ended.wait()
         loop.remove_reader(sys.stdin)

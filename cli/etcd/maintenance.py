@@ -5,6 +5,7 @@ from typing import Any
 from dkv.cli.etcd.call import Call, Message
 from dkv.cli.etcd.cluster import seen_by_leader
 from dkv.cli.etcd.errors import OUT_OF_RANGE, UNIMPLEMENTED, EtcdError, no_leader
+from dkv.health import read_problem, stalled_parts
 
 VERSION = "3.5.21"  # of the etcd whose API this is; clients choose their features by it
 _GET, _DEACTIVATE = 0, 2  # actions
@@ -16,7 +17,9 @@ async def status(call: Call, _request: Message) -> Message:
     facts = (await call.ask("status")).result
     consensus, machine, node = facts["consensus"], facts["machine"], call.node
     errors = [] if consensus["leader"] else [no_leader().message]
-    if _lacks_space(facts):
+    if problem := read_problem(stalled_parts(facts)):
+        errors.append(f"etcdserver: dkv: {node.settings.node} {problem}")
+    if lacks_space(facts):
         errors.append(f"memberID:{node.member_id(node.settings.node)} alarm:NOSPACE ")
     roles = {member["name"]: member["role"] for member in await seen_by_leader(call)}
     return {
@@ -43,7 +46,7 @@ async def alarm(call: Call, request: Message) -> Message:
     facts = (await call.ask("status")).result
     if action == _GET and request.get("alarm", _ANY) in (_ANY, _NOSPACE):
         names = {member["name"] for member in await seen_by_leader(call) if member["space_level"]}
-        names |= {call.node.settings.node} if _lacks_space(facts) else set()
+        names |= {call.node.settings.node} if lacks_space(facts) else set()
     alarms = [{"memberID": call.node.member_id(name), "alarm": _NOSPACE} for name in sorted(names)]
     return {"header": call.header(facts["machine"]["revision"]), "alarms": alarms}
 
@@ -74,7 +77,8 @@ async def hash_kv(call: Call, request: Message) -> Message:
     return reply | {"hash_revision": revision, "compact_revision": compacted or -1}
 
 
-def _lacks_space(facts: dict[str, Any]) -> bool:
+def lacks_space(facts: dict[str, Any]) -> bool:
+    """Whether a node has the alarm NOSPACE, given its response to `status`."""
     return bool(facts["machine"]["quota_reached"] or facts["log"].get("space_level"))
 
 

@@ -2,14 +2,13 @@
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
 from hashlib import blake2b
 from typing import Any, TypeVar, cast
 
 from dkv.cli.etcd.log import say
 from dkv.cli.etcd.settings import PortSettings
 from dkv.client import AsyncClient, RequestError
-from dkv.limits import ClusterLimits
+from dkv.limits import SECOND, STALL_US, ClusterLimits
 
 Message = dict[str, Any]  # a request or response, with the names of etcd's fields
 T = TypeVar("T")
@@ -48,17 +47,20 @@ class NodeView:
         return int.from_bytes(digest) >> 1 if name else 0
 
     async def follow(self) -> None:
-        """Ask the node for its leader, for ever. A node that does not answer is only slow, or the
-        port ends with it."""
+        """Ask the node for its leader, for ever. A node that has not answered for seconds counts as
+        having none, so that clients which require a leader move to another node."""
         clock = asyncio.get_running_loop().time
         led_s = clock()
         while True:
-            with suppress(RequestError):
+            try:
                 await self._ask_members()
+            except RequestError:
+                self.has_leader &= clock() - led_s < STALL_US / SECOND
+            else:
                 if self.facts["leader"]:
                     led_s = clock()
                 self.has_leader = clock() - led_s < _LEADERLESS_S
-                (self._leaderless.clear if self.has_leader else self._leaderless.set)()
+            (self._leaderless.clear if self.has_leader else self._leaderless.set)()
             await asyncio.sleep(_ASK_EVERY_S)
 
     async def until_leaderless(self) -> None:

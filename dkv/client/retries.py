@@ -330,7 +330,7 @@ class Core:
 
     def _send(self, group: CallGroup) -> None:
         """Send a group as one message, or pause it if that is not possible now."""
-        endpoint = self.nodes.choose(group)
+        endpoint = self.nodes.choose(group, self.now_us)
         if endpoint is None:
             self._pause(group, _BACKOFF_US_MAX)
             return
@@ -427,6 +427,7 @@ class Core:
         group.unsure = True
         group.avoid = group.at
         self.nodes.doubt(group.at)
+        self.nodes.avoid(group.at, self.now_us)
         if group.may_repeat and self.now_us < group.last_us:
             self._make_ready(group)
         elif group.may_repeat:

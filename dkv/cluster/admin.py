@@ -17,7 +17,7 @@ from dkv.letters.address import GATEWAY, Peer
 from dkv.letters.messages import AskLeader, LeaderAnswered
 from dkv.limits import MS
 from dkv.packing import pack
-from dkv.raft import member_edits, membership_rules, transfer
+from dkv.raft import member_edits, member_health, membership_rules, transfer
 from dkv.raft.configuration import MemberRecord, pack_configuration
 from dkv.raft.core import Raft
 from dkv.raft.member_edits import Change, Impossible
@@ -138,7 +138,10 @@ class Admin:
             raise Impossible(Code.SUCCESSOR_UNFIT, message)
         if not fit:
             raise Impossible(Code.SUCCESSOR_UNFIT, "no other voter is up")
-        return name or fit[0]
+        target = name or (transfer.healthy_targets(self._raft, lead) or fit)[0]
+        if problem := transfer.target_problem(self._raft, lead, target):
+            raise Impossible(Code.SUCCESSOR_UNFIT, f"{target} {problem}")
+        return target
 
     def _change(self, lead: Leader, request: AdminRequest) -> Change | None:
         """The change that a request asks for; None if the members are so already."""
@@ -189,7 +192,7 @@ class Admin:
             self._check_growth()
         present = lead.progress.get(name)
         is_heard = name == raft.name or (
-            present is not None and membership_rules.is_alive(raft, present)
+            present is not None and member_health.is_alive(raft, present)
         )
         record = _record(fields)._replace(
             disk=fields["disk"], key=request.key, certificate=request.certificate

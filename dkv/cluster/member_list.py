@@ -5,10 +5,9 @@ from typing import Any
 from dkv.cluster import bootstrap
 from dkv.cluster.address_book import AddressBook
 from dkv.limits import MS
-from dkv.raft import membership_rules
 from dkv.raft.configuration import MemberRecord
 from dkv.raft.core import Raft
-from dkv.raft.progress import Progress
+from dkv.raft.member_health import health_of
 from dkv.raft.roles import Leader
 
 
@@ -29,7 +28,7 @@ def list_members(
                 "client_address": record.client or client,
                 "since": record.since,
                 "differs": record.name in differing,
-                **_health(raft, record.name, lead.progress.get(record.name)),
+                **_health(raft, lead, record.name),
             }
         )
     return {
@@ -46,21 +45,27 @@ def list_members(
     }
 
 
-def _health(raft: Raft, name: str, progress: Progress | None) -> dict[str, Any]:
-    if name == raft.name or progress is None:
-        here = name == raft.name
-        rest = dict.fromkeys(("heard_ms", "match", "lag_entries", "lag_ms", "space_level"))
-        return {"alive": here, **rest, "version": raft.settings.release.version if here else None}
-    lag = max(raft.commit - progress.match, 0)
-    return {
-        "alive": membership_rules.is_alive(raft, progress),
-        "heard_ms": (raft.now.us - progress.heard_us) // MS,
-        "match": progress.match,
-        "lag_entries": lag,
-        "lag_ms": (raft.now.us - progress.caught_up_us) // MS if lag else 0,
-        "space_level": progress.space,
-        "version": progress.release.version if progress.release else None,
+def _health(raft: Raft, lead: Leader, name: str) -> dict[str, Any]:
+    health = health_of(raft, lead, name)
+    fields: dict[str, Any] = {
+        "alive": health.alive,
+        "stalled": health.stalled,
+        "installing": health.installing,
+        **dict.fromkeys(("heard_ms", "match", "lag_entries", "lag_ms", "space_level", "version")),
     }
+    progress = lead.progress.get(name)
+    if name == raft.name:
+        fields["match"] = raft.saved
+        fields["space_level"] = health.space_level
+        fields["version"] = raft.settings.release.version
+    elif progress is not None:
+        fields["heard_ms"] = (raft.now.us - progress.heard_us) // MS
+        fields["match"] = progress.match
+        fields["lag_entries"] = health.lag_entries
+        fields["lag_ms"] = (raft.now.us - progress.caught_up_us) // MS if health.lag_entries else 0
+        fields["space_level"] = health.space_level
+        fields["version"] = progress.release.version if progress.release else None
+    return fields
 
 
 def _role(raft: Raft, record: MemberRecord) -> str:

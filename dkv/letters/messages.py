@@ -362,6 +362,18 @@ class Probe(NamedTuple):
     number: int
 
 
+class CheckDisk(NamedTuple):
+    """Somebody asks about this node's health. The log must try out its disk, because an idle
+    node would not notice that the disk is hung or full."""
+
+
+class StallChanged(NamedTuple):
+    """From the event loop to consensus: the first vital part of this node that is stalled
+    (`dkv.health`), or "" if none is any more."""
+
+    part: str
+
+
 # What a line of the node's log is about. `make docs-tables` copies the comments.
 Reason = Literal[
     "admin",  # an admin asks for a change of access or members, a compaction or a snapshot
@@ -370,7 +382,7 @@ Reason = Literal[
     "connections_full",  # so many clients are connected that new ones are refused
     "denied",  # a client's role, grants or revoked certificate did not allow an operation
     "disk_replaced",  # a member came with another disk; `QUORUM LOST` if a majority is now lost
-    "disk_stalled",  # this node gave up leadership, because its disk took seconds for a write
+    "disk_stalled",  # this node gave up leadership, because its disk or another part is stalled
     "disowned",  # the cluster does not count this disk, so the node starts again to join
     "ended",  # why the run ended; as text, this is the last line, `dkv: …`
     "etcd",  # the etcd port serves, is open to anybody, has ended, or has something else to say
@@ -395,6 +407,7 @@ Reason = Literal[
     "slow_request",  # a request took longer than --slow-request-ms
     "snapshot_damaged",  # the state that this node was receiving was damaged; it begins again
     "snapshot_waits",  # this node's disk has no room for the state that it must receive
+    "stalled",  # a part of this node has made no progress for 3 s, or has recovered
     "stopped",  # the node has stopped
     "stopping",  # the node begins to stop
     "unprotected",  # a protection does not work on this system; the line says what to do
@@ -574,7 +587,8 @@ class Heartbeat(NamedTuple):
 class HeartbeatAcked(NamedTuple):
     """The answer to a Heartbeat; it never waits for the log. `space` says how full the member's
     disk is, as in DiskSpaceChanged. `level` and `version` are those of its software
-    (`dkv.release`). For `bootstraps_alone`, see `dkv.cluster.bootstrap`."""
+    (`dkv.release`). For `bootstraps_alone`, see `dkv.cluster.bootstrap`. `stalled` is as in
+    StallChanged."""
 
     term: int
     round: int
@@ -582,6 +596,7 @@ class HeartbeatAcked(NamedTuple):
     level: int = FIRST_LEVEL
     version: str = ""
     bootstraps_alone: bool = False
+    stalled: str = ""
 
 
 class Commit(NamedTuple):
@@ -645,7 +660,7 @@ Letter = (
     | AccessChanged | Applied | StateCommitted | Roster | Probe | LogLine | Stop | Stopped | Hello
     | ClusterMismatched | DiskReplaced | Removed | PreVote | PreVoted | RequestVote | Voted
     | Append | Appended | Mismatched | Heartbeat | HeartbeatAcked | Commit | TakeOver
-    | InstallSnapshot | AskChunk | Chunk | EndConnections | CatchUpTo
+    | InstallSnapshot | AskChunk | Chunk | EndConnections | CatchUpTo | CheckDisk | StallChanged
 )
 # fmt: on
 

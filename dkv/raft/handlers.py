@@ -33,6 +33,7 @@ from dkv.letters.messages import (
     Refused,
     RequestVote,
     Saved,
+    StallChanged,
     TakeOver,
     Voted,
 )
@@ -82,6 +83,10 @@ def note_space(raft: Raft, _role: Role, _me: Peer, letter: DiskSpaceChanged) -> 
     raft.space = letter.space
 
 
+def note_stall(raft: Raft, _role: Role, _me: Peer, letter: StallChanged) -> None:
+    raft.stalled = letter.part
+
+
 def note_durable(raft: Raft, _role: Role, _me: Peer, letter: Durable) -> None:
     machine = raft.machine
     machine.durable = max(machine.durable, letter.index)
@@ -118,6 +123,7 @@ _TABLE: dict[type, tuple[type, Handler, Handler]] = {
     Fetched: (Role, pass_fetched, ignored),
     Position: (Role, log_retention.note_base, ignored),
     DiskSpaceChanged: (Role, note_space, ignored),
+    StallChanged: (Role, note_stall, ignored),
     Durable: (Role, note_durable, ignored),
     NextExpiry: (Role, note_next_expiry, ignored),
 }
@@ -183,7 +189,10 @@ def _answer_the_past(raft: Raft, peer: Peer, letter: Any) -> None:
         last = raft.tail.last.index
         raft.post(peer, Mismatched(raft.term, letter.prev_index, last, 0, 0))
     elif isinstance(letter, Heartbeat):
-        raft.post(peer, HeartbeatAcked(raft.term, 0, raft.space, *raft.settings.offered))
+        raft.post(
+            peer,
+            HeartbeatAcked(raft.term, 0, raft.space, *raft.settings.offered, stalled=raft.stalled),
+        )
     else:
         raft.counters.add("letters_of_older_terms")
 

@@ -1,20 +1,22 @@
 """When a leader changes the members (thesis §4), and the changes that it makes by itself.
 
 A change may be made if the previous one is committed, if an entry of the leader's own term is
-committed (Ongaro, raft-dev, 10 July 2015), and if a majority of the new voters is up.
+committed (Ongaro, raft-dev, 10 July 2015), and if a majority of the new voters can persist a
+write (`dkv.health`).
 """
 
 from contextlib import suppress
 
 from dkv.errors import Code, Disowned, ExitCode
+from dkv.health import quorum_problem
 from dkv.letters.entries import Kind
 from dkv.limits import PROMOTE_GAP_ENTRIES
 from dkv.raft import leader, member_edits
 from dkv.raft.configuration import pack_change
 from dkv.raft.core import Raft
 from dkv.raft.member_edits import Change, Impossible
+from dkv.raft.member_health import health_of, is_alive
 from dkv.raft.progress import Progress
-from dkv.raft.quorum import majority
 from dkv.raft.roles import Leader
 
 
@@ -41,22 +43,12 @@ def check_time(raft: Raft, lead: Leader) -> None:
 
 
 def check_quorum(raft: Raft, lead: Leader, change: Change, *, force: bool) -> None:
-    """Raise `Impossible` unless a majority of the voters after the change is up, or it is
-    forced."""
-    after = [record.name for record in change.records if record.voting]
-    up = [n for n in after if n == raft.name or is_alive(raft, lead.progress[n])]
-    needed = majority(len(after))
-    if len(up) < needed and not force:
-        silent = ", ".join(sorted(set(after) - set(up)))
-        raise Impossible(
-            Code.QUORUM_AT_RISK,
-            f"afterwards {needed} of {len(after)} voters are needed, and {silent} "
-            f"{'is' if len(after) - len(up) == 1 else 'are'} silent: nothing could be written",
-        )
-
-
-def is_alive(raft: Raft, progress: Progress) -> bool:
-    return raft.now.us - progress.heard_us < raft.timing.step_down_us
+    """Raise `Impossible` if the change would stop writes, unless it is forced."""
+    before = {name: health_of(raft, lead, name) for name in raft.config.voters}
+    after = {r.name: health_of(raft, lead, r.name) for r in change.records if r.voting}
+    problem = quorum_problem(before, after)
+    if problem and not force:
+        raise Impossible(Code.QUORUM_AT_RISK, f"afterwards {problem}")
 
 
 def is_close(raft: Raft, progress: Progress) -> bool:

@@ -17,13 +17,14 @@ from dkv.letters.messages import (
 )
 from dkv.limits import NEVER_US, first_within
 from dkv.packing import new
-from dkv.raft import reads, snapshots
+from dkv.raft import member_health, reads, snapshots
 from dkv.raft.core import Beat, Raft
 from dkv.raft.progress import Progress
 from dkv.raft.roles import Leader
 from dkv.release import Release
 
 _VERSION_LENGTH_MAX = 64  # of the software version that a member states
+_PART_LENGTH_MAX = 32  # of the name of a stalled part
 _fields_of = itemgetter(slice(1, 6))  # an entry as an Append carries it
 
 
@@ -136,6 +137,7 @@ def beat(raft: Raft, lead: Leader) -> None:
     for progress in lead.others:
         progress.saves_first = True
         _send_heartbeat(raft, lead, progress, raft.known_acknowledged)
+        member_health.track_replication(raft, progress)
         pause_us = timing.heartbeat_us if progress.waiting else timing.election_us_min
         if now - progress.asked_us >= pause_us:
             _ask_again(raft, progress)
@@ -205,6 +207,7 @@ def count_heartbeat(raft: Raft, lead: Leader, peer: Peer, letter: HeartbeatAcked
         progress.space = letter.space
         lead.others_space = lead.space_of_others()
     progress.bootstraps_alone = letter.bootstraps_alone
+    progress.stalled = letter.stalled[:_PART_LENGTH_MAX]
     progress.release_boot = peer.boot
     if progress.release != (letter.level, letter.version):
         progress.release = Release(letter.level, letter.version[:_VERSION_LENGTH_MAX])

@@ -107,6 +107,7 @@ class Leader(Role):
         self.transferee = ""  # the next leader, during a transfer; no proposals are taken meanwhile
         self.transferee_told = False
         self.transfer_until_us = 0
+        self.stall_retry_us = 0  # a stalled leader begins no transfer before this time
         self.disk_low_us = 0  # since when its own disk has been low; 0: it is not
         self.durable, self.durable_us = durable, now_us  # when state.db last made progress
 

@@ -81,7 +81,7 @@ def _lead(raft: Raft, lead: Leader) -> None:
     if raft.now.us >= lead.deadline:
         replication.beat(raft, lead)
         transfer.give_way(raft, lead)
-        transfer.leave_a_stuck_state(raft, lead)
+        transfer.hand_over_if_stalled(raft, lead)
     formation.open_when_all_have_formed(raft, lead)
     membership_rules.make_due_change(raft, lead)
     if raft.commit >= lead.first:

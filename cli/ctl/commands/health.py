@@ -1,12 +1,13 @@
 """`dkvctl health`: check the cluster, for people, probes and load balancers.
 
-Owns: which node is asked what, and the exit code. What counts as a problem is in `health_rules`.
+Owns: which node is asked what, and the exit code. What counts as a problem is in `dkv.health` and
+`health_rules`.
 
-    --live     the named node answers: it does not need a restart
-    --ready    it answers a linearizable read: clients may use it
+    --live     the named node answers and is not stalled: it does not need a restart
+    --ready    it can serve a read: clients may use it
     (neither)  the whole cluster: there is a leader; every member is up, does not lag, can do its
                work and votes if it should; and how many more members may fail
-    --may-stop a majority of the voters is up, has caught up and has room, without the named members
+    --may-stop a majority of the voters can persist a write, without the named members
 """
 
 import asyncio
@@ -16,12 +17,20 @@ import click
 
 from dkv.cli.ctl import health_rules, member_preview
 from dkv.cli.ctl.commands.status import WRONG_CLOCK, problem_of, rows_of
-from dkv.cli.ctl.fresh_survey import fresh_survey
+from dkv.cli.ctl.fresh_survey import tested_survey
 from dkv.cli.ctl.node_set import client_address, out_of_reach
 from dkv.cli.ctl.options import Choices, SharedOptions
 from dkv.cli.exit_codes import Ended, Exit
 from dkv.cli.output import emit, note
 from dkv.client import Client, Denied, RequestError
+from dkv.health import (
+    PROBE_KEY,
+    MemberHealth,
+    liveness_problem,
+    read_problem,
+    stalled_parts,
+    write_problems,
+)
 
 _TIMEOUT_S = 2.0  # for each node's own status
 
@@ -57,9 +66,7 @@ def health(run: Choices, live: bool, ready: bool, may_stop: tuple[str, ...]) -> 
             if live or ready:
                 message, record, problems = _live(kv) if live else _ready(kv)
             else:
-                survey = fresh_survey(
-                    lambda: kv.ask("member_list"), run.client_options()["timeout"]
-                )
+                survey = tested_survey(kv, run.client_options())
                 message, record, problems = (
                     without(survey, set(may_stop)) if may_stop else _whole(run, survey)
                 )
@@ -76,14 +83,17 @@ def health(run: Choices, live: bool, ready: bool, may_stop: tuple[str, ...]) -> 
 def _live(kv: Client) -> tuple[str, dict[str, Any], list[str]]:
     status = kv.status()
     name = status["node"]["name"]
-    if problem := health_rules.log_problem(status):
+    if problem := liveness_problem(stalled_parts(status)):
         raise Ended(f"{name} {problem}", Exit.UNHEALTHY)
     return f"{name} is alive", {"node": name, "live": True}, []
 
 
 def _ready(kv: Client) -> tuple[str, dict[str, Any], list[str]]:
+    status = kv.status()
+    if problem := read_problem(stalled_parts(status)):
+        raise Ended(f"{status['node']['name']} {problem}", Exit.UNHEALTHY)
     try:
-        kv.get(b"health", level="linearizable")
+        kv.get(PROBE_KEY, level="linearizable")
     except Denied:
         kv.access(level="linearizable")  # a name with grants may read these, but not any key
     return "it serves", {"ready": True}, []
@@ -94,11 +104,9 @@ def without(survey: dict[str, Any], names: set[str]) -> tuple[str, dict[str, Any
     for name in sorted(names):
         if objection := member_preview.objection_to_changing(survey, name):
             raise Ended(objection, Exit.NOT_FOUND)
-    lagging = {
-        m["name"] for m in survey["members"] if health_rules.lag_problem(m["lag_entries"] or 0)
-    }
-    votes = member_preview.writers(survey)
-    step = member_preview.step("", {n: up and n not in names | lagging for n, up in votes.items()})
+    votes = member_preview.votes(survey)
+    staying = {name: voter for name, voter in votes.items() if name not in names}
+    step = member_preview.Step("", dict.fromkeys(votes, MemberHealth(alive=False)) | staying)
     who = ", ".join(sorted(names))
     message = (
         f"without {who}, {step.alive} of {len(votes)} voters can store new writes; "
@@ -110,17 +118,14 @@ def without(survey: dict[str, Any], names: set[str]) -> tuple[str, dict[str, Any
         "alive": step.alive,
         "majority": step.majority,
     }
-    return (
-        message,
-        record,
-        [] if step.spare >= 0 else [f"{who} may not stop: writes would stand still"],
-    )
+    problems = [f"{who} may not stop: writes would stand still", *write_problems(staying)]
+    return message, record, [] if step.spare >= 0 else problems
 
 
 def _whole(run: Choices, survey: dict[str, Any]) -> tuple[str, dict[str, Any], list[str]]:
     """The leader's view of all members, and the own status of those that it sees as healthy."""
     up = member_preview.votes(survey)
-    step = member_preview.Step("now", tuple(up), sum(up.values()))
+    step = member_preview.Step("now", up)
     seen = {m["name"]: health_rules.seen_by_leader(m) for m in survey["members"]}
     problems = [f"{name} {message}" for name, message in seen.items() if message]
     problems += _own_problems(run, [m for m in survey["members"] if not seen[m["name"]]])

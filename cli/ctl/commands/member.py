@@ -14,6 +14,7 @@ import click
 
 from dkv.cli.ctl import member_preview
 from dkv.cli.ctl.commands.keys import confirm
+from dkv.cli.ctl.fresh_survey import exercise_disks, tested_survey
 from dkv.cli.ctl.member_preview import Step
 from dkv.cli.ctl.member_set import MemberSetter
 from dkv.cli.ctl.options import Choices, Group
@@ -49,6 +50,8 @@ _KNOWN_BY_LEADER = (
     "lag_entries",
     "lag_ms",
     "space_level",
+    "stalled",
+    "installing",
     "version",
 )
 _STEP = ("step", "voters", "majority", "alive", "survives", "writes")
@@ -181,7 +184,7 @@ def add(
         survey = kv.ask("member_list")
         if not learner and member_preview.votes_already(survey, name):
             note(f"{name} is a voter already: nothing was changed")
-            if not member_preview.votes(survey)[name]:
+            if not member_preview.votes(survey)[name].alive:
                 message = f"if its disk is lost, type `dkvctl member replace {name}`"
                 note(f"{name} does not answer: start it, or, {message}")
             return
@@ -309,6 +312,7 @@ def set_members(
     if len(wanted) > MEMBERS_MAX:
         raise click.UsageError(f"a cluster has at most {MEMBERS_MAX} members: give fewer names")
     with run.client() as kv:
+        exercise_disks(kv, run.client_options())
         setter = MemberSetter(kv.ask, wanted, timeout_s, waits=not no_wait, say=note)
         plan = setter.plan()
         if dry_run:
@@ -336,7 +340,7 @@ class OneStep(NamedTuple):
 
     def carry_out(self, run: Choices, name: str, *, force: bool, dry_run: bool) -> None:
         with run.client() as kv:
-            survey = kv.ask("member_list")
+            survey = tested_survey(kv, run.client_options())
             if self.is_done(survey, name):
                 note(f"{name} {self.done} already: nothing was changed")
                 return
@@ -344,6 +348,8 @@ class OneStep(NamedTuple):
                 objection = self.objection(survey, name)
                 _show(run, survey, self.steps(survey, name), objection, force=force)
                 return
+            if not force and not self.objection(survey, name):
+                member_preview.check_for_older_leader(survey, *self.steps(survey, name))
             kv.ask(self.op, name=name, force=force)
             note(f"{name} {self.done}")
 
@@ -454,7 +460,7 @@ def replace(
         raise click.UsageError(f"{old} is removed when {new} votes, so --wait cannot be 0")
     place = Place(peer_address, client_address)
     with run.client() as kv:
-        survey = kv.ask("member_list")
+        survey = tested_survey(kv, run.client_options())
         if member_preview.was_removed(survey, old) and member_preview.votes_already(survey, new):
             note(f"{new} votes and {old} is removed already: nothing was changed")
             return
@@ -474,8 +480,7 @@ def replace(
         if not member_preview.votes_already(survey, new):
             _invite(kv, survey, new, place, learner=False)
             _await(kv, new, "voter", timeout_s)
-        kv.ask("member_remove", name=old, force=force)
-        note(f"{old} is removed")
+    _REMOVAL.carry_out(run, old, force=force, dry_run=False)
 
 
 def _needs_disk(kv: Client, name: str, disk: int, place: Place) -> bool:

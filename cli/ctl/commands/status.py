@@ -19,6 +19,7 @@ from dkv.cli.exit_codes import Ended, Exit
 from dkv.cli.output import Record, emit_rows, note
 from dkv.client import AsyncClient, Client, RequestError
 from dkv.errors import Code
+from dkv.health import lag_problem
 from dkv.letters.address import ACTOR_NAMES
 from dkv.security.dates import end_in_words
 
@@ -108,9 +109,7 @@ async def _judged_rows(options: dict[str, Any]) -> list[Record]:
     for row in rows:
         member = members.get(row["node"])
         reported = health_rules.seen_by_leader(member) if member else ""
-        row["health"] = (
-            problem_of(row, reported or health_rules.lag_problem(row["lag"] or 0)) or "ok"
-        )
+        row["health"] = problem_of(row, reported or lag_problem(row["lag"] or 0)) or "ok"
     return rows
 
 

@@ -14,13 +14,14 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from dkv.cli.ctl.health_rules import lag_problem, own_problem, seen_by_leader
+from dkv.cli.ctl.health_rules import own_problem, seen_by_leader
 from dkv.cli.ctl.node_set import NodeSet, find_nodes
 from dkv.cli.ctl.options import Choices, SharedOptions
 from dkv.cli.ctl.rates import Sample, rates
 from dkv.cli.output import Record, bar, json_text, now_ms, time_words
 from dkv.cli.parameter_types import WORD, Duration
 from dkv.client import AsyncClient, Denied, RequestError
+from dkv.health import lag_problem
 from dkv.letters.address import ACTOR_NAMES
 
 _TIMEOUT_S = 1.0

@@ -5,6 +5,7 @@ is in dkv/ or actors/.
 
     catalogue.py     the mutants: a sentence and a change of the source for each
     data_model.py    those of transactions, leases, watches and locks
+    health.py        those of stalled members and full disks
     made_anew.py     those of a cluster that is wiped and started again
     lost_revisions.py  those of the revisions that a restore skips
     rights.py        those of grants, revocations and owners of leases

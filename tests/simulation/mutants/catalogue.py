@@ -30,6 +30,7 @@ from dkv.raft import reads as read_index
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.mutants import profiles as to
 from tests.simulation.mutants.data_model import DATA_MODEL, EXPIRY_FORGOTTEN
+from tests.simulation.mutants.health import HEALTH
 from tests.simulation.mutants.joining import JOINING
 from tests.simulation.mutants.lost_revisions import LOST_REVISIONS
 from tests.simulation.mutants.made_anew import MADE_ANEW
@@ -877,6 +878,7 @@ CATALOGUE = (
         ),
     ),
     *DATA_MODEL,
+    *HEALTH,
     *MADE_ANEW,
     *LOST_REVISIONS,
     *RIGHTS,

@@ -1,12 +1,17 @@
-"""`dkvctl health` counts exactly the members that run, however shortly before it others died."""
+"""`dkvctl health`, previews and the leader count exactly the members that can persist a write."""
 
 from random import Random
 from typing import Any
 
 import pytest
 
+from dkv.cli.ctl import member_preview
 from dkv.cli.ctl.commands.health import without
 from dkv.cli.ctl.fresh_survey import fresh_survey
+from dkv.errors import Code, RequestError
+from dkv.health import STATE
+from dkv.letters.address import Local
+from dkv.letters.messages import CheckDisk, StallChanged
 from dkv.limits import MS, SECOND
 from dkv.raft.core import SPACE_CRITICAL
 from tests.harness.world import World
@@ -57,15 +62,124 @@ def test_members_may_stop_exactly_as_long_as_writes_go_on_without_them(size: int
     raise AssertionError("the leader wrote alone")
 
 
-@pytest.mark.parametrize("space_level", [1, SPACE_CRITICAL])
-def test_a_member_may_not_stop_if_writes_then_need_a_full_disk(space_level: int) -> None:
+FAULTS = ("low disk", "full disk", "hung log", "hung state")
+
+
+def inject(world: World, name: str, fault: str) -> None:
+    """The member goes on answering heartbeats. It does not report a hung log, as in version 0.4."""
+    if fault == "hung state":
+        world.deliver(name, Local.CONSENSUS, StallChanged(STATE))
+    elif fault == "hung log":
+        world.nodes[name].stall_us = 1_000 * SECOND
+    else:
+        world.nodes[name].disk.space_level = 1 if fault == "low disk" else SPACE_CRITICAL
+        world.deliver(name, Local.LOG, CheckDisk())
+
+
+def survey_of(world: World, name: str) -> dict[str, Any]:
+    return fresh_survey(
+        lambda: world.manage(name, "member_list"),
+        timeout_s=5,
+        now_s=lambda: world.now_us / SECOND,
+        sleep=lambda seconds: world.run(int(seconds * SECOND)),
+    )
+
+
+def no_check_relies_on_an_unhealthy_voter(seed: int, fault: str = "low disk") -> None:
+    world = World(seed)
+    leader = world.serve()
+    sick, other = sorted(set(world.names) - {leader})
+    inject(world, sick, fault)
+    world.open_session(leader)
+    world.run(200 * MS)
+    survey = survey_of(world, leader)
+    for name in (leader, other):
+        _message, record, problems = without(survey, {name})
+        assert not record["may_stop"]
+        assert sick in problems[-1]
+        steps = member_preview.removing(survey, name)
+        assert not steps[-1].record()["writes"]
+        assert sick in member_preview.objection(survey, steps, force=False)
+        refusal = world.answer(world.ask_leader(leader, "member_remove", name=name))
+        assert refusal.code == Code.QUORUM_AT_RISK
+        assert sick.encode() in refusal.answer
+    assert world.manage(leader, "leader_transfer", name=sick) == Code.SUCCESSOR_UNFIT
+    assert world.manage(leader, "leader_transfer") == {"leader": other}
+    assert without(survey, {sick})[1]["may_stop"]
+    assert world.manage(other, "member_remove", name=sick)["removed"] == [sick]
+    assert world.put(other, b"k", b"v").ok
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_no_check_relies_on_an_unhealthy_voter_and_it_can_be_removed(fault: str) -> None:
+    no_check_relies_on_an_unhealthy_voter(1, fault)
+
+
+@pytest.mark.parametrize("fault", ["low disk", "hung state"])
+def test_an_unhealthy_leader_does_not_count_itself(fault: str) -> None:
+    world = World(seed=1, names=("n1",))
+    world.serve()
+    inject(world, "n1", fault)
+    world.run(SECOND)
+    assert not member_preview.votes(survey_of(world, "n1"))["n1"].can_persist
+
+
+@pytest.mark.parametrize("fault", ["low disk", "hung state"])
+def test_a_learner_is_not_promoted_if_writes_would_then_stop(fault: str) -> None:
+    world = World(seed=1, names=("n1",))
+    world.join("n2", world.serve(), learner=True)
+    inject(world, "n2", fault)
+    world.run(SECOND)
+    assert world.manage("n1", "member_promote", name="n2") == Code.QUORUM_AT_RISK
+
+
+def test_a_cluster_whose_disks_are_all_low_can_move_to_larger_ones() -> None:
+    world = World(seed=1, names=("n1",))
+    inject(world, world.serve(), "low disk")
+    world.run(SECOND)
+    world.join("n2", "n1")
+    world.run_until(lambda: "n2" in world.nodes["n1"].raft.config.voters)
+    assert world.manage("n1", "member_remove", name="n1")["removed"] == ["n1"]
+    world.run_until(lambda: world.leader() == "n2")
+    assert world.put("n2", b"k", b"v").ok
+
+
+def test_dkvctl_checks_the_quorum_for_an_older_leader() -> None:
+    members = [
+        {"name": name, "role": "voter", "alive": True, "space_level": int(name == "n3")}
+        for name in ("n1", "n2", "n3")
+    ]
+    survey = {"leader": "n1", "members": members}
+    member_preview.check_for_older_leader(survey, *member_preview.removing(survey, "n3"))
+    with pytest.raises(RequestError, match="n3 has a disk"):
+        member_preview.check_for_older_leader(survey, *member_preview.removing(survey, "n2"))
+
+
+def test_a_slow_member_that_makes_progress_is_healthy() -> None:
     world = World(seed=1)
     leader = world.serve()
-    full, name = sorted(set(world.names) - {leader})
-    world.nodes[full].disk.space_level = space_level
-    world.run(5 * SECOND)
-    survey = world.manage(leader, "member_list")
-    world.crash(name)
-    is_written = world.call(leader, "put", {"ttl_ms": 500}, key=b"k", value=b"v").ok
-    assert without(survey, {name})[1]["may_stop"] == is_written
-    assert without(survey, {full})[1]["may_stop"]
+    slow = min(set(world.names) - {leader})
+    world.nodes[slow].sync_us = (SECOND, SECOND + 1)
+    for _ in range(40):
+        assert world.put(leader, b"k", b"v").ok
+        world.run(200 * MS)
+        assert member_preview.votes(world.manage(leader, "member_list"))[slow].can_persist
+
+
+def stalled_leader_hands_over(seed: int) -> None:
+    world = World(seed)
+    leader = world.serve()
+    followers = sorted(set(world.names) - {leader})
+    for name in (*followers, leader):
+        inject(world, name, "hung state")
+        world.run(SECOND)
+    assert world.leader() == leader, "no other member would do better"
+    world.deliver(followers[1], Local.CONSENSUS, StallChanged(""))
+    world.run(SECOND)
+    assert world.leader() == followers[1]
+    (line,) = [line for line in world.nodes[leader].said if line.reason == "disk_stalled"]
+    assert "state.db" in line.message
+
+
+def test_a_stalled_leader_hands_over_to_a_healthy_voter_and_logs_why() -> None:
+    stalled_leader_hands_over(1)

@@ -77,7 +77,7 @@ ONLY_IN = {
     "msgspec": ("dkv/letters/codec.py",),
     "nacl": ("dkv/security/*.py", "cli/certs/*.py", "cli/etcd/passwords.py", "cli/etcd/tokens.py"),
     "cryptography": ("cli/certs/x509_files.py", "cli/etcd/tls.py"),
-    "aiohttp": ("cli/dashboard/*.py", "cli/etcd/json_gateway.py"),
+    "aiohttp": ("cli/dashboard/*.py", "cli/etcd/health.py", "cli/etcd/json_gateway.py"),
     "grpclib": ("cli/etcd/grpc_*.py", "cli/ctl/etcd_source.py"),
     "h2": ("cli/etcd/grpc_*.py",),
     "google": ("cli/etcd/protobuf_codec.py",),
@@ -215,7 +215,8 @@ def test_no_files_import_each_other_in_a_circle() -> None:
 
 def test_raft_imports_only_messages_values_and_itself() -> None:
     allowed = {
-        f"dkv.{name}" for name in ("counters", "errors", "ids", "limits", "packing", "release")
+        f"dkv.{name}"
+        for name in ("counters", "errors", "health", "ids", "limits", "packing", "release")
     }
     strangers = [
         i

@@ -31,13 +31,15 @@ def serving(
     answer: Callable[[ReadinessProbe, Probe], None],
     wait_s: float = 10.0,
     metrics: bytes = b"# none\n",
-    log_turn_us: int = 0,
+    stalled: tuple[str, ...] = (),
 ) -> Iterator[tuple[HttpServer, int]]:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
     address = Address("127.0.0.1", port)
-    readiness, log = ReadinessProbe(), {"turn_began_us": log_turn_us}
-    check = HealthCheck(lambda probe: answer(readiness, probe), readiness, lambda: log, wait_s)
+    readiness = ReadinessProbe()
+    check = HealthCheck(
+        lambda probe: answer(readiness, probe), readiness, lambda: list(stalled), wait_s
+    )
     made = HttpServer(address, lambda: metrics, check)
     made.start()
     yield made, port
@@ -75,17 +77,17 @@ def test_a_verbose_answer_has_one_line_per_check() -> None:
     with serving(lambda m, p: well(m, p, "n1 knows no leader")) as (_made, port):
         got = ask(port, b"GET /readyz?verbose HTTP/1.1\r\n\r\n").decode()
         assert got.startswith("HTTP/1.1 503 ")
-        assert "[+] loop: ok\n[+] log: ok\n[-] read: n1 knows no leader\nreadyz: failed\n" in got
+        assert "[+] etcd_port: ok\n[-] read: n1 knows no leader\nreadyz: failed\n" in got
         assert (
             "\nok\n" in ask(port, b"GET /livez HTTP/1.1\r\n\r\n").decode()
         )  # it does not depend on the leader
 
 
 def test_a_log_that_hangs_is_named() -> None:
-    with serving(well, 0.01, log_turn_us=1) as (_made, port):
+    with serving(well, 0.01, stalled=("log",)) as (_made, port):
         got = ask(port, b"GET /livez HTTP/1.1\r\n\r\n")
         assert b" 503 " in got
-        assert b"[-] log: no answer within 0.01 s\n" in got
+        assert b"[-] log: it has waited for its disk" in got
 
 
 def test_an_event_loop_that_hangs_is_named_and_metrics_are_still_served() -> None:
@@ -93,7 +95,7 @@ def test_an_event_loop_that_hangs_is_named_and_metrics_are_still_served() -> Non
         for path in (b"/livez", b"/readyz"):
             got = ask(port, b"GET %s HTTP/1.1\r\n\r\n" % path)
             assert b" 503 " in got
-            assert b"[-] loop: no answer within 0.01 s\n[+] log: ok" in got
+            assert b"[-] loop: no answer within 0.01 s\n" in got
         assert b" 200 " in ask(port, b"GET /metrics HTTP/1.1\r\n\r\n")
 
 
@@ -158,7 +160,7 @@ def test_an_address_in_use_ends_the_start_with_a_sentence() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = Address("127.0.0.1", taken.getsockname()[1])
         with pytest.raises(Fault, match="for metrics: Address already in use") as caught:
-            HttpServer(address, bytes, HealthCheck(print, ReadinessProbe(), dict))
+            HttpServer(address, bytes, HealthCheck(print, ReadinessProbe(), list))
     assert caught.value.exit_code is ExitCode.PORT_TAKEN
 
 

@@ -4,7 +4,8 @@ from typing import Any
 
 import pytest
 
-from dkv.cli.ctl.health_rules import LAG_MAX, own_problem, seen_by_leader
+from dkv.cli.ctl.health_rules import own_problem, seen_by_leader
+from dkv.health import LAG_ENTRIES_MAX
 
 
 def member(role: str = "voter", **more: Any) -> dict[str, Any]:
@@ -17,7 +18,7 @@ def member(role: str = "voter", **more: Any) -> dict[str, Any]:
     [
         member(),
         member("leader", heard_ms=None, lag_entries=None, space=None),
-        member(lag_entries=LAG_MAX),
+        member(lag_entries=LAG_ENTRIES_MAX),
         member("learner", lag_entries=5),  # it was added to stay a learner
     ],
 )
@@ -35,7 +36,10 @@ def test_a_member_that_does_its_duty_is_healthy(well: dict[str, Any]) -> None:
             "does not vote yet: it still lacks 551 log entries",
         ),
         (member("learner", promote=True), "does not vote yet"),
-        (member(lag_entries=LAG_MAX + 1), "is 1,001 entries behind"),
+        (member(lag_entries=LAG_ENTRIES_MAX + 1), "is 1,001 entries behind"),
+        (member(stalled="state"), "has waited for its disk for seconds (state.db)"),
+        (member(stalled="a part of a later version"), "is stalled"),
+        (member(lag_ms=4_000), "has stored no new entries"),  # from a leader of version 0.4
         (member(space_level=1), "has a disk that is nearly full"),
     ],
 )
@@ -79,4 +83,4 @@ def test_a_log_that_is_in_one_turn_for_seconds_is_a_problem() -> None:
         return own_problem({**others, "log": {"turn_began_us": began_us}})
 
     assert problem(0) == problem(8_000_000) == ""
-    assert "check the disk" in problem(6_000_000)
+    assert "check the disk" in problem(5_000_000)

@@ -478,7 +478,23 @@ def test_a_leader_that_gave_no_answer_is_not_preferred() -> None:
     table.answer(table.take("get"), None)
     for _ in range(3):
         table.start("get")
-    assert {NODES[sent.endpoint] for sent in table.sent} == set(NODES)
+    assert {NODES[sent.endpoint] for sent in table.sent} == set(NODES) - {"n2"}
+
+
+def test_writes_avoid_a_leader_for_a_while_after_it_timed_out() -> None:
+    table = ClientHarness()
+    table.leader = "n2"
+    table.core.nodes.leader = "n2"
+    assert NODES[table.put().endpoint] == "n2"
+    table.wait(2 * SECOND)
+    table.answer(table.take("put"))
+    table.core.nodes.leader = "n2"  # the other nodes still name it
+    for _ in NODES:
+        sent = table.put()
+        assert NODES[sent.endpoint] != "n2"
+        table.answer(sent)
+    table.wait(6 * SECOND)
+    assert NODES[table.put().endpoint] == "n2"
 
 
 def test_a_request_for_one_node_goes_only_there() -> None:

@@ -21,6 +21,7 @@ from dkv.letters.messages import (
     ReadIndex,
     Removed,
     Saved,
+    StallChanged,
 )
 from dkv.raft.handlers import HANDLERS, ROLES, TERMED
 
@@ -33,6 +34,7 @@ OF_THIS_NODE = {
     Fetched,
     Position,
     DiskSpaceChanged,
+    StallChanged,
     Durable,
     NextExpiry,
     ChunkRead,
@@ -57,6 +59,7 @@ ELSEWHERE = {  # other actors or event loops read them
     "ReadAnswered",
     "Applied",
     "Probe",
+    "CheckDisk",
     "Stopped",
     "LogLine",
     "StateCommitted",

@@ -1,0 +1,183 @@
+"""What "healthy" means. Probes, `dkvctl`, the dashboard and the leader all use these definitions.
+
+A part of a node is *stalled* when a single step of its work, such as one sync, has been running for
+`STALL_US`. A part that is busy but keeps finishing steps is never stalled, however long its queue.
+
+    live                  The node responds, and no part in `VITAL_PARTS` is stalled.
+    can serve a read      No part is stalled, and a linearizable read succeeds (`read_problem`).
+    can persist a write   The leader hears the member, no vital part is stalled, its disk accepts
+                          puts, and it has caught up (`MemberHealth.write_problem`).
+
+A problem is the rest of a sentence that starts with the node's name, or "" if there is none.
+"""
+
+from collections.abc import Collection, Mapping
+from typing import Any, NamedTuple, Self
+
+from dkv.limits import MS, STALL_US
+
+PROBE_KEY = b"health"  # probes read this key; it need not exist
+PROBE_TIMEOUT_S = 2.0
+PROBE_CACHE_S = 0.25  # probes are unauthenticated, so they share each result for this long
+LAG_ENTRIES_MAX = 1_000  # by which a healthy member may lag under load (measured: 10)
+
+# The parts that can stall. Their names appear in metrics and in messages between nodes.
+LOG = "log"  # log.db, the watermark and the free-space check
+STATE = "state"
+SNAPSHOT = "snapshot"
+LOG_OUTPUT = "output"
+MAIN_THREAD = "main"  # local_settings.db, certificate files and signals
+EVENT_LOOP = "loop"
+ETCD_PORT = "etcd_port"
+REPLICATION = "replication"  # observed by the leader: the member acknowledges no new entries
+
+# Causes come before their effects: a hung sync can block the event loop, and a blocked log output
+# blocks the main thread. The etcd port is not vital, because the node restarts it.
+VITAL_PARTS = (LOG, STATE, SNAPSHOT, LOG_OUTPUT, MAIN_THREAD, EVENT_LOOP)
+PARTS = (*VITAL_PARTS, ETCD_PORT)
+
+_STALLS = {
+    LOG: "has waited for its disk for seconds (log.db, watermark or free space): check the disk",
+    STATE: "has waited for its disk for seconds (state.db): check the disk",
+    SNAPSHOT: "has waited for its disk for seconds (a snapshot file): check the disk",
+    LOG_OUTPUT: "is blocked on its log output: check the program or disk that receives it",
+    MAIN_THREAD: "has waited for its settings or certificate files for seconds: check the disk",
+    EVENT_LOOP: "has an event loop that does not respond: check the disk and the CPU",
+    ETCD_PORT: "has an etcd port that does not respond: see its log",
+    REPLICATION: "has stored no new entries for seconds: check its disk and its network",
+}
+_SPACE_LOW = 1
+
+
+def stall_problem(part: str) -> str:
+    """Describe a stalled part. A newer node may name one that this version does not know."""
+    return _STALLS.get(part, "is stalled: see its log") if part else ""
+
+
+def space_problem(space_level: int) -> str:
+    """Describe a disk's space level: 0 is enough, 1 is low and 2 is critical."""
+    if space_level > _SPACE_LOW:
+        return "has a full disk: free some space"
+    return "has a disk that is nearly full: free some space" if space_level else ""
+
+
+def lag_problem(lag_entries: int) -> str:
+    """Describe a node that lacks this many committed entries, if that is too many."""
+    return f"is {lag_entries:,} entries behind" if lag_entries > LAG_ENTRIES_MAX else ""
+
+
+def stalled_parts(status: Mapping[str, Any]) -> list[str]:
+    """Return the stalled parts of a node, given its response to `status`."""
+    if "stalled" in status.get("node", {}):
+        return list(status["node"]["stalled"])
+    # A node of version 0.4 reports only on its log.
+    began_us = status["log"].get("turn_began_us", 0)
+    return [LOG] if began_us and status["gateway"]["now_us"] - began_us > STALL_US else []
+
+
+def liveness_problem(stalled: Collection[str]) -> str:
+    """Return why a node with these stalled parts needs a restart, or ""."""
+    return next((stall_problem(part) for part in VITAL_PARTS if part in stalled), "")
+
+
+def read_problem(stalled: Collection[str], read_error: str = "") -> str:
+    """Return why a node cannot serve a read, or "".
+
+    A successful read is not enough. A node with a hung disk answers from memory until the next
+    few writes arrive, and a load balancer should move its clients before that.
+
+    Args:
+        stalled: The node's stalled parts.
+        read_error: Why a linearizable read on that node failed; "" if it succeeded.
+    """
+    if stalled:
+        return stall_problem(next(iter(stalled)))
+    return f"cannot serve a read: {read_error}" if read_error else ""
+
+
+class MemberHealth(NamedTuple):
+    """What the leader knows about a member's health. The defaults describe a healthy member.
+
+    Attributes:
+        alive: Whether it answers heartbeats.
+        stalled: Its first stalled vital part, `REPLICATION`, or "".
+        space_level: See `space_problem`.
+        installing: Whether it needs a snapshot before it can store entries.
+        lag_entries: How many committed entries it lacks.
+    """
+
+    alive: bool = True
+    stalled: str = ""
+    space_level: int = 0
+    installing: bool = False
+    lag_entries: int = 0
+
+    @classmethod
+    def of(cls, member: Mapping[str, Any]) -> Self:
+        """Parse one member of a `member_list` response."""
+        # A leader of version 0.4 reports no stalls, only for how long a member has lagged.
+        has_lagged = (member.get("lag_ms") or 0) * MS > STALL_US
+        return cls(
+            alive=bool(member["alive"]),
+            stalled=member.get("stalled", REPLICATION if has_lagged else ""),
+            space_level=member.get("space_level") or 0,
+            installing=member.get("installing", False),
+            lag_entries=member.get("lag_entries") or 0,
+        )
+
+    @property
+    def write_problem(self) -> str:
+        """Why the member cannot persist a write now, or ""."""
+        if not self.alive:
+            return "is silent"
+        return (
+            space_problem(self.space_level)
+            or stall_problem(self.stalled)
+            or lag_problem(self.lag_entries)
+            or ("is still receiving a snapshot" if self.installing else "")
+        )
+
+    @property
+    def can_persist(self) -> bool:
+        """Whether the member counts towards the majority that a put needs."""
+        return not self.write_problem
+
+    @property
+    def stores_entries(self) -> bool:
+        """Whether it stores at least deletes and membership changes, which a low disk accepts."""
+        return self.space_level <= _SPACE_LOW and self._replace(space_level=0).can_persist
+
+
+def write_problems(members: Mapping[str, MemberHealth]) -> list[str]:
+    """Return a sentence for each of these members that cannot persist a write."""
+    return [
+        f"{name} {member.write_problem}"
+        for name, member in sorted(members.items())
+        if not member.can_persist
+    ]
+
+
+def quorum_problem(before: Mapping[str, MemberHealth], after: Mapping[str, MemberHealth]) -> str:
+    """Return why a membership change would stop writes, or "" if it is safe.
+
+    A majority of the new voters must be able to persist a write. There is one exception, so that
+    a cluster whose disks are all low can move to larger ones: to add a healthy voter or remove an
+    unhealthy one, a majority only has to store the change itself.
+
+    Args:
+        before: The voters before the change, by name.
+        after: The voters after it.
+    """
+    needed = len(after) // 2 + 1
+    healthy = sum(member.can_persist for member in after.values())
+    if healthy >= needed:
+        return ""
+    adds_unhealthy = any(not after[name].can_persist for name in after.keys() - before.keys())
+    removes_healthy = any(before[name].can_persist for name in before.keys() - after.keys())
+    can_commit = sum(member.stores_entries for member in after.values()) >= needed
+    if can_commit and not adds_unhealthy and not removes_healthy:
+        return ""
+    return (
+        f"{needed} of {len(after)} voters are needed, and only {healthy} could store writes. "
+        + "; ".join(write_problems(after))
+    )

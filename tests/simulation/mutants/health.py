@@ -1,0 +1,20 @@
+"""Mutants of the rules by which a member counts as able to persist a write."""
+
+from dkv.raft import member_health, transfer
+from tests.simulation.mutants import Edit, Mutant
+from tests.simulation.scenarios import test_health
+
+HEALTH = (
+    Mutant(
+        "low_disk_counts_for_quorum",
+        "A membership change relies on a voter whose disk refuses puts.",
+        test_health.no_check_relies_on_an_unhealthy_voter,
+        (Edit(member_health, "health_of", "progress.space", "0"),),
+    ),
+    Mutant(
+        "stalled_leader_stays",
+        "A leader whose state.db hangs keeps its leadership.",
+        test_health.stalled_leader_hands_over,
+        (Edit(transfer, "hand_over_if_stalled", "stall_problem(raft.stalled)", "''"),),
+    ),
+)
