@@ -36,7 +36,7 @@ from dkv.letters.entries import (
     read_level,
     read_nonce,
 )
-from dkv.limits import KIB, SUB_MAX
+from dkv.limits import KIB, LATE_DELETE_KEYS_MAX, REQUEST_KEYS_MAX, SUB_MAX
 from dkv.packing import new, new_packer, pack, unpack_fast
 from dkv.release import FOURTH_LEVEL, THIRD_LEVEL, TXN_LEVEL
 from dkv.wire.checking import Checker
@@ -74,6 +74,7 @@ class Applier:
         self._beginnings = VersionCache()
         self._author, self._wall = "", 0  # of the versions that are being written
         self._caller = Caller("")  # of the request that is being applied
+        self._changed_keys = 0  # by the deletes and transactions of that request
         self._pause_us = 0  # at this `work_us` a long entry yields
         self._pack = new_packer()  # reused: a new packer per call takes twice the time
         self._handlers: dict[str, Callable[..., Any]] = {
@@ -218,6 +219,7 @@ class Applier:
 
         Sessions remember the answer, and the state hash covers it, so it has no sentences."""
         state = self._state
+        self._changed_keys = 0
         results, errors = [], []
         check, handlers, caller = state.checker.check, self._handlers, self._caller
         has_rules, leases = state.checker.level >= THIRD_LEVEL, state.leases.by_id
@@ -265,9 +267,19 @@ class Applier:
         start, end, limit = arguments_of(("delete_range", *values)).values()
         if end and end <= start:
             raise OperationRefused(Code.INVALID)
+        if self._is_over_budget():
+            limit = min(limit, LATE_DELETE_KEYS_MAX)
         keys, more = self._state.existing_keys(start, end, limit)
         self._write(dict.fromkeys(keys, (None, 0)))
         return len(keys), more
+
+    def _is_over_budget(self) -> bool:
+        """Whether the current request must do no more bulk deletes.
+
+        A request is applied as a whole while all others wait. A thousand bulk deletes in it could
+        take longer than the TTL of other users' leases.
+        """
+        return self._changed_keys >= REQUEST_KEYS_MAX and self._state.checker.level >= FOURTH_LEVEL
 
     def _compact(self, revision: int | None = None, keep: int | None = None) -> tuple[int]:
         """End history at a revision. All replicas refuse reads as of earlier revisions from this
@@ -367,6 +379,9 @@ class Applier:
         state = self._state
         decision = Decision(state, self._cached_beginning, self._caller)
         succeeded, results = decision.decide(txn)
+        is_bulk_delete = bool(decision.revoked) and len(decision.changes) > LATE_DELETE_KEYS_MAX
+        if is_bulk_delete and self._is_over_budget():
+            raise OperationRefused(Code.TXN_TOO_LARGE)
         for lease, ttl_ms in decision.granted.items():
             self._start_ttl(lease, ttl_ms, self._author)
         self._write(decision.changes)
@@ -415,6 +430,7 @@ class Applier:
     def _write(self, changes: KeyChanges) -> None:
         """Write changes, if there are any, as the next revision."""
         state = self._state
+        self._changed_keys += len(changes)
         state.revision += bool(changes)
         state.work_us += OPERATION_US * len(changes)
         first_id = state.revision * SUB_MAX

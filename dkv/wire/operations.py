@@ -186,6 +186,7 @@ _OPERATIONS = (
         _END,
         Argument("limit", int, RANGE_DELETE_MAX, RANGE_DELETE_MAX, 1),
         returns="[deleted int, more bool]",
+        weight=3,
     ),
     _write(
         "compact",
@@ -210,7 +211,7 @@ _OPERATIONS = (
     _write(
         "grant", _LEASE, Argument("ttl_ms", int, LEASE_TTL_MS_MAX, required=True), level=TXN_LEVEL
     ),
-    _write("revoke", _LEASE, level=TXN_LEVEL),
+    _write("revoke", _LEASE, level=TXN_LEVEL, weight=15),
     _write("renew", _LEASE, numbered=False, level=TXN_LEVEL),
     _session("open_session", returns="[session int, ttl_ms int]"),
     _session("keep_alive", _SESSION),

@@ -1,5 +1,8 @@
 """Whatever a user sends counts against its own share, and against nobody else's."""
 
+import gc
+import sys
+
 import pytest
 
 from dkv.actors.gateway.pending import ETCD_PORT
@@ -98,3 +101,27 @@ def test_users_of_the_etcd_port_pay_for_their_own_unsent_responses(front: Gatewa
 
 def test_only_the_etcd_port_can_charge_another_user(front: GatewayHarness) -> None:
     assert front.admission.account_of("anna", through_port("bert", b"", PUT).frame) == "anna"
+
+
+@pytest.mark.parametrize("user", ["unknown", "anna"])
+@pytest.mark.parametrize("ops", [[("begin",)], [("begin",), ()], [{}] * 2_000, [("txn", b"\xc1")]])
+def test_a_rejected_message_is_freed_at_once(
+    front: GatewayHarness, user: str, ops: list[Op]
+) -> None:
+    """No limit counts what waits for the garbage collector, which runs rarely in a node."""
+    (message,) = messages(*ops, user=user)
+    before = sys.getrefcount(message)
+    gc.disable()
+    try:
+        front.handle(message)
+        after = sys.getrefcount(message)
+    finally:
+        gc.enable()
+    assert after == before
+
+
+@pytest.mark.parametrize("op", [("revoke", 7), ("delete_range",)], ids=["revoke", "delete_range"])
+def test_bulk_deletes_take_more_of_the_window_than_puts(front: GatewayHarness, op: Op) -> None:
+    front.handle(*messages(op, count=FAR_WINDOW, user="anna"))
+    front.wait(100 * MS)
+    assert sum(len(each.requests) for each in proposed(front)) <= FAR_WINDOW // 4

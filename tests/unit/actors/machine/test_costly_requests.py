@@ -27,9 +27,17 @@ from dkv.letters.entries import (
     pack_request,
 )
 from dkv.letters.messages import Apply, AwaitChanges, Read
-from dkv.limits import INT_MAX, MIB, SECOND, TXN_READ_BYTES_MAX, WATCH_ANSWER_BYTES
+from dkv.limits import (
+    INT_MAX,
+    LATE_DELETE_KEYS_MAX,
+    MIB,
+    REQUEST_KEYS_MAX,
+    SECOND,
+    TXN_READ_BYTES_MAX,
+    WATCH_ANSWER_BYTES,
+)
 from dkv.packing import pack
-from dkv.release import THIS
+from dkv.release import FOURTH_LEVEL, THIRD_LEVEL, THIS
 from dkv.wire.frames import Op
 from dkv.wire.operations import operation
 from tests.harness.replica import Replica
@@ -318,3 +326,25 @@ def test_a_search_through_recent_deletions_counts_as_work() -> None:
     began_us = replica.state.work_us
     assert replica.read("get", key=b"a", revision=1).result is None
     assert replica.state.work_us - began_us > 50
+
+
+@pytest.mark.parametrize("level", [THIRD_LEVEL, FOURTH_LEVEL])
+def test_one_request_deletes_a_bounded_number_of_keys(level: int) -> None:
+    replica = Replica()
+    replica.enter(Kind.OPENED, pack_opened(level))
+    ranges = REQUEST_KEYS_MAX // 1_000 + 2
+    for batch in range(ranges + 1):
+        replica.request(*[("put", b"k%d/%d" % (batch, n), b"") for n in range(1_000)])
+    replica.request(("grant", 1, 60_000), *[("put", b"a%d" % n, b"", None, 1) for n in range(100)])
+    replica.request(("grant", 2, 60_000), ("put", b"a lock", b"", None, 2))
+
+    ops = [*[("delete_range", b"k")] * ranges, ("revoke", 1), ("revoke", 2)]
+    *_, last_range, large_lease, lock = replica.request(*ops)
+
+    assert lock.result == 1
+    if level == THIRD_LEVEL:
+        assert (last_range.result[0], large_lease.result) == (1_000, 100)
+    else:
+        assert tuple(last_range.result) == (LATE_DELETE_KEYS_MAX, True)
+        assert large_lease.code is Code.TXN_TOO_LARGE
+        assert replica.request(("revoke", 1))[0].result == 100
