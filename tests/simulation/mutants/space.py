@@ -1,6 +1,7 @@
 """The mutants of disk space and memory."""
 
 from dkv.actors.gateway.intake import Intake
+from dkv.actors.shares import Shares
 from dkv.actors.storage.state_db import SqliteStateStore
 from dkv.actors.storage.state_writer import StateWriter
 from dkv.raft import leader, log_retention, turn
@@ -42,6 +43,12 @@ SPACE = (
         "A renewal of a lease waits behind the other messages of its connection.",
         test_overload.flood_ends_no_lease,
         (Edit(Intake, "receive", 'first == "renew"', "False"),),
+    ),
+    Mutant(
+        "renewals_exempt_from_shares",
+        "Lease renewals are admitted without a limit, so one user can fill a node with them.",
+        test_overload.renewals_leave_room_for_others,
+        (Edit(Shares, "fits_reserve", "2 * cost <= left", "True"),),
     ),
     Mutant(
         "overload_refuses_renewals",

@@ -11,8 +11,18 @@ from dkv.actors.log.log import FETCH_BYTES_MAX
 from dkv.letters.address import Local
 from dkv.letters.entries import WINDOW_BYTES, entry_bytes
 from dkv.letters.messages import Apply, FromClient
-from dkv.limits import BACKLOG_BYTES_MAX, KIB, MIB, MS, RETENTION, SECOND, ClusterLimits
+from dkv.limits import (
+    BACKLOG_BYTES_MAX,
+    KIB,
+    MIB,
+    MS,
+    REQUESTS_OF_A_NAME_MAX,
+    RETENTION,
+    SECOND,
+    ClusterLimits,
+)
 from dkv.wire.frames import Op, pack_message
+from tests.harness.gateway_harness import GatewayHarness
 from tests.harness.plans import changed
 from tests.harness.world import Node, World
 from tests.simulation.scenarios.asking import do, follower_of, leased, txn
@@ -202,3 +212,19 @@ def flood_ends_no_lease(seed: int) -> None:
 @pytest.mark.parametrize("seed", seeds(2))
 def test_a_flood_ends_no_lease(seed: int) -> None:
     flood_ends_no_lease(seed)
+
+
+def renewals_leave_room_for_others(seed: int) -> None:
+    """One user sends batches of renewals of any size, each on a new connection."""
+    dice = Random(seed)
+    front = GatewayHarness(secure=True)
+    front.present("anna", "writer", "a")
+    for number in range(100):
+        front.send(*[("renew", 7)] * dice.randint(1, 1_024), user="a", client=b"%d" % number)
+    held = front.gateway.facts()["in_flight"]
+    assert held <= 1.5 * REQUESTS_OF_A_NAME_MAX, "renewals exceed their user's share and reserve"
+
+
+@pytest.mark.parametrize("seed", seeds(1))
+def test_renewals_leave_room_for_others(seed: int) -> None:
+    renewals_leave_room_for_others(seed)

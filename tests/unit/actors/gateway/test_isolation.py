@@ -9,7 +9,7 @@ from dkv.actors.gateway.pending import ETCD_PORT
 from dkv.actors.gateway.writes import FAR_WINDOW
 from dkv.kv.access import OPEN
 from dkv.letters.messages import AccessChanged, FromClient
-from dkv.limits import KIB, MIB, MS, REQUESTS_OF_A_NAME_MAX, UNSENT_BYTES_MAX, WAITING_BYTES_MAX
+from dkv.limits import KIB, MIB, MS, UNSENT_BYTES_MAX, WAITING_BYTES_MAX
 from dkv.packing import pack
 from dkv.wire.frames import PROTOCOL, Op
 from tests.harness.gateway_harness import GatewayHarness
@@ -44,9 +44,8 @@ def through_port(user: str, client: bytes, op: Op) -> FromClient:
     return FromClient(client, "port", pack((PROTOCOL, 1, 0, 0, 0, 5_000, [op], user, 1)))
 
 
-def test_renewals_stay_within_their_users_share_and_the_window(front: GatewayHarness) -> None:
+def test_renewals_stay_within_the_window(front: GatewayHarness) -> None:
     flood(front, "anna", RENEW)
-    assert front.gateway.facts()["in_flight"] <= 1.5 * REQUESTS_OF_A_NAME_MAX
     assert sum(len(each.requests) for each in proposed(front)) * BATCH < FAR_WINDOW + BATCH
 
 
