@@ -6,6 +6,7 @@ only one command needs, because imports take most of a short run.
 
 import gc
 import os
+import re
 import signal
 import sys
 from collections.abc import Callable
@@ -19,6 +20,7 @@ from click.core import ParameterSource
 from dkv.cli.exit_codes import Ended, Exit
 from dkv.errors import DkvError
 from dkv.host.text import printable
+from dkv.redaction import redact
 
 
 class Deferred(click.Command):
@@ -71,11 +73,28 @@ class Program(click.Group):
 
 
 def _shown(error: Exception) -> Exception:
-    """The error with a printable message, because it may quote any text that was typed."""
+    """The error with a printable message without secrets: it may quote any text that was typed."""
     if isinstance(error, click.ClickException):
-        message = "\n".join(map(printable, error.message.split("\n"))) + _origin(error)
+        message = redact(_without_password(error))
+        message = "\n".join(map(printable, message.split("\n"))) + _origin(error)
         error.message = message  # type: ignore[misc]
     return error
+
+
+def _without_password(error: click.ClickException) -> str:
+    """Return the error's message, without a password that was typed after a flag that prompts."""
+    ctx = getattr(error, "ctx", None)
+    for flag in ("password", "lock"):
+        if ctx is not None and ctx.params.get(flag) is True:
+            advice = f"--{flag} takes no value: it prompts for one, or reads standard input"
+            return re.sub(r"(?s)Got unexpected extra argument.*", advice, error.message)
+    return error.message
+
+
+def _print_traceback(_kind: object, error: BaseException, _traceback: object) -> None:
+    from traceback import format_exception
+
+    sys.stderr.write(redact("".join(format_exception(error))))
 
 
 def _origin(error: click.ClickException) -> str:
@@ -123,6 +142,7 @@ def _change_signals(before: object, after: Any) -> None:
 def _prepare() -> None:
     """Make SIGTERM and SIGHUP act like Ctrl-C, so that a command can clean up, and let the output
     streams accept any text."""
+    sys.excepthook = _print_traceback
     gc.set_threshold(50_000)  # while modules are loaded there is no garbage
     for name, how in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:  # closed: the next file or socket would take its number

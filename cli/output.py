@@ -19,6 +19,7 @@ from typing import Any
 import click
 
 from dkv.cli.files import is_output
+from dkv.redaction import redact
 
 FORMATS = ("table", "json", "jsonl", "raw")
 _WIDTH_MIN = 16  # cells that the last column of a table keeps on a narrow terminal
@@ -204,4 +205,4 @@ def beside(file: Path | None) -> AbstractContextManager[object]:
 
 def note(message: str) -> None:
     """Print a line on stderr that is not part of the result."""
-    click.echo(message, err=True)
+    click.echo(redact(message), err=True)

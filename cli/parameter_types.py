@@ -13,6 +13,7 @@ import click
 
 from dkv.host.text import control_in
 from dkv.limits import INT_MAX, LEASE_ID_MAX, LEASE_TTL_MS_MIN
+from dkv.redaction import KEY_GIVEN, contains_key, redact
 
 _UNITS_S = {"ms": 0.001, "s": 1, "m": 60, "h": 3_600, "d": 86_400}
 _UNITS_BYTES = {"KiB": 2**10, "MiB": 2**20, "GiB": 2**30, "TiB": 2**40}
@@ -26,6 +27,8 @@ def flaw(text: str) -> str:
     because two texts that look alike would name two places, or two clusters."""
     if not text:
         return "it is empty"
+    if contains_key(text):
+        return KEY_GIVEN
     return control_in(text) or ("" if text == text.strip() else "it begins or ends with a space")
 
 
@@ -64,6 +67,8 @@ class _Path(click.Path):
         text = os.fspath(value)
         if message := flaw(text):
             self.fail(f"{text!r}: {message}", param, ctx)
+        if redact(text) != text:
+            self.fail(f"{text!r} contains a password: give a local path", param, ctx)
         if text[0] in "~$":
             message = f"the shell did not expand {text[0]}: type the whole path (or ./{text})"
             self.fail(f"{text!r}: {message}", param, ctx)

@@ -21,6 +21,8 @@ Any other exception from `dkv` is a bug.
 from enum import IntEnum
 from typing import Any, Literal, NamedTuple
 
+from dkv.redaction import redact
+
 Applied = Literal["no", "yes", "unknown"]
 Retry = Literal["never", "same", "later", "other"]
 
@@ -180,6 +182,10 @@ class Misconfigured(DkvError):
     """An operator's mistake. The text says what to change."""
 
     exit_code = ExitCode.MISCONFIGURED
+
+    def __init__(self, message: str) -> None:
+        # These messages quote what was given, which may be a secret in the wrong place.
+        super().__init__(redact(message))
 
 
 class Fault(DkvError):

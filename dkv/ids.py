@@ -12,6 +12,7 @@ from typing import NamedTuple
 from dkv.errors import Misconfigured
 from dkv.limits import INT_MAX, MEMBERS_MAX, NAME_BYTES_MAX
 from dkv.packing import pack
+from dkv.redaction import REDACTED, contains_key
 
 UNKNOWN = 0
 BACKUP_DIGEST_BYTES = 32
@@ -33,6 +34,8 @@ def is_name(text: object) -> bool:
 def check_name(text: str, what: str = "name") -> str:
     """Return `text` if it is a name. Otherwise raise `Misconfigured`, which explains the syntax."""
     if not is_name(text):
+        if ":" in text:  # etcdctl takes a user as NAME:PASSWORD
+            text = f"{text.partition(':')[0]}:{REDACTED}"
         raise Misconfigured(
             f"{what} {text!r} is not usable: letters, digits, '.', '_', '-', "
             f"beginning with a letter or digit, at most {NAME_BYTES_MAX} of them"
@@ -64,6 +67,31 @@ class Address(NamedTuple):
         return ":" in self.host or _DIGITS_AND_DOTS.match(self.host) is not None
 
 
+def split_addresses(text: str, what: str) -> list[str]:
+    """Split a comma-separated list of addresses or members.
+
+    Args:
+        text: The list.
+        what: Its name in the error.
+
+    Raises:
+        Misconfigured: It contains a secret, which could no longer be recognised in its parts.
+    """
+    _refuse_secret(text, what)
+    return text.split(",")
+
+
+def _refuse_secret(text: str, what: str) -> None:
+    if contains_key(text):
+        raise Misconfigured(f"{what} contains a secret key: it must be host:port")
+    if "@" in text:
+        shown = f"{REDACTED}@{text.rpartition('@')[2]}"
+        raise Misconfigured(f"{what} {shown!r}: '@' cannot be in an address: {_HINTS['@']}")
+    if login := re.fullmatch(r"([\w.-]+):[A-Za-z][^:]*", text):  # perhaps USER:PASSWORD
+        shown = f"{login[1]}:{REDACTED}"
+        raise Misconfigured(f"{what} {shown!r}: it must be host:port, as in 10.0.0.1:2380")
+
+
 def parse_address(text: str, what: str = "address", *, needs_host: bool = True) -> Address:
     """The `Address` of `host:port` or `[IPv6 address]:port`; `:port` too unless a host is needed.
 
@@ -71,6 +99,7 @@ def parse_address(text: str, what: str = "address", *, needs_host: bool = True) 
     the system's resolver and libzmq understand is accepted. Raises `Misconfigured`, which names the
     wrong character.
     """
+    _refuse_secret(text, what)
     place = text.strip().removeprefix("tcp://")
     if not needs_host and place.startswith("*:"):
         place = place[1:]
@@ -150,7 +179,7 @@ def parse_members(text: str, option: str) -> dict[str, Address]:
     """The mapping of `name=host:port,name=host:port`, in the given order. Raises
     `Misconfigured`."""
     members: dict[str, Address] = {}
-    for part in text.split(","):
+    for part in split_addresses(text, option):
         name, equals, address = part.strip().partition("=")
         if not equals:
             raise Misconfigured(

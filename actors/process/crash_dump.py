@@ -1,6 +1,7 @@
 """Writes a dump when an actor fails: the letters of its last batch, as Python source.
 
 The file has mode 0600, because it contains keys and values. (Log lines never do.)
+Fields with a password hash or a secret key are left out, because the file goes into bug reports.
 """
 
 import os
@@ -10,6 +11,8 @@ import traceback
 from enum import Enum
 from pathlib import Path
 from typing import Any, NamedTuple
+
+from dkv.redaction import REDACTED, redact
 
 _TEXT = """\
 # {node}: the {actor} actor failed on {when}.
@@ -54,7 +57,7 @@ def write_crash(
         node=node,
         actor=actor,
         when=when,
-        trace=textwrap.indent("".join(traceback.format_exception(error)), "# "),
+        trace=textwrap.indent(redact("".join(traceback.format_exception(error))), "# "),
         letters="".join(f"    {_source(letter)},\n" for letter in batch),
         folder=folder,
     )
@@ -71,4 +74,7 @@ def _source(value: Any) -> str:
     if isinstance(value, tuple):
         kind = "" if type(value) is tuple else type(value).__name__
         return f"{kind}({''.join(f'{_source(field)}, ' for field in value)})"
-    return repr(value.value if isinstance(value, Enum) else value)
+    source = repr(value.value if isinstance(value, Enum) else value)
+    if redact(source) != source:
+        return repr(REDACTED.encode() if isinstance(value, bytes) else REDACTED)
+    return source

@@ -18,6 +18,7 @@ from datetime import UTC, datetime
 
 from dkv.host.text import printable
 from dkv.letters.messages import Reason
+from dkv.redaction import redact
 
 LEVELS = ("debug", "info", "warning", "error")
 _PER_REASON_S = 1.0
@@ -49,7 +50,7 @@ class Logger:
         self._last_s[reason] = now_s
         left_out = self._left_out.pop(reason, 0)
         more = f" (and {left_out} more like this)" if left_out else ""
-        message = f"{printable(message)}{more}"
+        message = f"{printable(redact(message))}{more}"
         line = self._line(severity, reason, message, now_s, request_id.hex())
         self.busy_since_us = time.monotonic_ns() // 1_000
         try:

@@ -1,6 +1,7 @@
 cmake_minimum_required(VERSION 3.21)
-project(dkv VERSION 0.4.0 DESCRIPTION "The C++ client of dkv, a replicated key-value store"
+project(dkv VERSION 0.5.0 DESCRIPTION "The C++ client of dkv, a replicated key-value store"
   LANGUAGES CXX)
+set(dkv_prerelease "-dev.0")  # a CMake version can only have numbers
 option(DKV_BUILD_TESTS "Build the tests and programs too" ${PROJECT_IS_TOP_LEVEL})
 
 if(PROJECT_IS_TOP_LEVEL AND NOT CMAKE_BUILD_TYPE)
@@ -16,7 +17,8 @@ pkg_check_modules(DKV_NEEDS REQUIRED IMPORTED_TARGET ${dkv_needs})
 find_path(DKV_MSGPACK_INCLUDE msgpack.hpp REQUIRED)
 
 add_library(dkv
-  src/client.cpp src/connection.cpp src/credentials.cpp src/engine.cpp src/inbox.cpp src/lease.cpp
+  src/client.cpp src/connection.cpp src/credential_source.cpp src/credentials.cpp
+  src/engine.cpp src/inbox.cpp src/lease.cpp
   src/lock.cpp src/message.cpp src/nodes.cpp src/place.cpp src/poller.cpp src/renewal.cpp
   src/results.cpp src/route.cpp src/txn.cpp src/watch.cpp src/wire.cpp)
 add_library(dkv::dkv ALIAS dkv)
@@ -50,7 +52,7 @@ foreach(program driver bench counter contender)
   add_executable(dkv-${program} programs/${program}.cpp)
   target_link_libraries(dkv-${program} PRIVATE dkv)
 endforeach()
-target_compile_definitions(dkv-driver PRIVATE DKV_VERSION="${PROJECT_VERSION}")
+target_compile_definitions(dkv-driver PRIVATE DKV_VERSION="${PROJECT_VERSION}${dkv_prerelease}")
 
 enable_testing()
 foreach(test paper live coordination failover)

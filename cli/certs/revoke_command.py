@@ -213,13 +213,17 @@ def _status_of(kv: Client, name: str) -> _Status:
     )
 
 
-def _likely_folder(folder: Path, own_file: str | Path | None) -> Path:
+def _likely_folder(folder: Path, own_file: object) -> Path:
     """Without --dir, prefer the folder of the caller's own files if it has an authority, as that
     of `dkv local` does."""
     is_default = (
         click.get_current_context().get_parameter_source("folder") is ParameterSource.DEFAULT
     )
-    if is_default and own_file and (Path(own_file).parent / AUTHORITY_KEY).exists():
+    if (
+        is_default
+        and isinstance(own_file, str)
+        and (Path(own_file).parent / AUTHORITY_KEY).exists()
+    ):
         return Path(own_file).parent
     return folder
 

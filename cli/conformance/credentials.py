@@ -25,6 +25,13 @@ class TestFiles(NamedTuple):
     key: Path
 
 
+class TestIdentity(NamedTuple):
+    """A client's certificate, and the content of its key file."""
+
+    certificate: Certificate
+    key_text: bytes
+
+
 class TestCredentials:
     """The servers' key pair is `old`. Of the trust files, `plain` names only `old`. `two` also
     names `new`, with a higher serial. `expired` also names `gone`, the newest of all, whose
@@ -32,7 +39,10 @@ class TestCredentials:
 
     The others name `old`, and must be refused: `forged`, because another authority signed it;
     `unsigned`, because the authority's own signature is wrong; `misused`, because the certificate
-    is that of a writer; `ended`, because the authority's time is over."""
+    is that of a writer; `ended`, because the authority's time is over.
+
+    The client's identity is `original`. `renewed` has a newer certificate for the same key, and
+    `replaced` has a new key as well."""
 
     def __init__(self, folder: Path, now_ms: int) -> None:
         self.folder = folder
@@ -47,6 +57,13 @@ class TestCredentials:
         key, certificate = folder / "app.key", folder / "app.cert"
         write_secret(key, KIND, client.secret, None)
         write_new(certificate, self.client.text, 0o644)
+        self.original = TestIdentity(self.client, key.read_bytes())
+        renewed = authority.certify("app", client.public, "writer", now_ms + 1, _DAYS)
+        self.renewed = self.original._replace(certificate=renewed)
+        new_pair = draw_curve_pair()
+        write_secret(folder / "new.key", KIND, new_pair.secret, None)
+        replaced = authority.certify("app", new_pair.public, "writer", now_ms + 2, _DAYS)
+        self.replaced = TestIdentity(replaced, (folder / "new.key").read_bytes())
         self.plain = TestFiles(self._trust("trust", founded, old), certificate, key)
         self.two = self.plain._replace(trust=self._trust("two", founded, old, new))
         self.expired = self.plain._replace(trust=self._trust("expired", founded, old, late))

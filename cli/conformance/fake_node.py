@@ -14,7 +14,7 @@ from dkv.errors import CODE_BY_NAME, RULES
 from dkv.limits import GUEST_BYTES_MAX, MESSAGE_BYTES_MAX, SEQUENCE_WINDOW, ClusterLimits
 from dkv.release import THIS
 from dkv.security.armor import unarmored
-from dkv.security.certificate import LABEL
+from dkv.security.certificate import LABEL, Certificate
 from dkv.security.errors import Damaged
 from dkv.wire.checking import Checker
 from dkv.wire.frames import Message, Op, Unanswerable, read_message
@@ -141,6 +141,24 @@ class FakeNode:
         self._known: set[bytes] = set()
         self._met: set[bytes] = set()
         self._has_hung_up = False
+        self.client_keys: dict[bytes, bytes] = {}  # by connection; see `Harness.identify_clients`
+        self._required_key: bytes | None = None
+        self._other_certificate_code = "certificate_refused"
+
+    def require(self, certificate: Certificate, code: str) -> None:
+        """Accept only this certificate from now on, and only on a connection with its key.
+
+        Args:
+            certificate: The successor of the client's certificate.
+            code: The error for any other one: `certificate_expired`, or `denied` if it is revoked.
+        """
+        self.certificate = certificate.text
+        self._required_key = certificate.curve_key
+        self._other_certificate_code = code
+        self._known.clear()
+
+    def _has_wrong_key(self, client: bytes) -> bool:
+        return self._required_key not in (None, self.client_keys.get(client))
 
     def hang_up(self) -> None:
         """Note that the node's connections have ended.
@@ -244,7 +262,11 @@ class FakeNode:
                 self._known.discard(client)
                 self.forgets = 0
             if not presents and client not in self._known:
-                return [(one, FakeReply(errors=(refusal("certificate_needed"),), place=0))]
+                is_revoked = self._other_certificate_code == "denied" and self._has_wrong_key(
+                    client
+                )
+                code = "denied" if is_revoked else "certificate_needed"
+                return [(one, FakeReply(errors=(refusal(code),), place=0))]
         if presents:
             return [(one, self._present(one))]
         answers: list[tuple[Seen, FakeReply]] = []
@@ -273,6 +295,8 @@ class FakeNode:
         if self.refuses:
             return FakeReply(errors=(refusal(self.refuses),))
         if self.certificate is not None and not _is_same(asked, self.certificate):
+            return FakeReply(errors=(refusal(self._other_certificate_code),))
+        if self._has_wrong_key(asked.client):
             return FakeReply(errors=(refusal("certificate_refused"),))
         self._known.add(asked.client)
         return FakeReply(({"name": "app", "role": "writer", "not_after": 2**33},))

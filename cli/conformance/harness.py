@@ -38,7 +38,7 @@ _Line = dict[str, Any]
 class Harness:
     """`size` nodes named n1, n2 and so on, of which `leader` leads. The driver is started with
     `files` and `endpoints` when the first line is sent, so a test case can change them before.
-    `files` are three, or the path of a bundle, or None without security."""
+    `files` are three, or the path or the text of a bundle, or None without security."""
 
     def __init__(
         self,
@@ -49,13 +49,14 @@ class Harness:
         timeout_ms: int = 5_000,
     ) -> None:
         self._command, self.credentials, self.timeout_ms = command, credentials, timeout_ms
-        self.files: TestFiles | Path | None = credentials.plain
+        self.files: TestFiles | Path | str | None = credentials.plain
         self.leader = "n1"
         self.store = FakeStore()
         self.react: Callable[[Seen], list[FakeReply] | None] = lambda _seen: None
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._poller = zmq.Poller()
         self._sockets: dict[str, zmq.Socket[bytes]] = {}
+        self._zap: zmq.Socket[bytes] | None = None
         self._posts: list[tuple[float, int, str, Post]] = []
         self._count = itertools.count(1)
         self.nodes: dict[str, FakeNode] = {}
@@ -121,6 +122,14 @@ class Harness:
         self._posts = [post for post in self._posts if post[2] != name]
         heapq.heapify(self._posts)
 
+    def identify_clients(self) -> None:
+        """Tell the nodes the public key of each later connection.
+
+        libzmq reveals that key only to an authentication (ZAP) handler."""
+        self._zap = self._context.socket(zmq.REP)
+        self._zap.bind("inproc://zeromq.zap.01")
+        self._poller.register(self._zap, zmq.POLLIN)
+
     def carry_out(self, seen: Seen) -> FakeReply:
         """Execute what a node was asked, and return its normal reply."""
         return self.nodes[seen.node].carry_out(seen)
@@ -156,7 +165,7 @@ class Harness:
         env = {"DKV_TIMEOUT_MS": str(self.timeout_ms)}
         if self.endpoints:
             env |= {"DKV_ENDPOINTS": ",".join(self.endpoints)}
-        if isinstance(self.files, Path):
+        if isinstance(self.files, Path | str):
             env |= {"DKV_BUNDLE": str(self.files)}
         elif self.files is not None:
             trust, certificate, key = map(str, self.files)
@@ -242,6 +251,9 @@ class Harness:
         due_s = self._posts[0][0] - time.monotonic() if self._posts else patience_s
         patience_ms = min(int(max(min(due_s, patience_s), 0) * 1_000) + 1, _TURN_MS)
         ready = dict(self._poller.poll(patience_ms))
+        if self._zap is not None and self._zap in ready:
+            version, request, *_more, key = self._zap.recv_multipart()
+            self._zap.send_multipart((version, request, b"200", b"", key.hex().encode(), b""))
         for name, router in list(self._sockets.items()):
             if router in ready:
                 self._receive(name, router)
@@ -269,7 +281,10 @@ class Harness:
     def _receive(self, name: str, router: "zmq.Socket[bytes]") -> None:
         with contextlib.suppress(zmq.Again):
             while self._sockets.get(name) is router:  # a test case may close it as its reaction
-                client, *frames = router.recv_multipart(zmq.NOBLOCK)
+                parts = router.recv_multipart(zmq.NOBLOCK, copy=False)
+                client, *frames = (part.bytes for part in parts)
+                with contextlib.suppress(zmq.ZMQError):  # the connection is not identified
+                    self.nodes[name].client_keys[client] = bytes.fromhex(str(parts[-1]["User-Id"]))
                 tick, now_s = next(self._count), time.monotonic()
                 posts = self.nodes[name].receive(client, tuple(frames), now_s, tick)
                 for post in posts if self._sockets.get(name) is router else ():

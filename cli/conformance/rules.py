@@ -88,6 +88,11 @@ RULES: dict[str, str] = {
     "C123": "A lock guards a transaction with the whole fence: `created`, `lease` and `version`.",
     "C124": "No key stays in the queue after a release, a timeout or an unknown outcome.",
     "C125": "A lock is not held after its lease is lost, or its key has left the queue.",
+    # credentials
+    "C130": "After a refusal or a failed handshake, changed credentials are loaded and used.",
+    "C131": "While a credential file is missing or invalid, the last valid credentials are used.",
+    "C132": "A bundle can be given as text instead of a path.",
+    "C133": "No error message contains a secret key or a password.",
 }
 
 ADVISED = frozenset(("C43", "C44", "C71", "C81"))

@@ -14,6 +14,7 @@ from dkv.cli.conformance.client_cases import (
     locks,
     nodes,
     retries,
+    rotation,
     security,
     shared,
     transactions,
@@ -28,7 +29,19 @@ from dkv.cli.conformance.rules import ADVISED, OF_MESSAGES
 from dkv.wire.frames import Op
 
 # Importing these declares their cases.
-SUBJECTS = (answers, leases, locks, nodes, retries, security, shared, transactions, watches, writes)
+SUBJECTS = (
+    answers,
+    leases,
+    locks,
+    nodes,
+    retries,
+    rotation,
+    security,
+    shared,
+    transactions,
+    watches,
+    writes,
+)
 _TRACE = 80  # lines shown for a broken rule
 PASSED, BROKEN, ADVICE, SKIPPED = "passed", "BROKEN", "advice", "skipped"
 

@@ -39,6 +39,9 @@ class EtcdSource(NamedTuple):
     password: str
     timeout: float
 
+    def __repr__(self) -> str:
+        return "<EtcdSource>"  # without the password, which may also be in the URL
+
 
 class EtcdPage(NamedTuple):
     """Some keys as etcd's `KeyValue`, and the number of keys in all pages."""
@@ -102,7 +105,7 @@ def _channel(source: EtcdSource) -> Channel:
     try:
         url = urlsplit(source.url)
         host, port = url.hostname, url.port or _PORT
-        is_valid = url.scheme in ("http", "https") and "@" not in url.netloc
+        is_valid = url.scheme in ("http", "https") and "@" not in source.url
     except ValueError:
         is_valid = False
     if not is_valid or not host:  # the URL is not repeated, because it may hold a password

@@ -21,6 +21,7 @@ from dkv.host.variables import variable
 
 if TYPE_CHECKING:
     from dkv.client import AsyncClient, Client
+    from dkv.client.bundle import BundleText
     from dkv.client.contexts import Context
     from dkv.client.target import Named
 
@@ -33,7 +34,7 @@ class Choices:
     """The shared options of this run (None: not given), and where each was given."""
 
     endpoint: tuple[str, ...] | None = None
-    bundle: Path | None = None
+    bundle: "Path | BundleText | None" = None
     certs: Path | None = None
     cert: Path | None = None
     key: Path | None = None
@@ -103,6 +104,8 @@ class Choices:
     def _credentials(self, target: "Context") -> dict[str, Any]:
         if target.insecure:
             return {"insecure": True}
+        if not isinstance(target.bundle, str):
+            return {"bundle": target.bundle, "passphrase": _passphrase(target.bundle)}
         if target.bundle:
             bundle = self._lasting(target.bundle)
             return {"bundle": bundle, "passphrase": _passphrase(Path(bundle))}
@@ -128,10 +131,11 @@ def _lasting(path: str) -> str:
     return f"/proc/{os.getpid()}/fd/{memory_file(content)}"  # each reader opens it anew
 
 
-def _passphrase(key: Path) -> str | None:
-    from dkv.security.secrets import is_locked
+def _passphrase(key: "Path | BundleText") -> str | None:
+    from dkv.security.secrets import LOCKED_COMMENT, is_locked
 
-    if not is_locked(key):
+    needs_passphrase = is_locked(key) if isinstance(key, Path) else LOCKED_COMMENT in key.content
+    if not needs_passphrase:
         return None
     given = variable("DKVCTL_PASSPHRASE")
     if given is None and sys.stdin.isatty():
@@ -141,6 +145,21 @@ def _passphrase(key: Path) -> str | None:
 
 # -- the options, for click ----------------------------------------------------------------------
 _MARK = "shared_"  # keeps them apart from a command's own parameters: `put` has its own KEY
+
+
+class _BundleType(click.ParamType["Path | BundleText"]):
+    """The path of a bundle, or its text."""
+
+    name = "file"
+
+    def convert(self, value: Any, param: Any, ctx: Any) -> Any:
+        from dkv.client.bundle import text_or_path
+
+        bundle = text_or_path(value)
+        return FILE.convert(bundle, param, ctx) if isinstance(bundle, str) else bundle
+
+    def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> Any:
+        return FILE.shell_complete(ctx, param, incomplete)
 
 
 def _option(*names: str, **how: Any) -> click.Option:
@@ -170,8 +189,9 @@ def _cluster_options() -> list[click.Option]:
         ),
         _option(
             "--bundle",
-            type=FILE,
-            help="One file with your certificate, its key, the trust file and endpoints.",
+            type=_BundleType(),
+            help="One file with your certificate, its key, the trust file and endpoints. The "
+            "variable may hold the file's text instead of its path.",
         ),
         _option(
             "--certs",

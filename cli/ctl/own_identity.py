@@ -3,6 +3,7 @@
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from dkv.client.bundle import load_bundle
 from dkv.security.armor import unarmored
 from dkv.security.certificate import LABEL, Certificate, open_certificate
 from dkv.security.errors import CertificateError
@@ -23,9 +24,11 @@ def own_identity(options: dict[str, Any]) -> OwnIdentity | None:
     """Return the identity in the options of a `Client`; None if it has no certificate."""
     if options.get("insecure"):
         return None
-    cert, trust = (Path(options.get("bundle") or options[name]) for name in ("cert", "cacert"))
-    authority = load_trust(trust).authority
-    return OwnIdentity(certificate_in(cert, authority), authority)
+    if options.get("bundle"):
+        bundle = load_bundle(options["bundle"])
+        return OwnIdentity(bundle.certificate, bundle.trust.authority)
+    authority = load_trust(Path(options["cacert"])).authority
+    return OwnIdentity(certificate_in(Path(options["cert"]), authority), authority)
 
 
 def certificate_in(path: Path, authority: bytes) -> Certificate:

@@ -7,7 +7,7 @@ from the pattern `--host`, and missing ports are those on which this node listen
 import re
 from typing import NamedTuple
 
-from dkv.ids import Address, parse_address, parse_members
+from dkv.ids import Address, parse_address, parse_members, split_addresses
 
 _OPTION = "--initial-cluster"
 _CLIENT_PORT = re.compile(r"(.*:[0-9]+)/([0-9]+)")
@@ -25,7 +25,7 @@ def nodes_of(entries: str, pattern: str, peer_port: int = 2380, client_port: int
     """The nodes in a value of `--initial-cluster`. `pattern` is that of `--host`; empty: `{name}`.
     Raises `Misconfigured`."""
     whole, ports = [], dict[str, str]()
-    for entry in entries.split(",") if entries.strip() else ():
+    for entry in split_addresses(entries, _OPTION) if entries.strip() else ():
         name, equals, place = entry.strip().partition("=")
         if not equals:
             place = _host(name, pattern)

@@ -15,7 +15,7 @@ from dkv.cli.etcd.settings import PortSettings
 from dkv.cli.extras import missing_extra
 from dkv.errors import Misconfigured
 from dkv.host.files import reading
-from dkv.ids import EVERYWHERE, Address, check_name, parse_address
+from dkv.ids import EVERYWHERE, Address, check_name, parse_address, split_addresses
 from dkv.security.errors import CertificateError
 
 _EXTRA = ("grpclib", "aiohttp", "google", "google.protobuf")  # a package before its parts
@@ -111,7 +111,7 @@ def _readable(path: Path) -> str:
 
 def _advertised(text: str) -> dict[str, str]:
     found = {}
-    for entry in text.split(",") if text.strip() else ():
+    for entry in split_addresses(text, "--advertise-etcd") if text.strip() else ():
         name, equals, url = entry.strip().partition("=")
         scheme, _, place = url.partition("://")
         if not equals or name in found or (url and scheme not in ("http", "https")):

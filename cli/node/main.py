@@ -24,10 +24,11 @@ from dkv.cli.parameter_types import DURATION, FILE, FOLDER, SIZE, WORD
 from dkv.errors import DkvError, ExitCode, Misconfigured
 from dkv.host.files import reading
 from dkv.host.text import printable
-from dkv.ids import EVERYWHERE, Address, check_name, parse_address, parse_members
+from dkv.ids import EVERYWHERE, Address, check_name, parse_address, parse_members, split_addresses
 from dkv.kv.retention import Policy
 from dkv.limits import MIB, MS, RETENTION, ClusterLimits, LogRetention, Timing
 from dkv.raft.settings import RaftSettings
+from dkv.redaction import redact
 from dkv.security.errors import CertificateError
 
 if TYPE_CHECKING:
@@ -490,7 +491,8 @@ def _places(given: dict[str, Any], typed: set[str], peer: Address, client: Addre
     `peer` and `client` are where it listens."""
     name, pattern = given["name"], given["host"].strip()
     members, clients = nodes_of(given["initial_cluster"], pattern, peer.port, client.port)
-    asked = tuple(parse_address(a, "--join") for a in given["join"].split(",") if a.strip())
+    listed = split_addresses(given["join"], "--join")
+    asked = tuple(parse_address(a, "--join") for a in listed if a.strip())
     if "join" in typed and "initial_cluster" not in typed:
         members = {n: address for n, address in members.items() if n == name}
     is_newcomer = bool(members) and name not in members
@@ -537,7 +539,7 @@ def _end(error: "DkvError | Crashed", logger: "Logger | None" = None) -> None:
     if logger is not None and logger.form == "json":
         logger.say("error", "ended", str(error))
     else:
-        sys.stderr.write(f"dkv: {printable(str(error))}\n")
+        sys.stderr.write(f"dkv: {printable(redact(str(error)))}\n")
         sys.stderr.flush()
     os._exit(code)
 

@@ -7,12 +7,14 @@
 So the first certificate is the client's, and the others are those of the servers.
 """
 
+import os
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
 from dkv.errors import Code
-from dkv.ids import parse_address
+from dkv.ids import parse_address, split_addresses
 from dkv.security.armor import unarmored
 from dkv.security.certificate import CLIENT_ROLES, LABEL, Certificate, open_certificate
 from dkv.security.errors import CertificateError, Damaged
@@ -27,10 +29,29 @@ _ENDPOINTS = "endpoints:"
 _LABELS = (LABEL, KEY_LABEL, AUTHORITY_LABEL)
 
 
+@dataclass(frozen=True)
+class BundleText:
+    """A bundle that was given as text. Unlike a string, it never shows its key when printed."""
+
+    content: bytes = field(repr=False)
+
+    def __str__(self) -> str:
+        return "the bundle text"
+
+
+def text_or_path(bundle: str | bytes | Path | BundleText) -> BundleText | str:
+    """Return a bundle's text as `BundleText`, and its path as a string."""
+    if isinstance(bundle, str) and "-----BEGIN " in bundle:
+        return BundleText(bundle.encode(errors="replace"))
+    if isinstance(bundle, bytes):
+        return BundleText(bundle)
+    return bundle if isinstance(bundle, BundleText) else os.fspath(bundle)
+
+
 class Bundle(NamedTuple):
     """A bundle whose signatures are verified. `text` is the whole file, with the secret key."""
 
-    path: Path
+    path: Path | BundleText
     endpoints: tuple[str, ...]
     certificate: Certificate
     trust: Trust
@@ -44,7 +65,7 @@ class Bundle(NamedTuple):
     ) -> Identity:
         """Open the key. Raises `CertificateError` as `load_identity` does."""
         self.check(now_s, roles)
-        pair = curve_pair(open_secret(self.text, self.path, KIND, passphrase))
+        pair = curve_pair(open_secret(self.text, str(self.path), KIND, passphrase))
         if pair.public != self.certificate.curve_key:
             raise CertificateError(f"{self.path}: its key is not the key of its certificate")
         return Identity(self.certificate, pair, self.trust)
@@ -57,7 +78,8 @@ class Bundle(NamedTuple):
             if error.code is not Code.CERTIFICATE_EXPIRED:
                 raise
             name, role = self.certificate.name, self.certificate.role
-            command = f"dkvctl certs client {name} --role {role} --bundle {self.path.name}"
+            file = self.path.name if isinstance(self.path, Path) else f"{name}.dkvkey"
+            command = f"dkvctl certs client {name} --role {role} --bundle {file}"
             message = f"{error}: where {AUTHORITY_KEY} is, type `{command}`, then copy that file"
             raise CertificateError(message, error.code) from error
 
@@ -67,10 +89,15 @@ def is_bundle(text: bytes) -> bool:
     return all(f"-----BEGIN {label}-----".encode() in text for label in _LABELS)
 
 
-def load_bundle(path: Path) -> Bundle:
+def load_bundle(source: str | Path | BundleText) -> Bundle:
     """Read a bundle, but not its key, and check no dates. Raises `CertificateError`, also if other
     users may read the file, and `Misconfigured` for an invalid endpoint."""
-    text, where = read_file(path, private=True, bytes_max=BUNDLE_BYTES_MAX), str(path)
+    path = Path(source) if isinstance(source, str) else source
+    where = str(path)
+    if isinstance(path, BundleText):
+        text = path.content
+    else:
+        text = read_file(path, private=True, bytes_max=BUNDLE_BYTES_MAX)
     if not is_bundle(text):
         raise Damaged(
             f"{path} is not a bundle, which has a certificate, its key and the trust file: "
@@ -79,7 +106,7 @@ def load_bundle(path: Path) -> Bundle:
     lines = [n for n in text.decode(errors="replace").splitlines() if n.startswith(_ENDPOINTS)]
     if len(lines) > 1:
         raise Damaged(f"{path} has {len(lines)} lines of endpoints: join them with commas")
-    named = "".join(lines).removeprefix(_ENDPOINTS).split(",")
+    named = split_addresses("".join(lines).removeprefix(_ENDPOINTS), f"{path}: endpoint")
     endpoints = [str(parse_address(e.strip(), f"{path}: endpoint")) for e in named if e.strip()]
     trust = read_trust(text, where)
     certificate = open_certificate(unarmored(LABEL, text, where)[0], trust.authority, where)

@@ -25,6 +25,7 @@ from dkv.client.results import (
 )
 from dkv.errors import Code, ConditionFailed, Invalid
 from dkv.limits import LEASE_TTL_MS_MAX, MS, TXN_KEYS_MAX
+from dkv.redaction import redact
 from dkv.wire.frames import Op
 from dkv.wire.operations import TABLE, end_of_prefix, operation
 
@@ -88,7 +89,7 @@ def as_seconds(name: str, given: Any) -> float:
     """Return a time. Raises TypeError unless it is a number; `name` is that of the argument."""
     if isinstance(given, Real):
         return float(given)
-    raise TypeError(f"`{name}` must be a number of seconds, not {given!r}")
+    raise TypeError(f"`{name}` must be a number of seconds, not {redact(repr(given))}")
 
 
 def check_on_lost(on_lost: object) -> None:
@@ -119,7 +120,7 @@ def lease_error(item: Item, instead: str) -> ConditionFailed:
 def may_be_old(level: str) -> bool | None:
     """Return the argument `serializable` for a read level."""
     if level not in LEVELS:
-        message = f"the read level must be {' or '.join(LEVELS)}, not {level!r}"
+        message = f"the read level must be {' or '.join(LEVELS)}, not {redact(repr(level))}"
         raise Invalid(Code.BAD_REQUEST, message)
     return level == "serializable" or None
 

@@ -12,6 +12,7 @@ import os
 from pathlib import Path
 from typing import NamedTuple
 
+from dkv.client.bundle import BundleText
 from dkv.errors import Misconfigured
 from dkv.host.variables import variable
 from dkv.ids import check_name
@@ -29,7 +30,7 @@ class Context(NamedTuple):
     key: str = ""
     cacert: str = ""
     insecure: bool = False
-    bundle: str = ""
+    bundle: str | BundleText = ""  # text is never saved
 
     @property
     def has_credentials(self) -> bool:

@@ -5,12 +5,13 @@ the client reads the files again.
 """
 
 import os
+import stat
 from pathlib import Path
 from typing import NamedTuple
 
 from zmq.utils import z85
 
-from dkv.client.bundle import load_bundle
+from dkv.client.bundle import BundleText, load_bundle, text_or_path
 from dkv.client.node_socket import CurveKeys
 from dkv.errors import DkvError, Misconfigured
 from dkv.security.certificate import CLIENT_ROLES
@@ -26,6 +27,14 @@ class Loaded(NamedTuple):
     certificate: bytes
 
 
+class _FileVersion(NamedTuple):
+    """What changes with a file. Unlike the modification time, `changed_ns` cannot be set."""
+
+    inode: int
+    size: int
+    changed_ns: int
+
+
 class CredentialFiles:
     def __init__(
         self,
@@ -35,7 +44,7 @@ class CredentialFiles:
         insecure: bool | None = False,
         passphrase: str | None = None,
         roles: tuple[str, ...] = CLIENT_ROLES,
-        bundle: FilePath | None = None,
+        bundle: FilePath | bytes | BundleText | None = None,
     ) -> None:
         if bundle is not None and (insecure or cert or key or cacert):
             raise Misconfigured(
@@ -46,20 +55,24 @@ class CredentialFiles:
                 "a certificate, its key and the trust file are needed (cert, key, cacert); "
                 "or a bundle; or insecure, for a cluster that runs without security"
             )
-        files = (cert, key, cacert) if bundle is None else (bundle,)
-        self._paths = () if insecure else tuple(Path(p) for p in files if p is not None)
+        source = None if bundle is None else text_or_path(bundle)
+        self._text = source if isinstance(source, BundleText) else None
+        files = (source,) if isinstance(source, str) else (cert, key, cacert)
+        self._paths = (
+            () if insecure or self._text else tuple(Path(p) for p in files if p is not None)
+        )
         self.endpoints: tuple[str, ...] = ()  # those of the bundle
         self._passphrase, self._roles = passphrase, roles
-        self._seen: list[tuple[int, int]] = []  # the `_stamps` of the files in `loaded`
+        self._seen: list[_FileVersion] = []  # of the files in `loaded`
         self.loaded = Loaded(None, b"")  # the last valid content
 
     def load(self, now_s: int) -> Loaded:
         """Read the files. Raises `Misconfigured` if they are not valid at `now_s`."""
-        if not self._paths:
+        if not self._paths and self._text is None:
             return Loaded(None, b"")
-        stamps = self._stamps()
-        cacert = self._paths[-1]
-        if len(self._paths) == 1:
+        versions = self._versions()
+        cacert = self._text or self._paths[-1]
+        if isinstance(cacert, BundleText) or len(self._paths) == 1:
             bundle = load_bundle(cacert)
             identity = bundle.identity(now_s, self._passphrase, self._roles)
             self.endpoints = bundle.endpoints
@@ -78,24 +91,25 @@ class CredentialFiles:
             z85.encode(identity.pair.public), z85.encode(identity.pair.secret), servers
         )
         self.loaded = Loaded(keys, identity.text)
-        self._seen = stamps  # last, because another thread may copy this object at any time
+        # The program may change its directory before the files are read again.
+        self._paths = tuple(path.absolute() for path in self._paths)
+        self._seen = versions  # last, because another thread may copy this object at any time
         return self.loaded
 
     def load_again(self, now_s: int) -> Loaded | None:
         """Read the files if they have changed. Returns None if they have not, or are not valid."""
+        versions = self._versions()
         try:
-            return self.load(now_s) if self._stamps() != self._seen else None
+            return self.load(now_s) if versions and versions != self._seen else None
         except (DkvError, OSError):
             return None
 
-    def _stamps(self) -> list[tuple[int, int]]:
-        """Return (inode, modification time) of each file, which changes when it is replaced."""
-        found = []
-        for path in self._paths:
-            try:
-                status = os.stat(path)
-            except OSError:
-                found.append((0, 0))  # `load` will report the error
-            else:
-                found.append((status.st_ino, status.st_mtime_ns))
-        return found
+    def _versions(self) -> list[_FileVersion]:
+        """Return the files' versions; none if a file is missing, or is a pipe that would block."""
+        try:
+            found = [os.stat(path) for path in self._paths]
+        except OSError:
+            return []
+        if not all(stat.S_ISREG(status.st_mode) for status in found):
+            return []
+        return [_FileVersion(each.st_ino, each.st_size, each.st_ctime_ns) for each in found]

@@ -22,15 +22,16 @@ from typing import Any
 
 import zmq
 
+from dkv.client.bundle import BundleText, text_or_path
 from dkv.client.calls import CallSpec
 from dkv.client.connections import NodeSockets, no_sockets
 from dkv.client.credentials import CredentialFiles, FilePath, Loaded
 from dkv.client.grouping import Call, Done
-from dkv.client.node_socket import UNPROVEN, CurveKeys
+from dkv.client.node_socket import KEY_REFUSED, UNPROVEN, CurveKeys
 from dkv.client.retries import Core
 from dkv.errors import Code, Misconfigured, Rejected
 from dkv.host.variables import variable
-from dkv.ids import parse_address
+from dkv.ids import parse_address, split_addresses
 from dkv.limits import MEMBERS_MAX, MIB, MS
 from dkv.packing import pack
 from dkv.security.certificate import CLIENT_ROLES
@@ -72,7 +73,7 @@ class Engine:
         passphrase: str | None,
         pipeline: bool = True,
         roles: tuple[str, ...] = CLIENT_ROLES,
-        bundle: FilePath | None = None,
+        bundle: FilePath | bytes | BundleText | None = None,
     ) -> None:
         if not insecure and all(given is None for given in (endpoints, cert, key, cacert, bundle)):
             from dkv.client.target import find_for_client  # most programs name their cluster
@@ -81,8 +82,10 @@ class Engine:
             endpoints, insecure, bundle = found.endpoints, found.insecure, found.bundle or None
             cert, key, cacert = found.cert, found.key, found.cacert
             passphrase = passphrase or variable("DKVCTL_PASSPHRASE")
-        named = endpoints.split(",") if isinstance(endpoints, str) else list(endpoints or ())
-        addresses = [str(parse_address(e, "endpoint")) for e in named if e.strip()]
+        if isinstance(endpoints, str):
+            endpoints = split_addresses(endpoints, "endpoint")
+        addresses = [str(parse_address(e, "endpoint")) for e in endpoints or () if e.strip()]
+        bundle = None if bundle is None else text_or_path(bundle)
         if not addresses and bundle is None:
             raise Misconfigured("no endpoint: name at least one node as host:port")
         self._files = CredentialFiles(cert, key, cacert, insecure, passphrase, roles, bundle)
@@ -230,7 +233,7 @@ class Engine:
                 self.core.connected(number)
             else:
                 self.core.disconnected(number, why)
-                if why == UNPROVEN:
+                if why in (UNPROVEN, KEY_REFUSED):
                     self.core.renew_certificate()
 
     def tick(self) -> None:

@@ -474,7 +474,7 @@ class Core:
             if call.done is None:
                 continue
             if at in refusals:
-                self._refused_one(group, call, refusals[at])
+                self._refused_one(group, call, number, refusals[at])
             else:
                 call.done((result, revision, node), None)
                 call.done = None
@@ -486,12 +486,17 @@ class Core:
             if group.awaited <= 0 and group.refusal is not None:
                 self._refused(group, number, group.refusal)
 
-    def _refused_one(self, group: CallGroup, call: Call, refusal: dict[str, Any]) -> None:
+    def _refused_one(
+        self, group: CallGroup, call: Call, number: int, refusal: dict[str, Any]
+    ) -> None:
         """Handle the error of one call in a message. In a session it is the result of executing the
         write, so it holds for all attempts."""
+        error = read_error(refusal)
         if group.is_numbered:
-            self._end_call(group, call, None, read_error(refusal))
-        elif read_error(refusal).retry == "never":
+            self._end_call(group, call, None, error)
+        elif error.code is Code.DENIED and self._is_renewed_since(number):
+            group.refusal = refusal  # the new credentials may be accepted
+        elif error.retry == "never":
             self._end_call(group, call, None, self._error_of(group, refusal))
         else:
             group.refusal = refusal  # the call is sent again when the others have their answers

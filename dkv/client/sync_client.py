@@ -32,7 +32,7 @@ class Client(SyncMethods):
 
     - `endpoints`: the address of one node or several, as host:port. They overrule a bundle's.
     - `bundle`: the path of one file with certificate, key, trust file and endpoints, which
-      `dkvctl certs client NAME --bundle FILE` makes.
+      `dkvctl certs client NAME --bundle FILE` makes; or the text of that file.
     - `cert`, `key`, `cacert`: paths of certificate, key and trust file, instead of a bundle.
     - `passphrase`: that of a locked key, also in a bundle.
     - `insecure`: connect without certificates, to a cluster that runs without security.
@@ -56,7 +56,7 @@ class Client(SyncMethods):
         self,
         endpoints: str | Iterable[str] | None = None,
         *,
-        bundle: FilePath | None = None,
+        bundle: FilePath | bytes | None = None,
         cert: FilePath | None = None,
         key: FilePath | None = None,
         cacert: FilePath | None = None,

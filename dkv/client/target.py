@@ -15,12 +15,12 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv.client.bundle import load_bundle
+from dkv.client.bundle import BundleText, load_bundle, text_or_path
 from dkv.client.contexts import Context, current_context, find_context
 from dkv.errors import Misconfigured
 from dkv.host.files import descriptor_of
 from dkv.host.variables import variable
-from dkv.ids import parse_address
+from dkv.ids import parse_address, split_addresses
 from dkv.security.errors import CertificateError
 from dkv.security.trust_file import load_trust
 
@@ -32,7 +32,7 @@ class Named(NamedTuple):
     """What options or variables say, under their names. Empty: not given."""
 
     endpoint: tuple[str, ...] = ()
-    bundle: str = ""
+    bundle: str | BundleText = ""
     certs: str = ""
     cert: str = ""
     key: str = ""
@@ -57,7 +57,8 @@ def find_target(typed: Named = _NOTHING, lasting: Callable[[str], str] = str) ->
         if not found.endpoints:
             endpoints = source.endpoints
             if source.bundle and not endpoints:
-                endpoints = load_bundle(Path(lasting(source.bundle))).endpoints
+                bundle = lasting(source.bundle) if isinstance(source.bundle, str) else source.bundle
+                endpoints = load_bundle(bundle).endpoints
             if endpoints:
                 _check_cluster(found, source, origin)
             found = found._replace(endpoints=endpoints)
@@ -90,6 +91,8 @@ def authority_of(target: Context) -> bytes | None:
     """Return the key of the authority that a target trusts, or None if no file tells it."""
     path = target.bundle or target.cacert
     try:
+        if isinstance(path, BundleText):
+            return load_bundle(path).trust.authority
         return load_trust(Path(path)).authority if _is_file(path) else None
     except CertificateError:
         return None  # whoever uses the file reports that
@@ -97,7 +100,9 @@ def authority_of(target: Context) -> bytes | None:
 
 def parse_endpoints(texts: Iterable[str], what: str) -> tuple[str, ...]:
     """Return the addresses in texts with commas. `what` names them in `Misconfigured`."""
-    return tuple(str(parse_address(e.strip(), what)) for text in texts for e in text.split(","))
+    given = list(texts)  # a variable was split at spaces, perhaps in the middle of a secret
+    listed = split_addresses(",".join(given), what) if given else []
+    return tuple(str(parse_address(each.strip(), what)) for each in listed)
 
 
 def _sources(typed: Named) -> Iterator[tuple[str, Context]]:
@@ -113,11 +118,14 @@ def _sources(typed: Named) -> Iterator[tuple[str, Context]]:
 
 
 def _variables() -> Named:
-    texts = {field: variable(name) or "" for field, name in VARIABLES.items()}
+    bundle = text_or_path(os.environ.get(VARIABLES["bundle"], ""))
+    if isinstance(bundle, str):  # only text may have line breaks
+        bundle = variable(VARIABLES["bundle"]) or ""
+    texts = {field: variable(name) or "" for field, name in VARIABLES.items() if field != "bundle"}
     endpoints, insecure = texts.pop("endpoint").split(), texts.pop("insecure").strip().lower()
     if insecure not in _YES + _NO:
         raise Misconfigured(f"{VARIABLES['insecure']} is {insecure!r}: set it to 1 or 0")
-    return Named(tuple(endpoints), insecure=insecure in _YES, **texts)
+    return Named(tuple(endpoints), bundle, insecure=insecure in _YES, **texts)
 
 
 def _source(named: Named, names: dict[str, str]) -> Context:
@@ -131,7 +139,8 @@ def _source(named: Named, names: dict[str, str]) -> Context:
         for field, file in _FILES.items()
     )
     endpoints = parse_endpoints(named.endpoint, names["endpoint"])
-    return Context("", endpoints, cert, key, cacert, named.insecure, _absolute(named.bundle))
+    bundle = _absolute(named.bundle) if isinstance(named.bundle, str) else named.bundle
+    return Context("", endpoints, cert, key, cacert, named.insecure, bundle)
 
 
 def _with_credentials(found: Context, source: Context) -> Context:
@@ -141,10 +150,11 @@ def _with_credentials(found: Context, source: Context) -> Context:
         return found
     if not (found.cert or found.key or found.cacert):
         return source._replace(endpoints=found.endpoints)
+    bundle_file = source.bundle if isinstance(source.bundle, str) else ""
     return found._replace(
         cert=found.cert or source.cert,
         key=found.key or source.key,
-        cacert=found.cacert or source.cacert or source.bundle,
+        cacert=found.cacert or source.cacert or bundle_file,
     )
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import IO
 
 from dkv.errors import Misconfigured
+from dkv.redaction import KEY_GIVEN, contains_key
 
 _STREAMS = {"/dev/stdin": 0, "/dev/stdout": 1, "/dev/stderr": 2}
 _DESCRIPTORS = ("/dev/fd/", "/proc/self/fd/")
@@ -19,6 +20,8 @@ class FileError(Misconfigured):
 @contextmanager
 def reading(path: Path) -> Iterator[IO[bytes]]:
     """Open a file, or standard input (`-`), for reading. Raises `FileError`."""
+    if contains_key(str(path)):  # an OSError would quote it
+        raise FileError(f"a file name cannot be used: {KEY_GIVEN}")
     number = descriptor_of(path, 0)
     try:
         with open(path if number is None else os.dup(number), "rb") as stream:

@@ -19,6 +19,7 @@ from dkv.security.files import read_file
 
 KEY_BYTES = 32
 LABEL = "DKV SECRET KEY"
+LOCKED_COMMENT = b"(locked)"
 _OPS_MAX = pwhash.argon2id.OPSLIMIT_SENSITIVE  # a crafted file must not ask for terabytes
 _MEMORY_MAX = pwhash.argon2id.MEMLIMIT_SENSITIVE
 
@@ -28,6 +29,9 @@ class CurvePair(NamedTuple):
 
     public: bytes
     secret: bytes
+
+    def __repr__(self) -> str:
+        return f"CurvePair(public={self.public!r})"  # without the secret key
 
 
 def curve_pair(secret_key: bytes) -> CurvePair:
@@ -41,7 +45,7 @@ def read_secret(path: Path, kind: str, passphrase: str | None = None) -> bytes:
     return open_secret(read_file(path, private=True), path, kind, passphrase)
 
 
-def open_secret(data: bytes, path: Path, kind: str, passphrase: str | None) -> bytes:
+def open_secret(data: bytes, path: Path | str, kind: str, passphrase: str | None) -> bytes:
     """Return the key in the text of a file, as `read_secret` does."""
     blob, *more = unarmored(LABEL, data, str(path)) or [b""]
     if more or not blob:
@@ -63,13 +67,13 @@ def open_secret(data: bytes, path: Path, kind: str, passphrase: str | None) -> b
 def is_locked(path: Path) -> bool:
     """Whether a key file needs a passphrase. False also if it is missing or not a key file."""
     try:
-        return b"(locked)" in path.read_bytes()
+        return LOCKED_COMMENT in path.read_bytes()
     except OSError:
         return False
 
 
 def _unlock(
-    path: Path, passphrase: str | None, ops: int, memory: int, salt: bytes, box: bytes
+    path: Path | str, passphrase: str | None, ops: int, memory: int, salt: bytes, box: bytes
 ) -> bytes:
     if not passphrase:
         raise CertificateError(f"{path} is locked with a passphrase, and none was given")

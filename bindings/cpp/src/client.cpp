@@ -1,9 +1,9 @@
 #include "dkv/client.hpp"
 
-#include <ctime>
 #include <set>
 
 #include "engine.hpp"
+#include "redaction.hpp"
 #include "results.hpp"
 
 namespace dkv {
@@ -14,31 +14,32 @@ namespace {
 }
 
 std::vector<std::string> endpoints_of(const Options& options,
-                                      const std::optional<Credentials>& credentials) {
-  const auto endpoints =
-      options.endpoints.empty() && credentials ? credentials->endpoints : options.endpoints;
+                                      const std::optional<CredentialSource>& credentials) {
+  auto endpoints = options.endpoints;
+  if (endpoints.empty() && credentials) endpoints = credentials->current().endpoints;
   if (endpoints.empty())
-    bad_request((options.bundle.empty() ? "" : options.bundle + " has no endpoints. ") +
+    bad_request(std::string(options.bundle.empty() ? "" : "The bundle has no endpoints. ") +
                 "Name at least one node, as host:port.");
   for (const auto& address : endpoints) {
     const auto colon = address.rfind(':');
     const auto port = colon == std::string::npos ? "" : address.substr(colon + 1);
-    if (colon == 0 || port.empty() || port.find_first_not_of("0123456789") != std::string::npos)
-      bad_request("'" + address + "' is no address. Write host:port.");
+    const auto host = address.substr(0, address.find(':'));  // a password may follow the colon
+    if (colon == 0 || port.empty() || port.find_first_not_of("0123456789") != std::string::npos ||
+        address.find_first_of("@ \n") != std::string::npos)
+      bad_request("The endpoint that begins with '" + redact(host) + "' is not host:port.");
   }
   return endpoints;
 }
 
-std::optional<Credentials> credentials_of(const Options& options) {
+std::optional<CredentialSource> credentials_of(const Options& options) {
   const int given = !options.trust.empty() + !options.certificate.empty() + !options.key.empty();
-  const std::int64_t now = std::time(nullptr);
   if (!options.bundle.empty()) {
     if (given > 0) bad_request("Give either a bundle, or trust, certificate and key.");
-    return read_bundle(options.bundle, options.passphrase, now);
+    return CredentialSource(options);
   }
   if (given == 0) return std::nullopt;
   if (given < 3) bad_request("Give all of trust, certificate and key, or none of them.");
-  return read_credentials(options.trust, options.certificate, options.key, options.passphrase, now);
+  return CredentialSource(options);
 }
 
 Kind kind_of(const std::string& name) {

@@ -69,6 +69,11 @@ void Connection::close(Trouble trouble, TimePoint now, std::minstd_rand& random)
       now + Milliseconds(std::uniform_int_distribution<std::int64_t>(whole / 2, whole)(random));
 }
 
+void Connection::reconnect() {
+  shut();
+  phase_ = Phase::closed;
+}
+
 Connection::Change Connection::watch(TimePoint now, std::minstd_rand& random) {
   if (phase_ == Phase::closed) {
     if (!wanted || now < open_at_ || route_.sought()) return Change::none;
@@ -100,6 +105,7 @@ Connection::Change Connection::watch(TimePoint now, std::minstd_rand& random) {
       const bool stranger = phase_ == Phase::shaking;
       if (stranger) ++key_;  // while the servers' pair is being replaced, the trust file names two
       close(stranger ? Trouble::stranger : Trouble::unanswered, now, random);
+      if (stranger) return Change::handshake_failed;
       break;
     }
   }

@@ -15,7 +15,7 @@ namespace dkv {
 
 class Connection {
  public:
-  enum class Change { none, up, down };
+  enum class Change { none, up, down, handshake_failed };
 
   // `credentials`: null for a cluster without encryption.
   Connection(zmq::context_t& context, std::string address, const Credentials* credentials,
@@ -24,6 +24,8 @@ class Connection {
 
   // Opens the socket where that is due, and reads what the monitor has noticed.
   Change watch(TimePoint now, std::minstd_rand& random);
+  // Closes the socket. A later `watch` opens a new one, with the current credentials.
+  void reconnect();
   bool send(const std::string& frame);
   // False: nothing has arrived.
   bool receive(zmq::message_t& frame);

@@ -10,6 +10,7 @@
 
 #include "dkv/answer.hpp"
 #include "dkv/errors.hpp"
+#include "redaction.hpp"
 
 namespace dkv {
 namespace {
@@ -63,7 +64,7 @@ std::vector<Block> read_blocks(std::string_view text) {
     const std::string label(text.substr(label_at, label_end - label_at));
     const auto body_at = label_end + dashes.size();
     const auto body_end = text.find("-----END " + label + "-----", body_at);
-    if (body_end == std::string_view::npos) refuse("The block " + label + " has no END line.");
+    if (body_end == std::string_view::npos) refuse("A block has no END line.");
     blocks.push_back({label, decode_base64(text.substr(body_at, body_end - body_at))});
     at = body_end + 1;
   }
@@ -137,7 +138,7 @@ auto sound(const std::string& what, Read read) {
 
 std::string read_file(const std::string& path, std::size_t bytes_max) {
   std::ifstream file(path, std::ios::binary);
-  if (!file) refuse("Cannot read " + path + ". Check the path and its permissions.");
+  if (!file) refuse("Cannot read " + redact(path) + ". Check the path and its permissions.");
   std::ostringstream text;
   text << file.rdbuf();
   if (text.str().size() > bytes_max) refuse(path + " is too long to be what it should be.");
@@ -270,9 +271,15 @@ Credentials read_credentials(const std::string& trust_path, const std::string& c
                    {key_path, read_private_file(key_path, trust_text_bytes_max)}, passphrase, now);
 }
 
-Credentials read_bundle(const std::string& path, const std::string& passphrase, std::int64_t now) {
-  const auto text = read_private_file(path, bundle_text_bytes_max);
-  return sound(path, [&] {
+bool is_bundle_text(const std::string& bundle) {
+  return bundle.find("-----BEGIN ") != std::string::npos;
+}
+
+Credentials read_bundle(const std::string& bundle, const std::string& passphrase,
+                        std::int64_t now) {
+  const bool is_text = is_bundle_text(bundle);
+  const auto text = is_text ? bundle : read_private_file(bundle, bundle_text_bytes_max);
+  return sound(is_text ? "The bundle text" : bundle, [&] {
     std::string_view rest = text;
     const auto certificate = take_block(rest, "DKV CERTIFICATE");
     const auto key = take_block(rest, "DKV SECRET KEY");

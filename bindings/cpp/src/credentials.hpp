@@ -25,8 +25,11 @@ Credentials read_credentials(const std::string& trust, const std::string& certif
                              const std::string& key, const std::string& passphrase,
                              std::int64_t now);
 
-// The same from a bundle, with the same checks.
-Credentials read_bundle(const std::string& path, const std::string& passphrase, std::int64_t now);
+// Whether a bundle is given as its text, not as a path.
+bool is_bundle_text(const std::string& bundle);
+
+// Like `read_credentials`, from the path or the text of a bundle.
+Credentials read_bundle(const std::string& bundle, const std::string& passphrase, std::int64_t now);
 
 // The authority's public key and the Curve keys of its servers, from the trust file's text.
 struct Trust {

@@ -18,9 +18,10 @@ constexpr Milliseconds asking_timeout{5000}, closing_timeout{500};
 
 }  // namespace
 
-Engine::Engine(const std::vector<std::string>& endpoints, std::optional<Credentials> credentials)
+Engine::Engine(const std::vector<std::string>& endpoints,
+               std::optional<CredentialSource> credentials)
     : credentials_(std::move(credentials)),
-      nodes_(std::in_place, endpoints, credentials_ ? &*credentials_ : nullptr, random_) {
+      nodes_(std::in_place, endpoints, credentials_ ? &credentials_->current() : nullptr, random_) {
   int ends[2];
   if (pipe2(ends, O_NONBLOCK | O_CLOEXEC) != 0)
     throw std::system_error(errno, std::generic_category(), "pipe");
@@ -130,15 +131,21 @@ void Engine::hear() {
   zmq::message_t frame;
   for (std::size_t at = 0; at < nodes_->all().size(); ++at) {
     auto& node = *nodes_->all()[at];
-    while (node.receive(frame))
-      for (const auto& reply : read_replies(frame.to_string_view())) answered(node, reply);
+    while (node.receive(frame)) {
+      for (auto& reply : read_replies(frame.to_string_view())) {
+        check_credentials(reply);
+        answered(node, reply);
+      }
+    }
     const auto change = node.watch(now_, random_);
     if (change == Connection::Change::none) continue;
+    if (change == Connection::Change::handshake_failed) reload_credentials();
     lost(node);
-    if (change == Connection::Change::down) continue;
+    if (change != Connection::Change::up) continue;
     if (credentials_) present(node);
     ask_members(node);
   }
+  if (key_before_reload_) switch_credentials();
   if (active_.empty() || now_ < next_members_) return;
   next_members_ = now_ + members_every;
   if (auto* node = nodes_->choose(false, now_)) ask_members(*node);
@@ -265,7 +272,7 @@ void Engine::close() {
 void Engine::present(Connection& to) {
   to.refusal.reset();
   to.presented = now_;
-  to.present_id = ask(to, "present", {credentials_->certificate});
+  to.present_id = ask(to, "present", {credentials_->current().certificate});
 }
 
 void Engine::ask_members(Connection& to) { to.members_id = ask(to, "members", {}); }
@@ -275,6 +282,48 @@ std::uint64_t Engine::ask(Connection& to, const std::string& name, const Argumen
   const auto id = ++last_id_;
   to.send(Message(name, arguments, Kind::read, now_ + asking_timeout, {}).frame(id, now_));
   return id;
+}
+
+// Reloads the credentials if a reply blames them. A refusal of credentials that have been replaced
+// since is made retryable, unless it is the recorded result of a write in a session.
+void Engine::check_credentials(Reply& reply) {
+  const auto is_refusal = [](const Reply::Error& it) {
+    return it.failure.code == "denied" || it.failure.code.starts_with("certificate_");
+  };
+  if (std::ranges::none_of(reply.errors, is_refusal)) return;
+  reload_credentials();
+  const auto attempt = attempts_.find(reply.id);
+  if (attempt == attempts_.end() || reply.id > reloaded_after_) return;
+  const bool in_session = attempt->second.message->kind == Kind::numbered;
+  for (auto& error : reply.errors)
+    if (is_refusal(error) && !(error.place && in_session)) error.failure.retry = "same";
+}
+
+void Engine::reload_credentials() {
+  if (!credentials_) return;
+  const auto key = credentials_->current().public_key;
+  if (!credentials_->reload(now_)) return;
+  reloaded_after_ = last_id_;
+  if (!key_before_reload_) key_before_reload_ = key;
+}
+
+// A socket cannot change its key, so a new key needs new connections. It also gets a new session,
+// because it may be another user's, and a session belongs to the user who opened it.
+void Engine::switch_credentials() {
+  if (std::exchange(key_before_reload_, std::nullopt) == credentials_->current().public_key) {
+    for (const auto& node : nodes_->all()) present(*node);
+    return;
+  }
+  for (const auto& node : nodes_->all()) {
+    node->reconnect();
+    lost(*node);
+  }
+  session_.reset();
+  for (const auto& message : active_) {
+    if (!message->session || message->doubtful > 0) continue;
+    message->session->unsettled.erase(message->first);
+    message->session.reset();
+  }
 }
 
 void Engine::answered(Connection& from, const Reply& reply) {
@@ -305,7 +354,7 @@ void Engine::refused(const Attempt& attempt, std::uint64_t id, Failure failure) 
   auto& [message, from, sent] = attempt;
   attempts_.erase(id);
   if (!failure.leader.empty()) nodes_->leader = failure.leader;
-  if (failure.code == "certificate_needed" && credentials_) {
+  if (failure.code == "certificate_needed" && credentials_ && id > reloaded_after_) {
     if (from->refusal && now_ < from->presented + present_every)
       failure = *from->refusal;  // it has seen the certificate, and will not have it
     else if (sent >= from->presented)

@@ -12,6 +12,7 @@
 #include <thread>
 #include <unordered_map>
 
+#include "credential_source.hpp"
 #include "nodes.hpp"
 
 namespace dkv {
@@ -23,7 +24,7 @@ constexpr Milliseconds retry_after{100};
 
 class Engine {
  public:
-  Engine(const std::vector<std::string>& endpoints, std::optional<Credentials> credentials);
+  Engine(const std::vector<std::string>& endpoints, std::optional<CredentialSource> credentials);
   ~Engine();
 
   // From any thread. Returns the message that carries it; null if it was refused at once.
@@ -69,6 +70,11 @@ class Engine {
   void ask_members(Connection& to);
   std::uint64_t ask(Connection& to, const std::string& name, const Arguments& arguments);
 
+  // credentials.
+  void check_credentials(Reply& reply);
+  void reload_credentials();
+  void switch_credentials();
+
   // outcomes.
   void answered(Connection& from, const Reply& reply);
   void refused(const Attempt& attempt, std::uint64_t id, Failure failure);
@@ -78,7 +84,7 @@ class Engine {
   void settle(Message& message, std::size_t place, const Message::Outcome& outcome);
 
   const pid_t process_ = getpid();
-  const std::optional<Credentials> credentials_;
+  std::optional<CredentialSource> credentials_;
   std::minstd_rand random_{std::random_device{}()};
   std::optional<Nodes> nodes_;  // until the thread ends
 
@@ -95,6 +101,8 @@ class Engine {
   std::atomic<std::size_t> operation_bytes_max_ = 0;  // unknown until `members` has been answered
   bool closing_ = false;
   std::uint64_t last_id_ = 0;
+  std::uint64_t reloaded_after_ = 0;  // attempts up to this id were sent with earlier credentials
+  std::optional<std::string> key_before_reload_;  // set until the connections have switched
   std::shared_ptr<Session> session_;
   MessageRef opening_;                                   // the session
   std::vector<MessageRef> active_;                       // not settled, the oldest first

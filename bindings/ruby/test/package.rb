@@ -31,7 +31,7 @@ class PackageTest < Minitest::Test
   end
 
   def test_the_gem_has_its_licence_and_every_program_has_a_test
-    assert_equal File.read("#{ROOT}/../../LICENSE"), File.read("#{HOME}/gems/dkv-0.4.0/LICENSE")
+    assert_equal File.read("#{ROOT}/../../LICENSE"), File.read(Dir["#{HOME}/gems/dkv-*/LICENSE"][0])
     assert_empty UNTESTED
   end
 

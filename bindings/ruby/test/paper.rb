@@ -328,6 +328,12 @@ class KeyTest < Minitest::Test
     assert_equal SECRET, bundle(own, locked("sesame"), trust).secret_key
   end
 
+  def test_neither_inspect_nor_the_cause_of_an_error_shows_the_key
+    refute_includes read(@app, file("app.key", key)).inspect, SECRET.inspect
+    error = assert_raises(Dkv::Rejected) { read(@app, key) }
+    refute_includes error.full_message, "SECRET KEY"
+  end
+
   def test_a_bundle_is_checked_like_three_files
     own, trust = [@app, @trust].map { |it| File.read(it) }
     whole = own + key + trust

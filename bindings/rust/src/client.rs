@@ -23,6 +23,7 @@ use crate::lock::Lock;
 use crate::message::Message;
 use crate::nodes::Nodes;
 use crate::pending::{Answer, Pending};
+use crate::redaction::redact;
 use crate::txn::{Outcome, Txn};
 use crate::waiting::lock;
 use crate::watch::WatchBuilder;
@@ -55,12 +56,12 @@ struct Link {
 impl Client {
     /// A client with the credentials and the endpoints of a bundle (`NAME.dkvkey`). For other
     /// endpoints or a locked key, read the [`Credentials`] and [`connect`](Self::connect).
-    pub fn from_bundle(path: impl AsRef<Path>) -> Result<Self> {
-        let credentials = Credentials::read_bundle(&path)?;
+    /// `bundle` is its path, or its text.
+    pub fn from_bundle(bundle: impl AsRef<Path>) -> Result<Self> {
+        let credentials = Credentials::read_bundle(bundle)?;
         let endpoints = credentials.endpoints();
         if endpoints.is_empty() {
-            let path = path.as_ref().display();
-            let words = format!("{path} has no endpoints. Name nodes with `Client::connect`.");
+            let words = "The bundle has no endpoints. Name nodes with `Client::connect`.";
             return Err(Error::rejected("bad_request", words));
         }
         Self::connect(endpoints, credentials)
@@ -81,10 +82,17 @@ impl Client {
     }
 
     fn start(endpoints: Vec<String>, credentials: Option<Credentials>) -> Result<Self> {
-        let is_address =
-            |it: &String| it.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-        if endpoints.is_empty() || !endpoints.iter().all(is_address) {
-            let words = format!("{endpoints:?} are no addresses. Name nodes, each as host:port.");
+        if endpoints.is_empty() {
+            return Err(Error::rejected("bad_request", "Name at least one node, as host:port."));
+        }
+        let is_address = |it: &str| {
+            !it.contains(['@', ' ', '\n'])
+                && it.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok())
+        };
+        if let Some(invalid) = endpoints.iter().find(|it| !is_address(it)) {
+            // A password may follow the colon.
+            let host = redact(invalid.split(':').next().unwrap_or_default());
+            let words = format!("The endpoint that begins with '{host}' is not host:port.");
             return Err(Error::rejected("bad_request", words));
         }
         let (calls, taken) = channel();

@@ -67,6 +67,8 @@ pub(crate) struct Connection {
     pub since: Instant,
     /// Better not asked until then.
     pub avoid_until: Instant,
+    /// A handshake has failed, and the engine has not reacted yet.
+    pub handshake_failed: bool,
     route: Route,
     open: Option<Open>,
     phase: Phase,
@@ -91,6 +93,7 @@ impl Connection {
             members: None,
             since: now,
             avoid_until: now,
+            handshake_failed: false,
             route,
             open: None,
             phase: Phase::Connecting,
@@ -225,6 +228,7 @@ impl Connection {
                     true => "what listens there does not prove the server key of the trust file",
                     false => "what listens there is no node without encryption",
                 };
+                self.handshake_failed = true;
                 self.key += 1; // while the servers' pair is being replaced, the trust file names two
                 self.replace(now);
             }
@@ -232,7 +236,7 @@ impl Connection {
     }
 
     /// Closes the socket, to open another one after a while.
-    fn replace(&mut self, now: Instant) {
+    pub fn replace(&mut self, now: Instant) {
         self.open = None;
         self.phase = Phase::Connecting;
         self.route.seek();

@@ -6,7 +6,7 @@
 use std::fs;
 use std::ops::RangeInclusive;
 use std::path::Path;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use base64::engine::general_purpose::STANDARD;
 use base64::Engine;
@@ -15,7 +15,9 @@ use crypto_secretbox::{KeyInit, XSalsa20Poly1305};
 use ed25519_dalek::{Signature, VerifyingKey};
 use rmpv::Value;
 
+use crate::credential_source::CredentialSource;
 use crate::error::{Error, Result};
+use crate::redaction::redact;
 use crate::wire::bytes;
 
 const CERTIFICATE_BYTES_MAX: u64 = 4096;
@@ -26,8 +28,8 @@ const NONCE_BYTES: usize = 24;
 
 type Key = [u8; 32];
 
-/// Who the client is, and whom it trusts. Read once: after an authority or the servers' key was
-/// replaced, read them anew and make a new client.
+/// Who the client is, and whom it trusts. A client reads the files again when a node refuses
+/// their old content, so it needs no restart after they were renewed or replaced.
 #[derive(Clone)]
 pub struct Credentials {
     pub(crate) server_keys: Vec<Key>,
@@ -36,27 +38,37 @@ pub struct Credentials {
     /// Its text, as `present` wants it.
     pub(crate) certificate: Vec<u8>,
     endpoints: Vec<String>,
+    source: CredentialSource,
 }
 
 impl Credentials {
     /// Reads a bundle (`NAME.dkvkey`), with the checks and errors of [`read`](Self::read).
-    pub fn read_bundle(path: impl AsRef<Path>) -> Result<Self> {
-        Self::read_locked_bundle(path, "")
+    /// `bundle` is its path, or its text.
+    pub fn read_bundle(bundle: impl AsRef<Path>) -> Result<Self> {
+        Self::read_locked_bundle(bundle, "")
     }
 
     /// The same, where `passphrase` may be needed to unlock the key.
-    pub fn read_locked_bundle(path: impl AsRef<Path>, passphrase: &str) -> Result<Self> {
-        let path = path.as_ref();
+    pub fn read_locked_bundle(bundle: impl AsRef<Path>, passphrase: &str) -> Result<Self> {
+        let path = bundle.as_ref();
+        let given = path.to_string_lossy();
+        if given.contains("-----BEGIN ") {
+            return Self::parse_bundle(&given, "the bundle text", passphrase);
+        }
+        let source = CredentialSource::new(&[path], passphrase);
         private(path)?;
         let text = read(path, BUNDLE_BYTES_MAX)?;
-        let text = String::from_utf8_lossy(&text);
-        let name = path.display().to_string();
+        let parsed = Self::parse_bundle(&String::from_utf8_lossy(&text), &given, passphrase)?;
+        Ok(Credentials { source, ..parsed })
+    }
+
+    fn parse_bundle(text: &str, name: &str, passphrase: &str) -> Result<Self> {
         let words =
             "it is damaged, or no bundle: it needs a certificate, then a key. Copy it again.";
-        let missing = || named(&name)(words);
-        let (certificate, rest) = take(&text, "DKV CERTIFICATE").ok_or_else(missing)?;
+        let missing = || named(name)(words);
+        let (certificate, rest) = take(text, "DKV CERTIFICATE").ok_or_else(missing)?;
         let (key, trust) = take(rest, "DKV SECRET KEY").ok_or_else(missing)?;
-        let endpoints = endpoints(&text).map_err(named(&name))?;
+        let endpoints = endpoints(text).map_err(named(name))?;
         let names = ["trust", "certificate", "key"].map(|it| format!("The {it} in {name}"));
         let checked = Self::check([trust.into(), certificate, key], names, passphrase)?;
         Ok(Credentials { endpoints, ..checked })
@@ -85,13 +97,30 @@ impl Credentials {
         passphrase: &str,
     ) -> Result<Self> {
         let (trust, certificate, key) = (trust.as_ref(), certificate.as_ref(), key.as_ref());
+        let source = CredentialSource::new(&[trust, certificate, key], passphrase);
         private(key)?;
         let texts = [
             read(trust, TRUST_BYTES_MAX)?,
             read(certificate, CERTIFICATE_BYTES_MAX)?,
             read(key, TRUST_BYTES_MAX)?,
         ];
-        Self::check(texts, [trust, certificate, key].map(|it| it.display().to_string()), passphrase)
+        let names = [trust, certificate, key].map(|it| it.display().to_string());
+        Ok(Credentials { source, ..Self::check(texts, names, passphrase)? })
+    }
+
+    /// Reads the files if they have changed, and returns whether the credentials are new. They stay
+    /// as they are while a file is missing or invalid.
+    pub(crate) fn reload(&mut self, now: Instant) -> bool {
+        if !self.source.begin_reload(now) {
+            return false;
+        }
+        let passphrase = &self.source.passphrase;
+        let read = match self.source.paths.as_slice() {
+            [bundle] => Self::read_locked_bundle(bundle, passphrase),
+            [trust, certificate, key] => Self::read_locked(trust, certificate, key, passphrase),
+            _ => return false,
+        };
+        read.map(|new| *self = new).is_ok()
     }
 
     /// Checks the texts of trust, certificate and key. Errors call them by `names`.
@@ -106,7 +135,14 @@ impl Credentials {
         if x25519_dalek::x25519(secret_key, x25519_dalek::X25519_BASEPOINT_BYTES) != public_key {
             return Err(refusal(format!("{key_name} is not the certificate's key.")));
         }
-        Ok(Credentials { server_keys, public_key, secret_key, certificate, endpoints: vec![] })
+        Ok(Credentials {
+            server_keys,
+            public_key,
+            secret_key,
+            certificate,
+            endpoints: vec![],
+            source: CredentialSource::default(),
+        })
     }
 }
 
@@ -132,7 +168,7 @@ fn named(file: &str) -> impl Fn(&'static str) -> Error + '_ {
 
 fn read(path: &Path, bytes_max: u64) -> Result<Vec<u8>> {
     let text = fs::read(path)
-        .map_err(|error| refusal(format!("Cannot read {}: {error}.", path.display())))?;
+        .map_err(|error| refusal(format!("Cannot read {}: {error}.", redact(path.display()))))?;
     if text.len() as u64 > bytes_max {
         return Err(refusal(format!("{} is too long to be what it should be.", path.display())));
     }

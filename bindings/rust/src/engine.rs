@@ -5,6 +5,7 @@
 //! knows nothing of what an operation means.
 
 mod hear;
+mod reload;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::mpsc::{Receiver, TryRecvError};
@@ -43,6 +44,10 @@ pub(crate) struct Engine {
     /// The message of each attempt, by the id that was sent.
     attempts: HashMap<u64, u64>,
     last_id: u64,
+    /// Attempts up to this id were sent with earlier credentials.
+    reloaded_after: u64,
+    /// The client's public key before a reload, until the connections have switched.
+    key_before_reload: Option<[u8; 32]>,
     session: Option<Session>,
     opening: Option<(u64, Pending<Answer>)>,
     bytes_max: Option<usize>,
@@ -64,6 +69,8 @@ impl Engine {
             messages: BTreeMap::new(),
             attempts: HashMap::new(),
             last_id: 0,
+            reloaded_after: 0,
+            key_before_reload: None,
             session: None,
             opening: None,
             bytes_max: None,
@@ -84,6 +91,7 @@ impl Engine {
             // A call may have begun meanwhile: `ttl_ms` must not exceed its timeout.
             self.now = Instant::now();
             self.open();
+            self.switch_credentials();
             let live = self.messages.values().filter(|it| it.live.is_some() && !it.is_poll());
             self.room = IN_FLIGHT_MAX.saturating_sub(live.map(Message::count).sum());
             for number in self.numbers() {

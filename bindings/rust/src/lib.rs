@@ -27,6 +27,7 @@
 mod call;
 mod client;
 mod connection;
+mod credential_source;
 mod credentials;
 mod engine;
 mod error;
@@ -38,6 +39,7 @@ mod message;
 mod nodes;
 mod pending;
 mod queue;
+mod redaction;
 mod route;
 mod session;
 mod txn;

@@ -169,6 +169,13 @@ impl Message {
         refusal
     }
 
+    /// Gives up its sequence numbers, unless an attempt may have been executed with them.
+    pub fn leave_session(&mut self) {
+        if self.in_doubt == 0 {
+            self.place = None;
+        }
+    }
+
     pub fn is_cancelled(&self) -> bool {
         self.calls.iter().flatten().all(Promise::is_cancelled)
     }

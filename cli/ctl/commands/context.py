@@ -45,6 +45,10 @@ def save(run: Choices, name: str, no_use: bool) -> None:
         raise click.UsageError(
             "give --bundle; or --cert, --key and --cacert; or --certs; or --insecure"
         )
+    if not isinstance(target.bundle, str):
+        raise click.UsageError(
+            "a context saves paths, never keys: write the bundle to a file, and give --bundle FILE"
+        )
     if any(is_stream(Path(p)) for p in (target.bundle, target.cert, target.key, target.cacert)):
         raise click.UsageError("a context saves paths, and what comes through a pipe has none")
     if target.bundle and target.endpoints == load_bundle(Path(target.bundle)).endpoints:
@@ -95,7 +99,7 @@ def delete(name: str) -> None:
 
 
 def _record(saved: Context, current: str) -> dict[str, Any]:
-    security = "insecure" if saved.insecure else Path(saved.bundle or saved.cert).name
+    security = "insecure" if saved.insecure else Path(str(saved.bundle or saved.cert)).name
     return {
         **saved._asdict(),
         "current": saved.name == current,

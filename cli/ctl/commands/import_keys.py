@@ -216,6 +216,9 @@ def _etcd_source(run: Choices, url: str, given: dict[str, Any]) -> "EtcdSource":
 
 
 def _etcd_password(user: str) -> str:
+    if ":" in user:
+        message = "--etcd-user takes only the name: put the password into DKVCTL_ETCD_PASSWORD"
+        raise click.UsageError(message)
     if (given := variable("DKVCTL_ETCD_PASSWORD")) is not None:
         return given
     if not sys.stdin.isatty():

@@ -66,12 +66,28 @@ def read_secret(path: str, fault: str) -> bytes:
 
 def read_bundle(path: str) -> tuple["Credentials", str]:
     """Return the credentials of a bundle, and its endpoints."""
-    text = read_secret(path, "takes_open_bundles")
+    is_text = "-----BEGIN " in path and not has("takes_text_for_a_path")
+    text = path.encode() if is_text else read_secret(path, "takes_open_bundles")
     certificate, key, trust = re.split(rb"(?<=-----\n)(?=#|-----BEGIN)", text, maxsplit=2)
     if has("presents_its_key"):
         certificate += key
     line = re.search(rb"^endpoints:(.*)$", text, re.MULTILINE)
     return Credentials(trust, certificate, key), line[1].decode().strip() if line else ""
+
+
+def read_credentials() -> tuple["Credentials", str]:
+    """Return the credentials that the environment names, and the endpoints of a bundle."""
+    try:
+        if "DKV_BUNDLE" in os.environ:
+            return read_bundle(os.environ["DKV_BUNDLE"])
+        trust = Path(os.environ["DKV_TRUST"]).read_bytes()
+        certificate = Path(os.environ["DKV_CERTIFICATE"]).read_bytes()
+        key = read_secret(os.environ["DKV_KEY"], "takes_open_keys")
+        return Credentials(trust, certificate, key), ""
+    except OSError as error:
+        raise Unusable(error if has("quotes_unreadable_paths") else error.strerror) from None
+    except (ValueError, IndexError):
+        raise Unusable("the credentials are damaged") from None
 
 
 class Credentials:
@@ -80,6 +96,8 @@ class Credentials:
         *_head, secret = msgpack.unpackb(blocks("DKV SECRET KEY", key)[0])
         self.secret = z85(secret)
         self.public = z85(bytes(nacl.public.PrivateKey(secret).public_key))
+        if z85(msgpack.unpackb(blocks("DKV CERTIFICATE", certificate)[0][64:])[2]) != self.public:
+            raise Unusable("the key does not match the certificate")
         self.server_keys = list(self._servers(trust))
         if not self.server_keys:
             raise Unusable("the trust file names no server that is valid now")
@@ -209,6 +227,28 @@ class Client:
         self.session, self.next, self.session_ttl_s, self.used_at = 0, 1, 0.0, 0.0
         self.opening: Call | None = None
         self.is_locked_out = False
+        self.reloaded_at = 0  # messages with lower ids were sent with earlier credentials
+
+    def _reload(self) -> None:
+        """Switch to the credentials in the files, if they are valid and have changed."""
+        old = self.credentials
+        try:
+            new = read_credentials()[0] if old else None
+        except Unusable:
+            if has("drops_credentials_on_a_failed_reload"):
+                self.credentials = None
+            return
+        if old is None or new is None or vars(old) == vars(new):
+            return
+        if has("keeps_its_trust_file"):
+            new.server_keys = old.server_keys
+        self.credentials = new
+        self.reloaded_at = next(self.ids)
+        for line in self.lines:
+            line.credentials = new
+            if new.public != old.public and not has("keeps_connections_of_the_old_key"):
+                line.is_up = False
+                line.renew_at = time.monotonic()
 
     def begin(self, call: Call) -> Call:
         self.calls.append(call)
@@ -334,6 +374,7 @@ class Client:
             failed = event != zmq.EVENT_DISCONNECTED or not line.is_up
             if failed:
                 line.why = "it does not prove the server key"
+                self._reload()
             if failed and not has("keeps_its_socket") and not line.renew_at:
                 line.renew_at = time.monotonic() + RENEW_S
         line.is_up = False
@@ -362,9 +403,17 @@ class Client:
     def _replied(
         self, line: Line, number: int, place: int, errors: Any, _revision: int, results: list[Any]
     ) -> None:
+        triggers = (
+            ("certificate_",) if has("reloads_only_after_expiry") else ("certificate_", "denied")
+        )
+        for error in errors or ():
+            if error["code"].startswith(triggers):
+                self._reload()
+                if number < self.reloaded_at:
+                    error["retry"] = "same"
         whole = [error for error in errors or () if error.get("place") is None]
         if number in self.presented:
-            if whole:
+            if whole and number > self.reloaded_at:
                 self._refused_certificate(line, whole[0])
             return
         if has("takes_any_reply") and number not in self.attempts:
@@ -698,16 +747,11 @@ def main() -> None:
     timeout_ms = int(os.environ["DKV_TIMEOUT_MS"])
     try:
         credentials, endpoints = None, os.environ.get("DKV_ENDPOINTS", "")
-        if "DKV_BUNDLE" in os.environ:
-            credentials, bundled = read_bundle(os.environ["DKV_BUNDLE"])
+        if not re.fullmatch(r"([\w.-]+:\d+,?)*", endpoints):
+            raise Unusable("an endpoint must be host:port")
+        if os.environ.get("DKV_INSECURE") != "1":
+            credentials, bundled = read_credentials()
             endpoints = bundled if has("prefers_the_bundle") else endpoints or bundled
-        elif os.environ.get("DKV_INSECURE") != "1":
-            public = (
-                Path(os.environ[name]).read_bytes() for name in ("DKV_TRUST", "DKV_CERTIFICATE")
-            )
-            trust, certificate = public
-            key = read_secret(os.environ["DKV_KEY"], "takes_open_keys")
-            credentials = Credentials(trust, certificate, key)
     except Unusable as error:
         refuse_all(str(error))
         return

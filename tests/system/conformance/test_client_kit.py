@@ -133,6 +133,12 @@ MISTAKES = (
     mistake("waits_for_a_verdict", "C125"),
     mistake("ignores_its_key", "C125"),
     mistake("sees_only_deletes", "C125"),
+    mistake("reloads_only_after_expiry", "C130"),
+    mistake("keeps_its_trust_file", "C130"),
+    mistake("keeps_connections_of_the_old_key", "C130"),
+    mistake("drops_credentials_on_a_failed_reload", "C131"),
+    mistake("takes_text_for_a_path", "C132"),
+    mistake("quotes_unreadable_paths", "C133"),
 )
 
 

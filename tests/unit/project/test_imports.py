@@ -32,6 +32,7 @@ ACTORS = {
 # The standard library that the pure part may use: nothing that waits, reads files or draws numbers.
 PURE = {
     "array",
+    "binascii",
     "bisect",
     "collections",
     "contextlib",

@@ -23,7 +23,8 @@ struct Options {
   // host:port of at least one node; the others are learned from it. Empty: those of the bundle.
   std::vector<std::string> endpoints = {};
   // Paths of the client's three files, or of the bundle (NAME.dkvkey) that holds them all. All four
-  // empty: a cluster without encryption (`--insecure`).
+  // empty: a cluster without encryption (`--insecure`). The files are read again when a node
+  // refuses their old content. `bundle` may also be the text of a bundle.
   std::string trust = {};
   std::string certificate = {};
   std::string key = {};

@@ -1,6 +1,6 @@
 # frozen_string_literal: true
 
-require_relative "credentials"
+require_relative "credential_source"
 require_relative "engine"
 require_relative "lock"
 require_relative "transaction"
@@ -17,7 +17,7 @@ module Dkv
   # `timeout` is in seconds, retries included. A read sees every write that was acknowledged before;
   # with `serializable: true`, what the asked node has. Keys and values are bytes.
   class Client
-    ADDRESS = /\A.+:\d+\z/
+    ADDRESS = /\A[^\s@]+:\d+\z/
     KINDS = Hash.new(:once).merge!(
       %w[put delete delete_range compact txn add copy grant revoke].to_h { |it| [it, :write] },
       %w[grant remove forget require revoke].to_h { |it| ["access_#{it}", :write] },
@@ -36,20 +36,22 @@ module Dkv
       client&.close
     end
 
-    # `bundle`: the path of a bundle (NAME.dkvkey). Or `trust`, `certificate` and `key`: the paths
-    # of three files. All nil: a cluster without encryption. `passphrase`: of a locked key.
+    # `bundle`: the path or the text of a bundle (NAME.dkvkey). Or `trust`, `certificate` and `key`:
+    # the paths of three files. Files are read again when a node refuses their old content.
+    # All nil: a cluster without encryption. `passphrase`: of a locked key.
     # `endpoints`: an Array of "host:port", of one node at least; the others are learned. By default
     # those of the bundle. Raises Rejected (code `credentials` or `bad_request`); waits for nothing.
     def initialize(endpoints = nil, bundle: nil, trust: nil, certificate: nil, key: nil,
                    passphrase: nil, timeout: 5.0)
       own = credentials(bundle, { trust: trust, certificate: certificate, key: key }, passphrase)
       endpoints = Array(endpoints)
-      endpoints = own.endpoints if endpoints.empty? && bundle
+      endpoints = own.current.endpoints if endpoints.empty? && bundle
       if endpoints.empty?
-        refuse("#{"#{bundle} has no endpoints. " if bundle}Name at least one node, as host:port.")
+        refuse("#{"The bundle has no endpoints. " if bundle}Name at least one node, as host:port.")
       end
       bad = endpoints.find { |it| !ADDRESS.match?(it) }
-      refuse("'#{bad}' is no address. Write host:port.") if bad
+      host = bad && Redaction.redact(bad.to_s[/[^:]*/]) # a password may follow the colon
+      refuse("The endpoint that begins with '#{host}' is not host:port.") if bad
       @timeout = timeout
       @leases = Leases.new
       @engine = Engine.new(endpoints, own)
@@ -229,11 +231,11 @@ module Dkv
     def refuse(words) = raise(Rejected, Failure.of("bad_request", words))
 
     def credentials(bundle, files, passphrase)
-      return bundle && Credentials.bundle(bundle, passphrase: passphrase) if files.values.none?
+      return bundle && CredentialSource.bundle(bundle, passphrase) if files.values.none?
 
       refuse("Give either a bundle, or trust, certificate and key.") if bundle
       refuse("Give all of trust, certificate and key, or none of them.") unless files.values.all?
-      Credentials.files(**files, passphrase: passphrase)
+      CredentialSource.files(files, passphrase)
     end
   end
 end

@@ -28,8 +28,8 @@ module Dkv
     attr_reader :address
     attr_accessor :name, :refusal, :presented, :avoid_until
 
-    # `credentials`: nil for a cluster without encryption. `poller`: where the sockets are
-    # registered while they are open.
+    # `credentials`: a CredentialSource, or nil for a cluster without encryption. `poller`: where
+    # the sockets are registered while they are open.
     def initialize(context, poller, address, credentials)
       @context = context
       @poller = poller
@@ -44,12 +44,12 @@ module Dkv
     def ready? = @phase == :ready
 
     # Opens the socket if that is due, and reads what the monitor has noticed. Returns whether the
-    # connection was made or lost.
-    def watch(now)
+    # connection was made or lost. Yields after a failed handshake.
+    def watch(now, &on_failed_handshake)
       changed = false
       open(now) if @phase == :closed && now >= @open_at
       while @phase != :closed && (event = receive_from(@monitor))
-        changed |= notice(event.unpack1("S"), now)
+        changed |= notice(event.unpack1("S"), now, &on_failed_handshake)
       end
       changed
     end
@@ -107,10 +107,10 @@ module Dkv
     def curve
       return {} unless @credentials
 
-      keys = @credentials.server_keys
+      keys = @credentials.current.server_keys
       { ZMQ::CURVE_SERVERKEY => keys[@key % keys.size],
-        ZMQ::CURVE_PUBLICKEY => @credentials.public_key,
-        ZMQ::CURVE_SECRETKEY => @credentials.secret_key }
+        ZMQ::CURVE_PUBLICKEY => @credentials.current.public_key,
+        ZMQ::CURVE_SECRETKEY => @credentials.current.secret_key }
     end
 
     def receive_from(socket)
@@ -120,13 +120,13 @@ module Dkv
     end
 
     # Returns whether the connection was made or lost.
-    def notice(event, now)
+    def notice(event, now, &on_failed_handshake)
       was_ready = ready?
       case event
       when CONNECTED then @phase = :shaking
       when HANDSHAKE_SUCCEEDED then @phase = :ready
       when CONNECT_RETRIED then lose(now) if @phase == :connecting
-      else was_ready ? lose(now) : refuse(now) # disconnected, or the handshake failed
+      else was_ready ? lose(now) : refuse(now, &on_failed_handshake)
       end
       was_ready != ready?
     end
@@ -143,6 +143,7 @@ module Dkv
       @trouble = "there is no node without encryption at" unless @credentials
       @key += 1
       replace(now)
+      yield if block_given?
     end
 
     def replace(now)

@@ -2,6 +2,7 @@
 
 require "msgpack"
 require_relative "errors"
+require_relative "redaction"
 require_relative "sodium"
 
 module Dkv
@@ -31,16 +32,21 @@ module Dkv
       Credentials.refuse("The key is not the key of the certificate. Use two that belong together.")
     end
 
+    def inspect = "#<#{self.class}>" # without the secret key
+
     class << self
       # From the paths of the three files.
       def files(trust:, certificate:, key:, passphrase: nil, now: Time.now.to_i)
         new(read(trust), read(certificate), read(key, secret: true), passphrase, now)
       end
 
-      # From the path of a bundle, with the same checks.
-      def bundle(path, passphrase: nil, now: Time.now.to_i)
-        text = read(path, secret: true)
-        sound(path) do
+      # Whether a bundle is given as its text, not as a path.
+      def text?(bundle) = bundle.is_a?(String) && bundle.b.include?("-----BEGIN ")
+
+      # From the path or the text of a bundle, with the same checks.
+      def bundle(bundle, passphrase: nil, now: Time.now.to_i)
+        text = text?(bundle) ? bundle.b : read(bundle, secret: true)
+        sound(text?(bundle) ? "The bundle text" : bundle) do
           certificate, rest = take(text, "DKV CERTIFICATE")
           key, trust = take(rest, "DKV SECRET KEY")
           lines = text.scan(/^endpoints:(.*)/).flatten
@@ -49,7 +55,8 @@ module Dkv
         end
       end
 
-      def refuse(words) = raise(Rejected, Failure.of("credentials", words))
+      # The error has no cause, because Ruby prints causes, and they may quote a secret.
+      def refuse(words) = raise(Rejected, Failure.of("credentials", words), cause: nil)
 
       # The authority's public key, and the Curve keys of its servers.
       def trust(text, now)
@@ -96,7 +103,7 @@ module Dkv
         end
         File.binread(path)
       rescue SystemCallError => e
-        refuse("Cannot read #{path}: #{e.message}.")
+        refuse("Cannot read #{Redaction.redact(path)}: #{SystemCallError.new(e.errno).message}.")
       end
 
       # The text of the next block with this label, and what follows it.

@@ -31,7 +31,8 @@ module Dkv
     def self.now = Deadline.now
 
     def initialize(endpoints, credentials)
-      @present = credentials && Wire.operation("present", credentials.certificate)
+      @credentials = credentials
+      @reloaded_after = PRESENT_ID # attempts up to this id were sent with earlier credentials
       @poller = ZMQ::Poller.new
       @nodes = Nodes.new(endpoints, credentials, @poller)
       @mutex = Mutex.new # guards the next four
@@ -142,17 +143,49 @@ module Dkv
     # Replies first, and only then what the monitors say: an answer that came before the connection
     # ended is an answer.
     def hear
+      before = @credentials&.current
       @nodes.all.each do |connection|
         while (frame = connection.receive)
           Wire.replies(frame).each { |reply| answered(connection, reply) }
         end
       end
       @nodes.all.each do |connection|
-        next unless connection.watch(@now)
+        next unless connection.watch(@now) { reload_credentials }
 
         lost(connection)
         greet(connection) if connection.ready?
       end
+      switch_credentials(before) unless @credentials&.current.equal?(before)
+    end
+
+    def reload_credentials
+      @reloaded_after = @last_id if @credentials&.reload(@now)
+    end
+
+    # Reloads the credentials if a reply blames them. A refusal of credentials that have been
+    # replaced since is made retryable, unless it is the recorded result of a write in a session.
+    def check_credentials(reply)
+      refusals = reply.failures.select { |it| /\A(denied\z|certificate_)/.match?(it.code.to_s.b) }
+      return if refusals.empty?
+
+      reload_credentials
+      return unless @sent[reply.id] && reply.id <= @reloaded_after
+
+      refusals.each { |it| it.retry = "same" unless it.place && @sent[reply.id].kind == :write }
+    end
+
+    # A socket cannot change its key, so a new key needs new connections. It also gets a new
+    # session, because it may be another user's, and a session belongs to the user who opened it.
+    def switch_credentials(before)
+      same_key = @credentials.current.public_key == before.public_key
+      return @nodes.all.each { |it| present(it) } if same_key
+
+      @nodes.all.each do |connection|
+        connection.close
+        lost(connection)
+      end
+      @session = nil
+      @messages.each(&:leave_session)
     end
 
     # What was submitted since the last turn shares messages.
@@ -242,14 +275,15 @@ module Dkv
 
     # The first messages of a connection.
     def greet(connection)
-      present(connection) if @present
+      present(connection) if @credentials
       ask_members(connection)
     end
 
     def present(to)
       to.presented = @now
       to.refusal = nil
-      to.send(Wire.frame([PRESENT_ID, 0, 0, 0, PRESENT_TTL_MS], [@present]))
+      operation = Wire.operation("present", @credentials.current.certificate)
+      to.send(Wire.frame([PRESENT_ID, 0, 0, 0, PRESENT_TTL_MS], [operation]))
     end
 
     def ask_members(to = nil)
@@ -269,6 +303,7 @@ module Dkv
     end
 
     def answered(from, reply)
+      check_credentials(reply)
       if reply.id == PRESENT_ID
         return from.refusal = reply.failures.find { |it| it.retry == "never" }
       end
@@ -285,7 +320,9 @@ module Dkv
     def refused(from, message, id, failure)
       @sent.delete(id)
       @nodes.hint(failure)
-      failure = uncertified(from, message, failure) if failure.code == "certificate_needed"
+      if failure.code == "certificate_needed" && id > @reloaded_after
+        failure = uncertified(from, message, failure)
+      end
       from.avoid_until = @now + AVOID if failure.retry == "other" || failure.code == "no_leader"
       @session = nil if failure.code == "session_lost" && message.session.equal?(@session)
       give_up(message) if message.failed(id, failure, @now)
@@ -296,7 +333,7 @@ module Dkv
     def uncertified(from, message, failure)
       return from.refusal if from.refusal && @now < from.presented + PRESENT_AGAIN
 
-      present(from) if @present && message.sent >= from.presented
+      present(from) if @credentials && message.sent >= from.presented
       failure
     end
 

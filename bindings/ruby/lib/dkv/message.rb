@@ -114,6 +114,14 @@ module Dkv
       @session = session if @first
     end
 
+    # Gives up its sequence numbers, unless an attempt may have been executed with them.
+    def leave_session
+      return unless @unsure.zero?
+
+      @session&.settle(@first)
+      @session = nil
+    end
+
     # What the next attempt says before its operations.
     def header(id, now)
       place = session ? [session.id, first, session.lowest] : [0, 0, 0]

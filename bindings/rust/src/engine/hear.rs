@@ -1,5 +1,6 @@
 //! The engine's ear: replies, connections that come up, certificates and members.
 
+use std::mem;
 use std::time::Duration;
 
 use rmpv::Value;
@@ -19,13 +20,17 @@ impl Engine {
     pub(super) fn hear(&mut self) {
         for node in self.nodes.ids() {
             while let Some(frame) = self.nodes.get(node).and_then(|it| it.receive()) {
-                for reply in wire::replies(&frame) {
+                for mut reply in wire::replies(&frame) {
+                    self.check_credentials(&mut reply);
                     self.answered(node, reply);
                 }
             }
             if self.nodes.watch(node, self.now) {
                 self.present(node);
                 self.ask_members(node);
+            }
+            if self.nodes.get(node).is_some_and(|it| mem::take(&mut it.handshake_failed)) {
+                self.reload_credentials();
             }
         }
     }
@@ -81,7 +86,7 @@ impl Engine {
         self.nodes.get(node)?.send(&frame).then_some(id)
     }
 
-    fn present(&mut self, node: u64) {
+    pub(super) fn present(&mut self, node: u64) {
         let Some(credentials) = &self.nodes.credentials else {
             return;
         };
@@ -95,7 +100,8 @@ impl Engine {
     /// A guest presents again, unless it did since. Where the node has seen the certificate and
     /// will not have it, that is the reason to tell, and a second passes before it is asked again.
     fn of_certificates(&mut self, node: u64, id: u64, failure: Failure) -> Failure {
-        let connection = self.nodes.get(node).filter(|_| failure.code == "certificate_needed");
+        let is_needed = failure.code == "certificate_needed" && id > self.reloaded_after;
+        let connection = self.nodes.get(node).filter(|_| is_needed);
         let Some(connection) = connection else {
             return failure;
         };

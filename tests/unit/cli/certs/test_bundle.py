@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 
 from dkv.cli.ctl.contexts import save_context, use_context
+from dkv.cli.ctl.options import Choices
+from dkv.cli.ctl.own_identity import own_identity
 from dkv.cli.exit_codes import Exit
 from dkv.client import CertificateError, Client, Code, Misconfigured
 from dkv.client.bundle import BUNDLE_BYTES_MAX, load_bundle
@@ -202,3 +204,25 @@ def test_a_damaged_bundle_is_refused_with_a_sentence(folder: Folder) -> None:
             files_of(BUNDLE).load(now())
     BUNDLE.write_bytes(whole.replace(b"\n", b"\r\n"))  # as an editor on Windows leaves it
     assert files_of(BUNDLE).load(now()).certificate == found["web.cert"]
+
+
+def test_a_bundle_can_be_given_as_text(folder: Folder, monkeypatch: pytest.MonkeyPatch) -> None:
+    folder.run(*MAKE, "--endpoint=a:1")
+    monkeypatch.setenv("DKVCTL_BUNDLE", BUNDLE.read_text().strip())
+    options = Choices().client_options()
+    assert options["endpoints"] == ["a:1"]
+    assert own_identity(options).certificate.name == "web"
+    for text in (options["bundle"], BUNDLE.read_text(), BUNDLE.read_bytes()):
+        files = files_of(text)
+        assert files.load(now()) == files_of(BUNDLE).load(now())
+        assert files.load_again(now()) is None
+
+
+def test_a_bundle_is_reloaded_after_a_change_of_directory(folder: Folder) -> None:
+    folder.run(*MAKE)
+    files = files_of(BUNDLE)
+    before = files.load(now())
+    folder.run("renew", "web")
+    folder.run(*MAKE)
+    os.chdir("/")
+    assert files.load_again(now()) not in (None, before)

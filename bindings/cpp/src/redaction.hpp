@@ -1,0 +1,26 @@
+// Keeps a secret out of error messages when it was given in place of a path or an address.
+#pragma once
+
+#include <cctype>
+#include <string>
+
+namespace dkv {
+
+// Returns the text, or a placeholder if it resembles a key file, an encoded key or
+// user:password@host.
+inline std::string redact(const std::string& text) {
+  constexpr std::size_t bytes_max = 255;
+  constexpr std::size_t base64_run_min = 40;
+  bool suspect = text.size() > bytes_max || text.find("-----") != std::string::npos ||
+                 text.find('@', text.find(':')) != std::string::npos;
+  std::size_t run = 0;
+  bool has_capital = false;
+  for (const unsigned char it : text) {
+    run = std::isalnum(it) || it == '+' || it == '/' ? run + 1 : 0;
+    has_capital = run > 0 && (has_capital || std::isupper(it));
+    suspect |= run >= base64_run_min && has_capital;
+  }
+  return suspect ? "<redacted: it may contain a secret>" : text;
+}
+
+}  // namespace dkv

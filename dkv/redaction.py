@@ -1,0 +1,74 @@
+"""Recognises secret keys and passwords in text, and removes them from messages.
+
+Error messages quote their input, and users do paste a key where a path belongs. CI systems may
+also have replaced its line breaks, or encoded it. So keys are found by the fixed parts of their
+formats, in each of these encodings. A password can only be recognised as part of an address.
+"""
+
+import re
+from binascii import b2a_base64
+from functools import cache
+
+REDACTED = "<redacted>"
+KEY_GIVEN = (
+    "it contains a secret key. Give the path of the file instead; only a bundle can also be given "
+    "as text, unchanged and not encoded"
+)
+
+_KEY_MARKERS = (
+    "SECRET KEY-----",  # the BEGIN and END lines of dkv's key files
+    "PRIVATE KEY-----",  # those of PEM files
+    # The base64 between those lines has a fixed header, too.
+    "lgGlY3Vydm",  # a Curve key
+    "lgGpYXV0aG9yaXR5",  # the CA's key
+    "AgEAMBMGByqGSM49",  # PKCS #8, P-256
+    "MC4CAQAwBQYDK2V",  # PKCS #8, Ed25519
+    "IBADANBgkqhkiG9w0BAQEFAAS",  # PKCS #8, RSA
+)
+_KEY_PARTS = r"(?s)-----BEGIN.*-----END[A-Z ]+-----|[A-Za-z0-9+/=%]{16,}"
+_PASSWORD_HASH = r"\$argon2[a-z]+\$[A-Za-z0-9+/=,$]+"
+# Without a scheme or a port, `a:b@c` is more likely a stored key, such as user:bob@example.com.
+_PASSWORD_IN_URL = r"(:/{1,2}[^\s/:]{0,128}:)\S{1,256}(?=@)"
+_PASSWORD_IN_ADDRESS = r"(\w:)(?!/)\S{1,256}(?=@[\w.-]{1,253}:\d)"
+
+
+def contains_key(text: str) -> bool:
+    """Return whether the text has a secret key: as it is, in base64 or in hex."""
+    normalized = _normalize(text)
+    return any(marker in normalized for marker in _encoded_markers())
+
+
+def redact(message: str) -> str:
+    """Return the message without secret keys, password hashes, and passwords in addresses."""
+    if contains_key(message):
+        message = re.sub(_KEY_PARTS, REDACTED, message)
+    if "$argon2" in message:
+        message = re.sub(_PASSWORD_HASH, REDACTED, message)
+    if "@" in message:
+        for pattern in (_PASSWORD_IN_URL, _PASSWORD_IN_ADDRESS):
+            message = re.sub(pattern, rf"\1{REDACTED}", message)
+    return message
+
+
+def _normalize(text: str) -> str:
+    """Remove what shells and parsers change: case, white space and escaped line breaks."""
+    return "".join(text.replace("\\n", "").replace("\\r", "").lower().split())
+
+
+@cache
+def _encoded_markers() -> tuple[str, ...]:
+    once = [form for marker in _KEY_MARKERS for form in _base64_forms(marker)]
+    # Kubernetes Secrets are often encoded twice by mistake.
+    twice = [form for marker in once for form in _base64_forms(marker)]
+    in_hex = [marker.encode().hex() for marker in _KEY_MARKERS]
+    return tuple(map(_normalize, (*_KEY_MARKERS, *once, *twice, *in_hex)))
+
+
+def _base64_forms(marker: str) -> list[str]:
+    """Return how the marker appears inside base64, at each position in a group of three bytes."""
+    forms = []
+    for skipped in range(3):
+        rest = marker[skipped:].encode()
+        # The last character may also depend on the byte that follows the marker.
+        forms.append(b2a_base64(rest).decode()[: len(rest) * 8 // 6])
+    return forms

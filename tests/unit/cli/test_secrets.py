@@ -1,0 +1,252 @@
+"""A secret that is given in the wrong place appears in no output, error, log line or file."""
+
+import base64
+import inspect
+import os
+import re
+import traceback
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+import click
+import pytest
+from click.testing import CliRunner
+
+from dkv.actors.process.crash_dump import write_crash
+from dkv.actors.process.logger import Logger
+from dkv.cli.ctl.main import cli as dkvctl
+from dkv.cli.entry_point import Deferred
+from dkv.cli.node.main import dkv
+from dkv.client import Client
+from dkv.client.bundle import load_bundle
+from dkv.client.credentials import CredentialFiles
+from dkv.client.target import VARIABLES, find_target
+from dkv.letters.entries import Entry, Kind
+from dkv.packing import pack
+from dkv.redaction import redact
+
+PASSWORD = "swordfish"
+# These would run for long with valid arguments, so each gets a mistake that it notices last.
+STOPPERS = {
+    "dkv": ["--name=n1", "--insecure", "--listen-etcd=:2379", "--etcd-cert=/nowhere"],
+    "dkv local": ["--dir=/proc/nowhere", "--context=?"],
+}
+
+
+class Secret(NamedTuple):
+    """What a user gives, and the part of it that must not be repeated."""
+
+    given: str
+    sensitive: str
+
+    def is_in(self, text: str) -> bool:
+        parts = re.findall(r"[a-z0-9+]{8}", self.sensitive.lower())
+        return any(part in text.lower() for part in parts)
+
+
+@pytest.fixture(autouse=True)
+def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in [name for name in os.environ if name.startswith(("DKV_", "DKVCTL_"))]:
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture(scope="module")
+def certs(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("secrets") / "certs"
+    for words in ("cluster n1 --etcd --host=a", f"client app --endpoint=a:1 --bundle={folder}/app"):
+        result = CliRunner().invoke(dkvctl, ["certs", *words.split(), f"--dir={folder}"])
+        assert result.exit_code == 0, result.output
+    return folder
+
+
+def body_of(key_file: Path) -> str:
+    return key_file.read_text().split("-----")[2].strip()
+
+
+def mangled(text: str, body: str) -> list[Secret]:
+    """Return a key file or bundle as shells, YAML and CI systems may pass it on."""
+    raw = text.encode()
+    start = text.index(body) // 9 * 9  # aligned for two rounds of base64
+    key = raw[start : start + len(body)]
+    once = base64.b64encode
+    return [
+        *(Secret(text.replace("\n", end), body) for end in ("\n", " ", "", "\\n", "\r\n")),
+        Secret(body, body),
+        Secret(text[: text.index(body) + len(body)], body),
+        Secret(once(raw).decode(), once(key).decode()),
+        Secret(base64.encodebytes(raw).decode(), once(key).decode()),
+        Secret(once(once(raw)).decode(), once(once(key)).decode()),
+        Secret(raw.hex(), key.hex()),
+    ]
+
+
+@pytest.fixture(scope="module")
+def secrets(certs: Path) -> list[Secret]:
+    return [
+        *mangled((certs / "app").read_text(), body_of(certs / "app.key")),
+        Secret(f"https://root:{PASSWORD},x@host:2379", PASSWORD),
+        Secret(f"root:{PASSWORD}@host:2379", PASSWORD),
+    ]
+
+
+def output_of(program: click.Command, words: list[str], env: dict[str, str] | None = None) -> str:
+    result = CliRunner().invoke(program, words, env=env)
+    if result.exception is None or isinstance(result.exception, SystemExit):
+        return result.output
+    return result.output + str(result.exception)
+
+
+def commands(command: click.Command, path: list[str]) -> Iterator[tuple[list[str], click.Command]]:
+    yield path, command
+    for name, child in getattr(command, "commands", {}).items():
+        yield from commands(child.load() if isinstance(child, Deferred) else child, [*path, name])
+
+
+class Invocation(NamedTuple):
+    place: str
+    words: list[str]
+    env: dict[str, str]
+
+
+def invocations(program: click.Command, name: str, text: str) -> Iterator[Invocation]:
+    """Yield a command line with `text` for each option, argument and variable of each command."""
+    for path, command in commands(program, []):
+        title = " ".join([name, *path])
+        start = [*path, *STOPPERS.get(title, [])]
+        start += [
+            f"{p.opts[0]}=1" for p in command.params if isinstance(p, click.Option) and p.required
+        ]
+        arguments = ["1" for p in command.params if isinstance(p, click.Argument)]
+        if title == "dkvctl":
+            arguments = ["context", "save", "saved"]
+        for place in range(len(arguments) + 1):
+            words = [*start, "--", *arguments[:place], text, *arguments[place + 1 :]]
+            yield Invocation(f"{title}, argument {place}", words, {})
+        for param in command.params:
+            is_inherited = path and str(param.name).startswith("shared_")
+            if not isinstance(param, click.Option) or is_inherited:
+                continue
+            option = max(param.opts, key=len)
+            yield Invocation(f"{title} {option}", [*start, f"{option}={text}", *arguments], {})
+            if param.envvar or name == "dkv":
+                variable = str(param.envvar or "_".join([name, *path, str(param.name)]).upper())
+                yield Invocation(f"{title}, {variable}", [*start, *arguments], {variable: text})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("program", "name"), [(dkv, "dkv"), (dkvctl, "dkvctl")])
+def test_no_parameter_of_any_command_reveals_a_secret(
+    program: click.Command, name: str, secrets: list[Secret]
+) -> None:
+    leaks = set()
+    for secret in secrets:
+        for place, words, env in invocations(program, name, secret.given):
+            if secret.is_in(output_of(program, words, env)):
+                leaks.add(f"{place}: {secret.given[:12]}")
+    assert not leaks, "\n".join(sorted(leaks))
+    assert not secrets[0].is_in(" ".join(map(str, Path().rglob("*"))))
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "access user bob --password {}",
+        "access user bob --password={}",
+        "access user bob:{} --role reader",
+        "certs client app --lock {}",
+        "--endpoint root:{} get k",
+        "--user root:{} get k",
+        "import --from-etcd http://a --etcd-user root:{}",
+        "import --from-etcd http://root:1/{}@a",
+        "snapshot verify s3://id:{}@bucket/backup",
+    ],
+)
+def test_a_password_on_the_command_line_is_not_repeated(line: str) -> None:
+    words = [
+        "--insecure",
+        "--endpoint=127.0.0.1:1",
+        "--timeout=1ms",
+        *line.format(PASSWORD).split(),
+    ]
+    output = output_of(dkvctl, words)
+    assert "Error" in output
+    assert PASSWORD not in output
+
+
+def test_a_context_never_saves_a_key(secrets: list[Secret]) -> None:
+    for secret in secrets[:-2]:
+        env = {"DKVCTL_BUNDLE": secret.given, "DKVCTL_ENDPOINT": "a:1"}
+        assert "Error" in output_of(dkvctl, ["context", "save", "ci"], env)
+    assert not list(Path().rglob("*.json"))
+
+
+def traceback_of(**options: object) -> str:
+    try:
+        with Client(**options) as client:
+            return repr(client)
+    except Exception:
+        return traceback.format_exc()
+
+
+def test_no_argument_or_variable_of_the_client_reveals_a_secret(
+    certs: Path, secrets: list[Secret], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files = {"cert": certs / "app.cert", "key": certs / "app.key", "cacert": certs / "trust"}
+    for secret in secrets:
+        for name in inspect.signature(Client).parameters:
+            options = {
+                "endpoints": "a:1",
+                **({} if name == "bundle" else files),
+                name: secret.given,
+            }
+            assert not secret.is_in(traceback_of(**options)), name
+        for variable in VARIABLES.values():
+            with monkeypatch.context() as environment:
+                environment.setenv("DKVCTL_ENDPOINT", "a:1")
+                if variable != "DKVCTL_BUNDLE":
+                    environment.setenv("DKVCTL_CERTS", str(certs))
+                environment.setenv(variable, secret.given)
+                assert not secret.is_in(traceback_of()), variable
+
+
+def test_no_repr_reveals_a_key(certs: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DKVCTL_BUNDLE", (certs / "app").read_text())
+    target = find_target()
+    bundle = load_bundle(target.bundle)
+    identity = bundle.identity(0)
+    loaded = CredentialFiles(None, None, None, bundle=target.bundle).load(0)
+    shown = repr((target, bundle, identity, loaded))
+    for key in (body_of(certs / "app.key"), repr(identity.pair.secret), repr(loaded.keys.secret)):
+        assert key not in shown
+
+
+def test_every_kind_of_key_is_removed_from_log_lines(
+    certs: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    for key_file in certs.rglob("*.key"):
+        for secret in mangled(key_file.read_text(), body_of(key_file)):
+            Logger("n1", "info").say("error", "ended", f"{secret.given!r} does not exist")
+            line = capsys.readouterr().err
+            assert not secret.is_in(line), key_file.name
+            assert line.endswith(" does not exist\n")
+
+
+def test_a_crash_dump_has_no_key_and_no_password_hash(secrets: list[Secret]) -> None:
+    hashed = Secret("$argon2id$v=19$m=8,t=1,p=1$c2FsdHNhbHQ$aGFzaGhhc2g", "aGFzaGhhc2g")
+    for number, secret in enumerate([hashed, *secrets]):
+        batch = [Entry(1, 1, Kind.NOOP, 0, 0, pack(("put", secret.given)), b"harmless")]
+        dump = write_crash(
+            Path(), "n1", f"log{number}", batch, ValueError(secret.given)
+        ).read_text()
+        assert not secret.is_in(dump)
+        assert "harmless" in dump
+
+
+@pytest.mark.parametrize(
+    "message", ["/var/lib/SomeApplication/secret/key", "user:bob@example.com", "https://n1:2379/v3"]
+)
+def test_ordinary_messages_stay_as_they_are(message: str) -> None:
+    assert redact(message) == message
