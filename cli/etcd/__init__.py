@@ -2,7 +2,8 @@
 
     main, settings, log           the process, what its node tells it, and its log lines
     port, connection, tls         the socket, the limits of connections, and their encryption
-    grpc_server, json_gateway     the two protocols; each has a codec
+    budgets, scheduler            what each user may take of memory, time and the node
+    grpc_server, json_gateway     the two protocols; each has a codec, which fills a response_body
     messages, methods             etcd's API as tables
     dispatcher, services          runs a call; which handler serves which method
     users, tokens, passwords      who makes a call

@@ -4,6 +4,7 @@ An admin has the role `root`. Another user has its dkv role, such as `writer`; i
 it, it has a role of its own, such as `writer:web`.
 """
 
+from dkv.cli.etcd.budgets import Budgets
 from dkv.cli.etcd.call import Call, Message
 from dkv.cli.etcd.errors import FAILED_PRECONDITION, EtcdError, permission_denied
 from dkv.cli.etcd.users import Users
@@ -16,7 +17,17 @@ _COMMON_ROLES = ("reader", "root", "writer")
 
 async def authenticate(call: Call, request: Message) -> Message:
     users = call.node.part(Users)
-    token = await users.log_in(request.get("name", ""), request.get("password", ""), call.host)
+    name = request.get("name", "")
+    client = call.connection
+    assert client is not None
+    attempts = client.login_attempts
+    client.login_attempts += 1
+    token = await users.log_in(name, request.get("password", ""), client.host, attempts)
+    # From here on, the client no longer competes with unauthenticated ones.
+    budget = call.node.part(Budgets).of(name)
+    client.assign(budget)
+    call.account.move_to(budget)
+    client.login_attempts -= 1
     return {"header": await _header(call), "token": token}
 
 

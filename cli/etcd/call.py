@@ -2,20 +2,38 @@
 
 from typing import Any
 
+from dkv.cli.etcd.budgets import Account, Budgets, Window, Work, size_in_memory
+from dkv.cli.etcd.connection import Connection
 from dkv.cli.etcd.errors import no_leader
 from dkv.cli.etcd.node_view import Message, NodeView
 from dkv.client import Answer, AsyncClient
+from dkv.wire.operations import TABLE
+from dkv.wire.txn import traits_of
 
 __all__ = ["Call", "Message"]
 
 _WITHOUT_LEADER = ("members", "status")
+# Handlers keep these results while they wait for more. Pages and events are charged by their
+# readers, which know what they keep of them.
+_KEPT_RESULTS = ("txn", "read", "leases")
 
 
 class Call:
     """`kv` acts for `user`, or is the port's own client if that is empty. `authority` is the
-    address by which the client came. `timeout` is in seconds. `host` is the client's."""
+    address by which the client came. `timeout` is in seconds. A handler charges
+    `account` with what it keeps in memory."""
 
-    __slots__ = ("authority", "host", "is_tls", "kv", "node", "timeout", "user")
+    __slots__ = (
+        "_has_asked",
+        "account",
+        "authority",
+        "connection",
+        "is_tls",
+        "kv",
+        "node",
+        "timeout",
+        "user",
+    )
 
     def __init__(
         self,
@@ -25,10 +43,13 @@ class Call:
         authority: str = "",
         is_tls: bool = False,
         timeout: float = 5.0,
+        account: Account | None = None,
     ) -> None:
         self.node, self.kv, self.user = node, kv, user
         self.authority, self.is_tls, self.timeout = authority, is_tls, timeout
-        self.host = ""
+        self.account = account or Account(node.part(Budgets).of(user))
+        self.connection: Connection | None = None
+        self._has_asked = False
 
     async def ask(self, op: str, **arguments: Any) -> Answer:
         """Send an operation of docs/protocol.md as the user. Raises `EtcdError` at once if it needs
@@ -38,7 +59,32 @@ class Call:
             raise no_leader()
         if not node.has_begun and node.has_leader:
             await node.begin()
-        return await self.kv.request(op, self.timeout, **arguments)
+        window = self.window(_work_of(op, arguments))
+        await window.acquire(self.timeout, self._has_asked)
+        try:
+            answer = await self.kv.request(op, self.timeout, **arguments)
+        finally:
+            window.release()
+        self._has_asked = op != "watch"  # a stream of watches would go first for ever
+        if op in _KEPT_RESULTS:
+            self.collect(size_in_memory(answer.result))
+        return answer
+
+    def window(self, work: Work) -> Window:
+        """Return the user's window. Enter it for a request that does not go through `ask`."""
+        return self.account.budget.windows[work]
+
+    def collect(self, size: int) -> None:
+        """Charge `size` bytes until the next response is sent, or release them if negative."""
+        self.account.resize_response(self.account.response_bytes + size)
 
     def header(self, revision: int) -> Message:
         return self.node.header(revision)
+
+
+def _work_of(op: str, arguments: dict[str, Any]) -> Work:
+    if op == "renew":
+        return Work.RENEWAL
+    if op == "txn" and traits_of(arguments["body"]).reads:
+        return Work.READING_WRITE
+    return Work.WRITE if TABLE[op].is_change else Work.READ

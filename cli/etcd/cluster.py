@@ -9,6 +9,7 @@ from contextlib import suppress
 from ipaddress import ip_address
 from typing import Any
 
+from dkv.cli.etcd.budgets import Work
 from dkv.cli.etcd.call import Call, Message
 from dkv.cli.etcd.settings import PortSettings
 from dkv.client import RequestError
@@ -44,7 +45,8 @@ async def seen_by_leader(call: Call) -> tuple[dict[str, Any], ...]:
     """Return the members of the operation `member_list`; none if no leader answers at once."""
     if call.node.has_leader:
         with suppress(RequestError):
-            return tuple((await call.kv.request("member_list", _LEADER_S)).result["members"])
+            async with call.window(Work.READ):
+                return tuple((await call.kv.request("member_list", _LEADER_S)).result["members"])
     return ()
 
 

@@ -9,10 +9,12 @@ in the feed only while that is the version under which the node has allowed its 
 """
 
 import asyncio
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
+from time import perf_counter
 from typing import NamedTuple, Protocol
 
 from dkv import limits
+from dkv.cli.etcd.budgets import Budget
 from dkv.cli.etcd.changes import (
     UNKNOWN_ACCESS,
     Batch,
@@ -24,10 +26,14 @@ from dkv.cli.etcd.changes import (
 )
 from dkv.cli.etcd.node_view import NodeView
 from dkv.cli.etcd.range_tree import KeyRange, RangeTree, ranges_with, with_range, without_range
+from dkv.cli.etcd.scheduler import create_shared_task
 from dkv.client import Compacted
 
 _WAIT_MS = 10_000
-_READS_AT_ONCE = 8  # of watches that are behind; each may hold a revision
+# The feed works for all users, so one of them may cost it only so much for each batch. Beyond that,
+# its watches fall behind, and catch up in the user's own time.
+_MATCHES_MAX = 200_000  # pairs of a change and a range that contains it
+_DELIVERY_S = 0.1
 _NOWHERE = Position(b"", 0, UNKNOWN_ACCESS)  # no watch can join there
 
 
@@ -52,6 +58,7 @@ class Watcher(Protocol):
 
     keys: KeyRange
     user: str
+    budget: Budget
     position: Position
 
     def has_room(self) -> bool: ...
@@ -65,19 +72,17 @@ class Watcher(Protocol):
 
 
 class Feed:
-    """It polls only while there are watches. `queued_bytes` is what all streams have not sent yet.
+    """It polls only while there are watches.
     Whenever `position` moves, it sets the events in `waiting` and forgets them."""
 
     def __init__(self, node: NodeView) -> None:
         self.limits = WatchLimits()
         self.position = _NOWHERE
-        self.queued_bytes, self.queued_by_user = 0, Counter[str]()
         self.waiting: set[asyncio.Event] = set()
-        self.reads = asyncio.Semaphore(_READS_AT_ONCE)
         self._node = node
         self._task: asyncio.Task[None] | None = None
         self._watches: set[Watcher] = set()
-        self._weight, self._weights = 0, Counter[str]()  # of all watches, and by user
+        self._weight = 0  # of all watches
         self._joined: dict[KeyRange, dict[Watcher, None]] = {}
         self._ranges: RangeTree | None = None  # the keys of `_joined`
         # The last batches, each with the revision before it and its bytes. They close the gap
@@ -90,23 +95,21 @@ class Feed:
         weight, most = weight_of(watch.keys), self.limits
         if self._weight + weight > most.watches:
             return False
-        if watch.user and self._weights[watch.user] + weight > most.watches_of_a_user:
+        if watch.user and watch.budget.watches + weight > most.watches_of_a_user:
             return False
         self._weight += weight
-        self._weights[watch.user] += weight
+        watch.budget.watches += weight
         self._watches.add(watch)
         if self._task is None:
             self.position = present
-            self._task = asyncio.create_task(self._follow())
+            self._task = create_shared_task(self._follow())
         return True
 
     def remove(self, watch: Watcher) -> None:
         self._leave(watch)
         self._watches.remove(watch)
         self._weight -= weight_of(watch.keys)
-        self._weights[watch.user] -= weight_of(watch.keys)
-        if not self._weights[watch.user]:
-            del self._weights[watch.user]
+        watch.budget.watches -= weight_of(watch.keys)
         if not self._watches and self._task is not None:
             self._task.cancel()
             self._task = None
@@ -180,14 +183,13 @@ class Feed:
     def _hand_out(self, batch: Batch) -> None:
         if batch.position.access != self.position.access:
             self._drop([x for watches in self._joined.values() for x in watches if x.user])
-        by_range: dict[KeyRange, list[Change]] = {}
-        for change in batch.changes:
-            for keys in ranges_with(self._ranges, change.key):
-                by_range.setdefault(keys, []).append(change)
-        for keys, changes in by_range.items():
+        spent_s: dict[Budget, float] = defaultdict(float)
+        for keys, changes in self._match(batch.changes).items():
             for watch in [*self._joined[keys]]:
-                if watch.has_room():
+                if spent_s[watch.budget] < _DELIVERY_S and watch.has_room():
+                    start_s = perf_counter()
                     watch.take(changes)
+                    spent_s[watch.budget] += perf_counter() - start_s
                 else:
                     self._drop([watch])
         if batch.changes:
@@ -197,6 +199,27 @@ class Feed:
             while self._recent_bytes > self.limits.recent_bytes:
                 self._recent_bytes -= self._recent.popleft()[2]
         self.position = batch.position
+
+    def _match(self, changes: list[Change]) -> dict[KeyRange, list[Change]]:
+        """Return the changes of each watched range."""
+        by_range: dict[KeyRange, list[Change]] = {}
+        matches = 0
+        for change in changes:
+            for keys in ranges_with(self._ranges, change.key):
+                by_range.setdefault(keys, []).append(change)
+                matches += 1
+            if matches > _MATCHES_MAX:
+                self._drop_costliest_user(by_range)
+                matches = 0
+        return {keys: found for keys, found in by_range.items() if keys in self._joined}
+
+    def _drop_costliest_user(self, by_range: dict[KeyRange, list[Change]]) -> None:
+        matched = [watch for keys in by_range for watch in self._joined.get(keys, ())]
+        costs = Counter[Budget]()
+        for watch in matched:
+            costs[watch.budget] += len(by_range[watch.keys])
+        ((costliest, _cost),) = costs.most_common(1)
+        self._drop([watch for watch in matched if watch.budget is costliest])
 
 
 def weight_of(keys: KeyRange) -> int:

@@ -5,8 +5,9 @@ before its task has begun, and Go's clients cannot read its answer to an unknown
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from contextlib import suppress
+from time import monotonic
 from typing import cast
 
 from grpclib.config import Configuration
@@ -21,8 +22,9 @@ from h2.settings import SettingCodes
 from hpack import NeverIndexedHeaderTuple
 from hyperframe.frame import FRAMES
 
+from dkv.cli.etcd.budgets import Account
 from dkv.cli.etcd.call import Message
-from dkv.cli.etcd.connection import CALL_BYTES, Connection, check_reply_size
+from dkv.cli.etcd.connection import CALL_BYTES, Connection
 from dkv.cli.etcd.dispatcher import Dispatcher, caller_of
 from dkv.cli.etcd.errors import (
     INVALID_ARGUMENT,
@@ -32,12 +34,14 @@ from dkv.cli.etcd.errors import (
     too_many_requests,
 )
 from dkv.cli.etcd.methods import METHODS, Method
-from dkv.cli.etcd.protobuf_codec import decode, encode
+from dkv.cli.etcd.protobuf_codec import decode, write_protobuf
+from dkv.cli.etcd.response_body import ResponseBody
 from dkv.cli.etcd.services import not_served
 from dkv.limits import (
     ETCD_HEADER_BYTES_MAX,
     ETCD_REQUEST_BYTES_MAX,
     ETCD_REQUEST_PARTS_MAX,
+    ETCD_STALL_S,
     ETCD_STREAMS_MAX,
 )
 
@@ -118,6 +122,16 @@ class GrpcConnection(H2Protocol, AbstractHandler):
         self._allowance, self._refilled_s = min(refilled, _ALLOWANCE_MAX) - cost, now_s
         return self._allowance >= 0 and len(self._h2.remote_settings) <= _SETTINGS_MAX
 
+    def note_response(self, size: int) -> None:
+        """Allow the frames with which a client reacts to a response of `size` bytes."""
+        self._allowance += _ALLOWANCE_PER_REPLY * (1 + size // CALL_BYTES)
+
+    def is_sending_other_streams(self, stream: Stream) -> bool:
+        """Whether a stream waits only because it shares a slow connection, which is being read."""
+        state = self._h2.streams.get(stream.id or 0)
+        is_open = state is not None and state.outbound_flow_control_window > 0
+        return is_open and monotonic() - (self.connection.last_data_sent or 0) < ETCD_STALL_S
+
     # -- what grpclib tells its handler ----------------------------------------------------------
     def accept(
         self, stream: Stream, headers: list[tuple[str, str]], release_stream: Callable[[], None]
@@ -143,26 +157,9 @@ class GrpcConnection(H2Protocol, AbstractHandler):
 
     # -- one call --------------------------------------------------------------------------------
     async def _run(self, stream: Stream, headers: dict[str, str], inbox: "_Inbox") -> None:
-        head, trailers = _HEAD, _OK
-
-        async def send(reply: Message) -> None:
-            nonlocal head
-            body = encode(method.response, reply)
-            del reply  # it takes twenty times as much, and the client may never read
-            check_reply_size(len(body))
-            body = len(body).to_bytes(_PREFIX_BYTES) + body
-            self._allowance += _ALLOWANCE_PER_REPLY * (1 + len(body) // CALL_BYTES)
-            self._client.hold(len(body))
-            try:
-                if head:
-                    await stream.send_headers(head)
-                    head = []
-                await stream.send_data(body)
-            except ProtocolError:
-                raise ConnectionResetError from None
-            finally:
-                self._client.hold(-len(body))
-
+        head = _HEAD
+        trailers = _OK
+        exchange = None
         with suppress(ConnectionError, ProtocolError):  # the client has left
             try:
                 if headers.get("content-type") not in _CONTENT_TYPES:
@@ -171,14 +168,13 @@ class GrpcConnection(H2Protocol, AbstractHandler):
                 method = _method(headers)
                 caller = caller_of(self._client, method, headers)
                 headers.clear()  # hundreds of short ones take more than CALL_BYTES
-                requests = inbox.messages(method) if method.streams_requests else None
-                request = requests or await inbox.next_message(method)
-                if request is None:
-                    raise EtcdError(INVALID_ARGUMENT, "etcdserver: dkv: the call has no request")
-                await self._dispatcher.serve(method, caller, request, inbox.taken, send)
+                exchange = _Exchange(self, stream, method, inbox)
+                await self._dispatcher.serve(method, caller, exchange)
             except EtcdError as error:
                 text = NeverIndexedHeaderTuple("grpc-message", encode_grpc_message(error.message))
                 trailers = [("grpc-status", str(error.code)), cast(tuple[str, str], text)]
+            if exchange is not None and exchange.has_sent_headers:
+                head = []
             await stream.send_headers(head + trailers, end_stream=True)
             if not inbox.has_ended and stream.closable:
                 await stream.reset()
@@ -191,17 +187,58 @@ def _method(headers: dict[str, str]) -> Method:
     return _BY_PATH[path]
 
 
+class _Exchange:
+    """See `dispatcher.Exchange`."""
+
+    def __init__(
+        self, server: GrpcConnection, stream: Stream, method: Method, inbox: "_Inbox"
+    ) -> None:
+        self.has_sent_headers = False
+        self._server = server
+        self._stream = stream
+        self._method = method
+        self._inbox = inbox
+
+    async def receive(self, bytes_max: int) -> Message | None:
+        encoded = await self._inbox.next_message(bytes_max)
+        if encoded is None:
+            return None
+        return decode(self._method.request, encoded, ETCD_REQUEST_PARTS_MAX)
+
+    async def send(self, response: Message, account: Account) -> None:
+        body = ResponseBody(account)
+        prefix = body.leave_gap()
+        await write_protobuf(self._method.response, response, body)
+        body.fill_gap(prefix, body.size.to_bytes(_PREFIX_BYTES))
+        response.clear()  # it takes twenty times as much, and the client may never read
+        self._server.note_response(body.size)
+        try:
+            for chunk in body.chunks():
+                account.begin_stall(self._is_waiting_for_others)
+                if not self.has_sent_headers:
+                    await self._stream.send_headers(_HEAD)
+                    self.has_sent_headers = True
+                await self._stream.send_data(chunk)
+        except ProtocolError:
+            raise ConnectionResetError from None
+        finally:
+            account.end_stall()
+
+    def _is_waiting_for_others(self) -> bool:
+        return self._server.is_sending_other_streams(self._stream)
+
+
 class _Inbox:
     """The messages that a stream receives. It takes the place of grpclib's `Buffer`, which cannot
-    tell how much it holds. `taken` is the size of the last message, which its handler has."""
+    tell how much it holds."""
 
     def __init__(self, stream: Stream, client: Connection) -> None:
         self.has_ended = False
         self._acknowledge, self._id, self._client = stream.connection.ack, stream.id or 0, client
-        self._unread, self.taken = bytearray(), 0
+        self._unread = bytearray()
         self._is_overrun = False
         self._arrival: asyncio.Future[None] | None = None
-        client.hold(CALL_BYTES)
+        client.account.charge(CALL_BYTES)
 
     def add(self, data: bytes, ack_size: int) -> None:
         """The window opens at once, or a stream that waits would stop the connection's others."""
@@ -209,8 +246,8 @@ class _Inbox:
             self._acknowledge(self._id, ack_size)
         self._is_overrun |= len(self._unread) > _UNREAD_BYTES_MAX
         if not self._is_overrun:
+            self._client.account.charge(len(data))
             self._unread += data
-            self._client.hold(len(data))
         self._wake()
 
     def eof(self) -> None:
@@ -221,14 +258,10 @@ class _Inbox:
         return 0
 
     def release(self) -> None:
-        self._client.hold(-CALL_BYTES - len(self._unread) - self.taken)
-        self._unread, self.taken = bytearray(), 0
+        self._client.account.charge(-CALL_BYTES - len(self._unread))
+        self._unread.clear()
 
-    async def messages(self, method: Method) -> AsyncIterator[Message]:
-        while (message := await self.next_message(method)) is not None:
-            yield message
-
-    async def next_message(self, method: Method) -> Message | None:
+    async def next_message(self, bytes_max: int) -> bytes | None:
         """Return None if the client has sent its last one. Raises `EtcdError`."""
         while True:
             unread = self._unread
@@ -238,16 +271,15 @@ class _Inbox:
                 size = int.from_bytes(unread[1:_PREFIX_BYTES])
                 if unread[0]:
                     raise EtcdError(UNIMPLEMENTED, "etcdserver: not supported by dkv: compression")
-                if size > ETCD_REQUEST_BYTES_MAX:
-                    sizes = f"{size} vs. {ETCD_REQUEST_BYTES_MAX}"
+                if size > bytes_max:
+                    sizes = f"{size} vs. {bytes_max}"
                     text = f"grpc: received message larger than max ({sizes})"
                     raise EtcdError(RESOURCE_EXHAUSTED, text)
                 if len(unread) >= (end := _PREFIX_BYTES + size):
                     body = bytes(unread[_PREFIX_BYTES:end])
                     del unread[:end]
-                    self._client.hold(-self.taken)
-                    self.taken = end
-                    return decode(method.request, body, ETCD_REQUEST_PARTS_MAX)
+                    self._client.account.charge(-end)
+                    return body
             if self.has_ended:
                 if unread:
                     raise EtcdError(INVALID_ARGUMENT, "etcdserver: dkv: the request is cut off")

@@ -19,6 +19,7 @@ from dkv import health
 from dkv.actors.process.child_start import HEARTBEAT, HEARTBEAT_S
 from dkv.cli.etcd.maintenance import lacks_space
 from dkv.cli.etcd.node_view import NodeView
+from dkv.cli.etcd.scheduler import create_shared_task
 from dkv.client import RequestError
 
 T = TypeVar("T")
@@ -41,7 +42,7 @@ class _SharedCheck(Generic[T]):
     def result(self) -> asyncio.Future[T]:
         """Start the check if necessary, and return its future result."""
         if self._task is None or (self._task.done() and time.monotonic() >= self._expires_s):
-            self._task = asyncio.create_task(self._run())
+            self._task = create_shared_task(self._run())
         # Without the shield, a client that disconnects would cancel the check for everyone.
         return asyncio.shield(self._task)
 

@@ -11,7 +11,8 @@ from typing import Any
 
 from dkv.cli.etcd.call import Message
 from dkv.cli.etcd.errors import INVALID_ARGUMENT, EtcdError
-from dkv.cli.etcd.messages import ENUMS, MESSAGES, Field
+from dkv.cli.etcd.messages import CONTAINERS, ENUMS, MESSAGES, Field
+from dkv.cli.etcd.response_body import ResponseBody, drain_in_batches
 from dkv.limits import ETCD_REQUEST_PARTS_MAX
 
 _DEPTH_MAX = 100  # as in protobuf
@@ -19,6 +20,7 @@ _RANGES = {"int64": range(-(2**63), 2**63), "uint64": range(2**64), "uint32": ra
 _ENUM_RANGE = range(-(2**31), 2**31)
 _NUMBER = re.compile(r"-?[0-9]{1,20}")
 _BLANKS = re.compile(r"[ \t\r\n]*")
+_ENCODER = json.JSONEncoder(separators=(",", ":"))
 _DECODER = json.JSONDecoder()
 _BY_NAME = {  # range_end may also be called rangeEnd
     kind: {
@@ -41,6 +43,50 @@ def to_json(kind: str, message: Message) -> dict[str, Any]:
         elif value or (value is not None and (is_in_oneof or of in MESSAGES)):
             written[name] = _written(of, value)
     return written
+
+
+def dump(document: object) -> bytes:
+    return _ENCODER.encode(document).encode()
+
+
+async def write_json(kind: str, message: Message, body: ResponseBody) -> None:
+    """Append the JSON of a message to `body`. This may empty the message's lists.
+
+    Raises:
+        EtcdError: The response is too large.
+    """
+    if not body.is_large:
+        body.append(dump(to_json(kind, message)))
+        return
+    body.append(b"{")
+    comma = b""
+    for field in MESSAGES[kind]:
+        value = message.get(field.name)
+        if value and (field.is_repeated or field.kind in CONTAINERS):
+            body.append(comma + dump(field.name) + b":")
+            await (_write_list if field.is_repeated else write_json)(field.kind, value, body)
+        elif written := to_json(kind, {field.name: value}):
+            body.append(comma + dump(written)[1:-1])
+        else:
+            continue
+        comma = b","
+    body.append(b"}")
+
+
+async def _write_list(kind: str, elements: list[Any], body: ResponseBody) -> None:
+    before = b"["
+    if kind in CONTAINERS:
+        for element in elements:
+            body.append(before)
+            await write_json(kind, element, body)
+            before = b","
+            await body.pause()
+    else:
+        for batch in drain_in_batches(elements):
+            body.append(before + dump([_written(kind, element) for element in batch])[1:-1])
+            before = b","
+            await body.pause()
+    body.append(b"]")
 
 
 def _written(kind: str, value: Any) -> Any:

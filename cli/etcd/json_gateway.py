@@ -1,8 +1,6 @@
 """Serves etcd's JSON gateway over HTTP/1.1: the same methods as gRPC, /version and /health."""
 
-import json
 import logging
-from collections.abc import AsyncIterator
 from contextlib import suppress
 from http import HTTPStatus
 from typing import Any, cast
@@ -10,18 +8,19 @@ from typing import Any, cast
 from aiohttp import HttpVersion11, web
 from aiohttp.http import HttpProcessingError
 
+from dkv.cli.etcd.budgets import Account, size_in_memory
 from dkv.cli.etcd.call import Message
-from dkv.cli.etcd.connection import CALL_BYTES, PIECE_BYTES, Connection, check_reply_size
-from dkv.cli.etcd.dispatcher import Caller, Dispatcher, caller_of
+from dkv.cli.etcd.connection import CALL_BYTES, PIECE_BYTES, Connection
+from dkv.cli.etcd.dispatcher import Dispatcher, caller_of
 from dkv.cli.etcd.errors import INVALID_ARGUMENT, RESOURCE_EXHAUSTED, EtcdError
 from dkv.cli.etcd.health import HealthPages
-from dkv.cli.etcd.json_codec import from_json, to_json
+from dkv.cli.etcd.json_codec import dump, from_json, write_json
 from dkv.cli.etcd.maintenance import VERSION
 from dkv.cli.etcd.methods import METHODS, Method
-from dkv.limits import ETCD_HEADER_BYTES_MAX, ETCD_REQUEST_BYTES_MAX
+from dkv.cli.etcd.response_body import ResponseBody
+from dkv.limits import ETCD_HEADER_BYTES_MAX
 
 _BY_PATH = {path: method for method in METHODS.values() for path in method.json_paths}
-_BODY_BYTES_MAX = ETCD_REQUEST_BYTES_MAX * 3 // 2
 _STATUS_BY_CODE = {
     3: 400,
     4: 504,
@@ -35,7 +34,6 @@ _STATUS_BY_CODE = {
     16: 401,
 }
 _JSON = {"Content-Type": "application/json"}
-_dumps = json.JSONEncoder(separators=(",", ":")).encode
 
 
 class JsonGateway:
@@ -64,23 +62,24 @@ class JsonGateway:
         if header_bytes > ETCD_HEADER_BYTES_MAX:
             refusal = web.Response(status=431, text="Request Header Fields Too Large\n")
             refusal.force_close()
-            client.hold(2 * header_bytes)  # until the connection has ended
+            client.account.charge(2 * header_bytes)  # until the connection has ended
             return refusal
-        body = bytearray()
-        client.hold(CALL_BYTES)
+        body = _RequestBody(request, client)
+        client.account.charge(CALL_BYTES)
         try:
-            await _read(request, client, body)
             method = _BY_PATH.get(request.path)
+            response: web.StreamResponse
             if method is None:
-                return await self._page(request)
-            if request.method != "POST":
-                return web.Response(status=405, text="Method Not Allowed\n")
-            return await self._call(method, request, client, body)
-        except EtcdError as error:
-            told = {"error": error.message, "message": error.message, "code": error.code}
-            return _response(told, _STATUS_BY_CODE.get(error.code, 500))
+                response = await self._page(request)
+            elif request.method != "POST":
+                response = web.Response(status=405, text="Method Not Allowed\n")
+            else:
+                response = await self._call(method, request, client, body)
+            await body.skip_rest(response)
+            return response
         finally:
-            client.hold(-CALL_BYTES - len(body))
+            body.release()
+            client.account.charge(-CALL_BYTES)
 
     async def _page(self, request: web.BaseRequest) -> web.Response:
         if request.path not in ("/version", "/health", "/readyz", "/livez"):
@@ -93,96 +92,148 @@ class JsonGateway:
         return await self._dispatcher.node.part(HealthPages).respond(request)
 
     async def _call(
-        self, method: Method, request: web.BaseRequest, client: Connection, body: bytearray
+        self, method: Method, request: web.BaseRequest, client: Connection, body: "_RequestBody"
     ) -> web.StreamResponse:
-        caller = caller_of(client, method, request.headers)
-        messages = from_json(method.request, body)
-        asked = _each(messages) if method.streams_requests else messages[0] if messages else {}
-        if method.streams_replies:
-            return await self._stream(method, caller, asked, request)
-        # A `Response` would keep its body for as long as the connection waits for its next request.
-        response = web.StreamResponse(headers=_JSON)
-
-        async def send(reply: Message) -> None:
-            text = _encoded(to_json(method.response, reply))
-            response.content_length = len(text)
-            await response.prepare(request)
-            await response.write(text)
-
+        exchange = _Exchange(method, request, body)
+        caller = None
         try:
-            await self._dispatcher.serve(method, caller, asked, len(body), send)
-        except EtcdError:
-            if not response.prepared:  # else the client is only slow to read the whole reply
-                raise
-        return response
+            caller = caller_of(client, method, request.headers)
+            await self._dispatcher.serve(method, caller, exchange)
+            return exchange.response
+        except ConnectionError:
+            client.abort()
+            return exchange.response
+        except EtcdError as error:
+            code = error.code
+            message = error.message
+        status = HTTPStatus(_STATUS_BY_CODE.get(code, 500))
+        if method.streams_replies and caller is not None and not body.is_invalid:
+            if not exchange.response.prepared:
+                exchange.response.set_status(status)
+            # Clients know the names of etcd 3.5, or `code` of 3.6.
+            told = {"grpc_code": code, "http_code": status, "message": message}
+            told |= {"http_status": status.phrase, "code": code}
+            with suppress(ConnectionError):
+                await exchange.write(dump({"error": told}) + b"\n")
+        elif exchange.response.prepared:
+            client.abort()  # the only way to tell that a body is incomplete
+        else:
+            return _response({"error": message, "message": message, "code": code}, status)
+        return exchange.response
 
-    async def _stream(
-        self,
-        method: Method,
-        caller: Caller,
-        asked: Message | AsyncIterator[Message],
-        request: web.BaseRequest,
-    ) -> web.StreamResponse:
-        """Each message is one chunk, because clients parse each chunk as one document."""
-        response = web.StreamResponse(headers=_JSON)
 
-        async def write(document: dict[str, Any]) -> None:
-            line = _encoded(document) + b"\n"
-            if not response.prepared:
-                await response.prepare(request)
-            await response.write(line)
+class _Exchange:
+    """See `dispatcher.Exchange`. A client that does not read stalls its whole connection."""
 
-        async def send(reply: Message) -> None:
-            await write({"result": to_json(method.response, reply)})
+    def __init__(self, method: Method, request: web.BaseRequest, body: "_RequestBody") -> None:
+        # A `Response` would keep its body for as long as the connection waits for its next request.
+        self.response = web.StreamResponse(headers=_JSON)
+        self._method = method
+        self._request = request
+        self._body = body
 
-        with suppress(ConnectionError):
+    async def receive(self, bytes_max: int) -> Message | None:
+        message = await self._body.next_message(self._method.request, bytes_max * 3 // 2)
+        return message if self._method.streams_requests else message or {}
+
+    async def send(self, response: Message, account: Account) -> None:
+        body = ResponseBody(account)
+        if self._method.streams_replies:
+            body.append(b'{"result":')
+        await write_json(self._method.response, response, body)
+        response.clear()  # it takes much more than its JSON, and the client may never read
+        if self._method.streams_replies:
+            body.append(b"}\n")
+            line = b"".join(body.chunks())  # clients parse each chunk as one document
+            account.resize_response(len(line))
+            await self.write(line)
+        else:
+            self.response.content_length = body.size
+            for chunk in body.chunks():
+                await self.write(chunk)
+
+    async def write(self, data: bytes) -> None:
+        if not self.response.prepared:
+            await self.response.prepare(self._request)
+        await self.response.write(data)
+
+
+class _RequestBody:
+    """The body of an HTTP request. It is read only when a message is needed."""
+
+    def __init__(self, request: web.BaseRequest, client: Connection) -> None:
+        self.is_invalid = False
+        self._request = request
+        self._client = client
+        self._messages: list[Message] | None = None  # the next one last
+        self._held_bytes = 0
+        self._awaits_continue = (
+            request.version == HttpVersion11
+            and request.headers.get("Expect", "").lower() == "100-continue"
+        )
+
+    async def next_message(self, kind: str, bytes_max: int) -> Message | None:
+        """Return None after the last message. Raises `EtcdError`."""
+        if self._messages is None:
+            text = bytearray()
             try:
-                await self._dispatcher.serve(method, caller, asked, 0, send)
-            except EtcdError as error:
-                status = HTTPStatus(_STATUS_BY_CODE.get(error.code, 500))
-                if not response.prepared:
-                    response.set_status(status)
-                # Clients know the names of etcd 3.5, or `code` of 3.6.
-                told = {"grpc_code": error.code, "http_code": status, "message": error.message}
-                await write({"error": told | {"http_status": status.phrase, "code": error.code}})
-        return response
+                await self._read_into(text, bytes_max)
+                self._messages = from_json(kind, text)[::-1]
+            except EtcdError:
+                self.is_invalid = True
+                raise
+            finally:
+                text.clear()  # aiohttp keeps an exception, and with it this frame
+                self.release()
+            self._charge(sum(map(size_in_memory, self._messages[:-1])))
+        if not self._messages:
+            self.release()
+            return None
+        return self._messages.pop()
 
+    async def skip_rest(self, response: web.StreamResponse) -> None:
+        """If the body is unread, send the response, and then discard the body. Most clients read
+        no response before they have sent everything."""
+        if self._request.content.at_eof():
+            return
+        if self._awaits_continue:  # it may never send the body
+            response.force_close()
+        try:
+            await response.prepare(self._request)
+            await response.write_eof()
+            while await self._read_piece():
+                pass
+        except (EtcdError, ConnectionError):
+            response.force_close()
 
-async def _read(request: web.BaseRequest, client: Connection, body: bytearray) -> None:
-    """Add the request's body to `body`, and hold it. Raises `EtcdError`. A body that is too large
-    is read to its end, because clients read no answer before they have sent all."""
-    if (
-        request.version == HttpVersion11
-        and request.headers.get("Expect", "").lower() == "100-continue"
-    ):
-        client.write(b"HTTP/1.1 100 Continue\r\n\r\n")
-    size, weight = 0, 1 if request.content_length else 6  # a chunk of one byte takes six
-    try:
-        while piece := await request.content.readany():
-            client.parsed(weight * len(piece))
-            size += len(piece)
-            if size <= _BODY_BYTES_MAX:
-                body += piece
-                client.hold(len(piece))
-    except (HttpProcessingError, web.RequestPayloadError):
-        raise EtcdError(INVALID_ARGUMENT, "etcdserver: dkv: the body is malformed") from None
-    if size > _BODY_BYTES_MAX:
-        text = f"grpc: received message larger than max ({size} vs. {_BODY_BYTES_MAX})"
-        raise EtcdError(RESOURCE_EXHAUSTED, text)
+    def release(self) -> None:
+        self._charge(-self._held_bytes)
 
+    def _charge(self, size: int) -> None:
+        self._held_bytes += size
+        self._client.account.charge(size)
 
-async def _each(messages: list[Message]) -> AsyncIterator[Message]:
-    """Empty the list, which takes far more memory than the body that is counted."""
-    messages.reverse()
-    while messages:
-        yield messages.pop()
+    async def _read_into(self, body: bytearray, bytes_max: int) -> None:
+        if self._awaits_continue:
+            self._awaits_continue = False
+            self._client.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+        while piece := await self._read_piece():
+            size = self._request.content_length or len(body) + len(piece)
+            if size > bytes_max:
+                text = f"grpc: received message larger than max ({size} vs. {bytes_max})"
+                raise EtcdError(RESOURCE_EXHAUSTED, text)
+            self._charge(len(piece))
+            body += piece
 
-
-def _encoded(document: dict[str, Any]) -> bytes:
-    text = _dumps(document)
-    check_reply_size(len(text))
-    return text.encode()
+    async def _read_piece(self) -> bytes:
+        try:
+            piece = await self._request.content.readany()
+        except (HttpProcessingError, web.RequestPayloadError):
+            raise EtcdError(INVALID_ARGUMENT, "etcdserver: dkv: the body is malformed") from None
+        weight = 1 if self._request.content_length else 6  # a chunk of one byte takes six
+        self._client.parsed(weight * len(piece))
+        return piece
 
 
 def _response(document: dict[str, Any], status: int = 200) -> web.Response:
-    return web.Response(status=status, body=_encoded(document), headers=_JSON)
+    return web.Response(status=status, body=dump(document), headers=_JSON)

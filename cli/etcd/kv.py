@@ -14,7 +14,7 @@ from dkv.cli.etcd.kv_checks import (
     check_txn,
     invalid,
 )
-from dkv.cli.etcd.ranges import RangeRead, Share, bounds_of, key_bytes_max, pair_of, pairs_before
+from dkv.cli.etcd.ranges import RangeRead, bounds_of, key_bytes_max, pair_of, pairs_before
 from dkv.cli.etcd.txn import TxnTooLarge, execute, put_arguments, unanswered
 from dkv.errors import Compacted, ConditionFailed, RequestError
 from dkv.limits import TXN_KEYS_MAX
@@ -37,12 +37,12 @@ async def range_(call: Call, request: Message) -> Message:
     while True:
         try:
             answer = await call.ask("list", serializable=serializable, **read.arguments)
-            with Share(call) as share:
-                response = await read.finish(call, answer.result, share)
+            response = await read.finish(call, answer.result)
         except Compacted:  # between two pages, unless the caller has named the revision
             if is_old or tries == _RANGE_TRIES:
                 raise
             tries += 1
+            call.account.resize_response(0)
             continue
         # Clients watch from the header's revision on, so for the present it is that of the pages.
         return response | {"header": call.header(answer.result[4] if is_old else answer.revision)}
@@ -58,9 +58,8 @@ async def put(call: Call, request: Message) -> Message:
     response = {"header": call.header(revision)}
     if request.get("prev_kv"):
         try:
-            with Share(call) as share:
-                for pair in await pairs_before(call, request, revision, share):
-                    response["prev_kv"] = pair
+            for pair in await pairs_before(call, request, revision):
+                response["prev_kv"] = pair
         except (RequestError, EtcdError) as error:
             raise unanswered(error) from error
     return response
@@ -68,27 +67,24 @@ async def put(call: Call, request: Message) -> Message:
 
 async def delete_range(call: Call, request: Message) -> Message:
     check_key(request)
-    with Share(call) as share:
-        try:
-            return await _delete_at_once(call, request, share)
-        except TxnTooLarge:
-            pass
-        try:
-            return await _delete_in_parts(call, request, share)
-        except (RequestError, EtcdError) as error:
-            raise unanswered(error) from error
+    try:
+        return await _delete_at_once(call, request)
+    except TxnTooLarge:
+        pass
+    try:
+        return await _delete_in_parts(call, request)
+    except (RequestError, EtcdError) as error:
+        raise unanswered(error) from error
 
 
-async def _delete_at_once(call: Call, request: Message, share: Share) -> Message:
+async def _delete_at_once(call: Call, request: Message) -> Message:
     """Only a transaction tells the deletion's own revision, and takes one for 4,096 keys."""
-    response, revision = await execute(
-        call, {"success": [{"request_delete_range": request}]}, share
-    )
+    response, revision = await execute(call, {"success": [{"request_delete_range": request}]})
     deletion: Message = response["responses"][0]["response_delete_range"]
     return deletion | {"header": call.header(revision)}
 
 
-async def _delete_in_parts(call: Call, request: Message, share: Share) -> Message:
+async def _delete_in_parts(call: Call, request: Message) -> Message:
     """Delete a range that is too large for one revision, from its start on."""
     longest = key_bytes_max(call)
     bounds = bounds_of(request, longest)
@@ -99,14 +95,16 @@ async def _delete_in_parts(call: Call, request: Message, share: Share) -> Messag
         page = await call.ask("list", start=start, end=end, limit=limit, keys_only=True)
         items, _count, more = page.result[:3]
         stop = items[-1][0] + b"\0" if more and items else end or b"\0"
+        is_last = not (more and items)
+        del page, items  # they are not charged, and the deletion may have to wait
         try:
-            part = await _delete_at_once(call, request | {"key": start, "range_end": stop}, share)
+            part = await _delete_at_once(call, request | {"key": start, "range_end": stop})
         except TxnTooLarge:  # keys were put since the list
             limit = max(limit // 2, 1)
             continue
         deleted += part["deleted"]
         pairs += part["prev_kvs"]
-        bounds = bounds_of(request | {"key": stop}, longest) if more and items else None
+        bounds = None if is_last else bounds_of(request | {"key": stop}, longest)
         if not bounds:
             return part | {"deleted": deleted, "prev_kvs": pairs}
 
@@ -115,8 +113,7 @@ async def txn(call: Call, request: Message) -> Message:
     check_txn(request, call.node.facts["limits"])
     if response := await _compare_and_swap(call, request):
         return response
-    with Share(call) as share:
-        response, revision = await execute(call, request, share)
+    response, revision = await execute(call, request)
     return response | {"header": call.header(revision)}
 
 

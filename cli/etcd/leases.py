@@ -10,8 +10,12 @@ from dkv.cli.etcd.errors import OUT_OF_RANGE, EtcdError
 from dkv.cli.etcd.kv_checks import check_lease, invalid
 from dkv.cli.etcd.node_view import NodeView
 from dkv.client import Code, Rejected
-from dkv.limits import ETCD_PORT_RENEWALS_MAX, ETCD_RENEWALS_MAX, LEASE_ID_MAX, LEASE_TTL_MS_MAX
+from dkv.limits import ETCD_RENEWALS_MAX, KIB, LEASE_ID_MAX, LEASE_TTL_MS_MAX
 
+# Twice what its task and request take: Python cannot reuse the memory of small objects for large
+# ones while a few of them survive.
+_RENEWAL_BYTES = 12 * KIB
+_RENEWALS_IF_SHORT = 32  # unanswered, of one stream, while half of its user's memory is taken
 _RANDOM_BITS = 10  # after the microseconds, which fit into the other 52 until the year 2112
 
 
@@ -25,13 +29,6 @@ class LeaseIds:
         now = time.time_ns() // 1_000 << _RANDOM_BITS | random.getrandbits(_RANDOM_BITS)
         self._last = max(now, self._last + 1)
         return self._last
-
-
-class Renewals:
-    """How many renewals of all streams wait to be answered."""
-
-    def __init__(self, _node: NodeView) -> None:
-        self.count = 0
 
 
 async def grant(call: Call, request: Message) -> Message:
@@ -62,18 +59,24 @@ async def keep_alive(call: Call, requests: AsyncIterator[Message]) -> AsyncGener
     """Renew leases, and answer in the order of the requests.
 
     A node collects renewals for up to 250 ms, so they run at the same time. While
-    ETCD_RENEWALS_MAX of them wait to be answered, or the port has too many, no further request is
-    read."""
+    ETCD_RENEWALS_MAX of them wait to be answered, no further request is read."""
     renewals: asyncio.Queue[asyncio.Task[Message] | None] = asyncio.Queue()
-    shared, own, answered = call.node.part(Renewals), 0, asyncio.Event()
+    budget = call.account.budget
+    answered = asyncio.Event()
+    unanswered = 0
+
+    def has_room() -> bool:
+        is_short = budget.held_bytes > budget.port.limits.user_bytes // 2
+        return unanswered < (_RENEWALS_IF_SHORT if is_short else ETCD_RENEWALS_MAX)
 
     async def read() -> None:
-        nonlocal own
+        nonlocal unanswered
         try:
             async for request in requests:
+                call.account.charge(_RENEWAL_BYTES)
                 renewals.put_nowait(asyncio.create_task(_renew(call, request.get("ID", 0))))
-                own, shared.count = own + 1, shared.count + 1
-                while own == ETCD_RENEWALS_MAX or (own and shared.count >= ETCD_PORT_RENEWALS_MAX):
+                unanswered += 1
+                while not has_room():
                     answered.clear()
                     await answered.wait()
         finally:
@@ -83,11 +86,11 @@ async def keep_alive(call: Call, requests: AsyncIterator[Message]) -> AsyncGener
     try:
         while renewal := await renewals.get():
             yield await renewal
-            own, shared.count = own - 1, shared.count - 1
+            call.account.charge(-_RENEWAL_BYTES)
+            unanswered -= 1
             answered.set()
         await reader  # it raises if a request was bad
     finally:
-        shared.count -= own
         left = [reader, *filter(None, [renewals.get_nowait() for _ in range(renewals.qsize())])]
         for task in left:
             task.cancel()

@@ -13,6 +13,7 @@ from copy import copy
 from typing import Any, NamedTuple
 
 from dkv.cli.etcd import leases
+from dkv.cli.etcd.budgets import Work
 from dkv.cli.etcd.call import Call, Message
 from dkv.cli.etcd.errors import UNKNOWN, EtcdError
 from dkv.cli.etcd.kv_checks import check_key, check_put
@@ -109,15 +110,26 @@ async def leader(call: Call, request: Message) -> Message:
 async def observe(call: Call, request: Message) -> AsyncGenerator[Message, None]:
     """Tell the leader's key and each put of it, then those of the next leader."""
     prefix, told = _prefix_of(request), 0
+    value_bytes = 0
+
+    def charge_value(value: bytes | None) -> None:
+        """The latest value stays in memory while the call waits for the next one."""
+        nonlocal value_bytes
+        call.account.charge(len(value or b"") - value_bytes)
+        value_bytes = len(value or b"")
+
     while True:
         item, revision = await _read_leader(call, prefix)
         if item is not None and item.key_revision != told:
+            charge_value(item.value)
             told = item.key_revision
             yield {"header": call.header(revision), "kv": pair_of(item)}
         key = None if item is None else item.key
+        del item
         with suppress(Compacted):
             async with call.kv.watch(prefix=prefix, revision=revision + 1) as events:
                 async for event in events:
+                    charge_value(event.value)
                     key = key or event.key  # without candidates, the first one leads
                     if event.key != key:
                         continue
@@ -146,7 +158,8 @@ async def _acquire(call: Call, request: Message, value: bytes | None = None) -> 
         created = (await asyncio.shield(joining)).created
         while True:
             try:
-                own, before, revision = await _read_place(call, prefix, key, created)
+                async with call.window(Work.READ):
+                    own, before, revision = await _read_place(call, prefix, key, created)
                 if own is None or own.lease != lease:
                     raise EtcdError(UNKNOWN, "mutex: session is expired")
                 if before is None:
@@ -191,7 +204,8 @@ async def _withdraw(
             delete = (("delete", key),)
             if_lost = Txn((("created", "=", created, key), ("lease", "!=", lease, key)), delete, ())
             txn = Txn((("revision", "=", revision, key),), delete, (("txn", if_lost),))
-            await call.kv.request("txn", body=txn)
+            async with call.window(Work.WRITE):
+                await call.kv.request("txn", body=txn)
 
 
 async def _read_place(

@@ -16,6 +16,7 @@ from dkv.cli.etcd.health import send_heartbeats
 from dkv.cli.etcd.log import say, warn_rarely
 from dkv.cli.etcd.node_view import NodeView
 from dkv.cli.etcd.port import Port
+from dkv.cli.etcd.scheduler import FairLoop
 from dkv.cli.etcd.settings import PortSettings
 from dkv.cli.etcd.tls import ServerTls
 from dkv.cli.etcd.users import Users
@@ -31,7 +32,10 @@ def main() -> int:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches the node, which ends the port
     logging.getLogger("asyncio").setLevel(logging.CRITICAL)  # clients can cause its warnings
     line = sys.stdin.buffer.readline()
-    return asyncio.run(_serve(PortSettings.from_line(line))) if line else 0
+    if not line:
+        return 0
+    with asyncio.Runner(loop_factory=FairLoop) as runner:
+        return runner.run(_serve(PortSettings.from_line(line)))
 
 
 async def _serve(settings: PortSettings) -> int:
@@ -64,6 +68,7 @@ async def _serve(settings: PortSettings) -> int:
     async with asyncio.TaskGroup() as group:  # if one of them fails, the process ends
         accepting = group.create_task(_accept(port, node))
         chores = [node.follow(), node.part(Users).follow(), dispatcher.end_streams_without_leader()]
+        chores += [dispatcher.budgets.clean_up_forever()]
         chores += [tls.follow()] if tls else []
         chores.append(send_heartbeats())
         tasks = [group.create_task(chore) for chore in chores]

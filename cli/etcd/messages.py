@@ -153,3 +153,5 @@ def _field(text: str) -> Field:
 
 
 MESSAGES = {name: tuple(map(_field, fields.split())) for name, fields in _TABLE.items()}
+# The messages inside a response that can contain long lists. Codecs encode them part by part.
+CONTAINERS = frozenset(("ResponseOp", "TxnResponse", "RangeResponse", "DeleteRangeResponse"))

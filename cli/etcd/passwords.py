@@ -5,8 +5,10 @@ import re
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextvars import Context
+from functools import partial
 from hmac import compare_digest
-from typing import TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from nacl.exceptions import CryptoError
 from nacl.pwhash import argon2id
@@ -35,22 +37,42 @@ def hash_password(password: str) -> str:
     return argon2id.str(password.encode(), _PASSES, _MEMORY_BYTES).decode()
 
 
+class Login(NamedTuple):
+    """Who asks for a check. `attempts` counts the failed and waiting logins of its connection."""
+
+    host: str = ""
+    name: str = ""
+    attempts: int = 0
+
+
+class _Job(NamedTuple):
+    login: Login
+    check: Callable[[], object]
+
+
+_UNKNOWN = Login()
+
+
 class PasswordChecker:
-    """Checks a few passwords at a time, on other threads. The clients' hosts take turns, so
-    one that floods the port does not keep the others out."""
+    """Checks a few passwords at a time, on other threads.
+
+    Hosts take turns. Within a host, which may be a proxy, the connection with the fewest attempts
+    goes first, and then the name with the fewest waiting logins. So a flood keeps nobody out.
+    """
 
     def __init__(self) -> None:
         self._threads = ThreadPoolExecutor(_THREADS, "passwords")
-        self._under_way = Counter[str]()  # by host
-        self._turns: dict[str, asyncio.Semaphore] = {}
+        self._running = 0
+        # By host, in the order of their turns; then by the future of each job's result.
+        self._waiting: dict[str, dict[asyncio.Future[Any], _Job]] = {}
 
-    async def fits(self, password: str, hashed: str, host: str = "") -> bool:
+    async def fits(self, password: str, hashed: str, login: Login = _UNKNOWN) -> bool:
         """Whether it is the password of this hash. No password fits an empty hash, or one that
         costs too much, and the answer takes the usual time. Raises `EtcdError` if too many wait."""
-        return bool(await self._run(lambda typed: _verify(typed, hashed), password, host))
+        return bool(await self._run(lambda typed: _verify(typed, hashed), password, login))
 
     async def signing_key(
-        self, password: str, user: User, token_key: bytes | None, host: str = ""
+        self, password: str, user: User, token_key: bytes | None, login: Login = _UNKNOWN
     ) -> SigningKey | None:
         """Check a user's password, and derive from it the key that signs the user's tokens.
 
@@ -58,7 +80,7 @@ class PasswordChecker:
             password: What the client has sent.
             user: The user as which the client logs in.
             token_key: The public key that an earlier login has stored, if any.
-            host: The client's address.
+            login: Decides its place in the queue.
 
         Returns:
             None if the password is wrong.
@@ -66,23 +88,49 @@ class PasswordChecker:
         Raises:
             EtcdError: Too many logins are waiting.
         """
-        return await self._run(lambda typed: _signing_key(typed, user, token_key), password, host)
+        return await self._run(lambda typed: _signing_key(typed, user, token_key), password, login)
 
-    async def _run(self, check: Callable[[bytes], T], password: str, host: str) -> T | None:
+    async def _run(self, check: Callable[[bytes], T], password: str, login: Login) -> T | None:
         typed = password.encode(errors="surrogatepass")
         if len(typed) > PASSWORD_BYTES_MAX:
             return None
-        if self._under_way[host] >= ETCD_LOGINS_MAX:
+        jobs = self._waiting.setdefault(login.host, {})
+        # First attempts are limited by the number of connections.
+        if login.attempts and len(jobs) >= ETCD_LOGINS_MAX:
             raise too_many_requests()
-        self._under_way[host] += 1
+        result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        jobs[result] = _Job(login, partial(check, typed))
+        self._start_jobs()
         try:
-            async with self._turns.setdefault(host, asyncio.Semaphore(_THREADS)):
-                job = self._threads.submit(check, typed)
-                return await asyncio.wrap_future(job)
+            return await result
         finally:
-            self._under_way[host] -= 1
-            if not self._under_way[host]:
-                del self._under_way[host], self._turns[host]
+            jobs.pop(result, None)
+
+    def _start_jobs(self) -> None:
+        while self._waiting and self._running < _THREADS:
+            host = next(iter(self._waiting))
+            jobs = self._waiting.pop(host)
+            if jobs:
+                self._waiting[host] = jobs
+                result = _next_of(jobs)
+                self._running += 1
+                running = result.get_loop().run_in_executor(self._threads, jobs.pop(result).check)
+                # An empty context, so that the next job does not wait for this caller's turn.
+                running.add_done_callback(partial(self._finish, result), context=Context())
+
+    def _finish(self, result: asyncio.Future[Any], finished: asyncio.Future[Any]) -> None:
+        self._running -= 1
+        if not result.done():
+            if error := finished.exception():
+                result.set_exception(error)
+            else:
+                result.set_result(finished.result())
+        self._start_jobs()
+
+
+def _next_of(jobs: dict[asyncio.Future[Any], _Job]) -> asyncio.Future[Any]:
+    names = Counter(job.login.name for job in jobs.values())
+    return min(jobs, key=lambda each: (jobs[each].login.attempts, names[jobs[each].login.name]))
 
 
 def _is_usable(hashed: str) -> bool:

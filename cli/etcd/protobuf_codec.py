@@ -12,9 +12,11 @@ from google.protobuf.message import DecodeError
 
 from dkv.cli.etcd.call import Message
 from dkv.cli.etcd.errors import INVALID_ARGUMENT, EtcdError
-from dkv.cli.etcd.messages import ENUMS, MESSAGES
+from dkv.cli.etcd.messages import CONTAINERS, ENUMS, MESSAGES
+from dkv.cli.etcd.response_body import ResponseBody, drain_in_batches
 
 _Proto = descriptor_pb2.FieldDescriptorProto
+_LENGTH_DELIMITED = 2  # the wire type of a nested message
 
 
 def _make_classes() -> dict[str, Any]:
@@ -54,6 +56,39 @@ def encode(kind: str, message: Message) -> bytes:
     """Return the bytes of the message named `kind`."""
     encoded: bytes = _CLASSES[kind](**message).SerializeToString()
     return encoded
+
+
+async def write_protobuf(kind: str, message: Message, body: ResponseBody) -> None:
+    """Append the bytes of a message to `body`. This may empty the message's lists.
+
+    Raises:
+        EtcdError: The response is too large.
+    """
+    if not body.is_large:
+        body.append(encode(kind, message))
+        return
+    # In protobuf, a message is the concatenation of its fields, and a list that of its elements.
+    for field in MESSAGES[kind]:
+        value = message.get(field.name)
+        if value is None:
+            continue
+        if field.kind in CONTAINERS:
+            for inner in value if field.is_repeated else [value]:
+                gap = body.leave_gap()
+                start = body.size
+                await write_protobuf(field.kind, inner, body)
+                tag = field.number << 3 | _LENGTH_DELIMITED
+                body.fill_gap(gap, _varint(tag) + _varint(body.size - start))
+        else:
+            for part in drain_in_batches(value) if field.is_repeated else [value]:
+                body.append(encode(kind, {field.name: part}))
+                await body.pause()
+
+
+def _varint(number: int) -> bytes:
+    if number < 0x80:
+        return bytes([number])
+    return bytes([number & 0x7F | 0x80]) + _varint(number >> 7)
 
 
 def decode(kind: str, encoded: bytes, parts_max: int = maxsize) -> Message:

@@ -4,12 +4,12 @@ A node answers in pages, which all show the store as of the first one's revision
 them. With a limit it keeps only the pairs that can still be part of the reply.
 """
 
+import asyncio
 from operator import itemgetter
 from typing import Any
 
 from dkv.cli.etcd.call import Call, Message
 from dkv.cli.etcd.errors import RESOURCE_EXHAUSTED, EtcdError
-from dkv.cli.etcd.node_view import NodeView
 from dkv.limits import ETCD_RANGES_BYTES_MAX, LIST_LIMIT_MAX, MIB
 from dkv.wire.operations import end_of_prefix
 
@@ -26,41 +26,6 @@ _TOO_LARGE = (
     f"etcdserver: the reply exceeds dkv's limit of {ETCD_RANGES_BYTES_MAX // MIB} MiB: "
     "read the range in parts, with a limit"
 )
-
-
-class RangeMemory:
-    """The bytes that all replies under way have collected."""
-
-    def __init__(self, _node: NodeView) -> None:
-        self.free_bytes = ETCD_RANGES_BYTES_MAX
-
-
-class Share:
-    """One reply's share of `RangeMemory`. The end of its `with` block gives the share back."""
-
-    def __init__(self, call: Call) -> None:
-        self._memory, self._bytes = call.node.part(RangeMemory), 0
-
-    def __enter__(self) -> "Share":
-        return self
-
-    def __exit__(self, *_exception: object) -> None:
-        self._memory.free_bytes += self._bytes
-
-    def take(self, items: list[Item]) -> None:
-        """Count items. Raises `EtcdError` if the memory is used up."""
-        self._change(_bytes_of(items))
-        if self._bytes > ETCD_RANGES_BYTES_MAX:
-            raise EtcdError(RESOURCE_EXHAUSTED, _TOO_LARGE)
-        if self._memory.free_bytes < 0:
-            raise EtcdError(RESOURCE_EXHAUSTED, "etcdserver: too many requests")
-
-    def give_back(self, items: list[Item]) -> None:
-        self._change(-_bytes_of(items))
-
-    def _change(self, size: int) -> None:
-        self._bytes += size
-        self._memory.free_bytes -= size
 
 
 def _bytes_of(items: list[Item]) -> int:
@@ -125,18 +90,20 @@ class RangeRead:
     def _page_limit(self, collected: int) -> int:
         return LIST_LIMIT_MAX if self._reads_all else min(self._limit - collected, LIST_LIMIT_MAX)
 
-    async def finish(self, call: Call, page: Page, share: Share) -> Message:
+    async def finish(self, call: Call, page: Page) -> Message:
         """Read the pages after the first one, and return the RangeResponse without its header."""
         items, _count, token, total = page[:4]
         kept: list[Item] = []
         limit, more = self._limit, False
         while True:
             items = self._filter(items) if any(self._filters) else items
-            share.take(items)
+            call.collect(_bytes_of(items))
+            if call.account.response_bytes > ETCD_RANGES_BYTES_MAX:
+                raise EtcdError(RESOURCE_EXHAUSTED, _TOO_LARGE)
             kept += items
             if limit and len(kept) > limit:
                 self._sort(kept)
-                share.give_back(kept[limit:])
+                call.collect(-_bytes_of(kept[limit:]))
                 del kept[limit:]
                 more = True
             if not self._reads_all and len(kept) == limit:
@@ -151,7 +118,13 @@ class RangeRead:
         self._sort(kept)
         if self._keys_only and self._target == VALUE:
             kept = [(item[0], None, *item[2:]) for item in kept]
-        return {"kvs": [*map(pair_of, kept)], "more": more, "count": 0 if self._is_empty else total}
+        pairs: list[Message] = []
+        while kept:  # a page at a time, so that other users run, and nothing is held twice
+            if pairs:
+                await asyncio.sleep(0)
+            pairs += map(pair_of, kept[:LIST_LIMIT_MAX])
+            del kept[:LIST_LIMIT_MAX]
+        return {"kvs": pairs, "more": more, "count": 0 if self._is_empty else total}
 
     def _filter(self, items: list[Item]) -> list[Item]:
         min_mod, max_mod, min_create, max_create = self._filters
@@ -167,10 +140,10 @@ class RangeRead:
             items.sort(key=itemgetter(_PLACES[self._target]), reverse=self._descends)
 
 
-async def pairs_before(call: Call, request: Message, revision: int, share: Share) -> list[Message]:
+async def pairs_before(call: Call, request: Message, revision: int) -> list[Message]:
     """Return the pairs that a write of this revision found in its `key` and `range_end`."""
     keys = {"key": request["key"], "range_end": request.get("range_end", b"")}
     read = RangeRead(keys | {"revision": revision - 1}, key_bytes_max(call))
     answer = await call.ask("list", serializable=True, **read.arguments)
-    pairs: list[Message] = (await read.finish(call, answer.result, share))["kvs"]
+    pairs: list[Message] = (await read.finish(call, answer.result))["kvs"]
     return pairs

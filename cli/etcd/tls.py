@@ -29,7 +29,7 @@ class _Newest(ssl.SSLContext):
 
 
 class ServerTls:
-    """`context` is for asyncio's server. `cert` may have a chain. With `client_ca`, a client may
+    """`context` is for `TlsSession`. `cert` may have a chain. With `client_ca`, a client may
     show a certificate of one of the authorities in that file. Raises `CertificateError`."""
 
     def __init__(self, cert: Path, key: Path, client_ca: Path | None) -> None:
@@ -95,6 +95,64 @@ class ServerTls:
                     f"({_reason(error)}): `dkvctl certs etcd` makes etcd-ca.crt"
                 ) from error
         return context
+
+
+class TlsSession:
+    """The server's side of one TLS connection, without I/O. Its methods raise `ssl.SSLError`.
+
+    asyncio's own TLS shakes hands and decrypts as soon as bytes arrive, and buffers 256 KiB for a
+    paused connection. Neither could be charged to a budget.
+    """
+
+    def __init__(self, context: ssl.SSLContext) -> None:
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
+        self._ssl = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
+
+    def receive(self, records: bytes) -> None:
+        self._incoming.write(records)
+
+    def has_input(self) -> bool:
+        """Whether `read` can make progress without a further `receive`."""
+        return bool(self._incoming.pending or self._ssl.pending())
+
+    def shake_hands(self) -> bool:
+        """Continue the handshake, and return whether it is complete."""
+        try:
+            self._ssl.do_handshake()
+        except ssl.SSLWantReadError:
+            return False
+        return True
+
+    def peer_certificate(self) -> dict[str, Any] | None:
+        return self._ssl.getpeercert() or None
+
+    def read(self, size: int) -> bytes:
+        """Return up to `size` decrypted bytes, or none if a record is incomplete.
+
+        Raises:
+            EOFError: The client has closed the session.
+        """
+        try:
+            data = self._ssl.read(size)
+        except ssl.SSLWantReadError:
+            return b""
+        if not data:
+            raise EOFError
+        return data
+
+    def encrypt(self, data: bytes | bytearray) -> bytes:
+        self._ssl.write(data)
+        return self.take_output()
+
+    def take_output(self) -> bytes:
+        """Return the records that must be sent, such as those of the handshake."""
+        return self._outgoing.read()
+
+    def close(self) -> None:
+        """Add the closing alert to the output, without waiting for the client's."""
+        with suppress(ssl.SSLError):
+            self._ssl.unwrap()
 
 
 def _ends_in(chain: bytes) -> list[int]:

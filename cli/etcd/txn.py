@@ -12,7 +12,7 @@ from typing import Any
 from dkv.cli.etcd.call import Call, Message
 from dkv.cli.etcd.errors import INVALID_ARGUMENT, UNAVAILABLE, EtcdError
 from dkv.cli.etcd.kv_checks import DUPLICATE_KEY, KEY_NOT_FOUND, invalid
-from dkv.cli.etcd.ranges import RangeRead, Share, bounds_of, key_bytes_max, pairs_before
+from dkv.cli.etcd.ranges import RangeRead, bounds_of, key_bytes_max, pairs_before
 from dkv.errors import Code, Rejected, RequestError
 from dkv.limits import MIB, TXN_DEPTH_MAX, TXN_KEYS_MAX, TXN_PARTS_MAX, TXN_READ_BYTES_MAX
 from dkv.wire.frames import Op
@@ -63,7 +63,7 @@ def unanswered(error: RequestError | EtcdError) -> EtcdError:
     return EtcdError(UNAVAILABLE, "etcdserver: request timed out")
 
 
-async def execute(call: Call, request: Message, share: Share) -> tuple[Message, int]:
+async def execute(call: Call, request: Message) -> tuple[Message, int]:
     """Return the TxnResponse with an empty header, and the store's revision after it."""
     longest = key_bytes_max(call)
     body = _translate(request, longest)
@@ -81,7 +81,7 @@ async def execute(call: Call, request: Message, share: Share) -> tuple[Message, 
             raise invalid(DUPLICATE_KEY) from error
         raise
     revision, changes = answer.result[2:4]
-    responder = _Responder(call, share, revision - 1 if changes else revision, revision)
+    responder = _Responder(call, revision - 1 if changes else revision, revision)
     try:
         return await responder.txn(request, answer.result), revision
     except (RequestError, EtcdError) as error:
@@ -132,8 +132,8 @@ class _Responder:
     """Makes the responses of a transaction in their order. Their headers have the revision `before`
     up to the first change, and `after` from there on."""
 
-    def __init__(self, call: Call, share: Share, before: int, after: int) -> None:
-        self._call, self._share, self._revision, self._after = call, share, before, after
+    def __init__(self, call: Call, before: int, after: int) -> None:
+        self._call, self._revision, self._after = call, before, after
         self._longest = key_bytes_max(call)
         self._deletions: list[tuple[bytes, bytes]] = []  # the bounds of those so far
 
@@ -156,12 +156,12 @@ class _Responder:
         self._revision = self._after
         response: Message = {"header": {"revision": self._revision}}
         if request.get("prev_kv"):
-            for pair in await pairs_before(self._call, request, self._after, self._share):
+            for pair in await pairs_before(self._call, request, self._after):
                 response["prev_kv"] = pair
         return response
 
     async def _range(self, request: Message, page: tuple[Any, ...]) -> Message:
-        response = await RangeRead(request, self._longest).finish(self._call, page, self._share)
+        response = await RangeRead(request, self._longest).finish(self._call, page)
         return response | {"header": {"revision": self._revision}}
 
     async def _delete(self, request: Message, results: Iterator[Any]) -> Message:
@@ -171,7 +171,7 @@ class _Responder:
         if bounds and deleted:
             self._revision = self._after
             if request.get("prev_kv"):
-                pairs = await pairs_before(self._call, request, self._after, self._share)
+                pairs = await pairs_before(self._call, request, self._after)
                 for start, end in self._deletions if len(pairs) > deleted else ():
                     pairs = [x for x in pairs if x["key"] < start or b"" < end <= x["key"]]
             self._deletions.append(bounds)

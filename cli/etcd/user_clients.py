@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from dkv.cli.etcd.errors import too_many_requests
 from dkv.client import AsyncClient
-from dkv.limits import ETCD_USER_CLIENTS_MAX
+from dkv.limits import ETCD_SPARE_CLIENTS, ETCD_USER_CLIENTS_MAX
 
 
 @dataclass(slots=True)
@@ -28,16 +28,19 @@ class UserClients:
         self._closing: set[asyncio.Task[None]] = set()
 
     @contextmanager
-    def lend(self, name: str, serial: int, password_id: bytes = b"") -> Iterator[AsyncClient]:
+    def lend(
+        self, name: str, serial: int, password_id: bytes = b"", is_admin: bool = False
+    ) -> Iterator[AsyncClient]:
         """A client that stays open during the block. Raises `EtcdError` if there is no room."""
         key = name, serial, password_id
         held = self._held.get(key)
         if held is None:
             if len(self._held) >= ETCD_USER_CLIENTS_MAX:
                 idle = next((x for x, other in self._held.items() if not other.calls), None)
-                if idle is None:
+                if idle is not None:
+                    self._close(idle)
+                elif len(self._held) >= self._limit_for(name, is_admin):
                     raise too_many_requests()
-                self._close(idle)
             held = self._held[key] = _Held(self._kv.acting_for(*key))
         held.calls += 1
         try:
@@ -52,6 +55,12 @@ class UserClients:
             if not held.calls and not held.is_used:
                 self._close(key)
             held.is_used = False
+
+    def _limit_for(self, name: str, is_admin: bool) -> int:
+        """A user with many certificates must not lock out the others, nor many users an admin."""
+        if any(key[0] == name for key in self._held):
+            return ETCD_USER_CLIENTS_MAX
+        return ETCD_USER_CLIENTS_MAX + ETCD_SPARE_CLIENTS * (2 if is_admin else 1)
 
     def _close(self, key: tuple[str, int, bytes]) -> None:
         task = asyncio.create_task(self._held.pop(key).kv.close())

@@ -23,7 +23,8 @@ from dkv.cli.etcd.errors import (
 )
 from dkv.cli.etcd.log import say
 from dkv.cli.etcd.node_view import NodeView
-from dkv.cli.etcd.passwords import PasswordChecker
+from dkv.cli.etcd.passwords import Login, PasswordChecker
+from dkv.cli.etcd.scheduler import create_shared_task
 from dkv.cli.etcd.tokens import Tokens
 from dkv.cli.etcd.user_clients import UserClients
 from dkv.client import AsyncClient, Code, RequestError
@@ -66,7 +67,7 @@ class Users:
         self._level = 0  # the feature level at which `_access` was read
         self._version = 0  # until the node has answered
         self._reading = asyncio.Lock()
-        self._asked = self._answered = 0  # calls of `_catch_up`
+        self._next_catch_up: asyncio.Task[None] | None = None  # it has not asked the node yet
         self._tokens = Tokens(bytes.fromhex(node.settings.token_key))
         self._passwords = PasswordChecker()
         self._clients = UserClients(node.kv)
@@ -81,15 +82,17 @@ class Users:
             return bool(self._access.users)
         return self._is_secured
 
-    async def log_in(self, name: str, password: str, host: str) -> str:
-        """Return a token for a client at `host`. Raises `EtcdError` and `RequestError`."""
+    async def log_in(self, name: str, password: str, host: str, attempts: int = 0) -> str:
+        """Return a token for a client at `host`; `attempts` is as in `Login`.
+        Raises `EtcdError` and `RequestError`."""
         if not await self.is_enabled():
             raise EtcdError(FAILED_PRECONDITION, "etcdserver: authentication is not enabled")
         await self._catch_up()
         user = self._access.users.get(name)
+        login = Login(host, name, attempts)
         if user is None:
-            await self._passwords.fits(password, "", host)  # takes as long as a wrong password
-        elif token := await self._issue_token(user, password, host):
+            await self._passwords.fits(password, "", login)  # takes as long as a wrong password
+        elif token := await self._issue_token(user, password, login):
             return token
         # An unknown name may be a password in the wrong field.
         who = name if user else "a name that is no user"
@@ -97,17 +100,17 @@ class Users:
         message = "etcdserver: authentication failed, invalid user ID or password"
         raise EtcdError(INVALID_ARGUMENT, message)
 
-    async def _issue_token(self, user: User, password: str, host: str) -> str | None:
+    async def _issue_token(self, user: User, password: str, login: Login) -> str | None:
         """Return None if the password is wrong, revoked, or was changed during the check."""
         credential = _Credential(user.name, user.serial, user.password_id)
         if self._uses_legacy_tokens():
-            if await self._passwords.fits(password, user.password, host) and self._holds(
+            if await self._passwords.fits(password, user.password, login) and self._holds(
                 credential
             ):
                 return self._tokens.issue_legacy(user, self._clock())
             return None
         token_key = self._access.token_keys.get(user.name)
-        key = await self._passwords.signing_key(password, user, token_key, host)
+        key = await self._passwords.signing_key(password, user, token_key, login)
         if key is None or not self._holds(credential):
             return None
         if user.name not in self._access.token_keys:
@@ -143,7 +146,10 @@ class Users:
         if credential is None:
             yield "", self._node.kv
             return
-        with self._clients.lend(credential.name, credential.serial, credential.password_id) as kv:
+        is_admin = self._access.role_of(credential.name) == "admin"
+        with self._clients.lend(
+            credential.name, credential.serial, credential.password_id, is_admin
+        ) as kv:
             if method not in _LASTING:
                 yield credential.name, kv
                 return
@@ -243,18 +249,22 @@ class Users:
     async def _catch_up(self) -> None:
         """Learn all changes that were made before now; without a leader, those that the node has.
         Callers share the reads, so a flood of bad tokens costs the node one at a time."""
-        self._asked = own = self._asked + 1
+        if self._next_catch_up is None:
+            self._next_catch_up = create_shared_task(self._read_if_changed())
+            # Its error must not be logged as unexpected if all callers have left.
+            self._next_catch_up.add_done_callback(lambda task: task.cancelled() or task.exception())
+        await asyncio.shield(self._next_catch_up)
+
+    async def _read_if_changed(self) -> None:
         async with self._reading:
-            if self._answered < own:
-                asked = self._asked
-                has_changed = True
-                if self._node.has_leader:
-                    with suppress(RequestError):
-                        version, _cursor = await self._watch_access()
-                        has_changed = version != self._version
-                if has_changed:
-                    await self._read()
-                self._answered = asked
+            self._next_catch_up = None
+            has_changed = True
+            if self._node.has_leader:
+                with suppress(RequestError):
+                    version, _cursor = await self._watch_access()
+                    has_changed = version != self._version
+            if has_changed:
+                await self._read()
 
     async def _watch_access(self, cursor: bytes = b"") -> tuple[int, bytes]:
         """Return the version of the cluster's permissions, and the cursor for the next call.

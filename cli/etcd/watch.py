@@ -9,9 +9,11 @@ import asyncio
 from collections import OrderedDict, deque
 from collections.abc import AsyncIterator, Coroutine
 from itertools import groupby
+from time import monotonic
 from typing import Any
 
 from dkv.cli.etcd.approval import approve_together
+from dkv.cli.etcd.budgets import Work, size_in_memory
 from dkv.cli.etcd.call import Call, Message
 from dkv.cli.etcd.changes import (
     OBJECT_BYTES,
@@ -23,10 +25,10 @@ from dkv.cli.etcd.changes import (
     read_changes,
     read_present,
 )
-from dkv.cli.etcd.errors import UNAVAILABLE, EtcdError, etcd_error
+from dkv.cli.etcd.errors import UNAVAILABLE, EtcdError, etcd_error, too_many_requests
 from dkv.cli.etcd.feed import Feed, weight_of
 from dkv.cli.etcd.range_tree import KeyRange
-from dkv.client import Compacted, Denied, Invalid, RequestError
+from dkv.client import Answer, Compacted, Denied, Invalid, RequestError
 from dkv.limits import REVISION_MAX, WATCH_AHEAD_REVISIONS_MAX
 
 _NO_WATCH = -1  # the id in a message that is of no watch, or of all
@@ -41,6 +43,7 @@ _EMPTY = "mvcc: watcher range is empty"
 _DUPLICATE = "mvcc: duplicate watch ID provided on the WatchStream"
 _NEGATIVE = "etcdserver: mvcc: required revision has been compacted"
 _TOO_MANY = "etcdserver: dkv: too many watches of this stream, user or node: cancel some"
+_NO_ROOM = "etcdserver: dkv: other streams of this user have too many unread events"
 
 
 async def watch(call: Call, requests: AsyncIterator[Message]) -> AsyncIterator[Message]:
@@ -60,6 +63,7 @@ async def watch(call: Call, requests: AsyncIterator[Message]) -> AsyncIterator[M
         for task in tasks:
             task.cancel()
         stream.close()
+        await asyncio.wait(tasks)  # the caller may want to read the rest of the request
 
 
 class _Watch:
@@ -70,6 +74,7 @@ class _Watch:
     ) -> None:
         self._stream, self.id, self.keys, self.position = stream, number, keys, position
         self.user = stream.call.user
+        self.budget = stream.call.account.budget
         self.previous = bool(request.get("prev_kv"))
         self.fragment = bool(request.get("fragment"))
         self.wants_progress, self.is_idle = bool(request.get("progress_notify")), True
@@ -132,25 +137,30 @@ class _Stream:
 
     # -- the queue -------------------------------------------------------------------------------
     def has_room(self) -> bool:
-        """Whether a watch may queue one more batch. Clients that do not read cannot use up the room
-        of those that do, unless they are very many. One user gets half of it."""
-        most, total = self.feed.limits, self.feed.queued_bytes
+        """Whether a watch may queue one more batch. The last part of its user's room
+        is for streams that have sent everything."""
+        most = self.feed.limits
+        budget = self.call.account.budget
+        queued = budget.queued_event_bytes
+        # Events can wait in the node's history, which is better than evicting a call for them.
+        is_port_full = budget.port.held_bytes > budget.port.limits.port_bytes // 2
+        if self.call.account.is_closed or (is_port_full and queued >= most.stream_bytes):
+            return False
         if not self._bytes:
-            user = self.call.user
-            own = self.feed.queued_by_user[user] if user else 0
-            return total < most.total_bytes and 2 * own < most.total_bytes
-        return self._bytes < most.stream_bytes and total < most.shared_bytes
+            return queued < most.total_bytes
+        return self._bytes < most.stream_bytes and queued < most.shared_bytes
 
     def queue(self, revision: int, size: int = 0, **message: Any) -> None:
         message["header"] = self.call.header(revision)
         size += OBJECT_BYTES
-        self._queue.append((message, size))
         self._count(size)
+        self._queue.append((message, size))
         self._newest = max(self._newest, revision)
         self._has_work.set()
 
     async def fill(self) -> int:
         """Wait until there are messages, and return their number. Raises `EtcdError`."""
+        had_room_s = monotonic()
         while self._error is None:
             self._has_work.clear()
             if self._behind and self.has_room():
@@ -162,8 +172,14 @@ class _Stream:
                 return len(self._queue)
             if not self._behind:
                 await self._has_work.wait()
+            elif self.has_room():
+                await asyncio.sleep(0)
+            elif monotonic() - had_room_s < 2 * self.call.account.budget.port.limits.stall_s:
+                await asyncio.sleep(_RETRY_S)
+                continue
             else:
-                await asyncio.sleep(0 if self.has_room() else _RETRY_S)
+                self.fail(EtcdError(UNAVAILABLE, _NO_ROOM))
+            had_room_s = monotonic()
         await asyncio.sleep(_RETRY_S)  # some clients watch again without a pause
         raise self._error
 
@@ -177,12 +193,9 @@ class _Stream:
         self._has_sent.set()
 
     def _count(self, size: int) -> None:
-        by_user, user = self.feed.queued_by_user, self.call.user
         self._bytes += size
-        self.feed.queued_bytes += size
-        by_user[user] += size
-        if not by_user[user]:
-            del by_user[user]
+        self.call.account.budget.queued_event_bytes += size
+        self.call.account.charge(size)
 
     # -- the end ---------------------------------------------------------------------------------
     async def run(self, work: Coroutine[Any, Any, None]) -> None:
@@ -197,6 +210,8 @@ class _Stream:
         `Unavailable`, and not if the message is exactly etcd's "no leader"."""
         if isinstance(error, RequestError):
             error = EtcdError(UNAVAILABLE, etcd_error(error).message)
+        if isinstance(error, EtcdError) and error.message == too_many_requests().message:
+            error = EtcdError(UNAVAILABLE, error.message)
         if isinstance(error, EtcdError) and error.code == UNAVAILABLE:
             error = EtcdError(UNAVAILABLE, f"{error.message}; watch again")
         self._error = self._error or error
@@ -207,6 +222,7 @@ class _Stream:
         self._remove_all()
         self.feed.waiting.discard(self._has_work)
         self._count(-self._bytes)
+        self._queue.clear()
 
     def _remove_all(self) -> None:
         self._progress_owed = 0
@@ -241,7 +257,8 @@ class _Stream:
 
     async def _stores_revision(self) -> int:
         """The feed may not have heard yet of a write that the client knows."""
-        return (await self.call.node.kv.request("get", key=b"\0", serializable=True)).revision
+        async with self.call.window(Work.READ):
+            return (await self.call.node.kv.request("get", key=b"\0", serializable=True)).revision
 
     async def _create(self, request: Message) -> None:
         start, end = request.get("key") or b"\0", request.get("range_end", b"")
@@ -311,7 +328,7 @@ class _Stream:
             return
         why: Message = {}
         try:
-            async with self.feed.reads:
+            async with self.call.window(Work.CATCH_UP):
                 if not self.has_room():  # the streams before it have taken it
                     return
                 batch = await self._read(watch)
@@ -321,6 +338,8 @@ class _Stream:
             why = {"compact_revision": max(error.first, 1)}
         except RevisionTooLarge:  # the client reads the keys anew, as after a compaction
             why = {"compact_revision": watch.position.revision + 2}
+        finally:
+            self.call.account.resize_response(0)  # the queue charges what is kept
         if self._watches.get(watch.id) is not watch:
             return  # it was cancelled meanwhile
         if why:
@@ -332,20 +351,27 @@ class _Stream:
         if self.feed.join(watch):
             del self._behind[watch.id]
 
+    async def _ask_and_charge(self, op: str, **arguments: Any) -> Answer:
+        answer = await self.call.ask(op, **arguments)
+        self.call.collect(size_in_memory(answer.result))
+        return answer
+
     async def _read(self, watch: _Watch) -> Batch:
         """Raises `Compacted` with the compacted revision as `first`, and as `read_changes` does."""
         (start, end), after, most = watch.keys, watch.position, self.feed.limits
         sizes = most.revision_bytes, 2 * most.fragment_bytes * watch.fragment
         try:
             return await read_changes(
-                self.call.ask, after, *sizes, start=start, end=end, previous=watch.previous
+                self._ask_and_charge, after, *sizes, start=start, end=end, previous=watch.previous
             )
         except Compacted as error:
             compacted = error.first = error.first - watch.previous
             if not watch.previous or compacted != after.revision + 1:
                 raise
         # The compacted revision has its events, but not the values before them.
-        batch = await read_changes(self.call.ask, after, most.revision_bytes, start=start, end=end)
+        batch = await read_changes(
+            self._ask_and_charge, after, most.revision_bytes, start=start, end=end
+        )
         changes = [change for change in batch.changes if change.revision == compacted]
         revision = min(compacted, batch.position.revision)
         return Batch(changes, batch.position._replace(revision=revision))

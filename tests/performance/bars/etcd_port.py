@@ -17,7 +17,10 @@ from functools import partial
 from statistics import median
 from typing import Any, cast
 
+from dkv.cli.etcd.budgets import Account, Budgets
+from dkv.cli.etcd.dispatcher import Caller, Exchange
 from dkv.cli.etcd.port import Port
+from dkv.limits import ETCD_REQUEST_BYTES_MAX
 from tests.performance.bench import http2, machine, orderly
 from tests.performance.bench.sockets import Loop
 from tests.performance.bench.work import Work
@@ -31,9 +34,14 @@ _REPLY = {"header": {"cluster_id": 2**62, "member_id": 2**62, "revision": 1_000,
 class _Idle:
     """Takes the place of the port's `Dispatcher`."""
 
-    async def serve(self, *call: Any) -> None:
-        send = call[-1]
-        await send(_REPLY)
+    def __init__(self) -> None:
+        self.budgets = Budgets()
+        self._account = Account(self.budgets.of(""))
+
+    async def serve(self, _method: object, caller: Caller, exchange: Exchange) -> None:
+        caller.connection.assign(self._account.budget)
+        await exchange.receive(ETCD_REQUEST_BYTES_MAX)
+        await exchange.send(dict(_REPLY), self._account)
 
 
 async def _serve_idly(listener: int) -> None:

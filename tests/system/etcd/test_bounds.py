@@ -16,11 +16,11 @@ from dkv.client import Do
 from dkv.limits import (
     ETCD_ABANDONED_BYTES_MAX,
     ETCD_HEADER_BYTES_MAX,
-    ETCD_HELD_BYTES_MAX,
     ETCD_REPLY_BYTES_MAX,
     ETCD_REQUEST_BYTES_MAX,
     ETCD_REQUEST_PARTS_MAX,
     ETCD_STREAMS_MAX,
+    ETCD_USER_BYTES_MAX,
     MIB,
 )
 from tests.system.etcd import raw
@@ -277,28 +277,33 @@ def test_half_sent_requests_hold_bounded_memory_and_keep_nobody_out(node: EtcdCl
     json_half = b"POST /v3/kv/put HTTP/1.1\r\nHost: h\r\nContent-Length: 2000000\r\n\r\n"
     with ExitStack() as stack, node.json() as honest:
         assert honest("/v3/kv/range", {"key": "aw=="})[0] == 200
-        for _ in range(ETCD_HELD_BYTES_MAX // MIB):
+        for _ in range(ETCD_USER_BYTES_MAX // MIB):
             stack.enter_context(raw.connect(node.address(), json_half + bytes(MIB)))
             last = stack.enter_context(raw.connect(node.address(), grpc_half + PING))
             assert any(kind == raw.PING for kind, *_ in raw.frames_of(last))  # the port has read it
         largest = {"key": "bGFyZ2U=", "value": "A" * 1_360_000}
         assert honest("/v3/kv/put", largest)[0] == 200
-    assert memory.growth_mib < 1.4 * ETCD_HELD_BYTES_MAX / MIB
+    assert memory.growth_mib < 1.4 * ETCD_USER_BYTES_MAX / MIB
     # Hundreds of connections were closed, and few lines say so.
     assert 1 <= node.lines("n1").count("closed a connection") < 30
 
 
-def test_the_connection_that_holds_most_is_closed(node: EtcdCluster) -> None:
+def test_unread_responses_end_with_an_error_when_the_budget_is_full(node: EtcdCluster) -> None:
     with node.grpc() as etcd:
         etcd("KV.Put", key=b"large", value=bytes(1_000_000))
     ask = raw.prefixed("KV.Range", {"key": b"large"})
     with raw.connect(node.address(), PREFACE) as greedy:  # its window stays closed
-        for stream in range(1, 4 * ETCD_HELD_BYTES_MAX // MIB, 2):
-            if flood(greedy, raw.call(stream, RANGE, ask), 1) or raw.is_closed(greedy):
-                return
-            with node.json() as pace:
-                pace("/v3/kv/range", {"key": "aw=="})
-        pytest.fail("the port keeps all replies")
+        streams = range(1, 3 * ETCD_USER_BYTES_MAX // MIB, 2)
+        greedy.sendall(b"".join(raw.call(stream, RANGE, ask) for stream in streams))
+        assert next(raw.endings_of(greedy))["grpc-message"] == "etcdserver: too many requests"
+
+
+def test_a_stream_that_is_not_read_ends_with_an_error(node: EtcdCluster) -> None:
+    create = raw.prefixed("Watch.Watch", {"create_request": {"key": b"k"}})
+    first = PREFACE + CLOSED_WINDOW + raw.call(1, WATCH, create, 0)
+    with raw.connect(node.address(), first) as connection:
+        ending = next(raw.endings_of(connection))
+    assert (ending["grpc-status"], "read no response" in ending["grpc-message"]) == ("14", True)
 
 
 def test_requests_that_are_given_up_do_not_pile_up_before_a_slow_node(own: EtcdCluster) -> None:
@@ -329,7 +334,7 @@ def test_with_few_files_idle_connections_make_room(tmp_path: Path, has_tls: bool
         options = [f"--etcd-cert={certs}/n1.etcd.crt", f"--etcd-key={certs}/n1.etcd.key"]
         tls = ssl.create_default_context(cafile=certs / "etcd-ca.crt")
     with EtcdCluster(tmp_path / "cluster", 1, options=options) as cluster, ExitStack() as stack:
-        cluster.ulimit = "-n 200"  # for 100 connections
+        cluster.ulimit = "-n 200"  # for 100 connections, of which users get 88
         cluster.start()
         cluster.wait_ports(tls=tls)
 
@@ -340,18 +345,18 @@ def test_with_few_files_idle_connections_make_room(tmp_path: Path, has_tls: bool
         assert known("/v3/kv/put", {"key": "aw=="})[0] == 200
         memory = raw.Memory(cluster.child())
         beginnings = [b"\x16\3\1"] if has_tls else [b"", b"P", b"POST /", PREFACE]
-        for first in 400 // len(beginnings) * beginnings:
+        for first in 200 // len(beginnings) * beginnings:
             stack.enter_context(raw.connect(cluster.address(), first))
         assert client()("/v3/kv/put", {"key": "aw=="})[0] == 200
         assert known("/v3/kv/put", {"key": "aw=="})[0] == 200
         assert memory.growth_mib < 16
 
-        # Connections with calls are never closed. When they have all places, a new one is.
+        # A user's new connection does not displace its own busy ones.
         watches = [
-            client().open("/v3/watch", {"create_request": {"key": "aw=="}}) for _ in range(100)
+            client().open("/v3/watch", {"create_request": {"key": "aw=="}}) for _ in range(88)
         ]
-        with pytest.raises((ConnectionError, ssl.SSLError)):
-            client()("/version", method="GET")
+        assert "too many connections" in client()("/v3/kv/put", {"key": "aw=="})[1]["message"]
+        assert client()("/version", method="GET")[0] == 200
         with cluster.client() as kv:
             kv.put(b"k", b"v")
         for lines in watches:

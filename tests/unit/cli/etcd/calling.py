@@ -6,7 +6,9 @@ from typing import Any
 
 import pytest
 
-from dkv.cli.etcd.call import Call
+from dkv.cli.etcd.budgets import Account, Budgets
+from dkv.cli.etcd.call import Call, Message
+from dkv.cli.etcd.connection import Connections
 from dkv.cli.etcd.errors import EtcdError, etcd_error
 from dkv.cli.etcd.node_view import NodeView
 from dkv.cli.etcd.settings import PortSettings
@@ -39,6 +41,27 @@ class Calling:
         """Wait until so many polls wait at the node."""
         while (await self.kv.status())["machine"]["watches"] != count:
             pass
+
+
+class OneRequest:
+    """The `Exchange` of a call with one request."""
+
+    def __init__(self, **request: Any) -> None:
+        self.request = request
+        self.is_read = False
+        self.responses = asyncio.Queue[Message]()
+
+    async def receive(self, bytes_max: int) -> Message:
+        self.is_read = True
+        return self.request
+
+    async def send(self, response: Message, account: Account) -> None:
+        self.responses.put_nowait(response)
+
+
+def connections_of(budgets: Budgets, places: int = 9) -> Connections:
+    """Return connections without sockets. Users may take eight ninths of the places."""
+    return Connections(places, budgets, lambda _connection, _is_http2: asyncio.Protocol())
 
 
 def with_port(test: Callable[[Calling], Awaitable[None]]) -> Callable[[], None]:

@@ -1,14 +1,18 @@
 """etcd's messages in protobuf and in JSON."""
 
+import asyncio
 import json
 
 import pytest
 
+from dkv.cli.etcd.budgets import Account, Budgets
+from dkv.cli.etcd.call import Message
 from dkv.cli.etcd.errors import EtcdError
-from dkv.cli.etcd.json_codec import from_json, to_json
+from dkv.cli.etcd.json_codec import dump, from_json, to_json, write_json
 from dkv.cli.etcd.messages import MESSAGES
 from dkv.cli.etcd.methods import METHODS
-from dkv.cli.etcd.protobuf_codec import decode, encode
+from dkv.cli.etcd.protobuf_codec import decode, encode, write_protobuf
+from dkv.cli.etcd.response_body import ResponseBody
 from dkv.cli.etcd.services import HANDLERS
 from dkv.limits import ETCD_REQUEST_PARTS_MAX
 
@@ -94,3 +98,32 @@ def test_the_elements_of_all_lists_are_bounded() -> None:
         decode("TxnRequest", encode("TxnRequest", two), ETCD_REQUEST_PARTS_MAX)
     with pytest.raises(EtcdError, match="too many operations"):
         from_json("TxnRequest", json.dumps(two).encode())
+
+
+def _example(kind: str, length: int, depth: int = 0) -> Message:
+    """Return a message with all fields. `length` is that of its lists, and picks from a oneof."""
+    scalars = {"bytes": b"x" * 200, "string": "é", "bool": True}
+    choices = [field for field in MESSAGES[kind] if field.is_in_oneof]
+    message: Message = {}
+    for field in MESSAGES[kind] if depth < 6 else ():
+        if not field.is_in_oneof or field is choices[length % len(choices)]:
+            values = [
+                _example(field.kind, n, depth + 1)
+                if field.kind in MESSAGES
+                else scalars.get(field.kind, n % 2)
+                for n in (range(length) if field.is_repeated else [length])
+            ]
+            message[field.name] = values if field.is_repeated else values[0]
+    return message
+
+
+@pytest.mark.parametrize("length", [0, 1, 20])
+def test_a_response_that_is_encoded_in_steps_has_the_same_bytes(length: int) -> None:
+    for kind in (name for name in MESSAGES if name.endswith("Response")):
+        whole = _example(kind, length)
+        expected = {write_protobuf: encode(kind, whole), write_json: dump(to_json(kind, whole))}
+        for write, encoded in expected.items():
+            body = ResponseBody(Account(Budgets().of("")))
+            body.is_large = True
+            asyncio.run(write(kind, _example(kind, length), body))
+            assert (body.size, b"".join(body.chunks())) == (len(encoded), encoded), kind

@@ -2,21 +2,19 @@
 
 import asyncio
 
-from dkv.cli.etcd.call import Message
-from dkv.cli.etcd.connection import Connection, Connections
 from dkv.cli.etcd.dispatcher import Caller, Dispatcher
 from dkv.cli.etcd.methods import METHODS
-from tests.unit.cli.etcd.calling import Calling, error_of, with_port
+from tests.unit.cli.etcd.calling import Calling, OneRequest, connections_of, error_of, with_port
 
 
 @with_port
 async def test_a_read_that_waits_for_a_lost_leader_is_told_so(port: Calling) -> None:
-    dispatcher, replies = Dispatcher(port.node), asyncio.Queue[Message]()
-    connection = Connection(Connections(1, lambda *_: asyncio.Protocol()))
+    dispatcher = Dispatcher(port.node)
+    connection = connections_of(dispatcher.budgets).open()
 
     def begin(method: str, **request: object) -> asyncio.Task[None]:
         caller = Caller(connection, "", "", None, needs_leader=False)
-        work = dispatcher.serve(METHODS[method], caller, {"key": b"k", **request}, 1, replies.put)
+        work = dispatcher.serve(METHODS[method], caller, OneRequest(key=b"k", **request))
         return asyncio.create_task(work)
 
     port.cluster.disconnect(port.node.kv)
@@ -27,6 +25,5 @@ async def test_a_read_that_waits_for_a_lost_leader_is_told_so(port: Calling) -> 
     assert await error_of(read) == (14, "etcdserver: no leader")
     port.cluster.reconnect(port.node.kv)
     await asyncio.gather(*others)
-    assert replies.qsize() == 2
     ending.cancel()
     await asyncio.wait([ending])

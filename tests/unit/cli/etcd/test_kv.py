@@ -11,14 +11,14 @@ from typing import Any
 import pytest
 
 from dkv.cli.etcd import kv
+from dkv.cli.etcd.budgets import BudgetLimits, Budgets
 from dkv.cli.etcd.call import Call, Message
 from dkv.cli.etcd.errors import EtcdError, etcd_error
 from dkv.cli.etcd.node_view import NodeView
-from dkv.cli.etcd.ranges import RangeMemory
 from dkv.cli.etcd.settings import PortSettings
 from dkv.client import Answer, Do, RequestError
 from dkv.ids import Address
-from dkv.limits import ETCD_RANGES_BYTES_MAX, KIB, LIST_LIMIT_MAX, TXN_KEYS_MAX
+from dkv.limits import KIB, LIST_LIMIT_MAX, TXN_KEYS_MAX
 from dkv.testing import MemoryCluster
 
 MOD, VALUE = 2, 3  # targets of a compare
@@ -61,6 +61,7 @@ class Port:
 
     def ask(self, handler: Any, **request: Any) -> Message:
         self.call.ops.clear()
+        self.call.account.resize_response(0)
         response: Message = self.run(handler(self.call, request))
         return response
 
@@ -83,7 +84,7 @@ def port() -> Iterator[Port]:
     with MemoryCluster() as cluster, asyncio.Runner() as runner:
         port = Port(cluster, runner)
         yield port
-        assert port.node.part(RangeMemory).free_bytes == ETCD_RANGES_BYTES_MAX
+        assert not port.node.part(Budgets).in_flight.total()
         for client in port.clients:
             runner.run(client.close())
 
@@ -171,13 +172,13 @@ def test_bounds_may_be_longer_than_any_key(port: Port) -> None:
     )
 
 
-def test_replies_share_their_memory_and_a_limit_needs_little(port: Port) -> None:
+def test_ranges_are_charged_to_their_user_and_a_limit_needs_little(port: Port) -> None:
     keys = port.fill(12, b"x" * 600 * KIB)
-    memory, taken = port.node.part(RangeMemory), ETCD_RANGES_BYTES_MAX - 3000 * KIB
-    memory.free_bytes -= taken  # by other replies
-    assert port.error(kv.range_, **ALL) == (8, "etcdserver: too many requests")
+    port.node.part(Budgets).limits = BudgetLimits(user_bytes=3000 * KIB)
     assert keys_of(port.ask(kv.range_, **ALL, limit=1, sort_order=DESCEND)) == keys[-1:]
-    memory.free_bytes += taken
+    assert not port.call.account.is_closed
+    port.ask(kv.range_, **ALL)
+    assert port.call.account.is_closed
 
 
 @pytest.mark.slow

@@ -7,10 +7,11 @@ from itertools import count
 from typing import Any
 
 from dkv.cli.etcd import leases
+from dkv.cli.etcd.budgets import Work
 from dkv.cli.etcd.call import Call, Message
 from dkv.cli.etcd.errors import EtcdError
 from dkv.client import Answer, Do
-from dkv.limits import ETCD_PORT_RENEWALS_MAX, ETCD_RENEWALS_MAX, LEASE_ID_MAX
+from dkv.limits import ETCD_RENEWALS_MAX, ETCD_USER_READS_MAX, LEASE_ID_MAX, SEQUENCE_WINDOW
 from tests.unit.cli.etcd.calling import DENIED, NO_LEASE, Calling, error_of, with_port
 
 IMPOSSIBLE = 0, -1, LEASE_ID_MAX + 1
@@ -121,20 +122,14 @@ async def test_renewals_of_a_stream_run_together_up_to_their_limit(port: Calling
 
 
 @with_port
-async def test_all_streams_share_a_limit_and_each_can_still_renew(port: Calling) -> None:
-    shared, read = port.node.part(leases.Renewals), count(1)
-    shared.count = others = ETCD_PORT_RENEWALS_MAX - 3
-
-    async def flood() -> AsyncIterator[Message]:
-        for lease in read:
-            yield {"ID": lease}
-
-    async with aclosing(leases.keep_alive(port.call, flood())) as replies:
-        await anext(replies)
-        assert next(read) == 4
-        shared.count += 3
-        assert [(await anext(replies))["ID"] for _ in range(4)] == [2, 3, 5, 6]
-    assert shared.count == others + 3
+async def test_renewals_do_not_wait_for_their_users_other_requests(port: Calling) -> None:
+    await leases.grant(port.call, {"ID": 1, "TTL": 60})
+    for work, size in ((Work.READ, ETCD_USER_READS_MAX), (Work.WRITE, SEQUENCE_WINDOW)):
+        for _ in range(size):
+            await port.call.window(work).acquire()
+    async with aclosing(leases.keep_alive(port.call, requests_for(1))) as replies:
+        assert (await anext(replies))["TTL"] == 60
+        assert port.call.account.held_bytes  # until the client has read the response
 
 
 @with_port

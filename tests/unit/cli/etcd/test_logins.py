@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from base64 import b64encode
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
@@ -10,13 +11,14 @@ from nacl.pwhash import argon2id
 from nacl.signing import SigningKey
 
 from dkv.cli.etcd.errors import EtcdError
-from dkv.cli.etcd.passwords import _THREADS, PasswordChecker, hash_password
+from dkv.cli.etcd.passwords import _THREADS, Login, PasswordChecker, hash_password
 from dkv.cli.etcd.tokens import Tokens
 from dkv.cli.etcd.user_clients import UserClients
 from dkv.client import AsyncClient
 from dkv.kv.access import Access, User
 from dkv.limits import (
     ETCD_LOGINS_MAX,
+    ETCD_SPARE_CLIENTS,
     ETCD_TOKEN_IDLE_S,
     ETCD_TOKEN_S,
     ETCD_TOKENS_IN_USE_MAX,
@@ -68,7 +70,10 @@ def test_too_many_logins_at_once_are_refused() -> None:
         free = threading.Event()
         for _ in range(_THREADS):
             checker._threads.submit(free.wait)
-        logins = [checker.fits("x", hashed) for _ in range(ETCD_LOGINS_MAX + 1)]
+        logins = [
+            checker.fits("x", hashed, Login(attempts=n))
+            for n in range(_THREADS + ETCD_LOGINS_MAX + 1)
+        ]
         answers = asyncio.gather(*logins, return_exceptions=True)
         asyncio.get_running_loop().call_soon(free.set)  # after the first step of each login
         *first, last = await answers
@@ -140,7 +145,7 @@ def test_clients_are_shared_limited_and_closed_when_idle() -> None:
             serials = range(ETCD_USER_CLIENTS_MAX - 1)
             busy = [calls.enter_context(clients.lend("web", serial)) for serial in serials]
             with clients.lend("anna", 0) as anna:
-                with pytest.raises(EtcdError, match="too many requests"), clients.lend("bert", 0):
+                with pytest.raises(EtcdError, match="too many requests"), clients.lend("anna", 1):
                     pass
                 with clients.lend("anna", 0) as again:
                     assert again is anna
@@ -157,3 +162,32 @@ def test_clients_are_shared_limited_and_closed_when_idle() -> None:
         return kv._engine.is_closed
 
     asyncio.run(lend())
+
+
+def test_other_hosts_names_and_connections_overtake_a_flood_of_logins() -> None:
+    flood = [Login("proxy", "web")] * 30 + [Login("proxy", f"u{n}", 1) for n in range(30)]
+    honest = [Login("proxy", "root"), Login("elsewhere", "web", 5)]
+    started: list[Login] = []
+
+    async def log_in(checker: PasswordChecker, login: Login) -> None:
+        await checker._run(lambda _typed: started.append(login), "x", login)
+
+    async def run() -> None:
+        checker = PasswordChecker()
+        checker._threads = ThreadPoolExecutor(1)  # so that checks run in the order of their start
+        await asyncio.gather(*[log_in(checker, login) for login in flood + honest])
+
+    asyncio.run(run())
+    assert started[_THREADS : _THREADS + 2] == honest
+
+
+def test_a_user_with_many_certificates_leaves_clients_for_others_and_admins() -> None:
+    clients = UserClients(AsyncClient("127.0.0.1:1", insecure=True))
+    with ExitStack() as calls:
+        for serial in range(ETCD_USER_CLIENTS_MAX):
+            calls.enter_context(clients.lend("web", serial))
+        for number in range(ETCD_SPARE_CLIENTS):
+            calls.enter_context(clients.lend(f"user{number}", 0))
+        with pytest.raises(EtcdError, match="too many requests"):
+            calls.enter_context(clients.lend("late", 0))
+        calls.enter_context(clients.lend("root", 0, is_admin=True))

@@ -302,7 +302,7 @@ async def test_a_slow_reader_has_a_bounded_queue_and_misses_nothing(port: Port) 
     for revision in range(2, 102):
         await port.kv.put("k", bytes(1_000))
         assert told([await quick.read()]) == [(b"k", revision)]
-    assert 10_000 < port.feed.queued_bytes < 15_000
+    assert 10_000 < port.budgets.held_bytes < 15_000
     assert told(await slow.until_progress()) == [(b"k", n) for n in range(2, 102)]
 
 
@@ -321,7 +321,7 @@ async def test_a_slow_reader_is_cancelled_when_its_events_are_compacted(port: Po
 
 
 @with_port
-async def test_the_queues_of_all_streams_are_bounded(port: Port) -> None:
+async def test_the_queues_of_a_user_are_bounded(port: Port) -> None:
     port.limit(shared_bytes=30_000, total_bytes=45_000)
     stalled, quick = [port.stream() for _ in range(2)], port.stream()
     for stream in (*stalled, quick):
@@ -329,7 +329,7 @@ async def test_the_queues_of_all_streams_are_bounded(port: Port) -> None:
     for revision in range(2, 12):
         await port.kv.put("k", bytes(5_000))
         assert told([await quick.read()]) == [(b"k", revision)]
-    assert port.feed.queued_bytes < 45_000
+    assert port.budgets.held_bytes < 45_000
     port.limit(total_bytes=20_000)
     await port.kv.put("k", "waits")
     assert await quick.read_within(0.05) is None
@@ -345,8 +345,8 @@ async def test_streams_that_read_from_history_at_once_stay_within_the_bound(port
     streams = [port.stream() for _ in range(40)]
     await asyncio.gather(*[each.create(b"k", start_revision=2) for each in streams])
     await asyncio.gather(*[each.read_within(0.2) for each in streams])
-    await until(lambda: port.feed.queued_bytes > 100_000)
-    assert port.feed.queued_bytes < 1_100_000  # 8 reads are under way at most
+    await until(lambda: port.budgets.held_bytes > 100_000)
+    assert port.budgets.held_bytes < 600_000  # 3 reads are under way at most
 
 
 @with_port
@@ -362,13 +362,54 @@ async def test_a_user_that_does_not_read_leaves_room_for_the_others(port: Port) 
 
 
 @with_port
+async def test_large_reads_from_history_take_no_room_of_other_users(port: Port) -> None:
+    port.limit(shared_bytes=10_000, total_bytes=40_000)
+    await port.kv.put("large", bytes(100_000))
+    greedy = port.stream("greedy")
+    quick = port.stream("quick")
+    await quick.create(b"k")
+    await greedy.create(b"large", start_revision=2)
+    await greedy.read()  # it counts until the next read
+    await port.kv.put("k", "v")
+    assert told([await quick.read()]) == [(b"k", 3)]
+
+
+@with_port
+async def test_a_stream_that_gets_no_room_ends_with_an_error(port: Port) -> None:
+    port.limit(total_bytes=0)
+    port.budgets.limits = port.budgets.limits._replace(stall_s=0)
+    stream = port.stream()
+    await stream.create(b"k")
+    await port.kv.put("k", "v")
+    with pytest.raises(EtcdError, match="too many unread events; watch again"):
+        await stream.read()
+
+
+@pytest.mark.slow
+@with_port
+async def test_watches_that_cost_the_feed_too_much_catch_up_by_themselves(port: Port) -> None:
+    keys = [b"k%04d" % n for n in range(1_000)]
+    await asyncio.gather(*[port.kv.put(key, "") for key in keys])
+    costly = port.stream("costly")
+    quick = port.stream("quick")
+    await quick.create(b"k", range_end=b"l")
+    await costly.create(b"k", range_end=b"l")
+    for number in range(250):
+        await costly.create(b"k", range_end=b"l%d" % number, filters=[1])
+    await port.kv.txn(then=[Do.delete_prefix("k")])
+    assert len(told([await quick.read()])) == len(keys)
+    assert len(port.feed._joined) == 1
+    assert len(told(await costly.until_progress())) == len(keys)
+
+
+@with_port
 async def test_requests_wait_while_their_answers_are_not_read(port: Port) -> None:
     port.limit(stream_bytes=1_000)
     stream = port.stream()
     for _ in range(20):
         stream.send(create_request={"key": b"k"})
     await stream.read()
-    await until(lambda: port.feed.queued_bytes >= 1_000)
+    await until(lambda: port.budgets.held_bytes >= 1_000)
     for _ in range(20):
         await port.node.kv.get("k")
     assert stream.unread_requests() > 10

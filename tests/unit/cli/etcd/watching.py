@@ -6,6 +6,7 @@ from contextlib import AsyncExitStack
 from functools import wraps
 from typing import Any, cast
 
+from dkv.cli.etcd.budgets import Budgets
 from dkv.cli.etcd.call import Call, Message
 from dkv.cli.etcd.feed import Feed
 from dkv.cli.etcd.node_view import NodeView
@@ -89,6 +90,7 @@ class Port:
         stack.push_async_callback(own.close)
         self.node = NodeView(own, PortSettings("memory", cluster.endpoint, Address("", 0)))
         self.feed = self.node.part(Feed)
+        self.budgets = self.node.part(Budgets)
 
     def limit(self, **limits: Any) -> None:
         self.feed.limits = self.feed.limits._replace(**limits)
@@ -116,7 +118,7 @@ def with_port(test: Callable[[Port], Awaitable[None]]) -> Callable[[], None]:
                 port = Port(cluster, stack)
                 await port.node.begin()
                 await test(port)
-            assert (port.feed.queued_bytes, port.feed.position.revision) == (0, 0)
+            assert (port.budgets.held_bytes, port.feed.position.revision) == (0, 0)
 
     @wraps(test, assigned=("__module__", "__name__", "__qualname__", "__doc__"))
     def wrapped() -> None:

@@ -1,0 +1,173 @@
+"""Floods of one method of the etcd port, by gRPC and JSON at once."""
+
+import socket
+import ssl
+import struct
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from functools import partial
+from itertools import count, islice, repeat
+from typing import NamedTuple
+
+from dkv.cli.etcd.call import Message
+from dkv.cli.etcd.json_codec import dump, to_json
+from dkv.cli.etcd.messages import MESSAGES
+from dkv.cli.etcd.methods import Method
+from dkv.limits import ETCD_REQUEST_PARTS_MAX, ETCD_STREAMS_MAX, TXN_LIST_MAX
+from dkv.wire.operations import end_of_prefix
+from tests.system.etcd import raw
+from tests.system.isolation.harness import ATTACKER_PREFIX
+from tests.system.real.cluster import PATIENCE_S
+
+ADMIN = "root"
+ATTACKER_LEASE = 666
+LARGE_PREFIX = ATTACKER_PREFIX + b"large/"
+_WIDE = (2**30).to_bytes(4)
+_OPEN_WINDOWS = raw.frame(raw.SETTINGS, payload=b"\0\4" + _WIDE) + raw.frame(
+    raw.WINDOW, 0, 0, _WIDE
+)
+CLOSED_WINDOWS = raw.frame(raw.SETTINGS, payload=b"\0\4" + bytes(4))
+_MESSAGES_PER_STREAM = 200
+
+# By a field's name and type: what the attacker may use, and what makes the most work.
+_VALUES = {
+    ("key", "bytes"): LARGE_PREFIX,
+    ("range_end", "bytes"): end_of_prefix(LARGE_PREFIX),
+    ("value", "bytes"): bytes(1_000),
+    ("name", "bytes"): LARGE_PREFIX.rstrip(b"/"),
+    ("name", "string"): ADMIN,
+    ("password", "string"): "wrong",
+    ("ID", "int64"): ATTACKER_LEASE,
+    ("lease", "int64"): ATTACKER_LEASE,
+    ("start_revision", "int64"): 1,
+    ("prev_kv", "bool"): True,
+    ("fragment", "bool"): True,
+    ("keys", "bool"): True,
+}
+
+
+def costly_request(kind: str) -> Message:
+    """Fill in a message from its schema, so that a new method needs no code here."""
+    request: Message = {}
+    for field in MESSAGES[kind]:
+        if field.kind == "Compare":
+            continue
+        if field.kind in MESSAGES:
+            inner = costly_request(field.kind)
+            request[field.name] = [inner] * TXN_LIST_MAX if field.is_repeated else inner
+        elif (field.name, field.kind) in _VALUES:
+            request[field.name] = _VALUES[field.name, field.kind]
+        if field.is_in_oneof:
+            break
+    return request
+
+
+def _inflating_request(kind: str) -> Message:
+    """Return the message that grows most when it is decoded; an empty one if it has no list."""
+    for field in MESSAGES[kind]:
+        if field.is_repeated and field.kind in MESSAGES:
+            return {field.name: [{}] * (ETCD_REQUEST_PARTS_MAX // 2 - 1)}
+    return {}
+
+
+def _grpc_calls(method: Method, request: Message, token: str, reads: bool) -> Iterator[bytes]:
+    headers = raw.header_block(method.name, token=token)
+    body = raw.prefixed(method.name, request)
+    flags = raw.END_STREAM
+    if method.streams_requests:
+        body *= _MESSAGES_PER_STREAM
+        flags = 0
+    yield raw.PREFACE + (_OPEN_WINDOWS if reads else CLOSED_WINDOWS)
+    # With more open streams than allowed, the port would close the connection and be rid of them.
+    streams = count(1, 2) if reads else range(1, 2 * ETCD_STREAMS_MAX, 2)
+    for stream in streams:
+        yield raw.call(stream, headers, body, flags)
+
+
+def _json_calls(method: Method, request: Message, token: str) -> Iterator[bytes]:
+    body = dump(to_json(method.request, request))
+    body *= _MESSAGES_PER_STREAM if method.streams_requests else 1
+    head = f"POST {method.json_paths[0]} HTTP/1.1\r\nHost: h\r\nAuthorization: {token}\r\n"
+    return repeat(f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body)
+
+
+def senders_of(method: Method, token: str, reads: bool) -> list["Sender"]:
+    """Return what four connections send: a costly and an inflating request, in both protocols."""
+    senders = []
+    for request in (costly_request(method.request), _inflating_request(method.request)):
+        senders.append(Sender(partial(_grpc_calls, method, request, token, reads), reads))
+        senders.append(Sender(partial(_json_calls, method, request, token), reads))
+    return senders
+
+
+class Sender(NamedTuple):
+    """`pieces` returns what to send on a new connection. `reads`: whether responses are read."""
+
+    pieces: Callable[[], Iterator[bytes]]
+    reads: bool
+
+
+class _Link:
+    """One flooding connection, which never blocks."""
+
+    def __init__(self, address: str, tls: ssl.SSLContext, sender: Sender) -> None:
+        self.sender = sender
+        self.has_sent = False
+        plain = raw.connect(address)
+        plain.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 65_536)
+        # Reset on close, or the port would go on reading this flood during the next test.
+        plain.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        plain.setblocking(False)
+        host = address.rpartition(":")[0]
+        self.socket = tls.wrap_socket(plain, server_hostname=host, do_handshake_on_connect=False)
+        self._pieces = sender.pieces()
+        self._unsent = b""
+
+    def pump(self) -> None:
+        """Send and read what is possible now. Raises `OSError` if the port has closed it."""
+        with suppress(ssl.SSLWantReadError, ssl.SSLWantWriteError):
+            self._unsent = self._unsent or b"".join(islice(self._pieces, 64))
+            if self._unsent:
+                self._unsent = self._unsent[self.socket.send(self._unsent) :]
+        self.has_sent = self.socket.version() is not None
+        with suppress(ssl.SSLWantReadError, ssl.SSLWantWriteError):
+            for _ in range(100 if self.sender.reads else 0):
+                if not self.socket.recv(65_536):
+                    raise ConnectionResetError
+
+
+@contextmanager
+def flood(address: str, senders: list[tuple[ssl.SSLContext, Sender]]) -> Iterator[None]:
+    """Keep one connection for each sender full during the block; reconnect if it is closed."""
+    is_running = threading.Event()
+    is_over = threading.Event()
+
+    def run() -> None:
+        links = [_Link(address, *each) for each in senders]
+        starting = set(range(len(links)))
+        try:
+            while not is_over.wait(0.005):
+                for number, link in enumerate(links):
+                    try:
+                        link.pump()
+                    except OSError:
+                        link.socket.close()
+                        links[number] = _Link(address, *senders[number])
+                    if link.has_sent:
+                        starting.discard(number)
+                if not starting:
+                    is_running.set()
+        finally:
+            for link in links:
+                link.socket.close()
+
+    with ThreadPoolExecutor(1) as thread:
+        running = thread.submit(run)
+        try:
+            assert is_running.wait(PATIENCE_S), "the flood has not begun"
+            yield
+        finally:
+            is_over.set()
+            running.result()

@@ -1,0 +1,162 @@
+"""No flood at the etcd port costs another user its lock or its events, or keeps an admin out.
+
+The cases come from the table of methods. The four kinds of attackers flood a method at the same
+time; under `make test-long` each also does so alone, and every flood outlasts the lock's TTL.
+"""
+
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import chain, product, repeat
+
+import pytest
+
+from dkv.cli.etcd.methods import METHODS
+from dkv.cli.etcd.passwords import hash_password
+from dkv.cli.etcd.services import HANDLERS
+from dkv.client import Rejected
+from tests.sizes import IS_LONG
+from tests.system.etcd import raw
+from tests.system.etcd.clients import Grpc
+from tests.system.isolation.etcd_flood import (
+    ADMIN,
+    ATTACKER_LEASE,
+    CLOSED_WINDOWS,
+    LARGE_PREFIX,
+    Sender,
+    flood,
+    senders_of,
+)
+from tests.system.isolation.harness import (
+    ATTACKER,
+    LOCK_TTL_S,
+    RENEWAL_TIMEOUT_S,
+    VICTIM,
+    VICTIM_PREFIX,
+    SharedNode,
+    Victim,
+    assert_isolated,
+)
+
+pytestmark = pytest.mark.grows
+
+_COPIES = 8 if IS_LONG else 1  # of each flooding connection
+_LARGE_KEYS = 8
+_RENEWALS = 100  # at once on one stream, as Go's client sends them for many leases
+
+
+class EtcdVictim:
+    """A user of the etcd port that holds a lock and watches a key."""
+
+    def __init__(self, etcd: Grpc) -> None:
+        self._etcd = etcd
+        self._key = VICTIM_PREFIX + b"etcd/watched"
+        self._lease = etcd("Lease.LeaseGrant", TTL=LOCK_TTL_S)["ID"]
+        name = VICTIM_PREFIX + b"etcd/lock%d" % self._lease
+        self._lock_key = etcd("Lock.Lock", name=name, lease=self._lease)["key"]
+        self._watch = etcd.stream("Watch.Watch", create_request={"key": self._key})
+        assert "canceled" not in next(self._watch)
+
+    def assert_progress(self) -> None:
+        """Complete renewals, a write and its event, and check the lock."""
+        with self._etcd.stream("Lease.LeaseKeepAlive", RENEWAL_TIMEOUT_S) as renewals:
+            for _ in range(_RENEWALS):
+                renewals.send(ID=self._lease)
+            revision = self._etcd("KV.Put", key=self._key)["header"]["revision"]
+            assert next(self._watch)["events"][0]["kv"]["mod_revision"] == revision
+            for _ in range(_RENEWALS):
+                assert next(renewals).get("TTL") == LOCK_TTL_S
+        assert self._etcd("KV.Range", key=self._lock_key).get("count") == 1
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _admin(node: SharedNode) -> None:
+    with node.client() as kv:
+        kv.access_user(ADMIN, "admin", hash_password("sesame"))
+    node.certify(ADMIN)
+
+
+@pytest.fixture(autouse=True)
+def _attackers_data(node: SharedNode) -> None:
+    """Restore what an earlier flood has deleted."""
+    with node.client(who=ATTACKER) as kv:
+        with suppress(Rejected):  # it exists
+            kv.ask("grant", lease=ATTACKER_LEASE, ttl_ms=10**8)
+        if kv.count(LARGE_PREFIX + b"value") < _LARGE_KEYS:
+            for number in range(_LARGE_KEYS):
+                kv.put(LARGE_PREFIX + b"value%d" % number, bytes(1_000_000))
+
+
+def assert_admin_connects(node: SharedNode) -> None:
+    """On new connections from the attacker's host: by certificate, and by password."""
+    with node.by_json(node.pair(ADMIN)) as gateway:
+        assert gateway("/v3/auth/user/list")[0] == 200
+    with node.by_grpc(token=node.log_in(ADMIN)) as etcd:
+        assert ADMIN in etcd("Auth.UserList")["users"]
+
+
+def assert_harmless(
+    node: SharedNode, victim: Victim, *, unauthenticated: list[Sender], unprivileged: list[Sender]
+) -> None:
+    senders = [
+        *product([node.tls()], unauthenticated),
+        *product([node.tls(node.pair(ATTACKER))], unprivileged),
+    ]
+    port = node.child()
+    with node.by_grpc(node.pair(VICTIM)) as etcd:
+        etcd_victim = EtcdVictim(etcd)
+        with flood(node.address(), senders * _COPIES):
+            assert_isolated(node, victim, etcd_victim.assert_progress)
+            assert_admin_connects(node)
+    assert node.child() == port
+    for word in ("Traceback", "unexpected", "a bug"):
+        assert word not in node.lines("n1")
+
+
+def _senders(methods: list[str], token: str, *reads: bool) -> list[Sender]:
+    cases = product(methods, reads)
+    return [each for name, read in cases for each in senders_of(METHODS[name], token, read)]
+
+
+# The methods without a handler are all refused by the same line, so they share one flood.
+_GROUPS = {name: [name] for name in HANDLERS} | {"refused": sorted(METHODS.keys() - HANDLERS)}
+
+
+@pytest.mark.parametrize("group", _GROUPS)
+def test_a_flood_of_a_method(node: SharedNode, victim: Victim, group: str) -> None:
+    unauthenticated = _senders(_GROUPS[group], "wrong", True, False)
+    unprivileged = _senders(_GROUPS[group], "", True, False)
+    assert_harmless(node, victim, unauthenticated=unauthenticated, unprivileged=unprivileged)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("reads", [True, False], ids=["reading", "not reading"])
+@pytest.mark.parametrize("has_user", [False, True], ids=["unauthenticated", "unprivileged"])
+@pytest.mark.parametrize("group", _GROUPS)
+def test_one_attacker_alone(
+    node: SharedNode, victim: Victim, group: str, has_user: bool, reads: bool
+) -> None:
+    senders = _senders(_GROUPS[group], "", reads)
+    if has_user:
+        assert_harmless(node, victim, unauthenticated=[], unprivileged=senders)
+    else:
+        assert_harmless(node, victim, unauthenticated=senders, unprivileged=[])
+
+
+def test_a_flood_of_frames_and_handshakes(node: SharedNode, victim: Victim) -> None:
+    headers = raw.header_block("Maintenance.Status")
+    calls = b"".join(raw.call(stream, headers, bytes(5), 0) for stream in range(1, 400, 2))
+
+    def repeating(frame: bytes) -> Sender:
+        def pieces() -> Iterator[bytes]:
+            return chain([raw.PREFACE + CLOSED_WINDOWS + calls], repeat(20 * frame))
+
+        return Sender(pieces, reads=True)
+
+    senders = [
+        repeating(raw.frame(raw.WINDOW, payload=(1).to_bytes(4))),  # each wakes all streams
+        repeating(raw.frame(raw.DATA, 0, 1)),
+        repeating(raw.frame(raw.PING, raw.ACK, payload=bytes(8))),
+        repeating(CLOSED_WINDOWS),
+        Sender(lambda: iter([b"PRI, but no preface of HTTP/2"]), reads=True),  # reconnects at once
+    ]
+    assert_harmless(node, victim, unauthenticated=4 * senders, unprivileged=4 * senders)
