@@ -7,7 +7,6 @@ takes whatever declares nothing as touching all keys. docs/access.md has the rul
 
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
 from hashlib import sha256
 from types import MappingProxyType
 from typing import Any, NamedTuple
@@ -122,8 +121,7 @@ def _bounds(grants: Iterable[Grant]) -> list[bytes]:
 _NO_RIGHTS = Rights(())
 
 
-@dataclass
-class Revoked:
+class Revoked(NamedTuple):
     """The caller's credentials are no longer valid."""
 
     caller: Caller
@@ -135,8 +133,7 @@ class Revoked:
         return f"this certificate of {self.caller.name} is revoked"
 
 
-@dataclass
-class ForeignLease:
+class ForeignLease(NamedTuple):
     """The lease belongs to another user."""
 
     name: str
@@ -146,12 +143,11 @@ class ForeignLease:
         return f"{self.name} may not use lease {self.lease:x}, which another name has granted"
 
 
-@dataclass
-class MissingGrant:
+class MissingGrant(NamedTuple):
     """No grant covers `keys`, a start and an end. None means that any grant would have done."""
 
     name: str
-    rights: Rights
+    granted: str  # the summary of the grants that the user has
     operation: str
     write: bool
     keys: tuple[bytes, bytes] | None
@@ -161,7 +157,7 @@ class MissingGrant:
         return (
             f"{self.name} has no grant to {'write' if self.write else 'read'} {keys}, which "
             f"{'a compare' if self.operation in TARGETS else self.operation} needs; "
-            f"it may {self.rights.summary()}"
+            f"it may {self.granted}"
         )
 
 
@@ -441,12 +437,13 @@ def _check(
         value = op[place] if place < len(op) else None
         if touch is _KEY:  # every put and get comes here, so this is `covers`, written out
             if rights is not None and not bisect_right(rights.bounds[is_write], op[place]) % 2:
-                return MissingGrant(name, rights, op[0], is_write, (op[place], op[place] + b"\0"))
+                keys = op[place], op[place] + b"\0"
+                return MissingGrant(name, rights.summary(), op[0], is_write, keys)
         elif touch is _LEASE:
             if value and value in leases and leases[value].owner != name:
                 return ForeignLease(name, value)
             if value and rights is not None and not rights.bounds[True]:
-                return MissingGrant(name, rights, op[0], True, None)
+                return MissingGrant(name, rights.summary(), op[0], True, None)
         elif touch is Touch.BODY:
             txn: Txn = op[place]
             for part in txn.parts():
@@ -457,7 +454,7 @@ def _check(
             start, end = _range(op, place, touch)
             write = is_write and (touch is not Touch.SOURCE or any(op[place + 2 :]))
             if not rights.covers(start, end, write):
-                return MissingGrant(name, rights, op[0], write, (start, end))
+                return MissingGrant(name, rights.summary(), op[0], write, (start, end))
     return None
 
 

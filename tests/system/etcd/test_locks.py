@@ -111,6 +111,9 @@ def test_without_a_quorum_waiters_stay_and_members_are_listed(tmp_path: Path) ->
 def test_the_quota_is_an_alarm_and_an_invited_member_has_no_url(tmp_path: Path) -> None:
     cluster = EtcdCluster(tmp_path, 1, options=["--quota=1MiB"])
     with cluster, cluster.serve().grpc() as etcd, cluster.client() as kv:
+        cluster.stop()
+        cluster.start(initial_cluster_state="existing")  # lets a single node grow
+        cluster.wait_ports()
         kv.ask("member_add", "n2", "elsewhere:2380")
         wait_until(lambda: len(etcd("Cluster.MemberList")["members"]) == 2, "the new member")
         own, invited = etcd("Cluster.MemberList")["members"]
