@@ -196,8 +196,11 @@ class Applier:
         self._author = author
         caller = self._caller = Caller(author, *(request[6] if len(request) > 6 else ()))
         if caller.user_role and state.checker.level < FOURTH_LEVEL:
-            # Members that run dkv 0.4 ignore the password id, and all must decide alike.
-            caller = self._caller = caller._replace(key=b"")
+            # All members must decide alike. Those that run dkv 0.4 take the password id for a
+            # certificate's key, and so ignore it unless that key is revoked.
+            as_certificate = caller._replace(user_role="")
+            if not state.access.is_revoked(as_certificate):
+                caller = self._caller = caller._replace(key=b"")
         if state.access.is_revoked(caller):  # before it can use a session
             return refusal(Code.DENIED, state.revision, count=len(ops))
         if not session_id:

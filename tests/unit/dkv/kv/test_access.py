@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from dkv.errors import Code
 from dkv.kv.access import OPEN, Access, Grant, Revocation, Rights, User, read_access
 from dkv.kv.answer import OperationRefused
-from dkv.letters.entries import NO_CERTIFICATE, Caller
+from dkv.letters.entries import NO_CERTIFICATE, Caller, Kind, pack_opened
 from dkv.limits import (
     GRANT_BYTES_MAX,
     INT_MAX,
@@ -16,6 +16,9 @@ from dkv.limits import (
     REVOCATIONS_MAX,
     USERS_MAX,
 )
+from dkv.release import THIRD_LEVEL
+from tests.harness.replica import Replica
+from tests.unit.actors.machine.test_restricted_names import write
 
 _BYTES = (b"\0", b"\1", b"\2", b"\xfe", b"\xff")
 _TEXTS = st.lists(st.sampled_from((b"\0", b"\1", b"\xff")), max_size=2).map(b"".join)
@@ -117,3 +120,15 @@ def test_only_admins_see_hashes_and_the_record_keeps_them() -> None:
     assert access.facts(NO_CERTIFICATE)["users"][0].password == "hash"
     assert access.facts(Caller("pg"))["users"][0].password == ""
     assert access.facts(Caller("web"))["users"] == []
+
+
+def test_level_3_treats_a_password_id_as_version_0_4_does() -> None:
+    """That version takes it for a certificate's key: it matters only if it is revoked."""
+    replica = Replica()
+    replica.enter(Kind.OPENED, pack_opened(THIRD_LEVEL, b"a nonce."))
+    admin = Caller("root", True)
+    user = Caller("pg", False, 5, b"p" * 32, "writer")
+    write(replica, admin, ("access_user", "pg", "writer"))
+    assert write(replica, user, ("put", b"k", b"1"))[0].code is Code.OK
+    write(replica, admin, ("access_revoke", "other", 1, INT_MAX, user.key))
+    assert write(replica, user, ("put", b"k", b"2"))[0].code is Code.DENIED
