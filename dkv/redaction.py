@@ -25,7 +25,8 @@ _KEY_MARKERS = (
     "MC4CAQAwBQYDK2V",  # PKCS #8, Ed25519
     "IBADANBgkqhkiG9w0BAQEFAAS",  # PKCS #8, RSA
 )
-_KEY_PARTS = r"(?s)-----BEGIN.*-----END[A-Z ]+-----|[A-Za-z0-9+/=%]{16,}"
+_THROUGH_LAST_END_LINE = r"(?s).*-----END[A-Z ]+-----"
+_ENCODED_DATA = r"[A-Za-z0-9+/=%]{16,}"
 _PASSWORD_HASH = r"\$argon2[a-z]+\$[A-Za-z0-9+/=,$]+"
 # Without a scheme or a port, `a:b@c` is more likely a stored key, such as user:bob@example.com.
 _PASSWORD_IN_URL = r"(:/{1,2}[^\s/:]{0,128}:)\S{1,256}(?=@)"
@@ -41,7 +42,11 @@ def contains_key(text: str) -> bool:
 def redact(message: str) -> str:
     """Return the message without secret keys, password hashes, and passwords in addresses."""
     if contains_key(message):
-        message = re.sub(_KEY_PARTS, REDACTED, message)
+        # Only the first BEGIN is tried: a search from each one would take quadratic time.
+        before, _begin, rest = message.partition("-----BEGIN")
+        if blocks := re.match(_THROUGH_LAST_END_LINE, rest):
+            message = before + REDACTED + rest[blocks.end() :]
+        message = re.sub(_ENCODED_DATA, REDACTED, message)
     if "$argon2" in message:
         message = re.sub(_PASSWORD_HASH, REDACTED, message)
     if "@" in message:

@@ -13,7 +13,7 @@ from dkv.cli.ctl.options import Choices, SharedOptions
 from dkv.cli.exit_codes import Ended, Exit
 from dkv.cli.extras import missing_extra
 from dkv.cli.parameter_types import FILE, WORD
-from dkv.host.variables import variable
+from dkv.host.variables import utf8_variable
 from dkv.ids import parse_address
 
 _LISTEN = "127.0.0.1:8080"
@@ -55,7 +55,7 @@ def dashboard(
     DKVCTL_DASHBOARD_SECRET has one. The log needs a certificate with the role admin.
     """
     address = parse_address(listen, "--listen", needs_host=False)
-    secret = variable("DKVCTL_DASHBOARD_SECRET") or ""
+    secret = utf8_variable("DKVCTL_DASHBOARD_SECRET") or ""
     if secret and len(secret) < _SECRET_LETTERS_MIN:
         message = f"DKVCTL_DASHBOARD_SECRET must have at least {_SECRET_LETTERS_MIN} characters"
         raise click.UsageError(message)

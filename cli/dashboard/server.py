@@ -39,6 +39,9 @@ class Orders(NamedTuple):
     writes: bool
     link_file: Path | None = None
 
+    def __repr__(self) -> str:
+        return f"<Orders for {self.listen}>"  # without the secret
+
 
 async def serve(options: dict[str, Any], orders: Orders) -> None:
     """Run until Ctrl-C or SIGTERM. `options` are those of a client."""

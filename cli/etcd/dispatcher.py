@@ -65,6 +65,9 @@ class Caller(NamedTuple):
     timeout: float | None
     needs_leader: bool
 
+    def __repr__(self) -> str:
+        return f"<Caller on {self.connection!r}>"  # without the token
+
 
 class Exchange(Protocol):
     """One call's messages, in either protocol. Both methods raise `EtcdError` and

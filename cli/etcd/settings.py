@@ -37,6 +37,9 @@ class PortSettings(NamedTuple):
     advertised: Mapping[str, str] = MappingProxyType({})
     token_key: str = ""
 
+    def __repr__(self) -> str:
+        return f"<PortSettings of {self.node} at {self.listen}>"  # without the keys
+
     def to_line(self) -> bytes:
         return json.dumps({**self._asdict(), "advertised": dict(self.advertised)}).encode() + b"\n"
 

@@ -13,3 +13,15 @@ def variable(name: str) -> str | None:
     if text and (message := control_in(text)):
         raise Misconfigured(f"the variable {name} cannot be used: {message}")
     return text
+
+
+def utf8_variable(name: str) -> str | None:
+    """Return a variable that is sent as text. Unlike a path, it cannot hold arbitrary bytes.
+
+    Raises:
+        Misconfigured: It is not UTF-8, or has an invisible character.
+    """
+    text = variable(name)
+    if text and text.encode(errors="ignore").decode() != text:
+        raise Misconfigured(f"the variable {name} cannot be used: it must be UTF-8")
+    return text

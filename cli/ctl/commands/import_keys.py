@@ -36,7 +36,7 @@ from dkv.cli.progress import Bar
 from dkv.client import AsyncClient, ConditionFailed, Do, If, Invalid, Uncertain
 from dkv.errors import Code, RequestError
 from dkv.host.files import name_of, reading
-from dkv.host.variables import variable
+from dkv.host.variables import utf8_variable
 
 if TYPE_CHECKING:
     from dkv.cli.ctl.etcd_source import EtcdSource
@@ -219,7 +219,7 @@ def _etcd_password(user: str) -> str:
     if ":" in user:
         message = "--etcd-user takes only the name: put the password into DKVCTL_ETCD_PASSWORD"
         raise click.UsageError(message)
-    if (given := variable("DKVCTL_ETCD_PASSWORD")) is not None:
+    if (given := utf8_variable("DKVCTL_ETCD_PASSWORD")) is not None:
         return given
     if not sys.stdin.isatty():
         raise click.UsageError("--etcd-user needs a password: set DKVCTL_ETCD_PASSWORD")

@@ -13,15 +13,21 @@ import click
 import pytest
 from click.testing import CliRunner
 
+from dkv.actors.net.sockets import KeyPair
 from dkv.actors.process.crash_dump import write_crash
 from dkv.actors.process.logger import Logger
 from dkv.cli.ctl.main import cli as dkvctl
+from dkv.cli.dashboard.server import Orders
 from dkv.cli.entry_point import Deferred
+from dkv.cli.etcd.dispatcher import Caller
+from dkv.cli.etcd.settings import PortSettings
+from dkv.cli.exit_codes import Exit
 from dkv.cli.node.main import dkv
 from dkv.client import Client
 from dkv.client.bundle import load_bundle
 from dkv.client.credentials import CredentialFiles
 from dkv.client.target import VARIABLES, find_target
+from dkv.ids import Address
 from dkv.letters.entries import Entry, Kind
 from dkv.packing import pack
 from dkv.redaction import redact
@@ -221,6 +227,40 @@ def test_no_repr_reveals_a_key(certs: Path, monkeypatch: pytest.MonkeyPatch) -> 
     shown = repr((target, bundle, identity, loaded))
     for key in (body_of(certs / "app.key"), repr(identity.pair.secret), repr(loaded.keys.secret)):
         assert key not in shown
+
+
+@pytest.mark.parametrize(
+    "holder",
+    [
+        KeyPair(b"public", PASSWORD.encode()),
+        PortSettings("n1", "a:1", Address("a", 2), ("", PASSWORD, ""), token_key=PASSWORD),
+        Orders(Address("a", 1), PASSWORD, (), writes=False),
+        Caller(None, PASSWORD, "a:1", None, needs_leader=False),
+    ],
+)
+def test_no_repr_in_a_server_reveals_a_secret(holder: object) -> None:
+    assert PASSWORD not in repr(holder)
+
+
+@pytest.mark.parametrize(
+    ("variable", "line"),
+    [
+        ("DKVCTL_ETCD_PASSWORD", "import --from-etcd http://127.0.0.1:1 --etcd-user root"),
+        ("DKVCTL_DASHBOARD_SECRET", "dashboard"),
+    ],
+)
+def test_a_secret_that_is_not_utf8_is_a_usage_error(variable: str, line: str) -> None:
+    words = ["--insecure", "--endpoint=127.0.0.1:1", "--timeout=1ms", *line.split()]
+    result = CliRunner().invoke(dkvctl, words, env={variable: f"{PASSWORD * 2}\udcff"})
+    assert f"{variable} cannot be used: it must be UTF-8" in result.output
+    assert result.exit_code == Exit.USAGE
+    assert PASSWORD not in result.output
+
+
+def test_redaction_is_not_quadratic() -> None:
+    """A crash dump redacts values that clients chose. A search from each BEGIN takes minutes."""
+    message = "SECRET KEY" + "-----BEGIN" * 200_000
+    assert redact(message) == message
 
 
 def test_every_kind_of_key_is_removed_from_log_lines(
