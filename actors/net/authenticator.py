@@ -38,6 +38,7 @@ from zmq.utils import z85
 
 from dkv.actors.net.connections import Connection, Connections, KeyHolder, trust_all
 from dkv.actors.net.descriptors import Grip, advice, is_traffic_counted, share_out, traffic_of
+from dkv.actors.net.heap import trim_heap
 from dkv.actors.net.mailbox import Context, has_more
 from dkv.actors.net.refusals import Refusals
 from dkv.actors.net.sockets import AFFINITIES, CLIENT_DOMAIN, PEER_DOMAIN, ZAP_HANDLER
@@ -236,7 +237,7 @@ class ZapHandler(threading.Thread):
                     message = f"{address} has sent more than this node could read, and was cut off"
                     self._say(LogLine("warning", "unread", message))
         if found:
-            _give_back()
+            trim_heap()
 
     # -- handshakes ------------------------------------------------------------------------------
     def _answer(self, frames: list[bytes]) -> None:
@@ -312,12 +313,6 @@ def _listen(context: Context, address: str) -> "zmq.Socket[bytes]":
 def _new_pages() -> int:
     """How many pages of memory this process has begun to use since its start."""
     return resource.getrusage(resource.RUSAGE_SELF).ru_minflt
-
-
-def _give_back() -> None:
-    """Return free memory to the system. glibc would keep it, so attacks would add up."""
-    with suppress(AttributeError):  # another C library
-        ctypes.CDLL(None).malloc_trim(0)
 
 
 def _now_us() -> int:

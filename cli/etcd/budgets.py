@@ -27,12 +27,14 @@ from time import monotonic
 from typing import NamedTuple
 
 from dkv import limits
+from dkv.actors.net.heap import trim_heap
 from dkv.cli.etcd.errors import too_many_requests
 from dkv.cli.etcd.scheduler import RunQueue
 
 _CONTAINER_BYTES = 200  # about the size of a small dict, list or tuple
 _LOGIN_BYTES = 128 * limits.KIB  # a connection that only logs in stays below this
 _GARBAGE_BYTES = 128 * limits.MIB
+_TRIM_BYTES = 32 * limits.MIB
 _SPARE_FRACTION = 1 / 32  # eviction frees this much more than it must, because it has to sort
 
 
@@ -111,6 +113,9 @@ class Budgets:
                 gc.collect()
                 # It stops all users, so it may take only a tenth of the time.
                 next_collection_s = start_s + 10 * (monotonic() - start_s)
+            # Python's small objects are not on the heap, so they cannot reuse what large ones free.
+            if max(held_before, self.held_bytes) > _TRIM_BYTES:
+                trim_heap()
             self.evict_stalled(monotonic())
 
 

@@ -197,9 +197,12 @@ class Dispatcher:
                 with _InputPause(client):
                     response = await HANDLERS[method.name](call, request)
                 await exchange.send(response, account)
-        except (asyncio.CancelledError, RequestError):
+        except (asyncio.CancelledError, RequestError) as error:
             if account.budget.is_authenticated:  # other requests never go to the node
                 self._abandon(account.budget, size + KIB)
+            # A task or future keeps this exception, in a reference cycle. Its traceback would keep
+            # the request and the response in memory after the account has released them.
+            error.__traceback__ = None
             raise
         finally:
             client.end_call()

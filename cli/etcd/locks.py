@@ -8,17 +8,18 @@ Everything is asked as the user, who needs only a grant to write NAME/.
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Coroutine
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from copy import copy
 from typing import Any, NamedTuple
 
 from dkv.cli.etcd import leases
-from dkv.cli.etcd.budgets import Work
+from dkv.cli.etcd.budgets import Work, size_in_memory
 from dkv.cli.etcd.call import Call, Message
-from dkv.cli.etcd.errors import UNKNOWN, EtcdError
+from dkv.cli.etcd.errors import UNAVAILABLE, UNKNOWN, EtcdError
 from dkv.cli.etcd.kv_checks import check_key, check_put
 from dkv.cli.etcd.node_view import NodeView
 from dkv.cli.etcd.ranges import pair_of
+from dkv.cli.etcd.watch import watch
 from dkv.client import Compacted, Item, RequestError, Unavailable
 from dkv.limits import REQUEST_TTL_MS_DEFAULT
 from dkv.wire.operations import end_of_prefix
@@ -109,34 +110,51 @@ async def leader(call: Call, request: Message) -> Message:
 
 async def observe(call: Call, request: Message) -> AsyncGenerator[Message, None]:
     """Tell the leader's key and each put of it, then those of the next leader."""
-    prefix, told = _prefix_of(request), 0
-    value_bytes = 0
-
-    def charge_value(value: bytes | None) -> None:
-        """The latest value stays in memory while the call waits for the next one."""
-        nonlocal value_bytes
-        call.account.charge(len(value or b"") - value_bytes)
-        value_bytes = len(value or b"")
-
+    prefix = _prefix_of(request)
+    sent_revision = 0
     while True:
         item, revision = await _read_leader(call, prefix)
-        if item is not None and item.key_revision != told:
-            charge_value(item.value)
-            told = item.key_revision
-            yield {"header": call.header(revision), "kv": pair_of(item)}
         key = None if item is None else item.key
-        del item
-        with suppress(Compacted):
-            async with call.kv.watch(prefix=prefix, revision=revision + 1) as events:
-                async for event in events:
-                    charge_value(event.value)
-                    key = key or event.key  # without candidates, the first one leads
-                    if event.key != key:
-                        continue
-                    if event.kind == "delete":
+        response: Message = {}
+        if item is not None and item.key_revision != sent_revision:
+            sent_revision = item.key_revision
+            response = {"header": call.header(revision), "kv": pair_of(item)}
+            call.collect(size_in_memory(response))
+        del item  # its value is charged only until it is sent
+        if response:
+            yield response
+        async with aclosing(_events_after(call, prefix, revision)) as events:
+            async for event in events:
+                key = key or event["kv"]["key"]  # without candidates, the first one leads
+                if event["kv"]["key"] == key:
+                    if event.get("type"):  # a deletion
                         break
-                    told = event.revision
-                    yield {"header": call.header(told), "kv": pair_of(Item(*event[1:9]))}
+                    sent_revision = event["kv"]["mod_revision"]
+                    yield {"header": call.header(sent_revision), "kv": event["kv"]}
+                del event  # it is charged only until the next one is requested
+
+
+async def _events_after(call: Call, prefix: bytes, revision: int) -> AsyncGenerator[Message, None]:
+    """Yield the events of a prefix, and end if the next ones are compacted.
+
+    They come from the Watch service, which charges them. The client library's watch would buffer
+    whole revisions outside the user's budget.
+    """
+
+    async def requests() -> AsyncGenerator[Message, None]:
+        keys = {"key": prefix, "range_end": end_of_prefix(prefix)}
+        yield {"create_request": {**keys, "start_revision": revision + 1}}
+
+    async with aclosing(watch(call, requests())) as responses:
+        async for response in responses:
+            if reason := response.get("cancel_reason"):
+                await _read_leader(call, prefix)  # raises the usual error if permission was lost
+                raise EtcdError(UNAVAILABLE, reason)
+            if response.get("canceled"):
+                return
+            events = deque(response.pop("events", ()))
+            while events:
+                yield events.popleft()
 
 
 # -- the queue -----------------------------------------------------------------------------------
@@ -237,6 +255,7 @@ async def _read_leader(call: Call, prefix: bytes) -> tuple[Item | None, int]:
                     "list", token=token, **arguments
                 )
                 oldest = sorted([*oldest, *[(item[3], item[0]) for item in items]])[:1]
+                del items  # a page is not charged, so it must not wait for the next response
                 if not token:
                     break
             if not oldest:

@@ -7,7 +7,7 @@ watches that are behind; so a client that does not read causes no work.
 
 import asyncio
 from collections import OrderedDict, deque
-from collections.abc import AsyncIterator, Coroutine
+from collections.abc import AsyncGenerator, AsyncIterator, Coroutine
 from itertools import groupby
 from time import monotonic
 from typing import Any
@@ -46,7 +46,7 @@ _TOO_MANY = "etcdserver: dkv: too many watches of this stream, user or node: can
 _NO_ROOM = "etcdserver: dkv: other streams of this user have too many unread events"
 
 
-async def watch(call: Call, requests: AsyncIterator[Message]) -> AsyncIterator[Message]:
+async def watch(call: Call, requests: AsyncIterator[Message]) -> AsyncGenerator[Message, None]:
     """Serve a stream until its client goes away. It ends with `Unavailable` if the node does
     not answer, so that the client watches again. Without a leader, the dispatcher ends it."""
     stream = _Stream(call)

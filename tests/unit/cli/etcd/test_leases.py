@@ -11,7 +11,14 @@ from dkv.cli.etcd.budgets import Work
 from dkv.cli.etcd.call import Call, Message
 from dkv.cli.etcd.errors import EtcdError
 from dkv.client import Answer, Do
-from dkv.limits import ETCD_RENEWALS_MAX, ETCD_USER_READS_MAX, LEASE_ID_MAX, SEQUENCE_WINDOW
+from dkv.limits import (
+    ETCD_RENEWALS_MAX,
+    ETCD_USER_BYTES_MAX,
+    ETCD_USER_READS_MAX,
+    ETCD_USER_RENEWALS_MAX,
+    LEASE_ID_MAX,
+    SEQUENCE_WINDOW,
+)
 from tests.unit.cli.etcd.calling import DENIED, NO_LEASE, Calling, error_of, with_port
 
 IMPOSSIBLE = 0, -1, LEASE_ID_MAX + 1
@@ -119,6 +126,23 @@ async def test_renewals_of_a_stream_run_together_up_to_their_limit(port: Calling
         assert next(read) == ETCD_RENEWALS_MAX + 1
         ids = [(await anext(replies))["ID"] for _ in range(ETCD_RENEWALS_MAX)]
         assert ids == [*range(2, ETCD_RENEWALS_MAX + 1), ETCD_RENEWALS_MAX + 2]
+
+
+@with_port
+async def test_unread_renewals_of_one_user_delay_none_of_another(port: Calling) -> None:
+    greedy = Call(port.node, port.node.kv, "greedy")
+    greedy.account.charge(ETCD_USER_BYTES_MAX)
+    for _ in range(ETCD_USER_RENEWALS_MAX):
+        await greedy.window(Work.RENEWAL).acquire()
+    in_flight = greedy.account.budget.port.in_flight
+    victim = Call(port.node, port.client(), "victim", timeout=30)
+    port.cluster.disconnect(victim.kv)  # so that all its renewals stay in flight
+    async with aclosing(leases.keep_alive(victim, requests_for(*range(1, 101)))) as replies:
+        first = asyncio.ensure_future(anext(replies))
+        while in_flight[Work.RENEWAL] < ETCD_USER_RENEWALS_MAX + 100:
+            await asyncio.sleep(0)
+        port.cluster.reconnect(victim.kv)
+        assert (await first)["ID"] == 1
 
 
 @with_port

@@ -6,6 +6,7 @@ from typing import Any
 
 from dkv.cli.etcd import leases, locks
 from dkv.cli.etcd.call import Call, Message
+from dkv.cli.etcd.feed import Feed, WatchLimits
 from dkv.client import Answer, Do
 from dkv.limits import LIST_LIMIT_DEFAULT
 from tests.unit.cli.etcd.calling import DENIED, NO_LEASE, Calling, error_of, with_port
@@ -182,7 +183,7 @@ async def test_an_observer_sees_each_value_of_each_leader(port: Calling) -> None
         assert first == {"name": b"a", "key": b"a/1", "rev": 2, "lease": 1}
         assert (await first_seen)["kv"] == (await locks.leader(call, name))["kv"]
         second = await contend(call, 2, value=b"two")
-        await port.until_polls(1)
+        await port.until_polls(2)
         await locks.proclaim(call, {"leader": first, "value": b"proclaimed"})
         for _ in range(2):  # the second changes nothing
             again = await locks.campaign(call, {**name, "lease": 1, "value": b"again"})
@@ -195,6 +196,24 @@ async def test_an_observer_sees_each_value_of_each_leader(port: Calling) -> None
         pairs = [(await anext(seen))["kv"] for _ in range(3)]
         told = [(pair["value"], pair["lease"]) for pair in pairs]
         assert told == [(b"proclaimed", 1), (b"again", 1), (b"two", 2)]
+
+
+@with_port
+async def test_an_observer_is_charged_for_the_events_that_it_has_not_read(port: Calling) -> None:
+    async with aclosing(locks.observe(port.call, {"name": b"a"})) as seen:
+        first = asyncio.ensure_future(anext(seen))
+        await port.until_polls(1)
+        await port.kv.txn(then=[Do.put("a/1", "small"), Do.put("a/2", bytes(500_000))])
+        assert (await first)["kv"]["value"] == b"small"
+        assert port.call.account.held_bytes > 500_000
+    assert not port.call.account.held_bytes
+
+
+@with_port
+async def test_an_observer_that_cannot_watch_gets_an_error(port: Calling) -> None:
+    port.node.part(Feed).limits = WatchLimits(watches=0)
+    _code, message = await error_of(anext(locks.observe(port.call, {"name": b"a"})))
+    assert "too many watches" in message
 
 
 @with_port
