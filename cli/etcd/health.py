@@ -102,7 +102,9 @@ class HealthPages:
         except RequestError as error:
             # The message may contain addresses, which unauthenticated clients should not see.
             return error.code.name.lower()
-        return ""
+        # The read may have waited for an election. The port rejects calls until it has heard of
+        # the new leader too.
+        return "" if self._node.has_leader else "no leader"
 
 
 async def send_heartbeats() -> None:

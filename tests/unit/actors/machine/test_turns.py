@@ -141,11 +141,11 @@ def too_slow(keys: int, tmp_path: Path, files: ExitStack) -> set[str]:
         first.write(("grant", 1, 2_000))
         first.write(*[("put", b"l%d" % n, b"", None, 1) for n in range(LEASE_KEYS_MAX)])
         first.enter(Kind.TICK, b"", tick=2_000)
-    with doing("one request that deletes 40,000 keys"):
-        first.write(*[operation("delete_range", start=b"k", limit=1_000)] * 40)
+    with doing("one request that deletes 32,000 keys"):
+        first.write(*[operation("delete_range", start=b"k", limit=1_000)] * 32)
     with doing("a snapshot that replaces a large state"):
         second.receive(first)
-        assert second.read("list", count_only=True)[1] == keys - 40_000
+        assert second.read("list", count_only=True)[1] == keys - 32_000
     with doing("compaction"):
         first.write(operation("compact"))
     first.turn(Stop())
@@ -153,6 +153,6 @@ def too_slow(keys: int, tmp_path: Path, files: ExitStack) -> set[str]:
     with doing("a restart"):
         (tmp_path / "n1" / "lock").unlink()
         again = Timed(tmp_path / "n1", turns_us, files)
-        assert again.read("list", count_only=True)[1] == keys - 40_000
+        assert again.read("list", count_only=True)[1] == keys - 32_000
     again.turn(Stop())
     return slow

@@ -376,7 +376,7 @@ async def test_large_reads_from_history_take_no_room_of_other_users(port: Port) 
 
 @with_port
 async def test_a_stream_that_gets_no_room_ends_with_an_error(port: Port) -> None:
-    port.limit(total_bytes=0)
+    port.limit(shared_bytes=0, total_bytes=0)
     port.budgets.limits = port.budgets.limits._replace(stall_s=0)
     stream = port.stream()
     await stream.create(b"k")
