@@ -50,6 +50,7 @@ _REQUEST_COPIES = 2  # decoded, and packed for the node
 _MESSAGES_PER_STEP = 32  # of a stream; then other tasks run
 _TIMED_OUT = "etcdserver: request timed out"  # clients know that the write may have happened
 _STOPPED = "etcdserver: server stopped"
+_STARTING = "etcdserver: no leader yet; try again"
 
 
 _TIMEOUT = re.compile(r"([0-9]{1,18})([HMSmun])")
@@ -119,6 +120,23 @@ class Dispatcher:
             EtcdError: The client must be told that the call has failed.
             ConnectionError: The client has left.
         """
+        try:
+            await self._serve(method, caller, exchange)
+        except EtcdError as error:
+            if self._should_resume(method) and error.message == no_leader().message:
+                raise EtcdError(UNAVAILABLE, _STARTING) from None
+            raise
+
+    def _should_resume(self, method: Method) -> bool:
+        """Whether this is a stream at a node that is only starting or catching up.
+
+        Clients give a stream up for good after "no leader". With etcd that never happens at a
+        start, because it serves nobody before it has a leader. This port must, for status and
+        serializable reads, so it sends a message after which clients open the stream again.
+        """
+        return method.streams_replies and (self.node.awaits_first_leader or self.node.has_leader)
+
+    async def _serve(self, method: Method, caller: Caller, exchange: Exchange) -> None:
         if method.name not in HANDLERS:
             raise not_served(method.name)
         if self._is_stopping:
@@ -133,7 +151,9 @@ class Dispatcher:
         self._running[limit] = method, caller
         try:
             async with limit:
-                if caller.needs_leader and not self.node.has_leader:
+                # A stream that will resume fails in its handler instead, which paces retries.
+                may_proceed = self.node.has_leader or self._should_resume(method)
+                if caller.needs_leader and not may_proceed:
                     raise no_leader()
                 admission = self._users.admit(method.name, caller.token, client.certificate)
                 with _InputPause(client) as pause:

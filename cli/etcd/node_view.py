@@ -21,12 +21,14 @@ _LEADERLESS_S = 0.6
 class NodeView:
     """`kv` is the port's own client, which is an admin. `facts` is the last result of `members`;
     it is empty until the node has answered. `has_leader` turns False when the node has known no
-    leader for a while, and `follow` keeps both up to date."""
+    leader for a while. `awaits_first_leader` is True until it has known one. `follow` keeps them
+    up to date."""
 
     def __init__(self, kv: AsyncClient, settings: PortSettings) -> None:
         self.kv, self.settings = kv, settings
         self.facts: dict[str, Any] = {}
         self.has_leader, self.has_begun = True, False
+        self.awaits_first_leader = False
         self._header = {"cluster_id": 0, "member_id": 0, "raft_term": 0}
         self._leaderless = asyncio.Event()
         self._beginning = asyncio.Lock()
@@ -51,6 +53,7 @@ class NodeView:
         having none, so that clients which require a leader move to another node."""
         clock = asyncio.get_running_loop().time
         led_s = clock()
+        self.awaits_first_leader = True
         while True:
             try:
                 await self._ask_members()
@@ -59,6 +62,7 @@ class NodeView:
             else:
                 if self.facts["leader"]:
                     led_s = clock()
+                    self.awaits_first_leader = False
                 self.has_leader = clock() - led_s < _LEADERLESS_S
             (self._leaderless.clear if self.has_leader else self._leaderless.set)()
             await asyncio.sleep(_ASK_EVERY_S)

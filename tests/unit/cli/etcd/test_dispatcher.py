@@ -2,6 +2,7 @@
 
 import asyncio
 import weakref
+from unittest.mock import patch
 
 from dkv.cli.etcd.budgets import Account
 from dkv.cli.etcd.call import Message
@@ -52,3 +53,35 @@ async def test_a_cancelled_call_frees_its_response_without_garbage_collection(
     call.cancel()
     await asyncio.wait([call])
     assert body() is None
+
+
+@with_port
+async def test_streams_may_resume_until_the_node_has_had_a_leader(port: Calling) -> None:
+    """Go's client gives a stream up for good if the message is exactly etcd's "no leader"."""
+    node = port.node
+    dispatcher = Dispatcher(node)
+    caller = Caller(connections_of(dispatcher.budgets).open(), "", "", None, needs_leader=True)
+    facts = node.facts | {"leader": ""}
+
+    async def errors_of_streams() -> set[tuple[int, str]]:
+        await node.until_leaderless()
+        request = OneRequest(create_request={"key": b"k"}, ID=1)
+        methods = "Watch.Watch", "Lease.LeaseKeepAlive", "Election.Observe"
+        return {await error_of(dispatcher.serve(METHODS[m], caller, request)) for m in methods}
+
+    with (
+        patch.object(node.kv, "members", return_value=facts),
+        patch.multiple("dkv.cli.etcd.node_view", _LEADERLESS_S=0.02, _ASK_EVERY_S=0.01),
+    ):
+        following = asyncio.create_task(node.follow())
+        at_first = await errors_of_streams()
+        facts["leader"] = "n1"
+        while not node.has_leader:
+            await asyncio.sleep(0)
+        facts["leader"] = ""
+        later = await errors_of_streams()
+        following.cancel()
+        await asyncio.wait([following])
+    assert {code for code, _message in at_first} == {14}
+    assert later == {(14, "etcdserver: no leader")}
+    assert at_first.isdisjoint(later)
