@@ -22,6 +22,7 @@ from dkv.cli.parameter_types import FILE, PLACE
 from dkv.cli.progress import Bar
 from dkv.client import Client
 from dkv.host.files import name_of, reading
+from dkv.kv.revision_gaps import gaps_from_pairs
 from dkv.kv.version import VersionTuple
 from dkv.limits import SUB_MAX
 
@@ -86,11 +87,14 @@ def save(run: Choices, file: Path, force: bool, keep: int | None) -> None:
 def _parts(kv: Client, part: dict[str, Any], bar: Bar) -> Iterator[list[VersionTuple]]:
     """Yield the versions of the first part, and of all that follow."""
     begun = {k: part["of"][k] for k in ("cluster", "index", "revision", "compacted")}
+    gaps = gaps_from_pairs(part["of"].get("gaps", ()))
+    total = gaps.count_through(begun["revision"])
     count = 0
     while part["versions"]:
         yield part["versions"]
         count += len(part["versions"])
-        bar.show(f"saving, {counted(count, 'version')}", part["next"] / SUB_MAX, begun["revision"])
+        done = gaps.count_through(part["next"] // SUB_MAX)
+        bar.show(f"saving, {counted(count, 'version')}", done, total)
         part = kv.snapshot_part(**begun, after=part["next"])
 
 

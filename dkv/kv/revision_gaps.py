@@ -59,6 +59,11 @@ class RevisionGaps(NamedTuple):
                 revision = gap.last + 1
         return revision
 
+    def count_through(self, revision: int) -> int:
+        """Return the number of revisions up to and including this one, not counting gaps."""
+        passed = [gap for gap in self.ranges if gap.first <= revision]
+        return revision - sum([min(gap.last, revision) - gap.first + 1 for gap in passed])
+
     def count_back(self, revision: int, steps: int) -> int:
         """Return the revision `steps` before this one, not counting gaps; at least 0.
 
