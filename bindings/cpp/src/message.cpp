@@ -4,6 +4,8 @@ namespace dkv {
 namespace {
 
 constexpr std::size_t joined_bytes_max = 64 * 1024;
+// A node refuses or shortens bulk deletes after 32,768 keys in one message; a lease has 4,096.
+constexpr std::size_t bulk_deletes_max = 8;
 constexpr Milliseconds joined_within{5};  // a call may end so much before its deadline
 constexpr std::int64_t ttl_ms_max = 600'000;
 constexpr int quick_retries = 3;
@@ -43,7 +45,8 @@ bool Message::join(Message& next) {
   const bool alike = name == next.name && kind == next.kind && releases == next.releases &&
                      (kind == Kind::numbered || name == "get" || name == "renew") &&
                      next.deadline >= deadline && next.deadline <= deadline + joined_within;
-  if (!alike || alone || next.alone || calls.size() == joined_max ||
+  const auto calls_max = name == "revoke" || name == "delete_range" ? bulk_deletes_max : joined_max;
+  if (!alike || alone || next.alone || calls.size() == calls_max ||
       operations.size() + next.operations.size() > joined_bytes_max)
     return false;
   operations += next.operations;

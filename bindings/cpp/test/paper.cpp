@@ -140,6 +140,11 @@ void only_what_is_alike_shares_a_message() {
   auto large = message(Kind::numbered);
   large.operations.resize(64 * 1024);
   check(!joins(message(Kind::numbered), large), "what is large travels alone");
+  auto revokes = message(Kind::numbered, "revoke");
+  for (int count = 2; count <= 9; ++count) {
+    auto next = message(Kind::numbered, "revoke");
+    check(revokes.join(next) == (count <= 8), "at most eight bulk deletes");
+  }
 }
 
 void pauses_grow_and_are_drawn() {

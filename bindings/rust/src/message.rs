@@ -13,6 +13,8 @@ use crate::pending::{Answer, Promise};
 use crate::wire::{pack, text, Reply};
 
 const OPERATIONS_MAX: usize = 256;
+/// A node refuses or shortens bulk deletes after 32,768 keys in one message; a lease has 4,096.
+const BULK_DELETES_MAX: usize = 8;
 const BYTES_MAX: usize = 64 * 1024;
 /// So far apart may the deadlines of a message's calls be. They all end with the first.
 const DEADLINES_APART: Duration = Duration::from_millis(20);
@@ -124,12 +126,16 @@ impl Message {
     /// Takes in another one that was not sent either, or returns it. Operations of one name need
     /// the same rights: a node refuses a message as a whole.
     pub fn join(&mut self, other: Message) -> Option<Message> {
+        let count_max = match self.name.as_str() {
+            "revoke" | "delete_range" => BULK_DELETES_MAX,
+            _ => OPERATIONS_MAX,
+        };
         let joins = self.repeat != Repeat::AfterRefusal
             && !(self.is_alone || other.is_alone)
             && (&self.name, self.repeat, self.node) == (&other.name, other.repeat, other.node)
             && (self.deadline..=self.deadline + DEADLINES_APART).contains(&other.deadline)
             && self.operations.len() + other.operations.len() <= BYTES_MAX
-            && self.count() < OPERATIONS_MAX;
+            && self.count() < count_max;
         if !joins {
             return Some(other);
         }

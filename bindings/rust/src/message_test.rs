@@ -129,6 +129,14 @@ fn only_what_is_alike_shares_a_message() {
 }
 
 #[test]
+fn at_most_eight_bulk_deletes_share_a_message() {
+    let now = Instant::now();
+    let (mut first, _pending) = message("revoke", Repeat::InSession, now);
+    while first.join(message("revoke", Repeat::InSession, now).0).is_none() {}
+    assert_eq!(first.count(), 8);
+}
+
+#[test]
 fn pauses_grow_to_half_a_second_and_are_drawn() {
     let (mut message, _pending) = write();
     for doubled in 0..10 {

@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator
 from contextlib import aclosing
 from itertools import count
 from typing import Any
+from unittest.mock import patch
 
 from dkv.cli.etcd import leases
 from dkv.cli.etcd.budgets import Work
@@ -17,6 +18,8 @@ from dkv.limits import (
     ETCD_USER_READS_MAX,
     ETCD_USER_RENEWALS_MAX,
     LEASE_ID_MAX,
+    LEASE_KEYS_MAX,
+    REQUEST_KEYS_MAX,
     SEQUENCE_WINDOW,
 )
 from tests.unit.cli.etcd.calling import DENIED, NO_LEASE, Calling, error_of, with_port
@@ -177,3 +180,15 @@ async def test_a_restricted_user_has_only_its_own_leases(port: Calling) -> None:
     replies = leases.keep_alive(web, requests_for(2, 0, 1, 2))
     assert [(await anext(replies))["TTL"] for _ in range(2)] == [2, 0]
     assert await error_of(anext(replies)) == DENIED
+
+
+@with_port
+async def test_concurrent_revokes_do_not_exceed_the_key_limit_of_a_request(port: Calling) -> None:
+    """The port's client batches them. The limit is scaled down to leases of 20 keys."""
+    ids = range(1, 13)
+    for lease in ids:
+        await leases.grant(port.call, {"ID": lease, "TTL": 600})
+        await asyncio.gather(*[port.kv.put(f"{lease}/{n}", "", lease=lease) for n in range(20)])
+    with patch("dkv.kv.apply.REQUEST_KEYS_MAX", REQUEST_KEYS_MAX // LEASE_KEYS_MAX * 20):
+        await asyncio.gather(*[leases.revoke(port.call, {"ID": lease}) for lease in ids])
+    assert not (await port.kv.page()).items
