@@ -87,7 +87,7 @@ RULES: dict[str, str] = {
     "C122": "A waiter whose key has left the queue begins again with a new lease.",
     "C123": "A lock guards a transaction with the whole fence: `created`, `lease` and `version`.",
     "C124": "No key stays in the queue after a release, a timeout or an unknown outcome.",
-    "C125": "A lock is not held after its lease is lost, or its key has left the queue.",
+    "C125": "A lock is not held after its lease is lost, or its key is no longer the first.",
     # credentials
     "C130": "After a refusal or a failed handshake, changed credentials are loaded and used.",
     "C131": "While a credential file is missing or invalid, the last valid credentials are used.",

@@ -34,6 +34,7 @@ _LIST_S = 600.0  # a waiter reads the queue again after this time at the latest
 _GUARD_S = 0.25  # a lock that is held for longer watches its own key
 _OUTAGE: tuple[type[Exception], ...] = LeaseLost, Uncertain, Unavailable
 _OUT_OF_QUEUE = "its key was deleted, or taken from its lease"
+_NOT_FIRST = "an older contender is back in the queue, as after a restore"
 
 
 class _Contender:
@@ -218,7 +219,10 @@ class _Contender:
                         await self._follow(place)
                         break
                     async with self._turn:
-                        await self._read_queue(own=place)
+                        queue, _revision = await self._read_queue(own=place)
+                    if any(item.created < place.token for item in queue):
+                        why = _NOT_FIRST
+                        break
                 except RequestError as error:
                     if error.code is Code.DENIED:
                         why = str(error)

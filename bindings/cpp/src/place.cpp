@@ -10,6 +10,7 @@ namespace {
 constexpr Milliseconds guard_after{250};  // a lock that is held for less costs no poll
 constexpr Milliseconds read_timeout{5000};
 constexpr auto out_of_queue = "Its key was deleted, or taken from its lease.";
+constexpr auto not_first = "An older contender is back in the queue, as after a restore.";
 
 }  // namespace
 
@@ -52,7 +53,7 @@ void Place::follow(Milliseconds delay) {
 
 void Place::changed(const Poller::Fetched& fetched) {
   if (const auto* failure = std::get_if<Failure>(&fetched)) {
-    if (failure->code == "compacted") return read_key();
+    if (failure->code == "compacted") return read_queue(name_ + '/');
     return renewal_->end("Its key cannot be watched. " + failure->words);
   }
   for (const auto& event : std::get<std::vector<Event>>(fetched)) {
@@ -64,29 +65,39 @@ void Place::changed(const Poller::Fetched& fetched) {
 }
 
 // The changes are no longer kept. The fence tells whether there was a break among them.
-void Place::read_key() {
+// A restore may also have brought back an older contender, so this reads the queue from `start` on.
+void Place::read_queue(std::string start) {
   if (renewal_->left().count() == 0) return;
-  const auto body = Do::txn({.when = {fence()}, .then = {Do::get(renewal_->key)}}).body_;
+  auto keys = prefix(name_ + '/');
+  keys.start = std::move(start);
+  const auto body =
+      Do::txn({.when = {fence()}, .then = {Do::get(renewal_->key), Do::list(keys)}}).body_;
   engine_->submit({"read",
                    {body},
                    Kind::read,
                    Clock::now() + read_timeout,
-                   [self = shared_from_this()](const auto& it) { self->found_key(it); }});
+                   [self = shared_from_this()](const auto& it) { self->found_page(it); }});
 }
 
-void Place::found_key(const Message::Outcome& outcome) {
+void Place::found_page(const Message::Outcome& outcome) {
   if (const auto* failure = std::get_if<Failure>(&outcome)) {
     if (!failure->is_outage()) return renewal_->end("Its key cannot be read. " + failure->words);
-    engine_->at(Clock::now() + guard_after, [self = shared_from_this()] { self->read_key(); });
+    engine_->at(Clock::now() + guard_after,
+                [self = shared_from_this()] { self->read_queue(self->name_ + '/'); });
     return;
   }
   try {
     const auto [succeeded, results, revision] =
         elements<bool, msgpack::object, std::int64_t>(std::get<Answer>(outcome).result);
     if (!succeeded) return renewal_->end(out_of_queue);
-    const auto item = read_found(renewal_->key, std::get<0>(elements<msgpack::object>(results)));
+    const auto [found, listed] = elements<msgpack::object, msgpack::object>(results);
+    const auto item = read_found(renewal_->key, found);
     if (!item) throw msgpack::type_error();
     version = item->version;  // after a restore it may be lower than the known one
+    const auto page = read_page(listed, revision);
+    for (const auto& other : page.items)
+      if (contends(name_, other) && other.created < token) return renewal_->end(not_first);
+    if (!page.token.empty() && !page.items.empty()) return read_queue(page.items.back().key + '\0');
     guard(revision);
   } catch (const msgpack::type_error&) {
     renewal_->end("Its key cannot be read. " + bad_reply(Kind::read).words);

@@ -33,8 +33,8 @@ class Place : public std::enable_shared_from_this<Place> {
  private:
   void follow(Milliseconds delay);
   void changed(const Poller::Fetched& fetched);
-  void read_key();
-  void found_key(const Message::Outcome& outcome);
+  void read_queue(std::string start);
+  void found_page(const Message::Outcome& outcome);
 
   const std::shared_ptr<Engine> engine_;
   const std::shared_ptr<Renewal> renewal_;

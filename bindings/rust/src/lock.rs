@@ -22,6 +22,7 @@ const TTL: Duration = Duration::from_secs(10);
 const GIVING_UP: Duration = Duration::from_millis(500);
 /// A waiter reads the queue again after this time at the latest.
 const READ_AGAIN: Duration = Duration::from_secs(600);
+const NOT_FIRST: &str = "an older contender is back in the queue, as after a restore";
 
 /// A lock with a name, which programs in all languages and `dkvctl lock` share. With a
 /// [`value`](Self::value) it is an election.
@@ -285,7 +286,8 @@ impl Holding {
                 Ok(true) => break OUT_OF_QUEUE.into(),
                 Ok(false) => return,
                 Err(error) if error.is_compacted() => match self.read() {
-                    Ok(read) => {
+                    Ok(None) => break NOT_FIRST.into(),
+                    Ok(Some(read)) => {
                         revision = read;
                         continue;
                     }
@@ -305,9 +307,11 @@ impl Holding {
         }
     }
 
-    /// Confirms the place, and returns the revision of that.
-    fn read(&self) -> Result<u64> {
+    /// Confirms the place, and returns the revision of that; `None` if it is no longer the first.
+    fn read(&self) -> Result<Option<u64>> {
         let _turn = lock(&self.turn);
-        Ok(self.queue.read(Some(&self.place))?.revision)
+        let queue = self.queue.read(Some(&self.place))?;
+        let is_first = queue.items.iter().all(|(_, item)| item.created >= self.place.token);
+        Ok(is_first.then_some(queue.revision))
     }
 }

@@ -239,3 +239,22 @@ def a_holder_whose_key_loses_its_lease(harness: Harness) -> None:
     _take_from_lease(harness, _acquired(harness, _lock(harness)))
     message = "the lock counts as held after its key was put without its lease"
     expect(is_lost_within(harness, _SOON_S), message)
+
+
+@client_case("C125", needs="lock")
+def a_holder_whose_predecessor_returns_with_a_restore(harness: Harness) -> None:
+    store = harness.store
+    store.page_max = 1  # the predecessor is on the last page
+    _queue(harness, _HOLDER)
+    number = _lock(harness)
+    _let_it_wait(harness, number, "it did not wait for an older contender")
+    predecessor = store.keys[_key(_HOLDER)]
+    store.execute("revoke", _HOLDER)
+    _acquired(harness, number)
+
+    store.execute("grant", _HOLDER, _LONG_MS)
+    store.keys[_key(_HOLDER)] = predecessor
+    store.revision += 1_000
+    store.compacted = store.revision
+    message = "the lock counts as held after `compacted`, although an older contender is back"
+    expect(is_lost_within(harness, _SOON_S), message)

@@ -138,6 +138,22 @@ def test_a_restore_that_undoes_proclaims_does_not_widen_the_fence(scene: Scene) 
     assert (scene.holds(scene.held), scene.holds(scene.second.held)) == (False, True)
 
 
+def test_a_holder_is_told_when_a_restore_brings_its_predecessor_back(scene: Scene) -> None:
+    world = scene.world
+    backup = save(world, lambda _part: "n1")
+    scene.anna.run(scene.first.resign())
+    scene.ben.run(scene.waiting)
+    second_fence = scene.second.held
+    world.wipe("n1")
+    restore(world, "n1", backup)
+    world.new_era()
+    world.serve()
+    world.run(5 * SECOND)
+    assert (scene.holds(scene.held), scene.holds(second_fence)) == (True, False)
+    with pytest.raises(LeaseLost, match="older contender"):
+        scene.second.check()
+
+
 def test_other_keys_below_the_name_neither_contend_nor_change(scene: Scene) -> None:
     others = [Do.put(key, key, lease=7) for key in ("job/07", "job/8", "job/inner/7", "job/x")]
     scene.do(Do.grant(7, 600), *others, Do.put("job/0", "job/0"))

@@ -15,6 +15,7 @@ module Dkv
 
     GUARD_AFTER = 0.25 # a lock that is held for longer watches its own key
     OUT_OF_QUEUE = "its key was deleted, or taken from its lease"
+    NOT_FIRST = "an older contender is back in the queue, as after a restore"
     private_constant(*constants)
 
     # The fencing token, an Integer. Each holder has a higher one than all before it.
@@ -114,7 +115,8 @@ module Dkv
     def guard(compacted: false)
       return if wait(GUARD_AFTER)
 
-      contender_before if compacted
+      return give_up(NOT_FIRST) if compacted && contender_before
+
       follow(@key, Deadline.new(nil)) do |event|
         @version = event.version
         @revision = event.revision
