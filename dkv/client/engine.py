@@ -89,6 +89,8 @@ class Engine:
         if not addresses and bundle is None:
             raise Misconfigured("no endpoint: name at least one node as host:port")
         self._files = CredentialFiles(cert, key, cacert, insecure, passphrase, roles, bundle)
+        # A node's certificate may only join, and members log a warning for any other request.
+        self._may_list_members = "node" not in roles
         self._files.load(int(time.time()))
         addresses = addresses or list(self._files.endpoints)
         if not addresses:
@@ -135,6 +137,7 @@ class Engine:
             self.connections,
             Random(),
             certificate=certificate,
+            may_list_members=self._may_list_members,
             pipeline=self._pipeline,
             user=self._user,
         )

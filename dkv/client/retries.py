@@ -92,10 +92,12 @@ class Core:
         certificate: bytes = b"",
         pipeline: bool = True,
         user: bytes = b"",
+        may_list_members: bool = True,
     ) -> None:
         self.nodes = NodeChoice(addresses, rng)
         self._wire, self._rng = wire, rng
         self._certificate, self._pipeline, self._user = certificate, pipeline, user
+        self._may_list_members = may_list_members
         self._ids = 0
         self._renewed_after = 0  # the last message that was sent with an earlier certificate
         self._earlier_session = 0  # opened with an earlier certificate, perhaps of another name
@@ -383,7 +385,8 @@ class Core:
     def _ask_members(self, endpoint: int) -> None:
         """Ask a node for the members. This tells its name, the leader, and new addresses."""
         self._asked_members_us = self.now_us
-        self.start(("members",), partial(self._learn_members, endpoint), _TRY_US, endpoint)
+        if self._may_list_members:
+            self.start(("members",), partial(self._learn_members, endpoint), _TRY_US, endpoint)
 
     def _learn_members(
         self, endpoint: int, answer: Answer | None, _error: RequestError | None

@@ -31,6 +31,7 @@ def test_the_first_node_of_a_grown_cluster_rejoins_after_losing_its_disk(tmp_pat
             cluster.start(name)
         assert admin.type("member", "set", "n1", "n2", "n3")[0] == Exit.DONE
         assert ADVICE not in admin.type("health")[2]
+        assert "denied" not in cluster.lines("n1")
 
         cluster.stop("n1")
         cluster.start("n1", **alone)
