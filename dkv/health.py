@@ -43,7 +43,7 @@ _STALLS = {
     LOG_OUTPUT: "is blocked on its log output: check the program or disk that receives it",
     MAIN_THREAD: "has waited for its settings or certificate files for seconds: check the disk",
     EVENT_LOOP: "has an event loop that does not respond: check the disk and the CPU",
-    ETCD_PORT: "has an etcd port that does not respond: see its log",
+    ETCD_PORT: "has an etcd port that does not respond: see its log if this lasts over 15 s",
     REPLICATION: "has stored no new entries for seconds: check its disk and its network",
 }
 _SPACE_LOW = 1

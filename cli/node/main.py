@@ -274,7 +274,7 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
     type=int,
     metavar="N",
     help="Keep the cluster's feature level at N or lower, so that you can go back to the "
-    "version before an upgrade. 0.3 has level 2.  [default: no limit]",
+    "version before an upgrade. 0.4 has level 3.  [default: no limit]",
 )
 @click.option(
     "--metrics-address",

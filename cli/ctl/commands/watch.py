@@ -81,7 +81,7 @@ def watch(
             asyncio.run(_print(run.form, events, how["previous"]))
     except Compacted as error:
         advice = f"use --initial, or --revision {error.first} for what is left"
-        message = "changes were compacted before they were told, or the cluster was made anew"
+        message = "the watched revision was compacted, or the cluster was restored or recreated"
         raise Ended(f"{message}: {advice}", Exit.UNMET) from None
 
 

@@ -88,7 +88,7 @@ def read_page(state: State, fields: dict[str, Any], through: int, room: int) -> 
 def _lost_revision_error(state: State, revision: int) -> Malformed:
     if not state.is_identified:  # the gap is provisional, and the revision may turn out valid
         return Malformed(Code.FUTURE_REVISION, "this node has not caught up with the restore yet")
-    message = f"revision {revision} was lost when the cluster was restored: read the current one"
+    message = f"revision {revision} was lost when the cluster was restored"
     return Malformed(Code.COMPACTED, message)
 
 
