@@ -11,6 +11,7 @@
             a restored cluster takes its revision from the time in OPENED; transactions and
             compaction respect the revisions that it skipped;
             reserved revocations, `access_unrevoke`, and priority for sessions of admins;
+            a bound on the responses that one user's sessions remember;
             a bound on the keys that one request deletes
 
 A level that was released never changes: `tests/storage/golden` has what it wrote.

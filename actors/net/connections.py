@@ -23,7 +23,7 @@ first: it has had the most time to show a certificate.
 What an ended connection has sent stays in libzmq until the port has read it, and the kernel counts
 it no more. So a key could fill the memory with such *remains*, by one connection after another. A
 key that has left many is *barred*: its connections are ended, and new ones wait until the port has
-read all remains. Guests count as one key.
+read its remains. Guests count as one key.
 """
 
 import os
@@ -70,6 +70,14 @@ def trust_all(user: str) -> KeyHolder | None:
     return KeyHolder("") if user else None
 
 
+class BacklogSample(NamedTuple):
+    """A connection's `read` and `frames` at some time, and the frames per byte just before it."""
+
+    read: int
+    frames: int
+    frames_per_byte: float = 0.0
+
+
 class Connection:
     """One connection. `descriptor` is its file descriptor, which may belong to another connection
     as soon as `is_open` is false. `id`, `user` and `address` are empty until its first message.
@@ -83,6 +91,8 @@ class Connection:
         self.is_open, self.is_unwanted = True, False
         self.id, self.user, self.guest_messages = b"", "", 0
         self.read = self.acked = 0
+        self.frames = 0  # that the port has read
+        self.sample: BacklogSample | None = None  # written by the ZAP handler's thread
         self.name = self.address = ""
         self.overhead, self.settled_us = _HANDSHAKE_BYTES, since_us
 
@@ -108,6 +118,9 @@ class Connections:
         self.by_id: dict[bytes, Connection] = {}  # those that have shown a certificate
         self.unwanted: deque[Connection] = deque()  # the ZAP handler must end these
         self.remains: dict[str, int] = {}  # frames that the port has read, by key; "": of guests
+        self._round = 0  # see `note_turn`
+        self._read_in_round: set[bytes] = set()  # routing ids
+        self._last_rounds: dict[str, int] = {}  # in which each key last had remains
         self._open: dict[int, Connection] = {}  # by descriptor
         # Those of `_open` that keep no place; this is checked only when the port is full.
         self._guests: OrderedDict[int, Connection] = OrderedDict()
@@ -126,6 +139,10 @@ class Connections:
     def is_guest(self, user: str) -> bool:
         """Whether this key has shown no certificate. Both threads may call this."""
         return self._holder_of(user) is None
+
+    def holder_of(self, user: str) -> KeyHolder | None:
+        """Return who has authenticated with this key, if anyone. Both threads may call this."""
+        return self._holder_of(user)
 
     def is_barred(self, user: str) -> bool:
         """Whether a new connection of this key must wait. Both threads may call this."""
@@ -249,11 +266,38 @@ class Connections:
         """Count a frame of an ended connection. If that bars its key, returns the connections to
         end: the key's, and the guests, which may have the same key and have not said so yet."""
         key = "" if self.is_guest(user) else user
+        self._last_rounds[key] = self._round
         before = self.remains.get(key, 0)
         self.remains[key] = after = before + 1 + size // _FRAME_BYTES
         if not before <= REMAINS_FRAMES_MAX < after:
             return []
         return [each for each in self.all() if each.user == key or self.is_guest(each.user)]
+
+    def note_turn(self, routing_id: bytes) -> bool:
+        """Note whose message the port reads. Call this for every message while there are remains.
+
+        A ROUTER reads its connections in turn, so a round is over when an id repeats, and a key has
+        no remains left if two rounds had none. It need not wait for those of other keys.
+
+        Returns:
+            Whether the remains of some key have now all been read.
+        """
+        if routing_id not in self._read_in_round:
+            self._read_in_round.add(routing_id)
+            return False
+        self._read_in_round = {routing_id}
+        self._round += 1
+        finished = [key for key, last in self._last_rounds.items() if self._round - last > 2]
+        for key in finished:
+            del self._last_rounds[key]
+            del self.remains[key]
+        return bool(finished)
+
+    def forget_remains(self) -> None:
+        """Note that the port has read all messages."""
+        self.remains.clear()
+        self._last_rounds.clear()
+        self._read_in_round.clear()
 
     def dismiss(self, connection: Connection) -> bool:
         """Ask the ZAP handler to end this connection. Returns False if that was asked before. Both

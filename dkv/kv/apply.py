@@ -212,6 +212,8 @@ class Applier:
         if answer is None:
             answer = yield from self._execute(ops)
             state.sessions.record(session_id, session, first, (len(ops), digest, answer))
+            if state.checker.level >= FOURTH_LEVEL:
+                state.sessions.limit_memory(author, session_id)
         elif isinstance(answer, Code):
             return refusal(answer, state.revision, count=len(ops))
         return answer

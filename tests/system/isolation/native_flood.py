@@ -3,25 +3,31 @@
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from itertools import cycle
 from typing import Any, NamedTuple
 
 import zmq
 
 from dkv.cli.certs.writing import draw_curve_pair
-from dkv.limits import KIB, MESSAGE_BYTES_MAX, OPERATIONS_PER_MESSAGE_MAX
+from dkv.limits import (
+    KIB,
+    MESSAGE_BYTES_MAX,
+    OPERATIONS_PER_MESSAGE_MAX,
+    SEQUENCE_WINDOW,
+    ClusterLimits,
+)
 from dkv.packing import pack
 from dkv.wire.frames import Op, pack_message
 from dkv.wire.operations import Argument, OperationKind, Touch, end_of_prefix, operation
 from dkv.wire.txn import Txn, pack_txn
 from tests.system.isolation.harness import ATTACKER, ATTACKER_PREFIX, VICTIM_PREFIX, SharedNode
 from tests.system.real.cluster import PATIENCE_S
-from tests.system.real.strangers import curve, pair_of, text_of
+from tests.system.real.strangers import Caller, curve, pair_of, text_of
 
 LEASE = 7
 _TXN_OPERATIONS = 100
-_PAUSE_S = 0.1  # between two messages of a connection; the node cannot keep up with that
+_PAUSE_S = 0.1  # between two bursts of a connection; the node cannot keep up with that
 
 
 class Attacker(NamedTuple):
@@ -30,6 +36,7 @@ class Attacker(NamedTuple):
     authenticated: bool
     reads: bool
     connections: int
+    burst: int = 1  # messages that each connection sends without a pause
 
 
 def store_data(node: SharedNode) -> None:
@@ -81,7 +88,7 @@ def _connect(
 ) -> list[zmq.Socket[bytes]]:
     """Open the connections, and wait until the node has answered on each."""
     pair = pair_of(node, ATTACKER) if attacker.authenticated else draw_curve_pair()
-    options = [*curve(pair, pair_of(node, "server").public), (zmq.SNDHWM, 4)]
+    options = [*curve(pair, pair_of(node, "server").public), (zmq.SNDHWM, 4 * attacker.burst)]
     if not attacker.reads:  # otherwise libzmq and the kernel would read on the attacker's behalf
         options += [(zmq.RCVHWM, 1), (zmq.RCVBUF, 4 * KIB)]
     # The certificate is refused unless the connection has its key.
@@ -97,17 +104,48 @@ def _connect(
     return sockets
 
 
+def open_all_sessions(node: SharedNode) -> list[int]:
+    """Open as many sessions as the attacker may have, and return their ids."""
+    sessions = []
+    with Caller(node, "n1", ATTACKER) as caller:
+        for _ in range(ClusterLimits().sessions_per_name_max):
+            caller.send(operation("open_session"), ttl_ms=60_000)
+        for _ in range(ClusterLimits().sessions_per_name_max):
+            reply = caller.hear()
+            if not reply.errors:
+                session, _ttl_ms = reply.results[0]
+                sessions.append(session)
+    return sessions
+
+
+def unacknowledged_writes(sessions: list[int]) -> Iterator[bytes]:
+    """Yield writes whose responses the sessions must all remember, and then their retries."""
+    put = operation("put", key=ATTACKER_PREFIX + b"key", value=b"")
+    for sequence in cycle(range(1, SEQUENCE_WINDOW + 1)):
+        for session in sessions:
+            yield pack_message(1, (put,), session, first=sequence, lowest=1)
+
+
+def flood(
+    node: SharedNode, kind: OperationKind, attackers: list[Attacker]
+) -> AbstractContextManager[None]:
+    """Flood the node with one operation during the block."""
+    return flood_with(node, cycle(_messages(kind)), attackers)
+
+
 @contextmanager
-def flood(node: SharedNode, kind: OperationKind, attackers: list[Attacker]) -> Iterator[None]:
-    """Flood the node during the block. Every connection has sent a message before it begins."""
-    messages = cycle(_messages(kind))
+def flood_with(
+    node: SharedNode, messages: Iterator[bytes], attackers: list[Attacker]
+) -> Iterator[None]:
+    """Flood the node during the block. Every connection has sent a burst before it begins."""
     stop = threading.Event()
     context: zmq.Context[Any] = zmq.Context()
 
     def send_round() -> None:
         for socket, attacker in sockets.items():
             with suppress(zmq.Again):
-                socket.send(next(messages), zmq.NOBLOCK)
+                for _ in range(attacker.burst):
+                    socket.send(next(messages), zmq.NOBLOCK)
             with suppress(zmq.Again):
                 while attacker.reads:
                     socket.recv(zmq.NOBLOCK, copy=False)

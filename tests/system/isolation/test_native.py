@@ -1,13 +1,32 @@
 """No flood of any operation of the native protocol harms another user."""
 
+from itertools import repeat
+
 import pytest
 
 from dkv.limits import ClusterLimits
 from dkv.release import THIS
 from dkv.wire.checking import Checker
+from dkv.wire.frames import pack_message
 from dkv.wire.operations import TABLE
-from tests.system.isolation.harness import ATTACKER_PREFIX, SharedNode, Victim, assert_isolated
-from tests.system.isolation.native_flood import Attacker, flood, sample, store_data
+from tests.system.isolation.harness import (
+    ATTACKER_PREFIX,
+    LOCK_TTL_S,
+    VICTIM,
+    VICTIM_PREFIX,
+    SharedNode,
+    Victim,
+    assert_isolated,
+)
+from tests.system.isolation.native_flood import (
+    Attacker,
+    flood,
+    flood_with,
+    open_all_sessions,
+    sample,
+    store_data,
+    unacknowledged_writes,
+)
 
 
 def test_the_floods_are_well_formed() -> None:
@@ -30,6 +49,37 @@ def test_all_attackers_at_once_harm_no_other_user(
     store_data(node)
     with flood(node, TABLE[name], attackers):
         assert_isolated(node, victim)
+
+
+@pytest.mark.grows
+@pytest.mark.parametrize("authenticated", [False, True], ids=["unauthenticated", "unprivileged"])
+def test_pipelined_tiny_messages_harm_no_other_user(
+    node: SharedNode, victim: Victim, authenticated: bool
+) -> None:
+    attackers = [
+        Attacker(authenticated, reads, connections=100, burst=1_000) for reads in (True, False)
+    ]
+    message = pack_message(1, (("get", ATTACKER_PREFIX),))
+    with flood_with(node, repeat(message), attackers):
+        assert_isolated(node, victim)
+
+
+@pytest.mark.grows
+def test_a_user_that_fills_all_its_sessions_keeps_nobody_from_locking(
+    node: SharedNode, victim: Victim
+) -> None:
+    def lock_in_a_new_session() -> None:
+        with (
+            node.client(who=VICTIM) as kv,
+            kv.lock(VICTIM_PREFIX + b"new", ttl=LOCK_TTL_S) as token,
+        ):
+            assert token
+
+    sessions = open_all_sessions(node)
+    assert sessions
+    attacker = Attacker(authenticated=True, reads=True, connections=20, burst=100)
+    with flood_with(node, unacknowledged_writes(sessions), [attacker]):
+        assert_isolated(node, victim, lock_in_a_new_session)
 
 
 @pytest.mark.long

@@ -122,3 +122,49 @@ def test_a_key_that_leaves_many_remains_is_barred_and_guests_are_one_key(
     assert [each.descriptor for each in table.count_remains(users[0], 40)] == ended
     assert not table.count_remains(users[0], 40)
     assert [user for user in ("app1", "app2", "guest", "unseen") if table.is_barred(user)] == barred
+
+
+def test_a_flood_on_many_connections_closes_none_of_another_user() -> None:
+    port = Port("app1", *["app2"] * 200)
+    port.received = [2 * MIB] + [MIB // 2] * 200
+    closed = port.look()
+    assert closed
+    assert 0 not in closed
+
+
+def _read(port: Port, frames: int, size: int) -> None:
+    for connection in port.connections:
+        connection.frames += frames
+        connection.read += frames * size
+
+
+@pytest.mark.parametrize(("size", "kept"), [(64, 32), (4 * KIB, 80)])
+def test_a_backlog_of_tiny_messages_counts_by_its_memory(size: int, kept: int) -> None:
+    port = Port(*["app"] * 80)
+    port.received = [MIB] * 80
+    assert port.look() == []
+    _read(port, 10, size)
+    assert len(port.look()) == 80 - kept
+
+
+def test_small_requests_before_a_backlog_do_not_inflate_it() -> None:
+    port = Port(*["app"] * 80)
+    assert port.look() == []
+    _read(port, 1_000, 64)
+    port.received = [MIB] * 80
+    assert port.look() == []
+    assert port.look() == []
+
+
+def test_new_clients_do_not_wait_for_the_backlog_of_another_user() -> None:
+    table = Port().table
+    for _ in range(REMAINS_FRAMES_MAX + 1):
+        for user in ("guest", "app"):
+            table.note_turn(user.encode())
+            table.count_remains(user, 40)
+    assert table.is_barred("new admin")
+    for _ in range(3):
+        table.note_turn(b"app")
+        table.count_remains("app", 40)
+    assert not table.is_barred("new admin")
+    assert table.is_barred("app")

@@ -7,7 +7,7 @@ from dkv.kv.apply import Applier
 from dkv.kv.records import Records
 from dkv.kv.sessions import Sessions
 from dkv.letters.entries import Caller, Kind, follow, pack_opened
-from dkv.limits import SEQUENCE_WINDOW, SESSION_IDLE_MS, ClusterLimits
+from dkv.limits import SEQUENCE_WINDOW, SESSION_BYTES_OF_A_NAME_MAX, SESSION_IDLE_MS, ClusterLimits
 from dkv.release import FOURTH_LEVEL, THIRD_LEVEL, THIS
 from tests.harness.replica import Answer, Replica
 from tests.unit.actors.machine.test_restricted_names import write
@@ -302,3 +302,46 @@ def test_an_admin_gets_a_session_while_others_use_all(level: int, code: Code) ->
     assert write(replica, Caller("web"), ("open_session",))[0].code is Code.SESSIONS_FULL
     assert write(replica, Caller("root", True), ("open_session",))[0].code is code
     assert len(replica.state.sessions) == 2
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("level", [THIRD_LEVEL, FOURTH_LEVEL])
+def test_a_user_whose_answers_take_too_much_memory_loses_its_oldest_session(
+    level: int, restarts: bool
+) -> None:
+    replica = Replica()
+    replica.enter(Kind.OPENED, pack_opened(level, b"a nonce."))
+    other = replica.session("bert")
+    oldest, newer, current = (replica.session("anna") for _ in range(3))
+    for number in (oldest, newer):
+        _remember(replica.state.sessions, number, 1, SESSION_BYTES_OF_A_NAME_MAX // 2)
+    if restarts:
+        replica.state.commit()
+        replica = replica.restart()
+
+    place = {"session": current, "first": 1, "author": "anna"}
+    assert replica.do("put", place, key=b"k", value=b"1").code is Code.OK
+
+    expected = Code.SESSION_LOST if level >= FOURTH_LEVEL else Code.OK
+    assert replica.do("keep_alive", {"author": "anna"}, session=oldest).code is expected
+    for number, author in ((newer, "anna"), (current, "anna"), (other, "bert")):
+        assert replica.do("keep_alive", {"author": author}, session=number).code is Code.OK
+
+
+def test_acknowledged_answers_do_not_count_against_the_memory_limit() -> None:
+    sessions = Sessions(LIMITS, Records({}), 0)
+    sessions.open("anna", 0)
+    busy = sessions.open("anna", 0)
+    assert busy is not None
+    for sequence in range(1, 10):
+        _remember(sessions, busy, sequence, SESSION_BYTES_OF_A_NAME_MAX // 4)
+        sessions.limit_memory("anna", busy)
+    assert len(sessions) == 2
+
+
+def _remember(sessions: Sessions, number: int, sequence: int, size: int) -> None:
+    """Record an answer of `size` bytes for anna, who has received all earlier ones."""
+    session = sessions.use(number, "anna", 0)
+    assert not isinstance(session, Code)
+    session.settle(sequence)
+    sessions.record(number, session, sequence, (1, b"", bytes(size)))
