@@ -72,7 +72,7 @@ def _value(kind: OperationKind, argument: Argument, prefix: bytes) -> Any:
         return data
     if not argument.required:
         return None
-    return {bytes: b"x", str: "x", int: LEASE, bool: True}[argument.type]
+    return {bytes: b"x".ljust(argument.least), str: "x", int: LEASE, bool: True}[argument.type]
 
 
 def _messages(kind: OperationKind) -> list[bytes]:
