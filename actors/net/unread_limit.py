@@ -57,9 +57,9 @@ def overfull(
     of_user: Counter[KeyHolder | None] = Counter()
     ranks: dict[Connection, int] = {}  # what its user holds with it and all smaller ones
     for each in sorted(sizes, key=sizes.__getitem__):
-        holder = connections.holder_of(each.user)
+        holder: KeyHolder | None = connections.holder_of(each.user)
         of_user[holder] += sizes[each]
-        if holder is None and of_user[holder] > UNREAD_BYTES_OF_GUESTS_MAX:
+        if holder is None and of_user[None] > UNREAD_BYTES_OF_GUESTS_MAX:
             ending.append(each)
         else:
             ranks[each] = of_user[holder]
