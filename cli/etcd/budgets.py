@@ -33,6 +33,7 @@ from dkv.cli.etcd.scheduler import RunQueue
 
 _CONTAINER_BYTES = 200  # about the size of a small dict, list or tuple
 _LOGIN_BYTES = 128 * limits.KIB  # a connection that only logs in stays below this
+_RESPONSE_BYTES = 2 * limits.LIST_BYTES_MAX  # a page of the node, as received and as decoded
 _GARBAGE_BYTES = 128 * limits.MIB
 _TRIM_BYTES = 32 * limits.MIB
 _SPARE_FRACTION = 1 / 32  # eviction frees this much more than it must, because it has to sort
@@ -276,11 +277,13 @@ class Window:
     """Limits one user's requests of one kind that are in flight at the node.
 
     A sixteenth of the window is always available. The rest is available only to authenticated
-    users, and while all of them together have less than two full windows in flight.
+    users, while all of them together have less than two full windows in flight, and while the user
+    and the port have memory for the responses.
     """
 
     def __init__(self, work: Work, budget: Budget) -> None:
         self._work = work
+        self._budget = budget
         self._port_in_flight = budget.port.in_flight
         self._guaranteed = max(_WINDOW_SIZES[work] // 16, 1)
         self._size = _WINDOW_SIZES[work] if budget.is_authenticated else self._guaranteed
@@ -335,12 +338,23 @@ class Window:
         self.release()
 
     def _take(self) -> bool:
-        is_port_busy = self._port_in_flight[self._work] >= 2 * self._size
-        if self._in_flight >= (self._guaranteed if is_port_busy else self._size):
+        if self._in_flight >= self._guaranteed and not self._has_spare_slot():
             return False
         self._in_flight += 1
         self._port_in_flight[self._work] += 1
         return True
+
+    def _has_spare_slot(self) -> bool:
+        if self._in_flight >= self._size or self._port_in_flight[self._work] >= 2 * self._size:
+            return False
+        if self._work not in (Work.READ, Work.READING_WRITE):
+            return True
+        port = self._budget.port
+        port_reads = port.in_flight[Work.READ] + port.in_flight[Work.READING_WRITE]
+        return (
+            self._budget.held_bytes + self._in_flight * _RESPONSE_BYTES < port.limits.user_bytes
+            and port.held_bytes + port_reads * _RESPONSE_BYTES < port.limits.port_bytes
+        )
 
 
 def size_in_memory(value: object) -> int:

@@ -84,6 +84,7 @@ async def _write_list(kind: str, elements: list[Any], body: ResponseBody) -> Non
     else:
         for batch in drain_in_batches(elements):
             body.append(before + dump([_written(kind, element) for element in batch])[1:-1])
+            del batch  # only its encoded form is charged
             before = b","
             await body.pause()
     body.append(b"]")

@@ -10,6 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from dkv.actors.net.heap import keep_large_blocks_off_heap
 from dkv.actors.process.tcp_port import listen
 from dkv.cli.etcd.dispatcher import Dispatcher
 from dkv.cli.etcd.health import send_heartbeats
@@ -34,6 +35,7 @@ def main() -> int:
     line = sys.stdin.buffer.readline()
     if not line:
         return 0
+    keep_large_blocks_off_heap()
     with asyncio.Runner(loop_factory=FairLoop) as runner:
         return runner.run(_serve(PortSettings.from_line(line)))
 

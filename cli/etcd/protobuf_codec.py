@@ -82,6 +82,7 @@ async def write_protobuf(kind: str, message: Message, body: ResponseBody) -> Non
         else:
             for part in drain_in_batches(value) if field.is_repeated else [value]:
                 body.append(encode(kind, {field.name: part}))
+                del part  # only its encoded form is charged
                 await body.pause()
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from contextvars import Context
 from time import monotonic, perf_counter
 from typing import Any
@@ -12,7 +13,7 @@ from dkv.cli.etcd.budgets import Account, Budget, BudgetLimits, Budgets, Work
 from dkv.cli.etcd.connection import Connection, Connections
 from dkv.cli.etcd.errors import EtcdError
 from dkv.cli.etcd.scheduler import OWNER, SLICE_S, FairLoop
-from dkv.limits import ETCD_STALL_S, ETCD_USER_READS_MAX
+from dkv.limits import ETCD_STALL_S, ETCD_USER_READS_MAX, MIB
 from tests.unit.cli.etcd.calling import connections_of
 
 
@@ -111,7 +112,25 @@ async def test_a_flood_of_connections_displaces_only_its_own(budgets: Budgets) -
 
 # -- requests at the node -------------------------------------------------------------------------
 @with_budgets
+async def test_reads_in_flight_leave_memory_for_their_responses(budgets: Budgets) -> None:
+    async def free_slots(user: str) -> int:
+        slots = 0
+        with suppress(EtcdError):
+            while True:
+                await budgets.of(user).windows[Work.READ].acquire(timeout_s=0)
+                slots += 1
+        return slots
+
+    budgets.limits = BudgetLimits(port_bytes=150 * MIB, user_bytes=100 * MIB)
+    holding(budgets.of("greedy"), 80 * MIB)
+    assert await free_slots("greedy") == 10  # the rest of its own budget
+    assert await free_slots("modest") == 25  # the rest of the port's
+    assert await free_slots("late") == 6  # guaranteed
+
+
+@with_budgets
 async def test_full_windows_stop_no_other_user_and_lose_no_slot(budgets: Budgets) -> None:
+    budgets.limits = BudgetLimits()
     window, second, third = (budgets.of(user).windows[Work.READ] for user in "abc")
     for _ in range(ETCD_USER_READS_MAX):
         await window.acquire()
