@@ -1,0 +1,44 @@
+"""A Kubernetes API server that keeps running through a restore drops the lost objects."""
+
+import json
+import shutil
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from tests.storage.golden.life import ctl
+from tests.system.etcd.api_server import NAMESPACE, ApiServer
+from tests.system.etcd.cluster import EtcdCluster
+from tests.system.kubernetes.namespace import eventually
+from tests.system.real.test_backup import restore
+
+pytestmark = pytest.mark.etcd_long
+
+
+def cached_secrets(api: ApiServer) -> list[str]:
+    """List from the API server's watch cache. The list is empty while the cache is rebuilt."""
+    status, body = api.ask(f"{NAMESPACE}/secrets?resourceVersion=0")
+    items = json.loads(body)["items"] if status == 200 else []
+    return [item["metadata"]["name"] for item in items]
+
+
+def test_the_watch_cache_shows_the_restored_objects(tmp_path: Path) -> None:
+    backup = tmp_path / "backup.dkv"
+    store = EtcdCluster(tmp_path / "dkv", 1)
+    with store, closing(ApiServer(tmp_path, [f"http://{store.address()}"])) as api:
+        store.serve()
+        api.start()
+        api.kubectl("create", "namespace", "t")
+        api.create("secrets", "saved")
+        ctl(store, "snapshot", "save", str(backup))
+        api(f"{NAMESPACE}/secrets/saved", "DELETE")
+        api.create("secrets", "lost")
+        eventually(lambda: cached_secrets(api) == ["lost"], "the cache has the later writes")
+
+        store.stop()
+        shutil.rmtree(store.data_dir("n1"))
+        restored = restore(store, backup, "n1", "--insecure")
+        assert restored.returncode == 0, restored.stderr
+        store.serve()
+        eventually(lambda: cached_secrets(api) == ["saved"], "the cache has the restored state")
