@@ -87,7 +87,8 @@ def _refuse_secret(text: str, what: str) -> None:
     if "@" in text:
         shown = f"{REDACTED}@{text.rpartition('@')[2]}"
         raise Misconfigured(f"{what} {shown!r}: '@' cannot be in an address: {_HINTS['@']}")
-    if login := re.fullmatch(r"([\w.-]+):[A-Za-z][^:]*", text):  # perhaps USER:PASSWORD
+    login = re.fullmatch(r"([\w.-]+):[A-Za-z][^:]*", text)  # perhaps USER:PASSWORD
+    if login and not Address(login[1], 0).is_ip:
         shown = f"{login[1]}:{REDACTED}"
         raise Misconfigured(f"{what} {shown!r}: it must be host:port, as in 10.0.0.1:2380")
 

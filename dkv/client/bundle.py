@@ -9,7 +9,6 @@ So the first certificate is the client's, and the others are those of the server
 
 import os
 from collections.abc import Sequence
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
@@ -29,11 +28,18 @@ _ENDPOINTS = "endpoints:"
 _LABELS = (LABEL, KEY_LABEL, AUTHORITY_LABEL)
 
 
-@dataclass(frozen=True)
 class BundleText:
     """A bundle that was given as text. Unlike a string, it never shows its key when printed."""
 
-    content: bytes = field(repr=False)
+    # Not a dataclass: importing that module would slow down the start of every dkvctl command.
+    def __init__(self, content: bytes) -> None:
+        self.content = content
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, BundleText) and self.content == other.content
+
+    def __hash__(self) -> int:
+        return hash(self.content)
 
     def __str__(self) -> str:
         return "the bundle text"

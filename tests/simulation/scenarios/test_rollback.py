@@ -238,6 +238,7 @@ def test_new_replaced_and_lagging_disks_are_not_taken_for_rolled_back(seed: int)
     world.run(SECOND)
     world.start(away)
     world.run_until(world.is_serving)
+    world.run(SECOND)  # the removal is refused until `away` has installed its snapshot
     world.wipe(lost)
     assert not isinstance(world.manage(leader, "member_remove", name=lost), Code)
     for name in (lost, "n4"):

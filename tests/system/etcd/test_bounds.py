@@ -175,18 +175,25 @@ def _resets(count: int) -> bytes:
     "frames",
     [
         _resets(8_000),
-        20_000 * PING,
         20_000 * frame(raw.PRIORITY, 0, 1, bytes(5)),
         20_000 * frame(0xEE),
         200 * frame(raw.SETTINGS),
         frame(raw.SETTINGS, payload=b"".join(i.to_bytes(2) + bytes(4) for i in range(100, 200))),
     ],
-    ids=["rapid reset", "pings", "priorities", "unknown frames", "settings", "unknown settings"],
+    ids=["rapid reset", "priorities", "unknown frames", "settings", "unknown settings"],
 )
 def test_a_flood_of_frames_closes_the_connection(node: EtcdCluster, frames: bytes) -> None:
     with raw.connect(node.address(), PREFACE) as connection:
         flood(connection, frames, 1)
         assert goaway_of(connection) == CALM_DOWN
+
+
+def test_a_flood_of_pings_closes_the_connection(node: EtcdCluster) -> None:
+    """The GOAWAY may not arrive: it waits behind unread responses when TCP resets the socket."""
+    with raw.connect(node.address(), PREFACE) as connection:
+        flood(connection, 20_000 * PING, 1)
+        answered = sum(kind == raw.PING for kind, *_ in raw.frames_of(connection))
+    assert answered < 20_000
 
 
 def test_frames_of_extensions_are_ignored(node: EtcdCluster) -> None:

@@ -14,9 +14,11 @@ from dkv.cli.etcd.methods import METHODS
 from dkv.cli.etcd.passwords import hash_password
 from dkv.cli.etcd.services import HANDLERS
 from dkv.client import Rejected
+from dkv.wire.operations import TABLE
 from tests.sizes import IS_LONG
 from tests.system.etcd import raw
 from tests.system.etcd.clients import Grpc
+from tests.system.isolation import native_flood
 from tests.system.isolation.etcd_flood import (
     ADMIN,
     ATTACKER_LEASE,
@@ -160,3 +162,15 @@ def test_a_flood_of_frames_and_handshakes(node: SharedNode, victim: Victim) -> N
         Sender(lambda: iter([b"PRI, but no preface of HTTP/2"]), reads=True),  # reconnects at once
     ]
     assert_harmless(node, victim, unauthenticated=4 * senders, unprivileged=4 * senders)
+
+
+def test_large_reads_through_both_protocols_at_once(node: SharedNode, victim: Victim) -> None:
+    """The node and its port have separate budgets, but share one memory limit."""
+    attackers = [
+        native_flood.Attacker(authenticated=True, reads=reads, connections=25 * _COPIES)
+        for reads in (True, False)
+    ]
+    senders = _senders(["KV.Range"], "", True, False)
+    native_flood.store_data(node)
+    with native_flood.flood(node, TABLE["list"], attackers):
+        assert_harmless(node, victim, unauthenticated=senders, unprivileged=senders)

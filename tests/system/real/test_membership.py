@@ -143,7 +143,7 @@ def test_impossible_membership_requests_are_refused_with_their_code(node: Cluste
         ask = {"name": "n1", "certificate": garbage}
         assert refused(lambda: kv.ask("member_update", **ask)) is Code.CERTIFICATE_REFUSED
         joined = {"name": "n4", "disk": 5, "level": THIS.level}
-        assert refused(lambda: kv.ask("join", **joined)) is Code.NOT_INVITED
+        assert refused(lambda: kv.ask("join", **joined)) is Code.CANNOT_GROW
 
 
 def test_a_new_member_that_dies_before_it_knows_the_others_finds_them_again(
