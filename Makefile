@@ -33,7 +33,7 @@ test: $(TEST)  ## Unit tests, simulated clusters, and the main paths with real p
 test-system: $(TEST)  ## What `make test` leaves out: attacks, faults, all mutants (15 minutes).
 	@sh tests/run.sh system
 
-test-long: $(TEST)  ## Many more seeds, crash images and kills, the bindings, the compiled build (40 minutes).
+test-long: $(TEST)  ## Many more seeds, crash images and kills, the bindings, the compiled build (2 hours).
 	@if $(CAN_COMPILE); then $(MAKE) -s compiled; fi
 	@sh tests/run.sh long
 

@@ -89,7 +89,7 @@ system)
 long)
     marks="long or grows" first=21 seeds=${DKV_SIM_SEEDS:-200}
     export DKV_LONG=1 DKV_SEEDS="${DKV_SEEDS:-20}" PYTEST_TIMEOUT=3600
-    echo "Running the long tests. This takes about 40 minutes on two cores."
+    echo "Running the long tests. This takes about two hours on two cores."
     ;;
 *) echo "usage: $0 quick|system|long" >&2 && exit 2 ;;
 esac
