@@ -19,7 +19,6 @@ from dkv.limits import ETCD_REQUEST_PARTS_MAX, ETCD_STREAMS_MAX, TXN_LIST_MAX
 from dkv.wire.operations import end_of_prefix
 from tests.system.etcd import raw
 from tests.system.isolation.harness import ATTACKER_PREFIX
-from tests.system.real.cluster import PATIENCE_S
 
 ADMIN = "root"
 ATTACKER_LEASE = 666
@@ -29,6 +28,8 @@ _OPEN_WINDOWS = raw.frame(raw.SETTINGS, payload=b"\0\4" + _WIDE) + raw.frame(
     raw.WINDOW, 0, 0, _WIDE
 )
 CLOSED_WINDOWS = raw.frame(raw.SETTINGS, payload=b"\0\4" + bytes(4))
+# A larger flood has begun with this many connections: its own traffic delays its other handshakes.
+_CONNECTED_MIN = 300
 _MESSAGES_PER_STREAM = 200
 
 # By a field's name and type: what the attacker may use, and what makes the most work.
@@ -139,8 +140,13 @@ class _Link:
 
 
 @contextmanager
-def flood(address: str, senders: list[tuple[ssl.SSLContext, Sender]]) -> Iterator[None]:
-    """Keep one connection for each sender full during the block; reconnect if it is closed."""
+def flood(
+    address: str, senders: list[tuple[ssl.SSLContext, Sender]], while_starting: Callable[[], None]
+) -> Iterator[None]:
+    """Keep one connection for each sender full during the block; reconnect if it is closed.
+
+    Connecting can take longer than a lease lasts, so `while_starting` is called once a second.
+    """
     is_running = threading.Event()
     is_over = threading.Event()
 
@@ -157,7 +163,7 @@ def flood(address: str, senders: list[tuple[ssl.SSLContext, Sender]]) -> Iterato
                         links[number] = _Link(address, *senders[number])
                     if link.has_sent:
                         starting.discard(number)
-                if not starting:
+                if len(links) - len(starting) >= min(len(links), _CONNECTED_MIN):
                     is_running.set()
         finally:
             for link in links:
@@ -166,7 +172,9 @@ def flood(address: str, senders: list[tuple[ssl.SSLContext, Sender]]) -> Iterato
     with ThreadPoolExecutor(1) as thread:
         running = thread.submit(run)
         try:
-            assert is_running.wait(PATIENCE_S), "the flood has not begun"
+            while not is_running.wait(1):
+                assert not running.done(), "the flood has failed"
+                while_starting()
             yield
         finally:
             is_over.set()

@@ -106,7 +106,7 @@ def assert_harmless(
     port = node.child()
     with node.by_grpc(node.pair(VICTIM)) as etcd:
         etcd_victim = EtcdVictim(etcd)
-        with flood(node.address(), senders * _COPIES):
+        with flood(node.address(), senders * _COPIES, etcd_victim.assert_progress):
             assert_isolated(node, victim, etcd_victim.assert_progress)
             assert_admin_connects(node)
     assert node.child() == port

@@ -8,7 +8,7 @@ replica. `test_fuzz_state.py` gives operations a state with history.
 from typing import Any
 
 import msgpack
-from hypothesis import given, settings
+from hypothesis import given, seed, settings
 from hypothesis import strategies as st
 
 from dkv.errors import CODE_BY_NAME
@@ -212,5 +212,10 @@ def test_the_generators_reach_all_kinds_of_operations() -> None:
         except Malformed as error:
             reached.add(error.code.name)
 
-    collect()
-    assert reached >= {"put", "get", "list", "delete_range", "txn", "BAD_REQUEST", "TOO_LARGE"}
+    # One round can miss a kind: Hypothesis also draws on constants of whatever modules are loaded.
+    wanted = {"put", "get", "list", "delete_range", "txn", "BAD_REQUEST", "TOO_LARGE"}
+    for number in range(10):
+        seed(number)(collect)()
+        if reached >= wanted:
+            break
+    assert reached >= wanted
