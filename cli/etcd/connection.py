@@ -129,6 +129,7 @@ class Connection(asyncio.BufferedProtocol, asyncio.Transport):
         self.account.waiting_since_s = monotonic()  # for its first whole request
         self.certificate: dict[str, Any] | None = None
         self.login_attempts = 0
+        self.turns = 0
         self.virtual_time_s = 0.0
         self._connections = connections
         self._loop = asyncio.get_running_loop()

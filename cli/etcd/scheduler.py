@@ -23,6 +23,7 @@ from typing import Any, Protocol, TypeVar
 
 T = TypeVar("T")
 
+_LOGIN_TURNS = 8  # enough for a TLS handshake, the settings of HTTP/2 and one small request
 SLICE_S = 0.005  # for each of a turn's three phases
 _TURN_S = 3 * SLICE_S
 # Accepted work comes before new input. But tasks may stay busy for ever, and renewals are input.
@@ -41,6 +42,7 @@ class Owner(Protocol):
 class Source(Protocol):
     """A connection with unparsed input. The queue adds the time of parsing to `virtual_time_s`."""
 
+    turns: int  # how often its input has been parsed
     virtual_time_s: float
 
     def parse_input(self) -> None:
@@ -73,7 +75,7 @@ class RunQueue:
     """The work of one user that is ready to run.
 
     Args:
-        prefers_new_sources: Parse first the connection that has cost least since it was opened.
+        prefers_new_sources: Parse logins in progress, then the connection that has cost least.
             This lets a client log in beside any number of flooding connections. Otherwise busy
             connections get equal time, whatever they have cost before.
     """
@@ -99,7 +101,11 @@ class RunQueue:
         """Queue one call of `source.parse_input`."""
         if not self._prefers_new_sources:
             source.virtual_time_s = max(source.virtual_time_s, self._virtual_time_s)
-        heappush(self._sources, (source.virtual_time_s, next(self._arrivals), source))
+        # A login that has begun goes before new connections. Otherwise a steady stream of those
+        # would keep every client from finishing its handshake and sending its credentials.
+        is_logging_in = self._prefers_new_sources and 0 < source.turns < _LOGIN_TURNS
+        priority = -1.0 if is_logging_in else source.virtual_time_s
+        heappush(self._sources, (priority, next(self._arrivals), source))
         if not self._is_scheduled:
             self._schedule(loop)
 
@@ -134,6 +140,7 @@ class RunQueue:
         end_s = now_s + SLICE_S
         while self._sources and now_s < end_s:
             self._virtual_time_s, _arrival, source = heappop(self._sources)
+            source.turns += 1
             source.parse_input()
             start_s = now_s
             now_s = perf_counter()
