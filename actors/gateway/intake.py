@@ -74,7 +74,7 @@ class Intake:
             self.budget -= self._read(letter)
             return
         operations, first = peek_operations(frame)
-        # A guest's renewal must not overtake the certificate that was sent before it.
+        # An unauthenticated client's renewal must not overtake the certificate sent before it.
         flow = (client, first == "renew" and name != GUESTS)
         size = len(frame) + _MESSAGE_BYTES
         if message := self._room.obstacle(client, name):

@@ -136,7 +136,7 @@ def revoke(run: Choices, name: str, folder: Path, file: Path | None, force: bool
     if any(each.role == ADMIN for each in known):
         note(
             "An admin can add users, grants and members: check `dkvctl access list` and `dkvctl "
-            f"member list`. `dkvctl certs prune {name}` deletes revocations that a thief has made."
+            f"member list`. `dkvctl certs prune {name}` deletes an attacker's revocations."
         )
     if is_user:
         note(
@@ -278,7 +278,7 @@ def _node_advice(name: str, folder: Path) -> str:
         f"To bring {name} back, type `dkvctl certs renew --new-key {name} --dir {folder}`. Copy "
         f"{name}.cert to every node and send it SIGHUP, type `dkvctl member add {name}`, and start "
         f"{name} with its new key and an empty data directory.\n"
-        "If its files were stolen, the thief also has the server key, and can pose as a node to "
+        "If its files were stolen, the attacker also has the server key and can pose as a node to "
         "clients. Replace that key, change the passwords of all users, and check `dkvctl access "
         'list` and `dkvctl member list`: see "What a stolen key means" in docs/security.md.'
     )

@@ -142,10 +142,10 @@ def objection_to_adding(survey: dict[str, Any], name: str) -> str:
         return f"{name} is a member already"
     if not role and len(survey["members"]) >= MEMBERS_MAX:
         return f"a cluster has at most {MEMBERS_MAX} members, and this one is full"
-    return objection_to_growing(survey)
+    return growth_problem(survey)
 
 
-def objection_to_growing(survey: dict[str, Any]) -> str:
+def growth_problem(survey: dict[str, Any]) -> str:
     """Return why the leader accepts no second node, or "". A leader of 0.4 does not report it."""
     return str(survey.get("cannot_grow", ""))
 

@@ -63,7 +63,7 @@ class Plan(NamedTuple):
     @property
     def objection(self) -> str:
         """Why the plan would be refused or lose the quorum; empty if it would not."""
-        cannot_grow = member_preview.objection_to_growing(self.survey)
+        cannot_grow = member_preview.growth_problem(self.survey)
         for change, (before, step) in zip(self.changes, pairwise(self.steps), strict=True):
             if cannot_grow and change.op != "member_remove":
                 return cannot_grow

@@ -279,8 +279,8 @@ class Access:
         """Add a revocation, and drop those that have expired.
 
         A stolen admin key must not become irrevocable by filling the list. So each author has a
-        reserve beyond the limit, and a caller can always revoke itself: the thief may have the
-        same name. Revocations are not merged, so that the thief's can be deleted one by one.
+        reserve beyond the limit, and a caller can always revoke itself: the attacker may have the
+        same name. Revocations are not merged, so that the attacker's can be deleted one by one.
         """
         if not is_name(new.name):
             raise OperationRefused(Code.INVALID)
@@ -407,7 +407,7 @@ OPEN = Access(False, {}, ())  # of a new cluster: everybody has what its role gi
 
 def _earlier_clock_s(revocation: Revocation) -> int:
     """Return the earlier of the admin's time (`serial`) and the leader's, in Unix seconds. One
-    wrong clock must not expire other revocations, and so let a thief in again."""
+    wrong clock must not expire other revocations, and so let an attacker in again."""
     return min(revocation.serial, revocation.wall) // 1_000
 
 

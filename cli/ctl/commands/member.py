@@ -212,7 +212,7 @@ class Place(NamedTuple):
 
 def _invite(kv: Client, survey: dict[str, Any], name: str, place: Place, *, learner: bool) -> None:
     """Invite a node, unless it was invited before, and print how to start it."""
-    if objection := member_preview.objection_to_growing(survey):
+    if objection := member_preview.growth_problem(survey):
         raise Ended(objection, Exit.UNMET)
     if member_preview.role_of(survey, name) not in ("learner", "invited"):
         fields = {"peer_address": place.peer, "client_address": place.client}
@@ -467,7 +467,7 @@ def replace(
         objection = member_preview.objection_to_changing(survey, old)
         if dry_run:
             if old != new:
-                objection = objection or member_preview.objection_to_growing(survey)
+                objection = objection or member_preview.growth_problem(survey)
             _show(run, survey, member_preview.replacing(survey, old, new), objection, force=force)
             return
         if objection:

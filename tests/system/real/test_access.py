@@ -347,9 +347,9 @@ def test_prune_undoes_what_a_stolen_admin_key_has_done_to_the_revocations(
     ctl.run("certs revoke NAME-lost --dir DIR")
     lost = admin.access().revoked[-1]
     ctl.run("certs client NAME-boss --role admin --dir DIR")
-    with shared.client(who=f"{name}-boss") as thief:
-        thief.access_revoke(name, serial=2**62, until=2**62)
-        assert thief.ask("access_unrevoke", lost.name, lost.serial, lost.author, lost.key)
+    with shared.client(who=f"{name}-boss") as attacker:
+        attacker.access_revoke(name, serial=2**62, until=2**62)
+        assert attacker.ask("access_unrevoke", lost.name, lost.serial, lost.author, lost.key)
     prune = "certs prune NAME-boss --dir DIR --yes"
     assert "certs revoke NAME-boss" in ctl.said(prune, Exit.UNMET)
     ctl.run("certs revoke NAME-boss --dir DIR")

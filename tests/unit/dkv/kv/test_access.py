@@ -62,16 +62,16 @@ def test_a_revocation_is_dropped_only_if_both_clocks_say_that_it_has_ended() -> 
     assert [each.name for each in full.revoke(_revocation("web", 101, 200)).revoked] == ["web"]
 
 
-def test_a_thief_that_has_filled_the_list_can_be_revoked() -> None:
-    thief = Caller("anna", True, 5, b"a" * 32)
+def test_an_attacker_that_has_filled_the_list_can_be_revoked() -> None:
+    attacker = Caller("anna", True, 5, b"a" * 32)
     count = REVOCATIONS_MAX + RESERVED_REVOCATIONS_MAX
     *junk, extra = (Revocation(f"x{n}", 1, INT_MAX, b"", "anna", 6) for n in range(count + 1))
     full = Access(False, {}, tuple(junk))
     with pytest.raises(OperationRefused):
-        full.revoke(extra, thief)
-    for owner in (Caller("root", True, 5), thief):
-        revocation = Revocation("anna", 7, 99, thief.key, owner.name, 7)
-        assert full.revoke(revocation, owner).is_revoked(thief)
+        full.revoke(extra, attacker)
+    for owner in (Caller("root", True, 5), attacker):
+        revocation = Revocation("anna", 7, 99, attacker.key, owner.name, 7)
+        assert full.revoke(revocation, owner).is_revoked(attacker)
 
 
 def test_only_a_newer_certificate_deletes_a_revocation_and_only_that_one() -> None:
