@@ -5,10 +5,12 @@ The trial cluster is useful without them, so whatever prevents them is only a wa
 
 import os
 import shlex
-import socket
 import ssl
 import time
 from collections.abc import Callable, Sequence
+from contextlib import closing
+from http import HTTPStatus
+from http.client import HTTPException, HTTPSConnection
 from itertools import count
 from pathlib import Path
 
@@ -77,14 +79,14 @@ class LocalEtcd:
                 if not addresses:
                     return True
                 for address in addresses:
-                    self._shake_hands(address)
+                    self._check_ready(address)
                 if all(user.name != _USER for user in kv.access().users):
                     kv.access_user(_USER, "admin")
         except ssl.SSLCertVerificationError as error:  # two clusters have started at once
             message = f"{address} is not this cluster's etcd port ({error.verify_message})"
             click.echo(f"warning: {message}: give another --etcd-port", err=True)
             return True
-        except (OSError, DkvError) as error:
+        except (OSError, HTTPException, DkvError) as error:
             now_us = time.monotonic_ns() // 1_000
             self._reminder = self._reminder or Reminder(now_us)
             if self._reminder.is_due(now_us):
@@ -106,11 +108,20 @@ class LocalEtcd:
         )
         return True
 
-    def _shake_hands(self, address: Address) -> None:
-        """Raise `OSError` unless the port shows a certificate of this cluster."""
+    def _check_ready(self, address: Address) -> None:
+        """Check that the port has a certificate of this cluster and has learned of the leader.
+
+        Raises:
+            OSError: It is unreachable, not ready, or has another certificate.
+            HTTPException: Its response is malformed.
+        """
         context = ssl.create_default_context(cafile=self._certs / "etcd-ca.crt")
-        with socket.create_connection(address, timeout=0.5) as connection:
-            context.wrap_socket(connection, server_hostname=address.host).close()
+        with closing(HTTPSConnection(str(address), timeout=0.5, context=context)) as connection:
+            connection.request("GET", "/readyz")
+            response = connection.getresponse()
+            reason = response.read().decode().strip()
+        if response.status != HTTPStatus.OK:
+            raise ConnectionError(reason)
 
 
 def _check_free(address: Address) -> None:

@@ -3,14 +3,19 @@
 import re
 import shutil
 import socket
+import ssl
 import subprocess
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
+from threading import Thread
+from unittest.mock import MagicMock
 
 import pytest
 
 from dkv.cli.node.local_etcd import LocalEtcd
 from tests.system.real.cluster import PATIENCE_S
 from tests.system.real.ports import free_ports
+from tests.system.real.strangers import wait_until
 from tests.system.real.test_local import Local
 
 
@@ -46,6 +51,37 @@ def test_the_printed_commands_work(tmp_path: Path) -> None:
     finally:
         assert local.stop() == 0
     assert "warning etcd" not in local.said
+
+
+def test_no_command_is_printed_until_the_port_is_ready(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """A port accepts connections before it has learned of its node's leader."""
+    status = 503
+
+    class Port(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            self.send_response(status)
+            self.end_headers()
+
+    (port,) = free_ports(1)
+    certs = tmp_path / "certs"
+    etcd = LocalEtcd(certs, ["n1"], port, set())
+    kv = MagicMock()
+    kv.__enter__.return_value.members.return_value = {"members": [{"name": "n1"}]}
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(certs / "n1.etcd.crt", certs / "n1.etcd.key")
+    with HTTPServer(("127.0.0.1", port), Port) as server:
+        server.socket = tls.wrap_socket(server.socket, server_side=True)
+        Thread(target=server.serve_forever).start()
+        try:
+            assert not etcd.greet(lambda: kv)
+            assert "etcdctl" not in capsys.readouterr().out
+            status = 200
+            wait_until(lambda: etcd.greet(lambda: kv), "the commands are printed")
+            assert "etcdctl" in capsys.readouterr().out
+        finally:
+            server.shutdown()
 
 
 def test_a_taken_port_is_only_a_warning(tmp_path: Path) -> None:
