@@ -53,7 +53,10 @@ class EtcdCluster(Cluster):
         return self
 
     def wait_ports(self, *names: str, **options: Any) -> None:
-        """Wait until these ports say that they are healthy. `options` are those of `Json`."""
+        """Wait until these ports say that they are healthy. `options` are those of `Json`.
+
+        `wait_serving` is not enough: a port polls its node, so it learns of a leader later.
+        """
         give_up = time.monotonic() + self.patience_s
         for name in names or self.names:
             while not self._is_healthy(name, options):

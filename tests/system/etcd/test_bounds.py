@@ -27,6 +27,7 @@ from tests.system.etcd import raw
 from tests.system.etcd.clients import Json
 from tests.system.etcd.cluster import EtcdCluster
 from tests.system.etcd.raw import PREFACE, frame
+from tests.system.real.strangers import wait_until
 
 RANGE, PUT, WATCH = map(raw.header_block, ("KV.Range", "KV.Put", "Watch.Watch"))
 ASK = raw.prefixed("KV.Range", {"key": b"k"})
@@ -292,7 +293,8 @@ def test_half_sent_requests_hold_bounded_memory_and_keep_nobody_out(node: EtcdCl
         assert honest("/v3/kv/put", largest)[0] == 200
     assert memory.growth_mib < 1.4 * ETCD_USER_BYTES_MAX / MIB
     # Hundreds of connections were closed, and few lines say so.
-    assert 1 <= node.lines("n1").count("closed a connection") < 30
+    wait_until(lambda: "closed a connection" in node.lines("n1"), "it is logged")
+    assert node.lines("n1").count("closed a connection") < 30
 
 
 def test_unread_responses_end_with_an_error_when_the_budget_is_full(node: EtcdCluster) -> None:
@@ -368,5 +370,5 @@ def test_with_few_files_idle_connections_make_room(tmp_path: Path, has_tls: bool
             kv.put(b"k", b"v")
         for lines in watches:
             assert "events" in json.loads(list(islice(lines, 2))[1])["result"]
-        assert "connections are taken" in cluster.lines("n1")
+        wait_until(lambda: "connections are taken" in cluster.lines("n1"), "it is logged")
         assert "cannot accept" not in cluster.lines("n1")

@@ -106,10 +106,16 @@ def test_every_probe_reports_a_stalled_part(node: Probed, what: str, part: str, 
             status, body = node.node_page(path)
             assert status == 503
             assert words in body
-        assert node.port_statuses() == {503}
+        wait_until(lambda: node.port_statuses() == {503}, "the port notices")
         for option in ("--live", "--ready"):
             assert words in node.ctl(f"health {option}", code=8)
         if part == "state":
+            # Probes read the watchdog directly, while consensus is told only periodically.
+            with node.client() as kv:
+                wait_until(
+                    lambda: kv.ask("member_list")["members"][0]["stalled"] == part,
+                    "the leader knows of the stall",
+                )
             assert "0 of 1 voters" in node.ctl("health", code=8)
             wait_until(lambda: "stalled: this node has waited" in node.lines("n1"), "it is logged")
 

@@ -14,6 +14,7 @@ from tests.system.real.ports import free_ports
 
 NODES = 3
 OBSERVE_S = 5
+OBSERVATIONS_MAX = 4
 # Requests per second in the whole cluster, by operation. Any other operation fails the test. A slow
 # machine makes fewer requests, so it cannot exceed these.
 RATES_MAX = {
@@ -52,6 +53,16 @@ class Monitored(Secured):
                 counts[sample.labels["op"]] += int(sample.value)
         return counts
 
+    def observe_excess_requests(self) -> dict[str, int]:
+        """Count requests for `OBSERVE_S`, and return the counts that exceed `RATES_MAX`."""
+        started = time.monotonic()
+        before = self.request_counts()
+        time.sleep(OBSERVE_S)
+        requests = self.request_counts() - before
+        # A periodic request can fall on both ends of the interval.
+        seconds = time.monotonic() - started + 1
+        return {op: n for op, n in requests.items() if n > RATES_MAX.get(op, 0) * seconds}
+
 
 def test_an_idle_cluster_makes_only_periodic_requests(tmp_path: Path) -> None:
     with Monitored(tmp_path) as cluster, cluster.serve().client() as kv:
@@ -67,23 +78,21 @@ def test_an_idle_cluster_makes_only_periodic_requests(tmp_path: Path) -> None:
                 )
             ),
             cluster.by_grpc(cluster.certify("app")) as etcd,
-            etcd.stream("Watch.Watch", create_request={"key": b"config"}) as etcd_watch,
+            etcd.stream("Watch.Watch", 120, create_request={"key": b"config"}) as etcd_watch,
             kv.watch("config") as watch,
             kv.lock("job"),
         ):
             assert next(etcd_watch)["created"]
             event = pool.submit(next, iter(watch))
-            started = time.monotonic()
-            before = cluster.request_counts()
-            time.sleep(OBSERVE_S)
-            requests = cluster.request_counts() - before
-            # A periodic request can fall on both ends of the interval.
-            seconds = time.monotonic() - started + 1
+            # The clients may still be starting. Those requests end, while a busy loop does not.
+            for _ in range(OBSERVATIONS_MAX):
+                excess = cluster.observe_excess_requests()
+                if not excess:
+                    break
 
             # The watches were quiet because they were waiting, not because they were broken.
             kv.put("config", "new")
             assert event.result().value == b"new"
             assert next(etcd_watch)["events"][0]["kv"]["value"] == b"new"
 
-    excess = {op: n for op, n in requests.items() if n > RATES_MAX.get(op, 0) * seconds}
     assert not excess

@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import ssl
 import subprocess
 from base64 import b64encode
 from contextlib import ExitStack
@@ -164,9 +165,8 @@ def test_with_tls_curl_gets_http_1_and_grpc_gets_http_2(tmp_path: Path) -> None:
     complete_certificates(certs, ["n1"], etcd=True)
     with EtcdCluster(tmp_path / "cluster", 1, options=options) as cluster:
         cluster.start()
+        cluster.wait_ports(tls=ssl.create_default_context(cafile=certs / "etcd-ca.crt"))
         with cluster.grpc(ca=certs / "etcd-ca.crt") as etcd:
-            grpc.channel_ready_future(etcd.channel).result(cluster.patience_s)
-            cluster.wait_serving()
             etcd("KV.Put", key=b"k", value=LARGE)
             assert etcd("KV.Range", key=b"k")["kvs"][0]["value"] == LARGE
         url = f"https://{cluster.address()}/v3/kv/range"

@@ -42,6 +42,7 @@ def test_old_tokens_work_until_the_level_rises_and_old_passwords_after_it(tmp_pa
         assert cluster.put_everywhere(cluster.log_in("web")) == {OK}
 
         cluster.ctl("leader transfer n1")  # an election would end the watch too
+        cluster.wait_ports()
         with cluster.by_grpc(token=old) as etcd, watching(etcd, b"idle", 600) as watch:
             cluster.upgrade("n3")
             wait_until(lambda: cluster.put_everywhere(old) == {BAD_TOKEN}, "the level rises")

@@ -12,7 +12,9 @@ async def use_async(): await async_client().put("k", "v")
 async def use_many():
     before = files()
     for _ in range(15): await use_async()
-    await asyncio.sleep(0.05)  # the loop may still have something to call
+    give_up = time.monotonic() + 10
+    while files() != before and time.monotonic() < give_up:
+        await asyncio.sleep(0.01)  # the loop may still have something to call
     print(files() == before)
 
 before = files()

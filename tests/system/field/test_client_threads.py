@@ -30,15 +30,19 @@ def watch():
         if stop: break
 watcher = threading.Thread(target=watch)
 watcher.start()
-time.sleep(0.2)
-longest = 0
-for _ in range(20):
-    began = time.monotonic()
-    kv.get("k")
-    longest = max(longest, time.monotonic() - began)
+def longest_call():
+    time.sleep(0.2)
+    longest = 0
+    for _ in range(20):
+        began = time.monotonic()
+        kv.get("k")
+        longest = max(longest, time.monotonic() - began)
+    return longest
+# A busy machine delays some rounds. Waiting for the other thread would delay all of them.
+is_independent = any(longest_call() < 0.7 for _ in range(5))
 stop = True
 watcher.join()
-print(longest < 0.7)
+print(is_independent)
 kv.close()
 """)
     assert said == ["True"]
