@@ -11,6 +11,7 @@ import pytest
 
 from dkv.errors import ExitCode, RequestError
 from tests.system.real.cluster import Cluster
+from tests.system.real.strangers import wait_until
 
 _LOOK = """
 import sqlite3, sys
@@ -99,6 +100,8 @@ def test_a_damaged_file_of_local_settings_is_set_aside(node: Cluster) -> None:
     path.write_bytes(content)
     node.start()
     node.wait_serving()
-    assert "is called local_settings.db.damaged now" in node.lines("n1")
+    wait_until(
+        lambda: "is called local_settings.db.damaged now" in node.lines("n1"), "it is logged"
+    )
     node.signal("n1", signal.SIGTERM)
     assert node.wait("n1") == 0

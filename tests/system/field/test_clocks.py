@@ -6,6 +6,7 @@ from pathlib import Path
 from dkv.cli.certs.authority import DAY_S
 from tests.system.field.test_certificates import certify
 from tests.system.real.cluster import Cluster
+from tests.system.real.strangers import wait_until
 
 
 def test_a_cluster_with_late_clocks_after_a_power_cut_serves(tmp_path: Path) -> None:
@@ -18,4 +19,4 @@ def test_a_cluster_with_late_clocks_after_a_power_cut_serves(tmp_path: Path) -> 
         cluster.wait_serving("n3")
         with cluster.client(who="writer") as kv:
             kv.put("k", "v")
-        assert "set the clock" in cluster.lines("n1")
+        wait_until(lambda: "set the clock" in cluster.lines("n1"), "it is logged")

@@ -47,8 +47,14 @@ def test_a_watch_is_denied_and_then_its_connection_ends(node: Cluster) -> None:
             assert [told.code for _id, _place, told in outcomes(socket.recv())] == ["denied"]
             assert monitor.poll(30_000)
             socket.disable_monitor()
-    assert "admin: admin at 127.0.0.1: access_revoke name='reader'" in node.lines("n1")
-    assert "denied: reader at 127.0.0.1: watch start='a' end='b'" in node.lines("n1")
+    wait_until(
+        lambda: "admin: admin at 127.0.0.1: access_revoke name='reader'" in node.lines("n1"),
+        "it is logged",
+    )
+    wait_until(
+        lambda: "denied: reader at 127.0.0.1: watch start='a' end='b'" in node.lines("n1"),
+        "it is logged",
+    )
 
 
 def test_clients_say_why_and_go_on_with_a_new_key(node: Cluster, tmp_path: Path) -> None:

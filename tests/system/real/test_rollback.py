@@ -145,7 +145,9 @@ def there_and_back(story: Story) -> None:
     story.install("n3", old=False, killed=True)
     story.use_leases_and_locks("later")
     assert kv.ask("member_list")["level"] == TXN_LEVEL
-    assert "holds the cluster at feature level 2" in cluster.lines("n4")
+    wait_until(
+        lambda: "holds the cluster at feature level 2" in cluster.lines("n4"), "it is logged"
+    )
 
     story.install("n2", old=True, killed=True)
     story.let_lead("n2")
