@@ -1,0 +1,148 @@
+"""Runs the recorded inputs in the *.jsonl files of this directory through today's code.
+
+Replicas of different releases share a cluster, so they must agree on every byte. Each line of a
+file has an input and the `expected` output. Bytes are stored as hex, long ones compressed.
+
+    peer_messages.jsonl   a frame, the fields that it decodes to, and its bytes when encoded again
+    log_level_*.jsonl     log entries with state hashes and responses, and reads between them
+    validation.jsonl      an operation, and whether feature levels 3 and 4 accept it
+
+`python -m tests.golden.behaviour` records the outputs again. Use it only after adding inputs or
+rewording an error message.
+"""
+
+import json
+import zlib
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, get_type_hints
+
+import msgpack
+import msgspec
+
+from dkv.kv.answer import OperationRefused
+from dkv.kv.apply import Applier
+from dkv.kv.reads.dispatch import answer_read
+from dkv.kv.reads.get import get
+from dkv.kv.reads.poll import WatchPoll
+from dkv.kv.state import State
+from dkv.kv.steps import finish
+from dkv.letters.codec import seal, unseal
+from dkv.letters.entries import Caller, Entry, read_genesis
+from dkv.limits import INT_MAX, ClusterLimits
+from dkv.wire.checking import Checker
+from dkv.wire.operations import Malformed, arguments_of
+from dkv.wire.txn import read_txn
+from tests.harness.replica import Replica
+
+Record = dict[str, Any]
+
+DIRECTORY = Path(__file__).parent
+VALIDATION_LIMITS = ClusterLimits(key_bytes_max=8, value_bytes_max=12, request_bytes_max=4_096)
+_COMPRESSED = "zlib:"
+
+
+def load(name: str) -> list[Record]:
+    """Read the records of a file."""
+    return [json.loads(line) for line in (DIRECTORY / name).read_text().splitlines()]
+
+
+def input_bytes(text: str) -> bytes:
+    """Return the bytes of a recorded input."""
+    data = bytes.fromhex(text.removeprefix(_COMPRESSED))
+    return zlib.decompress(data) if text.startswith(_COMPRESSED) else data
+
+
+def unpack_input(text: str) -> Any:
+    """Decode a recorded input without any of dkv's code."""
+    return msgpack.unpackb(input_bytes(text), use_list=False)
+
+
+def reencode_frames(records: list[Record]) -> Iterator[Any]:
+    """Yield the field values of each frame's message, and the frame encoded again."""
+    for record in records:
+        envelope, [msg] = unseal(input_bytes(record["frame"]))
+        values = [getattr(msg, field) for field in get_type_hints(type(msg))]
+        yield {
+            "fields": json.loads(msgspec.json.encode(values)),
+            "frame": seal(envelope, [msg]).hex(),
+        }
+
+
+def replay_log(records: list[Record]) -> Iterator[Any]:
+    """Apply the entries and execute the reads, and yield the outcome of each."""
+    _seed, limits = read_genesis(Entry(*unpack_input(records[0]["entry"])))
+    state = Replica(limits).state
+    for record in records:
+        if "entry" in record:
+            results = Applier(state).apply(Entry(*unpack_input(record["entry"])))
+            responses = [response.hex() for response in results.answers]
+            yield {"hash": f"{state.state_hash:016x}", "responses": responses}
+        elif "poll" in record:
+            yield _poll(state, unpack_input(record["poll"])).hex()
+        else:
+            caller = Caller(*unpack_input(record["caller"]))
+            yield _read(state, unpack_input(record["read"]), caller).hex()
+
+
+def _read(state: State, op: Any, caller: Caller) -> bytes:
+    if op[0] == "get" and not arguments_of(op)["revision"]:
+        response, _remaining = get(state, (op,), caller, INT_MAX)
+        return response
+    return finish(answer_read(state, op, caller))
+
+
+def _poll(state: State, op: Any) -> bytes:
+    """Return the response to a watch that catches up from history."""
+    try:
+        poll = WatchPoll(state, arguments_of(op))
+    except OperationRefused as error:
+        return error.answer(state.revision)
+    version_ids = poll.ids_by_keys(state)
+    assert version_ids is not None
+    events, _size = poll.read(state, version_ids, state.last_id)
+    return poll.answer(state, events)
+
+
+def validate_operations(records: list[Record]) -> Iterator[Any]:
+    """Yield each operation's verdict, or its verdicts at levels 3 and 4 if they differ."""
+    level_3 = Checker(VALIDATION_LIMITS, 3)
+    level_4 = Checker(VALIDATION_LIMITS, 4)
+    for record in records:
+        op = unpack_input(record["op"])
+        old = _verdict(level_3, op)
+        new = _verdict(level_4, op)
+        yield [old] if old == new else [old, new]
+
+
+def _verdict(checker: Checker, op: Any) -> str:
+    try:
+        checker.check(op)
+        if op[0] in ("txn", "read"):
+            read_txn(op[1], checker)
+    except Malformed as error:
+        return f"{int(error.code)}: {error.message}"
+    return "ok"
+
+
+RUNNERS: dict[str, Callable[[list[Record]], Iterator[Any]]] = {
+    "peer_messages.jsonl": reencode_frames,
+    "log_level_3.jsonl": replay_log,
+    "log_level_4.jsonl": replay_log,
+    "validation.jsonl": validate_operations,
+}
+
+
+def record_outputs() -> None:
+    """Replace the expected outputs in all files by today's."""
+    for name, run in RUNNERS.items():
+        records = load(name)
+        lines = [
+            json.dumps(record | {"expected": output}) + "\n"
+            for record, output in zip(records, run(records), strict=True)
+        ]
+        (DIRECTORY / name).write_text("".join(lines))
+
+
+if __name__ == "__main__":
+    record_outputs()
