@@ -73,6 +73,7 @@ class Invariants:
 
     def _hold(self, holds: bool, *words: object) -> None:
         if not holds:
+            __tracebackhide__ = True
             raise AssertionError(f"seed {self._seed}: {' '.join(map(str, words))}")
 
     def _never_back(self, what: tuple[Any, ...], value: int) -> None:

@@ -11,7 +11,7 @@ is in dkv/ or actors/.
     rights.py        those of grants, revocations and owners of leases
     profiles.py      which faults the search for a mutant prefers
     make mutants     the search: from seed 1 on until each mutant is found, 2,000 seeds at most
-    found.json       the seed that found each; test_mutants.py runs it again
+    found.json       the seed and the expected failure of each; test_mutants.py checks them
 
 A mutant replaces some words in the source text of a function, compiles the result, and puts it in
 the function's place. If the code has changed so that the words are no longer there, it fails and
@@ -27,9 +27,14 @@ from typing import Any, NamedTuple
 
 from dkv.raft.handlers import HANDLERS
 from tests.simulation.mutants.focus import Focus
+from tests.simulation.mutants.matching import replace_fragment
 from tests.simulation.mutants.storm import Profile
 
 SEEDS_MAX = 2_000
+
+
+class StaleEditError(Exception):
+    """An edit no longer fits the function that it changes."""
 
 
 class Edit(NamedTuple):
@@ -62,6 +67,8 @@ def with_bug(mutant: Mutant) -> Iterator[None]:
 
 @contextmanager
 def _edited(edit: Edit) -> Iterator[None]:
+    if edit.name not in vars(edit.owner):
+        raise StaleEditError(f"{edit.owner.__name__} no longer has {edit.name}")
     before = edit.owner.__dict__[edit.name]
     after = _compiled(edit, before)
     places = _places(edit, before)
@@ -75,18 +82,22 @@ def _edited(edit: Edit) -> Iterator[None]:
 
 
 def _compiled(edit: Edit, before: Any) -> Any:
-    function = _function(before)
+    function = unwrap(before)
     source = getattr(function, "source", None) or textwrap.dedent(inspect.getsource(function))
-    assert edit.old in source, f"{edit.name} no longer says {edit.old!r}: renew the mutant"
-    source = source.replace(edit.old, edit.new)
+    source = replace_fragment(source, edit.old, edit.new)
+    if source is None:
+        raise StaleEditError(f"{edit.name} no longer contains {edit.old!r}")
     made: dict[str, Any] = {}
-    exec(source, function.__globals__, made)
+    try:
+        exec(source, function.__globals__, made)
+    except (SyntaxError, NameError) as error:
+        raise StaleEditError(f"{edit.name} does not compile with {edit.new!r}: {error}") from error
     after = made[function.__name__]
-    _function(after).source = source  # for a second edit of the same function
+    unwrap(after).source = source  # for a second edit of the same function
     return after
 
 
-def _function(known: Any) -> Any:
+def unwrap(known: Any) -> Any:
     """Return the function inside a property or a static method."""
     return getattr(known, "fget", None) or getattr(known, "__func__", known)
 
@@ -96,7 +107,7 @@ def _places(edit: Edit, before: Any) -> list[Callable[[Any], None]]:
     table."""
     owners = [edit.owner]
     if inspect.ismodule(edit.owner):
-        ours = [m for n, m in sys.modules.items() if n.split(".")[0] == "dkv"]
+        ours = [m for n, m in sys.modules.items() if n.startswith("dkv")]
         owners = [m for m in ours if m.__dict__.get(edit.name) is before]
     places: list[Callable[[Any], None]] = [
         lambda what, owner=owner: setattr(owner, edit.name, what) for owner in owners

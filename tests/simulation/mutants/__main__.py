@@ -1,8 +1,9 @@
-"""`make mutants`: search, from seed 1 on, a seed with which the simulator finds each mutant.
+"""`make mutants`: search for a seed with which each mutant fails for its recorded reason.
 
 python -m tests.simulation.mutants [NAME ...]
 
 NAME ...        only these mutants
+--new-reason    accept and record another failure than the one in found.json; review the diff
 --control 100   run that many seeds of each profile without a bug: all must pass
 --wide 100      use the seeds of tests.simulation.random, which prefer no kind of fault
 --show NAME     print the seed that found this mutant, shrunk, as a script
@@ -25,8 +26,8 @@ from rich.table import Table
 from tests.simulation.mutants import SEEDS_MAX, with_bug
 from tests.simulation.mutants.catalogue import BY_NAME
 from tests.simulation.mutants.focus import Focus
-from tests.simulation.mutants.found import read_found, write_found
-from tests.simulation.mutants.hunt import hunt, hunt_wide, objection
+from tests.simulation.mutants.found import Detection, read_found, write_found
+from tests.simulation.mutants.hunt import hunt, hunt_wide, run_profile
 from tests.simulation.mutants.storm import Storm
 from tests.simulation.scripts.explain import explain
 
@@ -39,24 +40,40 @@ class Find(NamedTuple):
     seconds: float
     message: str
     false: str | None
+    reason: str = ""
 
 
-def search(name: str) -> Find:
+def search(name: str, new_reason: bool = False) -> Find:
+    """Find a seed with which the mutant fails for its recorded reason, if it has one."""
     began = time.monotonic()
     bug = BY_NAME[name]
-    for seed in range(1, SEEDS_MAX + 1):
-        words = hunt(bug, seed)
-        if words is not None:
-            return Find(name, seed, time.monotonic() - began, words, objection(bug, seed))
-    return Find(name, 0, time.monotonic() - began, "", None)
+    recorded = read_found().get(name)
+    expected_reason = None if new_reason or recorded is None else recorded.reason
+    seeds = list(range(1, SEEDS_MAX + 1))
+    if recorded is not None:
+        seeds.insert(0, recorded.seed)
+    message = ""
+    for seed in seeds:
+        failure = hunt(bug, seed)
+        if failure is None:
+            continue
+        if failure.matches(expected_reason):
+            unmutated = run_profile(bug, seed)
+            false_alarm = unmutated.message if unmutated else None
+            seconds = time.monotonic() - began
+            return Find(name, seed, seconds, failure.message, false_alarm, failure.reason)
+        message = f"UNEXPECTED {failure.reason}: {failure.message}"
+        if failure.is_accident:
+            break
+    return Find(name, 0, time.monotonic() - began, message, None)
 
 
 def search_wide(name: str, seeds: int) -> Find:
     began = time.monotonic()
     for seed in range(1, seeds + 1):
-        words = hunt_wide(BY_NAME[name], seed)
-        if words is not None:
-            return Find(name, seed, time.monotonic() - began, words, None)
+        failure = hunt_wide(BY_NAME[name], seed)
+        if failure is not None and not failure.is_accident:
+            return Find(name, seed, time.monotonic() - began, failure.message, None)
     return Find(name, 0, time.monotonic() - began, "", None)
 
 
@@ -65,21 +82,21 @@ def control(name: str, seeds: int) -> Find:
     began = time.monotonic()
     bug = BY_NAME[name]
     for seed in range(1, seeds + 1):
-        words = objection(bug, seed)
-        if words is not None:
-            return Find(name, seed, time.monotonic() - began, words, words)
+        failure = run_profile(bug, seed)
+        if failure is not None:
+            return Find(name, seed, time.monotonic() - began, failure.message, failure.message)
     return Find(name, 0, time.monotonic() - began, "", None)
 
 
 def show(name: str) -> str:
     bug = BY_NAME[name]
     if callable(bug.profile):
-        return str(hunt(bug, read_found()[name]))
+        return str(hunt(bug, read_found()[name].seed))
     if isinstance(bug.profile, Focus):  # scripts have no applications
-        seed = read_found()[name]
+        seed = read_found()[name].seed
         return f"{bug.profile.plan(seed)}\n\n{hunt(bug, seed)}"
     with with_bug(bug):
-        return explain(Storm(bug.profile, read_found()[name]).story())
+        return explain(Storm(bug.profile, read_found()[name].seed).story())
 
 
 def main() -> int:
@@ -89,12 +106,13 @@ def main() -> int:
     parser.add_argument("--control", type=int, default=0, metavar="SEEDS")
     parser.add_argument("--wide", type=int, default=0, metavar="SEEDS")
     parser.add_argument("--show", metavar="NAME")
+    parser.add_argument("--new-reason", action="store_true")
     asked = parser.parse_args()
     if asked.show:
         print(show(asked.show))
         return 0
     names = asked.names or (_one_a_profile() if asked.control else list(BY_NAME))
-    work: Callable[[str], Find] = search
+    work: Callable[[str], Find] = partial(search, new_reason=asked.new_reason)
     if asked.control:
         work = partial(control, seeds=asked.control)
     elif asked.wide:
@@ -104,7 +122,8 @@ def main() -> int:
     if asked.control:
         return int(any(f.seed for f in finds))
     if not asked.wide:
-        write_found({**read_found(), **{f.name: f.seed for f in finds if f.seed and not f.false}})
+        detected = {f.name: Detection(f.seed, f.reason) for f in finds if f.seed and not f.false}
+        write_found(read_found() | detected)
     return int(any(not f.seed or f.false for f in finds))
 
 

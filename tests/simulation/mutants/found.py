@@ -1,18 +1,28 @@
-"""Reads and writes found.json: the seed that found each mutant."""
+"""Reads and writes found.json: the seed that detects each mutant, and the expected failure."""
 
 import json
 from pathlib import Path
+from typing import NamedTuple
 
 PATH = Path(__file__).parent / "found.json"
 
 
-def read_found() -> dict[str, int]:
-    return dict(json.loads(PATH.read_text())) if PATH.exists() else {}
+class Detection(NamedTuple):
+    """A seed with which a mutant fails, and the `Failure.reason` that it must fail with."""
+
+    seed: int
+    reason: str
 
 
-def write_found(found: dict[str, int]) -> None:
+def read_found() -> dict[str, Detection]:
+    return {name: Detection(**fields) for name, fields in json.loads(PATH.read_text()).items()}
+
+
+def write_found(found: dict[str, Detection]) -> None:
     PATH.write_text(as_text(found))
 
 
-def as_text(found: dict[str, int]) -> str:
-    return json.dumps(found, indent=1, sort_keys=True) + "\n"
+def as_text(found: dict[str, Detection]) -> str:
+    """Format the file with one line per mutant."""
+    lines = [f' "{name}": {json.dumps(found[name]._asdict())}' for name in sorted(found)]
+    return "{\n" + ",\n".join(lines) + "\n}\n"

@@ -1,33 +1,86 @@
-"""Runs one seed with a mutant, and says whether the simulator has found it."""
+"""Runs one seed with or without a mutant, and reports which check fails."""
+
+import re
+import traceback
+from collections.abc import Callable
+from typing import NamedTuple
 
 from tests.simulation.mutants import Mutant, with_bug
 from tests.simulation.mutants.focus import Focus
 from tests.simulation.mutants.storm import Storm
 from tests.simulation.random import draw
-from tests.simulation.scripts.explain import complaint
-from tests.simulation.scripts.seeds import complaint_of
+from tests.simulation.random.runner import SeedRun
+from tests.simulation.scripts.steps import replay
+
+_STALE_EDIT_ERRORS = re.compile(r"\b(Type|Name|Attribute|UnboundLocal|Import)Error\b")
 
 
-def hunt(mutant: Mutant, seed: int) -> str | None:
+class Failure(NamedTuple):
+    """How a simulation failed.
+
+    Attributes:
+        reason: The exception's type and the function that raised it, such as
+            "AssertionError in SeedRun._rest". Helpers that set pytest's `__tracebackhide__` are
+            skipped, so that the reason names the check that called them.
+        message: The types and texts of the exception and its causes.
+    """
+
+    reason: str
+    message: str
+
+    @property
+    def is_accident(self) -> bool:
+        """Whether this is the kind of error that an outdated edit causes, which proves nothing."""
+        return _STALE_EDIT_ERRORS.search(self.message) is not None
+
+    def matches(self, expected_reason: str | None) -> bool:
+        """Return whether this detects a mutant. None accepts any reason except an accident."""
+        return not self.is_accident and expected_reason in (None, self.reason)
+
+
+def hunt(mutant: Mutant, seed: int) -> Failure | None:
     """Return the failure that the mutant causes with this seed, or None if there is none."""
     with with_bug(mutant):
-        return objection(mutant, seed)
+        return run_profile(mutant, seed)
 
 
-def hunt_wide(mutant: Mutant, seed: int) -> str | None:
-    """The same with a seed of the random simulation, which prefers no kind of fault."""
+def hunt_wide(mutant: Mutant, seed: int) -> Failure | None:
+    """Like `hunt`, but run the general random simulation, which prefers no kind of fault."""
     with with_bug(mutant):
-        return complaint_of(draw(seed))
+        return _failure_of(lambda: SeedRun(draw(seed)).run())
 
 
-def objection(mutant: Mutant, seed: int) -> str | None:
-    """Return the failure of this seed and profile with the code as it is now, or None."""
-    if callable(mutant.profile):
-        try:
-            mutant.profile(seed)
-        except Exception as error:
-            return f"{type(error).__name__}: {error}"
-        return None
-    if isinstance(mutant.profile, Focus):
-        return complaint_of(mutant.profile.plan(seed))
-    return complaint(Storm(mutant.profile, seed).story())
+def run_profile(mutant: Mutant, seed: int) -> Failure | None:
+    """Run the mutant's profile without applying its edits, and return the failure, if any."""
+    profile = mutant.profile
+    if callable(profile):
+        return _failure_of(lambda: profile(seed))
+    if isinstance(profile, Focus):
+        return _failure_of(lambda: SeedRun(profile.plan(seed)).run())
+    return _failure_of(lambda: replay(Storm(profile, seed).story()))
+
+
+def _failure_of(simulate: Callable[[], object]) -> Failure | None:
+    try:
+        simulate()
+    except Exception as error:
+        return Failure(f"{type(error).__name__} in {_raising_function(error)}", _describe(error))
+    return None
+
+
+def _raising_function(error: Exception) -> str:
+    names = [
+        frame.f_code.co_qualname
+        for frame, _line in traceback.walk_tb(error.__traceback__)
+        if frame.f_globals.get("__name__", "").startswith(("dkv", "tests."))
+        and "__tracebackhide__" not in frame.f_code.co_varnames
+    ]
+    # Whether a comprehension has a frame of its own depends on the version of Python.
+    return names[-1].partition(".<locals>")[0]
+
+
+def _describe(error: BaseException) -> str:
+    text = f"{type(error).__name__}: {error}"
+    if error.__cause__ is not None:
+        text += f"\ncaused by {_describe(error.__cause__)}"
+    return text

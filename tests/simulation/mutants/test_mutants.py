@@ -1,16 +1,20 @@
 """The simulator still finds every mutant with the recorded seed, and that seed passes without it.
 If a change has moved the seeds, `make mutants` searches new ones."""
 
+import builtins
 from collections.abc import Iterable
 from typing import Any
 
 import pytest
 
+from dkv.raft import leader, quorum
 from tests.simulation.mutants import Edit, Mutant, with_bug
 from tests.simulation.mutants.catalogue import BY_NAME, CATALOGUE
 from tests.simulation.mutants.found import PATH, as_text, read_found
-from tests.simulation.mutants.hunt import hunt, objection
+from tests.simulation.mutants.hunt import hunt, run_profile
+from tests.simulation.mutants.matching import replace_fragment
 from tests.simulation.mutants.profiles import WIDE
+from tests.simulation.mutants.stale import project_identifiers, stale_edits
 
 FOUND = read_found()
 # `make test` plays these bugs against the main promises, `make test-system` all others.
@@ -48,30 +52,72 @@ def test_no_merge_has_left_a_mutant_with_two_seeds() -> None:
 
 @pytest.mark.parametrize("name", cases(BY_NAME))
 def test_the_bug_is_found(name: str) -> None:
-    words = hunt(BY_NAME[name], FOUND[name])
-    assert words, f"make mutants: seed {FOUND[name]} is quiet now"
-    assert not words.startswith(("NameError", "AttributeError")), "its edit has an old name"
+    expected = FOUND[name]
+    failure = hunt(BY_NAME[name], expected.seed)
+    assert failure, f"seed {expected.seed} no longer fails: run `make mutants NAMES={name}`"
+    assert failure.matches(expected.reason), f"expected {expected.reason}, got {failure}"
 
 
-SEEDS = {(BY_NAME[name].profile, seed): name for name, seed in FOUND.items() if name in BY_NAME}
+def test_every_mutant_applies() -> None:
+    problems = [f"{bug.name}: {problem}" for bug in CATALOGUE for problem in stale_edits(bug)]
+    for name, expected in FOUND.items():
+        exception, _, function = expected.reason.partition(" in ")
+        if not {exception, *function.split(".")} <= project_identifiers() | set(dir(builtins)):
+            problems.append(f"{name}: found.json has an outdated name in {expected.reason!r}")
+    if problems:
+        pytest.fail("\n".join(problems), pytrace=False)
+
+
+SEEDS = {(bug.profile, FOUND[name].seed): name for name, bug in BY_NAME.items() if name in FOUND}
 
 
 @pytest.mark.parametrize("name", cases(SEEDS.values()))
 def test_without_the_bug_the_same_seed_is_quiet(name: str) -> None:
-    assert objection(BY_NAME[name], FOUND[name]) is None
+    assert run_profile(BY_NAME[name], FOUND[name].seed) is None
 
 
-def test_an_edit_that_no_longer_fits_says_so() -> None:
-    from dkv.raft import quorum
+@pytest.mark.parametrize(
+    ("edit", "expected"),
+    [
+        (Edit(quorum, "minority", "size", "0"), "no longer has minority"),
+        (Edit(quorum, "majority", "size // 3", "size"), "no longer contains"),
+        (Edit(quorum, "majority", "size // 2", "(size"), "does not compile"),
+        (Edit(quorum, "majority", "size // 2", "old_size"), "undefined name old_size"),
+        (Edit(quorum, "majority", "size // 2", "size.old_half"), "undefined name old_half"),
+    ],
+)
+def test_a_stale_edit_is_reported(edit: Edit, expected: str) -> None:
+    [problem] = stale_edits(Mutant("stale", "", WIDE, (edit,)))
+    assert expected in problem
 
-    stale = Mutant("stale", "", WIDE, (Edit(quorum, "majority", "size // 3", "size"),))
-    with pytest.raises(AssertionError, match="renew the mutant"), with_bug(stale):
-        pass
+
+def test_a_type_error_does_not_count_as_detection() -> None:
+    edit = Edit(quorum, "majority", "size // 2", "len(size)")
+    failure = hunt(Mutant("stale", "", WIDE, (edit,)), seed=1)
+    assert failure is not None
+    assert failure.reason == "TypeError in majority"
+    assert not failure.matches(failure.reason)
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        "return min(a, b) + 1",
+        "return min(\n        a,  # A comment.\n        b,\n    ) + 1",
+        "return (\n        min(a, b)\n        # A comment.\n        + 1\n    )",
+        '"""A docstring: return min(a, b) + 1."""\n    return min(a, b) + 1',
+    ],
+)
+def test_an_edit_ignores_formatting(body: str) -> None:
+    changed = replace_fragment(f"def f(a, b):\n    {body}\n", "return min(a, b) + 1", "return a")
+    assert changed == "def f(a, b):\n    return a\n"
+
+
+def test_an_edit_matches_neither_comments_nor_parts_of_names() -> None:
+    assert replace_fragment("def f():\n    return max_size  # size\n", "size", "0") is None
 
 
 def test_a_bug_leaves_with_its_block() -> None:
-    from dkv.raft import leader, quorum
-
     bug = Mutant("all", "", WIDE, (Edit(quorum, "majority", "size // 2 + 1", "size"),))
     with with_bug(bug):
         assert (quorum.majority(3), leader.majority(3)) == (3, 3)

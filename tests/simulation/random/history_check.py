@@ -43,6 +43,7 @@ class ClientHistory:
 
     def _hold(self, holds: bool, *words: object) -> None:
         if not holds:
+            __tracebackhide__ = True
             raise AssertionError(f"seed {self._seed}: {' '.join(map(str, words))}")
 
     def check(self, disk: SimDisk) -> None:

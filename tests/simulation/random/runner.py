@@ -66,6 +66,7 @@ class SeedRun:
 
     def _hold(self, holds: bool, *words: object) -> None:
         if not holds:
+            __tracebackhide__ = True
             raise AssertionError(f"seed {self.plan.seed}: {' '.join(map(str, words))}")
 
     @property
