@@ -17,7 +17,6 @@ from dkv.actors.machine.machine import Machine
 from dkv.actors.settings import Settings
 from dkv.actors.storage.interfaces import (
     DIRECTORY_FORMAT,
-    FORMAT_WITH_ACCESS,
     DiskSpace,
     HardState,
     LogStore,
@@ -37,7 +36,6 @@ from dkv.letters.messages import Roster
 from dkv.limits import INT_MAX, ClusterLimits
 from dkv.raft.configuration import Configuration, after
 from dkv.raft.core import Raft
-from dkv.release import THIRD_LEVEL
 from dkv.wire.operations import Malformed
 
 
@@ -235,12 +233,6 @@ def _compare(plan: Plan, found: start_checks.Recovered) -> None:
             ExitCode.WRONG_DIRECTORY,
             f"{folder} belongs to a cluster with another --initial-cluster-token "
             f"({theirs.token!r}, not {ours.token!r})",
-        )
-    level = max(found.start.config_history[-1].level, settings.raft.offered.level)
-    if found.hard.format == FORMAT_WITH_ACCESS and level < THIRD_LEVEL:
-        raise Misconfigured(
-            f"{folder} was restored with grants or revocations, which need feature level "
-            f"{THIRD_LEVEL}: take --feature-level-max away"
         )
     members = set(found.start.config_history[-1].names)
     if not found.start.config_history[-1].is_formed and set(ours.names) not in (

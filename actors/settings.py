@@ -13,7 +13,7 @@ from dkv.ids import Address, check_name
 from dkv.kv.retention import Policy
 from dkv.limits import ClusterLimits, check_limits
 from dkv.raft.settings import RaftSettings
-from dkv.release import TXN_LEVEL
+from dkv.release import MIN_SUPPORTED_LEVEL
 
 
 class CertificateFiles(NamedTuple):
@@ -66,10 +66,10 @@ def check_settings(settings: Settings) -> None:
             f"--metrics-address {settings.metrics} is also a listening address of this node: "
             "choose another port"
         )
-    if settings.raft.level_max is not None and settings.raft.level_max < TXN_LEVEL:
+    if settings.raft.level_max is not None and settings.raft.level_max < MIN_SUPPORTED_LEVEL:
         raise Misconfigured(
-            f"--feature-level-max must be at least {TXN_LEVEL}, the level of dkv 0.3: no older "
-            "version can work with this one"
+            f"--feature-level-max must be at least {MIN_SUPPORTED_LEVEL}, the level of dkv 0.4: "
+            "no older version can work with this one"
         )
     if min(settings.policy) < 0:
         raise Misconfigured("--compact-keep-revisions and --quota must not be negative")

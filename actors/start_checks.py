@@ -14,7 +14,7 @@ fault. It must not vote, campaign or acknowledge, because it may have forgotten 
 from typing import NamedTuple
 
 from dkv.actors.storage.interfaces import HardState, LogStore, Watermark, WatermarkStore, rebased
-from dkv.errors import ExitCode, Fault
+from dkv.errors import ExitCode, Fault, ObsoleteFeatureLevel
 from dkv.ids import ClusterSeed
 from dkv.kv.store import Meta
 from dkv.letters.entries import (
@@ -32,6 +32,7 @@ from dkv.raft import configuration
 from dkv.raft.configuration import founders
 from dkv.raft.core import Start
 from dkv.raft.log_size import LogSize
+from dkv.release import FIRST_LEVEL, MIN_SUPPORTED_LEVEL
 
 NOTHING = Watermark(0, 0, NO_CHECKSUM, 0, 0)
 
@@ -77,6 +78,7 @@ def examine(log_store: LogStore, watermark_store: WatermarkStore, meta: Meta) ->
         )
     _compare_promises(hard, watermark)
     reader = _read(log_store, hard, watermark, meta)
+    _check_feature_level(reader, meta)
     if _ends_before_state(reader, meta):
         hard = _begin_after_state(log_store, hard, meta)
         reader = _read(log_store, hard, watermark, meta)
@@ -109,6 +111,16 @@ def _read(log_store: LogStore, hard: HardState, watermark: Watermark, meta: Meta
             f"had entry {watermark.index}: acknowledged entries are lost"
         )
     return reader
+
+
+def _check_feature_level(reader: "_LogReader", meta: Meta) -> None:
+    """Refuse a directory whose state machine would have to apply entries at an obsolete level."""
+    if meta.feature_level >= MIN_SUPPORTED_LEVEL:
+        return  # The log may still contain older entries, but they are already applied.
+    # A new or restored state is at the first level, and then the log decides.
+    log_is_obsolete = any(config.has_obsolete_level for config in reader.config_history)
+    if meta.feature_level > FIRST_LEVEL or log_is_obsolete:
+        raise ObsoleteFeatureLevel("the data directory")
 
 
 def _ends_before_state(reader: "_LogReader", meta: Meta) -> bool:

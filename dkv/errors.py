@@ -196,6 +196,23 @@ class Fault(DkvError):
         self.exit_code = exit_code
 
 
+class ObsoleteFeatureLevel(Fault):
+    """The node would have to replay entries of a feature level that is no longer supported.
+
+    Args:
+        source: Where the entries are, as the subject of a sentence.
+    """
+
+    def __init__(self, source: str) -> None:
+        super().__init__(
+            ExitCode.WRONG_DIRECTORY,
+            f"{source} has entries below feature level 3, which this version of dkv cannot replay. "
+            "No data was changed. Run dkv 0.4 without --feature-level-max on every member, this "
+            "one included, until all have caught up and `dkvctl status -o json` shows level 3. "
+            "Then stop this node with SIGTERM and upgrade it",
+        )
+
+
 class Disowned(Fault):
     """The cluster will never count this disk: it was removed, or is a founder's second one. The
     node can set its files aside and join with a new one."""

@@ -1,8 +1,8 @@
 """The version of this dkv, for people, and its feature level: what it can read and apply.
 
     level   new in it: kinds of entries, commands and formats that older nodes cannot read
-    1       every log until OPENED; puts, deletes, sessions and compaction
-    2       0.3.0: transactions, leases, watches and history
+    1       every log until OPENED, that is, until the cluster is bootstrapped
+    2       transactions, leases, watches and history; no cluster may run below level 3
     3       0.4.0: the nonce in OPENED; session ids skip at a leader's first entry;
             a name's share of leases; the operation `withdraw`; grants, revocations and the
             caller in a request; only its owner uses a lease; users; the operation `begin`
@@ -27,10 +27,11 @@ from typing import NamedTuple
 
 from dkv import __version__
 
-FIRST_LEVEL = 1  # of a node that does not state its level
+FIRST_LEVEL = 1  # the cluster is not bootstrapped yet, or its level is not known
 TXN_LEVEL = 2
 THIRD_LEVEL = 3
 FOURTH_LEVEL = 4
+MIN_SUPPORTED_LEVEL = THIRD_LEVEL  # entries of a cluster below this level cannot be replayed
 
 
 class Release(NamedTuple):

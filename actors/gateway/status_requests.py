@@ -137,7 +137,7 @@ class LocalRequests:
             "first": self._applied.first,
             "applied": self._applied.last,
             "cluster": self._cluster,
-            "after_term": 0,  # a client of 0.3 sends these two back
+            "after_term": 0,  # these two are unused, but part of the response's format
             "settled": 0,
         }
         for fact in ("role", "leader", "term", "last", "saved", "commit"):
@@ -178,7 +178,7 @@ class LocalRequests:
             "names": list(self._seed.names),
             "salt": self._seed.salt,
             "backup": self._seed.backup,
-            "open": True,  # a node of 0.3 lacks this, and answers before its cluster opens
+            "open": True,
             "limits": self._limits._asdict(),
             "members": [
                 {"name": name, "peer_address": peer, "client_address": client, "key": key}

@@ -17,13 +17,11 @@ from dkv.raft.configuration import Configuration
 
 
 class Introduction(NamedTuple):
-    """What a member says about the cluster. `keys` has the members' Curve keys, if known.
-    `is_open`: the member says that the cluster has opened (one of 0.3 never does)."""
+    """What a member says about the cluster. `keys` has the members' Curve keys, if known."""
 
     seed: ClusterSeed
     limits: ClusterLimits
     keys: dict[str, bytes]
-    is_open: bool
 
 
 class NotYet(Exception):

@@ -139,6 +139,6 @@ def look_for_cluster(actors: Actors, joining: Joining, found: Callable[[Disowned
             theirs = answer.seed
             is_ours = (theirs.authority, theirs.token) == (ours.authority, ours.token)
             is_ours = is_ours and ours.salt in (b"", theirs.salt)
-            if answer.is_open and is_ours and actors.consensus.is_founding():
+            if is_ours and actors.consensus.is_founding():
                 found(Disowned(ExitCode.DISK_REPLACED, "the cluster has formed without this disk"))
                 return

@@ -16,7 +16,7 @@ from dkv.raft.configuration import Configuration, founders, read_records
 from dkv.release import FIRST_LEVEL
 
 DIRECTORY_FORMAT = 2  # of log.db and the hard state in it
-FORMAT_WITH_ACCESS = 3  # the same, but restored with grants or revocations, which 0.3 would ignore
+DIRECTORY_FORMAT_MAX = 3  # the same layout; dkv 0.4 writes it when it restores grants
 
 
 class HardState(NamedTuple):

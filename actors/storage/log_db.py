@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from dkv.actors.storage.file_guard import FileGuard
-from dkv.actors.storage.interfaces import DIRECTORY_FORMAT, FORMAT_WITH_ACCESS, HardState
+from dkv.actors.storage.interfaces import DIRECTORY_FORMAT, DIRECTORY_FORMAT_MAX, HardState
 from dkv.actors.storage.sqlite import PAGE_BYTES, VACUUM_PAGES, Database, fault_of
 from dkv.counters import Histogram
 from dkv.errors import ExitCode, Fault
@@ -67,13 +67,13 @@ class SqliteLogStore:
             raise Fault(
                 ExitCode.WRONG_DIRECTORY,
                 f"{self._db.path.parent} is too old for this version of dkv: run `dkvctl snapshot "
-                "save` with the version that made it, and `dkv restore` with this one",
+                "save` with the version that made it, and `dkv restore` with dkv 0.4",
             )
-        if found > FORMAT_WITH_ACCESS:
+        if found > DIRECTORY_FORMAT_MAX:
             raise Fault(
                 ExitCode.NEWER_NEEDED,
                 f"{self._db.path.parent} has format {found}, but this version of dkv reads up to "
-                f"{FORMAT_WITH_ACCESS}: install the version that made it",
+                f"{DIRECTORY_FORMAT_MAX}: install the version that made it",
             )
         hard = HardState(found, *fields)
         return hard._replace(base=Position(*hard.base))

@@ -16,10 +16,6 @@ had at that entry.
 
 A backup with leases has format 3 and is otherwise the same. Older versions refuse it; they would
 restore its leased keys for ever. For the same reason, one with grants or revocations has format 4.
-
-Format 1, of dkv 0.1, is also read. A record of versions was a msgpack array in which each version
-was packed by itself, and `row_sum` was the sum of the CRC-32 of these. Two fields had other names,
-and there were two more limits.
 """
 
 import struct
@@ -49,13 +45,6 @@ _RECORD_BYTES_MAX = 64 * MIB
 _FRAME = struct.Struct(">BI")
 _CRC = struct.Struct(">I")
 _HEAD, _VERSIONS, _END = 1, 2, 3
-# They limited which answers a session remembers; today it has all of them.
-_LIMITS_OF_FORMAT_1 = ("answer_bytes_max", "session_answers_bytes_max")
-_NAMES_OF_FORMAT_1 = {
-    "held": "row_sum",
-    "written": "state_hash",
-    "note_entries": "state_hash_entries",
-}
 
 
 class BackupError(Misconfigured):
@@ -102,12 +91,10 @@ def origin_of(fields: dict[str, Any], wall: int = 0) -> Origin:
 
     Unknown fields come from a newer version and are ignored. Unknown limits are an error, because
     limits decide what a command means. Raises KeyError, TypeError or ValueError."""
-    fields = _with_new_names(fields)
     known: dict[str, Any] = {"wall": wall}
     known |= {name: fields[name] for name in Origin._fields if name in fields}
-    limits = _with_new_names(fields["limits"])
-    for name in (*_LIMITS_OF_FORMAT_1, ACCESS_LIMIT):
-        limits.pop(name, None)
+    limits = dict(fields["limits"])
+    limits.pop(ACCESS_LIMIT, None)
     known["limits"] = ClusterLimits(**limits)
     known["leases"] = tuple(_lease_of(*lease) for lease in fields.get("leases", ()))
     known["gaps"] = tuple(Gap(*pair) for pair in fields.get("gaps", ()))
@@ -129,14 +116,10 @@ def _lease_of(lease: Any, ttl_ms: Any, owner: Any, *_later: Any) -> tuple[int, i
     return lease, ttl_ms, owner
 
 
-def _with_new_names(fields: dict[str, Any]) -> dict[str, Any]:
-    return {_NAMES_OF_FORMAT_1.get(name, name): value for name, value in fields.items()}
-
-
 class Contents(NamedTuple):
     """Summary of a backup that was read to its end and verified. `tick` is the cluster time (ms) of
-    its last version. `row_sum` is as in `Meta`, whatever the file's format. `orphans` are the keys
-    that have outlived their lease, which 0.3.0 allowed; a restored cluster deletes them.
+    its last version. `row_sum` is as in `Meta`. `orphans` are the keys whose lease is not in the
+    backup; a restored cluster deletes them.
     `gaps` are those of `origin` and those that the versions show, unless they are compacted."""
 
     origin: Origin
@@ -188,7 +171,7 @@ class BackupReader:
         try:
             head = unpack(content)
             self.origin = origin_of(head)
-            self.knows_leases = "leases" in head  # dkvctl 0.2 left them out
+            self.knows_leases = "leases" in head  # optional in format 2
         except (ValueError, TypeError, KeyError) as error:
             message = (
                 f"its head cannot be read ({error}); a newer version of dkv may have written it"
@@ -200,12 +183,16 @@ class BackupReader:
         number = line.removeprefix(_MAGIC).removesuffix(b"\n")
         if not line.startswith(_MAGIC) or not line.endswith(b"\n") or not number.isdigit():
             raise BackupError(f"{self._name} is not a dkv backup, or its beginning is damaged")
-        if int(number) not in _READERS:
+        if int(number) == 1:
+            raise BackupError(
+                f"{self._name} has format 1, which this version of dkv no longer reads: restore it "
+                "with dkv 0.4, start that node, and run `dkvctl snapshot save`"
+            )
+        if not _WITHOUT_LEASES <= int(number) <= FORMAT:
             raise BackupError(
                 f"{self._name} has format {int(number)}, and this version of dkv reads up to "
                 f"{FORMAT}: use the version that saved it, or a newer one"
             )
-        self._read_versions = _READERS[int(number)]
         self._advance(line)
 
     def versions(self) -> Iterator[list[VersionTuple]]:
@@ -238,7 +225,7 @@ class BackupReader:
         if kind not in (_VERSIONS, _END):
             raise self._error(f"a record is of an unknown kind ({kind})")
         try:
-            return dict(unpack(content)) if kind == _END else self._read_versions(content)
+            return dict(unpack(content)) if kind == _END else _read_columns(content)
         except (ValueError, TypeError, LookupError) as error:
             raise self._error("a record cannot be read") from error
 
@@ -280,15 +267,6 @@ class BackupReader:
 def _read_columns(content: bytes) -> tuple[list[VersionTuple], int]:
     versions = unpack_versions(content)
     return versions, sum([version[0] for version in versions])
-
-
-def _read_packed_alone(content: bytes) -> tuple[list[VersionTuple], int]:
-    packed = unpack(content)
-    return [unpack(version, use_list=False) for version in packed], sum(map(crc32, packed))
-
-
-# By format: what reads a record of versions.
-_READERS = {1: _read_packed_alone} | dict.fromkeys(range(2, FORMAT + 1), _read_columns)
 
 
 class _GapFinder:

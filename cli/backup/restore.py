@@ -9,13 +9,12 @@ different backups, or with different salts, refuse each other.
 Sessions are not restored: a client that continues one gets `session_lost`. Their answers after the
 backup are lost, so nobody could tell whether a retry was executed before. New session numbers begin
 in a range that no other cluster uses. The nonce chooses it when the cluster opens
-(`dkv.kv.incarnation`); below feature level 3 the salt does.
+(`dkv.kv.incarnation`), together with the salt.
 
 Leases begin with their full TTL. The revision jumps ahead, because revisions are fencing tokens,
 and the old cluster may have handed out many after the backup (`dkv.kv.revision_gaps`).
 
-Grants and revocations are restored. They hold only from feature level 3 on, so such a directory has
-a format that 0.3 refuses, and no node starts on it while it holds a lower level.
+Grants and revocations are restored.
 
 The same restore may be repeated. The file `unfinished` is in the directory while the state is being
 written, so the rest of a killed restore can be deleted safely. A directory that the same restore
@@ -31,7 +30,6 @@ from dkv.actors.start_checks import NOTHING
 from dkv.actors.storage.data_dir import DataDirectory, check_vacant, written_in
 from dkv.actors.storage.interfaces import (
     DIRECTORY_FORMAT,
-    FORMAT_WITH_ACCESS,
     HardState,
     LogStore,
     Watermark,
@@ -242,7 +240,7 @@ def begin_log(
     first = _genesis(seed, contents)
     watermark_store.write(Watermark(*base, base.term, 0))
     hard = HardState(
-        format=FORMAT_WITH_ACCESS if contents.origin.access else DIRECTORY_FORMAT,
+        format=DIRECTORY_FORMAT,
         name=name,
         disk=disk,
         joining=False,

@@ -33,10 +33,9 @@ class Auth:
     """`secret`: if empty, a random one is made. `names`: host names that browsers may use, besides
     localhost and IP addresses. `token` must come with each write."""
 
-    def __init__(self, port: int, secret: str, names: Iterable[str]) -> None:
+    def __init__(self, secret: str, names: Iterable[str]) -> None:
         self.secret = secret or token_urlsafe(24)
         self.token = token_urlsafe(24)
-        self.cookie = f"dkv-{port}"
         self._names = {"localhost", *(name.lower() for name in names)}
 
     def check_host(self, request: web.BaseRequest) -> None:
@@ -52,7 +51,7 @@ class Auth:
     def check_secret(self, request: web.BaseRequest) -> None:
         """Raise `NotServed` unless the request has the secret, percent-encoded as in the link, and
         the token if it is a write."""
-        shown = request.headers.get("X-Dkv-Secret") or self.in_cookie(request)
+        shown = request.headers.get("X-Dkv-Secret", "")
         if not self.is_secret(unquote(shown)):
             raise NotServed("open the link that the dashboard has printed", HTTPStatus.UNAUTHORIZED)
         if request.method != "GET" and not _same(request.headers.get("X-Dkv-Token"), self.token):
@@ -61,13 +60,6 @@ class Auth:
 
     def is_secret(self, shown: str) -> bool:
         return _same(shown, self.secret)
-
-    def in_cookie(self, request: web.BaseRequest) -> str:
-        """The secret as scripts written for version 0.3 send it; empty if there is none."""
-        pairs = (
-            pair.strip().partition("=") for pair in request.headers.get("Cookie", "").split(";")
-        )
-        return next((value for name, _, value in pairs if name == self.cookie), "")
 
     def _knows(self, host: str) -> bool:
         name = host.lower()

@@ -11,7 +11,7 @@ from typing import Any
 from dkv.cli.ctl.item_output import lease_text
 from dkv.cli.dashboard.model import ClusterModel
 from dkv.cli.output import Record, as_json
-from dkv.client import AsyncClient, Denied, Invalid, Item, Page, RequestError
+from dkv.client import AsyncClient, Denied, Item, Page, RequestError
 from dkv.client.lock_contenders import lock_of, queue_of
 
 LEASES_SHOWN, LOCKS_SHOWN, WAITERS_SHOWN = 100, 50, 5
@@ -39,8 +39,6 @@ class LeasePoller:
             rows = await self._read_leases()
             is_full = len(self._locks) >= LOCKS_SHOWN
             await self._read_locks()
-        except Invalid:  # a cluster at feature level 1 has no leases
-            return self._forget("")
         except RequestError as error:
             return self._forget(str(error))
         first = sorted(rows, key=lambda row: (not row[5], row[5]))[:LEASES_SHOWN]

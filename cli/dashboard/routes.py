@@ -119,8 +119,6 @@ class Routes:
             response = web.json_response({"words": str(error)}, status=error.status)
         if not response.prepared:  # a stream has sent its headers
             response.headers.update(_HEADERS)
-            if self._auth.in_cookie(request):  # version 0.3 left it in the browser
-                response.del_cookie(self._auth.cookie)
         response.force_close()
         return response
 

@@ -45,7 +45,7 @@ class Orders(NamedTuple):
 
 async def serve(options: dict[str, Any], orders: Orders) -> None:
     """Run until Ctrl-C or SIGTERM. `options` are those of a client."""
-    auth = Auth(orders.listen.port, orders.secret, (orders.listen.host, *orders.names))
+    auth = Auth(orders.secret, (orders.listen.host, *orders.names))
     ended = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(number, ended.set)

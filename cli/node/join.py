@@ -51,14 +51,14 @@ class Joiner:
         self._own_addresses()  # report a missing --host before anything is written
         found = self._ask("introduce")
         members = [m for m in found["members"] if m["name"] != self._settings.name]
-        salt, backup = found["salt"], found.get("backup", b"")
-        if salt and not backup:
-            raise NotYet("dkv 0.3 cannot take a node into a restored cluster: upgrade the members")
+        if "open" not in found:
+            raise NotYet("the cluster runs a version of dkv before 0.4: upgrade its members")
+        salt = found["salt"]
+        backup = found["backup"]
         return Introduction(
             ClusterSeed(found["authority"], found["token"], tuple(found["names"]), salt, backup),
             ClusterLimits(**found["limits"]),
             {m["name"]: m["key"] for m in members if m["key"]},
-            found.get("open", False),
         )
 
     def join(self, disk: int, introduction: Introduction) -> Configuration:

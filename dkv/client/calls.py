@@ -320,7 +320,7 @@ def status(endpoint: int | None) -> CallSpec[dict[str, Any]]:
 
 def tail(fields: dict[str, Any]) -> CallSpec[dict[str, Any]]:
     """Read the entries that a node has applied. `fields` are the arguments of `tail` in
-    docs/protocol.md. Without `committed`, a node of 0.3 would show other entries too."""
+    docs/protocol.md."""
     known = {k: as_bytes(v) if k == "prefix" else v for k, v in fields.items()}
     return CallSpec(operation("tail", **{"committed": True, **known}), _result)
 

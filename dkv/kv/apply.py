@@ -38,7 +38,7 @@ from dkv.letters.entries import (
 )
 from dkv.limits import KIB, LATE_DELETE_KEYS_MAX, REQUEST_KEYS_MAX, SUB_MAX
 from dkv.packing import new, new_packer, pack, unpack_fast
-from dkv.release import FOURTH_LEVEL, THIRD_LEVEL, TXN_LEVEL
+from dkv.release import FOURTH_LEVEL, TXN_LEVEL
 from dkv.wire.checking import Checker
 from dkv.wire.operations import TABLE, Malformed, arguments_of
 from dkv.wire.txn import Txn, read_txn
@@ -120,12 +120,13 @@ class Applier:
             outcome = new(EntryResults, (node, boot, batch, tuple(answers), commands))
         elif entry.kind == Kind.TICK:
             self._expire(entry.tick)
-        elif entry.kind == Kind.NOOP and state.begins_term and state.checker.level >= THIRD_LEVEL:
+        elif entry.kind == Kind.NOOP and state.begins_term and state.is_identified:
             # Copies of all directories that are put back have the same nonce, but elect a leader.
             state.sessions.skip_ids(entry.checksum[:_SKIP_BYTES])
         elif entry.kind == Kind.OPENED:
             self._finalize_restore(entry)
             self._set_level(read_level(entry.payload))
+            self._delete_orphaned_keys()
             self._set_nonce(read_nonce(entry.payload))
         elif entry.kind == Kind.MEMBERS:
             self._set_level(read_level(entry.payload))
@@ -173,12 +174,14 @@ class Applier:
             # whose tombstones an old backup lacks. So history now begins with the next one.
             state.revision = max(state.revision, state.compacted + 1)
             self._compact(state.compacted + 1)
-        if state.checker.level < THIRD_LEVEL <= level:
-            # In 0.3.0 a read could make keys outlive their lease. They go now, as if it expired.
-            self._author = ""
-            for lease in sorted({*state.leased.lease_of.values()} - state.leases.by_id.keys()):
-                self._write(dict.fromkeys(state.leased.keys(lease), (None, lease)))
         state.checker = Checker(state.limits, level)
+
+    def _delete_orphaned_keys(self) -> None:
+        """Delete restored keys whose lease is not in the backup, as if it had expired."""
+        state = self._state
+        self._author = ""
+        for lease in sorted({*state.leased.lease_of.values()} - state.leases.by_id.keys()):
+            self._write(dict.fromkeys(state.leased.keys(lease), (None, lease)))
 
     def _set_nonce(self, nonce: bytes) -> None:
         state = self._state
@@ -227,7 +230,7 @@ class Applier:
         self._changed_keys = 0
         results, errors = [], []
         check, handlers, caller = state.checker.check, self._handlers, self._caller
-        has_rules, leases = state.checker.level >= THIRD_LEVEL, state.leases.by_id
+        leases = state.leases.by_id
         for place, op in enumerate(ops):
             if state.work_us >= self._pause_us:
                 yield
@@ -238,7 +241,7 @@ class Applier:
                     raise OperationRefused(Code.INVALID)
                 if op[0] == "txn":
                     op = "txn", self._read_txn(op[1])
-                if has_rules and state.access.check(caller, op, leases):  # `State.check_access`
+                if state.access.check(caller, op, leases):  # `State.check_access`
                     raise OperationRefused(Code.DENIED)
                 results.append(handlers[op[0]](*op[1:]))
             except OperationRefused as refused:
@@ -327,7 +330,7 @@ class Applier:
         self._state.sessions.close(session_id)
 
     def _change_access(self, *op: Any) -> bool:
-        if not self._caller.is_admin:  # a gateway of 0.3 forwards what it does not know, unchecked
+        if not self._caller.is_admin:  # an older gateway cannot check operations that it lacks
             raise OperationRefused(Code.DENIED)
         state, stamp = self._state, (self._author, self._wall)
         old: Access = state.access

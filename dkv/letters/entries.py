@@ -23,8 +23,8 @@ ENTRY_HEADER_BYTES = 64  # what an entry counts beside its payload
 _DIGEST_BYTES = 16
 _SHORT_DIGEST_BYTES = 7  # less than 2^63
 
-# Of the writes of a request: the first bytes of their SHA-256. Before feature level 3 it is short,
-# and an int; a client can find two requests with the same short digest in seconds.
+# Of the writes of a request: the first bytes of their SHA-256. A gateway of dkv 0.4 writes a short
+# digest, as an int, until it learns the cluster's level. So logs and sessions may contain both.
 Digest = bytes | int
 
 
@@ -139,8 +139,8 @@ class Request(NamedTuple):
 
     In a session, the writes have the sequence numbers from `first` on, and `digest` tells a retry
     from other writes; without one, all of these are 0. `ops` are operations as clients send them,
-    not necessarily valid. `caller` has the fields of `Caller` after the name, from feature level 3
-    on; a gateway that has not heard of that level yet leaves it out."""
+    not necessarily valid. `caller` has the fields of `Caller` after the name. A gateway of dkv 0.4
+    leaves it out until it learns the cluster's feature level."""
 
     author: str
     session: int
@@ -157,11 +157,10 @@ def pack_request(
     first: int,
     lowest: int,
     ops: tuple[Any, ...],
-    level: int = THIRD_LEVEL,
 ) -> bytes:
-    """Pack a `Request` for a cluster of this feature level."""
+    """Pack a `Request` without a caller."""
     packed_ops = pack(ops)
-    digest = digest_at(level, digest_of(packed_ops)) if session else 0
+    digest = digest_of(packed_ops) if session else 0
     return join_request(author, session, first, lowest, digest, packed_ops)
 
 
@@ -169,14 +168,8 @@ def digest_of(packed_ops: bytes) -> bytes:
     return sha256(packed_ops).digest()[:_DIGEST_BYTES]
 
 
-def digest_at(level: int, digest: bytes) -> Digest:
-    """The digest as every gateway of a cluster of this feature level makes it."""
-    return digest if level >= THIRD_LEVEL else _short(digest)
-
-
 def is_same_digest(one: Digest, other: Digest) -> bool:
-    """Whether two digests agree as far as both go. The level may rise before a write's retry, and
-    gateways hear of it one after the other."""
+    """Whether two digests agree as far as both go. A retry may come through another gateway."""
     return one == other if type(one) is type(other) else _short(one) == _short(other)
 
 
@@ -229,8 +222,8 @@ def read_level(payload: bytes) -> int:
 
 def pack_opened(level: int, nonce: bytes = b"") -> bytes:
     """The payload of OPENED: the feature level with which the cluster begins, and its nonce
-    (`dkv.kv.incarnation`). The nonce is left out below the level that knows it."""
-    return pack((level, nonce) if level >= THIRD_LEVEL else (level,))
+    (`dkv.kv.incarnation`)."""
+    return pack((level, nonce))
 
 
 def read_nonce(payload: bytes) -> bytes:

@@ -21,7 +21,7 @@ from dkv.release import FIRST_LEVEL
 
 APPEND_BYTES_MAX = 1 * MIB  # entries in one Append; a larger entry travels alone
 CHUNK_BYTES = 256 * KIB  # of a snapshot in one letter, beyond one version
-LETTER_VERSION = 2  # version 1 was that of dkv 0.1
+LETTER_VERSION = 2
 
 EntryFields = tuple[int, int, int, int, bytes]  # in an Append: term, kind, tick, wall, payload
 Member = tuple[str, str, bytes, str]  # name, peer address, peer Curve key, client address

@@ -19,13 +19,14 @@ members know; a node without it cannot be a member.
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from functools import cached_property
+from itertools import pairwise
 from typing import NamedTuple
 
 from dkv.ids import UNKNOWN
 from dkv.letters.entries import NO_CHECKSUM, Entry, Kind, read_level
 from dkv.packing import pack, unpack
 from dkv.raft.quorum import majority
-from dkv.release import FIRST_LEVEL
+from dkv.release import FIRST_LEVEL, MIN_SUPPORTED_LEVEL
 
 REMOVED_MAX = 64  # removed disks that are told so; letters of older ones are only ignored
 
@@ -87,6 +88,11 @@ class Configuration:
         return self.formed_index > 0
 
     @property
+    def has_obsolete_level(self) -> bool:
+        """Whether the cluster is bootstrapped, at a feature level that is no longer supported."""
+        return self.opened_index > 0 and self.level < MIN_SUPPORTED_LEVEL
+
+    @property
     def votes_needed(self) -> int:
         size = len(self.voters)
         return majority(size) if self.is_formed else size
@@ -132,7 +138,9 @@ def pack_members(members: Iterable[tuple[object, ...]]) -> bytes:
 
 
 def pack_change(
-    records: Iterable[MemberRecord], removed: Iterable[MemberRecord], level: int = FIRST_LEVEL
+    records: Iterable[MemberRecord],
+    removed: Iterable[MemberRecord],
+    level: int = MIN_SUPPORTED_LEVEL,
 ) -> bytes:
     """The payload of MEMBERS. It begins with the level, which the state machine reads as well
     (`dkv.letters.entries.read_level`)."""
@@ -162,6 +170,12 @@ def after(entry: Entry, configuration: Configuration) -> Configuration:
             level=level,
         )
     return configuration
+
+
+def last_obsolete_index(history: Iterable[Configuration]) -> int:
+    """Return the index of the entry that ended an obsolete feature level, or 0 if there is none."""
+    indexes = [new.index for old, new in pairwise(history) if old.has_obsolete_level]
+    return max(indexes, default=0)
 
 
 class ConfigurationHistory:

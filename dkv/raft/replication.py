@@ -71,7 +71,7 @@ def replicate(raft: Raft, lead: Leader) -> None:
 
 def _send_what_is_new(raft: Raft, progress: Progress) -> None:
     tail = raft.tail
-    if progress.next <= tail.base.index and not progress.installing:
+    if progress.next <= raft.snapshot_index and not progress.installing:
         snapshots.offer(raft, progress)
     while progress.next <= tail.last.index and progress.open:
         prev = progress.next - 1
@@ -153,7 +153,7 @@ def _ask_again(raft: Raft, progress: Progress) -> None:
     how far its log is verified, and a commit index counts only up to there. A probe is sent again
     as it was. If the entry is no longer in memory, probing starts anew.
     """
-    if progress.installing or progress.next <= raft.tail.base.index:
+    if progress.installing or progress.next <= raft.snapshot_index:
         snapshots.offer(raft, progress)
         return
     prev = progress.next - 1

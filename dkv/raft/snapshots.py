@@ -3,6 +3,7 @@
 The state machines read and install the chunks. Consensus only passes them on.
 """
 
+from dkv.errors import ObsoleteFeatureLevel
 from dkv.letters.address import LOG, MACHINE, Peer
 from dkv.letters.entries import Position
 from dkv.letters.messages import (
@@ -20,6 +21,7 @@ from dkv.raft.log_size import LogSize
 from dkv.raft.log_tail import LogTail
 from dkv.raft.progress import Progress
 from dkv.raft.roles import Follower, Leader, Role
+from dkv.release import FIRST_LEVEL, MIN_SUPPORTED_LEVEL
 
 
 # -- the leader ----------------------------------------------------------------------------------
@@ -28,7 +30,7 @@ def offer(raft: Raft, progress: Progress) -> None:
     if not progress.installing:
         raft.counters.add("members_behind_the_log")
     progress.install(raft.now.us)
-    raft.post(progress.peer, InstallSnapshot(raft.term, raft.tail.base.index, raft.config.level))
+    raft.post(progress.peer, InstallSnapshot(raft.term, raft.snapshot_index, raft.config.level))
 
 
 def read_chunk(raft: Raft, lead: Leader, peer: Peer, letter: AskChunk) -> None:
@@ -56,6 +58,8 @@ def answer_offer(raft: Raft, role: Follower, peer: Peer, letter: InstallSnapshot
     entries by now, tell the leader so. The leader repeats an offer that is ignored."""
     role.follow(peer, raft.now.us)
     raft.require_level(letter.level)
+    if FIRST_LEVEL < letter.level < MIN_SUPPORTED_LEVEL:
+        raise ObsoleteFeatureLevel("the cluster's log")
     if not role.is_disk_checked:
         return  # a snapshot would hide that the disk was put back and has forgotten its promises
     if min(raft.commit, raft.saved, raft.machine.handed) < letter.base:

@@ -352,7 +352,7 @@ _OPERATIONS = (
     ),
     _here(
         "tail",
-        # Only nodes of 0.3 read `after_term`, `settled` and `committed`.
+        # `after_term`, `settled` and `committed` are ignored. They keep their positions.
         *[Argument(name, int, default=0) for name in ("after", "after_term", "settled")],
         Argument("limit", int, TAIL_ENTRIES_MAX, TAIL_ENTRIES_MAX, 1),
         Argument("wait_ms", int, TAIL_WAIT_MS_MAX, 0),

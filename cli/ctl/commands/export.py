@@ -3,9 +3,8 @@
 Owns: the order of an export, and its progress. The format of a line is in `export_format`.
 """
 
-from contextlib import suppress
 from pathlib import Path
-from typing import IO, Any
+from typing import IO
 
 import click
 
@@ -15,7 +14,7 @@ from dkv.cli.files import writing
 from dkv.cli.output import counted, note
 from dkv.cli.parameter_types import BYTES, FILE
 from dkv.cli.progress import Bar
-from dkv.client import Client, Invalid, Page
+from dkv.client import Client
 
 
 @click.command(name="export", cls=SharedOptions)
@@ -55,7 +54,7 @@ def _export(kv: Client, file: IO[bytes], prefix: bytes, revision: int | None) ->
     """Write all keys that have no lease. Returns a sentence that says how many there were."""
     with Bar() as bar:
         total = kv.count(prefix, revision=revision) if bar.is_shown else None
-        page = _page(kv, prefix, revision=revision)
+        page = kv.page(prefix, full=True, revision=revision)
         writer, leased = JsonLinesWriter(file, page.revision), 0
         while True:
             for item in page.items:
@@ -67,20 +66,8 @@ def _export(kv: Client, file: IO[bytes], prefix: bytes, revision: int | None) ->
             bar.show(f"exporting, {counted(writer.keys, 'key')}", writer.keys + leased, total)
             if not page.token:
                 break
-            page = _page(kv, prefix, revision=revision, token=page.token)
+            page = kv.page(prefix, full=True, revision=revision, token=page.token)
         writer.finish()
     rest = f"; left out {counted(leased, 'key')} with a lease, which an import would make permanent"
     message = f"exported {counted(writer.keys, 'key')} as of revision {page.revision}"
     return message + rest if leased else message
-
-
-def _page(kv: Client, prefix: bytes, **place: Any) -> Page:
-    """Read a page with the leases of its keys. A cluster at feature level 1 refuses that, and has
-    no leases."""
-    try:
-        return kv.page(prefix, full=True, **place)
-    except Invalid:
-        page = kv.page(prefix, **place)
-    with suppress(Invalid):  # the level may have risen before that page was read
-        page = kv.page(prefix, full=True, **place)
-    return page

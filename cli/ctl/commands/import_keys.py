@@ -34,7 +34,7 @@ from dkv.cli.output import counted, emit, shown
 from dkv.cli.parameter_types import BYTES, FILE, PLACE, WORD
 from dkv.cli.progress import Bar
 from dkv.client import AsyncClient, ConditionFailed, Do, If, Invalid, Uncertain
-from dkv.errors import Code, RequestError
+from dkv.errors import RequestError
 from dkv.host.files import name_of, reading
 from dkv.host.variables import utf8_variable
 
@@ -185,13 +185,7 @@ async def _try_put(kv: AsyncClient, pair: Pair, tally: ImportCounts) -> str:
 
 
 async def _put_unless_leased(kv: AsyncClient, pair: Pair) -> bool:
-    try:
-        return bool(await kv.txn([If.lease(pair.key) == 0], [Do.put(pair.key, pair.value)]))
-    except Invalid as error:
-        if error.code is not Code.UNSUPPORTED:
-            raise
-    await kv.put(pair.key, pair.value)  # feature level 1 has neither transactions nor leases
-    return True
+    return bool(await kv.txn([If.lease(pair.key) == 0], [Do.put(pair.key, pair.value)]))
 
 
 # -- etcd ----------------------------------------------------------------------------------------

@@ -12,7 +12,6 @@ from dkv.kv.state import State
 from dkv.kv.steps import OPERATION_US
 from dkv.letters.entries import Caller
 from dkv.limits import LEASE_KEYS_MAX, LIST_BYTES_MAX, first_within
-from dkv.release import THIRD_LEVEL
 
 _SHOWN_KEYS = 4  # per lease, in the list of all leases
 
@@ -58,7 +57,7 @@ def _all(state: State, caller: Caller, start: int) -> tuple[list[Any], bytes]:
 
 def _visible_keys(state: State, caller: Caller, lease: int) -> tuple[bytes, ...]:
     is_foreign = state.leases.by_id[lease].owner != caller.name and not caller.is_admin
-    if is_foreign and state.checker.level >= THIRD_LEVEL:
+    if is_foreign:
         return ()
     keys, rights = state.leased.keys(lease), state.access.rights_of(caller)
     return (

@@ -52,7 +52,7 @@ def space_usage(state: State, fields: dict[str, Any]) -> Steps[bytes]:
 
 
 def _pack_token(after: int, through: int, nonce: bytes) -> bytes:
-    """Without a nonce the token has the form that nodes of feature level 2 read."""
+    """Pack a page token. A cluster without a nonce leaves that field out."""
     return pack((after, through, nonce) if nonce else (after, through))
 
 

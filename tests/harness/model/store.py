@@ -6,8 +6,6 @@ from dkv.letters.entries import Entry
 from dkv.wire.operations import arguments_of
 from tests.harness.model.interpreter import Interpreter, Item, Refused, refuse_if
 
-_OF_LEVEL_1 = {"put": 4, "delete": 3, "compact": 3}  # name → the most fields
-
 
 class ModelStore:
     def __init__(self) -> None:
@@ -30,7 +28,7 @@ class ModelStore:
     def write(self, op: tuple[Any, ...], author: str, entry: Entry) -> Any:
         """Execute a write of a request. Returns its result, or a `Refused`."""
         try:
-            refuse_if(self.level == 1 and len(op) > _OF_LEVEL_1.get(op[0], 0), "unsupported")
+            refuse_if(self.level < 4 and op[0] == "access_unrevoke", "unsupported")
             if op[0] == "compact":
                 return self._compact(**arguments_of(op))
             if op[0] == "renew":
@@ -56,12 +54,7 @@ class ModelStore:
         return [lease for _tick, lease in due]
 
     def rise(self, level: int) -> None:
-        """Level 2 gives up the compacted revision, because level 1 has deleted its tombstones."""
-        if self.level < level and self.compacted:
-            self.compacted += 1
-            if self.revision < self.compacted:
-                self.past.append(self.keys)
-                self.changes.append([])
+        """Note the cluster's feature level."""
         self.level = level
 
     def _compact(self, revision: int | None, keep: int | None) -> tuple[int]:

@@ -32,7 +32,7 @@ from tests.performance.bench.work import (
     scattered,
     warmup_s,
 )
-from tests.system.real.cluster import Cluster, command_in
+from tests.system.real.cluster import Cluster
 
 COMPILED = machine.ROOT / "build" / "compiled"  # `make compiled` makes this tree
 _FILLING = 256  # pending puts
@@ -56,7 +56,7 @@ class Nodes(Cluster):
         self._source = source
 
     def launcher(self, name: str) -> list[str]:
-        return ["env", "-C", str(self._source), *command_in(self._source, super().launcher(name))]
+        return ["env", "-C", str(self._source), *super().launcher(name)]
 
 
 class Dkv:

@@ -597,7 +597,7 @@ CATALOGUE = (
                 admission.Admission,
                 "_check_numbered",
                 "check(ops[0])",
-                "return Pending(whole, principal, message, TABLE['put'], ops, _PLAIN, now_us, 1)",
+                "return Pending(whole, principal, message, TABLE['put'], ops, _PLAIN, now_us)",
             ),
         ),
     ),

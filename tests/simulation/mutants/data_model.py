@@ -60,7 +60,10 @@ DATA_MODEL = (
         to.UPGRADE,
         (
             Edit(
-                Applier, "_execute", "state.checker.check", "Checker(state.limits, TXN_LEVEL).check"
+                Applier,
+                "_execute",
+                "state.checker.check",
+                "Checker(state.limits, FOURTH_LEVEL).check",
             ),
         ),
     ),

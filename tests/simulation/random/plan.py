@@ -41,7 +41,7 @@ class Plan(NamedTuple):
     retention: LogRetention  # with a short log, members often need a snapshot
     chunk_bytes: int  # of a snapshot
     churns: bool = False  # members join and leave
-    upgrades: bool = False  # the cluster begins at feature level 1
+    upgrades: bool = False  # the cluster begins at feature level 3
     seconds: int = SECONDS  # of faults
     applications: tuple[str, ...] = APPLICATIONS
 

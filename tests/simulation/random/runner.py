@@ -15,7 +15,7 @@ from dkv.letters.address import Local
 from dkv.letters.entries import pack_request
 from dkv.letters.messages import Propose
 from dkv.limits import MS, SECOND
-from dkv.release import FIRST_LEVEL, THIS, Release
+from dkv.release import THIRD_LEVEL, THIS, Release
 from tests.harness.operator import ADMIN_BATCHES
 from tests.simulation.random.applications import KINDS
 from tests.simulation.random.applications.application import Application
@@ -91,7 +91,7 @@ class SeedRun:
         for node in world.nodes.values():
             node.sync_us, node.syncs_inline = self.plan.sync_us, self.plan.seed % 2 == 0
         if self.plan.upgrades:
-            world.install("n1", Release(FIRST_LEVEL, "0.2.0"))
+            world.install("n1", Release(THIRD_LEVEL, "0.4.0"))
         world.start()
         world.run_until(world.is_serving, 60 * SECOND)
         for client in self.clients:
@@ -103,8 +103,9 @@ class SeedRun:
             self.applications.append(KINDS[kind](self.referee, f"{kind}{number}"))
 
     def _upgrade(self) -> None:
-        """Let an operation of level 2 slip past the gateways, then upgrade the only old node."""
-        world, request = self.world, pack_request("early", 0, 0, 0, (("add", b"app/early"),))
+        """Let an operation of level 4 slip past the gateways, then upgrade the only old node."""
+        world = self.world
+        request = pack_request("early", 0, 0, 0, (("access_unrevoke", "web", 1, "admin"),))
         world.deliver("n1", Local.CONSENSUS, Propose(ADMIN_BATCHES, 1_000, 0, True, (request,)))
         world.run(SECOND)
         world.reinstall("n1", THIS)

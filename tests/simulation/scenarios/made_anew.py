@@ -13,7 +13,7 @@ from typing import Any
 from dkv.client import Do
 from dkv.letters.address import Local
 from dkv.limits import LEASE_KEYS_MAX, MS, SECOND, SPACE_NAMES_MAX
-from dkv.release import THIS, TXN_LEVEL, Release
+from dkv.release import THIRD_LEVEL, THIS, Release
 from dkv.wire.frames import Op
 from dkv.wire.operations import operation
 from tests.harness.client_process import ClientProcess
@@ -21,7 +21,7 @@ from tests.harness.world import World
 from tests.simulation.scenarios.asking import do, do_all, leased
 from tests.simulation.scenarios.test_restored import restore, save
 
-OLDER = Release(TXN_LEVEL, "0.3.0")
+OLDER = Release(THIRD_LEVEL, "0.4.0")
 _LONG_MS = 3_600_000
 _DOUBLE_MAX = 2**53  # JavaScript and jq hold integers up to here
 

@@ -1,7 +1,7 @@
 """--feature-level-max: while one member holds the level, the release before can come back.
 
 The releases are this one and `tests.harness.next_release`. tests/system/real/test_rollback.py goes
-back to the real 0.3.0.
+back to the real 0.4.0.
 """
 
 from random import Random
@@ -10,7 +10,7 @@ import pytest
 
 from dkv.letters.messages import HeartbeatAcked
 from dkv.limits import MS, SECOND, ClusterLimits
-from dkv.release import THIS, TXN_LEVEL, Release
+from dkv.release import THIRD_LEVEL, THIS, Release
 from tests.harness.clients import LoadClient, settle
 from tests.harness.next_release import NEXT
 from tests.harness.plans import changed
@@ -77,12 +77,12 @@ def test_one_member_holds_the_level_until_it_lets_go(leads: bool) -> None:
 
 def test_a_new_cluster_opens_at_the_level_that_is_held() -> None:
     world = World(4)
-    hold(world, "n2", TXN_LEVEL)
+    hold(world, "n2", THIRD_LEVEL)
     leader = world.serve()
     assert world.put(leader, b"k", b"v").ok
     for name in world.names:
-        restart(world, name, Release(TXN_LEVEL, "0.3.0"), None)
-    assert (world.levels(), world.endings) == ({TXN_LEVEL}, [])
+        restart(world, name, Release(THIRD_LEVEL, "0.4.0"), None)
+    assert (world.levels(), world.endings) == ({THIRD_LEVEL}, [])
     assert world.get("n1", b"k").found.value == b"v"
 
 
@@ -91,7 +91,7 @@ def test_a_hold_that_comes_too_late_is_logged_and_changes_nothing() -> None:
     world = World(5)
     world.serve()
     for name in world.names:
-        restart(world, name, THIS, TXN_LEVEL)
+        restart(world, name, THIS, THIRD_LEVEL)
     world.manage("n1", "member_add", name="n4")  # a change of members writes the level again
     assert (world.levels(), world.endings) == ({THIS.level}, [])
     assert all(said(world, name) == ["warning"] for name in ("n1", "n2", "n3"))

@@ -52,15 +52,6 @@ def test_a_node_that_does_not_know_the_id_yet_tells_no_other_one() -> None:
     assert world.call("n1", "members").result["cluster"]
 
 
-def test_founders_of_two_releases_agree_and_never_get_a_nonce() -> None:
-    world = world_of(1, THIS, THIS, OLDER)
-    world.serve()
-    assert world.open_session("n1") == 1  # as the older release counts
-    restart_all(world, THIS)
-    assert world.call("n3", "keep_alive", session=1).ok
-    assert {node.state.incarnation.nonce for node in world.nodes.values()} == {b""}
-
-
 def test_a_snapshot_brings_the_nonce_to_a_new_member() -> None:
     world = world_of(1, THIS)
     node = world.nodes["n1"]

@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from dkv.cli.backup.file_format import BackupReader, Contents, examine, origin_of, save_backup
-from dkv.cli.backup.restore import begin_log, fill, first_session
+from dkv.cli.backup.restore import begin_log, fill
 from dkv.ids import ClusterSeed
 from dkv.limits import SECOND
-from dkv.release import TXN_LEVEL, Release
+from dkv.release import THIRD_LEVEL
 from tests.harness.stores import MemoryLogStore, MemoryStateStore, MemoryWatermarkStore
 from tests.harness.world import World
 from tests.simulation.scenarios.test_held_level import hold
@@ -85,19 +85,29 @@ def test_a_restored_cluster_has_keys_revisions_and_hash_of_the_backup(seed: int)
     assert len(items(world, "n1")) == len(expected) + 1
 
 
-def test_grants_are_restored_and_no_founder_may_hold_the_level_below_them() -> None:
+@pytest.mark.parametrize("level", [None, THIRD_LEVEL])
+def test_restored_keys_whose_lease_is_not_in_the_backup_are_deleted(level: int | None) -> None:
+    original = World(1, ["n1"])
+    original.serve()
+    for lease, key in ((7, b"orphan"), (8, b"leased")):
+        original.outcomes("n1", ("grant", lease, 60_000), ("put", key, b"v", None, lease))
+    original.nodes["n1"].state.leases.remove(7)
+    world = World(2, ["n1"])
+    assert restore(world, "n1", save(original, lambda _: "n1")).orphans == (b"orphan",)
+    hold(world, "n1", level)
+    world.serve()
+    assert not world.get("n1", b"orphan").found
+    assert world.get("n1", b"leased").found
+
+
+def test_grants_are_restored() -> None:
     world = filled(3, keys=1)
     assert world.call("n1", "access_require", on=True).ok
     expected, data = world.call("n1", "access").result, save(world, lambda _: "n1")
     for name in world.names:
         restore(world, name, data)
     world.new_era()
-    hold(world, "n2", TXN_LEVEL)
-    world.start("n2")
-    assert "take --feature-level-max away" in str(world.nodes["n2"].ended)
-    hold(world, "n2", None)
     world.serve()
-    hold(world, "n2", TXN_LEVEL)  # now it is too late, as in any cluster
     world.restart("n2")
     world.run_until(world.is_serving)
     assert world.call("n2", "access").result == expected
@@ -214,7 +224,6 @@ def test_a_member_of_the_original_cluster_disturbs_no_restored_cluster() -> None
 
 
 def test_sessions_of_the_original_cluster_are_lost_and_their_numbers_not_reused() -> None:
-    """An older member keeps the restored cluster from getting a nonce, so the salt must do it."""
     world = filled(8)
     session = world.open_session("n1")
     header = {"session": session, "first": 1, "lowest": 1}
@@ -223,14 +232,11 @@ def test_sessions_of_the_original_cluster_are_lost_and_their_numbers_not_reused(
     for name in world.names:
         contents = restore(world, name, data)
     assert contents.origin.sessions == 1
-    world.install("n3", Release(TXN_LEVEL, "0.3.0"))
     world.new_era()
     world.serve()
     again = world.call("n2", "put", header, key=b"once", value=b"v")
     assert again.code == "session_lost"
     assert world.get("n2", b"once").found.version == 1
     fresh = world.open_session("n2")
-    first, other = (first_session(ClusterSeed(b"", "", world.names, s)) for s in (SALT, b"t" * 16))
-    assert fresh == first + 1
-    assert abs(first - other) > 2**32
+    assert abs(fresh - session) > 2**32
     assert fresh > 2**32

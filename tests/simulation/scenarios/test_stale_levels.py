@@ -5,7 +5,7 @@ If it said `unsupported`, clients would give up their watches and locks whenever
 
 from dkv.letters.messages import Append
 from dkv.limits import SECOND
-from dkv.release import FIRST_LEVEL, THIS, Release
+from tests.harness.next_release import NEXT
 from tests.harness.world import World
 
 
@@ -22,17 +22,21 @@ def test_a_node_that_joins_does_not_call_watches_unsupported() -> None:
     assert answers(world, "n4") == {"not_ready"}
 
 
-def test_a_node_that_has_missed_an_upgrade_does_not_call_watches_unsupported() -> None:
+def test_a_node_that_has_missed_an_upgrade_does_not_call_new_operations_unsupported() -> None:
+    def code_at(node: str) -> str:
+        return world.outcomes(node, ("put_new", b"k", b"v"))[0].code
+
     world = World(1)
-    world.install("n3", Release(FIRST_LEVEL, "0.2.0"))
+    for name in ("n1", "n2"):
+        world.install(name, NEXT)
     world.manage(world.serve(), "leader_transfer", name="n1")
     world.run(SECOND)
-    assert answers(world, "n2") == {"unsupported"}
+    assert code_at("n2") == "unsupported"
     world.peer_filter = lambda _sender, to, letter: (to, type(letter)) != ("n2", Append)
-    world.reinstall("n3", THIS)
+    world.reinstall("n3", NEXT)
     world.run(3 * SECOND)
-    assert (answers(world, "n1"), answers(world, "n2")) == ({"ok"}, {"not_ready"})
+    assert (code_at("n1"), code_at("n2")) == ("ok", "not_ready")
     world.cut("n2")
     world.restart("n2")
     world.run(SECOND)
-    assert answers(world, "n2") == {"not_ready"}
+    assert code_at("n2") == "not_ready"

@@ -344,16 +344,6 @@ def test_extreme_arguments_end_no_node() -> None:
     assert world.put(leader, b"k", b"v").ok
 
 
-def test_a_client_of_0_3_finds_the_fields_that_it_sends_back() -> None:
-    world = World(seed=19)
-    reader = Reader(world, world.serve())
-    reader.next = {"after": 0, "after_term": 0, "settled": 0}
-    reader.read()
-    assert world.put(reader.node, b"k", b"v").ok
-    reader.read()
-    assert [command[1] for command in reader.commands] == [b"k"]
-
-
 def test_a_stopping_node_answers_waiting_requests_at_once() -> None:
     world = World(seed=16)
     leader = world.serve()

@@ -5,9 +5,10 @@ import pytest
 from dkv.errors import Code
 from dkv.letters.entries import Kind, pack_opened
 from dkv.limits import KIB, SECOND
-from dkv.release import FIRST_LEVEL, THIS, Release
+from dkv.release import THIS
 from dkv.wire.frames import Op
 from dkv.wire.operations import operation
+from tests.harness.next_release import NEXT
 from tests.harness.replica import Replica
 from tests.harness.world import World
 from tests.simulation.scenarios.asking import do, do_all, leased, txn
@@ -23,15 +24,18 @@ def opened() -> Replica:
 
 def test_attack_01_nothing_new_is_applied_before_all_members_know_it() -> None:
     world = World(1)
-    world.install("n3", Release(FIRST_LEVEL, "0.2.0"))
+    for name in ("n1", "n2"):
+        world.install(name, NEXT)
     world.serve()
-    assert "until every member" in do(world, "n1", txn(PUT)).error["words"]
+    new_operation = ("put_new", b"new", b"v")
+    new_argument = ("delete", b"k", None, 1)
+    assert "until every member" in do(world, "n1", new_operation).error["words"]
     place = {"session": world.open_session("n1"), "first": 1, "lowest": 1}
-    in_the_log = world.outcomes("n1", PUT, txn(PUT), leased(b"k", 7), **place)
+    in_the_log = world.outcomes("n1", PUT, new_operation, new_argument, **place)
     assert [each.code for each in in_the_log] == ["ok", "unsupported", "unsupported"]
-    world.reinstall("n3", THIS)
+    world.reinstall("n3", NEXT)
     world.run(3 * SECOND)
-    assert do(world, "n1", txn(PUT)).ok
+    assert do(world, "n1", new_operation).ok
 
 
 def test_attack_02_what_replicas_compare_has_no_sentences() -> None:

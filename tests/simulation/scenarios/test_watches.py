@@ -6,7 +6,7 @@ from cProfile import Profile
 from dkv.kv.answer import pack_answer
 from dkv.letters.messages import LeaderHeard, ReadAnswered
 from dkv.limits import KIB, MIB, MS, SECOND, WATCHES_OF_A_CLIENT_MAX
-from dkv.release import FIRST_LEVEL, THIS, Release
+from dkv.release import THIRD_LEVEL, Release
 from dkv.wire.operations import end_of_prefix, operation
 from tests.harness.gateway_harness import GatewayHarness
 from tests.harness.pipes import Pipe
@@ -129,14 +129,13 @@ def test_the_next_compaction_deletes_the_tombstones_that_were_kept() -> None:
     assert ([*index], len(replica.disk.versions)) == ([b"0"], 1)
 
 
-def test_a_revision_that_an_older_release_has_compacted_cannot_be_watched() -> None:
+def test_the_compacted_revision_cannot_be_watched_after_a_restore_at_level_3() -> None:
+    original = alone(7)
+    original.outcomes("n1", ("put", b"k", b""), ("delete", b"k"), ("compact",))
     world = World(7, ["n1"])
-    world.install("n1", Release(FIRST_LEVEL, "0.2.0"))
+    world.install("n1", Release(THIRD_LEVEL, "0.4.0"))
+    restore(world, "n1", save(original, lambda _part: "n1"))
     world.serve()
-    world.outcomes("n1", ("put", b"k", b""), ("delete", b"k"), ("compact",))
-    world.run_until(lambda: is_swept(world))
-    world.reinstall("n1", THIS)
-    world.run(3 * SECOND)
     assert world.call("n1", "watch", revision=2).code == "compacted"
     assert world.call("n1", "list").ok
 

@@ -11,14 +11,12 @@ from dkv.client import Do, If
 from dkv.client.grouping import GROUP_BYTES
 from dkv.errors import Code
 from dkv.letters.address import Local
-from dkv.letters.entries import pack_request
-from dkv.letters.messages import DiskSpaceChanged, Durable, Propose, Refused
+from dkv.letters.messages import DiskSpaceChanged, Durable
 from dkv.limits import CONDITION_BYTES_MAX, KIB, MS, SECOND
-from dkv.release import THIS, TXN_LEVEL, Release
+from dkv.release import THIRD_LEVEL, THIS, Release
 from dkv.wire.frames import Op
 from tests.harness.client_process import ClientProcess
 from tests.harness.intruder import INTRUDERS, intrude
-from tests.harness.operator import ADMIN_BATCHES
 from tests.harness.outcome import outcomes
 from tests.harness.thief import lie_to_everybody
 from tests.harness.world import World
@@ -26,7 +24,7 @@ from tests.simulation.random.seed_world import SeedWorld
 from tests.simulation.scenarios.asking import do, follower_of, txn
 from tests.simulation.scenarios.seeds import seeds
 
-OLD = Release(TXN_LEVEL, "0.3.0")
+OLD = Release(THIRD_LEVEL, "0.4.0")
 BULK = bytes(200 * KIB)
 DELETE = ("delete", b"k")
 UNKNOWN = ("secret", BULK), ("secret",)
@@ -36,7 +34,7 @@ def last_index(world: World) -> int:
     return max(int(world.nodes[name].raft.tail.last.index) for name in world.running())
 
 
-@pytest.mark.parametrize("release", [OLD, THIS], ids=["level 2", "this level"])
+@pytest.mark.parametrize("release", [OLD, THIS], ids=["level 3", "this level"])
 @pytest.mark.parametrize("seed", seeds(1))
 def test_only_a_client_that_may_write_makes_an_entry(seed: int, release: Release) -> None:
     world, dice = SeedWorld(seed, ("n1", "n2", "n3", "n4"), traced=False), Random(seed)
@@ -114,42 +112,6 @@ def test_a_full_cluster_takes_conditional_deletes_that_a_client_has_grouped(
 
         assert len(app.run(clean_up())) == count + 1
         assert app.run(app.kv.get("k")) is None
-
-
-# -- members with dkv 0.3 --------------------------------------------------------------------------
-def relay_as_0_3(world: World, *requests: tuple[Op, ...]) -> Code | None:
-    """Let a follower's gateway propose as that of dkv 0.3 does. Returns the leader's refusal."""
-    refusals: list[Code] = []
-
-    def note(_node: str, _actor: Local, letter: Any) -> bool:
-        if isinstance(letter, Refused):
-            refusals.append(Code(letter.code))
-        return True
-
-    world.letter_filter = note
-    packed = tuple(pack_request("anna", 999, 1, 1, ops, TXN_LEVEL) for ops in requests)
-    world.deliver(
-        follower_of(world), Local.CONSENSUS, Propose(ADMIN_BATCHES, 500, 0, False, packed)
-    )
-    world.run(100 * MS)
-    return refusals[0] if refusals else None
-
-
-def test_the_leader_corrects_what_an_old_gateway_has_let_through() -> None:
-    world = World(seed=2)
-    for name in world.names:
-        world.install(name, OLD)
-    leader = world.serve()
-    before = last_index(world)
-    assert relay_as_0_3(world, UNKNOWN, UNKNOWN) is Code.UNSUPPORTED
-    world.deliver(leader, Local.CONSENSUS, Durable(0, is_full=True))
-    assert relay_as_0_3(world, (DELETE, ("secret", BULK))) is Code.QUOTA
-    assert last_index(world) == before
-    assert relay_as_0_3(world, UNKNOWN, (DELETE,)) is None
-    (item,) = world.call(leader, "tail", after=before).result["items"]
-    assert item["bytes"] < 200
-    shown = [(row[0], row[-1]) for row in item["commands"]]
-    assert shown == [*[("unknown", "unsupported")] * 2, ("delete", "session_lost")]
 
 
 def test_tail_shows_no_text_of_a_sender_as_an_operation_and_no_bulk_as_a_key() -> None:

@@ -7,8 +7,8 @@
     backup.dkv         its keys, saved by `dkvctl snapshot save`
     export.jsonl       and by `dkvctl export`
 
-Releases 0.1 and 0.2 have only the last two, because nothing else of them is promised. `python -m
-tests.storage.golden` creates the files of this release.
+Releases before 0.4 have only the files whose format is still read, or is refused with a remedy
+(test_obsolete_formats.py). `python -m tests.storage.golden` creates the files of this release.
 """
 
 from pathlib import Path

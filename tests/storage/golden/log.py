@@ -131,7 +131,12 @@ def _request(
     lowest: int | None = None,
     level: int = TXN_LEVEL,
 ) -> bytes:
-    return pack_request(author, session, first, first if lowest is None else lowest, ops, level)
+    request = pack_request(author, session, first, first if lowest is None else lowest, ops)
+    if level >= THIRD_LEVEL or not session:
+        return request
+    # A gateway of dkv 0.4 writes a short digest until it learns the cluster's level.
+    author, session, first, lowest, digest, ops = unpack(request, use_list=False)
+    return pack((author, session, first, lowest, int.from_bytes(digest[:7]), ops))
 
 
 def _by(caller: Caller, *ops: Op, session: int = 0, first: int = 0) -> bytes:

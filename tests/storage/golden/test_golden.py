@@ -27,13 +27,14 @@ from dkv.wire.operations import TABLE
 from tests.storage.golden import RELEASES, letters, life, log
 from tests.system.real.cluster import Cluster
 
-WITHOUT_LEASES = ("0.1", "0.2")
+WITHOUT_LEASES = ("0.2",)
 WITHOUT_RIGHTS = (*WITHOUT_LEASES, "0.3")
+OBSOLETE = (RELEASES / "0.1" / "backup.dkv", RELEASES / "0.3" / "directory.tar.gz")
 
 
 def with_file(name: str) -> pytest.MarkDecorator:
-    """Run a test for each release that has this file."""
-    releases = sorted(path.parent for path in RELEASES.glob(f"*/{name}"))
+    """Run a test for each release that has this file in a supported format."""
+    releases = sorted(path.parent for path in RELEASES.glob(f"*/{name}") if path not in OBSOLETE)
     return pytest.mark.parametrize("release", releases, ids=[path.name for path in releases])
 
 
@@ -197,4 +198,5 @@ def test_the_golden_files_exist() -> None:
     """Without files there would be no tests, and nothing could fail."""
     names = {path.parent.name for path in RELEASES.glob("*/backup.dkv")}
     assert names >= {"0.1", "0.2", "0.3", "0.4"}
-    assert {path.parent.name for path in RELEASES.glob("*/log.jsonl")} == names - {"0.1", "0.2"}
+    logs = {path.parent.name for path in RELEASES.glob("*/log.jsonl")}
+    assert logs == names - {"0.1", "0.2", "0.3"}

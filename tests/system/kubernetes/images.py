@@ -1,4 +1,4 @@
-"""Builds the images of this checkout and of release 0.3.0, and gives them to the cluster.
+"""Builds the images of this checkout and of release 0.4.0, and gives them to the cluster.
 
 KUBE_IMAGE is their repository. Docker keeps the last build of each, so that the next one is quick.
 """
@@ -11,7 +11,7 @@ from pathlib import Path
 from tests.system.compose.project import Missing, base_image, run
 from tests.system.kubernetes.cluster import ROOT, Cluster
 
-_COMMIT_OF_0_3_0 = "391ae417b6208c0e630a822940408207f10bddb3"
+_COMMIT_OF_0_4_0 = "c654c61a57cde61771fc16910e0fe66c5e9d3ef6"
 
 
 def this_image(cluster: Cluster) -> str:
@@ -20,16 +20,16 @@ def this_image(cluster: Cluster) -> str:
     return _provide(cluster, ROOT, "checkout", "--build-arg", compiled)
 
 
-def image_of_0_3_0(cluster: Cluster) -> str:
+def image_of_0_4_0(cluster: Cluster) -> str:
     """Return the name of that release's image. Raises `Missing` if git does not have it."""
-    with tempfile.TemporaryDirectory(prefix="dkv-0.3.0-") as folder:
+    with tempfile.TemporaryDirectory(prefix="dkv-0.4.0-") as folder:
         archive = subprocess.run(
-            f"git archive {_COMMIT_OF_0_3_0}", shell=True, cwd=ROOT, capture_output=True
+            f"git archive {_COMMIT_OF_0_4_0}", shell=True, cwd=ROOT, capture_output=True
         )
         if archive.returncode:
-            raise Missing(f"release 0.3.0 is built from commit {_COMMIT_OF_0_3_0}, which git lacks")
+            raise Missing(f"release 0.4.0 is built from commit {_COMMIT_OF_0_4_0}, which git lacks")
         run("tar", "-x", "--no-same-owner", "-C", folder, input=archive.stdout)
-        return _provide(cluster, Path(folder), "0.3.0")
+        return _provide(cluster, Path(folder), "0.4.0", "--build-arg", "COMPILE=0")
 
 
 def _provide(cluster: Cluster, source: Path, tag: str, *options: str) -> str:

@@ -4,10 +4,10 @@ import json
 
 import pytest
 
-from dkv.release import THIS, TXN_LEVEL
+from dkv.release import THIRD_LEVEL, THIS
 from tests.system.compose.project import Missing
 from tests.system.kubernetes.cluster import HERE
-from tests.system.kubernetes.images import image_of_0_3_0
+from tests.system.kubernetes.images import image_of_0_4_0
 from tests.system.kubernetes.load import checked_load
 from tests.system.kubernetes.namespace import FOUNDERS, Namespace, eventually
 
@@ -35,20 +35,20 @@ def _releases(dkv: Namespace) -> list[tuple[int, str]]:
     return [(row["level"], row["version"]) for row in dkv.status().values()]
 
 
-def test_an_upgrade_from_0_3_0_can_be_undone_while_the_level_is_held(dkv: Namespace) -> None:
+def test_an_upgrade_from_0_4_0_can_be_undone_while_the_level_is_held(dkv: Namespace) -> None:
     try:
-        older = image_of_0_3_0(dkv.cluster)
+        older = image_of_0_4_0(dkv.cluster)
     except Missing as missing:
         pytest.skip(str(missing))
     _install_without_chart(dkv, older)
     with checked_load(dkv) as load:
         with load.step("the upgrade, with the level held"):
-            _roll_out(dkv, dkv.image, TXN_LEVEL)
-        assert _releases(dkv) == [(TXN_LEVEL, THIS.version)] * 3
-        with load.step("back to 0.3.0"):
+            _roll_out(dkv, dkv.image, THIRD_LEVEL)
+        assert _releases(dkv) == [(THIRD_LEVEL, THIS.version)] * 3
+        with load.step("back to 0.4.0"):
             dkv.kubectl("rollout", "undo", "statefulset/dkv")
             dkv.wait_rollout()
-        assert _releases(dkv) == [(TXN_LEVEL, "0.3.0")] * 3
+        assert _releases(dkv) == [(THIRD_LEVEL, "0.4.0")] * 3
         with load.step("the upgrade again, and the level rises"):
             _roll_out(dkv, dkv.image, THIS.level)
             eventually(lambda: _releases(dkv) == [THIS] * 3, "the level has risen")

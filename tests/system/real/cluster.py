@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
-from typing import Any
+from typing import Any, Self
 
 from dkv.cli.certs.authority import Authority, create_authority
 from dkv.cli.certs.writing import draw_curve_pair, write_new, write_secret
@@ -23,12 +23,6 @@ from tests.system.real.ports import free_ports
 
 PATIENCE_S = 20.0
 _NODE = "dkv.cli.node.main"
-
-
-def command_in(source: Path, command: list[str]) -> list[str]:
-    """The same command for the code of another tree. In 0.3, `cli` is a package of its own."""
-    is_older = not (source / "dkv" / "cli").exists()
-    return ["cli.node.main" if is_older and word == _NODE else word for word in command]
 
 
 def make_certificates(folder: Path, names: Iterable[str]) -> Authority:
@@ -74,7 +68,7 @@ class Cluster:
         if secure:
             self.authority = make_certificates(folder / "certs", self.names)
 
-    def __enter__(self) -> "Cluster":
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(

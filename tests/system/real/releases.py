@@ -3,10 +3,9 @@
 import subprocess
 from pathlib import Path
 
-from tests.system.real.cluster import Cluster, command_in
+from tests.system.real.cluster import Cluster
 
 ROOT = Path(__file__).resolve().parents[3]
-COMMIT_0_3_0 = "391ae417b6208c0e630a822940408207f10bddb3"
 COMMIT_0_4_0 = "c654c61a57cde61771fc16910e0fe66c5e9d3ef6"
 
 
@@ -21,7 +20,6 @@ class Mixed(Cluster):
     def launcher(self, name: str) -> list[str]:
         command = super().launcher(name)
         if name in self.old and self.earlier is not None:
-            command = command_in(self.earlier, command)
             command = [f"PYTHONPATH={self.earlier}", "PYTHONSAFEPATH=1", *command]
         return ["env", *self.variables, *command]
 

@@ -1,8 +1,6 @@
 """A stolen key stays out of real nodes, whatever happens to the cluster and to its certificates."""
 
 import shutil
-import subprocess
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
@@ -10,10 +8,8 @@ from pathlib import Path
 import pytest
 
 from dkv.client import Client, Denied
-from dkv.errors import ExitCode
 from tests.system.real.churn import Operator
 from tests.system.real.cluster import PATIENCE_S, Cluster
-from tests.system.real.releases import COMMIT_0_3_0, Mixed, has_commit, lay_out
 from tests.system.real.strangers import wait_until
 from tests.system.real.test_access import Terminal
 from tests.system.real.test_backup import restore_all
@@ -108,34 +104,3 @@ def test_a_revoked_key_stays_out(tmp_path: Path) -> None:
         restore_all(new, backup)
         new.start()
         assert_only_the_owner_gets_in(new)
-
-
-@pytest.mark.skipif(not has_commit(COMMIT_0_3_0), reason="git does not have 0.3.0")
-def test_0_3_0_neither_saves_nor_restores_nor_serves_without_the_grants(tmp_path: Path) -> None:
-    earlier, backup = lay_out(COMMIT_0_3_0, tmp_path / "0.3.0"), tmp_path / "a.dkv"
-
-    def run_old(program: str, *words: str) -> "subprocess.CompletedProcess[str]":
-        command = [sys.executable, "-m", f"cli.{program}.main", *words]
-        return subprocess.run(command, cwd=earlier, capture_output=True, text=True, check=False)
-
-    with Mixed(tmp_path / "cluster", size=1) as cluster:
-        cluster.start()
-        with cluster.client() as kv:
-            kv.access_require(True)
-        files = [f"--{name}={path}" for name, path in cluster.client_options().items()]
-        saved = run_old(
-            "ctl", "snapshot", "save", str(backup), *files, "--endpoint", *cluster.endpoints()
-        )
-        assert "grant_bytes_max" in saved.stderr
-        assert not backup.exists()
-
-        Terminal(cluster, "web").run(f"snapshot save {backup}")
-        flags = "--name=n1", "--initial-cluster=n1=h:1", "--insecure"
-        assert "has format 4" in run_old("node", "restore", str(backup), *flags).stderr
-
-        cluster.kill("n1")
-        shutil.rmtree(cluster.data_dir("n1"))
-        restore_all(cluster, backup)
-        cluster.earlier, cluster.old = earlier, frozenset(cluster.names)
-        cluster.start()
-        assert cluster.wait("n1") == ExitCode.NEWER_NEEDED

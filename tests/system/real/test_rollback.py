@@ -1,6 +1,6 @@
-"""Real nodes go from 0.3.0 to this version and back, under a load, while the feature level is held.
+"""Real nodes go from 0.4.0 to this version and back, under a load, while the feature level is held.
 
-The code of 0.3.0 comes from git. It must start on all files that this version has written, and
+The code of 0.4.0 comes from git. It must start on all files that this version has written, and
 compute the same state from the same log.
 """
 
@@ -14,10 +14,11 @@ import pytest
 
 from dkv.client import Client, Do, Invalid
 from dkv.errors import ExitCode
-from dkv.release import THIS, TXN_LEVEL
+from dkv.release import THIRD_LEVEL, THIS
+from dkv.wire.operations import arguments_of
 from tests.system.real.churn import Operator
 from tests.system.real.cluster import Cluster
-from tests.system.real.releases import COMMIT_0_3_0, Mixed, has_commit, lay_out
+from tests.system.real.releases import COMMIT_0_4_0, Mixed, has_commit, lay_out
 from tests.system.real.strangers import wait_until
 
 OPTIONS = ("--log-keep-entries=32", "--state-hash-entries=16")
@@ -69,7 +70,7 @@ class Story:
         cluster.old = cluster.old | {name} if old else cluster.old - {name}
         cluster.start(name)
         cluster.wait_serving(name)
-        assert self.status(name)["consensus"]["version"] == ("0.3.0" if old else THIS.version)
+        assert self.status(name)["consensus"]["version"] == ("0.4.0" if old else THIS.version)
         self.work()
         self.compare_hashes()
 
@@ -117,7 +118,7 @@ class Story:
             kv.txn([], [Do.grant(lease, 1), Do.put("brief", "v", lease=lease)])
             events = [watch.next(kv.timeout) for _ in range(2)]
             assert [event and event.kind for event in events] == ["put", "delete"]
-        assert not kv.lock("load").acquire(0.2)  # it cannot withdraw its poll at this level
+        assert not kv.lock("load").acquire(0.2)
         first, second = kv.lock("turns", ttl=TTL_S), kv.lock("turns", ttl=TTL_S)
         token = first.acquire()
         with ThreadPoolExecutor(1) as thread:
@@ -138,20 +139,20 @@ def there_and_back(story: Story) -> None:
         story.let_lead(name)
     story.use_leases_and_locks("held")
     with pytest.raises(Invalid, match="--feature-level-max"):
-        kv.ask("withdraw", id=1)
+        kv.ask("access_unrevoke", **arguments_of(("access_unrevoke", "web", 1, "admin")))
     story.send_snapshot("n2", old=False)
     assert operator.grow() == "n4"  # all its files are made by this version
     operator.remove("n1")
     story.install("n3", old=False, killed=True)
     story.use_leases_and_locks("later")
-    assert kv.ask("member_list")["level"] == TXN_LEVEL
+    assert kv.ask("member_list")["level"] == THIRD_LEVEL
     wait_until(
-        lambda: "holds the cluster at feature level 2" in cluster.lines("n4"), "it is logged"
+        lambda: "holds the cluster at feature level 3" in cluster.lines("n4"), "it is logged"
     )
 
     story.install("n2", old=True, killed=True)
     story.let_lead("n2")
-    story.let_lead("n4")  # so this version sends the snapshot to 0.3.0
+    story.let_lead("n4")  # so this version sends the snapshot to 0.4.0
     story.send_snapshot("n3", old=True)
     story.install("n4", old=True)
     story.use_leases_and_locks("after")
@@ -160,11 +161,11 @@ def there_and_back(story: Story) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.skipif(not has_commit(COMMIT_0_3_0), reason=f"git lacks dkv 0.3.0, {COMMIT_0_3_0}")
-def test_a_cluster_goes_back_to_0_3_0_while_the_level_is_held(tmp_path: Path) -> None:
+@pytest.mark.skipif(not has_commit(COMMIT_0_4_0), reason=f"git lacks dkv 0.4.0, {COMMIT_0_4_0}")
+def test_a_cluster_goes_back_to_0_4_0_while_the_level_is_held(tmp_path: Path) -> None:
     with Mixed(tmp_path / "nodes", options=OPTIONS) as cluster:
-        cluster.earlier, cluster.patience_s = lay_out(COMMIT_0_3_0, tmp_path / "0.3.0"), 60
-        cluster.old, cluster.variables = frozenset(cluster.names), ("DKV_FEATURE_LEVEL_MAX=2",)
+        cluster.earlier, cluster.patience_s = lay_out(COMMIT_0_4_0, tmp_path / "0.4.0"), 60
+        cluster.old, cluster.variables = frozenset(cluster.names), ("DKV_FEATURE_LEVEL_MAX=3",)
         cluster.start()
         cluster.wait_serving()
         with cluster.client() as kv, cluster.client() as writer, ThreadPoolExecutor(1) as thread:
@@ -195,12 +196,12 @@ def test_a_cluster_goes_back_to_0_3_0_while_the_level_is_held(tmp_path: Path) ->
 
 
 def test_status_names_a_hold_and_whether_it_came_too_late(single: Cluster) -> None:
-    single.start(feature_level_max=str(TXN_LEVEL - 1))
+    single.start(feature_level_max=str(THIRD_LEVEL - 1))
     assert single.wait("n1") == ExitCode.MISCONFIGURED
-    assert "--feature-level-max must be at least 2" in single.lines("n1")
+    assert "--feature-level-max must be at least 3" in single.lines("n1")
     command = [sys.executable, "-m", "dkv.cli.ctl.main", "status", f"--timeout={single.patience_s}"]
     command += [f"--certs={single.folder / 'certs'}", f"--endpoint={single.endpoints()[0]}"]
-    for most, level, effect in ((2, 2, "keeps it"), (3, 3, "keeps it"), (2, 3, "came too late")):
+    for most, level, effect in ((3, 3, "keeps it"), (4, 4, "keeps it"), (3, 4, "came too late")):
         single.start(feature_level_max=str(most))
         with single.client() as kv:
             wait_until(lambda level=level, kv=kv: kv.ask("member_list")["level"] == level, "level")

@@ -22,7 +22,7 @@ SWITCHES = ("outside", "etcd", "dashboard", "backup", "networkPolicy", "monitori
 EVERYTHING = (
     *(f"{switch}.enabled=true" for switch in SWITCHES),
     "replicas=5",
-    "featureLevelMax=2",
+    "featureLevelMax=3",
     "restore.until=2030-01-31T12:00:00Z",
     "dashboard.hosts={dkv.example}",
 )
@@ -244,7 +244,7 @@ def test_each_metric_of_an_alert_is_narrowed_to_the_release() -> None:
 
 def test_a_level_of_0_is_not_held() -> None:
     """`helm upgrade --reuse-values` ignores null, so a number must end the hold."""
-    assert _render("featureLevelMax=0") == _render() != _render("featureLevelMax=2")
+    assert _render("featureLevelMax=0") == _render() != _render("featureLevelMax=3")
 
 
 def test_a_large_number_reaches_the_node_as_it_was_written(tmp_path: Path) -> None:

@@ -39,7 +39,7 @@ from dkv.letters.messages import (
 )
 from dkv.limits import MIB, NEVER_US, SECOND
 from dkv.packing import pack
-from dkv.release import TXN_LEVEL
+from dkv.release import THIRD_LEVEL
 from dkv.wire.frames import Op
 from tests.harness.replica import Replica
 from tests.harness.stores import MemoryStateStore, MemoryStores, SimDisk
@@ -128,7 +128,7 @@ def test_entries_wait_for_a_slow_disk_and_reads_do_not() -> None:
 def test_small_entries_that_write_much_wait_for_a_slow_disk() -> None:
     """The window of consensus counts the bytes of entries, so it would let all of these pass."""
     running = Running()
-    Applier(running.state).apply(running.entry_of(Kind.OPENED, pack_opened(TXN_LEVEL)))
+    Applier(running.state).apply(running.entry_of(Kind.OPENED, pack_opened(THIRD_LEVEL)))
     running.turn(Apply((running.entry(("put", b"k", bytes(MIB))),)))
     copies = [running.entry(("copy", b"k", b"%d" % number)) for number in range(100)]
     running.turn(Apply(tuple(copies)))

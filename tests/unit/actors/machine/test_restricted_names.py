@@ -90,8 +90,7 @@ def test_the_token_of_a_page_of_leases_is_no_lease_of_another_name() -> None:
 
 
 def test_a_writer_cannot_change_access_through_a_gateway_that_does_not_know_the_operation() -> None:
-    """The gateway of 0.3 forwards unknown operations unchecked. Its member may have been put back
-    to that version while the level rose."""
+    """A gateway of an older version forwards unknown operations unchecked."""
     replica = restricted()
     before = replica.state.access
     ops = ("put", b"web/a", b""), ("access_forget", "web"), ("access_revoke", "admin", 2**62, 2**62)

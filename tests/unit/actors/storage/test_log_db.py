@@ -15,7 +15,7 @@ from dkv.actors.storage.sqlite import PAGE_BYTES
 from dkv.errors import ExitCode, Fault
 from dkv.ids import ClusterSeed
 from dkv.kv.store import Meta
-from dkv.letters.entries import Entry, Kind, follow, genesis, position_of
+from dkv.letters.entries import Entry, Kind, follow, genesis, pack_opened, position_of
 from dkv.limits import ClusterLimits
 from dkv.raft.configuration import pack_members
 from tests.harness.stores import MemoryLogStore, MemoryWatermarkStore, SimDisk
@@ -28,7 +28,9 @@ Open = Callable[[], LogStore]
 def log_of(*kinds: int) -> list[Entry]:
     entries = [FIRST]
     for index, kind in enumerate(kinds, 2):
-        payload = {Kind.FORMED: pack_members([("n1", 7)]), Kind.OPENED: b""}.get(kind, b"payload")
+        payload = {Kind.FORMED: pack_members([("n1", 7)]), Kind.OPENED: pack_opened(3)}.get(
+            kind, b"payload"
+        )
         entries.append(follow(entries[-1].checksum, (index, 1, kind, 5, 6, payload)))
     return entries
 

@@ -12,9 +12,7 @@ from click.testing import CliRunner, Result
 from dkv.cli.ctl.main import cli
 from dkv.cli.exit_codes import Exit
 from dkv.client import ConditionFailed
-from dkv.letters.messages import LeaderChanged
 from dkv.limits import LIST_LIMIT_DEFAULT, ClusterLimits
-from dkv.release import FIRST_LEVEL
 from dkv.testing import MemoryCluster
 
 
@@ -201,15 +199,6 @@ def test_an_export_leaves_out_keys_with_a_lease(ctl: Ctl, tmp_path: Path) -> Non
     lines = (tmp_path / "file").read_text().splitlines()
     assert "left out 1 key with a lease" in export.stderr
     assert [json.loads(line).get("key") for line in lines] == [None, "plain", None]
-
-
-def test_export_and_import_work_at_feature_level_1(ctl: Ctl, tmp_path: Path) -> None:
-    ctl.run("put k v")
-    with ctl.cluster._mutex:
-        ctl.cluster._node.run(LeaderChanged(1, "memory", True, (), FIRST_LEVEL))
-    ctl.run("history k", Exit.USAGE)
-    assert ctl.run(f"export {tmp_path}/file").stderr == "exported 1 key as of revision 1\n"
-    assert ctl.lines(f"import {tmp_path}/file") == ["put 1"]
 
 
 def test_inspect_counts_the_leases_of_a_backup(ctl: Ctl, tmp_path: Path) -> None:

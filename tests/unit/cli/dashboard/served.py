@@ -26,7 +26,7 @@ class Dashboard:
     def __init__(self, kv: AsyncClient, writes: bool, stranger_s: float) -> None:
         self.model, self.kv = ClusterModel(), kv
         self.model.nodes["n1"] = NodeView("n1", "n1")
-        self.auth = Auth(1, SECRET, ["Dashboard.example"])
+        self.auth = Auth(SECRET, ["Dashboard.example"])
         self._routes = Routes(self.model, kv, self.auth, writes)
         self._listener = Listener(self._routes.answer, stranger_s)
         self._writers: list[asyncio.StreamWriter] = []

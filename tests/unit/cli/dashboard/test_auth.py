@@ -59,7 +59,7 @@ def test_an_unknown_host_name_is_refused(host: str, status: int) -> None:
 )
 def test_nothing_is_sent_without_the_secret(path: str) -> None:
     async def test(dashboard: Dashboard) -> None:
-        for headers in ({}, {"X-Dkv-Secret": "wrong"}, {"Cookie": f"dkv-2={LINKED}; dkv-1=x"}):
+        for headers in ({}, {"X-Dkv-Secret": "wrong"}, {"Cookie": f"dkv-1={LINKED}"}):
             answer = await dashboard.stranger.get(dashboard.url + path, headers=headers)
             assert answer.status == 401
             assert "open the link" in (await answer.json())["words"]
@@ -81,18 +81,6 @@ def test_the_link_and_the_form_lead_on_by_relative_urls_and_set_no_cookie() -> N
             assert "Set-Cookie" not in answer.headers
         for path in ("/", "/enter"):
             assert '="/' not in await (await ask("GET", url + path)).text()
-
-    with_dashboard(test)
-
-
-def test_the_cookie_of_version_0_3_serves_scripts_and_is_deleted_from_browsers() -> None:
-    async def test(dashboard: Dashboard) -> None:
-        cookie = {"Cookie": f"other=1; dkv-1={LINKED}"}
-        answer = await dashboard.stranger.get(dashboard.url + "/api/key?key=aw==", headers=cookie)
-        assert answer.status == 200
-        deleted = answer.cookies["dkv-1"]
-        assert (deleted.value, deleted["max-age"], deleted["path"]) == ("", "0", "/")
-        assert (await dashboard.get("/api/key?key=aw==", Cookie="dkv-1=planted")).status == 200
 
     with_dashboard(test)
 

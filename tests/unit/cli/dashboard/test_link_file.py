@@ -14,7 +14,7 @@ def test_the_link_goes_only_to_a_private_file(
 ) -> None:
     path = tmp_path / "link"
     path.write_text("of the last start")
-    auth = Auth(8080, "", ())
+    auth = Auth("", ())
     _greet(Orders(Address("", 8080), "", (), False, path), auth)
     assert path.read_text() == f"http://localhost:8080/?secret={auth.secret}\n"
     assert path.stat().st_mode & 0o777 == 0o600

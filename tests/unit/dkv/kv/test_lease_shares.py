@@ -4,7 +4,7 @@ from dkv.errors import Code
 from dkv.ids import INSECURE_NAME
 from dkv.letters.entries import Kind, pack_opened
 from dkv.limits import LEASES_MAX
-from dkv.release import THIRD_LEVEL, TXN_LEVEL
+from dkv.release import THIRD_LEVEL
 from dkv.wire.operations import operation
 from dkv.wire.txn import Txn, pack_txn
 from tests.harness.replica import Replica
@@ -46,14 +46,6 @@ def test_a_name_gets_half_of_the_leases_that_others_have_left() -> None:
     while replica.state.leases.by_id:
         replica.enter(Kind.TICK)
     assert replica.state.leases.count_of("greedy") == 0
-
-
-def test_leases_from_before_the_third_level_stay_and_count() -> None:
-    replica = replica_at(TXN_LEVEL)
-    assert granted(replica, "greedy", HALF + 9) == HALF + 9
-    replica.enter(Kind.MEMBERS, pack_opened(THIRD_LEVEL))
-    assert (granted(replica, "greedy"), granted(replica, "anna")) == (0, 1)
-    assert replica.request(("renew", HALF + 9), author="greedy")[0].result == 5_000
 
 
 def test_without_certificates_the_only_name_gets_all_leases() -> None:

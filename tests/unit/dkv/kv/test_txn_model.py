@@ -10,7 +10,7 @@ from dkv.errors import Code
 from dkv.kv.apply import Applier
 from dkv.kv.reads.txn import FILL
 from dkv.letters.entries import Kind, follow, pack_batch, pack_opened, pack_request
-from dkv.release import TXN_LEVEL
+from dkv.release import THIRD_LEVEL
 from tests.harness.model.comparison import Comparison
 from tests.harness.model.drawing import Drawing
 from tests.harness.model.interpreter import CONFLICT, Refused, agrees
@@ -40,7 +40,7 @@ class Pair:
         self.drawing = Drawing(self.dice, self.model)
         self.seen: Counter[str] = Counter()
         self._executed: list[tuple[bytes, bytes, Any]] = []  # body, answer, the model's result
-        self._enter(Kind.OPENED, pack_opened(TXN_LEVEL))
+        self._enter(Kind.OPENED, pack_opened(THIRD_LEVEL))
 
     def _enter(self, kind: Kind, payload: bytes = b"") -> tuple[bytes, ...]:
         replica, state = self.replica, self.replica.state

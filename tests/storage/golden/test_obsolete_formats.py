@@ -1,0 +1,113 @@
+"""Obsolete formats are refused without being changed, and dkv 0.4.0 converts them."""
+
+import json
+import shutil
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from dkv.errors import ExitCode
+from tests.storage.golden import RELEASES, life
+from tests.system.real.releases import COMMIT_0_4_0, Mixed, has_commit, lay_out
+from tests.system.real.strangers import wait_until
+
+pytestmark = pytest.mark.skipif(not has_commit(COMMIT_0_4_0), reason="git lacks dkv 0.4.0")
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[Mixed]:
+    with Mixed(tmp_path, size=1, secure=False) as cluster:
+        cluster.earlier = lay_out(COMMIT_0_4_0, tmp_path / "0.4.0")
+        yield cluster
+
+
+def restore(cluster: Mixed, backup: Path) -> subprocess.CompletedProcess[str]:
+    options = ("--name", "--data-dir", "--initial-cluster=", "--insecure")
+    flags = [flag for flag in cluster.flags("n1") if flag.startswith(options)]
+    command = [*cluster.launcher("n1"), "restore", str(backup), *flags]
+    return subprocess.run(command, capture_output=True, text=True, check=False)
+
+
+def data_files(directory: Path) -> list[bytes]:
+    return [(directory / name).read_bytes() for name in ("log.db", "state.db", "watermark")]
+
+
+def raise_level_with_0_4(cluster: Mixed) -> None:
+    cluster.old = frozenset(cluster.names)
+    cluster.start()
+    with cluster.client() as kv:
+        wait_until(lambda: kv.ask("member_list")["level"] == 3, "level 3")
+    cluster.wait_serving()
+    assert set(cluster.stop().values()) == {0}
+    cluster.old = frozenset()
+
+
+def test_backup_format_1_is_refused_until_0_4_converts_it(cluster: Mixed, tmp_path: Path) -> None:
+    backup = RELEASES / "0.1" / "backup.dkv"
+    refused = restore(cluster, backup)
+    assert refused.returncode == ExitCode.MISCONFIGURED
+    assert "restore it with dkv 0.4" in refused.stderr
+    assert not cluster.data_dir("n1").exists()
+
+    cluster.old = frozenset(cluster.names)
+    restore(cluster, backup).check_returncode()
+    cluster.start()
+    cluster.wait_serving()
+    life.ctl(cluster, "snapshot", "save", str(tmp_path / "new.dkv"))
+    cluster.kill("n1")
+    shutil.rmtree(cluster.data_dir("n1"))
+
+    cluster.old = frozenset()
+    restore(cluster, tmp_path / "new.dkv").check_returncode()
+    cluster.start()
+    with cluster.client() as kv:
+        restored = {item.key: item.value for item in kv.list()}
+        assert kv.delete_prefix(b"") > 1
+        life.ctl(cluster, "import", str(RELEASES / "0.1" / "export.jsonl"))
+        assert {item.key: item.value for item in kv.list()} == restored
+
+
+def test_a_directory_at_level_2_is_refused_until_0_4_upgrades_it(cluster: Mixed) -> None:
+    directory = cluster.data_dir("n1")
+    life.unpack(RELEASES / "0.3" / "directory.tar.gz", directory)
+    before = data_files(directory)
+    cluster.start()
+    assert cluster.wait("n1") == ExitCode.WRONG_DIRECTORY
+    assert "Run dkv 0.4" in cluster.lines("n1")
+    assert data_files(directory) == before
+
+    raise_level_with_0_4(cluster)
+    cluster.start()
+    cluster.wait_serving()
+    facts = json.loads((RELEASES / "0.3" / "facts.json").read_text())
+    assert life.leases(cluster) == life.LEASES
+    # The session remembers this write by a short digest, and must not execute it again.
+    assert life.write_in(cluster, facts["session"]["session"]) == facts["session"]["answer"]
+    with cluster.client() as kv:
+        assert kv.put(b"new", b"v").revision == facts["revision"] + 1
+
+
+def test_a_new_member_never_replays_entries_of_level_2(cluster: Mixed) -> None:
+    def add_member(name: str) -> None:
+        cluster.newcomer(name)
+        with cluster.client("n1") as kv:
+            kv.ask("member_add", name=name, learner=True)
+        cluster.start(name)
+
+    cluster.old = frozenset(cluster.names)
+    cluster.start(feature_level_max="2")
+    with cluster.client() as kv:
+        kv.put(b"key", b"value")
+    add_member("n2")
+    assert cluster.wait("n2") == ExitCode.WRONG_DIRECTORY
+    assert "Run dkv 0.4" in cluster.lines("n2")
+
+    cluster.stop("n1")
+    raise_level_with_0_4(cluster)
+    cluster.start("n1", initial_cluster_state="existing")
+    add_member("n3")
+    with cluster.client("n3") as kv:
+        assert kv.count(b"key") == 1
+        assert kv.status()["consensus"]["counters"]["snapshots_installed"] == 1
