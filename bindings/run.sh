@@ -1,44 +1,43 @@
 #!/bin/sh
-# Builds and tests every binding whose toolchain is here, and names the others.
+# Builds and tests every binding whose toolchain is installed, and reports the others as skipped.
 #
 #   run.sh [NAME...]
 #
-# A binding is tested by its own tests, by the conformance kit (all rules), and against a secured
-# three-node cluster whose nodes are killed while it counts; the counter, against a played cluster.
-# Last, those that passed contend with Python for one lock while leaders are killed.
-# Goes on after a failure; exits with 1 if there was one.
+# Each binding runs its own tests, the conformance suite, and its counter program against both a
+# fake cluster and a real one whose nodes are killed. The bindings that pass then compete with the
+# Python client for one lock during failovers. Continues after a failure, then exits with code 1.
 set -u
 cd "$(dirname "$0")" || exit 1
-kit=$PWD/../.venv/bin/dkvctl
+dkvctl=$PWD/../.venv/bin/dkvctl
 build=$PWD/../build
 failed=
 passed=
 
-# kept DRIVER...: the kit finds no rule broken, and the driver offers all that the kit can test.
-kept() {
-  "$kit" conformance client -- "$@" >"$build/conformance.log" 2>&1 \
+# check_conformance DRIVER...: the driver must pass every rule and support every optional feature.
+check_conformance() {
+  "$dkvctl" conformance client -- "$@" >"$build/conformance.log" 2>&1 \
     && ! grep -q 'does not offer' "$build/conformance.log" \
     && tail -1 "$build/conformance.log" && return
   cat "$build/conformance.log"
   return 1
 }
 
-# sound PROGRAM...: the counter takes no late step for a lost one, and sees one that is lost.
-sound() {
+# check_counter_program PROGRAM...: it must detect a lost write, and tolerate a delayed one.
+check_counter_program() {
   (cd .. && .venv/bin/python -m tests.system.bindings.counting "$@")
 }
 
-# exact PROGRAM...: its counters stay exact while each node is killed once.
-exact() {
+# check_counter_failover PROGRAM...: the counters must stay exact while each node is killed once.
+check_counter_failover() {
   sh with_cluster.sh --kill "$@" --seconds 9
 }
 
-try_cpp() {
+test_cpp() {
   cmake -S cpp -B "$build/cpp" -DCMAKE_BUILD_TYPE=Release >/dev/null \
     && cmake --build "$build/cpp" >/dev/null \
     && ctest --test-dir "$build/cpp" --output-on-failure \
-    && kept "$build/cpp/dkv-driver" \
-    && sound "$build/cpp/dkv-counter" \
+    && check_conformance "$build/cpp/dkv-driver" \
+    && check_counter_program "$build/cpp/dkv-counter" \
     && rm -rf "$build/cpp-installed" "$build/cpp-example" \
     && cmake --install "$build/cpp" --prefix "$build/cpp-installed" >/dev/null \
     && cmake -S cpp/example -B "$build/cpp-example" -DCMAKE_PREFIX_PATH="$build/cpp-installed" \
@@ -47,15 +46,14 @@ try_cpp() {
     && sh with_cluster.sh sh cpp/test/readme.sh "$build/cpp-example"
 }
 
-try_ruby() {
+test_ruby() {
   (cd ruby && rake test) \
-    && kept ruby ruby/programs/driver.rb \
-    && sound ruby "$PWD/ruby/programs/counter.rb"
+    && check_conformance ruby ruby/programs/driver.rb \
+    && check_counter_program ruby "$PWD/ruby/programs/counter.rb"
 }
 
-# packaged_rust: the programs of the README build against the packaged crate; the first one runs,
-# and the second one is elected.
-packaged_rust() (
+# Builds the README's two examples against the packaged crate, and checks their output.
+check_rust_package() (
   app=$build/rust-app
   export CARGO_TARGET_DIR="$PWD/rust/target"
   rm -rf "$app" && mkdir -p "$app/src/bin" \
@@ -69,28 +67,28 @@ packaged_rust() (
     && cargo add --quiet dkv --path "dkv-$version" && cargo build --quiet \
     && cd "$CARGO_TARGET_DIR/debug" && sh "$build/../bindings/with_cluster.sh" sh -ec '
       test "$(./readme-1 | xargs)" = "written: true seen: done"
-      mkfifo "$0/said"
-      ./readme-2 a >"$0/said" &
-      head -1 "$0/said" | grep "^a leads with token" && kill $!' "$app"
+      mkfifo "$0/output"
+      ./readme-2 a >"$0/output" &
+      head -1 "$0/output" | grep "^a leads with token" && kill $!' "$app"
 )
 
-try_rust() {
+test_rust() {
   (cd rust && cargo test --quiet && cargo build --quiet --release --examples) \
     && (cd rust && sh ../with_cluster.sh cargo test --quiet --test live) \
-    && packaged_rust \
-    && kept rust/target/release/examples/dkv-driver \
-    && sound "$PWD/rust/target/release/examples/dkv-counter" \
-    && exact rust/target/release/examples/dkv-counter
+    && check_rust_package \
+    && check_conformance rust/target/release/examples/dkv-driver \
+    && check_counter_program "$PWD/rust/target/release/examples/dkv-counter" \
+    && check_counter_failover rust/target/release/examples/dkv-counter
 }
 
-# binding NAME COMMAND MODULE: tries it, if the command and what it builds on are here.
+# binding NAME COMMAND PROBE: tests a binding if COMMAND exists and the dependency PROBE succeeds.
 binding() {
   if ! command -v "$2" >/dev/null || ! sh -c "$3" >/dev/null 2>&1; then
     echo "$1: skipped, its toolchain is not here (see bindings/$1/README.md)"
     return
   fi
   echo "$1:"
-  if "try_$1"; then passed="$passed $1"; else echo "$1: FAILED"; failed="$failed $1"; fi
+  if "test_$1"; then passed="$passed $1"; else echo "$1: FAILED"; failed="$failed $1"; fi
 }
 
 mkdir -p "$build"

@@ -12,17 +12,17 @@ set(CMAKE_CXX_EXTENSIONS OFF)
 include(GNUInstallDirs)
 find_package(Threads REQUIRED)
 find_package(PkgConfig REQUIRED)
-set(dkv_needs libzmq>=4.2 libsodium)
-pkg_check_modules(DKV_NEEDS REQUIRED IMPORTED_TARGET ${dkv_needs})
+set(dkv_dependencies libzmq>=4.2 libsodium)
+pkg_check_modules(DKV_DEPENDENCIES REQUIRED IMPORTED_TARGET ${dkv_dependencies})
 find_path(DKV_MSGPACK_INCLUDE msgpack.hpp REQUIRED)
 
 add_library(dkv
   src/client.cpp src/connection.cpp src/credential_source.cpp src/credentials.cpp
-  src/engine.cpp src/inbox.cpp src/lease.cpp
-  src/lock.cpp src/message.cpp src/nodes.cpp src/place.cpp src/poller.cpp src/renewal.cpp
-  src/results.cpp src/route.cpp src/txn.cpp src/watch.cpp src/wire.cpp)
+  src/engine.cpp src/event_buffer.cpp src/lease.cpp
+  src/lock.cpp src/message.cpp src/nodes.cpp src/queue_entry.cpp src/poller.cpp src/lease_keeper.cpp
+  src/results.cpp src/resolver.cpp src/txn.cpp src/watch.cpp src/wire.cpp)
 add_library(dkv::dkv ALIAS dkv)
-# As one unit, because the headers of msgpack and the standard library take most of the time.
+# Use a unity build, because parsing the msgpack and standard headers dominates compile time.
 set_target_properties(dkv PROPERTIES UNITY_BUILD ON UNITY_BUILD_BATCH_SIZE 0
   POSITION_INDEPENDENT_CODE ON
   VERSION ${PROJECT_VERSION} SOVERSION ${PROJECT_VERSION_MAJOR}.${PROJECT_VERSION_MINOR})
@@ -30,7 +30,7 @@ target_compile_features(dkv PUBLIC cxx_std_20)
 target_include_directories(dkv PUBLIC
   $<BUILD_INTERFACE:${PROJECT_SOURCE_DIR}/include> $<INSTALL_INTERFACE:${CMAKE_INSTALL_INCLUDEDIR}>)
 target_include_directories(dkv SYSTEM PUBLIC ${DKV_MSGPACK_INCLUDE})
-target_link_libraries(dkv PUBLIC Threads::Threads PRIVATE PkgConfig::DKV_NEEDS)
+target_link_libraries(dkv PUBLIC Threads::Threads PRIVATE PkgConfig::DKV_DEPENDENCIES)
 
 include(CMakePackageConfigHelpers)
 set(package ${CMAKE_INSTALL_LIBDIR}/cmake/dkv)
@@ -55,15 +55,15 @@ endforeach()
 target_compile_definitions(dkv-driver PRIVATE DKV_VERSION="${PROJECT_VERSION}${dkv_prerelease}")
 
 enable_testing()
-foreach(test paper live coordination failover)
+foreach(test unit live coordination failover)
   add_executable(test-${test} test/${test}.cpp)
   target_link_libraries(test-${test} PRIVATE dkv)
 endforeach()
-target_include_directories(test-paper PRIVATE src)
-target_link_libraries(test-paper PRIVATE PkgConfig::DKV_NEEDS)
-add_test(NAME paper COMMAND test-paper)
+target_include_directories(test-unit PRIVATE src)
+target_link_libraries(test-unit PRIVATE PkgConfig::DKV_DEPENDENCIES)
+add_test(NAME unit COMMAND test-unit)
 
-# Those against a cluster are skipped, and say so, where there is no dkv.
+# These tests need a cluster, and are reported as skipped if dkv is not installed.
 set(with_cluster sh ${PROJECT_SOURCE_DIR}/../with_cluster.sh)
 add_test(NAME live COMMAND ${with_cluster} $<TARGET_FILE:test-live>)
 add_test(NAME coordination COMMAND ${with_cluster} $<TARGET_FILE:test-coordination>)

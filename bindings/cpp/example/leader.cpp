@@ -7,11 +7,11 @@ int main(int, char** argv) {
   dkv::Client kv({.bundle = argv[1]});
   if (auto leader = kv.holder("scheduler")) std::cout << leader->value << " leads" << std::endl;
   for (;;) {
-    auto lead = kv.lock("scheduler", {.ttl = 10s, .value = argv[2]});
-    std::cout << "leading with token " << lead.token() << std::endl;
-    while (lead.lost().wait_for(1s) == std::future_status::timeout) {
+    auto lock = kv.lock("scheduler", {.ttl = 10s, .value = argv[2]});
+    std::cout << "leading with token " << lock.token() << std::endl;
+    while (lock.lost().wait_for(1s) == std::future_status::timeout) {
       // Do a piece of the leader's work here.
     }
-    std::cout << "lost the leadership: " << lead.lost().get() << std::endl;
+    std::cout << "lost the leadership: " << lock.lost().get() << std::endl;
   }
 }

@@ -3,9 +3,9 @@
 
 int main(int, char** argv) {
   dkv::Client kv({.bundle = argv[1]});
-  auto changes = kv.watch(dkv::prefix("reports/"));  // from now on, whichever nodes fail
+  auto changes = kv.watch(dkv::prefix("reports/"));  // starts now and survives failover
   {
-    auto lock = kv.lock("reporter");  // waits for its turn; released at the end of the scope
+    auto lock = kv.lock("reporter");  // blocks until acquired; released at the end of the scope
     auto done = kv.txn({.when = {lock.fence()}, .then = {dkv::Do::put("reports/today", "done")}});
     if (!done.succeeded) return 1;  // the lock was lost, and nothing was written
   }

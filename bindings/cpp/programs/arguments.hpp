@@ -1,4 +1,4 @@
-// The options that the programs share: where the cluster is, and as whom.
+// Command-line options shared by the test programs: endpoints and credentials.
 #pragma once
 
 #include <cstdlib>
@@ -22,40 +22,42 @@ inline std::string environment(const char* name) {
 inline std::vector<std::string> read_endpoints(const std::string& text) {
   std::vector<std::string> endpoints;
   std::istringstream addresses(text);
-  for (std::string it; std::getline(addresses, it, ',');) endpoints.push_back(it);
+  for (std::string address; std::getline(addresses, address, ',');) endpoints.push_back(address);
   return endpoints;
 }
 
-// `--endpoints H:P,H:P --trust F --certificate F --key F`, or the environment's DKV_ENDPOINTS and
-// so on; without a key, the bundle that DKV_BUNDLE names; and `--NAME N` for each of `numbers`,
-// which holds their defaults. Ends the program if it does not understand.
-inline Arguments read_arguments(int count, char** words, std::map<std::string, int> numbers) {
-  Arguments read{{.endpoints = read_endpoints(environment("DKV_ENDPOINTS")),
-                  .trust = environment("DKV_TRUST"),
-                  .certificate = environment("DKV_CERTIFICATE"),
-                  .key = environment("DKV_KEY")},
-                 std::move(numbers)};
-  for (int at = 1; at < count; at += 2) {
-    const std::string name = words[at];
-    const std::string value = at + 1 < count ? words[at + 1] : "";
-    auto number = name.starts_with("--") ? read.numbers.find(name.substr(2)) : read.numbers.end();
+// Parses `--endpoints H:P,H:P --trust F --certificate F --key F`, which default to the DKV_*
+// environment variables. Without a key, DKV_BUNDLE is used. `numbers` maps additional `--NAME N`
+// options to their defaults. Exits with code 2 on an invalid option.
+inline Arguments read_arguments(int argc, char** argv, std::map<std::string, int> numbers) {
+  Arguments parsed{{.endpoints = read_endpoints(environment("DKV_ENDPOINTS")),
+                    .trust = environment("DKV_TRUST"),
+                    .certificate = environment("DKV_CERTIFICATE"),
+                    .key = environment("DKV_KEY")},
+                   std::move(numbers)};
+  for (int index = 1; index < argc; index += 2) {
+    const std::string name = argv[index];
+    const std::string value = index + 1 < argc ? argv[index + 1] : "";
+    auto number =
+        name.starts_with("--") ? parsed.numbers.find(name.substr(2)) : parsed.numbers.end();
     if (name == "--trust") {
-      read.client.trust = value;
+      parsed.client.trust = value;
     } else if (name == "--certificate") {
-      read.client.certificate = value;
+      parsed.client.certificate = value;
     } else if (name == "--key") {
-      read.client.key = value;
+      parsed.client.key = value;
     } else if (name == "--endpoints") {
-      read.client.endpoints = read_endpoints(value);
-    } else if (number != read.numbers.end() && std::atoi(value.c_str()) > 0) {
+      parsed.client.endpoints = read_endpoints(value);
+    } else if (number != parsed.numbers.end() && std::atoi(value.c_str()) > 0) {
       number->second = std::atoi(value.c_str());
     } else {
       std::cerr << "usage: --endpoints H:P,... --trust F --certificate F --key F";
-      for (const auto& [it, otherwise] : read.numbers) std::cerr << " --" << it << ' ' << otherwise;
+      for (const auto& [option, default_value] : parsed.numbers)
+        std::cerr << " --" << option << ' ' << default_value;
       std::cerr << "\n";
       std::exit(2);
     }
   }
-  if (read.client.key.empty()) read.client.bundle = environment("DKV_BUNDLE");
-  return read;
+  if (parsed.client.key.empty()) parsed.client.bundle = environment("DKV_BUNDLE");
+  return parsed;
 }

@@ -1,4 +1,4 @@
-// How many puts a second, with so many outstanding: `dkv-bench --outstanding 64 --seconds 3 ...`.
+// Measures put throughput and latency: `dkv-bench --outstanding 64 --seconds 3 ...`.
 
 #include <algorithm>
 #include <chrono>
@@ -9,46 +9,47 @@
 
 using Clock = std::chrono::steady_clock;
 
-int main(int count, char** words) {
-  const auto given =
-      read_arguments(count, words, {{"outstanding", 64}, {"seconds", 3}, {"bytes", 64}});
-  const std::string value(static_cast<std::size_t>(given.numbers.at("bytes")), 'v');
-  const auto outstanding_max = static_cast<std::size_t>(given.numbers.at("outstanding"));
+int main(int argc, char** argv) {
+  const auto arguments =
+      read_arguments(argc, argv, {{"outstanding", 64}, {"seconds", 3}, {"bytes", 64}});
+  const std::string value(static_cast<std::size_t>(arguments.numbers.at("bytes")), 'v');
+  const auto outstanding_max = static_cast<std::size_t>(arguments.numbers.at("outstanding"));
   try {
-    dkv::Client kv(given.client);
+    dkv::Client kv(arguments.client);
     kv.put("bench/warm", value);
     struct Put {
       std::future<std::int64_t> revision;
-      Clock::time_point begun;
+      Clock::time_point started_at;
     };
     std::deque<Put> outstanding;
     std::vector<double> latencies_ms;
     int errors = 0;
-    const auto begun = Clock::now();
-    const auto end = begun + std::chrono::seconds(given.numbers.at("seconds"));
-    for (long n = 0; Clock::now() < end || !outstanding.empty();) {
-      while (outstanding.size() < outstanding_max && Clock::now() < end)
+    const auto started_at = Clock::now();
+    const auto deadline = started_at + std::chrono::seconds(arguments.numbers.at("seconds"));
+    for (long n = 0; Clock::now() < deadline || !outstanding.empty();) {
+      while (outstanding.size() < outstanding_max && Clock::now() < deadline)
         outstanding.push_back(
             {kv.put_async("bench/" + std::to_string(n++ % 10000), value), Clock::now()});
       if (outstanding.empty()) break;
       auto& oldest = outstanding.front();
       try {
         oldest.revision.get();
-        const std::chrono::duration<double, std::milli> took = Clock::now() - oldest.begun;
-        latencies_ms.push_back(took.count());
+        const std::chrono::duration<double, std::milli> elapsed = Clock::now() - oldest.started_at;
+        latencies_ms.push_back(elapsed.count());
       } catch (const dkv::Error&) {
         ++errors;
       }
       outstanding.pop_front();
     }
-    const std::chrono::duration<double> took = Clock::now() - begun;
+    const std::chrono::duration<double> elapsed = Clock::now() - started_at;
     std::ranges::sort(latencies_ms);
-    const auto done = static_cast<double>(latencies_ms.size());
-    const auto at = [&](double share) {
-      return done == 0 ? 0.0 : latencies_ms[static_cast<std::size_t>(share * (done - 1))];
+    const auto completed = static_cast<double>(latencies_ms.size());
+    const auto percentile = [&](double fraction) {
+      return completed == 0 ? 0.0
+                            : latencies_ms[static_cast<std::size_t>(fraction * (completed - 1))];
     };
     std::printf("%.0f puts/s, %.0f done, %d errors, p50 %.1f ms, p99 %.1f ms\n",
-                done / took.count(), done, errors, at(0.5), at(0.99));
+                completed / elapsed.count(), completed, errors, percentile(0.5), percentile(0.99));
     return errors > 0;
   } catch (const dkv::Error& error) {
     std::fprintf(stderr, "%s\n", error.what());

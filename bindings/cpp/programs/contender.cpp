@@ -1,10 +1,10 @@
-// Contends for a lock with programs in other languages, and says what it did and saw.
+// Competes for a lock with clients in other languages, and logs its writes and watch events.
 //
-//   dkv-contender NAME LOCK PREFIX AFTER_REVISION TTL_S       the cluster is that of $DKV_BUNDLE
+//   DKV_BUNDLE=FILE dkv-contender NAME LOCK PREFIX AFTER_REVISION TTL_S
 //
-// It prints `event REVISION KEY VALUE` for each put below PREFIX, and ends after the key PREFIXend.
-// In each turn it puts PREFIXturn twice under the lock's fence, and prints `wrote REVISION VALUE`;
-// then `held TOKEN FROM TO` (CLOCK_MONOTONIC, in ns), or `lost TOKEN`.
+// Prints `event REVISION KEY VALUE` for each put under PREFIX, and exits at the key PREFIX + "end".
+// Each time it holds the lock, it makes two fenced writes to PREFIX + "turn" and prints `wrote
+// REVISION VALUE` for each, then `held TOKEN FROM TO` (CLOCK_MONOTONIC, ns) or `lost TOKEN`.
 
 #include <cstdlib>
 #include <iostream>
@@ -17,11 +17,11 @@ using namespace std::chrono_literals;
 
 namespace {
 
-template <typename... Words>
-void say(const char* first, const Words&... words) {
+template <typename... Fields>
+void print_line(const char* first, const Fields&... fields) {
   std::osyncstream line(std::cout);
   line << first;
-  ((line << ' ' << words), ...);
+  ((line << ' ' << fields), ...);
   line << std::endl;
 }
 
@@ -29,36 +29,39 @@ std::int64_t now_ns() {
   return std::chrono::nanoseconds(std::chrono::steady_clock::now().time_since_epoch()).count();
 }
 
-void take_turn(dkv::Client& kv, const dkv::Lock& lock, const std::string& name,
-               const std::string& key) {
-  const auto write = [&](const std::string& what) {
-    const auto value = what + ':' + name + ':' + std::to_string(lock.token());
-    const auto done = kv.txn({.when = {lock.fence()}, .then = {dkv::Do::put(key, value)}});
-    if (done.succeeded) say("wrote", done.revision, value);
+void run_critical_section(dkv::Client& kv, const dkv::Lock& lock, const std::string& name,
+                          const std::string& key) {
+  const auto write = [&](const std::string& step) {
+    const auto value = step + ':' + name + ':' + std::to_string(lock.token());
+    const auto result = kv.txn({.when = {lock.fence()}, .then = {dkv::Do::put(key, value)}});
+    if (result.succeeded) print_line("wrote", result.revision, value);
   };
-  const auto from = now_ns();
+  const auto start_ns = now_ns();
   write("enter");
   std::this_thread::sleep_for(20ms);
   write("leave");
-  const auto to = now_ns();
-  lock.held() ? say("held", lock.token(), from, to) : say("lost", lock.token());
+  const auto end_ns = now_ns();
+  lock.held() ? print_line("held", lock.token(), start_ns, end_ns)
+              : print_line("lost", lock.token());
 }
 
-void contend(char** words) {
-  const std::string name = words[1], lock_name = words[2], prefix = words[3];
-  const dkv::Milliseconds ttl(std::int64_t(std::stod(words[5]) * 1000));
+void contend(char** argv) {
+  const std::string name = argv[1];
+  const std::string lock_name = argv[2];
+  const std::string prefix = argv[3];
+  const dkv::Milliseconds ttl(std::int64_t(std::stod(argv[5]) * 1000));
   dkv::Client kv({.bundle = std::getenv("DKV_BUNDLE")});
-  auto watch = kv.watch(dkv::prefix(prefix), {.after = std::stoll(words[4])});
-  auto watching = std::async(std::launch::async, [&] {
+  auto watch = kv.watch(dkv::prefix(prefix), {.after = std::stoll(argv[4])});
+  auto watcher = std::async(std::launch::async, [&] {
     for (const auto& event : watch) {
-      if (!event.deleted) say("event", event.key_revision, event.key, event.value);
+      if (!event.deleted) print_line("event", event.key_revision, event.key, event.value);
       if (event.key == prefix + "end") return;
     }
   });
-  while (watching.wait_for(0s) == std::future_status::timeout) {
+  while (watcher.wait_for(0s) == std::future_status::timeout) {
     try {
       if (const auto lock = kv.try_lock_for(lock_name, 1s, {.ttl = ttl}))
-        take_turn(kv, *lock, name, prefix + "turn");
+        run_critical_section(kv, *lock, name, prefix + "turn");
     } catch (const dkv::Uncertain&) {
     } catch (const dkv::Rejected& error) {
       if (error.is_outage()) continue;
@@ -66,18 +69,18 @@ void contend(char** words) {
       throw;
     }
   }
-  watching.get();
+  watcher.get();
 }
 
 }  // namespace
 
-int main(int count, char** words) {
-  if (count != 6 || !std::getenv("DKV_BUNDLE")) {
+int main(int argc, char** argv) {
+  if (argc != 6 || !std::getenv("DKV_BUNDLE")) {
     std::cerr << "usage: DKV_BUNDLE=FILE dkv-contender NAME LOCK PREFIX AFTER_REVISION TTL_S\n";
     return 2;
   }
   try {
-    contend(words);
+    contend(argv);
   } catch (const std::exception& error) {
     std::cerr << error.what() << '\n';
     return 1;

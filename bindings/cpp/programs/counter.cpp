@@ -1,10 +1,9 @@
-// Counts by compare-and-put while nodes die, and says whether every acknowledged step is there.
+// Increments counters with compare-and-swap during node failures, and checks that no acknowledged
+// increment is lost or duplicated.
 //
-// Each of `--counters` keys is incremented by a thread of its own. A step that was acknowledged
-// counts as 1; one whose outcome is unknown is looked up before the next, as an application must.
-// Where the look-up does not show it, it is in doubt: it may yet be carried out, until the key has
-// moved on. At the end each counter must be exactly what its thread expects: prints `exact` and
-// ends with 0.
+// Each of the `--counters` keys has its own thread. After a write with an unknown outcome, the
+// thread reads the key. If the write is not visible, it stays in doubt: it can still be applied
+// until the key's revision changes. Prints `exact` and exits with code 0 if all counters match.
 
 #include <cstdio>
 #include <stdexcept>
@@ -17,25 +16,28 @@ namespace {
 using Clock = std::chrono::steady_clock;
 
 // The cluster may be without a leader for longer than a call's deadline.
-constexpr auto reading = std::chrono::seconds(30);
+constexpr auto read_timeout = std::chrono::seconds(30);
 
-struct Tally {
-  long acknowledged = 0, uncertain = 0, late = 0, refused = 0;
+struct Stats {
+  long acknowledged = 0;
+  long uncertain = 0;
+  long applied_late = 0;
+  long rejected = 0;
 };
 
-// One key, and what its thread believes of it.
+// One counter key and its expected state.
 class Counter {
  public:
   Counter(dkv::Client& kv, std::string key) : kv_(kv), key_(std::move(key)) {}
 
-  Tally tally;
+  Stats stats;
   bool exact = false;
 
-  void run(Clock::time_point end) {
+  void run(Clock::time_point deadline) {
     try {
-      is_at(read());
-      while (Clock::now() < end) step();
-      look();
+      set_state(read());
+      while (Clock::now() < deadline) increment();
+      verify();
       exact = true;
     } catch (const std::exception& error) {
       std::fprintf(stderr, "%s: %s\n", key_.c_str(), error.what());
@@ -43,91 +45,93 @@ class Counter {
   }
 
  private:
-  struct Place {
-    std::int64_t count = 0, revision = 0;
-    bool operator==(const Place&) const = default;
+  struct State {
+    std::int64_t count = 0;
+    std::int64_t revision = 0;
+    bool operator==(const State&) const = default;
   };
 
-  void step() {
+  void increment() {
     try {
-      const auto next = std::to_string(place_.count + 1);
-      is_at({place_.count + 1, kv_.put(key_, next, {.expected = place_.revision})});
-      ++tally.acknowledged;
+      const auto next = std::to_string(state_.count + 1);
+      set_state({state_.count + 1, kv_.put(key_, next, {.expected = state_.revision})});
+      ++stats.acknowledged;
     } catch (const dkv::ConditionFailed& error) {
-      look();
-      if (error.key_revision() != place_.revision) throw;
-      ++tally.late;
+      verify();
+      if (error.key_revision() != state_.revision) throw;
+      ++stats.applied_late;
     } catch (const dkv::Rejected&) {
-      ++tally.refused;
+      ++stats.rejected;
     } catch (const dkv::Uncertain&) {
-      ++tally.uncertain;
+      ++stats.uncertain;
       in_doubt_ = true;
-      look();
+      verify();
     }
   }
 
-  // Where the key is. Nobody else writes it, and steps in doubt are all from one revision, so it
-  // is where it was, or one step further.
-  void look() {
+  // Reads the key and checks it against the expected state. There is no other writer, and all
+  // writes in doubt expect the same revision, so the counter can be at most one ahead.
+  void verify() {
     const auto found = read();
-    if (found == place_) return;
-    if (!in_doubt_ || found.count != place_.count + 1)
-      throw std::runtime_error("it is " + told(found) + ", and should be " + told(place_) +
+    if (found == state_) return;
+    if (!in_doubt_ || found.count != state_.count + 1)
+      throw std::runtime_error("it is " + describe(found) + ", and should be " + describe(state_) +
                                (in_doubt_ ? " or one step further" : ""));
-    is_at(found);
+    set_state(found);
   }
 
-  // The key has moved on: what was in doubt is done, or never will be.
-  void is_at(Place place) {
-    place_ = place;
+  // Once the revision has changed, no write in doubt can be applied any more.
+  void set_state(State state) {
+    state_ = state;
     in_doubt_ = false;
   }
 
-  Place read() {
-    for (const auto give_up = Clock::now() + reading;;) {
+  State read() {
+    for (const auto deadline = Clock::now() + read_timeout;;) {
       try {
         const auto item = kv_.get(key_);
-        return item ? Place{std::stoll(item->value), item->key_revision} : Place{};
+        return item ? State{std::stoll(item->value), item->key_revision} : State{};
       } catch (const dkv::Error&) {
-        if (Clock::now() >= give_up) throw;
+        if (Clock::now() >= deadline) throw;
       }
     }
   }
 
-  static std::string told(Place place) {
-    return std::to_string(place.count) + " at " + std::to_string(place.revision);
+  static std::string describe(State state) {
+    return std::to_string(state.count) + " at " + std::to_string(state.revision);
   }
 
   dkv::Client& kv_;
   const std::string key_;
-  Place place_;
-  // Steps from this revision have an unknown outcome, and were not there when looked for.
+  State state_;
+  // Whether a write that expects the current revision may still be applied.
   bool in_doubt_ = false;
 };
 
 }  // namespace
 
-int main(int count, char** words) {
-  const auto given = read_arguments(count, words, {{"counters", 4}, {"seconds", 20}});
-  dkv::Client kv(given.client);
-  const auto end = Clock::now() + std::chrono::seconds(given.numbers.at("seconds"));
+int main(int argc, char** argv) {
+  const auto arguments = read_arguments(argc, argv, {{"counters", 4}, {"seconds", 20}});
+  dkv::Client kv(arguments.client);
+  const auto deadline = Clock::now() + std::chrono::seconds(arguments.numbers.at("seconds"));
   std::vector<Counter> counters;
-  for (int at = 0; at < given.numbers.at("counters"); ++at)
-    counters.emplace_back(kv, "counter/" + std::to_string(at));
+  for (int index = 0; index < arguments.numbers.at("counters"); ++index)
+    counters.emplace_back(kv, "counter/" + std::to_string(index));
   std::vector<std::thread> threads;
-  for (auto& counter : counters) threads.emplace_back([&counter, end] { counter.run(end); });
+  for (auto& counter : counters)
+    threads.emplace_back([&counter, deadline] { counter.run(deadline); });
   for (auto& thread : threads) thread.join();
   bool exact = true;
-  Tally sum;
-  for (const auto& it : counters) {
-    exact = exact && it.exact;
-    sum.acknowledged += it.tally.acknowledged;
-    sum.uncertain += it.tally.uncertain;
-    sum.late += it.tally.late;
-    sum.refused += it.tally.refused;
+  Stats sum;
+  for (const auto& counter : counters) {
+    exact = exact && counter.exact;
+    sum.acknowledged += counter.stats.acknowledged;
+    sum.uncertain += counter.stats.uncertain;
+    sum.applied_late += counter.stats.applied_late;
+    sum.rejected += counter.stats.rejected;
   }
   std::printf("%s: %ld acknowledged, %ld uncertain (%ld of them done late), %ld refused\n",
-              exact ? "exact" : "NOT EXACT", sum.acknowledged, sum.uncertain, sum.late,
-              sum.refused);
+              exact ? "exact" : "NOT EXACT", sum.acknowledged, sum.uncertain, sum.applied_late,
+              sum.rejected);
   return exact ? 0 : 1;
 }

@@ -1,5 +1,5 @@
-// The driver of the conformance kit: executes each line of stdin with the ordinary calls of the
-// library, in a thread of its own, and writes the result to stdout. It adds nothing.
+// The driver for the conformance suite. Runs each JSON command from stdin in its own thread, using
+// only the public API, and writes the result to stdout.
 
 #include <condition_variable>
 #include <sstream>
@@ -13,8 +13,8 @@ constexpr int outstanding_max = 64;
 
 std::string from_hex(const std::string& hex) {
   std::string bytes;
-  for (std::size_t at = 0; at + 1 < hex.size(); at += 2)
-    bytes += static_cast<char>(std::stoi(hex.substr(at, 2), nullptr, 16));
+  for (std::size_t offset = 0; offset + 1 < hex.size(); offset += 2)
+    bytes += static_cast<char>(std::stoi(hex.substr(offset, 2), nullptr, 16));
   return bytes;
 }
 
@@ -37,18 +37,18 @@ std::string quoted(const std::string& text) {
   return out + '"';
 }
 
-// A flat JSON object. Its strings have no escapes: they are hex and names.
-class Line {
+// A command, parsed from a flat JSON object. Its strings are hex or names, so they have no escapes.
+class Command {
  public:
-  explicit Line(const std::string& text) {
-    for (std::size_t at = 0; (at = text.find('"', at)) != std::string::npos;) {
-      const auto name_end = text.find('"', at + 1);
+  explicit Command(const std::string& text) {
+    for (std::size_t offset = 0; (offset = text.find('"', offset)) != std::string::npos;) {
+      const auto name_end = text.find('"', offset + 1);
       auto value = text.find_first_not_of(": ", name_end + 1);
       const bool is_string = text[value] == '"';
       if (is_string) ++value;
       const auto end = text.find_first_of(is_string ? "\"" : ",}", value);
-      fields_[text.substr(at + 1, name_end - at - 1)] = text.substr(value, end - value);
-      at = end + 1;
+      fields_[text.substr(offset + 1, name_end - offset - 1)] = text.substr(value, end - value);
+      offset = end + 1;
     }
   }
 
@@ -73,145 +73,148 @@ class Line {
   std::map<std::string, std::string> fields_;
 };
 
-// At most one of the two. The kit sends the lines that use it one at a time.
-struct Holding {
+// The current lease or lock. It needs no mutex, because the suite sends these commands one at a
+// time.
+struct HeldResources {
   std::optional<dkv::Lease> lease;
   std::optional<dkv::Lock> lock;
 };
 
-std::string transact(dkv::Client& kv, const Holding& holding, const Line& line) {
-  const auto key = line.bytes("key");
-  dkv::Txn txn{.then = {dkv::Do::put(key, line.bytes("value"))}, .otherwise = {dkv::Do::get(key)}};
-  if (const auto expected = line.integer("expected"))
+std::string run_txn(dkv::Client& kv, const HeldResources& held, const Command& command) {
+  const auto key = command.bytes("key");
+  dkv::Txn txn{.then = {dkv::Do::put(key, command.bytes("value"))},
+               .otherwise = {dkv::Do::get(key)}};
+  if (const auto expected = command.integer("expected"))
     txn.when.push_back(dkv::Compare::revision(key) == *expected);
-  if (line.text("guard") == "true") txn.when.push_back(holding.lock.value().fence());
-  const auto done = kv.txn(txn);
+  if (command.text("guard") == "true") txn.when.push_back(held.lock.value().fence());
+  const auto result = kv.txn(txn);
   std::ostringstream out;
-  out << R"({"succeeded":)" << std::boolalpha << done.succeeded << R"(,"revision":)"
-      << done.revision;
-  if (!done.succeeded && done.results[0].item())
-    out << R"(,"value":)" << to_hex(done.results[0].item()->value);
+  out << R"({"succeeded":)" << std::boolalpha << result.succeeded << R"(,"revision":)"
+      << result.revision;
+  if (!result.succeeded && result.results[0].item())
+    out << R"(,"value":)" << to_hex(result.results[0].item()->value);
   return out.str() + '}';
 }
 
-std::string follow(dkv::Client& kv, const Line& line) {
-  auto watch = kv.watch(dkv::prefix(line.bytes("prefix")), {.after = line.integer("after")});
+std::string run_watch(dkv::Client& kv, const Command& command) {
+  auto watch = kv.watch(dkv::prefix(command.bytes("prefix")), {.after = command.integer("after")});
   std::ostringstream out;
   out << R"({"events":[)";
-  for (std::int64_t taken = 0; taken < line.integer("count"); ++taken) {
-    const auto it = watch.next().value();
-    out << (taken ? ",[" : "[") << to_hex(it.key) << ',' << (it.deleted ? "null" : to_hex(it.value))
-        << ',' << it.key_revision << ']';
+  for (std::int64_t received = 0; received < command.integer("count"); ++received) {
+    const auto event = watch.next().value();
+    out << (received ? ",[" : "[") << to_hex(event.key) << ','
+        << (event.deleted ? "null" : to_hex(event.value)) << ',' << event.key_revision << ']';
   }
   return out.str() + "]}";
 }
 
-std::string carry_out(dkv::Client& kv, Holding& holding, const Line& line) {
-  const auto op = line.text("op");
-  const auto key = line.bytes("key");
-  const auto expected = line.integer("expected");
-  const bool session = line.text("session") != "false";
-  if (op == "txn") return transact(kv, holding, line);
-  if (op == "watch") return follow(kv, line);
+std::string execute(dkv::Client& kv, HeldResources& held, const Command& command) {
+  const auto op = command.text("op");
+  const auto key = command.bytes("key");
+  const auto expected = command.integer("expected");
+  const bool session = command.text("session") != "false";
+  if (op == "txn") return run_txn(kv, held, command);
+  if (op == "watch") return run_watch(kv, command);
   std::ostringstream out;
   if (op == "lease") {
-    holding = {.lease = kv.lease(line.duration("ttl_ms"))};
+    held = {.lease = kv.lease(command.duration("ttl_ms"))};
     out << '{';
   } else if (op == "lock") {
-    holding = {.lock = kv.try_lock_for(key, line.duration("wait_ms"), {line.duration("ttl_ms")})};
-    out << R"({"token":)" << (holding.lock ? holding.lock->token() : 0);
+    held = {.lock =
+                kv.try_lock_for(key, command.duration("wait_ms"), {command.duration("ttl_ms")})};
+    out << R"({"token":)" << (held.lock ? held.lock->token() : 0);
   } else if (op == "held") {
     out << R"({"held":)" << std::boolalpha
-        << (holding.lock ? holding.lock->held() : holding.lease && holding.lease->held());
+        << (held.lock ? held.lock->held() : held.lease && held.lease->held());
   } else if (op == "release") {
-    holding = {};
+    held = {};
     out << '{';
   } else if (op == "put") {
     out << R"({"key_revision":)"
-        << kv.put(key, line.bytes("value"),
-                  {.expected = expected, .session = session, .timeout = line.timeout()});
+        << kv.put(key, command.bytes("value"),
+                  {.expected = expected, .session = session, .timeout = command.timeout()});
   } else if (op == "delete") {
-    const auto revision = kv.erase(key, {expected, session, line.timeout()});
+    const auto revision = kv.erase(key, {expected, session, command.timeout()});
     out << R"({"deleted":)" << (revision > 0) << R"(,"key_revision":)" << revision;
   } else if (op == "get") {
-    const auto item = kv.get(key, {.timeout = line.timeout()});
+    const auto item = kv.get(key, {.timeout = command.timeout()});
     if (!item) return R"({"found":false})";
     out << R"({"found":true,"value":)" << to_hex(item->value) << R"(,"key_revision":)"
         << item->key_revision << R"(,"created":)" << item->created << R"(,"version":)"
         << item->version << R"(,"author":)" << quoted(item->author);
   } else if (op == "list") {
-    const auto range = line.text("prefix").empty()
-                           ? dkv::Range{line.bytes("start"), line.bytes("end")}
-                           : dkv::prefix(line.bytes("prefix"));
-    const auto page = static_cast<int>(line.integer("limit").value_or(1000));
+    const auto range = command.text("prefix").empty()
+                           ? dkv::Range{command.bytes("start"), command.bytes("end")}
+                           : dkv::prefix(command.bytes("prefix"));
+    const auto page = static_cast<int>(command.integer("limit").value_or(1000));
     const char* comma = "";
     out << R"({"items":[)";
-    for (const auto& it : kv.list(range, {.page = page, .timeout = line.timeout()}).items) {
-      out << comma << '[' << to_hex(it.key) << ',' << to_hex(it.value) << ',' << it.key_revision
-          << ',' << it.created << ',' << it.version << ']';
+    for (const auto& item : kv.list(range, {.page = page, .timeout = command.timeout()}).items) {
+      out << comma << '[' << to_hex(item.key) << ',' << to_hex(item.value) << ','
+          << item.key_revision << ',' << item.created << ',' << item.version << ']';
       comma = ",";
     }
     out << ']';
   } else {
-    const auto answer = kv.call(op, {}, {.timeout = line.timeout()});
-    const auto node = dkv::field<msgpack::object>(answer.result, "node").value();
+    const auto response = kv.call(op, {}, {.timeout = command.timeout()});
+    const auto node = dkv::field<msgpack::object>(response.result, "node").value();
     out << R"({"node":)" << quoted(dkv::field<std::string>(node, "name").value());
   }
   return out.str() + '}';
 }
 
-std::string told(const dkv::Error& error, const char* kind) {
-  const auto& it = error.failure();
+std::string error_json(const dkv::Error& error, const char* kind) {
+  const auto& failure = error.failure();
   std::ostringstream out;
-  out << R"("error":{"class":")" << kind << R"(","code":)" << quoted(it.code) << R"(,"applied":)"
-      << quoted(it.applied) << R"(,"words":)" << quoted(it.words);
-  if (it.key_revision) out << R"(,"key_revision":)" << *it.key_revision;
+  out << R"("error":{"class":")" << kind << R"(","code":)" << quoted(failure.code)
+      << R"(,"applied":)" << quoted(failure.applied) << R"(,"words":)" << quoted(failure.message());
+  if (failure.key_revision) out << R"(,"key_revision":)" << *failure.key_revision;
   return out.str() + '}';
 }
 
-std::string answer(dkv::Client* kv, const dkv::Rejected& unusable, Holding& holding,
-                   const Line& line) {
+std::string handle_command(dkv::Client* kv, const dkv::Rejected& startup_error, HeldResources& held,
+                           const Command& command) {
   try {
-    if (!kv) throw unusable;
-    return R"("ok":)" + carry_out(*kv, holding, line);
+    if (!kv) throw startup_error;
+    return R"("ok":)" + execute(*kv, held, command);
   } catch (const dkv::Rejected& error) {
-    return told(error, "rejected");
+    return error_json(error, "rejected");
   } catch (const dkv::Uncertain& error) {
-    return told(error, "uncertain");
+    return error_json(error, "uncertain");
   }
 }
 
 }  // namespace
 
-int main(int count, char** words) {
-  auto options = read_arguments(count, words, {}).client;
+int main(int argc, char** argv) {
+  auto options = read_arguments(argc, argv, {}).client;
   if (const auto ms = environment("DKV_TIMEOUT_MS"); !ms.empty())
     options.timeout = dkv::Milliseconds(std::stoll(ms));
   std::unique_ptr<dkv::Client> kv;
-  dkv::Rejected unusable({.code = "credentials"});
+  dkv::Rejected startup_error({.code = "credentials"});
   try {
     kv = std::make_unique<dkv::Client>(options);
   } catch (const dkv::Rejected& error) {
-    unusable = error;
+    startup_error = error;
   }
-  Holding holding;
+  HeldResources held;
   std::mutex mutex;
-  std::condition_variable fewer;
+  std::condition_variable command_finished;
   int outstanding = 0;
   std::cout << R"({"ready":"dkv-cpp )" DKV_VERSION R"(","bundle":true,"outstanding":)"
             << outstanding_max << R"(,"offers":["txn","lease","watch","lock"]})" << std::endl;
   for (std::string text; std::getline(std::cin, text);) {
     std::unique_lock lock(mutex);
-    fewer.wait(lock, [&] { return outstanding < outstanding_max; });
+    command_finished.wait(lock, [&] { return outstanding < outstanding_max; });
     ++outstanding;
-    std::thread([&, line = Line(text)] {
-      const auto said = answer(kv.get(), unusable, holding, line);
+    std::thread([&, command = Command(text)] {
+      const auto response = handle_command(kv.get(), startup_error, held, command);
       const std::lock_guard guard(mutex);
-      std::cout << R"({"n":)" << line.text("n") << ',' << said << '}' << std::endl;
+      std::cout << R"({"n":)" << command.text("n") << ',' << response << '}' << std::endl;
       --outstanding;
-      fewer.notify_all();
+      command_finished.notify_all();
     }).detach();
   }
   std::unique_lock lock(mutex);
-  fewer.wait(lock, [&] { return outstanding == 0; });
+  command_finished.wait(lock, [&] { return outstanding == 0; });
 }

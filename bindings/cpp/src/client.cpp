@@ -9,8 +9,8 @@
 namespace dkv {
 namespace {
 
-[[noreturn]] void bad_request(const std::string& words) {
-  throw Rejected({.code = "bad_request", .words = words});
+[[noreturn]] void bad_request(const std::string& message) {
+  throw Rejected(Failure::not_applied("bad_request", message));
 }
 
 std::vector<std::string> endpoints_of(const Options& options,
@@ -32,41 +32,44 @@ std::vector<std::string> endpoints_of(const Options& options,
 }
 
 std::optional<CredentialSource> credentials_of(const Options& options) {
-  const int given = !options.trust.empty() + !options.certificate.empty() + !options.key.empty();
+  const int file_count =
+      !options.trust.empty() + !options.certificate.empty() + !options.key.empty();
   if (!options.bundle.empty()) {
-    if (given > 0) bad_request("Give either a bundle, or trust, certificate and key.");
+    if (file_count > 0) bad_request("Give either a bundle, or trust, certificate and key.");
     return CredentialSource(options);
   }
-  if (given == 0) return std::nullopt;
-  if (given < 3) bad_request("Give all of trust, certificate and key, or none of them.");
+  if (file_count == 0) return std::nullopt;
+  if (file_count < 3) bad_request("Give all of trust, certificate and key, or none of them.");
   return CredentialSource(options);
 }
 
 Kind kind_of(const std::string& name) {
-  static const std::set<std::string> numbered{
+  static const std::set<std::string> session_writes{
       "put",           "delete",        "delete_range",   "compact",      "txn",
       "add",           "copy",          "grant",          "revoke",       "access_grant",
       "access_remove", "access_forget", "access_require", "access_revoke"};
-  // `tail` is none of them: it may wait for long, at one node.
+  // `tail` is not retried like a read, because it is a long poll on one specific node.
   static const std::set<std::string> reads{
       "get",    "list",        "hash",      "snapshot",     "space",      "members",
       "status", "member_list", "introduce", "open_session", "keep_alive", "close_session",
       "read",   "watch",       "history",   "leases",       "renew",      "access"};
-  return numbered.contains(name) ? Kind::numbered
-         : reads.contains(name)  ? Kind::read
-                                 : Kind::change;
+  return session_writes.contains(name) ? Kind::session_write
+         : reads.contains(name)        ? Kind::read
+                                       : Kind::sessionless_write;
 }
 
-Kind kind_of_write(bool session) { return session ? Kind::numbered : Kind::change; }
+Kind kind_of_write(bool session) { return session ? Kind::session_write : Kind::sessionless_write; }
 
 Argument or_default(const std::optional<std::int64_t>& value) {
   return value ? Argument(*value) : nullptr;
 }
 
-// Appends the arguments up to the last one that is used: an older cluster refuses even their nil.
-Arguments with(Arguments arguments, Arguments newer) {
-  while (!newer.empty() && std::holds_alternative<std::nullptr_t>(newer.back())) newer.pop_back();
-  std::ranges::move(newer, std::back_inserter(arguments));
+// Appends optional arguments without trailing nils, because an older cluster rejects arguments that
+// it does not know, even if they are nil.
+Arguments with_optional(Arguments arguments, Arguments optional) {
+  while (!optional.empty() && std::holds_alternative<std::nullptr_t>(optional.back()))
+    optional.pop_back();
+  std::ranges::move(optional, std::back_inserter(arguments));
   return arguments;
 }
 
@@ -75,7 +78,7 @@ Argument if_set(Value value) {
   return value ? Argument(value) : nullptr;
 }
 
-std::int64_t read_revision(const Answer& answer) { return answer.result.as<std::int64_t>(); }
+std::int64_t read_revision(const Response& response) { return response.result.as<std::int64_t>(); }
 
 }  // namespace
 
@@ -94,45 +97,48 @@ Client::Client(const Options& options) : timeout_(options.timeout) {
 }
 
 Client::~Client() {
-  if (!engine_->is_inherited())
+  if (!engine_->is_forked())
     engine_->stop();
   else
-    new std::shared_ptr(engine_);  // never destroyed: its thread and sockets are the parent's
+    // Leak the engine on purpose: its thread and sockets belong to the parent process.
+    new std::shared_ptr(engine_);
 }
 
-// `read` makes the value of the answer. If that lacks what it must have, the operation was executed
-// nevertheless: for a change that is Uncertain, not Rejected.
+// Submits an operation, and converts its response with `decode`. If decoding fails, the operation
+// has still been executed, so a write throws Uncertain instead of Rejected.
 template <typename Value>
 std::future<Value> Client::start(std::string name, Arguments arguments, const CallOptions& options,
-                                 std::function<Value(const Answer&)> read) {
-  if (engine_->is_own_thread())
+                                 std::function<Value(const Response&)> decode) {
+  if (engine_->is_engine_thread())
     bad_request("A stop callback must not call the client: it would hang.");
   const auto promise = std::make_shared<std::promise<Value>>();
   auto future = promise->get_future();
   const auto kind = options.kind.value_or(kind_of(name));
-  const auto done = [promise, kind, read = std::move(read)](const Message::Outcome& outcome) {
+  const auto on_complete = [promise, kind,
+                            decode = std::move(decode)](const Message::Outcome& outcome) {
     if (const auto* failure = std::get_if<Failure>(&outcome))
-      return promise->set_exception(error_of(*failure));
+      return promise->set_exception(to_exception(*failure));
     try {
-      promise->set_value(read(std::get<Answer>(outcome)));
+      promise->set_value(decode(std::get<Response>(outcome)));
     } catch (const msgpack::type_error&) {
-      promise->set_exception(error_of(bad_reply(kind)));
+      promise->set_exception(to_exception(bad_reply(kind)));
     }
   };
   engine_->submit({std::move(name), std::move(arguments), kind,
-                   deadline_after(options.timeout.value_or(timeout_)), done});
+                   deadline_after(options.timeout.value_or(timeout_)), on_complete});
   return future;
 }
 
-std::future<Answer> Client::call_async(std::string name, Arguments arguments, CallOptions options) {
-  return start<Answer>(std::move(name), std::move(arguments), options,
-                       [](const Answer& answer) { return answer; });
+std::future<Response> Client::call_async(std::string name, Arguments arguments,
+                                         CallOptions options) {
+  return start<Response>(std::move(name), std::move(arguments), options,
+                         [](const Response& response) { return response; });
 }
 
 std::future<std::int64_t> Client::put_async(std::string key, std::string value,
                                             PutOptions options) {
-  auto arguments = with({std::move(key), std::move(value), or_default(options.expected)},
-                        {if_set(options.lease), if_set(options.keep_lease)});
+  auto arguments = with_optional({std::move(key), std::move(value), or_default(options.expected)},
+                                 {if_set(options.lease), if_set(options.keep_lease)});
   return start<std::int64_t>("put", std::move(arguments),
                              {options.timeout, kind_of_write(options.session)}, read_revision);
 }
@@ -144,32 +150,34 @@ std::future<std::int64_t> Client::erase_async(std::string key, EraseOptions opti
 
 std::future<std::optional<Item>> Client::get_async(std::string key, ReadOptions options) {
   return start<std::optional<Item>>(
-      "get", with({key, options.serializable}, {if_set(options.revision)}),
+      "get", with_optional({key, options.serializable}, {if_set(options.revision)}),
       {options.timeout, Kind::read},
-      [key](const Answer& answer) { return read_found(key, answer.result); });
+      [key](const Response& response) { return read_get_result(key, response.result); });
 }
 
 std::future<TxnResult> Client::txn_async(Txn txn, std::optional<Milliseconds> timeout) {
-  const auto whole = Do::txn(std::move(txn));
-  return start<TxnResult>(whole.writes_ ? "txn" : "read", {whole.body_}, {timeout},
-                          [read = whole.read_](const Answer& answer) {
+  const auto operation = Do::txn(std::move(txn));
+  return start<TxnResult>(operation.writes_ ? "txn" : "read", {operation.body_}, {timeout},
+                          [decode = operation.decode_](const Response& response) {
                             using Any = msgpack::object;
-                            const auto parts = elements<Any, Any, std::int64_t>(answer.result);
-                            return read(answer.result, std::get<2>(parts)).txn();
+                            const auto parts = elements<Any, Any, std::int64_t>(response.result);
+                            return decode(response.result, std::get<2>(parts)).txn();
                           });
 }
 
 Listing Client::list(const Range& range, ListOptions options) {
   const auto deadline = deadline_after(options.timeout.value_or(timeout_));
-  const auto read = [](const Answer& answer) { return read_page(answer.result, answer.revision); };
+  const auto decode = [](const Response& response) {
+    return read_page(response.result, response.revision);
+  };
   Listing listing{.token = options.token};
   do {
-    const auto rest = std::chrono::duration_cast<Milliseconds>(deadline - Clock::now());
+    const auto remaining = std::chrono::duration_cast<Milliseconds>(deadline - Clock::now());
     auto arguments =
-        with({range.start, range.end, options.page, listing.token, if_set(options.revision),
-              options.keys_only, nullptr, options.serializable},
-             {if_set(options.full)});
-    auto page = start<Listing>("list", std::move(arguments), {rest, Kind::read}, read).get();
+        with_optional({range.start, range.end, options.page, listing.token,
+                       if_set(options.revision), options.keys_only, nullptr, options.serializable},
+                      {if_set(options.full)});
+    auto page = start<Listing>("list", std::move(arguments), {remaining, Kind::read}, decode).get();
     std::ranges::move(page.items, std::back_inserter(listing.items));
     listing.revision = page.revision;
     listing.token = std::move(page.token);
@@ -177,7 +185,7 @@ Listing Client::list(const Range& range, ListOptions options) {
   return listing;
 }
 
-Answer Client::call(std::string name, Arguments arguments, CallOptions options) {
+Response Client::call(std::string name, Arguments arguments, CallOptions options) {
   return call_async(std::move(name), std::move(arguments), options).get();
 }
 

@@ -6,12 +6,16 @@
 namespace dkv {
 namespace {
 
-constexpr int heartbeat_ms = 1000, heartbeat_timeout_ms = 3000, connect_ms = 2000;
+constexpr int heartbeat_ms = 1000;
+constexpr int heartbeat_timeout_ms = 3000;
+constexpr int connect_ms = 2000;
 constexpr std::int64_t reply_bytes_max = 32 * 1024 * 1024;
-constexpr std::int64_t reopen_ms_min = 50, reopen_ms_max = 1000;
-constexpr int watched = ZMQ_EVENT_CONNECTED | ZMQ_EVENT_CLOSED | ZMQ_EVENT_DISCONNECTED |
-                        ZMQ_EVENT_HANDSHAKE_SUCCEEDED | ZMQ_EVENT_HANDSHAKE_FAILED_NO_DETAIL |
-                        ZMQ_EVENT_HANDSHAKE_FAILED_PROTOCOL | ZMQ_EVENT_HANDSHAKE_FAILED_AUTH;
+constexpr std::int64_t reopen_ms_min = 50;
+constexpr std::int64_t reopen_ms_max = 1000;
+constexpr int monitored_events =
+    ZMQ_EVENT_CONNECTED | ZMQ_EVENT_CLOSED | ZMQ_EVENT_DISCONNECTED |
+    ZMQ_EVENT_HANDSHAKE_SUCCEEDED | ZMQ_EVENT_HANDSHAKE_FAILED_NO_DETAIL |
+    ZMQ_EVENT_HANDSHAKE_FAILED_PROTOCOL | ZMQ_EVENT_HANDSHAKE_FAILED_AUTH;
 
 }  // namespace
 
@@ -21,97 +25,103 @@ Connection::Connection(zmq::context_t& context, std::string address_,
       configured(configured_),
       context_(context),
       credentials_(credentials),
-      route_(address) {}
+      resolver_(address) {}
 
-Connection::~Connection() { shut(); }
+Connection::~Connection() { close_sockets(); }
 
-void Connection::open(const std::string& number) {
+void Connection::open(const std::string& ip_address) {
   static std::atomic<unsigned> opened = 0;
-  const auto watcher = "inproc://dkv-monitor-" + std::to_string(++opened);
+  const auto monitor_endpoint = "inproc://dkv-monitor-" + std::to_string(++opened);
   socket_ = zmq::socket_t(context_, zmq::socket_type::dealer);
   socket_.set(zmq::sockopt::linger, 0);
   socket_.set(zmq::sockopt::immediate, true);
   socket_.set(zmq::sockopt::connect_timeout, connect_ms);
   socket_.set(zmq::sockopt::handshake_ivl, connect_ms);
-  socket_.set(zmq::sockopt::reconnect_ivl, -1);  // never: see above
+  socket_.set(zmq::sockopt::reconnect_ivl, -1);  // Disabled: `update` replaces the socket instead.
   socket_.set(zmq::sockopt::heartbeat_ivl, heartbeat_ms);
   socket_.set(zmq::sockopt::heartbeat_timeout, heartbeat_timeout_ms);
   socket_.set(zmq::sockopt::heartbeat_ttl, heartbeat_timeout_ms);
   socket_.set(zmq::sockopt::maxmsgsize, reply_bytes_max);
-  socket_.set(zmq::sockopt::ipv6, number.front() == '[');
+  socket_.set(zmq::sockopt::ipv6, ip_address.front() == '[');
   if (credentials_) {
     const auto& keys = credentials_->server_keys;
-    socket_.set(zmq::sockopt::curve_serverkey, keys[key_ % keys.size()]);
+    socket_.set(zmq::sockopt::curve_serverkey, keys[server_key_index_ % keys.size()]);
     socket_.set(zmq::sockopt::curve_publickey, credentials_->public_key);
     socket_.set(zmq::sockopt::curve_secretkey, credentials_->secret_key);
   }
-  zmq_socket_monitor(socket_.handle(), watcher.c_str(), watched);
+  zmq_socket_monitor(socket_.handle(), monitor_endpoint.c_str(), monitored_events);
   monitor_ = zmq::socket_t(context_, zmq::socket_type::pair);
   monitor_.set(zmq::sockopt::linger, 0);
-  monitor_.connect(watcher);
-  socket_.connect("tcp://" + number);
+  monitor_.connect(monitor_endpoint);
+  socket_.connect("tcp://" + ip_address);
 }
 
-// The monitor ends first: libzmq's thread waits for ever to tell an event to one that is gone.
-void Connection::shut() {
+// Stop monitoring first: libzmq's I/O thread blocks forever if it sends an event to a closed
+// monitor.
+void Connection::close_sockets() {
   if (socket_.handle()) zmq_socket_monitor(socket_.handle(), nullptr, 0);
   monitor_.close();
   socket_.close();
 }
 
-void Connection::close(Trouble trouble, TimePoint now, std::minstd_rand& random) {
-  shut();
+void Connection::close(FailureCause cause, TimePoint now, std::minstd_rand& random) {
+  close_sockets();
   phase_ = Phase::closed;
-  trouble_ = trouble;
-  route_.seek();
-  const auto whole = std::min(reopen_ms_max, reopen_ms_min << std::min(failures_++, 5));
-  open_at_ =
-      now + Milliseconds(std::uniform_int_distribution<std::int64_t>(whole / 2, whole)(random));
+  failure_cause_ = cause;
+  resolver_.start_lookup();
+  const auto backoff_ms = std::min(reopen_ms_max, reopen_ms_min << std::min(failures_++, 5));
+  open_at_ = now + Milliseconds(std::uniform_int_distribution<std::int64_t>(backoff_ms / 2,
+                                                                            backoff_ms)(random));
 }
 
 void Connection::reconnect() {
-  shut();
+  close_sockets();
   phase_ = Phase::closed;
 }
 
-Connection::Change Connection::watch(TimePoint now, std::minstd_rand& random) {
+Connection::Change Connection::update(TimePoint now, std::minstd_rand& random) {
   if (phase_ == Phase::closed) {
-    if (!wanted || now < open_at_ || route_.sought()) return Change::none;
-    const auto number = route_.number();
-    if (number.empty()) {
-      close(Trouble::unknown, now, random);
+    if (!enabled || now < open_at_ || resolver_.is_resolving()) return Change::none;
+    const auto ip_address = resolver_.resolved_address();
+    if (ip_address.empty()) {
+      close(FailureCause::unresolved, now, random);
       return Change::none;
     }
     try {
-      open(number);
+      open(ip_address);
       phase_ = Phase::connecting;
     } catch (const zmq::error_t&) {
-      close(Trouble::unopened, now, random);
+      close(FailureCause::socket_error, now, random);
     }
     return Change::none;
   }
-  const auto before = phase_;
+  const auto previous_phase = phase_;
   zmq::message_t event, endpoint;
-  while (wanted && monitor_.recv(event, zmq::recv_flags::dontwait)) {
+  while (enabled && monitor_.recv(event, zmq::recv_flags::dontwait)) {
     (void)monitor_.recv(endpoint, zmq::recv_flags::dontwait);
-    std::uint16_t number = 0;
-    if (event.size() >= sizeof number) std::memcpy(&number, event.data(), sizeof number);
-    if (number == ZMQ_EVENT_CONNECTED) {
-      phase_ = Phase::shaking;
-    } else if (number == ZMQ_EVENT_HANDSHAKE_SUCCEEDED) {
+    std::uint16_t event_type = 0;
+    if (event.size() >= sizeof event_type)
+      std::memcpy(&event_type, event.data(), sizeof event_type);
+    if (event_type == ZMQ_EVENT_CONNECTED) {
+      phase_ = Phase::handshaking;
+    } else if (event_type == ZMQ_EVENT_HANDSHAKE_SUCCEEDED) {
       phase_ = Phase::ready;
       failures_ = 0;
     } else {
-      const bool stranger = phase_ == Phase::shaking;
-      if (stranger) ++key_;  // while the servers' pair is being replaced, the trust file names two
-      close(stranger ? Trouble::stranger : Trouble::unanswered, now, random);
-      if (stranger) return Change::handshake_failed;
+      const bool handshake_failed = phase_ == Phase::handshaking;
+      // Try the next server key. The trust file lists two during key rotation.
+      if (handshake_failed) ++server_key_index_;
+      close(handshake_failed ? FailureCause::handshake_failed : FailureCause::unreachable, now,
+            random);
+      if (handshake_failed) return Change::handshake_failed;
       break;
     }
   }
-  if (!wanted) close(Trouble::unanswered, now, random);
-  if (phase_ == before) return Change::none;
-  return phase_ == Phase::ready ? Change::up : before == Phase::ready ? Change::down : Change::none;
+  if (!enabled) close(FailureCause::unreachable, now, random);
+  if (phase_ == previous_phase) return Change::none;
+  return phase_ == Phase::ready           ? Change::up
+         : previous_phase == Phase::ready ? Change::down
+                                          : Change::none;
 }
 
 bool Connection::send(const std::string& frame) {
@@ -123,22 +133,23 @@ bool Connection::receive(zmq::message_t& frame) {
   if (phase_ == Phase::closed || !socket_.recv(frame, zmq::recv_flags::dontwait)) return false;
   if (!frame.more()) return true;
   while (frame.more()) (void)socket_.recv(frame);
-  frame.rebuild();  // no node sends several frames: this is nothing
+  frame.rebuild();  // Nodes never send multipart messages, so discard this one.
   return true;
 }
 
-void Connection::poll_by(std::vector<zmq::pollitem_t>& items) {
+void Connection::add_poll_items(std::vector<zmq::pollitem_t>& items) {
   if (phase_ == Phase::closed) return;
   items.push_back({socket_.handle(), 0, ZMQ_POLLIN, 0});
   items.push_back({monitor_.handle(), 0, ZMQ_POLLIN, 0});
 }
 
-std::string Connection::trouble() const {
+std::string Connection::describe_failure() const {
   if (phase_ == Phase::ready) return address + " does not answer in time";
-  if (trouble_ == Trouble::unopened)
+  if (failure_cause_ == FailureCause::socket_error)
     return "no socket can be opened to " + address + " (too many open files?)";
-  if (trouble_ == Trouble::unknown) return "the host of " + address + " cannot be looked up";
-  if (trouble_ == Trouble::unanswered) return "nothing answers at " + address;
+  if (failure_cause_ == FailureCause::unresolved)
+    return "the host of " + address + " cannot be looked up";
+  if (failure_cause_ == FailureCause::unreachable) return "nothing answers at " + address;
   return "what listens at " + address +
          (credentials_ ? " does not prove the server key of the trust file"
                        : " is no node without encryption");

@@ -1,15 +1,14 @@
-// One node's socket, and the monitor that tells how it fares.
+// The connection to one node: a DEALER socket and its ZeroMQ monitor.
 //
-// Owns the life of a DEALER: opened, connected, and after each failure replaced by a new one. For
-// libzmq gives some handshakes up for good, and never changes the key of a socket, nor the address.
-// It knows bytes, not messages.
+// The socket is replaced after every failure, because libzmq does not retry some failed handshakes
+// and cannot change a socket's key or address.
 #pragma once
 
 #include <zmq.hpp>
 
 #include "credentials.hpp"
 #include "message.hpp"
-#include "route.hpp"
+#include "resolver.hpp"
 
 namespace dkv {
 
@@ -17,49 +16,52 @@ class Connection {
  public:
   enum class Change { none, up, down, handshake_failed };
 
-  // `credentials`: null for a cluster without encryption.
+  // `credentials` is null for an unencrypted cluster.
   Connection(zmq::context_t& context, std::string address, const Credentials* credentials,
              bool configured);
   ~Connection();
 
-  // Opens the socket where that is due, and reads what the monitor has noticed.
-  Change watch(TimePoint now, std::minstd_rand& random);
-  // Closes the socket. A later `watch` opens a new one, with the current credentials.
+  // Opens the socket if a reconnect is due, processes monitor events and returns the state change.
+  Change update(TimePoint now, std::minstd_rand& random);
+  // Closes the socket. A later `update` opens a new one with the current credentials.
   void reconnect();
   bool send(const std::string& frame);
-  // False: nothing has arrived.
+  // Returns false if no frame is available.
   bool receive(zmq::message_t& frame);
-  void poll_by(std::vector<zmq::pollitem_t>& items);
+  void add_poll_items(std::vector<zmq::pollitem_t>& items);
   bool ready() const { return phase_ == Phase::ready; }
-  // Why it is not ready, for a person.
-  std::string trouble() const;
+  // Explains why the node is not responding, for use in error messages.
+  std::string describe_failure() const;
 
   const std::string address;
-  const bool configured;           // named by the application, not learned
-  bool wanted = true;              // false: it is closed, and stays so
-  std::string name = {};           // the node's, once it has said so on this connection
-  std::uint64_t members_id = 0;    // of the newest question for the members
-  std::uint64_t present_id = 0;    // of the newest `present`
-  TimePoint presented = {};        // when that was sent
-  std::optional<Failure> refusal;  // what was said to it, if the certificate was refused
+  const bool configured;         // Given by the application rather than discovered.
+  bool enabled = true;           // A disabled connection is closed and does not reconnect.
+  std::string name = {};         // The node's name, from its `members` response.
+  std::uint64_t members_id = 0;  // The ID of the latest `members` request.
+  // The ID of the latest `present` request, which sends the client certificate.
+  std::uint64_t present_id = 0;
+  TimePoint presented_at = {};               // When that request was sent.
+  std::optional<Failure> certificate_error;  // Set if the node rejected the certificate.
+  // After a failure, other nodes are preferred until this time.
   TimePoint avoid_until = {};
 
  private:
-  enum class Phase { closed, connecting, shaking, ready };
-  enum class Trouble { unanswered, stranger, unknown, unopened };
+  enum class Phase { closed, connecting, handshaking, ready };
+  enum class FailureCause { unreachable, handshake_failed, unresolved, socket_error };
 
-  void open(const std::string& number);
-  void shut();
-  void close(Trouble trouble, TimePoint now, std::minstd_rand& random);
+  void open(const std::string& ip_address);
+  void close_sockets();
+  void close(FailureCause cause, TimePoint now, std::minstd_rand& random);
 
   zmq::context_t& context_;
   const Credentials* credentials_;
-  Route route_;
+  Resolver resolver_;
   zmq::socket_t socket_, monitor_;
   Phase phase_ = Phase::closed;
-  Trouble trouble_ = Trouble::unanswered;  // until it is ready
+  // Why the last connection attempt failed.
+  FailureCause failure_cause_ = FailureCause::unreachable;
   TimePoint open_at_ = {};
-  std::size_t key_ = 0;
+  std::size_t server_key_index_ = 0;
   int failures_ = 0;
 };
 

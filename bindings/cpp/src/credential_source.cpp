@@ -8,8 +8,8 @@
 namespace dkv {
 namespace {
 
-// Invalid files are read again after this time although they have not changed. Their certificate
-// may have become valid, but unlocking a key is too slow to repeat for every refused request.
+// Invalid files are read again after this delay even if they are unchanged, because the certificate
+// may have become valid. Decrypting a key is too slow to repeat for every rejected request.
 constexpr Milliseconds reload_retry{1000};
 
 Credentials load_credentials(const Options& options) {

@@ -11,7 +11,7 @@ class CredentialSource {
   // Reads the bundle or the three files of `options`. Throws Rejected if they are invalid.
   explicit CredentialSource(const Options& options);
 
-  // The last valid credentials. A reload keeps their address, so connections can point to them.
+  // Returns the last valid credentials. The reference stays valid across reloads.
   const Credentials& current() const { return current_; }
   // Reads the files if they have changed. Returns whether `current` is new.
   bool reload(TimePoint now);
@@ -25,7 +25,8 @@ class CredentialSource {
     bool operator==(const FileVersion&) const = default;
   };
 
-  // Empty if there is nothing to read: a file is missing, or is a pipe that would block.
+  // Returns an empty list if a file is missing or is not a regular file (reading a pipe would
+  // block).
   std::vector<FileVersion> versions() const;
 
   Options options_;

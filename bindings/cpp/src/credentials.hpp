@@ -1,7 +1,6 @@
-// Certificates, the trust file, key files and bundles: what a client shows, and whom it believes.
+// Parsing and validation of certificates, trust files, key files and bundles.
 //
-// Owns the reading and checking of these files. It never opens a socket, and believes nothing that
-// is not signed by the authority: the comments of a file are for people.
+// Only data signed by the certificate authority (CA) is trusted. Comments in the files are ignored.
 #pragma once
 
 #include <cstdint>
@@ -12,15 +11,15 @@
 namespace dkv {
 
 struct Credentials {
-  std::vector<std::string> server_keys;  // valid now, newest first; 32 bytes each
+  std::vector<std::string> server_keys;  // Currently valid keys, newest first; 32 bytes each.
   std::string public_key;                // 32 bytes
   std::string secret_key;                // 32 bytes
-  std::string certificate;               // its text, as `present` wants it
-  std::vector<std::string> endpoints;    // those that a bundle names
+  std::string certificate;               // The certificate text that is sent to nodes.
+  std::vector<std::string> endpoints;    // Empty unless read from a bundle.
 };
 
-// The three files of a client, all checked. `now` in Unix seconds. Throws Rejected (code
-// `credentials`).
+// Reads and validates the three credential files. `now` is in Unix seconds. Throws Rejected with
+// code `credentials` if a file is invalid.
 Credentials read_credentials(const std::string& trust, const std::string& certificate,
                              const std::string& key, const std::string& passphrase,
                              std::int64_t now);
@@ -31,7 +30,7 @@ bool is_bundle_text(const std::string& bundle);
 // Like `read_credentials`, from the path or the text of a bundle.
 Credentials read_bundle(const std::string& bundle, const std::string& passphrase, std::int64_t now);
 
-// The authority's public key and the Curve keys of its servers, from the trust file's text.
+// The contents of a trust file: the CA's public key and the servers' CURVE keys.
 struct Trust {
   std::string authority;
   std::vector<std::string> server_keys;

@@ -8,13 +8,21 @@ namespace dkv {
 namespace {
 
 constexpr std::size_t outstanding_max = 16384;
-constexpr std::size_t bytes_safe = (4 * 1024 - 64) * 1024;  // every node takes as many
-constexpr std::int64_t session_window = 1024, joined_max = Message::joined_max;
-constexpr Milliseconds turn_every{20}, idle_wait{1000};
-constexpr Milliseconds silence{1500};  // after it, another node is asked
-constexpr Milliseconds grace{250};     // a node answers at the deadline: wait for that
-constexpr Milliseconds avoid_for{2000}, members_every{1000}, present_every{1000};
-constexpr Milliseconds asking_timeout{5000}, closing_timeout{500};
+// Every node accepts requests of this size, however it is configured.
+constexpr std::size_t request_bytes_guaranteed = (4 * 1024 - 64) * 1024;
+constexpr std::int64_t session_window = 1024;
+constexpr std::int64_t batch_size_max = Message::batch_size_max;
+constexpr Milliseconds poll_interval{20};
+constexpr Milliseconds idle_wait{1000};
+// An attempt without a response for this long is retried on another node.
+constexpr Milliseconds attempt_timeout{1500};
+// A node reports a timeout at the deadline, so wait a little longer for that response.
+constexpr Milliseconds deadline_grace{250};
+constexpr Milliseconds avoid_duration{2000};
+constexpr Milliseconds members_interval{1000};
+constexpr Milliseconds certificate_retry_interval{1000};
+constexpr Milliseconds untracked_timeout{5000};
+constexpr Milliseconds closing_timeout{500};
 
 }  // namespace
 
@@ -22,11 +30,11 @@ Engine::Engine(const std::vector<std::string>& endpoints,
                std::optional<CredentialSource> credentials)
     : credentials_(std::move(credentials)),
       nodes_(std::in_place, endpoints, credentials_ ? &credentials_->current() : nullptr, random_) {
-  int ends[2];
-  if (pipe2(ends, O_NONBLOCK | O_CLOEXEC) != 0)
+  int pipe_fds[2];
+  if (pipe2(pipe_fds, O_NONBLOCK | O_CLOEXEC) != 0)
     throw std::system_error(errno, std::generic_category(), "pipe");
-  wake_read_ = ends[0];
-  wake_write_ = ends[1];
+  wake_read_ = pipe_fds[0];
+  wake_write_ = pipe_fds[1];
   thread_ = std::thread([this] { run(); });
 }
 
@@ -44,259 +52,276 @@ void Engine::stop() {
   thread_.join();
 }
 
-Failure Engine::gone() const {
-  return {.code = "lost",
-          .words = is_inherited() ? "This process was forked. Make a client of its own here."
-                                  : "The client was closed."};
+Failure Engine::closed_failure() const {
+  return Failure::not_applied(
+      "lost", is_forked() ? "This process was forked. Make a client of its own here."
+                          : "The client was closed.");
 }
 
 MessageRef Engine::submit(Message message) {
-  const auto refuse = [&](Failure failure) {
+  const auto reject = [&](Failure failure) {
     message.calls[0](std::move(failure));
     return nullptr;
   };
-  if (is_inherited()) return refuse(gone());
-  // An application that fills the client must not lose its leases, nor keep its locks.
-  if (outstanding_ >= outstanding_max && !is_own_thread() && !message.releases)
-    return refuse({.code = "busy",
-                   .retry = "later",
-                   .words = "Too many calls are outstanding. Wait for some of them."});
+  if (is_forked()) return reject(closed_failure());
+  // Renewals and releases bypass the limit, so that an overloaded application can still keep its
+  // leases and release its locks.
+  if (outstanding_ >= outstanding_max && !is_engine_thread() && !message.is_cleanup)
+    return reject(Failure::not_applied(
+        "busy", "Too many calls are outstanding. Wait for some of them.", "later"));
   std::unique_lock lock(mutex_);
   if (stopping_) {
     lock.unlock();
-    return refuse(gone());
+    return reject(closed_failure());
   }
   ++outstanding_;
   if (submitted_.empty()) (void)!write(wake_write_, "", 1);
-  if (submitted_.empty() || !submitted_.back()->join(message))
+  if (submitted_.empty() || !submitted_.back()->try_merge(message))
     submitted_.push_back(std::make_shared<Message>(std::move(message)));
   return submitted_.back();
 }
 
-bool Engine::at(TimePoint time, std::function<void()> act) {
-  if (is_inherited()) return false;
+bool Engine::schedule(TimePoint time, std::function<void()> action) {
+  if (is_forked()) return false;
   const std::lock_guard lock(mutex_);
   if (stopping_) return false;
-  const auto timer = timers_.emplace(time, std::move(act));
-  if (timer == timers_.begin() && !is_own_thread()) (void)!write(wake_write_, "", 1);
+  const auto timer = timers_.emplace(time, std::move(action));
+  if (timer == timers_.begin() && !is_engine_thread()) (void)!write(wake_write_, "", 1);
   return true;
 }
 
-void Engine::withdraw(Message& poll) {
+void Engine::cancel_poll(Message& poll) {
   for (const auto id : poll.attempts)
     if (const auto found = attempts_.find(id); found != attempts_.end())
-      ask(*found->second.to, "withdraw", {static_cast<std::int64_t>(id)});
-  poll.last = {.code = "lost", .words = "The poll was withdrawn."};
+      send_untracked(*found->second.node, "withdraw", {static_cast<std::int64_t>(id)});
+  poll.last_failure = Failure::not_applied("lost", "The poll was withdrawn.");
   fail(poll);
 }
 
 void Engine::run() {
-  own_thread_ = std::this_thread::get_id();
+  engine_thread_id_ = std::this_thread::get_id();
   while (!closing_ || !active_.empty() || session_) {
-    if (closing_ && active_.empty())  // only now: the last releases have needed the session
-      begin("close_session", {std::exchange(session_, nullptr)->id}, now_ + closing_timeout,
-            [](const auto&) {});
+    if (closing_ && active_.empty())  // Close the session last, because pending releases need it.
+      submit_internal("close_session", {std::exchange(session_, nullptr)->id},
+                      now_ + closing_timeout, [](const auto&) {});
     else
       wait();
     now_ = Clock::now();
-    hear();
-    ring();
-    take();
-    for (std::size_t at = 0; at < active_.size(); ++at) advance(MessageRef(active_[at]));
-    std::erase_if(active_, [](const auto& it) { return it->unsettled == 0; });
+    receive();
+    run_timers();
+    accept_submitted();
+    for (std::size_t i = 0; i < active_.size(); ++i) advance(MessageRef(active_[i]));
+    std::erase_if(active_, [](const auto& message) { return message->unsettled == 0; });
   }
   nodes_.reset();
-  own_thread_ = std::thread::id();  // a later thread may get the same id
+  engine_thread_id_ = std::thread::id();  // a later thread may get the same id
 }
 
 void Engine::wait() {
   std::vector<zmq::pollitem_t> items{{nullptr, wake_read_, ZMQ_POLLIN, 0}};
-  for (const auto& it : nodes_->all()) it->poll_by(items);
-  const auto is_parked = [&](const MessageRef& it) {  // a node holds it for long yet
-    return it->live && now_ + idle_wait < std::min(it->sent + it->wait, it->deadline);
+  for (const auto& node : nodes_->all()) node->add_poll_items(items);
+  const auto is_long_polling = [&](const MessageRef& message) {
+    // True if no response is due within the idle wait.
+    return message->current_attempt &&
+           now_ + idle_wait < std::min(message->sent_at + message->poll_wait, message->deadline);
   };
-  auto most = std::ranges::all_of(active_, is_parked) ? idle_wait : turn_every;
+  auto timeout = std::ranges::all_of(active_, is_long_polling) ? idle_wait : poll_interval;
   if (const std::lock_guard lock(mutex_); !timers_.empty())
-    most = std::clamp(std::chrono::ceil<Milliseconds>(timers_.begin()->first - Clock::now()),
-                      Milliseconds(0), most);
-  zmq_poll(items.data(), static_cast<int>(items.size()), most.count());  // a signal ends it: fine
+    timeout = std::clamp(std::chrono::ceil<Milliseconds>(timers_.begin()->first - Clock::now()),
+                         Milliseconds(0), timeout);
+  // An interruption by a signal only shortens the wait, so errors are ignored.
+  zmq_poll(items.data(), static_cast<int>(items.size()), timeout.count());
   char bytes[64];
   while (read(wake_read_, bytes, sizeof bytes) > 0) {
   }
 }
 
-// Replies first, and only then what the monitor says: an answer that came before the connection
-// ended is an answer. The list of nodes may grow meanwhile.
-void Engine::hear() {
+// Reads replies before monitor events, so that a reply that arrived just before a disconnect still
+// counts. The loop uses an index because handling a reply can add nodes.
+void Engine::receive() {
   zmq::message_t frame;
-  for (std::size_t at = 0; at < nodes_->all().size(); ++at) {
-    auto& node = *nodes_->all()[at];
+  for (std::size_t i = 0; i < nodes_->all().size(); ++i) {
+    auto& node = *nodes_->all()[i];
     while (node.receive(frame)) {
       for (auto& reply : read_replies(frame.to_string_view())) {
         check_credentials(reply);
-        answered(node, reply);
+        handle_reply(node, reply);
       }
     }
-    const auto change = node.watch(now_, random_);
+    const auto change = node.update(now_, random_);
     if (change == Connection::Change::none) continue;
     if (change == Connection::Change::handshake_failed) reload_credentials();
-    lost(node);
+    handle_disconnect(node);
     if (change != Connection::Change::up) continue;
-    if (credentials_) present(node);
-    ask_members(node);
+    if (credentials_) present_certificate(node);
+    request_members(node);
   }
   if (key_before_reload_) switch_credentials();
-  if (active_.empty() || now_ < next_members_) return;
-  next_members_ = now_ + members_every;
-  if (auto* node = nodes_->choose(false, now_)) ask_members(*node);
+  if (active_.empty() || now_ < refresh_members_at_) return;
+  refresh_members_at_ = now_ + members_interval;
+  if (auto* node = nodes_->choose(false, now_)) request_members(*node);
 }
 
-void Engine::ring() {
+void Engine::run_timers() {
   std::vector<std::function<void()>> due;
   {
     const std::lock_guard lock(mutex_);
     while (!timers_.empty() && (stopping_ || timers_.begin()->first <= now_))
       due.push_back(std::move(timers_.extract(timers_.begin()).mapped()));
   }
-  for (const auto& act : due) act();
+  for (const auto& action : due) action();
 }
 
-void Engine::take() {
+void Engine::accept_submitted() {
   std::unique_lock lock(mutex_);
   std::ranges::move(submitted_, std::back_inserter(active_));
   submitted_.clear();
-  now_ = Clock::now();  // none of them was started later: `ttl_ms` is never beyond a deadline
+  // Refresh the time, so that `ttl_ms` cannot exceed the timeout of a call that was just submitted.
+  now_ = Clock::now();
   if (!stopping_ || closing_) return;
   lock.unlock();
   close();
 }
 
-void Engine::advance(const MessageRef& message) {
-  auto& it = *message;
-  if (it.unsettled == 0) return;
-  if (it.live && it.kind != Kind::change && now_ >= it.sent + it.wait + silence) {
-    if (const auto found = attempts_.find(it.live); found != attempts_.end())
-      found->second.to->avoid_until = now_ + avoid_for;
-    unanswered(it, "timeout", "The node did not answer in time.");
+// Handles a message's timeouts, and sends it if an attempt is due.
+void Engine::advance(const MessageRef& shared) {
+  auto& message = *shared;
+  if (message.unsettled == 0) return;
+  if (message.current_attempt && message.kind != Kind::sessionless_write &&
+      now_ >= message.sent_at + message.poll_wait + attempt_timeout) {
+    if (const auto found = attempts_.find(message.current_attempt); found != attempts_.end())
+      found->second.node->avoid_until = now_ + avoid_duration;
+    abandon_attempt(message, "timeout", "The node did not answer in time.");
   }
-  if (now_ >= it.deadline + (it.live ? grace : Milliseconds(0))) {
-    if (it.kind == Kind::numbered && !it.session && opening_) it.last = opening_->last;
-    if (it.live || it.last.code.empty() || it.last.code == "lost")
-      it.last = {.code = "timeout", .retry = "same", .words = nodes_->trouble()};
-    fail(it);
-  } else if (!it.live && now_ >= it.again) {
-    send(message);
+  if (now_ >= message.deadline + (message.current_attempt ? deadline_grace : Milliseconds(0))) {
+    if (message.kind == Kind::session_write && !message.session && session_request_)
+      message.last_failure = session_request_->last_failure;
+    if (message.current_attempt || message.last_failure.code.empty() ||
+        message.last_failure.code == "lost")
+      message.last_failure = Failure::not_applied("timeout", nodes_->describe_failure(), "same");
+    fail(message);
+  } else if (!message.current_attempt && now_ >= message.retry_at) {
+    send(shared);
   }
 }
 
-void Engine::send(const MessageRef& message) {
-  auto& it = *message;
-  // A node ends the connection on which too large a frame comes, and with it what others wait for.
-  // How large it may be, `members` says.
-  if (it.operations.size() > std::max(bytes_safe, operation_bytes_max_.load())) {
+void Engine::send(const MessageRef& shared) {
+  auto& message = *shared;
+  // An oversized frame makes the node close the connection, which would fail other requests too. A
+  // large request therefore waits until a `members` response has reported the limit.
+  if (message.operations.size() > std::max(request_bytes_guaranteed, operation_bytes_max_.load())) {
     if (operation_bytes_max_ == 0) return;
-    it.last = {.code = "too_large", .words = "Too large to be sent. Store it in parts."};
-    return fail(it);
+    message.last_failure =
+        Failure::not_applied("too_large", "Too large to be sent. Store it in parts.");
+    return fail(message);
   }
-  auto* to = nodes_->choose(it.kind != Kind::read, now_);
-  if (!to || (it.kind == Kind::numbered && !number(it))) return;
+  auto* node = nodes_->choose(message.kind != Kind::read, now_);
+  if (!node || (message.kind == Kind::session_write && !assign_sequence(message))) return;
   const auto id = ++last_id_;
-  if (!to->send(it.frame(id, now_))) return;  // nothing has left: this was no attempt
-  it.sent_as(id, now_);
-  attempts_.emplace(id, Attempt{message, to, now_});
+  if (!node->send(message.frame(id, now_))) return;  // A failed send does not count as an attempt.
+  message.record_attempt(id, now_);
+  attempts_.emplace(id, Attempt{shared, node, now_});
 }
 
-// Gives a message its numbers in the session; false if it must wait for that. It keeps them for
-// good: sent under a second session it could be executed twice.
-bool Engine::number(Message& message) {
+// Assigns session sequence numbers to a write, or returns false if it has to wait. Retries keep the
+// same numbers, because the write could be applied twice under different ones.
+bool Engine::assign_sequence(Message& message) {
   if (message.session) return true;
-  if (session_ && session_->unsettled.empty() && now_ > session_->used + session_->ttl / 2)
-    session_.reset();  // idle for long: the cluster may have forgotten it
+  if (session_ && session_->unsettled.empty() && now_ > session_->last_used + session_->ttl / 2)
+    session_.reset();  // The session has been idle for so long that it may have expired.
   if (!session_) {
     open_session(message.deadline);
     return false;
   }
-  // The same for small and large messages, so that none is overtaken for ever.
-  if (session_->next + joined_max - session_->lowest() > session_window) return false;
+  // Require space for a full batch whatever the size, so that small messages cannot starve large
+  // ones.
+  if (session_->next_sequence + batch_size_max - session_->lowest_unacked() > session_window)
+    return false;
   message.session = session_;
-  message.first = session_->next;
-  session_->next += static_cast<std::int64_t>(message.calls.size());
-  session_->unsettled.insert(message.first);
+  message.first_sequence = session_->next_sequence;
+  session_->next_sequence += static_cast<std::int64_t>(message.calls.size());
+  session_->unsettled.insert(message.first_sequence);
   return true;
 }
 
-// Once for all who wait; whoever may wait longer than the first asks again, if need be.
+// Opens one session for all waiting writes. If that times out, a write with a later deadline
+// retries.
 void Engine::open_session(TimePoint deadline) {
-  if (opening_) return;
-  const auto opened = [this](const Message::Outcome& outcome) {
-    opening_.reset();
-    if (const auto* answer = std::get_if<Answer>(&outcome)) {
+  if (session_request_) return;
+  const auto on_opened = [this](const Message::Outcome& outcome) {
+    session_request_.reset();
+    if (const auto* response = std::get_if<Response>(&outcome)) {
       try {
-        const auto [id, ttl_ms] = elements<std::int64_t, std::int64_t>(answer->result);
+        const auto [id, ttl_ms] = elements<std::int64_t, std::int64_t>(response->result);
         session_ = std::make_shared<Session>(Session{id, Milliseconds(ttl_ms), now_});
-      } catch (const msgpack::type_error&) {  // no node says so; it is asked again
+      } catch (const msgpack::type_error&) {
+        // The response is malformed. The next waiting write repeats the request.
       }
       return;
     }
     const auto& failure = std::get<Failure>(outcome);
     if (failure.retry != "never") return;
-    for (const auto& it : active_) {
-      if (it->kind != Kind::numbered || it->session) continue;
-      it->last = failure;
-      fail(*it);
+    for (const auto& message : active_) {
+      if (message->kind != Kind::session_write || message->session) continue;
+      message->last_failure = failure;
+      fail(*message);
     }
   };
-  opening_ = begin("open_session", {}, deadline, opened);
+  session_request_ = submit_internal("open_session", {}, deadline, on_opened);
 }
 
-// A message of the engine's own.
-MessageRef Engine::begin(const std::string& name, const Arguments& arguments, TimePoint deadline,
-                         Message::Done done) {
+// Queues a request that the engine itself needs.
+MessageRef Engine::submit_internal(const std::string& name, const Arguments& arguments,
+                                   TimePoint deadline, Message::Callback callback) {
   ++outstanding_;
   active_.push_back(
-      std::make_shared<Message>(name, arguments, Kind::read, deadline, std::move(done)));
+      std::make_shared<Message>(name, arguments, Kind::read, deadline, std::move(callback)));
   return active_.back();
 }
 
 void Engine::close() {
   closing_ = true;
-  ring();
-  for (const auto& it : active_) {
-    it->deadline = std::min(it->deadline, now_ + closing_timeout);
-    if (it->releases) continue;
-    it->last = {.code = "lost", .words = "The client was closed before the answer came."};
-    fail(*it);
+  run_timers();
+  for (const auto& message : active_) {
+    message->deadline = std::min(message->deadline, now_ + closing_timeout);
+    if (message->is_cleanup) continue;
+    message->last_failure =
+        Failure::not_applied("lost", "The client was closed before the answer came.");
+    fail(*message);
   }
 }
 
-void Engine::present(Connection& to) {
-  to.refusal.reset();
-  to.presented = now_;
-  to.present_id = ask(to, "present", {credentials_->current().certificate});
+void Engine::present_certificate(Connection& node) {
+  node.certificate_error.reset();
+  node.presented_at = now_;
+  node.present_id = send_untracked(node, "present", {credentials_->current().certificate});
 }
 
-void Engine::ask_members(Connection& to) { to.members_id = ask(to, "members", {}); }
+void Engine::request_members(Connection& node) {
+  node.members_id = send_untracked(node, "members", {});
+}
 
-// Sends what is not repeated, and whose answer nobody waits for.
-std::uint64_t Engine::ask(Connection& to, const std::string& name, const Arguments& arguments) {
+// Sends a request once, without retries or a callback, and returns its ID.
+std::uint64_t Engine::send_untracked(Connection& node, const std::string& name,
+                                     const Arguments& arguments) {
   const auto id = ++last_id_;
-  to.send(Message(name, arguments, Kind::read, now_ + asking_timeout, {}).frame(id, now_));
+  node.send(Message(name, arguments, Kind::read, now_ + untracked_timeout, {}).frame(id, now_));
   return id;
 }
 
-// Reloads the credentials if a reply blames them. A refusal of credentials that have been replaced
-// since is made retryable, unless it is the recorded result of a write in a session.
+// Reloads the credentials after an authentication or permission error. If the request used older
+// credentials, the error becomes retryable, unless the session has recorded it as a write's result.
 void Engine::check_credentials(Reply& reply) {
-  const auto is_refusal = [](const Reply::Error& it) {
-    return it.failure.code == "denied" || it.failure.code.starts_with("certificate_");
+  const auto is_auth_error = [](const Reply::Error& error) {
+    return error.failure.code == "denied" || error.failure.code.starts_with("certificate_");
   };
-  if (std::ranges::none_of(reply.errors, is_refusal)) return;
+  if (std::ranges::none_of(reply.errors, is_auth_error)) return;
   reload_credentials();
   const auto attempt = attempts_.find(reply.id);
   if (attempt == attempts_.end() || reply.id > reloaded_after_) return;
-  const bool in_session = attempt->second.message->kind == Kind::numbered;
+  const bool in_session = attempt->second.message->kind == Kind::session_write;
   for (auto& error : reply.errors)
-    if (is_refusal(error) && !(error.place && in_session)) error.failure.retry = "same";
+    if (is_auth_error(error) && !(error.index && in_session)) error.failure.retry = "same";
 }
 
 void Engine::reload_credentials() {
@@ -311,28 +336,28 @@ void Engine::reload_credentials() {
 // because it may be another user's, and a session belongs to the user who opened it.
 void Engine::switch_credentials() {
   if (std::exchange(key_before_reload_, std::nullopt) == credentials_->current().public_key) {
-    for (const auto& node : nodes_->all()) present(*node);
+    for (const auto& node : nodes_->all()) present_certificate(*node);
     return;
   }
   for (const auto& node : nodes_->all()) {
     node->reconnect();
-    lost(*node);
+    handle_disconnect(*node);
   }
   session_.reset();
   for (const auto& message : active_) {
-    if (!message->session || message->doubtful > 0) continue;
-    message->session->unsettled.erase(message->first);
+    if (!message->session || message->uncertain_attempts > 0) continue;
+    message->session->unsettled.erase(message->first_sequence);
     message->session.reset();
   }
 }
 
-void Engine::answered(Connection& from, const Reply& reply) {
-  if (reply.id == from.present_id && !reply.errors.empty()) {
-    if (reply.errors[0].failure.retry == "never") from.refusal = reply.errors[0].failure;
-  } else if (reply.id == from.members_id && !reply.answers.empty()) {
-    const auto& members = reply.answers[0].result;
-    from.name = field<std::string>(members, "node").value_or("");
-    nodes_->learn(members);
+void Engine::handle_reply(Connection& node, const Reply& reply) {
+  if (reply.id == node.present_id && !reply.errors.empty()) {
+    if (reply.errors[0].failure.retry == "never") node.certificate_error = reply.errors[0].failure;
+  } else if (reply.id == node.members_id && !reply.responses.empty()) {
+    const auto& members = reply.responses[0].result;
+    node.name = field<std::string>(members, "node").value_or("");
+    nodes_->update_members(members);
     const auto limits = field<msgpack::object>(members, "limits").value_or(msgpack::object());
     operation_bytes_max_ = field<std::size_t>(limits, "request_bytes_max").value_or(1);
   }
@@ -340,64 +365,66 @@ void Engine::answered(Connection& from, const Reply& reply) {
   if (found == attempts_.end()) return;
   const auto attempt = found->second;
   auto& message = *attempt.message;
-  for (const auto& [place, failure] : reply.errors) {
-    // With its place it is the result of a numbered write. Else the message may be sent again.
-    const bool result = message.kind == Kind::numbered || failure.retry == "never";
-    if (!place || !result) return refused(attempt, reply.id, failure);
-    settle(message, *place, failure);
+  for (const auto& [index, failure] : reply.errors) {
+    // A per-operation error is final for a session write. Other transient errors can be retried.
+    const bool is_final = message.kind == Kind::session_write || failure.retry == "never";
+    if (!index || !is_final) return handle_failure(attempt, reply.id, failure);
+    settle(message, *index, failure);
   }
-  for (std::size_t at = 0; at < reply.answers.size(); ++at)
-    settle(message, reply.place + at, reply.answers[at]);
+  for (std::size_t i = 0; i < reply.responses.size(); ++i)
+    settle(message, reply.index + i, reply.responses[i]);
 }
 
-void Engine::refused(const Attempt& attempt, std::uint64_t id, Failure failure) {
-  auto& [message, from, sent] = attempt;
+void Engine::handle_failure(const Attempt& attempt, std::uint64_t id, Failure failure) {
+  auto& [message, node, sent_at] = attempt;
   attempts_.erase(id);
   if (!failure.leader.empty()) nodes_->leader = failure.leader;
   if (failure.code == "certificate_needed" && credentials_ && id > reloaded_after_) {
-    if (from->refusal && now_ < from->presented + present_every)
-      failure = *from->refusal;  // it has seen the certificate, and will not have it
-    else if (sent >= from->presented)
-      present(*from);
+    if (node->certificate_error && now_ < node->presented_at + certificate_retry_interval)
+      failure = *node->certificate_error;  // Report why the node rejected the certificate.
+    else if (sent_at >= node->presented_at)
+      present_certificate(*node);
   }
-  if (failure.retry == "other" || failure.code == "no_leader") from->avoid_until = now_ + avoid_for;
+  if (failure.retry == "other" || failure.code == "no_leader")
+    node->avoid_until = now_ + avoid_duration;
   if (failure.code == "session_lost" && message->session == session_) session_.reset();
-  const auto verdict = message->refuse(id, failure);
-  if (verdict == Message::Verdict::settled) fail(*message);
-  if (verdict == Message::Verdict::again) message->again = now_ + message->pause(random_);
+  const auto decision = message->record_failure(id, failure);
+  if (decision == Message::RetryDecision::fail) fail(*message);
+  if (decision == Message::RetryDecision::retry)
+    message->retry_at = now_ + message->next_backoff(random_);
 }
 
-void Engine::lost(Connection& connection) {
-  connection.name.clear();  // another node may be there next time
+void Engine::handle_disconnect(Connection& connection) {
+  connection.name.clear();  // A different node may be at this address after reconnecting.
   for (const auto& [id, attempt] : std::unordered_map(attempts_)) {
-    if (attempt.to != &connection) continue;
+    if (attempt.node != &connection) continue;
     attempts_.erase(id);
-    if (attempt.message->live == id)
-      unanswered(*attempt.message, "lost", "The connection ended before the answer came.");
+    if (attempt.message->current_attempt == id)
+      abandon_attempt(*attempt.message, "lost", "The connection ended before the answer came.");
   }
 }
 
-// The live attempt will not be answered, or not soon. It may have been executed all the same.
-void Engine::unanswered(Message& message, const char* code, const char* words) {
-  message.live = 0;
-  message.last = {.code = code, .retry = "same", .words = words};
-  if (message.kind == Kind::change) fail(message);
+// Stops waiting for the current attempt, which may nevertheless have been applied.
+void Engine::abandon_attempt(Message& message, const char* code, const char* reason) {
+  message.current_attempt = 0;
+  message.last_failure = Failure::not_applied(code, reason, "same");
+  if (message.kind == Kind::sessionless_write) fail(message);
 }
 
 void Engine::fail(Message& message) {
-  const auto failure = message.outcome();
-  for (std::size_t at = 0; at < message.calls.size(); ++at) settle(message, at, failure);
+  const auto failure = message.final_failure();
+  for (std::size_t i = 0; i < message.calls.size(); ++i) settle(message, i, failure);
 }
 
-void Engine::settle(Message& message, std::size_t place, const Message::Outcome& outcome) {
-  if (place >= message.calls.size() || !message.calls[place]) return;
-  const auto done = std::exchange(message.calls[place], nullptr);
+void Engine::settle(Message& message, std::size_t index, const Message::Outcome& outcome) {
+  if (index >= message.calls.size() || !message.calls[index]) return;
+  const auto callback = std::exchange(message.calls[index], nullptr);
   --outstanding_;
   if (--message.unsettled == 0) {
     for (const auto id : message.attempts) attempts_.erase(id);
-    if (message.session) message.session->unsettled.erase(message.first);
+    if (message.session) message.session->unsettled.erase(message.first_sequence);
   }
-  done(outcome);
+  callback(outcome);
 }
 
 }  // namespace dkv

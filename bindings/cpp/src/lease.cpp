@@ -1,12 +1,13 @@
 #include "dkv/lease.hpp"
 
-#include "renewal.hpp"
+#include "lease_keeper.hpp"
 
 namespace dkv {
 
 Lease Client::lease(Milliseconds ttl) {
-  Lease lease(std::make_shared<Renewal>(engine_, timeout_));  // revokes after an uncertain grant
-  lease.renewal().begin(
+  // Create the Lease first, so that its destructor revokes a grant whose outcome is unknown.
+  Lease lease(std::make_shared<LeaseKeeper>(engine_, timeout_));
+  lease.keeper().begin(
       *this, [&] { return call("grant", {lease.id(), ttl.count()}).result.as<std::int64_t>(); });
   return lease;
 }
@@ -14,27 +15,27 @@ Lease Client::lease(Milliseconds ttl) {
 Lease& Lease::operator=(Lease&& other) noexcept {
   if (this == &other) return *this;
   revoke();
-  renewal_ = std::move(other.renewal_);
+  keeper_ = std::move(other.keeper_);
   return *this;
 }
 
-Renewal& Lease::renewal() const {
-  if (!renewal_) throw LeaseLost("It was moved to another object.");
-  return *renewal_;
+LeaseKeeper& Lease::keeper() const {
+  if (!keeper_) throw LeaseLost("It was moved to another object.");
+  return *keeper_;
 }
 
-std::int64_t Lease::id() const { return renewal().id; }
+std::int64_t Lease::id() const { return keeper().id; }
 
-Milliseconds Lease::left() const noexcept { return renewal_ ? renewal_->left() : Milliseconds(0); }
+Milliseconds Lease::left() const noexcept { return keeper_ ? keeper_->left() : Milliseconds(0); }
 
 void Lease::check() const {
-  if (!held()) throw LeaseLost(renewal().why_not());
+  if (!held()) throw LeaseLost(keeper().loss_reason());
 }
 
-std::shared_future<std::string> Lease::lost() const { return renewal().lost(); }
+std::shared_future<std::string> Lease::lost() const { return keeper().lost(); }
 
-std::stop_token Lease::stop_token() const { return renewal().stop_token(); }
+std::stop_token Lease::stop_token() const { return keeper().stop_token(); }
 
-bool Lease::revoke() noexcept { return !renewal_ || renewal_->revoke(); }
+bool Lease::revoke() noexcept { return !keeper_ || keeper_->revoke(); }
 
 }  // namespace dkv

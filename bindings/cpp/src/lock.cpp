@@ -1,35 +1,37 @@
-// The recipe for locks of the protocol's page. Each contender puts a key with a lease of its own,
-// and the oldest one holds the lock. Every other one watches only the key before its own, so a
-// release wakes one client (Hunt et al., "ZooKeeper", §2.4).
+// The lock recipe from docs/protocol.md. Each contender writes a key with its own lease, and the
+// oldest key holds the lock. Each waiter watches only its predecessor, so a release wakes just one
+// client (Hunt et al., "ZooKeeper", §2.4).
 #include "dkv/lock.hpp"
 
-#include "inbox.hpp"
-#include "place.hpp"
+#include "event_buffer.hpp"
+#include "queue_entry.hpp"
 
 namespace dkv {
 namespace {
 
-constexpr Milliseconds withdraw_within{1000};    // then the client goes on with it alone
-constexpr Milliseconds list_every{10 * 60'000};  // at the latest: the own key may be gone
+// After this timeout, the revocation continues in the background.
+constexpr Milliseconds revoke_timeout{1000};
+// A waiter rereads the queue at least this often, in case its own key was deleted.
+constexpr Milliseconds queue_refresh_interval{10 * 60'000};
 
-Range keys_of(const std::string& name) {
-  if (name.empty()) throw Rejected({.code = "bad_request", .words = "Give the lock a name."});
+Range lock_range(const std::string& name) {
+  if (name.empty()) throw Rejected(Failure::not_applied("bad_request", "Give the lock a name."));
   return prefix(name + '/');
 }
 
-// The contenders, the oldest first, of a list that has begun with `page`.
-std::vector<Item> queue_of(Client& kv, const std::string& name, Listing page) {
+// Reads the pages that follow `page`, and returns the lock's contenders, oldest first.
+std::vector<Item> read_queue(Client& kv, const std::string& name, Listing page) {
   if (!page.token.empty())
-    std::ranges::move(kv.list(keys_of(name), {.full = true, .token = page.token}).items,
+    std::ranges::move(kv.list(lock_range(name), {.full = true, .token = page.token}).items,
                       std::back_inserter(page.items));
-  std::erase_if(page.items, [&](const Item& it) { return !contends(name, it); });
+  std::erase_if(page.items, [&](const Item& item) { return !is_contender(name, item); });
   std::ranges::stable_sort(page.items, {}, &Item::created);
   return std::move(page.items);
 }
 
 }  // namespace
 
-// One attempt: one lease, and one place in the queue. Unless it wins, it leaves no key behind.
+// One attempt to acquire a lock, with its own lease and key. A failed attempt removes its key.
 class Client::Contender {
  public:
   Contender(Client& kv, const std::string& name, TimePoint deadline, std::stop_token stop)
@@ -37,69 +39,70 @@ class Client::Contender {
         name_(name),
         deadline_(deadline),
         stop_(std::move(stop)),
-        lease_(std::make_shared<Renewal>(kv.engine_, kv.timeout_)) {}
+        lease_(std::make_shared<LeaseKeeper>(kv.engine_, kv.timeout_)) {}
 
   ~Contender() {
-    if (lease_.renewal_) lease_.renewal_->revoke(withdraw_within);
+    if (lease_.keeper_) lease_.keeper_->revoke(revoke_timeout);
   }
 
-  // Nothing if it gave up. Throws LeaseLost if it has lost its place.
+  // Returns std::nullopt on timeout or cancellation. Throws LeaseLost if the key left the queue.
   std::optional<Lock> contend(const LockOptions& options) {
-    std::optional page = enter(options);
+    std::optional page = enqueue(options);
     for (;; page.reset()) {
       try {
         if (!page) page = list_fenced();
-        const auto queue = queue_of(kv_, name_, *page);
-        const auto own = std::ranges::find(queue, lease_.renewal().key, &Item::key);
-        if (own == queue.end()) throw LeaseLost("Its key has left the queue.");
-        place_->version = own->version;
+        const auto queue = read_queue(kv_, name_, *page);
+        const auto own_item = std::ranges::find(queue, lease_.keeper().key, &Item::key);
+        if (own_item == queue.end()) throw LeaseLost("Its key has left the queue.");
+        entry_->version = own_item->version;
         lease_.check();
-        if (own == queue.begin()) {
-          place_->guard(page->revision);
-          return Lock(std::move(lease_), place_);
+        if (own_item == queue.begin()) {
+          entry_->start_monitoring(page->revision);
+          return Lock(std::move(lease_), entry_);
         }
-        // That it leaves proves nothing: it may have been a waiter that gave up.
-        if (!gives_up()) wait_until_gone(std::prev(own)->key, page->revision);
+        // Reread the queue afterwards: the predecessor may be a waiter that gave up, not the
+        // holder.
+        if (!should_give_up()) wait_until_gone(std::prev(own_item)->key, page->revision);
       } catch (const Rejected& error) {
         if (!error.is_outage() && error.code() != "compacted") throw;
-        std::this_thread::sleep_for(retry_after);
+        std::this_thread::sleep_for(retry_delay);
       }
-      if (gives_up()) return std::nullopt;
+      if (should_give_up()) return std::nullopt;
       lease_.check();
     }
   }
 
-  bool gives_up() const { return stop_.stop_requested() || Clock::now() >= deadline_; }
+  bool should_give_up() const { return stop_.stop_requested() || Clock::now() >= deadline_; }
 
  private:
-  Listing enter(const LockOptions& options) {
-    auto& renewal = lease_.renewal();
-    renewal.key = contender_key(name_, renewal.id);
-    TxnResult done;
-    renewal.begin(kv_, [&] {
-      done = kv_.txn(
-          {.then = {Do::grant(renewal.id, options.ttl),
-                    Do::put(renewal.key, options.value, renewal.id), Do::list(keys_of(name_))}});
-      return done.results.at(0).number();
+  Listing enqueue(const LockOptions& options) {
+    auto& keeper = lease_.keeper();
+    keeper.key = contender_key(name_, keeper.id);
+    TxnResult result;
+    keeper.begin(kv_, [&] {
+      result = kv_.txn(
+          {.then = {Do::grant(keeper.id, options.ttl),
+                    Do::put(keeper.key, options.value, keeper.id), Do::list(lock_range(name_))}});
+      return result.results.at(0).number();
     });
-    place_ = std::make_shared<Place>(kv_.engine_, lease_.renewal_, name_, done.revision);
-    return done.results.at(2).listing();
+    entry_ = std::make_shared<QueueEntry>(kv_.engine_, lease_.keeper_, name_, result.revision);
+    return result.results.at(2).listing();
   }
 
   Listing list_fenced() {
-    const auto done = kv_.txn({.when = {place_->fence()}, .then = {Do::list(keys_of(name_))}});
-    if (!done.succeeded) throw LeaseLost("Its key has left the queue.");
-    return done.results[0].listing();
+    const auto result = kv_.txn({.when = {entry_->fence()}, .then = {Do::list(lock_range(name_))}});
+    if (!result.succeeded) throw LeaseLost("Its key has left the queue.");
+    return result.results[0].listing();
   }
 
-  void wait_until_gone(const std::string& ahead, std::int64_t after) {
-    Watch watch(std::make_shared<Inbox>(kv_.engine_,
-                                        std::make_shared<Poller>(kv_.engine_, key(ahead), after),
-                                        std::vector<Event>(), stop_));
+  void wait_until_gone(const std::string& predecessor, std::int64_t after) {
+    Watch watch(std::make_shared<EventBuffer>(
+        kv_.engine_, std::make_shared<Poller>(kv_.engine_, key(predecessor), after),
+        std::vector<Event>(), stop_));
     const std::stop_callback on_loss(lease_.stop_token(), [&] { watch.stop(); });
-    const auto until = std::min(deadline_, Clock::now() + list_every);
-    while (const auto event = watch.inbox_->next(until))
-      if (!contends(name_, *event)) return;
+    const auto until = std::min(deadline_, Clock::now() + queue_refresh_interval);
+    while (const auto event = watch.buffer_->next(until))
+      if (!is_contender(name_, *event)) return;
   }
 
   Client& kv_;
@@ -107,23 +110,25 @@ class Client::Contender {
   const TimePoint deadline_;
   const std::stop_token stop_;
   Lease lease_;
-  std::shared_ptr<Place> place_;
+  std::shared_ptr<QueueEntry> entry_;
 };
 
 std::optional<Lock> Client::try_lock_for(const std::string& name, Milliseconds timeout,
                                          const LockOptions& options, std::stop_token stop) {
   const auto deadline = deadline_after(timeout);
-  if (timeout.count() <= 0 && holder(name)) return std::nullopt;  // that costs no write
-  for (;; std::this_thread::sleep_for(retry_after)) {
+  // Checking first avoids a write when the lock is already held.
+  if (timeout.count() <= 0 && holder(name)) return std::nullopt;
+  for (;; std::this_thread::sleep_for(retry_delay)) {
     Contender contender(*this, name, deadline, stop);
     try {
       return contender.contend(options);
-    } catch (const LeaseLost&) {  // it queues again, with a new lease
+    } catch (const LeaseLost&) {
+      // Join the queue again with a new lease.
     } catch (const Uncertain&) {
     } catch (const Rejected& error) {
       if (!error.is_outage() || !engine_->has_reached_a_node()) throw;
     }
-    if (contender.gives_up()) return std::nullopt;
+    if (contender.should_give_up()) return std::nullopt;
   }
 }
 
@@ -143,20 +148,21 @@ std::optional<Lock> Client::try_lock(const std::string& name, const LockOptions&
 std::optional<Item> Client::holder(const std::string& name) {
   for (;;) {
     try {
-      auto queue = queue_of(*this, name, list(keys_of(name), {.full = true}));
+      auto queue = read_queue(*this, name, list(lock_range(name), {.full = true}));
       return queue.empty() ? std::nullopt : std::optional(std::move(queue.front()));
-    } catch (const Compacted&) {  // between two pages
+    } catch (const Compacted&) {
+      // The revision was compacted between two pages, so start over.
     }
   }
 }
 
-const Place& Lock::place() const {
-  if (!place_) throw LeaseLost("It was moved to another object.");
-  return *place_;
+const QueueEntry& Lock::entry() const {
+  if (!entry_) throw LeaseLost("It was moved to another object.");
+  return *entry_;
 }
 
-std::int64_t Lock::token() const { return place().token; }
+std::int64_t Lock::token() const { return entry().token; }
 
-Compare Lock::fence() const { return place().fence(); }
+Compare Lock::fence() const { return entry().fence(); }
 
 }  // namespace dkv

@@ -3,23 +3,27 @@
 namespace dkv {
 namespace {
 
-constexpr std::size_t joined_bytes_max = 64 * 1024;
-// A node refuses or shortens bulk deletes after 32,768 keys in one message; a lease has 4,096.
+constexpr std::size_t batch_bytes_max = 64 * 1024;
+// A node deletes at most 32,768 keys per message, and one lease can have 4,096 keys.
 constexpr std::size_t bulk_deletes_max = 8;
-constexpr Milliseconds joined_within{5};  // a call may end so much before its deadline
+// Batched calls share the earliest deadline, so a call may time out this much early.
+constexpr Milliseconds batch_deadline_spread{5};
 constexpr std::int64_t ttl_ms_max = 600'000;
-constexpr int quick_retries = 3;
-constexpr std::int64_t pause_ms_min = 20, pause_ms_max = 500;
-constexpr std::size_t wait_ms_place = 4, keep_value_place = 5;
+constexpr int immediate_retries = 3;
+constexpr std::int64_t backoff_ms_min = 20;
+constexpr std::int64_t backoff_ms_max = 500;
+constexpr std::size_t wait_ms_index = 4;
+constexpr std::size_t keep_value_index = 5;
 
-// Whether a node may refuse it among other writes. Bodies of transactions are not looked into.
-bool is_alone(const std::string& name, const Arguments& arguments) {
-  return name == "txn" || name == "copy" || (name == "put" && arguments.size() > keep_value_place);
+// Returns whether a node may reject this operation in a batch. All transactions count, because
+// their bodies are not inspected here.
+bool needs_own_message(const std::string& name, const Arguments& arguments) {
+  return name == "txn" || name == "copy" || (name == "put" && arguments.size() > keep_value_index);
 }
 
-Milliseconds wait_of(const std::string& name, const Arguments& arguments) {
-  if (name != "watch" || arguments.size() <= wait_ms_place) return Milliseconds(0);
-  const auto* ms = std::get_if<std::int64_t>(&arguments[wait_ms_place]);
+Milliseconds poll_wait_of(const std::string& name, const Arguments& arguments) {
+  if (name != "watch" || arguments.size() <= wait_ms_index) return Milliseconds(0);
+  const auto* ms = std::get_if<std::int64_t>(&arguments[wait_ms_index]);
   return Milliseconds(ms ? std::clamp<std::int64_t>(*ms, 0, ttl_ms_max) : 0);
 }
 
@@ -30,24 +34,27 @@ TimePoint deadline_after(std::optional<Milliseconds> timeout) {
   return Clock::now() + std::clamp(timeout.value_or(longest), Milliseconds(0), longest);
 }
 
-Message::Message(std::string name_, Arguments arguments, Kind kind_, TimePoint deadline_, Done done)
+Message::Message(std::string name_, Arguments arguments, Kind kind_, TimePoint deadline_,
+                 Callback callback)
     : name(std::move(name_)),
       kind(kind_),
-      alone(is_alone(name, arguments)),
-      wait(wait_of(name, arguments)),
-      deadline(deadline_ + wait),
-      calls{std::move(done)} {
+      must_send_alone(needs_own_message(name, arguments)),
+      poll_wait(poll_wait_of(name, arguments)),
+      deadline(deadline_ + poll_wait),
+      calls{std::move(callback)} {
   arguments.insert(arguments.begin(), Text{name});
   operations = pack(arguments);
 }
 
-bool Message::join(Message& next) {
-  const bool alike = name == next.name && kind == next.kind && releases == next.releases &&
-                     (kind == Kind::numbered || name == "get" || name == "renew") &&
-                     next.deadline >= deadline && next.deadline <= deadline + joined_within;
-  const auto calls_max = name == "revoke" || name == "delete_range" ? bulk_deletes_max : joined_max;
-  if (!alike || alone || next.alone || calls.size() == calls_max ||
-      operations.size() + next.operations.size() > joined_bytes_max)
+bool Message::try_merge(Message& next) {
+  const bool compatible = name == next.name && kind == next.kind && is_cleanup == next.is_cleanup &&
+                          (kind == Kind::session_write || name == "get" || name == "renew") &&
+                          next.deadline >= deadline &&
+                          next.deadline <= deadline + batch_deadline_spread;
+  const auto calls_max =
+      name == "revoke" || name == "delete_range" ? bulk_deletes_max : batch_size_max;
+  if (!compatible || must_send_alone || next.must_send_alone || calls.size() == calls_max ||
+      operations.size() + next.operations.size() > batch_bytes_max)
     return false;
   operations += next.operations;
   calls.push_back(std::move(next.calls[0]));
@@ -56,49 +63,52 @@ bool Message::join(Message& next) {
 }
 
 std::string Message::frame(std::uint64_t id, TimePoint now) const {
-  const auto rest = std::chrono::duration_cast<Milliseconds>(deadline - now).count();
-  Heading heading{.id = id, .ttl_ms = std::clamp<std::int64_t>(rest, 1, ttl_ms_max)};
+  const auto remaining_ms = std::chrono::duration_cast<Milliseconds>(deadline - now).count();
+  Header header{.id = id, .ttl_ms = std::clamp<std::int64_t>(remaining_ms, 1, ttl_ms_max)};
   if (session) {
-    heading.session = session->id;
-    heading.first = first;
-    heading.lowest = session->lowest();
+    header.session = session->id;
+    header.first_sequence = first_sequence;
+    header.lowest_unacked = session->lowest_unacked();
   }
-  return pack_message(heading, calls.size(), operations);
+  return pack_message(header, calls.size(), operations);
 }
 
-void Message::sent_as(std::uint64_t id, TimePoint now) {
+void Message::record_attempt(std::uint64_t id, TimePoint now) {
   attempts.push_back(id);
-  live = id;
-  sent = now;
-  ++doubtful;
-  if (session) session->used = now;
+  current_attempt = id;
+  sent_at = now;
+  ++uncertain_attempts;
+  if (session) session->last_used = now;
 }
 
-Message::Verdict Message::refuse(std::uint64_t id, const Failure& failure) {
-  last = failure;
-  if (failure.applied == "no") --doubtful;
-  if (live == id) live = 0;
-  if (failure.applied == "yes") return Verdict::settled;
-  if (live != 0) return Verdict::wait;
-  if (session && doubtful == 0 && failure.code == "session_lost") {
-    session.reset();  // no attempt has done anything: it may have a number in another session
-    return Verdict::again;
+Message::RetryDecision Message::record_failure(std::uint64_t id, const Failure& failure) {
+  last_failure = failure;
+  if (failure.applied == "no") --uncertain_attempts;
+  if (current_attempt == id) current_attempt = 0;
+  if (failure.applied == "yes") return RetryDecision::fail;
+  if (current_attempt != 0) return RetryDecision::wait;
+  if (session && uncertain_attempts == 0 && failure.code == "session_lost") {
+    session.reset();  // No attempt was applied, so it is safe to retry in a new session.
+    return RetryDecision::retry;
   }
-  const bool allowed = failure.is_outage();
-  return allowed && (kind != Kind::change || doubtful == 0) ? Verdict::again : Verdict::settled;
+  const bool retryable = failure.is_outage();
+  return retryable && (kind != Kind::sessionless_write || uncertain_attempts == 0)
+             ? RetryDecision::retry
+             : RetryDecision::fail;
 }
 
-Milliseconds Message::pause(std::minstd_rand& random) {
-  const int slow = last.retry == "later" ? pauses : pauses - quick_retries;
-  ++pauses;
-  if (slow < 0) return Milliseconds(0);
-  const auto whole = std::min(pause_ms_max, pause_ms_min << std::min(slow, 5));
-  return Milliseconds(std::uniform_int_distribution<std::int64_t>(whole / 2, whole)(random));
+Milliseconds Message::next_backoff(std::minstd_rand& random) {
+  const int exponent = last_failure.retry == "later" ? retries : retries - immediate_retries;
+  ++retries;
+  if (exponent < 0) return Milliseconds(0);
+  const auto backoff_ms = std::min(backoff_ms_max, backoff_ms_min << std::min(exponent, 5));
+  return Milliseconds(
+      std::uniform_int_distribution<std::int64_t>(backoff_ms / 2, backoff_ms)(random));
 }
 
-Failure Message::outcome() const {
-  Failure failure = last;
-  if (kind == Kind::read || (doubtful == 0 && failure.applied != "yes")) {
+Failure Message::final_failure() const {
+  Failure failure = last_failure;
+  if (kind == Kind::read || (uncertain_attempts == 0 && failure.applied != "yes")) {
     failure.applied = "no";
   } else if (failure.applied == "no") {
     failure.applied = "unknown";

@@ -1,9 +1,8 @@
-// A message over all its attempts: one operation, or several of the same name that were started
-// together.
+// A request message and its retry state. A message holds one operation, or a batch of concurrent
+// operations with the same name.
 //
-// Owns the arithmetic of outcomes: what the refusal of one attempt says of the message as a whole.
-// An attempt that was sent and not answered `applied: no` may have been executed, whatever later
-// ones say. It knows nothing of sockets and nodes.
+// The outcome depends on all attempts: unless a node replied `applied: no` to an attempt, that
+// attempt may have been applied, whatever happens to later ones.
 #pragma once
 
 #include <random>
@@ -16,63 +15,68 @@ namespace dkv {
 using Clock = std::chrono::steady_clock;
 using TimePoint = Clock::time_point;
 
-// The end of a wait. No timeout, or one that would overflow the clock, is a hundred years.
+// Converts a timeout to a deadline. A missing or huge timeout is capped at 100 years to avoid
+// overflow.
 TimePoint deadline_after(std::optional<Milliseconds> timeout);
 
-// A session at the cluster. Its writes are numbered from 1; answers below `lowest` are forgotten.
+// A session, which the cluster uses to deduplicate writes. Sequence numbers start at 1, and the
+// cluster discards the cached results below `lowest_unacked`.
 struct Session {
   std::int64_t id = 0;
   Milliseconds ttl{0};
-  TimePoint used = {};
-  std::int64_t next = 1;
-  std::set<std::int64_t> unsettled = {};  // the first numbers of messages
+  TimePoint last_used = {};
+  std::int64_t next_sequence = 1;
+  std::set<std::int64_t> unsettled = {};  // The first sequence number of each pending message.
 
-  std::int64_t lowest() const { return unsettled.empty() ? next : *unsettled.begin(); }
+  std::int64_t lowest_unacked() const {
+    return unsettled.empty() ? next_sequence : *unsettled.begin();
+  }
 };
 
 struct Message {
-  static constexpr std::size_t joined_max = 256;
-  using Outcome = std::variant<Answer, Failure>;
+  static constexpr std::size_t batch_size_max = 256;
+  using Outcome = std::variant<Response, Failure>;
   // Called once, from the engine's thread. A failure is Uncertain unless `applied` is "no".
-  using Done = std::function<void(const Outcome&)>;
+  using Callback = std::function<void(const Outcome&)>;
 
-  Message(std::string name, Arguments arguments, Kind kind, TimePoint deadline, Done done);
+  Message(std::string name, Arguments arguments, Kind kind, TimePoint deadline, Callback callback);
 
   const std::string name;
   const Kind kind;
-  const bool alone;         // it shares no message
-  const Milliseconds wait;  // for so long a node may hold it; the deadline includes that
+  const bool must_send_alone;    // Whether batching is forbidden.
+  const Milliseconds poll_wait;  // How long a node may hold a long poll. Included in `deadline`.
   TimePoint deadline;
-  bool releases = false;    // it frees what others wait for: a client that closes still sends it
-  std::string operations;   // packed
-  std::vector<Done> calls;  // by place; null: settled
+  bool is_cleanup = false;  // Releases a lease or lock, so it is sent even while the client closes.
+  std::string operations;   // The msgpack-encoded operations.
+  std::vector<Callback> calls;  // One callback per operation; null once it has been called.
+  // The number of operations without an outcome.
   std::size_t unsettled = 1;
 
   std::shared_ptr<Session> session = {};
-  std::int64_t first = 0;  // the number of its first operation in the session
+  std::int64_t first_sequence = 0;  // The sequence number of the first operation.
 
-  std::vector<std::uint64_t> attempts = {};  // the ids of all
-  std::uint64_t live = 0;  // the attempt whose answer is awaited; older ones are silent or lost
-  TimePoint sent = {};     // when it left
-  TimePoint again = {};    // when the next one may leave
-  int doubtful = 0;        // attempts that may have been executed
-  int pauses = 0;
-  Failure last = {};  // the latest refusal; no code: none
+  std::vector<std::uint64_t> attempts = {};  // The request IDs of all attempts.
+  std::uint64_t current_attempt = 0;         // The ID of the attempt being waited for, or 0.
+  TimePoint sent_at = {};                    // When the current attempt was sent.
+  TimePoint retry_at = {};                   // The earliest time for the next attempt.
+  int uncertain_attempts = 0;                // Attempts that may have been applied.
+  int retries = 0;
+  Failure last_failure = {};  // Its code is empty until an attempt fails.
 
-  // Takes over the operation of a message that was started just after this one, if that is allowed.
-  // Whatever refuses one operation as a message refuses all: so they must be of the same name.
-  bool join(Message& next);
+  // Moves the operation of `next` into this batch, or returns false if they are incompatible. The
+  // names must match, because a node may reject a whole message on account of one operation.
+  bool try_merge(Message& next);
   std::string frame(std::uint64_t id, TimePoint now) const;
-  // An attempt has left.
-  void sent_as(std::uint64_t id, TimePoint now);
+  // Records that an attempt was sent.
+  void record_attempt(std::uint64_t id, TimePoint now);
 
-  enum class Verdict { settled, again, wait };
-  // Takes a node's refusal of an attempt.
-  Verdict refuse(std::uint64_t id, const Failure& failure);
-  // How long to wait before the next attempt, after `last`.
-  Milliseconds pause(std::minstd_rand& random);
-  // What the message comes to if it ends with `last`.
-  Failure outcome() const;
+  enum class RetryDecision { fail, retry, wait };
+  // Records a failed attempt, and decides whether to fail, retry or wait for a newer attempt.
+  RetryDecision record_failure(std::uint64_t id, const Failure& failure);
+  // Returns the delay before the next attempt: exponential backoff with jitter.
+  Milliseconds next_backoff(std::minstd_rand& random);
+  // Returns `last_failure`, with `applied` adjusted to account for all attempts.
+  Failure final_failure() const;
 };
 
 }  // namespace dkv

@@ -11,46 +11,48 @@ Nodes::Nodes(std::vector<std::string> endpoints, const Credentials* credentials,
       connections_.push_back(std::make_unique<Connection>(context_, address, credentials, true));
 }
 
-Connection* Nodes::choose(bool change, TimePoint now) {
-  const auto well = [&](Connection* it) { return it && it->ready() && now >= it->avoid_until; };
-  if (auto* it = find(&Connection::name, leader); change && well(it)) return it;
-  if (well(favourite_)) return favourite_;
-  favourite_ = nullptr;
-  for (const auto& it : connections_)
-    if (it->ready() && (!favourite_ || it->avoid_until < favourite_->avoid_until))
-      favourite_ = it.get();
-  return favourite_;
+Connection* Nodes::choose(bool is_write, TimePoint now) {
+  const auto is_healthy = [&](Connection* node) {
+    return node && node->ready() && now >= node->avoid_until;
+  };
+  if (auto* node = find(&Connection::name, leader); is_write && is_healthy(node)) return node;
+  if (is_healthy(preferred_)) return preferred_;
+  preferred_ = nullptr;
+  for (const auto& node : connections_)
+    if (node->ready() && (!preferred_ || node->avoid_until < preferred_->avoid_until))
+      preferred_ = node.get();
+  return preferred_;
 }
 
-void Nodes::learn(const msgpack::object& result) {
+void Nodes::update_members(const msgpack::object& result) {
   const auto members = field<std::vector<msgpack::object>>(result, "members");
   if (!members) return;
   leader = field<std::string>(result, "leader").value_or("");
-  // A node may be known under another address than the one that it advertises. So none is new as
-  // long as one has not said its name.
-  const bool may_grow = std::ranges::none_of(
-      connections_, [](const auto& it) { return it->ready() && it->name.empty(); });
-  for (const auto& it : connections_) it->wanted = it->configured;
+  // A node may be configured under an address other than the one it advertises. To avoid duplicate
+  // connections, add nodes only once every connected node has reported its name.
+  const bool may_add = std::ranges::none_of(
+      connections_, [](const auto& node) { return node->ready() && node->name.empty(); });
+  for (const auto& node : connections_) node->enabled = node->configured;
   for (const auto& member : *members) {
     const auto address = field<std::string>(member, "client_address").value_or("");
     if (auto* known = find(&Connection::address, address))
-      known->wanted = true;
-    else if (may_grow && !address.empty() &&
+      known->enabled = true;
+    else if (may_add && !address.empty() &&
              !find(&Connection::name, field<std::string>(member, "name").value_or("")))
       connections_.push_back(std::make_unique<Connection>(context_, address, credentials_, false));
   }
 }
 
-std::string Nodes::trouble() const {
-  std::string words;
-  for (const auto& it : connections_)
-    if (it->wanted) words += (words.empty() ? "" : "; ") + it->trouble();
-  return "No node has answered in time: " + words + ".";
+std::string Nodes::describe_failure() const {
+  std::string details;
+  for (const auto& node : connections_)
+    if (node->enabled) details += (details.empty() ? "" : "; ") + node->describe_failure();
+  return "No node has answered in time: " + details + ".";
 }
 
-Connection* Nodes::find(const std::string Connection::* what, const std::string& value) const {
-  for (const auto& it : connections_)
-    if (!value.empty() && (*it).*what == value) return it.get();
+Connection* Nodes::find(const std::string Connection::* attribute, const std::string& value) const {
+  for (const auto& node : connections_)
+    if (!value.empty() && (*node).*attribute == value) return node.get();
   return nullptr;
 }
 

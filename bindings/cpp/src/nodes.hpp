@@ -1,7 +1,6 @@
-// The cluster's nodes as this client knows them: where they are, and who leads.
+// The connection pool: discovers members, tracks the leader and selects a node for each request.
 //
-// Owns the connections and the choice among them. None of it is needed for correctness: every node
-// takes everything. It knows nothing of messages.
+// Node selection does not affect correctness, because every node accepts every request.
 #pragma once
 
 #include "connection.hpp"
@@ -10,30 +9,30 @@ namespace dkv {
 
 class Nodes {
  public:
-  std::string leader;  // its name, as far as it is known
+  std::string leader;  // The leader's name, or empty if it is unknown.
 
   Nodes(std::vector<std::string> endpoints, const Credentials* credentials,
         std::minstd_rand& random);
 
-  // The best node to ask now, or null if none is connected. Changes go to the leader, if it is
-  // known and well. All else goes to one node as long as it is well, so that its state does not go
-  // back.
-  Connection* choose(bool change, TimePoint now);
-  // Takes the result of `members`.
-  void learn(const msgpack::object& members);
-  // Why none of them answers, for a person.
-  std::string trouble() const;
+  // Selects a node, or returns null if none is connected. Writes go to the leader if it is known
+  // and healthy. Other requests stick to one healthy node, so that serializable reads do not go
+  // back in time.
+  Connection* choose(bool is_write, TimePoint now);
+  // Updates the pool from a `members` response.
+  void update_members(const msgpack::object& members);
+  // Explains why no node is responding, for use in error messages.
+  std::string describe_failure() const;
 
-  // Grows, and never shrinks: who is no member any more is unwanted.
+  // The list never shrinks: connections to removed members are only disabled.
   const std::vector<std::unique_ptr<Connection>>& all() const { return connections_; }
 
  private:
-  Connection* find(const std::string Connection::* what, const std::string& value) const;
+  Connection* find(const std::string Connection::* attribute, const std::string& value) const;
 
   zmq::context_t context_;
   const Credentials* credentials_;
   std::vector<std::unique_ptr<Connection>> connections_;
-  Connection* favourite_ = nullptr;
+  Connection* preferred_ = nullptr;
 };
 
 }  // namespace dkv

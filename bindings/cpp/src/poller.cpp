@@ -5,15 +5,16 @@
 namespace dkv {
 namespace {
 
-// Watches that began together must not all poll again at the same moment.
-constexpr std::int64_t wait_ms_min = 12'000, wait_ms_max = 20'000;
-// For the rest of a revision, which may have no more events in the range. And for the first cursor:
-// a cluster that was made anew refuses a cursor, but takes a revision for one of its own.
+// The wait is randomized so that watches started together do not poll in lockstep.
+constexpr std::int64_t wait_ms_min = 12'000;
+constexpr std::int64_t wait_ms_max = 20'000;
+// Used to fetch the rest of a revision, which may be empty, and to obtain the first cursor quickly.
+// Unlike a plain revision, a cursor lets the watch detect that the cluster was recreated.
 constexpr Milliseconds short_wait{10};
 constexpr Milliseconds poll_timeout{5000};
-constexpr std::size_t previous_place = 9;
+constexpr std::size_t previous_index = 9;
 
-Milliseconds draw_wait() {
+Milliseconds random_wait() {
   thread_local std::minstd_rand random{std::random_device{}()};
   return Milliseconds(std::uniform_int_distribution(wait_ms_min, wait_ms_max)(random));
 }
@@ -22,8 +23,8 @@ Event read_event(const msgpack::object& change) {
   Event event{read_item(change)};
   const auto& parts = change.via.array;
   event.deleted = parts.ptr[1].is_nil();
-  if (parts.size > previous_place && !parts.ptr[previous_place].is_nil())
-    event.previous = read_item(parts.ptr[previous_place]);
+  if (parts.size > previous_index && !parts.ptr[previous_index].is_nil())
+    event.previous = read_item(parts.ptr[previous_index]);
   return event;
 }
 
@@ -31,61 +32,67 @@ Event read_event(const msgpack::object& change) {
 
 Poller::Poller(std::shared_ptr<Engine> engine, Range range, std::optional<std::int64_t> after,
                bool previous)
-    : engine_(std::move(engine)), range_(std::move(range)), after_(after), previous_(previous) {}
+    : engine_(std::move(engine)),
+      range_(std::move(range)),
+      after_(after),
+      include_previous_(previous) {}
 
 Arguments Poller::arguments() const {
-  const auto wait = cursor_.empty() || !partial_.empty() ? short_wait : draw_wait();
+  const auto wait = cursor_.empty() || !partial_.empty() ? short_wait : random_wait();
   const auto revision = cursor_.empty() && after_ ? Argument(*after_ + 1) : nullptr;
   const auto cursor = cursor_.empty() ? nullptr : Argument(cursor_);
-  return {range_.start, range_.end, revision, cursor, wait.count(), nullptr, nullptr, previous_};
+  return {range_.start, range_.end, revision, cursor,
+          wait.count(), nullptr,    nullptr,  include_previous_};
 }
 
-std::vector<Event> Poller::take(const msgpack::object& result) {
-  auto [changes, cursor, through] =
+std::vector<Event> Poller::consume(const msgpack::object& result) {
+  auto [changes, cursor, complete_revision] =
       elements<std::vector<msgpack::object>, std::string, std::int64_t>(result);
-  std::vector<Event> arrived;  // if one cannot be read, nothing here has changed
+  std::vector<Event> arrived;  // Decode first, so that an error leaves the state unchanged.
   std::ranges::transform(changes, std::back_inserter(arrived), read_event);
   std::ranges::move(arrived, std::back_inserter(partial_));
   cursor_ = std::move(cursor);
-  through_ = through;
-  std::vector<Event> whole;
+  complete_revision_ = complete_revision;
+  std::vector<Event> complete;
   for (auto& event : std::exchange(partial_, {}))
-    (event.key_revision <= through_ ? whole : partial_).push_back(std::move(event));
-  for (std::size_t at = 1; at < whole.size(); ++at)
-    whole[at - 1].last = whole[at - 1].key_revision != whole[at].key_revision;
-  return whole;
+    (event.key_revision <= complete_revision_ ? complete : partial_).push_back(std::move(event));
+  for (std::size_t index = 1; index < complete.size(); ++index)
+    complete[index - 1].last = complete[index - 1].key_revision != complete[index].key_revision;
+  return complete;
 }
 
-void Poller::fetch(Done done, Milliseconds delay) {
-  if (!engine_->at(Clock::now() + delay, [self = shared_from_this(), done] { self->poll(done); }))
-    done(engine_->gone());
+void Poller::fetch(Callback callback, Milliseconds delay) {
+  if (!engine_->schedule(Clock::now() + delay,
+                         [self = shared_from_this(), callback] { self->poll(callback); }))
+    callback(engine_->closed_failure());
 }
 
 void Poller::cancel() {
-  engine_->at(Clock::now(), [self = shared_from_this()] {
+  engine_->schedule(Clock::now(), [self = shared_from_this()] {
     self->is_cancelled_ = true;
-    if (const auto poll = self->polling_.lock()) self->engine_->withdraw(*poll);
+    if (const auto poll = self->current_poll_.lock()) self->engine_->cancel_poll(*poll);
   });
 }
 
-void Poller::poll(Done done) {
+void Poller::poll(Callback callback) {
   if (is_cancelled_) return;
-  polling_ = engine_->submit(
-      {"watch", arguments(), Kind::read, Clock::now() + poll_timeout,
-       [self = shared_from_this(), done](const auto& outcome) { self->polled(outcome, done); }});
+  current_poll_ = engine_->submit({"watch", arguments(), Kind::read, Clock::now() + poll_timeout,
+                                   [self = shared_from_this(), callback](const auto& outcome) {
+                                     self->handle_outcome(outcome, callback);
+                                   }});
 }
 
-void Poller::polled(const Message::Outcome& outcome, const Done& done) {
+void Poller::handle_outcome(const Message::Outcome& outcome, const Callback& callback) {
   if (is_cancelled_) return;
   if (const auto* failure = std::get_if<Failure>(&outcome))
-    return failure->is_outage() ? fetch(done, retry_after) : done(*failure);
+    return failure->is_outage() ? fetch(callback, retry_delay) : callback(*failure);
   std::vector<Event> events;
   try {
-    events = take(std::get<Answer>(outcome).result);
+    events = consume(std::get<Response>(outcome).result);
   } catch (const msgpack::type_error&) {
-    return done(bad_reply(Kind::read));
+    return callback(bad_reply(Kind::read));
   }
-  events.empty() ? poll(done) : done(std::move(events));
+  events.empty() ? poll(callback) : callback(std::move(events));
 }
 
 }  // namespace dkv

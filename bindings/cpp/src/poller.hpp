@@ -1,8 +1,7 @@
-// The polls of one watch: each continues with the cursor of the one before, at whichever node.
+// Long polling for one watch. Each poll resumes from the previous cursor, on any node.
 //
-// Owns the cursor, and the events of a revision whose rest has not come yet. It repeats a poll
-// until there are events, through every outage. After its first `fetch` it lives on the engine's
-// thread.
+// The poller buffers events until their revision is complete, and retries during outages. After the
+// first `fetch`, only the engine thread accesses its state.
 #pragma once
 
 #include "engine.hpp"
@@ -11,37 +10,38 @@ namespace dkv {
 
 class Poller : public std::enable_shared_from_this<Poller> {
  public:
-  using Fetched = std::variant<std::vector<Event>, Failure>;
-  using Done = std::function<void(Fetched)>;
+  using FetchResult = std::variant<std::vector<Event>, Failure>;
+  using Callback = std::function<void(FetchResult)>;
 
   Poller(std::shared_ptr<Engine> engine, Range range, std::optional<std::int64_t> after,
          bool previous = false);
 
-  // The arguments of the next `watch`.
+  // Returns the arguments for the next `watch` request.
   Arguments arguments() const;
-  // Takes its result, and returns the events of whole revisions. Throws msgpack::type_error.
-  std::vector<Event> take(const msgpack::object& result);
-  // All changes up to this revision were returned.
-  std::int64_t through() const { return through_; }
+  // Consumes a `watch` result and returns the events of complete revisions. Throws
+  // msgpack::type_error if the result is malformed.
+  std::vector<Event> consume(const msgpack::object& result);
+  // Returns the revision up to which all changes have been delivered.
+  std::int64_t complete_revision() const { return complete_revision_; }
 
-  // From any thread, one at a time. Calls `done` once, unless it is cancelled first: with some
-  // events, or with a failure that will not pass.
-  void fetch(Done done, Milliseconds delay = {});
-  // From any thread. For good.
+  // Polls until there are events or a permanent failure, then calls `callback` once, unless
+  // cancelled. Any thread may call this, but only one fetch may be pending.
+  void fetch(Callback callback, Milliseconds delay = {});
+  // Stops polling permanently. Thread-safe.
   void cancel();
 
  private:
-  void poll(Done done);
-  void polled(const Message::Outcome& outcome, const Done& done);
+  void poll(Callback callback);
+  void handle_outcome(const Message::Outcome& outcome, const Callback& callback);
 
   const std::shared_ptr<Engine> engine_;
   const Range range_;
   const std::optional<std::int64_t> after_;
-  const bool previous_;
+  const bool include_previous_;
   std::string cursor_;
-  std::int64_t through_ = 0;
+  std::int64_t complete_revision_ = 0;
   std::vector<Event> partial_;
-  std::weak_ptr<Message> polling_;
+  std::weak_ptr<Message> current_poll_;
   bool is_cancelled_ = false;
 };
 

@@ -13,12 +13,12 @@ inline std::string redact(const std::string& text) {
   constexpr std::size_t base64_run_min = 40;
   bool suspect = text.size() > bytes_max || text.find("-----") != std::string::npos ||
                  text.find('@', text.find(':')) != std::string::npos;
-  std::size_t run = 0;
+  std::size_t base64_run = 0;
   bool has_capital = false;
-  for (const unsigned char it : text) {
-    run = std::isalnum(it) || it == '+' || it == '/' ? run + 1 : 0;
-    has_capital = run > 0 && (has_capital || std::isupper(it));
-    suspect |= run >= base64_run_min && has_capital;
+  for (const unsigned char byte : text) {
+    base64_run = std::isalnum(byte) || byte == '+' || byte == '/' ? base64_run + 1 : 0;
+    has_capital = base64_run > 0 && (has_capital || std::isupper(byte));
+    suspect |= base64_run >= base64_run_min && has_capital;
   }
   return suspect ? "<redacted: it may contain a secret>" : text;
 }

@@ -3,14 +3,15 @@
 namespace dkv {
 namespace {
 
-// From the value on. Author, wall and lease may be left out.
+// Decodes [value, key_revision, created, version, author, timestamp, lease]. The last three fields
+// are optional.
 Item read_version(std::string key, std::span<const msgpack::object> parts) {
   if (parts.size() < 4) throw msgpack::type_error();
-  const auto text = [&](std::size_t at) {
-    return at < parts.size() && !parts[at].is_nil() ? parts[at].as<std::string>() : "";
+  const auto text = [&](std::size_t index) {
+    return index < parts.size() && !parts[index].is_nil() ? parts[index].as<std::string>() : "";
   };
-  const auto number = [&](std::size_t at) {
-    return at < parts.size() ? parts[at].as<std::int64_t>() : 0;
+  const auto number = [&](std::size_t index) {
+    return index < parts.size() ? parts[index].as<std::int64_t>() : 0;
   };
   return {std::move(key), text(0), number(1), number(2), number(3), text(4), number(6)};
 }
@@ -27,7 +28,7 @@ Item read_item(const msgpack::object& item) {
   return read_version(std::move(key), parts_of(item).subspan(1));
 }
 
-std::optional<Item> read_found(std::string key, const msgpack::object& result) {
+std::optional<Item> read_get_result(std::string key, const msgpack::object& result) {
   if (result.is_nil()) return std::nullopt;
   return read_version(std::move(key), parts_of(result));
 }
@@ -45,7 +46,7 @@ Failure bad_reply(Kind kind) {
           .words = "The result has another form than it must have."};
 }
 
-std::exception_ptr error_of(const Failure& failure) {
+std::exception_ptr to_exception(const Failure& failure) {
   if (failure.applied != "no") return std::make_exception_ptr(Uncertain(failure));
   if (failure.code == "condition_failed") return std::make_exception_ptr(ConditionFailed(failure));
   if (failure.code == "compacted") return std::make_exception_ptr(Compacted(failure));

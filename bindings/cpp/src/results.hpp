@@ -1,21 +1,21 @@
-// What a node's results and failures become for a program: items, listings and exceptions.
+// Converts protocol results and failures into items, listings and exceptions.
 //
-// The readers throw msgpack::type_error if a result has another form than the protocol's page says.
+// The `read_` functions throw msgpack::type_error if a result does not match docs/protocol.md.
 #pragma once
 
 #include "dkv/client.hpp"
 
 namespace dkv {
 
-// Of an item of `list`, or an event: [key, value, key_revision, created, version, author, ...].
+// Decodes a list item or watch event: [key, value, key_revision, created, version, author, ...].
 Item read_item(const msgpack::object& item);
-// Of the result of `get`.
-std::optional<Item> read_found(std::string key, const msgpack::object& result);
-// Of the result of `list`.
+// Decodes the result of `get`.
+std::optional<Item> read_get_result(std::string key, const msgpack::object& result);
+// Decodes the result of `list`.
 Listing read_page(const msgpack::object& result, std::int64_t revision);
 
-// The operation was executed, but its result cannot be read.
+// Returns the failure for an operation that was executed but whose result cannot be decoded.
 Failure bad_reply(Kind kind);
-std::exception_ptr error_of(const Failure& failure);
+std::exception_ptr to_exception(const Failure& failure);
 
 }  // namespace dkv

@@ -8,7 +8,7 @@ namespace dkv {
 Compare::Compare(const char* target, const char* relation,
                  const std::variant<std::int64_t, std::string>& operand, const Keys& keys) {
   Arguments parts{Text{target}, Text{relation}};
-  std::visit([&](const auto& it) { parts.emplace_back(it); }, operand);
+  std::visit([&](const auto& value) { parts.emplace_back(value); }, operand);
   if (const auto* range = std::get_if<Range>(&keys))
     parts.insert(parts.end(), {range->start, range->end});
   else
@@ -23,10 +23,10 @@ Compare Compare::operator&&(const Compare& other) const {
   return both;
 }
 
-Do::Do(std::string packed, bool writes, Read read)
-    : packed_(std::move(packed)), writes_(writes), read_(std::move(read)) {}
+Do::Do(std::string packed, bool writes, Decoder decode)
+    : packed_(std::move(packed)), writes_(writes), decode_(std::move(decode)) {}
 
-// A write. Each returns a number.
+// Constructs a write operation. All writes have an integer result.
 Do::Do(std::string packed)
     : Do(std::move(packed), true, [](const msgpack::object& result, std::int64_t) {
         return Result(result.as<std::int64_t>());
@@ -50,7 +50,7 @@ Do Do::grant(std::int64_t lease, Milliseconds ttl) {
 
 Do Do::get(std::string key) {
   return {pack({Text{"get"}, key}), false, [key](const msgpack::object& result, std::int64_t) {
-            return Result(read_found(key, result));
+            return Result(read_get_result(key, result));
           }};
 }
 
@@ -66,39 +66,39 @@ Do Do::list(Range range, int limit) {
 Do Do::txn(Txn txn) {
   std::size_t count = 0;
   std::string compares;
-  for (const auto& it : txn.when) {
-    count += it.count_;
-    compares += it.packed_;
+  for (const auto& compare : txn.when) {
+    count += compare.count_;
+    compares += compare.packed_;
   }
   auto parts = pack_array(count, compares);
   bool writes = false;
   const auto add_branch = [&](const std::vector<Do>& branch) {
-    std::vector<Read> reads;
+    std::vector<Decoder> decoders;
     std::string operations;
-    for (const auto& it : branch) {
-      operations += it.packed_;
-      writes = writes || it.writes_;
-      reads.push_back(it.read_);
+    for (const auto& operation : branch) {
+      operations += operation.packed_;
+      writes = writes || operation.writes_;
+      decoders.push_back(operation.decode_);
     }
     parts += pack_array(branch.size(), operations);
-    return reads;
+    return decoders;
   };
   auto then = add_branch(txn.then);
   auto otherwise = add_branch(txn.otherwise);
-  auto read = [then = std::move(then), otherwise = std::move(otherwise)](
-                  const msgpack::object& result, std::int64_t revision) {
+  auto decode = [then = std::move(then), otherwise = std::move(otherwise)](
+                    const msgpack::object& result, std::int64_t revision) {
     const auto [succeeded, results] = elements<bool, std::vector<msgpack::object>>(result);
-    const auto& reads = succeeded ? then : otherwise;
-    if (results.size() < reads.size()) throw msgpack::type_error();
-    TxnResult done{succeeded, {}, revision};
-    for (std::size_t at = 0; at < reads.size(); ++at)
-      done.results.push_back(reads[at](results[at], revision));
-    return Result(std::move(done));
+    const auto& decoders = succeeded ? then : otherwise;
+    if (results.size() < decoders.size()) throw msgpack::type_error();
+    TxnResult decoded{succeeded, {}, revision};
+    for (std::size_t index = 0; index < decoders.size(); ++index)
+      decoded.results.push_back(decoders[index](results[index], revision));
+    return Result(std::move(decoded));
   };
   auto body = pack_array(3, parts);
-  Do whole(pack({Text{"txn"}, body}), writes, std::move(read));
-  whole.body_ = std::move(body);
-  return whole;
+  Do operation(pack({Text{"txn"}, body}), writes, std::move(decode));
+  operation.body_ = std::move(body);
+  return operation;
 }
 
 }  // namespace dkv

@@ -1,15 +1,15 @@
 #include "dkv/watch.hpp"
 
-#include "inbox.hpp"
+#include "event_buffer.hpp"
 
 namespace dkv {
 namespace {
 
-// The keys of a range as of a revision, as puts.
-std::vector<Event> state_of(Client& kv, const Range& range, std::int64_t revision) {
+// Returns a put event for each key in the range at `revision`.
+std::vector<Event> initial_events(Client& kv, const Range& range, std::int64_t revision) {
   std::vector<Event> events;
   if (revision == 0) return events;  // the store is empty, and 0 would mean "now"
-  // After the longest key, `list` refuses the `end` of a single key.
+  // Use `get` for a single key: for a key of maximum length, `list` would reject the range end.
   if (!range.start.empty() && range.end == key(range.start).end) {
     if (auto item = kv.get(range.start, {.revision = revision})) events.push_back({*item});
     return events;
@@ -24,40 +24,44 @@ std::vector<Event> state_of(Client& kv, const Range& range, std::int64_t revisio
 
 Watch Client::watch(Range range, WatchOptions options) {
   if (options.initial && options.after)
-    throw Rejected({.code = "bad_request", .words = "Give either `after` or `initial`."});
+    throw Rejected(Failure::not_applied("bad_request", "Give either `after` or `initial`."));
   if (options.after && (*options.after < 0 || *options.after == INT64_MAX))
-    throw Rejected({.code = "bad_request", .words = "`after` must be a revision, or 0 for all."});
+    throw Rejected(
+        Failure::not_applied("bad_request", "`after` must be a revision, or 0 for all."));
   for (;;) {
     const auto poller = std::make_shared<Poller>(engine_, range, options.after, options.previous);
-    auto first = start<std::vector<Event>>(
-                     "watch", poller->arguments(), {},
-                     [poller](const Answer& answer) { return poller->take(answer.result); })
-                     .get();
+    auto events = start<std::vector<Event>>("watch", poller->arguments(), {},
+                                            [poller](const Response& response) {
+                                              return poller->consume(response.result);
+                                            })
+                      .get();
     try {
-      if (options.initial) first = state_of(*this, range, poller->through());
-    } catch (const Rejected& error) {  // the revision is in the future if the cluster is a new one
+      if (options.initial) events = initial_events(*this, range, poller->complete_revision());
+    } catch (const Rejected& error) {
+      // Start over after a compaction, or if the cluster was recreated with a lower revision.
       if (error.code() == "compacted" || error.code() == "future_revision") continue;
       throw;
     }
-    return Watch(std::make_shared<Inbox>(engine_, poller, std::move(first), options.stop));
+    return Watch(std::make_shared<EventBuffer>(engine_, poller, std::move(events), options.stop));
   }
 }
 
 Watch& Watch::operator=(Watch&& other) noexcept {
   if (this == &other) return *this;
   stop();
-  inbox_ = std::move(other.inbox_);
+  buffer_ = std::move(other.buffer_);
   return *this;
 }
 
 std::optional<Event> Watch::next(std::optional<Milliseconds> timeout) {
-  return inbox_ ? inbox_->next(deadline_after(timeout)) : std::nullopt;
+  return buffer_ ? buffer_->next(deadline_after(timeout)) : std::nullopt;
 }
 
 void Watch::stop() noexcept {
   try {
-    if (inbox_) inbox_->stop();
-  } catch (const std::bad_alloc&) {  // its poll keeps a place at the node until it is answered
+    if (buffer_) buffer_->stop();
+  } catch (const std::bad_alloc&) {
+    // The poll could not be cancelled, so it keeps its slot on the node until it times out.
   }
 }
 

@@ -32,16 +32,16 @@ Failure read_failure(const msgpack::object& error) {
 
 Reply read_reply(const msgpack::object& packed, const std::shared_ptr<const void>& memory) {
   using Objects = std::vector<msgpack::object>;
-  const auto [id, place, errors, revision, results] =
+  const auto [id, index, errors, revision, results] =
       elements<std::uint64_t, std::size_t, std::optional<Objects>, std::int64_t, Objects>(packed);
-  const auto& more = packed.via.array;
+  const auto& fields = packed.via.array;
   std::optional<std::int64_t> lag_ms;
-  if (more.size > 5 && more.ptr[5].type == msgpack::type::POSITIVE_INTEGER)
-    lag_ms = more.ptr[5].as<std::int64_t>();
-  Reply reply{id, place, {}, {}};
+  if (fields.size > 5 && fields.ptr[5].type == msgpack::type::POSITIVE_INTEGER)
+    lag_ms = fields.ptr[5].as<std::int64_t>();
+  Reply reply{id, index, {}, {}};
   for (const auto& error : errors.value_or(Objects()))
     reply.errors.push_back({field<std::size_t>(error, "place"), read_failure(error)});
-  for (const auto& result : results) reply.answers.push_back({result, revision, lag_ms, memory});
+  for (const auto& result : results) reply.responses.push_back({result, revision, lag_ms, memory});
   return reply;
 }
 
@@ -61,13 +61,14 @@ std::string pack_array(std::size_t count, std::string_view elements) {
   return std::string(packed.data(), packed.size()).append(elements);
 }
 
-std::string pack_message(const Heading& heading, std::size_t count, std::string_view operations) {
+std::string pack_message(const Header& header, std::size_t count, std::string_view operations) {
   msgpack::sbuffer packed;
   Packer out(packed);
   out.pack_array(7);
   out.pack(protocol);
-  out.pack(heading.id);
-  for (const auto number : {heading.session, heading.first, heading.lowest, heading.ttl_ms})
+  out.pack(header.id);
+  for (const auto number :
+       {header.session, header.first_sequence, header.lowest_unacked, header.ttl_ms})
     out.pack(number);
   return std::string(packed.data(), packed.size()) + pack_array(count, operations);
 }
@@ -80,13 +81,15 @@ std::vector<Reply> read_replies(std::string_view frame) {
     const std::shared_ptr<const void> memory = std::move(handle.zone());
     const auto all = handle->as<std::vector<msgpack::object>>();
     if (all.empty() || all[0].as<int>() != protocol) return replies;
-    for (std::size_t at = 1; at < all.size(); ++at) {
+    for (std::size_t index = 1; index < all.size(); ++index) {
       try {
-        replies.push_back(read_reply(all[at], memory));
-      } catch (const msgpack::type_error&) {  // no reply: a later version's, perhaps
+        replies.push_back(read_reply(all[index], memory));
+      } catch (const msgpack::type_error&) {
+        // Skip a reply in an unknown format. It may come from a newer version.
       }
     }
-  } catch (const std::exception&) {  // nothing that a node of dkv has said
+  } catch (const std::exception&) {
+    // Ignore a frame that is not valid in the dkv protocol.
   }
   return replies;
 }

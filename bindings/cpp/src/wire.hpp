@@ -1,6 +1,4 @@
-// Frames: packs the messages of a client, and reads the replies of a node.
-//
-// It trusts nothing that it reads: what does not have the form of a reply is left out.
+// Encodes request frames and decodes reply frames. Malformed replies are dropped.
 #pragma once
 
 #include <string>
@@ -10,30 +8,34 @@
 
 namespace dkv {
 
-// An array: an operation is its name, then its arguments.
+// Encodes an array. An operation is an array of its name followed by its arguments.
 std::string pack(const Arguments& array);
 
-// An array of `count` elements that are packed already.
+// Prepends an array header to `count` already encoded elements.
 std::string pack_array(std::size_t count, std::string_view elements);
 
-struct Heading {
+struct Header {
   std::uint64_t id = 0;
-  std::int64_t session = 0, first = 0, lowest = 0, ttl_ms = 0;
+  std::int64_t session = 0;
+  std::int64_t first_sequence = 0;
+  std::int64_t lowest_unacked = 0;
+  std::int64_t ttl_ms = 0;
 };
-// `operations` are `count` packed ones.
-std::string pack_message(const Heading& heading, std::size_t count, std::string_view operations);
+// Encodes a request frame. `operations` holds `count` already encoded operations.
+std::string pack_message(const Header& header, std::size_t count, std::string_view operations);
 
-// The answer to some operations of a message, from `place` on.
+// The results of consecutive operations of request `id`, starting at operation `index`.
 struct Reply {
   struct Error {
-    std::optional<std::size_t> place;  // none: the whole message was refused
+    // The failed operation, or empty if the whole message failed.
+    std::optional<std::size_t> index;
     Failure failure;
   };
 
   std::uint64_t id = 0;
-  std::size_t place = 0;
+  std::size_t index = 0;
   std::vector<Error> errors;
-  std::vector<Answer> answers;
+  std::vector<Response> responses;
 };
 std::vector<Reply> read_replies(std::string_view frame);
 

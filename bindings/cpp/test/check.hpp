@@ -1,28 +1,28 @@
-// As much of a test framework as these tests need: a named claim, and a count of the broken ones.
+// A minimal test framework: named checks and a failure count.
 #pragma once
 
 #include <cstdio>
 #include <string>
 
-inline int broken = 0;
+inline int failed_checks = 0;
 
-inline void check(bool holds, const std::string& claim) {
-  if (holds) return;
-  ++broken;
-  std::printf("BROKEN: %s\n", claim.c_str());
+inline void check(bool condition, const std::string& description) {
+  if (condition) return;
+  ++failed_checks;
+  std::printf("FAILED: %s\n", description.c_str());
   std::fflush(stdout);  // the test may hang next
 }
 
-inline int verdict() {
-  if (broken == 0) std::puts("all claims hold");
-  return broken != 0;
+inline int report_results() {
+  if (failed_checks == 0) std::puts("all checks passed");
+  return failed_checks != 0;
 }
 
-// The code of the E that `act` throws, or why there is none.
-template <typename E, typename Act>
-std::string code_of(Act act) {
+// Returns the code of the exception E that `action` throws, or describes what happened instead.
+template <typename E, typename Action>
+std::string error_code_of(Action action) {
   try {
-    act();
+    action();
   } catch (const E& error) {
     return error.code();
   } catch (const std::exception& error) {
@@ -31,11 +31,11 @@ std::string code_of(Act act) {
   return "no error";
 }
 
-// The code and the sentence of the E that `act` throws.
-template <typename E, typename Act>
-std::string words_of(Act act) {
+// Returns `what()` of the exception E that `action` throws, or "no error".
+template <typename E, typename Action>
+std::string error_message_of(Action action) {
   try {
-    act();
+    action();
   } catch (const E& error) {
     return error.what();
   }

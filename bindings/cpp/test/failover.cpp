@@ -1,5 +1,5 @@
-// Three clients count under one lock, and a fourth one watches, while ../with_cluster.sh kills each
-// node. The counter is read and written without a compare of its own: only the lock keeps it exact.
+// Three clients increment a counter under a lock and a fourth watches it, while with_cluster.sh
+// kills each node. The increment is a plain read and write, so only the lock prevents lost updates.
 
 #include <cstdlib>
 #include <utility>
@@ -14,16 +14,17 @@ namespace {
 
 dkv::Options options() { return {.bundle = std::getenv("DKV_BUNDLE"), .timeout = 60s}; }
 
-void count_until(Clock::time_point end) {
+void count_until(Clock::time_point deadline) {
   dkv::Client kv(options());
   do {
-    const auto lock = kv.lock("counting", {.ttl = 1h});  // a key that is left behind stops all
+    // With this TTL, a leaked lock key blocks all clients and fails the test.
+    const auto lock = kv.lock("counting", {.ttl = 1h});
     const auto item = kv.get("count");
     const auto next = item ? std::stoll(item->value) + 1 : 1;
     const auto value = std::to_string(next) + ' ' + std::to_string(lock.token());
     if (!kv.txn({.when = {lock.fence()}, .then = {dkv::Do::put("count", value)}}).succeeded)
       throw std::runtime_error("the lock was lost");
-  } while (Clock::now() < end);
+  } while (Clock::now() < deadline);
 }
 
 }  // namespace
@@ -32,7 +33,8 @@ int main() {
   dkv::Client kv(options());
   auto watch = kv.watch(dkv::key("count"));
   auto watcher = std::async(std::launch::async, [&] {
-    std::int64_t seen = 0, token = 0;
+    std::int64_t seen = 0;
+    std::int64_t token = 0;
     for (const auto& event : watch) {
       if (event.deleted) break;
       const auto next_token = std::stoll(event.value.substr(event.value.find(' ')));
@@ -45,11 +47,11 @@ int main() {
   std::vector<std::future<void>> counters;
   for (int n = 0; n < 3; ++n)
     counters.push_back(std::async(std::launch::async, count_until, Clock::now() + 9s));
-  for (auto& it : counters) it.get();
+  for (auto& counter : counters) counter.get();
   const auto count = kv.get("count").value().version;
   kv.erase("count");
   check(watcher.get() == count, "no event is missing");
   check(kv.list(dkv::prefix("counting/")).items.empty(), "no key is left");
-  std::printf("%lld turns\n", static_cast<long long>(count));
-  return verdict();
+  std::printf("%lld increments\n", static_cast<long long>(count));
+  return report_results();
 }

@@ -1,4 +1,4 @@
-// Against a living cluster, named by the environment as ../with_cluster.sh does.
+// Tests basic operations against the running cluster that with_cluster.sh provides.
 
 #include <sys/wait.h>
 #include <unistd.h>
@@ -14,137 +14,146 @@
 namespace {
 
 dkv::Options options() {
-  dkv::Options it{.endpoints = {"127.0.0.1:1"},  // nobody listens there, which does no harm
-                  .trust = std::getenv("DKV_TRUST"),
-                  .certificate = std::getenv("DKV_CERTIFICATE"),
-                  .key = std::getenv("DKV_KEY")};
+  dkv::Options result{.endpoints = {"127.0.0.1:1"},  // An unreachable endpoint must be tolerated.
+                      .trust = std::getenv("DKV_TRUST"),
+                      .certificate = std::getenv("DKV_CERTIFICATE"),
+                      .key = std::getenv("DKV_KEY")};
   std::istringstream endpoints(std::getenv("DKV_ENDPOINTS"));
-  for (std::string one; std::getline(endpoints, one, ',');) it.endpoints.push_back(one);
-  return it;
+  for (std::string address; std::getline(endpoints, address, ',');)
+    result.endpoints.push_back(address);
+  return result;
 }
 
-void keys(dkv::Client& kv) {
+void test_put_get_delete(dkv::Client& kv) {
   const std::string binary("\0\xff key", 6);
   const auto revision = kv.put(binary, "one");
   const auto item = kv.get(binary);
   check(item && item->value == "one" && item->key_revision == revision && item->author == "admin",
-        "what was put is read");
+        "get returns the written item");
   check(kv.put(binary, "two", {.expected = revision}) > revision, "put at the expected revision");
-  check(code_of<dkv::ConditionFailed>([&] { kv.put(binary, "x", {.expected = revision}); }) ==
+  check(error_code_of<dkv::ConditionFailed>([&] { kv.put(binary, "x", {.expected = revision}); }) ==
             "condition_failed",
-        "a condition that fails is an error of its own");
+        "a revision mismatch throws ConditionFailed");
   check(kv.put("single", "1", {.session = false}) > 0, "a write without a session");
   check(kv.erase(binary) > revision && kv.erase(binary) == 0, "deleted once");
-  check(!kv.get(binary), "what was deleted is gone");
-  check(code_of<dkv::Rejected>([&] { kv.put("", "x"); }) != "no error", "no empty key");
+  check(!kv.get(binary), "a deleted key is not found");
+  check(error_code_of<dkv::Rejected>([&] { kv.put("", "x"); }) != "no error", "no empty key");
 }
 
-void any_operation(dkv::Client& kv) {
+void test_generic_call(dkv::Client& kv) {
   const auto [index, hash] = dkv::elements<std::int64_t, std::string>(kv.call("hash").result);
   check(index > 0 && hash.size() == 16, "an operation without a method of its own");
   const auto local = kv.call("get", {"nowhere", true});
-  check(local.result.is_nil() && local.lag_ms, "a serializable read tells its lag");
-  check(code_of<dkv::Rejected>([&] { kv.call("nonsense", {dkv::Text{"x"}, 1, nullptr}); }) ==
+  check(local.result.is_nil() && local.lag_ms, "a serializable read reports its lag");
+  check(error_code_of<dkv::Rejected>([&] { kv.call("nonsense", {dkv::Text{"x"}, 1, nullptr}); }) ==
             "unsupported",
-        "one that no node knows yet");
+        "an unknown operation is rejected");
 }
 
-void lonely_writes(dkv::Client& kv) {
+void test_unbatchable_writes(dkv::Client& kv) {
   check(kv.call("add", {"sum", -2}).result.as<std::int64_t>() == -2, "a negative amount");
-  std::vector<std::future<dkv::Answer>> calls;
+  std::vector<std::future<dkv::Response>> calls;
   for (int n = 0; n < 20; ++n) calls.push_back(kv.call_async("copy", {"sum", "copied"}));
   for (int n = 0; n < 20; ++n)
     calls.push_back(kv.call_async("put", {"sum", "", nullptr, nullptr, nullptr, true}));
-  for (auto& call : calls) check(call.get().revision > 0, "what must be alone is sent alone");
+  for (auto& call : calls) check(call.get().revision > 0, "unbatchable writes are sent separately");
 }
 
-void watches(dkv::Client& kv) {
+void test_long_poll(dkv::Client& kv) {
   const auto revision = kv.put("watched", "1") + 1;
   auto poll = kv.call_async("watch", {"watched", "watched0", revision, nullptr, 30'000},
                             {.timeout = dkv::Milliseconds(1000)});
   kv.call("watch", {"quiet", "quiet0", revision, nullptr, 2'000});
   kv.put("watched", "2");
-  const auto answer = poll.get();
-  const auto [events] = dkv::elements<std::vector<msgpack::object>>(answer.result);
-  check(events.size() == 1, "a watch may wait for longer than silence and the timeout");
+  const auto response = poll.get();
+  const auto [events] = dkv::elements<std::vector<msgpack::object>>(response.result);
+  check(events.size() == 1, "a long poll outlasts the attempt and call timeouts");
 }
 
-void sizes(dkv::Client& kv) {
+void test_size_limits(dkv::Client& kv) {
   for (const auto bytes : {2 << 20, 8 << 20})
-    check(code_of<dkv::Rejected>([&] { kv.put("big", std::string(bytes, 'x')); }) == "too_large",
-          "what is too large is rejected");
-  check(kv.put("fits", std::string(1 << 20, 'x')) > 0, "a megabyte");
+    check(error_code_of<dkv::Rejected>([&] { kv.put("big", std::string(bytes, 'x')); }) ==
+              "too_large",
+          "an oversized value is rejected");
+  check(kv.put("fits", std::string(1 << 20, 'x')) > 0, "a 1 MiB value is accepted");
 }
 
-void many(dkv::Client& kv) {
+void test_concurrent_puts_and_pagination(dkv::Client& kv) {
   std::vector<std::future<std::int64_t>> puts;
   for (int n = 0; n < 1500; ++n)
     puts.push_back(kv.put_async("many/" + std::to_string(n), std::to_string(n)));
-  for (auto& put : puts) check(put.get() > 0, "one of many");
+  for (auto& put : puts) check(put.get() > 0, "each concurrent put succeeds");
   const auto listing = kv.list(dkv::prefix("many/"), {.page = 400});
   bool sorted = listing.items.size() == 1500;
-  for (std::size_t at = 1; at < listing.items.size(); ++at)
-    sorted = sorted && listing.items[at - 1].key < listing.items[at].key;
+  for (std::size_t index = 1; index < listing.items.size(); ++index)
+    sorted = sorted && listing.items[index - 1].key < listing.items[index].key;
   check(sorted, "four pages, each key once and in order");
   const auto names =
       kv.list({.start = "many/1", .end = "many/2"}, {.serializable = true, .keys_only = true});
   check(!names.items.empty() && names.items[0].value.empty(), "keys only");
 }
 
-void nobody_there() {
-  auto nowhere = options();
-  nowhere.endpoints = {"127.0.0.1:1"};
-  dkv::Client kv(nowhere);
-  std::string words;
+void test_unreachable_cluster() {
+  auto unreachable = options();
+  unreachable.endpoints = {"127.0.0.1:1"};
+  dkv::Client kv(unreachable);
+  std::string message;
   try {
     kv.put("k", "v", {.timeout = dkv::Milliseconds(200)});
   } catch (const dkv::Rejected& error) {
-    words = error.what();
+    message = error.what();
   }
-  check(words.find("nothing answers at 127.0.0.1:1") != std::string::npos, "and it says why");
+  check(message.find("nothing answers at 127.0.0.1:1") != std::string::npos,
+        "the error names the unreachable endpoint");
 }
 
-void bundles() {
-  const std::string bundle = std::getenv("DKV_BUNDLE"), bare = std::getenv("DKV_WRITER_BUNDLE");
-  check(dkv::Client({.bundle = bundle}).put("bundled", "v") > 0, "a bundle is all that it takes");
-  dkv::Client elsewhere({.endpoints = {"127.0.0.1:1"}, .bundle = bundle});
-  check(code_of<dkv::Rejected>([&] { elsewhere.get("k", {.timeout = dkv::Milliseconds(500)}); }) ==
-            "timeout",
-        "given endpoints overrule the bundle's");
-  check(words_of<dkv::Rejected>([&] { dkv::Client({.bundle = bare}); }).find("has no endpoints") !=
-            std::string::npos,
-        "a bundle without endpoints says so");
-  check(code_of<dkv::Rejected>([&] { dkv::Client({.key = "k", .bundle = bundle}); }) ==
+void test_bundles() {
+  const std::string bundle = std::getenv("DKV_BUNDLE");
+  const std::string without_endpoints = std::getenv("DKV_WRITER_BUNDLE");
+  check(dkv::Client({.bundle = bundle}).put("bundled", "v") > 0, "a bundle is enough to connect");
+  dkv::Client overridden({.endpoints = {"127.0.0.1:1"}, .bundle = bundle});
+  check(error_code_of<dkv::Rejected>(
+            [&] { overridden.get("k", {.timeout = dkv::Milliseconds(500)}); }) == "timeout",
+        "explicit endpoints override the bundle");
+  check(error_message_of<dkv::Rejected>([&] {
+          dkv::Client({.bundle = without_endpoints});
+        }).find("has no endpoints") != std::string::npos,
+        "a bundle without endpoints is rejected");
+  check(error_code_of<dkv::Rejected>([&] { dkv::Client({.key = "k", .bundle = bundle}); }) ==
             "bad_request",
-        "a bundle and a key are one too many");
+        "a bundle cannot be combined with a key");
 }
 
-void denials(dkv::Client& admin) {
+void test_permissions(dkv::Client& admin) {
   const dkv::Options writer{.endpoints = options().endpoints,
                             .bundle = std::getenv("DKV_WRITER_BUNDLE")};
   dkv::Client kv(writer);
   admin.call("access_grant", {dkv::Text{"app"}, "app/", true});
   check(kv.put("app/k", "v") > 0, "a write within the grant");
-  check(code_of<dkv::Rejected>([&] { kv.put("k", "v"); }) == "denied", "a write without a grant");
-  check(code_of<dkv::Rejected>([&] { kv.get("k"); }) == "denied", "a read without a grant");
+  check(error_code_of<dkv::Rejected>([&] { kv.put("k", "v"); }) == "denied",
+        "a write without a grant");
+  check(error_code_of<dkv::Rejected>([&] { kv.get("k"); }) == "denied", "a read without a grant");
   const std::int64_t now = std::time(nullptr);
   admin.call("access_revoke", {dkv::Text{"app"}, (now + 1) * 1000, now + 3600});
-  dkv::Client later(writer);
-  for (auto* it : {&kv, &later}) {
-    check(code_of<dkv::Error>([&] { it->put("app/k", "v"); }) == "denied", "a revoked key writes");
-    check(code_of<dkv::Rejected>([&] { it->get("app/k"); }) == "denied", "a revoked key reads");
+  dkv::Client new_client(writer);
+  for (auto* client : {&kv, &new_client}) {
+    check(error_code_of<dkv::Error>([&] { client->put("app/k", "v"); }) == "denied",
+          "a revoked key cannot write");
+    check(error_code_of<dkv::Rejected>([&] { client->get("app/k"); }) == "denied",
+          "a revoked key cannot read");
   }
 }
 
-void forked() {
+void test_fork() {
   auto kv = std::make_unique<dkv::Client>(options());
   kv->put("k", "v");
   if (const auto child = fork()) {
     int status = 1;
-    check(waitpid(child, &status, 0) == child && status == 0, "a forked child is refused and ends");
-    check(kv->get("k").has_value(), "and the parent goes on");
+    check(waitpid(child, &status, 0) == child && status == 0,
+          "calls fail in a forked child, which exits cleanly");
+    check(kv->get("k").has_value(), "the parent's client still works");
   } else {
-    const auto code = code_of<dkv::Rejected>([&] { kv->get("k"); });
+    const auto code = error_code_of<dkv::Rejected>([&] { kv->get("k"); });
     kv.reset();
     _exit(code == "lost" ? 0 : 1);
   }
@@ -154,15 +163,15 @@ void forked() {
 
 int main() {
   dkv::Client kv(options());
-  keys(kv);
-  any_operation(kv);
-  lonely_writes(kv);
-  watches(kv);
-  sizes(kv);
-  many(kv);
-  nobody_there();
-  bundles();
-  denials(kv);
-  forked();
-  return verdict();
+  test_put_get_delete(kv);
+  test_generic_call(kv);
+  test_unbatchable_writes(kv);
+  test_long_poll(kv);
+  test_size_limits(kv);
+  test_concurrent_puts_and_pagination(kv);
+  test_unreachable_cluster();
+  test_bundles();
+  test_permissions(kv);
+  test_fork();
+  return report_results();
 }

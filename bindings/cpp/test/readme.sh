@@ -1,37 +1,38 @@
 #!/bin/sh
-# The README shows the examples as they are, and they do what it says. Run by ../../with_cluster.sh.
+# Checks that the README matches the example sources and that the examples work. Run it through
+# with_cluster.sh.
 #
-#   readme.sh FOLDER      where example/ was built
+#   readme.sh BUILD_DIR      the directory in which example/ was built
 set -eu
-here=$(dirname "$0")/..
-built=$1
-dkvctl=$here/../../.venv/bin/dkvctl
+source_dir=$(dirname "$0")/..
+build_dir=$1
+dkvctl=$source_dir/../../.venv/bin/dkvctl
 
-# expect PATTERN: the next line of stdin matches it.
+# expect PATTERN: fails unless the next line of stdin matches PATTERN.
 expect() {
   read -r line || line="(the end)"
   case $line in $1) ;; *) echo "expected '$1', not '$line'" >&2; exit 1 ;; esac
 }
 
 for example in report leader; do
-  case $(cat "$here/README.md") in
-    *"$(cat "$here/example/$example.cpp")"*) ;;
+  case $(cat "$source_dir/README.md") in
+    *"$(cat "$source_dir/example/$example.cpp")"*) ;;
     *) echo "README.md does not show example/$example.cpp as it is" >&2; exit 1 ;;
   esac
 done
 
-"$built/report" "$DKV_BUNDLE" | expect 'reports/today = done'
+"$build_dir/report" "$DKV_BUNDLE" | expect 'reports/today = done'
 
-rm -f "$built/a" "$built/b"
-mkfifo "$built/a" "$built/b"
-"$built/leader" "$DKV_BUNDLE" a >"$built/a" &
+rm -f "$build_dir/a" "$build_dir/b"
+mkfifo "$build_dir/a" "$build_dir/b"
+"$build_dir/leader" "$DKV_BUNDLE" a >"$build_dir/a" &
 candidates=$!
 trap 'kill $candidates' EXIT
-exec 4<"$built/a"
+exec 4<"$build_dir/a"
 expect 'leading with token *' <&4
-"$built/leader" "$DKV_BUNDLE" b >"$built/b" &
+"$build_dir/leader" "$DKV_BUNDLE" b >"$build_dir/b" &
 candidates="$candidates $!"
-exec 5<"$built/b"
+exec 5<"$build_dir/b"
 expect 'a leads' <&5
 "$dkvctl" --bundle "$DKV_BUNDLE" delete --prefix scheduler/ --yes >/dev/null
 expect 'lost the leadership: Its key was deleted*' <&4

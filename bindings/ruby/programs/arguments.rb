@@ -3,11 +3,11 @@
 require "optparse"
 require_relative "../lib/dkv"
 
-# The options that the programs share: where the cluster is, and as whom.
+# Command-line options shared by the test programs: endpoints and credentials.
 module Arguments
-  # `--endpoints H:P,... --trust F --certificate F --key F`, or the environment's DKV_ENDPOINTS and
-  # so on; without a key, the bundle that DKV_BUNDLE names; and a whole number for each of
-  # `numbers`, which holds their defaults. Returns the client and the numbers.
+  # Parses `--endpoints H:P,... --trust F --certificate F --key F`, which default to the DKV_*
+  # environment variables. Without a key, DKV_BUNDLE is used. `numbers` maps additional integer
+  # options to their defaults. Returns the client and the values of those options.
   def self.read(**numbers)
     files = %i[trust certificate key].to_h { |name| [name, ENV["DKV_#{name.upcase}"]] }
     endpoints = ENV.fetch("DKV_ENDPOINTS", "").split(",")

@@ -1,7 +1,7 @@
 #!/usr/bin/env ruby
 # frozen_string_literal: true
 
-# Contends for a lock with the programs of the other languages, and tells what it holds and sees.
+# Competes for a lock with clients in other languages, and logs its writes and watch events.
 #
 #   contender.rb NAME LOCK PREFIX AFTER_REVISION TTL_S        with the cluster of $DKV_BUNDLE
 
@@ -11,31 +11,31 @@ abort "usage: contender.rb NAME LOCK PREFIX AFTER_REVISION TTL_S" unless ARGV.si
 NAME, LOCK, PREFIX, AFTER, TTL = ARGV
 $stdout.sync = true
 
-def say(*words) = $stdout.write("#{words.join(' ')}\n")
+def print_line(*fields) = $stdout.write("#{fields.join(' ')}\n")
 def now = Process.clock_gettime(Process::CLOCK_MONOTONIC, :nanosecond)
 
 def write(kv, lock, step)
   value = "#{step}:#{NAME}:#{lock.token}"
   outcome = kv.transaction { |t| t.if_held(lock).then.put("#{PREFIX}turn", value) }
-  say "wrote", outcome.revision, value if outcome.succeeded?
+  print_line "wrote", outcome.revision, value if outcome.succeeded?
 end
 
-def take_turn(kv)
+def run_critical_section(kv)
   kv.lock(LOCK, ttl: Float(TTL), timeout: 1) do |lock|
-    from = now
+    start_ns = now
     write(kv, lock, "enter")
     sleep 0.02
     write(kv, lock, "leave")
-    to = now
-    lock.held? ? say("held", lock.token, from, to) : say("lost", lock.token)
+    end_ns = now
+    lock.held? ? print_line("held", lock.token, start_ns, end_ns) : print_line("lost", lock.token)
   end
 rescue Dkv::LockTimeout, Dkv::Unavailable, Dkv::Uncertain
   nil
 end
 
-def follow(kv)
+def print_events(kv)
   kv.watch(prefix: PREFIX, after: Integer(AFTER)) do |event|
-    say "event", event.revision, event.key, event.value if event.put?
+    print_line "event", event.revision, event.key, event.value if event.put?
     break if event.key == "#{PREFIX}end"
   end
 end
@@ -43,9 +43,9 @@ end
 Thread.report_on_exception = false
 begin
   Dkv::Client.open(bundle: ENV.fetch("DKV_BUNDLE")) do |kv|
-    watching = Thread.new { follow(kv) }
-    take_turn(kv) while watching.alive?
-    watching.join # raises the watch's error
+    watcher = Thread.new { print_events(kv) }
+    run_critical_section(kv) while watcher.alive?
+    watcher.join # raises the watch's error
   end
 rescue Dkv::Error => e
   abort "contender: #{e.message}"

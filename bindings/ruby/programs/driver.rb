@@ -1,16 +1,16 @@
 #!/usr/bin/env ruby
 # frozen_string_literal: true
 
-# The conformance kit's hand inside this binding: does what a line of stdin says with the ordinary
-# calls of the library, a thread a line, and writes what came of it to stdout. It adds nothing.
+# The driver for the conformance suite. Runs JSON commands from stdin on a thread pool, using only
+# the public API, and writes the results to stdout.
 
 require "json"
 require_relative "../lib/dkv"
 
 OUTSTANDING_MAX = 64
 
-# The lease or the lock that the driver has.
-module Holding
+# The lease or lock that the driver currently holds.
+module HeldResource
   class << self
     attr_accessor :current
 
@@ -18,34 +18,34 @@ module Holding
   end
 end
 
-# One line of the kit, carried out.
-class Line
+# One command from the conformance suite.
+class Command
   def initialize(fields)
     @fields = fields
   end
 
-  def answer(client)
-    { "n" => @fields["n"], "ok" => carry_out(client.call) }
+  def run(client)
+    { "n" => @fields["n"], "ok" => execute(client.call) }
   rescue Dkv::Rejected => e
-    { "n" => @fields["n"], "error" => told(e, "rejected") }
+    { "n" => @fields["n"], "error" => error_fields(e, "rejected") }
   rescue Dkv::Uncertain => e
-    { "n" => @fields["n"], "error" => told(e, "uncertain") }
+    { "n" => @fields["n"], "error" => error_fields(e, "uncertain") }
   end
 
   private
 
-  def carry_out(client)
+  def execute(client)
     case @fields["op"]
-    when "put" then { "key_revision" => client.put(bytes("key"), bytes("value"), **writing) }
-    when "delete" then deleted(client.delete(bytes("key"), **writing))
+    when "put" then { "key_revision" => client.put(bytes("key"), bytes("value"), **write_options) }
+    when "delete" then deleted(client.delete(bytes("key"), **write_options))
     when "get" then item(client.get(bytes("key"), timeout: seconds))
     when "list" then { "items" => list(client) }
     when "status" then { "node" => client.status(timeout: seconds)["node"]["name"] }
     when "txn" then transaction(client)
-    when "lease" then {}.tap { Holding.current = client.lease(ttl: seconds("ttl_ms")) }
+    when "lease" then {}.tap { HeldResource.current = client.lease(ttl: seconds("ttl_ms")) }
     when "lock" then { "token" => lock(client) }
-    when "held" then { "held" => Holding.current.held? }
-    when "release" then {}.tap { Holding.release }
+    when "held" then { "held" => HeldResource.current.held? }
+    when "release" then {}.tap { HeldResource.release }
     when "watch" then { "events" => events(client) }
     else raise Dkv::Rejected, Dkv::Failure.of("unsupported", "The driver has no such op.")
     end
@@ -54,7 +54,7 @@ class Line
   def transaction(client)
     outcome = client.transaction do |t|
       t.if_revision bytes("key"), "=", @fields["expected"] if @fields["expected"]
-      t.if_held Holding.current if @fields["guard"]
+      t.if_held HeldResource.current if @fields["guard"]
       t.then.put bytes("key"), bytes("value")
       t.else.get bytes("key")
     end
@@ -63,8 +63,9 @@ class Line
   end
 
   def lock(client)
-    Holding.current = client.lock(bytes("key"), ttl: seconds("ttl_ms"), timeout: seconds("wait_ms"))
-    Holding.current.token
+    HeldResource.current =
+      client.lock(bytes("key"), ttl: seconds("ttl_ms"), timeout: seconds("wait_ms"))
+    HeldResource.current.token
   rescue Dkv::LockTimeout
     0
   end
@@ -92,7 +93,7 @@ class Line
     { found: true, **item.to_h.except(:key, :wall, :lease), value: hex(item.value) }
   end
 
-  def writing
+  def write_options
     { expected: @fields["expected"], timeout: seconds,
       kind: @fields["session"] == false ? :once : :write }
   end
@@ -101,13 +102,13 @@ class Line
   def bytes(name) = [@fields[name].to_s].pack("H*")
   def hex(bytes) = bytes&.unpack1("H*")
 
-  def told(error, kind)
+  def error_fields(error, kind)
     error.failure.to_h.compact.merge(class: kind)
   end
 end
 
-# The client of the environment, or what raises why there is none.
-def client_of(environment)
+# Returns a lambda that returns the client, or raises the error that prevented its creation.
+def client_provider(environment)
   files = { trust: "DKV_TRUST", certificate: "DKV_CERTIFICATE", key: "DKV_KEY", bundle: "DKV_BUNDLE" }
   files = environment["DKV_INSECURE"] == "1" ? {} : files.transform_values { |it| environment[it] }
   timeout = (environment["DKV_TIMEOUT_MS"] || 5000).to_i / 1000.0
@@ -117,26 +118,26 @@ rescue Dkv::Rejected => e
   -> { raise e }
 end
 
-client = client_of(ENV)
+client = client_provider(ENV)
 $stdout.sync = true
 puts JSON.generate("ready" => "dkv-ruby #{Dkv::VERSION}", "outstanding" => OUTSTANDING_MAX,
                    "bundle" => true, "offers" => %w[txn lease watch lock])
 lines = Thread::SizedQueue.new(1)
-said = Mutex.new
+stdout_mutex = Mutex.new
 threads = Array.new(OUTSTANDING_MAX) do
   Thread.new do
     while (text = lines.pop)
-      answer = JSON.generate(Line.new(JSON.parse(text)).answer(client))
-      said.synchronize { $stdout.write("#{answer}\n") }
+      response = JSON.generate(Command.new(JSON.parse(text)).run(client))
+      stdout_mutex.synchronize { $stdout.write("#{response}\n") }
     end
   end
 end
 $stdin.each_line { |text| lines << text }
 lines.close
 threads.each(&:join)
-Holding.release
+HeldResource.release
 begin
   client.call.close
 rescue Dkv::Rejected
-  nil # there was none
+  nil # The client was never created.
 end

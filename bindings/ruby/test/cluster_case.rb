@@ -4,10 +4,10 @@ require "minitest/autorun"
 require "timeout"
 require_relative "../lib/dkv"
 
-# A test against the cluster of ../with_cluster.sh, with keys of its own.
+# The base class for tests against the cluster of with_cluster.sh. Each test has its own key prefix.
 class ClusterCase < Minitest::Test
-  PATIENCE = 180 # seconds after which a test that hangs fails
-  LONG = 3600 # a TTL that ends in no test, so that only a revoke can remove a key
+  TEST_TIMEOUT = 180 # seconds after which a test that hangs fails
+  LONG_TTL = 3600 # Never expires during a test, so only a revocation can remove a key.
 
   def setup
     @clients = []
@@ -15,27 +15,28 @@ class ClusterCase < Minitest::Test
   end
 
   def teardown = @clients.each(&:close)
-  def capture_exceptions(&block) = super() { Timeout.timeout(PATIENCE, &block) }
+  def capture_exceptions(&block) = super() { Timeout.timeout(TEST_TIMEOUT, &block) }
 
   def client(**options)
     Dkv::Client.new(bundle: ENV.fetch("DKV_BUNDLE"), timeout: 30, **options).tap { |it| @clients << it }
   end
 
   def key(rest = "") = "#{name}/#{rest}"
-  def queue = @kv.list(prefix: key)
+  def stored_keys = @kv.list(prefix: key)
 
-  # A thread whose error only `value` tells.
-  def aside
+  # Starts a thread whose exception is reported only by `value` or `join`.
+  def in_background
     Thread.new do
       Thread.current.report_on_exception = false
       yield
     end
   end
 
-  # Starts a thread, and returns it and its Event once it has put a key of this test.
-  def queued(&block)
+  # Runs the block in a thread and waits until it writes a key. Returns the thread and the put
+  # Event.
+  def start_contender(&block)
     puts = @kv.watch(prefix: key)
-    [aside(&block), puts.find(&:put?)]
+    [in_background(&block), puts.find(&:put?)]
   ensure
     puts&.close
   end
@@ -43,7 +44,7 @@ class ClusterCase < Minitest::Test
   # Returns once this test has no keys.
   def await_no_keys
     changes = @kv.watch(prefix: key)
-    changes.pop until queue.empty?
+    changes.pop until stored_keys.empty?
     pass
   ensure
     changes&.close

@@ -9,16 +9,16 @@ class TransactionTest < ClusterCase
 
   def test_one_branch_is_executed_and_its_results_have_their_types
     @kv.put(key("n"), "1")
-    take = lambda do |t|
+    claim = lambda do |t|
       t.if_absent key("owner")
       t.then.put(key("owner"), "é").add(key("n"), -3).get(key("none")).list(Dkv.prefix(key))
       t.else.get key("owner")
     end
-    first = @kv.transaction(&take)
+    first = @kv.transaction(&claim)
     *plain, page = first.results
     assert_equal [true, [1, -2, nil]], [first.succeeded?, plain]
     assert_equal [["-2", "é".b], nil], [page.items.map(&:value), page.token]
-    second = @kv.transaction(&take)
+    second = @kv.transaction(&claim)
     assert_equal [false, [@kv.get(key("owner"))]], [second.succeeded?, second.results]
     assert_equal first.revision, second.results.first.key_revision
   end
@@ -46,52 +46,52 @@ class TransactionTest < ClusterCase
 end
 
 class LeaseTest < ClusterCase
-  def test_its_keys_go_with_the_block
-    value = @kv.lease(ttl: LONG) do |lease|
+  def test_keys_are_deleted_when_the_block_exits
+    value = @kv.lease(ttl: LONG_TTL) do |lease|
       @kv.put(key, "1", lease: lease)
       @kv.put(key, "2", keep_lease: true)
       assert_equal lease.id, @kv.get(key).lease
-      assert_operator lease.left, :<=, 0.9 * LONG
+      assert_operator lease.left, :<=, 0.9 * LONG_TTL
       :done
     end
-    assert_equal [:done, []], [value, queue]
+    assert_equal [:done, []], [value, stored_keys]
   end
 
-  def test_it_outlives_one_that_nobody_renews_and_tells_when_it_is_lost
+  def test_lease_is_renewed_and_reports_its_loss
     lease = @kv.lease(ttl: 6)
     lost = Thread::Queue.new
-    lease.on_lost { lost << :told }
+    lease.on_lost { lost << :notified }
     @kv.transaction { |t| t.then.grant(77, ttl: 7).put(key, "", lease: 77) }
     await_no_keys
     assert_predicate lease, :held?
     @kv.call("revoke", lease.id)
-    assert_equal :told, lost.pop
+    assert_equal :notified, lost.pop
     assert_match(/revoked, or has expired/, assert_raises(Dkv::LeaseLost) { lease.check! }.message)
   end
 
-  def test_close_loses_it_and_does_not_revoke_it
+  def test_closing_the_client_loses_the_lease_without_revoking_it
     other = client
-    lease = other.lease(ttl: LONG)
+    lease = other.lease(ttl: LONG_TTL)
     other.put(key, "", lease: lease)
     other.close
-    assert_equal [false, 1], [lease.held?, queue.size]
+    assert_equal [false, 1], [lease.held?, stored_keys.size]
     assert_equal "lost", assert_raises(Dkv::Rejected) { other.lease }.code
   end
 
-  def test_it_is_revoked_although_no_more_calls_may_be_outstanding
+  def test_revoke_bypasses_the_outstanding_call_limit
     other = client
-    other.lease(ttl: LONG) do |lease|
+    other.lease(ttl: LONG_TTL) do |lease|
       other.put(key, "", lease: lease)
       poll = ["watch", "quiet".b, "quiet\0".b, 1 << 40, nil, 60_000]
       refused = Enumerator.produce { other.call_async(*poll) }.find(&:settled?)
       assert_equal "busy", assert_raises(Dkv::Unavailable) { refused.value }.code
     end
-    assert_empty queue
+    assert_empty stored_keys
   end
 end
 
 class WatchTest < ClusterCase
-  def test_it_begins_now_after_a_revision_or_with_the_present_keys
+  def test_each_start_position
     first = @kv.put(key("a"), "1")
     @kv.put(key("a"), "2")
     @kv.put(key("b"), "3")
@@ -103,8 +103,8 @@ class WatchTest < ClusterCase
     assert_equal [%w[4], %w[2 3 4], %w[2 3 4], %w[2]], seen
   end
 
-  # To a node the revision 0 means "now", so all earlier changes would be left out.
-  def test_it_does_not_begin_after_a_negative_revision
+  # Nodes interpret start revision 0 as "now", which would silently skip all earlier changes.
+  def test_negative_start_revision_is_rejected
     assert_raises(ArgumentError) { @kv.watch(key, after: -1) }
   end
 
@@ -118,7 +118,7 @@ class WatchTest < ClusterCase
     assert_equal %w[2], watch.lazy.map { |it| it.previous.value }.first(1)
   end
 
-  def test_a_revision_of_several_answers_has_one_last_event
+  def test_revision_split_across_responses_has_one_last_event
     Array.new(1500) { |n| @kv.put_async(key(n), "") }.each(&:value)
     watch = @kv.watch(prefix: key)
     @kv.transaction { |t| t.then.delete Dkv.prefix(key) }
@@ -135,9 +135,9 @@ class WatchTest < ClusterCase
     end
   end
 
-  def test_another_thread_closes_it_or_its_client
+  def test_closing_the_watch_or_client_unblocks_readers
     watches = Array.new(2) { @kv.watch(key) }
-    readers = watches.map { |watch| aside { watch.to_a } }
+    readers = watches.map { |watch| in_background { watch.to_a } }
     Thread.pass until readers.all?(&:stop?)
     watches.first.close
     assert_empty readers.first.value
@@ -145,33 +145,33 @@ class WatchTest < ClusterCase
     assert_equal "lost", assert_raises(Dkv::Rejected) { readers.last.value }.code
   end
 
-  # The polls that wait at all three nodes. A client asks any node.
-  def polls
+  # Counts the long polls on all three nodes. `status` goes to a random node, so it is repeated.
+  def active_polls
     found = {}
     @kv.status.then { |it| found[it["node"]["name"]] = it["machine"]["watches"] } until found.size == 3
     found.values.sum
   end
 
-  def test_a_closed_watch_frees_its_place_at_the_node
-    nil until polls.zero?
+  def test_close_cancels_the_poll_on_the_node
+    nil until active_polls.zero?
     watch = @kv.watch(key)
-    watch.pop(timeout: 0) until polls == 1
+    watch.pop(timeout: 0) until active_polls == 1
     watch.close
-    assert_equal 0, polls
+    assert_equal 0, active_polls
   end
 end
 
 class LockTest < ClusterCase
-  def lock(kv = @kv, **options, &block) = kv.lock(name, ttl: LONG, **options, &block)
+  def lock(kv = @kv, **options, &block) = kv.lock(name, ttl: LONG_TTL, **options, &block)
   def fenced?(lock) = @kv.transaction { |t| t.if_held lock }.succeeded?
 
   def test_threads_take_turns_with_rising_tokens
-    turns = []
+    acquisitions = []
     threads = Array.new(4) do
-      aside { 5.times { lock { |it| turns << it.token << (fenced?(it) && it.token) } } }
+      in_background { 5.times { lock { |it| acquisitions << it.token << (fenced?(it) && it.token) } } }
     end
     threads.each(&:join)
-    assert_equal [turns.sort, 20, []], [turns, turns.uniq.size, queue]
+    assert_equal [acquisitions.sort, 20, []], [acquisitions, acquisitions.uniq.size, stored_keys]
   end
 
   def test_try_and_timeout_leave_no_key
@@ -180,29 +180,29 @@ class LockTest < ClusterCase
       assert_equal ["me", held.token], @kv.holder(name).to_h.values_at(:value, :created)
       assert_nil @kv.try_lock(name) { flunk }
       assert_raises(Dkv::LockTimeout) { lock(timeout: 0.1) { flunk } }
-      assert_equal 1, queue.size
+      assert_equal 1, stored_keys.size
     end || flunk
   end
 
-  def test_timeouts_may_be_endless
+  def test_timeouts_may_be_infinite
     [Float::INFINITY, Float::MAX, 1 << 64].each do |timeout|
       held = lock
-      waiter, = queued { lock(client(timeout: timeout), timeout: timeout, &:held?) }
+      waiter, = start_contender { lock(client(timeout: timeout), timeout: timeout, &:held?) }
       assert_nil waiter.join(0.1)
       held.release
       assert waiter.value
-      assert_empty queue
+      assert_empty stored_keys
     end
   end
 
-  def test_a_timeout_that_is_no_number_ends_only_its_call
+  def test_nan_timeout_fails_only_its_call
     lock do |held|
       assert_raises(ArgumentError) { @kv.get(key, timeout: Float::NAN) }
       assert fenced?(held)
     end
   end
 
-  def test_other_keys_do_not_count_and_the_queue_may_have_pages
+  def test_unrelated_keys_are_ignored_across_pages
     Array.new(1100) { |n| @kv.put_async(key("0#{n}"), "") }.each(&:value)
     @kv.lock(key("longer")) do
       lock { assert_raises(Dkv::LockTimeout) { lock(timeout: 0) } }
@@ -211,59 +211,61 @@ class LockTest < ClusterCase
 
   def test_a_waiter_does_not_take_over_from_a_waiter_that_gives_up
     held = lock
-    quitter, = queued { lock { flunk } }
-    waiter, = queued { lock { held.held? } }
+    quitter, = start_contender { lock { flunk } }
+    waiter, = start_contender { lock { held.held? } }
     quitter.kill.join
     assert_nil waiter.join(0.3)
     held.release
     refute waiter.value
   end
 
-  def test_a_waiter_that_left_the_queue_and_was_put_back_queues_again
+  def test_waiter_requeues_after_its_key_is_detached_and_reattached
     held = lock
-    waiter, place = queued { lock(&:token) }
-    @kv.put(place.key, "")
-    @kv.put(place.key, "", lease: place.lease)
+    waiter, entry = start_contender { lock(&:token) }
+    @kv.put(entry.key, "")
+    @kv.put(entry.key, "", lease: entry.lease)
     held.release
-    assert_operator waiter.value, :>, place.created
+    assert_operator waiter.value, :>, entry.created
   end
 
-  def test_a_holder_whose_key_leaves_its_lease_is_fenced_and_told
+  def test_detaching_the_key_fences_and_notifies_the_holder
     lock do |held|
-      own = @kv.holder(name)
+      lock_item = @kv.holder(name)
       3.times do
-        @kv.put(own.key, "", keep_lease: true)
+        @kv.put(lock_item.key, "", keep_lease: true)
         nil until fenced?(held)
       end
       assert_predicate held, :held?
-      @kv.put(own.key, "")
+      @kv.put(lock_item.key, "")
       refute fenced?(held)
       assert held.wait
       await_no_keys
     end
   end
 
-  def test_the_fence_fails_after_a_break
+  def test_fence_fails_after_the_key_is_detached_and_reattached
     lock do |held|
-      own = @kv.holder(name)
+      lock_item = @kv.holder(name)
       fenced = Dkv::Transaction.new { |t| t.if_held held }
-      @kv.put(own.key, "")
-      @kv.put_async(own.key, "", lease: own.lease).wait # unless the holder has revoked it
+      @kv.put(lock_item.key, "")
+      # This fails if the holder has already revoked the lease.
+      @kv.put_async(lock_item.key, "", lease: lock_item.lease).wait
       refute @kv.call("read", fenced.body).first
     end
   end
 
-  def test_every_way_out_of_the_block_releases_it
+  def test_every_block_exit_releases_the_lock
     ways = [-> { lock { break } }, -> { lock { return } }, -> { catch { |it| lock { throw it } } },
             -> { assert_raises(Dkv::LeaseLost) { lock { |it| it.tap(&:release).check! } } },
-            -> { queued { lock { sleep } }.first.kill.join }]
+            -> { start_contender { lock { sleep } }.first.kill.join }]
     ways.each do |way|
       way.call
       await_no_keys
     end
   end
 
-  # Does the work with an interrupt at the library's first line, then at its second, and so on.
+  # Runs the block repeatedly, interrupting it at the first library line, then the second, and so
+  # on.
   def interrupted_at_each_line(&work)
     library = File.expand_path("../lib", __dir__)
     thread = Thread.current
@@ -287,18 +289,18 @@ class LockTest < ClusterCase
     await_no_keys
   end
 
-  def test_ctrl_c_releases_it_before_the_program_ends
+  def test_ctrl_c_releases_the_lock_before_exit
     program = <<~RUBY
       Dkv::Client.open(bundle: ENV["DKV_BUNDLE"], timeout: 30) do |kv|
         trap(:INT, "DEFAULT")
-        kv.lock("#{name}", ttl: #{LONG}) { Process.kill(:INT, $$) && sleep }
+        kv.lock("#{name}", ttl: #{LONG_TTL}) { Process.kill(:INT, $$) && sleep }
       end
     RUBY
     system("ruby", "-I#{__dir__}/../lib", "-rdkv", "-e", program, err: File::NULL)
-    assert_equal [Signal.list["INT"], []], [Process.last_status.termsig, queue]
+    assert_equal [Signal.list["INT"], []], [Process.last_status.termsig, stored_keys]
   end
 
-  def test_a_program_ends_quietly_while_another_thread_has_it
+  def test_process_exits_quietly_while_another_thread_holds_the_lock
     program = <<~RUBY
       kv = Dkv::Client.new(bundle: ENV["DKV_BUNDLE"], timeout: 30)
       held = Thread::Queue.new
@@ -313,7 +315,7 @@ class LockTest < ClusterCase
   def test_closing_the_client_takes_its_waiter_out_of_the_queue
     other = client
     lock do
-      waiter, = queued { lock(other) { flunk } }
+      waiter, = start_contender { lock(other) { flunk } }
       other.close
       assert_equal "lost", assert_raises(Dkv::Rejected) { waiter.value }.code
     end
@@ -336,10 +338,10 @@ class LockTest < ClusterCase
     end
   end
 
-  def test_a_wrong_address_is_not_waited_out
-    Dkv::Client.open("127.0.0.1:1", timeout: 0.1) do |nowhere|
-      assert_raises(Dkv::Unavailable) { lock(nowhere) }
-      assert_raises(Dkv::Unavailable) { nowhere.watch(key, after: 0).pop }
+  def test_a_cluster_that_was_never_reached_raises_unavailable
+    Dkv::Client.open("127.0.0.1:1", timeout: 0.1) do |unreachable|
+      assert_raises(Dkv::Unavailable) { lock(unreachable) }
+      assert_raises(Dkv::Unavailable) { unreachable.watch(key, after: 0).pop }
     end
   end
 end

@@ -1,18 +1,19 @@
 # frozen_string_literal: true
 
-# Against a living cluster, named by the environment as ../with_cluster.sh does.
+# Tests basic operations against the running cluster that with_cluster.sh provides.
 
 require "minitest/autorun"
 require_relative "../lib/dkv"
 
 class LiveTest < Minitest::Test
   FILES = %i[trust certificate key].to_h { |name| [name, ENV.fetch("DKV_#{name.upcase}")] }.freeze
-  BUNDLE, WRITER_BUNDLE = ENV.fetch("DKV_BUNDLE"), ENV.fetch("DKV_WRITER_BUNDLE")
-  NOBODY = "127.0.0.1:1"
+  BUNDLE = ENV.fetch("DKV_BUNDLE")
+  WRITER_BUNDLE = ENV.fetch("DKV_WRITER_BUNDLE")
+  UNREACHABLE = "127.0.0.1:1"
 
   def setup
-    # Nobody listens at the first, which does no harm.
-    @kv = Dkv::Client.new([NOBODY] + ENV.fetch("DKV_ENDPOINTS").split(","), **FILES)
+    # The client must tolerate an unreachable endpoint.
+    @kv = Dkv::Client.new([UNREACHABLE] + ENV.fetch("DKV_ENDPOINTS").split(","), **FILES)
   end
 
   def teardown = @kv.close
@@ -35,20 +36,20 @@ class LiveTest < Minitest::Test
     assert_operator @kv.put("single", "1", kind: :once), :>, 0
   end
 
-  def test_a_key_that_may_not_be_is_rejected
+  def test_empty_key_is_rejected
     assert_raises(Dkv::Rejected) { @kv.put("", "x") }
   end
 
-  def test_what_is_too_large_is_rejected_and_harms_nobody
-    beside = @kv.put_async("beside", "v")
+  def test_oversized_value_is_rejected_without_affecting_other_calls
+    concurrent_put = @kv.put_async("beside", "v")
     [2 << 20, 8 << 20].each do |bytes|
       assert_equal "too_large", assert_raises(Dkv::Rejected) { @kv.put("big", "x" * bytes) }.code
     end
-    assert_operator beside.value, :>, 0
+    assert_operator concurrent_put.value, :>, 0
     assert_operator @kv.put("fits", "x" * (1 << 20)), :>, 0
   end
 
-  def test_a_node_tells_its_status
+  def test_status_includes_the_node_name
     assert_includes %w[n1 n2 n3], @kv.status["node"]["name"]
   end
 
@@ -56,11 +57,11 @@ class LiveTest < Minitest::Test
     5.times { |n| @kv.put("range/#{n}", "v") }
     assert_equal [3, true], @kv.call("delete_range", "range/".b, "range0".b, 3)
     assert_equal "unsupported", assert_raises(Dkv::Rejected) { @kv.call("novel", "k".b) }.code
-    wait = @kv.call_async("hash") { |answer| answer.revision }
-    assert_operator wait.value, :>, 0
+    future = @kv.call_async("hash") { |response| response.revision }
+    assert_operator future.value, :>, 0
   end
 
-  def test_writes_that_must_be_alone_and_negative_amounts
+  def test_unbatchable_writes_and_negative_increments
     body = MessagePack.pack([[], [["add", "sum".b, -2], ["get", "sum".b]], []])
     Array.new(20) { @kv.call_async("txn", body) }.each(&:value)
     Array.new(20) { @kv.call_async("put", "sum".b, "".b, nil, nil, nil, true) }.each(&:value)
@@ -69,7 +70,7 @@ class LiveTest < Minitest::Test
     assert_equal 1, assert_raises(Dkv::Rejected) { @kv.call("txn", refused) }.failure.at
   end
 
-  def test_a_watch_may_wait_for_longer_than_silence_and_the_timeout
+  def test_long_poll_outlasts_the_attempt_and_call_timeouts
     revision = @kv.put("watched", "1") + 1
     poll = @kv.call_async("watch", "watched".b, "watched\0".b, revision, nil, 30_000, timeout: 1)
     assert_empty @kv.call("watch", "quiet".b, "quiet\0".b, revision, nil, 2_000).first
@@ -77,7 +78,7 @@ class LiveTest < Minitest::Test
     assert_equal "2", poll.value.dig(0, 0, 1)
   end
 
-  def test_many_at_once_and_their_list
+  def test_concurrent_puts_and_paginated_list
     puts = Array.new(1500) { |n| @kv.put_async("many/#{n}", n.to_s) }
     assert_equal 1500, puts.map(&:value).uniq.size
     keys = @kv.list(prefix: "many/", page: 400).map(&:key)
@@ -86,17 +87,17 @@ class LiveTest < Minitest::Test
     assert_equal [nil], some.map(&:value).uniq
   end
 
-  def test_where_nobody_is_it_says_so
-    Dkv::Client.open(NOBODY, **FILES) do |nowhere|
-      error = assert_raises(Dkv::Rejected) { nowhere.put("k", "v", timeout: 0.2) }
-      assert_match(/nothing answers at #{NOBODY}/, error.message)
+  def test_error_names_the_unreachable_endpoint
+    Dkv::Client.open(UNREACHABLE, **FILES) do |client|
+      error = assert_raises(Dkv::Rejected) { client.put("k", "v", timeout: 0.2) }
+      assert_match(/nothing answers at #{UNREACHABLE}/, error.message)
     end
   end
 
-  def test_a_bundle_is_all_that_it_takes
+  def test_a_bundle_is_enough_to_connect
     Dkv::Client.open(bundle: BUNDLE) { |kv| assert_operator kv.put("bundled", "v"), :>, 0 }
-    Dkv::Client.open(NOBODY, bundle: BUNDLE, timeout: 0.5) do |elsewhere|
-      assert_equal "timeout", assert_raises(Dkv::Rejected) { elsewhere.get("k") }.code
+    Dkv::Client.open(UNREACHABLE, bundle: BUNDLE, timeout: 0.5) do |client|
+      assert_equal "timeout", assert_raises(Dkv::Rejected) { client.get("k") }.code
     end
     error = assert_raises(Dkv::Rejected) { Dkv::Client.new(bundle: WRITER_BUNDLE) }
     assert_match(/has no endpoints/, error.message)
@@ -121,15 +122,15 @@ class LiveTest < Minitest::Test
       @kv.call("access_revoke", "app", (Time.now.to_i + 1) * 1000, Time.now.to_i + 3600)
       assert_denied(kv, "app/k", [Dkv::Rejected, Dkv::Uncertain])
     end
-    as_writer { |later| assert_denied(later, "app/k", Dkv::Rejected) }
+    as_writer { |new_client| assert_denied(new_client, "app/k", Dkv::Rejected) }
   end
 
-  def test_a_closed_client_refuses
+  def test_closed_client_rejects_calls
     @kv.close
     assert_equal "lost", assert_raises(Dkv::Rejected) { @kv.get("k") }.code
   end
 
-  def test_a_forked_child_is_refused_and_closes
+  def test_forked_child_rejects_calls_and_can_close
     child = fork do
       code = begin
         @kv.get("k")

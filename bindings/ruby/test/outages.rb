@@ -5,7 +5,8 @@
 require_relative "cluster_case"
 
 class OutageTest < ClusterCase
-  # Each node's name and pid. A client asks any node, and a killed one is started again.
+  # Returns each node's PID by name. `status` goes to a random node, so it is repeated until all
+  # three have responded.
   def pids
     found = {}
     found.store(*@kv.status["node"].values_at("name", "pid")) until found.size == 3
@@ -19,7 +20,7 @@ class OutageTest < ClusterCase
     Process.kill(:KILL, leader)
   end
 
-  def frozen
+  def with_nodes_paused
     nodes = pids.values
     Process.kill(:STOP, *nodes)
     yield
@@ -29,33 +30,33 @@ class OutageTest < ClusterCase
 
   def test_holders_exclude_each_other_and_a_watch_misses_nothing_while_leaders_are_killed
     watch = @kv.watch(key("turn"), after: @kv.put(key("turn"), ""))
-    watching = aside { watch.take_while(&:put?) }
+    watching = in_background { watch.take_while(&:put?) }
     written = Thread::Queue.new
-    counters = Array.new(3) { client }.map { |kv| aside { count(kv, written) until @enough } }
-    turns = Array.new(3) do
+    counters = Array.new(3) { client }.map { |kv| in_background { count(kv, written) until @stop } }
+    acquisitions = Array.new(3) do
       Array.new(10) { written.pop }.tap { kill_leader }
     end.flatten(1)
-    @enough = true
+    @stop = true
     counters.each(&:join)
-    turns << written.pop until written.empty?
+    acquisitions << written.pop until written.empty?
     @kv.delete(key("turn"))
-    assert_equal (1..turns.size).map(&:to_s), turns.sort.map(&:last)
-    assert_equal(turns.sort, watching.value.map { |it| [it.revision, it.value] })
+    assert_equal (1..acquisitions.size).map(&:to_s), acquisitions.sort.map(&:last)
+    assert_equal(acquisitions.sort, watching.value.map { |it| [it.revision, it.value] })
     await_no_keys
   end
 
-  # Nothing but the lock keeps two from counting the same step.
+  # Increments without compare-and-swap, so only the lock prevents lost updates.
   def count(kv, written)
-    kv.lock(name, ttl: LONG) do
+    kv.lock(name, ttl: LONG_TTL) do
       step = (kv.get(key("turn")).value.to_i + 1).to_s
       written << [kv.put(key("turn"), step), step]
     end
   end
 
-  def test_a_holder_gives_up_when_no_node_answers_and_a_waiter_waits_that_out
+  def test_outage_loses_the_lock_and_the_waiter_acquires_it_afterwards
     held = @kv.lock(name, ttl: 6)
-    waiter, = queued { client.lock(name, ttl: 2, &:token) }
-    frozen do
+    waiter, = start_contender { client.lock(name, ttl: 2, &:token) }
+    with_nodes_paused do
       assert held.wait
       assert_match(/not renewed in time/, assert_raises(Dkv::LeaseLost) { held.check! }.message)
     end
@@ -64,11 +65,11 @@ class OutageTest < ClusterCase
     refute_predicate @kv.transaction { |t| t.if_held held }, :succeeded?
   end
 
-  def test_an_attempt_that_is_interrupted_before_its_answer_leaves_no_key
+  def test_acquisition_interrupted_before_its_response_leaves_no_key
     @kv.put(key, "") # opens the session
     changes = @kv.watch(prefix: key, after: @kv.delete(key))
-    frozen do
-      attempt = aside { @kv.lock(name, ttl: LONG) { flunk } }
+    with_nodes_paused do
+      attempt = in_background { @kv.lock(name, ttl: LONG_TTL) { flunk } }
       Thread.pass until attempt.backtrace&.any?(/in .(Dkv::Future#)?value'/)
       attempt.kill.join
     end

@@ -13,9 +13,9 @@ class PackageTest < Minitest::Test
   Minitest.after_run { FileUtils.rm_rf(HOME) }
   INSTALLED = { "GEM_HOME" => HOME, "GEM_PATH" => [HOME, *Gem.path].join(":") }.freeze
 
-  def self.gem(*words, **options)
-    said, status = Open3.capture2e(INSTALLED, "gem", *words, **options)
-    raise said unless status.success?
+  def self.gem(*arguments, **options)
+    output, status = Open3.capture2e(INSTALLED, "gem", *arguments, **options)
+    raise output unless status.success?
   end
 
   gem "build", "dkv.gemspec", "--output", "#{HOME}/dkv.gem", chdir: ROOT
@@ -26,7 +26,7 @@ class PackageTest < Minitest::Test
              chdir: HOME, &block)
   end
 
-  def printed(program)
+  def output_of(program)
     start(program, &:read).tap { assert_predicate Process.last_status, :success? }
   end
 
@@ -36,14 +36,14 @@ class PackageTest < Minitest::Test
   end
 
   def test_a_lock_and_a_watch
-    assert_match %r{\Areports/last = done with token \d+\n\z}, printed(FIRST)
+    assert_match %r{\Areports/last = done with token \d+\n\z}, output_of(FIRST)
   end
 
   def test_keys_and_leases
-    assert_equal "web/a is up\nweb/b is up\n", printed(KEYS)
+    assert_equal "web/a is up\nweb/b is up\n", output_of(KEYS)
   end
 
-  def test_the_next_candidate_leads_when_the_leader_is_ended
+  def test_next_candidate_takes_over_when_the_leader_is_terminated
     candidates = [one = start(ELECTION, "one")]
     assert_equal "the leader is nobody\n", one.gets
     token = Integer(one.gets[/leading with token (\d+)/, 1])

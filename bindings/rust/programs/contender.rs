@@ -1,5 +1,7 @@
-//! `dkv-contender NAME LOCK PREFIX AFTER_REVISION TTL_S`: takes turns at a lock with programs in
-//! other languages, and prints what it holds, writes and sees. It ends after the key PREFIX + `end`.
+//! Competes for a lock with clients in other languages, and logs its writes and watch events.
+//!
+//! Usage: `dkv-contender NAME LOCK PREFIX AFTER_REVISION TTL_S`. Exits when the key PREFIX + `end`
+//! is written.
 
 use std::error::Error;
 use std::time::Duration;
@@ -7,8 +9,8 @@ use std::{env, process, thread};
 
 use dkv::{Client, LockGuard, Op, Txn, Watch};
 
-const PATIENCE: Duration = Duration::from_secs(1);
-const WORK: Duration = Duration::from_millis(20);
+const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(1);
+const HOLD_TIME: Duration = Duration::from_millis(20);
 
 fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<_> = env::args().skip(1).collect();
@@ -17,19 +19,21 @@ fn main() -> Result<(), Box<dyn Error>> {
     };
     let kv = Client::from_bundle(env::var("DKV_BUNDLE")?)?;
     let lock = kv.lock(lock).ttl(Duration::from_secs_f64(ttl.parse()?));
-    let (watch, end) =
-        (kv.watch_prefix(prefix).after(after.parse()?).start()?, prefix.clone() + "end");
+    let watch = kv.watch_prefix(prefix).after(after.parse()?).start()?;
+    let end_key = prefix.clone() + "end";
     let watcher = thread::spawn(move || {
-        if let Err(error) = print_events(watch, &end) {
+        if let Err(error) = print_events(watch, &end_key) {
             eprintln!("the watch has failed: {error}");
             process::exit(1);
         }
     });
     while !watcher.is_finished() {
-        let turn = lock.acquire_timeout(PATIENCE).and_then(|guard| {
-            guard.map_or(Ok(()), |guard| take_turn(&kv, &guard, name, &format!("{prefix}turn")))
+        let result = lock.acquire_timeout(ACQUIRE_TIMEOUT).and_then(|guard| {
+            guard.map_or(Ok(()), |guard| {
+                run_critical_section(&kv, &guard, name, &format!("{prefix}turn"))
+            })
         });
-        match turn {
+        match result {
             Err(dkv::Error::Unknown(_)) | Ok(()) => {}
             Err(error) if error.is_transient() => {}
             Err(error) => return Err(error.into()),
@@ -38,13 +42,13 @@ fn main() -> Result<(), Box<dyn Error>> {
     watcher.join().map_err(|_| "the watch has panicked".into())
 }
 
-fn print_events(watch: Watch, end: &str) -> dkv::Result<()> {
+fn print_events(watch: Watch, end_key: &str) -> dkv::Result<()> {
     for event in watch {
         let event = event?;
         let key = String::from_utf8_lossy(&event.key);
         if let Some(item) = &event.item {
             println!("event {} {key} {}", event.revision, item.text());
-            if key == end {
+            if key == end_key {
                 break;
             }
         }
@@ -52,8 +56,9 @@ fn print_events(watch: Watch, end: &str) -> dkv::Result<()> {
     Ok(())
 }
 
-fn take_turn(kv: &Client, guard: &LockGuard, name: &str, key: &str) -> dkv::Result<()> {
-    let (token, from) = (guard.token(), monotonic_ns());
+fn run_critical_section(kv: &Client, guard: &LockGuard, name: &str, key: &str) -> dkv::Result<()> {
+    let token = guard.token();
+    let start_ns = monotonic_ns();
     let write = |step: &str| -> dkv::Result<()> {
         let value = format!("{step}:{name}:{token}");
         let outcome = kv.txn(Txn::new().when(guard.fence()).then(Op::put(key, &value))).wait()?;
@@ -63,17 +68,17 @@ fn take_turn(kv: &Client, guard: &LockGuard, name: &str, key: &str) -> dkv::Resu
         Ok(())
     };
     write("enter")?;
-    thread::sleep(WORK);
+    thread::sleep(HOLD_TIME);
     write("leave")?;
-    let to = monotonic_ns();
+    let end_ns = monotonic_ns();
     match guard.is_held() {
-        true => println!("held {token} {from} {to}"),
+        true => println!("held {token} {start_ns} {end_ns}"),
         false => println!("lost {token}"),
     }
     Ok(())
 }
 
-/// The clock that all contenders of one machine share.
+/// Reads `CLOCK_MONOTONIC`, which is comparable between processes on one machine.
 fn monotonic_ns() -> u128 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: the call writes only to `time`.

@@ -1,10 +1,9 @@
-//! Counts by compare-and-put while nodes die, and says whether every acknowledged step is there.
+//! Increments counters with compare-and-swap during node failures, and checks that no acknowledged
+//! increment is lost or duplicated.
 //!
-//! Each of `--counters` keys is incremented by a thread of its own. A step that was acknowledged
-//! counts as 1; one whose outcome is unknown is looked up before the next, as an application must.
-//! Where the look-up does not show it, it is in doubt: it may yet be carried out, until the key has
-//! moved on. At the end each counter must be exactly what its thread expects: prints `exact`, ends
-//! with 0.
+//! Each of the `--counters` keys has its own thread. After a write with an unknown outcome, the
+//! thread reads the key. If the write is not visible, it stays in doubt: it can still be applied
+//! until the key's revision changes. Prints `exact` and exits with code 0 if all counters match.
 
 mod arguments;
 
@@ -16,22 +15,22 @@ use arguments::number;
 use dkv::{Client, Error};
 
 /// The cluster may be without a leader for longer than a call's deadline.
-const READING: Duration = Duration::from_secs(30);
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
-struct Tally {
+struct Stats {
     acknowledged: u64,
     unknown: u64,
-    late: u64,
-    refused: u64,
+    applied_late: u64,
+    rejected: u64,
 }
 
-impl Tally {
-    fn add(&mut self, other: &Tally) {
+impl Stats {
+    fn add(&mut self, other: &Stats) {
         self.acknowledged += other.acknowledged;
         self.unknown += other.unknown;
-        self.late += other.late;
-        self.refused += other.refused;
+        self.applied_late += other.applied_late;
+        self.rejected += other.rejected;
     }
 }
 
@@ -45,111 +44,113 @@ fn main() -> Result<ExitCode, Error> {
         let threads: Vec<_> = counters.iter_mut().map(start).collect();
         threads.into_iter().map(|it| it.join().expect("a counter's thread")).collect()
     });
-    let mut sum = Tally::default();
-    counters.iter().for_each(|it| sum.add(&it.tally));
-    outcomes.iter().filter_map(|it| it.as_ref().err()).for_each(|words| eprintln!("{words}"));
+    let mut sum = Stats::default();
+    counters.iter().for_each(|it| sum.add(&it.stats));
+    outcomes.iter().filter_map(|it| it.as_ref().err()).for_each(|message| eprintln!("{message}"));
     let exact = outcomes.iter().all(Result::is_ok);
-    let Tally { acknowledged, unknown, late, refused } = sum;
+    let Stats { acknowledged, unknown, applied_late, rejected } = sum;
     println!(
-        "{}: {acknowledged} acknowledged, {unknown} unknown ({late} of them done late), {refused} \
+        "{}: {acknowledged} acknowledged, {unknown} unknown ({applied_late} of them done late), {rejected} \
          refused",
         if exact { "exact" } else { "NOT EXACT" },
     );
     Ok(if exact { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// One key, and what its thread believes of it.
+/// One counter key and its expected state.
 struct Counter<'a> {
     kv: &'a Client,
     key: &'a str,
     count: u64,
     revision: u64,
-    /// Steps from this revision have an unknown outcome, and were not there when looked for.
+    /// Whether a write that expects the current revision may still be applied.
     in_doubt: bool,
-    tally: Tally,
+    stats: Stats,
 }
 
 impl<'a> Counter<'a> {
     fn new(kv: &'a Client, key: &'a str) -> Self {
-        let tally = Tally::default();
-        Counter { kv, key, count: 0, revision: 0, in_doubt: false, tally }
+        let stats = Stats::default();
+        Counter { kv, key, count: 0, revision: 0, in_doubt: false, stats }
     }
 
     fn run(&mut self, stop_at: Instant) -> Result<(), String> {
         let (count, revision) = self.read()?;
-        self.is_at(count, revision);
+        self.set_state(count, revision);
         while Instant::now() < stop_at {
-            self.step()?;
+            self.increment()?;
         }
-        self.look()
+        self.verify()
     }
 
-    fn step(&mut self) -> Result<(), String> {
+    fn increment(&mut self) -> Result<(), String> {
         let next = (self.count + 1).to_string();
         match self.kv.put(self.key, &next).expected(self.revision).wait() {
-            Ok(at) => {
-                self.tally.acknowledged += 1;
-                self.is_at(self.count + 1, at);
+            Ok(revision) => {
+                self.stats.acknowledged += 1;
+                self.set_state(self.count + 1, revision);
             }
             Err(error) if error.conflict().is_some() => {
-                self.look()?;
+                self.verify()?;
                 if error.conflict() != Some(self.revision) {
-                    return Err(format!("{}: {error}", self.told()));
+                    return Err(format!("{}: {error}", self.describe()));
                 }
-                self.tally.late += 1;
+                self.stats.applied_late += 1;
             }
-            Err(Error::Rejected(_)) => self.tally.refused += 1,
+            Err(Error::Rejected(_)) => self.stats.rejected += 1,
             Err(Error::Unknown(_)) => {
-                self.tally.unknown += 1;
+                self.stats.unknown += 1;
                 self.in_doubt = true;
-                self.look()?;
+                self.verify()?;
             }
         }
         Ok(())
     }
 
-    /// Where the key is. Nobody else writes it, and steps in doubt are all from one revision, so it
-    /// is where it was, or one step further.
-    fn look(&mut self) -> Result<(), String> {
+    /// Reads the key and checks it against the expected state. There is no other writer, and all
+    /// writes in doubt expect the same revision, so the counter can be at most one ahead.
+    fn verify(&mut self) -> Result<(), String> {
         match self.read()? {
             found if found == (self.count, self.revision) => {}
             (count, revision) if self.in_doubt && count == self.count + 1 => {
-                self.is_at(count, revision);
+                self.set_state(count, revision);
             }
             (count, revision) => {
-                return Err(format!("{} It is {count} at {revision}", self.told()))
+                return Err(format!("{} It is {count} at {revision}", self.describe()))
             }
         }
         Ok(())
     }
 
-    /// The key has moved on: what was in doubt is done, or never will be.
-    fn is_at(&mut self, count: u64, revision: u64) {
-        (self.count, self.revision, self.in_doubt) = (count, revision, false);
+    /// Records a new state. Once the revision has changed, no write in doubt can be applied.
+    fn set_state(&mut self, count: u64, revision: u64) {
+        self.count = count;
+        self.revision = revision;
+        self.in_doubt = false;
     }
 
-    /// What it believes, for a person.
-    fn told(&self) -> String {
-        let Counter { key, count, revision, tally, .. } = self;
+    /// Describes the expected state, for error messages.
+    fn describe(&self) -> String {
+        let Counter { key, count, revision, stats, .. } = self;
         let doubt = if self.in_doubt { " or one step further" } else { "" };
         format!(
             "{key} should be {count} at {revision}{doubt}, after {} acknowledged, {} unknown, {} \
              refused.",
-            tally.acknowledged, tally.unknown, tally.refused
+            stats.acknowledged, stats.unknown, stats.rejected
         )
     }
 
     fn read(&self) -> Result<(u64, u64), String> {
-        let give_up = Instant::now() + READING;
+        let deadline = Instant::now() + READ_TIMEOUT;
         loop {
             match self.kv.get(self.key).wait() {
                 Ok(None) => return Ok((0, 0)),
                 Ok(Some(item)) => {
                     let text = String::from_utf8_lossy(&item.value);
-                    let holds = |_| format!("{} holds {text:?}", self.key);
-                    return Ok((text.parse().map_err(holds)?, item.key_revision));
+                    let parse_error = |_| format!("{} holds {text:?}", self.key);
+                    return Ok((text.parse().map_err(parse_error)?, item.key_revision));
                 }
-                Err(error) if Instant::now() >= give_up => {
+                Err(error) if Instant::now() >= deadline => {
                     return Err(format!("{} cannot be read: {error}", self.key));
                 }
                 Err(_) => {}

@@ -1,5 +1,5 @@
-//! The conformance kit's hand inside this binding: does what a line of stdin says with the ordinary
-//! calls of the library, a thread a line, and writes what came of it to stdout. It adds nothing.
+//! The driver for the conformance suite. Runs each JSON command from stdin in its own thread, using
+//! only the public API, and writes the result to stdout.
 
 mod arguments;
 
@@ -13,9 +13,9 @@ use dkv::{
 };
 use serde_json::{json, Value};
 
-/// What the lines `lease` and `lock` have taken, until `release` or the end.
+/// The results of the `lease` and `lock` commands, kept until `release` or exit.
 #[derive(Default)]
-struct Holding {
+struct HeldResources {
     lease: Option<Lease>,
     lock: Option<LockGuard>,
 }
@@ -24,101 +24,104 @@ fn main() {
     let client = arguments::client();
     let name = concat!("dkv-rust ", env!("CARGO_PKG_VERSION"));
     let offers = ["txn", "lease", "watch", "lock"];
-    say(&json!({"ready": name, "outstanding": 64, "bundle": true, "offers": offers}));
-    let holding = &Mutex::default();
+    print_json(&json!({"ready": name, "outstanding": 64, "bundle": true, "offers": offers}));
+    let held = &Mutex::default();
     thread::scope(|scope| {
         for text in io::stdin().lock().lines().map_while(Result::ok) {
             let client = client.as_ref();
             scope.spawn(move || {
-                let line: Value = serde_json::from_str(&text).expect("a line of JSON");
-                let answer =
-                    client.map_err(Clone::clone).and_then(|it| carry_out(it, holding, &line));
-                let (field, said) = match answer {
+                let command: Value = serde_json::from_str(&text).expect("a line of JSON");
+                let response =
+                    client.map_err(Clone::clone).and_then(|it| execute(it, held, &command));
+                let (field, payload) = match response {
                     Ok(ok) => ("ok", ok),
-                    Err(error) => ("error", told(&error)),
+                    Err(error) => ("error", error_json(&error)),
                 };
-                say(&json!({"n": line["n"], field: said}));
+                print_json(&json!({"n": command["n"], field: payload}));
             });
         }
     });
 }
 
-fn say(line: &Value) {
+fn print_json(value: &Value) {
     let mut out = io::stdout().lock();
-    writeln!(out, "{line}").and_then(|()| out.flush()).expect("somebody reads this");
+    writeln!(out, "{value}").and_then(|()| out.flush()).expect("stdout is open");
 }
 
-fn carry_out(client: &Client, holding: &Mutex<Holding>, line: &Value) -> dkv::Result<Value> {
-    let (key, value) = (bytes(&line["key"]), bytes(&line["value"]));
-    let holding = || holding.lock().expect("no line has panicked");
-    let time = |name| Duration::from_millis(line[name].as_u64().expect("milliseconds"));
-    Ok(match line["op"].as_str() {
-        Some("put") => json!({"key_revision": write(client.put(key, value), line)?}),
+fn execute(client: &Client, held: &Mutex<HeldResources>, command: &Value) -> dkv::Result<Value> {
+    let key = bytes(&command["key"]);
+    let value = bytes(&command["value"]);
+    let held = || held.lock().expect("no command has panicked");
+    let time = |name| Duration::from_millis(command[name].as_u64().expect("milliseconds"));
+    Ok(match command["op"].as_str() {
+        Some("put") => json!({"key_revision": write(client.put(key, value), command)?}),
         Some("delete") => {
-            let revision = write(client.delete(key), line)?;
+            let revision = write(client.delete(key), command)?;
             json!({"deleted": u8::from(revision > 0), "key_revision": revision})
         }
-        Some("get") => match timed(client.get(key), line).wait()? {
+        Some("get") => match with_timeout(client.get(key), command).wait()? {
             Some(it) => json!({
                 "found": true, "value": hex(&it.value), "author": it.author,
                 "key_revision": it.key_revision, "created": it.created, "version": it.version,
             }),
             None => json!({"found": false}),
         },
-        Some("list") => list(client, line)?,
-        Some("txn") => txn(client, &holding(), line)?,
-        Some("watch") => watch(client, line)?,
+        Some("list") => list(client, command)?,
+        Some("txn") => txn(client, &held(), command)?,
+        Some("watch") => watch(client, command)?,
         Some("lease") => {
-            holding().lease = Some(client.lease(time("ttl_ms"))?);
+            held().lease = Some(client.lease(time("ttl_ms"))?);
             json!({})
         }
         Some("lock") => {
             let guard = client.lock(key).ttl(time("ttl_ms")).acquire_timeout(time("wait_ms"))?;
             let token = guard.as_ref().map_or(0, LockGuard::token);
-            holding().lock = guard;
+            held().lock = guard;
             json!({"token": token})
         }
         Some("held") => {
-            let Holding { lease, lock } = &*holding();
+            let HeldResources { lease, lock } = &*held();
             json!({"held": lease.iter().any(Lease::is_held) || lock.iter().any(LockGuard::is_held)})
         }
         Some("release") => {
-            *holding() = Holding::default();
+            *held() = HeldResources::default();
             json!({})
         }
         _ => {
-            let status = timed(client.status(), line).wait()?.result;
+            let status = with_timeout(client.status(), command).wait()?.result;
             json!({"node": status["node"]["name"].as_str()})
         }
     })
 }
 
-fn timed<'a, T>(call: Call<'a, T>, line: &Value) -> Call<'a, T> {
-    match line["timeout_ms"].as_u64() {
+fn with_timeout<'a, T>(call: Call<'a, T>, command: &Value) -> Call<'a, T> {
+    match command["timeout_ms"].as_u64() {
         Some(timeout_ms) => call.timeout(Duration::from_millis(timeout_ms)),
         None => call,
     }
 }
 
-fn write(mut call: Call<'_, u64>, line: &Value) -> dkv::Result<u64> {
-    if let Some(expected) = line["expected"].as_u64() {
+fn write(mut call: Call<'_, u64>, command: &Value) -> dkv::Result<u64> {
+    if let Some(expected) = command["expected"].as_u64() {
         call = call.expected(expected);
     }
-    if line["session"] == false {
+    if command["session"] == false {
         call = call.repeat(Repeat::AfterRefusal);
     }
-    timed(call, line).wait()
+    with_timeout(call, command).wait()
 }
 
-fn list(client: &Client, line: &Value) -> dkv::Result<Value> {
+fn list(client: &Client, command: &Value) -> dkv::Result<Value> {
     let listing = client.list(&Keys {
-        page: line["limit"].as_u64(),
-        timeout: line["timeout_ms"].as_u64().map(Duration::from_millis),
-        ..match line["prefix"].as_str() {
-            Some(_) => Keys::prefix(bytes(&line["prefix"])),
-            None => {
-                Keys { start: bytes(&line["start"]), end: bytes(&line["end"]), ..Keys::default() }
-            }
+        page: command["limit"].as_u64(),
+        timeout: command["timeout_ms"].as_u64().map(Duration::from_millis),
+        ..match command["prefix"].as_str() {
+            Some(_) => Keys::prefix(bytes(&command["prefix"])),
+            None => Keys {
+                start: bytes(&command["start"]),
+                end: bytes(&command["end"]),
+                ..Keys::default()
+            },
         }
     })?;
     let item = |(key, it): &(Vec<u8>, Item)| {
@@ -127,14 +130,14 @@ fn list(client: &Client, line: &Value) -> dkv::Result<Value> {
     Ok(json!({"items": listing.items.iter().map(item).collect::<Vec<_>>()}))
 }
 
-fn txn(client: &Client, holding: &Holding, line: &Value) -> dkv::Result<Value> {
-    let key = bytes(&line["key"]);
-    let mut txn = Txn::new().then(Op::put(&key, bytes(&line["value"]))).otherwise(Op::get(&key));
-    if let Some(expected) = line["expected"].as_u64() {
+fn txn(client: &Client, held: &HeldResources, command: &Value) -> dkv::Result<Value> {
+    let key = bytes(&command["key"]);
+    let mut txn = Txn::new().then(Op::put(&key, bytes(&command["value"]))).otherwise(Op::get(&key));
+    if let Some(expected) = command["expected"].as_u64() {
         txn = txn.when(Compare::revision(&key).equals(expected));
     }
-    if line["guard"] == true {
-        txn = txn.when(holding.lock.as_ref().expect("a line has taken a lock").fence());
+    if command["guard"] == true {
+        txn = txn.when(held.lock.as_ref().expect("an earlier command acquired a lock").fence());
     }
     let outcome = client.txn(txn).wait()?;
     let value = match &outcome.results[..] {
@@ -144,20 +147,20 @@ fn txn(client: &Client, holding: &Holding, line: &Value) -> dkv::Result<Value> {
     Ok(json!({"succeeded": outcome.succeeded, "revision": outcome.revision, "value": value}))
 }
 
-fn watch(client: &Client, line: &Value) -> dkv::Result<Value> {
-    let mut watch = client.watch_prefix(bytes(&line["prefix"]));
-    if let Some(revision) = line["after"].as_u64() {
+fn watch(client: &Client, command: &Value) -> dkv::Result<Value> {
+    let mut watch = client.watch_prefix(bytes(&command["prefix"]));
+    if let Some(revision) = command["after"].as_u64() {
         watch = watch.after(revision);
     }
     let mut events = Vec::new();
-    for event in watch.start()?.take(line["count"].as_u64().expect("a count") as usize) {
+    for event in watch.start()?.take(command["count"].as_u64().expect("a count") as usize) {
         let event = event?;
         events.push(json!([hex(&event.key), event.item.map(|it| hex(&it.value)), event.revision]));
     }
     Ok(json!({"events": events}))
 }
 
-fn told(error: &Error) -> Value {
+fn error_json(error: &Error) -> Value {
     let failure = error.failure();
     let (class, applied) = match (error, failure.applied) {
         (Error::Rejected(_), _) => ("rejected", "no"),
@@ -165,14 +168,14 @@ fn told(error: &Error) -> Value {
         _ => ("uncertain", "unknown"),
     };
     json!({
-        "class": class, "code": failure.code, "applied": applied, "words": failure.words,
+        "class": class, "code": failure.code, "applied": applied, "words": failure.message(),
         "key_revision": failure.key_revision,
     })
 }
 
 fn bytes(hex: &Value) -> Vec<u8> {
     let hex = hex.as_str().unwrap_or_default();
-    let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).expect("two hex digits");
+    let byte = |offset| u8::from_str_radix(&hex[offset..offset + 2], 16).expect("two hex digits");
     (0..hex.len()).step_by(2).map(byte).collect()
 }
 

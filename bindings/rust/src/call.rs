@@ -1,7 +1,4 @@
-//! Calls as a program builds them, and their results.
-//!
-//! Owns the translation between Rust's types and the protocol's values. It knows nothing of nodes,
-//! attempts and sessions.
+//! The request builder, and the items that reads return.
 
 use std::borrow::Cow;
 use std::time::{Duration, Instant};
@@ -14,118 +11,127 @@ use crate::message::{Message, Repeat};
 use crate::pending::{self, Convert, Pending};
 use crate::wire::{bytes, elements, text};
 
-/// As good as for ever, and an `Instant` can hold it.
+/// Effectively infinite, but small enough not to overflow an `Instant`.
 const TIMEOUT_MAX: Duration = Duration::from_secs(1 << 32);
 
 /// A call that has not been sent yet.
 #[must_use = "nothing is sent before `wait` or `send`"]
 pub struct Call<'a, T> {
     client: &'a Client,
-    /// Its name and its arguments.
+    /// The operation's name, followed by its arguments.
     operation: Vec<Value>,
     repeat: Repeat,
     timeout: Duration,
     node: Option<u64>,
-    is_clean_up: bool,
+    is_cleanup: bool,
     convert: Convert<T>,
 }
 
 impl<'a, T> Call<'a, T> {
     pub(crate) fn new(client: &'a Client, name: &str, convert: Convert<T>) -> Self {
-        let (operation, repeat, timeout) = (vec![name.into()], Repeat::of(name), client.timeout());
-        Call { client, operation, repeat, timeout, node: None, is_clean_up: false, convert }
+        let operation = vec![name.into()];
+        let repeat = Repeat::for_operation(name);
+        let timeout = client.timeout();
+        Call { client, operation, repeat, timeout, node: None, is_cleanup: false, convert }
     }
 
     /// Prefers this connection.
-    pub(crate) fn at(self, node: Option<u64>) -> Self {
+    pub(crate) fn prefer_node(self, node: Option<u64>) -> Self {
         Call { node, ..self }
     }
 
-    /// The client finishes it before it closes.
-    pub(crate) fn clean_up(self) -> Self {
-        Call { is_clean_up: true, ..self }
+    /// Marks the call as cleanup, which the client completes even while closing.
+    pub(crate) fn mark_cleanup(self) -> Self {
+        Call { is_cleanup: true, ..self }
     }
 
-    /// The operation's next argument: bytes, a string, an integer or a bool. [`Value::Nil`]
-    /// stands for its default.
+    /// Appends an argument: bytes, a string, an integer or a bool. [`Value::Nil`] selects the
+    /// default.
     pub fn with(mut self, argument: impl Into<Value>) -> Self {
         self.operation.push(argument.into());
         self
     }
 
-    /// The call's deadline, retries included.
+    /// Sets the timeout of this call, including retries.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// When it may be sent again, if not as it is usual for the operation.
+    /// Overrides the operation's default retry policy.
     pub fn repeat(mut self, repeat: Repeat) -> Self {
         self.repeat = repeat;
         self
     }
 
-    /// Sends it, to be waited for later.
+    /// Sends the request without blocking, and returns a future for its result.
     pub fn send(self) -> Pending<T> {
         let (promise, pending) = pending::pair(self.convert);
         let deadline = Instant::now() + self.timeout.min(TIMEOUT_MAX);
         let mut message = Message::new(self.operation, self.repeat, deadline, promise);
-        (message.node, message.is_clean_up) = (self.node, self.is_clean_up);
+        message.node = self.node;
+        message.is_cleanup = self.is_cleanup;
         self.client.submit(message);
         pending
     }
 
-    /// Sends it, and waits for the answer.
+    /// Sends the request and blocks until its result arrives.
+    ///
+    /// # Errors
+    ///
+    /// [`Rejected`](crate::Error::Rejected) if it was not applied, and
+    /// [`Unknown`](crate::Error::Unknown) if it may have been.
     pub fn wait(self) -> Result<T> {
         self.send().wait()
     }
 }
 
 impl Call<'_, u64> {
-    /// Only if the key is at this revision; 0: only if it is absent. Otherwise it is `Rejected`, and
-    /// [`Error::conflict`](crate::Error::conflict) says where the key is.
+    /// Applies the write only if the key is at `revision`; 0 requires that the key does not exist.
+    /// Otherwise the call fails, and [`Error::conflict`](crate::Error::conflict) returns the actual
+    /// revision.
     pub fn expected(mut self, revision: u64) -> Self {
-        let place = if self.operation[0].as_str() == Some("put") { 3 } else { 2 };
-        self.operation.resize(self.operation.len().max(place + 1), Value::Nil);
-        self.operation[place] = revision.into();
+        let index = if self.operation[0].as_str() == Some("put") { 3 } else { 2 };
+        self.operation.resize(self.operation.len().max(index + 1), Value::Nil);
+        self.operation[index] = revision.into();
         self
     }
 }
 
 impl Call<'_, Option<Item>> {
-    /// What the asked node has, as it is, instead of every write acknowledged before.
+    /// Reads the node's local state, which is faster than a linearizable read but may be stale.
     pub fn serializable(self) -> Self {
         self.with(true)
     }
 }
 
-/// What is known of a key.
+/// A key's value and metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Item {
-    /// Empty in a list of keys only.
+    /// The value. Empty in a keys-only list.
     pub value: Vec<u8>,
     /// The revision of its last put.
     pub key_revision: u64,
-    /// The revision at which it came to be.
+    /// The revision at which the key was created.
     pub created: u64,
-    /// How many times it was put since then, from 1.
+    /// The number of puts since creation, starting at 1.
     pub version: u64,
-    /// The certificate name that put it. In a list it may be empty, unless that is
-    /// [`full`](crate::Keys::full).
+    /// The certificate name of the last writer. In a list, it may be empty unless
+    /// [`full`](crate::Keys::full) is set.
     pub author: String,
     /// The id of its lease; 0 if it has none.
     pub lease: u64,
 }
 
 impl Item {
-    /// The value as text. What is not UTF-8 becomes `�`.
+    /// Returns the value as text, replacing invalid UTF-8 with `�`.
     pub fn text(&self) -> Cow<'_, str> {
         String::from_utf8_lossy(&self.value)
     }
 
-    /// Reads the fields from the value to the lease.
-    pub(crate) fn of(mut fields: impl Iterator<Item = Value>) -> Option<Self> {
+    /// Decodes value, key revision, creation revision, version, author, timestamp and lease.
+    pub(crate) fn decode(mut fields: impl Iterator<Item = Value>) -> Option<Self> {
         Some(Item {
             value: bytes(fields.next()?).unwrap_or_default(),
             key_revision: fields.next()?.as_u64()?,
@@ -136,11 +142,12 @@ impl Item {
         })
     }
 
-    /// Reads the result of `get`.
-    pub(crate) fn found(result: Value) -> Option<Option<Self>> {
+    /// Decodes a `get` result. Returns `Some(None)` for a missing key, and `None` if it is
+    /// malformed.
+    pub(crate) fn decode_optional(result: Value) -> Option<Option<Self>> {
         match result {
             Value::Nil => Some(None),
-            found => Self::of(elements(found)?).map(Some),
+            found => Self::decode(elements(found)?).map(Some),
         }
     }
 }

@@ -1,7 +1,7 @@
-//! The client: what a program calls.
+//! The public client.
 //!
-//! Owns the one thread that owns every socket. Sessions, retries, certificates and finding the
-//! leader are that thread's affair.
+//! A background thread owns all sockets, and handles sessions, retries, authentication and leader
+//! discovery.
 
 use std::fmt;
 use std::path::Path;
@@ -22,7 +22,7 @@ use crate::list::{Keys, Listing};
 use crate::lock::Lock;
 use crate::message::Message;
 use crate::nodes::Nodes;
-use crate::pending::{Answer, Pending};
+use crate::pending::{Pending, Response};
 use crate::redaction::redact;
 use crate::txn::{Outcome, Txn};
 use crate::waiting::lock;
@@ -30,45 +30,54 @@ use crate::watch::WatchBuilder;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A client of one cluster, to be shared by all threads of a program.
+/// A thread-safe client for one cluster.
 ///
-/// Every call is a small builder: refine it, then [`wait`](Call::wait) for its outcome or
-/// [`send`](Call::send) it and wait later. What is sent at the same time shares messages. Keys and
-/// values are bytes.
+/// Most methods return a [`Call`] builder: set its options, then block with [`wait`](Call::wait) or
+/// get a future with [`send`](Call::send). Concurrent calls are batched. Keys and values are bytes.
 ///
-/// Clones share the connections, and each lease, lock and watch has one. Dropping the last clone
-/// ends every call that is under way and closes the session, within two seconds.
+/// Clones share the connections, and every lease, lock and watch holds a clone. Dropping the last
+/// clone fails pending calls and closes the session, within two seconds.
 #[derive(Clone)]
 pub struct Client {
-    link: Arc<Link>,
+    engine_handle: Arc<EngineHandle>,
     timeout: Duration,
 }
 
-/// The way to the client's thread.
-struct Link {
-    /// None while the client ends.
+/// The channel to the engine thread. Dropping it stops the thread.
+struct EngineHandle {
+    /// `None` only during drop.
     calls: Option<Sender<Message>>,
-    /// None in a forked child that ends.
+    /// The thread and the socket that wakes it. `None` only during drop.
     thread: Option<(JoinHandle<()>, Mutex<Socket>)>,
     process: u32,
 }
 
 impl Client {
-    /// A client with the credentials and the endpoints of a bundle (`NAME.dkvkey`). For other
-    /// endpoints or a locked key, read the [`Credentials`] and [`connect`](Self::connect).
-    /// `bundle` is its path, or its text.
+    /// Creates a client from the path or the text of a bundle (`NAME.dkvkey`).
+    ///
+    /// For other endpoints or an encrypted key, use [`Credentials`] and [`connect`](Self::connect).
+    ///
+    /// # Errors
+    ///
+    /// `credentials` if the bundle is invalid, and `bad_request` if it has no endpoints.
     pub fn from_bundle(bundle: impl AsRef<Path>) -> Result<Self> {
         let credentials = Credentials::read_bundle(bundle)?;
         let endpoints = credentials.endpoints();
         if endpoints.is_empty() {
-            let words = "The bundle has no endpoints. Name nodes with `Client::connect`.";
-            return Err(Error::rejected("bad_request", words));
+            let reason = "The bundle has no endpoints. Name nodes with `Client::connect`.";
+            return Err(Error::rejected("bad_request", reason));
         }
         Self::connect(endpoints, credentials)
     }
 
-    /// A client of the cluster of these nodes, each `host:port`; one is enough, the others are
-    /// learned. Waits for nothing: if no node can be reached, calls say why.
+    /// Creates a client without waiting for a connection.
+    ///
+    /// `endpoints` are `host:port` addresses. One is enough, because the other nodes are
+    /// discovered.
+    ///
+    /// # Errors
+    ///
+    /// `bad_request` if `endpoints` is empty or malformed.
     pub fn connect(
         endpoints: impl IntoIterator<Item: Into<String>>,
         credentials: Credentials,
@@ -76,7 +85,7 @@ impl Client {
         Self::start(endpoints.into_iter().map(Into::into).collect(), Some(credentials))
     }
 
-    /// A client of a cluster without encryption.
+    /// Like [`connect`](Self::connect), for an unencrypted cluster.
     pub fn connect_insecure(endpoints: impl IntoIterator<Item: Into<String>>) -> Result<Self> {
         Self::start(endpoints.into_iter().map(Into::into).collect(), None)
     }
@@ -92,44 +101,53 @@ impl Client {
         if let Some(invalid) = endpoints.iter().find(|it| !is_address(it)) {
             // A password may follow the colon.
             let host = redact(invalid.split(':').next().unwrap_or_default());
-            let words = format!("The endpoint that begins with '{host}' is not host:port.");
-            return Err(Error::rejected("bad_request", words));
+            let reason = format!("The endpoint that begins with '{host}' is not host:port.");
+            return Err(Error::rejected("bad_request", reason));
         }
-        let (calls, taken) = channel();
+        let (calls, call_receiver) = channel();
         let context = zmq::Context::new();
         let nodes = Nodes::new(context.clone(), &endpoints, credentials);
-        let started = wakers(&context).map_err(std::io::Error::from).and_then(|(waker, woken)| {
-            let engine = Engine::new(taken, woken, nodes);
-            let thread = thread::Builder::new().name("dkv".into()).spawn(move || engine.run())?;
-            Ok((waker, thread))
-        });
+        let started = wake_socket_pair(&context).map_err(std::io::Error::from).and_then(
+            |(waker, wake_receiver)| {
+                let engine = Engine::new(call_receiver, wake_receiver, nodes);
+                let thread =
+                    thread::Builder::new().name("dkv".into()).spawn(move || engine.run())?;
+                Ok((waker, thread))
+            },
+        );
         let (waker, thread) = started.map_err(Error::cannot_start)?;
         let thread = Some((thread, Mutex::new(waker)));
-        let link = Arc::new(Link { calls: Some(calls), thread, process: std::process::id() });
-        Ok(Client { link, timeout: TIMEOUT })
+        let engine_handle =
+            Arc::new(EngineHandle { calls: Some(calls), thread, process: std::process::id() });
+        Ok(Client { engine_handle, timeout: TIMEOUT })
     }
 
-    /// The deadline of calls that name none, retries included; 5 s if this is not called.
+    /// Sets the default timeout of calls, including retries. It is initially 5 s.
     #[must_use]
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// Any operation of the protocol, by its name: `kv.call("hash").with(0).with(true)`. Its
-    /// arguments and its result are on the protocol's page. One that this library does not know
-    /// is repeated only [after a refusal](crate::Repeat), if nothing else is said.
-    pub fn call(&self, name: &str) -> Call<'_, Answer> {
+    /// Builds any protocol operation by name, for example `kv.call("hash").with(0).with(true)`.
+    ///
+    /// See `docs/protocol.md` for arguments and results. By default, an operation unknown to this
+    /// library is [retried](crate::Repeat) only if a node reports that it was not applied.
+    pub fn call(&self, name: &str) -> Call<'_, Response> {
         self.typed(name, Some)
     }
 
-    /// Puts a key, and takes its lease away if it has one. Its outcome is the key's new revision.
+    /// Writes a key and detaches it from any lease. The call returns the key's new revision.
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Call<'_, u64> {
         self.typed("put", |it| it.result.as_u64()).with(key.as_ref()).with(value.as_ref())
     }
 
-    /// Puts a key that is deleted when the lease with this [id](Lease::id) ends. Its outcome is the
-    /// key's new revision; `no_such_lease` if the lease has ended.
+    /// Writes a key and attaches it to the lease with this [ID](Lease::id). The call returns the
+    /// key's new revision.
+    ///
+    /// # Errors
+    ///
+    /// `no_such_lease` if the lease has expired or was revoked.
     pub fn put_with_lease(
         &self,
         key: impl AsRef<[u8]>,
@@ -139,46 +157,57 @@ impl Client {
         self.put(key, value).with(Value::Nil).with(lease)
     }
 
-    /// Changes a key's value and keeps its lease. Its outcome is the key's new revision;
-    /// `condition_failed` if the key is absent.
+    /// Changes a key's value and keeps its lease. The call returns the key's new revision.
+    ///
+    /// # Errors
+    ///
+    /// `condition_failed` if the key does not exist.
     pub fn update(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Call<'_, u64> {
         self.put(key, value).with(Value::Nil).with(Value::Nil).with(true)
     }
 
-    /// Deletes a key. Its outcome is the revision of that; 0: there was none.
+    /// Deletes a key. The call returns the revision of the deletion, or 0 if the key did not exist.
     pub fn delete(&self, key: impl AsRef<[u8]>) -> Call<'_, u64> {
         self.typed("delete", |it| it.result.as_u64()).with(key.as_ref())
     }
 
     /// Gets a key; `None` if it is absent.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Call<'_, Option<Item>> {
-        self.typed("get", |it| Item::found(it.result)).with(key.as_ref())
+        self.typed("get", |it| Item::decode_optional(it.result)).with(key.as_ref())
     }
 
-    /// Lists keys in their order, all of one revision, held in memory. Waits for all pages.
+    /// Reads all pages of a range into memory, sorted by key and at a single revision.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Call::wait`]; `compacted` if the revision is compacted between two pages.
     pub fn list(&self, keys: &Keys) -> Result<Listing> {
         Listing::read(self, keys, None)
     }
 
-    /// Completes the first page of these keys, which a [transaction](crate::Op::list) has read.
+    /// Appends the remaining pages to `first`, which a [transaction](crate::Op::list) returned for
+    /// the same `keys`. Fails like [`list`](Self::list).
     pub fn list_rest(&self, keys: &Keys, first: Listing) -> Result<Listing> {
         Listing::read(self, keys, Some(first))
     }
 
-    /// Executes a transaction, once. One without writes is a read, and needs no log entry.
+    /// Executes a transaction atomically. A read-only transaction needs no Raft log entry.
     pub fn txn(&self, txn: Txn) -> Call<'_, Outcome> {
         let (body, branches) = txn.into_parts();
         let name = if branches.writes() { "txn" } else { "read" };
         self.typed(name, move |it| branches.outcome(it.result)).with(body)
     }
 
-    /// Grants a lease, and renews it until it is dropped. The cluster raises a TTL below 2 s to
-    /// that. Waits for the answer; after an error no lease is left to renew.
+    /// Grants a lease and keeps it alive until it is dropped. The minimum `ttl` is 2 s.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Call::wait`]; `lease_lost` if the lease expired before the response arrived.
     pub fn lease(&self, ttl: Duration) -> Result<Lease> {
         Ok(Lease::grant(self, ttl, |_| None, |grant, _| grant)?.0)
     }
 
-    /// The lock or election with this name. Its keys are below `NAME/`.
+    /// Returns a handle for the lock or election `name`, whose keys are stored under `name/`.
     pub fn lock(&self, name: impl AsRef<[u8]>) -> Lock {
         Lock::new(self, name.as_ref())
     }
@@ -188,58 +217,61 @@ impl Client {
         self.watch_range(&key, [key.as_ref(), &[0]].concat())
     }
 
-    /// Watches all keys that begin so; with an empty prefix, the whole store.
+    /// Watches all keys that start with `prefix`. An empty prefix matches the whole store.
     pub fn watch_prefix(&self, prefix: impl AsRef<[u8]>) -> WatchBuilder {
         WatchBuilder::new(self, Keys::prefix(prefix.as_ref()))
     }
 
-    /// Watches all keys from `start` to before `end`. An empty `end` means no end.
+    /// Watches the keys in `start..end`. An empty `end` means no upper bound.
     pub fn watch_range(&self, start: impl AsRef<[u8]>, end: impl AsRef<[u8]>) -> WatchBuilder {
-        let (start, end) = (start.as_ref().into(), end.as_ref().into());
+        let start = start.as_ref().into();
+        let end = end.as_ref().into();
         WatchBuilder::new(self, Keys { start, end, ..Keys::default() })
     }
 
-    /// How the answering node is: maps `node`, `gateway`, `consensus`, `log` and `machine`.
-    pub fn status(&self) -> Call<'_, Answer> {
+    /// Requests one node's status, with the sections `node`, `gateway`, `consensus`, `log` and
+    /// `machine`.
+    pub fn status(&self) -> Call<'_, Response> {
         self.call("status")
     }
 
-    /// The deadline of calls that name none.
+    /// Returns the default timeout of calls.
     pub fn timeout(&self) -> Duration {
         self.timeout
     }
 
-    /// A call whose result `convert` makes of the answer.
+    /// Builds a call whose response is decoded by `convert`.
     pub(crate) fn typed<T>(
         &self,
         name: &str,
-        convert: impl Fn(Answer) -> Option<T> + Send + Sync + 'static,
+        convert: impl Fn(Response) -> Option<T> + Send + Sync + 'static,
     ) -> Call<'_, T> {
         Call::new(self, name, Box::new(convert))
     }
 
     pub(crate) fn submit(&self, message: Message) {
-        if self.is_inherited() {
-            let words = "This process was forked. Make a client of its own here.";
-            return message.end(Some(Failure::new("lost", Retry::Never, words)));
+        if self.is_forked() {
+            let reason = "This process was forked. Make a client of its own here.";
+            return message.fail(Some(Failure::new("lost", Retry::Never, reason)));
         }
-        if let Some(calls) = &self.link.calls {
-            let _ = calls.send(message); // where the thread has ended, the call says so
-            self.link.wake();
+        if let Some(calls) = &self.engine_handle.calls {
+            // If the thread has exited, dropping the message fails the call.
+            let _ = calls.send(message);
+            self.engine_handle.wake();
         }
     }
 
-    /// Gives up a call that changes nothing.
+    /// Cancels a call that has no side effects.
     pub(crate) fn cancel<T>(&self, call: Pending<T>) {
-        if !self.is_inherited() {
+        if !self.is_forked() {
             call.cancel();
-            self.link.wake();
+            self.engine_handle.wake();
         }
     }
 
-    /// In a forked child: the thread is the parent's, and so are the sockets.
-    pub(crate) fn is_inherited(&self) -> bool {
-        std::process::id() != self.link.process
+    /// Returns true in a forked child, where the thread and the sockets belong to the parent.
+    pub(crate) fn is_forked(&self) -> bool {
+        std::process::id() != self.engine_handle.process
     }
 }
 
@@ -249,36 +281,38 @@ impl fmt::Debug for Client {
     }
 }
 
-impl Link {
+impl EngineHandle {
     fn wake(&self) {
         if let Some((_, waker)) = &self.thread {
-            let _ = lock(waker).send("", zmq::DONTWAIT); // a pipe that is full has woken it already
+            // If the socket's queue is full, a wakeup is already pending.
+            let _ = lock(waker).send("", zmq::DONTWAIT);
         }
     }
 }
 
-impl Drop for Link {
+impl Drop for EngineHandle {
     fn drop(&mut self) {
         if std::process::id() != self.process {
-            // To wait for the parent's thread, or to close what it holds, would be for ever.
+            // In a forked child, joining the parent's thread or closing its sockets would block
+            // forever.
             return std::mem::forget((self.calls.take(), self.thread.take()));
         }
-        self.calls = None; // that tells the thread to end
+        self.calls = None; // Closing the channel makes the thread exit.
         self.wake();
         if let Some((thread, _waker)) = self.thread.take() {
-            let _ = thread.join(); // one that has panicked has ended, too
+            let _ = thread.join(); // An error only means that the thread panicked.
         }
     }
 }
 
-/// Two ends of a pipe: what is sent into the first makes the second readable.
-fn wakers(context: &zmq::Context) -> zmq::Result<(Socket, Socket)> {
-    let woken = context.socket(zmq::PAIR)?;
-    woken.bind("inproc://dkv-calls")?;
+/// Returns the sending and receiving sockets that wake the engine thread.
+fn wake_socket_pair(context: &zmq::Context) -> zmq::Result<(Socket, Socket)> {
+    let wake_receiver = context.socket(zmq::PAIR)?;
+    wake_receiver.bind("inproc://dkv-calls")?;
     let waker = context.socket(zmq::PAIR)?;
     waker.set_linger(0)?;
     waker.connect("inproc://dkv-calls")?;
-    Ok((waker, woken))
+    Ok((waker, wake_receiver))
 }
 
 #[cfg(test)]

@@ -13,9 +13,9 @@ extern "C" {
     fn _exit(status: i32) -> !;
 }
 
-/// The thread and the sockets are the parent's: neither a call nor the end may wait for them.
+/// The thread and the sockets belong to the parent, so neither a call nor `drop` may wait for them.
 #[test]
-fn a_forked_child_is_refused_and_ends() {
+fn a_forked_child_rejects_calls_and_exits() {
     let kv = Client::connect_insecure(["127.0.0.1:1"]).unwrap();
     unsafe {
         let child = fork();
@@ -30,8 +30,8 @@ fn a_forked_child_is_refused_and_ends() {
     }
 }
 
-/// A node that the test plays, and its client.
-fn played_node() -> (zmq::Socket, Client) {
+/// Returns a socket that acts as a node, and a client connected to it.
+fn fake_node() -> (zmq::Socket, Client) {
     let node = zmq::Context::new().socket(zmq::ROUTER).unwrap();
     node.set_rcvtimeo(60_000).unwrap();
     node.set_linger(0).unwrap();
@@ -40,13 +40,14 @@ fn played_node() -> (zmq::Socket, Client) {
     (node, Client::connect_insecure([address]).unwrap().with_timeout(Duration::from_secs(60)))
 }
 
-/// Returns the id and the first operation of the next message that has one of this name. With a
-/// `result` it answers that message.
-fn expect(node: &zmq::Socket, name: &str, result: Option<Vec<Value>>) -> (Value, Value) {
+/// Waits for a request whose first operation is `name`, and replies with `result` if given. Returns
+/// the request ID and the operation.
+fn expect_request(node: &zmq::Socket, name: &str, result: Option<Vec<Value>>) -> (Value, Value) {
     loop {
         let frames = node.recv_multipart(0).unwrap();
         let message = rmpv::decode::read_value(&mut &frames[1][..]).unwrap();
-        let (id, operation) = (message[1].clone(), message[6][0].clone());
+        let id = message[1].clone();
+        let operation = message[6][0].clone();
         if operation[0].as_str() != Some(name) {
             continue;
         }
@@ -60,32 +61,36 @@ fn expect(node: &zmq::Socket, name: &str, result: Option<Vec<Value>>) -> (Value,
 }
 
 #[test]
-fn a_dropped_watch_withdraws_its_poll() {
-    let (node, kv) = played_node();
-    let mut watch = kv.watch("k").lazily(Some(1), Latch::default());
+fn dropping_a_watch_cancels_its_poll() {
+    let (node, kv) = fake_node();
+    let mut watch = kv.watch("k").start_lazily(Some(1), Latch::default());
     assert_eq!(watch.next_timeout(Duration::ZERO), Ok(None));
-    let (poll, _) = expect(&node, "watch", None);
+    let (poll, _) = expect_request(&node, "watch", None);
     drop(watch);
-    assert_eq!(expect(&node, "withdraw", None).1[1], poll);
+    assert_eq!(expect_request(&node, "withdraw", None).1[1], poll);
 }
 
-/// A cluster that is made anew refuses a cursor, but takes a revision for one of its own.
+/// Unlike a plain revision, a cursor lets the watch detect that the cluster was recreated.
 #[test]
 fn a_watch_does_not_wait_without_a_cursor() {
-    let (node, kv) = played_node();
-    let mut watch = kv.watch("k").lazily(Some(1), Latch::default());
+    let (node, kv) = fake_node();
+    let mut watch = kv.watch("k").start_lazily(Some(1), Latch::default());
     assert_eq!(watch.next_timeout(Duration::ZERO), Ok(None));
-    let wait_ms = expect(&node, "watch", None).1[5].as_u64().unwrap();
+    let wait_ms = expect_request(&node, "watch", None).1[5].as_u64().unwrap();
     assert!(wait_ms < 100, "{wait_ms}");
 }
 
-/// The program may ask for the next holder much later, when the cluster is another one.
+/// The cluster may be recreated before the application calls `next` again.
 #[test]
-fn an_observer_has_a_cursor_before_it_tells_a_holder() {
-    let (node, kv) = played_node();
+fn an_observer_gets_a_cursor_before_yielding_a_holder() {
+    let (node, kv) = fake_node();
     let first = std::thread::spawn(move || kv.lock("l").observe().next());
     let page = Value::Array(vec![Value::Array(vec![]), 0.into(), Value::Binary(vec![])]);
-    expect(&node, "read", Some(vec![true.into(), vec![page].into(), 5.into()]));
-    expect(&node, "watch", Some(vec![Value::Array(vec![]), Value::Binary(vec![1]), 5.into()]));
+    expect_request(&node, "read", Some(vec![true.into(), vec![page].into(), 5.into()]));
+    expect_request(
+        &node,
+        "watch",
+        Some(vec![Value::Array(vec![]), Value::Binary(vec![1]), 5.into()]),
+    );
     assert_eq!(first.join().unwrap(), Some(Ok(None)));
 }

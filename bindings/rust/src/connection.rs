@@ -1,8 +1,7 @@
-//! One node's socket, and the monitor that tells how it fares.
+//! The connection to one node: a DEALER socket and its ZeroMQ monitor.
 //!
-//! Owns the life of a DEALER: opened, shaken hands, lost, and replaced by a new one after a
-//! handshake that failed, for libzmq gives some of these up for good and never changes the key of a
-//! socket. It knows bytes, not requests.
+//! The socket is replaced after a failed handshake, because libzmq does not retry some of those and
+//! cannot change a socket's key.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -11,17 +10,17 @@ use zmq::{Context, PollItem, Socket, SocketEvent, DONTWAIT, PAIR, POLLIN};
 
 use crate::credentials::Credentials;
 use crate::error::Failure;
-use crate::route::Route;
+use crate::resolver::Resolver;
 
 const REPLY_BYTES_MAX: i64 = 32 << 20;
 const REOPEN_MIN: Duration = Duration::from_millis(50);
 const REOPEN_MAX: Duration = Duration::from_secs(1);
-const UNANSWERED: &str = "nothing answers there";
+const UNREACHABLE: &str = "nothing answers there";
 
 const CONNECTED: u16 = SocketEvent::CONNECTED as u16;
 const CONNECT_RETRIED: u16 = SocketEvent::CONNECT_RETRIED as u16;
 const HANDSHAKE_SUCCEEDED: u16 = SocketEvent::HANDSHAKE_SUCCEEDED as u16;
-const WATCHED: u16 = CONNECTED
+const MONITORED_EVENTS: u16 = CONNECTED
     | CONNECT_RETRIED
     | HANDSHAKE_SUCCEEDED
     | SocketEvent::DISCONNECTED as u16
@@ -32,74 +31,75 @@ const WATCHED: u16 = CONNECTED
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Connecting,
-    ShakingHands,
+    Handshaking,
     Ready,
 }
 
-struct Open {
+struct Sockets {
     socket: Socket,
     monitor: Socket,
 }
 
-/// The monitor ends first: libzmq's thread waits for ever to tell an event to one that is gone. The
-/// crate cannot say so; another monitor, of no events, takes its place.
-impl Drop for Open {
+/// Stops monitoring first: libzmq's I/O thread blocks forever if it sends an event to a closed
+/// monitor. The `zmq` crate cannot remove a monitor, so this installs one with an empty event mask.
+impl Drop for Sockets {
     fn drop(&mut self) {
-        let nobody = format!("inproc://dkv-nobody-{}", fastrand::u64(..));
-        let _ended = self.socket.monitor(&nobody, 0);
+        let unused_endpoint = format!("inproc://dkv-unused-{}", fastrand::u64(..));
+        let _ = self.socket.monitor(&unused_endpoint, 0);
     }
 }
 
 pub(crate) struct Connection {
     pub id: u64,
     pub address: String,
-    /// Named by the application, not learned.
+    /// Whether the address was given by the application rather than discovered.
     pub configured: bool,
-    /// The node's name, once it has said it.
+    /// The node's name, from its `members` response.
     pub name: String,
-    /// The id of the last `present`, and when it was sent.
-    pub present: Option<(u64, Instant)>,
-    /// Why the node does not take the certificate.
-    pub refusal: Option<Failure>,
-    /// The id of the last `members`.
-    pub members: Option<u64>,
-    /// When hands were last shaken.
-    pub since: Instant,
-    /// Better not asked until then.
+    /// The ID and send time of the latest `present` request, which carries the client certificate.
+    pub certificate_request: Option<(u64, Instant)>,
+    /// Set if the node rejected the certificate.
+    pub certificate_error: Option<Failure>,
+    /// The ID of the latest `members` request.
+    pub members_request: Option<u64>,
+    /// When the last handshake succeeded.
+    pub connected_at: Instant,
+    /// After a failure, other nodes are preferred until this time.
     pub avoid_until: Instant,
     /// A handshake has failed, and the engine has not reacted yet.
     pub handshake_failed: bool,
-    route: Route,
-    open: Option<Open>,
+    resolver: Resolver,
+    sockets: Option<Sockets>,
     phase: Phase,
-    /// Why it was not ready when it last tried.
-    trouble: &'static str,
+    /// Why the last connection attempt failed.
+    failure_reason: &'static str,
     open_at: Instant,
-    key: usize,
+    server_key_index: usize,
     failures: u32,
 }
 
 impl Connection {
     pub fn new(id: u64, address: &str, configured: bool, now: Instant) -> Self {
-        let route = Route::new(address);
-        let trouble = if route.is_fixed() { UNANSWERED } else { "its host cannot be looked up" };
+        let resolver = Resolver::new(address);
+        let failure_reason =
+            if resolver.is_ip_literal() { UNREACHABLE } else { "its host cannot be looked up" };
         Connection {
             id,
             address: address.into(),
             configured,
             name: String::new(),
-            present: None,
-            refusal: None,
-            members: None,
-            since: now,
+            certificate_request: None,
+            certificate_error: None,
+            members_request: None,
+            connected_at: now,
             avoid_until: now,
             handshake_failed: false,
-            route,
-            open: None,
+            resolver,
+            sockets: None,
             phase: Phase::Connecting,
-            trouble,
+            failure_reason,
             open_at: now,
-            key: 0,
+            server_key_index: 0,
             failures: 0,
         }
     }
@@ -109,67 +109,68 @@ impl Connection {
     }
 
     pub fn poll_items(&self) -> impl Iterator<Item = PollItem<'_>> {
-        let sockets = self.open.iter().flat_map(|it| [&it.socket, &it.monitor]);
+        let sockets = self.sockets.iter().flat_map(|it| [&it.socket, &it.monitor]);
         sockets.map(|it| it.as_poll_item(POLLIN))
     }
 
-    /// Opens the socket where that is due, and reads what the monitor has noticed. Returns whether
-    /// the connection is up anew.
-    pub fn watch(
+    /// Opens the socket if a reconnect is due, and processes monitor events. Returns whether a new
+    /// connection was established.
+    pub fn update(
         &mut self,
         context: &Context,
         credentials: Option<&Credentials>,
         now: Instant,
     ) -> bool {
-        if self.open.is_none() && now >= self.open_at {
+        if self.sockets.is_none() && now >= self.open_at {
             self.open(context, credentials, now);
         }
         let mut is_new = false;
         while let Some(event) = self.next_event() {
             is_new |= event == HANDSHAKE_SUCCEEDED;
-            self.notice(event, credentials.is_some(), now);
+            self.handle_event(event, credentials.is_some(), now);
         }
         is_new && self.is_ready()
     }
 
     pub fn send(&self, frame: &[u8]) -> bool {
-        let socket = self.open.as_ref().filter(|_| self.is_ready());
+        let socket = self.sockets.as_ref().filter(|_| self.is_ready());
         socket.is_some_and(|it| it.socket.send(frame, DONTWAIT).is_ok())
     }
 
     pub fn receive(&self) -> Option<Vec<u8>> {
-        self.open.as_ref()?.socket.recv_bytes(DONTWAIT).ok()
+        self.sockets.as_ref()?.socket.recv_bytes(DONTWAIT).ok()
     }
 
-    /// Why it is not ready, for a person.
-    pub fn trouble(&self) -> String {
-        let words = if self.is_ready() { "it does not answer in time" } else { self.trouble };
-        format!("{}: {words}", self.address)
+    /// Explains why the node is not responding, for use in error messages.
+    pub fn describe_failure(&self) -> String {
+        let reason =
+            if self.is_ready() { "it does not answer in time" } else { self.failure_reason };
+        format!("{}: {reason}", self.address)
     }
 
     fn open(&mut self, context: &Context, credentials: Option<&Credentials>, now: Instant) {
-        let Some(number) = self.route.number() else {
-            if !self.route.is_sought() {
-                self.route.seek();
+        let Some(ip_address) = self.resolver.resolved_address() else {
+            if !self.resolver.is_resolving() {
+                self.resolver.start_lookup();
                 self.open_at = now + REOPEN_MAX;
             }
             return;
         };
-        match self.sockets(context, credentials, number) {
-            Ok(open) => self.open = Some(open),
+        match self.create_sockets(context, credentials, ip_address) {
+            Ok(sockets) => self.sockets = Some(sockets),
             Err(_) => {
-                self.trouble = "no socket can be opened (too many open files?)";
+                self.failure_reason = "no socket can be opened (too many open files?)";
                 self.open_at = now + REOPEN_MAX;
             }
         }
     }
 
-    fn sockets(
+    fn create_sockets(
         &self,
         context: &Context,
         credentials: Option<&Credentials>,
-        number: SocketAddr,
-    ) -> zmq::Result<Open> {
+        ip_address: SocketAddr,
+    ) -> zmq::Result<Sockets> {
         let socket = context.socket(zmq::DEALER)?;
         socket.set_linger(0)?;
         socket.set_immediate(true)?;
@@ -183,67 +184,68 @@ impl Connection {
         socket.set_maxmsgsize(REPLY_BYTES_MAX)?;
         if let Some(credentials) = credentials {
             let keys = &credentials.server_keys;
-            socket.set_curve_serverkey(&keys[self.key % keys.len()])?;
+            socket.set_curve_serverkey(&keys[self.server_key_index % keys.len()])?;
             socket.set_curve_publickey(&credentials.public_key)?;
             socket.set_curve_secretkey(&credentials.secret_key)?;
         }
-        let watcher = format!("inproc://dkv-monitor-{}-{}", self.id, fastrand::u64(..));
-        socket.monitor(&watcher, i32::from(WATCHED))?;
+        let monitor_endpoint = format!("inproc://dkv-monitor-{}-{}", self.id, fastrand::u64(..));
+        socket.monitor(&monitor_endpoint, i32::from(MONITORED_EVENTS))?;
         let monitor = context.socket(PAIR)?;
         monitor.set_linger(0)?;
-        monitor.connect(&watcher)?;
-        socket.set_ipv6(number.is_ipv6())?;
-        socket.connect(&format!("tcp://{number}"))?;
-        Ok(Open { socket, monitor })
+        monitor.connect(&monitor_endpoint)?;
+        socket.set_ipv6(ip_address.is_ipv6())?;
+        socket.connect(&format!("tcp://{ip_address}"))?;
+        Ok(Sockets { socket, monitor })
     }
 
     fn next_event(&self) -> Option<u16> {
-        let frames = self.open.as_ref()?.monitor.recv_multipart(DONTWAIT).ok()?;
+        let frames = self.sockets.as_ref()?.monitor.recv_multipart(DONTWAIT).ok()?;
         let event = frames.first()?.first_chunk()?;
         Some(u16::from_ne_bytes(*event))
     }
 
-    fn notice(&mut self, event: u16, is_secured: bool, now: Instant) {
+    fn handle_event(&mut self, event: u16, is_secured: bool, now: Instant) {
         match event {
-            CONNECTED => self.phase = Phase::ShakingHands,
+            CONNECTED => self.phase = Phase::Handshaking,
             HANDSHAKE_SUCCEEDED => {
                 self.phase = Phase::Ready;
-                self.since = now;
+                self.connected_at = now;
                 self.failures = 0;
-                self.refusal = None;
+                self.certificate_error = None;
             }
             CONNECT_RETRIED if self.phase != Phase::Connecting => {}
             _ if self.is_ready() || event == CONNECT_RETRIED => {
-                self.trouble = UNANSWERED;
+                self.failure_reason = UNREACHABLE;
                 self.phase = Phase::Connecting;
-                // libzmq connects again by itself, but not elsewhere: a host that is known by name
-                // may have another address by now.
-                if !self.route.is_fixed() {
+                // libzmq reconnects to the same IP address, but a host name may resolve differently
+                // now.
+                if !self.resolver.is_ip_literal() {
                     self.replace(now);
                 }
             }
             _ => {
-                // Disconnected, or told that hands will not be shaken.
-                self.trouble = match is_secured {
+                // The handshake failed, or the peer disconnected during it.
+                self.failure_reason = match is_secured {
                     true => "what listens there does not prove the server key of the trust file",
                     false => "what listens there is no node without encryption",
                 };
                 self.handshake_failed = true;
-                self.key += 1; // while the servers' pair is being replaced, the trust file names two
+                // Try the next server key. The trust file lists two during key rotation.
+                self.server_key_index += 1;
                 self.replace(now);
             }
         }
     }
 
-    /// Closes the socket, to open another one after a while.
+    /// Closes the socket, and schedules a new one with exponential backoff.
     pub fn replace(&mut self, now: Instant) {
-        self.open = None;
+        self.sockets = None;
         self.phase = Phase::Connecting;
-        self.route.seek();
-        let whole = REOPEN_MAX.min(REOPEN_MIN * (1 << self.failures));
-        if whole < REOPEN_MAX {
+        self.resolver.start_lookup();
+        let backoff = REOPEN_MAX.min(REOPEN_MIN * (1 << self.failures));
+        if backoff < REOPEN_MAX {
             self.failures += 1;
         }
-        self.open_at = now + whole.mul_f64(0.5 + fastrand::f64() / 2.0);
+        self.open_at = now + backoff.mul_f64(0.5 + fastrand::f64() / 2.0);
     }
 }

@@ -4,11 +4,12 @@ use std::fs;
 use std::path::{self, Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
-/// Invalid files are read again after this time although they have not changed. Their certificate
-/// may have become valid, but unlocking a key is too slow to repeat for every refused request.
+/// Invalid files are read again after this delay even if they are unchanged, because the
+/// certificate may have become valid. Decrypting a key is too slow to repeat for every rejected
+/// request.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// It has no `Debug`, because it holds the passphrase.
+/// Does not implement `Debug`, because it holds the passphrase.
 #[derive(Clone, Default)]
 pub(crate) struct CredentialSource {
     /// A bundle; or trust file, certificate and key. Empty for a bundle that was given as text.
@@ -22,7 +23,8 @@ pub(crate) struct CredentialSource {
 struct FileVersion {
     size: u64,
     modified: Option<SystemTime>,
-    /// Deployment tools may give all files one modification time, but they cannot set this one.
+    /// The ctime. Deployment tools may give all files the same mtime, but they cannot set the
+    /// ctime.
     #[cfg(unix)]
     changed_ns: i128,
 }

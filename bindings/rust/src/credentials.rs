@@ -1,7 +1,7 @@
-//! Certificates, the trust file, key files and bundles: what a client shows, and whom it believes.
+//! Parsing and validation of certificates, trust files, key files and bundles.
 //!
-//! Owns the reading and checking of these files. It never opens a socket, and believes nothing that
-//! is not signed by the authority: the comments of a file are for people. Times are Unix seconds.
+//! Only data signed by the certificate authority (CA) is trusted. Comments in the files are
+//! ignored. Times are Unix seconds.
 
 use std::fs;
 use std::ops::RangeInclusive;
@@ -28,14 +28,16 @@ const NONCE_BYTES: usize = 24;
 
 type Key = [u8; 32];
 
-/// Who the client is, and whom it trusts. A client reads the files again when a node refuses
-/// their old content, so it needs no restart after they were renewed or replaced.
+/// A client's certificate and key, and the server keys that it trusts.
+///
+/// The client reloads the files when a node rejects the current credentials, so rotating them needs
+/// no restart.
 #[derive(Clone)]
 pub struct Credentials {
     pub(crate) server_keys: Vec<Key>,
     pub(crate) public_key: Key,
     pub(crate) secret_key: Key,
-    /// Its text, as `present` wants it.
+    /// The certificate text that is sent to nodes.
     pub(crate) certificate: Vec<u8>,
     endpoints: Vec<String>,
     source: CredentialSource,
@@ -48,39 +50,44 @@ impl Credentials {
         Self::read_locked_bundle(bundle, "")
     }
 
-    /// The same, where `passphrase` may be needed to unlock the key.
+    /// Like [`read_bundle`](Self::read_bundle), but decrypts the key with `passphrase`.
     pub fn read_locked_bundle(bundle: impl AsRef<Path>, passphrase: &str) -> Result<Self> {
         let path = bundle.as_ref();
-        let given = path.to_string_lossy();
-        if given.contains("-----BEGIN ") {
-            return Self::parse_bundle(&given, "the bundle text", passphrase);
+        let path_or_text = path.to_string_lossy();
+        if path_or_text.contains("-----BEGIN ") {
+            return Self::parse_bundle(&path_or_text, "the bundle text", passphrase);
         }
         let source = CredentialSource::new(&[path], passphrase);
-        private(path)?;
+        check_permissions(path)?;
         let text = read(path, BUNDLE_BYTES_MAX)?;
-        let parsed = Self::parse_bundle(&String::from_utf8_lossy(&text), &given, passphrase)?;
+        let parsed =
+            Self::parse_bundle(&String::from_utf8_lossy(&text), &path_or_text, passphrase)?;
         Ok(Credentials { source, ..parsed })
     }
 
     fn parse_bundle(text: &str, name: &str, passphrase: &str) -> Result<Self> {
-        let words =
+        let message =
             "it is damaged, or no bundle: it needs a certificate, then a key. Copy it again.";
-        let missing = || named(name)(words);
-        let (certificate, rest) = take(text, "DKV CERTIFICATE").ok_or_else(missing)?;
-        let (key, trust) = take(rest, "DKV SECRET KEY").ok_or_else(missing)?;
-        let endpoints = endpoints(text).map_err(named(name))?;
+        let missing = || in_file(name)(message);
+        let (certificate, rest) = take_block(text, "DKV CERTIFICATE").ok_or_else(missing)?;
+        let (key, trust) = take_block(rest, "DKV SECRET KEY").ok_or_else(missing)?;
+        let endpoints = endpoints(text).map_err(in_file(name))?;
         let names = ["trust", "certificate", "key"].map(|it| format!("The {it} in {name}"));
         let checked = Self::check([trust.into(), certificate, key], names, passphrase)?;
         Ok(Credentials { endpoints, ..checked })
     }
 
-    /// The nodes that the bundle names, each `host:port`. Empty without a bundle.
+    /// Returns the bundle's `host:port` endpoints. Empty if read from separate files.
     pub fn endpoints(&self) -> Vec<String> {
         self.endpoints.clone()
     }
 
-    /// Reads the three files; the key must not be locked. All errors are `Rejected` with the code
-    /// `credentials`, and say what to do.
+    /// Reads the trust, certificate and key files. The key must not be encrypted.
+    ///
+    /// # Errors
+    ///
+    /// `credentials` if a file is unreadable, invalid or expired, or if other users can read the
+    /// key.
     pub fn read(
         trust: impl AsRef<Path>,
         certificate: impl AsRef<Path>,
@@ -89,16 +96,18 @@ impl Credentials {
         Self::read_locked(trust, certificate, key, "")
     }
 
-    /// The same, where `passphrase` may be needed to unlock the key.
+    /// Like [`read`](Self::read), but decrypts the key with `passphrase`.
     pub fn read_locked(
         trust: impl AsRef<Path>,
         certificate: impl AsRef<Path>,
         key: impl AsRef<Path>,
         passphrase: &str,
     ) -> Result<Self> {
-        let (trust, certificate, key) = (trust.as_ref(), certificate.as_ref(), key.as_ref());
+        let trust = trust.as_ref();
+        let certificate = certificate.as_ref();
+        let key = key.as_ref();
         let source = CredentialSource::new(&[trust, certificate, key], passphrase);
-        private(key)?;
+        check_permissions(key)?;
         let texts = [
             read(trust, TRUST_BYTES_MAX)?,
             read(certificate, CERTIFICATE_BYTES_MAX)?,
@@ -123,17 +132,18 @@ impl Credentials {
         read.map(|new| *self = new).is_ok()
     }
 
-    /// Checks the texts of trust, certificate and key. Errors call them by `names`.
+    /// Validates the contents of the trust, certificate and key files. `names` are used in errors.
     fn check(texts: [Vec<u8>; 3], names: [String; 3], passphrase: &str) -> Result<Self> {
         let [trust, certificate, key] = texts;
         let [trust_name, certificate_name, key_name] = names;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |it| it.as_secs());
-        let (authority, server_keys) = trusted(&trust, now).map_err(named(&trust_name))?;
-        let own = presentable(&certificate, &authority, now).map_err(named(&certificate_name))?;
-        let secret_key = secret(&key, passphrase).map_err(named(&key_name))?;
-        let public_key = own.curve_key;
+        let (authority, server_keys) = parse_trust(&trust, now).map_err(in_file(&trust_name))?;
+        let client_certificate = parse_client_certificate(&certificate, &authority, now)
+            .map_err(in_file(&certificate_name))?;
+        let secret_key = parse_secret_key(&key, passphrase).map_err(in_file(&key_name))?;
+        let public_key = client_certificate.curve_key;
         if x25519_dalek::x25519(secret_key, x25519_dalek::X25519_BASEPOINT_BYTES) != public_key {
-            return Err(refusal(format!("{key_name} is not the certificate's key.")));
+            return Err(credentials_error(format!("{key_name} is not the certificate's key.")));
         }
         Ok(Credentials {
             server_keys,
@@ -153,56 +163,61 @@ struct Certificate {
     serial: u64,
 }
 
-fn refusal(words: impl Into<String>) -> Error {
-    Error::rejected("credentials", words)
+fn credentials_error(message: impl Into<String>) -> Error {
+    Error::rejected("credentials", message)
 }
 
-/// Why a text is refused: the words, to follow the name of the file.
-type Refused<T> = std::result::Result<T, &'static str>;
+/// The error is a message that `in_file` prefixes with the file name.
+type ParseResult<T> = std::result::Result<T, &'static str>;
 
-const DAMAGED: &str = "it is damaged. Copy it again from where it was made.";
+const CORRUPT: &str = "it is damaged. Copy it again from where it was made.";
 
-fn named(file: &str) -> impl Fn(&'static str) -> Error + '_ {
-    move |words| refusal(format!("{file}: {words}"))
+fn in_file(file: &str) -> impl Fn(&'static str) -> Error + '_ {
+    move |message| credentials_error(format!("{file}: {message}"))
 }
 
 fn read(path: &Path, bytes_max: u64) -> Result<Vec<u8>> {
-    let text = fs::read(path)
-        .map_err(|error| refusal(format!("Cannot read {}: {error}.", redact(path.display()))))?;
+    let text = fs::read(path).map_err(|error| {
+        credentials_error(format!("Cannot read {}: {error}.", redact(path.display())))
+    })?;
     if text.len() as u64 > bytes_max {
-        return Err(refusal(format!("{} is too long to be what it should be.", path.display())));
+        return Err(credentials_error(format!(
+            "{} is too long to be what it should be.",
+            path.display()
+        )));
     }
     Ok(text)
 }
 
 #[cfg(unix)]
-fn private(path: &Path) -> Result<()> {
+fn check_permissions(path: &Path) -> Result<()> {
     use std::os::unix::fs::MetadataExt;
-    // If root owns the file, its group may read it: that is how orchestrators give a secret to one
-    // service.
+    // A root-owned file may be group-readable, because that is how container orchestrators mount
+    // secrets.
     let forbidden = |owner| if owner == 0 { 0o037 } else { 0o077 };
-    let open = fs::metadata(path).is_ok_and(|it| it.mode() & forbidden(it.uid()) != 0);
+    let is_exposed = fs::metadata(path).is_ok_and(|it| it.mode() & forbidden(it.uid()) != 0);
     let path = path.display();
-    match open {
-        true => Err(refusal(format!("Others can read {path}. Run: chmod 600 {path}"))),
+    match is_exposed {
+        true => Err(credentials_error(format!("Others can read {path}. Run: chmod 600 {path}"))),
         false => Ok(()),
     }
 }
 
 #[cfg(not(unix))]
-fn private(_: &Path) -> Result<()> {
+fn check_permissions(_: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The text of the next block with this label, and what follows it.
-fn take<'a>(text: &'a str, label: &str) -> Option<(Vec<u8>, &'a str)> {
-    let (begin, end) = (format!("-----BEGIN {label}-----"), format!("-----END {label}-----"));
+/// Returns the next block with this label, and the remaining text.
+fn take_block<'a>(text: &'a str, label: &str) -> Option<(Vec<u8>, &'a str)> {
+    let begin = format!("-----BEGIN {label}-----");
+    let end = format!("-----END {label}-----");
     let (base64, rest) = text.split_once(&begin)?.1.split_once(&end)?;
     Some((format!("{begin}{base64}{end}\n").into(), rest))
 }
 
 /// The addresses in a bundle's line `endpoints:`, if it has one.
-fn endpoints(text: &str) -> Refused<Vec<String>> {
+fn endpoints(text: &str) -> ParseResult<Vec<String>> {
     let mut lines = text.lines().filter_map(|it| it.strip_prefix("endpoints:"));
     let line = lines.next().unwrap_or_default().replace(',', " ");
     match lines.next() {
@@ -211,95 +226,99 @@ fn endpoints(text: &str) -> Refused<Vec<String>> {
     }
 }
 
-/// Label and bytes of every block.
-fn blocks(text: &[u8]) -> Refused<Vec<(String, Vec<u8>)>> {
+/// Returns the label and decoded bytes of every PEM-style block.
+fn blocks(text: &[u8]) -> ParseResult<Vec<(String, Vec<u8>)>> {
     let text = String::from_utf8_lossy(text);
     let mut rest: &str = &text;
     let mut found = Vec::new();
     while let Some((_, after)) = rest.split_once("-----BEGIN ") {
-        let (label, after) = after.split_once("-----").ok_or(DAMAGED)?;
+        let (label, after) = after.split_once("-----").ok_or(CORRUPT)?;
         let end = format!("-----END {label}-----");
-        let (base64, after) = after.split_once(&end).ok_or(DAMAGED)?;
+        let (base64, after) = after.split_once(&end).ok_or(CORRUPT)?;
         let base64: String = base64.split_whitespace().collect();
-        found.push((label.to_string(), STANDARD.decode(base64).map_err(|_| DAMAGED)?));
+        found.push((label.to_string(), STANDARD.decode(base64).map_err(|_| CORRUPT)?));
         rest = after;
     }
     Ok(found)
 }
 
-/// The bytes of a text's only block, which has this label; else these words.
-fn only(text: &[u8], wanted: &str, words: &'static str) -> Refused<Vec<u8>> {
+/// Returns the only block in `text`. Fails with `message` if the block count or label is wrong.
+fn single_block(text: &[u8], expected_label: &str, message: &'static str) -> ParseResult<Vec<u8>> {
     match <[_; 1]>::try_from(blocks(text)?) {
-        Ok([(label, block)]) if label == wanted => Ok(block),
-        _ => Err(words),
+        Ok([(label, block)]) if label == expected_label => Ok(block),
+        _ => Err(message),
     }
 }
 
-/// The fields after the version in an array of `N + 1`.
-fn fields<const N: usize>(mut body: &[u8]) -> Refused<[Value; N]> {
-    let value = rmpv::decode::read_value_with_max_depth(&mut body, 16).map_err(|_| DAMAGED)?;
+/// Decodes an array that holds format version 1 followed by `N` fields.
+fn fields<const N: usize>(mut body: &[u8]) -> ParseResult<[Value; N]> {
+    let value = rmpv::decode::read_value_with_max_depth(&mut body, 16).map_err(|_| CORRUPT)?;
     let Value::Array(mut array) = value else {
-        return Err(DAMAGED);
+        return Err(CORRUPT);
     };
     if array.first().and_then(Value::as_u64) != Some(1) {
-        return Err(DAMAGED);
+        return Err(CORRUPT);
     }
     array.remove(0);
-    array.try_into().map_err(|_| DAMAGED)
+    array.try_into().map_err(|_| CORRUPT)
 }
 
-fn key(value: Value) -> Refused<Key> {
-    bytes(value).and_then(|it| it.try_into().ok()).ok_or(DAMAGED)
+fn parse_key(value: Value) -> ParseResult<Key> {
+    bytes(value).and_then(|it| it.try_into().ok()).ok_or(CORRUPT)
 }
 
-fn int(value: &Value) -> Refused<u64> {
-    value.as_u64().ok_or(DAMAGED)
+fn int(value: &Value) -> ParseResult<u64> {
+    value.as_u64().ok_or(CORRUPT)
 }
 
-/// What was signed, if it was.
-fn signed<'a>(block: &'a [u8], purpose: &[u8], signer: &Key) -> Refused<&'a [u8]> {
-    let (signature, body) = block.split_at_checked(SIGNATURE_BYTES).ok_or(DAMAGED)?;
-    let signature = Signature::from_slice(signature).map_err(|_| DAMAGED)?;
-    let signer = VerifyingKey::from_bytes(signer).map_err(|_| DAMAGED)?;
+/// Verifies a block's signature and returns the signed body.
+fn verify_signature<'a>(block: &'a [u8], purpose: &[u8], signer: &Key) -> ParseResult<&'a [u8]> {
+    let (signature, body) = block.split_at_checked(SIGNATURE_BYTES).ok_or(CORRUPT)?;
+    let signature = Signature::from_slice(signature).map_err(|_| CORRUPT)?;
+    let signer = VerifyingKey::from_bytes(signer).map_err(|_| CORRUPT)?;
     match signer.verify_strict(&[purpose, body].concat(), &signature) {
         Ok(()) => Ok(body),
         Err(_) => Err("a signature does not fit: it is another authority's, or damaged."),
     }
 }
 
-/// The authority proves its own block: the key is in the body that it signs.
-fn authority(block: &[u8], now: u64) -> Refused<Key> {
-    let [signer, from, to] = fields(block.get(SIGNATURE_BYTES..).ok_or(DAMAGED)?)?;
-    let signer = key(signer)?;
-    signed(block, b"dkv authority 1\0", &signer)?;
-    match (int(&from)?..=int(&to)?).contains(&now) {
+/// Returns the CA's public key. The CA block is self-signed.
+fn parse_authority(block: &[u8], now: u64) -> ParseResult<Key> {
+    let [signer, not_before, not_after] = fields(block.get(SIGNATURE_BYTES..).ok_or(CORRUPT)?)?;
+    let signer = parse_key(signer)?;
+    verify_signature(block, b"dkv authority 1\0", &signer)?;
+    match (int(&not_before)?..=int(&not_after)?).contains(&now) {
         true => Ok(signer),
         false => Err("its authority is not valid now. Check this machine's clock."),
     }
 }
 
-fn certificate(block: &[u8], authority: &Key) -> Refused<Certificate> {
-    let body = signed(block, b"dkv certificate 1\0", authority)?;
-    let [_name, curve_key, role, from, to, serial] = fields(body)?;
+fn parse_certificate(block: &[u8], authority: &Key) -> ParseResult<Certificate> {
+    let body = verify_signature(block, b"dkv certificate 1\0", authority)?;
+    let [_name, curve_key, role, not_before, not_after, serial] = fields(body)?;
     Ok(Certificate {
-        curve_key: key(curve_key)?,
-        role: role.as_str().ok_or(DAMAGED)?.to_string(),
-        valid: int(&from)?..=int(&to)?,
+        curve_key: parse_key(curve_key)?,
+        role: role.as_str().ok_or(CORRUPT)?.to_string(),
+        valid: int(&not_before)?..=int(&not_after)?,
         serial: int(&serial)?,
     })
 }
 
-/// The authority, and the Curve keys of its servers, newest first.
-fn trusted(text: &[u8], now: u64) -> Refused<(Key, Vec<Key>)> {
+/// Returns the CA's public key and the currently valid server keys, newest first.
+fn parse_trust(text: &[u8], now: u64) -> ParseResult<(Key, Vec<Key>)> {
     let blocks = blocks(text)?;
-    let of = |wanted: &'static str| blocks.iter().filter(move |(label, _)| label == wanted);
-    let (Some((_, first)), 1) = (of("DKV AUTHORITY").next(), of("DKV AUTHORITY").count()) else {
+    let with_label = |expected_label: &'static str| {
+        blocks.iter().filter(move |(label, _)| label == expected_label)
+    };
+    let (Some((_, first)), 1) =
+        (with_label("DKV AUTHORITY").next(), with_label("DKV AUTHORITY").count())
+    else {
         return Err("it must have exactly one block DKV AUTHORITY.");
     };
-    let authority = authority(first, now)?;
+    let authority = parse_authority(first, now)?;
     let mut servers = Vec::new();
-    for (_, block) in of("DKV CERTIFICATE") {
-        let server = certificate(block, &authority)?;
+    for (_, block) in with_label("DKV CERTIFICATE") {
+        let server = parse_certificate(block, &authority)?;
         if server.role == "server" && server.valid.contains(&now) {
             servers.push(server);
         }
@@ -311,52 +330,60 @@ fn trusted(text: &[u8], now: u64) -> Refused<(Key, Vec<Key>)> {
     Ok((authority, servers.iter().map(|it| it.curve_key).collect()))
 }
 
-/// The one certificate of a text, such as a client may show.
-fn presentable(text: &[u8], authority: &Key, now: u64) -> Refused<Certificate> {
-    let words = "it must have exactly one block DKV CERTIFICATE.";
-    let own = certificate(&only(text, "DKV CERTIFICATE", words)?, authority)?;
-    if now < *own.valid.start() {
+/// Parses a certificate, and checks that it is currently valid and has a client role.
+fn parse_client_certificate(text: &[u8], authority: &Key, now: u64) -> ParseResult<Certificate> {
+    let message = "it must have exactly one block DKV CERTIFICATE.";
+    let client_certificate =
+        parse_certificate(&single_block(text, "DKV CERTIFICATE", message)?, authority)?;
+    if now < *client_certificate.valid.start() {
         return Err("it is not valid yet. Check this machine's clock.");
     }
-    if now > *own.valid.end() {
+    if now > *client_certificate.valid.end() {
         return Err("it has expired. Ask for a new one.");
     }
-    match own.role.as_str() {
+    match client_certificate.role.as_str() {
         "node" | "server" => Err("it is not a client's. Use one made for a client."),
-        _ => Ok(own),
+        _ => Ok(client_certificate),
     }
 }
 
-/// The secret key in a key file's text.
-fn secret(text: &[u8], passphrase: &str) -> Refused<Key> {
-    let words = "it is not a key file: it must have one block DKV SECRET KEY.";
-    let [kind, ops, memory, salt, sealed] = fields(&only(text, "DKV SECRET KEY", words)?)?;
+/// Parses a key file, decrypting it if necessary.
+fn parse_secret_key(text: &[u8], passphrase: &str) -> ParseResult<Key> {
+    let message = "it is not a key file: it must have one block DKV SECRET KEY.";
+    let [kind, ops, memory, salt, key_data] =
+        fields(&single_block(text, "DKV SECRET KEY", message)?)?;
     if kind.as_str() != Some("curve") {
         return Err("it is not a client's key.");
     }
     match int(&ops)? {
-        0 => key(sealed),
-        ops => unlock(ops, int(&memory)?, salt, sealed, passphrase),
+        0 => parse_key(key_data),
+        ops => decrypt_key(ops, int(&memory)?, salt, key_data, passphrase),
     }
 }
 
-fn unlock(ops: u64, memory: u64, salt: Value, sealed: Value, passphrase: &str) -> Refused<Key> {
+fn decrypt_key(
+    ops: u64,
+    memory: u64,
+    salt: Value,
+    key_data: Value,
+    passphrase: &str,
+) -> ParseResult<Key> {
     if passphrase.is_empty() {
         return Err("it is locked. Give its passphrase.");
     }
-    let (salt, sealed) = bytes(salt).zip(bytes(sealed)).ok_or(DAMAGED)?;
-    let (nonce, sealed) = sealed.split_at_checked(NONCE_BYTES).ok_or(DAMAGED)?;
+    let (salt, key_data) = bytes(salt).zip(bytes(key_data)).ok_or(CORRUPT)?;
+    let (nonce, key_data) = key_data.split_at_checked(NONCE_BYTES).ok_or(CORRUPT)?;
     let (Ok(ops), Ok(blocks)) = (u32::try_from(ops), u32::try_from(memory / 1024)) else {
-        return Err(DAMAGED);
+        return Err(CORRUPT);
     };
-    let cost = argon2::Params::new(blocks, ops, 1, Some(32)).map_err(|_| DAMAGED)?;
+    let cost = argon2::Params::new(blocks, ops, 1, Some(32)).map_err(|_| CORRUPT)?;
     let argon = argon2::Argon2::new(argon2::Algorithm::Argon2id, argon2::Version::V0x13, cost);
     let mut derived = Key::default();
-    argon.hash_password_into(passphrase.as_bytes(), &salt, &mut derived).map_err(|_| DAMAGED)?;
-    let sealer = XSalsa20Poly1305::new((&derived).into());
-    let opened = sealer.decrypt(nonce.into(), sealed);
-    let opened = opened.map_err(|_| "the passphrase does not open it.")?;
-    opened.try_into().map_err(|_| DAMAGED)
+    argon.hash_password_into(passphrase.as_bytes(), &salt, &mut derived).map_err(|_| CORRUPT)?;
+    let cipher = XSalsa20Poly1305::new((&derived).into());
+    let plaintext = cipher.decrypt(nonce.into(), key_data);
+    let plaintext = plaintext.map_err(|_| "the passphrase does not open it.")?;
+    plaintext.try_into().map_err(|_| CORRUPT)
 }
 
 #[cfg(all(test, unix))]

@@ -1,10 +1,10 @@
-//! The client's thread: takes calls, sends them, hears replies, and ends every call.
+//! The client's background I/O thread: sends requests, retries them and delivers their results.
 //!
-//! Owns the sockets (through [`Nodes`]), the session, and every message from its making to its
-//! outcome. One turn: wait, read replies, take what is new, look at the clock, send what is due. It
-//! knows nothing of what an operation means.
+//! The engine owns the sockets (through [`Nodes`]), the session and all pending messages. Each loop
+//! iteration polls the sockets, reads replies, accepts new calls, checks timeouts and sends
+//! requests.
 
-mod hear;
+mod receive;
 mod reload;
 
 use std::collections::{BTreeMap, HashMap};
@@ -17,31 +17,32 @@ use zmq::Socket;
 use crate::error::{Applied, Failure, Retry};
 use crate::message::{Attempt, Message, Repeat};
 use crate::nodes::Nodes;
-use crate::pending::{self, Answer, Pending};
+use crate::pending::{self, Pending, Response};
 use crate::session::Session;
 use crate::wire;
 
-const TICK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const IDLE_WAIT: Duration = Duration::from_secs(1);
-/// After it, another node is asked.
-const SILENCE: Duration = Duration::from_millis(1500);
-/// A node answers at the deadline: wait for that.
-const GRACE: Duration = Duration::from_millis(250);
-/// A client that closes waits so long for revokes, and then so long for the end of its session.
+/// An attempt without a response for this long is retried on another node.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1500);
+/// A node reports a timeout at the deadline, so wait a little longer for that response.
+const DEADLINE_GRACE: Duration = Duration::from_millis(250);
+/// How long a closing client waits for pending lease revocations.
 const CLEAN_UP_TIMEOUT: Duration = Duration::from_millis(750);
+/// How long a closing client then waits for `close_session`.
 const CLOSING_TIMEOUT: Duration = Duration::from_millis(500);
-/// Operations that nodes are asked for at a time. Polls do not count: they would starve the rest.
+/// The limit on operations in flight. Long polls do not count, or they would starve other calls.
 const IN_FLIGHT_MAX: usize = 4096;
 const TTL_MS_MAX: u128 = 600_000;
-/// Every node takes an operation as long as this.
-const BYTES_SAFE: usize = (4 << 20) - (64 << 10);
+/// Every node accepts requests of this size, however it is configured.
+const REQUEST_BYTES_GUARANTEED: usize = (4 << 20) - (64 << 10);
 
 pub(crate) struct Engine {
     calls: Receiver<Message>,
-    woken: Socket,
+    wake_receiver: Socket,
     nodes: Nodes,
     messages: BTreeMap<u64, Message>,
-    /// The message of each attempt, by the id that was sent.
+    /// Maps the request ID of each attempt to its key in `messages`.
     attempts: HashMap<u64, u64>,
     last_id: u64,
     /// Attempts up to this id were sent with earlier credentials.
@@ -49,22 +50,22 @@ pub(crate) struct Engine {
     /// The client's public key before a reload, until the connections have switched.
     key_before_reload: Option<[u8; 32]>,
     session: Option<Session>,
-    opening: Option<(u64, Pending<Answer>)>,
+    session_request: Option<(u64, Pending<Response>)>,
     bytes_max: Option<usize>,
-    /// How many operations may be sent in this turn.
-    room: usize,
+    /// How many more operations may be sent in this loop iteration.
+    send_budget: usize,
     now: Instant,
-    next_members: Instant,
+    refresh_members_at: Instant,
     is_closing: bool,
 }
 
 impl Engine {
-    /// `woken` becomes readable when something has come.
-    pub fn new(calls: Receiver<Message>, woken: Socket, nodes: Nodes) -> Self {
+    /// `wake_receiver` becomes readable when a call is submitted or cancelled.
+    pub fn new(calls: Receiver<Message>, wake_receiver: Socket, nodes: Nodes) -> Self {
         let now = Instant::now();
         Engine {
             calls,
-            woken,
+            wake_receiver,
             nodes,
             messages: BTreeMap::new(),
             attempts: HashMap::new(),
@@ -72,89 +73,96 @@ impl Engine {
             reloaded_after: 0,
             key_before_reload: None,
             session: None,
-            opening: None,
+            session_request: None,
             bytes_max: None,
-            room: 0,
+            send_budget: 0,
             now,
-            next_members: now,
+            refresh_members_at: now,
             is_closing: false,
         }
     }
 
-    /// Works until the client is closed.
+    /// Runs the event loop until the client is closed.
     pub fn run(mut self) {
         while !self.has_closed() {
             self.wait();
             self.now = Instant::now();
-            self.hear();
-            self.take();
+            self.receive();
+            self.accept_submitted();
             // A call may have begun meanwhile: `ttl_ms` must not exceed its timeout.
             self.now = Instant::now();
-            self.open();
+            self.finish_opening_session();
             self.switch_credentials();
-            let live = self.messages.values().filter(|it| it.live.is_some() && !it.is_poll());
-            self.room = IN_FLIGHT_MAX.saturating_sub(live.map(Message::count).sum());
-            for number in self.numbers() {
-                self.look_after(number);
+            let in_flight =
+                self.messages.values().filter(|it| it.in_flight.is_some() && !it.is_poll());
+            self.send_budget = IN_FLIGHT_MAX.saturating_sub(in_flight.map(Message::count).sum());
+            for message_id in self.message_ids() {
+                self.advance(message_id);
             }
-            self.follow_members();
+            self.refresh_members();
         }
     }
 
     fn wait(&self) {
-        let rests =
-            |it: &Message| it.live.is_some_and(|at| self.now + IDLE_WAIT < at.sent + it.wait);
-        let wait = if self.messages.values().all(rests) { IDLE_WAIT } else { TICK };
-        let mut items = vec![self.woken.as_poll_item(zmq::POLLIN)];
+        let is_long_polling = |it: &Message| {
+            it.in_flight.is_some_and(|attempt| self.now + IDLE_WAIT < attempt.sent + it.wait)
+        };
+        let wait =
+            if self.messages.values().all(is_long_polling) { IDLE_WAIT } else { POLL_INTERVAL };
+        let mut items = vec![self.wake_receiver.as_poll_item(zmq::POLLIN)];
         items.extend(self.nodes.poll_items());
-        // An interrupted wait is a short one.
+        // An interruption by a signal only shortens the wait, so errors are ignored.
         let _ = zmq::poll(&mut items, wait.as_millis() as i64);
-        while self.woken.recv_bytes(zmq::DONTWAIT).is_ok() {}
+        while self.wake_receiver.recv_bytes(zmq::DONTWAIT).is_ok() {}
     }
 
-    /// What has come at the same time shares messages, by the name of the operation.
-    fn take(&mut self) {
+    /// Accepts newly submitted calls, and batches those with the same operation name.
+    fn accept_submitted(&mut self) {
         let mut new = Vec::new();
-        let ended = loop {
+        let client_dropped = loop {
             match self.calls.try_recv() {
                 Ok(message) => new.push(message),
-                Err(why) => break why == TryRecvError::Disconnected,
+                Err(reason) => break reason == TryRecvError::Disconnected,
             }
         };
         new.sort_by(|one, other| (&one.name, one.deadline).cmp(&(&other.name, other.deadline)));
         let mut messages: Vec<Message> = Vec::new();
         for message in new {
-            let left = match messages.last_mut() {
-                Some(last) => last.join(message),
+            let unmerged = match messages.last_mut() {
+                Some(last) => last.try_merge(message),
                 None => Some(message),
             };
-            messages.extend(left);
+            messages.extend(unmerged);
         }
         for message in messages {
             self.add(message);
         }
-        if ended && !self.is_closing {
+        if client_dropped && !self.is_closing {
             self.close();
         }
     }
 
-    /// Ends every call but those that clean up, and the opening of a session for them.
+    /// Fails all pending calls, except cleanup calls and the `open_session` request that they need.
     fn close(&mut self) {
         self.is_closing = true;
-        let cleans_up = self.messages.values().any(|it| it.is_clean_up);
-        let opening = self.opening.as_ref().filter(|_| cleans_up).map(|(number, _)| *number);
-        for number in self.numbers() {
-            let message = self.messages.get_mut(&number).expect("it has a number");
-            if message.is_clean_up || Some(number) == opening {
+        let has_cleanup = self.messages.values().any(|it| it.is_cleanup);
+        let session_request = self
+            .session_request
+            .as_ref()
+            .filter(|_| has_cleanup)
+            .map(|(message_id, _)| *message_id);
+        for message_id in self.message_ids() {
+            let message = self.messages.get_mut(&message_id).expect("the message exists");
+            if message.is_cleanup || Some(message_id) == session_request {
                 message.deadline = message.deadline.min(self.now + CLEAN_UP_TIMEOUT);
             } else {
-                let words = "The client was closed before the answer came.";
-                self.end(number, Some(Failure::new("lost", Retry::Never, words)));
+                let reason = "The client was closed before the answer came.";
+                self.fail(message_id, Some(Failure::new("lost", Retry::Never, reason)));
             }
         }
     }
 
-    /// Whether all is done. The session is closed last.
+    /// Returns whether shutdown is complete. Closes the session once no messages are left.
     fn has_closed(&mut self) -> bool {
         if !(self.is_closing && self.messages.is_empty()) {
             return false;
@@ -163,22 +171,26 @@ impl Engine {
             return true;
         };
         let close = vec!["close_session".into(), session.id.into()];
-        let (number, _) = self.ask(close, self.now + CLOSING_TIMEOUT);
-        self.send(number);
+        let (message_id, _) = self.submit_internal(close, self.now + CLOSING_TIMEOUT);
+        self.send(message_id);
         false
     }
 
-    /// A call of the client's own: its message, and what comes of it.
-    fn ask(&mut self, operation: Vec<Value>, deadline: Instant) -> (u64, Pending<Answer>) {
+    /// Queues a request that the engine itself needs. Returns its message ID and pending response.
+    fn submit_internal(
+        &mut self,
+        operation: Vec<Value>,
+        deadline: Instant,
+    ) -> (u64, Pending<Response>) {
         let (promise, pending) = pending::pair(Box::new(Some));
-        let number = self.add(Message::new(operation, Repeat::Freely, deadline, promise));
-        (number, pending)
+        let message_id = self.add(Message::new(operation, Repeat::Freely, deadline, promise));
+        (message_id, pending)
     }
 
     fn add(&mut self, message: Message) -> u64 {
-        let number = self.new_id();
-        self.messages.insert(number, message);
-        number
+        let message_id = self.new_id();
+        self.messages.insert(message_id, message);
+        message_id
     }
 
     fn new_id(&mut self) -> u64 {
@@ -186,167 +198,182 @@ impl Engine {
         self.last_id
     }
 
-    fn numbers(&self) -> Vec<u64> {
+    fn message_ids(&self) -> Vec<u64> {
         self.messages.keys().copied().collect()
     }
 
-    fn look_after(&mut self, number: u64) {
-        let Some(message) = self.messages.get_mut(&number) else {
+    /// Handles a message's cancellation and timeouts, and sends it if an attempt is due.
+    fn advance(&mut self, message_id: u64) {
+        let Some(message) = self.messages.get_mut(&message_id) else {
             return;
         };
         if message.is_cancelled() {
-            return self.withdraw(number);
+            return self.cancel(message_id);
         }
-        let Some(live) = message.live else {
+        let Some(in_flight) = message.in_flight else {
             return match self.now {
-                now if now >= message.deadline => self.expire(number),
-                now if now >= message.next && self.room > 0 => self.send(number),
+                now if now >= message.deadline => self.expire(message_id),
+                now if now >= message.retry_at && self.send_budget > 0 => self.send(message_id),
                 _ => {}
             };
         };
-        let failure = if self.now >= message.deadline + GRACE {
-            return self.expire(number);
-        } else if !self.nodes.is_up_since(live.node, live.sent) {
+        let failure = if self.now >= message.deadline + DEADLINE_GRACE {
+            return self.expire(message_id);
+        } else if !self.nodes.is_up_since(in_flight.node, in_flight.sent) {
             Failure::new("lost", Retry::Same, "The connection ended before the answer came.")
         } else if message.repeat != Repeat::AfterRefusal
-            && self.now >= live.sent + message.wait + SILENCE
+            && self.now >= in_flight.sent + message.wait + ATTEMPT_TIMEOUT
         {
-            self.nodes.avoid(live.node, self.now);
-            self.next_members = self.now;
+            self.nodes.avoid(in_flight.node, self.now);
+            self.refresh_members_at = self.now;
             Failure::new("timeout", Retry::Same, "The node did not answer in time.")
         } else {
             return;
         };
-        // It may have happened all the same.
-        if message.refuse(live.id, Failure { applied: Applied::Unknown, ..failure }, self.now) {
-            self.end(number, None);
+        // Even without a response, the attempt may have been applied.
+        if message.record_failure(
+            in_flight.id,
+            Failure { applied: Applied::Unknown, ..failure },
+            self.now,
+        ) {
+            self.fail(message_id, None);
         }
     }
 
-    /// Forgets a message, and frees its place at the node if it is a poll.
-    fn withdraw(&mut self, number: u64) {
-        if let Some(poll) = self.forget(number).filter(Message::is_poll).and_then(|it| it.live) {
-            self.tell(poll.node, vec!["withdraw".into(), poll.id.into()]);
+    /// Drops a message. For a long poll, also frees its slot on the node.
+    fn cancel(&mut self, message_id: u64) {
+        if let Some(poll) =
+            self.remove_message(message_id).filter(Message::is_poll).and_then(|it| it.in_flight)
+        {
+            self.send_untracked(poll.node, vec!["withdraw".into(), poll.id.into()]);
         }
     }
 
-    fn expire(&mut self, number: u64) {
-        let message = &self.messages[&number];
-        let waits = message.repeat == Repeat::InSession && message.place.is_none();
-        let opening = self.opening.as_ref().filter(|_| waits);
-        let why = opening.and_then(|(it, _)| self.messages.get(it)?.last.clone());
-        let is_told =
-            message.live.is_none() && message.last.as_ref().is_some_and(|it| it.code != "lost");
-        let timeout = || Failure::new("timeout", Retry::Same, self.nodes.trouble());
-        let why = why.or_else(|| (!is_told).then(timeout));
-        self.end(number, why);
+    fn expire(&mut self, message_id: u64) {
+        let message = &self.messages[&message_id];
+        let needs_session = message.repeat == Repeat::InSession && message.sequence.is_none();
+        let session_request = self.session_request.as_ref().filter(|_| needs_session);
+        let reason =
+            session_request.and_then(|(it, _)| self.messages.get(it)?.last_failure.clone());
+        let has_known_cause = message.in_flight.is_none()
+            && message.last_failure.as_ref().is_some_and(|it| it.code != "lost");
+        let timeout = || Failure::new("timeout", Retry::Same, self.nodes.describe_failure());
+        let reason = reason.or_else(|| (!has_known_cause).then(timeout));
+        self.fail(message_id, reason);
     }
 
-    fn end(&mut self, number: u64, why: Option<Failure>) {
-        if let Some(message) = self.forget(number) {
-            message.end(why);
+    fn fail(&mut self, message_id: u64, reason: Option<Failure>) {
+        if let Some(message) = self.remove_message(message_id) {
+            message.fail(reason);
         }
     }
 
-    fn forget(&mut self, number: u64) -> Option<Message> {
-        let message = self.messages.remove(&number)?;
+    fn remove_message(&mut self, message_id: u64) -> Option<Message> {
+        let message = self.messages.remove(&message_id)?;
         for id in &message.attempts {
             self.attempts.remove(id);
         }
         Some(message)
     }
 
-    fn send(&mut self, number: u64) {
-        let message = &self.messages[&number];
+    fn send(&mut self, message_id: u64) {
+        let message = &self.messages[&message_id];
         let bytes = message.operations.len();
         match self.bytes_max {
-            // A node ends the connection on which too large a frame comes, and with it what others
-            // wait for.
-            Some(most) if bytes > most => {
-                let words = "Too large to be sent. Store it in parts.";
-                return self.end(number, Some(Failure::new("too_large", Retry::Never, words)));
+            // An oversized frame makes the node close the connection, which would fail other
+            // requests too.
+            Some(limit) if bytes > limit => {
+                let reason = "Too large to be sent. Store it in parts.";
+                return self
+                    .fail(message_id, Some(Failure::new("too_large", Retry::Never, reason)));
             }
-            None if bytes > BYTES_SAFE => return, // until a node has told its limit
+            // Wait until a node has reported its size limit.
+            None if bytes > REQUEST_BYTES_GUARANTEED => return,
             _ => {}
         }
         let is_write = message.repeat != Repeat::Freely;
         let Some(node) = self.nodes.choose(is_write, message.node, self.now) else {
             return;
         };
-        let Some(session) = self.place(number) else {
+        let Some(session) = self.session_header(message_id) else {
             return;
         };
         let id = self.new_id();
-        let message = self.messages.get_mut(&number).expect("it is looked after");
-        let left = message.deadline.saturating_duration_since(self.now).as_millis();
-        let ttl_ms = left.clamp(1, TTL_MS_MAX) as u64;
+        let message = self.messages.get_mut(&message_id).expect("the message exists");
+        let remaining_ms = message.deadline.saturating_duration_since(self.now).as_millis();
+        let ttl_ms = remaining_ms.clamp(1, TTL_MS_MAX) as u64;
         let frame = wire::frame(id, session, ttl_ms, message.count(), &message.operations);
         if self.nodes.get(node).is_some_and(|it| it.send(&frame)) {
-            self.room = self.room.saturating_sub(message.count());
-            message.sent(Attempt { id, node, sent: self.now });
-            self.attempts.insert(id, number);
+            self.send_budget = self.send_budget.saturating_sub(message.count());
+            message.record_attempt(Attempt { id, node, sent: self.now });
+            self.attempts.insert(id, message_id);
         } else {
-            message.next = self.now + TICK; // nothing has left: this was no attempt
+            // A failed send does not count as an attempt.
+            message.retry_at = self.now + POLL_INTERVAL;
         }
     }
 
-    /// A message's session, first sequence, and the lowest without an answer; zeros without a
-    /// session. None: it has to wait.
-    fn place(&mut self, number: u64) -> Option<[u64; 3]> {
-        let message = &self.messages[&number];
+    /// Returns the session ID, first sequence number and lowest unacknowledged sequence number for
+    /// a message, or zeros if it needs no session. Returns `None` if the message has to wait.
+    fn session_header(&mut self, message_id: u64) -> Option<[u64; 3]> {
+        let message = &self.messages[&message_id];
         if message.repeat != Repeat::InSession {
             return Some([0; 3]);
         }
-        let (id, first) = match message.place {
-            Some(place) => place,
-            None => self.new_place(number)?,
+        let (id, first) = match message.sequence {
+            Some(sequence) => sequence,
+            None => self.assign_sequence(message_id)?,
         };
         if let Some(session) = self.session.as_mut().filter(|it| it.id == id) {
-            session.used = self.now;
+            session.last_used = self.now;
         }
-        Some([id, first, self.lowest(id).unwrap_or(first)])
+        Some([id, first, self.lowest_unacked(id).unwrap_or(first)])
     }
 
-    /// A write that may have happened keeps its place: under a second session it could happen twice.
-    fn new_place(&mut self, number: u64) -> Option<(u64, u64)> {
-        let Some(id) = self.session.as_ref().filter(|it| !it.is_old(self.now)).map(|it| it.id)
+    /// Assigns sequence numbers to a write, opening a session if needed. Retries keep the same
+    /// numbers, because the write could be applied twice under different ones.
+    fn assign_sequence(&mut self, message_id: u64) -> Option<(u64, u64)> {
+        let Some(id) =
+            self.session.as_ref().filter(|it| !it.is_near_expiry(self.now)).map(|it| it.id)
         else {
-            if self.opening.is_none() {
-                let deadline = self.messages[&number].deadline;
-                self.opening = Some(self.ask(vec!["open_session".into()], deadline));
+            if self.session_request.is_none() {
+                let deadline = self.messages[&message_id].deadline;
+                self.session_request =
+                    Some(self.submit_internal(vec!["open_session".into()], deadline));
             }
             return None;
         };
-        let lowest = self.lowest(id);
-        let message = self.messages.get_mut(&number)?;
-        let first = self.session.as_mut()?.number(message.count() as u64, lowest)?;
-        message.place = Some((id, first));
-        message.place
+        let lowest_unacked = self.lowest_unacked(id);
+        let message = self.messages.get_mut(&message_id)?;
+        let first = self.session.as_mut()?.allocate(message.count() as u64, lowest_unacked)?;
+        message.sequence = Some((id, first));
+        message.sequence
     }
 
-    /// The lowest sequence of a session without an answer.
-    fn lowest(&self, session: u64) -> Option<u64> {
-        let places = self.messages.values().filter_map(|it| it.place);
-        places.filter(|(id, _)| *id == session).map(|(_, first)| first).min()
+    /// Returns the session's lowest unacknowledged sequence number.
+    fn lowest_unacked(&self, session: u64) -> Option<u64> {
+        let sequences = self.messages.values().filter_map(|it| it.sequence);
+        sequences.filter(|(id, _)| *id == session).map(|(_, first)| first).min()
     }
 
-    /// Takes the session that was asked for. Who waits for it may wait longer than who asked: then
-    /// it is asked for again.
-    fn open(&mut self) {
-        let Some(outcome) = self.opening.as_ref().and_then(|(_, it)| it.take()) else {
+    /// Handles the result of `open_session`. After a transient error, the next waiting write
+    /// repeats the request.
+    fn finish_opening_session(&mut self) {
+        let Some(outcome) = self.session_request.as_ref().and_then(|(_, it)| it.take()) else {
             return;
         };
-        self.opening = None;
+        self.session_request = None;
         match outcome {
-            Ok(Answer { result, .. }) => {
-                let said = result[0].as_u64().zip(result[1].as_u64());
-                self.session = said.map(|(id, ttl_ms)| Session::new(id, ttl_ms, self.now));
+            Ok(Response { result, .. }) => {
+                let fields = result[0].as_u64().zip(result[1].as_u64());
+                self.session = fields.map(|(id, ttl_ms)| Session::new(id, ttl_ms, self.now));
             }
             Err(error) if error.failure().retry == Retry::Never => {
-                let waits = |it: &Message| it.repeat == Repeat::InSession && it.place.is_none();
-                for number in self.numbers() {
-                    if waits(&self.messages[&number]) {
-                        self.end(number, Some(error.failure().clone()));
+                let needs_session =
+                    |it: &Message| it.repeat == Repeat::InSession && it.sequence.is_none();
+                for message_id in self.message_ids() {
+                    if needs_session(&self.messages[&message_id]) {
+                        self.fail(message_id, Some(error.failure().clone()));
                     }
                 }
             }

@@ -1,67 +1,71 @@
-//! What can go wrong, as two kinds that an application must tell apart.
-//!
-//! Owns the kinds. It knows nothing of sockets and attempts.
+//! Error types. Applications must distinguish rejected requests from unknown outcomes.
 
 use std::fmt;
 
 /// The result of a call.
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// Whether what was asked for has happened.
+/// Whether a failed request was applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Applied {
-    /// It has not, and will not.
+    /// The request was not applied and never will be.
     No,
-    /// It has, but its result is lost.
+    /// The request was applied, but its result was lost.
     Yes,
-    /// It may have, or may yet.
+    /// The request may have been applied, or may be applied later.
     Unknown,
 }
 
-/// What the same call may do next.
+/// Whether and how a failed request can be retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retry {
-    /// Nothing: it would fail again.
+    /// The failure is permanent.
     Never,
-    /// It may be made again at once.
+    /// Retry immediately.
     Same,
-    /// It may be made again after a pause.
+    /// Retry after a backoff.
     Later,
-    /// It may be made again at another node.
+    /// Retry on another node.
     Other,
 }
 
-/// What a node, or this library, says of a call that has no result.
+/// The details of a failed request. The fields are named after the keys of the protocol's error
+/// map.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
-    /// A code of the protocol's table, or this library's `timeout`, `lost`, `lease_lost`,
-    /// `bad_reply` and `credentials`.
+    /// An error code from `docs/protocol.md`, or one of the client's own: `timeout`, `lost`,
+    /// `lease_lost`, `bad_reply` and `credentials`.
     pub code: String,
-    /// Whether it has happened all the same.
+    /// Whether the request was applied despite the failure.
     pub applied: Applied,
-    /// Whether it can succeed another time.
+    /// Whether a retry can succeed.
     pub retry: Retry,
     /// The leader's name, or empty.
     pub leader: String,
-    /// A sentence or two for a person.
+    /// The error message; see [`message`](Self::message).
     pub words: String,
-    /// With `condition_failed`: where the key is, 0 if absent.
+    /// For `condition_failed`, the key's actual revision, or 0 if it does not exist.
     pub key_revision: Option<u64>,
-    /// The refused operation of a transaction, counted in its branch.
+    /// The index of the failed operation in its transaction branch.
     pub at: Option<u16>,
     /// With `compacted`: the first revision that can be watched.
     pub first: Option<u64>,
 }
 
 impl Failure {
-    /// A failure that says that nothing has happened.
-    pub(crate) fn new(code: &str, retry: Retry, words: impl Into<String>) -> Self {
+    /// Returns the human-readable error message. Match on `code` instead of parsing it.
+    pub fn message(&self) -> &str {
+        &self.words
+    }
+
+    /// Creates a failure for a request that was not applied.
+    pub(crate) fn new(code: &str, retry: Retry, message: impl Into<String>) -> Self {
         Failure {
             code: code.into(),
             applied: Applied::No,
             retry,
             leader: String::new(),
-            words: words.into(),
+            words: message.into(),
             key_revision: None,
             at: None,
             first: None,
@@ -69,65 +73,67 @@ impl Failure {
     }
 }
 
-/// Why a call has no result.
+/// The error of a failed call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Error {
-    /// It did not happen and will not. Doing it again is safe, if the code makes sense of that.
+    /// The request was not applied and never will be, so retrying it is safe.
     Rejected(Failure),
-    /// It may have happened, or may yet. Read before you do it again; what a read does not show may
-    /// still come.
+    /// The outcome of a write is unknown. Read the key before retrying, and note that the write may
+    /// still be applied after that read.
     Unknown(Failure),
 }
 
 impl Error {
-    pub(crate) fn rejected(code: &str, words: impl Into<String>) -> Self {
-        Error::Rejected(Failure::new(code, Retry::Never, words))
+    pub(crate) fn rejected(code: &str, message: impl Into<String>) -> Self {
+        Error::Rejected(Failure::new(code, Retry::Never, message))
     }
 
-    pub(crate) fn lease_lost(words: String) -> Self {
-        Self::rejected("lease_lost", words)
+    pub(crate) fn lease_lost(message: String) -> Self {
+        Self::rejected("lease_lost", message)
     }
 
-    pub(crate) fn cannot_start(why: impl fmt::Display) -> Self {
+    pub(crate) fn cannot_start(reason: impl fmt::Display) -> Self {
         Self::rejected(
             "lost",
-            format!("The system refuses the client: {why}. Free some resources."),
+            format!("The system refuses the client: {reason}. Free some resources."),
         )
     }
 
-    /// Of a write that nobody waits for any longer.
-    pub(crate) fn unanswered(advice: &str) -> Self {
-        let words = format!("No node has answered in time. {advice}");
+    /// Creates the error for a write that is still in flight when its caller stops waiting.
+    pub(crate) fn timed_out(advice: &str) -> Self {
+        let message = format!("No node has answered in time. {advice}");
         Error::Unknown(Failure {
             applied: Applied::Unknown,
-            ..Failure::new("timeout", Retry::Same, words)
+            ..Failure::new("timeout", Retry::Same, message)
         })
     }
 
-    /// All that is known of it.
+    /// Returns the details of the failure.
     pub fn failure(&self) -> &Failure {
         match self {
             Error::Rejected(failure) | Error::Unknown(failure) => failure,
         }
     }
 
-    /// Its [code](Failure::code), such as `denied`.
+    /// Returns the error [code](Failure::code), such as `denied`.
     pub fn code(&self) -> &str {
         &self.failure().code
     }
 
-    /// Whether its cause may pass, as an outage does. If it is [`Unknown`](Error::Unknown), the
-    /// call may have happened all the same.
+    /// Returns whether a retry may succeed. An [`Unknown`](Error::Unknown) call may already have
+    /// been applied.
     pub fn is_transient(&self) -> bool {
         self.failure().retry != Retry::Never
     }
 
-    /// Whether the history that was asked for is deleted. Begin again with the present.
+    /// Returns whether the requested revision has been compacted. If so, read the current state
+    /// again.
     pub fn is_compacted(&self) -> bool {
         self.code() == "compacted"
     }
 
-    /// Where the key is (0: absent), if somebody was faster: the key was not at `expected`.
+    /// If an `expected` revision did not match, returns the key's actual revision (0 for a missing
+    /// key).
     pub fn conflict(&self) -> Option<u64> {
         let failure = self.failure();
         (failure.code == "condition_failed").then(|| failure.key_revision.unwrap_or(0))
@@ -145,7 +151,7 @@ impl From<Failure> for Error {
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.code(), self.failure().words)
+        write!(f, "{}: {}", self.code(), self.failure().message())
     }
 }
 

@@ -1,11 +1,11 @@
-//! Who holds a lock, as others see it.
+//! Observing the holder of a lock.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use crate::call::Item;
 use crate::error::Result;
-use crate::lease::PAUSE;
+use crate::lease::RETRY_DELAY;
 use crate::queue::Queue;
 use crate::waiting::Latch;
 use crate::watch::{Stopper, Watch};
@@ -14,61 +14,63 @@ use crate::watch::{Stopper, Watch};
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Holder {
-    /// What it has [published](crate::Lock::value).
+    /// The holder's [published value](crate::Lock::value).
     pub value: Vec<u8>,
     /// Its fencing token.
     pub token: u64,
 }
 
 impl Holder {
-    pub(crate) fn of(item: &Item) -> Self {
+    pub(crate) fn from_item(item: &Item) -> Self {
         Holder { value: item.value.clone(), token: item.created }
     }
 
-    /// The value as text. What is not UTF-8 becomes `�`.
+    /// Returns the value as text, replacing invalid UTF-8 with `�`.
     pub fn text(&self) -> Cow<'_, str> {
         String::from_utf8_lossy(&self.value)
     }
 }
 
-/// Tells who holds a lock (`None`: nobody), at once and after each change of holder or value.
+/// An iterator that yields a lock's current holder (`None` if it is free), and then each change of
+/// holder or value.
 ///
-/// It waits out outages, except before its first answer. After a compaction it goes on with the
-/// present holder. It ends when it is [stopped](Self::stopper), or after one error.
+/// After the first item it retries during outages. After a compaction it resumes with the current
+/// holder. It finishes when it is [stopped](Self::stopper) or has yielded an error.
 #[derive(Debug)]
-#[must_use = "nothing is asked before `next`"]
+#[must_use = "iterators are lazy and do nothing unless consumed"]
 pub struct Holders {
     queue: Queue,
     contenders: BTreeMap<Vec<u8>, Item>,
     changes: Option<Watch>,
-    told: Option<Option<Holder>>,
+    last_yielded: Option<Option<Holder>>,
     stop: Latch,
 }
 
 impl Holders {
     pub(crate) fn new(queue: Queue) -> Self {
-        let (contenders, stop) = (BTreeMap::new(), Latch::default());
-        Holders { queue, contenders, changes: None, told: None, stop }
+        let contenders = BTreeMap::new();
+        let stop = Latch::default();
+        Holders { queue, contenders, changes: None, last_yielded: None, stop }
     }
 
-    /// A handle by which another thread ends this iterator.
+    /// Returns a handle that stops this iterator from another thread.
     pub fn stopper(&self) -> Stopper {
         Stopper(self.stop.clone())
     }
 
-    /// Brings the contenders to the next revision that changes them; the first time, to the present.
+    /// Applies the next revision's changes to `contenders`. The first call reads the current queue.
     fn advance(&mut self) -> Result<()> {
         let Some(changes) = &mut self.changes else {
             let listing = self.queue.read(None)?;
             let watch = self.queue.client.watch_prefix(&self.queue.keys.start);
-            let watch = watch.lazily(Some(listing.revision), self.stop.clone());
+            let watch = watch.start_lazily(Some(listing.revision), self.stop.clone());
             self.changes = Some(watch.with_cursor()?);
             self.contenders = listing.items.into_iter().collect();
             return Ok(());
         };
         for event in changes {
             let event = event?;
-            match event.item.filter(|it| self.queue.contends(&event.key, it)) {
+            match event.item.filter(|it| self.queue.is_contender(&event.key, it)) {
                 Some(item) => self.contenders.insert(event.key, item),
                 None => self.contenders.remove(&event.key),
             };
@@ -86,9 +88,11 @@ impl Iterator for Holders {
     fn next(&mut self) -> Option<Self::Item> {
         while !self.stop.is_set() {
             match self.advance() {
-                Err(it) if it.is_compacted() || (it.is_transient() && self.told.is_some()) => {
+                Err(it)
+                    if it.is_compacted() || (it.is_transient() && self.last_yielded.is_some()) =>
+                {
                     self.changes = None;
-                    self.stop.wait(PAUSE);
+                    self.stop.wait(RETRY_DELAY);
                 }
                 Err(error) => {
                     self.stop.set();
@@ -96,9 +100,9 @@ impl Iterator for Holders {
                 }
                 Ok(()) => {
                     let first = self.contenders.values().min_by_key(|it| it.created);
-                    let holder = first.map(Holder::of);
-                    if self.told.as_ref() != Some(&holder) && !self.stop.is_set() {
-                        return Some(Ok(self.told.insert(holder).clone()));
+                    let holder = first.map(Holder::from_item);
+                    if self.last_yielded.as_ref() != Some(&holder) && !self.stop.is_set() {
+                        return Some(Ok(self.last_yielded.insert(holder).clone()));
                     }
                 }
             }

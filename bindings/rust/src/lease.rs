@@ -1,9 +1,8 @@
 //! Leases that renew themselves until they are revoked or lost.
 //!
-//! The holder must give up before the cluster lets the lease expire. The cluster counts the TTL
-//! from the moment at which the leader took a renewal. So the holder counts from the moment at
-//! which it sent the last confirmed one, and trusts only 90 % of the TTL, because clocks run at
-//! different speeds.
+//! The holder must consider the lease lost before the cluster expires it. The cluster counts the
+//! TTL from when the leader receives a renewal, so the client counts from when it sent the last
+//! acknowledged renewal. It relies on only 90% of the TTL, to allow for clock drift.
 
 use std::future::{poll_fn, Future};
 use std::pin::Pin;
@@ -14,21 +13,22 @@ use std::time::{Duration, Instant};
 
 use crate::client::Client;
 use crate::error::{Error, Result};
-use crate::pending::{Answer, Pending};
+use crate::pending::{Pending, Response};
 use crate::txn::{Compare, Op, OpResult, Outcome, Txn};
 use crate::waiting::{block_for, lock, Latch};
 
-const TRUSTED: f64 = 0.9;
+const SAFE_TTL_FRACTION: f64 = 0.9;
 const RENEWALS_PER_TTL: u32 = 3;
-/// After a call that has failed.
-pub(crate) const PAUSE: Duration = Duration::from_millis(100);
-/// Timers stand still while the machine sleeps, so a waiter looks at the clock this often.
-const NAP_MAX: Duration = Duration::from_secs(1);
-/// A lost lease expires soon anyway, and probably no node answers.
-const REVOKE_LOST: Duration = Duration::from_millis(500);
+/// The delay before retrying after a transient error.
+pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Timers stop during system suspend, so check the clock at least this often.
+const SLEEP_MAX: Duration = Duration::from_secs(1);
+/// Wait only briefly to revoke a lost lease: it expires soon, and the cluster is probably
+/// unreachable.
+const LOST_REVOKE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A lease that a thread of its own renews. Its keys are deleted when it is dropped, or one TTL
-/// after its program has died.
+/// A lease that a background thread keeps alive. Its keys are deleted when it is dropped, or one
+/// TTL after the process dies.
 ///
 /// ```no_run
 /// # use std::time::Duration;
@@ -43,24 +43,24 @@ const REVOKE_LOST: Duration = Duration::from_millis(500);
 /// # }
 /// ```
 ///
-/// It is lost when 90 % of its TTL have passed since the last confirmed renewal was sent, or when a
-/// node says that it has ended. It stays lost: grant a new one.
+/// The lease is lost once 90% of its TTL has passed since the last acknowledged renewal was sent,
+/// or when a node reports it as expired or revoked. A lost lease never recovers.
 ///
 /// Dropping it blocks like [`revoke`](Self::revoke).
 #[derive(Debug)]
 #[must_use = "dropping a lease revokes it"]
 pub struct Lease {
-    pub(crate) tenure: Arc<Tenure>,
+    pub(crate) state: Arc<LeaseState>,
     ttl: Duration,
     threads: Vec<JoinHandle<()>>,
-    /// Whether the cluster may have it, so that its end has to revoke it.
+    /// Whether the grant may have been applied, so that the lease needs revoking.
     may_exist: bool,
 }
 
 impl Lease {
-    /// Its id, for [`Client::put_with_lease`]. `dkvctl` shows it in hex.
+    /// Returns the lease ID, for [`Client::put_with_lease`]. `dkvctl` shows it in hex.
     pub fn id(&self) -> u64 {
-        self.tenure.id
+        self.state.id
     }
 
     /// The TTL that the cluster has granted: 2 s at least.
@@ -68,112 +68,123 @@ impl Lease {
         self.ttl
     }
 
-    /// The time for which it certainly does not expire; zero if it is lost.
+    /// Returns the time for which the lease is guaranteed to stay valid, or zero if it is lost.
     pub fn left(&self) -> Duration {
-        self.tenure.left()
+        self.state.left()
     }
 
-    /// Whether it is still held. This asks no node.
+    /// Returns whether the lease is still held, without contacting the cluster.
     pub fn is_held(&self) -> bool {
         !self.left().is_zero()
     }
 
-    /// Fails with `lease_lost`, and says why, unless it is still held. This asks no node.
+    /// Checks that the lease is still held, without contacting the cluster.
+    ///
+    /// # Errors
+    ///
+    /// `lease_lost`, with the reason in the message.
     pub fn check(&self) -> Result<()> {
-        self.tenure.check()
+        self.state.check()
     }
 
-    /// Waits until it is lost, but no longer than `timeout`. Returns whether it is lost.
+    /// Blocks until the lease is lost or `timeout` elapses. Returns whether it is lost.
     pub fn wait_lost(&self, timeout: Duration) -> bool {
-        !self.is_held() || self.tenure.ended.wait(timeout) || !self.is_held()
+        !self.is_held() || self.state.lost_latch.wait(timeout) || !self.is_held()
     }
 
-    /// Completes when it is lost, in any runtime.
+    /// Completes when the lease is lost. Works with any async runtime.
     pub async fn lost(&self) {
         if self.is_held() {
-            let ended = self.tenure.ended.listen();
-            poll_fn(|context| ended.poll(context)).await;
+            let lost_latch = self.state.lost_latch.listen();
+            poll_fn(|context| lost_latch.poll(context)).await;
         }
     }
 
-    /// Ends it and deletes its keys. Waits for the cluster's answer: up to the client's timeout, or
-    /// half a second if it is lost. After an error the lease expires by itself.
+    /// Revokes the lease and deletes its keys. Blocks for up to the client's timeout, or half a
+    /// second if the lease is already lost.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the cluster does not confirm the revocation. The lease then expires on its own.
     pub fn revoke(mut self) -> Result<()> {
-        self.end(Duration::MAX)
+        self.revoke_within(Duration::MAX)
     }
 
-    /// Grants a lease. `more` adds operations to that transaction. `key_of` names a key that is
-    /// deleted at the end, even if a put has taken its lease.
+    /// Grants a lease in a transaction to which `extend_txn` can add operations. `key_of` may name
+    /// a key to delete on revocation, even if a put has detached it from the lease.
     pub(crate) fn grant(
         client: &Client,
         ttl: Duration,
         key_of: impl FnOnce(u64) -> Option<Vec<u8>>,
-        more: impl FnOnce(Txn, u64) -> Txn,
+        extend_txn: impl FnOnce(Txn, u64) -> Txn,
     ) -> Result<(Self, Outcome)> {
-        let id = draw_id()?;
-        let term = Mutex::new(Term { until: Duration::ZERO, why: NOT_RENEWED.into() });
-        let (client, key, ended) = (client.clone(), key_of(id), Latch::default());
-        let tenure = Arc::new(Tenure { client, id, key, term, ended });
-        let mut lease = Lease { tenure, ttl, threads: Vec::new(), may_exist: true };
-        let outcome = lease.begin(more(Txn::new().then(Op::grant(id, ttl)), id))?;
+        let id = random_id()?;
+        let validity = Mutex::new(Validity { until: Duration::ZERO, reason: NOT_RENEWED.into() });
+        let client = client.clone();
+        let key = key_of(id);
+        let lost_latch = Latch::default();
+        let state = Arc::new(LeaseState { client, id, key, validity, lost_latch });
+        let mut lease = Lease { state, ttl, threads: Vec::new(), may_exist: true };
+        let outcome = lease.begin(extend_txn(Txn::new().then(Op::grant(id, ttl)), id))?;
         Ok((lease, outcome))
     }
 
     fn begin(&mut self, grant: Txn) -> Result<Outcome> {
-        let mut sent = now();
-        let outcome = self.tenure.client.txn(grant).wait();
+        let mut sent_at = now();
+        let outcome = self.state.client.txn(grant).wait();
         self.may_exist = !matches!(outcome, Err(Error::Rejected(_)));
         let outcome = outcome?;
         if let Some(OpResult::Add(ttl_ms)) = outcome.results.first() {
             self.ttl = Duration::from_millis(ttl_ms.unsigned_abs());
         }
-        // If the grant took long, renew first, so that the holder has time.
-        while now() - sent > self.ttl / 2 {
-            sent = now();
-            if self.tenure.renew(self.tenure.client.timeout()).wait()? == 0 {
-                self.tenure.lose(ENDED);
+        // If the request used up over half the TTL, renew before handing out the lease.
+        while now() - sent_at > self.ttl / 2 {
+            sent_at = now();
+            if self.state.renew(self.state.client.timeout()).wait()? == 0 {
+                self.state.mark_lost(REVOKED_OR_EXPIRED);
                 self.check()?;
             }
         }
         let ttl = self.ttl;
-        lock(&self.tenure.term).until = sent + ttl.mul_f64(TRUSTED);
-        self.spawn("dkv-lease", move |tenure| tenure.keep(ttl, sent))?;
+        lock(&self.state.validity).until = sent_at + ttl.mul_f64(SAFE_TTL_FRACTION);
+        self.spawn("dkv-lease", move |state| state.keep_alive(ttl, sent_at))?;
         Ok(outcome)
     }
 
-    /// Starts a thread that must return once the lease has ended.
+    /// Starts a thread that must return once the lease is lost or revoked.
     pub(crate) fn spawn(
         &mut self,
         name: &str,
-        work: impl FnOnce(&Tenure) + Send + 'static,
+        work: impl FnOnce(&LeaseState) + Send + 'static,
     ) -> Result<()> {
-        let tenure = self.tenure.clone();
-        let thread = thread::Builder::new().name(name.into()).spawn(move || work(&tenure));
+        let state = self.state.clone();
+        let thread = thread::Builder::new().name(name.into()).spawn(move || work(&state));
         self.threads.push(thread.map_err(Error::cannot_start)?);
         Ok(())
     }
 
-    /// Revokes it, and waits no longer than `patience`. The client goes on with that afterwards.
-    pub(crate) fn end(&mut self, patience: Duration) -> Result<()> {
-        if self.tenure.client.is_inherited() {
-            std::mem::forget(std::mem::take(&mut self.threads)); // they are the parent's
+    /// Revokes the lease and waits up to `timeout`. The request then continues in the background.
+    pub(crate) fn revoke_within(&mut self, timeout: Duration) -> Result<()> {
+        if self.state.client.is_forked() {
+            // The threads exist only in the parent process.
+            std::mem::forget(std::mem::take(&mut self.threads));
             return Ok(());
         }
-        let patience = if self.is_held() { patience } else { patience.min(REVOKE_LOST) };
-        let began = Instant::now();
-        self.tenure.lose("it was revoked");
-        let calls = if std::mem::take(&mut self.may_exist) { self.tenure.revoke() } else { vec![] };
+        let timeout = if self.is_held() { timeout } else { timeout.min(LOST_REVOKE_TIMEOUT) };
+        let started_at = Instant::now();
+        self.state.mark_lost("it was revoked");
+        let calls = if std::mem::take(&mut self.may_exist) { self.state.revoke() } else { vec![] };
         let mut result = Ok(());
         for mut call in calls {
-            let left = patience.saturating_sub(began.elapsed());
+            let left = timeout.saturating_sub(started_at.elapsed());
             match block_for(left, |context| Pin::new(&mut call).poll(context)) {
                 Some(Err(error)) if error.code() != "no_such_lease" => result = Err(error),
                 Some(_) => {}
-                None => result = Err(Error::unanswered("The lease expires after its TTL.")),
+                None => result = Err(Error::timed_out("The lease expires after its TTL.")),
             }
         }
         for thread in self.threads.drain(..) {
-            let _ = thread.join(); // one that has panicked has ended, too
+            let _ = thread.join(); // An error only means that the thread panicked.
         }
         result
     }
@@ -181,124 +192,129 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        let _ = self.end(Duration::MAX); // else it expires
+        let _ = self.revoke_within(Duration::MAX); // If this fails, the lease expires on its own.
     }
 }
 
 const NOT_RENEWED: &str = "it was not renewed in time";
-const ENDED: &str = "it was revoked, or has expired";
+const REVOKED_OR_EXPIRED: &str = "it was revoked, or has expired";
 
-/// What a lease shares with its threads.
+/// The state that a lease shares with its background threads.
 #[derive(Debug)]
-pub(crate) struct Tenure {
+pub(crate) struct LeaseState {
     pub client: Client,
     id: u64,
     key: Option<Vec<u8>>,
-    term: Mutex<Term>,
+    validity: Mutex<Validity>,
     /// Set when it is lost or revoked.
-    pub ended: Latch,
+    pub lost_latch: Latch,
 }
 
 #[derive(Debug)]
-struct Term {
-    /// By the clock of [`now`].
+struct Validity {
+    /// When the lease counts as lost, on the clock of [`now`].
     until: Duration,
-    /// Why it is not held after that.
-    why: String,
+    /// The reason to report once `until` has passed.
+    reason: String,
 }
 
-impl Tenure {
+impl LeaseState {
     fn left(&self) -> Duration {
-        if self.client.is_inherited() {
+        if self.client.is_forked() {
             return Duration::ZERO;
         }
-        lock(&self.term).until.saturating_sub(now())
+        lock(&self.validity).until.saturating_sub(now())
     }
 
     pub fn check(&self) -> Result<()> {
         if !self.left().is_zero() {
             return Ok(());
         }
-        let why = match self.client.is_inherited() {
+        let reason = match self.client.is_forked() {
             true => "it is the parent process's".into(),
-            false => lock(&self.term).why.clone(),
+            false => lock(&self.validity).reason.clone(),
         };
-        Err(Error::lease_lost(format!("Lease {:x} is not held: {why}.", self.id)))
+        Err(Error::lease_lost(format!("Lease {:x} is not held: {reason}.", self.id)))
     }
 
-    /// Ends the term now. The first reason stays.
-    pub fn lose(&self, why: &str) {
-        self.change(|term| *term = Term { until: Duration::ZERO, why: why.into() });
-        self.ended.set();
+    /// Marks the lease as lost. Only the first reason is kept.
+    pub fn mark_lost(&self, reason: &str) {
+        self.change(|validity| {
+            *validity = Validity { until: Duration::ZERO, reason: reason.into() }
+        });
+        self.lost_latch.set();
     }
 
-    /// Changes a term that is not over. So whoever has seen the lease lost never sees it held.
-    fn change(&self, change: impl FnOnce(&mut Term)) {
-        let mut term = lock(&self.term);
-        if term.until > now() {
-            change(&mut term);
+    /// Updates the validity unless it has run out, so that a lost lease is never revived.
+    fn change(&self, change: impl FnOnce(&mut Validity)) {
+        let mut validity = lock(&self.validity);
+        if validity.until > now() {
+            change(&mut validity);
         }
     }
 
-    /// Sends the calls that end the lease in the cluster. They may be executed in any order, so a
-    /// key that has the lease is left to the revoke: a lock is not free before its lease has ended.
-    pub fn revoke(&self) -> Vec<Pending<Answer>> {
+    /// Sends the revocation, and deletes the lock key if it is detached from the lease. The
+    /// requests may execute in any order, so an attached key is left to the revocation. Otherwise
+    /// the lock could become free while the lease's other keys still exist.
+    pub fn revoke(&self) -> Vec<Pending<Response>> {
         let revoke = self.client.call("revoke").with(self.id);
         let delete = self.key.as_deref().map(|key| {
-            let stray = Txn::new().when(Compare::lease(key).differs_from(self.id));
-            self.client.call("txn").with(stray.then(Op::delete(key)).into_parts().0)
+            let if_detached = Txn::new().when(Compare::lease(key).differs_from(self.id));
+            self.client.call("txn").with(if_detached.then(Op::delete(key)).into_parts().0)
         });
-        [Some(revoke), delete].into_iter().flatten().map(|it| it.clean_up().send()).collect()
+        [Some(revoke), delete].into_iter().flatten().map(|it| it.mark_cleanup().send()).collect()
     }
 
     fn renew(&self, timeout: Duration) -> Pending<u64> {
         self.client.typed("renew", |it| it.result.as_u64()).with(self.id).timeout(timeout).send()
     }
 
-    /// Renews until the lease has ended. `confirmed`: when the grant was sent.
-    fn keep(&self, ttl: Duration, mut confirmed: Duration) {
-        while self.nap_until(next_renewal(confirmed, ttl)) {
-            let sent = now();
+    /// Renews the lease until it is lost or revoked. `renewed_at` starts as the grant's send time.
+    fn keep_alive(&self, ttl: Duration, mut renewed_at: Duration) {
+        while self.sleep_until(next_renewal(renewed_at, ttl)) {
+            let sent_at = now();
             let mut renewal = self.renew(self.client.timeout().min(self.left()));
             match self.while_held(Duration::MAX, |it| Pin::new(&mut renewal).poll(it)) {
                 None => self.client.cancel(renewal),
-                Some(Ok(0)) => self.lose(ENDED),
+                Some(Ok(0)) => self.mark_lost(REVOKED_OR_EXPIRED),
                 Some(Ok(_)) => {
-                    confirmed = sent;
-                    let until = sent + ttl.mul_f64(TRUSTED);
-                    self.change(|term| *term = Term { until, why: NOT_RENEWED.into() });
+                    renewed_at = sent_at;
+                    let until = sent_at + ttl.mul_f64(SAFE_TTL_FRACTION);
+                    self.change(|validity| {
+                        *validity = Validity { until, reason: NOT_RENEWED.into() }
+                    });
                 }
                 Some(Err(error)) if error.code() == "denied" => {
-                    self.lose(&format!("its renewal was refused ({error})"));
+                    self.mark_lost(&format!("its renewal was refused ({error})"));
                 }
                 Some(Err(error)) => {
-                    self.change(|term| term.why = format!("{NOT_RENEWED} ({error})"));
-                    self.nap_until(now() + PAUSE);
+                    self.change(|validity| validity.reason = format!("{NOT_RENEWED} ({error})"));
+                    self.sleep_until(now() + RETRY_DELAY);
                 }
             }
         }
-        self.ended.set();
+        self.lost_latch.set();
     }
 
-    /// Returns whether the lease is still held then.
-    fn nap_until(&self, then: Duration) -> bool {
-        self.while_held(then, |_| Poll::<()>::Pending);
+    /// Sleeps until `deadline`, and returns whether the lease is still held.
+    fn sleep_until(&self, deadline: Duration) -> bool {
+        self.while_held(deadline, |_| Poll::<()>::Pending);
         !self.left().is_zero()
     }
 
-    /// Waits for `poll`. `None` if the lease ends first, or the clock reaches `then`.
+    /// Waits for `poll`. Returns `None` if the lease is lost or `deadline` passes first.
     fn while_held<T>(
         &self,
-        then: Duration,
+        deadline: Duration,
         mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>,
     ) -> Option<T> {
-        let ended = self.ended.listen();
+        let lost_latch = self.lost_latch.listen();
         loop {
-            let nap = self.left().min(then.saturating_sub(now())).min(NAP_MAX);
-            if nap.is_zero() {
+            let sleep = self.left().min(deadline.saturating_sub(now())).min(SLEEP_MAX);
+            if sleep.is_zero() {
                 return None;
             }
-            let woken = block_for(nap, |context| match ended.poll(context) {
+            let woken = block_for(sleep, |context| match lost_latch.poll(context) {
                 Poll::Ready(()) => Poll::Ready(None),
                 Poll::Pending => poll(context).map(Some),
             });
@@ -309,10 +325,10 @@ impl Tenure {
     }
 }
 
-/// The next multiple of a third of the TTL, so that the leases of a client can share a message.
-fn next_renewal(confirmed: Duration, ttl: Duration) -> Duration {
+/// Returns the next multiple of TTL / 3. Aligning a client's renewals lets them be batched.
+fn next_renewal(renewed_at: Duration, ttl: Duration) -> Duration {
     let period = (ttl / RENEWALS_PER_TTL).as_millis().max(1);
-    Duration::from_millis(((confirmed.as_millis() / period + 1) * period) as u64)
+    Duration::from_millis(((renewed_at.as_millis() / period + 1) * period) as u64)
 }
 
 /// A monotonic clock that also runs while the machine sleeps, which `Instant` does not promise.
@@ -330,8 +346,9 @@ fn now() -> Duration {
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 
-/// From 1 to 2^62-1. It comes from the system, so that forked processes draw different ones.
-fn draw_id() -> Result<u64> {
+/// Returns an ID from 1 to 2^62-1. It uses OS randomness so that forked processes get different
+/// IDs.
+fn random_id() -> Result<u64> {
     let mut bytes = [0; 8];
     getrandom::getrandom(&mut bytes).map_err(Error::cannot_start)?;
     Ok((u64::from_ne_bytes(bytes) >> 2).max(1))

@@ -13,14 +13,14 @@
 //!
 //! | | |
 //! |---|---|
-//! | [`Client::txn`] | a [`Txn`]: compares, and several operations in one revision |
-//! | [`Client::lease`] | a [`Lease`] that renews itself, for keys that end with their program |
+//! | [`Client::txn`] | a [`Txn`]: comparisons, and several operations in one revision |
+//! | [`Client::lease`] | a [`Lease`] that renews itself, for keys that expire when their process dies |
 //! | [`Client::watch_prefix`] | a [`Watch`]: an iterator of changes that resumes on any node |
 //! | [`Client::lock`] | a [`Lock`] with a fencing token, which is also an election |
 //!
-//! Every write is in a session by itself: it is sent again until its deadline, and executed once.
-//! What goes wrong is one of two: [`Error::Rejected`] (it did not happen) or [`Error::Unknown`] (it
-//! may have: read before you repeat it).
+//! Writes are retried until their deadline, and a session deduplicates the retries. An error is
+//! either [`Error::Rejected`] (not applied) or [`Error::Unknown`] (possibly applied, so read before
+//! retrying).
 
 #![warn(missing_docs)]
 
@@ -40,7 +40,7 @@ mod nodes;
 mod pending;
 mod queue;
 mod redaction;
-mod route;
+mod resolver;
 mod session;
 mod txn;
 mod waiting;
@@ -56,7 +56,11 @@ pub use lease::Lease;
 pub use list::{Keys, Listing};
 pub use lock::{Lock, LockGuard};
 pub use message::Repeat;
-pub use pending::{Answer, Pending};
+pub use pending::{Pending, Response};
 pub use rmpv::Value;
 pub use txn::{Compare, Op, OpResult, Outcome, Subject, Txn};
 pub use watch::{Event, Stopper, Watch, WatchBuilder};
+
+#[doc(hidden)]
+#[deprecated(note = "use `Response`")]
+pub type Answer = Response;

@@ -14,28 +14,29 @@ use crate::wire::{bytes, elements};
 pub struct Keys {
     /// The first key.
     pub start: Vec<u8>,
-    /// Only keys before this one; empty: no end.
+    /// The exclusive upper bound. Empty means no bound.
     pub end: Vec<u8>,
     /// Leaves out the values.
     pub keys_only: bool,
-    /// Also tells the author of keys that have no lease.
+    /// Includes the author of every key. By default only keys with a lease have it.
     pub full: bool,
-    /// What the asked node has, as it is, instead of every write acknowledged before.
+    /// Reads the node's local state, which is faster than a linearizable read but may be stale.
     pub serializable: bool,
-    /// Keys asked for at a time, up to 10,000; 1,000 if it is `None`.
+    /// Keys per request, up to 10,000. Defaults to 1,000.
     pub page: Option<u64>,
-    /// The deadline for all pages together; the client's if it is `None`.
+    /// The total timeout for all pages. Defaults to the client's timeout.
     pub timeout: Option<Duration>,
 }
 
 impl Keys {
-    /// Those that begin so.
+    /// Selects all keys that start with `prefix`.
     pub fn prefix(prefix: impl Into<Vec<u8>>) -> Self {
         let start = prefix.into();
         Keys { end: end_of_prefix(&start), start, ..Self::default() }
     }
 
-    /// The arguments of `list`, without the defaults at their end: older nodes know fewer.
+    /// Returns the `list` arguments without trailing nils, because older nodes accept fewer
+    /// arguments.
     pub(crate) fn arguments(&self, token: &[u8]) -> Vec<Value> {
         let flag = |is_set: bool| if is_set { true.into() } else { Value::Nil };
         let mut arguments = vec![
@@ -54,7 +55,7 @@ impl Keys {
     }
 }
 
-/// The first key after all that have this prefix; empty if there is none.
+/// Returns the exclusive upper bound of a prefix, or an empty key if it has none.
 pub(crate) fn end_of_prefix(prefix: &[u8]) -> Vec<u8> {
     let mut end = prefix.to_vec();
     while end.pop_if(|it| *it == 0xff).is_some() {}
@@ -69,7 +70,7 @@ pub(crate) fn end_of_prefix(prefix: &[u8]) -> Vec<u8> {
 pub struct Listing {
     /// The keys, in the order of their bytes.
     pub items: Vec<(Vec<u8>, Item)>,
-    /// The store's revision that all items are of.
+    /// The revision at which all items were read.
     pub revision: u64,
     token: Vec<u8>,
     node: Option<u64>,
@@ -81,29 +82,32 @@ impl Listing {
         !self.token.is_empty()
     }
 
-    /// Asks for all pages after `first`. Those of a serializable list are of one node: another may
-    /// be behind.
+    /// Fetches all pages after `first`. It sticks to one node, because in a serializable read
+    /// another node may lag behind.
     pub(crate) fn read(client: &Client, keys: &Keys, first: Option<Self>) -> Result<Self> {
-        let (began, timeout) = (Instant::now(), keys.timeout.unwrap_or(client.timeout()));
-        let ask = |token: &[u8], node| {
-            let page = client.typed("list", |it| Self::page(it.result, it.revision, Some(it.node)));
+        let started_at = Instant::now();
+        let timeout = keys.timeout.unwrap_or(client.timeout());
+        let fetch_page = |token: &[u8], node| {
+            let page =
+                client.typed("list", |it| Self::decode_page(it.result, it.revision, Some(it.node)));
             let page = keys.arguments(token).into_iter().fold(page, |call, it| call.with(it));
-            page.at(node).timeout(timeout.saturating_sub(began.elapsed())).wait()
+            page.prefer_node(node).timeout(timeout.saturating_sub(started_at.elapsed())).wait()
         };
-        let mut all = first.map_or_else(|| ask(&[], None), Ok)?;
+        let mut all = first.map_or_else(|| fetch_page(&[], None), Ok)?;
         while all.has_more() {
-            let mut page = ask(&all.token, all.node)?;
+            let mut page = fetch_page(&all.token, all.node)?;
             all.items.append(&mut page.items);
-            (all.token, all.node) = (page.token, page.node);
+            all.token = page.token;
+            all.node = page.node;
         }
         Ok(all)
     }
 
-    pub(crate) fn page(result: Value, revision: u64, node: Option<u64>) -> Option<Self> {
+    pub(crate) fn decode_page(result: Value, revision: u64, node: Option<u64>) -> Option<Self> {
         let mut result = elements(result)?;
         let items = elements(result.next()?)?.map(|it| {
             let mut fields = elements(it)?;
-            Some((bytes(fields.next()?)?, Item::of(fields)?))
+            Some((bytes(fields.next()?)?, Item::decode(fields)?))
         });
         let items = items.collect::<Option<_>>()?;
         Some(Listing { items, revision, token: bytes(result.nth(1)?)?, node })

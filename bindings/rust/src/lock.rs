@@ -12,20 +12,20 @@ use std::time::{Duration, Instant};
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::holders::{Holder, Holders};
-use crate::lease::{Lease, Tenure, PAUSE};
-use crate::queue::{Place, Queue, OUT_OF_QUEUE};
+use crate::lease::{Lease, LeaseState, RETRY_DELAY};
+use crate::queue::{Queue, QueueEntry, OUT_OF_QUEUE};
 use crate::txn::{Compare, Op, Outcome, Txn};
 use crate::waiting::lock;
 
 const TTL: Duration = Duration::from_secs(10);
-/// An attempt that has failed waits so long for its revoke.
-const GIVING_UP: Duration = Duration::from_millis(500);
-/// A waiter reads the queue again after this time at the latest.
-const READ_AGAIN: Duration = Duration::from_secs(600);
+/// How long a failed attempt waits for its lease to be revoked.
+const REVOKE_TIMEOUT: Duration = Duration::from_millis(500);
+/// A waiter rereads the queue at least this often, in case its own key was deleted.
+const QUEUE_REFRESH_INTERVAL: Duration = Duration::from_secs(600);
 const NOT_FIRST: &str = "an older contender is back in the queue, as after a restore";
 
-/// A lock with a name, which programs in all languages and `dkvctl lock` share. With a
-/// [`value`](Self::value) it is an election.
+/// A named distributed lock, compatible with dkv's other clients and `dkvctl lock`. Set a
+/// [`value`](Self::value) to use it for leader election.
 ///
 /// ```no_run
 /// # use dkv::{Op, Txn};
@@ -39,22 +39,22 @@ const NOT_FIRST: &str = "an older contender is back in the queue, as after a res
 /// # }
 /// ```
 ///
-/// Waiters get it in the order in which they came. Each `acquire` is a contender of its own, so
-/// threads can share one `Lock`, and a holder that acquires again waits for itself.
+/// Waiters are served in FIFO order. Each `acquire` queues separately, so threads can share one
+/// `Lock`. It is not reentrant: acquiring it again while holding it deadlocks.
 #[derive(Debug)]
 #[must_use = "nothing is locked before `acquire`"]
 pub struct Lock {
     queue: Queue,
     ttl: Duration,
     value: Vec<u8>,
-    /// Whether the cluster has ever answered an attempt.
-    was_reached: AtomicBool,
+    /// Whether any attempt has reached the cluster. Until then, timeouts are not retried.
+    has_reached_cluster: AtomicBool,
 }
 
 impl Lock {
     pub(crate) fn new(client: &Client, name: &[u8]) -> Self {
         let queue = Queue::new(client, name);
-        Lock { queue, ttl: TTL, value: Vec::new(), was_reached: AtomicBool::new(false) }
+        Lock { queue, ttl: TTL, value: Vec::new(), has_reached_cluster: AtomicBool::new(false) }
     }
 
     /// How long the lock outlives a holder that has died: 10 s by default, 2 s at least. With less
@@ -63,127 +63,144 @@ impl Lock {
         Lock { ttl, ..self }
     }
 
-    /// What others see of this [holder](Self::holder), such as its address. Empty by default.
+    /// Sets the value that [`holder`](Self::holder) reports, such as an address. Empty by default.
     pub fn value(self, value: impl Into<Vec<u8>>) -> Self {
         Lock { value: value.into(), ..self }
     }
 
-    /// Waits for the lock, also through outages of the cluster.
+    /// Blocks until the lock is acquired, retrying during outages.
     ///
     /// # Errors
     ///
-    /// `timeout` if no node answers and this `Lock` has never reached one, so that a wrong address
-    /// is noticed. `denied` without the right to write `NAME/`; `bad_request` if the name is empty.
+    /// `timeout` if this `Lock` has never reached a node, which suggests a wrong address. `denied`
+    /// without write permission on `NAME/`, and `bad_request` if the name is empty.
     pub fn acquire(&self) -> Result<LockGuard> {
-        Ok(self.acquire_timeout(Duration::MAX)?.expect("no program runs for so long"))
+        Ok(self.acquire_timeout(Duration::MAX)?.expect("the timeout is infinite"))
     }
 
-    /// Takes the lock if it is free, and else returns `None`. It fails like
-    /// [`acquire`](Self::acquire), and always if no node answers.
+    /// Acquires the lock if it is free, and returns `None` otherwise.
+    ///
+    /// # Errors
+    ///
+    /// As for [`acquire`](Self::acquire), and `timeout` if no node responds.
     pub fn try_acquire(&self) -> Result<Option<LockGuard>> {
         if self.holder()?.is_some() {
-            return Ok(None); // without a write
+            return Ok(None); // Checking first avoids a write when the lock is already held.
         }
         self.acquire_timeout(Duration::ZERO)
     }
 
-    /// Like [`acquire`](Self::acquire), but leaves the queue and returns `None` after the timeout.
-    /// If no node answers, the call that is under way then can take the client's timeout longer.
+    /// Like [`acquire`](Self::acquire), but leaves the queue and returns `None` after `timeout`.
+    /// During an outage it can return late, by up to the client's timeout.
     pub fn acquire_timeout(&self, timeout: Duration) -> Result<Option<LockGuard>> {
         if self.queue.keys.start == b"/" {
             return Err(Error::rejected("bad_request", "The lock's name is empty. Give it one."));
         }
-        let began = Instant::now();
-        let left = || timeout.saturating_sub(began.elapsed());
+        let started_at = Instant::now();
+        let time_left = || timeout.saturating_sub(started_at.elapsed());
         loop {
-            match self.attempt(&left) {
-                Err(error) if self.outlasts(&error) => {}
+            match self.attempt(&time_left) {
+                Err(error) if self.should_retry(&error) => {}
                 done => return done,
             }
-            if left().is_zero() {
+            if time_left().is_zero() {
                 return Ok(None);
             }
-            thread::sleep(PAUSE);
+            thread::sleep(RETRY_DELAY);
         }
     }
 
-    /// Asks who holds the lock; `None` if nobody does.
+    /// Returns the current holder, or `None` if the lock is free.
+    ///
+    /// # Errors
+    ///
+    /// `denied` without read permission, and `timeout` if no node responds.
     pub fn holder(&self) -> Result<Option<Holder>> {
         loop {
             match self.queue.read(None) {
-                Err(error) if error.is_compacted() => {} // between two pages
-                read => return Ok(read?.items.first().map(|(_, item)| Holder::of(item))),
+                // The revision was compacted between two pages, so start over.
+                Err(error) if error.is_compacted() => {}
+                read => return Ok(read?.items.first().map(|(_, item)| Holder::from_item(item))),
             }
         }
     }
 
-    /// Follows who holds the lock: an iterator that tells it at once, and after each change.
+    /// Returns an iterator over the current holder and all later changes.
     pub fn observe(&self) -> Holders {
         Holders::new(self.queue.clone())
     }
 
-    /// Whether a new attempt follows this error.
-    fn outlasts(&self, error: &Error) -> bool {
+    /// Returns whether to make another attempt after this error.
+    fn should_retry(&self, error: &Error) -> bool {
         if error.code() == "lease_lost" || matches!(error, Error::Unknown(_)) {
-            self.was_reached.store(true, Relaxed);
+            self.has_reached_cluster.store(true, Relaxed);
             return true;
         }
-        error.is_transient() && self.was_reached.load(Relaxed)
+        error.is_transient() && self.has_reached_cluster.load(Relaxed)
     }
 
     /// Queues with a new lease. If that fails in any way, the lease is revoked, so no key stays.
-    fn attempt(&self, left: &dyn Fn() -> Duration) -> Result<Option<LockGuard>> {
+    fn attempt(&self, time_left: &dyn Fn() -> Duration) -> Result<Option<LockGuard>> {
         let queue = &self.queue;
-        let enter = |grant: Txn, id| {
+        let enqueue = |grant: Txn, id| {
             let put = Op::put_with_lease(queue.key_of(id), &self.value, id);
             grant.then(put).then(Op::list(&queue.keys))
         };
-        let (mut lease, entered) =
-            Lease::grant(&queue.client, self.ttl, |id| Some(queue.key_of(id)), enter)?;
-        self.was_reached.store(true, Relaxed);
-        let place = Place::new(queue.key_of(lease.id()), lease.id(), entered.revision);
-        match self.wait_for_turn(&lease, &place, entered, left) {
-            Ok(Some(revision)) => LockGuard::new(lease, queue.clone(), place, revision).map(Some),
+        let (mut lease, enqueued) =
+            Lease::grant(&queue.client, self.ttl, |id| Some(queue.key_of(id)), enqueue)?;
+        self.has_reached_cluster.store(true, Relaxed);
+        let entry = QueueEntry::new(queue.key_of(lease.id()), lease.id(), enqueued.revision);
+        match self.wait_until_first(&lease, &entry, enqueued, time_left) {
+            Ok(Some(revision)) => LockGuard::new(lease, queue.clone(), entry, revision).map(Some),
             failed => {
-                let _ = lease.end(GIVING_UP); // else it expires
+                // If this fails, the lease expires on its own.
+                let _ = lease.revoke_within(REVOKE_TIMEOUT);
                 failed.map(|_| None)
             }
         }
     }
 
-    /// Returns the revision at which this place was seen to be the first; `None` after the timeout.
-    fn wait_for_turn(
+    /// Returns the revision at which `entry` was first in the queue, or `None` on timeout.
+    fn wait_until_first(
         &self,
         lease: &Lease,
-        place: &Place,
-        entered: Outcome,
-        left: &dyn Fn() -> Duration,
+        entry: &QueueEntry,
+        enqueued: Outcome,
+        time_left: &dyn Fn() -> Duration,
     ) -> Result<Option<u64>> {
-        let ended = &lease.tenure.ended;
-        let mut read = self.queue.contenders(entered, Some(place));
+        let lost_latch = &lease.state.lost_latch;
+        let mut read = self.queue.contenders(enqueued, Some(entry));
         loop {
             lease.check()?;
             let waited = match read {
-                Ok(queue) => match queue.items.iter().rfind(|(_, it)| it.created < place.token) {
+                Ok(queue) => match queue.items.iter().rfind(|(_, it)| it.created < entry.token) {
                     None => return Ok(Some(queue.revision)),
-                    Some(_) if left().is_zero() => return Ok(None),
-                    // That it leaves proves nothing: it may have been a waiter that gave up.
+                    Some(_) if time_left().is_zero() => return Ok(None),
+                    // Reread the queue afterwards: the predecessor may be a waiter that gave up,
+                    // not the holder.
                     Some((key, item)) => {
-                        let before = Place::new(key.clone(), item.lease, item.created);
-                        self.queue.leaves(&before, queue.revision, ended, left().min(READ_AGAIN))
+                        let predecessor = QueueEntry::new(key.clone(), item.lease, item.created);
+                        self.queue.wait_until_removed(
+                            &predecessor,
+                            queue.revision,
+                            lost_latch,
+                            time_left().min(QUEUE_REFRESH_INTERVAL),
+                        )
                     }
                 },
                 Err(error) => Err(error),
             };
             match waited {
-                Err(error) if error.is_transient() || error.is_compacted() => ended.wait(PAUSE),
+                Err(error) if error.is_transient() || error.is_compacted() => {
+                    lost_latch.wait(RETRY_DELAY)
+                }
                 other => other?,
             };
-            if left().is_zero() {
+            if time_left().is_zero() {
                 return Ok(None);
             }
             lease.check()?;
-            read = self.queue.read(Some(place));
+            read = self.queue.read(Some(entry));
         }
     }
 }
@@ -191,35 +208,35 @@ impl Lock {
 /// A lock that was acquired. Dropping it releases the lock, and blocks like
 /// [`release`](Self::release).
 ///
-/// The lock is lost if its lease is, or if somebody deletes its key or puts it without the lease.
-/// Nothing interrupts the program then: it must look. **A holder that was paused may act before it
-/// has looked.** So guard writes to dkv with [`fence`](Self::fence), and others with
+/// The lock is lost if its lease is lost, or if its key is deleted or detached from the lease. The
+/// holder is not interrupted, and **a paused holder may act before noticing the loss**. Guard
+/// writes to dkv with [`fence`](Self::fence), and writes to other systems with
 /// [`token`](Self::token).
 #[derive(Debug)]
 #[must_use = "dropping the guard releases the lock"]
 pub struct LockGuard {
     lease: Lease,
-    holding: Arc<Holding>,
+    held: Arc<HeldLock>,
 }
 
 impl LockGuard {
-    fn new(mut lease: Lease, queue: Queue, place: Place, revision: u64) -> Result<Self> {
-        let holding = Arc::new(Holding { queue, place, turn: Mutex::new(()) });
-        let shared = holding.clone();
-        lease.spawn("dkv-lock", move |tenure| shared.follow(tenure, revision))?;
-        Ok(LockGuard { lease, holding })
+    fn new(mut lease: Lease, queue: Queue, entry: QueueEntry, revision: u64) -> Result<Self> {
+        let held = Arc::new(HeldLock { queue, entry, key_mutex: Mutex::new(()) });
+        let shared = held.clone();
+        lease.spawn("dkv-lock", move |state| shared.monitor(state, revision))?;
+        Ok(LockGuard { lease, held })
     }
 
     /// The fencing token, which is higher than that of every earlier holder. Send it with each
     /// write to the protected resource, which must refuse a token below the highest it has seen.
     pub fn token(&self) -> u64 {
-        self.holding.place.token
+        self.held.entry.token
     }
 
-    /// The compare that holds only while this guard has the lock. Take a new one for each
-    /// transaction: it also fails if the key was written twice since it was taken.
+    /// Returns a comparison that succeeds only while this guard holds the lock. Call it for each
+    /// transaction, because an old fence fails once the lock key has been written twice.
     pub fn fence(&self) -> Compare {
-        self.holding.place.fence()
+        self.held.entry.fence()
     }
 
     /// The lock's lease. Keys that are put with it are deleted when the lock is released.
@@ -227,12 +244,16 @@ impl LockGuard {
         &self.lease
     }
 
-    /// Whether the lock is still held. This asks no node.
+    /// Returns whether the lock is still held, without contacting the cluster.
     pub fn is_held(&self) -> bool {
         self.lease.is_held()
     }
 
-    /// Fails with `lease_lost`, and says why, unless the lock is still held. This asks no node.
+    /// Checks that the lock is still held, without contacting the cluster.
+    ///
+    /// # Errors
+    ///
+    /// `lease_lost`, with the reason in the message.
     pub fn check(&self) -> Result<()> {
         self.lease.check()
     }
@@ -242,47 +263,61 @@ impl LockGuard {
         self.lease.wait_lost(timeout)
     }
 
-    /// Publishes another [value](Lock::value). Fails with `lease_lost` unless the lock is held.
+    /// Publishes a new [value](Lock::value).
+    ///
+    /// # Errors
+    ///
+    /// `lease_lost` if the lock is no longer held.
     pub fn proclaim(&self, value: impl AsRef<[u8]>) -> Result<()> {
-        let Holding { queue, place, turn } = &*self.holding;
+        let HeldLock { queue, entry, key_mutex } = &*self.held;
         loop {
             self.check()?;
-            let turn = lock(turn);
-            let version = place.version();
-            let put = Op::put_with_lease(&place.key, &value, place.lease);
-            if queue.client.txn(Txn::new().when(place.fence()).then(put)).wait()?.succeeded {
-                place.confirm(version + 1);
+            let guard = lock(key_mutex);
+            let version = entry.version();
+            let put = Op::put_with_lease(&entry.key, &value, entry.lease);
+            if queue.client.txn(Txn::new().when(entry.fence()).then(put)).wait()?.succeeded {
+                entry.confirm(version + 1);
                 return Ok(());
             }
-            drop(turn);
-            // The thread that follows the key finds out what has happened.
-            while place.version() == version && !self.wait_lost(PAUSE) {}
+            drop(guard);
+            // Wait until the monitor thread sees a newer key version or reports the lock as lost.
+            while entry.version() == version && !self.wait_lost(RETRY_DELAY) {}
         }
     }
 
-    /// Releases the lock. Waits for the cluster's answer: up to the client's timeout, or half a
-    /// second if the lock is lost. After an error it becomes free when its TTL is over.
+    /// Releases the lock. Blocks for up to the client's timeout, or half a second if it is already
+    /// lost.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the cluster does not confirm the release. The lock is then freed when its lease
+    /// expires.
     pub fn release(self) -> Result<()> {
         self.lease.revoke()
     }
 }
 
-/// What a guard shares with the thread that follows its key.
+/// The state that a guard shares with the thread that monitors its key.
 #[derive(Debug)]
-struct Holding {
+struct HeldLock {
     queue: Queue,
-    place: Place,
-    /// One `proclaim` or read of the key at a time: the fence allows only one unknown put.
-    turn: Mutex<()>,
+    entry: QueueEntry,
+    /// Serializes `proclaim` and reads of the key, because the fence tolerates only one unobserved
+    /// put.
+    key_mutex: Mutex<()>,
 }
 
-impl Holding {
-    /// Gives the lock up when its key leaves the queue; or when this client may no longer read the
-    /// key, because it would not notice that.
-    fn follow(&self, tenure: &Tenure, mut revision: u64) {
-        let why = loop {
-            let error = match self.queue.leaves(&self.place, revision, &tenure.ended, Duration::MAX)
-            {
+impl HeldLock {
+    /// Marks the lock as lost when its key leaves the queue, or when the client loses the
+    /// permission to watch the key.
+    fn monitor(&self, state: &LeaseState, mut revision: u64) {
+        let reason = loop {
+            let error = match self.queue.wait_until_removed(
+                &self.entry,
+                revision,
+                &state.lost_latch,
+                Duration::MAX,
+            ) {
                 Ok(true) => break OUT_OF_QUEUE.into(),
                 Ok(false) => return,
                 Err(error) if error.is_compacted() => match self.read() {
@@ -298,20 +333,21 @@ impl Holding {
             match error.code() {
                 "lease_lost" => break OUT_OF_QUEUE.into(),
                 "denied" => break format!("the lock's key cannot be watched ({error})"),
-                _ => drop(tenure.ended.wait(PAUSE)),
+                _ => drop(state.lost_latch.wait(RETRY_DELAY)),
             }
         };
-        if tenure.check().is_ok() {
-            tenure.lose(&why);
-            drop(tenure.revoke()); // so that no put brings the key back into the queue
+        if state.check().is_ok() {
+            state.mark_lost(&reason);
+            // Revoke the lease, so that a later put cannot return the key to the queue.
+            drop(state.revoke());
         }
     }
 
-    /// Confirms the place, and returns the revision of that; `None` if it is no longer the first.
+    /// Rereads the queue. Returns the read revision, or `None` if this entry is no longer first.
     fn read(&self) -> Result<Option<u64>> {
-        let _turn = lock(&self.turn);
-        let queue = self.queue.read(Some(&self.place))?;
-        let is_first = queue.items.iter().all(|(_, item)| item.created >= self.place.token);
+        let _guard = lock(&self.key_mutex);
+        let queue = self.queue.read(Some(&self.entry))?;
+        let is_first = queue.items.iter().all(|(_, item)| item.created >= self.entry.token);
         Ok(is_first.then_some(queue.revision))
     }
 }

@@ -1,6 +1,4 @@
-//! The nodes that are known: who leads, who is well, which node to ask.
-//!
-//! Owns the connections and the choice among them. It knows nothing of calls.
+//! The connection pool: discovers members, tracks the leader and selects a node for each request.
 
 use std::time::{Duration, Instant};
 
@@ -12,22 +10,24 @@ use crate::credentials::Credentials;
 use crate::error::Failure;
 use crate::wire::text;
 
-const CONNECTIONS_MAX: usize = 16; // beside those that the application named
-const AVOID: Duration = Duration::from_secs(2);
+// The limit on discovered nodes. Configured endpoints do not count.
+const CONNECTIONS_MAX: usize = 16;
+const AVOID_DURATION: Duration = Duration::from_secs(2);
 
 pub(crate) struct Nodes {
     context: Context,
     pub credentials: Option<Credentials>,
-    all: Vec<Connection>,
+    connections: Vec<Connection>,
     leader: String,
     last_id: u64,
-    turn: usize,
+    round_robin: usize,
 }
 
 impl Nodes {
     pub fn new(context: Context, endpoints: &[String], credentials: Option<Credentials>) -> Self {
         let leader = String::new();
-        let mut nodes = Nodes { context, credentials, all: vec![], leader, last_id: 0, turn: 0 };
+        let mut nodes =
+            Nodes { context, credentials, connections: vec![], leader, last_id: 0, round_robin: 0 };
         for address in endpoints {
             nodes.add(address, true);
         }
@@ -35,77 +35,77 @@ impl Nodes {
     }
 
     fn add(&mut self, address: &str, configured: bool) {
-        if self.all.iter().all(|it| it.address != address) {
+        if self.connections.iter().all(|it| it.address != address) {
             self.last_id += 1;
             let now = Instant::now();
-            self.all.push(Connection::new(self.last_id, address, configured, now));
+            self.connections.push(Connection::new(self.last_id, address, configured, now));
         }
     }
 
     pub fn ids(&self) -> Vec<u64> {
-        self.all.iter().map(|it| it.id).collect()
+        self.connections.iter().map(|it| it.id).collect()
     }
 
     pub fn get(&mut self, id: u64) -> Option<&mut Connection> {
-        self.all.iter_mut().find(|it| it.id == id)
+        self.connections.iter_mut().find(|it| it.id == id)
     }
 
     pub fn poll_items(&self) -> impl Iterator<Item = PollItem<'_>> {
-        self.all.iter().flat_map(Connection::poll_items)
+        self.connections.iter().flat_map(Connection::poll_items)
     }
 
-    /// Looks after a connection. Returns whether it is up anew.
-    pub fn watch(&mut self, id: u64, now: Instant) -> bool {
-        let connection = self.all.iter_mut().find(|it| it.id == id);
-        connection.is_some_and(|it| it.watch(&self.context, self.credentials.as_ref(), now))
+    /// Processes a connection's events. Returns whether it was newly established.
+    pub fn update(&mut self, id: u64, now: Instant) -> bool {
+        let connection = self.connections.iter_mut().find(|it| it.id == id);
+        connection.is_some_and(|it| it.update(&self.context, self.credentials.as_ref(), now))
     }
 
-    /// Whether the connection has not ended since then.
-    pub fn is_up_since(&self, id: u64, then: Instant) -> bool {
-        self.all.iter().any(|it| it.id == id && it.is_ready() && it.since <= then)
+    /// Returns whether the connection has been up continuously since `time`.
+    pub fn is_up_since(&self, id: u64, time: Instant) -> bool {
+        self.connections.iter().any(|it| it.id == id && it.is_ready() && it.connected_at <= time)
     }
 
-    /// The best node to ask now. Writes go to the leader, if it is known and well; reads to one
-    /// after the other.
+    /// Selects a node. Writes go to the leader if it is known and healthy, and reads go
+    /// round-robin.
     pub fn choose(&mut self, write: bool, preferred: Option<u64>, now: Instant) -> Option<u64> {
-        let preferred = self.all.iter().find(|it| Some(it.id) == preferred && it.is_ready());
+        let preferred =
+            self.connections.iter().find(|it| Some(it.id) == preferred && it.is_ready());
         if let Some(preferred) = preferred {
             return Some(preferred.id);
         }
-        let well = |it: &&Connection| it.is_ready() && now >= it.avoid_until;
-        if let Some(leader) = self.by_name(&self.leader).filter(|it| write && well(it)) {
+        let is_healthy = |it: &&Connection| it.is_ready() && now >= it.avoid_until;
+        if let Some(leader) = self.by_name(&self.leader).filter(|it| write && is_healthy(it)) {
             return Some(leader.id);
         }
-        self.turn = self.turn.wrapping_add(1);
-        let (after, before) = self.all.split_at(self.turn % self.all.len());
+        self.round_robin = self.round_robin.wrapping_add(1);
+        let (after, before) = self.connections.split_at(self.round_robin % self.connections.len());
         let ready = || before.iter().chain(after).filter(|it| it.is_ready());
-        let found = ready().find(well).or_else(|| ready().min_by_key(|it| it.avoid_until));
+        let found = ready().find(is_healthy).or_else(|| ready().min_by_key(|it| it.avoid_until));
         found.map(|it| it.id)
     }
 
-    /// Prefers others to it for a while.
+    /// Prefers other nodes over this one for `AVOID_DURATION`.
     pub fn avoid(&mut self, id: u64, now: Instant) {
         if let Some(connection) = self.get(id) {
-            connection.avoid_until = now + AVOID;
+            connection.avoid_until = now + AVOID_DURATION;
         }
     }
 
-    /// What a refusal said of the leader.
-    pub fn hint(&mut self, failure: &Failure) {
+    /// Records the leader hint of an error response.
+    pub fn update_leader(&mut self, failure: &Failure) {
         if !failure.leader.is_empty() || matches!(failure.code.as_str(), "not_leader" | "no_leader")
         {
             self.leader.clone_from(&failure.leader);
         }
     }
 
-    /// Takes what a node says to `members`: connects to those that are new, and leaves those that
-    /// are no longer there.
-    pub fn learn(&mut self, from: u64, said: &Value) {
-        self.leader = text(&said["leader"]);
+    /// Applies a `members` response: connects to new members and disconnects from removed ones.
+    pub fn update_members(&mut self, from: u64, result: &Value) {
+        self.leader = text(&result["leader"]);
         if let Some(connection) = self.get(from) {
-            connection.name = text(&said["node"]);
+            connection.name = text(&result["node"]);
         }
-        let members = said["members"].as_array().into_iter().flatten();
+        let members = result["members"].as_array().into_iter().flatten();
         let known: Vec<_> = members
             .map(|it| (text(&it["name"]), text(&it["client_address"])))
             .filter(|(_, address)| !address.is_empty())
@@ -115,25 +115,26 @@ impl Nodes {
         }
         for (name, address) in &known {
             // A node may be known under another address than the one that it advertises.
-            let learned = self.all.iter().filter(|it| !it.configured).count();
+            let learned = self.connections.iter().filter(|it| !it.configured).count();
             if self.by_name(name).is_none() && learned < CONNECTIONS_MAX {
                 self.add(address, false);
             }
         }
-        self.all.retain(|it| it.configured || known.iter().any(|(_, at)| *at == it.address));
+        self.connections
+            .retain(|it| it.configured || known.iter().any(|(_, address)| *address == it.address));
     }
 
     pub fn leader_is_ready(&self) -> bool {
         self.by_name(&self.leader).is_some_and(Connection::is_ready)
     }
 
-    /// Why none of them answers, for a person.
-    pub fn trouble(&self) -> String {
-        let each: Vec<_> = self.all.iter().map(Connection::trouble).collect();
-        format!("No node has answered in time: {}.", each.join("; "))
+    /// Explains why no node is responding, for use in error messages.
+    pub fn describe_failure(&self) -> String {
+        let reasons: Vec<_> = self.connections.iter().map(Connection::describe_failure).collect();
+        format!("No node has answered in time: {}.", reasons.join("; "))
     }
 
     fn by_name(&self, name: &str) -> Option<&Connection> {
-        self.all.iter().find(|it| !name.is_empty() && it.name == name)
+        self.connections.iter().find(|it| !name.is_empty() && it.name == name)
     }
 }

@@ -1,7 +1,6 @@
-//! The answer to a call that has been started.
+//! A one-shot channel that carries a call's result from the engine thread to the caller.
 //!
-//! Owns the meeting of the client's thread, which settles, and whoever waits. A promise that is
-//! dropped unsettled settles itself, so nobody waits for ever.
+//! Dropping an unsettled promise fails the call, so a caller never blocks forever.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -13,15 +12,15 @@ use rmpv::Value;
 use crate::error::{Applied, Error, Failure, Result, Retry};
 use crate::waiting::{block, lock};
 
-/// Makes a call's result of an answer; `None` if that has another form.
-pub(crate) type Convert<T> = Box<dyn Fn(Answer) -> Option<T> + Send + Sync>;
+/// Decodes a response into a call's result. Returns `None` if the response is malformed.
+pub(crate) type Convert<T> = Box<dyn Fn(Response) -> Option<T> + Send + Sync>;
 
-/// A node's answer to an operation.
+/// The undecoded response to one operation.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Answer {
-    /// As the protocol's page describes it for the operation.
+pub struct Response {
+    /// The result, in the format that `docs/protocol.md` gives for the operation.
     pub result: Value,
-    /// The store's revision when this was answered; of a list: that of the page.
+    /// The store revision at the time of the response. For a list, the revision of the page.
     pub revision: u64,
     /// The connection that it came from.
     pub(crate) node: u64,
@@ -29,37 +28,42 @@ pub struct Answer {
 
 #[derive(Default)]
 struct Slot {
-    outcome: Option<Result<Answer>>,
+    outcome: Option<Result<Response>>,
     waker: Option<Waker>,
     is_cancelled: bool,
 }
 
-/// The answer to a call that has been started: [`wait`](Pending::wait) for it, or `.await` it, in
-/// whatever runtime. Dropping it does not undo the call.
-#[must_use = "a call's outcome is known only to who waits for it"]
+/// The future result of a call. Block with [`wait`](Pending::wait), or `.await` it in any runtime.
+/// Dropping it does not cancel the call.
+#[must_use = "errors go unnoticed unless you wait for the result"]
 pub struct Pending<T> {
     slot: Arc<Mutex<Slot>>,
     convert: Convert<T>,
 }
 
 impl<T> Pending<T> {
-    /// Waits for the answer: a quarter of a second beyond the call's deadline at most.
+    /// Blocks until the result arrives, at most 250 ms past the call's deadline.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Rejected`] if the request was not applied, and [`Error::Unknown`] if it may have
+    /// been.
     pub fn wait(mut self) -> Result<T> {
         block(|context| Pin::new(&mut self).poll(context))
     }
 
-    /// Nobody wants the answer any more, so the client need not ask again.
+    /// Marks the call as cancelled, so that the engine stops retrying it.
     pub(crate) fn cancel(self) {
         lock(&self.slot).is_cancelled = true;
     }
 
-    /// The outcome, if it is there.
+    /// Takes the result if it is ready.
     pub(crate) fn take(&self) -> Option<Result<T>> {
         let outcome = lock(&self.slot).outcome.take()?;
-        Some(outcome.and_then(|answer| {
-            (self.convert)(answer).ok_or_else(|| {
-                let words = "It was answered, in a form that this client does not understand.";
-                let failure = Failure::new("bad_reply", Retry::Never, words);
+        Some(outcome.and_then(|response| {
+            (self.convert)(response).ok_or_else(|| {
+                let message = "It was answered, in a form that this client does not understand.";
+                let failure = Failure::new("bad_reply", Retry::Never, message);
                 Error::from(Failure { applied: Applied::Yes, ..failure })
             })
         }))
@@ -75,7 +79,7 @@ impl<T> Future for Pending<T> {
     }
 }
 
-/// The other end: who settles.
+/// The sending half of a [`Pending`].
 pub(crate) struct Promise(Arc<Mutex<Slot>>);
 
 pub(crate) fn pair<T>(convert: Convert<T>) -> (Promise, Pending<T>) {
@@ -88,8 +92,8 @@ impl Promise {
         lock(&self.0).is_cancelled
     }
 
-    pub fn settle(self, outcome: Result<Answer>) {
-        lock(&self.0).outcome = Some(outcome); // and its end wakes who waits
+    pub fn settle(self, outcome: Result<Response>) {
+        lock(&self.0).outcome = Some(outcome); // Dropping `self` wakes the waiter.
     }
 }
 

@@ -1,10 +1,9 @@
-//! Who contends for a lock. Its queue, its fence and its watches all take that from here.
+//! The queue of contenders for a lock.
 //!
-//! A contender is a key NAME/LEASE that has the lease after which it is named, in hex. The oldest
-//! one holds the lock. Whoever may write the key can take it out of the queue, by a delete or by a
-//! put without that lease. A put with the lease brings it back with its old age, although another
-//! client may hold the lock by then. So a client has its place only while its key has been a
-//! contender **without a break**.
+//! A contender is a key NAME/LEASE_ID (in hex) that is attached to that lease. The oldest contender
+//! holds the lock. Deleting the key or detaching it from the lease removes it from the queue.
+//! Reattaching it would restore its old position, although another client may hold the lock by
+//! then. An entry is therefore valid only if its key has **never left the queue**.
 
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::{Duration, Instant};
@@ -35,45 +34,59 @@ impl Queue {
         [&self.keys.start, format!("{lease:x}").as_bytes()].concat()
     }
 
-    /// Other keys with the prefix do not count, such as those of a lock with a longer name.
-    pub fn contends(&self, key: &[u8], item: &Item) -> bool {
+    /// Distinguishes contenders from other keys under the prefix, such as those of a nested lock
+    /// name.
+    pub fn is_contender(&self, key: &[u8], item: &Item) -> bool {
         item.lease != 0 && key == self.key_of(item.lease)
     }
 
-    /// Reads the contenders, the oldest first. With `own`, confirms that place, or fails with
-    /// `lease_lost`.
-    pub fn read(&self, own: Option<&Place>) -> Result<Listing> {
+    /// Reads the contenders, oldest first. Fails with `lease_lost` if `own_entry` is no longer
+    /// valid.
+    pub fn read(&self, own_entry: Option<&QueueEntry>) -> Result<Listing> {
         let mut read = Txn::new().then(Op::list(&self.keys));
-        if let Some(own) = own {
-            read = read.when(own.fence());
+        if let Some(own_entry) = own_entry {
+            read = read.when(own_entry.fence());
         }
-        self.contenders(self.client.txn(read).wait()?, own)
+        self.contenders(self.client.txn(read).wait()?, own_entry)
     }
 
-    /// The same of a transaction whose last operation has listed the keys.
-    pub fn contenders(&self, mut outcome: Outcome, own: Option<&Place>) -> Result<Listing> {
+    /// Like `read`, but uses the result of a transaction whose last operation listed the keys.
+    pub fn contenders(
+        &self,
+        mut outcome: Outcome,
+        own_entry: Option<&QueueEntry>,
+    ) -> Result<Listing> {
         let Some(OpResult::List(page)) = outcome.results.pop() else {
             return Err(Error::lease_lost(format!("It is not held: {OUT_OF_QUEUE}.")));
         };
         let mut listing = self.client.list_rest(&self.keys, page)?;
-        listing.items.retain(|(key, item)| self.contends(key, item));
+        listing.items.retain(|(key, item)| self.is_contender(key, item));
         listing.items.sort_by_key(|(_, item)| item.created);
         for (key, item) in &listing.items {
-            if let Some(own) = own.filter(|it| it.key == *key) {
-                own.version.store(item.version, SeqCst); // after a restore it may be lower
+            if let Some(own_entry) = own_entry.filter(|it| it.key == *key) {
+                // After a restore, the version can go down.
+                own_entry.version.store(item.version, SeqCst);
             }
         }
         Ok(listing)
     }
 
-    /// Follows a contender after a revision. Returns true when it leaves the queue, and false after
-    /// the timeout or when `stop` is set.
-    pub fn leaves(&self, who: &Place, after: u64, stop: &Latch, timeout: Duration) -> Result<bool> {
-        let began = Instant::now();
-        let mut changes = self.client.watch(&who.key).lazily(Some(after), stop.clone());
-        while let Some(event) = changes.next_timeout(timeout.saturating_sub(began.elapsed()))? {
+    /// Watches `entry` after revision `after`. Returns true when it leaves the queue, and false on
+    /// timeout or when `stop` is set.
+    pub fn wait_until_removed(
+        &self,
+        entry: &QueueEntry,
+        after: u64,
+        stop: &Latch,
+        timeout: Duration,
+    ) -> Result<bool> {
+        let started_at = Instant::now();
+        let mut changes = self.client.watch(&entry.key).start_lazily(Some(after), stop.clone());
+        while let Some(event) =
+            changes.next_timeout(timeout.saturating_sub(started_at.elapsed()))?
+        {
             match event.item {
-                Some(item) if self.contends(&event.key, &item) => who.confirm(item.version),
+                Some(item) if self.is_contender(&event.key, &item) => entry.confirm(item.version),
                 _ => return Ok(true),
             }
         }
@@ -81,20 +94,20 @@ impl Queue {
     }
 }
 
-/// A contender's place in the queue.
+/// A contender's entry in the queue.
 #[derive(Debug)]
-pub(crate) struct Place {
+pub(crate) struct QueueEntry {
     pub key: Vec<u8>,
     pub lease: u64,
     /// The revision at which the key was created.
     pub token: u64,
-    /// Up to this version the key is known to have had no break.
+    /// The latest key version at which the entry is known to be valid.
     version: AtomicU64,
 }
 
-impl Place {
+impl QueueEntry {
     pub fn new(key: Vec<u8>, lease: u64, token: u64) -> Self {
-        Place { key, lease, token, version: AtomicU64::new(1) }
+        QueueEntry { key, lease, token, version: AtomicU64::new(1) }
     }
 
     pub fn version(&self) -> u64 {
@@ -105,8 +118,8 @@ impl Place {
         self.version.fetch_max(version, SeqCst);
     }
 
-    /// Holds only while the key has had no break. One unknown put is harmless if the key still has
-    /// its lease afterwards, because leaving and coming back takes two.
+    /// Returns a comparison that succeeds only if the key has never left the queue. It tolerates
+    /// one unobserved put, because detaching and reattaching the key takes two.
     pub fn fence(&self) -> Compare {
         (Compare::created(&self.key).equals(self.token))
             .and(Compare::lease(&self.key).equals(self.lease))

@@ -1,33 +1,34 @@
-//! A session at the cluster, which numbers the writes to come. It never sends.
+//! Allocates the sequence numbers with which the cluster deduplicates a session's writes.
 
 use std::time::{Duration, Instant};
 
-/// Unanswered writes that a session may have.
+/// The maximum span of unacknowledged sequence numbers.
 const WINDOW: u64 = 1024;
 
 pub(crate) struct Session {
     pub id: u64,
-    /// How long the cluster remembers it after its last use.
+    /// The idle time after which the cluster expires the session.
     ttl: Duration,
-    pub used: Instant,
+    pub last_used: Instant,
     next: u64,
 }
 
 impl Session {
     pub fn new(id: u64, ttl_ms: u64, now: Instant) -> Self {
-        Session { id, ttl: Duration::from_millis(ttl_ms), used: now, next: 1 }
+        Session { id, ttl: Duration::from_millis(ttl_ms), last_used: now, next: 1 }
     }
 
-    /// Whether the cluster may soon have forgotten it.
-    pub fn is_old(&self, now: Instant) -> bool {
-        now > self.used + self.ttl / 2
+    /// Returns whether the session has been idle for over half its TTL.
+    pub fn is_near_expiry(&self, now: Instant) -> bool {
+        now > self.last_used + self.ttl / 2
     }
 
-    /// The first of so many new sequences, if there is room for them. `lowest`: without an answer.
-    pub fn number(&mut self, count: u64, lowest: Option<u64>) -> Option<u64> {
-        let (first, next) = (self.next, self.next + count);
-        let has_room = next - lowest.unwrap_or(first) <= WINDOW;
-        has_room.then(|| {
+    /// Allocates `count` sequence numbers and returns the first, or `None` if the window is full.
+    pub fn allocate(&mut self, count: u64, lowest_unacked: Option<u64>) -> Option<u64> {
+        let first = self.next;
+        let next = self.next + count;
+        let fits_window = next - lowest_unacked.unwrap_or(first) <= WINDOW;
+        fits_window.then(|| {
             self.next = next;
             first
         })
@@ -36,11 +37,11 @@ impl Session {
 
 #[cfg(test)]
 #[test]
-fn a_message_waits_where_the_window_is_full() {
+fn allocation_fails_when_the_window_is_full() {
     let mut session = Session::new(7, 600_000, Instant::now());
-    assert_eq!(session.number(1000, None), Some(1));
-    assert_eq!(session.number(25, Some(1)), None);
-    assert_eq!(session.number(24, Some(1)), Some(1001));
-    assert_eq!(session.number(25, Some(2)), None);
-    assert_eq!(session.number(25, Some(1001)), Some(1025));
+    assert_eq!(session.allocate(1000, None), Some(1));
+    assert_eq!(session.allocate(25, Some(1)), None);
+    assert_eq!(session.allocate(24, Some(1)), Some(1001));
+    assert_eq!(session.allocate(25, Some(2)), None);
+    assert_eq!(session.allocate(25, Some(1001)), Some(1025));
 }

@@ -1,6 +1,4 @@
-//! Transactions: compares, the operations of two branches, and their results.
-//!
-//! Owns the translation into a transaction's body, and back from its result. It sends nothing.
+//! Building transactions and decoding their results.
 
 use std::marker::PhantomData;
 use std::time::Duration;
@@ -11,8 +9,8 @@ use crate::call::Item;
 use crate::list::{end_of_prefix, Keys, Listing};
 use crate::wire::{elements, pack};
 
-/// If all compares hold, the operations of `then`; else those of `otherwise`. The cluster executes
-/// all of a branch, in one revision, or nothing.
+/// A transaction. It executes `then` if all comparisons succeed, and `otherwise` if not. The chosen
+/// branch is applied atomically, in one revision.
 ///
 /// ```no_run
 /// # use dkv::{Compare, Op, OpResult, Txn};
@@ -32,9 +30,9 @@ use crate::wire::{elements, pack};
 /// # }
 /// ```
 ///
-/// It is `invalid` if it changes a key twice, and `txn_too_large` beyond 128 compares, 128
-/// operations in a branch, or 4,096 changes. If one operation is refused, nothing changes, and
-/// [`Failure::at`](crate::Failure::at) says which.
+/// A transaction fails with `invalid` if it modifies a key twice, and with `txn_too_large` beyond
+/// 128 comparisons, 128 operations per branch or 4,096 changes. If an operation fails, nothing is
+/// applied and [`Failure::at`](crate::Failure::at) is its index.
 #[derive(Clone, Debug, Default)]
 #[must_use = "nothing happens before `Client::txn`"]
 pub struct Txn {
@@ -44,36 +42,36 @@ pub struct Txn {
 }
 
 impl Txn {
-    /// A transaction without compares and operations.
+    /// A transaction without comparisons and operations.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Adds a compare. All compares see the state before the transaction.
+    /// Adds a comparison. All comparisons see the state before the transaction.
     pub fn when(mut self, compare: Compare) -> Self {
         self.when.extend(compare.0);
         self
     }
 
-    /// Adds an operation to the branch that is executed if all compares hold.
+    /// Adds an operation to the branch that is executed if all comparisons hold.
     pub fn then(mut self, operation: Op) -> Self {
         self.then.push(operation);
         self
     }
 
-    /// Adds an operation to the branch that is executed if a compare does not hold.
+    /// Adds an operation to the branch that is executed if a comparison does not hold.
     pub fn otherwise(mut self, operation: Op) -> Self {
         self.otherwise.push(operation);
         self
     }
 
-    /// Its packed body, and how to read its result.
+    /// Returns the encoded body, and the result types needed to decode the response.
     pub(crate) fn into_parts(self) -> (Vec<u8>, Branches) {
         let split = |branch: Vec<Op>| -> (Vec<_>, Vec<_>) {
             branch.into_iter().map(|it| (Value::Array(it.operation), it.kind)).unzip()
         };
-        let ((then, then_kinds), (otherwise, other_kinds)) =
-            (split(self.then), split(self.otherwise));
+        let (then, then_kinds) = split(self.then);
+        let (otherwise, other_kinds) = split(self.otherwise);
         let body = pack(vec![self.when.into(), then.into(), otherwise.into()]);
         (body, Branches { then: then_kinds, otherwise: other_kinds })
     }
@@ -85,7 +83,7 @@ impl Txn {
 pub struct Compare(Vec<Value>);
 
 impl Compare {
-    /// The key's value. No compare of it holds for an absent key, not even `differs_from`.
+    /// The key's value. Every comparison fails for a missing key, even `differs_from`.
     pub fn value(key: impl AsRef<[u8]>) -> Subject<[u8]> {
         Subject::new("value", key.as_ref())
     }
@@ -115,24 +113,24 @@ impl Compare {
         Subject::new("count", prefix.as_ref()).with_prefix()
     }
 
-    /// Holds if the key exists.
+    /// Succeeds if the key exists.
     pub fn exists(key: impl AsRef<[u8]>) -> Self {
         Self::version(key).greater_than(0)
     }
 
-    /// Holds if the key does not exist.
+    /// Succeeds if the key does not exist.
     pub fn absent(key: impl AsRef<[u8]>) -> Self {
         Self::version(key).equals(0)
     }
 
-    /// Holds if both hold.
+    /// Succeeds if both comparisons do.
     pub fn and(mut self, other: Compare) -> Self {
         self.0.extend(other.0);
         self
     }
 }
 
-/// What a [`Compare`] looks at: a number (`u64`) or a value (`[u8]`) of a key.
+/// The left-hand side of a [`Compare`]: a key's numeric field (`u64`) or its value (`[u8]`).
 #[derive(Debug)]
 #[must_use]
 pub struct Subject<T: ?Sized> {
@@ -147,18 +145,19 @@ impl<T: ?Sized> Subject<T> {
         Subject { target, start: key.into(), end: None, operand: PhantomData }
     }
 
-    /// Looks at each key that begins with this one. If there is none, at one absent key.
+    /// Treats the key as a prefix and compares every match. No matches count as one missing key.
     pub fn with_prefix(self) -> Self {
         let end = end_of_prefix(&self.start);
         self.up_to(end)
     }
 
-    /// Looks at each key from this one to before `end`; an empty `end` means no end.
+    /// Compares every key from this one up to `end`, exclusive. An empty `end` means no upper
+    /// bound.
     pub fn up_to(self, end: impl AsRef<[u8]>) -> Self {
         Subject { end: Some(end.as_ref().into()), ..self }
     }
 
-    fn is(self, relation: &str, operand: impl Into<Value>) -> Compare {
+    fn compare(self, relation: &str, operand: impl Into<Value>) -> Compare {
         let mut parts = vec![self.target.into(), relation.into(), operand.into()];
         parts.extend([Some(self.start), self.end].into_iter().flatten().map(Value::Binary));
         Compare(vec![parts.into()])
@@ -166,46 +165,46 @@ impl<T: ?Sized> Subject<T> {
 }
 
 impl Subject<u64> {
-    /// Holds if it is this number.
+    /// Succeeds if the field is this number.
     pub fn equals(self, number: u64) -> Compare {
-        self.is("=", number)
+        self.compare("=", number)
     }
 
-    /// Holds if it is another number.
+    /// Succeeds if the field is another number.
     pub fn differs_from(self, number: u64) -> Compare {
-        self.is("!=", number)
+        self.compare("!=", number)
     }
 
-    /// Holds if it is below this number.
+    /// Succeeds if the field is below this number.
     pub fn less_than(self, number: u64) -> Compare {
-        self.is("<", number)
+        self.compare("<", number)
     }
 
-    /// Holds if it is above this number.
+    /// Succeeds if the field is above this number.
     pub fn greater_than(self, number: u64) -> Compare {
-        self.is(">", number)
+        self.compare(">", number)
     }
 }
 
 impl Subject<[u8]> {
-    /// Holds if the key has this value.
+    /// Succeeds if the key has this value.
     pub fn equals(self, value: impl AsRef<[u8]>) -> Compare {
-        self.is("=", value.as_ref())
+        self.compare("=", value.as_ref())
     }
 
-    /// Holds if the key exists and has another value.
+    /// Succeeds if the key exists and has another value.
     pub fn differs_from(self, value: impl AsRef<[u8]>) -> Compare {
-        self.is("!=", value.as_ref())
+        self.compare("!=", value.as_ref())
     }
 
-    /// Holds if the key's value sorts before this one, byte by byte.
+    /// Succeeds if the key's value sorts before this one, byte by byte.
     pub fn less_than(self, value: impl AsRef<[u8]>) -> Compare {
-        self.is("<", value.as_ref())
+        self.compare("<", value.as_ref())
     }
 
-    /// Holds if the key's value sorts after this one, byte by byte.
+    /// Succeeds if the key's value sorts after this one, byte by byte.
     pub fn greater_than(self, value: impl AsRef<[u8]>) -> Compare {
-        self.is(">", value.as_ref())
+        self.compare(">", value.as_ref())
     }
 }
 
@@ -222,12 +221,12 @@ impl Op {
         Op { operation: [name.into()].into_iter().chain(arguments).collect(), kind }
     }
 
-    /// Sets a key, and takes its lease away if it has one.
+    /// Writes a key and detaches it from any lease.
     pub fn put(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
         Self::new(Kind::Put, "put", [key.as_ref().into(), value.as_ref().into()])
     }
 
-    /// Sets a key that is deleted when the lease with this [id](crate::Lease::id) ends.
+    /// Writes a key and attaches it to the lease with this [ID](crate::Lease::id).
     pub fn put_with_lease(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, lease: u64) -> Self {
         let mut put = Self::put(key, value);
         put.operation.extend([Value::Nil, lease.into()]);
@@ -251,13 +250,13 @@ impl Op {
         Self::delete_range(&prefix, end_of_prefix(prefix.as_ref()))
     }
 
-    /// Deletes all keys from `start` to before `end`, 4,096 at most. An empty `end` means no end.
+    /// Deletes the keys in `start..end`, at most 4,096. An empty `end` means no upper bound.
     pub fn delete_range(start: impl AsRef<[u8]>, end: impl AsRef<[u8]>) -> Self {
         Self::new(Kind::Delete, "delete_range", [start.as_ref().into(), end.as_ref().into()])
     }
 
-    /// Adds to a value that is decimal text; an absent key counts as 0. `condition_failed` if the
-    /// value or the sum is no `i64`.
+    /// Adds `by` to a decimal value; a missing key counts as 0. Fails with `condition_failed` if
+    /// the value or the sum is not an `i64`.
     pub fn add(key: impl AsRef<[u8]>, by: i64) -> Self {
         Self::new(Kind::Add, "add", [key.as_ref().into(), by.into()])
     }
@@ -281,15 +280,16 @@ impl Op {
 
     pub(crate) fn grant(lease: u64, ttl: Duration) -> Self {
         let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-        Self::new(Kind::Add, "grant", [lease.into(), ttl_ms.into()]) // its result is a number, too
+        // The granted TTL is an integer, so it is decoded like the result of `add`.
+        Self::new(Kind::Add, "grant", [lease.into(), ttl_ms.into()])
     }
 }
 
-/// What came of a [`Txn`].
+/// The result of a [`Txn`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[must_use = "a compare that does not hold is no error: look at `succeeded`"]
+#[must_use = "a comparison that does not hold is no error: look at `succeeded`"]
 pub struct Outcome {
-    /// Whether all compares held, so that `then` was executed.
+    /// Whether all comparisons held, so that `then` was executed.
     pub succeeded: bool,
     /// One result for each operation of the branch that was executed.
     pub results: Vec<OpResult>,
@@ -297,13 +297,13 @@ pub struct Outcome {
     pub revision: u64,
 }
 
-/// What came of an [`Op`].
+/// The result of an [`Op`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OpResult {
     /// The key was set.
     Put,
-    /// So many keys were deleted.
+    /// The number of deleted keys.
     Delete(u64),
     /// The sum.
     Add(i64),
@@ -315,7 +315,7 @@ pub enum OpResult {
     Txn(Outcome),
 }
 
-/// Which [`OpResult`] an operation has. The wire does not say that.
+/// The [`OpResult`] variant of an operation. Results carry no type tag on the wire.
 #[derive(Clone, Debug)]
 enum Kind {
     Put,
@@ -349,16 +349,16 @@ impl Branches {
     fn outcome_at(&self, result: Value, revision: u64) -> Option<Outcome> {
         let mut fields = elements(result)?;
         let succeeded = fields.next()?.as_bool()?;
-        let mut said = elements(fields.next()?)?;
+        let mut raw_results = elements(fields.next()?)?;
         let kinds = if succeeded { &self.then } else { &self.otherwise };
         let results = kinds.iter().map(|kind| {
-            let result = said.next()?;
+            let result = raw_results.next()?;
             Some(match kind {
                 Kind::Put => OpResult::Put,
                 Kind::Delete => OpResult::Delete(result.as_u64()?),
                 Kind::Add => OpResult::Add(result.as_i64()?),
-                Kind::Get => OpResult::Get(Item::found(result)?),
-                Kind::List => OpResult::List(Listing::page(result, revision, None)?),
+                Kind::Get => OpResult::Get(Item::decode_optional(result)?),
+                Kind::List => OpResult::List(Listing::decode_page(result, revision, None)?),
                 Kind::Txn(nested) => OpResult::Txn(nested.outcome_at(result, revision)?),
             })
         });

@@ -1,7 +1,7 @@
-//! How a thread waits: for whatever can be polled, and for a latch that another thread sets.
+//! Blocking on poll functions, and a one-shot latch.
 //!
-//! Calls, watches and leases are written once, against wakers. So a program can await them or
-//! block on them, and one thread can wait for several things.
+//! Calls, watches and leases are implemented with wakers, so the same code serves async and
+//! blocking callers, and one thread can wait for several events.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -9,7 +9,8 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
-/// Locks a mutex. No code of this crate leaves its data half changed, so a panic does no harm.
+/// Locks a mutex, ignoring poisoning: this crate never leaves guarded data in an inconsistent
+/// state.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -19,37 +20,37 @@ pub(crate) fn block_for<T>(
     timeout: Duration,
     mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>,
 ) -> Option<T> {
-    let began = Instant::now();
-    let waker = Waker::from(Arc::new(Parked(thread::current())));
+    let started_at = Instant::now();
+    let waker = Waker::from(Arc::new(ThreadWaker(thread::current())));
     loop {
         if let Poll::Ready(it) = poll(&mut Context::from_waker(&waker)) {
             return Some(it);
         }
-        thread::park_timeout(timeout.checked_sub(began.elapsed())?);
+        thread::park_timeout(timeout.checked_sub(started_at.elapsed())?);
     }
 }
 
 /// Parks this thread until `poll` is ready.
 pub(crate) fn block<T>(poll: impl FnMut(&mut Context<'_>) -> Poll<T>) -> T {
-    block_for(Duration::MAX, poll).expect("no program runs for so long")
+    block_for(Duration::MAX, poll).expect("the timeout is infinite")
 }
 
-struct Parked(Thread);
+struct ThreadWaker(Thread);
 
-impl Wake for Parked {
+impl Wake for ThreadWaker {
     fn wake(self: Arc<Self>) {
         self.0.unpark();
     }
 }
 
-/// A flag that is set once, and then wakes all who wait for it. Its clones are the same flag.
+/// A one-shot flag that wakes all waiters when it is set. Clones share the flag.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Latch(Arc<Mutex<Flag>>);
 
 #[derive(Debug, Default)]
 struct Flag {
     is_set: bool,
-    /// By the number of their listener.
+    /// Keyed by listener ID.
     wakers: BTreeMap<u64, Waker>,
     listeners: u64,
 }
@@ -70,20 +71,20 @@ impl Latch {
     pub fn listen(&self) -> Listener {
         let mut flag = lock(&self.0);
         flag.listeners += 1;
-        Listener { latch: self.clone(), number: flag.listeners }
+        Listener { latch: self.clone(), id: flag.listeners }
     }
 
-    /// Returns whether it was set in time.
+    /// Blocks until the latch is set. Returns false on timeout.
     pub fn wait(&self, timeout: Duration) -> bool {
         let listener = self.listen();
         block_for(timeout, |context| listener.poll(context)).is_some()
     }
 }
 
-/// One who waits for a latch. The latch forgets it when it is dropped.
+/// A waiter's registration with a latch. Dropping it removes the waker.
 pub(crate) struct Listener {
     pub latch: Latch,
-    number: u64,
+    id: u64,
 }
 
 impl Listener {
@@ -92,20 +93,20 @@ impl Listener {
         if flag.is_set {
             return Poll::Ready(());
         }
-        flag.wakers.insert(self.number, context.waker().clone());
+        flag.wakers.insert(self.id, context.waker().clone());
         Poll::Pending
     }
 }
 
 impl Drop for Listener {
     fn drop(&mut self) {
-        let _waker = lock(&self.latch.0).wakers.remove(&self.number);
+        let _waker = lock(&self.latch.0).wakers.remove(&self.id);
     }
 }
 
 #[cfg(test)]
 #[test]
-fn a_latch_keeps_nothing_of_those_who_gave_up() {
+fn a_timed_out_waiter_leaks_no_waker() {
     let latch = Latch::default();
     assert!(!latch.wait(Duration::ZERO));
     assert!(lock(&latch.0).wakers.is_empty());

@@ -1,7 +1,7 @@
 //! Watches: the changes of a key or a prefix, each once and in order.
 //!
-//! A watch polls any node with its cursor, so it outlasts connections, nodes and leaders. It asks
-//! only while the program waits for an event, so a slow program fills no memory.
+//! A watch long-polls any node with its cursor, so it survives disconnects and failovers. It polls
+//! only while the application waits for an event, so a slow consumer does not increase memory use.
 
 use std::collections::VecDeque;
 use std::future::{poll_fn, Future};
@@ -15,15 +15,15 @@ use crate::call::Item;
 use crate::client::Client;
 use crate::error::Result;
 use crate::list::Keys;
-use crate::pending::{Answer, Pending};
+use crate::pending::{Pending, Response};
 use crate::txn::{Op, OpResult, Txn};
 use crate::waiting::{block, block_for, Latch, Listener};
 use crate::wire::{bytes, elements};
 
-/// How long a node may hold a poll. It varies, so that watches do not all ask again together.
+/// How long a node may hold a poll. It is randomized so that watches do not poll in lockstep.
 const WAIT_MS: std::ops::Range<u64> = 12_000..20_000;
-/// For the rest of a revision, which the node has already. Also for the first cursor: only with
-/// that a watch notices a cluster that was made anew.
+/// Used to fetch the rest of a revision, and to obtain the first cursor quickly. Unlike a plain
+/// revision, a cursor lets the watch detect that the cluster was recreated.
 const WAIT_MS_SHORT: u64 = 10;
 
 type Items = Vec<(Vec<u8>, Item)>;
@@ -38,91 +38,100 @@ pub struct Event {
     pub revision: u64,
     /// The key after a put; `None` after a deletion.
     pub item: Option<Item>,
-    /// The key before the change, if it existed and [`WatchBuilder::previous`] asked for it.
+    /// The item before the change, if it existed and [`WatchBuilder::previous`] is set.
     pub previous: Option<Item>,
-    /// Whether it is the last event of its revision, or the last of the initial keys. A copy of the
-    /// watched keys is then in a state that the store has had.
+    /// Marks the last event of a revision or of the initial keys. A local cache is consistent here.
     pub is_last: bool,
 }
 
 impl Event {
-    fn of(said: Value) -> Option<Self> {
-        let (revision, is_put) = (said[2].as_u64()?, !said[1].is_nil());
-        let mut fields = elements(said)?;
+    fn decode(value: Value) -> Option<Self> {
+        let revision = value[2].as_u64()?;
+        let is_put = !value[1].is_nil();
+        let mut fields = elements(value)?;
         let key = bytes(fields.next()?)?;
-        let item = Item::of(fields.by_ref().take(7))?;
-        let previous = fields.nth(1).and_then(elements).and_then(|it| Item::of(it.skip(1)));
+        let item = Item::decode(fields.by_ref().take(7))?;
+        let previous = fields.nth(1).and_then(elements).and_then(|it| Item::decode(it.skip(1)));
         Some(Event { key, revision, item: is_put.then_some(item), previous, is_last: false })
     }
 }
 
-/// A node's answer to a poll.
-struct Polled {
+/// The decoded response to one poll.
+struct PollResponse {
     events: Vec<Event>,
     cursor: Vec<u8>,
-    /// All changes up to this revision have been told.
-    through: u64,
+    /// All changes up to this revision have been received.
+    complete_revision: u64,
 }
 
-impl Polled {
-    fn of(answer: Answer) -> Option<Self> {
-        let mut fields = elements(answer.result)?;
-        let events = elements(fields.next()?)?.map(Event::of).collect::<Option<_>>()?;
-        Some(Polled { events, cursor: bytes(fields.next()?)?, through: fields.next()?.as_u64()? })
+impl PollResponse {
+    fn decode(response: Response) -> Option<Self> {
+        let mut fields = elements(response.result)?;
+        let events = elements(fields.next()?)?.map(Event::decode).collect::<Option<_>>()?;
+        Some(PollResponse {
+            events,
+            cursor: bytes(fields.next()?)?,
+            complete_revision: fields.next()?.as_u64()?,
+        })
     }
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Beginning {
+enum StartPosition {
     Now,
     After(u64),
     Initial,
 }
 
-/// A watch that has not begun. Unless it is told otherwise, it begins with the next change.
+/// Configures a watch. By default, the watch starts with the next change.
 #[derive(Debug)]
 #[must_use = "nothing is watched before `start`"]
 pub struct WatchBuilder {
     client: Client,
     keys: Keys,
-    beginning: Beginning,
+    start_position: StartPosition,
     previous: bool,
 }
 
 impl WatchBuilder {
     pub(crate) fn new(client: &Client, keys: Keys) -> Self {
-        WatchBuilder { client: client.clone(), keys, beginning: Beginning::Now, previous: false }
+        WatchBuilder {
+            client: client.clone(),
+            keys,
+            start_position: StartPosition::Now,
+            previous: false,
+        }
     }
 
     /// Begins with the first change after this revision, past or future.
     pub fn after(self, revision: u64) -> Self {
-        WatchBuilder { beginning: Beginning::After(revision), ..self }
+        WatchBuilder { start_position: StartPosition::After(revision), ..self }
     }
 
     /// Begins with a put for each key that exists, in the order of the keys. They are held in
     /// memory.
     pub fn initial(self) -> Self {
-        WatchBuilder { beginning: Beginning::Initial, ..self }
+        WatchBuilder { start_position: StartPosition::Initial, ..self }
     }
 
-    /// Tells with each change what the key was [before](Event::previous).
+    /// Includes the [replaced item](Event::previous) in each event.
     pub fn previous(self) -> Self {
         WatchBuilder { previous: true, ..self }
     }
 
-    /// Begins. The watch tells every write that is sent after this has returned.
+    /// Starts the watch. It sees every write that is sent after this method returns.
     ///
     /// # Errors
     ///
-    /// `compacted` if the history after the revision was deleted, `denied` without the right to
-    /// read the keys, and `timeout` if no node answers within the client's timeout.
+    /// `compacted` if the start revision has been compacted, `denied` without read permission, and
+    /// `timeout` if no node responds within the client's timeout.
     pub fn start(self) -> Result<Watch> {
-        let watch = match self.beginning {
-            Beginning::Now => self.lazily(None, Latch::default()),
-            Beginning::After(revision) => self.lazily(Some(revision), Latch::default()),
-            Beginning::Initial => {
-                let (items, revision) = self.present()?;
-                let mut watch = self.lazily(Some(revision), Latch::default());
+        let watch = match self.start_position {
+            StartPosition::Now => self.start_lazily(None, Latch::default()),
+            StartPosition::After(revision) => self.start_lazily(Some(revision), Latch::default()),
+            StartPosition::Initial => {
+                let (items, revision) = self.read_current()?;
+                let mut watch = self.start_lazily(Some(revision), Latch::default());
                 watch.add_initial(items);
                 watch
             }
@@ -130,13 +139,13 @@ impl WatchBuilder {
         watch.with_cursor()
     }
 
-    /// A watch that asks nothing before its first event is wanted, and that `stop` ends.
-    pub(crate) fn lazily(self, after: Option<u64>, stop: Latch) -> Watch {
+    /// Creates a watch that sends no request until it is first polled. Setting `stop` stops it.
+    pub(crate) fn start_lazily(self, after: Option<u64>, stop: Latch) -> Watch {
         Watch {
-            of: self,
+            config: self,
             after,
             cursor: None,
-            through: after.unwrap_or(0),
+            complete_revision: after.unwrap_or(0),
             events: VecDeque::new(),
             initial: 0,
             partial: Vec::new(),
@@ -146,14 +155,15 @@ impl WatchBuilder {
         }
     }
 
-    /// The watched keys, and the revision that they are of.
-    fn present(&self) -> Result<(Items, u64)> {
+    /// Reads the watched keys, and returns them with the read revision.
+    fn read_current(&self) -> Result<(Items, u64)> {
         let Keys { start, end, .. } = &self.keys;
         if start.is_empty() || end.strip_suffix(&[0]) != Some(start) {
             let listing = self.client.list(&Keys { full: true, ..self.keys.clone() })?;
             return Ok((listing.items, listing.revision));
         }
-        // A list would refuse the `end` after a key of the greatest length.
+        // Use `get` for a single key: for a key of maximum length, `list` would reject the range
+        // end.
         let mut outcome = self.client.txn(Txn::new().then(Op::get(start))).wait()?;
         Ok(match outcome.results.pop() {
             Some(OpResult::Get(Some(item))) => (vec![(start.clone(), item)], outcome.revision),
@@ -162,7 +172,7 @@ impl WatchBuilder {
     }
 }
 
-/// The changes of a key or a prefix, each once and in order: an iterator that waits for the next.
+/// A blocking iterator that yields each change in a key range exactly once and in order.
 ///
 /// ```no_run
 /// # fn main() -> dkv::Result<()> {
@@ -177,21 +187,21 @@ impl WatchBuilder {
 /// # }
 /// ```
 ///
-/// It waits out every outage and resumes on any node. It ends when it is [stopped](Stopper), or
-/// after one error: `compacted` if changes that it has not told were deleted (start again with
-/// [`initial`](WatchBuilder::initial)), or `denied`. Dropping it frees its place at the node.
+/// The watch retries during outages and resumes on any node. It finishes when it is
+/// [stopped](Stopper) or has yielded an error: `denied`, or `compacted` if undelivered changes were
+/// compacted (restart with [`initial`](WatchBuilder::initial)). Dropping it cancels its poll.
 pub struct Watch {
-    of: WatchBuilder,
-    /// Where it begins, until a node has given a cursor.
+    config: WatchBuilder,
+    /// The revision to start after. Used only until there is a cursor.
     after: Option<u64>,
     cursor: Option<Vec<u8>>,
-    through: u64,
+    complete_revision: u64,
     events: VecDeque<Event>,
-    /// So many of `events` are initial keys.
+    /// The number of initial keys still in `events`.
     initial: usize,
-    /// The events of a revision whose rest has not come yet.
+    /// The events of a revision that is only partly received.
     partial: Vec<Event>,
-    poll: Option<Pending<Polled>>,
+    poll: Option<Pending<PollResponse>>,
     stop: Listener,
     has_failed: bool,
 }
@@ -212,7 +222,7 @@ impl Watch {
     pub fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Event>>> {
         loop {
             if self.has_failed || self.stop.poll(context).is_ready() {
-                self.withdraw();
+                self.cancel_poll();
                 return Poll::Ready(None);
             }
             if let Some(event) = self.events.pop_front() {
@@ -221,14 +231,15 @@ impl Watch {
             }
             let may_wait = self.cursor.is_some() && self.partial.is_empty();
             let poll = self.poll.take().unwrap_or_else(|| match may_wait {
-                true => self.ask(fastrand::u64(WAIT_MS)),
-                false => self.ask(WAIT_MS_SHORT),
+                true => self.send_poll(fastrand::u64(WAIT_MS)),
+                false => self.send_poll(WAIT_MS_SHORT),
             });
-            let answer = ready!(Pin::new(self.poll.insert(poll)).poll(context));
+            let response = ready!(Pin::new(self.poll.insert(poll)).poll(context));
             self.poll = None;
-            match answer {
-                Ok(polled) => self.add(polled),
-                Err(error) if error.is_transient() => {} // the call has paused between its attempts
+            match response {
+                Ok(response) => self.add(response),
+                // The call has already backed off between its attempts, so poll again immediately.
+                Err(error) if error.is_transient() => {}
                 Err(error) => {
                     self.has_failed = true;
                     return Poll::Ready(Some(Err(error)));
@@ -237,13 +248,14 @@ impl Watch {
         }
     }
 
-    /// The revision up to which it has returned all changes: another watch can go on
-    /// [`after`](WatchBuilder::after) it. `None` while initial keys are left.
+    /// Returns the revision up to which all changes were delivered, for resuming with
+    /// [`after`](WatchBuilder::after). Returns `None` while initial keys remain.
     pub fn revision(&self) -> Option<u64> {
-        (self.initial == 0).then(|| self.events.front().map_or(self.through, |it| it.revision - 1))
+        (self.initial == 0)
+            .then(|| self.events.front().map_or(self.complete_revision, |it| it.revision - 1))
     }
 
-    /// A handle by which another thread ends this watch.
+    /// Returns a handle that stops this watch from another thread.
     pub fn stopper(&self) -> Stopper {
         Stopper(self.stop.latch.clone())
     }
@@ -253,53 +265,54 @@ impl Watch {
         self.has_failed || self.stop.latch.is_set()
     }
 
-    /// Waits for the answer to the first poll.
+    /// Blocks until the first poll has returned a cursor.
     pub(crate) fn with_cursor(mut self) -> Result<Self> {
-        let first = self.ask(0).wait()?;
+        let first = self.send_poll(0).wait()?;
         self.add(first);
         Ok(self)
     }
 
-    fn ask(&self, wait_ms: u64) -> Pending<Polled> {
+    fn send_poll(&self, wait_ms: u64) -> Pending<PollResponse> {
         let first = self.after.filter(|_| self.cursor.is_none()).map(|it| it.saturating_add(1));
-        let poll = (self.of.client.typed("watch", Polled::of))
-            .with(self.of.keys.start.as_slice())
-            .with(self.of.keys.end.as_slice())
+        let poll = (self.config.client.typed("watch", PollResponse::decode))
+            .with(self.config.keys.start.as_slice())
+            .with(self.config.keys.end.as_slice())
             .with(first.map_or(Value::Nil, Value::from))
             .with(self.cursor.clone().map_or(Value::Nil, Value::Binary))
             .with(wait_ms)
             .with(Value::Nil) // limit
             .with(Value::Nil) // only
-            .with(self.of.previous);
+            .with(self.config.previous);
         poll.send()
     }
 
     fn add_initial(&mut self, items: Items) {
         self.initial = items.len();
-        self.events.extend(items.into_iter().zip(1..).map(|((key, item), place)| Event {
+        self.events.extend(items.into_iter().zip(1..).map(|((key, item), position)| Event {
             key,
             revision: item.key_revision,
             item: Some(item),
             previous: None,
-            is_last: place == self.initial,
+            is_last: position == self.initial,
         }));
     }
 
-    /// Passes on the events of whole revisions, and holds back the rest.
-    fn add(&mut self, mut polled: Polled) {
-        self.partial.append(&mut polled.events);
-        let count = self.partial.partition_point(|it| it.revision <= polled.through);
-        let mut whole = self.partial.drain(..count).peekable();
-        while let Some(event) = whole.next() {
-            let is_last = whole.peek().is_none_or(|next| next.revision != event.revision);
+    /// Queues the events of complete revisions, and buffers the others.
+    fn add(&mut self, mut response: PollResponse) {
+        self.partial.append(&mut response.events);
+        let count = self.partial.partition_point(|it| it.revision <= response.complete_revision);
+        let mut complete = self.partial.drain(..count).peekable();
+        while let Some(event) = complete.next() {
+            let is_last = complete.peek().is_none_or(|next| next.revision != event.revision);
             self.events.push_back(Event { is_last, ..event });
         }
-        (self.cursor, self.through) = (Some(polled.cursor), polled.through);
+        self.cursor = Some(response.cursor);
+        self.complete_revision = response.complete_revision;
     }
 
-    fn withdraw(&mut self) {
+    fn cancel_poll(&mut self) {
         if let Some(poll) = self.poll.take() {
-            self.of.client.cancel(poll);
+            self.config.client.cancel(poll);
         }
     }
 }
@@ -314,7 +327,7 @@ impl Iterator for Watch {
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        self.withdraw();
+        self.cancel_poll();
     }
 }
 
@@ -324,12 +337,12 @@ impl std::fmt::Debug for Watch {
     }
 }
 
-/// Ends a [`Watch`] or [`Holders`](crate::Holders) from any thread.
+/// Stops a [`Watch`] or [`Holders`](crate::Holders) from any thread.
 #[derive(Clone, Debug)]
 pub struct Stopper(pub(crate) Latch);
 
 impl Stopper {
-    /// The iterator returns `None` from now on, also to a thread that waits in it.
+    /// Makes the iterator return `None` from now on, and wakes any thread blocked in it.
     pub fn stop(&self) {
         self.0.set();
     }

@@ -1,7 +1,4 @@
-//! The bytes of messages to nodes, and what a node's frame says.
-//!
-//! Owns the shapes on the wire. It never sends, and it trusts nothing it reads: whatever does not
-//! have the shape of a reply is nothing.
+//! Encodes request frames and decodes reply frames. Malformed replies are dropped.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +9,7 @@ use crate::error::{Applied, Failure, Retry};
 const PROTOCOL: u64 = 2;
 const DEPTH_MAX: usize = 64;
 
-/// An operation's bytes. `operation`: its name and its arguments; nil is an argument's default.
+/// Encodes an operation: its name followed by its arguments, where nil selects the default.
 pub(crate) fn pack(operation: Vec<Value>) -> Vec<u8> {
     let mut packed = Vec::new();
     write(&mut packed, Value::Array(operation));
@@ -20,11 +17,11 @@ pub(crate) fn pack(operation: Vec<Value>) -> Vec<u8> {
 }
 
 fn write(packed: &mut Vec<u8>, value: impl Into<Value>) {
-    rmpv::encode::write_value(packed, &value.into()).expect("memory takes every byte");
+    rmpv::encode::write_value(packed, &value.into()).expect("writing to a Vec cannot fail");
 }
 
-/// A message's frame. `session`: its id, the first sequence, and the lowest without an answer.
-/// `operations`: the bytes of so many.
+/// Encodes a request frame. `session` holds the session ID, the first sequence number and the
+/// lowest unacknowledged one. `operations` holds `count` already encoded operations.
 pub(crate) fn frame(
     id: u64,
     session: [u64; 3],
@@ -34,8 +31,8 @@ pub(crate) fn frame(
 ) -> Vec<u8> {
     let mut frame = Vec::with_capacity(operations.len() + 64);
     frame.push(0x97); // an array of 7
-    let [session, first, lowest] = session;
-    for number in [PROTOCOL, id, session, first, lowest, ttl_ms] {
+    let [session, first, lowest_unacked] = session;
+    for number in [PROTOCOL, id, session, first, lowest_unacked, ttl_ms] {
         write(&mut frame, number);
     }
     frame.push(0xdc); // an array, whose length follows
@@ -44,46 +41,46 @@ pub(crate) fn frame(
     frame
 }
 
-/// An answer to some operations of a message.
+/// The results of some or all operations of one request.
 #[derive(Debug)]
 pub(crate) struct Reply {
     pub id: u64,
     pub revision: u64,
-    /// Why nothing of the message was done.
+    /// Set if the request failed as a whole.
     pub refusal: Option<Failure>,
-    /// What came of operations, by their place in the message.
+    /// The result of each operation, by its index in the request.
     pub outcomes: BTreeMap<usize, Result<Value, Failure>>,
 }
 
 impl Reply {
-    /// What came of a message's only operation.
-    pub fn alone(mut self) -> Option<Result<Value, Failure>> {
+    /// Returns the result of a single-operation request.
+    pub fn into_single_result(mut self) -> Option<Result<Value, Failure>> {
         self.refusal.map(Err).or_else(|| self.outcomes.remove(&0))
     }
 }
 
-/// Every reply of a frame.
+/// Decodes all replies in a frame.
 pub(crate) fn replies(mut frame: &[u8]) -> Vec<Reply> {
     match rmpv::decode::read_value_with_max_depth(&mut frame, DEPTH_MAX) {
         Ok(Value::Array(all)) if all.first().and_then(Value::as_u64) == Some(PROTOCOL) => {
             all.into_iter().skip(1).filter_map(reply).collect()
         }
-        _ => Vec::new(), // nothing that a node of dkv has said
+        _ => Vec::new(), // Not a valid dkv frame.
     }
 }
 
-fn reply(said: Value) -> Option<Reply> {
-    let mut said = elements(said)?;
-    let id = said.next()?.as_u64()?;
-    let place = usize::try_from(said.next()?.as_u64()?).ok()?;
-    let errors = said.next()?;
-    let revision = said.next()?.as_u64()?;
-    let results = elements(said.next()?)?;
+fn reply(value: Value) -> Option<Reply> {
+    let mut fields = elements(value)?;
+    let id = fields.next()?.as_u64()?;
+    let index = usize::try_from(fields.next()?.as_u64()?).ok()?;
+    let errors = fields.next()?;
+    let revision = fields.next()?.as_u64()?;
+    let results = elements(fields.next()?)?;
     let mut reply = Reply { id, revision, refusal: None, outcomes: BTreeMap::new() };
-    reply.outcomes.extend((place..).zip(results.map(Ok)));
+    reply.outcomes.extend((index..).zip(results.map(Ok)));
     for error in elements(errors).into_iter().flatten() {
         match error["place"].as_u64() {
-            Some(place) => drop(reply.outcomes.insert(place as usize, Err(failure(&error)))),
+            Some(index) => drop(reply.outcomes.insert(index as usize, Err(failure(&error)))),
             None => reply.refusal = Some(failure(&error)),
         }
     }
@@ -108,7 +105,7 @@ pub(crate) fn text(value: &Value) -> String {
     value.as_str().unwrap_or_default().into()
 }
 
-/// What says neither of the two definite words claims nothing.
+/// Decodes an error map. A missing or unrecognized `applied` value is treated as unknown.
 fn failure(error: &Value) -> Failure {
     Failure {
         code: text(&error["code"]),

@@ -1,8 +1,7 @@
-// The client: what a program calls.
+// The dkv client.
 //
-// It has one thread, which owns every socket. All calls may be made from any thread. Each hands an
-// operation to that thread and gets a future. Sessions, retries, certificates and finding the
-// leader are the thread's work; an application sees results, or one of two kinds of error.
+// A background thread owns all sockets, and handles sessions, retries, authentication and leader
+// discovery. Each call hands an operation to that thread and receives the result through a future.
 #pragma once
 
 #include <chrono>
@@ -12,139 +11,191 @@
 #include <variant>
 #include <vector>
 
-#include "dkv/answer.hpp"
 #include "dkv/errors.hpp"
 #include "dkv/lock.hpp"
+#include "dkv/response.hpp"
 #include "dkv/watch.hpp"
 
 namespace dkv {
 
+/// Connection settings for a Client.
 struct Options {
-  // host:port of at least one node; the others are learned from it. Empty: those of the bundle.
+  /// The host:port of at least one node; the others are discovered. Default: the bundle's
+  /// endpoints.
   std::vector<std::string> endpoints = {};
-  // Paths of the client's three files, or of the bundle (NAME.dkvkey) that holds them all. All four
-  // empty: a cluster without encryption (`--insecure`). The files are read again when a node
-  // refuses their old content. `bundle` may also be the text of a bundle.
+  /// Credentials: either the paths of the trust, certificate and key files, or a bundle
+  /// (NAME.dkvkey) as a path or as text. Leave all four empty for an `--insecure` cluster. The
+  /// files are reloaded when a node rejects the current credentials.
   std::string trust = {};
   std::string certificate = {};
   std::string key = {};
   std::string bundle = {};
-  std::string passphrase = {};  // of a key that is locked
-  // How long a call may take, retries included, where it does not say. `max()`: for ever.
+  std::string passphrase = {};  ///< Decrypts an encrypted key.
+  /// The default timeout of a call, including retries. `Milliseconds::max()` disables it.
   Milliseconds timeout{5000};
 };
 
-// An argument of an operation. Bytes are a std::string, names of members and the like a Text. With
-// nullptr an argument has its default.
+/// Marks an argument as text, such as a member name. A plain std::string is sent as bytes.
 struct Text {
   std::string text;
 };
+/// An argument of an operation. nullptr selects the argument's default.
 using Argument = std::variant<std::nullptr_t, bool, std::int64_t, std::string, Text>;
 using Arguments = std::vector<Argument>;
 
-// What an operation does decides when it may be sent again.
+/// The kind of an operation, which determines when it is safe to retry.
 enum class Kind {
-  read,      // changes nothing: after any attempt
-  numbered,  // a write in the client's session, which executes it once: after any attempt
-  change,    // any other change: only if a node says that it did nothing
+  read,               ///< Has no side effects, so it can always be retried.
+  session_write,      ///< Deduplicated by the client's session, so it can always be retried.
+  sessionless_write,  ///< Retried only if a node reports that it was not applied.
+  numbered [[deprecated("Use Kind::session_write.")]] = session_write,
+  change [[deprecated("Use Kind::sessionless_write.")]] = sessionless_write,
 };
 
 struct CallOptions {
   std::optional<Milliseconds> timeout = {};
-  std::optional<Kind> kind = {};  // by default that of the name; `change` if it is not known here
+  /// Default: derived from the operation's name, or `sessionless_write` for an unknown operation.
+  std::optional<Kind> kind = {};
 };
 
 struct ReadOptions {
-  bool serializable = false;  // what the asked node has: quicker, perhaps a little old
-  std::int64_t revision = 0;  // as of this one, unless it is compacted; 0: now
+  bool serializable = false;  ///< Read the node's local state: faster, but possibly stale.
+  std::int64_t revision = 0;  ///< Read at this revision. 0 means the latest.
   std::optional<Milliseconds> timeout = {};
 };
 
 struct PutOptions {
-  // Only if the key's revision is this; 0: only if the key is absent.
+  /// Write only if the key is at this revision. 0 requires that the key does not exist.
   std::optional<std::int64_t> expected = {};
-  std::int64_t lease = 0;   // the key ends with this lease; 0: the key loses the one that it has
-  bool keep_lease = false;  // instead of `lease`; an absent key is ConditionFailed
-  bool session = true;      // false: as `Kind::change`
+  std::int64_t lease = 0;  ///< Attach the key to this lease. 0 detaches it from its lease.
+  /// Keep the key's current lease. Throws ConditionFailed if the key does not exist.
+  bool keep_lease = false;
+  bool session = true;  ///< If false, send the put as `Kind::sessionless_write`.
   std::optional<Milliseconds> timeout = {};
 };
 
 struct EraseOptions {
-  std::optional<std::int64_t> expected = {};  // only if the key's revision is this
-  bool session = true;                        // false: as `Kind::change`
+  std::optional<std::int64_t> expected = {};  ///< Delete only if the key is at this revision.
+  bool session = true;  ///< If false, send the delete as `Kind::sessionless_write`.
   std::optional<Milliseconds> timeout = {};
 };
 
 struct ListOptions {
   bool serializable = false;
-  int page = 1000;                           // keys asked for at a time, 1 to 10,000
-  bool keys_only = false;                    // values stay empty
-  bool full = false;                         // items have their author
-  std::int64_t revision = 0;                 // as of this one, unless it is compacted; 0: now
-  std::string token = {};                    // continues a Listing that has ended early
-  std::optional<Milliseconds> timeout = {};  // for all pages together
+  int page = 1000;                           ///< Keys per request, from 1 to 10,000.
+  bool keys_only = false;                    ///< Omit the values.
+  bool full = false;                         ///< Include each item's author.
+  std::int64_t revision = 0;                 ///< Read at this revision. 0 means the latest.
+  std::string token = {};                    ///< The continuation token of a truncated Listing.
+  std::optional<Milliseconds> timeout = {};  ///< The total timeout for all pages.
 };
 
 class Engine;
 
+/// A thread-safe client for one cluster.
+///
+/// Any request throws Rejected if it was definitely not applied. A write throws Uncertain if its
+/// outcome is unknown. The methods list only the more specific errors.
 class Client {
  public:
-  // Throws Rejected (code `credentials` or `bad_request`) if the files or options cannot be used.
-  // Does not wait for a connection.
+  /// Creates a client without waiting for a connection.
+  /// @param options Endpoints, credentials and the default timeout.
+  /// @throws Rejected With code `credentials` or `bad_request` if the files or options are invalid.
   explicit Client(const Options& options);
-  // Fails the open futures, finishes releases, closes the session, and returns: within 1.5 s.
-  // Leases and locks that outlive it are lost, and expire after their TTL; watches throw.
-  // No thread may still be in one of its methods: first end a wait in `lock` by its stop token.
+  /// Fails pending futures, completes pending lease revocations and closes the session, within 1.5
+  /// s.
+  ///
+  /// Leases and locks that outlive the client are lost and expire after their TTL; watches throw.
+  /// No other thread may be inside a method, so cancel a blocked `lock` with its stop token first.
   ~Client();
   Client(const Client&) = delete;
   Client& operator=(const Client&) = delete;
 
-  // Any operation of the protocol's page, also one that is newer than this library:
-  // `call("member_add", {dkv::Text{"n4"}})`.
-  Answer call(std::string name, Arguments arguments = {}, CallOptions options = {});
+  /// Executes any protocol operation, for example `call("member_add", {dkv::Text{"n4"}})`.
+  /// @param name The operation's name in docs/protocol.md. It may be newer than this library.
+  /// @param arguments The operation's positional arguments.
+  /// @param options The timeout and the retry behaviour.
+  /// @return The undecoded response.
+  Response call(std::string name, Arguments arguments = {}, CallOptions options = {});
 
-  // The key's new revision.
+  /// Writes a key.
+  /// @param key The key, as bytes.
+  /// @param value The value, as bytes.
+  /// @param options The expected revision, lease and timeout.
+  /// @return The key's new revision.
+  /// @throws ConditionFailed If the key is not at `options.expected`.
   std::int64_t put(std::string key, std::string value, PutOptions options = {});
-  // Nothing if the key is absent.
+  /// Reads a key.
+  /// @param key The key, as bytes.
+  /// @param options The consistency, revision and timeout.
+  /// @return The item, or std::nullopt if the key does not exist.
+  /// @throws Compacted If `options.revision` has been compacted.
   std::optional<Item> get(std::string key, ReadOptions options = {});
-  // The revision of the deletion; 0 if the key was absent.
+  /// Deletes a key.
+  /// @param key The key, as bytes.
+  /// @param options The expected revision and timeout.
+  /// @return The revision of the deletion, or 0 if the key did not exist.
+  /// @throws ConditionFailed If the key is not at `options.expected`.
   std::int64_t erase(std::string key, EraseOptions options = {});
-  // Every item of a range in the order of its keys, all of one revision. It is held in memory.
+  /// Reads all keys in a range into memory, at a single revision.
+  /// @param range The keys to read. Default: all keys.
+  /// @param options The consistency, page size, revision and timeout.
+  /// @return The items, sorted by key.
+  /// @throws Compacted If the revision is compacted before the last page is read.
   Listing list(const Range& range = {}, ListOptions options = {});
 
-  // Executes one branch as a whole. A compare that fails is no error: see `succeeded`.
+  /// Executes a transaction atomically.
+  /// @param txn The comparisons and the two branches.
+  /// @param timeout Default: the client's timeout.
+  /// @return The results. A failed comparison is not an error: check `succeeded`.
   TxnResult txn(Txn txn, std::optional<Milliseconds> timeout = {});
 
-  // The same, without waiting. At most 16,384 may be outstanding: beyond, the future holds a
-  // Rejected with code `busy`. What is started together may be executed in any order.
-  std::future<Answer> call_async(std::string name, Arguments arguments = {},
-                                 CallOptions options = {});
+  /// Asynchronous variants of the methods above. The future holds the result or the exception.
+  ///
+  /// Concurrent calls may execute in any order. Beyond 16,384 outstanding calls, the future holds
+  /// Rejected with code `busy`.
+  std::future<Response> call_async(std::string name, Arguments arguments = {},
+                                   CallOptions options = {});
   std::future<std::int64_t> put_async(std::string key, std::string value, PutOptions options = {});
   std::future<std::optional<Item>> get_async(std::string key, ReadOptions options = {});
   std::future<std::int64_t> erase_async(std::string key, EraseOptions options = {});
   std::future<TxnResult> txn_async(Txn txn, std::optional<Milliseconds> timeout = {});
 
-  // Grants a lease, and renews it from now on. The cluster raises a TTL below 2 s to that.
+  /// Grants a lease and keeps it alive in the background.
+  /// @param ttl The time to live. The cluster enforces a minimum of 2 s.
+  /// @return The lease, which is revoked when it is destroyed.
+  /// @throws LeaseLost If the lease expired before the response arrived.
   [[nodiscard]] Lease lease(Milliseconds ttl = std::chrono::seconds(10));
 
-  // Begins to follow `dkv::key(...)`, `dkv::prefix(...)` or any other range. Throws Rejected if no
-  // node answers within the client's timeout; later outages are waited out.
+  /// Starts watching a range of keys.
+  /// @param range `dkv::key(...)`, `dkv::prefix(...)` or any other range.
+  /// @param options Where to start, and what events contain.
+  /// @return The watch. Once started, it keeps retrying during outages.
+  /// @throws Rejected If no node responds within the client's timeout.
   [[nodiscard]] Watch watch(Range range, WatchOptions options = {});
 
-  // Waits for a lock; waiters get it in the order in which they came. It is not reentrant.
-  // Outages are waited out, unless no node has ever answered this client: then it throws Rejected.
+  /// Blocks until a lock is acquired, retrying during outages. Locks are FIFO and not reentrant.
+  /// @param name The lock's name. Its keys are stored under `name/`.
+  /// @param options The TTL and the value to publish.
+  /// @return The lock, which is released when it is destroyed.
+  /// @throws Rejected If the name is empty, access is denied, or the client has never reached a
+  ///   node.
   [[nodiscard]] Lock lock(const std::string& name, const LockOptions& options = {});
-  // The same, but these give up and return nothing: when a stop is requested, after a time, or if
-  // somebody else has the lock. In an outage they may be late by the client's timeout and a second.
+  /// Like `lock`, but returns std::nullopt when `stop` is requested. During an outage this method
+  /// and the `try_` variants can return late, by up to the client's timeout plus one second.
   [[nodiscard]] std::optional<Lock> lock(const std::string& name, const LockOptions& options,
                                          std::stop_token stop);
+  /// Like `lock`, but returns std::nullopt after `timeout` or when `stop` is requested.
   [[nodiscard]] std::optional<Lock> try_lock_for(const std::string& name, Milliseconds timeout,
                                                  const LockOptions& options = {},
                                                  std::stop_token stop = {});
+  /// Like `lock`, but returns std::nullopt if the lock is already held.
   [[nodiscard]] std::optional<Lock> try_lock(const std::string& name,
                                              const LockOptions& options = {});
-  // The key of a lock's holder, with its `value`, and its token as `created`; nothing if it is
-  // free.
+  /// Looks up the current holder of a lock.
+  /// @param name The lock's name.
+  /// @return The holder's item, whose `created` is the fencing token, or std::nullopt if the lock
+  ///   is free.
   std::optional<Item> holder(const std::string& name);
 
  private:
@@ -152,7 +203,7 @@ class Client {
 
   template <typename Value>
   std::future<Value> start(std::string name, Arguments arguments, const CallOptions& options,
-                           std::function<Value(const Answer&)> read);
+                           std::function<Value(const Response&)> decode);
 
   Milliseconds timeout_;
   std::shared_ptr<Engine> engine_;

@@ -1,13 +1,11 @@
-// What can go wrong, as two kinds that an application must tell apart.
+// The exception hierarchy. Applications must distinguish Rejected from Uncertain.
 //
 //     Error
-//     ├── Rejected            it did not happen, and will not
+//     ├── Rejected            the request was not applied, and never will be
 //     │   ├── ConditionFailed   the key is not at the expected revision
-//     │   ├── Compacted         the history that it needs was deleted
-//     │   └── LeaseLost         a lease or a lock is not held
-//     └── Uncertain           it may have happened, or may yet
-//
-// This file owns the kinds. It knows nothing of sockets and attempts.
+//     │   ├── Compacted         the requested revision has been compacted
+//     │   └── LeaseLost         a lease or a lock is no longer held
+//     └── Uncertain           the request may have been applied, or may be applied later
 #pragma once
 
 #include <cstdint>
@@ -17,65 +15,78 @@
 
 namespace dkv {
 
-// What a node, or this library, says of a request that has no result. The strings are those of the
-// protocol: `applied` is "no", "yes" or "unknown"; `retry` is "never", "same", "later" or "other".
+/// The details of a failed request. The fields are named after the keys of the protocol's error
+/// map. `applied` is "no", "yes" or "unknown"; `retry` is "never", "same", "later" or "other".
 struct Failure {
   std::string code;
   std::string applied = "no";
   std::string retry = "never";
-  std::string leader = {};                        // the leader's name, or empty
-  std::string words = {};                         // for a person; do not parse it
-  std::optional<std::int64_t> key_revision = {};  // with condition_failed
-  std::optional<std::int64_t> at = {};            // the refused operation of a transaction
-  std::optional<std::int64_t> first = {};         // with compacted: where a watch can begin
+  std::string leader = {};  ///< The leader's name, if known.
+  std::string words = {};   ///< The error message; see `message()`.
+  /// For `condition_failed`, the key's actual revision.
+  std::optional<std::int64_t> key_revision = {};
+  std::optional<std::int64_t> at = {};  ///< The index of the failed operation in a transaction.
+  /// For `compacted`, the oldest revision that can be watched.
+  std::optional<std::int64_t> first = {};
 
+  /// Creates a failure for a request that was not applied.
+  static Failure not_applied(std::string code, std::string message, std::string retry = "never") {
+    return {std::move(code), "no", std::move(retry), {}, std::move(message)};
+  }
+
+  /// Returns the human-readable error message. Match on `code` instead of parsing it.
+  const std::string& message() const noexcept { return words; }
+  /// Returns whether the failure is transient.
   bool is_outage() const noexcept {
     return retry == "same" || retry == "later" || retry == "other";
   }
 };
 
+/// The base class of all dkv exceptions.
 class Error : public std::runtime_error {
  public:
   explicit Error(Failure failure)
-      : std::runtime_error(failure.code + ": " + failure.words), failure_(std::move(failure)) {}
+      : std::runtime_error(failure.code + ": " + failure.message()), failure_(std::move(failure)) {}
 
   const Failure& failure() const noexcept { return failure_; }
   const std::string& code() const noexcept { return failure_.code; }
-  // Whether the cause may pass by itself: no node or no leader answered, or they had too much work.
+  /// Returns whether the error is transient: the cluster is unreachable, leaderless or overloaded.
   bool is_outage() const noexcept { return failure_.is_outage(); }
 
  private:
   Failure failure_;
 };
 
-// It did not happen and will not. Doing it again is safe, if the code makes sense of that.
+/// The request was not applied and never will be, so retrying it is safe.
 class Rejected : public Error {
  public:
   using Error::Error;
 };
 
-// Somebody was faster: the key is at `key_revision()` (0: absent). Read it and decide anew.
+/// The key is not at the expected revision. `key_revision()` is its actual revision, or 0 if the
+/// key does not exist.
 class ConditionFailed : public Rejected {
  public:
   using Rejected::Rejected;
   std::int64_t key_revision() const { return failure().key_revision.value_or(0); }
 };
 
-// The revision is no longer kept, or is of a cluster that was made anew. Read the present state
-// again. `failure().first` is the first revision that can be watched.
+/// The revision has been compacted, or the cluster has been recreated. Read the current state
+/// again. `failure().first` is the oldest revision that can be watched.
 class Compacted : public Rejected {
  public:
   using Rejected::Rejected;
 };
 
-// A lease or a lock is not held. The code is `lease_lost`, and the words say why.
+/// A lease or a lock is no longer held. The code is `lease_lost`, and the message gives the reason.
 class LeaseLost : public Rejected {
  public:
-  explicit LeaseLost(std::string why) : Rejected({.code = "lease_lost", .words = std::move(why)}) {}
+  explicit LeaseLost(std::string reason)
+      : Rejected(Failure::not_applied("lease_lost", std::move(reason))) {}
 };
 
-// It may have happened, or may yet. Read before you do it again; what a read does not show may
-// still come.
+/// The outcome of a write is unknown. Read the key before retrying, and note that the write may
+/// still be applied after that read.
 class Uncertain : public Error {
  public:
   using Error::Error;

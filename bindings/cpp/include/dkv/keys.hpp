@@ -1,4 +1,4 @@
-// Keys as the store has them, and ranges of them.
+// Key-value items and key ranges.
 #pragma once
 
 #include <cstdint>
@@ -7,30 +7,33 @@
 
 namespace dkv {
 
+/// A key with its value and metadata. `key_revision` is the revision of the last put.
 struct Item {
   std::string key;
   std::string value;
   std::int64_t key_revision = 0;
-  std::int64_t created = 0;  // the revision at which the key was created
-  std::int64_t version = 0;  // the number of puts since then, from 1
-  std::string author = {};   // the certificate name that put it; in lists, ask for `full`
-  std::int64_t lease = 0;    // 0: none
+  std::int64_t created = 0;  ///< The revision at which the key was created.
+  std::int64_t version = 0;  ///< The number of puts since creation, starting at 1.
+  /// The certificate name of the last writer. Lists need `ListOptions::full` to include it.
+  std::string author = {};
+  std::int64_t lease = 0;  ///< The lease ID, or 0 if the key has no lease.
 };
 
-// The keys from `start` on that are before `end`; empty: no end.
+/// The half-open key range [start, end). An empty `end` means no upper bound.
 struct Range {
   std::string start = {};
   std::string end = {};
 };
-// All keys that begin with these bytes.
+/// Returns the range of all keys that start with `bytes`.
 Range prefix(std::string bytes);
-// This key alone.
+/// Returns the range that contains only the key `bytes`.
 Range key(std::string bytes);
 
+/// The result of reading a range.
 struct Listing {
   std::vector<Item> items = {};
-  std::int64_t revision = 0;  // all of it is the store as of this revision
-  // Empty, unless a list in a transaction has ended early. `ListOptions::token` continues it.
+  std::int64_t revision = 0;  ///< The revision at which all items were read.
+  /// Set if a list inside a transaction was truncated. Pass it as `ListOptions::token` to continue.
   std::string token = {};
 };
 

@@ -1,4 +1,4 @@
-// A lease: its keys last while this object does, and its program reaches the cluster.
+// Leases that are kept alive automatically and revoked on destruction.
 #pragma once
 
 #include <future>
@@ -9,44 +9,48 @@
 
 namespace dkv {
 
-class Renewal;
+class LeaseKeeper;
 
-// Made by `Client::lease`. The client's thread renews it. It is lost when 90 % of the TTL have
-// passed since the client sent the last renewal that was confirmed, which is before the cluster
-// lets it expire; when somebody revokes it; or when the client is destroyed. Then it stays lost.
-//
-// Any thread may call its methods. One that was moved from is not held, nor is one in a forked
-// child.
+/// A lease, created by `Client::lease` and renewed by the client's background thread.
+///
+/// The lease counts as lost once 90% of the TTL has passed since the last acknowledged renewal was
+/// sent, which is before it expires in the cluster. It is also lost if it is revoked or the client
+/// is destroyed. A lost lease never recovers.
+///
+/// All methods are thread-safe. A moved-from lease, or a lease in a forked child, is not held.
 class Lease {
  public:
   Lease(Lease&&) noexcept = default;
-  Lease& operator=(Lease&& other) noexcept;  // revokes the one that it replaces
+  Lease& operator=(Lease&& other) noexcept;  ///< Revokes the current lease first.
   ~Lease() { revoke(); }
 
-  // For `PutOptions::lease` and `Do::put`. Throws LeaseLost if it was moved from.
+  /// Returns the lease ID, for `PutOptions::lease` and `Do::put`.
+  /// @throws LeaseLost If the lease was moved from.
   std::int64_t id() const;
-  // For so long it certainly does not expire; 0 if it is not held.
+  /// Returns the time for which the lease is guaranteed to stay valid, or 0 if it is not held.
   Milliseconds left() const noexcept;
+  /// Returns whether the lease is still held, without contacting the cluster.
   bool held() const noexcept { return left().count() > 0; }
-  // Throws LeaseLost unless it is held.
+  /// @throws LeaseLost If the lease is not held.
   void check() const;
 
-  // Becomes ready, with the reason in words, when it is lost or revoked.
+  /// Returns a future that receives the reason when the lease is lost or revoked.
   std::shared_future<std::string> lost() const;
-  // The same as a request to stop. A std::stop_callback on it may run on the client's thread: it
-  // must be quick, and must neither call nor destroy the client.
+  /// Returns a token that is stopped when the lease is lost or revoked. A std::stop_callback may
+  /// run on the client's background thread, so it must not block, call the client or destroy it.
   std::stop_token stop_token() const;
 
-  // Ends the lease and deletes its keys. Waits for the cluster's answer up to the client's timeout,
-  // half a second if it was lost. False: none came, and the keys may stay for a TTL.
+  /// Revokes the lease and deletes its keys. Blocks for up to the client's timeout, or half a
+  /// second if the lease is already lost.
+  /// @return Whether the cluster confirmed the revocation. If not, the keys may remain for one TTL.
   bool revoke() noexcept;
 
  private:
   friend class Client;
-  explicit Lease(std::shared_ptr<Renewal> renewal) : renewal_(std::move(renewal)) {}
-  Renewal& renewal() const;
+  explicit Lease(std::shared_ptr<LeaseKeeper> keeper) : keeper_(std::move(keeper)) {}
+  LeaseKeeper& keeper() const;
 
-  std::shared_ptr<Renewal> renewal_;
+  std::shared_ptr<LeaseKeeper> keeper_;
 };
 
 }  // namespace dkv

@@ -1,4 +1,4 @@
-// A lock that is held, with its fencing token. It excludes the locks of dkv's other clients too.
+// Distributed locks with fencing tokens, compatible with dkv's clients in other languages.
 #pragma once
 
 #include "dkv/lease.hpp"
@@ -6,23 +6,26 @@
 namespace dkv {
 
 struct LockOptions {
-  // So long after its holder has died the lock is free. 10 s get through failures of dkv's nodes.
+  /// How long the lock stays held after its holder dies. The default outlasts a dkv failover.
   Milliseconds ttl = std::chrono::seconds(10);
-  std::string value = {};  // what `Client::holder` tells others, such as a leader's address
+  std::string value = {};  ///< Published through `Client::holder`, for example a leader's address.
 };
 
-class Place;
+class QueueEntry;
 
-// Made by `Client::lock`, and released when it is destroyed. It is lost with its Lease, and a
-// moment after somebody has deleted its key or taken the key from the lease. Nothing interrupts a
-// holder that has lost it, or was paused: guard writes to dkv with `fence()`, and others with
-// `token()`.
+/// An acquired lock, created by `Client::lock` and released on destruction.
+///
+/// The lock is lost if its lease is lost, or shortly after its key is deleted or detached from the
+/// lease. The holder is not interrupted when that happens, so guard writes to dkv with `fence()`
+/// and writes to other systems with `token()`.
 class Lock : private Lease {
  public:
-  // Higher than that of every holder before. A resource refuses one below the highest it has seen.
-  // Throws LeaseLost if the lock was moved from, as `fence` does.
+  /// Returns the fencing token, which is higher than that of every earlier holder. A protected
+  /// resource should reject tokens below the highest that it has seen.
+  /// @throws LeaseLost If the lock was moved from.
   std::int64_t token() const;
-  // Holds, at any revision, for at most one holder. Make a new one for each transaction.
+  /// Returns a comparison that succeeds only while this lock is held. Call it for each transaction.
+  /// @throws LeaseLost If the lock was moved from.
   Compare fence() const;
 
   using Lease::check;
@@ -31,16 +34,16 @@ class Lock : private Lease {
   using Lease::lost;
   using Lease::stop_token;
 
-  // Lets the next one have it; see `Lease::revoke`.
+  /// Releases the lock. Blocks and returns like `Lease::revoke`.
   bool release() noexcept { return revoke(); }
 
  private:
   friend class Client;
-  Lock(Lease lease, std::shared_ptr<Place> place)
-      : Lease(std::move(lease)), place_(std::move(place)) {}
-  const Place& place() const;
+  Lock(Lease lease, std::shared_ptr<QueueEntry> entry)
+      : Lease(std::move(lease)), entry_(std::move(entry)) {}
+  const QueueEntry& entry() const;
 
-  std::shared_ptr<Place> place_;
+  std::shared_ptr<QueueEntry> entry_;
 };
 
 }  // namespace dkv

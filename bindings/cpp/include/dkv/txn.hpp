@@ -1,13 +1,13 @@
-// Transactions: compares, and two branches of which one is executed as a whole.
+// Transactions: a list of comparisons selects one of two branches, which executes atomically.
 //
 //     auto done = kv.txn({.when = {Compare::value("a") == "1", lock.fence()},
 //                         .then = {Do::put("a", "2"), Do::add("changes")},
 //                         .otherwise = {Do::get("a")}});
 //     if (!done.succeeded) std::cout << done.results[0].item()->value;
 //
-// A list has at most 128 elements, and a branch changes no key twice. If the node refuses one
-// operation, nothing changes, and `failure().at` of the error is its place. A key in a compare may
-// also be a Range: the compare must then hold for each key of it.
+/// `when`, `then` and `otherwise` each hold at most 128 elements, and a branch may modify a key
+/// only once. If an operation fails, nothing is applied and the error's `failure().at` is its
+/// index.
 #pragma once
 
 #include <chrono>
@@ -15,18 +15,19 @@
 #include <optional>
 #include <variant>
 
-#include "dkv/answer.hpp"
 #include "dkv/keys.hpp"
+#include "dkv/response.hpp"
 
 namespace dkv {
 
 using Milliseconds = std::chrono::milliseconds;
 
+/// A condition on a key, or on every key in a Range.
 class Compare {
  public:
   using Keys = std::variant<std::string, Range>;
 
-  // What is compared. One of the four operators makes a Compare of it.
+  /// The left-hand side of a comparison. Apply an operator to obtain a Compare.
   template <typename Operand>
   class Target {
    public:
@@ -42,17 +43,17 @@ class Compare {
     Keys keys_;
   };
 
-  // Never holds for an absent key, not even with !=.
+  /// Compares the value. Always false for a missing key, even with !=.
   static Target<std::string> value(Keys keys) { return {"value", std::move(keys)}; }
-  // These are 0 for an absent key.
+  /// These compare the key's metadata, which is 0 for a missing key.
   static Target<std::int64_t> revision(Keys keys) { return {"revision", std::move(keys)}; }
   static Target<std::int64_t> created(Keys keys) { return {"created", std::move(keys)}; }
   static Target<std::int64_t> version(Keys keys) { return {"version", std::move(keys)}; }
   static Target<std::int64_t> lease(Keys keys) { return {"lease", std::move(keys)}; }
-  // The number of keys that exist.
+  /// Compares the number of existing keys.
   static Target<std::int64_t> count(Keys keys) { return {"count", std::move(keys)}; }
 
-  // Holds if both hold.
+  /// Returns a comparison that succeeds if both operands do.
   Compare operator&&(const Compare& other) const;
 
  private:
@@ -66,13 +67,14 @@ class Compare {
 class Result;
 
 struct TxnResult {
-  bool succeeded = false;       // all compares held, and `then` was executed; else `otherwise`
-  std::vector<Result> results;  // one for each operation of that branch
-  std::int64_t revision = 0;    // of its changes; without changes, the present one
+  bool succeeded = false;       ///< True if `then` was executed, false if `otherwise` was.
+  std::vector<Result> results;  ///< One result per operation of the executed branch.
+  /// The revision of the writes, or the current revision if there were none.
+  std::int64_t revision = 0;
 };
 
-// What an operation of a branch returned. `Do` says which method applies; the others throw
-// std::bad_variant_access.
+/// The result of one operation. Each factory of `Do` names the accessor to use; the other accessors
+/// throw std::bad_variant_access.
 class Result {
  public:
   using Value = std::variant<std::int64_t, std::optional<Item>, Listing, TxnResult>;
@@ -90,38 +92,40 @@ class Result {
 
 struct Txn;
 
-// An operation of a branch. Reads see the changes before them.
+/// An operation in a transaction. Reads see the earlier writes of the same transaction.
 class Do {
  public:
-  // `number()`: 1. The key ends with `lease`; 0: with none.
+  /// Writes `key` and attaches it to `lease` (0 for none). `Result::number()` is 1.
   static Do put(std::string key, std::string value, std::int64_t lease = 0);
-  // `number()`: the deleted keys.
+  /// Deletes a key or a range. `Result::number()` is the number of deleted keys.
   static Do erase(std::string key);
   static Do erase(Range range);
-  // `number()`: the sum. The value is decimal text; an absent key counts as 0.
+  /// Adds `by` to a decimal value; a missing key counts as 0. `Result::number()` is the sum.
   static Do add(std::string key, std::int64_t by = 1);
-  // `item()`: nothing if the key is absent.
+  /// Reads `key`. `Result::item()` is empty if the key does not exist.
   static Do get(std::string key);
-  // `listing()`: it ends early after `limit` keys (at most 10,000) or about 1 MiB.
+  /// Reads `range`. `Result::listing()` is truncated at `limit` keys (at most 10,000) or about 1
+  /// MiB.
   static Do list(Range range, int limit = 1000);
-  // `txn()`. Transactions nest up to four levels.
+  /// Nests a transaction, up to four levels deep. `Result::txn()` is its result.
   static Do txn(Txn txn);
 
  private:
   friend class Client;
-  friend class Place;
-  using Read = std::function<Result(const msgpack::object&, std::int64_t revision)>;
+  friend class QueueEntry;
+  using Decoder = std::function<Result(const msgpack::object&, std::int64_t revision)>;
 
   static Do grant(std::int64_t lease, Milliseconds ttl);
   explicit Do(std::string packed);
-  Do(std::string packed, bool writes, Read read);
+  Do(std::string packed, bool writes, Decoder decode);
 
   std::string packed_;
   bool writes_;
-  Read read_;
-  std::string body_;  // of a transaction
+  Decoder decode_;
+  std::string body_;  ///< The encoded body, if this operation is a transaction.
 };
 
+/// Executes `then` if all comparisons in `when` succeed, and `otherwise` if not.
 struct Txn {
   std::vector<Compare> when = {};
   std::vector<Do> then = {};

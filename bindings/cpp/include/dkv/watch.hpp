@@ -1,4 +1,4 @@
-// A watch: the changes of a range, each once and in order, whichever nodes fail meanwhile.
+// Watches deliver each change in a key range exactly once and in order, even across node failures.
 #pragma once
 
 #include <iterator>
@@ -9,38 +9,43 @@
 
 namespace dkv {
 
-// A change of a key; `key_revision` is when. A deletion has no value, `created` or `version`, and
-// has a `lease` if the end of that lease caused it.
+/// A change to a key at revision `key_revision`. A deletion has no `value`, `created` or `version`;
+/// its `lease` is set if the key was deleted because that lease expired or was revoked.
 struct Event : Item {
   bool deleted = false;
-  bool last = true;  // of its revision, or of the initial keys: now a mirror is consistent
-  std::optional<Item> previous = {};  // what it replaced, if that was asked for
+  /// Marks the last event of a revision or of the initial keys. A local cache is consistent here.
+  bool last = true;
+  std::optional<Item> previous = {};  ///< The replaced item, if `WatchOptions::previous` is set.
 };
 
 struct WatchOptions {
-  std::optional<std::int64_t> after = {};  // begin after this revision, from 0; by default, now
-  bool initial = false;                    // instead: first a put for each key that exists now
-  bool previous = false;                   // events have the version that they replaced
-  std::stop_token stop = {};               // a request to stop does what `Watch::stop` does
+  std::optional<std::int64_t> after = {};  ///< Start after this revision. Default: the current one.
+  /// Start with a put event for each existing key. Cannot be combined with `after`.
+  bool initial = false;
+  bool previous = false;      ///< Include the replaced item in each event.
+  std::stop_token stop = {};  ///< A stop request calls `Watch::stop`.
 };
 
-class Inbox;
+class EventBuffer;
 
-// Made by `Client::watch`; a range of Events. It asks the cluster only when it has handed out all
-// that it has, so a slow reader fills no memory.
-//
-// `next` and the iterator throw Compacted if changes that they have not told are no longer kept:
-// begin anew, with `initial`. They throw Rejected if the right to read or the client is gone.
+/// An input range of Events, created by `Client::watch`.
+///
+/// The watch polls the cluster only when its buffer is empty, so a slow consumer does not increase
+/// memory use. The iterator throws the same exceptions as `next`.
 class Watch {
  public:
   Watch(Watch&&) noexcept = default;
-  Watch& operator=(Watch&& other) noexcept;  // stops the one that it replaces
+  Watch& operator=(Watch&& other) noexcept;  ///< Stops the current watch first.
   ~Watch() { stop(); }
 
-  // Waits for the next event. Nothing: the time is over, and no event is missed; or it was stopped.
+  /// Waits for the next event.
+  /// @param timeout The maximum wait. Default: no limit. A timeout loses no events.
+  /// @return The event, or std::nullopt on timeout or if the watch is stopped.
+  /// @throws Compacted If undelivered changes were compacted. Start a new watch with `initial`.
+  /// @throws Rejected If read permission is lost or the client is destroyed.
   std::optional<Event> next(std::optional<Milliseconds> timeout = {});
-  // Ends it for good, also while another thread waits in `next`. One that was moved from is
-  // stopped.
+  /// Stops the watch permanently and wakes any thread blocked in `next`. A moved-from watch counts
+  /// as stopped.
   void stop() noexcept;
 
   class iterator {
@@ -68,9 +73,9 @@ class Watch {
 
  private:
   friend class Client;
-  explicit Watch(std::shared_ptr<Inbox> inbox) : inbox_(std::move(inbox)) {}
+  explicit Watch(std::shared_ptr<EventBuffer> buffer) : buffer_(std::move(buffer)) {}
 
-  std::shared_ptr<Inbox> inbox_;
+  std::shared_ptr<EventBuffer> buffer_;
 };
 
 }  // namespace dkv

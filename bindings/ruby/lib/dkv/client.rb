@@ -7,15 +7,14 @@ require_relative "transaction"
 require_relative "watch"
 
 module Dkv
-  # The client: what a program calls.
+  # A thread-safe client for one cluster.
   #
-  # One thread of its own has all the sockets. All methods may be called from any thread. What is
-  # started at the same time travels in one message. Sessions, retries, certificates and finding the
-  # leader are the thread's affair; an application sees results, or one of two kinds of error:
-  # Rejected (it did not happen) and Uncertain (it may have).
+  # A background thread owns all sockets, batches concurrent calls, and handles sessions, retries,
+  # authentication and leader discovery.
   #
-  # `timeout` is in seconds, retries included. A read sees every write that was acknowledged before;
-  # with `serializable: true`, what the asked node has. Keys and values are bytes.
+  # Any request raises {Rejected} if it was definitely not applied. A write raises {Uncertain} if
+  # its outcome is unknown. Timeouts are in seconds and include retries. Reads are linearizable by
+  # default. Keys and values are binary strings.
   class Client
     ADDRESS = /\A[^\s@]+:\d+\z/
     KINDS = Hash.new(:once).merge!(
@@ -25,10 +24,12 @@ module Dkv
       %w[read watch history leases renew access].to_h { |it| [it, :read] }
     ).freeze
 
-    # The seconds that a call may take if it names no `timeout`.
+    # @return [Numeric] the default timeout of calls, in seconds
     attr_reader :timeout
 
-    # Makes a client, yields it, and closes it.
+    # Creates a client with the arguments of {#initialize}, and closes it after the block.
+    # @yieldparam client [Client]
+    # @return [Object] the block's value
     def self.open(...)
       client = new(...)
       yield client
@@ -36,117 +37,163 @@ module Dkv
       client&.close
     end
 
-    # `bundle`: the path or the text of a bundle (NAME.dkvkey). Or `trust`, `certificate` and `key`:
-    # the paths of three files. Files are read again when a node refuses their old content.
-    # All nil: a cluster without encryption. `passphrase`: of a locked key.
-    # `endpoints`: an Array of "host:port", of one node at least; the others are learned. By default
-    # those of the bundle. Raises Rejected (code `credentials` or `bad_request`); waits for nothing.
+    # Creates a client without waiting for a connection.
+    #
+    # Pass a bundle, or all three files, or neither for an unencrypted cluster. The files are
+    # reloaded when a node rejects the current credentials.
+    # @param endpoints [Array<String>, nil] "host:port" of at least one node; defaults to the
+    #   bundle's
+    # @param bundle [String, nil] the path or the text of a bundle (NAME.dkvkey)
+    # @param trust [String, nil] the path of the trust file
+    # @param certificate [String, nil] the path of the client certificate
+    # @param key [String, nil] the path of the secret key
+    # @param passphrase [String, nil] decrypts an encrypted key
+    # @param timeout [Numeric] the default timeout of calls
+    # @raise [Rejected] with code `credentials` or `bad_request` if the arguments are invalid
     def initialize(endpoints = nil, bundle: nil, trust: nil, certificate: nil, key: nil,
                    passphrase: nil, timeout: 5.0)
-      own = credentials(bundle, { trust: trust, certificate: certificate, key: key }, passphrase)
+      source = credentials(bundle, { trust: trust, certificate: certificate, key: key }, passphrase)
       endpoints = Array(endpoints)
-      endpoints = own.current.endpoints if endpoints.empty? && bundle
+      endpoints = source.current.endpoints if endpoints.empty? && bundle
       if endpoints.empty?
-        refuse("#{"The bundle has no endpoints. " if bundle}Name at least one node, as host:port.")
+        reject("#{"The bundle has no endpoints. " if bundle}Name at least one node, as host:port.")
       end
       bad = endpoints.find { |it| !ADDRESS.match?(it) }
       host = bad && Redaction.redact(bad.to_s[/[^:]*/]) # a password may follow the colon
-      refuse("The endpoint that begins with '#{host}' is not host:port.") if bad
+      reject("The endpoint that begins with '#{host}' is not host:port.") if bad
       @timeout = timeout
-      @leases = Leases.new
-      @engine = Engine.new(endpoints, own)
+      @leases = LeaseRegistry.new
+      @engine = Engine.new(endpoints, source)
     end
 
-    # Waits for revokes that are under way, ends every other call, and closes the session: 1.5 s at
-    # most. Leases and locks that are still held are lost, and expire after their TTL.
+    # Completes pending revocations, fails all other calls and closes the session, within 1.5 s.
+    # Leases and locks that are still held are lost, and expire after their TTL.
+    # @return [void]
     def close
       @leases.close unless @engine.forked?
     ensure
       @engine.stop
     end
 
-    def inspect = "#<#{self.class}>" # without its secret key
+    def inspect = "#<#{self.class}>" # The default implementation would print the secret key.
 
-    # The result of any operation of the protocol, also of one that this library does not know:
-    # `call("delete_range", "a/".b, "a0".b)`. Bytes are binary strings, text is not.
-    #
-    # `kind` says what is done if an answer is lost. A :read is sent again. So is a :write: it has a
-    # number in the session, and is executed once. What is :once is not, so it is Uncertain then. By
-    # default an operation has the kind that it has in the protocol; an unknown one is :once.
+    # Executes any protocol operation, for example `call("delete_range", "a/".b, "a0".b)`. Takes the
+    # arguments of {#call_async}.
+    # @return [Object] the operation's result, as described in docs/protocol.md
     def call(...) = call_async(...).value
 
-    # The key's new revision. `expected`: only if the key is at this revision; 0: only if it is
-    # absent; else ConditionFailed. `lease`: a Lease or its id, at whose end the key is deleted. A put
-    # without one takes the key from its lease, unless `keep_lease`. Other options as of #call.
+    # Writes a key. Also accepts the options of {#call_async}.
+    # @param key [String]
+    # @param value [String]
+    # @option options [Integer] :expected write only if the key is at this revision (0: does not
+    #   exist)
+    # @option options [Lease, Integer] :lease the lease to attach the key to
+    # @option options [Boolean] :keep_lease keep the key's current lease instead of detaching it
+    # @return [Integer] the key's new revision
+    # @raise [ConditionFailed] if the key is not at the expected revision
     def put(key, value, **options) = put_async(key, value, **options).value
 
-    # The revision of this delete; 0 if the key was absent. `expected` and options as of #put.
+    # Deletes a key. Also accepts the options of {#call_async}.
+    # @param key [String]
+    # @option options [Integer] :expected delete only if the key is at this revision
+    # @return [Integer] the revision of the deletion, or 0 if the key did not exist
+    # @raise [ConditionFailed] if the key is not at the expected revision
     def delete(key, **options) = delete_async(key, **options).value
 
-    # An Item, or nil if the key is absent. `revision`: as of then; may raise Compacted.
+    # Reads a key. Also accepts the options of {#call_async}.
+    # @param key [String]
+    # @option options [Boolean] :serializable read the node's local state, which may be stale
+    # @option options [Integer] :revision read at this revision instead of the latest
+    # @return [Item, nil] nil if the key does not exist
+    # @raise [Compacted] if the revision has been compacted
     def get(key, **options) = get_async(key, **options).value
 
-    # Yields a Transaction to be filled, executes it once, and returns its Outcome. If one operation
-    # is refused, nothing changes, and `failure.at` of the error says which. Options as of #call.
+    # Builds a transaction and executes it atomically. Accepts the options of {#call_async}.
+    # @yieldparam transaction [Transaction] the transaction to fill in
+    # @return [Outcome]
+    # @raise [Rejected] if an operation fails; `failure.at` is its index, and nothing is applied
     def transaction(...) = transaction_async(...).value
 
-    # The same, without waiting: each gives a Future. At most 4,096 may be outstanding; beyond it is
-    # Rejected with code `busy`. What is started together is executed in any order. A block makes
-    # the value from an Answer, which has the `result`, its `revision` and more. `to`: the node to
-    # ask if it can be, which is `from` of an Answer.
+    # Starts any protocol operation without waiting. Concurrent calls may execute in any order.
+    # Beyond 4,096 outstanding calls, the future fails with code `busy`.
+    # @param name [String] the operation's name, which may be newer than this library
+    # @param arguments [Array] binary strings are sent as bytes, and other strings as text
+    # @param kind [Symbol] what to do if a response is lost: a :read is retried, a :write is retried
+    #   and deduplicated by the session, and :once raises Uncertain. Unknown operations default to
+    #   :once.
+    # @param timeout [Numeric, nil] defaults to the client's timeout
+    # @param to [Object, nil] the preferred node, taken from {Response#from}
+    # @yieldparam response [Response] an optional block converts it to the future's value
+    # @return [Future]
     def call_async(name, *arguments, kind: KINDS[name.to_s], timeout: nil, to: nil, &convert)
       @engine.start(name, arguments, kind, timeout || @timeout, to: to, &convert)
     end
 
+    # Like {#put}, but returns a {Future}.
     def put_async(key, value, expected: nil, lease: nil, keep_lease: nil, **options)
-      leasing = [lease&.to_int, keep_lease] if lease || keep_lease
-      call_async("put", key.b, value.b, expected, *leasing, **options)
+      lease_arguments = [lease&.to_int, keep_lease] if lease || keep_lease
+      call_async("put", key.b, value.b, expected, *lease_arguments, **options)
     end
 
+    # Like {#delete}, but returns a {Future}.
     def delete_async(key, expected: nil, **options)
       call_async("delete", key.b, expected, **options)
     end
 
+    # Like {#get}, but returns a {Future}.
     def get_async(key, serializable: false, revision: nil, **options)
-      call_async("get", key.b, serializable, *revision, **options) do |answer|
-        answer.result && Item.of([key.b, *answer.result])
+      call_async("get", key.b, serializable, *revision, **options) do |response|
+        response.result && Item.of([key.b, *response.result])
       end
     end
 
+    # Like {#transaction}, but returns a {Future}.
     def transaction_async(**options, &build)
       built = Transaction.new(&build)
-      call_async(built.writes? ? "txn" : "read", built.body, **options) do |answer|
-        built.outcome(answer.result)
+      call_async(built.writes? ? "txn" : "read", built.body, **options) do |response|
+        built.outcome(response.result)
       end
     end
 
-    # The Items of a range in the order of their keys, all of one revision, held in memory. The
-    # range is `prefix`, or `start` (which is in it) and `end` (which is not), or every key. `page`:
-    # how many are asked for at a time, 1 to 10,000. `timeout`: for all pages together.
-    # `revision`: as of then. `token`: the keys after a Page of the same range.
-    def list(prefix: "", start: prefix, end: Wire.after(prefix), page: 1000, keys_only: false,
+    # Reads a range of keys into memory, at a single revision. The default range is all keys.
+    # @param prefix [String] selects the keys with this prefix
+    # @param start [String] the inclusive lower bound, instead of a prefix
+    # @param end [String] the exclusive upper bound; empty for none
+    # @param page [Integer] keys per request, from 1 to 10,000
+    # @param keys_only [Boolean] omit the values
+    # @param serializable [Boolean] read the node's local state, which may be stale
+    # @param revision [Integer] the revision to read at; 0 for the latest
+    # @param token [String] continue after a {Page} of the same range
+    # @param timeout [Numeric, nil] the total timeout for all pages
+    # @return [Array<Item>] sorted by key
+    # @raise [Compacted] if the revision is compacted before the last page is read
+    def list(prefix: "", start: prefix, end: Wire.prefix_end(prefix), page: 1000, keys_only: false,
              serializable: false, revision: 0, token: "".b, timeout: nil)
       range = [start.b, binding.local_variable_get(:end).b, page]
-      give_up = Engine.now + (timeout || @timeout)
+      deadline = Engine.now + (timeout || @timeout)
       items = []
       from = nil
       loop do
-        answer = call_async("list", *range, token, revision, keys_only, false, serializable, true,
-                            timeout: give_up - Engine.now, to: from, &:itself).value
-        page_items, _count, token = answer.result
+        response = call_async("list", *range, token, revision, keys_only, false, serializable, true,
+                            timeout: deadline - Engine.now, to: from, &:itself).value
+        page_items, _count, token = response.result
         items.concat(page_items.map { |it| Item.of(it) })
         return items if token.empty?
 
-        from = answer.from # which has all that the token needs
+        # Stick to this node, because another may not have reached the token's revision yet.
+        from = response.from
       end
     end
 
-    # Follows the changes of one `key`, or of all keys with a `prefix`. With a block it yields each
-    # Event until `break`; without one it returns a Watch, which the caller closes.
-    #
-    # It begins now; or `after:` a revision; or, with `initial: true`, with an event for each
-    # present key. `previous: true` gives each event the Item that it replaced. Raises Unavailable
-    # if it is to begin now and no node answers, and otherwise as Watch#pop does.
+    # Watches one key or a prefix, by default from the current revision.
+    # @param key [String, nil]
+    # @param prefix [String, nil]
+    # @option options [Integer] :after start after this revision
+    # @option options [Boolean] :initial start with an event for each existing key
+    # @option options [Boolean] :previous include the replaced item in each event
+    # @yieldparam event [Event] each change, until the block breaks
+    # @return [Watch] without a block, a watch that the caller must close
+    # @raise [Unavailable] if no node responds when the watch starts; see also {Watch#pop}
     def watch(key = nil, prefix: nil, **options, &block)
       raise ArgumentError, "watch either a key or a `prefix:`" if key.nil? == prefix.nil?
 
@@ -156,85 +203,93 @@ module Dkv
       watch&.close if block
     end
 
-    # Grants a Lease of `ttl` seconds that renews itself. With a block it yields the lease, revokes
-    # it however the block ends, and returns the block's value. Without one it returns the lease,
-    # which the caller revokes. Raises Rejected or Uncertain.
+    # Grants a lease and keeps it alive in the background.
+    # @param ttl [Numeric] the time to live, in seconds
+    # @yieldparam lease [Lease] revoked when the block exits, for any reason
+    # @return [Object, Lease] the block's value, or without a block a lease that the caller must
+    #   revoke
     def lease(ttl: 10)
       lease = Lease.new(self, @engine, @leases, ttl)
       begin
         lease.grant
-        block_given? ? yield(lease) : kept = lease
+        block_given? ? yield(lease) : caller_owned = lease
       ensure
-        lease.revoke unless kept
+        lease.revoke unless caller_owned
       end
     ensure
-      lease&.start_revoking unless kept # an interrupt can also end an `ensure`
+      lease&.start_revoking unless caller_owned # An interrupt can also abort the inner `ensure`.
     end
 
-    # Waits for the lock `name`, which waiters get in the order in which they came. With a block it
-    # yields the Lock, releases it however the block ends, and returns the block's value. Without
-    # one it returns the lock, which the caller releases. A lock is not reentrant.
-    #
-    # `ttl`: the seconds after which the lock of a dead holder is free. `value`: what #holder shows.
-    # After `timeout` seconds (nil: never) it raises LockTimeout; calls that are under way end
-    # first. It waits out outages, unless this client has never reached a node: then it raises
-    # Unavailable.
+    # Blocks until a lock is acquired, retrying during outages. Locks are FIFO and not reentrant.
+    # @param name [String]
+    # @option options [Numeric] :ttl (10) how many seconds the lock stays held after its holder dies
+    # @option options [String] :value ("") the value that {#holder} reports
+    # @option options [Numeric, nil] :timeout (nil) the maximum wait; a request in flight can extend
+    #   it
+    # @yieldparam lock [Lock] released when the block exits, for any reason
+    # @return [Object, Lock] the block's value, or without a block a lock that the caller must
+    #   release
+    # @raise [LockTimeout] if the lock is not acquired in time
+    # @raise [Unavailable] if this client has never reached a node
     def lock(name, **options, &block)
-      contend(name, **options, refused: -> { raise LockTimeout, still_taken(name) }, &block)
+      on_timeout = -> { raise LockTimeout, lock_timeout_failure(name) }
+      acquire_lock(name, **options, on_timeout: on_timeout, &block)
     end
 
-    # As #lock, but it returns nil at once, and does not yield, if somebody has the lock.
+    # Like {#lock}, but returns nil without yielding if the lock is already held.
     def try_lock(name, **options, &block)
-      contend(name, **options, timeout: 0, refused: -> {}, &block) unless holder(name)
+      acquire_lock(name, **options, timeout: 0, on_timeout: -> {}, &block) unless holder(name)
     end
 
-    # The Item of the lock's holder, with its `value`, and its token as `created`; nil if the lock
-    # is free.
+    # Looks up the current holder of a lock.
+    # @param name [String]
+    # @return [Item, nil] the holder's item, whose `created` is the fencing token; nil if the lock
+    #   is free
     def holder(name) = LockQueue.new(self, name).first
 
-    # What the node that answers knows of itself: the maps `node`, `gateway`, `consensus`, `log` and
-    # `machine`.
+    # Requests one node's status. Accepts the options of {#call_async}.
+    # @return [Hash] the sections "node", "gateway", "consensus", "log" and "machine"
     def status(**options) = call("status", **options)
 
     private
 
-    # Each attempt has a new lease. `lease` is set before anything is sent, so that wherever an
-    # interrupt comes, `ensure` knows what to revoke.
-    def contend(name, refused:, ttl: 10, value: "", timeout: nil)
+    # Each attempt uses a new lease. `lease` is assigned before any request is sent, so that
+    # `ensure` can revoke it wherever an interrupt occurs.
+    def acquire_lock(name, on_timeout:, ttl: 10, value: "", timeout: nil)
       queue = LockQueue.new(self, name)
       deadline = Deadline.new(timeout)
       begin
         lease = Lease.new(self, @engine, @leases, ttl)
         lock = Lock.new(self, queue, lease)
-        return block_given? ? yield(lock) : kept = lock if taken?(lock, value, deadline)
+        return block_given? ? yield(lock) : caller_owned = lock if try_acquire?(lock, value, deadline)
       ensure
-        lease&.revoke unless kept
+        lease&.revoke unless caller_owned
       end until deadline.passed?
-      refused.call
+      on_timeout.call
     ensure
-      lease&.start_revoking unless kept # an interrupt can also end an `ensure`
+      lease&.start_revoking unless caller_owned # An interrupt can also abort the inner `ensure`.
     end
 
-    def taken?(lock, value, deadline)
-      lock.take(value, deadline)
+    def try_acquire?(lock, value, deadline)
+      lock.acquire(value, deadline)
     rescue Error => e
       raise unless e.is_a?(LeaseLost) || e.is_a?(Uncertain) || @engine.outage?(e)
 
-      sleep Engine::RETRY
+      sleep Engine::RETRY_DELAY
       false
     end
 
-    def still_taken(name)
+    def lock_timeout_failure(name)
       Failure.of("lock_timeout", "The lock #{name.inspect} was not free in time. Wait longer.")
     end
 
-    def refuse(words) = raise(Rejected, Failure.of("bad_request", words))
+    def reject(message) = raise(Rejected, Failure.of("bad_request", message))
 
     def credentials(bundle, files, passphrase)
       return bundle && CredentialSource.bundle(bundle, passphrase) if files.values.none?
 
-      refuse("Give either a bundle, or trust, certificate and key.") if bundle
-      refuse("Give all of trust, certificate and key, or none of them.") unless files.values.all?
+      reject("Give either a bundle, or trust, certificate and key.") if bundle
+      reject("Give all of trust, certificate and key, or none of them.") unless files.values.all?
       CredentialSource.files(files, passphrase)
     end
   end

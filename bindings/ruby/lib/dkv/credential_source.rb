@@ -5,21 +5,21 @@ require_relative "credentials"
 module Dkv
   # A client's current credentials, and the files from which they are reloaded.
   class CredentialSource
-    # Seconds until invalid files are read again although they have not changed. Their certificate
-    # may have become valid, but unlocking a key is too slow to repeat for every refused request.
-    RETRY = 1.0
+    # Seconds until invalid files are read again even if they are unchanged, because the certificate
+    # may have become valid. Decrypting a key is too slow to repeat for every rejected request.
+    RETRY_DELAY = 1.0
 
     # The last valid Credentials.
     attr_reader :current
 
-    # From the path or the text of a bundle.
+    # Creates a source from the path or the text of a bundle.
     def self.bundle(bundle, passphrase)
       return new { Credentials.bundle(bundle, passphrase: passphrase) } if Credentials.text?(bundle)
 
       new(bundle) { |path| Credentials.bundle(path, passphrase: passphrase) }
     end
 
-    # From the paths of the three files, by the names that Credentials.files gives them.
+    # Creates a source from a Hash with the paths :trust, :certificate and :key.
     def self.files(files, passphrase)
       new(*files.values) do |*paths|
         Credentials.files(**files.keys.zip(paths).to_h, passphrase: passphrase)
@@ -45,13 +45,14 @@ module Dkv
       @retry_at = Float::INFINITY
       true
     rescue Rejected
-      @retry_at = now + RETRY
+      @retry_at = now + RETRY_DELAY
       false
     end
 
     private
 
-    # For each file, a value that changes with it; nil if it is missing, or a pipe that would block.
+    # Returns a fingerprint of each file, or nil if it is missing or not a regular file (reading a
+    # pipe would block).
     def versions
       @paths.map do |path|
         status = File.stat(path)

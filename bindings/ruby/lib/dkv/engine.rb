@@ -7,26 +7,28 @@ require_relative "nodes"
 require_relative "wire"
 
 module Dkv
-  # The client's thread: gathers calls to messages, sends attempts, hears replies, ends every call.
+  # The client's background I/O thread: batches calls, sends and retries them, and delivers results.
   #
-  # Owns the sockets (through Nodes), the session, and every message from its beginning to its
-  # outcome. It knows of no operation but those that it needs itself.
+  # The engine owns the sockets (through Nodes), the session and all pending messages. It does not
+  # interpret the application's operations. Durations are in seconds.
   class Engine
     OUTSTANDING_MAX = 4096
-    OPERATION_BYTES_SAFE = (4 << 20) - (64 << 10) # every node takes as many
-    TICK = 0.020
+    REQUEST_BYTES_GUARANTEED = (4 << 20) - (64 << 10) # Every node accepts requests of this size.
+    POLL_INTERVAL = 0.020
     IDLE_WAIT = 1.0
-    SILENCE = 1.5 # after it, another node is asked
-    GRACE = 0.25 # a node answers at the deadline: wait for that
-    AVOID = 2.0
-    MEMBERS_EVERY = 3.0 # while there is work
+    ATTEMPT_TIMEOUT = 1.5 # An attempt without a response for this long is retried on another node.
+    # A node reports a timeout at the deadline, so wait a little longer for that response.
+    DEADLINE_GRACE = 0.25
+    AVOID_DURATION = 2.0
+    MEMBERS_INTERVAL = 3.0 # The member list is refreshed only while requests are pending.
     MEMBERS_TIMEOUT = 2.0
+    # The request ID reserved for `present`, which sends the client certificate.
     PRESENT_ID = 0
     PRESENT_TTL_MS = 5000
     WITHDRAW_TTL_MS = 5000
-    PRESENT_AGAIN = 1.0 # a certificate that was refused is not shown again sooner
+    CERTIFICATE_RETRY_INTERVAL = 1.0 # The minimum delay before resending a rejected certificate.
     CLOSING_TIMEOUT = 0.5
-    RETRY = 0.1 # after a call that failed in an outage, for those that wait it out
+    RETRY_DELAY = 0.1 # How long leases, watches and locks wait after a transient error.
 
     def self.now = Deadline.now
 
@@ -35,63 +37,64 @@ module Dkv
       @reloaded_after = PRESENT_ID # attempts up to this id were sent with earlier credentials
       @poller = ZMQ::Poller.new
       @nodes = Nodes.new(endpoints, credentials, @poller)
-      @mutex = Mutex.new # guards the next four
+      @mutex = Mutex.new # Guards the next four variables.
       @submitted = []
-      @withdrawn = []
+      @cancelled = []
       @outstanding = 0
       @stopping = false
-      @wake, @waker = IO.pipe
-      @poller.register_readable(@wake)
+      @wake_reader, @wake_writer = IO.pipe
+      @poller.register_readable(@wake_reader)
       @messages = []
       @sent = {} # id => message
       @last_id = PRESENT_ID
-      @next_members = Engine.now + MEMBERS_EVERY
-      @process = Process.pid
+      @refresh_members_at = Engine.now + MEMBERS_INTERVAL
+      @owner_pid = Process.pid
       @thread = Interrupts.thread("dkv") { run }
     end
 
-    # Starts a call, from any thread, and returns its Future. An `essential` one is taken however
-    # many are outstanding: a program that is busy must not lose its leases.
+    # Starts a call from any thread and returns its Future. An `essential` call bypasses the limit
+    # on outstanding calls, so that an overloaded application keeps its leases.
     def start(name, arguments, kind, timeout, to: nil, essential: false, &convert)
       future = Future.new(&convert)
       call = Call.of(name, arguments, kind, timeout, to, &future.method(:settle))
       call.future = future
-      failure = @mutex.synchronize { refusal(essential) || accept(call) }
-      future.settle(Answer.new(failure: failure)) if failure
+      failure = @mutex.synchronize { admission_failure(essential) || accept(call) }
+      future.settle(Response.new(failure: failure)) if failure
       future
     end
 
-    # Ends the poll of a watch, and frees its place at the node.
-    def withdraw(future)
+    # Cancels a watch's long poll and frees its slot on the node.
+    def cancel_poll(future)
       @mutex.synchronize do
         next if @stopping || forked? || future.settled?
 
-        @waker.write("!") if @withdrawn.empty?
-        @withdrawn << future
+        @wake_writer.write("!") if @cancelled.empty?
+        @cancelled << future
       end
     end
 
-    def forked? = Process.pid != @process
-    def check_process = forked? && raise(Rejected, refusal(true))
+    def forked? = Process.pid != @owner_pid
+    def check_process = forked? && raise(Rejected, admission_failure(true))
 
-    # Whether an error will pass. A cluster that has never answered is rather a wrong address.
+    # Returns whether an error is transient. If no node has ever responded, the address is probably
+    # wrong, so the error counts as permanent.
     def outage?(error)
       !@operation_bytes_max.nil? && (error.failure.retry != "never" || error.code == "session_lost")
     end
 
-    # Ends every call that is under way, and the thread.
+    # Fails all pending calls and stops the thread.
     def stop
       @mutex.synchronize do
-        @waker.write("!") if @thread.alive? && !@stopping
+        @wake_writer.write("!") if @thread.alive? && !@stopping
         @stopping = true
       end
       @thread.join
-      [@wake, @waker].each(&:close)
+      [@wake_reader, @wake_writer].each(&:close)
     end
 
     private
 
-    def refusal(essential)
+    def admission_failure(essential)
       return Failure.of("lost", "Make a new client after fork.") if forked?
       return Failure.of("lost", "The client is closed. Make a new one.") if @stopping
       return if essential || @outstanding < OUTSTANDING_MAX
@@ -99,61 +102,63 @@ module Dkv
       Failure.of("busy", "Too many calls are outstanding. Wait for some of them.", retry: "later")
     end
 
-    # In this order, an interrupt of the caller leaves no call that the thread has not heard of.
+    # Wake the thread first, so that an interrupt cannot leave a queued call without a wakeup.
     def accept(call)
-      @waker.write("!") if @submitted.empty?
+      @wake_writer.write("!") if @submitted.empty?
       @outstanding += 1
       @submitted << call
       nil
     end
 
     def run
-      turn until @stopping
-      end_all
+      run_once until @stopping
+      fail_all
       return unless @session
 
-      closing = ask("close_session", @session.id, deadline: Engine.now + CLOSING_TIMEOUT) { nil }
-      turn until closing.settled?
-    ensure # whatever ended the thread, nobody waits for it for ever
+      deadline = Engine.now + CLOSING_TIMEOUT
+      closing = submit_internal("close_session", @session.id, deadline: deadline) { nil }
+      run_once until closing.settled?
+    ensure
+      # Even if the thread crashes, no caller may be left waiting.
       @mutex.synchronize { @stopping = true }
-      end_all
+      fail_all
       @nodes.close
     end
 
-    def end_all
-      gather
+    def fail_all
+      accept_submitted
       closed = Failure.of("lost", "The client was closed before the answer came.")
       @messages.each { |it| give_up(it, closed) }
     end
 
-    def turn
+    def run_once
       idle_until = Engine.now + IDLE_WAIT
       idle = !@stopping && @messages.all? { |it| it.held_until?(idle_until) }
-      @poller.poll(((idle ? IDLE_WAIT : TICK) * 1000).to_i)
-      @wake.read_nonblock(64, exception: false)
+      @poller.poll(((idle ? IDLE_WAIT : POLL_INTERVAL) * 1000).to_i)
+      @wake_reader.read_nonblock(64, exception: false)
       @now = Engine.now
-      hear
-      gather
+      receive
+      accept_submitted
       @now = Engine.now # a call may have begun meanwhile: `ttl_ms` must not exceed its timeout
-      ask_members if @now >= @next_members && @messages.any?
-      @messages.each { |it| look_at(it) unless it.settled? }
+      request_members if @now >= @refresh_members_at && @messages.any?
+      @messages.each { |it| advance(it) unless it.settled? }
       @messages.reject!(&:settled?)
     end
 
-    # Replies first, and only then what the monitors say: an answer that came before the connection
-    # ended is an answer.
-    def hear
+    # Reads replies before monitor events, so that a reply that arrived just before a disconnect
+    # still counts.
+    def receive
       before = @credentials&.current
       @nodes.all.each do |connection|
         while (frame = connection.receive)
-          Wire.replies(frame).each { |reply| answered(connection, reply) }
+          Wire.replies(frame).each { |reply| handle_reply(connection, reply) }
         end
       end
       @nodes.all.each do |connection|
-        next unless connection.watch(@now) { reload_credentials }
+        next unless connection.update(@now) { reload_credentials }
 
-        lost(connection)
-        greet(connection) if connection.ready?
+        handle_disconnect(connection)
+        handle_connect(connection) if connection.ready?
       end
       switch_credentials(before) unless @credentials&.current.equal?(before)
     end
@@ -162,44 +167,45 @@ module Dkv
       @reloaded_after = @last_id if @credentials&.reload(@now)
     end
 
-    # Reloads the credentials if a reply blames them. A refusal of credentials that have been
-    # replaced since is made retryable, unless it is the recorded result of a write in a session.
+    # Reloads the credentials after an authentication or permission error. If the request used older
+    # credentials, the error becomes retryable, unless the session has recorded it as a write's
+    # result.
     def check_credentials(reply)
-      refusals = reply.failures.select { |it| /\A(denied\z|certificate_)/.match?(it.code.to_s.b) }
-      return if refusals.empty?
+      auth_errors = reply.failures.select { |it| /\A(denied\z|certificate_)/.match?(it.code.to_s.b) }
+      return if auth_errors.empty?
 
       reload_credentials
       return unless @sent[reply.id] && reply.id <= @reloaded_after
 
-      refusals.each { |it| it.retry = "same" unless it.place && @sent[reply.id].kind == :write }
+      auth_errors.each { |it| it.retry = "same" unless it.index && @sent[reply.id].kind == :write }
     end
 
     # A socket cannot change its key, so a new key needs new connections. It also gets a new
     # session, because it may be another user's, and a session belongs to the user who opened it.
     def switch_credentials(before)
       same_key = @credentials.current.public_key == before.public_key
-      return @nodes.all.each { |it| present(it) } if same_key
+      return @nodes.all.each { |it| present_certificate(it) } if same_key
 
       @nodes.all.each do |connection|
         connection.close
-        lost(connection)
+        handle_disconnect(connection)
       end
       @session = nil
       @messages.each(&:leave_session)
     end
 
-    # What was submitted since the last turn shares messages.
-    def gather
-      calls, withdrawn = @mutex.synchronize { [@submitted.slice!(0..), @withdrawn.slice!(0..)] }
-      open = {}
+    # Batches newly submitted calls into messages, and processes cancellations.
+    def accept_submitted
+      calls, cancelled = @mutex.synchronize { [@submitted.slice!(0..), @cancelled.slice!(0..)] }
+      batches = {}
       calls.each do |call|
-        @messages << open[call.group] = Message.new(call) unless open[call.group]&.add(call)
+        @messages << batches[call.group] = Message.new(call) unless batches[call.group]&.add(call)
       end
-      withdrawn.each { |future| end_poll(@messages.find { |it| it.for?(future) }) }
+      cancelled.each { |future| abort_poll(@messages.find { |it| it.for?(future) }) }
     end
 
-    # Nobody waits for the answer to `withdraw`: at worst the poll keeps its place until it ends.
-    def end_poll(message)
+    # The `withdraw` request is best effort: at worst the poll keeps its slot until it times out.
+    def abort_poll(message)
       return unless message
 
       message.attempts.each do |id, connection|
@@ -209,149 +215,162 @@ module Dkv
       give_up(message, Failure.of("lost", "The poll was withdrawn."))
     end
 
-    # A question of the engine's own. The block gets its Answer.
-    def ask(name, *arguments, deadline:, to: nil, &done)
+    # Queues a request that the engine itself needs. The block receives the Response.
+    def submit_internal(name, *arguments, deadline:, to: nil, &callback)
       @mutex.synchronize { @outstanding += 1 }
-      call = Call.new(Wire.operation(name, *arguments), :read, deadline, nil, to, done)
+      call = Call.new(Wire.operation(name, *arguments), :read, deadline, nil, to, callback)
       @messages << Message.new(call)
       @messages.last
     end
 
-    def look_at(message)
-      return expire(message) if @now >= message.deadline + (message.live ? GRACE : 0)
+    # Handles a message's timeouts, and sends it if an attempt is due.
+    def advance(message)
+      grace = message.current_attempt ? DEADLINE_GRACE : 0
+      return expire(message) if @now >= message.deadline + grace
 
-      if message.live && message.kind != :once && @now >= message.sent + message.wait + SILENCE
-        message.attempts[message.live].avoid_until = @now + AVOID
-        unanswered(message, "timeout", "The node did not answer in time.")
+      if message.current_attempt && message.kind != :once &&
+         @now >= message.sent_at + message.wait + ATTEMPT_TIMEOUT
+        message.attempts[message.current_attempt].avoid_until = @now + AVOID_DURATION
+        abandon_attempt(message, "timeout", "The node did not answer in time.")
       end
-      dispatch(message) if !message.live && @now >= message.again
+      dispatch(message) if !message.current_attempt && @now >= message.retry_at
     end
 
     def expire(message)
-      known = !message.live && message.last && message.last.code != "lost"
-      give_up(message, known ? message.last : Failure.of("timeout", @nodes.trouble, retry: "same"))
+      failure = message.last_failure
+      cause_known = !message.current_attempt && failure && failure.code != "lost"
+      failure = Failure.of("timeout", @nodes.describe_failure, retry: "same") unless cause_known
+      give_up(message, failure)
     end
 
     def dispatch(message)
-      to = @nodes.choose(message.kind != :read, message.to, @now)
-      return unless to && small_enough?(message) && (message.kind != :write || numbered?(message))
+      node = @nodes.choose(message.kind != :read, message.to, @now)
+      return unless node && small_enough?(message)
+      return if message.kind == :write && !sequence_assigned?(message)
 
       id = @last_id += 1
-      return unless to.send(Wire.frame(message.header(id, @now), message.operations))
+      return unless node.send(Wire.frame(message.header(id, @now), message.operations))
 
       @sent[id] = message
-      message.sent_as(id, to, @now)
+      message.record_attempt(id, node, @now)
     end
 
-    # A node ends the connection on which too large a frame comes, and with it what others wait for.
-    # How large it may be, `members` says.
+    # An oversized frame makes the node close the connection, which would fail other requests too. A
+    # large request therefore waits until a `members` response has reported the limit.
     def small_enough?(message)
-      return true if message.bytes <= (@operation_bytes_max || OPERATION_BYTES_SAFE)
+      return true if message.bytes <= (@operation_bytes_max || REQUEST_BYTES_GUARANTEED)
 
       too_large = Failure.of("too_large", "Too large to be sent. Store it in parts.")
       give_up(message, too_large) if @operation_bytes_max
       false
     end
 
-    # Whether a write has its numbers in the session. If not, it must wait for them.
-    def numbered?(message)
+    # Assigns session sequence numbers to a write if possible, and returns whether it has them.
+    def sequence_assigned?(message)
       return true if message.session
 
-      @session = nil if @session&.idle?(@now) # the cluster may have forgotten it
-      return message.number(@session) if @session
+      @session = nil if @session&.idle?(@now) # An idle session may have expired.
+      return message.assign_sequence(@session) if @session
 
-      @opening ||= ask("open_session", deadline: message.deadline) { |answer| opened(answer) }
-      message.last = @opening.last
+      @session_request ||= submit_internal("open_session", deadline: message.deadline) do |response|
+        handle_session_opened(response)
+      end
+      message.last_failure = @session_request.last_failure
       false
     end
 
-    def opened(answer)
-      @opening = nil
-      return @session = Session.new(*answer.result.first(2), @now) if answer.result
-      return if answer.failure.retry != "never"
+    def handle_session_opened(response)
+      @session_request = nil
+      return @session = Session.new(*response.result.first(2), @now) if response.result
+      return if response.failure.retry != "never"
 
-      @messages.each { |it| give_up(it, answer.failure) if it.kind == :write && !it.session }
+      @messages.each { |it| give_up(it, response.failure) if it.kind == :write && !it.session }
     end
 
-    # The first messages of a connection.
-    def greet(connection)
-      present(connection) if @credentials
-      ask_members(connection)
+    # Authenticates a new connection and requests the member list.
+    def handle_connect(connection)
+      present_certificate(connection) if @credentials
+      request_members(connection)
     end
 
-    def present(to)
-      to.presented = @now
-      to.refusal = nil
+    def present_certificate(node)
+      node.presented_at = @now
+      node.certificate_error = nil
       operation = Wire.operation("present", @credentials.current.certificate)
-      to.send(Wire.frame([PRESENT_ID, 0, 0, 0, PRESENT_TTL_MS], [operation]))
+      node.send(Wire.frame([PRESENT_ID, 0, 0, 0, PRESENT_TTL_MS], [operation]))
     end
 
-    def ask_members(to = nil)
-      @next_members = @now + MEMBERS_EVERY
+    def request_members(to = nil)
+      @refresh_members_at = @now + MEMBERS_INTERVAL
       deadline = @now + MEMBERS_TIMEOUT
-      ask("members", deadline: deadline, to: to) { |answer| learn(answer) if answer.result }
-    end
-
-    def learn(answer)
-      members = answer.result
-      answer.from.name = members["node"]
-      @operation_bytes_max = [OPERATION_BYTES_SAFE, members["limits"]["request_bytes_max"].to_i].max
-      @nodes.learn(members).each do |gone|
-        lost(gone)
-        gone.close
+      submit_internal("members", deadline: deadline, to: to) do |response|
+        update_members(response) if response.result
       end
     end
 
-    def answered(from, reply)
+    def update_members(response)
+      members = response.result
+      response.from.name = members["node"]
+      @operation_bytes_max =
+        [REQUEST_BYTES_GUARANTEED, members["limits"]["request_bytes_max"].to_i].max
+      @nodes.update_members(members).each do |removed|
+        handle_disconnect(removed)
+        removed.close
+      end
+    end
+
+    def handle_reply(node, reply)
       check_credentials(reply)
       if reply.id == PRESENT_ID
-        return from.refusal = reply.failures.find { |it| it.retry == "never" }
+        return node.certificate_error = reply.failures.find { |it| it.retry == "never" }
       end
 
       message = @sent[reply.id]
-      return unless message && message.attempts[reply.id].equal?(from)
+      return unless message && message.attempts[reply.id].equal?(node)
 
-      failure = message.take(reply, from)
-      return refused(from, message, reply.id, failure) if failure
+      failure = message.apply_reply(reply, node)
+      return handle_failure(node, message, reply.id, failure) if failure
 
       finish(message) if message.settled?
     end
 
-    def refused(from, message, id, failure)
+    def handle_failure(node, message, id, failure)
       @sent.delete(id)
-      @nodes.hint(failure)
+      @nodes.update_leader(failure)
       if failure.code == "certificate_needed" && id > @reloaded_after
-        failure = uncertified(from, message, failure)
+        failure = handle_certificate_needed(node, message, failure)
       end
-      from.avoid_until = @now + AVOID if failure.retry == "other" || failure.code == "no_leader"
+      unhealthy = failure.retry == "other" || failure.code == "no_leader"
+      node.avoid_until = @now + AVOID_DURATION if unhealthy
       @session = nil if failure.code == "session_lost" && message.session.equal?(@session)
-      give_up(message) if message.failed(id, failure, @now)
+      give_up(message) if message.record_failure(id, failure, @now)
     end
 
-    # Either the node has seen the certificate and will not have it, or it must see it again. One
-    # `present` is enough for all that was sent before it.
-    def uncertified(from, message, failure)
-      return from.refusal if from.refusal && @now < from.presented + PRESENT_AGAIN
+    # Returns the node's certificate error if it is recent. Otherwise resends the certificate,
+    # unless that already happened after this message was sent.
+    def handle_certificate_needed(node, message, failure)
+      recent = @now < node.presented_at + CERTIFICATE_RETRY_INTERVAL
+      return node.certificate_error if node.certificate_error && recent
 
-      present(from) if @credentials && message.sent >= from.presented
+      present_certificate(node) if @credentials && message.sent_at >= node.presented_at
       failure
     end
 
-    def lost(connection)
+    def handle_disconnect(connection)
       @messages.each do |it|
-        next unless it.live && it.attempts[it.live].equal?(connection)
+        next unless it.current_attempt && it.attempts[it.current_attempt].equal?(connection)
 
-        unanswered(it, "lost", "The connection ended before the answer came.")
+        abandon_attempt(it, "lost", "The connection ended before the answer came.")
       end
     end
 
-    # The live attempt will not be answered, or not soon. It may have been executed all the same.
-    def unanswered(message, code, words)
-      failure = Failure.of(code, words, applied: "unknown", retry: "same")
-      give_up(message) if message.failed(message.live, failure, @now)
+    # Stops waiting for the current attempt, which may nevertheless have been applied.
+    def abandon_attempt(message, code, reason)
+      failure = Failure.of(code, reason, applied: "unknown", retry: "same")
+      give_up(message) if message.record_failure(message.current_attempt, failure, @now)
     end
 
-    def give_up(message, failure = message.last)
+    def give_up(message, failure = message.last_failure)
       return if message.settled?
 
       message.give_up(failure)
@@ -360,7 +379,7 @@ module Dkv
 
     def finish(message)
       message.attempts.each_key { |id| @sent.delete(id) }
-      message.session&.settle(message.first)
+      message.session&.settle(message.first_sequence)
       @mutex.synchronize { @outstanding -= message.operations.size }
     end
   end

@@ -1,33 +1,41 @@
 # frozen_string_literal: true
 
-# What can go wrong, as two kinds that an application must tell apart.
+# The exception hierarchy. Applications must distinguish Rejected from Uncertain.
 #
 #     Error
-#     ├── Rejected            it did not happen, and will not
+#     ├── Rejected            the request was not applied, and never will be
 #     │   ├── ConditionFailed   the key is not at the expected revision
-#     │   ├── Compacted         the history that was asked for is deleted
-#     │   ├── Unavailable       no node could do it in time
-#     │   ├── LockTimeout       somebody else still has the lock
-#     │   └── LeaseLost         the lease or the lock is not held
-#     └── Uncertain           it may have happened, or may yet
-#
-# This file owns the kinds. It knows nothing of sockets and attempts.
+#     │   ├── Compacted         the requested revision has been compacted
+#     │   ├── Unavailable       no node could serve the request in time
+#     │   ├── LockTimeout       the lock was not acquired in time
+#     │   └── LeaseLost         the lease or lock is no longer held
+#     └── Uncertain           the request may have been applied, or may be applied later
 module Dkv
-  # What a node, or this library, says of an operation that has no result. `applied` is "no", "yes"
-  # or "unknown"; `retry` is "never", "same", "later" or "other"; `words` are for a person. `place`:
-  # of the operation in its message; `at`: in its transaction. `first`: where a watch can begin.
+  # The details of a failed request. The members are named after the keys of the protocol's error
+  # map.
+  #
+  # - `applied` is "no", "yes" or "unknown".
+  # - `retry` is "never", "same", "later" or "other".
+  # - `words`, also available as `message`, is the human-readable error message.
+  # - `place`, also available as `index`, is the operation's index in its request.
+  # - `at` is the operation's index in its transaction.
+  # - `first` is the oldest revision that can be watched, after a compaction.
   Failure = Struct.new(:code, :applied, :retry, :leader, :words, :key_revision, :place,
                        :at, :first, keyword_init: true) do
-    # A failure that claims nothing happened, unless it is told otherwise.
-    def self.of(code, words, **rest)
-      new(code: code, words: words, applied: "no", retry: "never", **rest)
+    alias_method :message, :words
+    alias_method :index, :place
+
+    # Creates a failure that is by default permanent and not applied.
+    def self.of(code, message, **rest)
+      new(code: code, words: message, applied: "no", retry: "never", **rest)
     end
   end
 
+  # The base class of all dkv errors.
   class Error < StandardError
     attr_reader :failure
 
-    # The failure as the kind of error that it is.
+    # Wraps a Failure in the matching exception class.
     def self.of(failure)
       return Uncertain.new(failure) if failure.applied != "no"
 
@@ -39,33 +47,34 @@ module Dkv
 
     def initialize(failure)
       @failure = failure
-      super("#{failure.code}: #{failure.words}")
+      super("#{failure.code}: #{failure.message}")
     end
 
     def code = failure.code
   end
 
-  # It did not happen and will not. Doing it again is safe, if the code makes sense of that.
+  # The request was not applied and never will be, so retrying it is safe.
   class Rejected < Error; end
 
-  # Somebody was faster: the key is at #key_revision (0: absent). Read it and decide anew.
+  # The key is not at the expected revision. {#key_revision} is its actual revision, or 0 if the key
+  # does not exist.
   class ConditionFailed < Rejected
     def key_revision = failure.key_revision || 0
   end
 
-  # The changes that were asked for are no longer kept. Read the keys again, and go on from there.
+  # The requested revision has been compacted. Read the current state and continue from there.
   class Compacted < Rejected; end
 
-  # No node could do it before the deadline. It may work later.
+  # No node could serve the request before its deadline. A retry may succeed.
   class Unavailable < Rejected; end
 
-  # The time was over before the lock was free. No key of the attempt stays in its queue.
+  # The lock was not acquired in time. The waiter's key is removed from the queue.
   class LockTimeout < Rejected; end
 
   # The lease or the lock is not held any more. Stop the work that it protects.
   class LeaseLost < Rejected; end
 
-  # It may have happened, or may yet. Read before you do it again; what a read does not show may
-  # still come.
+  # The outcome of a write is unknown. Read the key before retrying, and note that the write may
+  # still be applied after that read.
   class Uncertain < Error; end
 end

@@ -4,35 +4,41 @@ require_relative "errors"
 require_relative "latch"
 
 module Dkv
-  # What a call that was started will come to.
+  # The eventual result of an asynchronous call.
   class Future
     def initialize(&convert)
       @convert = convert
       @settled = Latch.new
     end
 
-    # From the engine's thread, once.
-    def settle(answer)
-      @answer = answer
+    # Stores the response. Called once, by the engine.
+    # @api private
+    def settle(response)
+      @response = response
       @settled.open
     end
 
     def settled? = @settled.open?
 
-    # Waits at most `timeout` seconds (nil: until the call's deadline), and returns #settled?.
+    # Waits for the call to complete.
+    # @param timeout [Numeric, nil] seconds; nil waits until the call's deadline
+    # @return [Boolean] whether the call has completed
     def wait(timeout = nil) = @settled.wait(timeout)
 
-    # Waits for the outcome, and returns the error that #value would raise, or nil.
+    # Waits for the call to complete.
+    # @return [Error, nil] the error that {#value} would raise
     def error
       wait
-      @answer.failure && Error.of(@answer.failure)
+      @response.failure && Error.of(@response.failure)
     end
 
-    # Waits for the outcome: the value, or raises Rejected or Uncertain. May be asked again.
+    # Waits for the call to complete. May be called repeatedly.
+    # @return [Object] the call's result
+    # @raise [Rejected, Uncertain] if the call failed
     def value
       error&.then { |it| raise it }
 
-      @convert ? @convert.call(@answer) : @answer.result
+      @convert ? @convert.call(@response) : @response.result
     end
   end
 end

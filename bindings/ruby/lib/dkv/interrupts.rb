@@ -1,18 +1,17 @@
 # frozen_string_literal: true
 
 module Dkv
-  # Thread#raise, Thread#kill and Timeout can end a caller's code at any line. This module keeps
-  # them out of the few steps that must not be left half done. Ruby does not defer Ctrl-C:
-  # one that falls into such a step can leave a lease to expire after its TTL.
+  # Protects critical sections from Thread#raise, Thread#kill and Timeout, which can interrupt any
+  # line. Ruby cannot defer Ctrl-C, so in the worst case a lease is left to expire after its TTL.
   module Interrupts
     DEFERRED = { Object => :never }.freeze
     ALLOWED = { Object => :immediate }.freeze
 
-    # Runs the block to its end; an interrupt comes afterwards. The block must not wait for a node.
+    # Defers interrupts until the block returns. The block must not wait for the network.
     def self.deferred(&block) = Thread.handle_interrupt(DEFERRED, &block)
 
-    # Starts a thread that the end of the program can kill. A plain one would inherit `deferred`.
-    # Returns nil once the program is ending: Ruby starts no more threads then.
+    # Starts a thread that can be killed at exit; a plain Thread would inherit the interrupt mask.
+    # Returns nil during interpreter shutdown, when Ruby cannot start threads.
     def self.thread(name, &block)
       return unless Thread.main.alive?
 

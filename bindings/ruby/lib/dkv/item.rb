@@ -4,20 +4,27 @@ require_relative "wire"
 
 # Keys as the store returns them, and ranges of keys.
 module Dkv
-  # A key and its value, both binary strings. `key_revision`: of its last put. `created`: the
-  # revision at which it was created. `version`: the number of puts since. `author`: who put it
-  # last. `wall`: when, in Unix ms. `lease`: the id of its lease, 0 if it has none.
+  # A key and its value, both binary strings, with their metadata.
+  #
+  # - `key_revision` is the revision of the last put.
+  # - `created` is the revision at which the key was created.
+  # - `version` is the number of puts since creation.
+  # - `author` is the certificate name of the last writer.
+  # - `wall` is the wall-clock time of the last put, in Unix milliseconds.
+  # - `lease` is the lease ID, or 0 if the key has no lease.
   Item = Struct.new(:key, :value, :key_revision, :created, :version, :author, :wall, :lease) do
-    # From the protocol's array, which may have more elements.
+    # Builds an item from a protocol array, ignoring extra elements.
     def self.of(fields) = new(*fields.first(members.size))
   end
 
-  # What a transaction has listed: `items`, and a `token` for Client#list if there are more keys.
+  # The result of a list in a transaction. If it is truncated, pass `token` to {Client#list}.
   Page = Struct.new(:items, :token)
 
-  # The Range of all keys that begin with `prefix`: `Dkv.prefix("a/")` is `"a/"..."a0"`.
+  # Returns the range of all keys with a prefix: `Dkv.prefix("a/")` is `"a/"..."a0"`.
+  # @param prefix [String]
+  # @return [Range]
   def self.prefix(prefix)
-    after = Wire.after(prefix)
-    prefix.b...(after unless after.empty?)
+    range_end = Wire.prefix_end(prefix)
+    prefix.b...(range_end unless range_end.empty?)
   end
 end

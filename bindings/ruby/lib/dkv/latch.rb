@@ -1,7 +1,7 @@
 # frozen_string_literal: true
 
 module Dkv
-  # Something that happens once, and that any number of threads can wait for.
+  # A one-shot event that any number of threads can wait for.
   class Latch
     def initialize
       @mutex = Mutex.new
@@ -18,7 +18,7 @@ module Dkv
       end
     end
 
-    # Waits at most `timeout` seconds (nil: for ever). Returns whether the latch is open.
+    # Waits at most `timeout` seconds (nil for no limit). Returns whether the latch is open.
     def wait(timeout = nil)
       deadline = Deadline.new(timeout)
       @mutex.synchronize { @opened.wait(@mutex, deadline.left) until @open || deadline.passed? }
@@ -26,18 +26,18 @@ module Dkv
     end
   end
 
-  # The end of a wait, on the monotonic clock.
+  # A deadline on the monotonic clock.
   class Deadline
-    NEVER = 1e9 # seconds: 31 years. Ruby refuses to wait for much longer
+    NEVER = 1e9 # Longer timeouts (31 years) count as infinite, because Ruby rejects huge waits.
 
-    # `timeout`: seconds from now; nil: never.
+    # `timeout` is in seconds from now, or nil for no deadline.
     def initialize(timeout)
       @at = Deadline.now + timeout unless timeout.nil? || timeout >= NEVER
     end
 
     def self.now = Process.clock_gettime(Process::CLOCK_MONOTONIC)
 
-    # Seconds, 0 or more; nil if there is no end.
+    # Returns the remaining seconds, or nil if there is no deadline.
     def left = @at && [@at - Deadline.now, 0].max
     def passed? = left&.zero? || false
   end

@@ -6,23 +6,26 @@ require_relative "interrupts"
 require_relative "latch"
 
 module Dkv
-  # A lease that a thread renews until it is revoked or lost; made by Client#lease.
+  # A lease, created by {Client#lease} and renewed by a background thread.
   #
-  # The holder must give up before the cluster lets the lease expire. So it counts from the moment
-  # at which it sent the last renewal that was confirmed, and trusts only 90 % of the TTL, because
-  # clocks run at different speeds. A lease that is lost stays lost.
+  # The holder must consider the lease lost before the cluster expires it. The client therefore
+  # counts from when it sent the last acknowledged renewal, and relies on only 90% of the TTL to
+  # allow for clock drift. A lost lease never recovers.
   class Lease
-    TRUSTED = 0.9
-    RENEWALS = 3 # in each TTL
+    SAFE_TTL_FRACTION = 0.9
+    RENEWALS_PER_TTL = 3
     ID_MAX = (1 << 62) - 1
-    # This clock runs while the machine sleeps. Timers do not, so no wait is longer than WAIT_MAX.
+    # This clock keeps running during system suspend. Timers do not, so waits are capped at
+    # WAIT_MAX.
     CLOCK = defined?(Process::CLOCK_BOOTTIME) ? Process::CLOCK_BOOTTIME : Process::CLOCK_MONOTONIC
     WAIT_MAX = 1.0
-    CALL_TIMEOUT = 5.0 # of renewals; the same for all, so that they share messages
-    REVOKE_LOST = 0.5 # a lost lease expires soon anyway, and probably no node answers
+    RENEW_TIMEOUT = 5.0 # All renewals use the same timeout, so that they can be batched.
+    # Wait only briefly to revoke a lost lease: it expires soon, and the cluster is probably
+    # unreachable.
+    LOST_REVOKE_TIMEOUT = 0.5
     private_constant(*constants)
 
-    # `id`: an Integer. `ttl`: in seconds; the cluster raises a shorter one than 2 s to that.
+    # The Integer lease ID, and the granted TTL in seconds (at least 2).
     attr_reader :id, :ttl
     alias to_int id
 
@@ -38,49 +41,57 @@ module Dkv
       @ended = Latch.new
       @lost = false
       @on_end = []
-      @sent = @why = @grant = @revoking = nil
+      @renewed_at = nil
+      @loss_reason = nil
+      @grant = nil
+      @revoke_thread = nil
     end
 
-    # Seconds for which the lease certainly does not expire; 0 if it is not held. A forked child
-    # holds nothing.
-    def left = @engine.forked? ? 0 : @mutex.synchronize { trusted }
+    # @return [Numeric] the seconds for which the lease is guaranteed to stay valid; 0 if it is not
+    #   held, and in a forked child
+    def left = @engine.forked? ? 0 : @mutex.synchronize { remaining_validity }
 
+    # @return [Boolean] whether the lease is still held; does not contact the cluster
     def held? = left.positive?
 
-    # Raises LeaseLost, which says why, unless the lease is held.
+    # @raise [LeaseLost] with the reason, if the lease is not held
     def check!
       return if held?
 
-      why = @engine.forked? ? "it is the parent process's" : @why || "it was not renewed in time"
-      raise LeaseLost, Failure.of("lease_lost", "The lease #{id.to_s(16)} is not held: #{why}.")
+      reason =
+        @engine.forked? ? "it is the parent process's" : @loss_reason || "it was not renewed in time"
+      raise LeaseLost, Failure.of("lease_lost", "The lease #{id.to_s(16)} is not held: #{reason}.")
     end
 
-    # Waits until the lease is lost or revoked, and returns true; or false after `timeout` seconds.
+    # Waits until the lease is lost or revoked.
+    # @param timeout [Numeric, nil] seconds; nil waits indefinitely
+    # @return [Boolean] false on timeout
     def wait(timeout = nil) = !held? || @ended.wait(timeout)
 
-    # Calls the block once, in a new thread, when the lease is lost or if it already is; not when it
-    # is revoked by #revoke.
+    # Registers a callback for the loss of the lease. {#revoke} does not trigger it.
+    # @yield once, in a new thread; immediately if the lease is already lost
+    # @return [self]
     def on_lost(&block)
       on_end { Interrupts.thread("dkv on_lost") { block.call } if @lost }
     end
 
-    # Ends the lease and deletes its keys. Waits for the cluster as long as a call does, and raises
-    # nothing: if no node answers, the lease expires. The client goes on with it if the caller is
-    # interrupted.
+    # Revokes the lease and deletes its keys, waiting up to the client's timeout. It never raises:
+    # if no node responds, the lease expires. The revocation continues if the caller is interrupted.
+    # @return [nil]
     def revoke
-      start_revoking&.join(@lost || !@sent ? REVOKE_LOST : @client.timeout)
+      start_revoking&.join(@lost || !@renewed_at ? LOST_REVOKE_TIMEOUT : @client.timeout)
       nil
     end
 
     def inspect = "#<#{self.class} #{id.to_s(16)} #{held? ? 'held' : 'not held'}>"
 
-    # The rest is for the library.
+    # The methods below are internal to the library.
 
-    # Grants the lease in one transaction with the block's operations, returns the Outcome, and
-    # begins to renew. `key` is deleted with the revoke, even if a put has taken it from the lease.
+    # Grants the lease in one transaction with the block's operations, starts renewing, and returns
+    # the Outcome. `key` is deleted on revocation, even if a put has detached it from the lease.
     def grant(key = nil)
       @key = key
-      sent = now
+      sent_at = now
       Interrupts.deferred do
         @leases.add(self)
         @grant = @client.transaction_async do |t|
@@ -88,7 +99,7 @@ module Dkv
           yield t.then if block_given?
         end
       end
-      @grant.value.tap { |outcome| keep(sent, outcome.results.first) }
+      @grant.value.tap { |outcome| start_renewing(sent_at, outcome.results.first) }
     end
 
     # Calls the block when the lease is lost or revoked. The block must not wait.
@@ -97,79 +108,87 @@ module Dkv
       self
     end
 
-    def lose(why) = finish(why, lost: true)
+    def mark_lost(reason) = finish(reason, lost: true)
 
-    # Returns the thread that revokes it, if there is anything to revoke.
+    # Starts the revocation in the background. Returns its thread, or nil if there is nothing to
+    # revoke.
     def start_revoking
       Interrupts.deferred do
         next if @engine.forked?
 
         finish("it was revoked", lost: false)
-        @mutex.synchronize { @revoking ||= @leases.clean_up { remove } if @grant }
+        @mutex.synchronize { @revoke_thread ||= @leases.clean_up { send_revoke } if @grant }
       end
     end
 
     private
 
     def now = Process.clock_gettime(CLOCK)
-    def trusted = @why || !@sent ? 0 : [@sent + TRUSTED * ttl - now, 0].max
 
-    # If the grant took long, it renews first, so that the holder has time.
-    def keep(sent, ttl)
+    def remaining_validity
+      return 0 if @loss_reason || !@renewed_at
+
+      [@renewed_at + SAFE_TTL_FRACTION * ttl - now, 0].max
+    end
+
+    # If the grant used up over half the TTL, renew before handing out the lease.
+    def start_renewing(sent_at, ttl)
       @ttl = ttl
-      while now - sent > ttl / 2 && !@why
-        sent = now
-        lose("it has expired") if @client.call("renew", id).zero?
+      while now - sent_at > ttl / 2 && !@loss_reason
+        sent_at = now
+        mark_lost("it has expired") if @client.call("renew", id).zero?
       end
-      @sent = sent
+      @renewed_at = sent_at
       check!
       Interrupts.thread("dkv lease") { renew_while_held }
     end
 
-    # Renewals are due at multiples of the period, so that those of a client share a message.
+    # Renewals are aligned to multiples of the period, so that a client's renewals can be batched.
     def renew_while_held
-      period = ttl / RENEWALS
+      period = ttl / RENEWALS_PER_TTL
       while held?
-        pause = ((@sent / period).floor + 1) * period - now
+        pause = ((@renewed_at / period).floor + 1) * period - now
         pause.positive? ? @ended.wait([pause, left, WAIT_MAX].min) : renew
       end
     ensure
-      lose("it was not renewed in time")
+      mark_lost("it was not renewed in time")
     end
 
     def renew
-      sent = now
-      renewal = @engine.start("renew", [id], :read, CALL_TIMEOUT, essential: true)
+      sent_at = now
+      renewal = @engine.start("renew", [id], :read, RENEW_TIMEOUT, essential: true)
       renewal.wait([left, WAIT_MAX].min) while held? && !renewal.settled?
       return unless renewal.settled?
-      return lose("it was revoked, or has expired") if renewal.value.zero?
+      return mark_lost("it was revoked, or has expired") if renewal.value.zero?
 
-      @mutex.synchronize { @sent = sent if trusted.positive? }
+      @mutex.synchronize { @renewed_at = sent_at if remaining_validity.positive? }
     rescue Error => e
-      e.code == "denied" ? lose("its renewal was denied") : @ended.wait([Engine::RETRY, left].min)
+      return mark_lost("its renewal was denied") if e.code == "denied"
+
+      @ended.wait([Engine::RETRY_DELAY, left].min)
     end
 
-    def finish(why, lost:)
+    def finish(reason, lost:)
       Interrupts.deferred do
-        blocks = @mutex.synchronize do
-          next [] if @why
+        callbacks = @mutex.synchronize do
+          next [] if @loss_reason
 
-          @why = why
+          @loss_reason = reason
           @lost = lost
           @on_end.tap { @on_end = nil }
         end
         @leases.delete(self)
         @ended.open
-        blocks.each(&:call)
+        callbacks.each(&:call)
       end
     end
 
-    # It waits for the grant, which the revoke would otherwise overtake.
-    def remove
+    # Waits for the grant's result first, so that the revocation cannot overtake it.
+    def send_revoke
       return if @grant.error.is_a?(Rejected)
 
       calls = [["revoke", [id]], (["delete", [@key]] if @key)].compact
-      timeout = [ttl, CALL_TIMEOUT].max
+      timeout = [ttl, RENEW_TIMEOUT].max
       until calls.empty?
         started = calls.map { |call| [call, @engine.start(*call, :write, timeout, essential: true)] }
         calls = started.filter_map { |call, future| call if future.error&.code == "session_lost" }
@@ -177,14 +196,14 @@ module Dkv
     end
   end
 
-  # The leases that a client renews, and the revokes that are under way: what its close must end.
-  class Leases
+  # Tracks a client's leases and pending revocations, so that Client#close can clean them up.
+  class LeaseRegistry
     CLOSING_TIMEOUT = 1.0
 
     def initialize
       @mutex = Mutex.new
       @held = Set.new
-      @clean_ups = []
+      @cleanup_threads = []
     end
 
     def add(lease)
@@ -194,19 +213,20 @@ module Dkv
 
     def delete(lease) = @mutex.synchronize { @held&.delete(lease) }
 
-    # Runs the block in a thread that #close waits for, and returns that.
+    # Runs the block in a thread that #close waits for, and returns the thread.
     def clean_up(&block)
       thread = Interrupts.thread("dkv revoke", &block)
-      @mutex.synchronize { @clean_ups = [*@clean_ups.select(&:alive?), *thread] }
+      @mutex.synchronize { @cleanup_threads = [*@cleanup_threads.select(&:alive?), *thread] }
       thread
     end
 
-    # It does not revoke what is held: another thread may still rely on it.
+    # Held leases are marked as lost but not revoked, because another thread may still rely on them.
     def close
-      @mutex.synchronize { @held.tap { @held = nil } }&.each { |it| it.lose("its client was closed") }
+      held = @mutex.synchronize { @held.tap { @held = nil } }
+      held&.each { |it| it.mark_lost("its client was closed") }
       deadline = Deadline.new(CLOSING_TIMEOUT)
-      @mutex.synchronize { @clean_ups }.each { |it| it.join(deadline.left) }
+      @mutex.synchronize { @cleanup_threads }.each { |it| it.join(deadline.left) }
     end
   end
-  private_constant :Leases
+  private_constant :LeaseRegistry
 end

@@ -5,23 +5,23 @@ require_relative "lease"
 require_relative "lock_queue"
 
 module Dkv
-  # One turn at a lock, with a lease of its own; made by Client#lock.
+  # One acquisition of a lock, with its own lease. Created by {Client#lock}.
   #
-  # A waiter watches only the key before its own, so a release wakes one client. Whoever may write
-  # a key can take it out of the queue, and put it back with its old age. So a turn has its place
-  # only while its key has been a contender without a break, which is what the fence tests.
+  # Each waiter watches only its predecessor, so a release wakes just one client. Any writer can
+  # detach a key from its lease and reattach it, which would restore its old queue position. An
+  # acquisition is therefore valid only if its key has never left the queue, which the fence checks.
   class Lock
     extend Forwardable
 
-    GUARD_AFTER = 0.25 # a lock that is held for longer watches its own key
+    MONITOR_DELAY = 0.25 # Locks that are held only briefly do not need to watch their key.
     OUT_OF_QUEUE = "its key was deleted, or taken from its lease"
     NOT_FIRST = "an older contender is back in the queue, as after a restore"
     private_constant(*constants)
 
-    # The fencing token, an Integer. Each holder has a higher one than all before it.
+    # @return [Integer] the fencing token, which is higher than that of every earlier holder
     attr_reader :token
 
-    # As of Lease. A lock is also lost if somebody deletes its key, or puts it without its lease.
+    # See {Lease}. A lock is also lost if its key is deleted or detached from the lease.
     def_delegators :@lease, :held?, :left, :check!, :wait
     def_delegator :@queue, :name
 
@@ -30,65 +30,70 @@ module Dkv
       @queue = queue
       @lease = lease
       @key = queue.key_of(lease.id)
-      @version = 1 # of the key: up to it, and up to @revision, there was no break
+      @version = 1 # The key is known to have stayed in the queue up to this version and @revision.
       @waiting = true
       @watch = nil
     end
 
-    # As of Lease#on_lost.
+    # Registers a callback for the loss of the lock.
+    # @see Lease#on_lost
     def on_lost(&block) = tap { @lease.on_lost(&block) }
 
-    # Lets the next one have the lock; as of Lease#revoke.
+    # Releases the lock.
+    # @see Lease#revoke
     def release = @lease.revoke
 
     def inspect = "#<#{self.class} #{name.inspect} token #{token} #{'not ' unless held?}held>"
 
-    # The rest is for the library.
+    # The methods below are internal to the library.
 
-    # One more put is allowed, because leaving the queue and coming back takes two.
+    # Adds the fence comparisons. They tolerate one unobserved put, because detaching and
+    # reattaching the key takes two.
     def fence(transaction)
       transaction.if_created(@key, "=", token).if_lease(@key, "=", @lease)
                  .if_version(@key, "<", @version + 2)
     end
 
-    # Joins the queue, and returns whether it came first in time. Raises LeaseLost if it has lost
-    # its place. The caller releases it in any case.
-    def take(value, deadline)
+    # Joins the queue, and returns whether the lock was acquired before the deadline. Raises
+    # LeaseLost if the key leaves the queue. The caller must release the lock in every case.
+    def acquire(value, deadline)
       @lease.on_end do
         @watch&.close
-        @lease.start_revoking if @waiting # also when the client is closed
+        @lease.start_revoking if @waiting # This also removes the waiter when the client closes.
       end
       joined = @lease.grant(@key) { |it| it.put(@key, value, lease: @lease).list(@queue.keys) }
       @token = joined.revision
-      return false unless wait_for_turn(joined, deadline)
+      return false unless wait_until_first(joined, deadline)
 
       @waiting = false
       check!
-      Interrupts.thread("dkv lock") { guard }
+      Interrupts.thread("dkv lock") { monitor }
       true
     end
 
     private
 
-    # That the one before leaves proves nothing: it may have been a waiter that gave up.
-    def wait_for_turn(listed, deadline)
-      until (before = contender_before(listed)).nil?
-        return false if deadline.passed? || !follow(before.key, deadline)
+    # Rereads the queue after each wait: the predecessor may be a waiter that gave up, not the
+    # holder.
+    def wait_until_first(listed, deadline)
+      until (predecessor = find_predecessor(listed)).nil?
+        return false if deadline.passed? || !watch_until_removed(predecessor.key, deadline)
 
         listed = nil
       end
       true
     rescue Compacted, Unavailable
       listed = nil
-      retry unless deadline.passed? || wait(Engine::RETRY)
+      retry unless deadline.passed? || wait(Engine::RETRY_DELAY)
       check!
       false
     end
 
-    # Reads the queue, unless it is `listed`, and confirms the own place in it.
-    def contender_before(listed = nil)
+    # Returns the previous contender, or nil if this one is first. Reads the queue unless `listed`
+    # already holds it, and checks that this lock's key is still valid.
+    def find_predecessor(listed = nil)
       listed ||= @client.transaction { |t| fence(t).then.list(@queue.keys) }
-      give_up(OUT_OF_QUEUE) unless listed.succeeded?
+      abandon(OUT_OF_QUEUE) unless listed.succeeded?
       check!
       contenders = @queue.contenders(listed)
       @version = contenders.find { |it| it.key == @key }.version
@@ -96,10 +101,10 @@ module Dkv
       contenders.take_while { |it| it.key != @key }.last
     end
 
-    # Yields the changes of a key until it leaves the queue. Returns false if the time is over.
-    def follow(key, deadline)
+    # Yields the changes of a key until it leaves the queue. Returns false on timeout.
+    def watch_until_removed(key, deadline)
       @watch = @client.watch(key, after: @revision)
-      check! # from here on, the end of the lease closes the watch
+      check! # If the lease is lost after this check, the `on_end` callback closes the watch.
       while (event = @watch.pop(timeout: deadline.left))
         return true unless @queue.contender?(event)
 
@@ -111,26 +116,26 @@ module Dkv
       @watch&.close
     end
 
-    # Gives the lock up when its key leaves the queue, or when this client would not notice that.
-    def guard(compacted: false)
-      return if wait(GUARD_AFTER)
+    # Marks the lock as lost when its key leaves the queue or can no longer be watched.
+    def monitor(compacted: false)
+      return if wait(MONITOR_DELAY)
 
-      return give_up(NOT_FIRST) if compacted && contender_before
+      return abandon(NOT_FIRST) if compacted && find_predecessor
 
-      follow(@key, Deadline.new(nil)) do |event|
+      watch_until_removed(@key, Deadline.new(nil)) do |event|
         @version = event.version
         @revision = event.revision
       end
-      give_up(OUT_OF_QUEUE)
+      abandon(OUT_OF_QUEUE)
     rescue Error => e
-      give_up("its key may no longer be read") if e.code == "denied"
+      abandon("its key may no longer be read") if e.code == "denied"
       compacted ||= e.is_a?(Compacted)
       retry
     end
 
-    # The revoke keeps a put from bringing the key back into the queue.
-    def give_up(why)
-      @lease.lose(why)
+    # Revokes the lease, so that a later put cannot return the key to the queue.
+    def abandon(reason)
+      @lease.mark_lost(reason)
       @lease.start_revoking
     end
   end

@@ -3,10 +3,10 @@
 require_relative "item"
 
 module Dkv
-  # Who contends for a lock, by the rules that the clients of all languages share.
+  # The queue of contenders for a lock, in the format that all dkv clients share.
   #
-  # A contender is a key NAME/LEASE that has the lease after which it is named, in hex. The oldest
-  # one holds the lock. Other keys with the prefix do not count, such as those of a longer name.
+  # A contender is a key NAME/LEASE_ID (in hex) that is attached to that lease. The oldest contender
+  # holds the lock. Other keys under the prefix, such as those of a nested lock name, are ignored.
   class LockQueue
     attr_reader :name, :keys
 
@@ -21,10 +21,10 @@ module Dkv
 
     def key_of(lease) = @prefix + lease.to_s(16)
 
-    # Whether an Item is a contender, or an Event leaves its key one.
-    def contender?(it) = !it.value.nil? && it.lease.positive? && it.key == key_of(it.lease)
+    # Returns whether an Item, or the key after an Event, is a contender.
+    def contender?(item) = !item.value.nil? && item.lease.positive? && item.key == key_of(item.lease)
 
-    # The contenders, the oldest first, of a transaction that has listed #keys last.
+    # Returns the contenders, oldest first, from a transaction whose last operation listed #keys.
     def contenders(outcome)
       page = outcome.results.last
       rest = page.token ? @client.list(prefix: @prefix, token: page.token) : []
@@ -34,7 +34,8 @@ module Dkv
     # The holder's Item, or nil.
     def first
       contenders(@client.transaction { |t| t.then.list(keys) }).first
-    rescue Compacted # between two pages
+    rescue Compacted
+      # The revision was compacted between two pages.
       retry
     end
   end

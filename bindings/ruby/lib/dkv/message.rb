@@ -3,78 +3,83 @@
 require_relative "wire"
 
 module Dkv
-  # What a call comes to: a result or a failure. `from`: the connection that it came from.
-  Answer = Struct.new(:result, :failure, :revision, :lag_ms, :from, keyword_init: true)
+  # The result or failure of one call. `from` is the connection on which it arrived.
+  Response = Struct.new(:result, :failure, :revision, :lag_ms, :from, keyword_init: true)
 
-  # An operation that somebody waits for. `operation`: packed. `to`: the connection to ask, if it
-  # can be. `done` is called once, in the engine's thread, with an Answer.
+  # @deprecated Use {Response}.
+  Answer = Response
+  deprecate_constant :Answer
+
+  # One pending operation.
   #
-  # `kind` says what may be done if an answer is lost. A :read may be sent again at will. A :write
-  # has its number in the session: it is sent again, and executed once. What is :once is sent again
-  # only after a node has said that it did nothing.
-  #
-  # Calls of one `group` may share a message: they need the same rights, for a node may refuse it as
-  # a whole, and bear to be sent again with it. `wait`: seconds for which a node may hold it.
-  # `future`: by which its caller can withdraw it.
-  Call = Struct.new(:operation, :kind, :deadline, :group, :to, :done, :wait, :future) do
-    def self.of(name, arguments, kind, timeout, to = nil, &done)
+  # - `operation` is the encoded operation.
+  # - `kind` is the retry policy, :read, :write or :once; see Client#call_async.
+  # - `group` is the batching key. A message is rejected and retried as a whole, so its calls must
+  #   need the same permissions and have the same retry policy.
+  # - `to` is the preferred connection.
+  # - `callback` is called once with the Response, on the engine thread.
+  # - `wait` is how many seconds a node may hold a long poll.
+  # - `future` identifies the call for cancellation.
+  Call = Struct.new(:operation, :kind, :deadline, :group, :to, :callback, :wait, :future) do
+    def self.of(name, arguments, kind, timeout, to = nil, &callback)
       raise ArgumentError, "`timeout:` is a number of seconds" if timeout.to_f.nan?
 
-      shares = kind != :once && %w[put delete get renew].include?(name)
-      shares &&= !arguments[5] # a put with `keep_value` must be alone
+      batchable = kind != :once && %w[put delete get renew].include?(name)
+      batchable &&= !arguments[5] # A put with `keep_value` cannot be batched.
       wait_ms = arguments[4] if %w[watch tail].include?(name.to_s)
       wait = wait_ms.is_a?(Integer) ? wait_ms.clamp(0, 60_000) / 1000.0 : 0
-      group = shares ? [kind, timeout, name == "renew"] : Object.new
-      new(Wire.operation(name, *arguments), kind, Engine.now + timeout + wait, group, to, done, wait)
+      group = batchable ? [kind, timeout, name == "renew"] : Object.new
+      operation = Wire.operation(name, *arguments)
+      new(operation, kind, Engine.now + timeout + wait, group, to, callback, wait)
     end
   end
 
-  # A session at the cluster. Its writes are numbered from 1; answers below `lowest` are forgotten.
+  # A session, which the cluster uses to deduplicate writes. Sequence numbers start at 1, and the
+  # cluster discards the cached results below `lowest_unacked`.
   class Session
     WINDOW = 1024
 
     attr_reader :id
-    attr_writer :used
+    attr_writer :last_used
 
     def initialize(id, ttl_ms, now)
       @id = id
       @ttl = ttl_ms / 1000.0
-      @used = now
+      @last_used = now
       @next = 1
-      @open = {} # the first numbers of messages without an answer, in order
+      @unacked = {} # An ordered set with the first sequence number of each pending message.
     end
 
-    def lowest = @open.empty? ? @next : @open.first[0]
-    def idle?(now) = @open.empty? && now > @used + @ttl / 2
-    def settle(first) = @open.delete(first)
+    def lowest_unacked = @unacked.empty? ? @next : @unacked.first[0]
+    def idle?(now) = @unacked.empty? && now > @last_used + @ttl / 2
+    def settle(first_sequence) = @unacked.delete(first_sequence)
 
-    # The first of `count` new numbers, or nil while too many are without an answer.
-    def number(count)
-      return if @next + count - lowest > WINDOW
+    # Allocates `count` sequence numbers and returns the first, or nil if the window is full.
+    def allocate(count)
+      return if @next + count - lowest_unacked > WINDOW
 
-      @open[@next] = true
+      @unacked[@next] = true
       (@next += count) - count
     end
   end
 
-  # Calls that travel together, over all attempts: what is numbered, sent, repeated and answered.
+  # A batch of calls that are sent and retried together.
   #
-  # Owns the arithmetic of outcomes. A refusal of the whole message speaks of one attempt: another
-  # one that was sent and not answered `applied: no` may have been executed all the same. It knows
-  # nothing of sockets and nodes.
+  # The outcome depends on all attempts: unless a node replied `applied: no` to an attempt, that
+  # attempt may have been applied, whatever happens to later ones.
   class Message
-    BYTES_MAX = 64 * 1024 # when calls are gathered; a larger operation goes alone
+    BYTES_MAX = 64 * 1024 # The batch size limit. A larger operation is sent on its own.
     OPERATIONS_MAX = 256
-    QUICK_RETRIES = 3
-    PAUSE_MIN = 0.020
-    PAUSE_MAX = 0.5
+    IMMEDIATE_RETRIES = 3
+    BACKOFF_MIN = 0.020
+    BACKOFF_MAX = 0.5
     TTL_MS_MAX = 600_000
 
-    # `attempts`: id => connection. `live`: the id of the one that is waited for, if any. `again`:
-    # not to be sent before. `last`: the last failure. `first`: the number of the first operation.
-    attr_reader :kind, :deadline, :to, :operations, :bytes, :session, :first,
-                :attempts, :live, :sent, :again, :wait
-    attr_accessor :last
+    # `attempts` maps request IDs to connections. `current_attempt` is the ID being waited for, if
+    # any.
+    attr_reader :kind, :deadline, :to, :operations, :bytes, :session, :first_sequence,
+                :attempts, :current_attempt, :sent_at, :retry_at, :wait
+    attr_accessor :last_failure
 
     def initialize(call)
       @kind = call.kind
@@ -85,20 +90,21 @@ module Dkv
       @operations = [call.operation]
       @bytes = call.operation.bytesize
       @attempts = {}
-      @again = 0
-      @unsure = 0 # attempts that may have been executed
-      @quick = @slow = 0 # pauses
+      @retry_at = 0
+      @uncertain_attempts = 0 # attempts that may have been executed
+      @immediate_retries = 0
+      @backoff_exponent = 0
     end
 
     def settled? = @calls.none?
 
-    # Whether it has the call of this Future.
+    # Returns whether this message contains the call of `future`.
     def for?(future) = @calls.any? { |it| it&.future.equal?(future) }
 
     # Whether it is a poll that a node may hold until after this time.
-    def held_until?(time) = live && time < sent + wait
+    def held_until?(time) = current_attempt && time < sent_at + wait
 
-    # Takes one more call; false if there is no room.
+    # Adds a call to the batch, or returns false if the batch is full.
     def add(call)
       size = call.operation.bytesize
       return false if operations.size == OPERATIONS_MAX || bytes + size > BYTES_MAX
@@ -108,90 +114,89 @@ module Dkv
       @bytes += size
     end
 
-    # Gives a write its numbers in the session, for good: under others it could be executed twice.
-    def number(session)
-      @first = session.number(operations.size)
-      @session = session if @first
+    # Retries keep the same sequence numbers, because a write could be applied twice under new ones.
+    def assign_sequence(session)
+      @first_sequence = session.allocate(operations.size)
+      @session = session if @first_sequence
     end
 
     # Gives up its sequence numbers, unless an attempt may have been executed with them.
     def leave_session
-      return unless @unsure.zero?
+      return unless @uncertain_attempts.zero?
 
-      @session&.settle(@first)
+      @session&.settle(@first_sequence)
       @session = nil
     end
 
-    # What the next attempt says before its operations.
+    # Returns the header fields for the next attempt.
     def header(id, now)
-      place = session ? [session.id, first, session.lowest] : [0, 0, 0]
-      [id, *place, ((deadline - now) * 1000).clamp(1, TTL_MS_MAX).to_i]
+      session_fields = session ? [session.id, first_sequence, session.lowest_unacked] : [0, 0, 0]
+      [id, *session_fields, ((deadline - now) * 1000).clamp(1, TTL_MS_MAX).to_i]
     end
 
-    def sent_as(id, connection, now)
+    def record_attempt(id, connection, now)
       @attempts[id] = connection
-      @live = id
-      @sent = now
-      @unsure += 1
-      session.used = now if session
+      @current_attempt = id
+      @sent_at = now
+      @uncertain_attempts += 1
+      session.last_used = now if session
     end
 
-    # Settles the calls that a reply is of. Returns the failure of the attempt as a whole, if any.
-    # What a node says of one numbered write is the result of executing it, and true of all
-    # attempts.
-    def take(reply, from)
-      failures = reply.failures.to_h { |it| [it.place, it] }
-      reply.results.each.with_index(reply.place) do |result, place|
-        failure = failures[place]
+    # Settles the calls that a reply covers, and returns the failure of the whole attempt, if any. A
+    # per-operation error is final for a session write, across all attempts.
+    def apply_reply(reply, from)
+      failures = reply.failures.to_h { |it| [it.index, it] }
+      reply.results.each.with_index(reply.index) do |result, index|
+        failure = failures[index]
         if failure && kind != :write && failure.retry != "never"
           failures[nil] = failure
         else
-          settle(place, Answer.new(result: result, failure: failure, revision: reply.revision,
+          settle(index, Response.new(result: result, failure: failure, revision: reply.revision,
                                    lag_ms: reply.lag_ms, from: from))
         end
       end
       failures[nil]
     end
 
-    # An attempt has failed as a whole. Returns whether that is the end.
-    def failed(id, failure, now)
-      @unsure -= 1 if failure.applied == "no"
-      return false if id != live # a newer one is under way, or about to be
+    # Records a failed attempt, and returns whether the failure is final.
+    def record_failure(id, failure, now)
+      @uncertain_attempts -= 1 if failure.applied == "no"
+      return false if id != current_attempt # A newer attempt is in flight or scheduled.
 
-      @live = nil
-      @last = failure
-      @again = now + pause
+      @current_attempt = nil
+      @last_failure = failure
+      @retry_at = now + next_backoff
       failure.retry == "never" || failure.applied == "yes" ||
         (kind == :once && failure.applied != "no")
     end
 
-    # Ends what is not settled with a failure, as it is true of all attempts.
+    # Fails all remaining calls, with `applied` adjusted to account for all attempts.
     def give_up(failure)
       failure = failure.dup
-      if kind == :read || (@unsure.zero? && failure.applied != "yes")
+      if kind == :read || (@uncertain_attempts.zero? && failure.applied != "yes")
         failure.applied = "no"
       elsif failure.applied == "no"
         failure.applied = "unknown"
-        failure.words = "#{failure.words} An earlier attempt may have been executed: read first."
+        failure.words = "#{failure.message} An earlier attempt may have been executed: read first."
       end
-      @calls.each_index { |place| settle(place, Answer.new(failure: failure)) }
+      @calls.each_index { |index| settle(index, Response.new(failure: failure)) }
     end
 
     private
 
-    def settle(place, answer)
-      call = @calls[place] || return
-      @calls[place] = nil
-      call.done.call(answer)
+    def settle(index, response)
+      call = @calls[index] || return
+      @calls[index] = nil
+      call.callback.call(response)
     end
 
-    # How many seconds to wait before the next attempt.
-    def pause
-      return 0 if last.retry != "later" && (@quick += 1) <= QUICK_RETRIES
+    # Returns the seconds until the next attempt: exponential backoff with jitter.
+    def next_backoff
+      return 0 if last_failure.retry != "later" && (@immediate_retries += 1) <= IMMEDIATE_RETRIES
 
-      whole = [PAUSE_MIN * 2**@slow, PAUSE_MAX].min
-      @slow += 1 if whole < PAUSE_MAX
-      whole * rand(0.5..1.0)
+      backoff = [BACKOFF_MIN * 2**@backoff_exponent, BACKOFF_MAX].min
+      @backoff_exponent += 1 if backoff < BACKOFF_MAX
+      backoff * rand(0.5..1.0)
     end
   end
 end

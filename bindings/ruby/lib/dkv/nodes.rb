@@ -3,45 +3,44 @@
 require_relative "connection"
 
 module Dkv
-  # The cluster's nodes as this client knows them: where they are, and who leads.
+  # The connection pool: discovers members, tracks the leader and selects a node for each request.
   #
-  # Owns the connections and the choice among them. None of it is needed for correctness: every node
-  # takes everything. It knows nothing of calls.
+  # Node selection does not affect correctness, because every node accepts every request.
   class Nodes
     attr_reader :all
 
     def initialize(endpoints, credentials, poller)
       @context = ZMQ::Context.new
-      @connection = ->(address) { Connection.new(@context, poller, address, credentials) }
+      @new_connection = ->(address) { Connection.new(@context, poller, address, credentials) }
       @configured = endpoints.uniq
-      @all = @configured.map(&@connection)
+      @all = @configured.map(&@new_connection)
     end
 
-    # The node to ask now, or nil if none is connected. Of those that are well it is the preferred
-    # one, or for writes the leader, or any.
+    # Selects a healthy node: the preferred one, the leader for writes, or else a random one.
+    # Returns nil if no node is connected.
     def choose(write, preferred, now)
       ready = @all.select(&:ready?)
-      well = ready.select { |it| now >= it.avoid_until }
-      preferred ||= well.find { |it| it.name == @leader } if write
-      well.include?(preferred) ? preferred : well.sample || ready.min_by(&:avoid_until)
+      healthy = ready.select { |it| now >= it.avoid_until }
+      preferred ||= healthy.find { |it| it.name == @leader } if write
+      healthy.include?(preferred) ? preferred : healthy.sample || ready.min_by(&:avoid_until)
     end
 
-    # What a refusal said of the leader.
-    def hint(failure)
+    # Records the leader hint of an error response.
+    def update_leader(failure)
       @leader = failure.leader unless failure.leader.to_s.empty?
     end
 
-    # Takes the result of `members`. Returns the connections that are no longer needed.
-    def learn(result)
+    # Applies a `members` response. Returns the connections that are no longer needed.
+    def update_members(result)
       @leader = result["leader"]
       addresses = @configured | result["members"].map { |it| it["client_address"] }.grep_v("")
-      kept, gone = @all.partition { |it| addresses.include?(it.address) }
-      @all = kept + (addresses - kept.map(&:address)).map(&@connection)
-      gone
+      kept, removed = @all.partition { |it| addresses.include?(it.address) }
+      @all = kept + (addresses - kept.map(&:address)).map(&@new_connection)
+      removed
     end
 
-    # Why none of them answers, for a person.
-    def trouble = "No node has answered in time: #{@all.map(&:trouble).join('; ')}."
+    # Explains why no node is responding, for use in error messages.
+    def describe_failure = "No node has answered in time: #{@all.map(&:describe_failure).join('; ')}."
 
     def close
       @all.each(&:close)

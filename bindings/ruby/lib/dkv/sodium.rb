@@ -3,9 +3,7 @@
 require "ffi"
 
 module Dkv
-  # The few functions of libsodium that certificates and key files need.
-  #
-  # Owns the foreign calls and their sizes. It knows nothing of files.
+  # FFI bindings for the libsodium functions that certificates and key files need.
   module Sodium
     extend FFI::Library
     ffi_lib ["libsodium.so.23", "sodium"]
@@ -40,7 +38,7 @@ module Dkv
       out.read_bytes(KEY_BYTES)
     end
 
-    # The key that a passphrase stands for; nil if there is not enough memory.
+    # Derives a key from a passphrase with Argon2id. Returns nil if there is not enough memory.
     def derive(passphrase, salt, ops, memory)
       out = FFI::MemoryPointer.new(KEY_BYTES)
       failed = crypto_pwhash(out, KEY_BYTES, passphrase, passphrase.bytesize, salt, ops, memory,
@@ -48,7 +46,7 @@ module Dkv
       failed.zero? ? out.read_bytes(KEY_BYTES) : nil
     end
 
-    # What is in a secretbox, nonce and box together; nil if the key does not open it.
+    # Decrypts a nonce followed by a secretbox. Returns nil if the key is wrong.
     def open(sealed, key)
       nonce, box = sealed.unpack("a#{NONCE_BYTES}a*")
       out = FFI::MemoryPointer.new(box.bytesize - MAC_BYTES)

@@ -3,14 +3,14 @@
 require_relative "item"
 
 module Dkv
-  # What a transaction came to. `results` has one element for each operation of the branch that was
-  # taken. `revision` is that of all its changes, or the store's if it changed nothing.
+  # The result of a transaction. `results` has one element per operation of the executed branch.
+  # `revision` is the revision of its writes, or the current revision if there were none.
   Outcome = Struct.new(:succeeded, :results, :revision) do
-    # Whether all compares held, so that `then` was executed.
+    # @return [Boolean] true if `then` was executed, false if `else` was
     def succeeded? = succeeded
   end
 
-  # Compares and two branches, of which the store executes one, whole or not at all.
+  # A list of comparisons that selects one of two branches, which executes atomically.
   #
   #     kv.transaction do |t|
   #       t.if_value "state", "=", "idle"
@@ -18,12 +18,14 @@ module Dkv
   #       t.else.get "state"
   #     end
   #
-  # In a compare, `keys` is a key, or a Range such as `Dkv.prefix("jobs/")`, for each existing key
-  # of which it must hold. `relation` is "=", "!=", "<" or ">". All numbers of an absent key are 0.
-  # There may be 128 compares, and 128 operations in each branch; more is Rejected as
-  # `txn_too_large`. A branch may change a key only once.
+  # Each `if_` method adds a comparison and returns the transaction. `keys` is one key, or a Range
+  # such as `Dkv.prefix("jobs/")` in which every key must match. `relation` is "=", "!=", "<" or
+  # ">". The numeric fields of a missing key are 0.
+  #
+  # More than 128 comparisons, or 128 operations per branch, fail with `txn_too_large`. A branch may
+  # modify a key only once.
   class Transaction
-    # The Branch that is executed if all compares hold, and the one that is executed otherwise.
+    # @return [Branch] `then` runs if all comparisons succeed, and `else` otherwise
     attr_reader :then, :else
 
     def initialize
@@ -33,37 +35,38 @@ module Dkv
       yield self
     end
 
-    # The value, compared as bytes. It never holds for an absent key, not even with "!=".
+    # Compares the value as bytes. Always false for a missing key, even with "!=".
     def if_value(keys, relation, value) = compare("value", keys, relation, value.b)
 
-    # The revision of the last put.
+    # Compares the revision of the last put.
     def if_revision(keys, relation, revision) = compare("revision", keys, relation, revision)
 
-    # The revision at which the key was created.
+    # Compares the revision at which the key was created.
     def if_created(keys, relation, revision) = compare("created", keys, relation, revision)
 
-    # The number of puts since the key was created.
+    # Compares the number of puts since the key was created.
     def if_version(keys, relation, version) = compare("version", keys, relation, version)
 
-    # The key's lease: a Lease, or its id.
+    # Compares the key's lease with a Lease or a lease ID.
     def if_lease(keys, relation, lease) = compare("lease", keys, relation, lease.to_int)
 
-    # The number of existing keys, of which there may be 4,096 at most.
+    # Compares the number of existing keys. The range may hold at most 4,096.
     def if_count(keys, relation, count) = compare("count", keys, relation, count)
 
     def if_exists(key) = if_version(key, ">", 0)
     def if_absent(key) = if_version(key, "=", 0)
 
-    # The fence of a Lock. At any revision it holds for one holder at most.
+    # Succeeds only while `lock` is held.
+    # @param lock [Lock]
     def if_held(lock) = lock.fence(self)
 
-    # The rest is for the client.
+    # The methods below are internal to the library.
     def writes? = @then.writes? || @else.writes?
     def body = MessagePack.pack([@compares, @then.operations, @else.operations])
 
     def outcome(result, revision = result[2])
       succeeded, results = result
-      Outcome.new(succeeded, (succeeded ? @then : @else).read(results, revision), revision)
+      Outcome.new(succeeded, (succeeded ? @then : @else).decode_results(results, revision), revision)
     end
 
     private
@@ -74,23 +77,23 @@ module Dkv
       self
     end
 
-    # Operations, which are executed in their order. Each method adds one, says what its result is,
-    # and returns the branch. `keys` is a Range such as `"a"..."b"` or `Dkv.prefix("a/")`.
+    # A sequence of operations. Each method appends one and returns the branch; its result appears
+    # in {Outcome#results}. `keys` is a Range such as `"a"..."b"` or `Dkv.prefix("a/")`.
     class Branch
       attr_reader :operations
 
       def initialize
         @operations = []
-        @readers = []
+        @decoders = []
         @writes = false
       end
 
-      # Sets a key; the result is 1. `lease` and `keep_lease` are as of Client#put.
+      # Writes a key; the result is 1. See {Client#put} for `lease` and `keep_lease`.
       def put(key, value, lease: nil, keep_lease: nil)
         write("put", key.b, value.b, nil, lease&.to_int, keep_lease)
       end
 
-      # Deletes a key or a Range of keys; the result is their number.
+      # Deletes a key or a Range of keys; the result is the number of deleted keys.
       def delete(keys)
         keys.is_a?(Range) ? write("delete_range", *Wire.range(keys)) : write("delete", keys.b)
       end
@@ -98,7 +101,8 @@ module Dkv
       # Adds to a decimal integer, which is 0 if the key is absent; the result is the sum.
       def add(key, by = 1) = write("add", key.b, by)
 
-      # Grants a lease that nobody renews; the result is its TTL in seconds. Draw `id` at random.
+      # Grants a lease without automatic renewal; the result is its TTL in seconds. Use a random
+      # `id`.
       def grant(id, ttl:) = write("grant", id, (ttl * 1000).ceil) { |ttl_ms| ttl_ms / 1000.0 }
 
       # Reads a key, after the operations before this one; the result is an Item or nil.
@@ -123,23 +127,23 @@ module Dkv
         append("txn", nested.body) { |result, revision| nested.outcome(result, revision) }
       end
 
-      # The rest is for the transaction.
+      # The methods below are internal to the library.
       def writes? = @writes
 
-      def read(results, revision)
-        @readers.zip(results).map { |reader, it| reader ? reader.call(it, revision) : it }
+      def decode_results(results, revision)
+        @decoders.zip(results).map { |decoder, it| decoder ? decoder.call(it, revision) : it }
       end
 
       private
 
-      def write(*operation, &reader)
+      def write(*operation, &decoder)
         @writes = true
-        append(*operation, &reader)
+        append(*operation, &decoder)
       end
 
-      def append(*operation, &reader)
+      def append(*operation, &decoder)
         @operations << operation
-        @readers << reader
+        @decoders << decoder
         self
       end
     end

@@ -5,26 +5,25 @@ require_relative "item"
 require_relative "latch"
 
 module Dkv
-  # A change of a key. The fields are those of an Item; a deletion has the value nil. `previous`:
-  # the Item that was replaced, if the watch asked for it. `last`: no more events of this revision
-  # follow, or it is the last of the initial keys.
+  # A change to a key, with the fields of an {Item}. A deletion has a nil value. `previous` is the
+  # replaced Item, if requested. `last` marks the last event of a revision or of the initial keys.
   Event = Struct.new(:key, :value, :revision, :created, :version, :author, :wall, :lease,
                      :previous, :last) do
     def put? = !delete?
     def delete? = value.nil?
   end
 
-  # The changes of a key or a prefix, each once and in order; made by Client#watch.
+  # Delivers each change to a key or prefix exactly once and in order. Created by {Client#watch}.
   #
-  # It polls any node with its cursor, so it outlasts connections, nodes and leaders. It polls only
-  # while somebody waits for an event, so a slow reader fills no memory.
+  # A watch long-polls any node with its cursor, so it survives disconnects and failovers. It polls
+  # only while a caller waits for an event, so a slow consumer does not increase memory use.
   class Watch
     include Enumerable
 
-    # Drawn, so that watches that began together do not poll together.
+    # The wait is randomized so that watches started together do not poll in lockstep.
     WAIT_MS = 12_000..20_000
-    WAIT_MS_REST = 10 # for the rest of a revision, which may be empty
-    private_constant :WAIT_MS, :WAIT_MS_REST
+    WAIT_MS_PARTIAL = 10 # Used to fetch the rest of a revision, which may be empty.
+    private_constant :WAIT_MS, :WAIT_MS_PARTIAL
 
     def initialize(client, engine, keys, after: nil, initial: false, previous: false)
       raise ArgumentError, "give either `after:` or `initial:`" if after && initial
@@ -37,14 +36,18 @@ module Dkv
       @mutex = Mutex.new
       @closed = Latch.new
       @events = []
-      @partial = [] # of a revision whose rest has not come yet
-      @cursor = @poll = nil
+      @partial = [] # The events of a revision that is only partly received.
+      @cursor = nil
+      @poll = nil
       @revision = after + 1 if after
-      begin_now(initial) unless after
+      start_at_current_revision(initial) unless after
     end
 
-    # Yields each Event until the watch is closed; without a block, returns an Enumerator. After a
-    # `break`, another call goes on with the next event. Raises as #pop does.
+    # Yields events until the watch is closed. After a `break`, the next call resumes with the next
+    # event.
+    # @yieldparam event [Event]
+    # @return [self, Enumerator] an Enumerator if no block is given
+    # @raise (see #pop)
     def each
       return to_enum unless block_given?
 
@@ -54,28 +57,32 @@ module Dkv
       self
     end
 
-    # The next Event; nil after `timeout` seconds, or if the watch is closed. It waits out outages.
-    # Raises Compacted if changes are no longer kept, Unavailable if the client has never reached a
-    # node, and Rejected if it is denied or the client is closed.
+    # Waits for the next event, retrying during outages.
+    # @param timeout [Numeric, nil] seconds; nil waits indefinitely
+    # @return [Event, nil] nil on timeout or if the watch is closed
+    # @raise [Compacted] if undelivered changes were compacted
+    # @raise [Unavailable] if the client has never reached a node
+    # @raise [Rejected] if access is denied or the client is closed
     def pop(timeout: nil)
       deadline = Deadline.new(timeout)
       @engine.check_process
       until closed?
-        event, poll = @mutex.synchronize { @events.empty? ? [nil, polling] : [@events.shift] }
+        event, poll = @mutex.synchronize { @events.empty? ? [nil, current_poll] : [@events.shift] }
         return event if event
         return unless poll&.wait(deadline.left)
-        next if take(poll)
+        next if consume(poll)
         return if deadline.passed?
 
-        @closed.wait(Engine::RETRY)
+        @closed.wait(Engine::RETRY_DELAY)
       end
     end
 
-    # Ends the watch, also from another thread, and frees its place at the node.
+    # Closes the watch and cancels its poll. Any thread may call this.
+    # @return [nil]
     def close
       Interrupts.deferred do
         @closed.open
-        @mutex.synchronize { @engine.withdraw(@poll) if @poll }
+        @mutex.synchronize { @engine.cancel_poll(@poll) if @poll }
       end
       nil
     end
@@ -85,40 +92,42 @@ module Dkv
 
     private
 
-    def begin_now(initial)
-      _none, @cursor, through = ask(0).value
-      return unless initial && through.positive? # else the store is empty
+    def start_at_current_revision(initial)
+      _events, @cursor, complete_revision = send_poll(0).value
+      return unless initial && complete_revision.positive? # Revision 0 is an empty store.
 
-      @events = present(through).map { |item| Event.new(*item.to_a, nil, false) }
+      @events = read_items(complete_revision).map { |item| Event.new(*item.to_a, nil, false) }
       @events.last&.last = true
-    rescue Compacted # meanwhile
+    rescue Compacted
+      # The revision was compacted before its keys were read.
       @cursor = nil
       retry
     end
 
-    def present(revision)
+    def read_items(revision)
       return [@client.get(@keys, revision: revision)].compact unless @keys.is_a?(Range)
 
       start, stop = Wire.range(@keys)
       @client.list(start: start, end: stop, revision: revision)
     end
 
-    # The poll that is under way, or a new one. The first one does not wait: it fetches a cursor.
-    def polling
+    # Returns the poll in flight, or starts one. The first poll only fetches a cursor, without
+    # waiting.
+    def current_poll
       return if closed?
 
-      wait_ms = @partial.empty? ? rand(WAIT_MS) : WAIT_MS_REST
-      Interrupts.deferred { @poll ||= ask(@cursor ? wait_ms : 0) }
+      wait_ms = @partial.empty? ? rand(WAIT_MS) : WAIT_MS_PARTIAL
+      Interrupts.deferred { @poll ||= send_poll(@cursor ? wait_ms : 0) }
     end
 
-    def ask(wait_ms)
+    def send_poll(wait_ms)
       range = @keys.is_a?(Range) ? Wire.range(@keys) : [@keys, "#{@keys}\0".b]
       from = @cursor ? [nil, @cursor] : [@revision, nil]
       @client.call_async("watch", *range, *from, wait_ms, nil, nil, @previous)
     end
 
-    # Takes the answer of a poll, unless another thread has. Returns false in an outage.
-    def take(poll)
+    # Consumes a poll's response, unless another thread already has. Returns false during an outage.
+    def consume(poll)
       @mutex.synchronize do
         advance(*poll.value) if @poll.equal?(poll) && !closed?
         true
@@ -130,12 +139,13 @@ module Dkv
       end
     end
 
-    # Hands on whole revisions. No call stands between the assignments, so no interrupt can either.
-    def advance(changes, cursor, through, *)
+    # Queues the events of complete revisions. There is no method call between the final
+    # assignments, so an interrupt cannot separate them.
+    def advance(changes, cursor, complete_revision, *)
       events = @partial + changes.map { |it| Event.new(*it.first(8), it[9] && Item.of(it[9])) }
-      whole, partial = events.partition { |it| it.revision <= through }
-      whole.each_with_index { |it, at| it.last = whole[at + 1]&.revision != it.revision }
-      @events = whole
+      complete, partial = events.partition { |it| it.revision <= complete_revision }
+      complete.each_with_index { |it, index| it.last = complete[index + 1]&.revision != it.revision }
+      @events = complete
       @partial = partial
       @cursor = cursor
       @poll = nil

@@ -4,35 +4,35 @@ require "msgpack"
 require_relative "errors"
 
 module Dkv
-  # What a node says of the operations `place`, `place` + 1 and so on of the message `id`. A failure
-  # without a place is that of the whole message.
-  Reply = Struct.new(:id, :place, :failures, :revision, :results, :lag_ms)
+  # The results of consecutive operations of request `id`, starting at operation `index`. A failure
+  # without an index applies to the whole request.
+  Reply = Struct.new(:id, :index, :failures, :revision, :results, :lag_ms)
 
-  # Bytes: operations and messages as the protocol wants them, and what a node's frames say.
+  # Encodes request frames and decodes reply frames.
   module Wire
     PROTOCOL = 2
 
     module_function
 
-    # An operation, packed. Raises ArgumentError for what no argument can be: a node would refuse
-    # the whole message that has it.
+    # Encodes an operation. Raises ArgumentError for an unsupported argument, because a node would
+    # reject the whole batch that contains it.
     def operation(name, *arguments)
-      sound = arguments.all? do |it|
+      valid = arguments.all? do |it|
         it.is_a?(String) ? it.valid_encoding? : [nil, true, false].include?(it) || it.is_a?(Integer)
       end
-      raise ArgumentError, "#{name} takes bytes, text, integers, true, false and nil" unless sound
+      raise ArgumentError, "#{name} takes bytes, text, integers, true, false and nil" unless valid
 
       MessagePack.pack([name, *arguments])
     end
 
-    # The first key after all that begin with `prefix`; empty if there is none.
-    def after(prefix)
+    # Returns the exclusive upper bound of a prefix, or an empty string if it has none.
+    def prefix_end(prefix)
       stem = prefix.b.sub(/\xff+\z/n, "")
       stem.setbyte(-1, stem.getbyte(-1) + 1) unless stem.empty?
       stem
     end
 
-    # The start and the end of a Range of keys, which may lack either.
+    # Converts a Range, possibly beginless or endless, to the protocol's [start, end) pair.
     def range(keys)
       stop = keys.end && (keys.exclude_end? ? keys.end : "#{keys.end.b}\0")
       raise ArgumentError, "the range #{keys.inspect} ends before the first key" if stop&.empty?
@@ -40,14 +40,15 @@ module Dkv
       [keys.begin.to_s.b, stop.to_s.b]
     end
 
-    # A message of packed operations. `header`: id, session, first, lowest, ttl_ms.
+    # Encodes a request frame. `header` holds the request ID, session ID, first sequence number,
+    # lowest unacknowledged sequence number and timeout in ms.
     def frame(header, operations)
       packer = MessagePack::Packer.new.write_array_header(header.size + 2)
       [PROTOCOL, *header].each { |it| packer.write(it) }
       [packer.write_array_header(operations.size).to_s, *operations].join
     end
 
-    # Every reply in a node's frame. What has not the shape of a reply is none.
+    # Decodes all replies in a frame. Malformed replies are dropped.
     def replies(frame)
       version, *replies = MessagePack.unpack(frame)
       version == PROTOCOL ? replies.filter_map { |it| reply(*it) } : []
@@ -55,13 +56,13 @@ module Dkv
       []
     end
 
-    def reply(id = nil, place = nil, errors = nil, revision = 0, results = nil, lag_ms = nil, *)
-      return unless id.is_a?(Integer) && (0..).cover?(place) && results.is_a?(Array)
+    def reply(id = nil, index = nil, errors = nil, revision = 0, results = nil, lag_ms = nil, *)
+      return unless id.is_a?(Integer) && (0..).cover?(index) && results.is_a?(Array)
 
       failures = (errors || []).map do |error|
         Failure.new(**Failure.members.to_h { |name| [name, error[name.to_s]] })
       end
-      Reply.new(id, place, failures, revision, results, lag_ms)
+      Reply.new(id, index, failures, revision, results, lag_ms)
     end
 
     private_class_method :reply

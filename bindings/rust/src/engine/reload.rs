@@ -5,27 +5,29 @@ use crate::error::{Failure, Retry};
 use crate::message::{Message, Repeat};
 use crate::wire::Reply;
 
-fn blames_credentials(failure: &Failure) -> bool {
+fn is_auth_error(failure: &Failure) -> bool {
     failure.code == "denied" || failure.code.starts_with("certificate_")
 }
 
 impl Engine {
-    /// Reloads the credentials if a reply blames them. A refusal of credentials that have been
-    /// replaced since is made retryable, unless it is the recorded result of a write in a session.
+    /// Reloads the credentials after an authentication or permission error. If the request used
+    /// older credentials, the error becomes retryable, unless the session has recorded it as a
+    /// write's result.
     pub(super) fn check_credentials(&mut self, reply: &mut Reply) {
         let errors = reply.outcomes.values().filter_map(|it| it.as_ref().err());
-        if !errors.chain(&reply.refusal).any(blames_credentials) {
+        if !errors.chain(&reply.refusal).any(is_auth_error) {
             return;
         }
         self.reload_credentials();
-        let Some(number) = self.attempts.get(&reply.id).filter(|_| reply.id <= self.reloaded_after)
+        let Some(message_id) =
+            self.attempts.get(&reply.id).filter(|_| reply.id <= self.reloaded_after)
         else {
             return;
         };
-        let in_session = self.messages[number].repeat == Repeat::InSession;
+        let in_session = self.messages[message_id].repeat == Repeat::InSession;
         let errors = reply.outcomes.values_mut().filter_map(|it| it.as_mut().err());
         for failure in errors.filter(|_| !in_session).chain(&mut reply.refusal) {
-            if blames_credentials(failure) {
+            if is_auth_error(failure) {
                 failure.retry = Retry::Same;
             }
         }
@@ -51,12 +53,12 @@ impl Engine {
         };
         let is_new_key = self.nodes.credentials.as_ref().is_some_and(|it| it.public_key != old_key);
         for node in self.nodes.ids() {
-            let connection = self.nodes.get(node).expect("it has an id");
-            connection.refusal = None;
+            let connection = self.nodes.get(node).expect("the connection exists");
+            connection.certificate_error = None;
             if is_new_key {
                 connection.replace(self.now);
             } else {
-                self.present(node);
+                self.present_certificate(node);
             }
         }
         if is_new_key {

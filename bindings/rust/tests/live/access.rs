@@ -1,14 +1,14 @@
-//! Bundles and rights.
+//! Tests bundles and permissions.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use dkv::{Client, Credentials, Error};
 
-use crate::{cluster, given, PATIENCE};
+use crate::{env_var, exclusive_cluster, TIMEOUT};
 
 fn writer() -> Client {
-    let credentials = Credentials::read_bundle(given("DKV_WRITER_BUNDLE")).unwrap();
-    Client::connect(given("DKV_ENDPOINTS").split(','), credentials).unwrap().with_timeout(PATIENCE)
+    let credentials = Credentials::read_bundle(env_var("DKV_WRITER_BUNDLE")).unwrap();
+    Client::connect(env_var("DKV_ENDPOINTS").split(','), credentials).unwrap().with_timeout(TIMEOUT)
 }
 
 #[track_caller]
@@ -19,16 +19,17 @@ fn assert_denied(kv: &Client, key: &str) {
 }
 
 #[test]
-fn a_bundle_is_all_that_it_takes() {
-    let (_turn, kv) = cluster();
+fn a_bundle_is_enough_to_connect() {
+    let (_guard, kv) = exclusive_cluster();
     assert!(kv.put("bundled", "v").wait().unwrap() > 0);
-    let bare = Client::from_bundle(given("DKV_WRITER_BUNDLE"));
-    assert!(bare.is_err_and(|it| it.to_string().contains("has no endpoints")));
+    let without_endpoints = Client::from_bundle(env_var("DKV_WRITER_BUNDLE"));
+    assert!(without_endpoints.is_err_and(|it| it.to_string().contains("has no endpoints")));
 }
 
 #[test]
 fn a_missing_grant_and_a_revoked_key_are_denied() {
-    let ((_turn, admin), kv) = (cluster(), writer());
+    let (_guard, admin) = exclusive_cluster();
+    let kv = writer();
     admin.call("access_grant").with("app").with("app/".as_bytes()).with(true).wait().unwrap();
     kv.put("app/k", "v").wait().unwrap();
     assert_denied(&kv, "k");

@@ -1,14 +1,14 @@
-//! Locks exclude, hand over, tell their holder, and are lost.
+//! Tests mutual exclusion, handover, observers and lock loss.
 
 use std::thread;
 use std::time::Duration;
 
 use dkv::{Client, Compare, Lock, LockGuard, Txn};
 
-use crate::{cluster, count, next, PATIENCE};
+use crate::{count, exclusive_cluster, next, TIMEOUT};
 
 fn lock(kv: &Client, name: &str) -> Lock {
-    kv.lock(name).ttl(PATIENCE)
+    kv.lock(name).ttl(TIMEOUT)
 }
 
 fn key(name: &str, guard: &LockGuard) -> String {
@@ -20,16 +20,17 @@ fn holds(kv: &Client, fence: Compare) -> bool {
 }
 
 #[test]
-fn those_who_give_up_leave_no_key() {
-    let (_turn, kv) = cluster();
-    let _inner = lock(&kv, "one/inner").acquire().unwrap(); // no contender for `one`
+fn failed_acquisitions_leave_no_key() {
+    let (_guard, kv) = exclusive_cluster();
+    let _inner = lock(&kv, "one/inner").acquire().unwrap(); // A nested name is a separate lock.
     let lock = lock(&kv, "one");
     let guard = lock.try_acquire().unwrap().expect("it is free");
     assert!(lock.try_acquire().unwrap().is_none());
     assert!(lock.acquire_timeout(Duration::from_millis(50)).unwrap().is_none());
     let mut keys = kv.watch_prefix("one/").after(guard.token()).start().unwrap();
-    let (queued, gone) = (next(&mut keys), next(&mut keys));
-    assert_eq!((queued.key, gone.item), (gone.key, None));
+    let queued = next(&mut keys);
+    let deleted = next(&mut keys);
+    assert_eq!((queued.key, deleted.item), (deleted.key, None));
     guard.release().unwrap();
     assert_eq!(count(&kv, "one/"), 1);
     assert_eq!(kv.lock("").acquire().unwrap_err().code(), "bad_request");
@@ -37,18 +38,20 @@ fn those_who_give_up_leave_no_key() {
 
 #[test]
 fn the_next_candidate_leads_and_observers_see_it() {
-    let (_turn, kv) = cluster();
+    let (_guard, kv) = exclusive_cluster();
     let election = lock(&kv, "web").value("a");
     let mut leaders = election.observe().map(|it| it.unwrap().map(|it| it.text().into_owned()));
     assert_eq!(leaders.next(), Some(None));
     let first = election.acquire().unwrap();
-    let (mut queue, second) = (kv.watch_prefix("web/").start().unwrap(), lock(&kv, "web"));
+    let mut queue = kv.watch_prefix("web/").start().unwrap();
+    let second = lock(&kv, "web");
     let second = thread::spawn(move || second.value("b").acquire().unwrap());
     next(&mut queue);
     for value in ["a2", "a3", "a4"] {
         first.proclaim(value).unwrap();
     }
-    let (fence, token) = (first.fence(), first.token());
+    let fence = first.fence();
+    let token = first.token();
     assert!(holds(&kv, fence.clone()) && !second.is_finished());
     drop(first);
     let second = second.join().unwrap();
@@ -59,46 +62,48 @@ fn the_next_candidate_leads_and_observers_see_it() {
     assert_eq!(seen, ["a", "a2", "a3", "a4", "b"]);
 }
 
-/// Otherwise the next holder could find the keys of the last one.
+/// Otherwise the next holder could still see the previous holder's keys.
 #[test]
-fn the_keys_of_its_lease_go_in_the_revision_that_frees_a_lock() {
-    let (_turn, kv) = cluster();
+fn release_deletes_the_lock_and_its_leased_keys_atomically() {
+    let (_guard, kv) = exclusive_cluster();
     for _ in 0..10 {
         let guard = lock(&kv, "both/lock").acquire().unwrap();
         let put = kv.put_with_lease("both/address", "", guard.lease().id()).wait().unwrap();
         guard.release().unwrap();
-        let mut gone = kv.watch_prefix("both/").after(put).start().unwrap();
-        assert_eq!(next(&mut gone).revision, next(&mut gone).revision);
+        let mut deleted = kv.watch_prefix("both/").after(put).start().unwrap();
+        assert_eq!(next(&mut deleted).revision, next(&mut deleted).revision);
     }
 }
 
 #[test]
-fn a_key_that_has_left_its_lease_has_lost_the_lock() {
-    let (_turn, kv) = cluster();
+fn detaching_the_key_from_its_lease_loses_the_lock() {
+    let (_guard, kv) = exclusive_cluster();
     let guard = lock(&kv, "taken").acquire().unwrap();
     let mut changes = kv.watch(key("taken", &guard)).start().unwrap();
     kv.put(key("taken", &guard), "without the lease").wait().unwrap();
-    assert!(guard.wait_lost(PATIENCE) && !holds(&kv, guard.fence()));
+    assert!(guard.wait_lost(TIMEOUT) && !holds(&kv, guard.fence()));
     assert!(guard.check().unwrap_err().to_string().contains("taken from its lease"));
     assert_eq!(guard.proclaim("v").unwrap_err().code(), "lease_lost");
     assert_eq!([(); 2].map(|()| next(&mut changes).item.is_some()), [true, false]);
 }
 
 #[test]
-fn a_waiter_whose_key_had_a_break_queues_again() {
-    let (_turn, kv) = cluster();
+fn a_waiter_requeues_after_its_key_is_detached_and_reattached() {
+    let (_guard, kv) = exclusive_cluster();
     let first = lock(&kv, "break").acquire().unwrap();
-    let (mut queue, second) = (kv.watch_prefix("break/").start().unwrap(), lock(&kv, "break"));
+    let mut queue = kv.watch_prefix("break/").start().unwrap();
+    let second = lock(&kv, "break");
     let second = thread::spawn(move || second.acquire().unwrap());
     let queued = next(&mut queue);
     kv.put(&queued.key, "").wait().unwrap();
-    let _back = kv.put_with_lease(&queued.key, "", queued.item.unwrap().lease).wait();
+    let _reattached = kv.put_with_lease(&queued.key, "", queued.item.unwrap().lease).wait();
     drop(first);
     assert!(second.join().unwrap().token() > queued.revision);
 }
 
 #[test]
 fn a_cluster_that_was_never_reached_is_an_error() {
-    let nobody = Client::connect_insecure(["127.0.0.1:1"]).unwrap().with_timeout(Duration::ZERO);
-    assert_eq!(nobody.lock("l").acquire().unwrap_err().code(), "timeout");
+    let unreachable =
+        Client::connect_insecure(["127.0.0.1:1"]).unwrap().with_timeout(Duration::ZERO);
+    assert_eq!(unreachable.lock("l").acquire().unwrap_err().code(), "timeout");
 }

@@ -1,7 +1,7 @@
-//! Against a living cluster: `../with_cluster.sh cargo test --test live`.
+//! Integration tests that need a running cluster: `../with_cluster.sh cargo test --test live`.
 
 mod access;
-mod kills;
+mod failover;
 mod leases;
 mod locks;
 mod transactions;
@@ -13,26 +13,26 @@ use std::time::Duration;
 
 use dkv::{Client, Event, Keys, Watch};
 
-/// As a timeout or a TTL it is longer than any test takes.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// Used for timeouts and TTLs that must not expire during a test.
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-fn given(name: &str) -> String {
+fn env_var(name: &str) -> String {
     env::var(name).expect("with_cluster.sh sets it")
 }
 
 fn admin() -> Client {
-    Client::from_bundle(given("DKV_BUNDLE")).unwrap().with_timeout(PATIENCE)
+    Client::from_bundle(env_var("DKV_BUNDLE")).unwrap().with_timeout(TIMEOUT)
 }
 
-/// Tests take turns, because some compact the history or kill nodes.
-fn cluster() -> (MutexGuard<'static, ()>, Client) {
-    static TURN: Mutex<()> = Mutex::new(());
-    (TURN.lock().unwrap_or_else(PoisonError::into_inner), admin())
+/// Serializes the tests, because some compact the history or kill nodes.
+fn exclusive_cluster() -> (MutexGuard<'static, ()>, Client) {
+    static CLUSTER_MUTEX: Mutex<()> = Mutex::new(());
+    (CLUSTER_MUTEX.lock().unwrap_or_else(PoisonError::into_inner), admin())
 }
 
 #[track_caller]
 fn next(watch: &mut Watch) -> Event {
-    watch.next_timeout(PATIENCE).unwrap().expect("an event comes")
+    watch.next_timeout(TIMEOUT).unwrap().expect("an event comes")
 }
 
 fn count(kv: &Client, prefix: &str) -> usize {

@@ -1,12 +1,12 @@
-//! Compares, branches and their typed results.
+//! Tests comparisons, branches and their typed results.
 
 use dkv::{Compare, Error, Keys, Op, OpResult, Txn};
 
-use crate::{cluster, count};
+use crate::{count, exclusive_cluster};
 
 #[test]
 fn each_operation_has_its_result() {
-    let (_turn, kv) = cluster();
+    let (_guard, kv) = exclusive_cluster();
     kv.put("t/old", "v").wait().unwrap();
     let nested = Txn::new().when(Compare::absent("t/old")).otherwise(Op::add("t/n", -2));
     let txn = Txn::new()
@@ -33,7 +33,7 @@ fn each_operation_has_its_result() {
 
 #[test]
 fn compares_choose_the_branch() {
-    let (_turn, kv) = cluster();
+    let (_guard, kv) = exclusive_cluster();
     let created = kv.put("c/k", "a").wait().unwrap();
     let revision = kv.update("c/k", "b").expected(created).wait().unwrap();
     for (compare, holds) in [
@@ -54,8 +54,8 @@ fn compares_choose_the_branch() {
 }
 
 #[test]
-fn a_refused_operation_refuses_all() {
-    let (_turn, kv) = cluster();
+fn a_failed_operation_aborts_the_transaction() {
+    let (_guard, kv) = exclusive_cluster();
     let txn = Txn::new().then(Op::put("r/a", "1")).then(Op::update("r/absent", "1"));
     let refused = kv.txn(txn).wait();
     assert!(matches!(&refused, Err(Error::Rejected(it)) if it.at == Some(1)), "{refused:?}");

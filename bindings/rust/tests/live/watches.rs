@@ -1,15 +1,15 @@
-//! Where watches begin, what they tell, and how they end.
+//! Tests watch start positions, event delivery and termination.
 
 use std::thread;
 use std::time::Duration;
 
 use dkv::{Op, Txn, Value};
 
-use crate::{cluster, next};
+use crate::{exclusive_cluster, next};
 
 #[test]
-fn a_watch_begins_now_after_a_revision_or_with_the_keys() {
-    let (_turn, kv) = cluster();
+fn a_watch_honours_each_start_position() {
+    let (_guard, kv) = exclusive_cluster();
     let b = kv.put("w/b", "1").wait().unwrap();
     let a = kv.put("w/a", "2").wait().unwrap();
     let mut now = kv.watch("w/b").previous().start().unwrap();
@@ -27,37 +27,37 @@ fn a_watch_begins_now_after_a_revision_or_with_the_keys() {
     );
     assert_eq!([(); 3].map(|()| next(&mut after).revision), [a, a + 1, deleted]);
     assert_eq!([(); 2].map(|()| next(&mut one).revision), [b, deleted]);
-    let told = [(); 3].map(|()| {
+    let seen = [(); 3].map(|()| {
         let event = next(&mut initial);
         (event.revision, event.is_last, initial.revision().is_some())
     });
-    assert_eq!(told, [(a, false, false), (b, true, true), (a + 1, true, true)]);
+    assert_eq!(seen, [(a, false, false), (b, true, true), (a + 1, true, true)]);
 }
 
 #[test]
-fn a_revision_that_takes_several_answers_is_told_whole() {
-    let (_turn, kv) = cluster();
+fn a_revision_split_across_responses_is_delivered_completely() {
+    let (_guard, kv) = exclusive_cluster();
     let puts: Vec<_> = (0..1500).map(|it| kv.put(format!("many/{it:04}"), "").send()).collect();
     let last = puts.into_iter().map(|it| it.wait().unwrap()).max().unwrap();
     let mut watch = kv.watch_prefix("many/").start().unwrap();
     assert!(kv.txn(Txn::new().then(Op::delete_prefix("many/"))).wait().unwrap().succeeded);
-    for place in 0..1500 {
+    for index in 0..1500 {
         let event = next(&mut watch);
-        assert_eq!((event.key, event.is_last), (format!("many/{place:04}").into(), place == 1499));
+        assert_eq!((event.key, event.is_last), (format!("many/{index:04}").into(), index == 1499));
         assert_eq!(watch.revision(), Some(last + u64::from(event.is_last)));
     }
 }
 
 #[test]
-fn a_compaction_is_an_error_and_the_end() {
-    let (_turn, kv) = cluster();
-    // Again if the node that is asked has not applied the compaction yet.
+fn a_compacted_watch_yields_an_error_and_finishes() {
+    let (_guard, kv) = exclusive_cluster();
+    // Retry if the serving node has not applied the compaction yet.
     let (error, mut watch) = loop {
         let mut watch = kv.watch("gone").start().unwrap();
         let revisions = [(); 4].map(|()| kv.put("gone", "v").wait().unwrap());
         kv.call("compact").with(revisions[3]).wait().unwrap();
         for _node in 0..3 {
-            kv.get("gone").wait().unwrap(); // reads go to each node in turn, which then catches up
+            kv.get("gone").wait().unwrap(); // Round-robin reads make every node catch up.
         }
         match watch.next().unwrap() {
             Ok(event) => assert_eq!(event.revision, revisions[0]),
@@ -69,7 +69,7 @@ fn a_compaction_is_an_error_and_the_end() {
 
 #[test]
 fn another_thread_stops_a_watch() {
-    let (_turn, kv) = cluster();
+    let (_guard, kv) = exclusive_cluster();
     let mut watch = kv.watch("quiet").start().unwrap();
     let stopper = watch.stopper();
     let waiter = thread::spawn(move || watch.next());
@@ -79,8 +79,8 @@ fn another_thread_stops_a_watch() {
 }
 
 #[test]
-fn more_polls_than_calls_in_flight_leave_room_for_calls() {
-    let (_turn, kv) = cluster();
+fn long_polls_do_not_count_against_the_in_flight_limit() {
+    let (_guard, kv) = exclusive_cluster();
     let before = kv.put("crowd", "1").wait().unwrap();
     let poll = || {
         let range = kv.call("watch").with(&b"crowd"[..]).with(&b"crowd\0"[..]);

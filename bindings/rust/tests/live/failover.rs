@@ -1,13 +1,13 @@
-//! A lock, a lease and a watch go on while leaders are killed.
+//! A lock, a lease and a watch keep working while leaders are killed.
 
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::thread;
 
 use dkv::{Client, Op, Txn};
 
-use crate::{admin, cluster, count, next, PATIENCE};
+use crate::{admin, count, exclusive_cluster, next, TIMEOUT};
 
-/// Its supervisor starts it again.
+/// Kills the leader's process, which its supervisor then restarts.
 fn kill_the_leader(kv: &Client) {
     loop {
         let leader = kv.call("members").wait().unwrap().result;
@@ -22,11 +22,11 @@ fn kill_the_leader(kv: &Client) {
     }
 }
 
-/// Reads and writes without a compare, so two holders at once would write a number twice.
-fn count_under_the_lock(is_over: &AtomicBool) {
+/// Increments without compare-and-swap, so two concurrent holders would write a number twice.
+fn count_under_the_lock(should_stop: &AtomicBool) {
     let kv = admin();
-    let lock = kv.lock("counting").ttl(PATIENCE);
-    while !is_over.load(SeqCst) {
+    let lock = kv.lock("counting").ttl(TIMEOUT);
+    while !should_stop.load(SeqCst) {
         let guard = lock.acquire().unwrap();
         let read = kv.get("counter").wait().unwrap();
         let number = read.map_or(0, |it| it.text().parse::<u64>().unwrap()) + 1;
@@ -36,13 +36,13 @@ fn count_under_the_lock(is_over: &AtomicBool) {
 }
 
 #[test]
-fn no_step_is_lost_or_told_twice_while_leaders_are_killed() {
-    let (_turn, kv) = cluster();
-    static IS_OVER: AtomicBool = AtomicBool::new(false);
-    let lease = kv.lease(PATIENCE).unwrap();
+fn no_increment_is_lost_or_duplicated_during_failover() {
+    let (_guard, kv) = exclusive_cluster();
+    static SHOULD_STOP: AtomicBool = AtomicBool::new(false);
+    let lease = kv.lease(TIMEOUT).unwrap();
     kv.put_with_lease("alive/k", "", lease.id()).wait().unwrap();
     let mut watch = kv.watch("counter").start().unwrap();
-    let counters = [(); 3].map(|()| thread::spawn(|| count_under_the_lock(&IS_OVER)));
+    let counters = [(); 3].map(|()| thread::spawn(|| count_under_the_lock(&SHOULD_STOP)));
     let mut number = 0;
     for kills in (0..3).rev() {
         let now = kv.get("counter").wait().unwrap().map_or(0, |it| it.version);
@@ -54,7 +54,7 @@ fn no_step_is_lost_or_told_twice_while_leaders_are_killed() {
             kill_the_leader(&kv);
         }
     }
-    IS_OVER.store(true, SeqCst);
+    SHOULD_STOP.store(true, SeqCst);
     counters.into_iter().for_each(|it| it.join().unwrap());
     assert_eq!((count(&kv, "counting/"), count(&kv, "alive/"), lease.is_held()), (0, 1, true));
 }

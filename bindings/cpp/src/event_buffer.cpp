@@ -1,18 +1,18 @@
-#include "inbox.hpp"
+#include "event_buffer.hpp"
 
 #include "results.hpp"
 
 namespace dkv {
 
-Inbox::Inbox(std::shared_ptr<Engine> engine, std::shared_ptr<Poller> poller,
-             std::vector<Event> first, std::stop_token stop)
+EventBuffer::EventBuffer(std::shared_ptr<Engine> engine, std::shared_ptr<Poller> poller,
+                         std::vector<Event> initial, std::stop_token stop)
     : engine_(std::move(engine)),
       poller_(std::move(poller)),
-      events_(std::move_iterator(first.begin()), std::move_iterator(first.end())),
+      events_(std::move_iterator(initial.begin()), std::move_iterator(initial.end())),
       on_stop_(std::move(stop), [this] { this->stop(); }) {}
 
-std::optional<Event> Inbox::next(TimePoint deadline) {
-  if (engine_->is_inherited()) throw Rejected(engine_->gone());
+std::optional<Event> EventBuffer::next(TimePoint deadline) {
+  if (engine_->is_forked()) throw Rejected(engine_->closed_failure());
   std::unique_lock lock(mutex_);
   while (!is_stopped_) {
     if (!events_.empty()) {
@@ -20,10 +20,11 @@ std::optional<Event> Inbox::next(TimePoint deadline) {
       events_.pop_front();
       return event;
     }
-    if (failure_) std::rethrow_exception(error_of(*failure_));
-    if (!std::exchange(is_fetching_, true)) {  // it goes on after a timeout
+    if (failure_) std::rethrow_exception(to_exception(*failure_));
+    if (!std::exchange(is_fetching_, true)) {
+      // The fetch continues even if this call times out.
       lock.unlock();
-      poller_->fetch([weak = weak_from_this()](Poller::Fetched fetched) {
+      poller_->fetch([weak = weak_from_this()](Poller::FetchResult fetched) {
         if (const auto self = weak.lock()) self->deliver(std::move(fetched));
       });
       lock.lock();
@@ -34,7 +35,7 @@ std::optional<Event> Inbox::next(TimePoint deadline) {
   return std::nullopt;
 }
 
-void Inbox::deliver(Poller::Fetched fetched) {
+void EventBuffer::deliver(Poller::FetchResult fetched) {
   const std::lock_guard lock(mutex_);
   is_fetching_ = false;
   if (auto* events = std::get_if<std::vector<Event>>(&fetched))
@@ -44,8 +45,8 @@ void Inbox::deliver(Poller::Fetched fetched) {
   changed_.notify_all();
 }
 
-void Inbox::stop() {
-  if (engine_->is_inherited()) return;
+void EventBuffer::stop() {
+  if (engine_->is_forked()) return;
   const std::lock_guard lock(mutex_);
   if (std::exchange(is_stopped_, true)) return;
   changed_.notify_all();

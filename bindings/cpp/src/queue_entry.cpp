@@ -1,0 +1,111 @@
+#include "queue_entry.hpp"
+
+#include <charconv>
+
+#include "results.hpp"
+
+namespace dkv {
+namespace {
+
+constexpr Milliseconds monitor_delay{250};  // Locks that are held only briefly do not need a watch.
+constexpr Milliseconds read_timeout{5000};
+constexpr auto out_of_queue = "Its key was deleted, or taken from its lease.";
+constexpr auto not_first = "An older contender is back in the queue, as after a restore.";
+
+}  // namespace
+
+std::string contender_key(const std::string& name, std::int64_t lease) {
+  char digits[17];
+  return name + '/' + std::string(digits, std::to_chars(digits, std::end(digits), lease, 16).ptr);
+}
+
+bool is_contender(const std::string& name, const Item& item) {
+  return item.lease != 0 && item.key == contender_key(name, item.lease);
+}
+
+bool is_contender(const std::string& name, const Event& event) {
+  return !event.deleted && is_contender(name, static_cast<const Item&>(event));
+}
+
+QueueEntry::QueueEntry(std::shared_ptr<Engine> engine, std::shared_ptr<LeaseKeeper> keeper,
+                       std::string name, std::int64_t token_)
+    : token(token_),
+      engine_(std::move(engine)),
+      keeper_(std::move(keeper)),
+      name_(std::move(name)) {}
+
+Compare QueueEntry::fence() const {
+  const auto& key = keeper_->key;
+  return Compare::created(key) == token && Compare::lease(key) == keeper_->id &&
+         Compare::version(key) < version + 2;
+}
+
+void QueueEntry::start_monitoring(std::int64_t after) {
+  poller_ = std::make_shared<Poller>(engine_, key(keeper_->key), after);
+  on_lease_lost_.emplace(keeper_->stop_token(), [poller = poller_] { poller->cancel(); });
+  fetch_events(monitor_delay);
+}
+
+void QueueEntry::fetch_events(Milliseconds delay) {
+  poller_->fetch([self = shared_from_this()](const auto& fetched) { self->handle_events(fetched); },
+                 delay);
+}
+
+void QueueEntry::handle_events(const Poller::FetchResult& fetched) {
+  if (const auto* failure = std::get_if<Failure>(&fetched)) {
+    if (failure->code == "compacted") return read_queue(name_ + '/');
+    return keeper_->start_revoke("Its key cannot be watched. " + failure->message());
+  }
+  for (const auto& event : std::get<std::vector<Event>>(fetched)) {
+    // Revoke the lease, so that a later put cannot reattach the key and return it to the queue.
+    if (!is_contender(name_, event)) return keeper_->start_revoke(out_of_queue);
+    version = std::max(version.load(), event.version);
+  }
+  fetch_events({});
+}
+
+// Recovers from a compacted watch. The fence detects whether the key left the queue in the
+// meantime. A restore may also have brought back an older contender, so the queue is read from
+// `start` too.
+void QueueEntry::read_queue(std::string start) {
+  if (keeper_->left().count() == 0) return;
+  auto keys = prefix(name_ + '/');
+  keys.start = std::move(start);
+  const auto body =
+      Do::txn({.when = {fence()}, .then = {Do::get(keeper_->key), Do::list(keys)}}).body_;
+  engine_->submit(
+      {"read",
+       {body},
+       Kind::read,
+       Clock::now() + read_timeout,
+       [self = shared_from_this()](const auto& outcome) { self->handle_page(outcome); }});
+}
+
+void QueueEntry::handle_page(const Message::Outcome& outcome) {
+  if (const auto* failure = std::get_if<Failure>(&outcome)) {
+    if (!failure->is_outage())
+      return keeper_->start_revoke("Its key cannot be read. " + failure->message());
+    engine_->schedule(Clock::now() + monitor_delay,
+                      [self = shared_from_this()] { self->read_queue(self->name_ + '/'); });
+    return;
+  }
+  try {
+    const auto [succeeded, results, revision] =
+        elements<bool, msgpack::object, std::int64_t>(std::get<Response>(outcome).result);
+    if (!succeeded) return keeper_->start_revoke(out_of_queue);
+    const auto [found, listed] = elements<msgpack::object, msgpack::object>(results);
+    const auto item = read_get_result(keeper_->key, found);
+    if (!item) throw msgpack::type_error();
+    version = item->version;  // After a restore, the version can go down.
+    const auto page = read_page(listed, revision);
+    for (const auto& other : page.items)
+      if (is_contender(name_, other) && other.created < token)
+        return keeper_->start_revoke(not_first);
+    if (!page.token.empty() && !page.items.empty()) return read_queue(page.items.back().key + '\0');
+    start_monitoring(revision);
+  } catch (const msgpack::type_error&) {
+    keeper_->start_revoke("Its key cannot be read. " + bad_reply(Kind::read).message());
+  }
+}
+
+}  // namespace dkv

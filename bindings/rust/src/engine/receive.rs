@@ -1,0 +1,147 @@
+//! The engine's receive path: replies, new connections, authentication and member discovery.
+
+use std::mem;
+use std::time::Duration;
+
+use rmpv::Value;
+
+use super::{Engine, REQUEST_BYTES_GUARANTEED};
+use crate::error::{Failure, Retry};
+use crate::wire::{self, Reply};
+
+const CERTIFICATE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const MEMBERS_INTERVAL: Duration = Duration::from_secs(5);
+const MEMBERS_INTERVAL_WITHOUT_LEADER: Duration = Duration::from_millis(300);
+const TTL_MS: u64 = 5000;
+
+impl Engine {
+    /// Reads replies before monitor events, so that a reply that arrived just before a disconnect
+    /// still counts.
+    pub(super) fn receive(&mut self) {
+        for node in self.nodes.ids() {
+            while let Some(frame) = self.nodes.get(node).and_then(|it| it.receive()) {
+                for mut reply in wire::replies(&frame) {
+                    self.check_credentials(&mut reply);
+                    self.handle_reply(node, reply);
+                }
+            }
+            if self.nodes.update(node, self.now) {
+                self.present_certificate(node);
+                self.request_members(node);
+            }
+            if self.nodes.get(node).is_some_and(|it| mem::take(&mut it.handshake_failed)) {
+                self.reload_credentials();
+            }
+        }
+    }
+
+    fn handle_reply(&mut self, node: u64, reply: Reply) {
+        let Some(connection) = self.nodes.get(node) else {
+            return;
+        };
+        let id = reply.id;
+        if connection.certificate_request.is_some_and(|(request_id, _)| request_id == id) {
+            let refusal = reply.into_single_result().and_then(Result::err);
+            connection.certificate_error = refusal.filter(|it| it.retry == Retry::Never);
+            return;
+        }
+        if connection.members_request == Some(id) {
+            if let Some(Ok(result)) = reply.into_single_result() {
+                self.handle_members(node, &result);
+            }
+            return;
+        }
+        let Some(&message_id) = self.attempts.get(&id) else {
+            return;
+        };
+        let message = self.messages.get_mut(&message_id).expect("every attempt has a message");
+        let refusal = message.apply_reply(reply, node);
+        if message.is_settled() {
+            self.remove_message(message_id);
+        } else if let Some(failure) = refusal {
+            self.handle_failure(message_id, id, node, failure);
+        }
+    }
+
+    fn handle_failure(&mut self, message_id: u64, id: u64, node: u64, failure: Failure) {
+        self.attempts.remove(&id);
+        let failure = self.handle_certificate_error(node, id, failure);
+        self.nodes.update_leader(&failure);
+        let message = self.messages.get_mut(&message_id).expect("every attempt has a message");
+        if failure.retry == Retry::Other || (message.is_poll() && failure.code == "no_leader") {
+            self.nodes.avoid(node, self.now);
+        }
+        if failure.code == "session_lost" {
+            self.session
+                .take_if(|it| message.sequence.is_some_and(|(session, _)| session == it.id));
+        }
+        if message.record_failure(id, failure, self.now) {
+            self.fail(message_id, None);
+        }
+    }
+
+    /// Sends a request once, without retries, and returns its ID.
+    pub(super) fn send_untracked(&mut self, node: u64, operation: Vec<Value>) -> Option<u64> {
+        let id = self.new_id();
+        let frame = wire::frame(id, [0; 3], TTL_MS, 1, &wire::pack(operation));
+        self.nodes.get(node)?.send(&frame).then_some(id)
+    }
+
+    pub(super) fn present_certificate(&mut self, node: u64) {
+        let Some(credentials) = &self.nodes.credentials else {
+            return;
+        };
+        let request_id = vec!["present".into(), credentials.certificate.as_slice().into()];
+        let id = self.send_untracked(node, request_id);
+        if let Some(connection) = self.nodes.get(node) {
+            connection.certificate_request = id.map(|it| (it, self.now));
+        }
+    }
+
+    /// Handles `certificate_needed` by resending the certificate, unless it was already sent after
+    /// the failed request. If the node has rejected the certificate, returns that error instead,
+    /// and resends at most once per second.
+    fn handle_certificate_error(&mut self, node: u64, id: u64, failure: Failure) -> Failure {
+        let is_needed = failure.code == "certificate_needed" && id > self.reloaded_after;
+        let connection = self.nodes.get(node).filter(|_| is_needed);
+        let Some(connection) = connection else {
+            return failure;
+        };
+        let refusal = connection.certificate_error.clone();
+        let is_due = connection.certificate_request.is_none_or(|(request_id, sent_at)| {
+            request_id < id
+                && (refusal.is_none() || self.now > sent_at + CERTIFICATE_RETRY_INTERVAL)
+        });
+        if is_due {
+            self.present_certificate(node);
+        }
+        refusal.unwrap_or(failure)
+    }
+
+    fn request_members(&mut self, node: u64) {
+        let members = self.send_untracked(node, vec!["members".into()]);
+        if let Some(connection) = self.nodes.get(node) {
+            connection.members_request = members;
+        }
+    }
+
+    /// Periodically refreshes the member list while requests are pending.
+    pub(super) fn refresh_members(&mut self) {
+        if !self.nodes.leader_is_ready() {
+            self.refresh_members_at =
+                self.refresh_members_at.min(self.now + MEMBERS_INTERVAL_WITHOUT_LEADER);
+        }
+        if self.now >= self.refresh_members_at && !self.messages.is_empty() {
+            self.refresh_members_at = self.now + MEMBERS_INTERVAL;
+            if let Some(node) = self.nodes.choose(false, None, self.now) {
+                self.request_members(node);
+            }
+        }
+    }
+
+    fn handle_members(&mut self, node: u64, result: &Value) {
+        self.nodes.update_members(node, result);
+        let limit = result["limits"]["request_bytes_max"].as_u64().unwrap_or(0);
+        self.bytes_max = Some(REQUEST_BYTES_GUARANTEED.max(limit as usize));
+    }
+}
