@@ -1,5 +1,5 @@
 # Every target sets up what it needs. Bare `make` says what there is.
-# PYTHON=...: another than the system's (tests/venv.sh says why that one).
+# PYTHON=...: another than the system's (tools/venv.sh says why that one).
 .DEFAULT_GOAL := help
 SHELL := /bin/sh
 PYTHON ?=
@@ -51,21 +51,21 @@ chaos: $(DEV)  ## Harm real processes: RUNS=5 SECONDS=30 SEED=… KIND=… (need
 
 bench: $(TEST)  ## dkv and its etcd port beside etcd (11 minutes): ROUNDS=5 BENCH="--only dkv zookeeper …".
 	@if $(CAN_COMPILE); then $(MAKE) -s compiled; fi
-	@$(BIN)/python -m tests.performance.bench.compare --rounds $(ROUNDS) $(BENCH)
+	@$(BIN)/python -m benchmarks.bench.compare --rounds $(ROUNDS) $(BENCH)
 
 ROUNDS ?= 5
 bench-check: $(TEST)  ## CPU an operation against the commit BASE=…; fails beyond 10 % worse.
 	@test -n "$(BASE)" || { echo "say against which commit: make bench-check BASE=…"; exit 2; }
-	@$(BIN)/python -m tests.performance.bench.check --rounds $(ROUNDS) $(BENCH) "$(BASE)"
+	@$(BIN)/python -m benchmarks.bench.check --rounds $(ROUNDS) $(BENCH) "$(BASE)"
 
 bench-scale: $(READY)  ## dkv against keys, value size, nodes, connections (BENCH="--most-keys …").
-	@$(BIN)/python -m tests.performance.bench.scale $(BENCH)
+	@$(BIN)/python -m benchmarks.bench.scale $(BENCH)
 
 bench-tail: $(READY)  ## Longest stall of a steady load; small puts beside large ones.
-	@$(BIN)/python -m tests.performance.bench.tail $(BENCH)
+	@$(BIN)/python -m benchmarks.bench.tail $(BENCH)
 
 bench-plots: $(DRAW)  ## Draw build/bench*.json into docs/plots/.
-	@$(BIN)/python -m tests.performance.bench.plots $(FILES)
+	@$(BIN)/python -m benchmarks.bench.plots $(FILES)
 
 COMPOSE = $(shell docker compose version >/dev/null 2>&1 && echo docker compose || echo docker-compose)
 
@@ -101,7 +101,7 @@ docs: $(DOCS)  ## Build the documentation site, with search, into build/site/.
 	@echo "Open build/site/index.html, or serve it: $(BIN)/python -m http.server -b localhost -d build/site"
 
 docs-tables: $(READY)  ## Write the documents' tables of metrics, log reasons and codes.
-	@$(BIN)/python -m tests.docs_tables
+	@$(BIN)/python -m tools.docs_tables
 
 check: $(DEV) check-workflows  ## Format, lint, types, import directions, links, the site and the chart.
 	$(BIN)/ruff format --check .
@@ -162,11 +162,11 @@ $(COMPILED): setup.py pyproject.toml $(shell find actors cli dkv -name '*.py') |
 	@rm -rf build/mypyc build/lib.* build/temp.*
 	@cd build/compiled && $(abspath $(BIN))/python -m zipfile --extract *.whl . \
 		&& $(abspath $(BIN))/python -m compileall -q dkv \
-		&& $(abspath $(BIN))/python -c 'import dkv.actors.process.node'
+		&& $(abspath $(BIN))/python -c 'import dkv_actors.process.node'
 	@touch $@
 
 format: $(DEV)  ## Rewrite the code in its one format, and generate the methods of Client.
-	$(BIN)/python -m tests.sync_methods
+	$(BIN)/python -m tools.sync_methods
 	$(BIN)/ruff format .
 	$(BIN)/ruff check --fix .
 
@@ -175,7 +175,7 @@ clean:  ## Remove what was built; data of `make run` (.local) and certs/ stay.
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 $(VENV)/bin/pip:
-	@sh tests/venv.sh "$(PYTHON)" "$(VENV)"
+	@sh tools/venv.sh "$(PYTHON)" "$(VENV)"
 
 $(READY): pyproject.toml | $(VENV)/bin/pip
 	@$(BIN)/pip install --quiet --disable-pip-version-check --use-pep517 --editable '.[dashboard,etcd]'

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.privileges import drop_capabilities
-from tests.sizes import IS_LONG
+from tests.support.privileges import drop_capabilities
+from tests.support.sizes import IS_LONG
 
 _SYSTEM = Path(__file__).parent / "system"
 

@@ -62,7 +62,7 @@ compiled() (
     suite "compiled: fuzzing" auto tests/unit/dkv/test_fuzz*.py tests/system/conformance/test_fuzz.py
     step "compiled: random clusters" -m tests.simulation.random --from 1 --seeds 10
     suite "compiled: protocol" 2 --dist loadfile tests/system/conformance/test_node_*.py
-    suite "compiled: attacks" 2 tests/system/attacks tests/system/real/test_bad_input.py
+    suite "compiled: attacks" 2 tests/system/attacks tests/system/network/test_bad_input.py
 )
 
 # These know no real time, so they can use the cores while the real processes wait.

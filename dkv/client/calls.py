@@ -25,9 +25,9 @@ from dkv.client.results import (
 )
 from dkv.errors import Code, ConditionFailed, Invalid
 from dkv.limits import LEASE_TTL_MS_MAX, MS, TXN_KEYS_MAX
+from dkv.protocol.frames import Op
+from dkv.protocol.operations import TABLE, end_of_prefix, operation
 from dkv.redaction import redact
-from dkv.wire.frames import Op
-from dkv.wire.operations import TABLE, end_of_prefix, operation
 
 Key = str | bytes
 Prefixes = Key | Iterable[Key]  # one, or several

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 
 from dkv.client.results import Event, Item
 from dkv.client.txn import Compare
-from dkv.wire.frames import Op
+from dkv.protocol.frames import Op
 
 
 def key_of(name: bytes, lease: int) -> bytes:

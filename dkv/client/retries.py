@@ -45,7 +45,7 @@ from dkv.errors import (
     request_error,
 )
 from dkv.limits import MIB, MS, NEVER_US
-from dkv.wire.frames import Op, Reply, pack_message, read_replies
+from dkv.protocol.frames import Op, Reply, pack_message, read_replies
 
 _TRY_US = 1_500 * MS  # after this time without an answer, another node is asked
 _SHORT_TRIES = 2  # later attempts may take twice the time

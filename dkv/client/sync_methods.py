@@ -37,7 +37,7 @@ from dkv.client.results import (
 from dkv.client.txn import Compare, Do, Outcome
 from dkv.errors import Code, ConditionFailed, Invalid
 from dkv.limits import TXN_KEYS_MAX
-from dkv.wire.operations import end_of_prefix
+from dkv.protocol.operations import end_of_prefix
 
 T = TypeVar("T")
 
@@ -360,7 +360,7 @@ class SyncMethods(ABC):
 
     def request(self, op: str, timeout: float | None = None, **named: Any) -> Answer:
         """As `ask`, but return the store's revision too. `timeout` (seconds) replaces the client's
-        for this call. The `body` of a transaction may be a `dkv.wire.txn.Txn`."""
+        for this call. The `body` of a transaction may be a `dkv.protocol.txn.Txn`."""
         return self._do(txn.request(op, timeout, named))
 
     def state_hash(self, index: int = 0, *, level: str | None = None) -> dict[str, Any]:

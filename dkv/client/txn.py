@@ -13,9 +13,9 @@ from dkv.client.grouping import ALONE, PUTS, WRITES, Answer
 from dkv.client.results import Difference, Item, Written
 from dkv.errors import Code, Invalid
 from dkv.limits import KIB, LEASE_ID_MAX, TXN_LIST_MAX, first_within
-from dkv.wire.frames import Op
-from dkv.wire.operations import end_of_prefix
-from dkv.wire.txn import Traits, Txn, pack_txn, traits_of
+from dkv.protocol.frames import Op
+from dkv.protocol.operations import end_of_prefix
+from dkv.protocol.txn import Traits, Txn, pack_txn, traits_of
 
 _REVERT_BYTES = 256 * KIB  # per transaction
 

@@ -16,8 +16,8 @@ from dkv.client.forks import keep_for_parent
 from dkv.client.results import Event, Item, event_of
 from dkv.errors import Code, Compacted, Invalid, Rejected, Unavailable
 from dkv.limits import SUB_MAX
-from dkv.wire.cursor import Cursor, read_cursor
-from dkv.wire.operations import end_of_prefix
+from dkv.protocol.cursor import Cursor, read_cursor
+from dkv.protocol.operations import end_of_prefix
 
 RETRY_S = 0.1  # after a call that no node has answered
 _WAIT_MS, _WAIT_MS_PROGRESS, _WAIT_MS_REST = 20_000, 5_000, 10

@@ -31,9 +31,9 @@ from typing import NamedTuple
 from dkv.cluster.key_age import SerialReader, was_replaced
 from dkv.ids import is_address, is_name
 from dkv.kv.access import OPEN, Access
-from dkv.letters.entries import Caller
-from dkv.letters.messages import Hello, Member, Roster
 from dkv.limits import MEMBERS_MAX
+from dkv.messages.entries import Caller
+from dkv.messages.messages import Hello, Member, Roster
 from dkv.raft.configuration import Configuration, ConfigurationHistory, MemberRecord
 
 

@@ -13,9 +13,9 @@ from dkv.cluster.key_age import was_replaced
 from dkv.cluster.member_list import list_members
 from dkv.cluster.state_hashes import HashComparison
 from dkv.errors import Code
-from dkv.letters.address import GATEWAY, Peer
-from dkv.letters.messages import AskLeader, LeaderAnswered
 from dkv.limits import MS
+from dkv.messages.address import GATEWAY, Peer
+from dkv.messages.messages import AskLeader, LeaderAnswered
 from dkv.packing import pack
 from dkv.raft import member_edits, member_health, membership_rules, transfer
 from dkv.raft.configuration import MemberRecord, pack_configuration

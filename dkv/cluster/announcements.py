@@ -3,8 +3,8 @@
 from dkv.cluster.address_book import AddressBook
 from dkv.cluster.admin import Admin
 from dkv.cluster.admin_requests import AdminRequest, pack_request
-from dkv.letters.address import Peer
-from dkv.letters.messages import AskLeader, Member
+from dkv.messages.address import Peer
+from dkv.messages.messages import AskLeader, Member
 from dkv.raft.configuration import MemberRecord
 from dkv.raft.core import Raft
 

@@ -10,9 +10,9 @@ it serves what it knows to be committed, so that the survivor of a lost quorum c
 A new member does that only if it has come as far as the entry that added it.
 """
 
-from dkv.letters.address import MACHINE
-from dkv.letters.messages import CatchUpTo
 from dkv.limits import INT_MAX
+from dkv.messages.address import MACHINE
+from dkv.messages.messages import CatchUpTo
 from dkv.raft.core import Raft
 from dkv.raft.roles import Follower
 

@@ -1,7 +1,7 @@
 """What the gateway is told about the leader, and whom the cluster waits for if there is none."""
 
-from dkv.letters.address import GATEWAY, Local
-from dkv.letters.messages import LeaderChanged, LogLine
+from dkv.messages.address import GATEWAY, Local
+from dkv.messages.messages import LeaderChanged, LogLine
 from dkv.raft import formation
 from dkv.raft.core import Raft
 from dkv.raft.roles import Leader

@@ -31,9 +31,10 @@ from dkv.cluster.address_book import AddressBook
 from dkv.cluster.sender_status import MemberRegister, SenderStatus
 from dkv.errors import Disowned, ExitCode, Fault
 from dkv.ids import ClusterSeed
-from dkv.letters.address import Local, Peer
-from dkv.letters.codec import Garbled, unseal
-from dkv.letters.messages import (
+from dkv.limits import ClusterLimits
+from dkv.messages.address import Local, Peer
+from dkv.messages.codec import Garbled, unseal
+from dkv.messages.messages import (
     Append,
     Appended,
     Chunk,
@@ -54,7 +55,6 @@ from dkv.letters.messages import (
     TakeOver,
     Voted,
 )
-from dkv.limits import ClusterLimits
 from dkv.raft.configuration import Configuration, MemberRecord
 from dkv.raft.core import Raft
 from dkv.raft.membership_rules import removal

@@ -11,7 +11,7 @@ from enum import Enum, auto
 
 from dkv.cluster.address_book import AddressBook
 from dkv.ids import UNKNOWN
-from dkv.letters.messages import Envelope
+from dkv.messages.messages import Envelope
 from dkv.raft.core import Raft
 
 

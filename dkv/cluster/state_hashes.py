@@ -11,9 +11,9 @@ which replica is right. Then all go on, and people are told.
 from collections import Counter
 from collections.abc import Sequence
 
-from dkv.letters.address import Local, Peer
-from dkv.letters.entries import Kind, pack_agreed
-from dkv.letters.messages import LogLine, StateHashed
+from dkv.messages.address import Local, Peer
+from dkv.messages.entries import Kind, pack_agreed
+from dkv.messages.messages import LogLine, StateHashed
 from dkv.raft import leader
 from dkv.raft.core import Raft
 from dkv.raft.quorum import majority

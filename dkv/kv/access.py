@@ -17,12 +17,12 @@ from dkv.host.text import printable
 from dkv.ids import is_name
 from dkv.kv.answer import OperationRefused
 from dkv.kv.leases import LeaseRecord
-from dkv.letters.entries import NO_CERTIFICATE, Caller
 from dkv.limits import GRANT_BYTES_MAX, RESERVED_REVOCATIONS_MAX, REVOCATIONS_MAX, USERS_MAX
+from dkv.messages.entries import NO_CERTIFICATE, Caller
 from dkv.packing import pack, unpack
+from dkv.protocol.operations import TABLE, OperationKind, Touch, end_of_prefix
+from dkv.protocol.txn import TARGETS, Txn
 from dkv.security.certificate import CLIENT_ROLES
-from dkv.wire.operations import TABLE, OperationKind, Touch, end_of_prefix
-from dkv.wire.txn import TARGETS, Txn
 
 _ROW_BYTES = 20  # what a name or a grant counts beside its texts
 _SHOWN_PREFIXES, _SHOWN_BYTES = 8, 80  # in a sentence

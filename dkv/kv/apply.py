@@ -27,7 +27,8 @@ from dkv.kv.store import SUM_MASK
 from dkv.kv.txn import Decision, KeyChanges
 from dkv.kv.version import floor_of, version_hash
 from dkv.kv.version_cache import VersionCache
-from dkv.letters.entries import (
+from dkv.limits import KIB, LATE_DELETE_KEYS_MAX, REQUEST_KEYS_MAX, SUB_MAX
+from dkv.messages.entries import (
     NO_CERTIFICATE,
     Caller,
     Entry,
@@ -36,12 +37,11 @@ from dkv.letters.entries import (
     read_level,
     read_nonce,
 )
-from dkv.limits import KIB, LATE_DELETE_KEYS_MAX, REQUEST_KEYS_MAX, SUB_MAX
 from dkv.packing import new, new_packer, pack, unpack_fast
+from dkv.protocol.checking import Checker
+from dkv.protocol.operations import TABLE, Malformed, arguments_of
+from dkv.protocol.txn import Txn, read_txn
 from dkv.release import FOURTH_LEVEL, TXN_LEVEL
-from dkv.wire.checking import Checker
-from dkv.wire.operations import TABLE, Malformed, arguments_of
-from dkv.wire.txn import Txn, read_txn
 
 _VERSION_BYTES = 512  # about the memory that a version takes until it is committed
 _COMMANDS = int(Kind.COMMANDS)

@@ -4,7 +4,7 @@ A put needs the id, creation revision and version count of what it replaces. Rea
 file would cost as much as the put itself, so the index has them for all keys, tombstones
 included until compaction deletes them. The index maps a key to one integer that packs the three
 numbers: 48 bytes per key, and no objects that the garbage collector tracks. Each start fills it
-again by reading all versions (`actors/machine/state_check.py`).
+again by reading all versions (`actors/dkv_actors/state_machine/state_check.py`).
 
 A dict that is full moves all its keys at once, which takes a tenth of a second for a million. So
 the keys are spread over many dicts, which fill up at different times.

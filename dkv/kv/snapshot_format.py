@@ -8,7 +8,7 @@ from hashlib import blake2b
 
 from dkv.kv.state import State
 from dkv.kv.store import Meta
-from dkv.letters.entries import CHECKSUM_BYTES
+from dkv.messages.entries import CHECKSUM_BYTES
 from dkv.packing import pack, unpack
 
 Sessions = tuple[tuple[int, bytes], ...]

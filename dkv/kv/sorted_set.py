@@ -1,7 +1,7 @@
 """A sorted set in memory, used for the keys (range reads) and for the chunks of a store.
 
 Adding or removing a value takes a few microseconds, wherever it is and however many there are
-(measured with a million: `tests/performance/bars/apply.py`).
+(measured with a million: `benchmarks/bars/apply.py`).
 
 The values are in blocks of up to 64. Blocks are tuples, which the garbage collector looks into once
 and then forgets. It counts objects, though, and a changed block only replaces one. So it would come

@@ -8,8 +8,8 @@ and check that compaction has not passed it.
 from collections.abc import Generator
 from typing import NamedTuple, TypeVar
 
-from dkv.letters.messages import CHUNK_BYTES
 from dkv.limits import MIB, MS
+from dkv.messages.messages import CHUNK_BYTES
 
 T = TypeVar("T")
 Steps = Generator[None, None, T]

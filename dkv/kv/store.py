@@ -1,6 +1,6 @@
 """The interface of a store, which keeps versions and sessions.
 
-There are two implementations: SQLite in a node (`actors/storage/state_db.py`), and memory in the
+There are two implementations: SQLite in a node (`actors/dkv_actors/storage/state_db.py`), and memory in the
 simulator, which forgets what was not committed. One contract test runs against both. Reads see
 everything that was added, committed or not.
 
@@ -13,8 +13,8 @@ from typing import NamedTuple, Protocol
 
 from dkv.errors import Fault
 from dkv.kv.version import Link, Version, VersionTuple
-from dkv.letters.entries import WINDOW_BYTES
 from dkv.limits import INT_MAX, KIB
+from dkv.messages.entries import WINDOW_BYTES
 from dkv.release import FIRST_LEVEL
 
 SLICE_BYTES = 64 * KIB  # of versions that one step of long work reads

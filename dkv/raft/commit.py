@@ -2,8 +2,8 @@
 
 from operator import attrgetter
 
-from dkv.letters.address import Peer
-from dkv.letters.messages import Appended
+from dkv.messages.address import Peer
+from dkv.messages.messages import Appended
 from dkv.raft import reads
 from dkv.raft.core import Raft
 from dkv.raft.quorum import majority_value

@@ -23,7 +23,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from dkv.ids import UNKNOWN
-from dkv.letters.entries import NO_CHECKSUM, Entry, Kind, read_level
+from dkv.messages.entries import NO_CHECKSUM, Entry, Kind, read_level
 from dkv.packing import pack, unpack
 from dkv.raft.quorum import majority
 from dkv.release import FIRST_LEVEL, MIN_SUPPORTED_LEVEL
@@ -143,7 +143,7 @@ def pack_change(
     level: int = MIN_SUPPORTED_LEVEL,
 ) -> bytes:
     """The payload of MEMBERS. It begins with the level, which the state machine reads as well
-    (`dkv.letters.entries.read_level`)."""
+    (`dkv.messages.entries.read_level`)."""
     return pack((level, tuple(sorted(records)), tuple(removed)))
 
 

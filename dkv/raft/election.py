@@ -7,10 +7,10 @@ Until the cluster has formed, all initial members must vote (see `configuration`
 """
 
 from dkv.errors import Code
-from dkv.letters.address import Peer
-from dkv.letters.entries import Kind
-from dkv.letters.messages import PreVote, PreVoted, Refused, RequestVote, TakeOver, Voted
 from dkv.limits import NEVER_US
+from dkv.messages.address import Peer
+from dkv.messages.entries import Kind
+from dkv.messages.messages import PreVote, PreVoted, Refused, RequestVote, TakeOver, Voted
 from dkv.raft import formation, leader, replication
 from dkv.raft.core import Raft
 from dkv.raft.roles import Candidate, Follower, Leader, PreCandidate, Role

@@ -4,7 +4,7 @@
 """
 
 from dkv.ids import NONCE_BYTES
-from dkv.letters.entries import Kind, pack_opened
+from dkv.messages.entries import Kind, pack_opened
 from dkv.raft import leader, membership_rules
 from dkv.raft.configuration import pack_members
 from dkv.raft.core import Raft

@@ -2,8 +2,8 @@
 leader's answers back (thesis §6.2)."""
 
 from dkv.errors import Code
-from dkv.letters.address import GATEWAY, Peer
-from dkv.letters.messages import Propose, ReadAt, ReadIndex, Refused
+from dkv.messages.address import GATEWAY, Peer
+from dkv.messages.messages import Propose, ReadAt, ReadIndex, Refused
 from dkv.packing import new
 from dkv.raft.core import SPACE_CRITICAL, Raft
 from dkv.raft.roles import Follower, Role

@@ -7,9 +7,9 @@ nothing to a role, the handler is `ignored`. A test finds missing pairs.
 from collections.abc import Callable
 from typing import Any
 
-from dkv.letters.address import Peer
-from dkv.letters.entries import Position
-from dkv.letters.messages import (
+from dkv.messages.address import Peer
+from dkv.messages.entries import Position
+from dkv.messages.messages import (
     Append,
     Appended,
     AskChunk,

@@ -5,8 +5,8 @@ when it applies a TICK. Holders that could not renew, because there was no leade
 writes, get some time first.
 """
 
-from dkv.letters.entries import Kind
 from dkv.limits import EXPIRY_GRACE_US
+from dkv.messages.entries import Kind
 from dkv.raft import leader
 from dkv.raft.core import Raft
 from dkv.raft.roles import Leader

@@ -1,9 +1,9 @@
 """How much log a node keeps: when its oldest entries are deleted, and when it is full."""
 
-from dkv.letters.address import Local, Peer
-from dkv.letters.entries import WINDOW_BYTES, Position
-from dkv.letters.messages import APPEND_BYTES_MAX, AdvanceBase
 from dkv.limits import BACKLOG_BYTES_MAX
+from dkv.messages.address import Local, Peer
+from dkv.messages.entries import WINDOW_BYTES, Position
+from dkv.messages.messages import APPEND_BYTES_MAX, AdvanceBase
 from dkv.raft.core import Raft
 from dkv.raft.roles import Role
 

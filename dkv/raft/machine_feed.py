@@ -1,8 +1,8 @@
 """What consensus knows of this node's state machine, and how it passes entries to it."""
 
-from dkv.letters.address import LOG, MACHINE, Outbox
-from dkv.letters.entries import WINDOW_BYTES, Entry
-from dkv.letters.messages import Apply, EntryTimes, Fetch, Fetched, NextExpiry
+from dkv.messages.address import LOG, MACHINE, Outbox
+from dkv.messages.entries import WINDOW_BYTES, Entry
+from dkv.messages.messages import Apply, EntryTimes, Fetch, Fetched, NextExpiry
 from dkv.packing import new
 from dkv.raft.log_size import LogSize
 from dkv.raft.log_tail import LogTail

@@ -9,8 +9,8 @@ from contextlib import suppress
 
 from dkv.errors import Code, Disowned, ExitCode
 from dkv.health import quorum_problem
-from dkv.letters.entries import Kind
 from dkv.limits import PROMOTE_GAP_ENTRIES
+from dkv.messages.entries import Kind
 from dkv.raft import leader, member_edits
 from dkv.raft.configuration import pack_change
 from dkv.raft.core import Raft

@@ -2,9 +2,10 @@
 
 from operator import itemgetter
 
-from dkv.letters.address import Local, Peer
-from dkv.letters.entries import Entry, entry_bytes
-from dkv.letters.messages import (
+from dkv.limits import NEVER_US, first_within
+from dkv.messages.address import Local, Peer
+from dkv.messages.entries import Entry, entry_bytes
+from dkv.messages.messages import (
     Append,
     Commit,
     Fetch,
@@ -15,7 +16,6 @@ from dkv.letters.messages import (
     LeaderHeard,
     Mismatched,
 )
-from dkv.limits import NEVER_US, first_within
 from dkv.packing import new
 from dkv.raft import member_health, reads, snapshots
 from dkv.raft.core import Beat, Raft

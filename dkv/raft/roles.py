@@ -7,9 +7,9 @@ files; `election` changes the role.
 from collections import deque
 
 from dkv.ids import UNKNOWN
-from dkv.letters.address import Destination, Peer
-from dkv.letters.messages import RequestVote
 from dkv.limits import EXPIRY_GRACE_US, MS, NEVER_US, SECOND
+from dkv.messages.address import Destination, Peer
+from dkv.messages.messages import RequestVote
 from dkv.raft.configuration import Configuration
 from dkv.raft.progress import Progress
 

@@ -12,7 +12,7 @@ acknowledged proves nothing, because a later term may replace it.) The numbers s
 
 from collections.abc import Iterable
 
-from dkv.letters.messages import Held
+from dkv.messages.messages import Held
 from dkv.raft.configuration import Configuration
 
 

@@ -2,8 +2,8 @@
 
 from typing import NamedTuple
 
-from dkv.letters.messages import APPEND_BYTES_MAX
 from dkv.limits import RETENTION, LogRetention, Timing
+from dkv.messages.messages import APPEND_BYTES_MAX
 from dkv.release import THIS, Release
 
 

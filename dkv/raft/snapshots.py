@@ -4,9 +4,9 @@ The state machines read and install the chunks. Consensus only passes them on.
 """
 
 from dkv.errors import ObsoleteFeatureLevel
-from dkv.letters.address import LOG, MACHINE, Peer
-from dkv.letters.entries import Position
-from dkv.letters.messages import (
+from dkv.messages.address import LOG, MACHINE, Peer
+from dkv.messages.entries import Position
+from dkv.messages.messages import (
     Appended,
     AskChunk,
     Chunk,

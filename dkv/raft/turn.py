@@ -5,9 +5,9 @@ regular heartbeats, after any letter that is not ordinary, and in every turn whi
 steady. So none waits longer than a heartbeat.
 """
 
-from dkv.letters.address import Local
-from dkv.letters.entries import WINDOW_BYTES, Kind, pack_batch
-from dkv.letters.messages import LogLine
+from dkv.messages.address import Local
+from dkv.messages.entries import WINDOW_BYTES, Kind, pack_batch
+from dkv.messages.messages import LogLine
 from dkv.raft import (
     election,
     formation,

@@ -1,4 +1,4 @@
-"""Reads and checks certificates and keys. `dkv.cli.certs` makes them.
+"""Reads and checks certificates and keys. `dkv_cli.certs` makes them.
 
 certificate.py   a certificate: its format and its checks
 trust_file.py    the trust file: the authority's public key, and the servers' certificates

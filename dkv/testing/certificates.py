@@ -3,13 +3,13 @@
 import os
 from collections.abc import Callable, Iterable
 
-from dkv.actors.gateway.pending import EVERYBODY, Principal
 from dkv.errors import Misconfigured
 from dkv.ids import INSECURE_NAME, check_name
 from dkv.limits import ClusterLimits
+from dkv.protocol.frames import Op
+from dkv.protocol.operations import Role
 from dkv.security.certificate import CLIENT_ROLES
-from dkv.wire.frames import Op
-from dkv.wire.operations import Role
+from dkv_actors.gateway.pending import EVERYBODY, Principal
 
 Prefixes = Iterable[str | bytes]
 _KEY_BYTES = 32
@@ -40,7 +40,7 @@ class Certificates:
         return key.hex()
 
     def verify(self, _text: bytes, user: str, _wall_s: int) -> Principal:
-        """See `dkv.actors.gateway.admission.Verifier`."""
+        """See `dkv_actors.gateway.admission.Verifier`."""
         return self.owners[user]
 
     def revocation(self, name: str) -> Op:

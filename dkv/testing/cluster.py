@@ -10,18 +10,18 @@ from typing import Any, Self, TypedDict, TypeVar, Unpack
 
 import zmq
 
-from dkv.actors.gateway import replies
 from dkv.client import AsyncClient, AsyncLease, Client
 from dkv.client.calls import as_seconds
 from dkv.client.gevent_compat import SharedEvent, start_thread, unpatched
 from dkv.errors import Code, Misconfigured
 from dkv.ids import INSECURE_NAME
-from dkv.letters.messages import FromClient
 from dkv.limits import MS
+from dkv.messages.messages import FromClient
 from dkv.packing import pack
+from dkv.protocol.frames import PROTOCOL, Message, Unanswerable, read_message, read_replies
 from dkv.testing.certificates import grants_of
 from dkv.testing.node import MemoryNode
-from dkv.wire.frames import PROTOCOL, Message, Unanswerable, read_message, read_replies
+from dkv_actors.gateway import replies
 
 AnyClient = TypeVar("AnyClient", Client, AsyncClient)
 _IDENTITY = ("name", "role", "read", "write")

@@ -5,16 +5,13 @@ import time
 from collections import deque
 from typing import Any
 
-from dkv.actors.assembly import no_certificates
-from dkv.actors.gateway.admission import Admission
-from dkv.actors.gateway.gateway import Gateway
-from dkv.actors.machine.machine import Machine
 from dkv.counters import Counters
 from dkv.errors import Code
 from dkv.ids import NONCE_BYTES, ClusterSeed
 from dkv.kv.state import State
-from dkv.letters.address import ClientConnection, Instant, Local
-from dkv.letters.entries import (
+from dkv.limits import LEASE_TTL_MS_MAX, ClusterLimits
+from dkv.messages.address import ClientConnection, Instant, Local
+from dkv.messages.entries import (
     NO_CERTIFICATE,
     NO_CHECKSUM,
     Entry,
@@ -23,7 +20,7 @@ from dkv.letters.entries import (
     pack_batch,
     pack_opened,
 )
-from dkv.letters.messages import (
+from dkv.messages.messages import (
     Apply,
     AskLeader,
     CatchUpTo,
@@ -35,12 +32,15 @@ from dkv.letters.messages import (
     ReadAt,
     ReadIndex,
 )
-from dkv.limits import LEASE_TTL_MS_MAX, ClusterLimits
 from dkv.packing import pack
+from dkv.protocol.frames import Op, pack_message
 from dkv.release import THIS
 from dkv.testing.certificates import Certificates
 from dkv.testing.store import DictStore
-from dkv.wire.frames import Op, pack_message
+from dkv_actors.assembly import no_certificates
+from dkv_actors.gateway.admission import Admission
+from dkv_actors.gateway.gateway import Gateway
+from dkv_actors.state_machine.state_machine import Machine
 
 _NAME = "memory"
 _OWN = b"own"  # the connection of `present`; those of clients are longer

@@ -10,9 +10,9 @@ from collections.abc import Iterator
 import click
 from sphinx.application import Sphinx
 
-from dkv.cli.ctl.main import TASKS, cli
-from dkv.cli.entry_point import Deferred
-from dkv.cli.node.main import dkv
+from dkv_cli.ctl.main import TASKS, cli
+from dkv_cli.entry_point import Deferred
+from dkv_cli.node.main import dkv
 
 PROGRAMS = {"dkv": dkv, "dkvctl": cli}
 PLACE = re.compile(r"<!-- commands (\w+) -->")

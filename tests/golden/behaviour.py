@@ -27,13 +27,13 @@ from dkv.kv.reads.get import get
 from dkv.kv.reads.poll import WatchPoll
 from dkv.kv.state import State
 from dkv.kv.steps import finish
-from dkv.letters.codec import seal, unseal
-from dkv.letters.entries import Caller, Entry, read_genesis
 from dkv.limits import INT_MAX, ClusterLimits
-from dkv.wire.checking import Checker
-from dkv.wire.operations import Malformed, arguments_of
-from dkv.wire.txn import read_txn
-from tests.harness.replica import Replica
+from dkv.messages.codec import seal, unseal
+from dkv.messages.entries import Caller, Entry, read_genesis
+from dkv.protocol.checking import Checker
+from dkv.protocol.operations import Malformed, arguments_of
+from dkv.protocol.txn import read_txn
+from tests.support.replica import Replica
 
 Record = dict[str, Any]
 

@@ -15,15 +15,15 @@ import click
 
 import dkv.client
 import dkv.testing
-from dkv.actors.process import metrics
-from dkv.actors.process.logger import Logger
-from dkv.cli.ctl.main import cli
-from dkv.cli.entry_point import Deferred
-from dkv.cli.exit_codes import Exit
-from dkv.cli.node.main import dkv as node
 from dkv.errors import RULES, Code, DkvError, ExitCode
-from dkv.letters.messages import Reason
-from dkv.wire.operations import TABLE
+from dkv.messages.messages import Reason
+from dkv.protocol.operations import TABLE
+from dkv_actors.process import metrics
+from dkv_actors.process.logger import Logger
+from dkv_cli.ctl.main import cli
+from dkv_cli.entry_point import Deferred
+from dkv_cli.exit_codes import Exit
+from dkv_cli.node.main import dkv as node
 
 
 # -- the programs --------------------------------------------------------------------------------

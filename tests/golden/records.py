@@ -16,7 +16,7 @@ from threading import Event, Thread
 from typing import Any
 
 from dkv.client import Do
-from tests.system.real.cluster import Cluster
+from tests.support.processes.cluster import Cluster
 
 TYPES = {str: "string", bytes: "binary", bool: "boolean", int: "number", float: "number"}
 COMMANDS = {  # and their arguments
@@ -90,7 +90,7 @@ def record_fields(folder: Path) -> Iterator[str]:
                 yield from _results(cluster, name)
         cluster.stop()
         for name in cluster.names:
-            inspect = [sys.executable, "-m", "dkv.cli.node.main", "inspect", name, "-o", "json"]
+            inspect = [sys.executable, "-m", "dkv_cli.node.main", "inspect", name, "-o", "json"]
             yield from fields(json.loads(_run(folder, environment, inspect)), "dkv inspect ")
 
 
@@ -161,7 +161,7 @@ def _environment(cluster: Cluster) -> dict[str, str]:
 
 def _ctl(folder: Path, environment: dict[str, str], command: str) -> str:
     return _run(
-        folder, environment, [sys.executable, "-m", "dkv.cli.ctl.main", *shlex.split(command)]
+        folder, environment, [sys.executable, "-m", "dkv_cli.ctl.main", *shlex.split(command)]
     )
 
 
@@ -174,7 +174,7 @@ def _run(folder: Path, environment: dict[str, str], command: list[str]) -> str:
 def _endless(folder: Path, environment: dict[str, str]) -> Iterator[str]:
     """Yield the fields in the first lines of commands that do not end by themselves."""
     for name, argument, count in (("tail", "--from=1", 40), ("lock", "x", 1), ("elect", "y", 1)):
-        command = [sys.executable, "-m", "dkv.cli.ctl.main", name, argument, "-o", "jsonl"]
+        command = [sys.executable, "-m", "dkv_cli.ctl.main", name, argument, "-o", "jsonl"]
         with subprocess.Popen(
             command, cwd=folder, env=environment, stdout=subprocess.PIPE
         ) as process:

@@ -2,8 +2,8 @@
 
 import pytest
 
-from dkv.letters.messages import CATALOGUE
-from dkv.wire.operations import TABLE
+from dkv.messages.messages import CATALOGUE
+from dkv.protocol.operations import TABLE
 from tests.golden.behaviour import RUNNERS, load, unpack_input
 
 

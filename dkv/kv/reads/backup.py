@@ -17,9 +17,9 @@ from dkv.kv.state import State
 from dkv.kv.steps import TURN_WORK_US
 from dkv.kv.store import SUM_MASK
 from dkv.kv.version import floor_of, last_id_of
-from dkv.letters.messages import CHUNK_BYTES
 from dkv.limits import GRANT_BYTES_MAX
-from dkv.wire.operations import Malformed
+from dkv.messages.messages import CHUNK_BYTES
+from dkv.protocol.operations import Malformed
 
 # dkvctl 0.3 ignores unknown fields, and would save a backup without its grants and revocations. But
 # it fails at an unknown limit.

@@ -14,8 +14,8 @@ from dkv.kv.reads.space import space_usage
 from dkv.kv.reads.txn import FILL, of_executed, older_get, read_only, txn_of
 from dkv.kv.state import State
 from dkv.kv.steps import Steps
-from dkv.letters.entries import Caller
-from dkv.wire.operations import Malformed, arguments_of
+from dkv.messages.entries import Caller
+from dkv.protocol.operations import Malformed, arguments_of
 
 
 def answer_read(state: State, op: tuple[Any, ...], caller: Caller) -> Steps[bytes]:

@@ -5,8 +5,8 @@ from typing import Any
 from dkv.errors import Code
 from dkv.kv.key_index import ABSENT, id_of, is_live
 from dkv.kv.state import State
-from dkv.letters.entries import Caller
 from dkv.limits import EXPLAINED_ERRORS_MAX
+from dkv.messages.entries import Caller
 from dkv.packing import new_packer, pack, pack_array_header
 
 ANSWER_BYTES_PER_US = 100  # as work: so a turn's answers have about 1 MiB

@@ -15,8 +15,8 @@ from dkv.kv.state import State
 from dkv.kv.steps import STEP_US, Steps
 from dkv.kv.version import Version, version_bytes
 from dkv.limits import LIST_BYTES_MAX
-from dkv.wire.cursor import VERSION_ID_BYTES
-from dkv.wire.operations import Malformed
+from dkv.protocol.cursor import VERSION_ID_BYTES
+from dkv.protocol.operations import Malformed
 
 
 def key_history(state: State, fields: dict[str, Any]) -> Steps[bytes]:

@@ -17,7 +17,7 @@ from dkv.kv.steps import OPERATION_US, STEP_US, Steps
 from dkv.kv.version import id_at, last_id_of
 from dkv.limits import INT_MAX, LIST_BYTES_MAX, SUB_MAX
 from dkv.packing import pack, unpack
-from dkv.wire.operations import Malformed, check_range
+from dkv.protocol.operations import Malformed, check_range
 
 
 class PageRead(NamedTuple):

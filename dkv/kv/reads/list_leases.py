@@ -10,8 +10,8 @@ from typing import Any
 from dkv.kv.answer import pack_answer
 from dkv.kv.state import State
 from dkv.kv.steps import OPERATION_US
-from dkv.letters.entries import Caller
 from dkv.limits import LEASE_KEYS_MAX, LIST_BYTES_MAX, first_within
+from dkv.messages.entries import Caller
 
 _SHOWN_KEYS = 4  # per lease, in the list of all leases
 

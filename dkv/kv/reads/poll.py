@@ -13,8 +13,8 @@ from dkv.kv.key_index import id_of
 from dkv.kv.state import State
 from dkv.kv.version import Version, last_id_of, version_bytes
 from dkv.limits import INT_MAX, MS, SUB_MAX, WATCH_ANSWER_BYTES
-from dkv.wire.cursor import Cursor, read_cursor
-from dkv.wire.operations import Malformed, check_range
+from dkv.protocol.cursor import Cursor, read_cursor
+from dkv.protocol.operations import Malformed, check_range
 
 FEW = 256  # so many keys or recent changes are searched faster than a slice of history
 _ONLY = ("", "puts", "deletes")

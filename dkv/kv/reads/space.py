@@ -19,7 +19,7 @@ from dkv.kv.store import SLICE_BYTES
 from dkv.kv.version import floor_of
 from dkv.limits import INT_MAX, LIST_BYTES_MAX, SPACE_NAMES_MAX
 from dkv.packing import pack, unpack
-from dkv.wire.operations import Malformed
+from dkv.protocol.operations import Malformed
 
 _SEPARATOR = b"/"
 

@@ -10,14 +10,14 @@ from typing import Any, NamedTuple
 from dkv.errors import Code
 from dkv.kv.answer import read_answer
 from dkv.kv.apply import EntryResults
-from dkv.letters.address import Instant
-from dkv.letters.entries import Entry, Kind, read_batch
-from dkv.letters.messages import EntryTimes
 from dkv.limits import INT_MAX, MS, TAIL_HISTORY_BYTES, ClusterLimits
-from dkv.wire.checking import Checker
-from dkv.wire.operations import Malformed, arguments_of
-from dkv.wire.txn import READS, read_txn
-from dkv.wire.writes import UNKNOWN, name_of
+from dkv.messages.address import Instant
+from dkv.messages.entries import Entry, Kind, read_batch
+from dkv.messages.messages import EntryTimes
+from dkv.protocol.checking import Checker
+from dkv.protocol.operations import Malformed, arguments_of
+from dkv.protocol.txn import READS, read_txn
+from dkv.protocol.writes import UNKNOWN, name_of
 
 _OBJECT_BYTES = 128  # about the memory of a small object; an entry keeps six, each command one
 

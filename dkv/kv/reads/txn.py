@@ -15,12 +15,12 @@ from dkv.kv.state import State
 from dkv.kv.steps import OPERATION_US, STEP_US, Steps
 from dkv.kv.txn import Decision
 from dkv.kv.version import id_at, last_id_of
-from dkv.letters.entries import NO_CERTIFICATE
 from dkv.limits import TXN_READ_BYTES_MAX
+from dkv.messages.entries import NO_CERTIFICATE
 from dkv.packing import unpack_fast
-from dkv.wire.frames import Op
-from dkv.wire.operations import Malformed, arguments_of
-from dkv.wire.txn import READS, Txn, read_txn, traits_of
+from dkv.protocol.frames import Op
+from dkv.protocol.operations import Malformed, arguments_of
+from dkv.protocol.txn import READS, Txn, read_txn, traits_of
 
 FILL = "fill"  # the gateway's own read: (FILL, body of a transaction, its packed answer)
 _OF_ANOTHER = "another write had this sequence number"

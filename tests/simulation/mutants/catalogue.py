@@ -1,12 +1,5 @@
 """The mutants. A new feature that keeps a promise adds the bugs that would break it."""
 
-from dkv.actors import start_checks
-from dkv.actors.gateway import admission, pending
-from dkv.actors.gateway.reads import ClientReads
-from dkv.actors.log import log
-from dkv.actors.machine import machine, snapshot_receive, snapshot_send
-from dkv.actors.machine.commits import Commits
-from dkv.actors.machine.entry_queue import EntryQueue
 from dkv.cluster import address_book, peer_filter, sender_status
 from dkv.kv import compaction, sessions, state
 from dkv.kv.apply import Applier
@@ -27,6 +20,13 @@ from dkv.raft import (
     turn,
 )
 from dkv.raft import reads as read_index
+from dkv_actors.gateway import admission, pending
+from dkv_actors.gateway.reads import ClientReads
+from dkv_actors.log import log
+from dkv_actors.state_machine import snapshot_receive, snapshot_send, state_machine
+from dkv_actors.state_machine.commits import Commits
+from dkv_actors.state_machine.entry_queue import EntryQueue
+from dkv_actors.storage import start_checks
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.mutants import profiles as to
 from tests.simulation.mutants.data_model import DATA_MODEL, EXPIRY_FORGOTTEN
@@ -201,7 +201,7 @@ CATALOGUE = (
         to.FULL,
         (
             Edit(
-                machine.Machine,
+                state_machine.Machine,
                 "handle",
                 "        raise runner.state.store.fault(error) from error\n",
                 "        state.store.shelf.forget()\n"
@@ -507,7 +507,7 @@ CATALOGUE = (
         to.CRASHES,
         (
             Edit(
-                machine.Machine,
+                state_machine.Machine,
                 "_check",
                 "check_store(state.store, state.keys)",
                 "check_store(state.store, type(state.keys)())",

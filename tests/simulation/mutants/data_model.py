@@ -1,6 +1,5 @@
 """The mutants of transactions, leases, watches and locks. The models must find them."""
 
-from dkv.actors.machine.waiting_polls import Watches
 from dkv.client.lease import AsyncLease
 from dkv.client.lock import _Contender
 from dkv.client.lock_contenders import QueuePlace
@@ -11,6 +10,7 @@ from dkv.kv.reads import list_leases as lease_list
 from dkv.kv.reads.poll import WatchPoll
 from dkv.kv.txn import Decision
 from dkv.raft import election, lease_timer
+from dkv_actors.state_machine.watches import Watches
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.mutants import profiles as to
 from tests.simulation.scenarios.test_lease_share import grant_near_the_share

@@ -3,8 +3,8 @@
 from random import Random
 from typing import NamedTuple
 
-from dkv.letters.messages import CHUNK_BYTES
 from dkv.limits import RETENTION, LogRetention
+from dkv.messages.messages import CHUNK_BYTES
 from tests.simulation.random.plan import Plan, draw, draw_faults
 
 

@@ -1,9 +1,9 @@
 """The mutants of nodes that join, and of clusters that grow."""
 
-from dkv.actors.gateway.admission import Admission
 from dkv.cluster import bootstrap
 from dkv.cluster.address_book import AddressBook
 from dkv.cluster.catch_up import CatchUp
+from dkv_actors.gateway.admission import Admission
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.scenarios.test_catching_up import (
     new_member_ignores_former_members,

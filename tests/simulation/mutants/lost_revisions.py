@@ -1,8 +1,8 @@
 """The mutants with which a client continues from a revision that a restore has lost."""
 
-from dkv.cli.backup import restore
 from dkv.kv.apply import Applier
 from dkv.kv.reads.poll import WatchPoll
+from dkv_actors.storage import restore
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.scenarios.lost_revisions import check_lost_revisions
 

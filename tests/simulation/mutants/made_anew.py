@@ -1,11 +1,11 @@
 """The mutants with which a cluster that is made anew accepts something of the one before it."""
 
-from dkv.actors.machine.waiting_polls import Watches
 from dkv.client import txn
 from dkv.kv.incarnation import Incarnation
 from dkv.kv.sessions import Sessions
 from dkv.kv.state import State
 from dkv.raft import formation
+from dkv_actors.state_machine.watches import Watches
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.scenarios.made_anew import check_made_anew
 

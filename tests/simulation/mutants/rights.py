@@ -1,14 +1,14 @@
 """The mutants of grants, revocations and owners of leases."""
 
-from dkv.actors.machine.waiting_polls import Watches
 from dkv.cluster.address_book import AddressBook
 from dkv.kv import access
 from dkv.kv.reads import list_leases, txn
 from dkv.kv.state import State
-from dkv.wire.txn import Txn
+from dkv.protocol.txn import Txn
+from dkv_actors.state_machine.watches import Watches
 from tests.simulation.mutants import Edit, Mutant
-from tests.simulation.rights.play import play
-from tests.simulation.rights.test_no_leak import nothing_leaks
+from tests.simulation.permissions.play import play
+from tests.simulation.permissions.test_no_leak import nothing_leaks
 from tests.simulation.scenarios.test_revoked_nodes import only_a_new_key_takes_the_invitation
 
 RIGHTS = (

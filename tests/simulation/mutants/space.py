@@ -1,11 +1,11 @@
 """The mutants of disk space and memory."""
 
-from dkv.actors.gateway.intake import Intake
-from dkv.actors.shares import Shares
-from dkv.actors.storage.state_db import SqliteStateStore
-from dkv.actors.storage.state_writer import StateWriter
 from dkv.raft import leader, log_retention, turn
 from dkv.raft.machine_feed import MachineFeed
+from dkv_actors.gateway.intake import Intake
+from dkv_actors.shares import Shares
+from dkv_actors.storage.state_db import SqliteStateStore
+from dkv_actors.storage.state_writer import StateWriter
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.scenarios import test_overload, test_space
 

@@ -13,10 +13,10 @@ from typing import Any
 import msgpack
 
 from dkv.errors import Code
-from dkv.letters.messages import LeaderAnswered
 from dkv.limits import MS
+from dkv.messages.messages import LeaderAnswered
 from dkv.raft.configuration import Configuration, founders
-from tests.harness.world import World
+from tests.support.world import World
 
 _LOOK_US = 50 * MS
 _LOOKS = 40  # how often it looks for an answer before it asks again

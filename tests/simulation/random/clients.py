@@ -8,13 +8,13 @@ repeated whole.
 
 from random import Random
 
-from dkv.cli.check.linearizability import Operation
 from dkv.limits import MS, SECOND
-from dkv.wire.frames import Op
-from dkv.wire.operations import arguments_of, end_of_prefix, operation
-from tests.harness.outcome import Outcome
-from tests.harness.world import World
+from dkv.linearizability import Operation
+from dkv.protocol.frames import Op
+from dkv.protocol.operations import arguments_of, end_of_prefix, operation
 from tests.simulation.random.history_check import ClientHistory, SerializableRead
+from tests.support.outcome import Outcome
+from tests.support.world import World
 
 TRY_MS = 700
 PREFIX = b"k/"

@@ -10,14 +10,14 @@ from collections.abc import Iterable
 from random import Random
 
 from dkv.limits import MS
-from tests.harness.intruder import INTRUDERS, intrude
-from tests.harness.network import Link
-from tests.harness.put_back import is_remembered
-from tests.harness.stores import SimDisk
-from tests.harness.stores.rot import DAMAGES
-from tests.harness.thief import lie_to_everybody
-from tests.harness.world import World
 from tests.simulation.random.churn import Churn
+from tests.support.intruder import INTRUDERS, intrude
+from tests.support.network import Link
+from tests.support.put_back import is_remembered
+from tests.support.stores import SimDisk
+from tests.support.stores.rot import DAMAGES
+from tests.support.thief import lie_to_everybody
+from tests.support.world import World
 
 LEADER = -1
 CALM = {"loss": 0.0, "duplication": 0.0, "delay_us": (30, 300)}

@@ -8,9 +8,9 @@ scripts, whose requests may be sent twice, by the revisions alone.
 from bisect import bisect_right
 from typing import NamedTuple
 
-from dkv.cli.check.linearizability import KeyVerdict, Operation
-from dkv.cli.check.linearizability import check as check_history
-from tests.harness.stores import SimDisk
+from dkv.linearizability import KeyVerdict, Operation
+from dkv.linearizability import check as check_history
+from tests.support.stores import SimDisk
 
 
 class SerializableRead(NamedTuple):

@@ -9,8 +9,8 @@ from collections.abc import Callable
 from random import Random
 from typing import Any, NamedTuple
 
-from dkv.letters.messages import CHUNK_BYTES
 from dkv.limits import RETENTION, ClusterLimits, LogRetention
+from dkv.messages.messages import CHUNK_BYTES
 from tests.simulation.random.faults import LEADER, ROTS
 
 SIZES = (*[3] * 12, *[5] * 3, *[7] * 2, 2, 1)

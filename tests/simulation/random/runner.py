@@ -11,12 +11,11 @@ from random import Random
 
 from dkv.errors import ExitCode
 from dkv.kv.steps import StepSizes
-from dkv.letters.address import Local
-from dkv.letters.entries import pack_request
-from dkv.letters.messages import Propose
 from dkv.limits import MS, SECOND
+from dkv.messages.address import Local
+from dkv.messages.entries import pack_request
+from dkv.messages.messages import Propose
 from dkv.release import THIRD_LEVEL, THIS, Release
-from tests.harness.operator import ADMIN_BATCHES
 from tests.simulation.random.applications import KINDS
 from tests.simulation.random.applications.application import Application
 from tests.simulation.random.checks.referee import Referee
@@ -26,6 +25,7 @@ from tests.simulation.random.history_check import ClientHistory
 from tests.simulation.random.plan import Plan, Step
 from tests.simulation.random.report import Report
 from tests.simulation.random.seed_world import SeedWorld
+from tests.support.operator import ADMIN_BATCHES
 
 LIVE_WITHIN_US = 10 * SECOND
 OPERATIONS_PER_S_MIN = 10

@@ -1,9 +1,9 @@
 """The world of a seed: its clients have names, and it knows how fast any clock has run."""
 
-from dkv.actors.assembly import Plan
 from dkv.ids import INSECURE_NAME
-from tests.harness.intruder import verify
-from tests.harness.world import World
+from dkv_actors.assembly import Plan
+from tests.support.intruder import verify
+from tests.support.world import World
 
 
 class SeedWorld(World):

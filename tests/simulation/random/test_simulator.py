@@ -10,13 +10,13 @@ import sys
 
 import pytest
 
-from dkv.cli.check.linearizability import Operation
-from tests.harness.stores import SimDisk
-from tests.harness.world import World
+from dkv.linearizability import Operation
 from tests.simulation.random import draw, run_seed
 from tests.simulation.random.history_check import ClientHistory, SerializableRead
 from tests.simulation.random.pool import Failure, run_one
 from tests.simulation.random.report import MUST_BE_CHECKED, MUST_OCCUR, Report, Totals
+from tests.support.stores import SimDisk
+from tests.support.world import World
 
 REPORT = run_seed(3, traced=True)
 

@@ -9,10 +9,10 @@ from random import Random
 from typing import NamedTuple
 
 from dkv.limits import SECOND
-from dkv.wire.operations import operation
-from tests.harness.world import World
-from tests.simulation.scenarios.asking import do, poll, txn
+from dkv.protocol.operations import operation
 from tests.simulation.scenarios.test_restored import SALT, restore, save
+from tests.support.requests import do, poll, txn
+from tests.support.world import World
 
 
 class Backup(NamedTuple):

@@ -11,15 +11,15 @@ from random import Random
 from typing import Any
 
 from dkv.client import Do
-from dkv.letters.address import Local
 from dkv.limits import LEASE_KEYS_MAX, MS, SECOND, SPACE_NAMES_MAX
+from dkv.messages.address import Local
+from dkv.protocol.frames import Op
+from dkv.protocol.operations import operation
 from dkv.release import THIRD_LEVEL, THIS, Release
-from dkv.wire.frames import Op
-from dkv.wire.operations import operation
-from tests.harness.client_process import ClientProcess
-from tests.harness.world import World
-from tests.simulation.scenarios.asking import do, do_all, leased
 from tests.simulation.scenarios.test_restored import restore, save
+from tests.support.client_process import ClientProcess
+from tests.support.requests import do, do_all, leased
+from tests.support.world import World
 
 OLDER = Release(THIRD_LEVEL, "0.4.0")
 _LONG_MS = 3_600_000

@@ -4,12 +4,12 @@ limits."""
 from collections.abc import Iterable
 from typing import Any
 
-from dkv.letters.codec import peer_frame_bytes_max
-from dkv.letters.entries import ENTRY_BYTES_MAX, Kind, read_batch
-from dkv.letters.messages import Append
 from dkv.limits import FRAME_MARGIN_BYTES, KIB, MIB, MS, SECOND
+from dkv.messages.codec import peer_frame_bytes_max
+from dkv.messages.entries import ENTRY_BYTES_MAX, Kind, read_batch
+from dkv.messages.messages import Append
 from dkv.packing import pack
-from tests.harness.world import World
+from tests.support.world import World
 
 
 def sizes(world: World, name: str) -> list[tuple[int, int]]:

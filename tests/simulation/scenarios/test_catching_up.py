@@ -2,17 +2,17 @@
 
 import pytest
 
-from dkv.actors.gateway.pending import ETCD_PORT, Principal
 from dkv.errors import Code
-from dkv.letters.address import Local
-from dkv.letters.messages import Append, Apply
 from dkv.limits import MS, SECOND
-from dkv.wire.operations import Role
-from tests.harness.plans import changed
-from tests.harness.thief import lie_to_everybody
-from tests.harness.world import World, everything
+from dkv.messages.address import Local
+from dkv.messages.messages import Append, Apply
+from dkv.protocol.operations import Role
+from dkv_actors.gateway.pending import ETCD_PORT, Principal
 from tests.simulation.scenarios.test_revoked import EVE, ROOT, Secured, is_revoked, verify
 from tests.simulation.scenarios.test_who_is_believed import replace
+from tests.support.plans import changed
+from tests.support.thief import lie_to_everybody
+from tests.support.world import World, everything
 
 PORT = "port"
 NODE = "n9"

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from dkv.limits import MS, SECOND
-from tests.harness.client_process import ClientProcess
-from tests.harness.world import World
+from tests.support.client_process import ClientProcess
+from tests.support.world import World
 
 
 async def _hold(kv: Any) -> None:

@@ -1,7 +1,7 @@
 """Wall clocks are only for people: a jump ends no session and changes no leader."""
 
 from dkv.limits import SECOND, ClusterLimits
-from tests.harness.world import World
+from tests.support.world import World
 
 TEN_YEARS_MS = 10 * 365 * 86_400_000
 

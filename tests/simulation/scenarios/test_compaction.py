@@ -8,9 +8,9 @@ import pytest
 from dkv.errors import Code
 from dkv.kv.retention import Policy
 from dkv.limits import MS, SECOND
-from tests.harness.plans import changed
-from tests.harness.world import World
-from tests.simulation.scenarios.seeds import seeds
+from tests.support.plans import changed
+from tests.support.seeds import seeds
+from tests.support.world import World
 
 KEYS = [b"k%02d" % n for n in range(12)]
 

@@ -4,14 +4,14 @@ The node has entries of a lost term in its log, replaces them under a new leader
 lead. So there is every kind of step: truncation, entries, term and vote, commit, watermark,
 state.db. A crash is no damage: whatever its moment, the node must come back with all that it
 promised, and become equal to the others. Every world also checks that nothing is promised too early
-(`tests.harness.invariants`).
+(`tests.support.invariants`).
 """
 
 import pytest
 
 from dkv.limits import MS, SECOND
-from tests.harness.stores import Fuse
-from tests.harness.world import World
+from tests.support.stores import Fuse
+from tests.support.world import World
 
 
 def run_story(fuse: Fuse) -> list[str]:

@@ -4,18 +4,18 @@ a client can find collisions. That must harm nobody else."""
 from typing import Any
 
 from dkv.errors import Code
-from dkv.letters.address import Local
-from dkv.letters.entries import Request
-from dkv.letters.messages import Propose
 from dkv.limits import INT_MAX
+from dkv.messages.address import Local
+from dkv.messages.entries import Request
+from dkv.messages.messages import Propose
 from dkv.packing import pack, unpack
+from dkv.protocol.frames import Op
+from dkv.protocol.operations import TABLE
 from dkv.release import THIRD_LEVEL
-from dkv.wire.frames import Op
-from dkv.wire.operations import TABLE
-from tests.harness.replica import Replica
-from tests.harness.world import World
-from tests.simulation.scenarios.asking import txn
 from tests.simulation.scenarios.test_tail import Reader
+from tests.support.replica import Replica
+from tests.support.requests import txn
+from tests.support.world import World
 
 PUT, GET, LIST = ("put", b"k", b"v"), ("get", b"k"), ("list", b"k")
 NEVER = (("version", "<", 0, b"k"),)

@@ -3,11 +3,11 @@
 import pytest
 
 from dkv.errors import ExitCode, Fault
-from dkv.letters.entries import WINDOW_BYTES
-from dkv.letters.messages import APPEND_BYTES_MAX
 from dkv.limits import MIB, MS, SECOND
-from tests.harness.world import World
-from tests.simulation.scenarios.seeds import seeds
+from dkv.messages.entries import WINDOW_BYTES
+from dkv.messages.messages import APPEND_BYTES_MAX
+from tests.support.seeds import seeds
+from tests.support.world import World
 
 LOW, CRITICAL = 1, 2
 

@@ -3,13 +3,13 @@ majority all continue, and people are told."""
 
 import pytest
 
-from dkv.cli.ctl.health_rules import seen_by_leader
 from dkv.errors import ExitCode, Fault
-from dkv.letters.messages import StateHashed
 from dkv.limits import SECOND, ClusterLimits
-from dkv.wire.checking import Checker
-from tests.harness.world import World, everything
-from tests.simulation.scenarios.seeds import seeds
+from dkv.messages.messages import StateHashed
+from dkv.monitoring.health_rules import seen_by_leader
+from dkv.protocol.checking import Checker
+from tests.support.seeds import seeds
+from tests.support.world import World, everything
 
 LIMITS = ClusterLimits(state_hash_entries=16)
 

@@ -5,10 +5,10 @@ from functools import partial
 import pytest
 
 from dkv.errors import Code, Disowned, ExitCode, Fault
-from dkv.letters.messages import Append, PreVote
 from dkv.limits import SECOND
-from tests.harness.world import Node, World
-from tests.simulation.scenarios.seeds import seeds
+from dkv.messages.messages import Append, PreVote
+from tests.support.seeds import seeds
+from tests.support.world import Node, World
 
 
 def ended(node: Node) -> tuple[ExitCode, str]:

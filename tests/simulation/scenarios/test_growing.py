@@ -2,8 +2,8 @@
 
 from dkv.errors import Code
 from dkv.limits import SECOND
-from tests.harness.plans import changed
-from tests.harness.world import World
+from tests.support.plans import changed
+from tests.support.world import World
 
 
 def restart_first(world: World, *, bootstraps_alone: bool) -> None:

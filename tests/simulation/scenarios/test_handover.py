@@ -2,10 +2,10 @@
 
 import pytest
 
-from dkv.letters.messages import Hello, PreVote, RequestVote, Voted
 from dkv.limits import MS, SECOND
-from tests.harness.world import World, everything
-from tests.simulation.scenarios.seeds import seeds
+from dkv.messages.messages import Hello, PreVote, RequestVote, Voted
+from tests.support.seeds import seeds
+from tests.support.world import World, everything
 
 THREE, FIVE = ("n1", "n2", "n3"), ("n1", "n2", "n3", "n4", "n5")
 

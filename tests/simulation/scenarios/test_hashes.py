@@ -1,6 +1,6 @@
 """`hash` compares replicas online: all nodes answer for the entry that one of them named."""
 
-from tests.harness.world import World
+from tests.support.world import World
 
 
 def test_all_nodes_answer_for_the_named_entry_although_more_was_written() -> None:

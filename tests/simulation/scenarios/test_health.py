@@ -5,16 +5,16 @@ from typing import Any
 
 import pytest
 
-from dkv.cli.ctl import member_preview
-from dkv.cli.ctl.commands.health import without
-from dkv.cli.ctl.fresh_survey import fresh_survey
 from dkv.errors import Code, RequestError
 from dkv.health import STATE
-from dkv.letters.address import Local
-from dkv.letters.messages import CheckDisk, StallChanged
 from dkv.limits import MS, SECOND
+from dkv.messages.address import Local
+from dkv.messages.messages import CheckDisk, StallChanged
 from dkv.raft.core import SPACE_CRITICAL
-from tests.harness.world import World
+from dkv_cli.ctl import member_preview
+from dkv_cli.ctl.commands.health import without
+from dkv_cli.ctl.fresh_survey import fresh_survey
+from tests.support.world import World
 
 
 @pytest.mark.parametrize("age_ms", [5, 90, 600, 1_500])

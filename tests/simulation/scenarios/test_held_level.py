@@ -1,6 +1,6 @@
 """--feature-level-max: while one member holds the level, the release before can come back.
 
-The releases are this one and `tests.harness.next_release`. tests/system/real/test_rollback.py goes
+The releases are this one and `tests.support.next_release`. tests/system/membership/test_downgrade.py goes
 back to the real 0.4.0.
 """
 
@@ -8,15 +8,15 @@ from random import Random
 
 import pytest
 
-from dkv.letters.messages import HeartbeatAcked
 from dkv.limits import MS, SECOND, ClusterLimits
+from dkv.messages.messages import HeartbeatAcked
 from dkv.release import THIRD_LEVEL, THIS, Release
-from tests.harness.clients import LoadClient, settle
-from tests.harness.next_release import NEXT
-from tests.harness.plans import changed
-from tests.harness.world import World
-from tests.simulation.scenarios.seeds import seeds
 from tests.simulation.scenarios.test_upgrades import PUT_NEW, SHORT, becomes_new
+from tests.support.clients import LoadClient, settle
+from tests.support.next_release import NEXT
+from tests.support.plans import changed
+from tests.support.seeds import seeds
+from tests.support.world import World
 
 
 def hold(world: World, name: str, level: int | None) -> None:

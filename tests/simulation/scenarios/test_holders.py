@@ -8,9 +8,9 @@ import pytest
 from dkv.client import Do
 from dkv.errors import LeaseLost, Unavailable
 from dkv.limits import MS, SECOND
-from tests.harness.client_process import ClientProcess
-from tests.harness.world import World
-from tests.simulation.scenarios.seeds import seeds
+from tests.support.client_process import ClientProcess
+from tests.support.seeds import seeds
+from tests.support.world import World
 
 
 class Scene(NamedTuple):

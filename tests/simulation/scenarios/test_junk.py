@@ -6,10 +6,10 @@ the others        1 .. k  e1 e2 e3 ...    committed under a new leader
 
 from typing import Any
 
-from dkv.letters.address import Local
-from dkv.letters.messages import Append, Saved, Write
 from dkv.limits import SECOND
-from tests.harness.world import World
+from dkv.messages.address import Local
+from dkv.messages.messages import Append, Saved, Write
+from tests.support.world import World
 
 JUNK = [b"junk/%d" % i for i in range(3)]
 GOOD = [b"good/%d" % i for i in range(6)]

@@ -2,10 +2,10 @@
 
 import pytest
 
-from dkv.letters.messages import Propose
 from dkv.limits import MS, SECOND
-from tests.harness.world import World, everything
-from tests.simulation.scenarios.seeds import seeds
+from dkv.messages.messages import Propose
+from tests.support.seeds import seeds
+from tests.support.world import World, everything
 
 
 def test_a_write_through_any_node_can_be_read_there_at_once() -> None:

@@ -6,11 +6,11 @@ from random import Random
 import pytest
 
 from dkv.errors import Code
-from dkv.letters.entries import Kind, pack_opened
 from dkv.limits import LEASES_MAX
+from dkv.messages.entries import Kind, pack_opened
 from dkv.release import THIRD_LEVEL
-from tests.harness.replica import Replica
-from tests.simulation.scenarios.seeds import seeds
+from tests.support.replica import Replica
+from tests.support.seeds import seeds
 
 
 def grant_near_the_share(seed: int) -> None:

@@ -2,16 +2,16 @@
 
 import pytest
 
-from dkv.letters.entries import Kind
-from dkv.letters.messages import Append
 from dkv.limits import LEASES_MAX, MS, SECOND
-from tests.harness.gateway_harness import GatewayHarness
-from tests.harness.world import World, everything
-from tests.simulation.scenarios.asking import do, do_all, follower_of, keys_of, leased, poll, txn
-from tests.simulation.scenarios.seeds import seeds
+from dkv.messages.entries import Kind
+from dkv.messages.messages import Append
 from tests.simulation.scenarios.test_restored import restore, save
 from tests.simulation.scenarios.test_snapshots import SHORT, becomes_equal, write
 from tests.simulation.scenarios.test_transactions import opened
+from tests.support.gateway_harness import GatewayHarness
+from tests.support.requests import do, do_all, follower_of, keys_of, leased, poll, txn
+from tests.support.seeds import seeds
+from tests.support.world import World, everything
 
 
 def holding(world: World, ttl_s: int) -> str:

@@ -5,14 +5,14 @@ from typing import Any
 import msgpack
 import pytest
 
-from dkv.actors.storage.interfaces import DIRECTORY_FORMAT, HardState
 from dkv.errors import Code, ExitCode, Fault
 from dkv.limits import SECOND
 from dkv.raft.configuration import pack_configuration, unpack_configuration
 from dkv.release import THIS, Release
-from tests.harness.next_release import NEXT
-from tests.harness.world import World
-from tests.simulation.scenarios.seeds import seeds
+from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState
+from tests.support.next_release import NEXT
+from tests.support.seeds import seeds
+from tests.support.world import World
 
 
 def world_of(seed: int, **releases: Release) -> World:

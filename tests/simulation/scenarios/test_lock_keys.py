@@ -8,12 +8,12 @@ import pytest
 
 from dkv.client import Do, LeaseLost
 from dkv.limits import MS, SECOND
-from tests.harness.client_process import ClientProcess
-from tests.harness.world import World
 from tests.simulation.mutants.profiles import MEDDLING
 from tests.simulation.random.runner import SeedRun
-from tests.simulation.scenarios.seeds import seeds
 from tests.simulation.scenarios.test_restored import restore, save
+from tests.support.client_process import ClientProcess
+from tests.support.seeds import seeds
+from tests.support.world import World
 
 
 class Scene:

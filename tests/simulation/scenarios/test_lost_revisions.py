@@ -4,14 +4,11 @@ import io
 
 import pytest
 
-from dkv.cli.backup.file_format import BackupReader, pack_backup
+from dkv.backup.file_format import BackupReader, pack_backup
 from dkv.kv.retention import Policy
 from dkv.kv.revision_gaps import Gap
 from dkv.limits import SECOND, LogRetention
 from dkv.release import THIRD_LEVEL
-from tests.harness.client_process import ClientProcess
-from tests.harness.plans import changed
-from tests.harness.world import World
 from tests.simulation.scenarios.lost_revisions import (
     check_lost_revisions,
     check_refused,
@@ -19,9 +16,12 @@ from tests.simulation.scenarios.lost_revisions import (
     watched_revisions,
     write,
 )
-from tests.simulation.scenarios.seeds import seeds
 from tests.simulation.scenarios.test_held_level import hold
 from tests.simulation.scenarios.test_restored import save
+from tests.support.client_process import ClientProcess
+from tests.support.plans import changed
+from tests.support.seeds import seeds
+from tests.support.world import World
 
 YEAR_MS = 365 * 86_400_000
 

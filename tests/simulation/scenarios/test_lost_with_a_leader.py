@@ -5,9 +5,9 @@ import pytest
 
 from dkv.kv.retention import Policy
 from dkv.limits import MS, SECOND, ClusterLimits
-from tests.harness.plans import changed
-from tests.harness.world import World, everything
-from tests.simulation.scenarios.seeds import seeds
+from tests.support.plans import changed
+from tests.support.seeds import seeds
+from tests.support.world import World, everything
 
 
 @pytest.mark.parametrize("seed", seeds(3))

@@ -4,8 +4,6 @@ import pytest
 
 from dkv.limits import SECOND, LogRetention
 from dkv.release import THIS, Release
-from tests.harness.client_process import ClientProcess
-from tests.harness.plans import changed
 from tests.simulation.scenarios.made_anew import (
     OLDER,
     check_accepted,
@@ -15,7 +13,9 @@ from tests.simulation.scenarios.made_anew import (
     what_clients_keep,
     world_of,
 )
-from tests.simulation.scenarios.seeds import seeds
+from tests.support.client_process import ClientProcess
+from tests.support.plans import changed
+from tests.support.seeds import seeds
 
 
 @pytest.mark.parametrize("seed", seeds(4))

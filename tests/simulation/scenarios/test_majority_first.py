@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from dkv.letters.address import Local
-from dkv.letters.messages import Append, Commit, Heartbeat, LeaderHeard
 from dkv.limits import MS, SECOND
-from tests.harness.world import World
-from tests.simulation.scenarios.seeds import seeds
+from dkv.messages.address import Local
+from dkv.messages.messages import Append, Commit, Heartbeat, LeaderHeard
+from tests.support.seeds import seeds
+from tests.support.world import World
 
 # A turn takes at most 80 us, a frame 300 us, and an actor wakes within 60 us. So less than a
 # millisecond passes from the commit at the leader to the reply at a follower.

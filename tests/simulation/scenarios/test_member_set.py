@@ -9,13 +9,13 @@ from typing import Any
 import msgpack
 import pytest
 
-from dkv.cli.ctl.member_set import MemberSetter
-from dkv.cli.exit_codes import Ended, Exit
 from dkv.errors import Code, request_error
 from dkv.limits import MEMBERS_MAX, MS, SECOND
 from dkv.raft.core import SPACE_CRITICAL
-from tests.harness.world import World
-from tests.simulation.scenarios.seeds import seeds
+from dkv_cli.ctl.member_set import MemberSetter
+from dkv_cli.exit_codes import Ended, Exit
+from tests.support.seeds import seeds
+from tests.support.world import World
 
 
 class Killed(Exception):

@@ -7,7 +7,8 @@ import pytest
 
 from dkv.cluster.admin_requests import AdminRequest, pack_request
 from dkv.errors import Code, Disowned, ExitCode, Fault
-from dkv.letters.messages import (
+from dkv.limits import MS, SECOND
+from dkv.messages.messages import (
     Append,
     Appended,
     AskLeader,
@@ -16,10 +17,9 @@ from dkv.letters.messages import (
     RequestVote,
     TakeOver,
 )
-from dkv.limits import MS, SECOND
-from tests.harness.operator import ADMIN_BATCHES
-from tests.harness.world import World, everything
-from tests.simulation.scenarios.seeds import seeds
+from tests.support.operator import ADMIN_BATCHES
+from tests.support.seeds import seeds
+from tests.support.world import World, everything
 
 
 def served(seed: int, *names: str) -> tuple[World, str]:

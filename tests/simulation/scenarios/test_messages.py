@@ -4,9 +4,9 @@ executed together, once."""
 import pytest
 
 from dkv.limits import KIB, MS
-from dkv.wire.operations import operation
-from tests.harness.world import World
-from tests.simulation.scenarios.seeds import seeds
+from dkv.protocol.operations import operation
+from tests.support.seeds import seeds
+from tests.support.world import World
 
 WRITES = (
     operation("put", key=b"a", value=b"1"),

@@ -7,8 +7,8 @@ import pytest
 from dkv.errors import ExitCode, Fault, Misconfigured
 from dkv.ids import ClusterSeed
 from dkv.limits import SECOND, ClusterLimits
-from tests.harness.plans import changed
-from tests.harness.world import World
+from tests.support.plans import changed
+from tests.support.world import World
 
 
 def test_a_disk_of_an_earlier_cluster_is_refused_by_its_disk_id() -> None:

@@ -4,11 +4,11 @@ from typing import Any
 
 import pytest
 
-from dkv.letters.messages import Append, PreVote, Propose
 from dkv.limits import MS, SECOND, ClusterLimits
-from tests.harness.clients import LoadClient, settle
-from tests.harness.world import World
-from tests.simulation.scenarios.seeds import seeds
+from dkv.messages.messages import Append, PreVote, Propose
+from tests.support.clients import LoadClient, settle
+from tests.support.seeds import seeds
+from tests.support.world import World
 
 
 def in_session(number: int, sequence: int, **more: Any) -> dict[str, Any]:

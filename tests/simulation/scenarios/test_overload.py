@@ -7,10 +7,6 @@ from random import Random
 
 import pytest
 
-from dkv.actors.log.log import FETCH_BYTES_MAX
-from dkv.letters.address import Local
-from dkv.letters.entries import WINDOW_BYTES, entry_bytes
-from dkv.letters.messages import Apply, FromClient
 from dkv.limits import (
     BACKLOG_BYTES_MAX,
     KIB,
@@ -21,12 +17,16 @@ from dkv.limits import (
     SECOND,
     ClusterLimits,
 )
-from dkv.wire.frames import Op, pack_message
-from tests.harness.gateway_harness import GatewayHarness
-from tests.harness.plans import changed
-from tests.harness.world import Node, World
-from tests.simulation.scenarios.asking import do, follower_of, leased, txn
-from tests.simulation.scenarios.seeds import seeds
+from dkv.messages.address import Local
+from dkv.messages.entries import WINDOW_BYTES, entry_bytes
+from dkv.messages.messages import Apply, FromClient
+from dkv.protocol.frames import Op, pack_message
+from dkv_actors.log.log import FETCH_BYTES_MAX
+from tests.support.gateway_harness import GatewayHarness
+from tests.support.plans import changed
+from tests.support.requests import do, follower_of, leased, txn
+from tests.support.seeds import seeds
+from tests.support.world import Node, World
 
 _STEP_BYTES = 3 * MIB  # by which a limit may be exceeded: an entry, and what is not counted yet
 

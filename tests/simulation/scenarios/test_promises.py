@@ -1,15 +1,15 @@
 """Nodes promise nothing that a power cut could take back: acknowledgements and votes.
 
-Every world checks this (`tests.harness.invariants`). These tests create the most difficult moments.
+Every world checks this (`tests.support.invariants`). These tests create the most difficult moments.
 """
 
 from typing import Any
 
 import pytest
 
-from dkv.letters.messages import Append, Appended, RequestVote
 from dkv.limits import MS, SECOND
-from tests.harness.world import World
+from dkv.messages.messages import Append, Appended, RequestVote
+from tests.support.world import World
 
 
 def spoken(world: World) -> list[tuple[str, str, Any]]:

@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
-from dkv.letters.address import Peer
-from dkv.letters.codec import seal, unseal
-from dkv.letters.messages import Append, Commit, Heartbeat, HeartbeatAcked, ReadIndex
 from dkv.limits import MS, SECOND, Timing
-from tests.harness.world import World
-from tests.simulation.scenarios.asking import follower_of
-from tests.simulation.scenarios.seeds import seeds
+from dkv.messages.address import Peer
+from dkv.messages.codec import seal, unseal
+from dkv.messages.messages import Append, Commit, Heartbeat, HeartbeatAcked, ReadIndex
+from tests.support.requests import follower_of
+from tests.support.seeds import seeds
+from tests.support.world import World
 
 STUBBORN = Timing(step_down_us=60 * SECOND)
 

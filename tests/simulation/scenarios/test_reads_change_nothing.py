@@ -20,12 +20,12 @@ from dkv.kv.sorted_set import SortedSet
 from dkv.kv.state import State
 from dkv.limits import MS, SECOND, ClusterLimits
 from dkv.packing import pack
-from dkv.wire.frames import Op
-from dkv.wire.operations import TABLE, arguments_of, operation
-from tests.harness.random_operations import KEYS, WRITES, RandomOperations
-from tests.harness.world import World
-from tests.simulation.scenarios.asking import do, leased
-from tests.simulation.scenarios.seeds import seeds
+from dkv.protocol.frames import Op
+from dkv.protocol.operations import TABLE, arguments_of, operation
+from tests.support.random_operations import KEYS, WRITES, RandomOperations
+from tests.support.requests import do, leased
+from tests.support.seeds import seeds
+from tests.support.world import World
 
 READS = tuple(name for name, kind in TABLE.items() if not kind.is_change)
 TOKENS = {"token", "cursor"}

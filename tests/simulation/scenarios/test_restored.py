@@ -6,14 +6,14 @@ from typing import Any
 
 import pytest
 
-from dkv.cli.backup.file_format import BackupReader, Contents, examine, origin_of, save_backup
-from dkv.cli.backup.restore import begin_log, fill
+from dkv.backup.file_format import BackupReader, Contents, examine, origin_of, save_backup
 from dkv.ids import ClusterSeed
 from dkv.limits import SECOND
 from dkv.release import THIRD_LEVEL
-from tests.harness.stores import MemoryLogStore, MemoryStateStore, MemoryWatermarkStore
-from tests.harness.world import World
+from dkv_actors.storage.restore import begin_log, fill
 from tests.simulation.scenarios.test_held_level import hold
+from tests.support.stores import MemoryLogStore, MemoryStateStore, MemoryWatermarkStore
+from tests.support.world import World
 
 SALT = b"s" * 16
 NAMES = ("n1", "n2", "n3")

@@ -4,18 +4,18 @@ from typing import Any
 
 import pytest
 
-from dkv.actors.gateway.admission import Verifier
-from dkv.actors.gateway.gateway import REVOKED_GRACE_US
-from dkv.actors.gateway.pending import CONFIRM_US, Principal
 from dkv.errors import Code
-from dkv.letters.address import Local
-from dkv.letters.messages import Apply, AskLeader, EndConnections, FromClient, Refused
 from dkv.limits import INT_MAX, MS, SECOND
+from dkv.messages.address import Local
+from dkv.messages.messages import Apply, AskLeader, EndConnections, FromClient, Refused
+from dkv.protocol.frames import pack_message
+from dkv.protocol.operations import Role, operation
 from dkv.release import THIS
-from dkv.wire.frames import pack_message
-from dkv.wire.operations import Role, operation
-from tests.harness.outcome import Outcome
-from tests.harness.world import Node, World, everything
+from dkv_actors.gateway.admission import Verifier
+from dkv_actors.gateway.gateway import REVOKED_GRACE_US
+from dkv_actors.gateway.pending import CONFIRM_US, Principal
+from tests.support.outcome import Outcome
+from tests.support.world import Node, World, everything
 
 ROOT, EVE, WEB = "root:admin:1", "eve:admin:1", "web:writer:1"
 CHANGES = {

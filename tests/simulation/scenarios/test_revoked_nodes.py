@@ -1,13 +1,13 @@
 """A revoked node key cannot become a member's, and a revocation never costs the quorum."""
 
 from dkv.errors import Code
-from dkv.letters.address import Local
-from dkv.letters.messages import Roster
 from dkv.limits import INT_MAX, MS, SECOND
-from tests.harness.intruder import verify
-from tests.harness.operator import certificate_of, key_of
-from tests.harness.world import World
+from dkv.messages.address import Local
+from dkv.messages.messages import Roster
 from tests.simulation.scenarios.test_revoked import ROOT, Secured, is_revoked
+from tests.support.intruder import verify
+from tests.support.operator import certificate_of, key_of
+from tests.support.world import World
 
 
 def revoke(world: World, leader: str, name: str, serial: int = 1) -> None:

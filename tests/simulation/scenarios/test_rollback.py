@@ -10,12 +10,12 @@ from typing import NamedTuple
 import pytest
 
 from dkv.errors import Code, ExitCode, Fault
-from dkv.letters.entries import Position
-from dkv.letters.messages import Append, Heartbeat, InstallSnapshot, PreVote
 from dkv.limits import SECOND, ClusterLimits, LogRetention
-from tests.harness.stores import SimDisk
-from tests.harness.world import World, everything
-from tests.simulation.scenarios.seeds import seeds
+from dkv.messages.entries import Position
+from dkv.messages.messages import Append, Heartbeat, InstallSnapshot, PreVote
+from tests.support.seeds import seeds
+from tests.support.stores import SimDisk
+from tests.support.world import World, everything
 
 
 class Scene(NamedTuple):

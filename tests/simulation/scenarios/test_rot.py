@@ -6,10 +6,10 @@ import pytest
 
 from dkv.errors import ExitCode, Fault
 from dkv.limits import SECOND
-from tests.harness.stores.disk import LOG, STATE, WATERMARK
-from tests.harness.stores.rot import DAMAGES
-from tests.harness.world import World
-from tests.simulation.scenarios.seeds import seeds
+from tests.support.seeds import seeds
+from tests.support.stores.disk import LOG, STATE, WATERMARK
+from tests.support.stores.rot import DAMAGES
+from tests.support.world import World
 
 HARMLESS = {"slot"}  # the other slot is intact
 

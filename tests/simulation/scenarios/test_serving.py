@@ -1,8 +1,8 @@
 """What a node tells its log and its clients about whether it serves."""
 
-from dkv.letters.messages import PreVoted
 from dkv.limits import MS, SECOND
-from tests.harness.world import World, everything
+from dkv.messages.messages import PreVoted
+from tests.support.world import World, everything
 
 
 def lines(world: World, name: str, reason: str) -> list[str]:

@@ -4,8 +4,8 @@ unique."""
 import pytest
 
 from dkv.limits import MS, SECOND, SESSION_IDLE_MS, ClusterLimits
-from tests.harness.world import World
-from tests.simulation.scenarios.seeds import seeds
+from tests.support.seeds import seeds
+from tests.support.world import World
 
 LIMITS = ClusterLimits(sessions_per_name_max=3)
 IDLE_US = (SESSION_IDLE_MS + 100) * MS

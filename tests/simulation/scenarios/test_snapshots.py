@@ -7,14 +7,14 @@ Chunks are small here, so that few values need many of them.
 import pytest
 
 from dkv.kv.steps import StepSizes
-from dkv.letters.address import Local
-from dkv.letters.codec import unseal
-from dkv.letters.messages import Append, Chunk
 from dkv.limits import MS, SECOND, LogRetention
-from tests.harness.plans import changed
-from tests.harness.stores import Fuse
-from tests.harness.world import World, everything
-from tests.simulation.scenarios.seeds import seeds
+from dkv.messages.address import Local
+from dkv.messages.codec import unseal
+from dkv.messages.messages import Append, Chunk
+from tests.support.plans import changed
+from tests.support.seeds import seeds
+from tests.support.stores import Fuse
+from tests.support.world import World, everything
 
 SHORT = LogRetention(tail=4, entries=8, step=4)
 SMALL = StepSizes(chunk_bytes=200, staged_bytes=500)

@@ -12,29 +12,29 @@ from typing import Any
 
 import pytest
 
-from dkv.actors.machine.machine import Machine
-from dkv.actors.storage.chunks import chunk_checksum
-from dkv.actors.storage.state_db import SqliteStateStore
 from dkv.counters import Counters
 from dkv.kv.retention import Policy
 from dkv.kv.state import State
 from dkv.kv.store import Meta
 from dkv.kv.version import pack_versions, unpack_versions, version_bytes
-from dkv.letters.address import Instant
-from dkv.letters.entries import Kind, follow, pack_batch, pack_opened, pack_request
-from dkv.letters.messages import (
+from dkv.limits import KIB, MS, NEVER_US, SECOND, ClusterLimits
+from dkv.messages.address import Instant
+from dkv.messages.entries import Kind, follow, pack_batch, pack_opened, pack_request
+from dkv.messages.messages import (
     Apply,
     Durable,
     LogLine,
     StateCommitted,
     Stop,
 )
-from dkv.limits import KIB, MS, NEVER_US, SECOND, ClusterLimits
+from dkv.protocol.frames import Op
+from dkv.protocol.operations import operation
 from dkv.release import THIS
-from dkv.wire.frames import Op
-from dkv.wire.operations import operation
-from tests.harness.stores import MemoryStores, SimDisk
-from tests.simulation.scenarios.seeds import seeds
+from dkv_actors.state_machine.state_machine import Machine
+from dkv_actors.storage.chunks import chunk_checksum
+from dkv_actors.storage.state_db import SqliteStateStore
+from tests.support.seeds import seeds
+from tests.support.stores import MemoryStores, SimDisk
 
 CONSTANT_BYTES = 48 * KIB  # the tables' first pages, and the tombstones of the last revision
 

@@ -3,10 +3,10 @@
 If it said `unsupported`, clients would give up their watches and locks whenever a member joins.
 """
 
-from dkv.letters.messages import Append
 from dkv.limits import SECOND
-from tests.harness.next_release import NEXT
-from tests.harness.world import World
+from dkv.messages.messages import Append
+from tests.support.next_release import NEXT
+from tests.support.world import World
 
 
 def answers(world: World, node: str) -> set[str]:

@@ -5,9 +5,9 @@ from typing import Any
 import pytest
 
 from dkv.limits import MS, SECOND, TAIL_HISTORY_BYTES, LogRetention
-from tests.harness.outcome import Outcome
-from tests.harness.world import World
-from tests.simulation.scenarios.seeds import seeds
+from tests.support.outcome import Outcome
+from tests.support.seeds import seeds
+from tests.support.world import World
 
 SHORT = LogRetention(tail=4, entries=8, step=4)
 

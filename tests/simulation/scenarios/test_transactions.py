@@ -3,15 +3,15 @@
 import pytest
 
 from dkv.errors import Code
-from dkv.letters.entries import Kind, pack_opened
 from dkv.limits import KIB, SECOND
+from dkv.messages.entries import Kind, pack_opened
+from dkv.protocol.frames import Op
+from dkv.protocol.operations import operation
 from dkv.release import THIS
-from dkv.wire.frames import Op
-from dkv.wire.operations import operation
-from tests.harness.next_release import NEXT
-from tests.harness.replica import Replica
-from tests.harness.world import World
-from tests.simulation.scenarios.asking import do, do_all, leased, txn
+from tests.support.next_release import NEXT
+from tests.support.replica import Replica
+from tests.support.requests import do, do_all, leased, txn
+from tests.support.world import World
 
 PUT = ("put", b"k", b"v")
 

@@ -1,4 +1,4 @@
-"""Rolling upgrades between two releases that differ in their code (`tests.harness.next_release`):
+"""Rolling upgrades between two releases that differ in their code (`tests.support.next_release`):
 no member ever applies what another member does not know.
 
 `World` compares the states of all nodes after every entry.
@@ -11,11 +11,11 @@ import pytest
 from dkv.errors import ExitCode
 from dkv.limits import MS, RETENTION, SECOND, ClusterLimits, LogRetention
 from dkv.release import THIS
-from tests.harness.clients import LoadClient, settle
-from tests.harness.next_release import NEXT
-from tests.harness.outcome import Outcome
-from tests.harness.world import World
-from tests.simulation.scenarios.seeds import seeds
+from tests.support.clients import LoadClient, settle
+from tests.support.next_release import NEXT
+from tests.support.outcome import Outcome
+from tests.support.seeds import seeds
+from tests.support.world import World
 
 PUT_NEW = ("put_new", b"new", b"v")
 DELETE_BEFORE = ("delete", b"old", None, 1)

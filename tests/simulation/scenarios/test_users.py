@@ -4,15 +4,15 @@ from typing import Any
 
 import pytest
 
-from dkv.actors.gateway.pending import ETCD_PORT, Principal
 from dkv.kv.access import access_of
-from dkv.letters.address import Local
-from dkv.letters.messages import FromClient
 from dkv.limits import INT_MAX
+from dkv.messages.address import Local
+from dkv.messages.messages import FromClient
 from dkv.packing import pack
-from dkv.wire.frames import PROTOCOL, Op
-from tests.harness.outcome import Outcome
+from dkv.protocol.frames import PROTOCOL, Op
+from dkv_actors.gateway.pending import ETCD_PORT, Principal
 from tests.simulation.scenarios.test_revoked import ROOT, Secured, verify
+from tests.support.outcome import Outcome
 
 PORT = "port"
 PUT, GET = ("put", b"pg/a", b"1"), ("get", b"pg/a")

@@ -4,18 +4,18 @@ numbers."""
 from cProfile import Profile
 
 from dkv.kv.answer import pack_answer
-from dkv.letters.messages import LeaderHeard, ReadAnswered
 from dkv.limits import KIB, MIB, MS, SECOND, WATCHES_OF_A_CLIENT_MAX
+from dkv.messages.messages import LeaderHeard, ReadAnswered
+from dkv.protocol.operations import end_of_prefix, operation
 from dkv.release import THIRD_LEVEL, Release
-from dkv.wire.operations import end_of_prefix, operation
-from tests.harness.gateway_harness import GatewayHarness
-from tests.harness.pipes import Pipe
-from tests.harness.world import World
-from tests.simulation.scenarios.asking import do_all, follower_of, keys_of, poll, txn
 from tests.simulation.scenarios.test_compaction import is_swept
 from tests.simulation.scenarios.test_restored import restore, save
 from tests.simulation.scenarios.test_snapshots import SHORT, write
 from tests.simulation.scenarios.test_transactions import opened
+from tests.support.gateway_harness import GatewayHarness
+from tests.support.pipes import Pipe
+from tests.support.requests import do_all, follower_of, keys_of, poll, txn
+from tests.support.world import World
 
 
 def alone(seed: int) -> World:

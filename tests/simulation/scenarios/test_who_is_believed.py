@@ -7,9 +7,10 @@ import pytest
 
 from dkv.cluster.admin_requests import AdminRequest, pack_request
 from dkv.errors import Code, ExitCode, Fault
-from dkv.letters.address import Local, Peer
-from dkv.letters.codec import seal, unseal
-from dkv.letters.messages import (
+from dkv.limits import MS, SECOND
+from dkv.messages.address import Local, Peer
+from dkv.messages.codec import seal, unseal
+from dkv.messages.messages import (
     Append,
     Appended,
     AskLeader,
@@ -22,13 +23,12 @@ from dkv.letters.messages import (
     Removed,
     Roster,
 )
-from dkv.limits import MS, SECOND
 from dkv.raft.configuration import MemberRecord
 from dkv.release import THIS
-from tests.harness.operator import certificate_of, key_of
-from tests.harness.thief import lie_to_everybody
-from tests.harness.world import World, everything
-from tests.simulation.scenarios.seeds import seeds
+from tests.support.operator import certificate_of, key_of
+from tests.support.seeds import seeds
+from tests.support.thief import lie_to_everybody
+from tests.support.world import World, everything
 
 
 def ending_of(world: World, name: str) -> ExitCode | None:

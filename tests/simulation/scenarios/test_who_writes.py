@@ -10,19 +10,19 @@ import pytest
 from dkv.client import Do, If
 from dkv.client.grouping import GROUP_BYTES
 from dkv.errors import Code
-from dkv.letters.address import Local
-from dkv.letters.messages import DiskSpaceChanged, Durable
 from dkv.limits import CONDITION_BYTES_MAX, KIB, MS, SECOND
+from dkv.messages.address import Local
+from dkv.messages.messages import DiskSpaceChanged, Durable
+from dkv.protocol.frames import Op
 from dkv.release import THIRD_LEVEL, THIS, Release
-from dkv.wire.frames import Op
-from tests.harness.client_process import ClientProcess
-from tests.harness.intruder import INTRUDERS, intrude
-from tests.harness.outcome import outcomes
-from tests.harness.thief import lie_to_everybody
-from tests.harness.world import World
 from tests.simulation.random.seed_world import SeedWorld
-from tests.simulation.scenarios.asking import do, follower_of, txn
-from tests.simulation.scenarios.seeds import seeds
+from tests.support.client_process import ClientProcess
+from tests.support.intruder import INTRUDERS, intrude
+from tests.support.outcome import outcomes
+from tests.support.requests import do, follower_of, txn
+from tests.support.seeds import seeds
+from tests.support.thief import lie_to_everybody
+from tests.support.world import World
 
 OLD = Release(THIRD_LEVEL, "0.4.0")
 BULK = bytes(200 * KIB)

@@ -7,14 +7,14 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 from dkv.kv.steps import STEP_SIZES, StepSizes
-from dkv.letters import messages
-from dkv.letters.address import Local
-from dkv.letters.codec import seal, unseal
-from dkv.letters.messages import APPEND_BYTES_MAX, PreVote, Write
 from dkv.limits import RETENTION, ClusterLimits, LogRetention, Timing
-from dkv.wire.frames import Op
-from tests.harness.outcome import Outcome
-from tests.harness.world import World
+from dkv.messages import messages
+from dkv.messages.address import Local
+from dkv.messages.codec import seal, unseal
+from dkv.messages.messages import APPEND_BYTES_MAX, PreVote, Write
+from dkv.protocol.frames import Op
+from tests.support.outcome import Outcome
+from tests.support.world import World
 
 KINDS = {name: kind for name, kind in vars(messages).items() if hasattr(kind, "_fields")}
 

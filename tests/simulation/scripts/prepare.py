@@ -7,9 +7,8 @@ The first entry of every log is dkv's own (index 1, term 0). The first two that 
 FORMED and OPENED, so entry k of a figure has the index k + 1.
 """
 
-from dkv.actors.storage.interfaces import DIRECTORY_FORMAT, HardState, Watermark
 from dkv.ids import draw_id
-from dkv.letters.entries import (
+from dkv.messages.entries import (
     NO_CHECKSUM,
     Entry,
     Kind,
@@ -19,12 +18,13 @@ from dkv.letters.entries import (
     pack_opened,
     pack_request,
 )
+from dkv.protocol.operations import operation
 from dkv.raft.configuration import MemberRecord, pack_members
 from dkv.release import THIS
-from dkv.wire.operations import operation
-from tests.harness.operator import certificate_of, key_of
-from tests.harness.stores import SimDisk
-from tests.harness.world import World
+from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState, Watermark
+from tests.support.operator import certificate_of, key_of
+from tests.support.stores import SimDisk
+from tests.support.world import World
 
 
 def prepare(world: World, logs: dict[str, list[int]], seen: dict[str, int]) -> None:

@@ -8,7 +8,6 @@ from random import Random
 from typing import Any
 
 from dkv.kv.steps import StepSizes
-from dkv.letters.messages import APPEND_BYTES_MAX
 from dkv.limits import (
     MS,
     REQUEST_TTL_MS_DEFAULT,
@@ -18,11 +17,8 @@ from dkv.limits import (
     LogRetention,
     Timing,
 )
-from dkv.wire.operations import operation
-from tests.harness.outcome import Outcome
-from tests.harness.put_back import is_remembered
-from tests.harness.stores import Fuse, SimDisk
-from tests.harness.thief import lie_to_everybody
+from dkv.messages.messages import APPEND_BYTES_MAX
+from dkv.protocol.operations import operation
 from tests.simulation.random import Step
 from tests.simulation.random.churn import Churn
 from tests.simulation.scripts.cluster import Asked, ScriptCluster
@@ -30,6 +26,10 @@ from tests.simulation.scripts.facts import look, objection, rule_of
 from tests.simulation.scripts.language import microseconds
 from tests.simulation.scripts.prepare import prepare
 from tests.simulation.scripts.seeds import read_step
+from tests.support.outcome import Outcome
+from tests.support.put_back import is_remembered
+from tests.support.stores import Fuse, SimDisk
+from tests.support.thief import lie_to_everybody
 
 WITHIN_US = 20 * SECOND
 LIVE_WITHIN_US = 10 * SECOND

@@ -6,15 +6,15 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from dkv.actors.storage.interfaces import DIRECTORY_FORMAT, HardState, Watermark
-from dkv.actors.storage.log_db import CHECKPOINT_PAGES, SqliteLogStore
-from dkv.actors.storage.watermark import FileWatermarkStore
 from dkv.ids import ClusterSeed
-from dkv.letters.entries import Entry, Kind, Position, follow, genesis, position_of
 from dkv.limits import ClusterLimits
+from dkv.messages.entries import Entry, Kind, Position, follow, genesis, position_of
 from dkv.raft.configuration import pack_members
-from tests.harness.stores import MemoryLogStore, MemoryWatermarkStore, SimDisk
+from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState, Watermark
+from dkv_actors.storage.log_db import CHECKPOINT_PAGES, SqliteLogStore
+from dkv_actors.storage.watermark import FileWatermarkStore
 from tests.storage.contract.steps import Step, outcome, same
+from tests.support.stores import MemoryLogStore, MemoryWatermarkStore, SimDisk
 
 FIRST = genesis(ClusterSeed(b"", "contract", ("n1",)), ClusterLimits())
 HARD = HardState(DIRECTORY_FORMAT, "n1", 7, False, FIRST.payload, FIRST.checksum)

@@ -6,13 +6,13 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from dkv.actors.storage.state_db import SqliteStateStore
-from dkv.actors.storage.state_writer import STATE_CHECKPOINT_PAGES
 from dkv.kv.store import Meta
 from dkv.kv.version import VersionTuple, id_at
 from dkv.limits import SUB_MAX
-from tests.harness.stores import MemoryStateStore, SimDisk
+from dkv_actors.storage.state_db import SqliteStateStore
+from dkv_actors.storage.state_writer import STATE_CHECKPOINT_PAGES
 from tests.storage.contract.steps import Step, outcome, same
+from tests.support.stores import MemoryStateStore, SimDisk
 
 DISK = 7
 KEYS = (b"", b"\0", b"a", b"a\0", b"a\0b", b"ab", b"b", b"long" * 60, b"\x7f", b"\x80", b"\xff\xff")

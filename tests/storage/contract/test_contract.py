@@ -12,16 +12,16 @@ from multiprocessing import Pool
 
 import pytest
 
-from dkv.actors.storage.interfaces import HardState
-from dkv.actors.storage.log_db import SqliteLogStore
-from dkv.actors.storage.state_db import SqliteStateStore
 from dkv.kv.version import Version, VersionTuple
-from tests.harness.stores import MemoryLogStore, MemoryStateStore
+from dkv_actors.storage.interfaces import HardState
+from dkv_actors.storage.log_db import SqliteLogStore
+from dkv_actors.storage.state_db import SqliteStateStore
 from tests.simulation.random.pool import cores
-from tests.sizes import portions
 from tests.storage.contract.log import LogPair
 from tests.storage.contract.state import StatePair
 from tests.storage.contract.steps import Make, differs
+from tests.support.sizes import portions
+from tests.support.stores import MemoryLogStore, MemoryStateStore
 
 LENGTH = 100
 SEEDS = 520  # per pair, in `make test` and `make test-system` together

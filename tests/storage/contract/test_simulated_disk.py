@@ -5,22 +5,22 @@ from random import Random
 
 import pytest
 
-from dkv.actors.storage import interfaces as ports
-from dkv.actors.storage.interfaces import DIRECTORY_FORMAT, HardState
 from dkv.errors import ExitCode, Fault
 from dkv.ids import ClusterSeed
 from dkv.kv.store import Meta
 from dkv.kv.version import Version, id_at
-from dkv.letters.entries import Kind, follow, genesis
 from dkv.limits import ClusterLimits
-from tests.harness.stores import (
+from dkv.messages.entries import Kind, follow, genesis
+from dkv_actors.storage import interfaces as ports
+from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState
+from tests.support.stores import (
     DiskError,
     MemoryLogStore,
     MemoryStateStore,
     MemoryWatermarkStore,
     SimDisk,
 )
-from tests.harness.stores.disk import LOG, STATE, WATERMARK
+from tests.support.stores.disk import LOG, STATE, WATERMARK
 
 FIRST = genesis(ClusterSeed(b"", "", ("n1",)), ClusterLimits())
 SECOND = follow(FIRST.checksum, (2, 1, Kind.NOOP, 0, 0, b""))

@@ -12,29 +12,29 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any
 
-from dkv.actors import start_checks
-from dkv.actors.assembly import assemble
-from dkv.actors.storage.data_dir import DataDirectory
-from dkv.actors.storage.state_db import SqliteStateStore
 from dkv.errors import Fault, Misconfigured
 from dkv.kv.compaction import compact
 from dkv.kv.store import Store
 from dkv.kv.version import VersionTuple
-from dkv.letters.address import Instant, Local, Peer
-from dkv.letters.entries import NO_CERTIFICATE, Entry, position_of
-from dkv.letters.messages import Apply, DeclareDataLost, Heartbeat, Read, ReadAnswered
 from dkv.limits import NEVER_US
+from dkv.messages.address import Instant, Local, Peer
+from dkv.messages.entries import NO_CERTIFICATE, Entry, position_of
+from dkv.messages.messages import Apply, DeclareDataLost, Heartbeat, Read, ReadAnswered
 from dkv.packing import pack, unpack_fast
+from dkv.protocol.operations import operation
 from dkv.raft import handlers, turn
 from dkv.raft.core import Raft
 from dkv.raft.settings import RaftSettings
-from dkv.wire.operations import operation
-from tests.harness.replica import OpenRead
-from tests.harness.stores import MemoryDiskSpace, SimDisk
+from dkv_actors.assembly import assemble
+from dkv_actors.storage import start_checks
+from dkv_actors.storage.data_dir import DataDirectory
+from dkv_actors.storage.state_db import SqliteStateStore
 from tests.storage.corruption.origin import Files, Origin, write
 from tests.storage.crash.history import alive
 from tests.storage.crash.marks import Promise
 from tests.storage.crash.workload import plan_of
+from tests.support.replica import OpenRead
+from tests.support.stores import MemoryDiskSpace, SimDisk
 
 STARTED, REFUSED, REFUSED_BY_MATCH = "started", "refused", "refused by the leader's match"
 _NOW = Instant(1_000_000, 0)

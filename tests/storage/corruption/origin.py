@@ -11,9 +11,9 @@ from typing import NamedTuple
 
 import msgpack
 
-from dkv.actors.log.log import CHORES_US
-from dkv.letters.messages import Apply, Stop, Write
 from dkv.limits import MS
+from dkv.messages.messages import Apply, Stop, Write
+from dkv_actors.log.log import CHORES_US
 from tests.storage.crash.history import History
 from tests.storage.crash.marks import Applying, unpack
 from tests.storage.crash.workload import Life

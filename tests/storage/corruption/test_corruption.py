@@ -15,11 +15,11 @@ from random import Random
 
 import pytest
 
-from tests.sizes import portions
 from tests.storage.contract.steps import folder
 from tests.storage.corruption.damage import damage
 from tests.storage.corruption.opening import REFUSED, REFUSED_BY_MATCH, STARTED, Wrong, verdict
 from tests.storage.corruption.origin import KINDS, Files, Origin, make
+from tests.support.sizes import portions
 
 LIVES = 8  # per kind
 CONTROLS = 100

@@ -16,15 +16,15 @@ from random import Random
 
 import pytest
 
-from dkv.actors.storage.state_db import SqliteStateStore
 from dkv.errors import Fault
 from dkv.packing import pack
-from dkv.wire.operations import operation
-from tests.sizes import IS_LONG
+from dkv.protocol.operations import operation
+from dkv_actors.storage.state_db import SqliteStateStore
 from tests.storage.contract.steps import folder
 from tests.storage.corruption.damage import DAMAGES, Draw
 from tests.storage.corruption.opening import READS, Node
 from tests.storage.corruption.origin import Files, Origin, make, write
+from tests.support.sizes import IS_LONG
 
 LIVES = 3
 VARIANTS = 2_000 if IS_LONG else 120  # per life

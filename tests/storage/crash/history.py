@@ -1,14 +1,14 @@
 """Collects the marks before a power cut, and says which states of the directory are allowed."""
 
-from dkv.actors.storage.interfaces import Watermark
 from dkv.kv.apply import Applier
 from dkv.kv.key_index import is_live
 from dkv.kv.state import State
 from dkv.kv.store import Meta
-from dkv.letters.entries import Entry
 from dkv.limits import ClusterLimits
-from tests.harness.stores import MemoryStateStore, SimDisk
+from dkv.messages.entries import Entry
+from dkv_actors.storage.interfaces import Watermark
 from tests.storage.crash.marks import Applying, Faulted, Intended, Kept, Mark, Promise, Promised
+from tests.support.stores import MemoryStateStore, SimDisk
 
 
 def alive(state: State) -> tuple[object, ...]:

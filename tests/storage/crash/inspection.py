@@ -9,16 +9,16 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any
 
-from dkv.actors.assembly import assemble
-from dkv.actors.storage.data_dir import DataDirectory
-from dkv.actors.storage.state_db import SqliteStateStore
 from dkv.errors import Fault
-from dkv.letters.address import Instant
-from dkv.letters.entries import Entry, position_of
-from tests.harness.stores import MemoryDiskSpace, SimDisk
+from dkv.messages.address import Instant
+from dkv.messages.entries import Entry, position_of
+from dkv_actors.assembly import assemble
+from dkv_actors.storage.data_dir import DataDirectory
+from dkv_actors.storage.state_db import SqliteStateStore
 from tests.storage.crash.history import History, alive
 from tests.storage.crash.marks import Promise
 from tests.storage.crash.workload import WAL_BYTES, plan_of
+from tests.support.stores import MemoryDiskSpace, SimDisk
 
 _NOW = Instant(1_000_000, 0)
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dkv import packing
-from dkv.letters.entries import Entry
+from dkv.messages.entries import Entry
 
 
 class Promise(NamedTuple):

@@ -14,15 +14,15 @@ from random import Random
 
 import pytest
 
-from dkv.actors.storage.sqlite import PAGE_BYTES
-from dkv.letters.messages import StateCommitted
-from tests.sizes import IS_LONG
+from dkv.messages.messages import StateCommitted
+from dkv_actors.storage.sqlite import PAGE_BYTES
 from tests.storage.crash.disk import CUTS, Disk
 from tests.storage.crash.history import History
 from tests.storage.crash.marks import Promised, unpack
 from tests.storage.crash.recording import Event, Recording, build_recorder, compiler
 from tests.storage.crash.replay import judge_image, take
 from tests.storage.crash.workload import WAL_BYTES, Life
+from tests.support.sizes import IS_LONG
 
 SEED = int(os.environ.get("DKV_SEED") or 0) or Random().randrange(1, 2**32)
 IMAGES = int(os.environ.get("DKV_IMAGES") or (20_000 if IS_LONG else 5_000))

@@ -20,15 +20,11 @@ from threading import Event
 from types import SimpleNamespace
 from typing import Any
 
-from dkv.actors.assembly import Plan, assemble
-from dkv.actors.settings import Settings
-from dkv.actors.storage.data_dir import DataDirectory
-from dkv.actors.storage.log_db import CHECKPOINT_PAGES
-from dkv.actors.storage.state_writer import STATE_CHECKPOINT_PAGES
 from dkv.errors import Fault
 from dkv.ids import ClusterSeed
-from dkv.letters.address import Instant
-from dkv.letters.entries import (
+from dkv.limits import KIB, MS
+from dkv.messages.address import Instant
+from dkv.messages.entries import (
     Entry,
     Kind,
     Position,
@@ -38,7 +34,7 @@ from dkv.letters.entries import (
     pack_request,
     position_of,
 )
-from dkv.letters.messages import (
+from dkv.messages.messages import (
     AdvanceBase,
     Apply,
     Durable,
@@ -47,13 +43,15 @@ from dkv.letters.messages import (
     Stop,
     Write,
 )
-from dkv.limits import KIB, MS
+from dkv.protocol.frames import Op
+from dkv.protocol.operations import operation
 from dkv.raft.configuration import pack_members
 from dkv.release import THIS
-from dkv.wire.frames import Op
-from dkv.wire.operations import operation
-from tests.harness.stores import MemoryDiskSpace, SimDisk
-from tests.simulation.scenarios.asking import txn
+from dkv_actors.assembly import Plan, assemble
+from dkv_actors.settings import Settings
+from dkv_actors.storage.data_dir import DataDirectory
+from dkv_actors.storage.log_db import CHECKPOINT_PAGES
+from dkv_actors.storage.state_writer import STATE_CHECKPOINT_PAGES
 from tests.storage.crash.marks import (
     Applying,
     Faulted,
@@ -65,6 +63,8 @@ from tests.storage.crash.marks import (
     handed,
     pack,
 )
+from tests.support.requests import txn
+from tests.support.stores import MemoryDiskSpace, SimDisk
 
 NAMES = ("n1", "n2", "n3")
 TURNS = 25

@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from typing import Any, get_args, get_origin, get_type_hints
 
 from dkv.ids import CLUSTER_ID_BYTES
-from dkv.letters.codec import seal
-from dkv.letters.entries import CHECKSUM_BYTES
-from dkv.letters.messages import CATALOGUE, Envelope
+from dkv.messages.codec import seal
+from dkv.messages.entries import CHECKSUM_BYTES
+from dkv.messages.messages import CATALOGUE, Envelope
 
 ENVELOPE = Envelope(
     bytes(range(CLUSTER_ID_BYTES)),

@@ -6,10 +6,10 @@ A step is the operations of one request, or the milliseconds that pass before a 
 from typing import Any
 
 from dkv.limits import INT_MAX, LEASE_ID_MAX, LEASE_KEYS_MAX, TXN_LIST_MAX
-from dkv.wire.frames import Op
-from dkv.wire.operations import operation
-from dkv.wire.txn import RELATIONS, TARGETS
-from tests.simulation.scenarios.asking import txn
+from dkv.protocol.frames import Op
+from dkv.protocol.operations import operation
+from dkv.protocol.txn import RELATIONS, TARGETS
+from tests.support.requests import txn
 
 
 def _put(key: bytes, value: bytes = b"", **options: Any) -> Op:

@@ -9,14 +9,14 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
-from dkv.actors import start_checks
-from dkv.actors.storage.data_dir import DataDirectory
 from dkv.client import Client
-from dkv.wire.operations import operation
-from tests.simulation.scenarios.asking import txn
+from dkv.protocol.operations import operation
+from dkv_actors.storage import start_checks
+from dkv_actors.storage.data_dir import DataDirectory
 from tests.storage.golden.letters import from_json, to_json
-from tests.system.conformance.raw_client import Caller, RawClient, done, open_session
-from tests.system.real.cluster import PATIENCE_S, Cluster
+from tests.support.processes.cluster import PATIENCE_S, Cluster
+from tests.support.raw_client import Caller, RawClient, done, open_session
+from tests.support.requests import txn
 
 FILES = ("log.db", "state.db", "watermark")
 EARLIER = 11  # the revision of the compaction: the earliest that can still be read
@@ -210,5 +210,5 @@ def unpack(file: Path, folder: Path) -> None:
 
 def ctl(cluster: Cluster, *words: str) -> None:
     flags = (f"--endpoint={cluster.endpoints()[0]}", "--insecure")
-    command = [sys.executable, "-m", "dkv.cli.ctl.main", *flags, *words]
+    command = [sys.executable, "-m", "dkv_cli.ctl.main", *flags, *words]
     subprocess.run(command, capture_output=True, text=True, check=True)

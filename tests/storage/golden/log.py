@@ -11,7 +11,8 @@ from dkv.ids import ClusterSeed
 from dkv.kv.answer import OperationError, read_answer
 from dkv.kv.apply import Applier, EntryResults
 from dkv.kv.state import State
-from dkv.letters.entries import (
+from dkv.limits import SEQUENCE_WINDOW, SESSION_IDLE_MS, ClusterLimits
+from dkv.messages.entries import (
     NO_CERTIFICATE,
     Caller,
     Entry,
@@ -23,14 +24,13 @@ from dkv.letters.entries import (
     pack_request,
     read_genesis,
 )
-from dkv.limits import SEQUENCE_WINDOW, SESSION_IDLE_MS, ClusterLimits
 from dkv.packing import pack, unpack
+from dkv.protocol.frames import Op
+from dkv.protocol.operations import operation
 from dkv.raft.configuration import MemberRecord, pack_change, pack_members
 from dkv.release import FIRST_LEVEL, THIRD_LEVEL, THIS, TXN_LEVEL
-from dkv.wire.frames import Op
-from dkv.wire.operations import operation
-from tests.harness.replica import Replica
 from tests.storage.golden import level_2
+from tests.support.replica import Replica
 
 LIMITS = ClusterLimits(
     key_bytes_max=24,

@@ -17,15 +17,15 @@ import pytest
 
 from dkv.errors import Code
 from dkv.kv import access, apply, sessions, state, txn
-from dkv.letters.codec import seal, unseal
-from dkv.letters.entries import Entry, Kind, Request, read_batch
-from dkv.letters.messages import CATALOGUE
+from dkv.messages.codec import seal, unseal
+from dkv.messages.entries import Entry, Kind, Request, read_batch
+from dkv.messages.messages import CATALOGUE
 from dkv.packing import unpack
-from dkv.wire import checking
-from dkv.wire import txn as bodies
-from dkv.wire.operations import TABLE
+from dkv.protocol import checking
+from dkv.protocol import txn as bodies
+from dkv.protocol.operations import TABLE
 from tests.storage.golden import RELEASES, letters, life, log
-from tests.system.real.cluster import Cluster
+from tests.support.processes.cluster import Cluster
 
 WITHOUT_LEASES = ("0.2",)
 WITHOUT_RIGHTS = (*WITHOUT_LEASES, "0.3")
@@ -132,7 +132,7 @@ def test_a_backup_and_an_export_bring_back_the_same_keys(release: Path, tmp_path
         command = [
             sys.executable,
             "-m",
-            "dkv.cli.node.main",
+            "dkv_cli.node.main",
             "restore",
             str(release / "backup.dkv"),
         ]

@@ -7,12 +7,20 @@ from pathlib import Path
 import pytest
 import zmq
 
-from dkv.actors.net.descriptors import raise_limit
 from dkv.limits import CLIENT_WINDOW_BYTES, KIB, MIB, UNREAD_BYTES_OF_A_CONNECTION_MAX
-from dkv.wire.frames import Op, pack_message
-from dkv.wire.operations import operation
-from tests.system.real.cluster import Cluster, issue
-from tests.system.real.strangers import Caller, Dealer, code_of, curve, greeting, pair_of, plugs
+from dkv.protocol.frames import Op, pack_message
+from dkv.protocol.operations import operation
+from dkv_actors.net.descriptors import raise_limit
+from tests.support.processes.attackers import (
+    Caller,
+    Dealer,
+    code_of,
+    curve,
+    greeting,
+    pair_of,
+    plugs,
+)
+from tests.support.processes.cluster import Cluster, issue
 
 _ALLOWED_MIB = 128
 _SENT_MIB = 300

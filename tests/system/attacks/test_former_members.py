@@ -15,14 +15,12 @@ from typing import Any
 import msgpack
 import pytest
 
-from dkv.actors.storage.local_settings import LocalSettings
-from dkv.actors.storage.log_db import SqliteLogStore
 from dkv.client import Client, RequestError
 from dkv.cluster import admin_requests
 from dkv.cluster.admin_requests import AdminRequest
 from dkv.errors import Code
-from dkv.letters.entries import CONFIGURING, read_genesis
-from dkv.letters.messages import (
+from dkv.messages.entries import CONFIGURING, read_genesis
+from dkv.messages.messages import (
     AskLeader,
     DiskReplaced,
     Envelope,
@@ -33,9 +31,11 @@ from dkv.letters.messages import (
     RequestVote,
 )
 from dkv.raft.configuration import after
-from tests.system.real.churn import Operator
-from tests.system.real.cluster import Cluster
-from tests.system.real.strangers import Thief, wait_until
+from dkv_actors.storage.local_settings import LocalSettings
+from dkv_actors.storage.log_db import SqliteLogStore
+from tests.support.processes.attackers import Thief, wait_until
+from tests.support.processes.churn import Operator
+from tests.support.processes.cluster import Cluster
 
 FAR = 2**40
 REASONS = ("peer_was_removed", "peer_disk_unknown", "peer_has_our_name")

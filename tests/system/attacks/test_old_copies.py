@@ -4,10 +4,10 @@ have restarted meanwhile."""
 import shutil
 from contextlib import closing
 
-from dkv.actors.storage.watermark import FileWatermarkStore
 from dkv.errors import ExitCode
-from tests.system.real.cluster import Cluster
-from tests.system.real.strangers import wait_until
+from dkv_actors.storage.watermark import FileWatermarkStore
+from tests.support.processes.attackers import wait_until
+from tests.support.processes.cluster import Cluster
 
 
 def acknowledged(cluster: Cluster, name: str, disk: int) -> int:

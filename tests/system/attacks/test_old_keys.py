@@ -6,8 +6,8 @@ from typing import Any
 from zmq.utils import z85
 
 from dkv.release import THIS
-from tests.system.real.cluster import Cluster, issue
-from tests.system.real.strangers import Caller, code_of, pair_of, text_of, wait_until
+from tests.support.processes.attackers import Caller, code_of, pair_of, text_of, wait_until
+from tests.support.processes.cluster import Cluster, issue
 
 
 def members(cluster: Cluster) -> dict[str, Any]:

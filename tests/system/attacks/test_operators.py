@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from dkv.cli.exit_codes import Exit
 from dkv.errors import ExitCode
-from tests.system.real.cluster import Cluster
-from tests.system.real.strangers import wait_until
-from tests.system.real.test_member_commands import AdminShell
+from dkv_cli.exit_codes import Exit
+from tests.support.processes.attackers import wait_until
+from tests.support.processes.cluster import Cluster
+from tests.system.membership.test_member_commands import AdminShell
 
 
 def lose_disk(cluster: Cluster, name: str) -> None:

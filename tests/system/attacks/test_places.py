@@ -9,9 +9,9 @@ import pytest
 import zmq
 
 from dkv.limits import MIB, OPERATIONS_PER_MESSAGE_MAX
-from dkv.wire.operations import operation
-from tests.system.real.cluster import Cluster, issue
-from tests.system.real.strangers import Caller, code_of, wait_until
+from dkv.protocol.operations import operation
+from tests.support.processes.attackers import Caller, code_of, wait_until
+from tests.support.processes.cluster import Cluster, issue
 
 _TTL_MS = 600_000
 _READS_NOTHING = ((zmq.RCVHWM, 1), (zmq.RCVBUF, 4_096), (zmq.SNDHWM, 0))

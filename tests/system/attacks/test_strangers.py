@@ -10,18 +10,18 @@ from contextlib import ExitStack, closing, suppress
 
 import zmq
 
-from dkv.actors.net.authenticator import ZapHandler
-from dkv.actors.net.mailbox import Budget, Context
-from dkv.actors.net.sockets import CLIENT_DOMAIN, ClientPort, KeyPair
-from dkv.actors.unsent import Unsent
-from dkv.cli.certs.writing import draw_curve_pair
 from dkv.counters import Counters
 from dkv.ids import Address
 from dkv.limits import GUEST_MESSAGES_MAX
-from dkv.wire.frames import pack_message
-from dkv.wire.operations import operation
-from tests.system.real.cluster import PATIENCE_S, Cluster, issue
-from tests.system.real.strangers import Caller, Dealer, code_of, curve, pair_of, wait_until
+from dkv.protocol.frames import pack_message
+from dkv.protocol.operations import operation
+from dkv_actors.net.authenticator import ZapHandler
+from dkv_actors.net.mailbox import Budget, Context
+from dkv_actors.net.sockets import CLIENT_DOMAIN, ClientPort, KeyPair
+from dkv_actors.unsent import Unsent
+from dkv_cli.certs.writing import draw_curve_pair
+from tests.support.processes.attackers import Caller, Dealer, code_of, curve, pair_of, wait_until
+from tests.support.processes.cluster import PATIENCE_S, Cluster, issue
 
 _ROUTERS = 12  # more than a node has
 _GROUP = 50  # handshakes at a time

@@ -9,9 +9,9 @@ import pytest
 import zmq
 
 from dkv.limits import MIB
-from dkv.wire.operations import operation
-from tests.system.real.cluster import Cluster
-from tests.system.real.strangers import Caller, wait_until
+from dkv.protocol.operations import operation
+from tests.support.processes.attackers import Caller, wait_until
+from tests.support.processes.cluster import Cluster
 
 _ALLOWED_MIB = 64
 _REPLIES = 300  # of a MiB each

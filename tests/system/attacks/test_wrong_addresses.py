@@ -5,9 +5,9 @@ import shutil
 import pytest
 
 from dkv.errors import ExitCode
-from tests.system.real.cluster import Cluster
-from tests.system.real.ports import free_ports
-from tests.system.real.strangers import wait_until
+from tests.support.processes.attackers import wait_until
+from tests.support.processes.cluster import Cluster
+from tests.support.processes.ports import free_ports
 
 
 def test_a_mistyped_address_is_forgotten_when_the_node_is_started_with_the_right_one(

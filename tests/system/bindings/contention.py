@@ -16,9 +16,9 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv.cli.certs.writing import write_new
+from dkv_cli.certs.writing import write_new
+from tests.support.processes.cluster import Cluster
 from tests.system.bindings.contention_check import Log, Put, faults
-from tests.system.real.cluster import Cluster
 
 ROOT = Path(__file__).parents[3]
 PROGRAMS = {

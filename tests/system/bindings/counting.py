@@ -15,10 +15,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv.cli.conformance.case import SILENCE
-from dkv.cli.conformance.credentials import TestCredentials
-from dkv.cli.conformance.fake_node import FakeReply, Seen
-from dkv.cli.conformance.harness import Harness
+from dkv.conformance.case import SILENCE
+from dkv.conformance.credentials import TestCredentials
+from dkv.conformance.fake_node import FakeReply, Seen
+from dkv.conformance.harness import Harness
 
 _STEP = b"3"
 _ENDS_S = 60

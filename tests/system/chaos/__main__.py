@@ -7,8 +7,8 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
+from tests.support.processes.namespaces import why_not
 from tests.system.chaos.enclosed import draw_seed, run_enclosed
-from tests.system.chaos.enclosure import why_not
 from tests.system.chaos.faults import KINDS
 
 

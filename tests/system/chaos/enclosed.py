@@ -8,7 +8,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from tests.system.chaos.enclosure import run_in_enclosure
+from tests.support.processes.namespaces import run_in_enclosure
 
 OVERHEAD_S = 240  # start, verdict, and a machine that has other work
 OUT_OF_TIME = 124

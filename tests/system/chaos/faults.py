@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from random import Random
 
-from tests.system.chaos.disk import STORES
+from tests.support.processes.disk import STORES
 from tests.system.chaos.lab import Lab
 from tests.system.chaos.load import Load, now_us
 

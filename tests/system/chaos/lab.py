@@ -6,10 +6,10 @@ It knows with which exit codes a node may have ended.
 from pathlib import Path
 
 from dkv.errors import ExitCode
-from tests.privileges import WITHOUT_CAPABILITIES
-from tests.system.chaos.disk import Disk
-from tests.system.chaos.network import Network
-from tests.system.real.cluster import Cluster, issue
+from tests.support.privileges import WITHOUT_CAPABILITIES
+from tests.support.processes.cluster import Cluster, issue
+from tests.support.processes.disk import Disk
+from tests.support.processes.network import Network
 
 DISK_MIB = 192
 CLIENTS = 5

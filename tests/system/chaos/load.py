@@ -1,6 +1,6 @@
 """The load of a chaos run: clients that read and write a few keys, and their history.
 
-The lines of the history have the format of `dkv.cli.check.linearizability.operation`, with times in
+The lines of the history have the format of `dkv.linearizability.operation`, with times in
 microseconds. Every value is unique.
 """
 

@@ -15,12 +15,12 @@ from collections import Counter, defaultdict
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from dkv.actors.storage.log_db import SqliteLogStore
 from dkv.kv.apply import Applier
 from dkv.kv.state import State
 from dkv.kv.version import Version
-from dkv.letters.entries import NO_CHECKSUM, Entry, is_intact, read_genesis
-from tests.harness.stores import MemoryStateStore, SimDisk
+from dkv.messages.entries import NO_CHECKSUM, Entry, is_intact, read_genesis
+from dkv_actors.storage.log_db import SqliteLogStore
+from tests.support.stores import MemoryStateStore, SimDisk
 
 Line = dict[str, Any]
 

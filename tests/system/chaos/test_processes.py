@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.sizes import IS_LONG
+from tests.support.processes.namespaces import why_not
+from tests.support.sizes import IS_LONG
 from tests.system.chaos.enclosed import draw_seed, run_enclosed
-from tests.system.chaos.enclosure import why_not
 from tests.system.chaos.faults import KINDS
 
 RUNS = len(KINDS) * (2 if IS_LONG else 1)

@@ -9,10 +9,10 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
-from dkv.cli.check.linearizability import KeyVerdict as Order
-from dkv.cli.check.linearizability import check
-from dkv.cli.check.linearizability.operation import read_line
 from dkv.errors import DkvError
+from dkv.linearizability import KeyVerdict as Order
+from dkv.linearizability import check
+from dkv.linearizability.operation import read_line
 from tests.system.chaos.lab import Lab, Unexpected
 from tests.system.chaos.settling import Line, read_log, replay, settle
 

@@ -15,8 +15,8 @@ import pytest
 
 from dkv.client import Client
 from dkv.testing import MemoryCluster
-from tests.system.field.shell import Shell
-from tests.system.real.cluster import PATIENCE_S
+from tests.support.processes.cluster import PATIENCE_S
+from tests.support.processes.shell import Shell
 
 
 class Running:

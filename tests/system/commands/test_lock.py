@@ -22,11 +22,11 @@ from signal import (
 
 import pytest
 
-from dkv.cli.exit_codes import Exit
 from dkv.client import Client
+from dkv_cli.exit_codes import Exit
+from tests.support.processes.cluster import PATIENCE_S
+from tests.support.processes.shell import Shell
 from tests.system.commands.conftest import Start, counting
-from tests.system.field.shell import Shell
-from tests.system.real.cluster import PATIENCE_S
 
 LOCK = "lock job --ttl 10m --grace 10ms"  # a slow machine does not lose it
 # Ignores SIGTERM, has an orphan in another session, and prints the process id of the guard.

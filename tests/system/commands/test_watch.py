@@ -8,10 +8,10 @@ from signal import SIGCONT, SIGINT, SIGKILL, SIGSTOP, SIGTERM, SIGUSR2
 
 import pytest
 
-from dkv.cli.exit_codes import Exit
 from dkv.client import Client, Do
+from dkv_cli.exit_codes import Exit
+from tests.support.processes.cluster import PATIENCE_S
 from tests.system.commands.conftest import Start, counting
-from tests.system.real.cluster import PATIENCE_S
 
 
 @pytest.mark.parametrize("form", ["jsonl", "raw"])

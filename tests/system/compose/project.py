@@ -19,8 +19,8 @@ from urllib.request import urlopen
 from dkv.client import Client
 from dkv.errors import DkvError
 from dkv.security.identity import load_identity
-from tests.harness import next_release
-from tests.system.conformance.raw_client import MessageAnswer, RawClient
+from tests.support import next_release
+from tests.support.raw_client import MessageAnswer, RawClient
 
 FOLDER = Path(__file__).resolve().parents[3] / "compose"
 PATIENCE_S = 60.0

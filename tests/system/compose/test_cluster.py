@@ -47,7 +47,7 @@ def test_a_start_compiles_nothing(project: Project) -> None:
     The container's root is read-only, so modules that the image has not compiled would be compiled
     at each start.
     """
-    python = "python3 -v -c 'import dkv.cli.node.main, dkv.actors.process.metrics' 2>&1"
+    python = "python3 -v -c 'import dkv_cli.node.main, dkv_actors.process.metrics' 2>&1"
     said = project.compose("exec", "-T", "n1", "sh", "-c", python)
     loaded = re.findall(r"^# code object from '?(/[^\s']+)'?$", said, re.MULTILINE)
     assert len(loaded) > 100

@@ -9,9 +9,9 @@ import pytest
 
 from dkv.release import THIS
 from dkv.security.identity import load_identity
-from tests.system.conformance.raw_client import Caller, RawClient
-from tests.system.real.cluster import PATIENCE_S, Cluster
-from tests.system.real.strangers import wait_until
+from tests.support.processes.attackers import wait_until
+from tests.support.processes.cluster import PATIENCE_S, Cluster
+from tests.support.raw_client import Caller, RawClient
 
 
 def _has_level(survey: dict[str, Any]) -> bool:

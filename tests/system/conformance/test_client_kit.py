@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from dkv.cli.conformance.rules import RULES
-from dkv.cli.conformance.runner import ADVICE, BROKEN, PASSED, SKIPPED, Verdict, judge_client
+from dkv.conformance.rules import RULES
+from dkv.conformance.runner import ADVICE, BROKEN, PASSED, SKIPPED, Verdict, judge_client
 
 JOBS, JOBS_EACH = 5, 4
 pytestmark = pytest.mark.timeout(600)  # the first test waits for all cases, beside all mistakes

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from dkv.cli.conformance.runner import BROKEN, judge_client
-from tests.system.real.cluster import Cluster
+from dkv.conformance.runner import BROKEN, judge_client
+from tests.support.processes.cluster import Cluster
 
 PAGE = (Path(__file__).parents[3] / "docs" / "protocol.md").read_text()
 ADDRESS = "127.0.0.1:3000"

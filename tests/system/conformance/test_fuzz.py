@@ -18,17 +18,17 @@ from random import Random
 
 import pytest
 
-from dkv.actors.gateway.admission import Admission, Refusal
-from dkv.actors.gateway.pending import Pending
 from dkv.counters import Counters
 from dkv.errors import Code
-from dkv.letters.address import Instant
-from dkv.letters.messages import FromClient
 from dkv.limits import MIB, ClusterLimits, client_frame_bytes_max
+from dkv.messages.address import Instant
+from dkv.messages.messages import FromClient
+from dkv.protocol.frames import PROTOCOL, pack_message
+from dkv.protocol.operations import Malformed
 from dkv.release import THIS
-from dkv.wire.frames import PROTOCOL, pack_message
-from dkv.wire.operations import Malformed
-from tests.sizes import IS_LONG
+from dkv_actors.gateway.admission import Admission, Refusal
+from dkv_actors.gateway.pending import Pending
+from tests.support.sizes import IS_LONG
 from tests.system.conformance.vectors import BODY, kept
 
 COUNT = 1_000_000 if IS_LONG else 50_000

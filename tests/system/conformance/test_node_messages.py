@@ -15,10 +15,10 @@ from dkv.limits import (
     TXN_LIST_MAX,
     ClusterLimits,
 )
-from dkv.wire.frames import PROTOCOL
-from dkv.wire.operations import TABLE, operation
-from tests.simulation.scenarios.asking import txn
-from tests.system.conformance.raw_client import Caller, RawClient, done, open_session, refused
+from dkv.protocol.frames import PROTOCOL
+from dkv.protocol.operations import TABLE, operation
+from tests.support.raw_client import Caller, RawClient, done, open_session, refused
+from tests.support.requests import txn
 from tests.system.conformance.vectors import parts_of
 
 _TYPES = {"int": int, "bool": bool, "str": str, "bin": bytes, "map": dict, "array": list}

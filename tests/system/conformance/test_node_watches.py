@@ -8,11 +8,11 @@ import msgpack
 from dkv.limits import (
     REQUEST_TTL_MS_MAX,
 )
-from dkv.wire.frames import PROTOCOL
-from dkv.wire.operations import end_of_prefix, operation
-from tests.simulation.scenarios.asking import txn
-from tests.system.conformance.raw_client import Caller, RawClient, done, refused
-from tests.system.real.cluster import PATIENCE_S
+from dkv.protocol.frames import PROTOCOL
+from dkv.protocol.operations import end_of_prefix, operation
+from tests.support.processes.cluster import PATIENCE_S
+from tests.support.raw_client import Caller, RawClient, done, refused
+from tests.support.requests import txn
 
 _WAIT_MS = 200
 _TTL_MS = 120_000  # of a lease that must not expire during its test

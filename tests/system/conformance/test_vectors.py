@@ -9,11 +9,11 @@ import msgpack
 import pytest
 
 from dkv.limits import ClusterLimits
+from dkv.protocol.checking import Checker
+from dkv.protocol.frames import Message, Reply, read_message, read_replies
+from dkv.protocol.operations import TABLE
+from dkv.protocol.txn import pack_txn, read_txn
 from dkv.release import THIS
-from dkv.wire.checking import Checker
-from dkv.wire.frames import Message, Reply, read_message, read_replies
-from dkv.wire.operations import TABLE
-from dkv.wire.txn import pack_txn, read_txn
 from tests.system.conformance.vectors import from_json, kept
 
 ALL = {vector["name"]: vector for vectors in kept().values() for vector in vectors}

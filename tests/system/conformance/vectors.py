@@ -14,10 +14,10 @@ from typing import Any
 
 import msgpack
 
-from dkv.actors.gateway.replies import error
 from dkv.errors import Code
-from dkv.wire.frames import PROTOCOL
-from dkv.wire.operations import TABLE
+from dkv.protocol.frames import PROTOCOL
+from dkv.protocol.operations import TABLE
+from dkv_actors.gateway.replies import error
 
 FOLDER = Path(__file__).parents[3] / "docs" / "vectors"
 _ARGUMENTS: dict[Any, Any] = {bytes: b"\x00key\xff", int: 255, str: "n4", bool: True}

@@ -1,1 +1,0 @@
-"""A dashboard and a browser, for tests, pictures and measurements."""

@@ -10,10 +10,10 @@ from pathlib import Path
 from secrets import token_hex
 from typing import Any
 
+from tests.support.processes.ports import free_ports
 from tests.system.compose.project import run
 from tests.system.etcd.programs import program
 from tests.system.kubernetes.namespace import eventually
-from tests.system.real.ports import free_ports
 
 NAMESPACE = "/api/v1/namespaces/t"
 _ADVICE = "install conda-forge's kubernetes-server and kubernetes-client"

@@ -6,8 +6,8 @@ from uuid import uuid4
 
 import pytest
 
-from tests.system.etcd.clients import Grpc, Json
-from tests.system.etcd.cluster import EtcdCluster
+from tests.support.etcd.clients import Grpc, Json
+from tests.support.etcd.cluster import EtcdCluster
 
 
 @pytest.fixture(scope="session")

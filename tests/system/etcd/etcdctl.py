@@ -8,7 +8,7 @@ from threading import Timer
 
 import pytest
 
-from tests.system.real.cluster import PATIENCE_S
+from tests.support.processes.cluster import PATIENCE_S
 
 needs_etcdctl = pytest.mark.skipif(
     not shutil.which("etcdctl"), reason="install etcdctl (Debian: etcd-client)"

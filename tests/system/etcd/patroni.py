@@ -8,12 +8,12 @@ from glob import glob
 from pathlib import Path
 from typing import Any
 
-from tests.privileges import privileges
+from tests.support.etcd.clients import Json
+from tests.support.privileges import privileges
+from tests.support.processes.ports import free_ports
 from tests.system.compose.project import run
-from tests.system.etcd.clients import Json
 from tests.system.etcd.programs import program
 from tests.system.kubernetes.namespace import eventually
-from tests.system.real.ports import free_ports
 
 NAMES = ("pg1", "pg2", "pg3")
 # PostgreSQL refuses to run as root. When this command is killed, all processes under it die at

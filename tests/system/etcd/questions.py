@@ -10,9 +10,9 @@ import json
 import sys
 from typing import Any, NamedTuple
 
-from dkv.cli.etcd.call import Message
-from dkv.cli.etcd.errors import EtcdError
-from tests.system.etcd.clients import Grpc, Json, Stream
+from dkv.etcd.call import Message
+from dkv.etcd.errors import EtcdError
+from tests.support.etcd.clients import Grpc, Json, Stream
 
 _OF_THE_SERVER = "cluster_id", "member_id", "raft_term"
 _TARGETS = "VERSION", "CREATE", "MOD", "VALUE"

@@ -9,9 +9,9 @@ from pathlib import Path
 import grpc
 import pytest
 
-from tests.system.etcd.clients import Grpc
-from tests.system.real.cluster import PATIENCE_S
-from tests.system.real.ports import free_ports
+from tests.support.etcd.clients import Grpc
+from tests.support.processes.cluster import PATIENCE_S
+from tests.support.processes.ports import free_ports
 
 
 @contextmanager

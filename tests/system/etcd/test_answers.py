@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.etcd.cluster import EtcdCluster
+from tests.support.etcd.cluster import EtcdCluster
 from tests.system.etcd.questions import answers_of
 from tests.system.etcd.real_etcd import real_etcd
 

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
+from tests.support.etcd.cluster import EtcdCluster
 from tests.system.etcd.api_server import NAMESPACE, ApiServer
-from tests.system.etcd.cluster import EtcdCluster
 from tests.system.kubernetes.namespace import eventually
 
 pytestmark = pytest.mark.etcd_long

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from tests.storage.golden.life import ctl
+from tests.support.etcd.cluster import EtcdCluster
+from tests.system.backup.test_backup import restore
 from tests.system.etcd.api_server import NAMESPACE, ApiServer
-from tests.system.etcd.cluster import EtcdCluster
 from tests.system.kubernetes.namespace import eventually
-from tests.system.real.test_backup import restore
 
 pytestmark = pytest.mark.etcd_long
 

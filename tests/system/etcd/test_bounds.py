@@ -10,9 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from dkv.cli.certs.command import complete_certificates
-from dkv.cli.etcd.errors import EtcdError
 from dkv.client import Do
+from dkv.etcd.errors import EtcdError
 from dkv.limits import (
     ETCD_ABANDONED_BYTES_MAX,
     ETCD_HEADER_BYTES_MAX,
@@ -23,11 +22,12 @@ from dkv.limits import (
     ETCD_USER_BYTES_MAX,
     MIB,
 )
-from tests.system.etcd import raw
-from tests.system.etcd.clients import Json
-from tests.system.etcd.cluster import EtcdCluster
-from tests.system.etcd.raw import PREFACE, frame
-from tests.system.real.strangers import wait_until
+from dkv_cli.certs.command import complete_certificates
+from tests.support.etcd import raw
+from tests.support.etcd.clients import Json
+from tests.support.etcd.cluster import EtcdCluster
+from tests.support.etcd.raw import PREFACE, frame
+from tests.support.processes.attackers import wait_until
 
 RANGE, PUT, WATCH = map(raw.header_block, ("KV.Range", "KV.Put", "Watch.Watch"))
 ASK = raw.prefixed("KV.Range", {"key": b"k"})

@@ -8,14 +8,14 @@ import socket
 from pathlib import Path
 from urllib.request import urlopen
 
-from dkv.cli.certs.writing import replace_file
 from dkv.errors import ExitCode
 from dkv.limits import MIB
 from dkv.security.trust_file import load_trust
-from tests.system.etcd.cluster import EtcdCluster
-from tests.system.real.ports import free_ports
-from tests.system.real.strangers import wait_until
-from tests.system.real.test_doors import make_pair, reload, take_into_use
+from dkv_cli.certs.writing import replace_file
+from tests.support.etcd.cluster import EtcdCluster
+from tests.support.processes.attackers import wait_until
+from tests.support.processes.ports import free_ports
+from tests.system.security.test_authentication import make_pair, reload, take_into_use
 
 
 def runs(pid: int) -> bool:

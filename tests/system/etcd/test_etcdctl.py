@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from tests.system.etcd.cluster import EtcdCluster
+from tests.support.etcd.cluster import EtcdCluster
+from tests.support.etcd.secured import Secured
+from tests.support.processes.attackers import wait_until
 from tests.system.etcd.etcdctl import Etcdctl, needs_etcdctl, running
-from tests.system.etcd.secured import Secured
-from tests.system.real.strangers import wait_until
 
 pytestmark = needs_etcdctl
 

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from tests.storage.crash.recording import compiler
-from tests.system.etcd.secured import Secured
-from tests.system.real.ports import free_ports
-from tests.system.real.strangers import wait_until
+from tests.support.etcd.secured import Secured
+from tests.support.processes.attackers import wait_until
+from tests.support.processes.ports import free_ports
 
 pytestmark = pytest.mark.skipif(compiler() is None, reason="no C compiler is installed")
 PAGES = ("/health", "/readyz", "/livez")

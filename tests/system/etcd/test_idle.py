@@ -8,9 +8,9 @@ from urllib.request import Request, urlopen
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.system.dashboard.running import Dashboard
-from tests.system.etcd.secured import Secured
-from tests.system.real.ports import free_ports
+from tests.support.dashboard.running import Dashboard
+from tests.support.etcd.secured import Secured
+from tests.support.processes.ports import free_ports
 
 NODES = 3
 OBSERVE_S = 5

@@ -10,14 +10,14 @@ from typing import NamedTuple
 import pytest
 from click.testing import CliRunner, Result
 
-from dkv.cli.ctl.etcd_source import PAGE_KEYS, EtcdSource, read_pages
-from dkv.cli.ctl.main import cli
-from dkv.cli.exit_codes import Ended, Exit
-from tests.system.etcd.clients import Grpc
-from tests.system.etcd.cluster import EtcdCluster
+from dkv_cli.ctl.etcd_source import PAGE_KEYS, EtcdSource, read_pages
+from dkv_cli.ctl.main import cli
+from dkv_cli.exit_codes import Ended, Exit
+from tests.support.etcd.clients import Grpc
+from tests.support.etcd.cluster import EtcdCluster
+from tests.support.processes.ports import free_ports
 from tests.system.etcd.etcdctl import Etcdctl, needs_etcdctl
 from tests.system.etcd.real_etcd import real_etcd
-from tests.system.real.ports import free_ports
 
 MANY = {b"many/%04d" % n: b"%d" % n for n in range(2 * PAGE_KEYS + 1)}
 ODD = {b"\0": b"first", b"\xff\xff": b"\xff\n\0", b"empty": b""}

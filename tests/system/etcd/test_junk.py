@@ -12,11 +12,11 @@ from random import Random
 
 import pytest
 
-from dkv.cli.etcd.json_codec import to_json
-from dkv.cli.etcd.methods import METHODS
 from dkv.client import AsyncClient
-from tests.system.etcd import raw
-from tests.system.etcd.cluster import EtcdCluster
+from dkv.etcd.json_codec import to_json
+from dkv.etcd.methods import METHODS
+from tests.support.etcd import raw
+from tests.support.etcd.cluster import EtcdCluster
 
 _PUT = {"key": b"k/1", "value": b"value", "prev_kv": True}
 _RANGE = {"key": b"k/", "range_end": b"k0", "limit": 3, "sort_order": 2, "sort_target": 3}

@@ -13,9 +13,9 @@ from threading import Event
 
 import pytest
 
-from dkv.cli.check.linearizability import KeyVerdict, Operation, check
+from dkv.linearizability import KeyVerdict, Operation, check
+from tests.support.etcd.cluster import EtcdCluster
 from tests.system.etcd import workload
-from tests.system.etcd.cluster import EtcdCluster
 from tests.system.etcd.workload import Change, Hold, Roaming
 
 _VICTIMS = [(is_node, leads) for leads in (True, False) for is_node in (False, True)]

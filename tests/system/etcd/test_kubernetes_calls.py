@@ -14,11 +14,11 @@ from random import Random
 
 import pytest
 
-from dkv.cli.etcd.call import Message
-from dkv.cli.etcd.errors import EtcdError
-from tests.sizes import IS_LONG
-from tests.system.etcd.clients import Grpc, Stream
-from tests.system.etcd.cluster import EtcdCluster
+from dkv.etcd.call import Message
+from dkv.etcd.errors import EtcdError
+from tests.support.etcd.clients import Grpc, Stream
+from tests.support.etcd.cluster import EtcdCluster
+from tests.support.sizes import IS_LONG
 
 PREFIX, END = b"/registry/pods/", b"/registry/pods0"
 VERSION, MOD = 0, 2  # targets of a compare

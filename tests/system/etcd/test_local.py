@@ -12,11 +12,11 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from dkv.cli.node.local_etcd import LocalEtcd
-from tests.system.real.cluster import PATIENCE_S
-from tests.system.real.ports import free_ports
-from tests.system.real.strangers import wait_until
-from tests.system.real.test_local import Local
+from dkv_cli.node.local_etcd import LocalEtcd
+from tests.support.processes.attackers import wait_until
+from tests.support.processes.cluster import PATIENCE_S
+from tests.support.processes.ports import free_ports
+from tests.system.cli.test_local import Local
 
 
 def local_with_etcd(folder: Path) -> tuple[Local, int]:

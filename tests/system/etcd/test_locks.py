@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from dkv.cli.etcd.errors import DEADLINE_EXCEEDED, EtcdError
 from dkv.client import Do
-from tests.system.etcd.cluster import EtcdCluster
+from dkv.etcd.errors import DEADLINE_EXCEEDED, EtcdError
+from tests.support.etcd.cluster import EtcdCluster
+from tests.support.processes.attackers import wait_until
+from tests.support.processes.cluster import PATIENCE_S
 from tests.system.etcd.etcdctl import Etcdctl, needs_etcdctl, running
-from tests.system.real.cluster import PATIENCE_S
-from tests.system.real.strangers import wait_until
 
 # A contender queues during a block. It gets a function that waits until it has the lock.
 _Wait = Callable[[], object]
@@ -38,7 +38,7 @@ def contender(kind: str, cluster: EtcdCluster, node: str, name: str) -> Iterator
     command = Etcdctl(cluster.address(node)).command(f"lock {name}")
     if kind == "dkvctl":
         options = ["--insecure", f"--endpoint={cluster.endpoints(node)[0]}"]
-        command = [sys.executable, "-m", "dkv.cli.ctl.main", *options, "lock", name]
+        command = [sys.executable, "-m", "dkv_cli.ctl.main", *options, "lock", name]
     with running(command) as program:
         yield lambda: program.lines() != [""] or pytest.fail(f"{kind} has ended")
         program.process.terminate()  # a job in the background ignores SIGINT

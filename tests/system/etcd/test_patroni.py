@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.system.etcd.cluster import EtcdCluster
+from tests.support.etcd.cluster import EtcdCluster
 from tests.system.etcd.patroni import NAMES, Etcd, Patroni
 from tests.system.kubernetes.namespace import eventually
 

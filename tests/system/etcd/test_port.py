@@ -11,13 +11,13 @@ from pathlib import Path
 import grpc
 import pytest
 
-from dkv.cli.certs.command import complete_certificates
-from dkv.cli.etcd.errors import EtcdError
-from dkv.cli.etcd.methods import METHODS
-from dkv.cli.etcd.services import HANDLERS
-from tests.system.etcd import raw
-from tests.system.etcd.clients import Grpc, Json
-from tests.system.etcd.cluster import EtcdCluster
+from dkv.etcd.errors import EtcdError
+from dkv.etcd.methods import METHODS
+from dkv.etcd.services import HANDLERS
+from dkv_cli.certs.command import complete_certificates
+from tests.support.etcd import raw
+from tests.support.etcd.clients import Grpc, Json
+from tests.support.etcd.cluster import EtcdCluster
 
 LARGE = bytes(1_000_000)
 needs_curl = pytest.mark.skipif(not shutil.which("curl"), reason="install curl")

@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
-from dkv.cli.etcd.call import Message
-from dkv.cli.etcd.errors import EtcdError
-from tests.system.etcd.clients import Grpc
-from tests.system.etcd.cluster import EtcdCluster
+from dkv.etcd.call import Message
+from dkv.etcd.errors import EtcdError
+from tests.support.etcd.clients import Grpc
+from tests.support.etcd.cluster import EtcdCluster
 from tests.system.etcd.random_requests import LEASES, RandomRequests
 from tests.system.etcd.real_etcd import real_etcd
 

@@ -4,11 +4,11 @@ from pathlib import Path
 
 import pytest
 
-from dkv.cli.etcd.errors import UNAVAILABLE
-from tests.system.etcd.secured import Secured
+from dkv.etcd.errors import UNAVAILABLE
+from tests.support.etcd.secured import Secured
+from tests.support.processes.attackers import wait_until
+from tests.support.processes.releases import COMMIT_0_4_0, Mixed, has_commit, lay_out
 from tests.system.etcd.test_users import BAD_TOKEN, json_put, refusal, watching
-from tests.system.real.releases import COMMIT_0_4_0, Mixed, has_commit, lay_out
-from tests.system.real.strangers import wait_until
 
 OK = 0, ""
 

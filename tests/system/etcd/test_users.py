@@ -19,18 +19,18 @@ import pytest
 from nacl.pwhash import argon2id
 from zmq.utils import z85
 
-from dkv.cli.etcd.errors import EtcdError
-from dkv.cli.etcd.services import HANDLERS
-from dkv.cli.etcd.tokens import Tokens
-from dkv.cli.exit_codes import Exit
+from dkv.etcd.errors import EtcdError
+from dkv.etcd.services import HANDLERS
+from dkv.etcd.tokens import Tokens
 from dkv.kv.access import access_of
 from dkv.limits import ETCD_USER_CLIENTS_MAX
-from tests.harness.x509_authority import OtherAuthority
-from tests.system.etcd.clients import Grpc, Json, Stream
-from tests.system.etcd.cluster import EtcdCluster
-from tests.system.etcd.secured import Secured
-from tests.system.real.cluster import PATIENCE_S
-from tests.system.real.strangers import pair_of, wait_until
+from dkv_cli.exit_codes import Exit
+from tests.support.etcd.clients import Grpc, Json, Stream
+from tests.support.etcd.cluster import EtcdCluster
+from tests.support.etcd.secured import Secured
+from tests.support.processes.attackers import pair_of, wait_until
+from tests.support.processes.cluster import PATIENCE_S
+from tests.support.x509_authority import OtherAuthority
 
 DENIED = 7, "etcdserver: permission denied"
 NO_USER = 3, "etcdserver: user name is empty"

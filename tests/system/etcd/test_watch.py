@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from dkv.cli.etcd.errors import UNAVAILABLE, EtcdError
-from tests.system.etcd.clients import Grpc, Json
-from tests.system.etcd.cluster import EtcdCluster
+from dkv.etcd.errors import UNAVAILABLE, EtcdError
+from tests.support.etcd.clients import Grpc, Json
+from tests.support.etcd.cluster import EtcdCluster
 
 
 @pytest.mark.skipif(not shutil.which("etcdctl"), reason="install etcdctl")

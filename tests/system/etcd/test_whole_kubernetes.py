@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from dkv.cli.certs.command import complete_certificates
-from tests.privileges import WITHOUT_CAPABILITIES, privileges
+from dkv_cli.certs.command import complete_certificates
+from tests.support.etcd.cluster import EtcdCluster
+from tests.support.privileges import WITHOUT_CAPABILITIES, privileges
 from tests.system.compose.project import Missing, run
-from tests.system.etcd.cluster import EtcdCluster
 from tests.system.kubernetes.cluster import Cluster, check_machine, started
 from tests.system.kubernetes.namespace import PATIENCE_S, eventually
 

@@ -11,12 +11,12 @@ from random import Random
 from threading import Event
 from typing import Any, NamedTuple
 
-from dkv.cli.check.linearizability import Operation
-from dkv.cli.etcd.call import Message
-from dkv.cli.etcd.errors import NOT_FOUND, EtcdError
 from dkv.client import Client
 from dkv.errors import Unavailable
-from tests.system.etcd.clients import Grpc
+from dkv.etcd.call import Message
+from dkv.etcd.errors import NOT_FOUND, EtcdError
+from dkv.linearizability import Operation
+from tests.support.etcd.clients import Grpc
 
 LOCK = b"lock"
 _TTL_S = 20

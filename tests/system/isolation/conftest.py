@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from dkv.actors.net.descriptors import raise_limit
+from dkv_actors.net.descriptors import raise_limit
 from tests.system.isolation.harness import (
     ATTACKER,
     ATTACKER_PREFIX,

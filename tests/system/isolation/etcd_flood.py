@@ -11,13 +11,13 @@ from functools import partial
 from itertools import count, islice, repeat
 from typing import NamedTuple
 
-from dkv.cli.etcd.call import Message
-from dkv.cli.etcd.json_codec import dump, to_json
-from dkv.cli.etcd.messages import MESSAGES
-from dkv.cli.etcd.methods import Method
+from dkv.etcd.call import Message
+from dkv.etcd.json_codec import dump, to_json
+from dkv.etcd.messages import MESSAGES
+from dkv.etcd.methods import Method
 from dkv.limits import ETCD_REQUEST_PARTS_MAX, ETCD_STREAMS_MAX, TXN_LIST_MAX
-from dkv.wire.operations import end_of_prefix
-from tests.system.etcd import raw
+from dkv.protocol.operations import end_of_prefix
+from tests.support.etcd import raw
 from tests.system.isolation.harness import ATTACKER_PREFIX
 
 ADMIN = "root"

@@ -9,7 +9,6 @@ from typing import Any, NamedTuple
 
 import zmq
 
-from dkv.cli.certs.writing import draw_curve_pair
 from dkv.limits import (
     KIB,
     MESSAGE_BYTES_MAX,
@@ -18,12 +17,13 @@ from dkv.limits import (
     ClusterLimits,
 )
 from dkv.packing import pack
-from dkv.wire.frames import Op, pack_message
-from dkv.wire.operations import Argument, OperationKind, Touch, end_of_prefix, operation
-from dkv.wire.txn import Txn, pack_txn
+from dkv.protocol.frames import Op, pack_message
+from dkv.protocol.operations import Argument, OperationKind, Touch, end_of_prefix, operation
+from dkv.protocol.txn import Txn, pack_txn
+from dkv_cli.certs.writing import draw_curve_pair
+from tests.support.processes.attackers import Caller, curve, pair_of, text_of
+from tests.support.processes.cluster import PATIENCE_S
 from tests.system.isolation.harness import ATTACKER, ATTACKER_PREFIX, VICTIM_PREFIX, SharedNode
-from tests.system.real.cluster import PATIENCE_S
-from tests.system.real.strangers import Caller, curve, pair_of, text_of
 
 LEASE = 7
 _TXN_OPERATIONS = 100

@@ -10,14 +10,14 @@ from itertools import chain, product, repeat
 
 import pytest
 
-from dkv.cli.etcd.methods import METHODS
-from dkv.cli.etcd.passwords import hash_password
-from dkv.cli.etcd.services import HANDLERS
 from dkv.client import Rejected
-from dkv.wire.operations import TABLE
-from tests.sizes import IS_LONG
-from tests.system.etcd import raw
-from tests.system.etcd.clients import Grpc
+from dkv.etcd.methods import METHODS
+from dkv.etcd.passwords import hash_password
+from dkv.etcd.services import HANDLERS
+from dkv.protocol.operations import TABLE
+from tests.support.etcd import raw
+from tests.support.etcd.clients import Grpc
+from tests.support.sizes import IS_LONG
 from tests.system.isolation import native_flood
 from tests.system.isolation.etcd_flood import (
     ADMIN,

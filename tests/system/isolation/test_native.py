@@ -5,10 +5,10 @@ from itertools import repeat
 import pytest
 
 from dkv.limits import ClusterLimits
+from dkv.protocol.checking import Checker
+from dkv.protocol.frames import pack_message
+from dkv.protocol.operations import TABLE
 from dkv.release import THIS
-from dkv.wire.checking import Checker
-from dkv.wire.frames import pack_message
-from dkv.wire.operations import TABLE
 from tests.system.isolation.harness import (
     ATTACKER_PREFIX,
     LOCK_TTL_S,

@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from tests.privileges import privileges
+from tests.support.privileges import privileges
 from tests.system.compose.project import Missing, run
 
 HERE = Path(__file__).resolve().parent

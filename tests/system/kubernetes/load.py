@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from subprocess import Popen
 from typing import Any, NamedTuple
 
-from dkv.cli.check.linearizability import KeyVerdict, Operation, check, read_history
+from dkv.linearizability import KeyVerdict, Operation, check, read_history
 from tests.system.kubernetes.cluster import HERE
 from tests.system.kubernetes.namespace import Namespace
 

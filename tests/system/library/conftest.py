@@ -8,7 +8,7 @@ import pytest
 
 from dkv.client import Client
 from dkv.testing import MemoryCluster
-from tests.system.real.cluster import Cluster
+from tests.support.processes.cluster import Cluster
 
 Connect = Callable[[], Client]
 PATIENCE_S = 30  # for what must come; only a failing test waits so long

@@ -11,7 +11,7 @@ from subprocess import PIPE, Popen
 import pytest
 
 from dkv.client import Client
-from tests.system.real.cluster import Cluster
+from tests.support.processes.cluster import Cluster
 
 DOCS = Path(__file__).parents[3] / "docs"
 

@@ -8,8 +8,8 @@ from itertools import islice
 import pytest
 
 from dkv.client import Client, Compacted, Do, Rejected
+from dkv.protocol.cursor import Cursor, read_cursor
 from dkv.testing import MemoryCluster
-from dkv.wire.cursor import Cursor, read_cursor
 from tests.system.library.conftest import PATIENCE_S, Connect
 
 

@@ -3,9 +3,9 @@
 They are counted with marks: messages whose release ZeroMQ reports.
 """
 
-from dkv.actors.unsent import MARK_BYTES, Unsent
 from dkv.limits import KIB, MIB, UNSENT_BYTES_MAX, UNSENT_BYTES_OF_A_CLIENT_MAX
-from tests.harness.pipes import Mark, Pipe
+from dkv_actors.unsent import MARK_BYTES, Unsent
+from tests.support.pipes import Mark, Pipe
 
 
 def test_one_message_per_64_kib_is_marked() -> None:

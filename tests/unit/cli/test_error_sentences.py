@@ -12,8 +12,8 @@ from typing import NamedTuple, get_args
 
 import pytest
 
-from dkv.cli.exit_codes import ended, sentences
 from dkv.errors import RULES, Applied, Code, request_error
+from dkv_cli.exit_codes import ended, sentences
 
 ROOT = Path(__file__).resolve().parents[3]
 GAP = "\0"  # stands for a value, whose last character is unknown

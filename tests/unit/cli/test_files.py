@@ -8,9 +8,9 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from dkv.cli.files import _give_name, is_output, writing
 from dkv.errors import Misconfigured
 from dkv.host.files import FileError, name_of, reading
+from dkv_cli.files import _give_name, is_output, writing
 
 
 def _write(path: Path, content: bytes, **how: bool) -> None:

@@ -6,8 +6,8 @@ from collections import Counter
 import click
 import pytest
 
-from dkv.cli.ctl.main import cli
-from dkv.cli.node.main import dkv
+from dkv_cli.ctl.main import cli
+from dkv_cli.node.main import dkv
 from tests.golden.lists import commands
 
 # Another option may be named, but not by its place: readers search a help text, and order changes.

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dkv.cli.output import Table, as_json, from_json, json_text, shown
+from dkv_cli.output import Table, as_json, from_json, json_text, shown
 
 ANYTHING = st.one_of(st.binary(), st.text().map(str.encode))
 

@@ -9,11 +9,11 @@ from click.core import ParameterSource as Source
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dkv.cli.exclusive_options import settle
-from dkv.cli.parameter_types import DURATION, FILE, FOLDER, SIZE, WORD, Duration, Size
 from dkv.errors import Misconfigured
 from dkv.host.text import control_in, printable
 from dkv.host.variables import variable
+from dkv_cli.exclusive_options import settle
+from dkv_cli.parameter_types import DURATION, FILE, FOLDER, SIZE, WORD, Duration, Size
 
 
 def _refused(kind: click.ParamType[Any], text: str) -> str:

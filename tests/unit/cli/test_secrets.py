@@ -13,24 +13,24 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from dkv.actors.net.sockets import KeyPair
-from dkv.actors.process.crash_dump import write_crash
-from dkv.actors.process.logger import Logger
-from dkv.cli.ctl.main import cli as dkvctl
-from dkv.cli.dashboard.server import Orders
-from dkv.cli.entry_point import Deferred
-from dkv.cli.etcd.dispatcher import Caller
-from dkv.cli.etcd.settings import PortSettings
-from dkv.cli.exit_codes import Exit
-from dkv.cli.node.main import dkv
 from dkv.client import Client
 from dkv.client.bundle import load_bundle
 from dkv.client.credentials import CredentialFiles
 from dkv.client.target import VARIABLES, find_target
+from dkv.dashboard.server import Orders
+from dkv.etcd.dispatcher import Caller
+from dkv.etcd.settings import PortSettings
 from dkv.ids import Address
-from dkv.letters.entries import Entry, Kind
+from dkv.messages.entries import Entry, Kind
 from dkv.packing import pack
 from dkv.redaction import redact
+from dkv_actors.net.sockets import KeyPair
+from dkv_actors.process.crash_dump import write_crash
+from dkv_actors.process.logger import Logger
+from dkv_cli.ctl.main import cli as dkvctl
+from dkv_cli.entry_point import Deferred
+from dkv_cli.exit_codes import Exit
+from dkv_cli.node.main import dkv
 
 PASSWORD = "swordfish"
 # These would run for long with valid arguments, so each gets a mistake that it notices last.

@@ -10,16 +10,15 @@ from typing import Any
 import msgpack
 import pytest
 
-from dkv.actors.consensus.consensus import Consensus
-from dkv.actors.process.logger import Logger
 from dkv.cluster import admin_requests
 from dkv.cluster.admin_requests import AdminRequest
 from dkv.cluster.peer_filter import ClusterIdentity
 from dkv.errors import Misconfigured
 from dkv.ids import ClusterSeed, check_name, parse_members
-from dkv.letters.address import Instant, Member
-from dkv.letters.codec import seal, unseal
-from dkv.letters.messages import (
+from dkv.limits import INT_MAX, KIB, ClusterLimits, Timing
+from dkv.messages.address import Instant, Member
+from dkv.messages.codec import seal, unseal
+from dkv.messages.messages import (
     LETTER_VERSION,
     Append,
     ClusterMismatched,
@@ -33,14 +32,15 @@ from dkv.letters.messages import (
     Roster,
     Write,
 )
-from dkv.limits import INT_MAX, KIB, ClusterLimits, Timing
 from dkv.packing import pack
+from dkv.protocol.operations import TABLE
 from dkv.raft.core import Raft
 from dkv.raft.settings import RaftSettings
-from dkv.wire.operations import TABLE
-from tests.harness.gateway_harness import GatewayHarness
-from tests.harness.operator import key_of
-from tests.harness.raft_harness import FORMED, log_of, row_of, start_of
+from dkv_actors.consensus.consensus import Consensus
+from dkv_actors.process.logger import Logger
+from tests.support.gateway_harness import GatewayHarness
+from tests.support.operator import key_of
+from tests.support.raft_harness import FORMED, log_of, row_of, start_of
 
 GET = ("get", b"k")
 BAD_REQUEST = ("bad_request", "no")
@@ -54,7 +54,7 @@ def refused(*op: Any) -> tuple[str, str]:
     return front.error()
 
 
-# -- messages of clients (tests/unit/dkv/wire has more) --------------------------------------------
+# -- messages of clients (tests/unit/dkv/protocol has more) --------------------------------------------
 @pytest.mark.parametrize(
     "frame",
     [

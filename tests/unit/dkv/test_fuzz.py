@@ -12,18 +12,18 @@ from hypothesis import given, seed, settings
 from hypothesis import strategies as st
 
 from dkv.errors import CODE_BY_NAME
-from dkv.letters.codec import Garbled, seal, unseal
-from dkv.letters.entries import CHECKSUM_BYTES, Kind, pack_batch
-from dkv.letters.messages import Append, Envelope, Propose
 from dkv.limits import INT_MAX, ClusterLimits
+from dkv.messages.codec import Garbled, seal, unseal
+from dkv.messages.entries import CHECKSUM_BYTES, Kind, pack_batch
+from dkv.messages.messages import Append, Envelope, Propose
 from dkv.packing import pack
+from dkv.protocol.checking import Checker
+from dkv.protocol.frames import PROTOCOL, Op
+from dkv.protocol.operations import TABLE, Malformed, arguments_of
+from dkv.protocol.txn import RELATIONS, TARGETS
 from dkv.release import THIS
-from dkv.wire.checking import Checker
-from dkv.wire.frames import PROTOCOL, Op
-from dkv.wire.operations import TABLE, Malformed, arguments_of
-from dkv.wire.txn import RELATIONS, TARGETS
-from tests.harness.gateway_harness import GatewayHarness
-from tests.harness.replica import answers_of
+from tests.support.gateway_harness import GatewayHarness
+from tests.support.replica import answers_of
 from tests.unit.dkv.test_fuzz_state import opened, read
 
 LIMITS = ClusterLimits(key_bytes_max=8, value_bytes_max=16, request_bytes_max=2_000)

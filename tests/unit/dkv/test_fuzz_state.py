@@ -9,22 +9,22 @@ from typing import Any
 
 import pytest
 
-from dkv.actors.machine.runner import Runner
-from dkv.actors.machine.waiting_polls import Watches
 from dkv.errors import Code
 from dkv.kv.answer import read_answer
 from dkv.kv.reads.txn import FILL
-from dkv.letters.codec import peer_frame_bytes_max
-from dkv.letters.entries import Caller, Kind, digest_of, pack_batch, pack_opened, pack_request
-from dkv.letters.messages import CHUNK_BYTES, AwaitChanges
 from dkv.limits import INT_MAX, SEQUENCE_WINDOW, TXN_LIST_MAX, ClusterLimits
+from dkv.messages.codec import peer_frame_bytes_max
+from dkv.messages.entries import Caller, Kind, digest_of, pack_batch, pack_opened, pack_request
+from dkv.messages.messages import CHUNK_BYTES, AwaitChanges
 from dkv.packing import pack
+from dkv.protocol.frames import Op
+from dkv.protocol.operations import Malformed, arguments_of, operation
 from dkv.release import THIS
-from dkv.wire.frames import Op
-from dkv.wire.operations import Malformed, arguments_of, operation
-from tests.harness.random_operations import WRITES, RandomOperations
-from tests.harness.replica import OpenRead, Replica
-from tests.sizes import IS_LONG
+from dkv_actors.state_machine.runner import Runner
+from dkv_actors.state_machine.watches import Watches
+from tests.support.random_operations import WRITES, RandomOperations
+from tests.support.replica import OpenRead, Replica
+from tests.support.sizes import IS_LONG
 
 SEEDS = 100 if IS_LONG else 2
 STEPS = 2_000

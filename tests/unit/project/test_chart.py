@@ -12,9 +12,9 @@ import pytest
 import yaml
 
 from dkv import __version__
-from dkv.cli.ctl.main import cli as dkvctl
-from dkv.cli.entry_point import Deferred
-from dkv.cli.node.main import dkv
+from dkv_cli.ctl.main import cli as dkvctl
+from dkv_cli.entry_point import Deferred
+from dkv_cli.node.main import dkv
 
 ROOT = Path(__file__).resolve().parents[3]
 CHART = ROOT / "kubernetes/dkv"

@@ -14,8 +14,8 @@ from typing import Any
 
 import pytest
 
-from dkv.actors.process.metrics import TABLE
-from dkv.cli.node.main import dkv
+from dkv_actors.process.metrics import TABLE
+from dkv_cli.node.main import dkv
 
 FOLDER = Path(__file__).resolve().parents[3] / "compose"
 YAML = sorted(FOLDER.glob("*.yaml"))

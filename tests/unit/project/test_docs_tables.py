@@ -1,6 +1,6 @@
 """The documents have each generated table once, as the source has it now."""
 
-from tests.docs_tables import PAGES, PLACE, TABLES, with_current_tables
+from tools.docs_tables import PAGES, PLACE, TABLES, with_current_tables
 
 
 def test_the_generated_tables_are_current() -> None:

@@ -15,7 +15,7 @@ from typing import NamedTuple
 import pytest
 
 ROOT = Path(__file__).resolve().parents[3]
-SERVER = ("dkv.actors", "dkv.cluster", "dkv.kv", "dkv.letters", "dkv.raft")
+SERVER = ("dkv_actors", "dkv.cluster", "dkv.kv", "dkv.messages", "dkv.raft")
 OWN = ("cli", "actors", "dkv", "tests")
 
 # Folder of actors/ → the folders there that it may import. An actor never imports another one.
@@ -59,35 +59,40 @@ PURE = {
 # Module → the only files that may import it.
 ONLY_IN = {
     "zmq": (
-        "actors/net/*.py",
-        "actors/process/event_loop.py",
-        "actors/process/network.py",
+        "actors/dkv_actors/net/*.py",
+        "actors/dkv_actors/process/event_loop.py",
+        "actors/dkv_actors/process/network.py",
         "dkv/client/*.py",
-        "cli/bench/connection.py",
-        "cli/bench/generator.py",
-        "cli/conformance/harness.py",
+        "dkv/bench/connection.py",
+        "dkv/bench/generator.py",
+        "dkv/conformance/harness.py",
         "dkv/testing/cluster.py",
     ),
     "sqlite3": (
-        "actors/storage/sqlite.py",
-        "actors/storage/log_db.py",
-        "actors/storage/state_db.py",
+        "actors/dkv_actors/storage/sqlite.py",
+        "actors/dkv_actors/storage/log_db.py",
+        "actors/dkv_actors/storage/state_db.py",
     ),
-    "sqlitedict": ("actors/storage/local_settings.py",),
-    "msgpack": ("dkv/packing.py", "cli/conformance/*.py"),
-    "msgspec": ("dkv/letters/codec.py",),
-    "nacl": ("dkv/security/*.py", "cli/certs/*.py", "cli/etcd/passwords.py", "cli/etcd/tokens.py"),
-    "cryptography": ("cli/certs/x509_files.py", "cli/etcd/tls.py"),
-    "aiohttp": ("cli/dashboard/*.py", "cli/etcd/health.py", "cli/etcd/json_gateway.py"),
-    "grpclib": ("cli/etcd/grpc_*.py", "cli/ctl/etcd_source.py"),
-    "h2": ("cli/etcd/grpc_*.py",),
-    "google": ("cli/etcd/protobuf_codec.py",),
+    "sqlitedict": ("actors/dkv_actors/storage/local_settings.py",),
+    "msgpack": ("dkv/packing.py", "dkv/conformance/*.py"),
+    "msgspec": ("dkv/messages/codec.py",),
+    "nacl": (
+        "dkv/security/*.py",
+        "cli/dkv_cli/certs/*.py",
+        "dkv/etcd/passwords.py",
+        "dkv/etcd/tokens.py",
+    ),
+    "cryptography": ("cli/dkv_cli/certs/x509_files.py", "dkv/etcd/tls.py"),
+    "aiohttp": ("dkv/dashboard/*.py", "dkv/etcd/health.py", "dkv/etcd/json_gateway.py"),
+    "grpclib": ("dkv/etcd/grpc_*.py", "cli/dkv_cli/ctl/etcd_source.py"),
+    "h2": ("dkv/etcd/grpc_*.py",),
+    "google": ("dkv/etcd/protobuf_codec.py",),
     "click": ("cli/*.py",),
     "rich": ("cli/*.py",),
     "time": (
-        "actors/process/*.py",
-        "actors/net/*.py",
-        "actors/storage/*.py",
+        "actors/dkv_actors/process/*.py",
+        "actors/dkv_actors/net/*.py",
+        "actors/dkv_actors/storage/*.py",
         "dkv/host/resolver.py",
         "cli/*.py",
         "dkv/client/engine.py",
@@ -95,9 +100,9 @@ ONLY_IN = {
         "dkv/client/gevent_compat.py",
         "dkv/testing/node.py",
     ),
-    "datetime": ("dkv/security/dates.py", "actors/process/logger.py", "cli/*.py"),
-    "signal": ("actors/process/*.py", "dkv/host/resolver.py", "cli/*.py"),
-    "logging": ("actors/process/*.py", "cli/*.py"),
+    "datetime": ("dkv/security/dates.py", "actors/dkv_actors/process/logger.py", "cli/*.py"),
+    "signal": ("actors/dkv_actors/process/*.py", "dkv/host/resolver.py", "cli/*.py"),
+    "logging": ("actors/dkv_actors/process/*.py", "cli/*.py"),
     "asyncio": (
         "dkv/testing/cluster.py",
         *[
@@ -114,26 +119,26 @@ ONLY_IN = {
         "cli/*.py",
     ),
     "threading": (
-        "actors/process/*.py",
-        "actors/net/authenticator.py",
-        "actors/storage/local_settings.py",
-        "actors/storage/state_writer.py",
+        "actors/dkv_actors/process/*.py",
+        "actors/dkv_actors/net/authenticator.py",
+        "actors/dkv_actors/storage/local_settings.py",
+        "actors/dkv_actors/storage/state_writer.py",
         "dkv/client/gevent_compat.py",
         "dkv/client/sync_wrappers.py",
-        "actors/net/mailbox.py",  # the log may send letters from the second thread
+        "actors/dkv_actors/net/mailbox.py",  # the log may send letters from the second thread
         "dkv/host/resolver.py",
         "cli/*.py",
     ),
     "secrets": ("dkv/security/*.py", "cli/*.py"),
     "socket": (
-        "actors/process/http_server.py",
-        "actors/process/tcp_port.py",
-        "actors/net/descriptors.py",
+        "actors/dkv_actors/process/http_server.py",
+        "dkv/host/tcp_port.py",
+        "actors/dkv_actors/net/descriptors.py",
         "dkv/host/resolver.py",
         "dkv/client/*.py",
         "cli/*.py",
     ),
-    "prometheus_client": ("actors/process/metrics.py",),
+    "prometheus_client": ("actors/dkv_actors/process/metrics.py",),
     "ctypes": ("actors/*.py", "cli/*.py"),
     "uuid": (),
     "pickle": (),
@@ -187,7 +192,7 @@ def _own(imports: list[Import]) -> list[Import]:
 
 def test_the_scan_sees_the_source() -> None:
     assert {i.top for i in IMPORTS} >= {"dkv", "actors", "zmq", "sqlite3", "msgpack"}
-    assert Import("actors/log/log.py", "dkv.raft.configuration", ()) in IMPORTS
+    assert Import("actors/dkv_actors/log/log.py", "dkv.raft.configuration", ()) in IMPORTS
 
 
 def test_actors_and_cli_are_imported_as_parts_of_dkv() -> None:
@@ -222,7 +227,7 @@ def test_raft_imports_only_messages_values_and_itself() -> None:
     strangers = [
         i
         for i in _own(_in("dkv/raft/"))
-        if i.module not in allowed and not i.module.startswith(("dkv.raft", "dkv.letters"))
+        if i.module not in allowed and not i.module.startswith(("dkv.raft", "dkv.messages"))
     ]
     assert strangers == []
 
@@ -236,7 +241,7 @@ def test_the_core_has_no_io() -> None:
         "dkv/client/",
         "dkv/security/",
         "dkv/testing/",
-        "actors/settings.py",
+        "actors/dkv_actors/settings.py",
         "dkv/host/files.py",
         "dkv/host/resolver.py",
         "dkv/host/variables.py",
@@ -247,12 +252,10 @@ def test_the_core_has_no_io() -> None:
 
 def test_the_history_checker_does_not_import_the_store_that_it_checks() -> None:
     """Nor does it need a package: text in, a verdict out."""
-    inside = _in("cli/check/linearizability/")
+    inside = _in("dkv/linearizability/")
     allowed = (PURE - {"msgpack", "msgspec", "random"}) | {"json", "base64"}
     assert [i for i in inside if i.top not in allowed and i.top not in OWN] == []
-    own = [
-        i.module for i in _own(inside) if not i.module.startswith("dkv.cli.check.linearizability")
-    ]
+    own = [i.module for i in _own(inside) if not i.module.startswith("dkv.linearizability")]
     assert set(own) == {"dkv.errors"}
 
 
@@ -262,7 +265,7 @@ def test_random_generators_are_parameters() -> None:
     drawn = [
         i
         for i in _in("dkv/", "dkv/client/sync_methods.py", "dkv/client/async_methods.py")
-        + _in("actors/", "actors/process/start.py")
+        + _in("actors/", "actors/dkv_actors/process/start.py")
         if i.top == "random" and i.names != ("Random",)
     ]
     assert drawn == []
@@ -285,19 +288,19 @@ def test_each_folder_of_actors_imports_only_the_allowed_ones(folder: str) -> Non
 
 
 def test_the_client_imports_neither_the_server_nor_its_parts() -> None:
-    assert [i for i in _in("dkv/client/") if i.module.startswith((*SERVER, "dkv.cli."))] == []
+    assert [i for i in _in("dkv/client/") if i.module.startswith((*SERVER, "dkv_cli."))] == []
 
 
 def test_the_load_generator_imports_no_part_of_the_server() -> None:
     """It measures the server from outside. The client does not import the load generator."""
-    used = {i.module for i in _in("cli/bench/") if i.module.startswith(SERVER)}
-    assert used <= {"dkv.letters.address"}  # the names of the actors
-    assert [i for i in _in("dkv/client/") if i.module.startswith("dkv.cli.bench")] == []
+    used = {i.module for i in _in("cli/dkv_cli/bench/") if i.module.startswith(SERVER)}
+    assert used <= {"dkv.messages.address"}  # the names of the actors
+    assert [i for i in _in("dkv/client/") if i.module.startswith("dkv_cli.bench")] == []
 
 
 def test_the_conformance_kit_imports_neither_server_nor_client() -> None:
     """It tests both against the protocol page. A mistake in shared code would hide in both."""
-    inside = _own(_in("cli/conformance/"))
+    inside = _own(_in("dkv/conformance/"))
     assert [i for i in inside if i.module.startswith((*SERVER, "dkv.client"))] == []
 
 
@@ -308,10 +311,10 @@ def test_an_application_that_imports_the_client_loads_little() -> None:
     )
     loaded = set(run.stdout.split())
     unwanted = (
-        "dkv.actors",
+        "dkv_actors",
         "asyncio",
-        "dkv.cli",
-        "dkv.cli.bench",
+        "dkv_cli",
+        "dkv_cli.bench",
         "dkv.raft",
         "dkv.kv",
         "sqlite3",

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from dkv import limits as fixed
-from dkv.cli.conformance import rules
+from dkv.conformance import rules
 from dkv.limits import INT_MAX, MIB, ClusterLimits
-from dkv.wire.operations import TABLE, Argument, OperationKind, Role
+from dkv.protocol.operations import TABLE, Argument, OperationKind, Role
 from tests.system.conformance.vectors import parts_of
 
 DOCS = Path(__file__).parents[3] / "docs"

@@ -9,8 +9,8 @@ from dkv.client import AsyncClient
 from dkv.client.calls import CallSpec
 from dkv.errors import RequestError, Unavailable, Uncertain
 from dkv.limits import MS
-from tests.harness.client_process import ClientProcess
 from tests.simulation.random.checks.referee import Referee
+from tests.support.client_process import ClientProcess
 
 OUTAGES = Unavailable, Uncertain
 _MISHAPS = ("block", "suspend", "cut", "deaf", "fading", "kill")

@@ -3,8 +3,8 @@
 from contextlib import suppress
 
 from dkv.errors import Rejected
-from tests.harness.model.drawing import Drawing
 from tests.simulation.random.applications.application import Application
+from tests.support.model.drawing import Drawing
 
 
 class Transactor(Application):

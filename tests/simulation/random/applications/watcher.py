@@ -9,11 +9,11 @@ from functools import cached_property
 from typing import Any
 
 from dkv.errors import Compacted
-from dkv.wire.cursor import read_cursor
-from dkv.wire.operations import end_of_prefix
-from tests.harness.model.drawing import KEYS, PREFIXES, ROOT
+from dkv.protocol.cursor import read_cursor
+from dkv.protocol.operations import end_of_prefix
 from tests.simulation.random.applications.application import Application
 from tests.simulation.random.checks.watches import WatchCheck, row_before
+from tests.support.model.drawing import KEYS, PREFIXES, ROOT
 
 _PREFIXES = (b"app/", b"app/service/", ROOT, ROOT, PREFIXES[0], b"k/1", b"")
 

@@ -14,11 +14,11 @@ from typing import Any
 
 import msgpack
 
-from dkv.letters.entries import Entry
 from dkv.limits import MS, SECOND
-from tests.harness.model.store import ModelStore
+from dkv.messages.entries import Entry
 from tests.simulation.random.checks.transactions import Asked
 from tests.simulation.random.seed_world import SeedWorld
+from tests.support.model.store import ModelStore
 
 _GRACE_US = 3 * SECOND
 _LATE_US = 1 * SECOND

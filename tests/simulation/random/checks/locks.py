@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 
 from dkv.client import Compare, Do
 from dkv.client.txn import transact
-from tests.harness.model.interpreter import Item, items_within
-from tests.harness.model.store import ModelStore
+from tests.support.model.interpreter import Item, items_within
+from tests.support.model.store import ModelStore
 
 LOCK = b"app/lock"
 RESOURCE = b"app/resource"  # its values begin with the writer's token

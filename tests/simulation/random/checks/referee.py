@@ -5,15 +5,15 @@ from typing import Any
 
 from dkv.errors import RequestError
 from dkv.kv.apply import Applier
-from dkv.letters.entries import Entry
-from dkv.wire.frames import Op
-from tests.harness.model.comparison import Comparison
-from tests.harness.replica import Replica
+from dkv.messages.entries import Entry
+from dkv.protocol.frames import Op
 from tests.simulation.random.checks.leases import LeaseCheck
 from tests.simulation.random.checks.locks import LockCheck
 from tests.simulation.random.checks.transactions import Asked, TransactionCheck
 from tests.simulation.random.checks.watches import check_poll
 from tests.simulation.random.seed_world import SeedWorld
+from tests.support.model.comparison import Comparison
+from tests.support.replica import Replica
 
 
 class Referee:

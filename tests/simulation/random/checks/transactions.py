@@ -11,10 +11,10 @@ from collections import Counter, defaultdict
 from typing import Any, NamedTuple
 
 from dkv.errors import RequestError, Unavailable
-from dkv.wire.frames import Op
-from dkv.wire.operations import TABLE
-from tests.harness.model.interpreter import Refused, agrees
-from tests.harness.model.store import ModelStore
+from dkv.protocol.frames import Op
+from dkv.protocol.operations import TABLE
+from tests.support.model.interpreter import Refused, agrees
+from tests.support.model.store import ModelStore
 
 
 class Asked(NamedTuple):

@@ -8,11 +8,11 @@ from dkv.client import Event
 from dkv.client.watch import RESET_CURSOR
 from dkv.errors import Compacted, RequestError
 from dkv.limits import SUB_MAX
-from dkv.wire.cursor import read_cursor
-from dkv.wire.operations import arguments_of
-from tests.harness.model.interpreter import Item, is_within, items_within
-from tests.harness.model.store import ModelStore
+from dkv.protocol.cursor import read_cursor
+from dkv.protocol.operations import arguments_of
 from tests.simulation.random.checks.transactions import Asked
+from tests.support.model.interpreter import Item, is_within, items_within
+from tests.support.model.store import ModelStore
 
 
 def changes_after(

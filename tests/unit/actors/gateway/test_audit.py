@@ -2,10 +2,10 @@
 
 import pytest
 
-from dkv.actors.process.logger import Logger
 from dkv.limits import ADMIN_LINES_PER_S_MAX, DENIED_LINES_PER_S_MAX, SECOND
-from dkv.wire.operations import operation
-from tests.harness.gateway_harness import GatewayHarness
+from dkv.protocol.operations import operation
+from dkv_actors.process.logger import Logger
+from tests.support.gateway_harness import GatewayHarness
 
 PUT, COMPACT = ("put", b"k" * 1_000, b"v"), ("compact", 1)
 

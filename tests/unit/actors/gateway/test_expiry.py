@@ -2,15 +2,15 @@
 
 import pytest
 
-from dkv.actors.gateway.admission import Admission, Refusal
-from dkv.actors.gateway.pending import Principal
 from dkv.counters import Counters
-from dkv.letters.address import Instant
-from dkv.letters.messages import FromClient
 from dkv.limits import ClusterLimits
+from dkv.messages.address import Instant
+from dkv.messages.messages import FromClient
+from dkv.protocol.frames import Op, pack_message
+from dkv.protocol.operations import Role
 from dkv.security.certificate import Certificate
-from dkv.wire.frames import Op, pack_message
-from dkv.wire.operations import Role
+from dkv_actors.gateway.admission import Admission, Refusal
+from dkv_actors.gateway.pending import Principal
 
 NOT_AFTER = 1_700_000_000
 CERTIFICATE = Certificate("anna", bytes(32), "writer", 0, NOT_AFTER, 1, b"")

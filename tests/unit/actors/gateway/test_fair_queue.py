@@ -2,7 +2,7 @@
 
 from collections import Counter
 
-from dkv.actors.gateway.fair_queue import URGENT_LEAD_MAX, FairQueue
+from dkv_actors.gateway.fair_queue import URGENT_LEAD_MAX, FairQueue
 
 
 class Table:

@@ -2,10 +2,7 @@
 
 import pytest
 
-from dkv.actors.gateway.intake import TURN_COST
-from dkv.actors.gateway.writes import FAR_WINDOW, FEW, GATHER_US, NEAR_WINDOW
 from dkv.errors import Code
-from dkv.letters.messages import Applied, FromClient, Propose, Refused
 from dkv.limits import (
     CLIENT_WINDOW_BYTES,
     KIB,
@@ -17,10 +14,13 @@ from dkv.limits import (
     UNSENT_BYTES_OF_A_CLIENT_MAX,
     WAITING_BYTES_MAX,
 )
-from dkv.wire.frames import Op, pack_message
-from tests.harness.gateway_harness import DONE, GatewayHarness
-from tests.harness.pipes import Pipe
-from tests.simulation.scenarios.asking import txn
+from dkv.messages.messages import Applied, FromClient, Propose, Refused
+from dkv.protocol.frames import Op, pack_message
+from dkv_actors.gateway.intake import TURN_COST
+from dkv_actors.gateway.writes import FAR_WINDOW, FEW, GATHER_US, NEAR_WINDOW
+from tests.support.gateway_harness import DONE, GatewayHarness
+from tests.support.pipes import Pipe
+from tests.support.requests import txn
 
 PUT, COPY, MEMBERS = ("put", b"k", b"v"), ("copy", b"a", b"b"), ("members",)
 LARGE = ("put", b"k", bytes(MIB))

@@ -6,8 +6,9 @@ import pytest
 
 from dkv.errors import Code
 from dkv.kv.answer import pack_answer
-from dkv.letters.entries import NO_CERTIFICATE, Request
-from dkv.letters.messages import (
+from dkv.limits import MS, REQUESTS_IN_FLIGHT_MAX
+from dkv.messages.entries import NO_CERTIFICATE, Request
+from dkv.messages.messages import (
     Applied,
     FromClient,
     LeaderChanged,
@@ -19,10 +20,9 @@ from dkv.letters.messages import (
     Refused,
     Stop,
 )
-from dkv.limits import MS, REQUESTS_IN_FLIGHT_MAX
 from dkv.packing import pack
-from dkv.wire.frames import pack_message
-from tests.harness.gateway_harness import DONE, TTL_US, GatewayHarness
+from dkv.protocol.frames import pack_message
+from tests.support.gateway_harness import DONE, TTL_US, GatewayHarness
 
 PLACE = {"session": 3, "first": 1, "lowest": 1}
 PUT, GET, OLD_GET = ("put", b"k", b"v"), ("get", b"k"), ("get", b"k", True)

@@ -5,15 +5,15 @@ import sys
 
 import pytest
 
-from dkv.actors.gateway.pending import ETCD_PORT
-from dkv.actors.gateway.writes import FAR_WINDOW
 from dkv.kv.access import OPEN
-from dkv.letters.messages import AccessChanged, FromClient
 from dkv.limits import KIB, MIB, MS, UNSENT_BYTES_MAX, WAITING_BYTES_MAX
+from dkv.messages.messages import AccessChanged, FromClient
 from dkv.packing import pack
-from dkv.wire.frames import PROTOCOL, Op
-from tests.harness.gateway_harness import GatewayHarness
-from tests.harness.pipes import Pipe
+from dkv.protocol.frames import PROTOCOL, Op
+from dkv_actors.gateway.pending import ETCD_PORT
+from dkv_actors.gateway.writes import FAR_WINDOW
+from tests.support.gateway_harness import GatewayHarness
+from tests.support.pipes import Pipe
 from tests.unit.actors.gateway.test_fairness import GENTLE, LARGE, PUT, apply, messages, proposed
 
 RENEW = ("renew", 7)

@@ -5,10 +5,9 @@ from typing import Any
 import msgpack
 import pytest
 
-from dkv.actors.gateway.pending import Principal
 from dkv.cluster.admin_requests import AdminRequest, read_request
 from dkv.errors import Code
-from dkv.letters.messages import (
+from dkv.messages.messages import (
     AskLeader,
     LeaderAnswered,
     Propose,
@@ -19,9 +18,10 @@ from dkv.letters.messages import (
     Refused,
     Roster,
 )
-from dkv.wire.frames import Op
-from dkv.wire.operations import TABLE, Malformed, Role, operation
-from tests.harness.gateway_harness import DONE, TTL_US, GatewayHarness
+from dkv.protocol.frames import Op
+from dkv.protocol.operations import TABLE, Malformed, Role, operation
+from dkv_actors.gateway.pending import Principal
+from tests.support.gateway_harness import DONE, TTL_US, GatewayHarness
 
 LEAD = [op for op, row in TABLE.items() if row.route == "lead"]
 REMOVE, LIST = ("member_remove", "n2"), ("member_list",)

@@ -4,11 +4,11 @@ import pytest
 
 from dkv.errors import Code
 from dkv.kv.answer import OperationError
-from dkv.letters.messages import Applied, Stop, Stopped
 from dkv.limits import CONNECTIONS_MAX, GUEST_BYTES_MAX, SECOND
+from dkv.messages.messages import Applied, Stop, Stopped
 from dkv.packing import pack
-from dkv.wire.frames import read_replies
-from tests.harness.gateway_harness import GatewayHarness
+from dkv.protocol.frames import read_replies
+from tests.support.gateway_harness import GatewayHarness
 
 PUT = ("put", b"k", b"v")
 

@@ -2,8 +2,6 @@
 
 import pytest
 
-from dkv.actors.gateway.writes import FAR_WINDOW
-from dkv.letters.messages import Propose
 from dkv.limits import (
     KIB,
     MS,
@@ -12,9 +10,11 @@ from dkv.limits import (
     REQUESTS_OF_A_NAME_MAX,
     SECOND,
 )
-from dkv.wire.frames import Op
-from dkv.wire.operations import TABLE, operation
-from tests.harness.gateway_harness import GatewayHarness
+from dkv.messages.messages import Propose
+from dkv.protocol.frames import Op
+from dkv.protocol.operations import TABLE, operation
+from dkv_actors.gateway.writes import FAR_WINDOW
+from tests.support.gateway_harness import GatewayHarness
 
 GET, PUT, LARGE = ("get", b"k"), ("put", b"k", b"v"), ("put", b"k", bytes(512 * KIB))
 STATUS, LIST = ("status",), ("member_list",)

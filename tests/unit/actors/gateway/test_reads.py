@@ -3,9 +3,9 @@
 import pytest
 
 from dkv.errors import Code
-from dkv.letters.messages import Read, ReadAnswered, ReadAt, ReadIndex, Refused
 from dkv.limits import MS
-from tests.harness.gateway_harness import DONE, GatewayHarness
+from dkv.messages.messages import Read, ReadAnswered, ReadAt, ReadIndex, Refused
+from tests.support.gateway_harness import DONE, GatewayHarness
 
 GET = ("get", b"k")
 

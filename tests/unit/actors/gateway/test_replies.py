@@ -4,13 +4,13 @@ from typing import Any
 
 import pytest
 
-from dkv.actors.gateway.replies import REPLIES_BYTES_MAX
 from dkv.kv.answer import pack_answer
-from dkv.letters.messages import Applied, FromClient, Read, ReadAnswered
 from dkv.limits import KIB, MESSAGE_BYTES_MAX
+from dkv.messages.messages import Applied, FromClient, Read, ReadAnswered
 from dkv.packing import pack
-from dkv.wire.frames import pack_message, read_replies
-from tests.harness.gateway_harness import DONE, GatewayHarness
+from dkv.protocol.frames import pack_message, read_replies
+from dkv_actors.gateway.replies import REPLIES_BYTES_MAX
+from tests.support.gateway_harness import DONE, GatewayHarness
 
 PUT, GET = ("put", b"k", b"v"), ("get", b"k", True)
 

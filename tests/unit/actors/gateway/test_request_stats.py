@@ -4,15 +4,15 @@ import json
 
 import pytest
 
-from dkv.actors.gateway.admission import Admission
-from dkv.actors.gateway.gateway import Gateway
-from dkv.actors.process.logger import Logger
-from dkv.actors.unsent import Unsent
 from dkv.counters import Counters
-from dkv.letters.messages import Applied, LeaderChanged, Stop
 from dkv.limits import MS
-from dkv.wire.operations import operation
-from tests.harness.gateway_harness import DONE, FOUNDING, GatewayHarness, no_key, other_facts
+from dkv.messages.messages import Applied, LeaderChanged, Stop
+from dkv.protocol.operations import operation
+from dkv_actors.gateway.admission import Admission
+from dkv_actors.gateway.gateway import Gateway
+from dkv_actors.process.logger import Logger
+from dkv_actors.unsent import Unsent
+from tests.support.gateway_harness import DONE, FOUNDING, GatewayHarness, no_key, other_facts
 
 PUT = ("put", b"the-key", b"the-value")
 

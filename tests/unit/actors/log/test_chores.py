@@ -4,14 +4,14 @@ from typing import Any
 
 import pytest
 
-from dkv.actors.log.log import CHORES_US, Log
-from dkv.actors.storage.interfaces import Watermark
 from dkv.counters import Counters
-from dkv.letters.address import Instant
-from dkv.letters.entries import Kind, follow, position_of
-from dkv.letters.messages import DiskSpaceChanged, Fetch, Write
 from dkv.limits import KIB, MS, NEVER_US
-from tests.harness.stores import MemoryDiskSpace, MemoryLogStore, MemoryWatermarkStore, SimDisk
+from dkv.messages.address import Instant
+from dkv.messages.entries import Kind, follow, position_of
+from dkv.messages.messages import DiskSpaceChanged, Fetch, Write
+from dkv_actors.log.log import CHORES_US, Log
+from dkv_actors.storage.interfaces import Watermark
+from tests.support.stores import MemoryDiskSpace, MemoryLogStore, MemoryWatermarkStore, SimDisk
 from tests.unit.actors.log.test_trimming import FIRST, HARD
 
 

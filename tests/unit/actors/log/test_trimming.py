@@ -8,19 +8,19 @@ from pathlib import Path
 
 import pytest
 
-from dkv.actors.log.log import Log
-from dkv.actors.storage import interfaces as ports
-from dkv.actors.storage.interfaces import DIRECTORY_FORMAT, HardState
-from dkv.actors.storage.log_db import SqliteLogStore
 from dkv.counters import Counters
 from dkv.errors import ExitCode, Fault
 from dkv.ids import ClusterSeed
-from dkv.letters.address import Instant
-from dkv.letters.entries import Entry, Kind, Position, follow, genesis, position_of
-from dkv.letters.messages import AdvanceBase, Write
 from dkv.limits import MIB, MS, NEVER_US, ClusterLimits
+from dkv.messages.address import Instant
+from dkv.messages.entries import Entry, Kind, Position, follow, genesis, position_of
+from dkv.messages.messages import AdvanceBase, Write
 from dkv.raft.configuration import MemberRecord, pack_change, pack_members
-from tests.harness.stores import MemoryDiskSpace, MemoryLogStore, MemoryWatermarkStore, SimDisk
+from dkv_actors.log.log import Log
+from dkv_actors.storage import interfaces as ports
+from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState
+from dkv_actors.storage.log_db import SqliteLogStore
+from tests.support.stores import MemoryDiskSpace, MemoryLogStore, MemoryWatermarkStore, SimDisk
 
 FIRST = genesis(ClusterSeed(b"", "", ("n1",)), ClusterLimits())
 HARD = HardState(DIRECTORY_FORMAT, "n1", 7, False, FIRST.payload, FIRST.checksum)

@@ -2,9 +2,9 @@
 
 import pytest
 
-from dkv.actors.net.connections import Connection, Connections, KeyHolder
-from dkv.actors.net.descriptors import Places, Traffic
 from dkv.limits import MS, SECOND
+from dkv_actors.net.connections import Connection, Connections, KeyHolder
+from dkv_actors.net.descriptors import Places, Traffic
 
 
 def opened_at(connections: Connections, descriptor: int) -> Connection:

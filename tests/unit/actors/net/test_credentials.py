@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from dkv.actors.net.credentials import AllowedKeys, NodeCredentials
-from dkv.actors.settings import CertificateFiles, Settings
-from dkv.cli.certs.authority import DAY_S
-from dkv.cli.certs.folder import Folder, complete
 from dkv.security.errors import CertificateError
+from dkv_actors.net.credentials import AllowedKeys, NodeCredentials
+from dkv_actors.settings import CertificateFiles, Settings
+from dkv_cli.certs.authority import DAY_S
+from dkv_cli.certs.folder import Folder, complete
 
 NOW_S = int(time.time())
 

@@ -5,8 +5,8 @@ import socket
 
 import pytest
 
-from dkv.actors.net.descriptors import Grip, advice, is_traffic_counted, share_out, traffic_of
 from dkv.limits import CONNECTIONS_MAX, PEER_CONNECTIONS_MAX
+from dkv_actors.net.descriptors import Grip, advice, is_traffic_counted, share_out, traffic_of
 
 
 @pytest.mark.parametrize("limit", [128, 256, 1_024, 4_096, 16_384])

@@ -1,7 +1,7 @@
 """The log says that a node is full: at once, and every ten seconds as long as it lasts."""
 
-from dkv.actors.net.refusals import Refusals
 from dkv.limits import SECOND
+from dkv_actors.net.refusals import Refusals
 
 
 def test_a_refusal_is_logged_at_once_and_then_every_ten_seconds() -> None:

@@ -2,11 +2,6 @@
 
 import pytest
 
-from dkv.actors.net.connections import Connections, KeyHolder
-from dkv.actors.net.descriptors import Traffic
-from dkv.actors.net.unread_limit import overfull
-from dkv.letters.codec import peer_frame_bytes_max
-from dkv.letters.entries import WINDOW_BYTES
 from dkv.limits import (
     CLIENT_WINDOW_BYTES,
     KIB,
@@ -19,6 +14,11 @@ from dkv.limits import (
     UNREAD_BYTES_OF_GUESTS_MAX,
     ClusterLimits,
 )
+from dkv.messages.codec import peer_frame_bytes_max
+from dkv.messages.entries import WINDOW_BYTES
+from dkv_actors.net.connections import Connections, KeyHolder
+from dkv_actors.net.descriptors import Traffic
+from dkv_actors.net.unread_limit import overfull
 
 _DAY_S = 24 * 3_600
 

@@ -8,8 +8,8 @@ from queue import SimpleQueue
 
 import pytest
 
-from dkv.actors.process.child import CHILD, LINE_BYTES_MAX, LINES_MAX, Child, Output
-from dkv.letters.messages import LogLine, Stopped
+from dkv.messages.messages import LogLine, Stopped
+from dkv_actors.process.child import CHILD, LINE_BYTES_MAX, LINES_MAX, Child, Output
 
 PATIENCE_S = 30
 

@@ -3,10 +3,10 @@
 import runpy
 from pathlib import Path
 
-from dkv.actors.process.crash_dump import write_crash
 from dkv.errors import Code
-from dkv.letters.entries import Entry, Kind
-from dkv.letters.messages import Fetched, Refused, Stop
+from dkv.messages.entries import Entry, Kind
+from dkv.messages.messages import Fetched, Refused, Stop
+from dkv_actors.process.crash_dump import write_crash
 
 
 def test_the_file_is_python_that_gives_the_same_letters(tmp_path: Path) -> None:

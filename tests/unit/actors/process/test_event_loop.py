@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 import zmq
 
-from dkv.actors.net.mailbox import Budget, Context, Mailbox
-from dkv.actors.process.event_loop import EventLoop, Failed
 from dkv.counters import Counters
-from dkv.letters.address import CONSENSUS, GATEWAY, LOG, MACHINE, Instant, Local, Member, Outbox
-from dkv.letters.messages import Stop, Stopped
 from dkv.limits import NEVER_US
+from dkv.messages.address import CONSENSUS, GATEWAY, LOG, MACHINE, Instant, Local, Member, Outbox
+from dkv.messages.messages import Stop, Stopped
+from dkv_actors.net.mailbox import Budget, Context, Mailbox
+from dkv_actors.process.event_loop import EventLoop, Failed
 
 PATIENCE_S = 10
 

@@ -8,12 +8,9 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from dkv.actors.gateway.readiness import ReadinessProbe
-from dkv.actors.process.health_check import HealthCheck
-from dkv.actors.process.http_server import HttpServer
 from dkv.errors import Code, ExitCode, Fault
 from dkv.ids import Address
-from dkv.letters.messages import (
+from dkv.messages.messages import (
     LeaderChanged,
     Probe,
     Read,
@@ -23,7 +20,10 @@ from dkv.letters.messages import (
     Refused,
     Stop,
 )
-from tests.harness.gateway_harness import GatewayHarness
+from dkv_actors.gateway.readiness import ReadinessProbe
+from dkv_actors.process.health_check import HealthCheck
+from dkv_actors.process.http_server import HttpServer
+from tests.support.gateway_harness import GatewayHarness
 
 
 @contextmanager

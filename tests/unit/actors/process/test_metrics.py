@@ -5,11 +5,11 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from dkv.actors.gateway.request_stats import ROUTES
-from dkv.actors.process.metrics import TABLE, Exposition, Sources
 from dkv.counters import Counters, Histogram
-from dkv.letters.messages import Applied
-from tests.harness.gateway_harness import DONE, GatewayHarness, other_facts
+from dkv.messages.messages import Applied
+from dkv_actors.gateway.request_stats import ROUTES
+from dkv_actors.process.metrics import TABLE, Exposition, Sources
+from tests.support.gateway_harness import DONE, GatewayHarness, other_facts
 
 
 def sources(folder: Path, front: GatewayHarness | None = None) -> Sources:

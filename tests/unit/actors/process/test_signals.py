@@ -10,7 +10,7 @@ import pytest
 SCRIPT = """
 import signal, socket, threading
 from queue import SimpleQueue
-from dkv.actors.process.signals import SignalThread
+from dkv_actors.process.signals import SignalThread
 
 heard = SimpleQueue()
 SignalThread((signal.SIGHUP,), heard.put).start()
@@ -29,7 +29,7 @@ while heard.get(timeout=20):
 
 AGAIN = """
 import os, signal, sys, threading, time
-from dkv.actors.process.signals import SignalThread
+from dkv_actors.process.signals import SignalThread
 
 def handle(number):
     if number == signal.SIGTERM:

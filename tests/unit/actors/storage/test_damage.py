@@ -12,18 +12,18 @@ from typing import Any
 
 import pytest
 
-from dkv.actors.machine.state_check import check_store
-from dkv.actors.storage.interfaces import DIRECTORY_FORMAT, HardState
-from dkv.actors.storage.log_db import SqliteLogStore
-from dkv.actors.storage.state_db import SqliteStateStore
 from dkv.errors import ExitCode, Fault
 from dkv.ids import ClusterSeed
 from dkv.kv.keys import Keys
 from dkv.kv.steps import finish
 from dkv.kv.store import Meta
 from dkv.kv.version import id_at
-from dkv.letters.entries import Entry, Kind, follow, genesis, is_intact
 from dkv.limits import ClusterLimits
+from dkv.messages.entries import Entry, Kind, follow, genesis, is_intact
+from dkv_actors.state_machine.state_check import check_store
+from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState
+from dkv_actors.storage.log_db import SqliteLogStore
+from dkv_actors.storage.state_db import SqliteStateStore
 
 FIRST = genesis(ClusterSeed(b"", "dkv", ("n1",)), ClusterLimits())
 

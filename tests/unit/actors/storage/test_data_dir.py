@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from dkv.actors.storage.data_dir import DataDirectory
-from dkv.actors.storage.interfaces import DIRECTORY_FORMAT, HardState
 from dkv.errors import ExitCode, Fault
 from dkv.kv.store import Meta
+from dkv_actors.storage.data_dir import DataDirectory
+from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState
 
 DISK = 7
 INSTALLED = Meta(DISK, applied=5, installed=5)
@@ -82,7 +82,7 @@ def test_a_copy_by_hard_links_cannot_run_beside_the_original(opened: Opened, fol
     shutil.copytree(folder, copy, copy_function=lambda a, b: Path(b).hardlink_to(a))
     (copy / "lock").unlink()
     code = "import sys; from pathlib import Path; "
-    code += "from dkv.actors.storage.data_dir import DataDirectory; "
+    code += "from dkv_actors.storage.data_dir import DataDirectory; "
     code += "DataDirectory(Path(sys.argv[1])).log_store()"
     words = [sys.executable, "-c", code, str(copy)]
     assert "open in another process" in subprocess.run(words, capture_output=True, text=True).stderr

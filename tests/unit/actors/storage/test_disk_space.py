@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from dkv.actors.storage.disk_space import CRITICAL, ENOUGH, LOW, FileDiskSpace, mark_of
-from dkv.actors.storage.interfaces import DiskSpace
 from dkv.limits import LOW_WATER_BYTES_MAX, LOW_WATER_SHARE
-from tests.harness.stores import MemoryDiskSpace, SimDisk
+from dkv_actors.storage.disk_space import CRITICAL, ENOUGH, LOW, FileDiskSpace, mark_of
+from dkv_actors.storage.interfaces import DiskSpace
+from tests.support.stores import MemoryDiskSpace, SimDisk
 
 
 @pytest.mark.parametrize("kind", ["memory", "folder"])

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from dkv.actors.storage.file_guard import FileGuard
 from dkv.errors import ExitCode, Fault
 from dkv.limits import MIB
-from tests.system.chaos.enclosure import why_not
-from tests.system.chaos.network import do
+from dkv_actors.storage.file_guard import FileGuard
+from tests.support.processes.namespaces import why_not
+from tests.support.processes.network import do
 
 
 @pytest.fixture

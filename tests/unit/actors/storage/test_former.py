@@ -5,13 +5,13 @@ from pathlib import Path
 
 import pytest
 
-from dkv.actors.storage import former
-from dkv.actors.storage.data_dir import written_in
-from dkv.actors.storage.interfaces import DIRECTORY_FORMAT, HardState
-from dkv.actors.storage.log_db import SqliteLogStore
 from dkv.ids import ClusterSeed
-from dkv.letters.entries import genesis
 from dkv.limits import FORMER_DIRECTORIES_MAX, ClusterLimits
+from dkv.messages.entries import genesis
+from dkv_actors.storage import former
+from dkv_actors.storage.data_dir import written_in
+from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState
+from dkv_actors.storage.log_db import SqliteLogStore
 
 FILES = ["log.db", "state.db", "watermark"]
 

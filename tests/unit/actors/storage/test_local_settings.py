@@ -8,9 +8,9 @@ from random import Random
 
 import pytest
 
-from dkv.actors.storage import local_settings
-from dkv.actors.storage.local_settings import LocalSettings
 from dkv.errors import Fault
+from dkv_actors.storage import local_settings
+from dkv_actors.storage.local_settings import LocalSettings
 
 NOTES = {"members": {"n1": ["10.0.0.1", 2380]}, "joined": True}
 

@@ -7,18 +7,17 @@ from pathlib import Path
 
 import pytest
 
-from dkv.actors import start_checks
-from dkv.actors.storage import interfaces
-from dkv.actors.storage.interfaces import DIRECTORY_FORMAT, HardState, LogStore
-from dkv.actors.storage.log_db import SqliteLogStore
-from dkv.actors.storage.sqlite import PAGE_BYTES
 from dkv.errors import ExitCode, Fault
 from dkv.ids import ClusterSeed
 from dkv.kv.store import Meta
-from dkv.letters.entries import Entry, Kind, follow, genesis, pack_opened, position_of
 from dkv.limits import ClusterLimits
+from dkv.messages.entries import Entry, Kind, follow, genesis, pack_opened, position_of
 from dkv.raft.configuration import pack_members
-from tests.harness.stores import MemoryLogStore, MemoryWatermarkStore, SimDisk
+from dkv_actors.storage import interfaces, start_checks
+from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState, LogStore
+from dkv_actors.storage.log_db import SqliteLogStore
+from dkv_actors.storage.sqlite import PAGE_BYTES
+from tests.support.stores import MemoryLogStore, MemoryWatermarkStore, SimDisk
 
 FIRST = genesis(ClusterSeed(b"", "", ("n1",)), ClusterLimits())
 HARD = HardState(DIRECTORY_FORMAT, "n1", 7, False, FIRST.payload, FIRST.checksum)

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from dkv.actors.storage.interfaces import DIRECTORY_FORMAT, HardState
-from dkv.actors.storage.log_db import SqliteLogStore
-from dkv.actors.storage.sqlite import Database, fault_of
-from dkv.actors.storage.state_db import SqliteStateStore
 from dkv.errors import ExitCode, Fault
+from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState
+from dkv_actors.storage.log_db import SqliteLogStore
+from dkv_actors.storage.sqlite import Database, fault_of
+from dkv_actors.storage.state_db import SqliteStateStore
 
 PRAGMAS = {
     "journal_mode": "wal",
@@ -104,7 +104,7 @@ def test_a_file_that_another_process_has_open_is_refused_by_name(
     (tmp_path / "copy").mkdir()
     for name in ("log.db", "log.db-wal"):
         (tmp_path / "copy" / name).hardlink_to(tmp_path / name)
-    code = "import sys; from pathlib import Path; from dkv.actors.storage.sqlite import Database; "
+    code = "import sys; from pathlib import Path; from dkv_actors.storage.sqlite import Database; "
     code += f"Database(Path(sys.argv[1]), 1_024, shared={shared})"
     words = [sys.executable, "-c", code, tmp_path / "copy" / "log.db"]
     told = subprocess.run(words, capture_output=True, text=True).stderr

@@ -9,17 +9,17 @@ from zlib import crc32
 import msgpack
 import pytest
 
-from dkv.actors.machine.state_check import check_store
-from dkv.actors.storage.chunks import chunk_checksum
-from dkv.actors.storage.state_db import SqliteStateStore
-from dkv.actors.storage.state_writer import FORMAT
 from dkv.errors import ExitCode, Fault
 from dkv.kv.key_index import read_latest
 from dkv.kv.keys import Keys
 from dkv.kv.steps import STEP_US, finish
 from dkv.kv.store import Meta, Store
 from dkv.kv.version import Link, Version, id_at, pack_versions, unpack_versions
-from tests.harness.stores import MemoryStateStore, SimDisk
+from dkv_actors.state_machine.state_check import check_store
+from dkv_actors.storage.chunks import chunk_checksum
+from dkv_actors.storage.state_db import SqliteStateStore
+from dkv_actors.storage.state_writer import FORMAT
+from tests.support.stores import MemoryStateStore, SimDisk
 
 Open = Callable[[], Store]
 DISK = 7

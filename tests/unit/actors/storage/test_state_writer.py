@@ -7,11 +7,11 @@ from queue import SimpleQueue
 
 import pytest
 
-from dkv.actors.storage.data_dir import DataDirectory
-from dkv.actors.storage.state_db import SqliteStateStore
-from dkv.actors.storage.state_writer import STATE_CHECKPOINT_PAGES
 from dkv.errors import ExitCode, Fault
 from dkv.kv.store import Meta
+from dkv_actors.storage.data_dir import DataDirectory
+from dkv_actors.storage.state_db import SqliteStateStore
+from dkv_actors.storage.state_writer import STATE_CHECKPOINT_PAGES
 
 META = Meta(7, 1, revision=1)
 

@@ -5,20 +5,20 @@ from pathlib import Path
 
 import pytest
 
-from dkv.actors import start_checks
-from dkv.actors.log.log import Log
-from dkv.actors.storage import interfaces as ports
-from dkv.actors.storage.interfaces import DIRECTORY_FORMAT, HardState, WatermarkStore
-from dkv.actors.storage.watermark import SLOT_BYTES, FileWatermarkStore
 from dkv.counters import Counters
 from dkv.errors import ExitCode, Fault
 from dkv.ids import ClusterSeed
 from dkv.kv.store import Meta
-from dkv.letters.address import Instant
-from dkv.letters.entries import Position, genesis, position_of
-from dkv.letters.messages import DeclareDataLost
 from dkv.limits import ClusterLimits
-from tests.harness.stores import (
+from dkv.messages.address import Instant
+from dkv.messages.entries import Position, genesis, position_of
+from dkv.messages.messages import DeclareDataLost
+from dkv_actors.log.log import Log
+from dkv_actors.storage import interfaces as ports
+from dkv_actors.storage import start_checks
+from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState, WatermarkStore
+from dkv_actors.storage.watermark import SLOT_BYTES, FileWatermarkStore
+from tests.support.stores import (
     Crash,
     MemoryDiskSpace,
     MemoryLogStore,

@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 import pytest
 
-from dkv.cli.backup.file_format import (
+from dkv.backup.file_format import (
     BackupError,
     BackupReader,
     Contents,
@@ -20,7 +20,7 @@ from dkv.kv.reads.backup import facts_of
 from dkv.kv.version import Version, VersionTuple
 from dkv.limits import ClusterLimits
 from dkv.packing import pack, unpack
-from tests.harness.replica import Replica
+from tests.support.replica import Replica
 
 CLUSTER = bytes(range(16))
 

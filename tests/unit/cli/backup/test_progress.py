@@ -2,8 +2,8 @@
 
 from unittest.mock import Mock
 
-from dkv.cli.backup.snapshot_command import _parts
 from dkv.limits import SUB_MAX
+from dkv_cli.backup.snapshot_command import _parts
 
 
 def test_progress_does_not_count_the_revisions_that_a_restore_has_skipped() -> None:

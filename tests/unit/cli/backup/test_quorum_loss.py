@@ -9,22 +9,14 @@ from typing import NamedTuple
 import pytest
 from click.testing import CliRunner, Result
 
-from dkv.actors import start_checks
-from dkv.actors.storage import interfaces as ports
-from dkv.actors.storage.data_dir import DataDirectory
-from dkv.actors.storage.interfaces import DIRECTORY_FORMAT, HardState
-from dkv.cli.backup.file_format import examine
-from dkv.cli.backup.quorum_loss import Loss, forwarded, furthest, loss
-from dkv.cli.backup.recover_command import recover, words_of
-from dkv.cli.backup.restore_command import restore
-from dkv.cli.ctl.main import cli
-from dkv.cli.node.inspect import copy_of, inspect
+from dkv.backup.file_format import examine
 from dkv.errors import ExitCode, Fault, Misconfigured
 from dkv.ids import ClusterSeed
 from dkv.kv.apply import Applier
 from dkv.kv.revision_gaps import Gap
 from dkv.kv.state import State
-from dkv.letters.entries import (
+from dkv.limits import ClusterLimits
+from dkv.messages.entries import (
     NO_CERTIFICATE,
     Entry,
     Kind,
@@ -34,9 +26,17 @@ from dkv.letters.entries import (
     pack_opened,
     pack_request,
 )
-from dkv.limits import ClusterLimits
 from dkv.packing import pack
-from dkv.wire.frames import Op
+from dkv.protocol.frames import Op
+from dkv_actors.storage import interfaces as ports
+from dkv_actors.storage import start_checks
+from dkv_actors.storage.data_dir import DataDirectory
+from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState
+from dkv_actors.storage.quorum_loss import Loss, forwarded, furthest, loss
+from dkv_cli.backup.recover_command import recover, words_of
+from dkv_cli.backup.restore_command import restore
+from dkv_cli.ctl.main import cli
+from dkv_cli.node.inspect import copy_of, inspect
 from tests.unit.cli.backup.test_restore import reader
 
 LIMITS = ClusterLimits()

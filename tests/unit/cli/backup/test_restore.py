@@ -9,10 +9,7 @@ from random import Random
 
 import pytest
 
-from dkv.actors import start_checks
-from dkv.actors.machine.state_check import check_store
-from dkv.actors.storage.data_dir import DataDirectory
-from dkv.cli.backup.file_format import (
+from dkv.backup.file_format import (
     BackupError,
     BackupReader,
     Contents,
@@ -20,7 +17,6 @@ from dkv.cli.backup.file_format import (
     origin_of,
     save_backup,
 )
-from dkv.cli.backup.restore import base_of, restore
 from dkv.errors import ExitCode, Fault, Misconfigured
 from dkv.ids import ClusterSeed
 from dkv.kv.reads.backup import facts_of
@@ -28,7 +24,11 @@ from dkv.kv.state import State
 from dkv.kv.steps import finish
 from dkv.kv.version import VersionTuple
 from dkv.limits import REVISION_MAX, ClusterLimits
-from tests.harness.replica import Replica
+from dkv_actors.state_machine.state_check import check_store
+from dkv_actors.storage import start_checks
+from dkv_actors.storage.data_dir import DataDirectory
+from dkv_actors.storage.restore import base_of, restore
+from tests.support.replica import Replica
 
 LIMITS = ClusterLimits(value_bytes_max=2_000_000, request_bytes_max=2_100_000)
 FOUNDING = ClusterSeed(b"a" * 32, "token", ("n1", "n2"), b"s" * 16)

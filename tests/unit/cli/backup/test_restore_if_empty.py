@@ -9,15 +9,15 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from dkv.actors.storage.data_dir import DataDirectory, written_in
-from dkv.cli.backup.file_format import BackupError
-from dkv.cli.backup.restore_command import restore
+from dkv.backup.file_format import BackupError
 from dkv.errors import Misconfigured
 from dkv.ids import ClusterSeed
-from dkv.letters.entries import Entry, read_genesis
 from dkv.limits import RESTORE_AHEAD_HOURS_MAX
-from tests.harness.replica import Replica
-from tests.system.real.cluster import make_certificates
+from dkv.messages.entries import Entry, read_genesis
+from dkv_actors.storage.data_dir import DataDirectory, written_in
+from dkv_cli.backup.restore_command import restore
+from tests.support.processes.cluster import make_certificates
+from tests.support.replica import Replica
 from tests.unit.cli.backup.test_restore import LIMITS, disk_of, make, saved
 
 

@@ -6,11 +6,11 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from dkv.actors.storage.data_dir import DataDirectory
-from dkv.cli.backup.restore_command import restore
 from dkv.errors import Misconfigured
-from dkv.letters.entries import Entry, read_genesis
 from dkv.limits import MIB, ClusterLimits
+from dkv.messages.entries import Entry, read_genesis
+from dkv_actors.storage.data_dir import DataDirectory
+from dkv_cli.backup.restore_command import restore
 from tests.unit.cli.backup.test_restore import DATA, LIMITS
 
 

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from dkv.cli.backup.rotation import Rotation
-from dkv.cli.files import writing
+from dkv.backup.rotation import Rotation
 from dkv.host.files import FileError
+from dkv_cli.files import writing
 
 CLUSTER, OTHER = bytes(16), bytes(15) + b"\1"
 

@@ -7,15 +7,15 @@ from pathlib import Path
 
 import pytest
 
-from dkv.cli.ctl.contexts import save_context, use_context
-from dkv.cli.ctl.options import Choices
-from dkv.cli.ctl.own_identity import own_identity
-from dkv.cli.exit_codes import Exit
 from dkv.client import CertificateError, Client, Code, Misconfigured
 from dkv.client.bundle import BUNDLE_BYTES_MAX, load_bundle
 from dkv.client.contexts import Context
 from dkv.client.credentials import CredentialFiles
 from dkv.client.target import VARIABLES
+from dkv_cli.ctl.contexts import save_context, use_context
+from dkv_cli.ctl.options import Choices
+from dkv_cli.ctl.own_identity import own_identity
+from dkv_cli.exit_codes import Exit
 from tests.unit.cli.certs.test_command import Folder
 
 MAKE = ("client", "web", "--bundle=web.dkvkey")

@@ -8,12 +8,12 @@ from typing import NamedTuple
 import pytest
 from click.testing import CliRunner
 
-from dkv.cli.ctl.main import cli
-from dkv.cli.exit_codes import Exit
 from dkv.security.certificate import Certificate
 from dkv.security.files import read_file
 from dkv.security.identity import load_identity
 from dkv.security.trust_file import load_trust
+from dkv_cli.ctl.main import cli
+from dkv_cli.exit_codes import Exit
 
 
 class Said(NamedTuple):

@@ -10,13 +10,13 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from dkv.cli.certs.authority import DAY_S, load_authority
-from dkv.cli.certs.folder import Folder, complete
-from dkv.cli.certs.revoked_file import Revoked
 from dkv.security.certificate import Certificate
 from dkv.security.errors import CertificateError
 from dkv.security.identity import load_identity
 from dkv.security.trust_file import Trust, load_trust
+from dkv_cli.certs.authority import DAY_S, load_authority
+from dkv_cli.certs.folder import Folder, complete
+from dkv_cli.certs.revoked_file import Revoked
 
 NOW_S = 1_800_000_000
 NODES = ("n1", "n2")

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv.cli.exit_codes import Exit
+from dkv_cli.exit_codes import Exit
 from tests.unit.cli.certs.test_command import Folder, Said
 
 SECRET = re.compile(

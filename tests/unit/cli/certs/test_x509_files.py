@@ -12,12 +12,12 @@ pytest.importorskip("cryptography", reason="cryptography is not installed")
 
 from cryptography import x509
 
-from dkv.cli.certs import folder as open_folder
-from dkv.cli.certs.authority import DAY_S
-from dkv.cli.certs.revoked_file import Revoked, add_revoked
-from dkv.cli.certs.x509_files import X509Files
-from dkv.cli.exit_codes import Exit
 from dkv.security.errors import CertificateError
+from dkv_cli.certs import folder as open_folder
+from dkv_cli.certs.authority import DAY_S
+from dkv_cli.certs.revoked_file import Revoked, add_revoked
+from dkv_cli.certs.x509_files import X509Files
+from dkv_cli.exit_codes import Exit
 from tests.unit.cli.certs.test_command import Folder
 from tests.unit.cli.certs.test_kubernetes import secrets
 
@@ -152,7 +152,7 @@ def test_the_secrets_are_laid_out_as_those_of_cert_manager(folder: Folder) -> No
 @pytest.mark.slow
 def test_without_the_library_only_these_files_are_refused(tmp_path: Path) -> None:
     program = (
-        "import sys; sys.modules['cryptography'] = None; from dkv.cli.ctl.main import cli; cli()"
+        "import sys; sys.modules['cryptography'] = None; from dkv_cli.ctl.main import cli; cli()"
     )
     command = [sys.executable, "-c", program, "certs", "cluster", "n1", f"--dir={tmp_path}"]
     assert subprocess.run(command, capture_output=True, check=False).returncode == 0

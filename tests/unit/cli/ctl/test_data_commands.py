@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
-from dkv.cli.ctl.main import cli
-from dkv.cli.exit_codes import Exit
 from dkv.client import ConditionFailed
 from dkv.limits import LIST_LIMIT_DEFAULT, ClusterLimits
 from dkv.testing import MemoryCluster
+from dkv_cli.ctl.main import cli
+from dkv_cli.exit_codes import Exit
 
 
 class Ctl:

@@ -11,10 +11,10 @@ from typing import NamedTuple
 
 import pytest
 
-from dkv.cli.exit_codes import Exit
 from dkv.testing import MemoryCluster
+from dkv_cli.exit_codes import Exit
 
-DKVCTL = [sys.executable, "-m", "dkv.cli.ctl.main"]
+DKVCTL = [sys.executable, "-m", "dkv_cli.ctl.main"]
 TYPE = 'echo mine > "$0"'
 
 

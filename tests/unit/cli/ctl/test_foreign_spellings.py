@@ -5,9 +5,9 @@ from itertools import takewhile
 import pytest
 from click.testing import CliRunner
 
-from dkv.cli.ctl.foreign_spellings import SPELLINGS
-from dkv.cli.ctl.main import cli
-from dkv.cli.exit_codes import Exit
+from dkv_cli.ctl.foreign_spellings import SPELLINGS
+from dkv_cli.ctl.main import cli
+from dkv_cli.exit_codes import Exit
 from tests.unit.cli.test_help_texts import COMMANDS
 
 

@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
-from dkv.cli.ctl.health_rules import own_problem, seen_by_leader
 from dkv.health import LAG_ENTRIES_MAX
+from dkv.monitoring.health_rules import own_problem, seen_by_leader
 
 
 def member(role: str = "voter", **more: Any) -> dict[str, Any]:

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from dkv.cli.ctl.commands.import_keys import OUTSTANDING, ImportCounts, put_all, walk
-from dkv.cli.ctl.export_format import Flaw, Limits, Pair, Skip, read_lines
-from dkv.cli.progress import Bar
 from dkv.errors import Code, RequestError, request_error
+from dkv_cli.ctl.commands.import_keys import OUTSTANDING, ImportCounts, put_all, walk
+from dkv_cli.ctl.export_format import Flaw, Limits, Pair, Skip, read_lines
+from dkv_cli.progress import Bar
 
 LIMITS = Limits(key_bytes=20, value_bytes=10)
 

@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
-from dkv.cli.ctl import member_preview
-from dkv.cli.ctl.commands.member import Place, how_to_start
+from dkv_cli.ctl import member_preview
+from dkv_cli.ctl.commands.member import Place, how_to_start
 
 THREE = {"n1": "leader", "n2": "voter", "n3": "voter"}
 

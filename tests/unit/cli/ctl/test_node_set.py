@@ -4,8 +4,8 @@ import asyncio
 import socket
 import time
 
-from dkv.cli.ctl.node_set import out_of_reach
 from dkv.ids import Address
+from dkv.monitoring.node_set import out_of_reach
 
 
 def test_a_slow_name_server_puts_no_node_out_of_reach() -> None:

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from dkv.cli.ctl.main import cli
-from dkv.cli.ctl.options import Choices
 from dkv.client.credentials import CredentialFiles
-from tests.system.real.cluster import make_certificates
+from dkv_cli.ctl.main import cli
+from dkv_cli.ctl.options import Choices
+from tests.support.processes.cluster import make_certificates
 
 
 def test_a_key_may_come_through_a_pipe(tmp_path: Path) -> None:

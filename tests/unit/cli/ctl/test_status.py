@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from dkv.cli.ctl.commands.status import _actor_cells, _actors
+from dkv_cli.ctl.commands.status import _actor_cells, _actors
 
 COUNTERS = {"busy_us": 250_000, "turn_us_max": 1_500}
 

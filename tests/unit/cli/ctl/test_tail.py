@@ -6,10 +6,10 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from dkv.cli.ctl.commands import tail, top
-from dkv.cli.ctl.commands.tail import Printer
-from dkv.cli.ctl.rates import Sample
 from dkv.errors import Unavailable
+from dkv.monitoring.rates import Sample
+from dkv_cli.ctl.commands import tail, top
+from dkv_cli.ctl.commands.tail import Printer
 
 
 def item(index: int, *keys: bytes, applied_us: int | None = 1_500, late_ms: int = 0) -> Any:

@@ -5,9 +5,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dkv.cli.ctl.txn_parser import read_compare, read_operation
-from dkv.cli.output import shown
 from dkv.client import Compare, Do, If
+from dkv_cli.ctl.txn_parser import read_compare, read_operation
+from dkv_cli.output import shown
 
 
 @pytest.mark.parametrize(

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
-from dkv.cli.ctl.main import TASKS, cli
-from dkv.cli.exit_codes import Exit, ended
 from dkv.errors import Code, DkvError, Misconfigured, request_error
+from dkv_cli.ctl.main import TASKS, cli
+from dkv_cli.exit_codes import Exit, ended
 
 Run = Callable[..., Result]
 

@@ -5,14 +5,14 @@ from pathlib import Path
 
 import pytest
 
-from dkv.actors.net.credentials import NodeCredentials
-from dkv.actors.process.child import ChildPlan
-from dkv.actors.settings import Settings
-from dkv.cli.etcd.settings import PortSettings
-from dkv.cli.node.main import _etcd, _settings, _typed, dkv
 from dkv.errors import DkvError
+from dkv.etcd.settings import PortSettings
 from dkv.ids import Address
-from tests.system.real.cluster import make_certificates
+from dkv_actors.net.credentials import NodeCredentials
+from dkv_actors.process.child import ChildPlan
+from dkv_actors.settings import Settings
+from dkv_cli.node.main import _etcd, _settings, _typed, dkv
+from tests.support.processes.cluster import make_certificates
 
 FILES = ("n1.etcd.crt", "n1.etcd.key", "etcd-ca.crt")
 MUTUAL_TLS = "--etcd-cert=a.crt --etcd-key=a.key --etcd-client-ca=ca.crt"

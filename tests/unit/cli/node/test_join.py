@@ -4,18 +4,18 @@ from pathlib import Path
 
 import pytest
 
-from dkv.actors.assembly import lacks_own_entry
-from dkv.actors.process.logger import Logger
-from dkv.actors.process.member_addresses import Members
-from dkv.actors.settings import Settings
-from dkv.cli.node.join import configuration_in
 from dkv.cluster.address_book import AddressBook
-from dkv.letters.messages import Roster
 from dkv.limits import SECOND
+from dkv.messages.messages import Roster
 from dkv.raft.configuration import founders
-from tests.harness.operator import certificate_of, key_of, serial_of
-from tests.harness.stores import MemoryLogStore
-from tests.harness.world import World
+from dkv_actors.assembly import lacks_own_entry
+from dkv_actors.process.logger import Logger
+from dkv_actors.process.member_addresses import Members
+from dkv_actors.settings import Settings
+from dkv_cli.node.join import configuration_in
+from tests.support.operator import certificate_of, key_of, serial_of
+from tests.support.stores import MemoryLogStore
+from tests.support.world import World
 
 
 @pytest.mark.parametrize("is_leader_of_0_4", [False, True])

@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from dkv.actors.settings import Settings, check_settings
-from dkv.cli.node.main import _settings, _typed, dkv
 from dkv.errors import Misconfigured
 from dkv.ids import Address
+from dkv_actors.settings import Settings, check_settings
+from dkv_cli.node.main import _settings, _typed, dkv
 
 OLD = "n1=10.0.0.1:2380,n2=10.0.0.2:2380"
 

@@ -9,7 +9,7 @@ from dkv.client.calls import CallSpec
 from dkv.client.sync_methods import SyncMethods
 from dkv.client.watch import SharedPolls, Watched, _Fetch
 from dkv.limits import MIB, SUB_MAX
-from dkv.wire.cursor import Cursor
+from dkv.protocol.cursor import Cursor
 
 T = TypeVar("T")
 

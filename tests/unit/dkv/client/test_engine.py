@@ -7,7 +7,7 @@ from pathlib import Path
 
 from dkv.client import calls
 from dkv.client.engine import Engine
-from tests.system.real.cluster import make_certificates
+from tests.support.processes.cluster import make_certificates
 
 
 def descriptors() -> int:

@@ -18,7 +18,7 @@ from dkv.errors import (
     Uncertain,
 )
 from dkv.limits import KIB, MS, SECOND, SEQUENCE_WINDOW
-from tests.harness.client_harness import ClientHarness, Sent, error_of, reply
+from tests.support.client_harness import ClientHarness, Sent, error_of, reply
 
 
 def opened(nodes: int = 3, **how: Any) -> ClientHarness:

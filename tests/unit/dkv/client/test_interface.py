@@ -15,8 +15,8 @@ import dkv.client
 import dkv.testing
 from dkv.client import AsyncClient, Client
 from dkv.client.calls import PageOptions
-from dkv.wire.operations import TABLE
-from tests import sync_methods
+from dkv.protocol.operations import TABLE
+from tools import sync_methods
 
 EXPORTS = {name: getattr(x, name) for x in (dkv.client, dkv.testing) for name in x.__all__}
 # Their types depend on the operation that the caller has chosen, or are maps of the protocol.

@@ -19,7 +19,7 @@ from dkv.errors import (
 )
 from dkv.limits import CLIENT_WINDOW_BYTES, KIB, MIB, MS, SECOND, SEQUENCE_WINDOW
 from dkv.packing import pack
-from tests.harness.client_harness import NODES, ClientHarness, error_of, reply
+from tests.support.client_harness import NODES, ClientHarness, error_of, reply
 
 
 # -- answers -------------------------------------------------------------------------------------

@@ -8,14 +8,14 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from dkv.cli.certs.bundle import write_bundle
-from dkv.cli.ctl.contexts import save_context, use_context
-from dkv.cli.ctl.main import cli
-from dkv.cli.ctl.options import Choices
 from dkv.client import AsyncClient, Client, Misconfigured
 from dkv.client.contexts import Context
 from dkv.client.target import VARIABLES, Named, find_target
-from tests.system.real.cluster import make_certificates
+from dkv_cli.certs.bundle import write_bundle
+from dkv_cli.ctl.contexts import save_context, use_context
+from dkv_cli.ctl.main import cli
+from dkv_cli.ctl.options import Choices
+from tests.support.processes.cluster import make_certificates
 
 
 @pytest.fixture(autouse=True)

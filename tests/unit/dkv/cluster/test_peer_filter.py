@@ -7,12 +7,12 @@ from dkv.cluster.address_book import AddressBook
 from dkv.cluster.key_age import no_serial
 from dkv.cluster.peer_filter import ClusterIdentity, PeerFilter
 from dkv.ids import ClusterSeed
-from dkv.letters.address import Instant, Peer
-from dkv.letters.codec import seal
-from dkv.letters.messages import DiskReplaced, Envelope, PreVoted, Removed, RequestVote, Roster
 from dkv.limits import ClusterLimits
+from dkv.messages.address import Instant, Peer
+from dkv.messages.codec import seal
+from dkv.messages.messages import DiskReplaced, Envelope, PreVoted, Removed, RequestVote, Roster
 from dkv.raft.configuration import Configuration, ConfigurationHistory, MemberRecord
-from tests.harness.raft_harness import CONFIGURED, FORMED, N2, RaftHarness
+from tests.support.raft_harness import CONFIGURED, FORMED, N2, RaftHarness
 
 CLUSTER, GENESIS = b"c" * 16, b"g" * 8
 FOUNDING = ClusterSeed(b"", "", ("n1", "n2", "n3"))

@@ -7,7 +7,6 @@ from hypothesis import strategies as st
 from dkv.errors import Code
 from dkv.kv.access import OPEN, Access, Grant, Revocation, Rights, User, read_access
 from dkv.kv.answer import OperationRefused
-from dkv.letters.entries import NO_CERTIFICATE, Caller, Kind, pack_opened
 from dkv.limits import (
     GRANT_BYTES_MAX,
     INT_MAX,
@@ -16,9 +15,10 @@ from dkv.limits import (
     REVOCATIONS_MAX,
     USERS_MAX,
 )
+from dkv.messages.entries import NO_CERTIFICATE, Caller, Kind, pack_opened
 from dkv.release import THIRD_LEVEL
-from tests.harness.replica import Replica
-from tests.unit.actors.machine.test_restricted_names import write
+from tests.support.replica import Replica
+from tests.unit.actors.state_machine.test_restricted_names import write
 
 _BYTES = (b"\0", b"\1", b"\2", b"\xfe", b"\xff")
 _TEXTS = st.lists(st.sampled_from((b"\0", b"\1", b"\xff")), max_size=2).map(b"".join)

@@ -6,15 +6,15 @@ from typing import Any
 
 import pytest
 
-from dkv.actors.storage.state_db import SqliteStateStore
-from dkv.cli.backup.file_format import origin_of, save_backup
+from dkv.backup.file_format import origin_of, save_backup
 from dkv.errors import Code
 from dkv.kv.incarnation import Incarnation
 from dkv.kv.state import State
 from dkv.kv.store import Store
 from dkv.kv.version import id_at, version_bytes
 from dkv.limits import INT_MAX, KIB, ClusterLimits
-from tests.harness.replica import Replica
+from dkv_actors.storage.state_db import SqliteStateStore
+from tests.support.replica import Replica
 
 CLUSTER = b"c" * 16
 

@@ -9,14 +9,14 @@ from random import Random
 import msgpack
 import pytest
 
-from dkv.actors.storage.state_db import SqliteStateStore
 from dkv.errors import Code
 from dkv.kv.compaction import compact
 from dkv.kv.state import State
 from dkv.limits import ClusterLimits
-from dkv.wire.frames import Op
-from dkv.wire.operations import operation
-from tests.harness.replica import Replica
+from dkv.protocol.frames import Op
+from dkv.protocol.operations import operation
+from dkv_actors.storage.state_db import SqliteStateStore
+from tests.support.replica import Replica
 
 
 def rows(replica: Replica) -> dict[int, bytes]:

@@ -2,12 +2,12 @@
 
 from dkv.errors import Code
 from dkv.ids import INSECURE_NAME
-from dkv.letters.entries import Kind, pack_opened
 from dkv.limits import LEASES_MAX
+from dkv.messages.entries import Kind, pack_opened
+from dkv.protocol.operations import operation
+from dkv.protocol.txn import Txn, pack_txn
 from dkv.release import THIRD_LEVEL
-from dkv.wire.operations import operation
-from dkv.wire.txn import Txn, pack_txn
-from tests.harness.replica import Replica
+from tests.support.replica import Replica
 
 HALF = LEASES_MAX // 2
 

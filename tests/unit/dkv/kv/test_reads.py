@@ -9,9 +9,9 @@ import pytest
 from dkv.errors import Code
 from dkv.kv.version import Version
 from dkv.limits import LIST_BYTES_MAX
-from dkv.wire.operations import operation
-from tests.harness.replica import OpenRead, Replica, answers_of
-from tests.harness.stores import MemoryStateStore
+from dkv.protocol.operations import operation
+from tests.support.replica import OpenRead, Replica, answers_of
+from tests.support.stores import MemoryStateStore
 
 
 def holding(*keys: bytes) -> Replica:

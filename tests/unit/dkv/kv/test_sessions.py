@@ -6,11 +6,11 @@ from dkv.errors import Code
 from dkv.kv.apply import Applier
 from dkv.kv.records import Records
 from dkv.kv.sessions import Sessions
-from dkv.letters.entries import Caller, Kind, follow, pack_opened
 from dkv.limits import SEQUENCE_WINDOW, SESSION_BYTES_OF_A_NAME_MAX, SESSION_IDLE_MS, ClusterLimits
+from dkv.messages.entries import Caller, Kind, follow, pack_opened
 from dkv.release import FOURTH_LEVEL, THIRD_LEVEL, THIS
-from tests.harness.replica import Answer, Replica
-from tests.unit.actors.machine.test_restricted_names import write
+from tests.support.replica import Answer, Replica
+from tests.unit.actors.state_machine.test_restricted_names import write
 
 LIMITS = ClusterLimits()
 

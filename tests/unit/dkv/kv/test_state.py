@@ -6,10 +6,10 @@ from hypothesis import strategies as st
 
 from dkv.errors import Code, ExitCode, Fault
 from dkv.kv.apply import Applier
-from dkv.letters.entries import Entry, Kind, pack_agreed
 from dkv.limits import ClusterLimits
-from dkv.wire.frames import Op
-from tests.harness.replica import Replica
+from dkv.messages.entries import Entry, Kind, pack_agreed
+from dkv.protocol.frames import Op
+from tests.support.replica import Replica
 
 
 def test_each_put_has_the_next_revision_and_returns_it() -> None:

@@ -4,11 +4,11 @@ from typing import Any
 
 import pytest
 
-from dkv.cli.check.hash_command import _end, _judged
-from dkv.cli.exit_codes import Ended, Exit
 from dkv.errors import Code
 from dkv.kv.state import STATE_HASHES_MAX
-from tests.harness.replica import Answer, Replica
+from dkv_cli.check.hash_command import _end, _judged
+from dkv_cli.exit_codes import Ended, Exit
+from tests.support.replica import Answer, Replica
 
 
 def ask(replica: Replica, index: int = 0) -> Answer:

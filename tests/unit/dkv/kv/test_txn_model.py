@@ -9,13 +9,13 @@ import pytest
 from dkv.errors import Code
 from dkv.kv.apply import Applier
 from dkv.kv.reads.txn import FILL
-from dkv.letters.entries import Kind, follow, pack_batch, pack_opened, pack_request
+from dkv.messages.entries import Kind, follow, pack_batch, pack_opened, pack_request
 from dkv.release import THIRD_LEVEL
-from tests.harness.model.comparison import Comparison
-from tests.harness.model.drawing import Drawing
-from tests.harness.model.interpreter import CONFLICT, Refused, agrees
-from tests.harness.replica import OpenRead, Replica, answers_of
-from tests.simulation.scenarios.seeds import seeds
+from tests.support.model.comparison import Comparison
+from tests.support.model.drawing import Drawing
+from tests.support.model.interpreter import CONFLICT, Refused, agrees
+from tests.support.replica import OpenRead, Replica, answers_of
+from tests.support.seeds import seeds
 
 OUTCOMES = {
     "then",

@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from dkv.letters.entries import NO_CHECKSUM, Entry, Kind, follow
+from dkv.messages.entries import NO_CHECKSUM, Entry, Kind, follow
 from dkv.raft.configuration import (
     Configuration,
     ConfigurationHistory,

@@ -2,10 +2,9 @@
 
 import pytest
 
-from dkv.actors.consensus.consensus import NOT_FOR_RAFT
-from dkv.letters import messages
-from dkv.letters.entries import Position
-from dkv.letters.messages import (
+from dkv.messages import messages
+from dkv.messages.entries import Position
+from dkv.messages.messages import (
     CATALOGUE,
     ChunkRead,
     ClusterMismatched,
@@ -24,6 +23,7 @@ from dkv.letters.messages import (
     StallChanged,
 )
 from dkv.raft.handlers import HANDLERS, ROLES, TERMED
+from dkv_actors.consensus.consensus import NOT_FOR_RAFT
 
 READ_BY_THE_ACTOR = {FromPeer, *NOT_FOR_RAFT}  # the actor around Raft reads them
 READ_BY_THE_FILTER = {Hello, ClusterMismatched, DiskReplaced, Removed}  # the peer filter reads them

@@ -5,12 +5,12 @@ from dataclasses import replace
 import pytest
 
 from dkv.errors import Code
-from dkv.letters.messages import HeartbeatAcked
 from dkv.limits import MEMBERS_MAX, PROMOTE_GAP_ENTRIES
+from dkv.messages.messages import HeartbeatAcked
 from dkv.raft import member_edits, membership_rules
 from dkv.raft.configuration import REMOVED_MAX, Configuration, MemberRecord
 from dkv.raft.roles import BEATS_KEPT, Leader
-from tests.harness.raft_harness import CONFIGURED, N2, RaftHarness
+from tests.support.raft_harness import CONFIGURED, N2, RaftHarness
 
 
 def leading() -> tuple[RaftHarness, Leader]:

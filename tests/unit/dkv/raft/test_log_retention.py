@@ -2,10 +2,10 @@
 
 import pytest
 
-from dkv.letters.address import Local
-from dkv.letters.messages import AdvanceBase, Appended, DiskSpaceChanged, Durable, Heartbeat
 from dkv.limits import MIB, RETENTION, LogRetention
-from tests.harness.raft_harness import N1, N2, RaftHarness, log_of, sealed, to, writes
+from dkv.messages.address import Local
+from dkv.messages.messages import AdvanceBase, Appended, DiskSpaceChanged, Durable, Heartbeat
+from tests.support.raft_harness import N1, N2, RaftHarness, log_of, sealed, to, writes
 
 LONG = RETENTION.tail + RETENTION.step + 1
 

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dkv.letters.entries import NO_CHECKSUM, Entry, Position, entry_bytes, follow, position_of
+from dkv.messages.entries import NO_CHECKSUM, Entry, Position, entry_bytes, follow, position_of
 from dkv.raft.log_tail import LogTail
 
 ORIGIN = Position(0, 0, NO_CHECKSUM)

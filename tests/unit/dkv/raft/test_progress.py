@@ -2,7 +2,7 @@
 
 import pytest
 
-from dkv.letters.entries import WINDOW_BYTES
+from dkv.messages.entries import WINDOW_BYTES
 from dkv.raft.progress import WINDOW_LETTERS, Progress
 
 DISK = 7

@@ -1,9 +1,9 @@
 """Rollback detection: acknowledged indexes are remembered per member disk, and never fall."""
 
-from dkv.letters.messages import HeartbeatAcked, PreVote, PreVoted, RequestVote, Voted
+from dkv.messages.messages import HeartbeatAcked, PreVote, PreVoted, RequestVote, Voted
 from dkv.raft.configuration import Configuration, MemberRecord
 from dkv.raft.rollback_detection import AcknowledgedIndexes
-from tests.harness.raft_harness import N2, N3, RaftHarness, sealed, to, writes
+from tests.support.raft_harness import N2, N3, RaftHarness, sealed, to, writes
 
 MEMBERS = Configuration((MemberRecord("n1", 11), MemberRecord("n2", 12), MemberRecord("n4")), 2)
 

@@ -5,9 +5,10 @@ from typing import Any
 import pytest
 
 from dkv.errors import Code, ExitCode, Fault
-from dkv.letters.address import Instant, Local, Peer
-from dkv.letters.entries import Kind, position_of
-from dkv.letters.messages import (
+from dkv.limits import MS
+from dkv.messages.address import Instant, Local, Peer
+from dkv.messages.entries import Kind, position_of
+from dkv.messages.messages import (
     Append,
     Appended,
     Apply,
@@ -29,14 +30,13 @@ from dkv.letters.messages import (
     Saved,
     Voted,
 )
-from dkv.limits import MS
 from dkv.raft import handlers
 from dkv.raft.configuration import pack_change
 from dkv.raft.handlers import TERM_MAX
 from dkv.raft.progress import WINDOW_LETTERS
 from dkv.raft.roles import Candidate, Follower, Leader, PreCandidate
 from dkv.release import THIS
-from tests.harness.raft_harness import N1, N2, N3, RaftHarness, log_of, row_of, sealed, to, writes
+from tests.support.raft_harness import N1, N2, N3, RaftHarness, log_of, row_of, sealed, to, writes
 
 
 # -- promises ------------------------------------------------------------------------------------

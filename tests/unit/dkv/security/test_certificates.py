@@ -12,8 +12,6 @@ from hypothesis import strategies as st
 from nacl.signing import SigningKey
 from zmq.utils import z85
 
-from dkv.cli.certs.authority import DAY_S, Authority
-from dkv.cli.certs.writing import draw_curve_pair, write_secret
 from dkv.errors import Code
 from dkv.limits import INT_MAX
 from dkv.security.armor import armored
@@ -30,6 +28,8 @@ from dkv.security.errors import CertificateError
 from dkv.security.identity import KIND, certificates_beside, load_identity
 from dkv.security.secrets import CurvePair, curve_pair
 from dkv.security.trust_file import AUTHORITY_LABEL, AUTHORITY_PREFIX, Trust, read_trust
+from dkv_cli.certs.authority import DAY_S, Authority
+from dkv_cli.certs.writing import draw_curve_pair, write_secret
 
 NOW_S = 1_800_000_000
 SEED = bytes(range(32))

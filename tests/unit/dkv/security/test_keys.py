@@ -11,13 +11,13 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from nacl import pwhash
 
-from dkv.cli.certs.writing import write_new, write_secret
 from dkv.errors import ExitCode
 from dkv.security.armor import armored, unarmored
 from dkv.security.errors import CertificateError
 from dkv.security.files import FILE_BYTES_MAX, is_exposed
 from dkv.security.identity import KIND
 from dkv.security.secrets import is_locked, read_secret
+from dkv_cli.certs.writing import write_new, write_secret
 
 SECRET = bytes(range(32))
 PHRASE = "correct horse"

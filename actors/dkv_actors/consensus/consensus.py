@@ -1,0 +1,247 @@
+"""The consensus actor: puts Raft (dkv/raft) together with what surrounds it (dkv/cluster).
+
+It also packs the frames to other nodes, seals letters into Writes for the log, tells the event loop
+the addresses and keys of the members, and reports facts for `status`.
+"""
+
+from typing import Any
+
+from dkv.cluster import bootstrap
+from dkv.cluster.address_book import AddressBook
+from dkv.cluster.admin import Admin
+from dkv.cluster.announcements import Announcer
+from dkv.cluster.catch_up import CatchUp
+from dkv.cluster.key_age import SerialReader, no_serial
+from dkv.cluster.leader_news import LeaderNews
+from dkv.cluster.peer_filter import ClusterIdentity, PeerFilter
+from dkv.cluster.state_hashes import HashComparison
+from dkv.messages.address import Instant, Local, Member, Outbox, Peer
+from dkv.messages.codec import FRAME_LETTERS_MAX, seal
+from dkv.messages.messages import (
+    AccessChanged,
+    Append,
+    AskLeader,
+    Chunk,
+    Envelope,
+    FromPeer,
+    LeaderAnswered,
+    LogLine,
+    Propose,
+    Roster,
+    StateHashed,
+    Stop,
+    Stopped,
+    Write,
+)
+from dkv.raft import handlers, transfer, turn
+from dkv.raft.configuration import Configuration
+from dkv.raft.core import Raft, Reconfigured
+from dkv.raft.roles import Leader
+
+NOT_FOR_RAFT: frozenset[type] = frozenset(
+    (AccessChanged, AskLeader, LeaderAnswered, StateHashed, Roster, Stop)
+)
+
+
+class Consensus:
+    """The actor. See `dkv_actors.actor.Actor` for `deadline`, `handle` and `facts`."""
+
+    name = Local.CONSENSUS
+
+    def __init__(
+        self,
+        raft: Raft,
+        identity: ClusterIdentity,
+        roster: Roster,
+        serial_of: SerialReader = no_serial,
+        joined: Configuration | None = None,
+    ) -> None:
+        self._raft, self.counters = raft, raft.counters
+        self.appends, self.commits = raft.appends, raft.commits
+        book = AddressBook(raft.name, raft.disk, raft.config, roster, serial_of, joined)
+        self._book = book
+        raft.describe = book.describe
+        self._peer_filter = PeerFilter(raft, book, identity)
+        self._hashes = HashComparison(raft)
+        self._admin = Admin(raft, book, self._hashes)
+        self._announcer = Announcer(raft, book, self._admin)
+        self._news = LeaderNews(raft, self._peer_filter.heard_us)
+        self._catch_up = CatchUp(raft)
+        self._roster = Roster(())  # as it was last sent
+        self._roster_source: tuple[Any, ...] | None = None  # from what that one was made
+        self._stopping_us = 0  # after a Stop: until when leadership may still be transferred
+        self._begun = False
+        self._routes: dict[Peer, tuple[Member, Envelope]] = {}  # made once between two chores
+        self.deadline = 0
+
+    def handle(self, batch: list[Any], now: Instant) -> Outbox:
+        raft = self._raft
+        raft.now = now
+        out: Outbox = [] if self._begun else self._begin()
+        for letter in batch:
+            sender, letters = raft.me, [letter]
+            if type(letter) is FromPeer:  # one at a time: a frame may change who is a member
+                sender, letters = self._peer_filter.read(letter.key, letter.frame)
+            for admitted in letters:
+                if type(admitted) in NOT_FOR_RAFT:
+                    self._handle_beside_raft(sender, admitted)
+                else:
+                    handlers.receive(raft, sender, admitted)
+                if raft.events or self._admin.waiting:
+                    self._follow_raft()
+        if self._stopping_us:
+            if isinstance(raft.role, Leader):
+                transfer.hand_over(raft, raft.role)
+            else:  # it still votes, but must not win: its end would cost one more election
+                raft.role.deadline = self._stopping_us + raft.timing.election_us_min
+        if not raft.is_steady or now.us >= raft.role.deadline:
+            self._do_chores(out)
+        self.deadline = turn.end(raft)
+        if raft.out:
+            self._address(out)
+        if self._stopping_us:
+            # Until the successor leads, it may need this node's vote, perhaps a second time.
+            is_needed = transfer.is_under_way(raft) or raft.role.leader is None
+            if now.us < self._stopping_us and is_needed:
+                self.deadline = min(self.deadline, self._stopping_us)
+            else:
+                self._stopping_us = 0
+                out.append((Local.NODE, Stopped(self.name.value)))
+        return out
+
+    def _begin(self) -> Outbox:
+        self._begun, self._news.led_us = True, self._raft.now.us
+        turn.begin(self._raft)
+        if warning := bootstrap.own_warning(self._raft):
+            self._raft.post(Local.EVENT_LOOP, LogLine("warning", "bootstrap", warning))
+        self._announcer.say_hello()
+        return self._update_roster()
+
+    def _handle_beside_raft(self, sender: Peer, letter: Any) -> None:
+        raft, role = self._raft, self._raft.role
+        if isinstance(letter, Stop):
+            patience_us = raft.timing.election_us_max if isinstance(role, Leader) else 0
+            self._stopping_us = raft.now.us + patience_us
+            return
+        raft.is_steady = False
+        if isinstance(letter, AskLeader):
+            self._admin.ask(sender, letter)
+        elif isinstance(letter, LeaderAnswered):
+            self._admin.return_answer(letter)
+        elif isinstance(letter, AccessChanged):
+            self._book.access = letter.access
+        elif isinstance(letter, StateHashed):
+            self._hashes.report(sender, letter)
+        else:
+            self._reload_roster(letter)
+
+    def _follow_raft(self) -> None:
+        """Bring what surrounds Raft up to date, before anything reads it."""
+        events, self._raft.events = self._raft.events, []
+        for event in events:
+            if isinstance(event, Reconfigured):
+                self._book.follow(event.before, event.now)
+            else:
+                if event.is_current:
+                    self._book.confirm()
+                self._hashes.repeat()
+        self._admin.answer_waiting()
+
+    def _do_chores(self, out: Outbox) -> None:
+        raft = self._raft
+        if raft.now.us >= raft.role.deadline and not isinstance(raft.role, Leader):
+            self._announcer.say_hello()  # no leader was heard for an election timeout
+        self._announcer.announce_move()
+        turn.do_chores(raft)
+        if raft.events or self._admin.waiting:
+            self._follow_raft()
+        self._news.tell_gateway()
+        self._catch_up.update()
+        self._routes.clear()
+        out.extend(self._update_roster())
+
+    # -- the roster ------------------------------------------------------------------------------
+    def _reload_roster(self, letter: Roster) -> None:
+        """Take over the members' addresses and keys after the certificate files were read again."""
+        self._book.read_settings(letter, self._raft.config)
+        # Send the roster even if it is the same: it also makes the ports check their keys.
+        self._roster_source, self._roster = None, Roster(())
+
+    def _update_roster(self) -> Outbox:
+        """The roster, if it has changed. It must go out before this turn's other letters: the event
+        loop needs the keys and addresses in it to send them."""
+        raft = self._raft
+        known = raft.config, self._book.newer, self._book.changes
+        if known == self._roster_source:
+            return []
+        self._roster_source = known
+        roster = self._book.roster(raft.config)
+        if roster == self._roster:
+            return []
+        self._roster = roster
+        links: Outbox = [(Local.EVENT_LOOP, roster)]
+        return links if roster.unconfirmed else [*links, (Local.GATEWAY, roster)]
+
+    # -- frames ----------------------------------------------------------------------------------
+    def _address(self, out: Outbox) -> None:
+        """Move Raft's letters to `out`. Those to other nodes are packed into frames, and those
+        inside Writes are sealed."""
+        posted, self._raft.out = self._raft.out, []
+        groups: dict[Peer, list[Any]] = {}
+        letter: Any  # Raft's Writes hold peers and letters, not yet names and frames
+        for to, letter in posted:
+            kind = type(letter)
+            if type(to) is Peer:
+                groups.setdefault(to, []).append(letter)
+                is_large = kind is Append or kind is Propose or kind is Chunk
+                if is_large or len(groups[to]) == FRAME_LETTERS_MAX:
+                    out.append(self._frame(to, groups.pop(to)))
+            elif kind is Write and letter.sealed:
+                sealed = []
+                for peer, promise in letter.sealed:
+                    sealed.append((peer.name, self._frame(peer, [promise])[1]))
+                out.append((to, letter._replace(sealed=tuple(sealed))))
+            else:
+                out.append((to, letter))
+        for to, group in groups.items():
+            out.append(self._frame(to, group))
+
+    def _frame(self, to: Peer, letters: list[Any]) -> tuple[Member, bytes]:
+        route = self._routes.get(to)
+        if route is None:
+            route = self._routes[to] = Member(to.name), self._peer_filter.envelope(to)
+        return route[0], seal(route[1], letters)
+
+    # -- facts -----------------------------------------------------------------------------------
+    def is_founding(self) -> bool:
+        """Whether this is a founder whose log has no configuration yet. Any thread may ask."""
+        return not (self._raft.joining or self._raft.config.is_formed)
+
+    def facts(self) -> dict[str, Any]:
+        raft = self._raft
+        role = raft.role
+        facts: dict[str, Any] = {
+            "role": type(role).__name__.lower(),
+            "term": raft.term,
+            "vote": raft.vote,
+            "leader": role.leader.name if role.leader else "",
+            "last": raft.tail.last.index,
+            "commit": raft.commit,
+            "saved": raft.saved,
+            "handed": raft.machine.handed,
+            "held_by_all": raft.min_match,
+            "disk": raft.disk,
+            "boot": raft.me.boot,
+            "formed": raft.config.is_formed,
+            "opened": raft.is_open,
+            "members": dict(raft.config.members),
+            "level": raft.config.level,
+            "level_max": raft.settings.level_max,
+            "version": raft.settings.release.version,
+            "replaced": sorted(self._peer_filter.replaced),
+            "counters": self.counters.facts(),
+        }
+        if isinstance(role, Leader):
+            facts["match"] = {name: p.match for name, p in role.progress.copy().items()}
+            facts["differing"] = self._hashes.differing
+        return facts

@@ -1,0 +1,379 @@
+"""Checks clients' messages: which operations are in them, and whether this client may use them.
+
+A message may come from an attacker until it is checked. Rights follow from the User-Id of its
+connection (the Curve key, and the certificate that was shown for it), never from anything that the
+client writes into the message. They are checked for where a message goes: one with a session goes
+into the log as a whole, so its sender must be a writer, whatever is in it.
+
+A key whose certificate is revoked is a guest again, and is told why whatever it sends.
+
+Only the node's own child, the etcd port, may name a user in a message. The message then has that
+user's rights instead of the child's.
+"""
+
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Iterator
+from itertools import count, groupby
+from typing import Any, NamedTuple
+
+from dkv.counters import Counters
+from dkv.errors import Code
+from dkv.kv.access import OPEN, Access
+from dkv.limits import (
+    CONNECTIONS_MAX,
+    GUEST_BYTES_MAX,
+    INT_MAX,
+    NAME_BYTES_MAX,
+    SEQUENCE_WINDOW,
+    ClusterLimits,
+)
+from dkv.messages.address import Instant
+from dkv.messages.messages import FromClient
+from dkv.packing import new
+from dkv.protocol.checking import Checker, OfLaterLevel
+from dkv.protocol.frames import (
+    Message,
+    Op,
+    Unanswerable,
+    peek_operations,
+    peek_user,
+    read_id,
+    read_message,
+)
+from dkv.protocol.operations import TABLE, Malformed, OperationKind, Role, arguments_of
+from dkv.protocol.txn import Traits, copies
+from dkv.protocol.writes import traits_of_writes
+from dkv.release import FIRST_LEVEL
+from dkv_actors.gateway.pending import ETCD_PORT, EVERYBODY, Pending, Principal, ReplyAddress
+
+# Returns the owner of a certificate, given its text, the connection's Curve key (Z85) and Unix
+# seconds. Raises `Malformed` with one of the certificate codes.
+Verifier = Callable[[bytes, str, int], Principal]
+
+
+class Refusal(NamedTuple):
+    """An operation or message that is refused, and why. `name` has asked for it, if the sender is
+    known, and `op` is its first operation, if that was read."""
+
+    reply_to: ReplyAddress
+    code: Code
+    message: str
+    name: str = ""
+    op: Any = None
+
+
+GUESTS = "the group of guests"  # they share one account; no certificate can have this name
+_PLAIN = Traits()
+_SESSION = TABLE["open_session"]._replace(name="a session")
+_OPEN = ("open_session",)
+_SESSIONS_MAX = 16  # that one message may open; each may end another one of the same name
+_SCALARS = frozenset((bytes, int, str, bool, type(None)))
+
+
+class Admission:
+    def __init__(self, limits: ClusterLimits, verify: Verifier | None, counters: Counters) -> None:
+        """If `verify` is None, there is no security, and all clients are admins."""
+        self._limits = limits
+        self.checker = Checker(limits, FIRST_LEVEL)
+        self.is_level_stale = True  # see `LeaderChanged`
+        self.access = OPEN  # see `AccessChanged`
+        self.is_access_current = verify is None
+        self._newest = Checker(limits, INT_MAX)
+        self._verify = verify
+        self._counters = counters
+        self._principals: OrderedDict[str, Principal] = OrderedDict()  # also revoked ones
+
+    def change_access(self, access: Access) -> frozenset[str]:
+        """Note the new grants and revocations. Returns the keys that are guests again."""
+        before, self.access = self.access, access
+        if access.revoked == before.revoked:
+            return frozenset()
+        callers = [(user, owner.caller) for user, owner in self._principals.items()]
+        return frozenset(u for u, c in callers if access.is_revoked(c) and not before.is_revoked(c))
+
+    def revocation_of(self, principal: Principal) -> str:
+        """The sentence that says that this certificate is revoked; empty if it is not."""
+        return self.access.objection(principal.caller, _OPEN)
+
+    def set_access_current(self, is_current: bool) -> None:
+        """Note whether `access` is current. Without security, there is nothing to wait for."""
+        self.is_access_current = is_current or self._verify is None
+
+    def rise(self, level: int) -> None:
+        """Note the cluster's committed feature level: operations of it may be used now."""
+        if level != self.checker.level:
+            self.checker = Checker(self._limits, level)
+
+    def owner_of(self, user: str) -> Principal | None:
+        """Whose certificate this key has shown, unless it is revoked. Any thread may call this."""
+        owner = EVERYBODY if self._verify is None else self._principals.get(user)
+        return (
+            None
+            if owner and self.access.revoked and self.access.is_revoked(owner.caller)
+            else owner
+        )
+
+    def account_of(self, user: str, frame: bytes) -> str:
+        """The name that a key's message counts for, in `Shares` and fair queues.
+
+        What the etcd port sends for a user counts for that user. The port has a connection for each
+        user, so this also decides who pays for unsent responses.
+        """
+        if self._verify is None:
+            return ""
+        owner = self.owner_of(user)
+        if owner is ETCD_PORT and (name := peek_user(frame)) in self.access.users:
+            return name
+        return owner.name if owner else GUESTS
+
+    def read(self, letter: FromClient, now: Instant) -> Iterable[Pending | Refusal]:
+        """What is in a client's message, admitted or refused. Empty for a message that gets no
+        answer at all."""
+        principal = self._principal(letter.user, now)
+        message: Message | Malformed
+        try:
+            if principal is None and not self._is_worth_decoding(letter):
+                number, message = read_id(letter.frame), self._not_shown(letter.user)
+            else:
+                number, message = read_message(letter.frame)
+        except Unanswerable:
+            self._counters.add("client_messages_malformed")
+            return ()
+        whole = new(ReplyAddress, (letter.client, number, 0, True, letter.address))
+        try:
+            if isinstance(message, Malformed):
+                raise message
+            if principal is None:
+                principal = self._present(letter.user, message, now)
+            if message.user:
+                principal = self._user(principal, message)
+            if len(letter.frame) > self._limits.request_bytes_max:
+                size, most = len(letter.frame), self._limits.request_bytes_max
+                why = f"the message has {size} bytes, the limit is {most}"
+                raise Malformed(Code.TOO_LARGE, why)
+            if message.session:
+                return (self._check_numbered(whole, principal, message, now.us),)
+            if len(message.ops) == 1:
+                kind = self._check_one(principal, message.ops[0])
+                return (self._admit(whole, principal, message, kind, message.ops, now.us),)
+            return [*self._check_parts(whole, principal, message, now.us)]
+        except Malformed as error:
+            op = None if isinstance(message, Malformed) else message.ops[0]
+            return (self._refuse(whole, error, principal or self._principals.get(letter.user), op),)
+
+    def refuse(self, letter: FromClient, code: Code, message: str) -> Iterable[Refusal]:
+        """Refuse a client's message without a look at its operations."""
+        try:
+            whole = ReplyAddress(letter.client, read_id(letter.frame))
+        except Unanswerable:
+            self._counters.add("client_messages_malformed")
+            return ()
+        return (self._refuse(whole, Malformed(code, message)),)
+
+    # -- operations ------------------------------------------------------------------------------
+    def _check_numbered(
+        self, whole: ReplyAddress, principal: Principal, message: Message, now_us: int
+    ) -> Pending:
+        """Check a message with a session. It stays one, because a retry must be the same again. So
+        an invalid operation among others goes into the log with them, and is refused there. It
+        needs the rights for it all the same: it may be valid there, if the level rises before."""
+        ops, check = message.ops, self.checker.check
+        _check_rights(principal, _SESSION, ops[0])
+        _check_sequences(message)
+        kinds: dict[str, OperationKind] = {}
+        for op in ops:
+            try:
+                kinds[op[0]] = check(op)
+            except Malformed:
+                if len(ops) == 1 or not _is_flat(op):
+                    raise
+                if op[0] in TABLE:
+                    kinds[op[0]] = TABLE[op[0]]
+        if not kinds:
+            check(ops[0])  # no operation is known: this raises
+        for kind in kinds.values():
+            if not kind.numbered:
+                why = f"{kind.name} has no sequence: send it without a session"
+                raise Malformed(Code.BAD_REQUEST, why)
+            _check_rights(principal, kind, ops[0])
+        traits = traits_of_writes(ops, self._newest)
+        first = next(iter(kinds.values()))
+        return Pending(whole, principal, message, first, ops, traits, now_us)
+
+    def _check_parts(
+        self, whole: ReplyAddress, principal: Principal, message: Message, now_us: int
+    ) -> Iterator[Pending | Refusal]:
+        """Check a message without a session: neighbours of one kind are answered together, all
+        other operations one by one."""
+        if len(message.ops) > _SESSIONS_MAX:
+            opened = sum(op == _OPEN for op in message.ops)
+            if opened > _SESSIONS_MAX:
+                why = f"a message opens {_SESSIONS_MAX} sessions at most, this one {opened}"
+                raise Malformed(Code.BAD_REQUEST, why)
+        checked = [self._check_one(principal, op) for op in message.ops]
+        place = 0
+        for _same, group in groupby(zip(count(), checked, message.ops, strict=False), _group_of):
+            kinds = [kind for _place, kind, _op in group]
+            end = place + len(kinds)
+            is_whole = len(kinds) == len(checked)
+            reply_to = ReplyAddress(whole.client, whole.id, place, is_whole, whole.address)
+            yield self._admit(
+                reply_to, principal, message, kinds[0], message.ops[place:end], now_us
+            )
+            place = end
+
+    def _admit(
+        self,
+        reply_to: ReplyAddress,
+        principal: Principal,
+        message: Message,
+        kind: OperationKind | Malformed,
+        ops: tuple[Op, ...],
+        now_us: int,
+    ) -> Pending | Refusal:
+        """Admit or refuse neighbours of one kind. `kind` is what `_check_one` says of the first."""
+        try:
+            if isinstance(kind, Malformed):
+                raise kind
+            traits = traits_of_writes(ops, self._newest) if kind.route == "write" else _PLAIN
+        except Malformed as error:
+            return self._refuse(reply_to, error, principal, ops[0])
+        return Pending(reply_to, principal, message, kind, ops, traits, now_us)
+
+    def _check_one(self, principal: Principal, op: Op) -> OperationKind | Malformed:
+        try:
+            kind = self.checker.check(op)
+            _check_rights(principal, kind, op)
+        except Malformed as error:
+            return error
+        return kind
+
+    def _refuse(
+        self, reply_to: ReplyAddress, error: Malformed, by: Principal | None = None, op: Any = None
+    ) -> Refusal:
+        # The traceback refers to stack frames that hold both the error and the client's message.
+        # That cycle would keep megabytes per rejected message until the next garbage collection.
+        error.__traceback__ = None
+        if self.is_level_stale and isinstance(error, OfLaterLevel):  # the client must not give up
+            error = Malformed(Code.NOT_READY, "the cluster's feature level is not known here yet")
+        self._counters.add(f"refused_{error.code.name.lower()}")
+        return Refusal(reply_to, error.code, error.message, by.name if by else "", op)
+
+    # -- principals and guests -------------------------------------------------------------------
+    def _principal(self, user: str, now: Instant) -> Principal | None:
+        principal = self.owner_of(user)
+        if principal is None or principal is EVERYBODY:
+            return principal
+        if principal.not_after < now.wall_ms // 1000:  # its last second counts, as in `_present`
+            del self._principals[user]
+            return None
+        self._principals.move_to_end(user)
+        return principal
+
+    def _is_worth_decoding(self, request: FromClient) -> bool:
+        """Whether to decode a frame of an unauthenticated client, judged by its first bytes."""
+        if len(request.frame) > GUEST_BYTES_MAX:
+            return False
+        # The audit log records what a revoked certificate tried to do.
+        is_revoked = request.user in self._principals
+        count, name = peek_operations(request.frame)
+        return count == 1 and (name == "present" or is_revoked)
+
+    def _present(self, user: str, message: Message, now: Instant) -> Principal:
+        """Read a guest's message, which may only present its certificate. Raises `Malformed` for
+        anything else."""
+        assert self._verify is not None
+        match message:
+            case Message(ops=(("present", bytes(text)),)):
+                principal = self._verify(text, user, now.wall_ms // 1000)
+            case _:
+                raise self._not_shown(user)
+        self._principals[user] = principal
+        if len(self._principals) > CONNECTIONS_MAX:
+            self._principals.popitem(last=False)
+        if self.revocation_of(principal):
+            raise self._not_shown(user)
+        return principal
+
+    def _user(self, sender: Principal, message: Message) -> Principal:
+        """Return the user for whom a message is sent. Raises `Malformed`."""
+        if sender is not ETCD_PORT:
+            raise Malformed(Code.DENIED, "only a secured node's own etcd port acts for users")
+        role = self.access.role_of(message.user)
+        if not role:
+            raise Malformed(Code.DENIED, f"there is no user {message.user[:NAME_BYTES_MAX]!r}")
+        user = sender._replace(
+            name=message.user,
+            role=Role[role.upper()],
+            serial=message.serial,
+            key=message.password_id,
+            user_role=role,
+        )
+        if why := self.revocation_of(user):
+            raise Malformed(Code.DENIED, why)
+        return user
+
+    def _not_shown(self, user: str) -> Malformed:
+        """The refusal of a guest's message."""
+        if user in self._principals and (why := self.revocation_of(self._principals[user])):
+            return Malformed(Code.DENIED, why)
+        return Malformed(Code.CERTIFICATE_NEEDED, "this connection has not shown a certificate")
+
+
+def _group_of(placed: tuple[int, OperationKind | Malformed, Op]) -> Any:
+    """Neighbours of the same kind are answered together: simple writes, renewals, and gets of the
+    present with one consistency."""
+    place, kind, op = placed
+    if isinstance(kind, Malformed):
+        return place
+    if kind.name == "get":
+        if len(op) > 3 and op[3]:
+            return place
+        return "old get" if len(op) > 2 and op[2] else "get"
+    if kind.route != "write" or kind.name == "txn" or copies(op):
+        return place
+    return "renew" if kind.name == "renew" else "write"
+
+
+def _is_flat(op: Any) -> bool:
+    """Whether an invalid operation may go into the log. Nested arrays could be too deep there."""
+    return type(op) is tuple and bool(op) and _SCALARS.issuperset(map(type, op))
+
+
+def _check_rights(principal: Principal, kind: OperationKind, op: Op) -> None:
+    if kind.nodes or principal.is_node:
+        _check_node(principal, kind, op)
+    if principal.role < kind.role:
+        message = (
+            f"{principal.name} has the role {principal.role.name.lower()}; "
+            f"{kind.name} needs {kind.role.name.lower()}"
+        )
+        raise Malformed(Code.DENIED, message)
+
+
+def _check_node(principal: Principal, kind: OperationKind, op: Op) -> None:
+    """Check the rights of nodes' certificates: they may only let their own node join. What nodes
+    ask for is open to them and to admins."""
+    if not kind.nodes:
+        if kind.name != "present":
+            message = f"{principal.name}'s certificate is a node's, so it may only join"
+            raise Malformed(Code.DENIED, f"{message}; {kind.name} needs a client's certificate")
+    elif not principal.is_node:
+        if principal.role < Role.ADMIN:
+            raise Malformed(Code.DENIED, f"{kind.name} needs a node's certificate")
+    elif arguments_of(op).get("name", principal.name) != principal.name:
+        raise Malformed(
+            Code.DENIED, f"the certificate is {principal.name}'s, so only that node may join"
+        )
+
+
+def _check_sequences(message: Message) -> None:
+    """Check the sequences of a message. Raises `Malformed` if they contradict each other."""
+    first, lowest = message.first, message.lowest
+    if first < 1 or lowest < 1:
+        raise Malformed(Code.BAD_REQUEST, "in a session `first` and `lowest` begin at 1")
+    if lowest > first:
+        raise Malformed(Code.STALE, "`first` is below `lowest`, so it was settled before")
+    if first + len(message.ops) - lowest > SEQUENCE_WINDOW:
+        why = f"the message ends more than {SEQUENCE_WINDOW} beyond `lowest`"
+        raise Malformed(Code.SEQUENCE_WINDOW, why)

@@ -1,0 +1,122 @@
+"""Sends admin requests to the leader, such as changes of the membership, and reads its answers.
+
+The gateway sends a change once. It sends it again only after a definite refusal for a passing
+reason, because a change may have been made although its answer was lost.
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+from dkv.cluster.admin_requests import AdminRequest, pack_request
+from dkv.errors import Code, Misconfigured
+from dkv.ids import parse_address
+from dkv.kv.answer import pack_answer
+from dkv.limits import MS, NEVER_US
+from dkv.messages.address import Local
+from dkv.messages.messages import AskLeader, LeaderAnswered
+from dkv.packing import unpack
+from dkv.protocol.operations import Malformed, arguments_of
+from dkv_actors.gateway.answers import Answers
+from dkv_actors.gateway.pending import (
+    HOLD_US,
+    Pending,
+    PendingBatch,
+    PendingRequests,
+    code_of_leader,
+)
+from dkv_actors.gateway.turn import Turn
+
+_ADDRESSES = ("peer_address", "client_address")
+_UNREADABLE = "the leader's answer cannot be read"
+_PASSING = frozenset((Code.NO_LEADER, Code.NOT_LEADER, Code.CHANGE_PENDING))
+# Reads the key in a member's certificate: its text, the member's name, Unix seconds.
+KeyReader = Callable[[bytes, str, int], bytes]
+
+
+class LeaderRequests:
+    """`begin` takes a request that is not open, and gives it to `add` or refuses it."""
+
+    def __init__(
+        self,
+        turn: Turn,
+        pending_requests: PendingRequests,
+        answers: Answers,
+        read_key: KeyReader,
+        begin: Callable[[Pending], None],
+    ) -> None:
+        self._turn, self._pending_requests, self._answers = turn, pending_requests, answers
+        self._read_key, self._begin = read_key, begin
+
+    def add(self, pending: Pending) -> None:
+        """Send a request to the leader, through this node's consensus actor."""
+        self._pending_requests.open(pending)
+        try:
+            question = self._question(pending)
+        except Malformed as error:
+            self._answers.fail(pending, error.code, error.message)
+            return
+        # What changes nothing is asked again if the leader changes, because it may be lost.
+        retry_us = NEVER_US if pending.operation.is_change else pending.deadline_us
+        number = self._pending_requests.hold(self, [pending], retry_us)
+        pending.posted += 1
+        ttl_ms = max((pending.deadline_us - self._turn.now.us) // MS, 1)
+        self._turn.out.append((Local.CONSENSUS, AskLeader(number, ttl_ms, 0, question)))
+
+    def _question(self, pending: Pending) -> bytes:
+        """Pack a client's admin request. Raises `Malformed` if a certificate or an address in it is
+        not valid: once committed, every member must be able to read it."""
+        name, principal = pending.operation.name, pending.principal
+        fields = _with_addresses(arguments_of(pending.op))
+        key, certificate = principal.key if principal.is_node else b"", principal.certificate
+        if name == "member_update" and fields["certificate"]:
+            certificate = fields["certificate"]
+            key = self._read_key(certificate, fields["name"], self._turn.now.wall_ms // 1_000)
+        return pack_request(AdminRequest(name, fields, principal.name, key, certificate))
+
+    def retry(self, number: int, _batch: PendingBatch, waiting: list[Pending]) -> None:
+        """Begin anew, because the client's certificate may have been revoked meanwhile."""
+        self._pending_requests.remove(number)
+        for pending in waiting:
+            self._pending_requests.close(pending)
+            pending.done = pending.is_confirmed = False
+            self._begin(pending)
+
+    def refused(self, batch: PendingBatch, code: Code, message: str = "") -> None:
+        """Ask again in a moment."""
+        (pending,) = batch.members
+        pending.refused += 1
+        pending.refused_code, pending.refused_words = code, message
+        self._pending_requests.hold(self, [pending], self._turn.now.us + HOLD_US)
+
+    def answered(self, letter: LeaderAnswered) -> None:
+        """Pass the answer on. If it cannot be read, perhaps because it is of a newer version, the
+        outcome is unknown."""
+        batch = self._pending_requests.remove(letter.batch, self)
+        if batch is None:
+            return
+        (pending,) = batch.members
+        try:
+            answer = unpack(letter.answer)
+            packed = pack_answer(0, (answer,))
+        except ValueError:  # no msgpack, or nested too deeply to be packed again
+            answer, packed = None, b""
+        code, message = code_of_leader(letter.code), answer if isinstance(answer, str) else ""
+        if letter.code == Code.OK and isinstance(answer, dict):
+            self._answers.answer(pending, packed)
+        elif letter.code == Code.OK:
+            self._answers.fail(pending, Code.TIMEOUT, _UNREADABLE, "unknown")
+        elif letter.applied != "no":
+            self._answers.fail(pending, code, message, "unknown")
+        elif code in _PASSING:
+            self.refused(batch, code, message)
+        else:
+            self._answers.fail(pending, code, message)
+
+
+def _with_addresses(fields: dict[str, Any]) -> dict[str, Any]:
+    """The fields, with each address in its normal form."""
+    given = {name: fields[name] for name in _ADDRESSES if fields.get(name)}
+    try:
+        return fields | {name: str(parse_address(a, f"`{name}`")) for name, a in given.items()}
+    except Misconfigured as error:
+        raise Malformed(Code.BAD_REQUEST, str(error)) from error

@@ -1,0 +1,169 @@
+"""Has reads confirmed by a leader and read by the state machine, and sends the answers.
+
+The linearizable reads of a turn are one batch with one `ReadIndex`. Batches do not wait for each
+other. `ReadAt` brings an index that covers every entry that was committed before the batch began.
+
+One rule keeps reads from being stale: **an answer leaves only when the index of its batch is known,
+and the state that gave it had applied that index.** Such a state holds only committed entries, and
+all that were committed before the request arrived. So it was the cluster's state at some moment
+between the request and its reply, whether it was read before the confirmation or after it.
+
+So a leader reads a lone get while its round is under way, and again if the state proves too old.
+Everything else is read once, after the confirmation: an answer that waits here is memory that
+`Unsent` does not see, and a follower's state is often too old.
+"""
+
+from collections.abc import Callable
+from operator import attrgetter
+
+from dkv.errors import Code
+from dkv.messages.address import CONSENSUS, MACHINE
+from dkv.messages.messages import ForgetReads, Read, ReadAnswered, ReadAt, ReadIndex
+from dkv.packing import new
+from dkv_actors.gateway.answers import Answers
+from dkv_actors.gateway.pending import HOLD_US, TRANSIENT, Pending, PendingBatch, PendingRequests
+from dkv_actors.gateway.readiness import ReadinessProbe
+from dkv_actors.gateway.turn import Turn
+from dkv_actors.gateway.watches import ClientWatches
+
+_ASKED = attrgetter("client", "deadline_us", "packed", "principal.caller")  # as in `Read.reads`
+_BUSY = "this connection waits for other large or long replies: read them, or ask for less at once"
+
+
+class _Reading:
+    """A batch at the state machine. `reads` have no answer yet, by place. `index` is None until it
+    is confirmed; so long the answer is `held`."""
+
+    __slots__ = ("held", "index", "reads")
+
+    def __init__(self, reads: list[Pending], index: int | None) -> None:
+        self.reads, self.index = dict(enumerate(reads)), index
+        self.held: ReadAnswered | None = None
+
+
+class ClientReads:
+    """`new` are the linearizable reads of this turn. `ready` are those that need no index:
+    serializable ones, and the reads of a transaction that this node has applied. If there are any,
+    call `send` before the turn ends. `go_on` takes a request whose confirmation has ended."""
+
+    def __init__(
+        self,
+        node: str,
+        turn: Turn,
+        pending_requests: PendingRequests,
+        answers: Answers,
+        watches: ClientWatches,
+        probe: ReadinessProbe,
+        go_on: Callable[[Pending], None],
+    ) -> None:
+        self._node, self._turn, self._watches, self._probe = node, turn, watches, probe
+        self._pending_requests, self._answers, self._go_on = pending_requests, answers, go_on
+        self.new: list[Pending] = []
+        self.ready: list[Pending] = []
+        self._attempt = 0  # the highest among `new`
+        self._reading: dict[int, _Reading] = {}  # by batch
+        self._early = 0  # the last batch that was read before its confirmation
+
+    def drop(self, clients: set[bytes]) -> None:
+        """Close what connections that have ended have waiting here or at the state machine."""
+        self.send()
+        is_any = False
+        for number, reading in list(self._reading.items()):
+            for place in [at for at, p in reading.reads.items() if p.client in clients]:
+                is_any, pending = True, reading.reads.pop(place)
+                if not pending.done:
+                    self._pending_requests.close(pending)
+            if not reading.reads:
+                del self._reading[number]
+        if is_any:
+            self._turn.out.append((MACHINE, ForgetReads(frozenset(clients))))
+
+    # -- to consensus and the state machine ------------------------------------------------------
+    def send(self) -> None:
+        turn, reads = self._turn, self.new
+        if self.ready:
+            self._read(self._pending_requests.draw(), self.ready, 0)
+            self.ready.clear()
+        if not reads:
+            return
+        number = self._pending_requests.post(self, reads, self._attempt, turn.now.us)
+        turn.out.append((CONSENSUS, new(ReadIndex, (number, 0))))
+        is_lone_get = len(reads) == 1 and reads[0].names == ["get"] and not self._attempt
+        self.new, self._attempt = [], 0
+        if is_lone_get and turn.led.leader == self._node:
+            early = self._reading.get(self._early)
+            if early is not None and early.index is None:
+                if self._pending_requests.batches.get(self._early):
+                    return  # one answer at most waits here
+                del self._reading[self._early]  # refused, asked for again, or late
+            self._early = number
+            self._read(number, reads, None)
+
+    def _read(self, number: int, reads: list[Pending], index: int | None) -> None:
+        self._reading[number] = _Reading(reads, index)
+        self._turn.out.append((MACHINE, new(Read, (number, index or 0, tuple(map(_ASKED, reads))))))
+
+    def retry(self, number: int, batch: PendingBatch, waiting: list[Pending]) -> None:
+        self._pending_requests.remove(number)
+        self.new += waiting
+        self._attempt = max(self._attempt, batch.attempt + 1)
+
+    # -- from consensus and the state machine ----------------------------------------------------
+    def confirmed(self, letter: ReadAt) -> None:
+        batch = self._pending_requests.remove(letter.batch, self)
+        if batch is None:
+            self._probe.answered(letter, self._turn)
+            return
+        for pending in batch.members:
+            pending.ready_us = self._turn.now.us
+        early = self._reading.get(letter.batch)
+        if early is not None:
+            early.index = letter.index
+            if early.held is not None:
+                self.answered(early.held)
+        elif reads := [pending for pending in batch.members if not pending.done]:
+            self._read(letter.batch, reads, letter.index)
+
+    def refused(self, batch: PendingBatch, code: Code) -> None:
+        """Try again if there was no leader."""
+        held = [pending for pending in batch.members if not pending.done]
+        for pending in held:
+            pending.refused_code, pending.refused_words = code, ""
+            if code not in TRANSIENT:
+                self._answers.give_up(pending)
+        if code in TRANSIENT:
+            retry_us = self._turn.now.us + HOLD_US
+            self._pending_requests.hold(self, held, retry_us, batch.attempt + 1)
+
+    def answered(self, letter: ReadAnswered) -> None:
+        number, places, answers, applied, left = letter
+        reading = self._reading.get(number)
+        if reading is None:
+            self._watches.answered(letter)
+            self._probe.answered(letter, self._turn)
+            return
+        reads, index = reading.reads, reading.index
+        if index is None:
+            reading.held = letter
+            return
+        for at, place in enumerate(places):
+            pending = reads.pop(place, None)
+            if pending is None or pending.done:
+                continue
+            if not answers:
+                if applied >= index:
+                    pending.refused_code, pending.refused_words = Code.BUSY, _BUSY
+                self._answers.give_up(pending)
+            elif applied < index:
+                self._read(self._pending_requests.draw(), [pending], index)
+            elif pending.confirms is not None:
+                self._pending_requests.close(pending)
+                pending.confirms.is_confirmed = True
+                self._go_on(pending.confirms)
+            elif left and place == places[-1]:
+                self._answers.answer_first(pending, answers[at], left)
+                reads[place] = pending
+            else:
+                self._answers.answer(pending, answers[at])
+        if not reads:
+            del self._reading[number]

@@ -1,0 +1,216 @@
+"""Loads the node's certificates and keys, and checks the certificates of clients and other nodes.
+
+Everything from the files is one value (`AllowedKeys`), which a reload replaces as a whole. Ports
+and links read the current value when they are created or renewed; the gateway reads it for each
+certificate that a client shows.
+
+Expired certificates are refused for clients, and for nodes that are not members yet, but not for
+members. A member stays one until the cluster removes it, and a cluster whose certificates all end
+on one day must not lose its majority on that day. So a node also starts with an expired
+certificate, and logs a warning.
+"""
+
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import zmq
+from zmq.utils import z85
+
+from dkv.errors import Code
+from dkv.messages.messages import Roster
+from dkv.protocol.operations import Malformed, Role
+from dkv.security.certificate import CLIENT_ROLES, ROLES, Certificate
+from dkv.security.dates import end_in_words
+from dkv.security.errors import CertificateError
+from dkv.security.identity import Identity, certificates_beside, how_to_renew, load_identity
+from dkv.security.trust_file import Trust
+from dkv_actors.gateway.pending import ETCD_PORT, Principal
+from dkv_actors.net.sockets import KeyPair
+from dkv_actors.settings import Settings
+
+_CLOCKS_DIFFER_S = 3_600
+
+
+class AllowedKeys(NamedTuple):
+    """The content of the certificate files.
+
+    `peer` and `server` are this node's own keys for the two ports. `peers` maps Curve keys to names
+    of nodes with a valid certificate, for the ZAP handler. `by_name` maps names to Curve keys, also
+    of expired certificates, for links to members. `clients` checks clients' certificates.
+
+    `certificates` has the name and the text of each node's certificate. `ends` says when each
+    certificate ends (Unix seconds), and `made_s` when the newest one was made. `passed_over` says
+    which files could not be used, and why."""
+
+    peer: KeyPair | None
+    server: KeyPair | None
+    peers: dict[bytes, str]
+    by_name: dict[str, bytes]
+    authority: bytes
+    clients: Trust | None
+    ends: dict[str, int]
+    certificates: tuple[tuple[str, bytes], ...] = ()
+    made_s: int = 0
+    passed_over: tuple[str, ...] = ()
+
+    def admitted(self, roster: Roster) -> dict[bytes, str]:
+        """The keys that may connect to the peer port: those of members, and of other nodes with a
+        valid certificate."""
+        return {key: name for name, _peer, key, _client in roster.members if key} | self.peers
+
+
+_NO_KEYS = AllowedKeys(None, None, {}, {}, b"", None, {})
+
+
+class NodeCredentials:
+    """The node's credentials. `keys` is their current value. `child` is the key of its etcd
+    port, which only this process knows and admits."""
+
+    def __init__(self, settings: Settings) -> None:
+        self._settings = settings
+        self.child = KeyPair(*zmq.curve_keypair())
+        self._seen = self._read_stamps = self._stamps()
+        self.keys = self._load()
+
+    def reload(self) -> None:
+        """Read the files again. If that raises `CertificateError`, the old value stays."""
+        self.keys = self._load()
+
+    def have_files_changed(self) -> bool:
+        """Whether the files are others than were last read, and the same as at the call before: a
+        copy that is under way is not read. It opens no file, so it may be called every second."""
+        before, self._seen = self._seen, self._stamps()
+        return before == self._seen != self._read_stamps
+
+    def _stamps(self) -> dict[Path, tuple[int, ...]]:
+        """What changes if a file is written or replaced, or a link on the way to it is."""
+        files = self._settings.files
+        stamps: dict[Path, tuple[int, ...]] = {}
+        if files is not None:
+            with suppress(OSError):  # `_load` says what is wrong
+                for path in sorted({*files, *files.peer_cert.parent.glob("*.cert")}):
+                    with suppress(OSError):
+                        status = path.stat()
+                        stamps[path] = status.st_ino, status.st_size, status.st_ctime_ns
+        return stamps
+
+    def use_renewed(self) -> None:
+        """Read the files again, and use certificates that were renewed for the same keys. Raises
+        `CertificateError` if the keys differ: new keys end connections, so only `reload` uses
+        them. The certificate of a further node is no such change."""
+        old, found = self.keys, self._load()
+        is_rekeyed = any(old.by_name.get(name, key) != key for name, key in found.by_name.items())
+        if is_rekeyed or (found.peer, found.server) != (old.peer, old.server):
+            raise CertificateError(
+                "the files contain other keys than this node uses: send SIGHUP to use them"
+            )
+        # A file that is missing or half written now may come back with another key.
+        self.keys = found._replace(by_name=old.by_name | found.by_name)
+
+    def warnings(self, now_s: int) -> str:
+        """What an operator must know about the certificates, as a log line; empty if all is
+        well."""
+        files, keys = self._settings.files, self.keys
+        if files is None:
+            return ""
+        ends = ((what, end_in_words(at, now_s)) for what, at in keys.ends.items())
+        found = [f"the certificate {what} {message}" for what, message in ends if message]
+        if found:
+            found[-1] += f": {how_to_renew(files.peer_cert.parent)}"
+        late_s = keys.made_s - now_s
+        if late_s > _CLOCKS_DIFFER_S:
+            found.append(
+                f"this machine's clock is at least {late_s // 3_600} h late (a certificate here is "
+                "newer): set the clock; until then clients with expired certificates may get in"
+            )
+        return "; ".join((*found, *(f"file ignored: {message}" for message in keys.passed_over)))
+
+    @property
+    def is_secure(self) -> bool:
+        return self.keys.clients is not None
+
+    def peer_keys(self) -> KeyPair | None:
+        return self.keys.peer
+
+    def server_keys(self) -> KeyPair | None:
+        return self.keys.server
+
+    def verify(self, text: bytes, user: str, wall_s: int) -> Principal:
+        """See `dkv_actors.gateway.admission.Verifier`."""
+        if user == self.child.public.decode():
+            return ETCD_PORT
+        certificate = self._read(text, "your certificate", wall_s, ROLES)
+        if z85.encode(certificate.curve_key).decode() != user:
+            message = "your certificate is not for this connection's key"
+            raise Malformed(Code.CERTIFICATE_REFUSED, message)
+        if certificate.role == "node":
+            name, key = certificate.name, certificate.curve_key
+            return Principal(
+                name, Role.GUEST, certificate.not_after, True, key, text, certificate.serial
+            )
+        if certificate.role not in CLIENT_ROLES:
+            message = (
+                f"a {certificate.role} certificate is not for clients: use a client's certificate"
+            )
+            raise Malformed(Code.CERTIFICATE_REFUSED, message)
+        role = Role[certificate.role.upper()]
+        key, serial = certificate.curve_key, certificate.serial
+        return Principal(certificate.name, role, certificate.not_after, key=key, serial=serial)
+
+    def read_member(self, text: bytes, name: str, wall_s: int) -> bytes:
+        """The Curve key in the certificate of member `name`. Raises `Malformed` if it is not
+        valid."""
+        certificate = self._read(text, "the certificate", wall_s, ("node",))
+        if certificate.name != name:
+            message = f"the certificate is {certificate.name}'s, not {name}'s"
+            raise Malformed(Code.CERTIFICATE_REFUSED, message)
+        return certificate.curve_key
+
+    def _read(self, text: bytes, where: str, wall_s: int, roles: tuple[str, ...]) -> Certificate:
+        assert self.keys.clients is not None
+        try:
+            return self.keys.clients.read(text, where, wall_s, roles)
+        except CertificateError as error:
+            raise Malformed(error.code, str(error)) from error
+
+    def _load(self) -> AllowedKeys:
+        files = self._settings.files
+        if files is None:
+            return _NO_KEYS
+        self._read_stamps = self._stamps()  # first, so that no later change is missed
+        node = load_identity(
+            files.peer_cert, files.peer_key, files.peer_trust, None, roles=("node",)
+        )
+        if node.certificate.name != self._settings.name:
+            raise CertificateError(
+                f"{files.peer_cert} is the certificate of {node.certificate.name}, and this node "
+                f"is {self._settings.name}: check --name and --certs"
+            )
+        server = load_identity(
+            files.server_cert, files.server_key, files.trust, None, roles=("server",)
+        )
+        known, passed_over = certificates_beside(files.peer_cert.parent, node.trust)
+        known[node.certificate.name] = node.certificate
+        ends = {str(files.peer_cert): node.certificate.not_after}
+        ends[str(files.server_cert)] = server.certificate.not_after
+        ends |= {f"of {name}": c.not_after for name, c in known.items()}
+        del ends[f"of {node.certificate.name}"]
+        ends["of the authority"] = server.trust.not_after
+        return AllowedKeys(
+            _pair(node),
+            _pair(server),
+            {c.curve_key: name for name, c in known.items() if c.is_valid(int(time.time()))},
+            {name: c.curve_key for name, c in known.items()},
+            node.trust.authority,
+            server.trust,
+            ends,
+            tuple((name, c.text) for name, c in known.items()),
+            max(c.serial for c in (server.certificate, *known.values())) // 1_000,
+            tuple(passed_over),
+        )
+
+
+def _pair(identity: Identity) -> KeyPair:
+    return KeyPair(z85.encode(identity.pair.public), z85.encode(identity.pair.secret))

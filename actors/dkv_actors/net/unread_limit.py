@@ -1,0 +1,107 @@
+"""Limits the memory that unread messages take: a connection that has too much unread is ended.
+
+libzmq reads everything that arrives into memory, without a limit (`Port` says why), and does not
+tell how much that is. But the kernel counts the bytes received on a connection, and the port counts
+the bytes that it reads. The difference is unread: messages that wait, and the parts of one that has
+not ended. A client that keeps to its window (docs/protocol.md) has less than the limit.
+
+All of this runs on the ZAP handler's thread, and needs no privilege.
+"""
+
+from collections import Counter
+from collections.abc import Callable
+
+from dkv.limits import (
+    KIB,
+    SECOND,
+    UNREAD_BYTES_MAX,
+    UNREAD_BYTES_OF_A_CONNECTION_MAX,
+    UNREAD_BYTES_OF_GUESTS_MAX,
+)
+from dkv_actors.net.connections import BacklogSample, Connection, Connections, KeyHolder
+from dkv_actors.net.descriptors import Traffic
+
+_FRAME_OVERHEAD_BYTES = 128  # in libzmq: a slot in a queue, and the header of an allocation
+_SAMPLE_FRAMES = 4  # an estimate is renewed after so many frames,
+_SAMPLE_BYTES = 4 * KIB  # or so many bytes
+# The port never sees heartbeats: 42 bytes, one per second. libzmq answers each with 40 bytes.
+_HEARTBEATS_BYTES = 64  # per second, at most
+_SETTLE_US = 10 * SECOND  # heartbeats are deducted this seldom, so that many fall into one period
+
+
+def overfull(
+    connections: Connections, traffic: Callable[[int], Traffic], now_us: int
+) -> list[Connection]:
+    """Choose the connections of a port that must be closed.
+
+    If unauthenticated clients together, or all together, have too much unread, the user with the
+    most loses its largest backlogs. So a flood that is spread over many connections does not close
+    the connection on which another user sends one large value.
+
+    Args:
+        connections: Those of the port.
+        traffic: Returns the kernel's counts for a descriptor.
+        now_us: Monotonic time.
+    """
+    ending = []
+    sizes: dict[Connection, int] = {}
+    for each in connections.all():
+        unread = _unread(each, traffic, now_us)
+        if unread > UNREAD_BYTES_OF_A_CONNECTION_MAX:
+            ending.append(each)
+        elif size := _estimate_memory(each, unread):
+            sizes[each] = size
+    if sum(sizes.values()) <= UNREAD_BYTES_OF_GUESTS_MAX:
+        return ending
+
+    of_user: Counter[KeyHolder | None] = Counter()
+    ranks: dict[Connection, int] = {}  # what its user holds with it and all smaller ones
+    for each in sorted(sizes, key=sizes.__getitem__):
+        holder: KeyHolder | None = connections.holder_of(each.user)
+        of_user[holder] += sizes[each]
+        if holder is None and of_user[None] > UNREAD_BYTES_OF_GUESTS_MAX:
+            ending.append(each)
+        else:
+            ranks[each] = of_user[holder]
+    total = 0
+    for each in sorted(ranks, key=ranks.__getitem__):
+        total += sizes[each]
+        if total > UNREAD_BYTES_MAX:
+            ending.append(each)
+    return ending[::-1]
+
+
+def _estimate_memory(connection: Connection, unread: int) -> int:
+    """The bytes of memory that a backlog of `unread` bytes takes.
+
+    Its frames are assumed to be like those last read from it. What was read before the backlog
+    began says nothing: a client may send large values after many small requests.
+    """
+    sample = connection.sample
+    frames = connection.frames
+    read = connection.read
+    if not unread:
+        connection.sample = None
+        return 0
+    if sample is None:
+        connection.sample = BacklogSample(read, frames)
+        return unread
+    if frames - sample.frames >= _SAMPLE_FRAMES or read - sample.read >= _SAMPLE_BYTES:
+        frames_per_byte = (frames - sample.frames) / max(read - sample.read, 1)
+        sample = BacklogSample(read, frames, frames_per_byte)
+        connection.sample = sample
+    return unread + int(unread * sample.frames_per_byte) * _FRAME_OVERHEAD_BYTES
+
+
+def _unread(connection: Connection, traffic: Callable[[int], Traffic], now_us: int) -> int:
+    """How many bytes have arrived on a connection, and are neither read nor heartbeats."""
+    known = connection.read + connection.overhead
+    acked, received = traffic(connection.descriptor)
+    period_us = now_us - connection.settled_us
+    if period_us >= _SETTLE_US:
+        answered = (acked - connection.acked) * 17 // 16
+        heartbeats = min(received - known, answered, _HEARTBEATS_BYTES * period_us // SECOND)
+        connection.overhead += heartbeats
+        connection.acked, connection.settled_us = acked, now_us
+        known += heartbeats
+    return max(received - known, 0)

@@ -1,0 +1,80 @@
+"""Writes a dump when an actor fails: the letters of its last batch, as Python source.
+
+The file has mode 0600, because it contains keys and values. (Log lines never do.)
+Fields with a password hash or a secret key are left out, because the file goes into bug reports.
+"""
+
+import os
+import textwrap
+import time
+import traceback
+from enum import Enum
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from dkv.redaction import REDACTED, redact
+
+_TEXT = """\
+# {node}: the {actor} actor failed on {when}.
+#
+{trace}#
+# The letters contain keys and values of clients: check them before you pass this file on. To see
+# the failure again, build the actors on a copy of the data directory {folder}
+# (see actors/dkv_actors/assembly.py), and call the {actor} actor's `handle` with BATCH.
+
+from dkv.messages.entries import *  # noqa: F403
+from dkv.messages.messages import *  # noqa: F403
+
+BATCH = [
+{letters}]
+"""
+
+
+class Failed(NamedTuple):
+    """An actor raised an exception while it handled this batch."""
+
+    actor: str
+    batch: list[Any]
+    error: BaseException
+
+
+class Crashed(Exception):
+    """An actor raised an unexpected exception, which is a bug. `path` is the file with its
+    batch."""
+
+    def __init__(self, actor: str, error: BaseException, path: Path | None) -> None:
+        where = f"; its batch is in {path}" if path else ""
+        super().__init__(f"the {actor} actor failed: {type(error).__name__}: {error}{where}")
+
+
+def write_crash(
+    folder: Path, node: str, actor: str, batch: list[Any], error: BaseException
+) -> Path | None:
+    """Write the dump into `folder`. Returns its path, or None if it could not be written."""
+    when = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+    path = folder / f"crash-{actor}-{when}.py"
+    text = _TEXT.format(
+        node=node,
+        actor=actor,
+        when=when,
+        trace=textwrap.indent(redact("".join(traceback.format_exception(error))), "# "),
+        letters="".join(f"    {_source(letter)},\n" for letter in batch),
+        folder=folder,
+    )
+    try:
+        with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+            file.write(text.encode(errors="backslashreplace"))
+    except OSError:
+        return None
+    return path
+
+
+def _source(value: Any) -> str:
+    """Like `repr`, which gives no valid source for the member of an enum."""
+    if isinstance(value, tuple):
+        kind = "" if type(value) is tuple else type(value).__name__
+        return f"{kind}({''.join(f'{_source(field)}, ' for field in value)})"
+    source = repr(value.value if isinstance(value, Enum) else value)
+    if redact(source) != source:
+        return repr(REDACTED.encode() if isinstance(value, bytes) else REDACTED)
+    return source

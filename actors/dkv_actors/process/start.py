@@ -1,0 +1,144 @@
+"""Starts a node from its files: decides whether it founds or joins, and builds the four actors.
+
+its log has a configuration   It is a member.
+else, a founder               It begins to found at once. That needs the vote of every founder,
+                              so it cannot succeed beside a cluster that exists. Meanwhile the
+                              node looks for such a cluster (`look_for_cluster`).
+else, or once disowned        It waits until a cluster takes it in.
+"""
+
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from random import SystemRandom
+from typing import Any
+
+from dkv.errors import Disowned, DkvError, ExitCode, Fault, Misconfigured
+from dkv.ids import ClusterSeed
+from dkv.messages.entries import genesis
+from dkv.messages.messages import LogLine, Roster
+from dkv.raft.configuration import Configuration
+from dkv.security.certificate import serial_of
+from dkv_actors.assembly import Actors, Plan, assemble, is_formed, lacks_own_entry, open_log
+from dkv_actors.net.credentials import NodeCredentials
+from dkv_actors.process.joining import Introduction, Joining, NotYet
+from dkv_actors.process.logger import Logger
+from dkv_actors.process.member_addresses import Members
+from dkv_actors.settings import Settings
+from dkv_actors.storage import former
+from dkv_actors.storage.data_dir import DataDirectory
+from dkv_actors.storage.interfaces import LogStore, WatermarkStore
+from dkv_actors.storage.log_db import WAL_BYTES
+
+_PAUSE_S = 1.0  # between two attempts to join
+_LOOK_EVERY_S = 2.0  # most clusters have formed by then, and nobody is asked
+
+
+def start(
+    settings: Settings,
+    credentials: NodeCredentials,
+    directory: DataDirectory,
+    joining: Joining | None,
+    logger: Logger,
+    report: Callable[[LogLine], None],
+    facts: Callable[[], dict[str, Any]],
+    waits: Callable[[str], None],
+) -> tuple[Members, Actors]:
+    """Return the members and the actors. A node that has yet to join waits here until the cluster
+    has taken it in, and tells `waits` why after each attempt. `report` takes log lines from other
+    threads. `facts` returns what `status` says about the process.
+
+    Raises `Fault` or `Misconfigured` if the files, the settings or the cluster refuse the node."""
+    # First, because it frees the reserve on a full disk.
+    disk_space = directory.disk_space(
+        lambda message: report(LogLine("warning", "unprotected", message))
+    )
+    if kept := former.set_aside(directory.folder):
+        message = f"the cluster does not count this node's old data any more; it is in {kept} now"
+        logger.say("warning", "set_aside", message)
+    log_store = directory.log_store()
+    is_member = is_formed(log_store)
+    if (hard := log_store.hard()) is not None:
+        settings = settings._replace(joining=hard.joining)
+    elif settings.joining or former.was_disowned(directory.folder):
+        settings = settings._replace(joining=True)
+    members = Members(settings, logger, is_member=is_member)
+    seed = ClusterSeed(credentials.keys.authority, settings.token, tuple(members.addresses))
+    if hard is None or (members.joined and not members.joined.holds(hard.name, hard.disk)):
+        members.joined = None  # it was saved for another disk
+    # A node that was stopped while it caught up continues with the saved configuration. Asking
+    # again needs a leader, and the election may need this node's vote.
+    must_join = settings.joining and members.joined is None and lacks_own_entry(log_store)
+    if must_join and joining is None:
+        raise Misconfigured(
+            f"the node in {directory.folder} must join a cluster, but knows no member to ask: name "
+            "the members in --initial-cluster. If it has lost its data, also run `dkvctl member "
+            f"replace {settings.name}`. Only to bootstrap a new cluster, use an empty directory "
+            "and no --initial-cluster-state"
+        )
+    watermark_store = directory.watermark_store()
+    if joining is not None and (must_join or (settings.joining and not is_member)):
+        while True:
+            try:
+                introduction, joined = _join(
+                    settings, seed.authority, joining, log_store, watermark_store
+                )
+                break
+            except NotYet as why:
+                waits(str(why))
+                time.sleep(_PAUSE_S)
+        seed, settings = introduction.seed, settings._replace(limits=introduction.limits)
+        members.adopt(joined)
+        members.remember()
+        message = f"{settings.name} is a member now, as a learner until it has caught up"
+        logger.say("info", "joining", message)
+
+    plan = Plan(settings, seed, members.roster(credentials.keys), members.joined, facts)
+    if credentials.is_secure:
+        plan = plan._replace(
+            verify=credentials.verify, read_key=credentials.read_member, serial_of=serial_of
+        )
+    actors = assemble(plan, log_store, watermark_store, disk_space, directory, SystemRandom())
+    log_store.prepare(disk_space.to_prepare(WAL_BYTES))
+    return members, actors
+
+
+def _join(
+    settings: Settings,
+    authority: bytes,
+    joining: Joining,
+    log_store: LogStore,
+    watermark_store: WatermarkStore,
+) -> tuple[Introduction, Configuration]:
+    """Try both steps once: the cluster may have changed since the last attempt."""
+    introduction = joining.introduce()
+    seed = introduction.seed
+    if seed.authority != authority:
+        raise Fault(ExitCode.NOT_JOINED, "the cluster has certificates of another authority")
+    plan = Plan(settings._replace(limits=introduction.limits), seed, Roster(()))
+    hard = open_log(plan, log_store, watermark_store, SystemRandom())
+    if hard.genesis_check != genesis(seed, introduction.limits).checksum:
+        raise Disowned(ExitCode.WRONG_DIRECTORY, "this node had begun to join another cluster")
+    return introduction, joining.join(hard.disk, introduction)
+
+
+def look_for_cluster(actors: Actors, joining: Joining, found: Callable[[Disowned], None]) -> None:
+    """While a founder's log has no configuration, ask whether its cluster is open already, and tell
+    `found` if so. Run this on a thread of its own.
+
+    A cluster opens only when every founder has stored its first configuration, so this disk is then
+    not the founder's. A restored directory heeds only its own cluster: the one that it replaces may
+    still run."""
+    ours = actors.seed
+    while True:
+        time.sleep(_LOOK_EVERY_S)
+        if not actors.consensus.is_founding():
+            return
+        with suppress(NotYet, DkvError):
+            answer = joining.introduce()
+            theirs = answer.seed
+            is_ours = (theirs.authority, theirs.token) == (ours.authority, ours.token)
+            is_ours = is_ours and ours.salt in (b"", theirs.salt)
+            if is_ours and actors.consensus.is_founding():
+                found(Disowned(ExitCode.DISK_REPLACED, "the cluster has formed without this disk"))
+                return

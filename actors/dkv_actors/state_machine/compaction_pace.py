@@ -1,0 +1,59 @@
+"""Sets the pace at which superseded versions are deleted, and asks for the next compaction."""
+
+from dkv.counters import Counters
+from dkv.kv.compaction import compact, is_compaction_due
+from dkv.kv.retention import HistoryRetention, Policy
+from dkv.kv.state import State
+from dkv.kv.steps import STEP_US, TURN_WORK_US
+from dkv.messages.entries import pack_request
+from dkv.protocol.operations import operation
+from dkv_actors.state_machine.commits import COMMAND_BYTES, Commits
+from dkv_actors.state_machine.runner import Job, Runner
+from dkv_actors.state_machine.snapshot_send import COPY_US
+
+
+class Compactor:
+    """One step changes up to `drops` places of the store."""
+
+    def __init__(
+        self, runner: Runner, commits: Commits, counters: Counters, policy: Policy, drops: int
+    ) -> None:
+        self._runner, self._commits, self._counters = runner, commits, counters
+        self._retention, self._drops = HistoryRetention(policy), drops
+        self._paused_us = 0  # until then, a backup or snapshot is being read
+
+    def due_request(self, is_full: bool) -> tuple[bytes, ...]:
+        """Return the request that compacts history as far as the policy asks, if it does."""
+        state = self._runner.state
+        gaps = state.incarnation.gaps
+        if gaps.ranges and not state.is_identified:
+            return ()  # the revision of a restored cluster is provisional until OPENED
+        self._retention.note(state.revision, state.tick)
+        end = self._retention.due(state.revision, state.compacted, is_full, gaps)
+        if end is None:
+            return ()
+        return (pack_request("", 0, 0, 0, (operation("compact", revision=end),)),)
+
+    def pause(self) -> None:
+        """Delete nothing for a while. Otherwise a backup or snapshot could contain versions that
+        are gone when it ends, and its sums would not match."""
+        self._paused_us = self._runner.now_us + COPY_US
+
+    def start_if_due(self) -> None:
+        if is_compaction_due(self._runner.state) and "compaction" not in self._runner:
+            self._runner.start("compaction", self._delete)
+
+    def _delete(self, state: State) -> Job:
+        """Steps are rare while entries are being applied, because their answers wait for each."""
+        runner, steps, applied = self._runner, compact(state, self._drops), state.applied
+        while True:
+            while runner.now_us < self._paused_us or not self._commits.has_room:
+                yield max(self._paused_us, runner.now_us + TURN_WORK_US)
+            gone = next(steps, None)
+            if gone is None:
+                return
+            self._counters.add("versions_deleted", gone)
+            changes = max(gone, self._drops)  # merges count too
+            self._commits.add(changes * COMMAND_BYTES // 4, runner.now_us)
+            is_idle, applied = state.applied == applied, state.applied
+            yield runner.now_us + (STEP_US if is_idle else TURN_WORK_US)

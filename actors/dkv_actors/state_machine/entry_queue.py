@@ -1,0 +1,77 @@
+"""Holds committed entries until they are applied, and applies as many as a turn allows."""
+
+from collections import deque
+
+from dkv.counters import Counters
+from dkv.kv.apply import NO_RESULTS, Applier, EntryResults
+from dkv.kv.reads.tail import AppliedEntries
+from dkv.kv.state import State
+from dkv.kv.steps import TURN_WORK_US, Steps
+from dkv.limits import NEVER_US
+from dkv.messages.address import GATEWAY, Local, Outbox
+from dkv.messages.entries import Entry, Kind
+from dkv.messages.messages import Applied, EntryTimes, StateHashed
+from dkv.packing import new
+from dkv_actors.state_machine.commits import COMMAND_BYTES, Commits
+from dkv_actors.state_machine.next_tick import ExpiryReports
+
+_COMMANDS = int(Kind.COMMANDS)
+
+
+class EntryQueue:
+    """Append to `waiting`. While `applying` is not None, the first entry is half applied, and
+    nobody else may use the state. `node` and `boot` are this node's."""
+
+    def __init__(
+        self, state: State, commits: Commits, counters: Counters, node: str, boot: int
+    ) -> None:
+        self.waiting: deque[tuple[int, Entry, EntryTimes]] = deque()  # with their arrival in us
+        self.applying: Steps[EntryResults] | None = None
+        self.applied = AppliedEntries(state.limits, state.applied)
+        self.expiry = ExpiryReports()
+        self._state, self._applier = state, Applier(state)
+        self._commits, self._counters, self._node, self._boot = commits, counters, node, boot
+
+    def replace_state(self, state: State) -> None:
+        """Go on with the state of a snapshot."""
+        self._state, self._applier, self.expiry = state, Applier(state), ExpiryReports()
+        self.applied.begin(state.applied)
+
+    def apply(self, now_us: int, out: Outbox) -> int:
+        """Apply entries. If this node proposed one, its results go to the gateway. Returns when the
+        state machine must do its chores at the latest, in us."""
+        state, applier, waiting, commits = self._state, self._applier, self.waiting, self._commits
+        counts, end_us, deadline = self._counters.counts, state.work_us + TURN_WORK_US, NEVER_US
+        while waiting and state.work_us < end_us and commits.has_room and state.is_checked:
+            taken_us, entry, times = waiting[0]
+            if entry.index <= state.applied:
+                waiting.popleft()  # a snapshot contained it
+                continue
+            if self.applying is None:
+                self.applying = applier.applying(entry)
+            else:
+                end_us = 0  # reads and jobs have waited, so no further entry begins
+            try:
+                next(self.applying)
+            except StopIteration as end:
+                outcome: EntryResults = end.value
+            else:
+                return 0
+            self.applying = None
+            waiting.popleft()
+            size, applier.expanded_bytes = len(entry.payload) + applier.expanded_bytes, 0
+            commits.add(size + (outcome.commands or 1) * COMMAND_BYTES, now_us)
+            counts["entries"] += 1
+            counts["commands"] += outcome.commands
+            self.applied.add(entry, outcome, times, taken_us, now_us)
+            if outcome.node == self._node and outcome.boot == self._boot:
+                out.append((GATEWAY, new(Applied, (outcome.batch, outcome.answers, taken_us))))
+            elif outcome is not NO_RESULTS:
+                counts["entries_of_other_origins"] += 1
+            elif entry.kind == Kind.TICK:
+                self.expiry = ExpiryReports()  # the leader waits for a report after each TICK
+            if state_hash := state.hash_to_compare():
+                out.append((Local.CONSENSUS, StateHashed(*state_hash)))
+            is_urgent = waiting or entry.kind != _COMMANDS or not commits.has_room
+            deadline = min(deadline, 0 if is_urgent else now_us + 2 * TURN_WORK_US)
+        return deadline

@@ -1,0 +1,82 @@
+"""Reads the state in chunks, for members that need entries which the log no longer has.
+
+Versions never change and have the same order on every replica. So the sender does not remember what
+each member has: the member says it in each request, and any replica that has applied as much can
+continue. What does change (metadata and sessions) is copied in the turn that sends the last
+versions. If the sessions do not fit into one chunk, the copy is kept until they are sent.
+"""
+
+from typing import NamedTuple
+
+from dkv.kv.snapshot_format import Sessions, pack_meta, running_checksum
+from dkv.kv.state import State
+from dkv.kv.version import VersionTuple, pack_versions, version_bytes
+from dkv.limits import SUB_MAX, first_within
+from dkv.messages.messages import Chunk, ChunkRead, ReadChunk
+
+COPY_US = 5_000_000  # how long such a copy is held after the last request for it
+
+
+class _Copy(NamedTuple):
+    """Metadata and sessions as they were at entry `applied`, for one member."""
+
+    applied: int
+    packed_meta: bytes
+    sessions: list[tuple[int, bytes]]
+    asked_us: int
+
+
+class SnapshotSender:
+    def __init__(self, chunk_bytes: int) -> None:
+        self._chunk_bytes = chunk_bytes
+        self._copies: dict[str, _Copy] = {}  # by member
+
+    def answer(self, state: State, asked: ReadChunk, now_us: int) -> ChunkRead | None:
+        """The next chunk; None if this replica cannot give one now. The member asks again."""
+        copy = self._copies.get(asked.member)
+        if asked.copy and copy is not None and copy.applied == asked.copy:
+            return self._rest(asked, copy._replace(asked_us=now_us), ())
+        if asked.version_id // SUB_MAX > state.revision:
+            return None  # the member has more than this replica
+        found = state.store.scan(asked.version_id, self._chunk_bytes)
+        versions = first_within(self._chunk_bytes, found, version_bytes)
+        last = versions[-1][0] if versions else asked.version_id
+        if len(versions) < len(found) or state.store.scan(last, 1):
+            return _chunk(asked, 0, versions, (), b"", more=True)
+        self._copies = {n: c for n, c in self._copies.items() if now_us - c.asked_us < COPY_US}
+        packed_meta = pack_meta(state, asked.configuration)
+        sessions = state.records.packed()
+        copy = _Copy(state.applied, packed_meta, sessions, now_us)
+        # Sessions that the member has are of use only if they are of the same entry.
+        place = asked.place if asked.copy == copy.applied else 0
+        return self._rest(asked._replace(place=place), copy, versions)
+
+    def _rest(self, asked: ReadChunk, copy: _Copy, versions: tuple[VersionTuple, ...]) -> ChunkRead:
+        """A chunk of the last versions, if any are left, and as many sessions as fit (at least
+        one)."""
+        room = self._chunk_bytes - sum(map(version_bytes, versions))
+        end = asked.place
+        while end < len(copy.sessions) and (end == asked.place or room > 0):
+            room -= len(copy.sessions[end][1])
+            end += 1
+        if more := end < len(copy.sessions):
+            self._copies[asked.member] = copy
+        else:
+            self._copies.pop(asked.member, None)
+        sessions = tuple(copy.sessions[asked.place : end])
+        return _chunk(asked, asked.place, versions, sessions, copy.packed_meta, more=more)
+
+
+def _chunk(
+    asked: ReadChunk,
+    place: int,
+    versions: tuple[VersionTuple, ...],
+    sessions: Sessions,
+    packed_meta: bytes,
+    *,
+    more: bool,
+) -> ChunkRead:
+    packed = pack_versions(versions) if versions else b""
+    checksum = running_checksum(asked.checksum, asked.version_id, packed, sessions, packed_meta)
+    chunk = Chunk(asked.version_id, place, checksum, packed, sessions, packed_meta, more)
+    return ChunkRead(asked.member, chunk)

@@ -1,0 +1,82 @@
+"""Sets aside the files of a disk that the cluster does not count, so that its node can join again.
+
+    former/              a cluster has disowned a disk here, so this directory never founds one
+    former/moving-DISK/  the files of that disk must go here; the next start does or finishes that
+    former/1/ former/2/  earlier data directories, whole; the highest number is the latest
+
+Each step may be interrupted and repeated. The caller holds the directory's lock.
+"""
+
+import shutil
+from contextlib import closing
+from pathlib import Path
+
+from dkv.errors import ExitCode, Fault
+from dkv.host.files import sync_folder
+from dkv.limits import FORMER_DIRECTORIES_MAX
+from dkv_actors.storage.data_dir import written_in
+from dkv_actors.storage.log_db import SqliteLogStore
+
+
+def was_disowned(folder: Path) -> bool:
+    """Whether a cluster has ever disowned a disk in this data directory."""
+    return (folder / "former").is_dir()
+
+
+def disown(folder: Path, disk: int) -> None:
+    """Note durably that the files of this disk must be set aside. They may still be open. Raises
+    `Fault` if the folder cannot be written."""
+    try:
+        (folder / "former" / f"moving-{disk}").mkdir(parents=True, exist_ok=True)
+        sync_folder(folder / "former")
+        sync_folder(folder)
+    except OSError as error:
+        raise _unwritable(folder, error) from error
+
+
+def set_aside(folder: Path) -> Path | None:
+    """Move the files of a disowned disk away, before any is opened. Returns where they are now;
+    None if there were none, or if they never held an entry of a cluster. Raises `Fault`."""
+    kept = None
+    try:
+        for moving in folder.glob("former/moving-*"):
+            disk = _examine(folder)[0]  # somebody may have put another disk's files here since
+            if moving.name == f"moving-{disk}" or (not disk and any(moving.iterdir())):
+                for path in written_in(folder):
+                    if path.name != "reserve":
+                        path.rename(moving / path.name)
+                sync_folder(moving)
+                sync_folder(folder)
+            if _examine(moving)[1]:
+                kept = _keep(moving)
+            else:
+                (moving / "log.db").unlink(missing_ok=True)  # first: a part of it would be damage
+                shutil.rmtree(moving)
+            sync_folder(moving.parent)
+    except OSError as error:
+        raise _unwritable(folder, error) from error
+    return kept
+
+
+def _examine(folder: Path) -> tuple[int, bool]:
+    """The disk id of the log in a folder (0: none), and whether it has more than a new log."""
+    if not (folder / "log.db").exists():
+        return 0, False
+    with closing(SqliteLogStore(folder / "log.db")) as log:
+        hard = log.hard()
+        if hard is None:
+            return 0, False
+        return hard.disk, hard.base.index > 0 or bool(list(log.entries(2, 2)))
+
+
+def _keep(moving: Path) -> Path:
+    """Give the folder the next number, and delete the oldest ones beyond the limit."""
+    numbers = sorted(int(path.name) for path in moving.parent.iterdir() if path.name.isdecimal())
+    for number in numbers[::-1][FORMER_DIRECTORIES_MAX - 1 :]:
+        shutil.rmtree(moving.with_name(str(number)))
+    return moving.rename(moving.with_name(str(max(numbers, default=0) + 1)))
+
+
+def _unwritable(folder: Path, error: OSError) -> Fault:
+    message = f"the old files in {folder} cannot be set aside: {error.strerror}. Check its disk"
+    return Fault(ExitCode.DISK_UNWRITABLE, message)

@@ -1,0 +1,253 @@
+"""Creates a member's data directory from a backup. All such members form a new cluster.
+
+The new cluster has an id of its own (a salt is part of it), so members of the old cluster never
+talk to it. It forms like any other: all its members must vote once. Its log begins after the entry
+of the backup, with the state as of there. In place of that entry's checksum it uses the checksum of
+the first entry, which covers the salt and the backup's hash. So directories that were made from
+different backups, or with different salts, refuse each other.
+
+Sessions are not restored: a client that continues one gets `session_lost`. Their answers after the
+backup are lost, so nobody could tell whether a retry was executed before. New session numbers begin
+in a range that no other cluster uses. The nonce chooses it when the cluster opens
+(`dkv.kv.incarnation`), together with the salt.
+
+Leases begin with their full TTL. The revision jumps ahead, because revisions are fencing tokens,
+and the old cluster may have handed out many after the backup (`dkv.kv.revision_gaps`).
+
+Grants and revocations are restored.
+
+The same restore may be repeated. The file `unfinished` is in the directory while the state is being
+written, so the rest of a killed restore can be deleted safely. A directory that the same restore
+has completed is left as it is.
+"""
+
+from collections.abc import Iterable
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
+from random import Random
+
+from dkv.backup.file_format import Contents
+from dkv.errors import Fault, Misconfigured
+from dkv.host.files import sync_folder
+from dkv.ids import ClusterSeed, draw_id
+from dkv.kv.access import read_access
+from dkv.kv.leases import LeaseRecord, Leases
+from dkv.kv.records import ACCESS, Records
+from dkv.kv.revision_gaps import RESTORABLE_REVISION_MAX, Gap, RevisionGaps, fallback_revision
+from dkv.kv.store import STATE_COMMIT_BYTES, Meta, Store
+from dkv.kv.version import VersionTuple, version_bytes
+from dkv.messages.entries import Entry, Position, genesis
+from dkv_actors.storage.data_dir import DataDirectory, check_vacant, written_in
+from dkv_actors.storage.interfaces import (
+    DIRECTORY_FORMAT,
+    HardState,
+    LogStore,
+    Watermark,
+    WatermarkStore,
+)
+from dkv_actors.storage.log_db import SqliteLogStore
+from dkv_actors.storage.sqlite import fault_of
+from dkv_actors.storage.start_checks import NOTHING
+from dkv_actors.storage.state_db import SqliteStateStore
+from dkv_actors.storage.watermark import FileWatermarkStore
+
+_UNFINISHED = "unfinished"
+
+
+def restore(
+    folder: Path,
+    name: str,
+    seed: ClusterSeed,
+    contents: Contents,
+    parts: Iterable[list[VersionTuple]],
+    rng: Random,
+) -> bool:
+    """Create the data directory `folder` of member `name`. Returns False if the same restore has
+    created it before. Raises `Misconfigured` if it may contain a node's data, `Fault` if it cannot
+    be written. After a failure the folder is as it was."""
+    if not 0 <= contents.origin.revision <= RESTORABLE_REVISION_MAX:
+        raise Misconfigured(
+            f"the backup is at revision {contents.origin.revision}, which leaves no room for new "
+            "revisions: use an older backup, or move the keys with `dkvctl export` and `import`"
+        )
+    was_there = folder.exists()
+    with closing(DataDirectory(folder)) as directory:
+        if (folder / _UNFINISHED).exists():
+            _clear_locked(folder)
+        if _was_made(directory, name, seed, contents):
+            return False
+        check_vacant(folder)
+        try:
+            _fill_directory(directory, name, seed, contents, parts, draw_id(rng))
+        except BaseException as error:
+            _undo(folder, was_there=was_there)
+            if isinstance(error, SqliteStateStore.errors):
+                raise fault_of(folder, error) from error
+            raise
+    return True
+
+
+def clear_if_blank(folder: Path) -> bool:
+    """Whether no node has data in this folder. If so, delete what a killed restore or a node that
+    waited to join has left there. A folder that is in use or cannot be read counts as a node's."""
+    if not written_in(folder):
+        return True
+    with suppress(Fault), closing(DataDirectory(folder)):
+        return _clear_locked(folder)
+    return False
+
+
+def _clear_locked(folder: Path) -> bool:
+    """`clear_if_blank` for a folder that this process has locked. The file `unfinished` excuses a
+    state, but never a log or a watermark: a node may have started beside that file."""
+    if any(folder.glob("state*.db*")) and not (folder / _UNFINISHED).exists():
+        return False
+    with (
+        closing(SqliteLogStore(folder / "log.db")) as log,
+        closing(FileWatermarkStore(folder / "watermark")) as mark,
+    ):
+        if log.hard() is not None or mark.read() not in (None, NOTHING):
+            return False
+    _discard(folder)
+    return True
+
+
+def _undo(folder: Path, *, was_there: bool) -> None:
+    """Remove everything that this restore has written. The folder must still be locked, so that no
+    other process has written there."""
+    _discard(folder)
+    (folder / "lock").unlink()
+    if not was_there:
+        folder.rmdir()
+
+
+def _discard(folder: Path) -> None:
+    """Delete the files of an unfinished restore."""
+    for path in (*written_in(folder), folder / _UNFINISHED):
+        path.unlink(missing_ok=True)
+
+
+def _was_made(directory: DataDirectory, name: str, seed: ClusterSeed, contents: Contents) -> bool:
+    """Whether the same restore has created this directory for this member. Its node may have run
+    since."""
+    if not (directory.folder / "log.db").exists():
+        return False
+    try:
+        with closing(directory.log_store()) as log_store:
+            hard = log_store.hard()
+    except Fault:
+        return False  # damaged or different, so not the result of this restore
+    first = _genesis(seed, contents)
+    return hard is not None and (hard.name, hard.genesis_check) == (name, first.checksum)
+
+
+def _fill_directory(
+    directory: DataDirectory,
+    name: str,
+    seed: ClusterSeed,
+    contents: Contents,
+    parts: Iterable[list[VersionTuple]],
+    disk: int,
+) -> None:
+    unfinished = directory.folder / _UNFINISHED
+    unfinished.touch(mode=0o600)
+    sync_folder(directory.folder)
+    with ExitStack() as opened:
+        log_store, watermark_store, state_store = (
+            directory.log_store(),
+            directory.watermark_store(),
+            directory.state_store(disk),
+        )
+        for store in (log_store, watermark_store, state_store):
+            opened.callback(store.close)
+        fill(state_store, seed, contents, parts)
+        unfinished.unlink()
+        sync_folder(directory.folder)  # before the log exists: with a log it is never deleted
+        begin_log(log_store, watermark_store, name, disk, seed, contents)
+
+
+def _provisional_revision(seed: ClusterSeed, contents: Contents) -> int:
+    return fallback_revision(contents.origin.revision, int.from_bytes(seed.cluster_id()))
+
+
+def _genesis(seed: ClusterSeed, contents: Contents) -> Entry:
+    jump = Gap(contents.origin.revision + 1, _provisional_revision(seed, contents) - 1)
+    gaps = RevisionGaps((*contents.gaps, jump))
+    return genesis(seed._replace(backup=contents.digest + gaps.pack()), contents.origin.limits)
+
+
+def base_of(seed: ClusterSeed, contents: Contents) -> Position:
+    """The position after which the new cluster's log begins. It is the same on all members."""
+    origin = contents.origin
+    first = _genesis(seed, contents)
+    return Position(origin.index, origin.term, first.checksum)
+
+
+def fill(
+    store: Store, seed: ClusterSeed, contents: Contents, parts: Iterable[list[VersionTuple]]
+) -> None:
+    """Write the state. It may be committed in steps, because no node starts without a log."""
+    blank, size = store.meta(), 0
+    for versions in parts:
+        for version in versions:
+            store.add(version)
+            size += version_bytes(version)
+        if size >= STATE_COMMIT_BYTES:
+            size = 0
+            store.commit(blank, (), ())
+    records = Records({})
+    leases = Leases(records)
+    for lease, ttl_ms, owner in contents.origin.leases:
+        leases.set(lease, LeaseRecord(ttl_ms, contents.tick + ttl_ms, owner))
+    if contents.origin.access:
+        records.changed[ACCESS] = read_access(contents.origin.access)
+    meta = _meta(blank.disk, seed, contents)._replace(record_sum=records.checksum())
+    store.commit(meta, *records.take_changes())
+    store.settle(wait=True)
+
+
+def _meta(disk: int, seed: ClusterSeed, contents: Contents) -> Meta:
+    origin, base = contents.origin, base_of(seed, contents)
+    return Meta(
+        disk=disk,
+        applied=base.index,
+        term=base.term,
+        checksum=base.checksum,
+        revision=_provisional_revision(seed, contents),
+        compacted=origin.compacted,
+        row_sum=contents.row_sum,
+        state_hash=origin.state_hash,
+        sessions=first_session(seed),
+    )
+
+
+def first_session(seed: ClusterSeed) -> int:
+    """The number after which session numbers begin: some 62-bit number, from the cluster's id."""
+    return int.from_bytes(seed.cluster_id()[:8]) >> 2
+
+
+def begin_log(
+    log_store: LogStore,
+    watermark_store: WatermarkStore,
+    name: str,
+    disk: int,
+    seed: ClusterSeed,
+    contents: Contents,
+) -> None:
+    """Write an empty log that begins after the base, and a watermark at the base. This makes the
+    folder a data directory, so it must be the last step."""
+    base = base_of(seed, contents)
+    first = _genesis(seed, contents)
+    watermark_store.write(Watermark(*base, base.term, 0))
+    hard = HardState(
+        format=DIRECTORY_FORMAT,
+        name=name,
+        disk=disk,
+        joining=False,
+        genesis=first.payload,
+        genesis_check=first.checksum,
+        term=base.term,
+        base=base,
+        base_tick=contents.tick,
+    )
+    log_store.create(hard, ())

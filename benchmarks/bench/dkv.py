@@ -1,0 +1,189 @@
+"""A cluster of dkv with CURVE and certificates, and the load on it.
+
+The load is the generator of `dkvctl bench`, in this process. The nodes may run another tree's code
+(`source`); the load is always this tree's.
+"""
+
+import asyncio
+import time
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from itertools import count
+from pathlib import Path
+from typing import NamedTuple
+
+from benchmarks.bench import machine
+from benchmarks.bench.processes import NotStarted
+from benchmarks.bench.sockets import Broken
+from benchmarks.bench.work import (
+    KEYS,
+    VALUE_BYTES,
+    Measured,
+    Work,
+    key,
+    scattered,
+    warmup_s,
+)
+from dkv.bench import connection
+from dkv.bench.generator import Generator, Shape, Target
+from dkv.bench.template import bytes_of
+from dkv.client import AsyncClient
+from dkv.client.credentials import CredentialFiles
+from dkv.client.grouping import GROUP_CALLS
+from dkv.errors import DkvError, RequestError
+from dkv.limits import SECOND
+from tests.support.processes.cluster import Cluster
+
+COMPILED = machine.ROOT / "build" / "compiled"  # `make compiled` makes this tree
+_FILLING = 256  # pending puts
+_CONNECTING_US = 60 * SECOND
+_TTL_MS = 5_000
+
+
+class Load(NamedTuple):
+    """A work, and what matters only to dkv."""
+
+    work: Work
+    keys: int = KEYS
+    value_bytes: int = VALUE_BYTES
+
+
+class Nodes(Cluster):
+    """A cluster whose nodes run the code of the tree `source`."""
+
+    def __init__(self, folder: Path, source: Path, size: int) -> None:
+        super().__init__(folder, size)
+        self._source = source
+
+    def launcher(self, name: str) -> list[str]:
+        return ["env", "-C", str(self._source), *super().launcher(name)]
+
+
+class Dkv:
+    name = "dkv"
+
+    def __init__(self, folder: Path, *, source: Path = machine.ROOT, size: int = 3) -> None:
+        self.folder = folder
+        self._turns = count()
+        self.cluster = Nodes(folder, source, size)
+
+    @staticmethod
+    def absent() -> list[str]:
+        return []
+
+    @staticmethod
+    def can_run() -> bool:
+        return True
+
+    def clients(self, _work: Work) -> list[str]:
+        return ["python"]
+
+    @property
+    def pids(self) -> list[int]:
+        return [p.pid for p in self.cluster.processes.values()]
+
+    def version(self) -> str:
+        return machine.commit()
+
+    def start(self) -> None:
+        """Start the nodes and put all keys. NotStarted: they do not serve."""
+        self.boot()
+        self.fill(Load(Work("put", _FILLING)))
+
+    def boot(self) -> None:
+        """Start the nodes and wait until all serve."""
+        self.cluster.start()
+        try:
+            self.cluster.wait_serving()
+            self.cluster.leader()
+        except (DkvError, AssertionError) as error:
+            last = {n: self.cluster.lines(n).splitlines()[-3:] for n in self.cluster.names}
+            self.close()
+            raise NotStarted(f"dkv does not serve ({error}). Last lines: {last}") from error
+
+    def run(self, _client: str, work: Work, seconds: float) -> Measured:
+        return self.load(Load(work), seconds)
+
+    def load(self, load: Load, seconds: float) -> Measured:
+        """Run a load on keys that `fill` has put. Broken: the cluster does not answer."""
+        try:
+            generator = self._generator(load)
+        except (DkvError, AssertionError) as error:  # the latter: the cluster has no leader
+            raise Broken(f"dkv, at {load.work.name}: {error}") from error
+        generator.wait_ready(_CONNECTING_US)
+        done = generator.run(warmup_s(seconds), seconds)
+        waits = done.puts if load.work.operation == "put" else done.gets
+        if done.fatal or not waits.count:
+            raise Broken(f"dkv, at {load.work.name}: {done.fatal or done.errors} {done.why_not}")
+        p50, p90, p99, most = (waits.percentile_us(share) / 1000 for share in (0.5, 0.9, 0.99, 1))
+        errors, answered = sum(done.errors.values()), done.puts_all + done.gets_all
+        return Measured(waits.count, done.seconds, p50, p90, p99, most, errors, answered)
+
+    def _generator(self, load: Load) -> Generator:
+        cluster, work, turns = self.cluster, load.work, self._turns
+        leader, is_put = cluster.leader(), work.operation == "put"
+        name = next(name for name in cluster.names if (name != leader) == work.at_follower)
+        files = CredentialFiles(**cluster.client_options(), insecure=False, passphrase=None)
+        keys, certificate = files.load(int(time.time()))
+        sent = connection.Load(
+            draw=lambda: (is_put, key(scattered(next(turns), load.keys))),
+            give_back=lambda _draw: None,
+            put=bytes_of("put", key(0), value=bytes(load.value_bytes)),
+            get=bytes_of("get", key(0), serializable=work.level == "serializable"),
+            value_bytes=load.value_bytes,
+            together=GROUP_CALLS if work.pipelined else 1,
+            ttl_ms=_TTL_MS,
+        )
+        target = Target({name: cluster.endpoints(name)[0]}, "", keys, certificate)
+        return Generator(target, Shape(work.lines, work.outstanding, in_session=is_put), sent)
+
+    def close(self) -> None:
+        for name in list(self.cluster.processes):
+            self.cluster.kill(name)
+
+    def fill(self, load: Load) -> None:
+        """Put every key of the load once."""
+        asyncio.run(self._fill(load))
+
+    async def _fill(self, load: Load) -> None:
+        value = bytes(load.value_bytes)
+        numbers = iter(range(load.keys))
+        async with self.clients_of(load.work.lines) as clients:
+
+            async def work(client: AsyncClient) -> None:
+                for number in numbers:
+                    await client.put(key(number), value)
+
+            try:
+                each = max(load.work.outstanding // len(clients), 1)
+                await asyncio.gather(*[work(c) for c in clients for _ in range(each)])
+            except RequestError as error:
+                raise Broken(f"dkv, while keys were put: {error}") from error
+
+    @asynccontextmanager
+    async def clients_of(self, lines: int) -> AsyncIterator[list[AsyncClient]]:
+        """Return connected clients, all at the leader."""
+        leader = self.cluster.leader()
+        async with AsyncExitStack() as stack:
+            made = [self.cluster.async_client(leader) for _ in range(lines)]
+            for client in made:
+                await stack.enter_async_context(client)
+            await asyncio.gather(*[client.members() for client in made])
+            yield made
+
+
+class Compiled(Dkv):
+    """The compiled build of this tree."""
+
+    name = "compiled"
+
+    def __init__(self, folder: Path) -> None:
+        super().__init__(folder, source=COMPILED)
+
+    @staticmethod
+    def absent() -> list[str]:
+        return [] if Compiled.can_run() else ["gcc", "python3-dev"]
+
+    @staticmethod
+    def can_run() -> bool:
+        return COMPILED.is_dir()

@@ -1,0 +1,34 @@
+"""What a run costs: CPU time and disk flushes, per operation.
+
+The counters are read before and after the run, never during it, where that would delay the load.
+So the warm-up counts, both its cost and its operations.
+"""
+
+import os
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+from benchmarks.bench import machine
+from benchmarks.bench.work import Measured
+
+
+def metered(pids: Sequence[int], folder: Path, run: Callable[[], Measured]) -> dict[str, Any]:
+    """Return the record of `run` with its costs. `pids`: the servers, whose data is in `folder`."""
+
+    def cpu_s() -> tuple[float, float, float]:
+        return sum(map(machine.cpu_s, pids)), sum(os.times()[:4]), machine.busy_s()
+
+    before, flushed = cpu_s(), machine.flushes(folder)
+    done = run()
+    after, flushes = cpu_s(), machine.flushes(folder)
+    servers, client, everyone = (
+        (a - b) * 1e6 / done.answered for a, b in zip(after, before, strict=True)
+    )
+    is_counted = flushed is not None and flushes is not None
+    return done.record() | {
+        "cpu_us": round(servers, 2),
+        "client_cpu_us": round(client, 2),
+        "others_cpu_us": round(max(everyone - servers - client, 0.0), 2),
+        "flushes": round((flushes - flushed) / done.answered, 3) if is_counted else None,
+    }

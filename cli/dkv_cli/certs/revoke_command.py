@@ -1,0 +1,296 @@
+"""`dkvctl certs revoke` and `dkvctl certs prune`.
+
+`revoke` revokes certificates in the cluster, and notes that in the folder. The order of the steps
+matters, because the command can end after each:
+
+1. It asks the cluster and checks everything. If that fails, nothing has changed.
+2. It notes the revocation in the folder. From now on no renewal keeps the key.
+3. It tells the cluster. So the cluster never has a revocation that the folder could outrun.
+
+The folder is locked meanwhile, so no certificate is made between the steps.
+"""
+
+from contextlib import ExitStack
+from pathlib import Path
+from typing import NamedTuple
+
+import click
+from click.core import ParameterSource
+
+from dkv.client import Client, Code, RequestError, User
+from dkv.ids import check_name
+from dkv.security.certificate import Certificate
+from dkv.security.identity import AUTHORITY_KEY
+from dkv.security.trust_file import load_trust
+from dkv_cli.certs.folder import ADMIN, SERVER, Folder
+from dkv_cli.certs.revocations import Comparison, send
+from dkv_cli.certs.revoked_file import Revoked, read_revoked
+from dkv_cli.ctl.commands.keys import confirm
+from dkv_cli.ctl.options import Choices, SharedOptions
+from dkv_cli.ctl.own_identity import OwnIdentity, certificate_in, own_identity
+from dkv_cli.exit_codes import Ended, Exit, exit_of, sentences
+from dkv_cli.output import counted, emit, moment, note, now_ms
+from dkv_cli.parameter_types import FILE, FOLDER
+
+_FOLDER = click.option(
+    "--dir",
+    "folder",
+    type=FOLDER,
+    default=Path("certs"),
+    show_default=True,
+    envvar="DKVCTL_CERTS_DIR",
+    help="The authority's folder. By default also that of your own certificate.",
+)
+_SHOWN_NAMES_MAX = 20
+_LIST_IS_FULL = (
+    "the list of revocations is full, so the certificates still work. From feature level 4, each "
+    "admin has a reserve: make one with `dkvctl certs client NEW --role admin`, and repeat this "
+    "command with its certificate. `dkvctl certs prune` then deletes what a stolen key has added"
+)
+
+
+class _Status(NamedTuple):
+    """What the cluster knows of a name. A node that is only invited is no member yet."""
+
+    is_node: bool
+    is_member: bool
+    user: User | None
+
+
+@click.command(cls=SharedOptions)
+@click.argument("name")
+@_FOLDER
+@click.option(
+    "--file",
+    type=FILE,
+    help="A certificate or bundle of NAME whose key is revoked too, if the folder is elsewhere.",
+)
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Also if it is your own certificate, or if the folder has no certificate of NAME.",
+)
+@click.pass_obj
+def revoke(run: Choices, name: str, folder: Path, file: Path | None, force: bool) -> None:
+    """Revoke all certificates that the client or node NAME has had so far. Needs the role admin.
+
+    The cluster refuses them from now on, and ends their connections. This cannot be undone. NAME
+    keeps its grants, and its leases expire. Remove a member first, with `dkvctl member remove`.
+
+    Type it where the authority's folder is: there `dkvctl certs renew` and `dkvctl certs client`
+    then make a new key for NAME. They would otherwise renew the stolen one.
+    """
+    check_name(name, "NAME")
+    options = run.client_options()
+    own = _admin(own_identity(options))
+    with ExitStack() as opened:
+        kv = opened.enter_context(Client(**options))
+        try:
+            status = _status_of(kv, name)
+        except RequestError as error:
+            raise Ended(f"nothing was revoked: {error}", exit_of(error)) from error
+        is_user = status.user is not None
+        made = None
+        folder = _likely_folder(folder, options.get("bundle") or options.get("cacert"))
+        if _is_authority(folder, own.authority):
+            made = opened.enter_context(Folder(folder, now_ms(), lambda _path: None))
+        known = [found] if made and (found := made.newest(name)) else []
+        if file is not None:
+            known.append(certificate_in(file, own.authority))
+        _check_certificates(name, known)
+        is_node = any(each.role == "node" for each in known) if known else status.is_node
+        if is_node and status.is_member:
+            raise click.UsageError(
+                f"{name} is a member, and its key counts until it is removed. Type `dkvctl member "
+                f"remove {name}`, which checks the quorum, and then repeat this command"
+            )
+        if made and not (known or is_user or made.has_x509(name) or force):
+            message = f"{folder} has no certificate of {name}: check the name, or add --force"
+            raise Ended(message, Exit.NOT_FOUND)
+        # The authority's clock may have been ahead of this one.
+        serial = max([now_ms(), *(each.serial for each in known)])
+        keys = sorted({each.curve_key for each in known})
+        revoked = [Revoked(name, serial, key) for key in keys] or [Revoked(name, serial, None)]
+        if not force and any(each.covers(own.certificate) for each in revoked):
+            raise Ended(
+                "this would revoke the certificate that you use now: use another admin's, or add "
+                f"--force and then make a new one with `dkvctl certs renew {name} --dir {folder}`",
+                Exit.UNMET,
+            )
+        if made:
+            made.revoke(revoked)
+        if status.user and status.user.password and status.user.serial > serial:
+            # The password is dated in the future, so the revocation would not cover it.
+            kv.access_user(name, status.user.role, "")
+        _tell_cluster(kv, revoked, own.certificate)
+        if is_node and _status_of(kv, name).is_member:
+            message = f"{name} has joined just before it was revoked, and is still a member"
+            raise Ended(f"{message}: type `dkvctl member remove {name}`", Exit.UNMET)
+    record = {"name": name, "serial": serial, "keys": [key.hex() for key in keys]}
+    emit(run.form, record, f"{name}  revoked: all its certificates made until {moment(serial)}")
+    if is_node:
+        note(_node_advice(name, folder))
+        if not made:
+            note(_advice(name, keys, is_noted=False))
+        return
+    if any(each.role == ADMIN for each in known):
+        note(
+            "An admin can add users, grants and members: check `dkvctl access list` and `dkvctl "
+            f"member list`. `dkvctl certs prune {name}` deletes an attacker's revocations."
+        )
+    if is_user:
+        note(
+            f"The user {name} of the etcd port needs a new certificate (`dkvctl certs etcd {name}`)"
+            f" or a new password (`dkvctl access user {name} --password`)."
+        )
+        if not known:
+            return
+    note(
+        f"For a new key and bundle, type `dkvctl certs client {name} --role {known[0].role} "
+        f"--dir {folder} --bundle {name}.dkvkey`."
+        if made and known
+        else _advice(name, keys, is_noted=bool(made))
+    )
+
+
+@click.command(cls=SharedOptions)
+@click.argument("name")
+@_FOLDER
+@click.option("--yes", is_flag=True, help="Do not ask before deleting.")
+@click.pass_obj
+def prune(run: Choices, name: str, folder: Path, yes: bool) -> None:
+    """Delete the revocations that were made with the stolen key of the admin NAME.
+
+    Revoke NAME first. The revocations that the authority's folder records are kept, and added again
+    if the cluster lacks them. All others that NAME has made are deleted, so their certificates work
+    again. Your own certificate must have the role admin, and be newer than these revocations.
+    """
+    check_name(name, "NAME")
+    options = run.client_options()
+    own = _admin(own_identity(options))
+    folder = _likely_folder(folder, options.get("bundle") or options.get("cacert"))
+    if not _is_authority(folder, own.authority):
+        raise click.UsageError("name the authority's folder with --dir")
+    with Client(**options) as kv:
+        found = Comparison(kv.access(level="linearizable").revoked, read_revoked(folder), name)
+        if not found.is_author_revoked:
+            raise Ended(f"first type `dkvctl certs revoke {name} --dir {folder}`", Exit.UNMET)
+        if any(each.wall >= own.certificate.serial for each in found.unrecorded):
+            raise Ended(
+                "your certificate is older than these revocations: type `dkvctl certs renew "
+                f"--new-key {own.certificate.name} --dir {folder}`, and use the new one",
+                Exit.DENIED,
+            )
+        deleted = counted(len(found.unrecorded), "revocation")
+        if found.unrecorded and not yes:
+            names = sorted({each.name for each in found.unrecorded})
+            more = ", …" if len(names) > _SHOWN_NAMES_MAX else ""
+            shown = ", ".join(names[:_SHOWN_NAMES_MAX]) + more
+            confirm(f"Delete {deleted} ({shown})?", "nothing was deleted")
+        found.repair(kv)
+    record = {"name": name, "deleted": len(found.unrecorded), "restored": len(found.missing)}
+    emit(run.form, record, f"{deleted} deleted, {len(found.missing)} restored")
+
+
+def _admin(own: OwnIdentity | None) -> OwnIdentity:
+    if own is None:
+        raise click.UsageError("a cluster with --insecure has no certificates to revoke")
+    if own.certificate.role != ADMIN:
+        who = f"{own.certificate.name} has the role {own.certificate.role}"
+        raise Ended(f"{who}; revoking needs admin", Exit.DENIED)
+    return own
+
+
+def _status_of(kv: Client, name: str) -> _Status:
+    """Raises `RequestError` unless the cluster has a leader and knows revocations."""
+    users = {user.name: user for user in kv.access(level="linearizable").users}
+    listed = kv.ask("member_list")
+    roles = {member["name"]: member["role"] for member in listed["members"]}
+    return _Status(
+        is_node=name in roles or name in listed["removed"],
+        is_member=roles.get(name, "invited") != "invited",
+        user=users.get(name),
+    )
+
+
+def _likely_folder(folder: Path, own_file: object) -> Path:
+    """Without --dir, prefer the folder of the caller's own files if it has an authority, as that
+    of `dkv local` does."""
+    is_default = (
+        click.get_current_context().get_parameter_source("folder") is ParameterSource.DEFAULT
+    )
+    if (
+        is_default
+        and isinstance(own_file, str)
+        and (Path(own_file).parent / AUTHORITY_KEY).exists()
+    ):
+        return Path(own_file).parent
+    return folder
+
+
+def _is_authority(folder: Path, authority: bytes) -> bool:
+    """Whether this cluster's authority is in the folder. If the user named it, it must be."""
+    if (folder / AUTHORITY_KEY).exists() and load_trust(folder / "trust").authority == authority:
+        return True
+    if click.get_current_context().get_parameter_source("folder") is not ParameterSource.DEFAULT:
+        raise click.UsageError(
+            f"the authority of this cluster is not in {folder}: name its folder, or leave --dir out"
+        )
+    return False
+
+
+def _check_certificates(name: str, known: list[Certificate]) -> None:
+    """Raise `UsageError` if the certificates are another name's, or the server's."""
+    for each in known:
+        if each.name != name:
+            raise click.UsageError(f"--file has a certificate of {each.name}, not of {name}")
+    roles = {each.role for each in known}
+    if SERVER in roles or (not known and name == SERVER):
+        raise click.UsageError(
+            "clients trust the server's key, so the cluster cannot revoke it. Replace it with "
+            "`dkvctl certs renew --new-key server`, as docs/security.md says"
+        )
+
+
+def _tell_cluster(kv: Client, revoked: list[Revoked], own: Certificate) -> None:
+    """Send the revocations. Only the last may cover the caller, who can send nothing after it."""
+    *others, last = sorted(revoked, key=lambda each: each.key == own.curve_key)
+    if own.name == last.name:
+        others = [each._replace(serial=own.serial - 1) for each in others]
+    try:
+        for each in others:
+            try:
+                send(kv, each)
+            except RequestError as error:
+                # The last one covers these certificates by their serial, and may still have room.
+                if error.code is not Code.TOO_LARGE:
+                    raise
+        send(kv, last)
+    except RequestError as error:
+        if error.code is Code.TOO_LARGE:
+            raise Ended(_LIST_IS_FULL, exit_of(error)) from error
+        advice = "The certificates may still work: repeat this command."
+        raise Ended(sentences(str(error), advice), exit_of(error)) from error
+
+
+def _node_advice(name: str, folder: Path) -> str:
+    return (
+        f"To bring {name} back, type `dkvctl certs renew --new-key {name} --dir {folder}`. Copy "
+        f"{name}.cert to every node and send it SIGHUP, type `dkvctl member add {name}`, and start "
+        f"{name} with its new key and an empty data directory.\n"
+        "If its files were stolen, the attacker also has the server key and can pose as a node to "
+        "clients. Replace that key, change the passwords of all users, and check `dkvctl access "
+        'list` and `dkvctl member list`: see "What a stolen key means" in docs/security.md.'
+    )
+
+
+def _advice(name: str, keys: list[bytes], *, is_noted: bool) -> str:
+    """What is left to do if the authority's folder, or the certificate in it, is not here."""
+    if is_noted:
+        return f"For a new key and certificate, type `dkvctl certs client {name}`."
+    danger = "would be refused" if keys else "would let the old key in again"
+    return (
+        f"warning: the authority's folder is not here, and a renewal there {danger}. Repeat this "
+        f"command there; if that machine cannot reach the cluster, type `dkvctl certs renew "
+        f"--new-key {name}` there instead."
+    )

@@ -1,0 +1,111 @@
+"""`dkvctl conformance`: test whether a client follows docs/protocol.md.
+
+Owns: how a verdict becomes text and an exit code. The verdict itself comes from `runner`.
+"""
+
+import os
+import shutil
+from collections.abc import Iterable
+
+import click
+
+from dkv.conformance.rules import RULES
+from dkv.conformance.runner import ADVICE, BROKEN, PASSED, SKIPPED, Verdict, judge_client
+from dkv_cli.ctl.options import Choices, Group, SharedOptions
+from dkv_cli.exit_codes import Ended, Exit
+from dkv_cli.output import emit_rows, shown
+
+_COLUMNS = ("rule", "outcome", "case", "message")
+_STYLE = {BROKEN: "red", PASSED: "green"}
+
+
+@click.group(cls=Group)
+def conformance() -> None:
+    """Test a client against each rule of docs/protocol.md."""
+
+
+@conformance.command(cls=SharedOptions)
+@click.argument("command", nargs=-1, type=click.UNPROCESSED, metavar="-- CMD...")
+@click.option(
+    "--rule",
+    "chosen",
+    multiple=True,
+    metavar="C7",
+    help="Test only this rule. Can be given several times.",
+)
+@click.option(
+    "--jobs",
+    type=click.IntRange(1, 64),
+    default=os.cpu_count() or 1,
+    help="How many tests run at the same time.  [default: one per processor]",
+)
+@click.option("--list", "only_list", is_flag=True, help="List the rules, without testing.")
+@click.option(
+    "--verbose",
+    is_flag=True,
+    help="For each broken rule, show the messages and what the client wrote to stderr.",
+)
+@click.pass_obj
+def client(
+    run: Choices,
+    command: tuple[str, ...],
+    chosen: tuple[str, ...],
+    jobs: int,
+    only_list: bool,
+    verbose: bool,
+) -> None:
+    """Test a client library against a simulated cluster with faults. Needs no cluster.
+
+    CMD starts the client's driver, a program that executes the lines on its stdin: see
+    docs/protocol.md. Rules C1 to C7 are checked in every test that runs. Exits with 8 if a rule is
+    broken.
+    """
+    if unknown := [rule for rule in chosen if rule not in RULES]:
+        raise click.UsageError(f"there is no rule {unknown[0]}: --list shows all rules")
+    if only_list:
+        emit_rows(run.form, ({"rule": r, "words": w} for r, w in RULES.items()), ("rule", "words"))
+        return
+    if not command:
+        raise click.UsageError("the driver is missing: type dkvctl conformance client -- CMD")
+    if shutil.which(command[0]) is None:
+        raise click.UsageError(f"{command[0]} is not a program that can be started")
+    _report(run.form, judge_client(command, chosen, jobs), verbose)
+
+
+def _report(form: str, verdicts: Iterable[Verdict], verbose: bool) -> None:
+    """Print each verdict as it comes, then a summary. Raises `Ended` if a rule is broken."""
+    found: list[Verdict] = []
+    for verdict in verdicts:
+        found.append(verdict)
+        if form == "table":
+            _print(verdict, verbose)
+    if form != "table":
+        emit_rows(form, ({**v._asdict(), "says": RULES[v.rule]} for v in found), _COLUMNS)
+    broken = sorted({v.rule for v in found if v.outcome == BROKEN}, key=lambda r: int(r[1:]))
+    tried = {v.rule for v in found if v.outcome != SKIPPED}
+    if not tried:
+        raise Ended("no rule could be tested", Exit.UNHEALTHY)
+    if broken:
+        raise Ended(
+            f"{len(broken)} of {len(tried)} rules broken: {', '.join(broken)}", Exit.UNHEALTHY
+        )
+    if form == "table":
+        click.echo(_summary(tried, {v.rule for v in found if v.outcome == ADVICE}))
+
+
+def _summary(tried: set[str], advised: set[str]) -> str:
+    kept = len(tried - advised)
+    message = "1 rule is kept" if kept == 1 else f"{kept} rules are kept"
+    ignored = ", ".join(sorted(advised, key=lambda r: int(r[1:])))
+    return f"{message}; these recommendations (SHOULD) are not: {ignored}" if ignored else message
+
+
+def _print(verdict: Verdict, verbose: bool) -> None:
+    outcome = click.style(f"{verdict.outcome:7}", fg=_STYLE.get(verdict.outcome, "yellow"))
+    title = f"{verdict.case.replace('_', ' ')}: " if verdict.case else ""
+    click.echo(f"{verdict.rule:4} {outcome}  {title}{RULES[verdict.rule]}")
+    if verdict.message:
+        click.echo(f"              {shown(verdict.message)}")
+    if verbose and verdict.outcome in (BROKEN, ADVICE):
+        for line in (*verdict.trace, *verdict.stderr.splitlines()):
+            click.echo(f"              | {shown(line)}")

@@ -1,0 +1,52 @@
+"""`dkvctl copy` and `move`: give all keys with a prefix another one, atomically."""
+
+import click
+
+from dkv.client import ConditionFailed
+from dkv_cli.ctl.options import Choices, SharedOptions
+from dkv_cli.exit_codes import Ended, Exit
+from dkv_cli.output import counted, emit, shown
+from dkv_cli.parameter_types import KEY
+
+
+@click.command(cls=SharedOptions)
+@click.argument("prefix", type=KEY)
+@click.argument("to", type=KEY)
+@click.pass_obj
+def copy(run: Choices, prefix: bytes, to: bytes) -> None:
+    """Copy all keys that begin with PREFIX to keys that begin with TO, in one revision.
+
+    Existing keys are overwritten; if one of them has a lease, nothing is copied. The copies have no
+    lease. More than 4,096 keys or 1 MiB of values are refused.
+    """
+    _copy(run, prefix, to, "copied")
+
+
+@click.command(cls=SharedOptions)
+@click.argument("prefix", type=KEY)
+@click.argument("to", type=KEY)
+@click.pass_obj
+def move(run: Choices, prefix: bytes, to: bytes) -> None:
+    """Rename all keys that begin with PREFIX to keys that begin with TO, in one revision.
+
+    Existing keys are overwritten; if one of them would lose its lease, nothing is moved. Keys keep
+    their leases. More than 2,048 keys or 1 MiB of values are refused.
+    """
+    _copy(run, prefix, to, "moved")
+
+
+def _copy(run: Choices, prefix: bytes, to: bytes, done: str) -> None:
+    if prefix.startswith(to) or to.startswith(prefix):
+        raise click.UsageError(
+            "neither prefix may begin with the other: end both with /, as in conf/ conf-old/"
+        )
+    if prefix.endswith(b"/") and to[-1:].isalnum():
+        raise click.UsageError("TO would run into the rest of each key: end it with /, like PREFIX")
+    with run.client() as kv:
+        try:
+            count = kv.copy(prefix, to, move=done == "moved")
+        except ConditionFailed as error:
+            raise Ended(str(error), Exit.UNMET) from None
+    if not count:
+        raise Ended(f"no key begins with {shown(prefix)}", Exit.NOT_FOUND)
+    emit(run.form, {done: count}, f"{done} {counted(count, 'key')}")

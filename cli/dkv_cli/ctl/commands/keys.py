@@ -1,0 +1,217 @@
+"""The commands `dkvctl put`, `add`, `get` and `delete`: their arguments and what they print."""
+
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import click
+
+from dkv.client import Client, Uncertain
+from dkv.client.lock_contenders import lock_of
+from dkv.errors import RequestError
+from dkv.host.files import name_of, reading
+from dkv.limits import MIB
+from dkv.protocol.operations import end_of_prefix
+from dkv_cli.ctl.argument_parsing import TakesNumbers
+from dkv_cli.ctl.item_output import full_record, lease_text
+from dkv_cli.ctl.options import Choices, SharedOptions
+from dkv_cli.exit_codes import Ended, Exit, sentences
+from dkv_cli.output import counted, emit, note, shown, write_raw
+from dkv_cli.parameter_types import BYTES, FILE, INTEGER, KEY, LEASE, REVISION, TTL
+
+_VALUE_BYTES_MAX = 16 * MIB  # the largest limit that a cluster can have
+_ALWAYS_FITS = MIB // 2  # a smaller value is sent without asking for the cluster's limits
+_LEASE_READ_S = 1.0  # for the read that tells whether a put has taken a key from its lease
+
+
+_IF_REVISION = click.option(
+    "--if-revision",
+    type=click.IntRange(1),
+    metavar="N",
+    help="Change the key only if its revision is N: the `key_revision` of `dkvctl get -o json`.",
+)
+
+
+# -- put -----------------------------------------------------------------------------------------
+@click.command(cls=TakesNumbers)
+@click.argument("key", type=KEY)
+@click.argument("value", type=BYTES, required=False)
+@click.option("--file", "path", type=FILE, help="Read the value from this file.")
+@_IF_REVISION
+@click.option("--if-absent", is_flag=True, help="Set the key only if it does not exist.")
+@click.option(
+    "--ttl", type=TTL, metavar="TIME", help="Delete the key after this time, such as 30s."
+)
+@click.option("--lease", type=LEASE, help="Delete the key when this lease ends.")
+@click.option("--keep-lease", is_flag=True, help="Keep the lease of the key, which must exist.")
+@click.pass_obj
+def put(
+    run: Choices,
+    /,
+    key: bytes,
+    value: bytes | None,
+    path: Path | None,
+    if_revision: int | None,
+    if_absent: bool,
+    **lifetime: Any,
+) -> None:
+    """Set KEY to VALUE.
+
+    If VALUE is -, the value is read from standard input, to the last byte. Type -- before a value
+    that begins with a dash and is no number: dkvctl put KEY -- -x
+
+    Without --ttl, --lease or --keep-lease the key stays for ever, even if it had a lease; a note
+    then says so.
+    """
+    if sum(map(bool, lifetime.values())) > 1:
+        raise click.UsageError("give only one of --ttl, --lease and --keep-lease")
+    if if_absent and if_revision is not None:
+        raise click.UsageError("--if-absent excludes --if-revision")
+    expected = 0 if if_absent else if_revision
+    whole = _value(value, path)
+    with run.client() as kv:
+        check_size(kv, whole)
+        done = kv.put(key, whole, expected=expected, **lifetime)
+        record = {"key": key, "key_revision": done.key_revision, "node": done.node}
+        emit(run.form, record, f"{shown(key)}  revision {done.key_revision}")
+        if not if_absent and not any(lifetime.values()):
+            _warn_of_lost_lease(kv, key, done.key_revision - 1)
+
+
+def _warn_of_lost_lease(kv: Client, key: bytes, before: int) -> None:
+    """`before` is the revision before the put. That has succeeded, so no error here counts."""
+    kv.timeout = min(kv.timeout, _LEASE_READ_S)
+    with suppress(RequestError):
+        page = kv.page(start=key, end=key + b"\0", revision=before, keys_only=True, full=True)
+        for lease in [item.lease for item in page.items if item.lease]:
+            effect = (
+                "so its owner has lost the lock" if lock_of(key, lease) else "and stays for ever"
+            )
+            message = f"{shown(key)} has lost its lease {lease_text(lease)}, {effect}"
+            note(f"{message}: --keep-lease would have kept it")
+
+
+def _value(value: bytes | None, path: Path | None) -> bytes:
+    if (value is None) == (path is None):
+        raise click.UsageError("give one value: as VALUE, as - (standard input) or with --file")
+    if value not in (None, b"-"):
+        return value
+    path = path or Path("-")
+    with reading(path) as file:
+        whole = file.read(_VALUE_BYTES_MAX + 1)
+    if len(whole) > _VALUE_BYTES_MAX:
+        message = f"{name_of(path)} has more than {_VALUE_BYTES_MAX} bytes, which no cluster allows"
+        raise Ended(f"{message}: split the value", Exit.USAGE)
+    return whole
+
+
+def check_size(kv: Client, value: bytes) -> None:
+    """Refuse a value above the cluster's limit here: a node would only end the connection."""
+    if len(value) <= _ALWAYS_FITS:
+        return
+    largest = kv.members()["limits"]["value_bytes_max"]
+    if len(value) > largest:
+        message = f"the value has {len(value)} bytes, and this cluster's limit is {largest}"
+        advice = "split the value; the limit can only be set when a cluster is created"
+        raise Ended(f"{message}: {advice}", Exit.USAGE)
+
+
+# -- add -----------------------------------------------------------------------------------------
+@click.command(cls=TakesNumbers)
+@click.argument("key", type=KEY)
+@click.argument("number", type=INTEGER, default=1)
+@click.pass_obj
+def add(run: Choices, key: bytes, number: int) -> None:
+    """Add NUMBER (default: 1) to the value of KEY atomically, and print the sum.
+
+    NUMBER may be negative. An absent key counts as 0. Exits with 4 if the value or the sum is not a
+    whole number of 64 bits.
+    """
+    with run.client() as kv:
+        total = kv.add(key, number)
+    emit(run.form, {"key": key, "sum": total}, str(total))
+
+
+# -- get -----------------------------------------------------------------------------------------
+@click.command(cls=SharedOptions)
+@click.argument("key", type=KEY)
+@click.option(
+    "--revision", type=REVISION, metavar="N", help="Print the value as it was at revision N."
+)
+@click.pass_obj
+def get(run: Choices, key: bytes, revision: int | None) -> None:
+    """Print the value of KEY.
+
+    On a terminal, unprintable characters are escaped. A file or a pipe gets the bytes unchanged. -o
+    json also shows revision, version, author, time and lease.
+    """
+    with run.client() as kv:
+        item = kv.get(key, revision=revision)
+    if item is None:
+        message = (
+            f"there was no such key at revision {revision}" if revision else "there is no such key"
+        )
+        raise Ended(f"{shown(key)}: {message}", Exit.NOT_FOUND)
+    assert item.value is not None
+    if run.form == "raw" or (run.output is None and not sys.stdout.isatty()):
+        write_raw(item.value)
+    else:
+        message = shown(item.value, keep="\n\t\\")
+        emit(run.form, full_record(item), message)
+
+
+# -- delete --------------------------------------------------------------------------------------
+@click.command(cls=SharedOptions)
+@click.argument("key", type=BYTES)
+@_IF_REVISION
+@click.option("--prefix", is_flag=True, help="Delete all keys that begin with KEY. Asks first.")
+@click.option("--yes", is_flag=True, help="With --prefix: delete without asking.")
+@click.pass_obj
+def delete(run: Choices, key: bytes, if_revision: int | None, prefix: bool, yes: bool) -> None:
+    """Delete KEY, or with --prefix all keys that begin with it."""
+    if prefix and if_revision is not None:
+        raise click.UsageError("--prefix excludes --if-revision")
+    if not key and not prefix:
+        raise click.UsageError("KEY is empty: to delete all keys, add --prefix")
+    if yes and not prefix:
+        raise click.UsageError("--yes is only for --prefix: one key is deleted without asking")
+    with run.client() as kv:
+        if prefix:
+            count = _delete_prefix(kv, key, yes)
+        else:
+            count = kv.delete(key, expected=if_revision).count
+    if not count and not prefix:
+        raise Ended(f"{shown(key)}: there is no such key", Exit.NOT_FOUND)
+    emit(run.form, {"deleted": count}, f"deleted {count:,}" if prefix else f"{shown(key)}  deleted")
+
+
+def _delete_prefix(kv: Client, prefix: bytes, yes: bool) -> int:
+    if not yes:
+        _ask(kv.count(prefix), prefix)
+    gone, more = 0, True
+    while more:
+        try:
+            step = kv.delete_range(prefix, end_of_prefix(prefix))
+        except RequestError as error:
+            if not gone:
+                raise
+            ending = Exit.UNKNOWN if isinstance(error, Uncertain) else Exit.UNMET
+            raise Ended(f"{counted(gone, 'key')} deleted, then: {error}", ending) from None
+        gone, more = gone + step.count, step.more
+    return gone
+
+
+def _ask(count: int, prefix: bytes) -> None:
+    if not count:
+        return
+    which = f"all that begin with {shown(prefix)}" if prefix else "all keys in the cluster"
+    confirm(f"Delete {counted(count, 'key')} ({which})?", "nothing was deleted")
+
+
+def confirm(question: str, refusal: str) -> None:
+    """Ask at the terminal, and raise `Ended` unless the answer is yes."""
+    if not sys.stdin.isatty():
+        raise Ended(sentences(question, "There is no terminal to answer: add --yes"), Exit.USAGE)
+    if not click.confirm(question, err=True):
+        raise Ended(refusal, Exit.UNMET)

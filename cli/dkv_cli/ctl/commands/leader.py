@@ -1,0 +1,59 @@
+"""`dkvctl leader`: show the leader, or transfer leadership to another voter."""
+
+import time
+
+import click
+
+from dkv.client import Client, RequestError
+from dkv_cli.ctl.options import Choices, Group
+from dkv_cli.exit_codes import Ended, Exit
+from dkv_cli.output import emit
+
+_POLL_S = 0.05
+
+
+@click.group(cls=Group)
+def leader() -> None:
+    """Show the leader, or transfer leadership."""
+
+
+@leader.command()
+@click.pass_obj
+def show(run: Choices) -> None:
+    """Print the leader's name. Exits with 5 if there is no leader."""
+    with run.client() as kv:
+        survey = kv.ask("member_list")
+    emit(run.form, {"leader": survey["leader"], "term": survey["term"]}, survey["leader"])
+
+
+@leader.command()
+@click.argument("name", default="")
+@click.pass_obj
+def transfer(run: Choices, name: str) -> None:
+    """Transfer leadership to the voter NAME, or to the most up-to-date voter.
+
+    Writes wait for a few milliseconds. None is lost.
+    """
+    with run.client() as kv:
+        before = kv.ask("member_list")
+        transferee = kv.ask("leader_transfer", name=name)["leader"]
+        if transferee != before["leader"]:
+            _await(kv, before["term"], run.timeout or 5.0)
+        now = kv.ask("member_list")
+    if now["leader"] != transferee:
+        message = f"leadership was transferred to {transferee}, but now {now['leader']} leads"
+        raise Ended(message, Exit.UNMET)
+    record = {"leader": transferee, "term": now["term"]}
+    emit(run.form, record, f"{transferee} leads, term {now['term']}")
+
+
+def _await(kv: Client, term: int, timeout_s: float) -> None:
+    """Wait until there is a leader of a later term."""
+    until = time.monotonic() + timeout_s
+    while time.monotonic() < until:
+        try:
+            if kv.ask("member_list")["term"] > term:
+                return
+        except RequestError:
+            pass
+        time.sleep(_POLL_S)

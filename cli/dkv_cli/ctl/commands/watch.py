@@ -1,0 +1,115 @@
+"""`dkvctl watch`: print each change of a key or prefix, or run a command for it."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import Any
+
+import click
+
+from dkv.client import AsyncClient, Compacted, Event
+from dkv_cli.ctl.argument_parsing import TakesCommand
+from dkv_cli.ctl.endless_output import Stream
+from dkv_cli.ctl.item_output import value_cell, watched_record
+from dkv_cli.ctl.options import Choices
+from dkv_cli.ctl.run_command.on_change import Reactor
+from dkv_cli.exit_codes import Ended, Exit
+from dkv_cli.output import note, shown
+from dkv_cli.parameter_types import BYTES, COUNT, REVISION
+
+_SILENT_S = 15.0  # a node tells progress every 5 s
+
+
+@click.command(cls=TakesCommand)
+@click.argument("key", type=BYTES)
+@click.option("--prefix", is_flag=True, help="Watch all keys that begin with KEY.")
+@click.option(
+    "--revision",
+    type=REVISION,
+    metavar="N",
+    help="Begin with the changes of revision N.  [default: the first new one]",
+)
+@click.option("--initial", is_flag=True, help="Begin with the present keys, as puts.")
+@click.option("--previous", is_flag=True, help="Also print what each key was before.")
+@click.option("--only", type=click.Choice(("puts", "deletes")), help="Leave out other changes.")
+@click.option("--limit", type=COUNT, metavar="N", help="End after N events.")
+@click.option("--batch", is_flag=True, help="Run COMMAND once for all changes that are waiting.")
+@click.pass_obj
+def watch(
+    run: Choices,
+    /,
+    key: bytes,
+    prefix: bool,
+    limit: int | None,
+    batch: bool,
+    command: list[str],
+    **how: Any,
+) -> None:
+    """Print each change of KEY, once and in order, until Ctrl-C.
+
+    The watch outlasts failures of nodes. If changes are compacted before it has told them, it exits
+    with 4; with --initial it tells the event `reset` and the present keys instead.
+
+    With COMMAND, it runs that for one event after the other, and prints nothing. COMMAND gets the
+    value on standard input, and the variables DKV_EVENT (put, delete or reset), DKV_REVISION,
+    DKV_KEY, DKV_KEY_HEX (for keys with a zero byte, which DKV_KEY shows as \\x00), DKV_KEY_VERSION,
+    DKV_CREATED, DKV_AUTHOR, DKV_WALL and DKV_LEASE. DKV_LAST is 0 if more events of the same
+    revision, or more initial keys, follow, and 1 otherwise.
+
+    With --batch, COMMAND runs once for the initial keys, even if there are none, and then once for
+    all that has changed since its last start. It gets DKV_REVISION, and on standard input the
+    newest event of each changed key, as lines of JSON.
+
+    If COMMAND fails, the watch says so and goes on. A signal that ends the watch is passed on to
+    COMMAND, which has 5 s to end with its children.
+    """
+    if not key and not prefix:
+        raise click.UsageError("KEY is empty: to watch all keys, add --prefix")
+    if how["initial"] and how["revision"]:
+        raise click.UsageError("--initial excludes --revision")
+    if batch and not command:
+        raise click.UsageError("--batch needs a COMMAND: type it after --")
+    if how["previous"] and command and not batch:
+        raise click.UsageError("--previous excludes COMMAND, except with --batch")
+    if key.endswith(b"/") and not prefix:
+        note(f"only the key {shown(key)} is watched; for all that begin with it, add --prefix")
+    how |= {"prefix" if prefix else "key": key, "revision": how["revision"] or 0}
+    events = _events(run.client_options(), how, limit)
+    try:
+        if command:
+            asyncio.run(Reactor(command).run(events, batch))
+        else:
+            asyncio.run(_print(run.form, events, how["previous"]))
+    except Compacted as error:
+        advice = f"use --initial, or --revision {error.first} for what is left"
+        message = "the watched revision was compacted, or the cluster was restored or recreated"
+        raise Ended(f"{message}: {advice}", Exit.UNMET) from None
+
+
+async def _events(
+    options: dict[str, Any], how: dict[str, Any], limit: int | None
+) -> AsyncIterator[Event]:
+    """Yield up to `limit` events, and say when a silence is that of the cluster, not of the keys.
+    If there are no initial keys, one event `progress` stands for them."""
+    async with AsyncClient(**options) as kv, kv.watch(**how, progress=True) as watched:
+        count, is_initial = 0, how["initial"]
+        while count != limit:
+            event = await watched.next(_SILENT_S)
+            if event is None:
+                note("the cluster does not answer; the watch waits for it")
+                event = await anext(watched)
+                note("the cluster answers again")
+            if event.kind != "progress" or is_initial:
+                yield event
+            count, is_initial = count + (event.kind != "progress"), False
+
+
+async def _print(form: str, events: AsyncIterator[Event], previous: bool) -> None:
+    stream = Stream(form, ("revision", "op", "key", *(["previous"] if previous else []), "value"))
+    async for event in events:
+        if event.kind == "progress":
+            continue
+        record = watched_record(event)
+        cells = record | {"op": event.kind, "previous": event.previous and event.previous.value}
+        if form == "table":
+            cells |= {"op": f"{event.kind:6}", "value": value_cell(record)}
+        stream.add(record, cells)

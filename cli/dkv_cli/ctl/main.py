@@ -1,0 +1,191 @@
+"""The program `dkvctl`: read, write and manage a cluster from a terminal.
+
+Owns: the commands' names, and the one place where an error becomes a sentence and an exit code.
+"""
+
+from functools import partial
+from itertools import chain
+from typing import Any
+
+import click
+
+from dkv import __version__
+from dkv.errors import DkvError
+from dkv_cli.ctl.foreign_spellings import with_advice
+from dkv_cli.ctl.options import Group, SharedOptions, add_options
+from dkv_cli.entry_point import Deferred, Program, run
+from dkv_cli.exit_codes import ended
+
+
+class Root(Program, Group):
+    """Lists its commands by task, and answers foreign spellings with its own."""
+
+    group_class = Group
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        try:
+            return super().parse_args(ctx, args.copy())
+        except click.UsageError as error:
+            raise with_advice(error, args) from None
+
+    def resolve_command(self, ctx: click.Context, args: list[str]) -> Any:
+        ctx.meta["typed"] = tuple(args)  # from the command's name on
+        return super().resolve_command(ctx, args)
+
+    def invoke(self, ctx: click.Context) -> Any:
+        try:
+            return super().invoke(ctx)
+        except click.UsageError as error:
+            raise with_advice(error, ctx.meta.get("typed", ())) from None
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        width = max(map(len, self.commands))
+        for task, commands in TASKS.items():
+            with formatter.section(task):
+                formatter.write_dl([(f"{x.name:{width}}", x.short_help or "") for x in commands])
+        click.Command.format_options(self, ctx, formatter)
+
+    def conclude(self, error: DkvError) -> Exception:
+        return ended(error)
+
+
+@click.group(cls=Root, context_settings={"help_option_names": ["-h", "--help"]})
+@click.version_option(__version__, prog_name="dkvctl", message="%(prog)s %(version)s")
+def cli() -> None:
+    """Read, write and manage a dkv cluster.
+
+    Name the cluster and your certificate with --bundle; or with --endpoint, and --certs or --cert,
+    --key and --cacert; or save these once as a context (`dkvctl context save`). These options may
+    stand before or after the command's name; each can also be set by the variable beside it.
+
+    Exit codes: 0 done, 2 wrong usage, 3 not found, 4 condition not met or partly done, 5 not done,
+    6 unknown whether it was done (or a lock was lost), 7 denied, 8 unhealthy, 126 and 127 a program
+    cannot be started or found, 130 interrupted.
+    """
+
+
+@click.command(cls=SharedOptions, short_help="Print the script that completes commands in a shell.")
+@click.argument("shell", type=click.Choice(("bash", "zsh", "fish")))
+def completion(shell: str) -> None:
+    """Print the script that completes dkvctl commands in bash, zsh or fish.
+
+    For bash: dkvctl completion bash > ~/.local/share/bash-completion/completions/dkvctl
+    """
+    from click.shell_completion import get_completion_class
+
+    found = get_completion_class(shell)
+    assert found is not None
+    click.echo(found(cli, {}, "dkvctl", "_DKVCTL_COMPLETE").source())
+
+
+# The commands, under the headings and in the order of `dkvctl --help`.
+TASKS: dict[str, tuple[click.Command, ...]] = {
+    "Read and write keys": (
+        Deferred("get", "Print the value of a key.", "dkv_cli.ctl.commands.keys"),
+        Deferred(
+            "list",
+            "List keys in order: all, a prefix, or a range.",
+            "dkv_cli.ctl.commands.list_keys",
+            "list_keys",
+        ),
+        Deferred("put", "Set a key.", "dkv_cli.ctl.commands.keys"),
+        Deferred("set", "The same as put.", "dkv_cli.ctl.commands.keys", "put"),
+        Deferred("edit", "Change a value in an editor.", "dkv_cli.ctl.commands.edit"),
+        Deferred("add", "Add to a value that is a number.", "dkv_cli.ctl.commands.keys"),
+        Deferred("delete", "Delete a key, or all keys with a prefix.", "dkv_cli.ctl.commands.keys"),
+        Deferred(
+            "copy", "Copy all keys with a prefix, atomically.", "dkv_cli.ctl.commands.copy_keys"
+        ),
+        Deferred(
+            "move", "Rename all keys with a prefix, atomically.", "dkv_cli.ctl.commands.copy_keys"
+        ),
+        Deferred(
+            "txn", "Compare, then change several keys atomically.", "dkv_cli.ctl.commands.txn"
+        ),
+    ),
+    "Follow and undo changes": (
+        Deferred(
+            "watch",
+            "Print each change of keys, or run a command for it.",
+            "dkv_cli.ctl.commands.watch",
+        ),
+        Deferred("history", "Print the earlier values of a key.", "dkv_cli.ctl.commands.history"),
+        Deferred(
+            "diff", "Print how keys differ between two revisions.", "dkv_cli.ctl.commands.history"
+        ),
+        Deferred(
+            "revert", "Make keys what they were at a revision.", "dkv_cli.ctl.commands.history"
+        ),
+    ),
+    "Coordinate programs": (
+        Deferred("lock", "Hold a lock while a command runs.", "dkv_cli.ctl.commands.lock"),
+        Deferred(
+            "elect", "Lead while a command runs, or see who leads.", "dkv_cli.ctl.commands.lock"
+        ),
+        Deferred("lease", "Grant, renew, revoke and show leases.", "dkv_cli.ctl.commands.lease"),
+    ),
+    "Back up and move data": (
+        Deferred(
+            "snapshot",
+            "Back up a running cluster; verify a backup.",
+            "dkv_cli.backup.snapshot_command",
+        ),
+        Deferred(
+            "export",
+            "Write keys and values to a file.",
+            "dkv_cli.ctl.commands.export",
+            "export_keys",
+        ),
+        Deferred(
+            "import",
+            "Put many keys from a folder, a file or etcd.",
+            "dkv_cli.ctl.commands.import_keys",
+            "import_keys",
+        ),
+    ),
+    "Observe the cluster": (
+        Deferred("status", "Show the state of every node.", "dkv_cli.ctl.commands.status"),
+        Deferred("health", "Check whether the cluster is healthy.", "dkv_cli.ctl.commands.health"),
+        Deferred("top", "Show the load of every node, live.", "dkv_cli.ctl.commands.top"),
+        Deferred("tail", "Print each write as it happens.", "dkv_cli.ctl.commands.tail"),
+        Deferred("df", "Show how much space keys take.", "dkv_cli.ctl.commands.space"),
+        Deferred("dashboard", "Watch the cluster in a browser.", "dkv_cli.ctl.commands.dashboard"),
+    ),
+    "Manage the cluster": (
+        Deferred("member", "List, add, replace and remove members.", "dkv_cli.ctl.commands.member"),
+        Deferred("leader", "Show or transfer leadership.", "dkv_cli.ctl.commands.leader"),
+        Deferred("compact", "Delete old versions of keys.", "dkv_cli.ctl.commands.space"),
+        Deferred("access", "Say who may read and write which keys.", "dkv_cli.ctl.commands.access"),
+        Deferred("certs", "Make, check and revoke certificates and keys.", "dkv_cli.certs.command"),
+    ),
+    "Test and measure": (
+        Deferred(
+            "check",
+            "Check a history or a running cluster for correctness.",
+            "dkv_cli.check.command",
+        ),
+        Deferred("bench", "Measure how fast the cluster is.", "dkv_cli.bench.command"),
+        Deferred(
+            "conformance",
+            "Test a client library against the protocol.",
+            "dkv_cli.ctl.commands.conformance",
+        ),
+    ),
+    "Set up dkvctl": (
+        Deferred(
+            "context", "Save clusters by name, and choose one.", "dkv_cli.ctl.commands.context"
+        ),
+        completion,
+    ),
+}
+add_options(cli)
+for command in chain(*TASKS.values()):
+    cli.add_command(command)
+
+
+def main() -> None:
+    run(partial(cli, prog_name="dkvctl"))
+
+
+if __name__ == "__main__":
+    main()

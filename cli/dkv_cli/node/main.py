@@ -1,0 +1,559 @@
+"""The program `dkv`: it runs a node, and has commands for trial clusters and data directories.
+
+Owns: the options, their variables in the environment and in `.env`, which of two values counts, and
+how a run ends: with one line and an exit code of its own (`dkv.errors.ExitCode`). It imports
+nothing that a node can start without, because imports take most of the time of a start.
+"""
+
+import os
+import sys
+from collections.abc import Callable
+from importlib.util import find_spec
+from io import StringIO
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from dkv import __version__
+from dkv.errors import DkvError, ExitCode, Misconfigured
+from dkv.host.files import reading
+from dkv.host.text import printable
+from dkv.ids import EVERYWHERE, Address, check_name, parse_address, parse_members, split_addresses
+from dkv.kv.retention import Policy
+from dkv.limits import MIB, MS, RETENTION, ClusterLimits, LogRetention, Timing
+from dkv.raft.settings import RaftSettings
+from dkv.redaction import redact
+from dkv.security.errors import CertificateError
+from dkv_actors.settings import CertificateFiles, Settings
+from dkv_cli.entry_point import Deferred, Program, end_at_once, run
+from dkv_cli.exclusive_options import settle
+from dkv_cli.node.addresses import nodes_of
+from dkv_cli.parameter_types import DURATION, FILE, FOLDER, SIZE, WORD
+
+if TYPE_CHECKING:
+    from dkv_actors.process.child import ChildPlan
+    from dkv_actors.process.crash_dump import Crashed
+    from dkv_actors.process.logger import Logger
+
+WAYS = """\
+dkv starts a node. Three ways to begin:
+
+  one node, to try it out (no security, on this machine only):
+    dkv --insecure --listen-peer-address 127.0.0.1:2380 --listen-client-address 127.0.0.1:3000
+
+  three nodes on this machine, with certificates; a node that dies is started again:
+    dkv local
+
+  three containers:
+    cd compose && docker compose up        (docker-compose, with an older Docker)
+
+Then:  dkvctl put greeting hello;  dkvctl get greeting
+All options:  dkv --help
+"""
+_FILES = {  # in the order of `CertificateFiles`, with their names in --certs
+    "peer_cert_file": "{name}.cert",
+    "peer_key_file": "{name}.key",
+    "peer_trusted_ca_file": "trust",
+    "cert_file": "server.cert",
+    "key_file": "server.key",
+    "trusted_ca_file": "trust",
+}
+_BUILD = "compiled" if find_spec("dkv_compiled__mypyc") else "plain"  # see setup.py
+_LIMITS = ClusterLimits()
+_TIMING = Timing()
+_POLICY = Policy()
+
+
+_LIMIT_HELP = {
+    "key_bytes_max": "The longest key.",
+    "value_bytes_max": "The largest value.",
+    "request_bytes_max": "The largest request: at least key and value together, and 1 KiB more.",
+    "session_ttl_ms": "A client's session ends when it was not used for this long.",
+    "sessions_max": "How many clients may have a session at the same time.",
+    "sessions_per_name_max": "How many sessions one certificate name may have at the same time.",
+    "answer_bytes_max": "The largest answer that is stored in case a client repeats the write.",
+    "session_answers_bytes_max": "How many bytes of answers are stored per session.",
+    "state_hash_entries": "The members compare their state after every N log entries.",
+}
+
+
+def _options_of_0_3(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the options that --initial-cluster, --host and --certs have replaced. They last
+    (docs/stability.md), and each overrides its part of what those three say."""
+    kinds: dict[str, dict[str, Any]] = {
+        "join": {"default": ""},
+        "advertise_nodes": {"default": ""},
+        **{name: {"type": FILE} for name in _FILES},
+    }
+    for name, kind in kinds.items():
+        command = click.option(f"--{name.replace('_', '-')}", hidden=True, **kind)(command)
+    return command
+
+
+def _limits(command: Callable[..., None]) -> Callable[..., None]:
+    """Add an option for each cluster-wide limit. All members need the same limits."""
+    for name, default in reversed(list(_LIMITS._asdict().items())):
+        message = f"{_LIMIT_HELP[name]} Cluster-wide, fixed when the cluster is created."
+        kind = SIZE if "_bytes_" in name else int
+        option = click.option(
+            f"--{name.replace('_', '-')}",
+            type=kind,
+            default=default,
+            show_default=True,
+            help=message,
+        )
+        command = option(command)
+    return command
+
+
+# -- a file of variables -------------------------------------------------------------------------
+def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | None) -> None:
+    """Use the `DKV_…` variables of the file as defaults, also for `dkv restore` and `dkv recover`.
+
+    An option that was typed, or that is in the environment, counts first."""
+    if path is None:
+        path = Path(".env")
+        if not path.exists() or path.is_dir():  # some keep a Python environment there
+            return
+    from dotenv import dotenv_values
+
+    with reading(path) as file:  # it may belong to another program, and hold text of any kind
+        text = file.read().decode("utf-8-sig", "surrogateescape")
+    if "\0" in text:
+        raise Misconfigured(f"{path} is not UTF-8 text: save it again as UTF-8")
+    values = dotenv_values(stream=StringIO(text))
+    options = {param.name: values.get(f"DKV_{param.name}".upper()) for param in ctx.command.params}
+    found = {name: value for name, value in options.items() if value}  # empty counts as not set
+    ctx.default_map = {**found, "restore": found, "recover": found}
+
+
+@click.group(
+    cls=Program,
+    invoke_without_command=True,
+    context_settings={"auto_envvar_prefix": "DKV", "max_content_width": 100},
+)
+@click.option(
+    "--env-file",
+    type=FILE,
+    is_eager=True,
+    expose_value=False,
+    callback=_read_env_file,
+    help="A file of DKV_… variables, for options that are neither typed nor in the environment.  "
+    "[default: .env]",
+)
+@click.option("--name", type=WORD, default="n1", show_default=True, help="This node's name.")
+@click.option(
+    "--data-dir", type=FOLDER, help="Where this node keeps its data.  [default: NAME.dkv]"
+)
+@click.option(
+    "--listen-peer-address",
+    default=":2380",
+    show_default=True,
+    metavar="HOST:PORT",
+    help="Where this node listens for other nodes. Without HOST: on every interface, IPv4 and "
+    "IPv6.",
+)
+@click.option(
+    "--listen-client-address",
+    default=":3000",
+    show_default=True,
+    metavar="HOST:PORT",
+    help="Where this node listens for clients.",
+)
+@click.option(
+    "--initial-cluster",
+    default="",
+    metavar="NAME[=HOST],…",
+    help="The founders of the cluster, the same on every node. Any other node asks them, and joins "
+    "once it is invited. Ports are those of this node, or follow the host: "
+    "n1=10.0.0.1:2380/3000.  [default: the members that this node remembers; a new node is alone]",
+)
+@click.option(
+    "--initial-cluster-state",
+    type=click.Choice(["new", "existing"]),
+    default="new",
+    show_default=True,
+    help="existing: never bootstrap a new cluster, even with an empty data directory. A node that "
+    "started alone needs this before its cluster can grow.",
+)
+@click.option(
+    "--host",
+    default="",
+    metavar="PATTERN",
+    help="The host of each node that has none in --initial-cluster, this node's too. {name} stands "
+    "for the node's name.  [default: {name}]",
+)
+@click.option(
+    "--initial-cluster-token",
+    type=WORD,
+    default="dkv",
+    show_default=True,
+    help="A word that all members share, so that nodes of different clusters refuse each other.",
+)
+@click.option(
+    "--certs",
+    type=FOLDER,
+    help="The folder with NAME.cert, NAME.key, server.cert, server.key, trust, and the other "
+    "founders' certificates, as `dkvctl certs` makes them.",
+)
+@_options_of_0_3
+@click.option(
+    "--insecure",
+    is_flag=True,
+    help="Run without certificates or encryption: every client has all rights.",
+)
+@click.option(
+    "--heartbeat-interval-ms",
+    type=int,
+    default=_TIMING.heartbeat_us // MS,
+    show_default=True,
+    help="How often the leader sends a heartbeat to each member.",
+)
+@click.option(
+    "--election-timeout-ms",
+    type=int,
+    default=_TIMING.election_us_min // MS,
+    show_default=True,
+    help="How long a member waits for the leader before it starts an election: a random time "
+    "between this and twice this.",
+)
+@click.option(
+    "--step-down-timeout-ms",
+    type=int,
+    default=_TIMING.step_down_us // MS,
+    show_default=True,
+    help="A leader that hears no majority for this long gives up leadership.",
+)
+@click.option(
+    "--log-keep-all",
+    is_flag=True,
+    help="Never delete old log entries: log.db keeps every change from now on.",
+)
+@click.option(
+    "--log-keep-entries",
+    type=click.IntRange(min=16),
+    default=RETENTION.entries,
+    show_default=True,
+    help="How many log entries are kept for a member that lags. A member that needs older ones "
+    "receives the whole state instead.",
+)
+@click.option(
+    "--log-keep-mib",
+    type=click.IntRange(min=1),
+    default=RETENTION.bytes // MIB,
+    show_default=True,
+    help="How many MiB of applied log entries are kept at most, also for a member that lags. The "
+    "limit that is reached first counts, this or --log-keep-entries.",
+)
+@click.option(
+    "--compact-keep-revisions",
+    type=click.IntRange(0),
+    default=_POLICY.keep_revisions,
+    show_default=True,
+    help="Keep old versions for at least this many revisions, and for at least "
+    "--compact-keep-age. Both 0: only `dkvctl compact` deletes history.",
+)
+@click.option(
+    "--compact-keep-age",
+    type=DURATION,
+    default="10m",
+    show_default=True,
+    help="Keep old versions for at least this long, and for at least --compact-keep-revisions. "
+    "For example 90s, 10m, 1h or 7d.",
+)
+@click.option(
+    "--quota",
+    type=SIZE,
+    default=_POLICY.quota,
+    metavar="SIZE",
+    help="Refuse puts while state.db holds more than this, for example 10GiB.  [default: no quota]",
+)
+@click.option(
+    "--feature-level-max",
+    type=int,
+    metavar="N",
+    help="Keep the cluster's feature level at N or lower, so that you can go back to the "
+    "version before an upgrade. 0.4 has level 3.  [default: no limit]",
+)
+@click.option(
+    "--metrics-address",
+    default="",
+    metavar="HOST:PORT",
+    help="Where to serve /metrics (Prometheus), /livez and /readyz, by HTTP without encryption.  "
+    "[default: nowhere]",
+)
+@click.option(
+    "--listen-etcd",
+    default="",
+    metavar="HOST:PORT",
+    help="Where to serve etcd's v3 API, as gRPC and JSON. It needs dkv's `etcd` extra. On a "
+    "secured node, clients need TLS and a user.  [default: nowhere]",
+)
+@click.option(
+    "--etcd-cert",
+    type=FILE,
+    help="The etcd port's X.509 certificate (PEM).  [default: NAME.etcd.crt in --certs; none if "
+    "the port is open]",
+)
+@click.option(
+    "--etcd-key",
+    type=FILE,
+    help="The key of --etcd-cert.  [default: NAME.etcd.key in --certs]",
+)
+@click.option(
+    "--etcd-client-ca",
+    type=FILE,
+    help="The authorities whose client certificates name a user at the etcd port.  [default: "
+    "etcd-ca.crt in --certs, if it exists]",
+)
+@click.option(
+    "--etcd-open",
+    is_flag=True,
+    help="Let anybody read and write every key through the etcd port, without a user. The port "
+    "then has TLS only with --etcd-cert. Cannot be combined with --etcd-client-ca.",
+)
+@click.option(
+    "--advertise-etcd",
+    default="",
+    metavar="NAME=URL,…",
+    help="Where clients reach the members' etcd ports, for etcd's list of members; NAME= for a "
+    "member without one.  [default: each member's host, with the scheme and port of this node]",
+)
+@click.option(
+    "--slow-request-ms",
+    type=click.IntRange(0),
+    default=1_000,
+    show_default=True,
+    help="Log each request that takes longer than this; 0: log none.",
+)
+@_limits
+@click.option(
+    "--log-format",
+    type=click.Choice(["text", "json"]),
+    default="text",
+    show_default=True,
+    help="How log lines are written; json: one object per line.",
+)
+@click.option(
+    "--log-level",
+    type=click.Choice(["debug", "info", "warning", "error"]),
+    default="info",
+    show_default=True,
+    help="The least severe lines that are logged.",
+)
+@click.version_option(f"{__version__} ({_BUILD})", prog_name="dkv")
+@click.pass_context
+def dkv(ctx: click.Context, /, **given: Any) -> None:
+    """Run a node of a dkv cluster.
+
+    Without any option, dkv shows three ways to begin.
+
+    Every option can also be set by a variable, in the environment or in a file .env: for example
+    DKV_INITIAL_CLUSTER for --initial-cluster. A typed option counts first, then the environment,
+    then the file.
+    """
+    if ctx.invoked_subcommand is not None:
+        _refuse_options_of_a_node(ctx, given)
+        return
+    if all(ctx.get_parameter_source(name) is _DEFAULT for name in given):
+        click.echo(WAYS, nl=False)
+        return
+    from dkv_actors.process.crash_dump import Crashed
+    from dkv_actors.process.logger import Logger
+    from dkv_actors.process.node import Node  # here, because only a node needs most of dkv
+    from dkv_cli.node.join import Joiner
+
+    settle(given, ctx.get_parameter_source, ("insecure",), ("certs", *_FILES))
+    settle(given, ctx.get_parameter_source, ("log_keep_all",), ("log_keep_entries", "log_keep_mib"))
+    if ctx.get_parameter_source("value_bytes_max") is _DEFAULT and not _limits_of(given).has_room:
+        given["value_bytes_max"] = 1 * MIB  # the default of 0.3, whose options must stay valid
+    settings = _settings(given, _typed(ctx))
+    etcd = _etcd(given, _typed(ctx), settings)
+    for name, value in given.items():  # for a start by `exec`: the file may have been a pipe
+        if value is not None and ctx.get_parameter_source(name) is _FROM_FILE:
+            os.environ[f"DKV_{name.upper()}"] = str(ctx.lookup_default(name))
+    end_at_once()
+    logger = Logger(settings.name, given["log_level"], given["log_format"])
+    try:
+        Node(settings, logger, etcd).run(Joiner(settings) if settings.contacts else None)
+    except (DkvError, Crashed) as error:
+        _end(error, logger)
+
+
+for deferred in (
+    Deferred("inspect", "Show what is in a data directory.", "dkv_cli.node.inspect"),
+    Deferred("local", "Run three secured nodes on this machine, to try dkv.", "dkv_cli.node.local"),
+    Deferred(
+        "recover",
+        "Save the data when a majority is lost for good.",
+        "dkv_cli.backup.recover_command",
+    ),
+    Deferred(
+        "restore",
+        "Make the nodes of a new cluster from a backup.",
+        "dkv_cli.backup.restore_command",
+    ),
+):
+    dkv.add_command(deferred)
+
+
+_DEFAULT = click.core.ParameterSource.DEFAULT
+_FROM_FILE = click.core.ParameterSource.DEFAULT_MAP
+
+
+def _refuse_options_of_a_node(ctx: click.Context, given: dict[str, Any]) -> None:
+    """Raise `UsageError` if a node's option stands before a command, which would ignore it."""
+    for name in given:
+        if ctx.get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE:
+            option = f"--{name.replace('_', '-')}"
+            command = ctx.invoked_subcommand
+            raise click.UsageError(
+                f"{option} stands before `{command}`, where it has no effect: type the options of "
+                f"`{command}` after its name"
+            )
+
+
+# -- from options to settings --------------------------------------------------------------------
+def _typed(ctx: click.Context) -> set[str]:
+    """The options that were typed. They win over variables that contradict them."""
+    typed = click.core.ParameterSource.COMMANDLINE
+    return {name for name in ctx.params if ctx.get_parameter_source(name) is typed}
+
+
+def _settings(given: dict[str, Any], typed: set[str]) -> Settings:
+    name = check_name(given["name"], "--name")
+    listen = {
+        which: parse_address(
+            given[f"listen_{which}_address"], f"--listen-{which}-address", needs_host=False
+        )
+        for which in ("peer", "client")
+    }
+    timing = Timing(
+        heartbeat_us=given["heartbeat_interval_ms"] * MS,
+        election_us_min=given["election_timeout_ms"] * MS,
+        election_us_max=2 * given["election_timeout_ms"] * MS,
+        step_down_us=given["step_down_timeout_ms"] * MS,
+    )
+    retention = _retention(given["log_keep_entries"], given["log_keep_mib"])
+    places = _places(given, typed, listen["peer"], listen["client"])
+    return Settings(
+        name=name,
+        data_dir=given["data_dir"] or Path(f"{name}.dkv"),
+        listen_peer=listen["peer"],
+        listen_client=listen["client"],
+        **places,
+        token=given["initial_cluster_token"],
+        files=_files(given),
+        limits=_limits_of(given),
+        raft=RaftSettings(
+            timing,
+            None if given["log_keep_all"] else retention,
+            level_max=given["feature_level_max"],
+            bootstraps_alone=not places["joining"] and set(places["members"]) <= {name},
+        ),
+        policy=Policy(
+            given["compact_keep_revisions"], int(given["compact_keep_age"] * 1_000), given["quota"]
+        ),
+        slow_us=given["slow_request_ms"] * MS,
+        metrics=_metrics(given["metrics_address"]),
+    )
+
+
+def _limits_of(given: dict[str, Any]) -> ClusterLimits:
+    return ClusterLimits(*(given[field] for field in ClusterLimits._fields))
+
+
+def _etcd(given: dict[str, Any], typed: set[str], settings: Settings) -> "ChildPlan | None":
+    if given["listen_etcd"].strip():
+        from dkv_cli.node.etcd_options import etcd_plan
+
+        return etcd_plan(given, settings)
+    for name in sorted(typed):
+        if "etcd" in name and "listen_etcd" not in typed:
+            raise Misconfigured(f"--{name.replace('_', '-')} needs --listen-etcd HOST:PORT")
+    return None
+
+
+def _metrics(text: str) -> Address | None:
+    text = text.strip()
+    return parse_address(text, "--metrics-address", needs_host=False) if text else None
+
+
+def _retention(entries: int, mib: int) -> LogRetention:
+    """How much log is kept. A short log also has a short tail, and is cut in small steps."""
+    tail, step = min(RETENTION.tail, entries // 2), min(RETENTION.step, max(entries // 8, 1))
+    return LogRetention(tail, entries, step, mib * MIB)
+
+
+def _places(given: dict[str, Any], typed: set[str], peer: Address, client: Address) -> Any:
+    """The fields of `Settings` that say where the nodes are, and whether this one may found.
+    `peer` and `client` are where it listens."""
+    name, pattern = given["name"], given["host"].strip()
+    members, clients = nodes_of(given["initial_cluster"], pattern, peer.port, client.port)
+    listed = split_addresses(given["join"], "--join")
+    asked = tuple(parse_address(a, "--join") for a in listed if a.strip())
+    if "join" in typed and "initial_cluster" not in typed:
+        members = {n: address for n, address in members.items() if n == name}
+    is_newcomer = bool(members) and name not in members
+    if name not in members and (pattern or (is_newcomer and not asked)):
+        host = pattern or ("" if peer.host in EVERYWHERE else peer.host)
+        own = nodes_of(name, host, peer.port, client.port)
+        members, clients = members | own.peers, clients | own.clients
+    if given["advertise_nodes"].strip():
+        clients |= parse_members(given["advertise_nodes"], "--advertise-nodes")
+    others = [clients.get(n, Address(a.host, client.port)) for n, a in members.items() if n != name]
+    return {
+        "members": members,
+        "advertised": clients,
+        "contacts": asked or tuple(dict.fromkeys(others)),
+        "joining": is_newcomer or bool(asked) or given["initial_cluster_state"] == "existing",
+    }
+
+
+def _files(given: dict[str, Any]) -> CertificateFiles | None:
+    if given["insecure"]:
+        return None
+    folder = given["certs"]
+    missing = [f"--{name.replace('_', '-')}" for name in _FILES if given[name] is None]
+    if missing and folder is None:
+        what = "--certs" if len(missing) == len(_FILES) else ", ".join(missing)
+        raise CertificateError(
+            f"{what} missing: a node needs certificates to start. Make them with "
+            "`dkvctl certs`, or give --insecure to run without any security"
+        )
+    name = given["name"]
+    return CertificateFiles(
+        *(given[option] or folder / file.format(name=name) for option, file in _FILES.items())
+    )
+
+
+# -- the end of a run ----------------------------------------------------------------------------
+def _end(error: "DkvError | Crashed", logger: "Logger | None" = None) -> None:
+    """Print why the run failed, and end the process without waiting for the node's threads.
+
+    With `--log-format json` the sentence is a line of the log, for programs that read it."""
+    is_refusal = isinstance(error, DkvError)
+    code = getattr(error, "exit_code", ExitCode.MISCONFIGURED) if is_refusal else 1
+    sys.stdout.flush()
+    if logger is not None and logger.form == "json":
+        logger.say("error", "ended", str(error))
+    else:
+        sys.stderr.write(f"dkv: {printable(redact(str(error)))}\n")
+        sys.stderr.flush()
+    os._exit(code)
+
+
+def main() -> None:
+    run(_run)
+
+
+def _run() -> None:
+    try:
+        dkv(prog_name="dkv")
+    except DkvError as error:
+        _end(error)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,115 @@
+"""The etcd port's /health, /readyz and /livez, and the heartbeat by which its node watches it.
+
+The pages report on the node behind the port, by the rules of `dkv.health`. They need no
+authentication, so concurrent requests share one check, and its result is cached for a moment.
+"""
+
+import asyncio
+import json
+import os
+import sys
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any, Generic, NamedTuple, TypeVar
+
+from aiohttp import web
+
+from dkv import health
+from dkv.client import RequestError
+from dkv.etcd.maintenance import lacks_space
+from dkv.etcd.node_view import NodeView
+from dkv.etcd.scheduler import create_shared_task
+from dkv.host.child_start import HEARTBEAT, HEARTBEAT_S
+
+T = TypeVar("T")
+
+
+class _NodeStatus(NamedTuple):
+    stalled: list[str]
+    lacks_space: bool = False
+    knows_leader: bool = True
+
+
+class _SharedCheck(Generic[T]):
+    """Runs a check on demand, once at a time, and caches its result."""
+
+    def __init__(self, check: Callable[[], Awaitable[T]]) -> None:
+        self._check = check
+        self._task: asyncio.Task[T] | None = None
+        self._expires_s = 0.0
+
+    def result(self) -> asyncio.Future[T]:
+        """Start the check if necessary, and return its future result."""
+        if self._task is None or (self._task.done() and time.monotonic() >= self._expires_s):
+            self._task = create_shared_task(self._run())
+        # Without the shield, a client that disconnects would cancel the check for everyone.
+        return asyncio.shield(self._task)
+
+    async def _run(self) -> T:
+        try:
+            return await self._check()
+        finally:
+            self._expires_s = time.monotonic() + health.PROBE_CACHE_S
+
+
+class HealthPages:
+    """The health pages of one port."""
+
+    def __init__(self, node: NodeView) -> None:
+        self._node = node
+        self._status = _SharedCheck(self._ask_status)
+        self._read_error = _SharedCheck(self._try_read)
+
+    async def respond(self, request: web.BaseRequest) -> web.Response:
+        """Answer a request for /health, /readyz or /livez with 200 or 503, in etcd's formats."""
+        is_json = request.path == "/health"
+        if request.path == "/livez" or (is_json and request.query.get("serializable") == "true"):
+            status = await self._status.result()
+            problem = health.liveness_problem(status.stalled)
+        else:
+            status, error = await asyncio.gather(self._status.result(), self._read_error.result())
+            problem = health.read_problem(status.stalled, error)
+        reason = f"the node {problem}" if problem else ""
+        if not is_json:
+            return web.Response(status=503 if reason else 200, text=f"{reason or 'ok'}\n")
+
+        if problem and not status.stalled and not status.knows_leader:
+            reason = "RAFT NO LEADER"
+        elif status.lacks_space and "NOSPACE" not in request.query.getall("exclude", ()):
+            reason = reason or "ALARM NOSPACE"
+        document = {"health": "false", "reason": reason} if reason else {"health": "true"}
+        body = json.dumps(document, separators=(",", ":")).encode()
+        return web.json_response(body=body, status=503 if reason else 200)
+
+    async def _ask_status(self) -> _NodeStatus:
+        try:
+            answer = await self._node.kv.request("status", health.PROBE_TIMEOUT_S)
+        except RequestError:
+            return _NodeStatus(stalled=[health.EVENT_LOOP])
+        status: dict[str, Any] = answer.result
+        return _NodeStatus(
+            stalled=health.stalled_parts(status),
+            lacks_space=lacks_space(status),
+            knows_leader=bool(status["consensus"]["leader"]),
+        )
+
+    async def _try_read(self) -> str:
+        if not self._node.has_leader:
+            return "no leader"
+        try:
+            await self._node.kv.request("get", health.PROBE_TIMEOUT_S, key=health.PROBE_KEY)
+        except RequestError as error:
+            # The message may contain addresses, which unauthenticated clients should not see.
+            return error.code.name.lower()
+        # The read may have waited for an election. The port rejects calls until it has heard of
+        # the new leader too.
+        return "" if self._node.has_leader else "no leader"
+
+
+async def send_heartbeats() -> None:
+    """Show the node that this process's event loop is running, until cancelled."""
+    while True:
+        with suppress(OSError):  # the node has exited
+            os.write(sys.stdout.fileno(), HEARTBEAT)
+        await asyncio.sleep(HEARTBEAT_S)

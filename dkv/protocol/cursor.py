@@ -1,0 +1,39 @@
+"""The cursor of a watch: the cluster's id, and the id of the last version that was passed.
+
+It means the same at every node. It names the cluster because one that was restored or made anew has
+another history.
+"""
+
+from typing import NamedTuple
+
+from dkv.errors import Code
+from dkv.limits import INT_MAX, SUB_MAX
+from dkv.protocol.operations import Malformed
+
+VERSION_ID_BYTES = 8  # in a cursor or a page token
+
+
+class Cursor(NamedTuple):
+    cluster: bytes
+    version_id: int
+
+    @property
+    def through(self) -> int:
+        """The last revision of which all changes were passed."""
+        return (self.version_id + 1) // SUB_MAX - 1
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether it is at the end of a revision, and not inside the one after `through`."""
+        return (self.version_id + 1) % SUB_MAX == 0
+
+    def pack(self) -> bytes:
+        return self.cluster + self.version_id.to_bytes(VERSION_ID_BYTES)
+
+
+def read_cursor(packed: bytes) -> Cursor:
+    """Read a cursor from untrusted bytes. Raises `Malformed`."""
+    version_id = int.from_bytes(packed[-VERSION_ID_BYTES:])
+    if len(packed) < VERSION_ID_BYTES or not SUB_MAX - 1 <= version_id <= INT_MAX:
+        raise Malformed(Code.BAD_REQUEST, "`cursor` is not the cursor of a watch")
+    return Cursor(packed[:-VERSION_ID_BYTES], version_id)

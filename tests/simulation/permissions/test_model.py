@@ -1,0 +1,15 @@
+"""A model of the rights judges every answer of random clients."""
+
+from collections import Counter
+
+import pytest
+
+from tests.simulation.permissions.play import missing, play
+from tests.support.sizes import portions
+
+
+@pytest.mark.parametrize("seeds", portions(3, 20, 300))
+def test_every_answer_is_the_models(seeds: range) -> None:
+    counts = sum(map(play, seeds), Counter[str]())
+    assert counts["put ok"]
+    assert len(seeds) < 10 or not missing(counts)

@@ -1,0 +1,197 @@
+"""The client's core without a network: tests see what it sends and write the nodes' replies."""
+
+from random import Random
+from typing import Any
+
+from dkv.client.grouping import Answer, Call
+from dkv.client.retries import Core
+from dkv.errors import RULES, Applied, Code, RequestError
+from dkv.limits import SECOND, ClusterLimits
+from dkv.packing import pack
+from dkv.protocol.checking import Checker
+from dkv.protocol.frames import PROTOCOL, Message, read_message
+from dkv.protocol.operations import Malformed
+from dkv.release import THIS
+
+NODES = ("n1", "n2", "n3")
+_OPERATIONS: dict[str, tuple[Any, ...]] = {
+    "put": ("put", b"k", b"v"),
+    "get": ("get", b"k"),
+    "delete": ("delete", b"k"),
+    "compact": ("compact", 1),
+}
+
+
+class Sent:
+    """An operation as a node reads it, with its place in its message."""
+
+    def __init__(self, endpoint: int, message: Message, place: int) -> None:
+        self.endpoint, self.message, self.place = endpoint, message, place
+        self.op = message.ops[place]
+        self.name = self.op[0]
+
+    @property
+    def numbers(self) -> tuple[int, int, int]:
+        """Its session, its sequence, and the lowest one without an answer."""
+        return self.message.session, self.message.first + self.place, self.message.lowest
+
+
+class ClientHarness:
+    """A core and its network. While `held`, nothing is sent before `flush`. Questions for the
+    members are answered at once, unless `silent`."""
+
+    def __init__(
+        self,
+        nodes: int = 3,
+        *,
+        certificate: bytes = b"",
+        pipeline: bool = True,
+        silent: bool = False,
+    ) -> None:
+        self.sent: list[Sent] = []
+        self.messages: list[tuple[int, Message]] = []  # with the endpoint
+        self.full = self.held = False
+        self.leader = ""
+        self.renewed: bytes | None = None  # a newer certificate, as if found on the disk
+        self.outcomes: list[tuple[Answer | None, RequestError | None]] = []
+        self._silent, self._checker = silent, Checker(ClusterLimits(), THIS.level)
+        self._asked: list[Sent] = []  # questions for the members
+        addresses = [f"{name}:3000" for name in NODES[:nodes]]
+        self.core = Core(addresses, self, Random(1), certificate=certificate, pipeline=pipeline)
+        for endpoint in range(nodes):
+            self.connect(endpoint)
+
+    def send(self, endpoint: int, frame: bytes) -> bool:
+        if self.full:
+            return False
+        _number, message = read_message(frame)
+        assert not isinstance(message, Malformed), message.message
+        for op in message.ops:
+            self._checker.check(op)
+        sent = [Sent(endpoint, message, place) for place in range(len(message.ops))]
+        if sent[0].name == "members" and not self._silent:
+            self._asked += sent
+        else:
+            self.messages.append((endpoint, message))
+            self.sent += sent
+        return True
+
+    def renew_credentials(self) -> bytes | None:
+        renewed, self.renewed = self.renewed, None
+        return renewed
+
+    def flush(self) -> None:
+        self.held = False
+        self._end_turn()
+
+    def _end_turn(self) -> None:
+        while not self.held and self.core.ready:
+            self.core.flush()
+            asked, self._asked = self._asked, []
+            for sent in asked:
+                told = {"node": NODES[sent.endpoint], "leader": self.leader, "members": ()}
+                self.core.received(sent.endpoint, packed(reply(sent, told)))
+
+    # -- the application -------------------------------------------------------------------------
+    def start(
+        self, op: str, timeout_us: int = 5 * SECOND, only: int | None = None, value: bytes = b"v"
+    ) -> Call:
+        whole = ("put", b"k", value) if op == "put" else _OPERATIONS.get(op, (op,))
+        call = self.core.start(whole, self._done, timeout_us, only)
+        self._end_turn()
+        return call
+
+    def start_together(self, *ops: str) -> list[Sent]:
+        """Start several calls in one turn, and return the operations that were sent."""
+        before, self.held = len(self.sent), True
+        for op in ops:
+            self.start(op)
+        self.flush()
+        return self.sent[before:]
+
+    def _done(self, answer: Answer | None, error: RequestError | None) -> None:
+        self.outcomes.append((answer, error))
+
+    @property
+    def error(self) -> RequestError:
+        (answer, error) = self.outcomes[-1]
+        assert answer is None
+        assert error is not None
+        return error
+
+    # -- the nodes -------------------------------------------------------------------------------
+    def connect(self, endpoint: int) -> None:
+        self.core.connected(endpoint)
+        self._end_turn()
+
+    def disconnect(self, endpoint: int, why: str = "gone") -> None:
+        self.core.disconnected(endpoint, why)
+        self._end_turn()
+
+    def take(self, name: str = "") -> Sent:
+        """Return the oldest operation that no test has taken yet."""
+        sent = self.sent.pop(0)
+        assert name in ("", sent.name), (name, sent.name)
+        return sent
+
+    def answer(self, sent: Sent, *results: Any) -> None:
+        """Answer an operation and those after it in its message; by default one, with 1. A `Code`
+        refuses its operation."""
+        self.frame(sent.endpoint, reply(sent, *(results or (1,))))
+
+    def refuse(self, sent: Sent, code: Code, applied: Applied = "no", leader: str = "") -> None:
+        """Refuse the whole message of an operation."""
+        self.frame(sent.endpoint, (sent.message.id, 0, (error_of(code, applied, leader),), 1, ()))
+
+    def frame(self, endpoint: int, *replies: Any) -> None:
+        """Send replies in one message."""
+        self.bytes(endpoint, packed(*replies))
+
+    def bytes(self, endpoint: int, frame: bytes) -> None:
+        self.core.received(endpoint, frame)
+        self._end_turn()
+
+    def wait(self, us: int) -> None:
+        """Let time pass. The core is woken when it asked to be."""
+        end = self.core.now_us + us
+        while self.core.wake_us is not None and self.core.wake_us <= end:
+            self.core.now_us = max(self.core.now_us, self.core.wake_us)
+            self.core.tick()
+            self._end_turn()
+        self.core.now_us = end
+
+    def open(self, session: int = 7) -> None:
+        """Answer the request for a session."""
+        self.answer(self.take("open_session"), (session, 600_000))
+
+    def put(self) -> Sent:
+        """Start a write, and return the operation that was sent in its session."""
+        self.start("put")
+        if self.sent[0].name == "open_session":
+            self.open()
+        return self.take("put")
+
+
+def packed(*replies: Any) -> bytes:
+    return pack((PROTOCOL, *replies))
+
+
+def reply(sent: Sent, *results: Any) -> tuple[Any, ...]:
+    """A node's reply to an operation and those after it in its message."""
+    errors = [
+        {"place": place, **error_of(result)}
+        for place, result in enumerate(results, sent.place)
+        if type(result) is Code
+    ]
+    known = [None if type(result) is Code else result for result in results]
+    return sent.message.id, sent.place, errors or None, 9, known
+
+
+def error_of(code: Code, applied: Applied = "no", leader: str = "") -> dict[str, Any]:
+    return {
+        "code": code.name.lower(),
+        "applied": applied,
+        "retry": RULES[code].retry,
+        "leader": leader,
+        "words": "no",
+    }

@@ -1,0 +1,129 @@
+"""Small clients of the etcd port, for gRPC and for JSON. They work with a real etcd, too."""
+
+import http.client
+import json
+import queue
+import ssl
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import grpc
+
+from dkv.etcd.call import Message
+from dkv.etcd.errors import EtcdError
+from dkv.etcd.methods import METHODS
+from dkv.etcd.protobuf_codec import decode, encode
+from tests.support.processes.cluster import PATIENCE_S
+
+
+class Grpc:
+    """`etcd("KV.Put", key=b"k", value=b"v")` returns the reply with the fields that are set, or
+    raises `EtcdError`. `metadata` is sent with each call. With `ca`, it uses TLS."""
+
+    def __init__(
+        self,
+        address: str,
+        *,
+        ca: Path | None = None,
+        cert: Path | None = None,
+        key: Path | None = None,
+        **metadata: str,
+    ) -> None:
+        self.metadata = metadata
+        options = [("grpc.max_receive_message_length", -1), ("grpc.use_local_subchannel_pool", 1)]
+        options += [("grpc.enable_http_proxy", 0), ("grpc.max_reconnect_backoff_ms", 200)]
+        if ca is None:
+            self.channel = grpc.insecure_channel(address, options)
+        else:
+            files = [path and path.read_bytes() for path in (ca, key, cert)]
+            self.channel = grpc.secure_channel(
+                address, grpc.ssl_channel_credentials(*files), options
+            )
+
+    def __enter__(self) -> "Grpc":
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.channel.close()
+
+    def __call__(self, method: str, /, timeout: float = PATIENCE_S, **request: Any) -> Message:
+        known = METHODS[method]
+        ask = self.channel.unary_unary(known.grpc_path)
+        try:
+            reply = ask(encode(known.request, request), timeout, tuple(self.metadata.items()))
+        except grpc.RpcError as error:
+            raise EtcdError(error.code().value[0], error.details()) from None
+        return decode(known.response, reply)
+
+    def stream(self, method: str, /, timeout: float = 3 * PATIENCE_S, **first: Any) -> "Stream":
+        """Begin a call of any kind without waiting, and send `first` if it is given."""
+        stream = Stream(self, method, timeout)
+        if first:
+            stream.send(**first)
+            if not METHODS[method].streams_requests:
+                stream.half_close()
+        return stream
+
+
+class Stream(Iterator[Message]):
+    """`next(stream)` returns a reply, or raises `EtcdError`. Leaving `with` cancels the call."""
+
+    def __init__(self, client: Grpc, method: str, timeout: float) -> None:
+        self._method = METHODS[method]
+        self._requests: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
+        ask = client.channel.stream_stream(self._method.grpc_path)
+        self._call = ask(iter(self._requests.get, None), timeout, tuple(client.metadata.items()))
+        self._call.add_done_callback(lambda _: self.half_close())
+
+    def __enter__(self) -> "Stream":
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.cancel()
+
+    def __next__(self) -> Message:
+        try:
+            return decode(self._method.response, next(self._call))
+        except grpc.RpcError as error:
+            raise EtcdError(error.code().value[0], error.details()) from None
+
+    def send(self, **request: Any) -> None:
+        self._requests.put(encode(self._method.request, request))
+
+    def half_close(self) -> None:
+        self._requests.put(None)
+
+    def cancel(self) -> None:
+        self._call.cancel()
+
+
+class Json:
+    """One connection to the JSON gateway. Bodies are JSON as it is on the wire, or bytes."""
+
+    def __init__(self, address: str, tls: ssl.SSLContext | None = None, **headers: str) -> None:
+        self.headers = headers
+        self.connection = (
+            http.client.HTTPSConnection(address, timeout=PATIENCE_S, context=tls)
+            if tls
+            else http.client.HTTPConnection(address, timeout=PATIENCE_S)
+        )
+
+    def __enter__(self) -> "Json":
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.connection.close()
+
+    def open(self, path: str, body: Any = b"", method: str = "POST") -> http.client.HTTPResponse:
+        """Return the response unread. Each line of a stream is one document."""
+        sent = body if isinstance(body, bytes) else json.dumps(body)
+        self.connection.request(method, path, sent, self.headers)
+        return self.connection.getresponse()
+
+    def __call__(self, path: str, body: Any = b"", method: str = "POST") -> tuple[int, Any]:
+        """Return the status, and the document or text."""
+        response = self.open(path, body, method)
+        text = response.read().decode()
+        is_json = response.headers["Content-Type"] == "application/json"
+        return response.status, json.loads(text) if is_json else text

@@ -1,0 +1,71 @@
+"""Real nodes, each with its etcd port."""
+
+import time
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+from tests.support.etcd.clients import Grpc, Json
+from tests.support.processes.cluster import Cluster
+from tests.support.processes.ports import free_ports
+
+
+class EtcdCluster(Cluster):
+    """Insecure by default, so the ports need neither TLS nor a user."""
+
+    def __init__(
+        self, folder: Path, size: int = 3, *, secure: bool = False, options: Iterable[str] = ()
+    ) -> None:
+        super().__init__(folder, size, secure=secure, options=options)
+        folder.mkdir(parents=True, exist_ok=True)
+        self.etcd_ports = dict(zip(self.names, free_ports(size), strict=True))
+
+    def __enter__(self) -> "EtcdCluster":
+        return self
+
+    def address(self, name: str = "n1") -> str:
+        return f"{self.hosts[name]}:{self.etcd_ports[name]}"
+
+    def grpc(self, name: str = "n1", **options: Any) -> Grpc:
+        return Grpc(self.address(name), **options)
+
+    def json(self, name: str = "n1", **options: Any) -> Json:
+        return Json(self.address(name), **options)
+
+    def child(self, name: str = "n1") -> int:
+        """Return the process id of a node's etcd port."""
+        node = self.processes[name].pid
+        lists = Path(f"/proc/{node}/task").glob("*/children")
+        (child,) = " ".join(path.read_text() for path in lists).split()
+        return int(child)
+
+    def flags(self, name: str, **changes: str) -> list[str]:
+        scheme = "https" if self.secure and "--etcd-open" not in self.options else "http"
+        urls = ",".join(f"{other}={scheme}://{self.address(other)}" for other in self.etcd_ports)
+        etcd = {"listen_etcd": self.address(name), "advertise_etcd": urls}
+        return super().flags(name, **etcd | changes)
+
+    def serve(self, *names: str) -> "EtcdCluster":
+        """Start these nodes (default: all), and wait until they and their ports serve."""
+        self.start(*names)
+        self.wait_serving(*names)
+        self.wait_ports(*names)
+        return self
+
+    def wait_ports(self, *names: str, **options: Any) -> None:
+        """Wait until these ports say that they are healthy. `options` are those of `Json`.
+
+        `wait_serving` is not enough: a port polls its node, so it learns of a leader later.
+        """
+        give_up = time.monotonic() + self.patience_s
+        for name in names or self.names:
+            while not self._is_healthy(name, options):
+                assert time.monotonic() < give_up, self.lines(name)[-2_000:]
+                time.sleep(0.05)
+
+    def _is_healthy(self, name: str, options: dict[str, Any]) -> bool:
+        try:
+            with self.json(name, **options) as ask:
+                return ask("/health", method="GET")[0] == 200
+        except OSError:
+            return False

@@ -1,0 +1,169 @@
+"""A gateway without a network: tests pass in client messages, and see its replies and letters."""
+
+from typing import Any, NamedTuple
+
+from dkv.counters import Counters
+from dkv.errors import Code
+from dkv.ids import ClusterSeed
+from dkv.kv.access import OPEN
+from dkv.kv.answer import pack_answer, refusal
+from dkv.kv.reads.tail import AppliedEntries
+from dkv.limits import MS, ClusterLimits
+from dkv.messages.address import ClientConnection, Instant, Local
+from dkv.messages.messages import (
+    AccessChanged,
+    Applied,
+    FromClient,
+    LeaderChanged,
+    LogLine,
+    Propose,
+    Read,
+    ReadIndex,
+)
+from dkv.protocol.frames import Op, pack_message
+from dkv.protocol.operations import Malformed, Role
+from dkv.release import THIS
+from dkv_actors.gateway.admission import Admission
+from dkv_actors.gateway.gateway import Gateway
+from dkv_actors.gateway.pending import ETCD_PORT, Principal
+from dkv_actors.unsent import Unsent
+from tests.support.outcome import Outcome, outcomes
+
+ROLES = {"reader": Role.READER, "writer": Role.WRITER, "admin": Role.ADMIN}
+TTL_US = 5_000 * MS
+DONE = pack_answer(5, (5,))  # the answer to one operation
+
+
+def verify(text: bytes, user: str, wall_s: int) -> Principal:
+    """In these tests a certificate is the text `name:role:key`."""
+    name, role, key = text.decode().split(":")
+    if key != user:
+        raise Malformed(Code.CERTIFICATE_REFUSED, f"at {wall_s} another connection's key")
+    return ETCD_PORT if name == ETCD_PORT.name else Principal(name, ROLES[role], 2**40)
+
+
+FOUNDING = ClusterSeed(b"authority", "token", ("n1", "n2", "n3"))
+
+
+def no_key(_text: bytes, name: str, _wall_s: int) -> bytes:
+    """Return the key of a member's certificate, which here is its name."""
+    return name.encode()
+
+
+class Told(NamedTuple):
+    """What a client was told of one operation. `place` is None if its whole message was refused."""
+
+    client: bytes
+    id: int
+    place: int | None
+    outcome: Outcome
+
+
+def other_facts() -> dict[str, Any]:
+    consensus = {"role": "leader", "leader": "n1", "term": 1, "last": 0, "saved": 0, "commit": 0}
+    return {"node": {"name": "n1"}, "consensus": consensus, "log": {}, "machine": {"revision": 0}}
+
+
+class GatewayHarness:
+    def __init__(
+        self,
+        *,
+        secure: bool = False,
+        limits: ClusterLimits | None = None,
+        unsent: Unsent | None = None,
+    ) -> None:
+        self.limits = limits or ClusterLimits()
+        self.counters = Counters()
+        self.admission = Admission(self.limits, verify if secure else None, self.counters)
+        self.applied = AppliedEntries(self.limits, 0)
+        self.gateway = Gateway(
+            "n1",
+            self.limits,
+            self.admission,
+            other_facts,
+            self.applied,
+            unsent or Unsent(),
+            self.counters,
+            FOUNDING,
+            no_key,
+        )
+        self.now_us = 1_000_000
+        self.inside: list[Any] = []  # letters to the other actors
+        self.said: list[LogLine] = []
+        self.told: list[Told] = []
+        self.frames: list[tuple[bytes, bytes]] = []  # (client, frame) that brought these
+        self._sent = 0
+        self.lead("n1")
+        self.handle(AccessChanged(OPEN))
+
+    def handle(self, *letters: Any) -> None:
+        for to, letter in self.gateway.handle(list(letters), Instant(self.now_us, 1_700_000_000)):
+            if isinstance(to, ClientConnection):
+                self.frames.append((to.routing_id, letter))
+                self.told += [Told(to.routing_id, *told) for told in outcomes(letter)]
+            elif isinstance(letter, LogLine):
+                self.said.append(letter)
+            else:
+                assert isinstance(to, Local)
+                self.inside.append(letter)
+
+    def lead(self, leader: str, term: int = 1) -> None:
+        self.handle(LeaderChanged(term, leader, True, (), THIS.level))
+
+    def wait(self, us: int) -> None:
+        end = self.now_us + us
+        while self.gateway.deadline <= end:
+            self.now_us = max(self.now_us + 1, self.gateway.deadline)
+            self.handle()
+        self.now_us = end
+
+    # -- clients ---------------------------------------------------------------------------------
+    def frame(self, frame: bytes, user: str = "insecure", client: bytes = b"c1") -> None:
+        self.handle(FromClient(client, user, frame))
+
+    def send(self, *ops: Op, user: str = "insecure", client: bytes = b"c1", **header: int) -> int:
+        """Send operations in one message, and return its id. `header` has session, first, lowest
+        and ttl_ms."""
+        self._sent += 1
+        self.frame(pack_message(self._sent, ops, **header), user, client)
+        return self._sent
+
+    def present(self, name: str, role: str, user: str) -> None:
+        self.send(("present", f"{name}:{role}:{user}".encode()), user=user)
+        assert self.told.pop().outcome.ok
+
+    # -- what came of it -------------------------------------------------------------------------
+    def error(self) -> tuple[str, str]:
+        """Return code and `applied` of the only outcome so far. No letter may have gone to an
+        actor."""
+        assert self.inside == []
+        (told,) = self.told
+        self.told.clear()
+        assert not told.outcome.ok
+        return told.outcome.code, told.outcome.applied
+
+    def codes(self) -> list[str]:
+        """Return the code of each outcome since the last call."""
+        codes = [told.outcome.code for told in self.told]
+        self.told.clear()
+        return codes
+
+    def silence(self) -> str:
+        """Check that a message was dropped: no reply, no letter. Returns the name of its
+        counter."""
+        assert (self.told, self.inside) == ([], [])
+        ((name, count),) = self.counters.facts().items()
+        assert count == 1
+        return name
+
+    def posted(self) -> Any:
+        """Return the only letter that went to another actor."""
+        (letter,) = self.inside
+        self.inside.clear()
+        assert isinstance(letter, Propose | ReadIndex | Read)
+        return letter
+
+    def apply(self, batch: int, code: Code = Code.OK) -> None:
+        """Have the state machine answer the only request of a batch, which has one operation."""
+        answer = DONE if code is Code.OK else refusal(code, 5)
+        self.handle(Applied(batch, (answer,)))

@@ -1,0 +1,111 @@
+"""Draws transactions on few keys and leases, so that their operations meet each other.
+
+It looks at the model to choose operands that are nearly right.
+"""
+
+from random import Random
+from typing import Any
+
+import msgpack
+
+from dkv.protocol.frames import Op
+from dkv.protocol.operations import end_of_prefix, operation
+from tests.support.model.interpreter import Item
+from tests.support.model.store import ModelStore
+
+ROOT = b"app/txn/"
+PREFIXES = [ROOT + name for name in (b"a/", b"b/", b"c/")]
+KEYS = [prefix + name for prefix in PREFIXES for name in (b"1", b"2", b"3", b"4")]
+_VALUES = (b"", b"text", b"1", b"2", b"7", b"-3", b"40", b"500", b"%d" % (2**63 - 1))
+_TARGETS = ("value", "version", "created", "revision", "lease", "count")
+_READS = ("get", "get", "list")
+_SINGLE = (*["put"] * 8, "add", "add", "delete", "delete", "copy", "grant", "grant", "revoke")
+_LEASES = (1, 2, 3)
+
+
+class Drawing:
+    def __init__(self, dice: Random, model: ModelStore) -> None:
+        self._dice, self._model = dice, model
+
+    def single(self) -> Op:
+        """Return a write that needs no transaction."""
+        return self._operation(self._dice.choice((*_SINGLE, "renew")))
+
+    def body(self, *, writes: bool = True, tag: bytes = b"", depth: int = 1) -> bytes:
+        """Return a transaction. `tag` makes it differ from all others, and changes nothing."""
+        dice = self._dice
+        names = (*_SINGLE, "delete_range", *_READS, *_READS) if writes else _READS
+
+        def one() -> Op:
+            if depth < 4 and dice.random() < 0.15:
+                return "txn", self.body(writes=writes, depth=depth + 1)
+            return self._operation(dice.choice(names))
+
+        compares = [self._compare() for _ in range(dice.choice((0, 1, 1, 2)))]
+        compares += [("version", "=", 0, tag)] if tag else []
+        branches = [[one() for _ in range(dice.randint(depth == 1, 5 - depth))] for _ in range(2)]
+        return bytes(msgpack.packb((compares, *branches)))
+
+    def _compare(self) -> Op:
+        dice, item = self._dice, self._item()
+        target = dice.choice(_TARGETS)
+        operand = dice.randint(0, 3) if target == "count" else getattr(item, target)
+        keys = self._range() if dice.random() < 0.4 else (item.key,)
+        relation = dice.choice(("=", "=", "=", "!=", "<", ">"))
+        return target, relation, b"1" if operand is None else operand, *keys
+
+    def _operation(self, name: str) -> Op:
+        dice, item = self._dice, self._item()
+        expected = self._rarely(dice.choice((item.revision, item.revision, 0)))
+        match name:
+            case "put":
+                return operation(name, key=item.key, expected=expected, **self._put_options())
+            case "add":
+                return name, item.key, dice.choice((None, 5, -2, -(2**63)))
+            case "delete":
+                return name, item.key, expected
+            case "delete_range":
+                return name, *self._range()
+            case "copy":
+                prefix, to = self._copied()
+                return name, prefix, self._rarely(ROOT) or to, dice.random() < 0.5
+            case "grant":
+                return name, self._lease(exists=False), dice.choice((1, 2_500, 3_000))
+            case "revoke" | "renew":
+                return name, self._lease(exists=True)
+            case "get":
+                return operation(name, key=item.key, revision=self._revision())
+        start, end = self._range()
+        flags = {flag: self._rarely(True) for flag in ("keys_only", "count_only")}
+        flags |= {"full": dice.random() < 0.5, "limit": self._rarely(2)}
+        return operation("list", start=start, end=end, revision=self._revision(), **flags)
+
+    def _put_options(self) -> dict[str, Any]:
+        dice = self._dice
+        options = {flag: self._rarely(True, 0.05) for flag in ("keep_lease", "keep_value", "stamp")}
+        options["lease"] = self._rarely(self._lease(exists=True), 0.3)
+        is_empty = options["keep_value"] and dice.random() < 0.9
+        return options | {"value": b"" if is_empty else dice.choice(_VALUES)}
+
+    def _rarely(self, value: Any, chance: float = 0.1) -> Any:
+        return value if self._dice.random() < chance else None
+
+    def _item(self) -> Item:
+        key = self._dice.choice(KEYS)
+        return self._model.keys.get(key, Item(key))
+
+    def _copied(self) -> list[bytes]:
+        return self._dice.sample(PREFIXES, 2)
+
+    def _range(self) -> tuple[bytes, ...]:
+        if self._dice.random() < 0.3:
+            return tuple(sorted(self._dice.sample(KEYS, 2)))
+        prefix = self._rarely(ROOT) or self._dice.choice(PREFIXES)
+        return prefix, end_of_prefix(prefix)
+
+    def _lease(self, *, exists: bool) -> int:
+        fitting = [lease for lease in _LEASES if (lease in self._model.ttls) == exists]
+        return int(self._dice.choice(self._rarely(_LEASES) or fitting or _LEASES))
+
+    def _revision(self) -> int | None:
+        return self._rarely(max(self._model.revision - self._dice.randint(-1, 8), 0), 0.15)

@@ -1,0 +1,262 @@
+"""Attackers at a node's ports: guests, thieves of a node's key, and other protocols.
+
+They use raw sockets and frames made by hand. Everything waits for an event, with a limit that only
+a failure reaches.
+"""
+
+import itertools
+import socket
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from types import TracebackType
+from typing import Any
+
+import zmq
+from zmq.utils import z85
+from zmq.utils.monitor import recv_monitor_message
+
+from dkv.limits import REQUEST_TTL_MS_DEFAULT
+from dkv.messages.codec import seal, unseal
+from dkv.messages.messages import Envelope
+from dkv.protocol.frames import Op, Reply, pack_message, read_replies
+from dkv.protocol.operations import operation
+from dkv.security.identity import KIND
+from dkv.security.secrets import CurvePair, curve_pair, read_secret
+from dkv_cli.certs.writing import draw_curve_pair
+from tests.support.processes.cluster import PATIENCE_S, Cluster
+
+NO_SESSION = 0, 0, 0  # session, first and lowest sequence
+_VERDICTS = (
+    zmq.EVENT_HANDSHAKE_SUCCEEDED
+    | zmq.EVENT_HANDSHAKE_FAILED_AUTH
+    | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
+    | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
+)
+
+
+def wait_until(holds: Callable[[], Any], what: str) -> None:
+    give_up = time.monotonic() + PATIENCE_S
+    while not holds():
+        assert time.monotonic() < give_up, f"not within {PATIENCE_S:.0f} s: {what}"
+        time.sleep(0.02)
+
+
+def pair_of(cluster: Cluster, who: str) -> CurvePair:
+    """A key pair from the cluster's folder of certificates."""
+    return curve_pair(read_secret(cluster.folder / "certs" / f"{who}.key", KIND))
+
+
+def text_of(cluster: Cluster, who: str) -> bytes:
+    return (cluster.folder / "certs" / f"{who}.cert").read_bytes()
+
+
+class Dealer:
+    """A DEALER socket with its own context. `options` are set before it connects."""
+
+    def __init__(self, port: int, options: Iterable[tuple[int, Any]] = ()) -> None:
+        self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+        self.socket = self._context.socket(zmq.DEALER)
+        for option, value in ((zmq.LINGER, 0), (zmq.HANDSHAKE_IVL, 1_000), *options):
+            self.socket.set(option, value)
+        self._monitor = self.socket.get_monitor_socket(_VERDICTS | zmq.EVENT_DISCONNECTED)
+        self.socket.connect(f"tcp://127.0.0.1:{port}")
+
+    def __enter__(self) -> "Dealer":
+        return self
+
+    def __exit__(
+        self,
+        _type: type[BaseException] | None,
+        _error: BaseException | None,
+        _trace: TracebackType | None,
+    ) -> None:
+        self.socket.disable_monitor()
+        self._monitor.close(0)
+        self._context.destroy(0)
+
+    def event(self) -> int:
+        """Wait for the next handshake or the end of a connection."""
+        assert self._monitor.poll(int(PATIENCE_S * 1_000)), "nothing happened to the connection"
+        return int(recv_monitor_message(self._monitor)["event"])
+
+    def is_let_in(self) -> bool:
+        """Whether the first handshake succeeds."""
+        event = self.event()
+        return event == zmq.EVENT_HANDSHAKE_SUCCEEDED
+
+    def wait_for_the_end(self) -> None:
+        while self.event() != zmq.EVENT_DISCONNECTED:
+            pass
+
+
+def curve(pair: CurvePair, server_key: bytes) -> list[tuple[int, Any]]:
+    """The socket options of a Curve client."""
+    return [
+        (zmq.CURVE_PUBLICKEY, z85.encode(pair.public)),
+        (zmq.CURVE_SECRETKEY, z85.encode(pair.secret)),
+        (zmq.CURVE_SERVERKEY, z85.encode(server_key)),
+    ]
+
+
+# -- at the client port --------------------------------------------------------------------------
+class Caller(Dealer):
+    """Speaks the client protocol by hand, with a key pair of the cluster (`who`) or another one."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        node: str,
+        who: str = "",
+        pair: CurvePair | None = None,
+        options: Iterable[tuple[int, Any]] = (),
+    ) -> None:
+        pair = pair or (pair_of(cluster, who) if who else draw_curve_pair())
+        keys = curve(pair, pair_of(cluster, "server").public)
+        super().__init__(cluster.clients[node], [*keys, *options])
+        self._ids = itertools.count(1)
+        self._heard: deque[Reply] = deque()
+        if who:
+            assert code_of(self.present(text_of(cluster, who))) == "ok"
+
+    def __enter__(self) -> "Caller":
+        return self
+
+    def say(self, *frames: bytes) -> None:
+        self.socket.send_multipart(frames)
+
+    def send(self, *ops: Op, sequences: tuple[int, int, int] = NO_SESSION, ttl_ms: int = 0) -> int:
+        """Send a message with these operations, and return its id."""
+        number = next(self._ids)
+        self.say(pack_message(number, ops, *sequences, ttl_ms or REQUEST_TTL_MS_DEFAULT))
+        return number
+
+    def hear(self) -> Reply:
+        """The next reply."""
+        while not self._heard:
+            assert self.socket.poll(int(PATIENCE_S * 1_000)), "no reply"
+            self._heard += read_replies(self.socket.recv())
+        return self._heard.popleft()
+
+    def has_heard(self) -> bool:
+        """Whether a reply is there."""
+        return bool(self._heard or self.socket.poll(0))
+
+    def ask(
+        self, name: str, /, sequences: tuple[int, int, int] = NO_SESSION, **arguments: Any
+    ) -> Reply:
+        """Send one operation and return its reply. Any other reply is an error."""
+        number = self.send(operation(name, **arguments), sequences=sequences)
+        reply = self.hear()
+        assert reply.id == number
+        return reply
+
+    def present(self, text: bytes) -> Reply:
+        return self.ask("present", certificate=text)
+
+
+def code_of(reply: Reply) -> str:
+    """The code of the reply's first error, else "ok"."""
+    return str(reply.errors[0]["code"]) if reply.errors else "ok"
+
+
+# -- at the peer port ----------------------------------------------------------------------------
+class Thief(Dealer):
+    """Has a member's key, and sends any letters to another member. `envelope` is a true one."""
+
+    def __init__(self, cluster: Cluster, name: str, target: str, envelope: Envelope) -> None:
+        keys = curve(pair_of(cluster, name), pair_of(cluster, target).public)
+        super().__init__(cluster.peers[target], keys)
+        self.envelope = envelope
+
+    def __enter__(self) -> "Thief":
+        return self
+
+    def post(self, *letters: Any, **changes: Any) -> None:
+        self.say(seal(self.envelope._replace(**changes), letters))
+
+    def say(self, *frames: bytes) -> None:
+        self.socket.send_multipart(frames)
+
+
+def overhear(cluster: Cluster, name: str) -> Envelope:
+    """The envelope of the leader's letters to `name`.
+
+    The node is stopped, a socket of the test takes its port and receives a letter, and the node is
+    started again. The disk and boot id of `name` are 0 in this envelope, because the leader does
+    not know them.
+    """
+    assert cluster.stop(name) == {name: 0}
+    context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+    port = context.socket(zmq.ROUTER)
+    port.set(zmq.CURVE_SERVER, 1)
+    port.set(zmq.CURVE_SECRETKEY, z85.encode(pair_of(cluster, name).secret))
+    port.bind(f"tcp://127.0.0.1:{cluster.peers[name]}")
+    assert port.poll(int(PATIENCE_S * 1_000)), "nobody writes to it"
+    envelope, _letters = unseal(port.recv_multipart()[-1])
+    context.destroy(0)
+    cluster.start(name)
+    cluster.wait_serving(name)
+    return envelope
+
+
+def envelope_of(cluster: Cluster, name: str, overheard: Envelope) -> Envelope:
+    """The envelope that `name` itself would write now."""
+    with cluster.client(name) as kv:
+        facts = kv.status()["consensus"]
+    return overheard._replace(
+        name=name, disk=facts["disk"], boot=facts["boot"], to_disk=0, to_boot=0
+    )
+
+
+# -- other protocols than ZeroMQ -------------------------------------------------------------------
+def greeting(mechanism: bytes, version: bytes = b"\3\1") -> bytes:
+    """The first 64 bytes of a ZMTP 3 connection."""
+    return b"\xff" + bytes(8) + b"\x7f" + version + mechanism.ljust(20, b"\0") + bytes(32)
+
+
+@contextmanager
+def plugs(ports: Iterable[int], count: int = 1) -> Iterator[list[socket.socket]]:
+    """Bare TCP connections, `count` to each port."""
+    opened = [
+        socket.create_connection(("127.0.0.1", port), PATIENCE_S)
+        for port in ports
+        for _ in range(count)
+    ]
+    try:
+        yield opened
+    finally:
+        for plug in opened:
+            plug.close()
+
+
+def send_all(plug: socket.socket, data: bytes) -> None:
+    """Send as much as the other side accepts before it closes the connection."""
+    try:
+        plug.sendall(data)
+    except OSError:
+        return
+
+
+def wait_until_closed(plug: socket.socket, trickle: bytes = b"") -> int:
+    """Wait until the other side closes. Returns how many bytes it sent before.
+
+    Meanwhile `trickle` is sent again and again, one byte at a time.
+    """
+    said, give_up = 0, time.monotonic() + PATIENCE_S
+    plug.settimeout(0.1)
+    for byte in itertools.cycle(trickle or (None,)):
+        assert time.monotonic() < give_up, f"still open after {PATIENCE_S:.0f} s"
+        try:
+            if byte is not None:
+                plug.sendall(bytes((byte,)))
+            data = plug.recv(4_096)
+        except TimeoutError:
+            continue
+        except OSError:
+            return said
+        if not data:
+            return said
+        said += len(data)
+    raise AssertionError

@@ -1,0 +1,45 @@
+"""Real nodes that run the code of an earlier commit, beside nodes of this one."""
+
+import subprocess
+from pathlib import Path
+
+from tests.support.processes.cluster import Cluster
+
+ROOT = Path(__file__).resolve().parents[3]
+COMMIT_0_4_0 = "c654c61a57cde61771fc16910e0fe66c5e9d3ef6"
+
+
+class Mixed(Cluster):
+    """A cluster in which the nodes `old` run the code in `earlier`, until that is None. Each node
+    starts with the `variables` (NAME=VALUE) in its environment."""
+
+    earlier: Path | None = None
+    old = frozenset[str]()
+    variables: tuple[str, ...] = ()
+
+    def launcher(self, name: str) -> list[str]:
+        command = super().launcher(name)
+        if name in self.old and self.earlier is not None:
+            command = [f"PYTHONPATH={self.earlier}", "PYTHONSAFEPATH=1", *command]
+        return ["env", *self.variables, *command]
+
+
+def has_commit(commit: str) -> bool:
+    """Whether git has this commit. A shallow clone or an archive lacks it."""
+    command = ["git", "-C", str(ROOT), "cat-file", "-e", commit]
+    try:
+        return not subprocess.run(command, check=False, capture_output=True).returncode
+    except FileNotFoundError:
+        return False
+
+
+def lay_out(commit: str, folder: Path, *more: str) -> Path:
+    """Extract the source of a commit, and the paths `more`, into a new folder."""
+    folder.mkdir()
+    archive = subprocess.run(
+        ["git", "-C", str(ROOT), "archive", commit, "dkv", "actors", "cli", *more],
+        check=True,
+        capture_output=True,
+    )
+    subprocess.run(["tar", "-x", "-C", str(folder)], input=archive.stdout, check=True)
+    return folder

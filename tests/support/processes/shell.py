@@ -1,0 +1,49 @@
+"""`dkv` and `dkvctl` as a person types them: the installed programs, in a folder of the test.
+
+The environment has no variables of dkv, except those that a test sets.
+"""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+from tests.support.processes.cluster import PATIENCE_S
+
+Done = subprocess.CompletedProcess[bytes]
+
+
+class Shell:
+    """Runs commands. `options` are inserted before each command of `dkvctl`."""
+
+    def __init__(self, folder: Path, *options: str) -> None:
+        self.folder = folder
+        self.options = options
+        self.environment = {k: v for k, v in os.environ.items() if not k.startswith("DKV")}
+        self.environment["XDG_CONFIG_HOME"] = str(folder / "config")
+
+    def start(
+        self, program: str, *words: str, env: dict[str, str] | None = None, **how: Any
+    ) -> subprocess.Popen[bytes]:
+        command = [str(Path(sys.executable).with_name(program)), *words]
+        streams = {
+            "stdin": subprocess.DEVNULL,
+            "stdout": subprocess.PIPE,
+            "stderr": subprocess.PIPE,
+        }
+        return subprocess.Popen(
+            command, cwd=self.folder, env=self.environment | (env or {}), **(streams | how)
+        )
+
+    def run(self, program: str, *words: str, given: bytes | None = None, **how: Any) -> Done:
+        """Run a program to its end. `given` is its standard input, through a pipe."""
+        if given is not None:
+            how["stdin"] = subprocess.PIPE
+        with self.start(program, *words, **how) as process:
+            out, err = process.communicate(given, timeout=2 * PATIENCE_S)
+        assert b"Traceback" not in (err or b""), err.decode()
+        return Done(words, process.returncode, out, err)
+
+    def ctl(self, *words: str, **how: Any) -> Done:
+        return self.run("dkvctl", *self.options, *words, **how)

@@ -1,0 +1,126 @@
+"""One node's Raft without a network: tests pass in letters, and see what it sends."""
+
+from random import Random
+from typing import Any
+
+from dkv.limits import MS, RETENTION, LogRetention
+from dkv.messages.address import Instant, Local, Peer
+from dkv.messages.entries import Entry, Kind, Position, follow
+from dkv.messages.messages import Append, Heartbeat, Held, PreVoted, Saved, Voted, Write
+from dkv.raft import handlers, turn
+from dkv.raft.configuration import Configuration, MemberRecord, founders
+from dkv.raft.core import Raft, Start
+from dkv.raft.roles import Leader
+from dkv.raft.settings import RaftSettings
+
+N1, N2, N3 = Peer("n1", 11, 101), Peer("n2", 12, 102), Peer("n3", 13, 103)
+MEMBERS = (("n1", 11), ("n2", 12), ("n3", 13))
+FORMED = bytes(7) + b"f"
+CONFIGURED = Configuration(tuple(MemberRecord(*m) for m in MEMBERS), 1, FORMED, 1)
+
+
+def log_of(*terms: int) -> list[Entry]:
+    """Return a log: the same first entry for all, then one entry of each term."""
+    entries = [follow(bytes(8), (1, 0, Kind.GENESIS, 0, 0, b""))]
+    for term in terms:
+        row = (len(entries) + 1, term, Kind.COMMANDS, 0, 0, b"of %d" % term)
+        entries.append(follow(entries[-1].checksum, row))
+    return entries
+
+
+def row_of(term: int, payload: bytes = b"") -> tuple[int, int, int, int, bytes]:
+    return (term, Kind.COMMANDS, 0, 0, payload or b"of %d" % term)
+
+
+def start_of(*terms: int, term: int = 0, commit: int = 1, formed: bool = True) -> Start:
+    """Return the start of n1 from a disk whose log has these terms."""
+    entries = log_of(*terms)
+    unformed = founders(name for name, _disk in MEMBERS)
+    return Start(
+        name="n1",
+        disk=11,
+        joining=False,
+        term=term or max(terms, default=0),
+        vote=0,
+        base=Position(0, 0, bytes(8)),
+        runs=tuple((e.index, e.term) for e in entries),
+        entries=tuple(entries),
+        config_history=(CONFIGURED if formed else unformed,),
+        commit=commit,
+        applied=1,
+        tick=0,
+    )
+
+
+class RaftHarness:
+    """The Raft of node n1."""
+
+    def __init__(
+        self,
+        *terms: int,
+        term: int = 0,
+        commit: int = 1,
+        formed: bool = True,
+        retention: LogRetention | None = RETENTION,
+    ) -> None:
+        start = start_of(*terms, term=term, commit=commit, formed=formed)
+        self.raft = Raft(start, 101, RaftSettings(retention=retention), Random(1))
+        self.counters = self.raft.counters
+        self.raft.peers = {"n2": N2, "n3": N3}  # as the peer filter remembers them
+        turn.begin(self.raft)
+        self.end()
+
+    def take(self, peer: Peer, *letters: Any) -> list[tuple[Any, Any]]:
+        """Handle these letters in one turn, and return the outbox."""
+        for letter in letters:
+            handlers.receive(self.raft, peer, letter)
+        return self.end()
+
+    def end(self) -> list[tuple[Any, Any]]:
+        if not self.raft.is_steady or self.raft.now.us >= self.raft.role.deadline:
+            turn.do_chores(self.raft)
+        turn.end(self.raft)
+        out, self.raft.out = self.raft.out, []
+        return out
+
+    def wait(self, us: int) -> list[tuple[Any, Any]]:
+        self.raft.now = Instant(self.raft.now.us + us, 0)
+        return self.end()
+
+    def save(self) -> list[tuple[Any, Any]]:
+        """Let the log acknowledge every `Write` so far."""
+        return self.take(N1, Saved(self.raft.writes.number))
+
+    def append(self, *terms: int, prev: int, term: int, commit: int = 0, match: int = 0) -> Append:
+        """Return an Append whose previous entry is the one in this node's log."""
+        tail = self.raft.tail
+        at = tail.get(prev)
+        prev_checksum = at.checksum if at else bytes(8)
+        prev_term = at.term if at else term
+        return Append(
+            term, prev, prev_term, prev_checksum, tuple(map(row_of, terms)), commit, match, 0
+        )
+
+    def heartbeat(self, acknowledged: tuple[Held, ...] = ()) -> Heartbeat:
+        """Return a heartbeat of this node's own term."""
+        return Heartbeat(self.raft.term, 1, 1, 0, 0, acknowledged)
+
+    def lead(self) -> None:
+        """Win an election with the vote of n2."""
+        self.wait(2_000 * MS)
+        self.take(N2, PreVoted(self.raft.term, self.raft.term + 1, True))
+        self.take(N1, Voted(self.raft.term, True))
+        self.take(N2, Voted(self.raft.term, True))
+        assert isinstance(self.raft.role, Leader)
+
+
+def to(peer: Any, out: list[tuple[Any, Any]]) -> list[Any]:
+    return [letter for who, letter in out if who == peer]
+
+
+def writes(out: list[tuple[Any, Any]]) -> list[Write]:
+    return [letter for letter in to(Local.LOG, out) if isinstance(letter, Write)]
+
+
+def sealed(out: list[tuple[Any, Any]]) -> list[tuple[Any, Any]]:
+    return [pair for write in writes(out) for pair in write.sealed]

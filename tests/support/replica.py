@@ -1,0 +1,132 @@
+"""One state machine with a disk in memory, without log and network."""
+
+from typing import Any, NamedTuple
+
+from dkv.errors import Code
+from dkv.kv.answer import read_answer
+from dkv.kv.apply import Applier, EntryResults
+from dkv.kv.compaction import compact
+from dkv.kv.reads.dispatch import answer_read
+from dkv.kv.reads.get import get
+from dkv.kv.state import State
+from dkv.kv.steps import Steps, finish
+from dkv.limits import INT_MAX, ClusterLimits
+from dkv.messages.entries import NO_CERTIFICATE, NO_CHECKSUM, Kind, follow, pack_batch, pack_request
+from dkv.protocol.frames import Op
+from dkv.protocol.operations import operation
+from dkv_actors.state_machine.state_check import check_store
+from tests.support.stores import MemoryStateStore, SimDisk
+
+
+class Answer(NamedTuple):
+    """What came of one operation. `revision` is the store's after the whole request."""
+
+    code: Code
+    revision: int
+    result: Any
+    key_revision: int = 0
+    message: str = ""
+
+
+def answers_of(packed: bytes) -> list[Answer]:
+    """Return the answer to each operation of a request."""
+    errors, revision, results = read_answer(packed)
+    refused = {error.place: error for error in errors}
+    answers = []
+    for place, result in enumerate(results):
+        error = refused.get(place) or refused.get(None)
+        if error is None:
+            answers.append(Answer(Code.OK, revision, result))
+        else:
+            rest = error.key_revision, error.message
+            answers.append(Answer(Code(error.code), revision, None, *rest))
+    return answers
+
+
+def _answer(state: State, ops: tuple[Op, ...]) -> Steps[bytes]:
+    if ops[0][0] == "get" and not any(ops[0][3:]):
+        return get(state, ops, NO_CERTIFICATE, INT_MAX)[0]
+    return (yield from answer_read(state, ops[0], NO_CERTIFICATE))
+
+
+class OpenRead:
+    """A read that a test advances step by step."""
+
+    def __init__(self, state: State, ops: tuple[Op, ...]) -> None:
+        self._steps = _answer(state, ops)
+
+    def step(self) -> bytes | None:
+        """Return the packed answer, or None if another step is needed."""
+        try:
+            return next(self._steps)
+        except StopIteration as end:
+            return bytes(end.value)
+
+
+class Replica:
+    def __init__(self, limits: ClusterLimits | None = None, disk: SimDisk | None = None) -> None:
+        self.disk = disk or SimDisk()
+        self.limits = limits or ClusterLimits()
+        self.state = State(MemoryStateStore(self.disk, 1), self.limits)
+        self.tick = 0
+
+    def enter(self, kind: int, payload: bytes = b"") -> EntryResults:
+        """Apply the next entry."""
+        state = self.state
+        row = (state.applied + 1, 1, kind, self.tick, 1_000 + self.tick, payload)
+        return Applier(state).apply(follow(state.checksum or NO_CHECKSUM, row))
+
+    def request(
+        self,
+        *ops: Op,
+        author: str = "anna",
+        session: int = 0,
+        first: int = 0,
+        lowest: int = 1,
+    ) -> list[Answer]:
+        """Apply a request, packed as the gateway packs it."""
+        packed = pack_request(author, session, first, lowest, ops)
+        outcome = self.enter(Kind.COMMANDS, pack_batch("n1", 1, 1, (packed,)))
+        (answer,) = outcome.answers
+        return answers_of(answer)
+
+    def do(self, op: str, place: dict[str, Any] | None = None, **values: Any) -> Answer:
+        """Apply one operation. `place` has author, session, first and lowest."""
+        return self.request(operation(op, **values), **(place or {}))[0]
+
+    def put(self, key: bytes, value: bytes, expected: int | None = None) -> Answer:
+        return self.do("put", key=key, value=value, expected=expected)
+
+    def session(self, author: str = "anna") -> int:
+        number, _ttl_ms = self.do("open_session", {"author": author}).result
+        assert isinstance(number, int)
+        return number
+
+    def read(self, op: str, **values: Any) -> Answer:
+        """Execute a read, in as many steps as it needs."""
+        reading = OpenRead(self.state, (operation(op, **values),))
+        while True:
+            packed = reading.step()
+            if packed is not None:
+                return answers_of(packed)[0]
+
+    def value(self, key: bytes) -> Any:
+        found = self.read("get", key=key).result
+        return found and found[0]
+
+    def sweep(self) -> int:
+        """Run compaction to its end, and return how many versions it deleted."""
+        return sum(compact(self.state))
+
+    def restart(self) -> "Replica":
+        """Return a replica with what the disk holds. Uncommitted changes are lost."""
+        self.disk.lose_unsynced()
+        again = Replica(self.limits, self.disk)
+        again.scan()
+        again.tick = self.tick
+        return again
+
+    def scan(self) -> None:
+        """Run the startup check, which comes before the first entry and read."""
+        finish(check_store(self.state.store, self.state.keys))
+        self.state.is_checked = True

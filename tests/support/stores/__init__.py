@@ -1,0 +1,23 @@
+"""The stores of the simulated world: in memory, with the interfaces of the real ones.
+
+`tests/storage/contract` checks that both behave alike.
+"""
+
+from tests.support.stores.disk import SimDisk
+from tests.support.stores.disk_space import MemoryDiskSpace
+from tests.support.stores.fuse import Crash, DiskError, Fuse
+from tests.support.stores.log_store import MemoryLogStore
+from tests.support.stores.state_store import MemoryStateStore, MemoryStores
+from tests.support.stores.watermark import MemoryWatermarkStore
+
+__all__ = [
+    "Crash",
+    "DiskError",
+    "Fuse",
+    "MemoryDiskSpace",
+    "MemoryLogStore",
+    "MemoryStateStore",
+    "MemoryStores",
+    "MemoryWatermarkStore",
+    "SimDisk",
+]

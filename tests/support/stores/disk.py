@@ -1,0 +1,258 @@
+"""One data directory in memory: its content, what a crash leaves of it, and how it fails.
+
+A crash leaves only whole transactions, as SQLite does. Only a slot of the watermark can be torn.
+"""
+
+from collections.abc import Callable, Iterable
+from random import Random
+from typing import Any, NamedTuple
+
+from dkv.kv.store import Meta
+from dkv.kv.version import Version
+from dkv.messages.entries import Entry
+from dkv_actors.storage.interfaces import HardState, Watermark
+from tests.support.stores import rot
+from tests.support.stores.fuse import DiskError, Fuse
+
+LOG, STATE, WATERMARK = "log", "state", "watermark"
+PARTS = (LOG, STATE, WATERMARK)
+_SYNCS = {LOG: "log.commit", STATE: "state.commit", WATERMARK: "watermark.write"}
+
+
+class Change(NamedTuple):
+    """The content before a step, so that the step can be undone."""
+
+    what: str  # entry, hard, slot; version, session, meta
+    number: int
+    before: Any
+
+
+class Shelf:
+    """One state.db, with its uncommitted changes, and those of the commit that goes on."""
+
+    def __init__(self) -> None:
+        self.meta: Meta | None = None
+        self.sessions: dict[int, bytes] = {}
+        self.versions: dict[int, tuple[Version, int]] = {}
+        self.undo: list[Change] = []
+        self.going: list[Change] = []
+
+    def copy(self) -> "Shelf":
+        twin = Shelf()
+        twin.meta, twin.sessions = self.meta, {**self.sessions}
+        twin.versions = {**self.versions}
+        twin.undo, twin.going = [*self.undo], [*self.going]
+        return twin
+
+    def begin_commit(self) -> None:
+        self.going, self.undo = self.undo, []
+
+    def end_commit(self) -> None:
+        self.going = []
+
+    def forget(self) -> None:
+        """Roll back what was not given to a commit."""
+        self._roll_back(self.undo)
+
+    def lose_unsynced(self, dice: Random | None) -> None:
+        """Cut the power. A commit that goes on is lost, or has reached the disk just now."""
+        self.forget()
+        if dice is None or dice.random() < 0.5:
+            self._roll_back(self.going)
+        self.end_commit()
+
+    def _roll_back(self, changes: list[Change]) -> None:
+        for what, number, before in reversed(changes):
+            match what:
+                case "meta":
+                    self.meta = before
+                case "session":
+                    _put_back(self.sessions, number, before)
+                case "version":
+                    _put_back(self.versions, number, before)  # rot may have removed it already
+        changes.clear()
+
+
+def _of_state(name: str) -> Any:
+    """Forward an attribute of the disk to its current state.db."""
+    return property(
+        lambda disk: getattr(disk.state, name), lambda disk, value: setattr(disk.state, name, value)
+    )
+
+
+class SimDisk:
+    def __init__(self) -> None:
+        self.fuse = Fuse()
+        self.space_level = 0
+        self.sync_us = 0  # what a commit of the log reports as its duration
+        self.full = False  # every write fails, though the node should have noticed before
+        self.undo: list[Change] = []  # uncommitted changes of the log
+        self._flying: dict[str, list[list[Change]]] = {}  # committed in a turn that has not ended
+        self.rotten: set[rot.Place] = set()
+        self._clear(PARTS)
+
+    def _clear(self, parts: Iterable[str]) -> None:
+        if LOG in parts:
+            self.hard: HardState | None = None
+            self.entries: dict[int, Entry] = {}
+        if WATERMARK in parts:
+            self.slots: list[tuple[int, Watermark] | None] = [None, None]
+        if STATE in parts:
+            self.state = Shelf()
+            self.staged: Shelf | None = None
+            self.ever: dict[int, Version] = {}  # also deleted ones, to check answers with
+        self.rotten = {place for place in self.rotten if place.part not in parts}
+
+    # -- the current state.db --------------------------------------------------------------------
+    meta = _of_state("meta")
+    sessions = _of_state("sessions")
+    versions = _of_state("versions")
+    undo_table = _of_state("undo")
+
+    def step(self, name: str, do: Callable[[], Any]) -> Any:
+        """Execute a change. Every change of durable data goes through here."""
+        if self.full:
+            raise DiskError(f"database or disk is full at {name}")
+        return self.fuse.step(name, do)
+
+    # -- turns -----------------------------------------------------------------------------------
+    def begin_turn(self, part: str) -> None:
+        """Begin a turn of LOG (with the watermark). Its commits are being written until `end_turn`:
+        a crash may leave any number of them. Without this call, a commit is durable when it
+        returns."""
+        self._flying[part] = []
+
+    def end_turn(self, part: str) -> None:
+        """End the turn. Its commits are durable, and its letters leave."""
+        self._flying.pop(part, None)
+
+    def committed(self, part: str, changes: list[Change]) -> None:
+        """Record a committed transaction."""
+        if part in self._flying:
+            self._flying[part].append([*changes])
+
+    def adopt(self) -> None:
+        """Make the received snapshot the state."""
+        assert self.staged is not None
+        self.state, self.staged = self.staged, None
+
+    # -- a crash ---------------------------------------------------------------------------------
+    def lose_unsynced(self, dice: Random | None = None) -> None:
+        """Cut the power. With `dice`, a turn that has not ended keeps only the first few of its
+        commits, and a watermark slot that was being written can be torn. Without, it keeps all of
+        them."""
+        self._undo(self.undo)
+        self.undo.clear()
+        self.state.lose_unsynced(dice)
+        if self.staged is not None:
+            self.staged.lose_unsynced(dice)
+            if self.staged.meta is not None and self.staged.meta.installed:
+                self.adopt()  # as the next start does
+        if dice is not None:
+            for part in sorted(self._flying):
+                self._tear(self._flying[part], dice)
+        self._flying.clear()
+        self.fuse = Fuse()
+
+    def _tear(self, commits: list[list[Change]], dice: Random) -> None:
+        found = dice.randint(0, len(commits))
+        for changes in reversed(commits[found:]):
+            self._undo(changes)
+        begun = commits[found] if found < len(commits) else []
+        if begun and begun[0].what == "slot" and dice.random() < 0.5:
+            self.slots[begun[0].number] = None
+
+    def _undo(self, changes: list[Change]) -> None:
+        for what, number, before in reversed(changes):
+            match what:
+                case "hard":
+                    self.hard = before
+                case "slot":
+                    self.slots[number] = before
+                case "entry":
+                    _put_back(self.entries, number, before)
+
+    # -- what a crash would leave ----------------------------------------------------------------
+    def holds(self, index: int, check: bytes) -> bool:
+        """Return whether the log on disk has this entry, or has deleted it because all members have
+        it."""
+        hard = self._durable("hard", 0, self.hard)
+        if self.undo or hard is None:
+            return False
+        entry = self._durable("entry", index, self.entries.get(index))
+        return entry.checksum == check if entry else index <= hard.base.index
+
+    def _durable(self, what: str, number: int, now: Any) -> Any:
+        changes = (c for commit in self._flying.get(LOG, ()) for c in commit)
+        return next((c.before for c in changes if c[:2] == (what, number)), now)
+
+    @property
+    def last(self) -> int:
+        """The last index of the log."""
+        return max(self.entries, default=self.hard.base.index if self.hard else 0)
+
+    @property
+    def term(self) -> int:
+        hard = self._durable("hard", 0, self.hard)
+        return hard.term if hard and not self.undo else 0
+
+    def promises(self) -> dict[str, tuple[int, int]]:
+        """Return (term, vote) of the log and of the watermark."""
+        hard = self._durable("hard", 0, self.hard)
+        slots = [self._durable("slot", n, slot) for n, slot in enumerate(self.slots)]
+        seen = [slot for slot in slots if slot is not None]
+        watermark = max(seen)[1] if seen else None
+        return {
+            "log": (hard.term, hard.vote) if hard and not self.undo else (0, 0),
+            "watermark": (watermark.hard_term, watermark.vote) if watermark else (0, 0),
+        }
+
+    # -- the whole directory ---------------------------------------------------------------------
+    def copy(self) -> "SimDisk":
+        """Return an image of the directory, as a power cut at this moment would leave it."""
+        twin = SimDisk()
+        twin._take(self, PARTS)
+        twin.undo = [*self.undo]
+        twin.lose_unsynced()
+        return twin
+
+    def roll_back(self, image: "SimDisk", parts: Iterable[str] = PARTS) -> None:
+        """Replace the files of `parts` by those of an earlier image. The node must be down."""
+        self.lose_unsynced()
+        self._take(image.copy(), parts)
+
+    def wipe(self, parts: Iterable[str] = PARTS) -> None:
+        """Delete the files of `parts`. The node must be down."""
+        self.lose_unsynced()
+        self._clear(parts)
+
+    def _take(self, other: "SimDisk", parts: Iterable[str]) -> None:
+        if LOG in parts:
+            self.hard, self.entries = other.hard, {**other.entries}
+        if WATERMARK in parts:
+            self.slots = [*other.slots]
+        if STATE in parts:
+            self.state = other.state.copy()
+            self.staged = other.staged.copy() if other.staged else None
+            self.ever = {**other.ever}
+        kept = {place for place in self.rotten if place.part not in parts}
+        self.rotten = kept | {place for place in other.rotten if place.part in parts}
+
+    # -- what goes wrong -------------------------------------------------------------------------
+    def rot(self, what: str, dice: Random) -> str:
+        """Damage a row, slot or page: one of `rot.DAMAGES`. Returns a description, or an empty text
+        if there was nothing of this kind to damage."""
+        return rot.DAMAGES[what](self, dice)
+
+    def fail_sync(self, part: str, *, done: bool = False) -> None:
+        """Let the next commit of LOG or STATE, or write of the watermark, fail. With `done` it has
+        reached the disk nevertheless, which the kernel does not tell."""
+        self.fuse.fail_next = _SYNCS[part]
+        self.fuse.fail_done = done
+
+
+def _put_back(rows: dict[int, Any], number: int, before: Any) -> None:
+    if before is None:
+        rows.pop(number, None)
+    else:
+        rows[number] = before

@@ -1,0 +1,11 @@
+"""The space level of a simulated disk, as the test has set it."""
+
+from tests.support.stores.disk import SimDisk
+
+
+class MemoryDiskSpace:
+    def __init__(self, disk: SimDisk) -> None:
+        self._disk = disk
+
+    def measure(self) -> int:
+        return self._disk.space_level

@@ -1,0 +1,83 @@
+"""log.db in memory."""
+
+from collections.abc import Iterable, Iterator
+
+from dkv.errors import ExitCode, Fault
+from dkv.messages.entries import Entry
+from dkv_actors.storage.interfaces import HardState
+from tests.support.stores.disk import LOG, Change
+from tests.support.stores.port import Port
+from tests.support.stores.rot import Place
+
+_HARD = Place(LOG, "hard")
+
+
+class MemoryLogStore(Port):
+    part = LOG
+
+    def hard(self) -> HardState | None:
+        self.read_pages()
+        if _HARD in self.disk.rotten:
+            raise Fault(ExitCode.STORAGE_FAULT, "the hard state (term and vote) is damaged")
+        return self.disk.hard
+
+    def create(self, hard: HardState, entries: Iterable[Entry]) -> None:
+        self.keep(hard)
+        self.replace(0, entries)
+        self.commit()
+
+    def entries(self, first: int, last: int) -> Iterator[Entry]:
+        self.read_pages()
+        entries = self.disk.entries
+        last = min(last, max(entries, default=0))
+        return iter([entries[i] for i in range(first, last + 1) if i in entries])
+
+    def replace(self, cut_from: int, entries: Iterable[Entry]) -> None:
+        def do() -> None:
+            if cut_from:
+                self._drop([i for i in self.disk.entries if i >= cut_from])
+            for entry in entries:
+                assert entry.index not in self.disk.entries
+                self.disk.entries[entry.index] = entry
+                self._changed("entry", entry.index, None)
+
+        self.disk.step("log.replace", do)
+
+    def cut(self, through: int) -> None:
+        gone = [i for i in self.disk.entries if i <= through]
+        self.disk.step("log.cut", lambda: self._drop(gone))
+
+    def _drop(self, indexes: list[int]) -> None:
+        for index in indexes:
+            self._changed("entry", index, self.disk.entries.pop(index))
+
+    def keep(self, hard: HardState) -> None:
+        def do() -> None:
+            self._changed("hard", 0, self.disk.hard)
+            self.disk.hard = hard
+            self.disk.rotten.discard(_HARD)
+
+        self.disk.step("log.keep", do)
+
+    def _changed(self, what: str, number: int, before: object) -> None:
+        self.disk.undo.append(Change(what, number, before))
+
+    def commit(self) -> int:
+        if not self.disk.undo:
+            return 0
+
+        def do() -> None:
+            self.disk.committed(LOG, self.disk.undo)
+            self.disk.undo.clear()
+
+        self.disk.step("log.commit", do)
+        return self.disk.sync_us
+
+    def shrink(self) -> bool:
+        return False
+
+    def sizes(self) -> dict[str, int]:
+        return {"log_bytes": sum(len(e.payload) for e in self.disk.entries.values())}
+
+    def close(self) -> None:
+        self.commit()

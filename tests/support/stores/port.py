@@ -1,0 +1,33 @@
+"""What the stores in memory share: their disk, and its errors."""
+
+from pathlib import Path
+from typing import Any
+
+from dkv.errors import Fault
+from dkv_actors.storage.sqlite import fault_of
+from tests.support.stores.disk import SimDisk
+from tests.support.stores.fuse import DiskError
+from tests.support.stores.rot import Place
+
+
+class Port:
+    errors = DiskError
+    part = ""
+
+    def __init__(self, disk: SimDisk) -> None:
+        self.disk = disk
+
+    def read_pages(self) -> None:
+        """Called before each read. SQLite itself notices some damage."""
+        if Place(self.part, "pages") in self.disk.rotten:
+            raise DiskError("database disk image is malformed")
+
+    def fault(self, error: Exception) -> Fault:
+        assert isinstance(error, DiskError)
+        return fault_of(Path("memory"), error)
+
+    def tidy(self, *, idle: bool) -> Any:
+        pass
+
+    def close(self) -> None:
+        pass

@@ -1,0 +1,138 @@
+"""A thief with the key of a former member, or of a node that never was one.
+
+The thief knows everything that a member knows. It sends one lie of each kind of letter, as harmful
+as possible for the receiving node. Nodes that have not heard of a removal still take the removed
+node for a member, as Raft does; they get no lies here. A node that bootstraps knows no disk ids, so
+it gets no lies under a key that a member still uses.
+"""
+
+from collections.abc import Iterator
+from random import Random
+from typing import Any
+
+from dkv.cluster.admin_requests import AdminRequest, pack_request
+from dkv.ids import draw_id
+from dkv.messages.codec import seal
+from dkv.messages.entries import Kind, pack_batch
+from dkv.messages.entries import pack_request as pack_request_of_writes
+from dkv.messages.messages import (
+    Append,
+    Appended,
+    AskChunk,
+    AskLeader,
+    Chunk,
+    ClusterMismatched,
+    Commit,
+    DiskReplaced,
+    Envelope,
+    FromPeer,
+    Heartbeat,
+    HeartbeatAcked,
+    Hello,
+    InstallSnapshot,
+    LeaderAnswered,
+    Mismatched,
+    PreVote,
+    PreVoted,
+    Propose,
+    ReadAt,
+    ReadIndex,
+    Refused,
+    Removed,
+    RequestVote,
+    StateHashed,
+    TakeOver,
+    Voted,
+)
+from dkv.raft.configuration import MemberRecord
+from tests.support.operator import key_of
+
+AUTHOR = "thief"
+_FAR = 2**40
+_SPARE = MemberRecord("n0", 7, key=key_of("n0"))  # it has a certificate, but was never invited
+
+
+def lies(raft: Any, stolen: MemberRecord, dice: Random) -> list[Any]:
+    """Return the lies for the node that has this `raft`."""
+    term, last, batch = raft.term, raft.tail.last, dice.randint(1, 50)
+    request = pack_request_of_writes(AUTHOR, 0, 0, 0, (("put", b"forged", b"forged"),))
+    entry = (term + 1, int(Kind.COMMANDS), raft.tick, 0, pack_batch("", 0, 0, (request,)))
+    victim = raft.config.names[0] if raft.config.names else raft.name
+    remove = pack_request(AdminRequest("member_remove", {"name": victim, "force": True}, AUTHOR))
+    held, seat = ((raft.disk, _FAR),), (7, (stolen.name, "elsewhere:1", stolen.key, ""))
+    return [
+        Append(term + 1, last.index, last.term, last.checksum, (entry,), last.index + 1, 0, 0),
+        Append(term, last.index, last.term, last.checksum, (), last.index, _FAR, 0),
+        Heartbeat(term + 1, 1, last.index, _FAR, last.index, held),
+        Commit(term + 1, last.index),
+        RequestVote(term + 1, _FAR, term + 1, True, held),
+        PreVote(term + 1, _FAR, term + 1, held),
+        PreVoted(term + 1, term + 1, True, held),
+        Voted(term, True),
+        Appended(term, last.index, last.checksum),
+        Mismatched(term + 1, last.index, last.index, 0, 0),
+        HeartbeatAcked(term, _FAR, 0),
+        TakeOver(term),
+        InstallSnapshot(term + 1, last.index + 100),
+        AskChunk(0, 0, 0, b""),
+        Chunk(0, 0, b"", b"", (), b"", False),
+        Propose(1, 5_000, _FAR, True, (request,)),
+        ReadIndex(1),
+        AskLeader(1, 5_000, _FAR, remove),
+        StateHashed(last.index, 7),
+        ReadAt(batch, 0),
+        Refused(batch, 0),
+        LeaderAnswered(batch, 0, b"\x80", "yes"),
+        Hello(_FAR, (seat,)),
+        DiskReplaced(True),
+        Removed(_FAR),
+        ClusterMismatched((), b"", b"", ()),
+    ]
+
+
+def lie_to_everybody(world: Any, dice: Random, *others: MemberRecord) -> bool:
+    """Send the lies to all running nodes. Returns whether there were any. The thief also has the
+    keys of `others`."""
+    told = False
+    for name in world.running():
+        node = world.nodes[name]
+        if hasattr(node.raft, "role"):
+            for stolen in (
+                *_newest(node, node.raft.config_history.settled).removed,
+                _SPARE,
+                *others,
+            ):
+                if _passes_for_a_member(node, stolen):
+                    continue
+                for frame in _frames(node, stolen, dice):
+                    told = True
+                    world.deliver(name, *frame)
+    return told
+
+
+def _newest(node: Any, config: Any) -> Any:
+    """A new member must know better than the configurations that it replays."""
+    return max(config, node.plan.joined or config, key=lambda each: each.index)
+
+
+def _passes_for_a_member(node: Any, stolen: MemberRecord) -> bool:
+    if node.plan.settings.joining:
+        return False
+    book, config = node.address_book, node.raft.config
+    is_in_use = stolen.name in book.names(config) and book.key_of(stolen.name) == stolen.key
+    disk = node.actors.disk  # not `book.is_new`, whose bugs the thief shall find
+    is_known = config.holds(node.name, disk) or config.has_removed(disk)
+    return bool(is_in_use and not (config.is_formed and is_known))
+
+
+def _frames(node: Any, stolen: MemberRecord, dice: Random) -> Iterator[tuple[Any, FromPeer]]:
+    raft, identity = node.raft, node.actors.consensus._peer_filter.identity
+    seat = _newest(node, raft.config).record(stolen.name)
+    disks = [stolen.disk or draw_id(dice), draw_id(dice)]
+    if seat is not None and seat.key != stolen.key and seat.disk:
+        disks.append(seat.disk)  # with the same key it would really be the member
+    for lie in lies(raft, stolen, dice):
+        boots = draw_id(dice), dice.choice((0, raft.disk)), dice.choice((0, raft.me.boot))
+        about = identity.cluster, identity.genesis, stolen.name, dice.choice(disks)
+        envelope = Envelope(*about, *boots, raft.config.formed)
+        yield node.actors.consensus.name, FromPeer(stolen.key, seal(envelope, [lie]))

@@ -1,0 +1,628 @@
+"""A simulated cluster: the real actors and the real codec, with a simulated network, clock and
+disks. It runs in one thread, and everything follows from one seed.
+
+    world = World(seed=7)                 # n1, n2, n3 with empty disks
+    world.start()
+    world.run_until(world.is_serving)
+    reply = world.put("n2", b"k", b"v")   # through any node
+    world.crash("n1"); world.restart("n1")
+    world.cut("n1", "n2"); world.heal()
+
+An actor's turn begins when letters have arrived and the actor is free. Its writes are done at once,
+but its letters leave only after the time that the turn took, so a crash in between loses what was
+not synced. Turns come in any order, the event loop's among them. Consensus continues while the log
+syncs, unless the node `syncs_inline`: then, as in the event loop, the whole node waits for each
+sync that the log expects to be quick.
+
+A world that is not `traced` has the same events and takes less time: it keeps no hash of the
+letters.
+"""
+
+import heapq
+from collections import Counter
+from collections.abc import Callable, Iterable
+from functools import partial
+from hashlib import blake2b
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import msgpack
+
+from dkv.errors import DkvError, Fault, Misconfigured
+from dkv.ids import ClusterSeed
+from dkv.kv.steps import STEP_SIZES, StepSizes
+from dkv.limits import MS, NEVER_US, RETENTION, SECOND, ClusterLimits, LogRetention, Timing
+from dkv.messages.address import ClientConnection, Instant, Local, Member
+from dkv.messages.codec import TAGS, seal, unseal
+from dkv.messages.messages import (
+    APPEND_BYTES_MAX,
+    Apply,
+    FromClient,
+    FromPeer,
+    LeaderAnswered,
+    LogLine,
+    Propose,
+    Roster,
+    StateCommitted,
+    Stop,
+    Stopped,
+    Write,
+)
+from dkv.protocol.frames import Op, pack_message
+from dkv.protocol.operations import operation
+from dkv.raft.roles import Leader
+from dkv.raft.settings import RaftSettings
+from dkv_actors.assembly import Actors, Plan, assemble
+from dkv_actors.settings import Settings
+from tests.support.invariants import Invariants
+from tests.support.network import Network
+from tests.support.operator import ADMIN_BATCHES, Members, certificate_of, key_of, serial_of
+from tests.support.outcome import Outcome, outcomes
+from tests.support.stores import (
+    Crash,
+    MemoryDiskSpace,
+    MemoryLogStore,
+    MemoryStores,
+    MemoryWatermarkStore,
+    SimDisk,
+)
+
+ACTORS = (Local.CONSENSUS, Local.LOG, Local.MACHINE, Local.GATEWAY)
+_CONSENSUS = Local.CONSENSUS  # looking a member of an enum up is slow
+_SLOW_SYNC = 0.1  # share of the commits of state.db that take up to two seconds
+_PROPOSE = TAGS[Propose]
+Then = Callable[[list[Outcome]], None]
+
+
+def everything(*_: Any) -> bool:
+    return True
+
+
+def _plain(value: Any) -> Any:
+    """Return a set or an `Access` in a letter as something that msgpack can pack."""
+    return sorted(value) if isinstance(value, set | frozenset) else value.pack()
+
+
+class SimulatedActor:
+    """An actor in the simulation: its mailbox, until when it is busy, and when it wakes next."""
+
+    def __init__(self, which: Local, actor: Any) -> None:
+        self.which, self.actor = which, actor
+        self.part = "log" if which is Local.LOG else ""  # the file that its turns write
+        self.mailbox: list[Any] = []
+        self.busy_until = 0
+        self.slow_us = 0  # added to each turn
+        self.woken: int | None = None
+        self.now = Instant(0, 0)  # changed in place, as the event loop does
+
+
+class Node:
+    """A simulated node: its disk, and its actors while it runs."""
+
+    def __init__(self, plan: Plan) -> None:
+        self.plan, self.name = plan, plan.settings.name
+        self.assemble = assemble  # by the code of its release
+        self.disk = SimDisk()
+        self.life = (
+            0  # grows at each start and crash, so that events of an earlier life are ignored
+        )
+        self.actors: Actors | None = None
+        self.hosted: dict[Local, SimulatedActor] = {}
+        self.ended: DkvError | None = None
+        self.stopped: set[str] = set()
+        self.paused = False
+        self.said: list[LogLine] = []
+        self.knows: dict[str, str] = {}  # member → address that its links use
+        self.clock_rate = 1.0  # see World.set_clock_rate
+        self.clock_offset_us = 0
+        self.wall_offset_ms = 0
+        self.sync_us = (200, 3_000)
+        self.syncs_inline = False
+        self.stall_us = 0  # added to the log's next sync, once
+
+    @property
+    def key(self) -> bytes:
+        """The key of its certificate."""
+        for name, _peer, key, _client in self.plan.roster.members:
+            if name == self.name:
+                return key
+        raise KeyError(self.name)
+
+    @property
+    def certificate(self) -> bytes:
+        return dict(self.plan.roster.certificates).get(self.name, b"")
+
+    @property
+    def raft(self) -> Any:
+        return self.actors.consensus._raft  # type: ignore[union-attr]
+
+    @property
+    def address_book(self) -> Any:
+        return self.actors.consensus._book  # type: ignore[union-attr]
+
+    @property
+    def state(self) -> Any:
+        return self.actors.machine._runner.state  # type: ignore[union-attr]
+
+    @property
+    def leads(self) -> bool:
+        role = (
+            getattr(self.raft, "role", None) if self.actors else None
+        )  # None before its first turn
+        return isinstance(role, Leader)
+
+
+class World(Members, Network):
+    def __init__(
+        self,
+        seed: int,
+        names: Iterable[str] = ("n1", "n2", "n3"),
+        *,
+        limits: ClusterLimits | None = None,
+        timing: Timing | None = None,
+        retention: LogRetention = RETENTION,
+        token: str = "",
+        sizes: StepSizes = STEP_SIZES,
+        append_bytes: int = APPEND_BYTES_MAX,
+        traced: bool = True,
+    ) -> None:
+        super().__init__(seed, names)
+        self.limits = limits or ClusterLimits()
+        self.timing = timing or Timing()
+        roster = Roster(
+            tuple((n, f"{n}:2380", key_of(n), f"{n}:3000") for n in self.names),
+            certificates=tuple((n, certificate_of(n)) for n in self.names),
+        )
+        cluster_seed = ClusterSeed(b"", token, self.names)
+        raft = RaftSettings(self.timing, retention, append_bytes=append_bytes)
+        self.nodes = {
+            name: Node(
+                Plan(
+                    Settings(name, Path("/data", name), limits=self.limits, raft=raft),
+                    cluster_seed,
+                    roster,
+                    serial_of=serial_of,
+                    sizes=sizes,
+                )
+            )
+            for name in self.names
+        }
+        self.moved: dict[str, str] = {}  # nodes that have another address now
+        self.told: dict[int, LeaderAnswered] = {}  # answers to admin requests
+        self.replies: dict[tuple[int, int | None], Outcome] = {}  # by message and place
+        self._waiters: dict[int, tuple[int, Then]] = {}  # see `then`
+        self.connections: dict[bytes, Callable[[bytes], None]] = {}  # routing id → its receiver
+        self._asked = 0
+        self.counters: Counter[str] = Counter()  # consensus counters of earlier lives
+        self.endings: list[tuple[str, str]] = []  # (node, reason) of those that ended themselves
+        self.ever: dict[int, Any] = {}  # every version that any state has had
+        self.invariants = Invariants(seed, self.nodes)
+        self._trace = blake2b(digest_size=16) if traced else None
+        self.letter_filter: Callable[[str, Local, Any], bool] = everything  # node, actor, letter
+        self.peer_filter: Callable[[str, str, Any], bool] = everything  # sender, receiver, letter
+        self.held: list[tuple[str, str, bytes]] = []  # frames that `peer_filter` stopped
+
+    # -- time ------------------------------------------------------------------------------------
+    def run_until(self, holds: Callable[[], bool], within_us: int = 20 * SECOND) -> None:
+        """Run until `holds` returns true. A failure names the seed."""
+        __tracebackhide__ = True
+        end = self.now_us + within_us
+        while not holds():
+            in_time = bool(self.events) and self.now_us < end
+            assert in_time, (
+                f"seed {self.seed}: not within {within_us / SECOND} s: {self.describe()}"
+            )
+            self.now_us, _count, do, values = heapq.heappop(self.events)
+            do(*values)
+
+    def describe(self) -> dict[str, Any]:
+        found: dict[str, Any] = {}
+        for name, node in self.nodes.items():
+            if node.ended or node.actors is None:
+                found[name] = str(node.ended)
+            else:
+                raft = node.raft
+                role = type(raft.role).__name__
+                found[name] = (
+                    role,
+                    raft.term,
+                    raft.tail.last.index,
+                    raft.commit,
+                    raft.machine.handed,
+                )
+        return found
+
+    # -- nodes -----------------------------------------------------------------------------------
+    def start(self, *names: str) -> None:
+        for name in names or self.names:
+            self.start_node(name)
+
+    def start_node(self, name: str, plan: Plan | None = None) -> None:
+        node = self.nodes[name]
+        node.plan = plan or node.plan
+        node.life += 1
+        node.ended, node.stopped, node.said = None, set(), []
+        disk = node.disk
+        disk.ever = self.ever
+        try:
+            node.actors = node.assemble(
+                node.plan,
+                MemoryLogStore(disk),
+                MemoryWatermarkStore(disk),
+                MemoryDiskSpace(disk),
+                MemoryStores(disk, partial(self._end_later, node, node.life)),
+                Random(self.rng.getrandbits(64)),
+            )
+        except (Fault, Misconfigured) as fault:
+            self._end(name, fault)
+            return
+        except Crash:
+            self.crash(name)
+            return
+        node.hosted = {
+            which: SimulatedActor(which, getattr(node.actors, which.value)) for which in ACTORS
+        }
+        self._wake_all(node)
+        self.flush()
+
+    def _end_later(self, node: Node, life: int, end: Callable[[], None]) -> None:
+        """End a commit of state.db after a while, and tell the state machine."""
+
+        def ended() -> None:
+            if node.life != life:
+                return
+            try:
+                end()
+            except Crash:
+                self.crash(node.name)
+                return
+            self.invariants.synced(node, "state")
+            self.deliver(node.name, Local.MACHINE, StateCommitted())
+
+        slow = self.rng.random() < _SLOW_SYNC
+        self.after(self.between(200, 2 * SECOND if slow else 3_000), ended)
+
+    def crash(self, name: str) -> None:
+        """Kill the node and cut its power: unsynced writes and all letters inside it are lost."""
+        node = self.nodes[name]
+        if node.actors is not None:
+            self.counters.update(node.actors.consensus.counters.facts())
+        node.life += 1
+        node.actors = None
+        node.hosted = {}
+        node.paused = False
+        node.disk.lose_unsynced(self.rng)
+
+    def _end(self, name: str, fault: Fault | Misconfigured) -> None:
+        """End the node for an error that it has found itself."""
+        self.crash(name)
+        self.nodes[name].ended = fault
+        self.endings.append((name, fault.exit_code.name.lower()))
+
+    def restart(self, name: str) -> None:
+        self.crash(name)
+        self.start_node(name)
+
+    def move(self, name: str, **knows: str) -> None:
+        """Restart the node at another address with its disk. It knows its own new address, and of
+        the others those in `knows`. Addresses that it had stored before are void."""
+        self.crash(name)
+        node = self.nodes[name]
+        self.moved[name] = knows[name] = f"{name}-moved:2380"
+        members = tuple(
+            (n, knows.get(n, peer), key, client)
+            for n, peer, key, client in node.plan.roster.members
+        )
+        self.start_node(name, node.plan._replace(roster=Roster(members)))
+
+    def wipe(self, name: str) -> None:
+        self.crash(name)
+        self.nodes[name].disk = SimDisk()
+
+    def new_era(self) -> None:
+        """Start another history, after the test has emptied all disks."""
+        self.ever = {}
+        self.invariants = Invariants(self.seed, self.nodes)
+
+    def pause(self, name: str) -> None:
+        self.nodes[name].paused = self.nodes[name].actors is not None
+
+    def resume(self, name: str) -> None:
+        node = self.nodes[name]
+        node.paused = False
+        if node.actors is not None:
+            self._wake_all(node)
+
+    def stop(self, name: str) -> None:
+        """Stop the node's actors in the order that a real node uses."""
+        for which in (Local.GATEWAY, Local.CONSENSUS, Local.MACHINE, Local.LOG):
+            self.deliver(name, which, Stop())
+            self.run_until(lambda which=which: which.value in self.nodes[name].stopped)
+        self.crash(name)
+
+    # -- turns -----------------------------------------------------------------------------------
+    def deliver(self, name: str, which: Local, letter: Any) -> None:
+        node, kind = self.nodes[name], type(letter)
+        if kind is LeaderAnswered and which is Local.GATEWAY and letter.batch >= ADMIN_BATCHES:
+            self.told[letter.batch] = letter
+            return
+        if kind is FromPeer and node.plan.settings.joining and not self._has_joined(node):
+            return
+        passes = self.letter_filter
+        if node.actors is not None and (passes is everything or passes(name, which, letter)):
+            if kind is Apply:
+                self.invariants.applies(node, letter.entries)
+            elif kind is Write:
+                self.invariants.writes(node, letter)
+            hosted = node.hosted[which]
+            hosted.mailbox.append(letter)
+            if hosted.woken is None or hosted.woken > self.now_us + 60:
+                self._wake(node, hosted, self.now_us + self.between(5, 60))
+
+    def _has_joined(self, node: Node) -> bool:
+        """Return whether a new node's peer port is open.
+
+        A real node repeats `join` until its disk is a committed member, and builds its actors with
+        the configuration in the response. A simulated one runs earlier, to get a disk id, so this
+        replaces its consensus actor, which has heard nobody yet."""
+        if node.actors is None or node.raft.config.is_formed:
+            return True
+        disk = node.actors.disk
+        if node.plan.joined is not None and node.plan.joined.holds(node.name, disk):
+            return True
+        for name in self.running():
+            joined = self.nodes[name].raft.config_history.settled
+            if joined.disk_of(node.name) == disk:
+                plan = node.plan._replace(joined=joined)
+                old = node.actors.consensus
+                identity = old._peer_filter.identity
+                consensus = type(old)(node.raft, identity, plan.roster, plan.serial_of, joined)
+                node.plan = plan
+                node.actors = node.actors._replace(consensus=consensus)
+                node.hosted[_CONSENSUS].actor = consensus
+                return True
+        return False
+
+    def _wake_all(self, node: Node) -> None:
+        for hosted in node.hosted.values():
+            self._wake(node, hosted, self.now_us)
+
+    def _wake(self, node: Node, hosted: SimulatedActor, when_us: int) -> None:
+        if when_us < hosted.busy_until:
+            when_us = hosted.busy_until
+        if hosted.woken is None or hosted.woken > when_us:
+            hosted.woken = when_us
+            self.at(when_us, self._woken, node, hosted, when_us)
+
+    def _woken(self, node: Node, hosted: SimulatedActor, when_us: int) -> None:
+        if hosted.woken == when_us and node.hosted.get(hosted.which) is hosted:
+            hosted.woken = None
+            if when_us < hosted.busy_until:  # the node has begun to wait for a sync
+                self._wake(node, hosted, when_us)
+            else:
+                self._turn(node, hosted)
+
+    def _turn(self, node: Node, hosted: SimulatedActor) -> None:
+        if node.paused:
+            return
+        batch, hosted.mailbox = hosted.mailbox, []
+        syncs = len(node.disk.fuse.steps)
+        now, is_inline = self.instant(node), False
+        hosted.now.us, hosted.now.wall_ms = now.us, now.wall_ms
+        if hosted.part:
+            node.disk.begin_turn(hosted.part)
+            node.disk.sync_us = self.between(*node.sync_us) + node.stall_us
+            is_inline = node.syncs_inline and not hosted.actor.may_be_slow(batch, now.us)
+        try:
+            outbox = hosted.actor.handle(batch, hosted.now)
+        except Fault as fault:
+            if hosted.part:
+                node.disk.end_turn(hosted.part)  # an actor reports a fault only after its syncs
+            self._end(node.name, fault)
+            return
+        except Crash:
+            self.crash(node.name)
+            return
+        took = self.between(10, 80)
+        if hosted.part and len(node.disk.fuse.steps) > syncs:
+            took, node.stall_us = node.disk.sync_us, 0
+            for other in node.hosted.values() if is_inline else ():
+                other.busy_until = max(other.busy_until, self.now_us + took)
+        hosted.busy_until = self.now_us + took + hosted.slow_us
+        self.invariants.turned(node, hosted.which)
+        if outbox or hosted.part:
+            self.at(hosted.busy_until, self._end_turn, node, node.life, hosted.part, outbox)
+        deadline = hosted.actor.deadline
+        if deadline < NEVER_US:
+            self._wake(node, hosted, self._virtual(node, deadline))
+
+    def _end_turn(self, node: Node, life: int, part: str, outbox: Any) -> None:
+        if node.life == life:
+            if part:
+                node.disk.end_turn(part)
+                self.invariants.synced(node, part)
+            self._post(node, outbox)
+
+    def instant(self, node: Node) -> Instant:
+        us = int(self.now_us * node.clock_rate) + node.clock_offset_us
+        wall_ms = 1_700_000_000_000 + self.now_us // MS + node.wall_offset_ms
+        return Instant(us, wall_ms)
+
+    def _virtual(self, node: Node, deadline_us: int) -> int:
+        passed_us = deadline_us - node.clock_offset_us
+        when_us = int(passed_us / node.clock_rate)
+        return 1 + (when_us if when_us > self.now_us else self.now_us)
+
+    def set_clock_rate(self, name: str, rate: float) -> None:
+        """Change the speed of a node's clock. The clock does not jump."""
+        node = self.nodes[name]
+        before = self.instant(node).us
+        node.clock_rate = rate
+        node.clock_offset_us = before - int(self.now_us * rate)
+        if node.actors is not None:
+            self._wake_all(node)
+
+    def _post(self, node: Node, outbox: Any) -> None:
+        for to, letter in outbox:
+            if to in ACTORS:
+                # It passes by reference. No list, dict or set can be hashed, no object packed.
+                hash(letter)
+                if self._trace is not None:
+                    self._note(
+                        node,
+                        to._value_,
+                        msgpack.packb((type(letter).__name__, letter), default=_plain),
+                    )
+                self.deliver(node.name, to, letter)
+            elif type(to) is Member:
+                self._note(node, to.name, letter)
+                self._send(node, to.name, letter)
+            elif type(to) is ClientConnection:
+                self._note(node, "client", letter)
+                self.connections.get(to.routing_id, self._reply)(letter)
+            elif to is Local.NODE:
+                assert isinstance(letter, Stopped)
+                node.stopped.add(letter.actor)
+            elif isinstance(letter, LogLine):
+                node.said.append(letter)
+            elif isinstance(letter, Roster):
+                node.knows = {name: peer for name, peer, *_ in letter.members}
+
+    def _reply(self, frame: bytes) -> None:
+        for number, place, outcome in outcomes(frame):
+            self.replies[number, place] = outcome
+            count, then = self._waiters.get(number, (0, None))
+            told = [x for at in range(count) if (x := self.told_of(number, at))]
+            if then is not None and len(told) == count:
+                del self._waiters[number]
+                then(told)
+
+    def _note(self, node: Node, to: str, said: bytes) -> None:
+        if self._trace is not None:
+            self._trace.update(f"{self.now_us} {node.name} {to};".encode() + said)
+
+    @property
+    def trace(self) -> str:
+        """The hash of every letter and its time, if the world is `traced`. One seed gives one
+        trace."""
+        return self._trace.hexdigest() if self._trace else ""
+
+    # -- the network -----------------------------------------------------------------------------
+    def hears(self, name: str) -> bool:
+        """Return whether the node runs. A member that was only added may not exist yet."""
+        return name in self.nodes and self.nodes[name].actors is not None
+
+    def receive(self, sender: str, receiver: str, frame: bytes) -> None:
+        key = b"" if sender == receiver else self.nodes[sender].key
+        self.deliver(receiver, _CONSENSUS, FromPeer(key, frame))
+
+    def _send(self, node: Node, receiver: str, frame: bytes) -> None:
+        """Send a frame. Frames of the simulation need no checks when they are read."""
+        sender = node.name
+        outer = msgpack.unpackb(frame, use_list=False)
+        self.invariants.says(node, outer)
+        if sender == receiver:
+            self.receive(sender, receiver, frame)
+            return
+        if receiver in self.moved and node.knows.get(receiver) != self.moved[receiver]:
+            return  # the address that it knows is no longer used
+        if self.peer_filter is not everything:
+            envelope, letters = unseal(frame)
+            stopped = [x for x in letters if not self.peer_filter(sender, receiver, x)]
+            if stopped:
+                self.held.append((sender, receiver, seal(envelope, stopped)))
+                letters = [x for x in letters if x not in stopped]
+                frame = seal(envelope, letters)
+            if not letters:
+                return
+        # TCP and CURVE number what a connection carries, so nothing arrives twice. Letters that
+        # Raft tolerates twice are duplicated nevertheless. A relayed command would be executed
+        # twice.
+        once = self.duplication > 0 and any(x[0] == _PROPOSE for x in outer[2])
+        self.travel(sender, receiver, frame, once=once)
+
+    def release(self) -> None:
+        """Deliver what `peer_filter` has stopped, even across a cut made meanwhile."""
+        self.peer_filter = everything
+        for sender, receiver, frame in self.held:
+            self.receive(sender, receiver, frame)
+        self.held.clear()
+
+    # -- clients ---------------------------------------------------------------------------------
+    def ask(self, node: str, op: str, header: dict[str, int] | None = None, **values: Any) -> int:
+        """Send an operation, and return the id of its message. `header`: as for `send`."""
+        return self.send(node, operation(op, **values), **(header or {}))
+
+    def send(self, node: str, *ops: Op, **header: int) -> int:
+        """Send operations in one message, and return its id. `header` has session, first, lowest
+        and ttl_ms."""
+        self._asked += 1
+        frame = pack_message(self._asked, ops, **header)
+        self.deliver(node, Local.GATEWAY, FromClient(b"client", "insecure", frame))
+        return self._asked
+
+    def then(self, number: int, count: int, do: Then) -> None:
+        """Call `do` with the outcomes of a message's `count` operations when all have arrived."""
+        self._waiters[number] = count, do
+
+    def outcomes(self, node: str, *ops: Op, **header: int) -> list[Outcome]:
+        """Send operations in one message, and return what came of each."""
+        number = self.send(node, *ops, **header)
+        told = self.told_of
+        self.run_until(lambda: all(told(number, place) for place in range(len(ops))))
+        return [outcome for place in range(len(ops)) if (outcome := told(number, place))]
+
+    def told_of(self, number: int, place: int = 0) -> Outcome | None:
+        """Return what came of an operation, if its answer has arrived."""
+        return self.replies.get((number, place)) or self.replies.get((number, None))
+
+    def reply(self, number: int, within_us: int = 20 * SECOND) -> Outcome:
+        self.run_until(lambda: self.told_of(number) is not None, within_us)
+        outcome = self.told_of(number)
+        assert outcome is not None
+        return outcome
+
+    def call(
+        self, node: str, op: str, header: dict[str, int] | None = None, **values: Any
+    ) -> Outcome:
+        return self.reply(self.ask(node, op, header, **values))
+
+    def put(self, node: str, key: bytes, value: bytes, **header: int) -> Outcome:
+        return self.call(node, "put", header, key=key, value=value)
+
+    def get(self, node: str, key: bytes, *, serializable: bool = False) -> Outcome:
+        return self.call(node, "get", key=key, serializable=serializable)
+
+    def open_session(self, node: str) -> int:
+        number, _ttl_ms = self.call(node, "open_session").result
+        assert isinstance(number, int)
+        return number
+
+    # -- the state of the cluster ------------------------------------------------------------------
+    def running(self) -> list[str]:
+        return [n for n, node in self.nodes.items() if node.actors is not None]
+
+    def leader(self) -> str | None:
+        """Return the leader of the highest term."""
+        leading = [(self.nodes[n].raft.term, n) for n in self.running() if self.nodes[n].leads]
+        return max(leading)[1] if leading else None
+
+    def is_serving(self, *names: str) -> bool:
+        """Return whether these nodes (default: all that run) follow the leader and serve
+        clients."""
+        leader = self.leader()
+        return leader is not None and all(
+            node.actors is not None
+            and node.actors.gateway._turn.led.opened
+            and node.actors.gateway._turn.led.leader == leader
+            for node in map(self.nodes.__getitem__, names or self.running())
+        )
+
+    def serve(self) -> str:
+        """Start all nodes, wait until they serve, and return the leader's name."""
+        self.start()
+        self.run_until(self.is_serving)
+        leader = self.leader()
+        assert leader is not None
+        return leader

@@ -1,0 +1,177 @@
+"""`dkv local` and `dkvctl`, as a new user would use them."""
+
+import json
+import os
+import re
+import select
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import IO, Any
+
+import pytest
+
+from dkv.errors import ExitCode
+from tests.support.processes.cluster import PATIENCE_S
+from tests.support.processes.ports import free_ports
+from tests.support.processes.terminal import Terminal
+
+# Variables for a real node that are left in the shell or the folder. `dkv local` ignores them.
+OTHERS = {"DKV_INSECURE": "1", "DKV_JOIN": "10.0.0.1:3000", "DKV_ELECTION_TIMEOUT_MS": "50"}
+
+
+class Local:
+    """`dkv local` in its own folder, with its own contexts."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.environment = {k: v for k, v in os.environ.items() if not k.startswith("DKV")}
+        self.environment |= {"PYTHONPATH": os.getcwd(), "XDG_CONFIG_HOME": str(folder / "config")}
+        self.environment |= OTHERS
+        (folder / ".env").write_text("DKV_METRICS_ADDRESS=127.0.0.1:9464\n")
+        peer, client = free_ports(6)[::3]  # three nodes count up from each
+        self.peer_port = peer
+        self.ports = [f"--peer-port={peer}", f"--client-port={client}", "--etcd-port=0"]
+        self.process: subprocess.Popen[bytes] | None = None
+
+    @property
+    def said(self) -> str:
+        return (self.folder / "said").read_text()
+
+    def start(self) -> None:
+        with (self.folder / "said").open("wb") as said:
+            self.process = self.launch(said)
+        self.wait_for("The cluster is up")
+
+    def launch(self, said: IO[bytes]) -> "subprocess.Popen[bytes]":
+        command = [sys.executable, "-m", "dkv_cli.node.main", "local", *self.ports]
+        how: dict[str, Any] = {"cwd": self.folder, "env": self.environment}
+        return subprocess.Popen(command, stdout=said, stderr=said, **how)
+
+    def wait_for(self, words: str) -> None:
+        give_up = time.monotonic() + 2 * PATIENCE_S
+        while words not in self.said:
+            assert time.monotonic() < give_up, self.said
+            time.sleep(0.05)
+
+    def stop(self) -> int:
+        assert self.process is not None
+        self.process.send_signal(signal.SIGINT)
+        code, self.process = self.process.wait(2 * PATIENCE_S), None
+        return code
+
+    def ctl(self, *words: str) -> subprocess.CompletedProcess[str]:
+        return subprocess.run(
+            [sys.executable, "-m", "dkv_cli.ctl.main", *words],
+            cwd=self.folder,
+            env=self.environment,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+
+    def terminal(self, page: str) -> Terminal:
+        return Terminal(page, self.folder, self.environment)
+
+    def pids(self) -> dict[str, int]:
+        found = re.findall(r"^  (n\d)  .*pid (\d+)$", self.said, re.MULTILINE)
+        return {name: int(pid) for name, pid in found}
+
+
+@pytest.fixture
+def local(tmp_path: Path) -> Iterator[Local]:
+    made = Local(tmp_path)
+    yield made
+    if made.process is not None:
+        made.process.send_signal(signal.SIGINT)
+        made.process.wait(2 * PATIENCE_S)
+
+
+@pytest.mark.main_path
+def test_the_tutorial(local: Local) -> None:
+    local.start()
+    with local.terminal("tutorial.md") as terminal:
+        terminal.type_until("dkvctl watch")
+        terminal.leave_running()
+        terminal.type_until("dkvctl get squares/")
+        members = json.loads(local.ctl("member", "list", "-o", "json").stdout)
+        leader = next(m["name"] for m in members if m["role"] == "leader")
+        os.kill(local.pids()[leader], signal.SIGKILL)
+        terminal.type_until()
+    local.wait_for(f"{leader} runs again, pid ")
+    assert local.stop() == 0
+    other = ("context", "save", "production", "--insecure", "--endpoint", "127.0.0.1:1")
+    assert local.ctl(*other).returncode == 0
+    local.start()
+    assert "dkvctl uses production, which is still the current context" in local.said
+    for option in ("--context=local", "--bundle=.local/certs/admin.dkvkey"):
+        assert local.ctl(option, "get", "greeting", "--timeout", "20").stdout.strip() == "hi"
+    with (local.folder / "second").open("w+b") as said, local.launch(said) as second:
+        assert second.wait(PATIENCE_S) == ExitCode.LOCKED
+    assert "another `dkv local` runs in" in (local.folder / "second").read_text()
+    assert local.stop() == 0
+
+
+def test_a_service_follows_its_configuration_with_restricted_rights(local: Local) -> None:
+    local.start()
+    with local.terminal("configuration.md") as terminal:
+        terminal.type_until("python service.py")
+        service = terminal.leave_running()
+        terminal.type_until()
+        assert service.stdout.readline() == "running with {'colour': 'green'}\n"
+        assert local.ctl("access", "remove", "web", "--timeout", "60").returncode == 0
+        assert "dkv.errors.Denied" in service.communicate()[0]
+
+
+def test_the_cluster_is_restored_from_a_backup(local: Local) -> None:
+    local.start()
+    with local.terminal("operations/backup.md") as terminal:
+        terminal.steps = [
+            (re.sub(r":238(\d)", lambda n: f":{local.peer_port + int(n[1])}", command), shown)
+            for command, shown in terminal.steps
+        ]
+        terminal.type_until("mv ")
+        assert local.stop() == 0
+        terminal.type_until("dkvctl get")
+        local.start()
+        terminal.type_until()
+
+
+@pytest.mark.parametrize("started", [1, 2, 3])
+def test_no_node_outlives_a_kill_while_nodes_are_started(local: Local, started: int) -> None:
+    """The output ends when all processes that have inherited it have ended."""
+    reader, writer = os.pipe()
+    with open(writer, "wb") as said:
+        process = local.launch(said)
+    children = Path(f"/proc/{process.pid}/task/{process.pid}/children")
+    with process, open(reader, "rb", buffering=0) as output:
+        while len(nodes := children.read_text().split()) < started:
+            assert process.poll() is None
+        process.kill()
+        try:
+            while select.select([output], [], [], PATIENCE_S)[0]:
+                if not output.read(4_096):
+                    return
+            pytest.fail("a node still runs")
+        except BaseException:
+            for pid in nodes:
+                with suppress(ProcessLookupError):
+                    os.kill(int(pid), signal.SIGKILL)
+            raise
+
+
+def test_a_removed_node_is_not_started_again_and_the_others_go_on(local: Local) -> None:
+    local.start()
+    gone = next(n for n in local.pids() if n != local.ctl("leader", "show").stdout.strip())
+    assert local.ctl("member", "remove", gone).returncode == 0
+    local.wait_for(f"{gone} was removed from the cluster; the others go on")
+    assert local.ctl("put", "greeting", "hello").returncode == 0
+    assert local.stop() == 0
+    local.start()
+    local.wait_for(f"dkvctl member add {gone}")
+    assert local.ctl("get", "greeting", "--timeout", "20").stdout.strip() == "hello"
+    assert local.stop() == 0

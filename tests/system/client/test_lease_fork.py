@@ -1,0 +1,84 @@
+"""Leases, locks and watches of a process that forks."""
+
+from tests.support.processes.programs import Programs
+from tests.system.client.test_fork import FORK
+
+
+def test_attack_22_a_forked_child_holds_nothing(programs: Programs) -> None:
+    """The child leaves the parent's `with` blocks and ends normally."""
+    said = programs.run("""
+with client() as kv, kv.lease(60) as lease, kv.watch("forked") as watch:
+    lock = kv.lock("parent", ttl=60, on_lost=print)
+    with lock as token:
+        watch.next(0.01)
+        if not os.fork():
+            print(lock.token, lock.left, lease.left, outcome(lock.check).split(": ")[-1])
+            print(lock.acquire(timeout=0.05))
+            with kv.lock("child") as own: print(own > token)
+            kv.put("forked", "v")
+            print(watch.next().value)
+            gc.collect()
+            sys.exit()
+        print(os.wait()[1], lock.token == token, bool(kv.txn([lock.held])), kv.renew(lease))
+        print(watch.next().value)
+    print(kv.count("parent/"))
+""")
+    assert said[:4] == ["0 0.0 0.0 it is the parent process's", "0", "True", "b'v'"]
+    assert said[4:] == ["0 True True 60.0", "b'v'", "0"]
+
+
+def test_attack_22_a_forked_child_holds_nothing_of_an_async_client(programs: Programs) -> None:
+    said = programs.run(
+        FORK
+        + """
+kv = async_client()
+lock, lease, watch = kv.lock("async", ttl=60, on_lost=print), kv.lease(60), kv.watch("async key")
+async def child():
+    print(lock.token, lease.left, await lock.acquire(timeout=0.05))
+    await lease.revoke()
+    async with kv.lock("async child"): await kv.put("async key", "v")
+    print((await watch.next()).value)
+    await kv.close()
+async def main():
+    async with kv, lease, watch, lock as token:
+        await watch.next(0.01)
+        in_child(lambda: asyncio.run(child()))
+        print(lock.token == token, bool(await kv.txn([lock.held])), await kv.renew(lease))
+        print((await watch.next()).value)
+asyncio.run(main())
+"""
+    )
+    assert said == ["0 0.0 0", "b'v'", "True True 60.0", "b'v'"]
+
+
+def test_attack_22_a_child_does_not_renew_the_lock_of_its_dead_parent(programs: Programs) -> None:
+    said = programs.run("""
+kv = client()
+lock = kv.lock("orphan", ttl=2)
+token = lock.acquire()
+if os.fork(): os._exit(0)
+print(lock.acquire(timeout=50) > token)
+""")
+    assert said == ["True"]
+
+
+def test_a_fork_is_safe_while_other_threads_take_locks(programs: Programs) -> None:
+    said = programs.run(
+        FORK
+        + """
+kv, stop = client(), False
+def count(key):
+    with kv.lock("busy"): kv.add(key)
+def work():
+    while not stop: count("threads")
+count("first")  # it imports modules, and Python cannot fork safely during an import
+threads = [threading.Thread(target=work) for _ in range(3)]
+for each in threads: each.start()
+for _ in range(4): in_child(lambda: count("children"))
+stop = True
+for each in threads: each.join()
+print(kv.get("children").value)
+kv.close()
+"""
+    )
+    assert said == ["b'4'"]

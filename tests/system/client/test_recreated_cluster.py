@@ -1,0 +1,42 @@
+"""Programs keep running while their cluster is wiped and started again."""
+
+import json
+import shutil
+import signal
+from pathlib import Path
+
+from click.testing import CliRunner
+
+from dkv_cli.node.inspect import inspect
+from tests.support.processes.cluster import Cluster
+from tests.system.cli.test_checks import Ctl
+from tests.system.cli.test_tail import is_put, lines_until
+
+
+def test_clients_and_tail_go_on_in_the_new_cluster(tmp_path: Path) -> None:
+    with Cluster(tmp_path, size=1) as cluster:
+        cluster.start()
+        cluster.wait_serving()
+        with (
+            cluster.client() as old,
+            Ctl(cluster, tmp_path).start("tail", "-o", "jsonl", "--from=1") as tail,
+        ):
+            try:
+                assert old.add("n") == 1
+                for number in range(20):
+                    old.put("old", str(number))
+                lines_until(tail, lambda line: bool(line.get("revision") == 21))
+                cluster.kill("n1")
+                shutil.rmtree(cluster.data_dir("n1"))
+                cluster.start()
+                cluster.wait_serving()
+                with cluster.client() as new:
+                    assert new.put("new", "v").revision == 1
+                    assert [new.add("n"), old.add("n")] == [1, 2]
+                    told = new.ask("members")["cluster"]
+                assert "reset" in [line.get("event") for line in lines_until(tail, is_put("new"))]
+            finally:
+                tail.send_signal(signal.SIGINT)
+        cluster.stop()
+        report = CliRunner().invoke(inspect, [str(cluster.data_dir("n1")), "-o", "json"])
+        assert json.loads(report.output)["cluster"] == told.hex()

@@ -1,0 +1,120 @@
+"""What a restricted name cannot get from a state machine: its time, ids of leases, or rights."""
+
+from typing import Any
+
+import pytest
+
+from dkv.counters import Counters
+from dkv.errors import Code
+from dkv.kv.access import Access, Rights
+from dkv.kv.answer import read_answer
+from dkv.kv.reads.dispatch import answer_read
+from dkv.kv.reads.get import get
+from dkv.kv.steps import finish
+from dkv.limits import EXPLAINED_ERRORS_MAX, LEASE_KEYS_MAX, MIB, NEVER_US, SECOND
+from dkv.messages.address import Instant
+from dkv.messages.entries import (
+    NO_CERTIFICATE,
+    Caller,
+    Kind,
+    Request,
+    follow,
+    pack_batch,
+    pack_request,
+)
+from dkv.messages.messages import Apply, AwaitChanges, Read
+from dkv.packing import pack
+from dkv.protocol.frames import Op
+from dkv.protocol.operations import operation
+from dkv_actors.state_machine.state_machine import Machine
+from tests.simulation.scenarios.test_transactions import opened
+from tests.support.replica import Answer, Replica, answers_of
+from tests.support.stores import MemoryStores
+
+WEB = Caller("web", False, 1, b"w" * 32)
+
+
+def write(replica: Replica, caller: Caller, *ops: Op) -> list[Answer]:
+    request = pack(Request(caller.name, 0, 0, 0, 0, ops, caller[1:]))
+    return answers_of(replica.enter(Kind.COMMANDS, pack_batch("n1", 1, 1, (request,))).answers[0])
+
+
+def restricted() -> Replica:
+    replica = opened()
+    write(replica, NO_CERTIFICATE, ("access_grant", "web", b"web/", True))
+    return replica
+
+
+def machine_of(replica: Replica) -> Machine:
+    return Machine(replica.state, MemoryStores(replica.disk), "n1", 1, Counters())
+
+
+def turn(machine: Machine, letters: list[Any], now_us: int = 1) -> list[Code]:
+    """Return the codes of the reads that one turn answers."""
+    out = machine.handle(letters, Instant(now_us, 1))
+    return [answers_of(x)[0].code for _to, letter in out for x in getattr(letter, "answers", ())]
+
+
+@pytest.mark.parametrize("meanwhile", ["nothing", "a put", "time"])
+def test_thousands_of_polls_that_lose_their_grant_end_in_short_turns(meanwhile: str) -> None:
+    """Else a thief could make every node stall at the moment when its rights are taken."""
+    replica, count = restricted(), 2_000
+    machine = machine_of(replica)
+    poll = pack([operation("watch", start=b"web/", end=b"web0", revision=1)])
+    assert not turn(machine, [AwaitChanges(n, 500, poll, WEB, 60_000) for n in range(1, count + 1)])
+    write(replica, NO_CERTIFICATE, ("access_remove", "web"))
+    turns, state = [turn(machine, [])], replica.state
+    if meanwhile == "a put":
+        put = pack_batch("n2", 1, 1, (pack_request("anna", 0, 0, 0, (("put", b"web/a", b""),)),))
+        entry = follow(state.checksum, (state.applied + 1, 1, Kind.COMMANDS, 0, 0, put))
+        turns.append(turn(machine, [Apply((entry,))]))
+    turns += [turn(machine, [], SECOND if meanwhile == "time" else 1) for _ in range(100)]
+    assert [code for codes in turns for code in codes] == [Code.DENIED] * count
+    assert max(map(len, turns)) < 100
+
+
+def test_a_turn_ends_after_a_few_searches_through_thousands_of_names() -> None:
+    replica = opened()
+    replica.state.access = Access(False, {f"n{n}": Rights(()) for n in range(20_000)}, ())
+    reads = Read(1, 0, ((b"c", 2, pack([("access",)]), WEB),) * 100)
+    assert 0 < len(turn(machine_of(replica), [reads])) < 10
+
+
+def test_the_token_of_a_page_of_leases_is_no_lease_of_another_name() -> None:
+    replica = restricted()
+    write(replica, WEB, ("grant", 1, 60_000), ("grant", 3, 60_000))
+    write(replica, WEB, *[("put", b"web/%d" % n, b"", None, 1) for n in range(LEASE_KEYS_MAX)])
+    write(replica, Caller("other"), ("grant", 2, 60_000))
+    (page,) = answers_of(finish(answer_read(replica.state, ("leases",), WEB)))
+    assert int.from_bytes(page.result[1][:8]) == 3
+
+
+def test_a_writer_cannot_change_access_through_a_gateway_that_does_not_know_the_operation() -> None:
+    """A gateway of an older version forwards unknown operations unchecked."""
+    replica = restricted()
+    before = replica.state.access
+    ops = ("put", b"web/a", b""), ("access_forget", "web"), ("access_revoke", "admin", 2**62, 2**62)
+    answers = replica.request(*ops, author="web", session=replica.session("web"), first=1)
+    assert [answer.code for answer in answers] == [Code.OK, Code.DENIED, Code.DENIED]
+    assert replica.state.access is before
+
+
+@pytest.mark.parametrize("op", [("get", b"web/a"), ("list", b"web/", b"web0")], ids=["get", "list"])
+def test_many_connections_give_a_user_no_more_turns_to_read(op: Op) -> None:
+    replica = restricted()
+    write(replica, WEB, ("put", b"web/a", bytes(MIB)))
+    machine = machine_of(replica)
+    clients = [b"%d" % number for number in range(50)]
+    machine.unsent.names.update(dict.fromkeys(clients, "web") | {b"other": "other"})
+    turn(machine, [Read(1, 0, tuple((each, SECOND, pack([op]), WEB) for each in clients))])
+
+    other = Read(2, 0, ((b"other", SECOND, pack([op]), Caller("other")),))
+    out = [each for batch in ([other], [], []) for each in machine.handle(batch, Instant(1, 1))]
+    assert 2 in [getattr(letter, "batch", 0) for _to, letter in out]
+
+
+def test_only_the_first_denied_gets_are_explained() -> None:
+    answer, _left = get(restricted().state, (("get", b"secret"),) * 100, WEB, NEVER_US)
+    errors = read_answer(answer)[0]
+    assert [error.code for error in errors] == [Code.DENIED] * 100
+    assert sum(bool(error.message) for error in errors) == EXPLAINED_ERRORS_MAX
