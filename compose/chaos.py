@@ -66,7 +66,8 @@ class Harm:
     """What is done to these nodes, and how each is mended."""
 
     def __init__(self, engine: Engine, nodes: dict[str, str]) -> None:
-        self._engine, self._nodes = engine, nodes
+        self._engine = engine
+        self._nodes = nodes
         self._mend: list[Callable[[], None]] = []
 
     def pause(self, node: str) -> None:

@@ -299,7 +299,8 @@ def read_error(fields: dict[str, Any]) -> RequestError:
     """The exception for a reply's `error` fields. If a newer node sends a code that is not known
     here, its fields `applied` and `retry` decide: it is treated like BUSY if the request may be
     sent again, else like BAD_REQUEST."""
-    name, retry = str(fields.get("code", "")), fields.get("retry", "never")
+    name = str(fields.get("code", ""))
+    retry = fields.get("retry", "never")
     stand_in = Code.BUSY if retry in _AGAIN else Code.BAD_REQUEST
     code = CODE_BY_NAME.get(name, stand_in)
     applied: Applied = fields.get("applied", "unknown")
@@ -308,7 +309,8 @@ def read_error(fields: dict[str, Any]) -> RequestError:
     error = request_error(code, fields.get("words", RULES[code].message), applied)
     error.leader = fields.get("leader", "")
     if name not in CODE_BY_NAME:
-        error.name, error.retry = name, retry if retry in _AGAIN else "never"
+        error.name = name
+        error.retry = retry if retry in _AGAIN else "never"
     if isinstance(error, ConditionFailed):
         error.key_revision = fields.get("key_revision", 0)
     if isinstance(error, Compacted):

@@ -98,12 +98,15 @@ def _assemble(
     stores: Stores,
     rng: Random,
 ) -> Actors:
-    settings, roster = plan.settings, plan.roster
+    settings = plan.settings
+    roster = plan.roster
     hard = open_log(plan, log_store, watermark_store, rng)
     store = stores.state_store(hard.disk)
     found = start_checks.examine(log_store, watermark_store, store.meta())
     _compare(plan, found)
-    boot, limits, cluster = draw_id(rng), found.limits, found.seed.cluster_id()
+    boot = draw_id(rng)
+    limits = found.limits
+    cluster = found.seed.cluster_id()
     folder = str(settings.data_dir)
     identity = ClusterIdentity(found.seed, limits, cluster, hard.genesis_check, folder)
     raft = Raft(found.start, boot, settings.raft, rng)
@@ -218,8 +221,10 @@ def _create(
 def _compare(plan: Plan, found: start_checks.Recovered) -> None:
     """Compare the directory with this node's settings. The directory decides; settings that
     contradict it raise `Fault` or `Misconfigured`."""
-    settings, folder = plan.settings, plan.settings.data_dir
-    ours, theirs = plan.seed, found.seed
+    settings = plan.settings
+    folder = plan.settings.data_dir
+    ours = plan.seed
+    theirs = found.seed
     if ours.authority != theirs.authority:
         raise Fault(
             ExitCode.WRONG_DIRECTORY,

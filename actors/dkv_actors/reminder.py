@@ -15,7 +15,8 @@ class Reminder:
 
     def __init__(self, now_us: int, most_us: int = _MOST_US) -> None:
         self.due_us = now_us + _FIRST_US
-        self._pause_us, self._most_us = _FIRST_US, most_us
+        self._pause_us = _FIRST_US
+        self._most_us = most_us
 
     def is_due(self, now_us: int) -> bool:
         """Whether to repeat the message now. If so, the next interval begins."""

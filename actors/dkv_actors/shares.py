@@ -25,7 +25,9 @@ class Shares:
         self._light_max = name // _LIGHT_USER_DIVISOR if admits_light_users else 0
         self.total = 0
         self._what = what
-        self._connection_max, self._name_max, self._node_max = connection, name, node
+        self._connection_max = connection
+        self._name_max = name
+        self._node_max = node
         self._by_connection: dict[bytes, int] = {}
         self._by_name: dict[str, int] = {}
 

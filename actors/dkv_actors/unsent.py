@@ -53,7 +53,8 @@ class Unsent:
 
     def mark(self, client: bytes, mark: Mark) -> None:
         """Register the message that `add` asked for as a mark."""
-        name, size = self.names[client], self._since_mark.pop(client)
+        name = self.names[client]
+        size = self._since_mark.pop(client)
         self._marks.setdefault(client, deque()).append((mark, name, size))
         self._shares.add(client, name, size)
         self.is_crowded = self._shares.total >= UNSENT_BYTES_OF_A_CLIENT_MAX

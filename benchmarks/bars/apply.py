@@ -50,7 +50,9 @@ class Feed:
     """Creates entries, each following the one before."""
 
     def __init__(self) -> None:
-        self._index, self._check, self._sequence = 0, NO_CHECKSUM, 0
+        self._index = 0
+        self._check = NO_CHECKSUM
+        self._sequence = 0
 
     def entry(self, requests: list[bytes]) -> Entry:
         self._index += 1
@@ -106,7 +108,8 @@ class Run:
         for entry in entries:
             self.take(entry)
         puts = _BATCH * len(entries)
-        apply_us, commit_us = self.apply_s / puts * 1e6, self.commit_s / puts * 1e6
+        apply_us = self.apply_s / puts * 1e6
+        commit_us = self.commit_s / puts * 1e6
         print(f"{what}: {apply_us + commit_us:.2f} us per put ({commit_us:.2f} of it commits)")
 
 
@@ -130,7 +133,8 @@ def gets(state: State, keys: list[bytes]) -> None:
 
 def lists(state: State, fields: dict[str, Any]) -> None:
     reading = OpenRead(state, (operation("list", limit=10_000, **fields),))
-    began, turns = time.thread_time(), 0
+    began = time.thread_time()
+    turns = 0
     packed = None
     while packed is None:
         packed = reading.step()
@@ -144,7 +148,8 @@ def lists(state: State, fields: dict[str, Any]) -> None:
 
 
 def measure(puts: int, keys: int, folder: Path, *, profile: bool) -> None:
-    feed, run = Feed(), Run(folder)
+    feed = Feed()
+    run = Run(folder)
     run.take(feed.opening())
     known = [key_of(n * 7919 % _KNOWN_KEYS) for n in range(puts)]
     run.report("new keys", list(feed.puts(known[:_KNOWN_KEYS])))
@@ -167,7 +172,8 @@ def measure(puts: int, keys: int, folder: Path, *, profile: bool) -> None:
 
 def restart(keys: int, folder: Path) -> None:
     folder.mkdir()
-    feed, run = Feed(), Run(folder)
+    feed = Feed()
+    run = Run(folder)
     run.take(feed.opening())
     slices = [range(at, min(at + 10_000, keys)) for at in range(0, keys, 10_000)]
     for numbers in slices:
@@ -192,14 +198,18 @@ def resident_mib() -> float:
 
 
 def opened(folder: Path) -> None:
-    before, began, cpu = resident_mib(), time.monotonic(), time.thread_time()
+    before = resident_mib()
+    began = time.monotonic()
+    cpu = time.thread_time()
     state = State(SqliteStateStore(folder / "state.db", 7), _LIMITS)
     scan = check_store(state.store, state.keys)
-    longest, turns = 0.0, 0
+    longest = 0.0
+    turns = 0
     while True:
         turn = time.thread_time()
         done = next(scan, True)
-        longest, turns = max(longest, time.thread_time() - turn), turns + 1
+        longest = max(longest, time.thread_time() - turn)
+        turns = turns + 1
         if done:
             break
     print(

@@ -74,7 +74,8 @@ def start_flood(
 # -- the modest client ---------------------------------------------------------------------------
 async def gentle(client: AsyncClient, seconds: float, reads: bool) -> tuple[list[float], int]:
     """Return the client's waits in ms, sorted, and how often it was refused."""
-    waits, refused = [], 0
+    waits = []
+    refused = 0
     end = time.perf_counter() + seconds
     while (began := time.perf_counter()) < end:
         try:
@@ -97,7 +98,8 @@ async def elections(cluster: Cluster) -> int:
 
 
 def show(who: str, waits: list[float], refused: int) -> float:
-    p50, p99 = waits[len(waits) // 2], waits[len(waits) * 99 // 100]
+    p50 = waits[len(waits) // 2]
+    p99 = waits[len(waits) * 99 // 100]
     print(
         f"{who:<8} {len(waits)} requests, {refused} refused; p50 {p50:.2f} ms, "
         f"p99 {p99:.2f} ms, longest {waits[-1]:.2f} ms"

@@ -18,7 +18,8 @@ from dkv.client import AsyncClient
 from dkv.errors import RequestError
 from tests.support.processes.cluster import Cluster
 
-_NAMES, _GRANTS = 1_000, 10
+_NAMES = 1_000
+_GRANTS = 10
 _CALLER = "writer"
 _KEYS = [b"apps/%b/%d/key-%d" % (_CALLER.encode(), n % _GRANTS, n) for n in range(1_000)]
 

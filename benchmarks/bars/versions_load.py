@@ -24,7 +24,9 @@ class Load:
     """Each method is for a thread, and writes keys that begin with load/NAME/ and its own name."""
 
     def __init__(self, kv: Client, name: str) -> None:
-        self.kv, self.name, self.stopped = kv, name, Event()
+        self.kv = kv
+        self.name = name
+        self.stopped = Event()
         self.acknowledged: dict[str, int] = {}  # key → revision
         self.waits_s: list[float] = []
 

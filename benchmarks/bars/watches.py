@@ -122,9 +122,11 @@ def delay_of(delays_ms: dict[int, int], events: float) -> str:
 def measure(cluster: Cluster, plan: Plan) -> None:
     without = asyncio.run(highest_rate(cluster, plan, lambda: 0.0))
     with forked(watchers, cluster, plan) as pipe:
-        own_s, nodes_s = ask(pipe)[0], nodes_cpu_s(cluster)
+        own_s = ask(pipe)[0]
+        nodes_s = nodes_cpu_s(cluster)
         asyncio.run(put_steadily(cluster, plan))
-        own_s, nodes_s = ask(pipe)[0] - own_s, nodes_cpu_s(cluster) - nodes_s
+        own_s = ask(pipe)[0] - own_s
+        nodes_s = nodes_cpu_s(cluster) - nodes_s
         time.sleep(_SETTLE_S)
         delays = ask(pipe)[1]
         show("events told", f"{sum(delays.values()):,} of {plan.events:,}")

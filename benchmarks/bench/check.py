@@ -23,7 +23,8 @@ from benchmarks.bench.sockets import Broken
 from benchmarks.bench.work import Work
 
 WORKS = (Work("put", 64), Work("put", 256), Work("get", 64))
-_WORSE, _UNFIT = 1, 2
+_WORSE = 1
+_UNFIT = 2
 _PACKAGES = ("dkv", "actors", "cli")
 
 
@@ -62,7 +63,8 @@ class Pairs:
     """CPU microseconds per operation of base and present tree, by round."""
 
     def __init__(self, base: Dkv, this: Dkv, seconds: float) -> None:
-        self._trees, self._seconds = {"base": base, "this": this}, seconds
+        self._trees = {"base": base, "this": this}
+        self._seconds = seconds
         self.found: dict[str, list[tuple[float, float]]] = {w.name: [] for w in WORKS}
 
     def run(self, rounds: int) -> None:
@@ -99,7 +101,8 @@ def verdict(found: dict[str, list[tuple[float, float]]], allow: float) -> tuple[
     for work, pairs in found.items():
         grown = growth(pairs)
         worse |= grown > allow
-        base, this = median(b for b, _ in pairs), median(t for _, t in pairs)
+        base = median(b for b, _ in pairs)
+        this = median(t for _, t in pairs)
         mark = "WORSE" if grown > allow else ""
         rows.append((work, f"{base:.1f}", f"{this:.1f}", f"{grown:+.1%}", mark))
     return figures.columns(rows), worse

@@ -116,12 +116,16 @@ class Dkv:
         if done.fatal or not waits.count:
             raise Broken(f"dkv, at {load.work.name}: {done.fatal or done.errors} {done.why_not}")
         p50, p90, p99, most = (waits.percentile_us(share) / 1000 for share in (0.5, 0.9, 0.99, 1))
-        errors, answered = sum(done.errors.values()), done.puts_all + done.gets_all
+        errors = sum(done.errors.values())
+        answered = done.puts_all + done.gets_all
         return Measured(waits.count, done.seconds, p50, p90, p99, most, errors, answered)
 
     def _generator(self, load: Load) -> Generator:
-        cluster, work, turns = self.cluster, load.work, self._turns
-        leader, is_put = cluster.leader(), work.operation == "put"
+        cluster = self.cluster
+        work = load.work
+        turns = self._turns
+        leader = cluster.leader()
+        is_put = work.operation == "put"
         name = next(name for name in cluster.names if (name != leader) == work.at_follower)
         files = CredentialFiles(**cluster.client_options(), insecure=False, passphrase=None)
         keys, certificate = files.load(int(time.time()))

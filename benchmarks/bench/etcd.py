@@ -32,7 +32,8 @@ class Etcd:
         self.folder = folder
         self._processes = Processes(folder)
         ports = free_ports(2 * _NODES)
-        self._clients, self._peers = ports[:_NODES], ports[_NODES:]
+        self._clients = ports[:_NODES]
+        self._peers = ports[_NODES:]
 
     @staticmethod
     def absent() -> list[str]:
@@ -79,7 +80,8 @@ class Etcd:
         Loop(f"{self.name}'s filling", fill, [self._port()], 64, lambda turn: turn).run_turns(KEYS)
 
     def run(self, client: str, work: Work, seconds: float) -> Measured:
-        before, port = self._revision(), self._port(work.at_follower)
+        before = self._revision()
+        port = self._port(work.at_follower)
         if client == "h2load":
             done = h2load.run(work, port, seconds, self.folder)
         else:

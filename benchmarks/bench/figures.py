@@ -41,7 +41,8 @@ def _fold(records: Sequence[Record]) -> Record:
     for name in records[0]:
         values = [r[name] for r in records if r.get(name) is not None]
         folded[name] = median(values) if values else None
-    rates, errors = [r["per_second"] for r in records], sum(r["errors"] for r in records)
+    rates = [r["per_second"] for r in records]
+    errors = sum(r["errors"] for r in records)
     return folded | {"rounds": len(records), "range": [min(rates), max(rates)], "errors": errors}
 
 
@@ -68,7 +69,8 @@ def ratios(rounds: Sequence[Round], other: str) -> Ratios:
     found: Ratios = {}
     for work in middle:
         for build in BUILDS:
-            ours, theirs = best(middle, build, work), best(middle, other, work)
+            ours = best(middle, build, work)
+            theirs = best(middle, other, work)
             pairs = [r[work] for r in rounds if {ours, theirs} <= r.get(work, {}).keys()]
             if not pairs or {build, other} & set(unsynced(middle)):
                 continue

@@ -85,9 +85,11 @@ def run(work: Work, port: int, seconds: float, folder: Path) -> Measured:
     failed."""
     whole_s = max(int(-(-seconds // 1)), 1)
     processes, streams = split(work.outstanding)
-    started, logs = [], []
+    started = []
+    logs = []
     for place in range(processes):
-        data, log = folder / f"h2load-{place}.data", folder / f"h2load-{place}.log"
+        data = folder / f"h2load-{place}.data"
+        log = folder / f"h2load-{place}.log"
         data.write_bytes(http2.message(work, place * (KEYS // processes)))
         log.unlink(missing_ok=True)
         logs.append(log)

@@ -9,9 +9,16 @@ import struct
 
 from benchmarks.bench.work import VALUE, VALUE_BYTES, Work, key
 
-PUT, RANGE = "/etcdserverpb.KV/Put", "/etcdserverpb.KV/Range"
+PUT = "/etcdserverpb.KV/Put"
+RANGE = "/etcdserverpb.KV/Range"
 _PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-_DATA, _HEADERS, _RESET, _SETTINGS, _PING, _GOAWAY, _WINDOW = 0, 1, 3, 4, 6, 7, 8
+_DATA = 0
+_HEADERS = 1
+_RESET = 3
+_SETTINGS = 4
+_PING = 6
+_GOAWAY = 7
+_WINDOW = 8
 _END_STREAM = _ACK = 1
 _END_HEADERS = 4
 _WIDEST = 2**31 - 1  # flow control windows: nothing here is to be held back
@@ -46,7 +53,8 @@ def answer_bytes_min(work: Work) -> int:
 
 def _field(number: int, content: bytes) -> bytes:
     """Encode a length-delimited field."""
-    length, size = len(content), b""
+    length = len(content)
+    size = b""
     while length > 127:
         size += bytes([length & 127 | 128])
         length >>= 7
@@ -74,7 +82,8 @@ class Calls:
     """A `Talk` in which each request has a stream of its own."""
 
     def __init__(self, work: Work) -> None:
-        self._work, self._headers = work, _headers(path(work))
+        self._work = work
+        self._headers = _headers(path(work))
         self._least = answer_bytes_min(work)
         self._stream = 1
         self._rest = b""
@@ -93,12 +102,14 @@ class Calls:
         return stream, head + _frame(_DATA, _END_STREAM, stream, body)
 
     def answers(self, received: bytes) -> tuple[list[tuple[int, bool]], bytes]:
-        packed, at = self._rest + received, 0
+        packed = self._rest + received
+        at = 0
         done: list[tuple[int, bool]] = []
         back = b""
         while len(packed) - at >= _HEAD_BYTES:
             length = int.from_bytes(packed[at : at + 3], "big")
-            kind, flags = packed[at + 3], packed[at + 4]
+            kind = packed[at + 3]
+            flags = packed[at + 4]
             stream = int.from_bytes(packed[at + 5 : at + 9], "big")
             end = at + _HEAD_BYTES + length
             if end > len(packed):

@@ -19,9 +19,11 @@ def metered(pids: Sequence[int], folder: Path, run: Callable[[], Measured]) -> d
     def cpu_s() -> tuple[float, float, float]:
         return sum(map(machine.cpu_s, pids)), sum(os.times()[:4]), machine.busy_s()
 
-    before, flushed = cpu_s(), machine.flushes(folder)
+    before = cpu_s()
+    flushed = machine.flushes(folder)
     done = run()
-    after, flushes = cpu_s(), machine.flushes(folder)
+    after = cpu_s()
+    flushes = machine.flushes(folder)
     servers, client, everyone = (
         (a - b) * 1e6 / done.answered for a, b in zip(after, before, strict=True)
     )

@@ -26,7 +26,8 @@ from benchmarks.bench.sockets import Broken
 from benchmarks.bench.work import KEYS, VALUE_BYTES, Work
 from dkv.errors import DkvError
 
-PUTS, GETS = Work("put", 64), Work("get", 64)
+PUTS = Work("put", 64)
+GETS = Work("get", 64)
 KEY_COUNTS = (10_000, 100_000, 1_000_000, 10_000_000)
 VALUE_SIZES = (16, 256, 4 * 1024, 64 * 1024, 1024 * 1024)
 NODE_COUNTS = (1, 3, 5, 7)
@@ -39,7 +40,9 @@ Record = dict[str, Any]
 
 class Scale:
     def __init__(self, folder: Path, rounds: int, seconds: float) -> None:
-        self._folder, self._rounds, self._seconds = folder, rounds, seconds
+        self._folder = folder
+        self._rounds = rounds
+        self._seconds = seconds
         self._clusters = 0
         self.points: list[Record] = []
         self.failures: list[str] = []

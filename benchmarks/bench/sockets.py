@@ -57,7 +57,8 @@ class Loop:
         order: Callable[[int], int] = scattered,
         connections: int = 0,
     ) -> None:
-        self._client, self._order = client, order
+        self._client = client
+        self._order = order
         count = connections or (1 if outstanding < _CONNECTIONS else _CONNECTIONS)
         self._each = outstanding // count
         self._lines: dict[int, _Line] = {}
@@ -125,8 +126,11 @@ class Loop:
     def _ask(self, line: _Line, count: int, turns: int | None) -> None:
         if turns is not None:
             count = min(count, turns - self._turns)
-        parts, asked_s = [], line.asked_s
-        request, order, now = line.talk.request, self._order, time.perf_counter()
+        parts = []
+        asked_s = line.asked_s
+        request = line.talk.request
+        order = self._order
+        now = time.perf_counter()
         for turn in range(self._turns, self._turns + count):
             number, packed = request(order(turn))
             asked_s[number] = now

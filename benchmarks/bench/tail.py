@@ -27,7 +27,8 @@ from dkv.client import AsyncClient
 from dkv.errors import DkvError, RequestError
 
 _CONNECTIONS = 8
-_STEADY, _SMALL = 64, 16
+_STEADY = 64
+_SMALL = 16
 _LARGE = bytes(2**20)
 _LARGE_EVERY_S = 0.1
 _LARGE_KEYS = 16
@@ -50,7 +51,8 @@ class Watch:
 
     def __init__(self, began_s: float) -> None:
         self.began_s = self._last_s = began_s
-        self.waits_ms, self.at_s = array("d"), array("d")
+        self.waits_ms = array("d")
+        self.at_s = array("d")
         self.gap_ms = self.gap_at_s = self.pause_ms = 0.0
         self.errors = 0
 
@@ -128,7 +130,8 @@ async def large_puts(client: AsyncClient, watch: Watch, to_s: float) -> None:
             return
         watch.acknowledged(asked_s, time.perf_counter())
 
-    number, due_s = 0, time.perf_counter()
+    number = 0
+    due_s = time.perf_counter()
     while due_s < to_s:
         task = asyncio.create_task(one(number))
         under_way.add(task)
@@ -155,7 +158,8 @@ async def run_load(
         gc.freeze()  # so that a collection has little to do
         began_s = time.perf_counter()
         to_s = began_s + seconds
-        small, big = Watch(began_s), Watch(began_s)
+        small = Watch(began_s)
+        big = Watch(began_s)
         loads = [small_puts(clients, outstanding, small, to_s), beat(small, to_s)]
         if large:
             loads.append(large_puts(aside, big, to_s))
@@ -184,7 +188,9 @@ def printed(told: dict[str, Any]) -> str:
     loads = ("steady", "small_alone", "small_beside", "large")
     rows = [["load", *_COLUMNS]]
     rows += [[load, *(f"{told[load][name]:,.2f}" for name in _COLUMNS)] for load in loads]
-    steady, alone, beside = told["steady"], told["small_alone"], told["small_beside"]
+    steady = told["steady"]
+    alone = told["small_alone"]
+    beside = told["small_beside"]
     return (
         f"{figures.columns(rows)}\n"
         f"longest stall {steady['longest_gap_ms']:.0f} ms, {steady['longest_gap_at_s']:.0f} s from "

@@ -20,7 +20,10 @@ from tests.support.processes.ports import free_ports
 _NODES = 3
 _JAR = Path(os.environ.get("ZOOKEEPER_JAR", "/usr/share/java/zookeeper.jar"))
 _CONF = Path("/etc/zookeeper/conf")  # its log4j settings
-_CREATE, _GET, _PUT, _SYNC = 1, 4, 5, 9
+_CREATE = 1
+_GET = 4
+_PUT = 5
+_SYNC = 9
 _TIMEOUT_MS = 30_000
 _WARMUP_S = 3.0  # the Java virtual machine compiles what runs often
 _REPLY_HEAD_BYTES = 16  # xid, zxid, error
@@ -33,7 +36,9 @@ class ZooKeeper:
         self.folder = folder
         self._processes = Processes(folder)
         ports = free_ports(3 * _NODES)
-        self._clients, self._quorum, self._election = ports[:3], ports[3:6], ports[6:]
+        self._clients = ports[:3]
+        self._quorum = ports[3:6]
+        self._election = ports[6:]
 
     @staticmethod
     def absent() -> list[str]:
@@ -165,7 +170,8 @@ class Talk(ABC):
         return True
 
     def answers(self, received: bytes) -> tuple[list[tuple[int, bool]], bytes]:
-        packed, at = self._rest + received, 0
+        packed = self._rest + received
+        at = 0
         done: list[tuple[int, bool]] = []
         while len(packed) - at >= 4:
             end = at + 4 + int.from_bytes(packed[at : at + 4], "big")

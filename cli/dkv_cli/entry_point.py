@@ -28,7 +28,8 @@ class Deferred(click.Command):
 
     def __init__(self, name: str, message: str, module: str, attribute: str = "") -> None:
         super().__init__(name, short_help=message)
-        self._module, self._attribute = module, attribute or name
+        self._module = module
+        self._attribute = attribute or name
 
     def load(self) -> click.Command:
         found: click.Command = getattr(import_module(self._module), self._attribute)
@@ -99,7 +100,8 @@ def _print_traceback(_kind: object, error: BaseException, _traceback: object) ->
 
 def _origin(error: click.ClickException) -> str:
     """A half sentence that says where a refused value comes from; empty if it was typed."""
-    ctx, param = getattr(error, "ctx", None), getattr(error, "param", None)
+    ctx = getattr(error, "ctx", None)
+    param = getattr(error, "param", None)
     if ctx is None or param is None or getattr(param, "show_envvar", False):  # click says it then
         return ""
     source = ctx.get_parameter_source(param.name)

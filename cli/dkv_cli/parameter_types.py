@@ -92,7 +92,8 @@ class Duration(click.ParamType[float]):
     name = "duration"
 
     def __init__(self, least: float = 0, most: float = 1e9) -> None:
-        self._least, self._most = least, most
+        self._least = least
+        self._most = most
 
     def convert(self, value: Any, param: Any, ctx: Any) -> float:
         if isinstance(value, int | float):

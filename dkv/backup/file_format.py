@@ -44,7 +44,9 @@ _LINE_BYTES_MAX = 32
 _RECORD_BYTES_MAX = 64 * MIB
 _FRAME = struct.Struct(">BI")
 _CRC = struct.Struct(">I")
-_HEAD, _VERSIONS, _END = 1, 2, 3
+_HEAD = 1
+_VERSIONS = 2
+_END = 3
 
 
 class BackupError(Misconfigured):
@@ -138,7 +140,8 @@ def pack_backup(origin: Origin, parts: Iterable[list[VersionTuple]]) -> Iterator
     """Yield the first line of a backup, and then each record. No part may be empty."""
     start = _MAGIC + b"%d\n" % origin.format
     head = _pack_record(_HEAD, origin.pack())
-    digest, count = blake2b(start + head, digest_size=BACKUP_DIGEST_BYTES), 0
+    digest = blake2b(start + head, digest_size=BACKUP_DIGEST_BYTES)
+    count = 0
     yield from (start, head)
     for versions in parts:
         record = _pack_record(_VERSIONS, pack_versions(versions))
@@ -160,7 +163,8 @@ class BackupReader:
     `origin` is known at once. Hash and sum are verified at the end of `versions`."""
 
     def __init__(self, file: IO[bytes], name: str) -> None:
-        self._file, self._name = file, name
+        self._file = file
+        self._name = name
         self._hash = blake2b(digest_size=BACKUP_DIGEST_BYTES)
         self.offset = 0
         self.digest = b""
@@ -297,13 +301,15 @@ class _GapFinder:
 def examine(reader: BackupReader) -> Contents:
     """Read the whole backup and verify the hash, the sum and the order of its versions. Raises
     `BackupError`."""
-    origin, keys = reader.origin, Keys()
+    origin = reader.origin
+    keys = Keys()
     versions = tick = 0
     gap_finder = _GapFinder(origin)
     try:
         for found in reader.versions():
             keys.follow(list(map(link_of, found)), floor_of(origin.compacted))
-            versions, tick = versions + len(found), found[-1][7]
+            versions = versions + len(found)
+            tick = found[-1][7]
             for version in found:
                 gap_finder.add(version[0] // SUB_MAX)
     except (Unfollowed, ValueError, TypeError, OverflowError) as error:
@@ -314,7 +320,8 @@ def examine(reader: BackupReader) -> Contents:
     orphans = tuple(sorted(k for k, lease in keys.leased.lease_of.items() if lease not in leases))
     if orphans and not reader.knows_leases:
         raise BackupError("it lacks the leases of its keys: save it with dkvctl 0.3 or newer")
-    live, size = sum(is_live(latest) for _key, latest in keys.index.items()), reader.offset
+    live = sum(is_live(latest) for _key, latest in keys.index.items())
+    size = reader.offset
     gaps = gap_finder.finish()
     return Contents(origin, keys.row_sum, versions, live, tick, size, reader.digest, orphans, gaps)
 
@@ -336,14 +343,17 @@ class _Tee:
     """Reads as the pieces of a backup, and writes each into `file` when it is first needed."""
 
     def __init__(self, pieces: Iterator[bytes], file: IO[bytes]) -> None:
-        self._pieces, self._file, self._unread = pieces, file, b""
+        self._pieces = pieces
+        self._file = file
+        self._unread = b""
 
     def read(self, size: int) -> bytes:
         """No read of a `BackupReader` spans two pieces."""
         if not self._unread:
             self._unread = next(self._pieces, b"")
             self._file.write(self._unread)
-        data, self._unread = self._unread[:size], self._unread[size:]
+        data = self._unread[:size]
+        self._unread = self._unread[size:]
         return data
 
     readline = read  # the first line is a piece

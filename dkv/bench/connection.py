@@ -54,7 +54,9 @@ class Flight:
     def __init__(
         self, is_put: bool, keys: list[bytes], numbers: SessionNumbers | None, first: int
     ) -> None:
-        self.is_put, self.numbers, self.first = is_put, numbers, first
+        self.is_put = is_put
+        self.numbers = numbers
+        self.first = first
         self.keys: list[bytes | None] = [*keys]
         self.open = len(keys)
         self.sent_us = now_us()
@@ -64,7 +66,8 @@ class LoadCounts:
     """Results of all connections. The generator replaces `puts` and `gets` after the warm-up."""
 
     def __init__(self) -> None:
-        self.puts, self.gets = Latencies(), Latencies()
+        self.puts = Latencies()
+        self.gets = Latencies()
         self.errors: Counter[str] = Counter()
         self.unknown = 0  # puts that may have happened
         self.late = 0  # answers after the deadline
@@ -95,8 +98,10 @@ class LoadConnection:
         self.target = address  # where it should be connected; it moves when nothing is pending
         self.moving_us = 0
         self.members: dict[str, Any] | None = None  # the last answer
-        self._make_line, self._certificate = make_line, certificate
-        self._load, self._tally = load, tally
+        self._make_line = make_line
+        self._certificate = certificate
+        self._load = load
+        self._tally = tally
         self._line = make_line(address)
         self._flights: dict[int, Flight] = {}  # by the message's id
         self._asked: dict[int, tuple[str, int]] = {}  # other operations, and for which session
@@ -150,7 +155,8 @@ class LoadConnection:
 
     def _draw(self, count: int) -> list[Draw]:
         """Return the next operations; fewer if no more are left."""
-        draw, draws = self._load.draw, []
+        draw = self._load.draw
+        draws = []
         for _ in range(count):
             found = draw()
             if found is None:
@@ -236,7 +242,8 @@ class LoadConnection:
         if reply.errors:
             self._refused(flight, reply)
             return
-        results, load = reply.results, self._load
+        results = reply.results
+        load = self._load
         right = 0
         for result in results:
             if flight.is_put:
@@ -350,7 +357,8 @@ class LoadConnection:
     def _fall(self, at_us: int, why: str) -> None:
         self.why_not = why
         if self.up:
-            self.up, self.down_us = False, at_us
+            self.up = False
+            self.down_us = at_us
             self._forget(list(self._flights), Code.LOST)
 
     def _present(self) -> None:
@@ -376,4 +384,5 @@ class LoadConnection:
         self._forget(list(self._flights), Code.LOST)
         self._line.close()
         self._line = self._make_line(self.target)
-        self.up, self.down_us = False, at_us
+        self.up = False
+        self.down_us = at_us

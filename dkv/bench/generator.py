@@ -75,10 +75,12 @@ class Generator:
     """One run. `stop` may be called from a signal handler."""
 
     def __init__(self, target: Target, shape: Shape, load: Load) -> None:
-        self._target, self._load = target, load
+        self._target = target
+        self._load = load
         self._tally = LoadCounts()
         self._lines = NodeSockets(target.credentials, _REPLY_BYTES_MAX)
-        self._leader, self._term = target.leader, 0
+        self._leader = target.leader
+        self._term = 0
         self._connections: list[LoadConnection] = []
         self._scouts: dict[str, LoadConnection] = {}
         try:
@@ -99,7 +101,8 @@ class Generator:
         room, more = divmod(shape.outstanding, shape.clients)
         for n in range(shape.clients):
             name = target.leader or list(target.addresses)[n % len(target.addresses)]
-            address, own = target.addresses[name], room + (n < more)
+            address = target.addresses[name]
+            own = room + (n < more)
             self._connections.append(self._connect(address, own, shape.in_session))
         self._scouts = {n: self._connect(a, 0, False) for n, a in target.addresses.items()}
 
@@ -134,11 +137,9 @@ class Generator:
         try:
             self._go_on(now_us() + int(warmup_s * SECOND))
             self._renew()
-            began_us, thread_ns, process_ns = (
-                now_us(),
-                time.thread_time_ns(),
-                time.process_time_ns(),
-            )
+            began_us = now_us()
+            thread_ns = time.thread_time_ns()
+            process_ns = time.process_time_ns()
             self._go_on(began_us + int(seconds * SECOND))
             measured_s = (now_us() - began_us) / SECOND
             thread_us = (time.thread_time_ns() - thread_ns) // 1_000
@@ -152,11 +153,14 @@ class Generator:
 
     def run_out(self, puts: int, patience_us: int) -> Result:
         """Run until `puts` puts have succeeded. Gives up if none succeeds for `patience_us`."""
-        tally, done, since_us = self._tally, -1, now_us()
+        tally = self._tally
+        done = -1
+        since_us = now_us()
         try:
             while tally.puts.count < puts and not self._has_ended():
                 if tally.puts.count > done:
-                    done, since_us = tally.puts.count, now_us()
+                    done = tally.puts.count
+                    since_us = now_us()
                 elif now_us() - since_us > patience_us:
                     message = f"the keys could not be written. {self._why_not()}"
                     tally.fatal = request_error(Code.LOST, message, "no")
@@ -178,7 +182,8 @@ class Generator:
         tally = self._tally
         past = tally.puts, tally.gets
         self._over.append(past)
-        tally.puts, tally.gets = Latencies(), Latencies()
+        tally.puts = Latencies()
+        tally.gets = Latencies()
         return past
 
     def _finish(self) -> None:
@@ -242,9 +247,11 @@ class Generator:
     def _ask_who_leads(self, at_us: int) -> None:
         for scout in self._scouts.values():
             scout.read()
-            found, scout.members = scout.members, None
+            found = scout.members
+            scout.members = None
             if found and found["leader"] in self._target.addresses and found["term"] >= self._term:
-                self._leader, self._term = found["leader"], found["term"]
+                self._leader = found["leader"]
+                self._term = found["term"]
         if at_us - self._asked_us > _MEMBERS_US:
             self._asked_us = at_us
             for scout in self._scouts.values():
@@ -255,7 +262,8 @@ class Generator:
         if connection.target == connection.address:
             better = self._better(connection, at_us)
             if better != connection.address:
-                connection.target, connection.moving_us = better, at_us
+                connection.target = better
+                connection.moving_us = at_us
         waiting = connection.up and connection.under_way
         if connection.target != connection.address and (
             not waiting or at_us - connection.moving_us > _MOVING_US

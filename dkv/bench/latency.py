@@ -66,7 +66,8 @@ class Latencies:
         found = list(self.counts())
         if not found:
             return []
-        low, high = max(found[0][0], 1), max(found[-1][1], 2)
+        low = max(found[0][0], 1)
+        high = max(found[-1][1], 2)
         step = (high / low) ** (1 / most)
         edges = [found[0][0]]
         while edges[-1] < high:

@@ -14,7 +14,10 @@ KEY_DIGITS = 8
 KEYS_MAX = 10**KEY_DIGITS
 # [2, id, session, first, lowest, ttl_ms, [operation, …]] up to the number of operations
 _HEAD = struct.Struct(">BBBQBQBQBQBIBH")
-_ARRAY_OF_7, _INT_64, _INT_32, _ARRAY = 0x97, 0xCF, 0xCE, 0xDC
+_ARRAY_OF_7 = 0x97
+_INT_64 = 0xCF
+_INT_32 = 0xCE
+_ARRAY = 0xDC
 
 
 def key_of(prefix: bytes, number: int) -> bytes:

@@ -91,10 +91,12 @@ class AsyncMethods(ABC):
 
     async def delete_prefix(self, prefix: Key) -> int:
         """Delete all keys with this prefix, in several steps. Returns their number."""
-        count, more = 0, True
+        count = 0
+        more = True
         while more:
             deleted = await self._do(calls.delete_prefix(prefix))
-            count, more = count + deleted.count, deleted.more
+            count = count + deleted.count
+            more = deleted.more
         return count
 
     async def page(
@@ -155,7 +157,9 @@ class AsyncMethods(ABC):
 
         It first looks at the keys that it would overwrite, and raises `ConditionFailed` if one of
         them would lose its lease. `Do.copy` does not look."""
-        request, prefix, to = calls.copy(prefix, to, move), as_bytes(prefix), as_bytes(to)
+        request = calls.copy(prefix, to, move)
+        prefix = as_bytes(prefix)
+        to = as_bytes(to)
         leases: dict[bytes, int] = {}  # that the copies will have
         page = None
         while page is None or (page.token and len(leases) <= TXN_KEYS_MAX):
@@ -269,7 +273,8 @@ class AsyncMethods(ABC):
 
     async def lease_info(self, lease: HasId | int) -> LeaseInfo | None:
         """Return a lease with all its keys, or None if it has ended."""
-        lease, token = calls.lease_id(lease), b""
+        lease = calls.lease_id(lease)
+        token = b""
         keys: tuple[bytes, ...] = ()
         while lease:  # 0 would ask for all leases
             found, token = await self._do(calls.leases(lease, self.read_level, token))

@@ -38,7 +38,9 @@ _IN_FINALISER = "a finaliser cannot wait for a lease, lock or watch: use it outs
 class Background:
     def __init__(self, kv: AsyncClient) -> None:
         self.kv = kv
-        self._mutex, self._is_closed = RLock(), False  # a signal handler may enter it again
+        # a signal handler may enter it again
+        self._mutex = RLock()
+        self._is_closed = False
         self._thread: _LoopThread | None = None
         tell_of_forks(self)
 
@@ -47,7 +49,8 @@ class Background:
             self._thread.stop.detach()
             self._thread.ended.set()  # greenlets that wait for it outlive the fork
             keep_for_parent(self._thread)
-        self._mutex, self._thread = RLock(), None
+        self._mutex = RLock()
+        self._thread = None
 
     def run(self, work: Callable[..., Awaitable[T]], *values: Any) -> T:
         """Run a coroutine function and wait for its result. An interruption cancels it, and waits
@@ -107,8 +110,11 @@ class _LoopThread:
     """Runs a loop until `stopping` is set, or its owner is collected."""
 
     def __init__(self, owner: Background) -> None:
-        self._kv, self.stopping, self.ended = owner.kv, asyncio.Event(), SharedEvent()
-        self.id, self.loop = 0, asyncio.SelectorEventLoop(_Selector())
+        self._kv = owner.kv
+        self.stopping = asyncio.Event()
+        self.ended = SharedEvent()
+        self.id = 0
+        self.loop = asyncio.SelectorEventLoop(_Selector())
         self._todo: deque[Callable[[], None]] = deque()
         pipe = WakePipe()  # it is closed when the loop gives it up
         self._pipe = weakref.ref(pipe)
@@ -147,7 +153,8 @@ class _Job(Generic[T]):
     `concurrent.futures`, the two share no lock."""
 
     def __init__(self, thread: _LoopThread, work: Callable[[], Awaitable[T]]) -> None:
-        self._thread, self._work = thread, work
+        self._thread = thread
+        self._work = work
         self._task: asyncio.Task[T] | None = None
         self.ended = SharedEvent()
         self._results: list[T] = []

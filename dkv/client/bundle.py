@@ -83,7 +83,8 @@ class Bundle(NamedTuple):
         except CertificateError as error:
             if error.code is not Code.CERTIFICATE_EXPIRED:
                 raise
-            name, role = self.certificate.name, self.certificate.role
+            name = self.certificate.name
+            role = self.certificate.role
             file = self.path.name if isinstance(self.path, Path) else f"{name}.dkvkey"
             command = f"dkvctl certs client {name} --role {role} --bundle {file}"
             message = f"{error}: where {AUTHORITY_KEY} is, type `{command}`, then copy that file"

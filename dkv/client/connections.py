@@ -19,7 +19,8 @@ from dkv.host.resolver import Resolver
 
 Context = zmq.Context[zmq.Socket[bytes]]
 
-_FILES_PER_CONTEXT, _FILES_PER_CONNECTION = 8, 4
+_FILES_PER_CONTEXT = 8
+_FILES_PER_CONNECTION = 4
 
 
 class NodeSockets(dict[int, NodeSocket]):
@@ -35,7 +36,8 @@ class NodeSockets(dict[int, NodeSocket]):
     ) -> None:
         super().__init__()
         self._files = files
-        self._credentials, self._bytes_max = credentials, bytes_max
+        self._credentials = credentials
+        self._bytes_max = bytes_max
         self._resolver = Resolver(start=start_thread)
         self._end: weakref.finalize[[Context, NodeSockets], object] | None = None
 

@@ -62,7 +62,8 @@ class CredentialFiles:
             () if insecure or self._text else tuple(Path(p) for p in files if p is not None)
         )
         self.endpoints: tuple[str, ...] = ()  # those of the bundle
-        self._passphrase, self._roles = passphrase, roles
+        self._passphrase = passphrase
+        self._roles = roles
         self._seen: list[_FileVersion] = []  # of the files in `loaded`
         self.loaded = Loaded(None, b"")  # the last valid content
 

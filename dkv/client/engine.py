@@ -79,8 +79,12 @@ class Engine:
             from dkv.client.target import find_for_client  # most programs name their cluster
 
             found = find_for_client()
-            endpoints, insecure, bundle = found.endpoints, found.insecure, found.bundle or None
-            cert, key, cacert = found.cert, found.key, found.cacert
+            endpoints = found.endpoints
+            insecure = found.insecure
+            bundle = found.bundle or None
+            cert = found.cert
+            key = found.key
+            cacert = found.cacert
             passphrase = passphrase or variable("DKVCTL_PASSPHRASE")
         if isinstance(endpoints, str):
             endpoints = split_addresses(endpoints, "endpoint")
@@ -95,7 +99,9 @@ class Engine:
         addresses = addresses or list(self._files.endpoints)
         if not addresses:
             raise Misconfigured(f"{bundle} names no node: give endpoints too, as host:port")
-        self._addresses, self._pin, self._pipeline = addresses, pin, pipeline
+        self._addresses = addresses
+        self._pin = pin
+        self._pipeline = pipeline
         self.is_closed = False
         self._user = b""  # see `CallGroup.frame`
         self._called_us = 0  # when the last call was made
@@ -221,7 +227,8 @@ class Engine:
 
     def read(self, number: int) -> None:
         """Read all replies from the socket of this connection, if it still exists."""
-        core, connection = self.core, self.connections.get(number)
+        core = self.core
+        connection = self.connections.get(number)
         core.now_us = _now_us()
         if connection is not None:
             for frame in connection.replies():
@@ -251,7 +258,8 @@ class Engine:
 
     def discover(self) -> None:
         """Connect to new members that a node has told of, and drop former members that fail."""
-        found, self.core.found = self.core.found, []
+        found = self.core.found
+        self.core.found = []
         if not found or self._pin:
             return
         members = dict.fromkeys(_readable(found))

@@ -150,7 +150,8 @@ class SharedEvent(_Event):
 
     def wait(self, timeout: float | None = None) -> bool:
         end = time.monotonic() + (float("inf") if timeout is None else timeout)
-        sets, bell = self._sets, Bell()
+        sets = self._sets
+        bell = Bell()
         self._bells.append(bell)
         try:
             while not self._flag and self._sets == sets:

@@ -39,10 +39,15 @@ class AsyncLease:
     ) -> None:
         calls.ttl_ms(ttl)
         calls.check_on_lost(on_lost)
-        self.id, self.ttl = lease or draw_lease(kv._rng), ttl
+        self.id = lease or draw_lease(kv._rng)
+        self.ttl = ttl
         self.lost = asyncio.Event()
-        self._kv, self._held, self._on_lost, self._exists = kv, held, on_lost, bool(lease)
-        self._is_own, self._process = not lease, os.getpid()
+        self._kv = kv
+        self._held = held
+        self._on_lost = on_lost
+        self._exists = bool(lease)
+        self._is_own = not lease
+        self._process = os.getpid()
         self._sent = 0.0  # when the last confirmed renewal was sent
         self._tasks: list[asyncio.Task[None]] = []  # while it is held
         self._why_not = "it was not granted yet: await it"
@@ -106,7 +111,8 @@ class AsyncLease:
                     self._ending.append(self._kv._clean_up(calls.delete(self._key, None)))
 
     def _under_way(self) -> list[asyncio.Future[Any]]:
-        loop, begun = asyncio.get_running_loop(), self._kv._clean_ups
+        loop = asyncio.get_running_loop()
+        begun = self._kv._clean_ups
         return [each for each in self._ending if each in begun and each.get_loop() is loop]
 
     async def _ended(self, timeout: float | None = None) -> None:
@@ -118,7 +124,8 @@ class AsyncLease:
         """Grant the lease in one transaction with other operations, and begin to renew it."""
         sent = self._kv._clock()
         outcome = await self._kv.txn(then=[Do.grant(self.id, self.ttl), *then])
-        self.ttl, self._exists = outcome.results[0], True
+        self.ttl = outcome.results[0]
+        self._exists = True
         await self._keep(sent)
         return outcome
 
@@ -126,11 +133,13 @@ class AsyncLease:
         """Begin to renew. If the grant took long, renew first, so that the holder has time."""
         clock = self._kv._clock
         while clock() - sent > self.ttl / 2:
-            sent, ttl = clock(), await self._kv.renew(self.id)
+            sent = clock()
+            ttl = await self._kv.renew(self.id)
             if not ttl:
                 raise LeaseLost(f"lease {self.id:x} has ended, or never existed")
             self.ttl = ttl
-        self._sent, self._why_not = sent, "it was not renewed in time"
+        self._sent = sent
+        self._why_not = "it was not renewed in time"
         self._held[self] = None
         self._run_while_held(self._renew())
         self._run_while_held(self._count_down())
@@ -175,7 +184,8 @@ class AsyncLease:
                 asyncio.get_running_loop().call_soon(self._on_lost, self)
 
     def _stop(self, why: str) -> None:
-        tasks, self._tasks = self._tasks, []
+        tasks = self._tasks
+        self._tasks = []
         self._held.pop(self, None)
         for task in tasks:
             self._why_not = why

@@ -54,8 +54,13 @@ class _Contender:
         if not name:
             raise Invalid(Code.BAD_REQUEST, "a lock or an election needs a name")
         self.lost = asyncio.Event()
-        self._kv, self._name, self._ttl, self._on_lost = kv, as_bytes(name), ttl, on_lost
-        self._leases, self._polls = leases, polls  # of the client
+        self._kv = kv
+        self._name = as_bytes(name)
+        self._ttl = ttl
+        self._on_lost = on_lost
+        # of the client
+        self._leases = leases
+        self._polls = polls
         self._prefix = self._name + b"/"
         self._lease: AsyncLease | None = None  # from acquiring to releasing
         self._released: AsyncLease | None = None  # its revoke may still be under way
@@ -98,7 +103,8 @@ class _Contender:
     ) -> tuple[list[Item], int]:
         """Return the contenders and the revision. `page` is the first one, if it was read. With
         `own`, confirm that place, or raise `LeaseLost`."""
-        kv, prefix = self._kv, self._prefix
+        kv = self._kv
+        prefix = self._prefix
         if page is None:
             when = [] if own is None else [own]
             outcome = await kv.txn(when, [Do.list(prefix, full=True)], level=LINEARIZABLE)
@@ -137,7 +143,8 @@ class _Contender:
                 "this object is in use: release it first, and make one for each thread or task"
             )
             raise Invalid(Code.BAD_REQUEST, message)
-        clock, value = self._kv._clock, as_bytes(value)
+        clock = self._kv._clock
+        value = as_bytes(value)
         end = clock() + seconds
         self._waiting = os.getpid()
         try:
@@ -159,9 +166,11 @@ class _Contender:
             self._waiting = 0
 
     def _clear_lost(self) -> None:
-        before, self._loop = self._loop, asyncio.get_running_loop()
+        before = self._loop
+        self._loop = asyncio.get_running_loop()
         if before not in (None, self._loop):  # these belong to one loop
-            self.lost, self._turn = asyncio.Event(), asyncio.Lock()
+            self.lost = asyncio.Event()
+            self._turn = asyncio.Lock()
         self.lost.clear()
 
     async def _attempt(self, value: Key, end: float) -> int:
@@ -176,7 +185,9 @@ class _Contender:
             place = QueuePlace(Item(key, None, token, token, version=1, lease=lease.id), token)
             if not await self._wait_for_turn(lease, place, outcome.results[2], end):
                 return 0
-            self._place, self._lease = place, lease  # in this order for other threads
+            # in this order for other threads
+            self._place = place
+            self._lease = lease
             lease._run_while_held(self._guard(lease, place))
             return token
         finally:
@@ -242,7 +253,8 @@ class _Contender:
     async def _release(self) -> None:
         if (lease := self._lease) is not None:
             lease._end()
-            self._lease, self._released = None, lease
+            self._lease = None
+            self._released = lease
         if self._released is not None:
             await self._released._ended()
 
@@ -304,7 +316,8 @@ class AsyncElection(_Contender):
 
     async def proclaim(self, value: Key) -> None:
         """Publish another value. Raises `LeaseLost` unless this candidate leads."""
-        lease, place = self._acquired(), self._place
+        lease = self._acquired()
+        place = self._place
         assert place is not None
         put = Do.put(place.key, as_bytes(value), lease=lease)
         lease.check()  # in a forked child the turn may be the parent's

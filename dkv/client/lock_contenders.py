@@ -40,8 +40,11 @@ class QueuePlace(Compare):
     A transaction takes the version that is known when it is made."""
 
     def __init__(self, item: Item, revision: int) -> None:
-        self.key, self.lease, self.token = item.key, item.lease, item.created
-        self.version, self.revision = item.version, revision
+        self.key = item.key
+        self.lease = item.lease
+        self.token = item.created
+        self.version = item.version
+        self.revision = revision
 
     def _parts(self) -> tuple[Op, ...]:
         return (

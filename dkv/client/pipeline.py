@@ -21,7 +21,8 @@ class PendingResult(Generic[T]):
     """The result or error of one call of a pipeline, which may not be known yet."""
 
     def __init__(self, request: CallSpec[T], run: Run) -> None:
-        self._read, self._run = request.read, run
+        self._read = request.read
+        self._run = run
         self._answer: Answer | None = None
         self._error: RequestError | None = None
 
@@ -40,7 +41,8 @@ class PendingResult(Generic[T]):
         return self._read(self._answer)
 
     def _settle(self, answer: Answer | None, error: RequestError | None) -> None:
-        self._answer, self._error = answer, error
+        self._answer = answer
+        self._error = error
 
 
 class Pipeline:
@@ -64,7 +66,9 @@ class Pipeline:
     """
 
     def __init__(self, begin: Begin, run: Run, read_level: str) -> None:
-        self._begin, self._run, self._read_level = begin, run, read_level
+        self._begin = begin
+        self._run = run
+        self._read_level = read_level
         self._results: list[PendingResult[Any]] = []
         self._known = 0  # how many are known; written only by the thread that drives the engine
         self._calls_held = 0

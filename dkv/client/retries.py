@@ -95,8 +95,11 @@ class Core:
         may_list_members: bool = True,
     ) -> None:
         self.nodes = NodeChoice(addresses, rng)
-        self._wire, self._rng = wire, rng
-        self._certificate, self._pipeline, self._user = certificate, pipeline, user
+        self._wire = wire
+        self._rng = rng
+        self._certificate = certificate
+        self._pipeline = pipeline
+        self._user = user
         self._may_list_members = may_list_members
         self._ids = 0
         self._renewed_after = 0  # the last message that was sent with an earlier certificate
@@ -278,10 +281,12 @@ class Core:
             self._serve_queue()
             return
         assert error is not None
-        code, leader = error.code, error.leader
+        code = error.code
+        leader = error.leader
         why = str(error) if error.applied == "no" else self.nodes.why_not()
         message = f"a write needs a session, and none could be opened: {why}"
-        waiting, self._queue = self._queue, []
+        waiting = self._queue
+        self._queue = []
         for group in waiting:  # they were never sent
             self._end_all(group, lambda: request_error(code, message, "no", leader))
 
@@ -366,7 +371,8 @@ class Core:
 
     def _make_ready(self, group: CallGroup) -> None:
         """Have the next flush send it."""
-        group.at, group.wake_us = READY, NEVER_US
+        group.at = READY
+        group.wake_us = NEVER_US
         self.ready.append(group)
 
     def _pause(self, group: CallGroup, pause_us: int) -> None:
@@ -378,7 +384,8 @@ class Core:
         """Send the certificate, which must come before the first request on a connection."""
         self._ids += 1
         known = self.nodes.endpoints[endpoint]
-        known.presented, known.present_us = self._ids, NEVER_US
+        known.presented = self._ids
+        known.present_us = NEVER_US
         self._wire.send(endpoint, pack_message(self._ids, (("present", self._certificate),)))
 
     # -- who leads -------------------------------------------------------------------------------
@@ -438,10 +445,8 @@ class Core:
                 self._give_up(group, call)
             self._forget(group)
         else:
-            message, leader = (
-                "no answer came: it may or may not have been applied",
-                self.nodes.leader,
-            )
+            message = "no answer came: it may or may not have been applied"
+            leader = self.nodes.leader
             self._end_all(group, lambda: request_error(Code.LOST, message, "unknown", leader))
 
     def received(self, endpoint: int, frame: bytes) -> None:
@@ -513,7 +518,8 @@ class Core:
         if read_error(refusal).retry != "never" or self.renew_certificate():
             known.present_us = 0  # the calls get their own refusals, and are repeated
             return
-        known.denied, known.present_us = refusal, self.now_us + _PRESENT_AGAIN_US
+        known.denied = refusal
+        known.present_us = self.now_us + _PRESENT_AGAIN_US
         # What was sent before it is answered. A write waits for its own refusal, because another
         # program with this key may have shown a valid certificate in between.
         for group in list(self._groups):
@@ -538,7 +544,9 @@ class Core:
         self._certificate, self._renewed_after = renewed, self._ids
         self._earlier_session = self._session.id
         for endpoint in self.nodes.endpoints.values():
-            endpoint.presented, endpoint.present_us, endpoint.denied = 0, 0, None
+            endpoint.presented = 0
+            endpoint.present_us = 0
+            endpoint.denied = None
         return True
 
     def _refused(self, group: CallGroup, number: int, refusal: dict[str, Any]) -> None:

@@ -20,7 +20,9 @@ class SessionNumbers:
 
     def begin(self, number: int, ttl_us: int, now_us: int) -> None:
         """Use the new session with this id. The cluster ends it `ttl_us` after its last use."""
-        self.id, self._ttl_us, self._used_us = number, ttl_us, now_us
+        self.id = number
+        self._ttl_us = ttl_us
+        self._used_us = now_us
         self._next = 1
         self._unanswered.clear()
         self._unanswered_bytes = 0

@@ -195,7 +195,8 @@ class SharedEngine:
         engine = self._engine
         engine.is_changed = False
         self._kind_of_poll = kind_of_poll()
-        self._poll, self._handlers = self._kind_of_poll(), {}
+        self._poll = self._kind_of_poll()
+        self._handlers = {}
         if not engine.connections:
             self._wake_pipe = None
             return

@@ -68,7 +68,8 @@ class Client(SyncMethods):
         pipeline: bool = True,
         role: str = "",
     ) -> None:
-        self.timeout, self.read_level = calls.as_seconds("timeout", timeout), read_level
+        self.timeout = calls.as_seconds("timeout", timeout)
+        self.read_level = read_level
         roles = (role,) if role else CLIENT_ROLES
         self._engine = Engine(
             endpoints, cert, key, cacert, insecure, pin, passphrase, pipeline, roles, bundle
@@ -177,7 +178,8 @@ class Client(SyncMethods):
         if self._engine.is_closed:
             raise closed_error()
         background = self._backgrounds[0]
-        background.kv.timeout, background.kv.read_level = self.timeout, self.read_level
+        background.kv.timeout = self.timeout
+        background.kv.read_level = self.read_level
         return background
 
     def _do(self, request: CallSpec[T]) -> T:

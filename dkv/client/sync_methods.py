@@ -87,10 +87,12 @@ class SyncMethods(ABC):
 
     def delete_prefix(self, prefix: Key) -> int:
         """Delete all keys with this prefix, in several steps. Returns their number."""
-        count, more = 0, True
+        count = 0
+        more = True
         while more:
             deleted = self._do(calls.delete_prefix(prefix))
-            count, more = count + deleted.count, deleted.more
+            count = count + deleted.count
+            more = deleted.more
         return count
 
     def page(
@@ -149,7 +151,9 @@ class SyncMethods(ABC):
 
         It first looks at the keys that it would overwrite, and raises `ConditionFailed` if one of
         them would lose its lease. `Do.copy` does not look."""
-        request, prefix, to = calls.copy(prefix, to, move), as_bytes(prefix), as_bytes(to)
+        request = calls.copy(prefix, to, move)
+        prefix = as_bytes(prefix)
+        to = as_bytes(to)
         leases: dict[bytes, int] = {}  # that the copies will have
         page = None
         while page is None or (page.token and len(leases) <= TXN_KEYS_MAX):
@@ -261,7 +265,8 @@ class SyncMethods(ABC):
 
     def lease_info(self, lease: HasId | int) -> LeaseInfo | None:
         """Return a lease with all its keys, or None if it has ended."""
-        lease, token = calls.lease_id(lease), b""
+        lease = calls.lease_id(lease)
+        token = b""
         keys: tuple[bytes, ...] = ()
         while lease:  # 0 would ask for all leases
             found, token = self._do(calls.leases(lease, self.read_level, token))

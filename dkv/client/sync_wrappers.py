@@ -31,7 +31,8 @@ class Watch:
     Raises `Compacted` if changes that it has not told are deleted, unless it has `initial`."""
 
     def __init__(self, background: "Background", inner: "AsyncWatch") -> None:
-        self._run, self._end = background.run, background.end
+        self._run = background.run
+        self._end = background.end
         self._inner = background.run(inner.__aenter__)
 
     @property
@@ -86,7 +87,9 @@ class _Holder(Generic[Held]):
     ) -> None:
         check_on_lost(on_lost)
         self.lost: threading.Event = SharedEvent()
-        self._run, self._end, self._on_lost = background.run, background.end, on_lost
+        self._run = background.run
+        self._end = background.end
+        self._on_lost = on_lost
         self._inner = make(self._lose)
 
     @property

@@ -25,7 +25,8 @@ from dkv.security.errors import CertificateError
 from dkv.security.trust_file import load_trust
 
 _FILES = {"cert": "admin.cert", "key": "admin.key", "cacert": "trust"}  # their names in `certs`
-_YES, _NO = ("1", "true", "t", "yes", "y", "on"), ("", "0", "false", "f", "no", "n", "off")
+_YES = ("1", "true", "t", "yes", "y", "on")
+_NO = ("", "0", "false", "f", "no", "n", "off")
 
 
 class Named(NamedTuple):
@@ -122,7 +123,8 @@ def _variables() -> Named:
     if isinstance(bundle, str):  # only text may have line breaks
         bundle = variable(VARIABLES["bundle"]) or ""
     texts = {field: variable(name) or "" for field, name in VARIABLES.items() if field != "bundle"}
-    endpoints, insecure = texts.pop("endpoint").split(), texts.pop("insecure").strip().lower()
+    endpoints = texts.pop("endpoint").split()
+    insecure = texts.pop("insecure").strip().lower()
     if insecure not in _YES + _NO:
         raise Misconfigured(f"{VARIABLES['insecure']} is {insecure!r}: set it to 1 or 0")
     return Named(tuple(endpoints), bundle, insecure=insecure in _YES, **texts)
@@ -159,7 +161,8 @@ def _with_credentials(found: Context, source: Context) -> Context:
 
 
 def _check_cluster(found: Context, source: Context, origin: str) -> None:
-    ours, theirs = found.bundle or found.cacert, source.bundle or source.cacert
+    ours = found.bundle or found.cacert
+    theirs = source.bundle or source.cacert
     if ours != theirs and len({authority_of(found), authority_of(source)} - {None}) > 1:
         raise Misconfigured(
             f"{ours} belongs to another cluster than the endpoints of {origin}: name its nodes "

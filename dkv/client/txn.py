@@ -56,7 +56,8 @@ class _Target:
     """A property of a key or of a range. `==`, `!=`, `<` and `>` make a `Compare` of it."""
 
     def __init__(self, name: str, *keys: bytes) -> None:
-        self._name, self._keys = name, keys
+        self._name = name
+        self._keys = keys
 
     def _compare(self, relation: str, operand: Any) -> Compare:
         operand = as_bytes(operand) if self._name == "value" else getattr(operand, "id", operand)
@@ -146,7 +147,8 @@ class Do:
     """An operation of a transaction. Each method makes one, and says what its result is."""
 
     def __init__(self, op: Op, read: Callable[[Answer], Any] = lambda answer: answer[0]) -> None:
-        self._op, self._read = op, read
+        self._op = op
+        self._read = read
 
     def __repr__(self) -> str:
         return f"Do{self._op}"
@@ -241,7 +243,8 @@ def _listed(given: Any, kind: type, name: str) -> tuple[Any, ...]:
 def transact(do: Do, level: str = calls.LINEARIZABLE) -> CallSpec[Outcome]:
     """The call for what `Do.txn` has made. Without writes it is a read, which needs no log
     entry."""
-    traits, body = traits_of(do._op[1]), pack_txn(do._op[1])
+    traits = traits_of(do._op[1])
+    body = pack_txn(do._op[1])
 
     def read(answer: Answer) -> Outcome:
         outcome: Outcome = do._read((answer[0], answer[0][2], answer[2]))
@@ -313,7 +316,8 @@ def replace(key: Key, item: Item | None, value: Key | None, lease: int) -> CallS
 def revert(changed: list[Difference], done: int) -> tuple[CallSpec[Outcome], int]:
     """Return a transaction that undoes the changes after the first `done`, as many as fit, and
     their number. It fails if one of their keys has changed again."""
-    when, then = [], []
+    when = []
+    then = []
     for old, new in first_within(_REVERT_BYTES, changed[done : done + TXN_LIST_MAX], _bytes_of):
         key = _key_of((old, new))
         when.append(If.revision(key) == (new.key_revision if new else 0))

@@ -20,7 +20,9 @@ from dkv.protocol.cursor import Cursor, read_cursor
 from dkv.protocol.operations import end_of_prefix
 
 RETRY_S = 0.1  # after a call that no node has answered
-_WAIT_MS, _WAIT_MS_PROGRESS, _WAIT_MS_REST = 20_000, 5_000, 10
+_WAIT_MS = 20_000
+_WAIT_MS_PROGRESS = 5_000
+_WAIT_MS_REST = 10
 _SHARED_IDS = 1_000 * SUB_MAX  # a watch joins a poll that began at most so much earlier
 # It is of no cluster, so every node answers `compacted`, and the watch begins with a reset.
 RESET_CURSOR = Cursor(b"reset", SUB_MAX - 1).pack()
@@ -81,7 +83,8 @@ class SharedPolls:
 
     def add(self, watched: Watched, position: Cursor, poll: _Fetch) -> None:
         """Share a poll from this position until it ends."""
-        poll.cursor, poll.forget = position, partial(_forget, self._polls, watched)
+        poll.cursor = position
+        poll.forget = partial(_forget, self._polls, watched)
         self._polls.setdefault(watched, []).append(poll)
 
     def forked(self) -> None:
@@ -125,8 +128,11 @@ class AsyncWatch:
         self._watched = Watched(
             start, end, only, previous, _WAIT_MS_PROGRESS if progress else _WAIT_MS
         )
-        self._kv, self._polls = kv, polls
-        self._revision, self._initial, self._progress = revision, initial, progress
+        self._kv = kv
+        self._polls = polls
+        self._revision = revision
+        self._initial = initial
+        self._progress = progress
         self._given = cursor
         self._has_delivered = False  # the application may know keys: to begin anew needs a reset
         self._position: Cursor | None = None  # of the next poll; None: it has not begun
@@ -295,14 +301,17 @@ class AsyncWatch:
         changes, cursor, *_more = await self._kv.ask("watch", **self._watched._asdict() | fields)
         events = []
         for place, change in enumerate(changes, 1):
-            revision, sub, previous = change[2], change[8], change[9] and Item(*change[9][:8])
+            revision = change[2]
+            sub = change[8]
+            previous = change[9] and Item(*change[9][:8])
             is_last = place == len(changes) or changes[place][2] != revision
             events.append((revision * SUB_MAX + sub - 1, event_of(change, previous, is_last)))
         return events, read_cursor(cursor)
 
     def _add(self, events: list[tuple[int, Event]], cursor: Cursor) -> None:
         """Pass on the events of whole revisions, and hold back the rest."""
-        held, through = self._partial, cursor.through
+        held = self._partial
+        through = cursor.through
         if held and events and events[0][1].revision == held[-1][1].revision:
             held[-1] = held[-1][0], held[-1][1]._replace(last=False)
         events = held + events
@@ -333,7 +342,9 @@ class AsyncWatch:
 
     async def _items(self, revision: int) -> list[Item]:
         """Return the watched keys as of a revision."""
-        kv, start, end = self._kv, self._watched.start, self._watched.end
+        kv = self._kv
+        start = self._watched.start
+        end = self._watched.end
         if start and end == start + b"\0":  # after the longest key, `list` refuses this `end`
             item = await kv.get(start, revision=revision, level=LINEARIZABLE)
             return [item] if item else []

@@ -58,7 +58,9 @@ class AddressBook:
         serial_of: SerialReader,
         joined: Configuration | None = None,
     ) -> None:
-        self._name, self._disk, self.serial_of = name, disk, serial_of
+        self._name = name
+        self._disk = disk
+        self.serial_of = serial_of
         self.own: Member | None = None  # from this node's settings, as are the certificates
         self.access: Access = OPEN  # only its revocations are kept up to date
         self._certificates: dict[str, bytes] = {}
@@ -227,7 +229,8 @@ class AddressBook:
     def _who_answers_for(self, teller: MemberRecord, config: Configuration) -> MemberRecord:
         """The member whose word this is. A member by our log speaks for itself. For a node that
         another member introduced, it is that other member, so that both are forgotten together."""
-        name, disk = teller.name, teller.disk
+        name = teller.name
+        disk = teller.disk
         if self.current(config).holds(name, disk) and self.has_key(name, teller.key, config):
             return teller
         return next((w.teller for w in self.newer if w.members.holds(name, disk)), teller)
@@ -245,7 +248,8 @@ class AddressBook:
 def _is_outdated(statement: Statement, before: Configuration, now: Configuration) -> bool:
     """Whether the member whose word this is was removed, or has another key or disk now."""
     teller = statement.teller
-    then, record = before.record(teller.name), now.record(teller.name)
+    then = before.record(teller.name)
+    record = now.record(teller.name)
     if then is None or record is None:
         return then is not None or now.has_removed(teller.disk)
     may_be = (then.disk, then.key), (teller.disk, teller.key)  # its new key may be new here too

@@ -40,12 +40,16 @@ class Admin:
     owner calls `answer_waiting` after every letter and after the chores."""
 
     def __init__(self, raft: Raft, book: AddressBook, hashes: HashComparison) -> None:
-        self._raft, self._book, self._hashes = raft, book, hashes
+        self._raft = raft
+        self._book = book
+        self._hashes = hashes
         self.waiting: _Waiting | None = None
 
     def ask(self, peer: Peer, letter: AskLeader) -> None:
         """Forward or answer a request: at once, or when what it asks for is done."""
-        raft, role, batch = self._raft, self._raft.role, letter.batch
+        raft = self._raft
+        role = self._raft.role
+        batch = letter.batch
         if isinstance(role, Leader):
             try:
                 self._execute(role, peer, letter)
@@ -101,7 +105,8 @@ class Admin:
 
     # -- the leader; these methods raise `Impossible` --------------------------------------------
     def _execute(self, lead: Leader, peer: Peer, letter: AskLeader) -> None:
-        raft, batch = self._raft, letter.batch
+        raft = self._raft
+        batch = letter.batch
         if peer != raft.me and lead.age_us(raft.now.us, letter.round) > letter.ttl_ms * MS:
             raft.counters.add("questions_expired")
             raise Impossible(Code.TIMEOUT, "the request reached the leader after its deadline")
@@ -145,7 +150,9 @@ class Admin:
 
     def _change(self, lead: Leader, request: AdminRequest) -> Change | None:
         """The change that a request asks for; None if the members are so already."""
-        raft, config, fields = self._raft, self._raft.config, request.fields
+        raft = self._raft
+        config = self._raft.config
+        fields = request.fields
         match request.op:
             case "member_add":
                 record = _record(fields)._replace(promote=not fields["learner"])
@@ -180,8 +187,10 @@ class Admin:
             raise Impossible(Code.CANNOT_GROW, refusal)
 
     def _join(self, lead: Leader, request: AdminRequest) -> Change | None:
-        raft, fields = self._raft, request.fields
-        name, level = fields["name"], raft.config.level
+        raft = self._raft
+        fields = request.fields
+        name = fields["name"]
+        level = raft.config.level
         if fields["level"] < level:
             message = (
                 f"this cluster is at level {level}, and the dkv of {name} knows level "
@@ -204,7 +213,8 @@ class Admin:
     def _with_newest_certificate(self, stated: MemberRecord) -> MemberRecord:
         """An older certificate of a member's present key changes nothing. A key that was replaced
         is refused: whoever still has it may have stolen it."""
-        raft, serial_of = self._raft, self._book.serial_of
+        raft = self._raft
+        serial_of = self._book.serial_of
         if self._book.is_revoked(stated.name, stated.key, stated.certificate):
             message = (
                 f"this certificate of {stated.name} is revoked. Make a new key with `dkvctl certs "

@@ -11,7 +11,9 @@ from dkv.raft.core import Raft
 
 class Announcer:
     def __init__(self, raft: Raft, book: AddressBook, admin: Admin) -> None:
-        self._raft, self._book, self._admin = raft, book, admin
+        self._raft = raft
+        self._book = book
+        self._admin = admin
         self._next_us = 0  # when to check again whether the leader knows this node's address
 
     def say_hello(self) -> None:
@@ -27,11 +29,14 @@ class Announcer:
 
     def announce_move(self) -> None:
         """Tell the leader this node's new address or key, if the configuration has another one."""
-        raft, own = self._raft, self._book.own
+        raft = self._raft
+        own = self._book.own
         if raft.now.us < self._next_us:
             return
-        is_first, self._next_us = not self._next_us, raft.now.us + raft.timing.election_us_max
-        leader, record = raft.role.leader, raft.config.record(raft.name)
+        is_first = not self._next_us
+        self._next_us = raft.now.us + raft.timing.election_us_max
+        leader = raft.role.leader
+        record = raft.config.record(raft.name)
         if is_first or leader is None or record is None or record.disk != raft.disk:
             return  # at first, wait: the log may be about to bring the new address
         if own is None or not self._has_moved(own, record):

@@ -11,13 +11,15 @@ class LeaderNews:
     """`heard_us` says when each member was last heard; the peer filter keeps it current."""
 
     def __init__(self, raft: Raft, heard_us: dict[str, int]) -> None:
-        self._raft, self._heard_us = raft, heard_us
+        self._raft = raft
+        self._heard_us = heard_us
         self.led_us = 0  # when this node started, or last followed a leader
         self._sent = LeaderChanged(0, "", False, ())
 
     def tell_gateway(self) -> None:
         """Send a `LeaderChanged` if anything in it has changed."""
-        raft, role = self._raft, self._raft.role
+        raft = self._raft
+        role = self._raft.role
         waiting: tuple[str, ...] = ()
         if isinstance(role, Leader):
             waiting = formation.missing(raft, role)
@@ -25,7 +27,8 @@ class LeaderNews:
             self.led_us = raft.now.us
         else:
             waiting = self._silent()
-        name, level = role.leader.name if role.leader else "", raft.config_history.settled.level
+        name = role.leader.name if role.leader else ""
+        level = raft.config_history.settled.level
         is_stale = level < raft.settings.release.level and not (name and raft.has_caught_up)
         news = LeaderChanged(raft.term, name, raft.is_open, waiting, level, is_stale)
         if news != self._sent:

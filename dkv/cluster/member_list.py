@@ -15,7 +15,8 @@ def list_members(
     raft: Raft, lead: Leader, book: AddressBook, differing: tuple[str, ...]
 ) -> dict[str, Any]:
     """`differing` are the voters whose state hashes differ."""
-    config, members = raft.config, []
+    config = raft.config
+    members = []
     for record in config.records:
         _name, peer, _key, client = book.known(record.name)
         members.append(

@@ -86,7 +86,9 @@ class ClusterIdentity(NamedTuple):
 
 class PeerFilter:
     def __init__(self, raft: Raft, book: AddressBook, identity: ClusterIdentity) -> None:
-        self.raft, self._book, self.identity = raft, book, identity
+        self.raft = raft
+        self._book = book
+        self.identity = identity
         self.heard_us: dict[str, int] = {}  # when each member was last heard
         self._register = MemberRegister(raft, book)
         self._accepted: dict[str, tuple[Envelope, bytes, Peer]] = {}  # the last accepted, with keys
@@ -108,7 +110,9 @@ class PeerFilter:
     # -- out -------------------------------------------------------------------------------------
     def envelope(self, to: Peer) -> Envelope:
         """The envelope of a frame to this member."""
-        identity, me, formed = self.identity, self.raft.me, self.raft.config.formed
+        identity = self.identity
+        me = self.raft.me
+        formed = self.raft.config.formed
         return Envelope(
             identity.cluster, identity.genesis, me.name, me.disk, me.boot, to.disk, to.boot, formed
         )
@@ -118,7 +122,8 @@ class PeerFilter:
         """The sender of a frame, and the letters that consensus may read. The others are counted,
         and answered if that helps. `key` is the connection's; it is empty for this node's own
         letters, and without security. A frame with a removed member's key is not even decoded."""
-        raft, register = self.raft, self._register
+        raft = self.raft
+        register = self._register
         if register.is_old():
             register.renew()
             self._accepted.clear()
@@ -166,7 +171,8 @@ class PeerFilter:
         if self._is_second_process(sender):
             return self._drop("peer_runs_twice")
         self.replaced.pop(envelope.name, None)
-        raft.peers[envelope.name], raft.is_steady = sender, False
+        raft.peers[envelope.name] = sender
+        raft.is_steady = False
         self.heard_us[envelope.name] = raft.now.us
         if self._book.has_key(envelope.name, key, raft.config):
             self._accepted[envelope.name] = envelope, key, sender
@@ -192,7 +198,8 @@ class PeerFilter:
         is_of_ours = envelope.formed == config.formed or not config.opened_index
         if is_of_ours and _FOR_THIS_FILTER.isdisjoint(map(type, letters)):
             return letters  # as nearly always
-        found, self.raft.is_steady = [], False
+        found = []
+        self.raft.is_steady = False
         for letter in letters:
             kind = type(letter)
             if kind in _FOR_THIS_FILTER:
@@ -204,7 +211,8 @@ class PeerFilter:
         return found
 
     def _handle(self, envelope: Envelope, key: bytes, letter: Any) -> None:
-        raft, name = self.raft, envelope.name
+        raft = self.raft
+        name = envelope.name
         teller = MemberRecord(name, envelope.disk, key=key)
         if isinstance(letter, DiskReplaced | Removed):
             if not self._book.has_key(name, key, raft.config):
@@ -319,7 +327,8 @@ class PeerFilter:
         self._answer(sender, self._mismatch())
 
     def _mismatch(self) -> ClusterMismatched:
-        seed, limits = self.identity.seed, self.identity.limits
+        seed = self.identity.seed
+        limits = self.identity.limits
         names = tuple(sorted(seed.names))
         # This hash is enough to compare two tokens, but not to learn one.
         token = blake2b(seed.token.encode(), digest_size=8, person=b"dkv token").digest()
@@ -348,10 +357,12 @@ class PeerFilter:
         """Send each kind of answer once per election timeout and member, so that two nodes do not
         answer each other for ever. Kinds are counted apart: a Hello must not suppress a
         DiskReplaced."""
-        now, answer = self.raft.now.us, (to.name, type(letter))
+        now = self.raft.now.us
+        answer = (to.name, type(letter))
         pause_us = self.raft.timing.election_us_max
         if now - self._answered_us.get(answer, -pause_us) >= pause_us:
-            self._answered_us[answer], self.raft.is_steady = now, False
+            self._answered_us[answer] = now
+            self.raft.is_steady = False
             self.raft.post(to, letter)
 
     def _drop(self, reason: str) -> list[Any]:

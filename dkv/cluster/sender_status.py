@@ -27,7 +27,8 @@ class MemberRegister:
     """`former`: keys that removed members had and no member has now, each with its last owner."""
 
     def __init__(self, raft: Raft, book: AddressBook) -> None:
-        self._raft, self._book = raft, book
+        self._raft = raft
+        self._book = book
         self.renew()
 
     def is_old(self) -> bool:
@@ -43,8 +44,12 @@ class MemberRegister:
     def renew(self) -> None:
         """Read the configurations again."""
         raft = self._raft
-        config, settled, newer = raft.config, raft.config_history.settled, self._book.newer
-        self._config, self._settled, self._newer = config, settled, newer
+        config = raft.config
+        settled = raft.config_history.settled
+        newer = self._book.newer
+        self._config = config
+        self._settled = settled
+        self._newer = newer
         config = self._book.current(config)
         settled = self._book.current(settled)
         self._known = [c for c in (config, settled) if c.is_formed]
@@ -56,7 +61,8 @@ class MemberRegister:
 
     def of(self, key: bytes, envelope: Envelope) -> SenderStatus:
         """The status of a sender with this connection key and envelope."""
-        raft, name = self._raft, envelope.name
+        raft = self._raft
+        name = envelope.name
         known_key = self._book.key_of(name)
         if self._book.current(raft.config_history.settled).has_removed(envelope.disk):
             return SenderStatus.REMOVED

@@ -86,14 +86,17 @@ class HashComparison:
     def report(self, peer: Peer, letter: StateHashed) -> None:
         """A leader counts the hash, also a repeated one, because the voters may have changed.
         Another node sends its own to the leader; that of a third node comes too late."""
-        raft, role = self._raft, self._raft.role
+        raft = self._raft
+        role = self._raft.role
         if not isinstance(role, Leader):
             if peer == raft.me:
                 self._own = letter
                 self.repeat()
         elif raft.config.counts(peer.name, peer.disk) and letter.index <= raft.commit:
             if role is not self._lead:
-                self._reported, self._differing, self._lead = ReportedHashes(role.first), (), role
+                self._reported = ReportedHashes(role.first)
+                self._differing = ()
+                self._lead = role
             self._reported.add(letter.index, (peer.name, peer.disk), letter.state_hash)
             agreed = self._reported.to_announce(letter.index, self._voters())
             if agreed is not None:
@@ -115,7 +118,8 @@ class HashComparison:
 
     def _log_split(self) -> None:
         """Log when replicas begin or cease to differ without a majority."""
-        before, self._differing = self._differing, self._reported.split(self._voters())
+        before = self._differing
+        self._differing = self._reported.split(self._voters())
         if self._differing == before:
             return
         if self._differing:

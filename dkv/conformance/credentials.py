@@ -48,13 +48,16 @@ class TestCredentials:
         self.folder = folder
         authority = create_authority(folder / "authority.key", None)
         founded = authority.found(now_ms // 1_000, _DAYS)
-        self.old, self.new, self.gone = draw_curve_pair(), draw_curve_pair(), draw_curve_pair()
+        self.old = draw_curve_pair()
+        self.new = draw_curve_pair()
+        self.gone = draw_curve_pair()
         old = _server(authority, self.old, now_ms)
         new = _server(authority, self.new, now_ms + 1_000)
         late = authority.certify("server", self.gone.public, "server", now_ms + 2_000, -1)
         client = draw_curve_pair()
         self.client = authority.certify("app", client.public, "writer", now_ms, _DAYS)
-        key, certificate = folder / "app.key", folder / "app.cert"
+        key = folder / "app.key"
+        certificate = folder / "app.cert"
         write_secret(key, KIND, client.secret, None)
         write_new(certificate, self.client.text, 0o644)
         self.original = TestIdentity(self.client, key.read_bytes())

@@ -42,7 +42,9 @@ class BindingDriver:
         assert process.stdin is not None
         assert process.stdout is not None
         assert process.stderr is not None
-        self._stdin, self._stdout, self._stderr = process.stdin, process.stdout, process.stderr
+        self._stdin = process.stdin
+        self._stdout = process.stdout
+        self._stderr = process.stderr
         self.stdout_fd, self.stderr_fd = self._stdout.fileno(), self._stderr.fileno()
         for descriptor in (self.stdout_fd, self.stderr_fd):
             os.set_blocking(descriptor, False)

@@ -14,7 +14,9 @@ from dkv.protocol.cursor import Cursor, read_cursor
 from dkv.protocol.frames import Op
 from dkv.protocol.operations import Malformed, arguments_of
 
-_AUTHOR, _WALL_MS, _CLUSTER = "app", 1_700_000_000_000, b"simulated"
+_AUTHOR = "app"
+_WALL_MS = 1_700_000_000_000
+_CLUSTER = b"simulated"
 _RELATIONS = {"=": operator.eq, "!=": operator.ne, "<": operator.lt, ">": operator.gt}
 
 
@@ -51,7 +53,8 @@ class RefusedOperation(Exception):
 
     def __init__(self, code: str, **more: Any) -> None:
         super().__init__(code)
-        self.code, self.more = code, more
+        self.code = code
+        self.more = more
 
 
 class FakeKeys:
@@ -60,7 +63,9 @@ class FakeKeys:
     Pages and polls end after `page_max` items, as real ones do that are too large."""
 
     def __init__(self) -> None:
-        self.revision, self.compacted, self.page_max = 0, 0, 10_000
+        self.revision = 0
+        self.compacted = 0
+        self.page_max = 10_000
         self.keys: dict[bytes, Key] = {}
         self.leases: dict[int, int] = {}
         self.history: list[Change] = []
@@ -115,7 +120,8 @@ class FakeKeys:
 
     # -- writes ----------------------------------------------------------------------------------
     def _write(self, op: Op, given: dict[str, Any]) -> int:
-        key, lease = given["key"], given.get("lease") or 0
+        key = given["key"]
+        lease = given.get("lease") or 0
         known = self.keys.get(key, _ABSENT)
         if given["expected"] not in (None, known.key_revision):
             raise RefusedOperation("condition_failed", key_revision=known.key_revision)
@@ -136,7 +142,8 @@ class FakeKeys:
         return len(keys)
 
     def _change(self, key: bytes, value: bytes | None, lease: int) -> None:
-        known, revision = self.keys.pop(key, _ABSENT), self.revision + 1
+        known = self.keys.pop(key, _ABSENT)
+        revision = self.revision + 1
         after = Key(None, revision, 0, 0, lease)
         if value is not None:
             after = Key(value, revision, known.created or revision, known.version + 1, lease)
@@ -159,10 +166,12 @@ class FakeKeys:
         return {key: known for key, known in last.items() if known.value is not None}
 
     def _list(self, given: dict[str, Any]) -> Any:
-        revision, start = given["revision"] or self.revision + bool(self._changes), given["start"]
+        revision = given["revision"] or self.revision + bool(self._changes)
+        start = given["start"]
         if given["token"]:
             revision, start = _read_token(given["token"])
-        keys, limit = self._as_of(revision), min(given["limit"], self.page_max)
+        keys = self._as_of(revision)
+        limit = min(given["limit"], self.page_max)
         names = sorted(name for name in keys if _is_within(name, start, given["end"]))
         items = [
             (name, *keys[name].fields[: None if given["full"] or keys[name].lease else 4])

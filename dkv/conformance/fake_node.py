@@ -128,8 +128,11 @@ class FakeNode:
         react: React,
         members: Callable[[], dict[str, Any]],
     ) -> None:
-        self.name, self.store = name, store
-        self.certificate, self._react, self._members = certificate, react, members
+        self.name = name
+        self.store = store
+        self.certificate = certificate
+        self._react = react
+        self._members = members
         self.forgets = 0  # at the next message of so many operations, forget the certificate
         self.refuses = ""  # refuse certificates with this code
         self.splits = False  # answer each read by itself
@@ -214,7 +217,8 @@ class FakeNode:
         if len(message.ops) > 1 and size > MESSAGE_BYTES_MAX:
             why = f"{len(message.ops)} operations with {size} bytes in one message"
             raise Malformed(CODE_BY_NAME["too_large"], why)
-        first, lowest = message.first, message.lowest
+        first = message.first
+        lowest = message.lowest
         if message.session and not (
             1 <= lowest <= first and first + len(message.ops) - lowest <= SEQUENCE_WINDOW
         ):
@@ -252,7 +256,8 @@ class FakeNode:
 
     # -- what is answered ------------------------------------------------------------------------
     def _answers(self, seen: list[Seen], size: int) -> list[tuple[Seen, FakeReply]]:
-        one, client = seen[0], seen[0].client
+        one = seen[0]
+        client = seen[0].client
         presents = len(seen) == 1 and one.name == "present"
         if not presents:
             self.messages.append((client, one.message.id))
@@ -343,7 +348,8 @@ class FakeNode:
     def _posted(self, asked: Seen, reply: FakeReply) -> Post:
         number = asked.message.id if reply.id is None else reply.id
         place = asked.place if reply.place is None else reply.place
-        results, errors = reply.results, reply.errors
+        results = reply.results
+        errors = reply.errors
         is_part = reply.place is None and asked.span < len(asked.message.ops)
         if errors and not results and is_part:  # others of the message may have been executed
             results = (None,) * asked.span

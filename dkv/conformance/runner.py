@@ -43,7 +43,10 @@ SUBJECTS = (
     writes,
 )
 _TRACE = 80  # lines shown for a broken rule
-PASSED, BROKEN, ADVICE, SKIPPED = "passed", "BROKEN", "advice", "skipped"
+PASSED = "passed"
+BROKEN = "BROKEN"
+ADVICE = "advice"
+SKIPPED = "skipped"
 
 
 class Verdict(NamedTuple):

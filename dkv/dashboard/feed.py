@@ -19,7 +19,9 @@ class Feed:
     `wanted` says which. The first message also has the `token` for writes."""
 
     def __init__(self, model: ClusterModel, wanted: EntryFilter | Tree, token: str) -> None:
-        self._model, self._wanted, self._token = model, wanted, token
+        self._model = model
+        self._wanted = wanted
+        self._token = token
         self._begun = self._is_log_read = False
         self._leases: dict[str, Any] = {}
         self._access: dict[str, Any] = {}
@@ -46,7 +48,8 @@ class Feed:
         return news | {"now": now_ms} if news else {}
 
     def _news_of_nodes(self) -> dict[str, Any]:
-        model, news = self._model, {}
+        model = self._model
+        news = {}
         if self._version != model.version:
             self._version = model.version
             facts = [node.facts for node in model.named]
@@ -58,7 +61,8 @@ class Feed:
         return news
 
     def _news_of_log(self, wanted: EntryFilter) -> dict[str, Any]:
-        recent_log, after = self._model.recent_log, self._arrival
+        recent_log = self._model.recent_log
+        after = self._arrival
         news: dict[str, Any] = {}
         if self._model.is_log_read and not self._is_log_read:
             news["log_read"] = self._is_log_read = True

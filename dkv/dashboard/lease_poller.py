@@ -14,7 +14,9 @@ from dkv.dashboard.model import ClusterModel
 from dkv_cli.ctl.item_output import lease_text
 from dkv_cli.output import Record, as_json
 
-LEASES_SHOWN, LOCKS_SHOWN, WAITERS_SHOWN = 100, 50, 5
+LEASES_SHOWN = 100
+LOCKS_SHOWN = 50
+WAITERS_SHOWN = 5
 QUEUE_KEYS_MAX = 1_000  # read per lock; a round reads no further lock after so many keys
 _LOCKS_PER_ROUND = 20
 _ROUND_S = 1.0
@@ -52,13 +54,15 @@ class LeasePoller:
     def _forget(self, why: str) -> Record:
         """Forget the holders, so that no page shows an earlier one as the present one. Forget the
         token too, because it may be of an earlier cluster."""
-        self._locks, self._token = dict.fromkeys(self._locks), b""
+        self._locks = dict.fromkeys(self._locks)
+        self._token = b""
         return {"why": why} if why else {}
 
     async def _read_leases(self) -> Any:
         """Note the names of locks. Returns the first page."""
         rows, token, *_more = await self._kv.ask("leases")
-        further, self._has_pages = (), bool(token)
+        further = ()
+        self._has_pages = bool(token)
         if token:
             further, self._token, *_more = await self._kv.ask("leases", token=self._token or token)
         for row in (*rows, *further):

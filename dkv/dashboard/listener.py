@@ -89,7 +89,9 @@ class _Connection(asyncio.BufferedProtocol):
         strangers: "dict[_Connection, asyncio.TimerHandle]",
         stranger_s: float,
     ) -> None:
-        self._http, self._strangers, self._stranger_s = http, strangers, stranger_s
+        self._http = http
+        self._strangers = strangers
+        self._stranger_s = stranger_s
         self._buffer = bytearray(_READ_BYTES)
         self._received = 0
 

@@ -42,8 +42,10 @@ class LogPoller:
     """Polls one node's log until it is cancelled."""
 
     def __init__(self, model: ClusterModel, node: NodeView) -> None:
-        self._model, self._node = model, node
-        self._after, self._was_source = 0, False
+        self._model = model
+        self._node = node
+        self._after = 0
+        self._was_source = False
         self._cluster = b""  # the id of the cluster in whose log `_after` is
 
     async def run(self, kv: AsyncClient) -> None:
@@ -97,7 +99,8 @@ class LogPoller:
         the node was in another cluster before."""
         if cluster in (b"", self._cluster):
             return False
-        before, self._cluster = self._cluster, cluster
+        before = self._cluster
+        self._cluster = cluster
         self._model.identified(cluster)
         return bool(before)
 
@@ -122,7 +125,8 @@ class LogPoller:
     # -- what an item means ----------------------------------------------------------------------
     def _add_item(self, item: dict[str, Any], page: dict[str, Any], is_source: bool) -> None:
         recent_log = self._model.recent_log
-        index, term = item["index"], item["term"]
+        index = item["index"]
+        term = item["term"]
         times = (_ms(item[f"{what}_us"]) for what in ("saved", "committed", "applied"))
         sight = Sight(item["received"], *times)
         if is_source:

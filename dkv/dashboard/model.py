@@ -76,7 +76,8 @@ class ClusterModel:
 
     def __init__(self) -> None:
         self.nodes: dict[str, NodeView] = {}
-        self.recent_log, self.terms = RecentLog(), Terms()
+        self.recent_log = RecentLog()
+        self.terms = Terms()
         self.version = 0
         self._cluster = b""  # the id of the cluster whose entries `recent_log` has
         self.pages = 0  # that are open
@@ -107,7 +108,10 @@ class ClusterModel:
     # -- what nodes report -----------------------------------------------------------------------
     def silent(self, node: NodeView, why: str, now_ms: int) -> None:
         """The node did not answer."""
-        node.up, node.why, node.denied, node.rate = False, why, "", 0.0
+        node.up = False
+        node.why = why
+        node.denied = ""
+        node.rate = 0.0
         self._changed(now_ms)
 
     def denied(self, node: NodeView, why: str, now_ms: int) -> None:
@@ -127,7 +131,8 @@ class ClusterModel:
         """The node answered: set these fields of its `NodeView`."""
         for name, value in facts.items():
             setattr(node, name, value)
-        node.up, node.denied = True, ""
+        node.up = True
+        node.denied = ""
         self._changed(now_ms)
 
     def identified(self, cluster: bytes) -> None:

@@ -69,8 +69,10 @@ async def _poll_status(
             model.silent(node, str(error), now_ms())
         else:
             now = Sample(time.monotonic(), status)
-            load, before = rates(before, now), now
-            consensus, machine = status["consensus"], status["machine"]
+            load = rates(before, now)
+            before = now
+            consensus = status["consensus"]
+            machine = status["machine"]
             model.answered(
                 node,
                 now_ms(),

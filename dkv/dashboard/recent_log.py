@@ -55,7 +55,9 @@ class EntryView:
         commands: list[CommandView],
         latency: float | None = None,
     ) -> None:
-        self.index, self.term, self.wall = index, term, wall
+        self.index = index
+        self.term = term
+        self.wall = wall
         self.keys = [c.key for c in commands]
         self.rows: list[list[Any]] = [
             [

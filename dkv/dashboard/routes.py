@@ -87,7 +87,10 @@ class Routes:
     """The handlers of all URLs. `writes`: whether pages may change keys."""
 
     def __init__(self, model: ClusterModel, cluster: AsyncClient, auth: Auth, writes: bool) -> None:
-        self._model, self._cluster, self._auth, self._writes = model, cluster, auth, writes
+        self._model = model
+        self._cluster = cluster
+        self._auth = auth
+        self._writes = writes
         self._closing = False
         # These tell nothing about the cluster, and need no secret.
         self._open: dict[tuple[str, str], Handler] = {
@@ -200,7 +203,8 @@ class Routes:
     # -- on demand -------------------------------------------------------------------------------
     async def _log(self, request: web.BaseRequest) -> dict[str, Any]:
         """The rows before a given one, the oldest first."""
-        index, position = _number(request, "before"), _number(request, "position")
+        index = _number(request, "before")
+        position = _number(request, "position")
         limit = min(_number(request, "limit"), _OLDER_MAX)
         rows = self._model.recent_log.before(index, position, _filter(request), limit)
         end = "The dashboard has kept no older entries."
@@ -250,7 +254,8 @@ class Routes:
 
     async def _history(self, request: web.BaseRequest) -> dict[str, Any]:
         """Some versions of a key, the newest first, without their values."""
-        key, token = _bytes(request.query.get("key")), _bytes(request.query.get("token", ""))
+        key = _bytes(request.query.get("key"))
+        token = _bytes(request.query.get("token", ""))
         rows, token, *_more = await self._cluster.ask("history", key, _VERSIONS, token)
         return {
             "versions": [_version(event_of(row)) for row in rows],
@@ -261,7 +266,9 @@ class Routes:
     async def _put(self, request: web.BaseRequest) -> dict[str, Any]:
         """Change a value. The key keeps its lease: it may be that of a lock or a service."""
         body = await _body(request)
-        key, value, expected = _bytes(body.get("key")), _bytes(body.get("value")), _expected(body)
+        key = _bytes(body.get("key"))
+        value = _bytes(body.get("value"))
+        expected = _expected(body)
         done = await self._cluster.put(key, value, expected=expected, keep_lease=expected != 0)
         return {"revision": done.key_revision}
 
@@ -274,7 +281,9 @@ class Routes:
         """Put an earlier value again. The key keeps its lease. A deleted key gets the lease that
         it had then, so that it cannot outlive the program that it stands for."""
         body = await _body(request)
-        key, expected, revision = _bytes(body.get("key")), _expected(body), body.get("revision")
+        key = _bytes(body.get("key"))
+        expected = _expected(body)
+        revision = body.get("revision")
         if type(revision) is not int or not 0 < revision <= INT_MAX:
             raise NotServed("`revision` must be that of the version to put again")
         old = await self._item(key, revision)

@@ -31,7 +31,9 @@ class Tree:
     [name, revision, has a lease] for a key. Names are whole, and in base64."""
 
     def __init__(self, kv: AsyncClient, prefix: bytes, start: bytes) -> None:
-        self._kv, self._prefix, self._start = kv, prefix, prefix + start
+        self._kv = kv
+        self._prefix = prefix
+        self._start = prefix + start
         self._is_restricted = False  # remembered, because a node logs each refusal
         self._unread = 0  # the first revision that the rows may lack
         self.listing: dict[str, Any] = {}
@@ -84,7 +86,8 @@ class Tree:
         self._unread = 0
         found: dict[bytes, Item | None] = {}
         for prefix in prefixes:
-            start, end = max(prefix, self._start), end_of_prefix(prefix)
+            start = max(prefix, self._start)
+            end = end_of_prefix(prefix)
             while not end or start < end:
                 page = await self._kv.page(
                     start=start, end=end, limit=_KEYS_AT_ONCE, keys_only=True

@@ -24,7 +24,8 @@ async def approve_together(call: Call, ranges: Iterable[KeyRange]) -> dict[KeyRa
         groups: dict[KeyRange, list[KeyRange]] = {}
         for start, end in ranges:
             if place := bisect_right(prefixes, start):
-                prefix, beyond = prefixes[place - 1], end_of_prefix(prefixes[place - 1])
+                prefix = prefixes[place - 1]
+                beyond = end_of_prefix(prefixes[place - 1])
                 if not beyond or b"" < end <= beyond:
                     groups.setdefault((prefix, beyond), []).append((start, end))
         for whole, parts in groups.items():

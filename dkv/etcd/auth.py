@@ -11,7 +11,8 @@ from dkv.etcd.users import Users
 from dkv.kv.access import Access, access_of
 from dkv.protocol.operations import end_of_prefix
 
-_READ, _READ_WRITE = 0, 2
+_READ = 0
+_READ_WRITE = 2
 _COMMON_ROLES = ("reader", "root", "writer")
 
 

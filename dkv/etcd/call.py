@@ -45,8 +45,12 @@ class Call:
         timeout: float = 5.0,
         account: Account | None = None,
     ) -> None:
-        self.node, self.kv, self.user = node, kv, user
-        self.authority, self.is_tls, self.timeout = authority, is_tls, timeout
+        self.node = node
+        self.kv = kv
+        self.user = user
+        self.authority = authority
+        self.is_tls = is_tls
+        self.timeout = timeout
         self.account = account or Account(node.part(Budgets).of(user))
         self.connection: Connection | None = None
         self._has_asked = False

@@ -88,7 +88,10 @@ async def read_changes(
 
 
 def _change(event: tuple[Any, ...]) -> Change:
-    key, value, revision, previous = event[0], event[1], event[2], event[9]
+    key = event[0]
+    value = event[1]
+    revision = event[2]
+    previous = event[9]
     size = OBJECT_BYTES + len(key) + len(value or b"")
     if value is None:
         plain = Event({"type": _DELETE, "kv": {"key": key, "mod_revision": revision}}, size)

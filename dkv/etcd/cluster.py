@@ -21,13 +21,15 @@ _LEADER_S = 0.5  # clients ask for the members just when a leader has died, so t
 
 async def member_list(call: Call, _request: Message) -> Message:
     """List every member. This needs no leader, but only a leader tells who is a learner."""
-    node, scheme = call.node, "https" if call.is_tls else "http"
+    node = call.node
+    scheme = "https" if call.is_tls else "http"
     roles = {member["name"]: member["role"] for member in await seen_by_leader(call)}
     known = (await call.ask("members")).result["members"]
     urls = client_urls(node.settings, known, scheme, call.authority)
     members = []
     for member in known:
-        name, peer = member["name"], member["peer_address"]
+        name = member["name"]
+        peer = member["peer_address"]
         members.append(
             {
                 "ID": node.member_id(name),
@@ -57,7 +59,8 @@ def client_urls(
 
     --advertise-etcd decides. Otherwise another member is taken to listen like this one, on its own
     host. `authority` is the address by which the client has come."""
-    listen, came_by = settings.listen, _address_of(authority)
+    listen = settings.listen
+    came_by = _address_of(authority)
     hosts = {member["name"]: _host_of(member) for member in members}
     sharing = Counter(hosts.values())
     is_remote = came_by is not None and not _is_loopback(came_by.host)

@@ -104,7 +104,8 @@ class Dispatcher:
     """The calls of one port. `end_streams_without_leader` must run."""
 
     def __init__(self, node: NodeView) -> None:
-        self.node, self._users = node, node.part(Users)
+        self.node = node
+        self._users = node.part(Users)
         self._is_tls = bool(node.settings.cert)
         self._is_stopping = False
         self.budgets = node.part(Budgets)

@@ -92,7 +92,8 @@ class Feed:
 
     def add(self, watch: Watcher, present: Position) -> bool:
         """Count a new watch, which is behind. Returns False if there are too many."""
-        weight, most = weight_of(watch.keys), self.limits
+        weight = weight_of(watch.keys)
+        most = self.limits
         if self._weight + weight > most.watches:
             return False
         if watch.user and watch.budget.watches + weight > most.watches_of_a_user:
@@ -118,7 +119,8 @@ class Feed:
     def join(self, watch: Watcher) -> bool:
         """Give a watch the events that it lacks, and all later ones. Returns False if it must read
         from history first."""
-        own, position = watch.position, self.position
+        own = watch.position
+        position = self.position
         first = self._recent[0][0] if self._recent else position.revision
         if own.access == UNKNOWN_ACCESS or (watch.user and own.access != position.access):
             return False
@@ -154,7 +156,8 @@ class Feed:
 
     def _forget_position(self) -> None:
         self._drop([watch for watches in self._joined.values() for watch in watches])
-        self.position, self._recent_bytes = _NOWHERE, 0
+        self.position = _NOWHERE
+        self._recent_bytes = 0
         self._recent.clear()
 
     async def _follow(self) -> None:

@@ -64,7 +64,8 @@ _FRAME_COSTS: dict[type, int] = {
 # grpclib does not know the first, and would keep trailers, which gRPC's clients never send.
 _IGNORED = events.UnknownFrameReceived, events.TrailersReceived
 _ALLOWANCE_MAX = 4 * ETCD_STREAMS_MAX
-_ALLOWANCE_PER_S, _ALLOWANCE_PER_REPLY = 100, 4
+_ALLOWANCE_PER_S = 100
+_ALLOWANCE_PER_REPLY = 4
 _SETTINGS_MAX = 32  # h2 keeps those that it does not know, too
 
 H2Connection.DEFAULT_MAX_HEADER_LIST_SIZE = ETCD_HEADER_BYTES_MAX
@@ -88,7 +89,8 @@ class GrpcConnection(H2Protocol, AbstractHandler):
 
     def __init__(self, dispatcher: Dispatcher, client: Connection) -> None:
         super().__init__(self, _CONFIG, _H2_CONFIG)
-        self._dispatcher, self._client = dispatcher, client
+        self._dispatcher = dispatcher
+        self._client = client
         self._loop = asyncio.get_running_loop()
         self._tasks: dict[Stream, asyncio.Task[None]] = {}
         self._allowance, self._refilled_s = float(_ALLOWANCE_MAX), self._loop.time()
@@ -119,7 +121,8 @@ class GrpcConnection(H2Protocol, AbstractHandler):
     def _allows(self, cost: int) -> bool:
         now_s = self._loop.time()
         refilled = self._allowance + (now_s - self._refilled_s) * _ALLOWANCE_PER_S
-        self._allowance, self._refilled_s = min(refilled, _ALLOWANCE_MAX) - cost, now_s
+        self._allowance = min(refilled, _ALLOWANCE_MAX) - cost
+        self._refilled_s = now_s
         return self._allowance >= 0 and len(self._h2.remote_settings) <= _SETTINGS_MAX
 
     def note_response(self, size: int) -> None:
@@ -234,7 +237,9 @@ class _Inbox:
 
     def __init__(self, stream: Stream, client: Connection) -> None:
         self.has_ended = False
-        self._acknowledge, self._id, self._client = stream.connection.ack, stream.id or 0, client
+        self._acknowledge = stream.connection.ack
+        self._id = stream.id or 0
+        self._client = client
         self._unread = bytearray()
         self._is_overrun = False
         self._arrival: asyncio.Future[None] | None = None

@@ -108,7 +108,9 @@ def from_json(kind: str, body: bytes | bytearray) -> list[Message]:
     if sum(map(body.count, (b",", b"{", b"["))) > ETCD_REQUEST_PARTS_MAX:
         raise EtcdError(INVALID_ARGUMENT, "etcdserver: too many operations in txn request")
     try:
-        text, messages, end = body.decode(), [], 0
+        text = body.decode()
+        messages = []
+        end = 0
         while (start := _after_blanks(text, end)) < len(text):
             document, end = _DECODER.raw_decode(text, start)
             messages.append(_message(kind, document, 0))
@@ -128,7 +130,9 @@ def _message(kind: str, document: Any, depth: int) -> Message:
         raise ValueError(f"a {kind} must be an object")
     if depth > _DEPTH_MAX:
         raise ValueError("it is nested too deeply")
-    message, fields, chosen = {}, _BY_NAME[kind], ""
+    message = {}
+    fields = _BY_NAME[kind]
+    chosen = ""
     for name, given in document.items():
         field = fields.get(name)
         if field is None or given is None:

@@ -26,14 +26,16 @@ _MOD = 2  # as the target of a compare
 
 async def range_(call: Call, request: Message) -> Message:
     check_range(request)
-    key, serializable = request["key"], request.get("serializable")
+    key = request["key"]
+    serializable = request.get("serializable")
     longest = key_bytes_max(call)
     if request.keys() <= _GET_FIELDS and len(key) <= longest:
         answer = await call.ask("get", key=key, serializable=serializable)
         pairs = [pair_of((key, *answer.result))] if answer.result else []
         return {"header": call.header(answer.revision), "kvs": pairs, "count": len(pairs)}
     read = RangeRead(request, longest)
-    is_old, tries = read.arguments["revision"] > 0, 1
+    is_old = read.arguments["revision"] > 0
+    tries = 1
     while True:
         try:
             answer = await call.ask("list", serializable=serializable, **read.arguments)
@@ -89,7 +91,9 @@ async def _delete_in_parts(call: Call, request: Message) -> Message:
     longest = key_bytes_max(call)
     bounds = bounds_of(request, longest)
     assert bounds
-    deleted, pairs, limit = 0, [], TXN_KEYS_MAX
+    deleted = 0
+    pairs = []
+    limit = TXN_KEYS_MAX
     while True:
         start, end = bounds
         page = await call.ask("list", start=start, end=end, limit=limit, keys_only=True)
@@ -123,11 +127,14 @@ async def _compare_and_swap(call: Call, request: Message) -> Message | None:
 
     Nearly all writes of Kubernetes have this shape. A transaction with a read must be alone in its
     message, which costs the nodes three times as much."""
-    compares, then = request.get("compare", ()), request.get("success", ())
+    compares = request.get("compare", ())
+    then = request.get("success", ())
     if len(compares) != 1 or len(then) != 1:
         return None
-    compare, op = compares[0], then[0]
-    key, expected = compare["key"], compare.get("mod_revision", 0)
+    compare = compares[0]
+    op = then[0]
+    key = compare["key"]
+    expected = compare.get("mod_revision", 0)
     if compare.get("target") != _MOD or compare.get("result") or compare.get("range_end"):
         return None
     if expected < 0 or request.get("failure", []) not in ([], [{"request_range": {"key": key}}]):

@@ -14,7 +14,8 @@ from dkv.limits import KIB, LEASE_ID_MAX, TXN_LIST_MAX
 KEY_NOT_FOUND = "key not found"
 DUPLICATE_KEY = "duplicate key given in txn request"
 _PUT_BYTES = 1_536 * KIB  # etcd's limit, which counts the key, too
-_COMPARE_TARGETS, _COMPARE_RESULTS = range(5), range(4)
+_COMPARE_TARGETS = range(5)
+_COMPARE_RESULTS = range(4)
 # The keys that operations may put, and the `key` and `range_end` of their deletions.
 _Writes = tuple[set[bytes], list[tuple[bytes, bytes]]]
 
@@ -30,7 +31,8 @@ def check_key(request: Message) -> None:
 
 def check_range(request: Message) -> None:
     check_key(request)
-    order, target = request.get("sort_order", 0), request.get("sort_target", 0)
+    order = request.get("sort_order", 0)
+    target = request.get("sort_target", 0)
     if order not in SORT_ORDERS or target not in SORT_TARGETS:
         raise invalid("invalid sort option")
 
@@ -38,7 +40,9 @@ def check_range(request: Message) -> None:
 def check_put(request: Message, limits: dict[str, int]) -> None:
     """`limits` are the cluster's, as `members` tells them."""
     check_key(request)
-    key, value, lease = request["key"], request.get("value", b""), request.get("lease", 0)
+    key = request["key"]
+    value = request.get("value", b"")
+    lease = request.get("lease", 0)
     if value and request.get("ignore_value"):
         raise invalid("value is provided")
     if lease and request.get("ignore_lease"):
@@ -70,7 +74,8 @@ def _check_parts(request: Message, limits: dict[str, int], room: int) -> None:
         raise invalid("too many operations in txn request")
     for compare in compares:
         check_key(compare)
-        target, result = compare.get("target", 0), compare.get("result", 0)
+        target = compare.get("target", 0)
+        result = compare.get("result", 0)
         if target not in _COMPARE_TARGETS or result not in _COMPARE_RESULTS:
             raise invalid("a compare has an unknown target or result")
     for op in (*then, *otherwise):

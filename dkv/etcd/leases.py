@@ -33,7 +33,8 @@ class LeaseIds:
 
 async def grant(call: Call, request: Message) -> Message:
     """Grant a lease. The node raises a TTL to its minimum."""
-    given, ttl_ms = request.get("ID", 0), max(request.get("TTL", 0), 0) * 1_000
+    given = request.get("ID", 0)
+    ttl_ms = max(request.get("TTL", 0), 0) * 1_000
     if ttl_ms > LEASE_TTL_MS_MAX:
         raise EtcdError(OUT_OF_RANGE, "etcdserver: too large lease TTL")
     if not 0 <= given <= LEASE_ID_MAX:
@@ -99,7 +100,9 @@ async def keep_alive(call: Call, requests: AsyncIterator[Message]) -> AsyncGener
 
 async def time_to_live(call: Call, request: Message) -> Message:
     """Tell how many whole seconds a lease has left; -1 if it has ended."""
-    lease, keys, token = request.get("ID", 0), list[bytes](), b""
+    lease = request.get("ID", 0)
+    keys = list[bytes]()
+    token = b""
     if not 0 < lease <= LEASE_ID_MAX:
         return {"header": await _present_header(call), "ID": lease, "TTL": -1}
     while True:
@@ -117,7 +120,8 @@ async def time_to_live(call: Call, request: Message) -> Message:
 
 async def list_leases(call: Call, _request: Message) -> Message:
     """List the leases in the order in which they would expire, as etcd does."""
-    found, token = [], b""
+    found = []
+    token = b""
     while True:
         (rows, token), revision = await call.ask("leases", token=token)
         found += [(left_ms, lease) for lease, _ttl_ms, left_ms, *_more in rows]

@@ -82,8 +82,10 @@ async def campaign(call: Call, request: Message) -> Message:
 
 async def proclaim(call: Call, request: Message) -> Message:
     """Give the leader's key another value."""
-    leader_key, value = _leader_key(request), request.get("value", b"")
-    key, lease = leader_key["key"], leader_key.get("lease", 0)
+    leader_key = _leader_key(request)
+    value = request.get("value", b"")
+    key = leader_key["key"]
+    lease = leader_key.get("lease", 0)
     check_put({"key": key, "value": value, "lease": lease}, call.node.facts["limits"])
     put = "put", key, value, None, lease, not lease  # without a lease it keeps the key's
     succeeded, revision = await _if_created(call, key, leader_key.get("rev", 0), put)
@@ -161,7 +163,8 @@ async def _events_after(call: Call, prefix: bytes, revision: int) -> AsyncGenera
 async def _acquire(call: Call, request: Message, value: bytes | None = None) -> tuple[Item, int]:
     """Return the own key once it is the oldest, and the revision at which it was. A call that ends
     before that deletes the key. With `value`, a key that exists gets that value."""
-    prefix, withdrawals = _prefix_of(request), call.node.part(Withdrawals)
+    prefix = _prefix_of(request)
+    withdrawals = call.node.part(Withdrawals)
     lease = request.get("lease", 0) or (await leases.grant(call, {"TTL": _OWN_LEASE_S}))["ID"]
     key = b"%b%x" % (prefix, lease)
     check_put({"key": key, "value": value or b"", "lease": lease}, call.node.facts["limits"])
@@ -203,7 +206,8 @@ async def _join(call: Call, key: bytes, lease: int, value: bytes | None) -> _Joi
     if is_new:
         return _Joined(revision, revision, is_new=True)
     item = Item(key, *results[0][:7])
-    revision, value = item.key_revision, item.value if value is None else value
+    revision = item.key_revision
+    value = item.value if value is None else value
     # The earlier call may still run, also at another port. After a put it cannot delete the key.
     if value != item.value or item.created not in call.node.part(Acquired):
         keeping_lease = "put", key, value, None, 0, True

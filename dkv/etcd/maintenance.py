@@ -8,14 +8,20 @@ from dkv.etcd.errors import OUT_OF_RANGE, UNIMPLEMENTED, EtcdError, no_leader
 from dkv.health import read_problem, stalled_parts
 
 VERSION = "3.5.21"  # of the etcd whose API this is; clients choose their features by it
-_GET, _DEACTIVATE = 0, 2  # actions
-_ANY, _NOSPACE = 0, 1  # alarms
+# actions
+_GET = 0
+_DEACTIVATE = 2
+# alarms
+_ANY = 0
+_NOSPACE = 1
 
 
 async def status(call: Call, _request: Message) -> Message:
     """Tell the state of this node. This needs no leader."""
     facts = (await call.ask("status")).result
-    consensus, machine, node = facts["consensus"], facts["machine"], call.node
+    consensus = facts["consensus"]
+    machine = facts["machine"]
+    node = call.node
     errors = [] if consensus["leader"] else [no_leader().message]
     if problem := read_problem(stalled_parts(facts)):
         errors.append(f"etcdserver: dkv: {node.settings.node} {problem}")
@@ -40,7 +46,8 @@ async def status(call: Call, _request: Message) -> Message:
 async def alarm(call: Call, request: Message) -> Message:
     """Tell NOSPACE for each member whose disk is low, and for this one at its quota. An alarm ends
     with its cause, so DEACTIVATE does nothing."""
-    action, names = request.get("action", _GET), set()
+    action = request.get("action", _GET)
+    names = set()
     if action not in (_GET, _DEACTIVATE):
         raise _refused("to raise an alarm; use `dkv --quota` to limit the data")
     facts = (await call.ask("status")).result
@@ -65,7 +72,8 @@ async def hash_(call: Call, _request: Message) -> Message:
 async def hash_kv(call: Call, request: Message) -> Message:
     """As `hash_`. A node keeps no hashes of earlier revisions."""
     reply = await hash_(call, request)
-    revision, wanted = reply["header"]["revision"], request.get("revision", 0)
+    revision = reply["header"]["revision"]
+    wanted = request.get("revision", 0)
     if wanted > revision:
         raise EtcdError(OUT_OF_RANGE, "etcdserver: mvcc: required revision is a future revision")
     if 0 < wanted < revision:

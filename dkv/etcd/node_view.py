@@ -25,9 +25,11 @@ class NodeView:
     up to date."""
 
     def __init__(self, kv: AsyncClient, settings: PortSettings) -> None:
-        self.kv, self.settings = kv, settings
+        self.kv = kv
+        self.settings = settings
         self.facts: dict[str, Any] = {}
-        self.has_leader, self.has_begun = True, False
+        self.has_leader = True
+        self.has_begun = False
         self.awaits_first_leader = False
         self._header = {"cluster_id": 0, "member_id": 0, "raft_term": 0}
         self._leaderless = asyncio.Event()
@@ -93,7 +95,9 @@ class NodeView:
 
 
 def _warn_of_low(limits: dict[str, int]) -> None:
-    value, request, usual = limits["value_bytes_max"], limits["request_bytes_max"], ClusterLimits()
+    value = limits["value_bytes_max"]
+    request = limits["request_bytes_max"]
+    usual = ClusterLimits()
     if value < usual.value_bytes_max or request < usual.request_bytes_max:
         say(
             "warning",

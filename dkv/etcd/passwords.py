@@ -24,7 +24,9 @@ from dkv.limits import (
     PASSWORD_PASSES_MAX,
 )
 
-_PASSES, _MEMORY_BYTES = 2, 19 * MIB  # as OWASP recommends; etcdctl logs in for every command
+# as OWASP recommends; etcdctl logs in for every command
+_PASSES = 2
+_MEMORY_BYTES = 19 * MIB
 _THREADS = 2
 _SEED_BYTES = 32
 T = TypeVar("T")
@@ -137,7 +139,8 @@ def _is_usable(hashed: str) -> bool:
     costs = _COSTS.fullmatch(hashed)
     if costs is None:
         return False
-    memory_bytes, passes = int(costs[1]) * 1_024, int(costs[2])
+    memory_bytes = int(costs[1]) * 1_024
+    passes = int(costs[2])
     return memory_bytes <= PASSWORD_MEMORY_BYTES_MAX and passes <= PASSWORD_PASSES_MAX
 
 

@@ -33,7 +33,8 @@ class Port:
     def __init__(
         self, listener: socket.socket, tls: SSLContext | None, dispatcher: Dispatcher
     ) -> None:
-        self._tls, self._dispatcher = tls, dispatcher
+        self._tls = tls
+        self._dispatcher = dispatcher
         self._json = JsonGateway(dispatcher)
         self._connections = Connections(_places(), dispatcher.budgets, self._speak)
         self._beginning: set[asyncio.Task[None]] = set()

@@ -29,7 +29,8 @@ def _make_classes() -> dict[str, Any]:
             made = message.field.add(name=field.name, number=field.number)
             made.label = _Proto.LABEL_REPEATED if field.is_repeated else _Proto.LABEL_OPTIONAL
             if field.kind in MESSAGES:
-                made.type, made.type_name = _Proto.TYPE_MESSAGE, f".etcd.{field.kind}"
+                made.type = _Proto.TYPE_MESSAGE
+                made.type_name = f".etcd.{field.kind}"
             else:  # on the wire, an enum is an int32
                 scalar = "int32" if field.kind in ENUMS else field.kind
                 made.type = _Proto.Type.Value(f"TYPE_{scalar.upper()}")

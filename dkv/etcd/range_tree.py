@@ -30,7 +30,8 @@ def without_range(tree: RangeTree | None, keys: KeyRange) -> RangeTree | None:
 
 def ranges_with(tree: RangeTree | None, key: bytes) -> list[KeyRange]:
     """Return the ranges that contain a key."""
-    found, trees = [], [tree]
+    found = []
+    trees = [tree]
     for each in trees:  # it grows meanwhile
         if each is not None:
             keys, left, right, reach = each

@@ -41,7 +41,8 @@ def bounds_of(request: Message, longest: int) -> Bounds | None:
 
     No key has more than `longest` bytes, and a node refuses longer bounds. Such a bound becomes the
     next key that can exist: a client that continues after the longest key sends one."""
-    start, end = request["key"], request.get("range_end", b"")
+    start = request["key"]
+    end = request.get("range_end", b"")
     end = b"" if end == b"\0" else end or start + b"\0"
     if len(start) > longest:
         start = end_of_prefix(start[:longest])
@@ -70,7 +71,8 @@ class RangeRead:
         self._limit = max(get("limit", 0), 0)
         self._keys_only = get("keys_only", False)
         self._filters = [get(name, 0) for name in _FILTERS]
-        self._target, self._descends = get("sort_target", KEY), get("sort_order") == DESCEND
+        self._target = get("sort_target", KEY)
+        self._descends = get("sort_order") == DESCEND
         self._sorts = self._descends or self._target != KEY
         bounds = bounds_of(request, longest)
         # The node must judge the rights and the revision of an empty range too. It counts one key.
@@ -94,7 +96,8 @@ class RangeRead:
         """Read the pages after the first one, and return the RangeResponse without its header."""
         items, _count, token, total = page[:4]
         kept: list[Item] = []
-        limit, more = self._limit, False
+        limit = self._limit
+        more = False
         while True:
             items = self._filter(items) if any(self._filters) else items
             call.collect(_bytes_of(items))

@@ -33,12 +33,15 @@ class ServerTls:
     show a certificate of one of the authorities in that file. Raises `CertificateError`."""
 
     def __init__(self, cert: Path, key: Path, client_ca: Path | None) -> None:
-        self._cert, self._key, self._client_ca = cert, key, client_ca
+        self._cert = cert
+        self._key = key
+        self._client_ca = client_ca
         self.context = _Newest(ssl.PROTOCOL_TLS_SERVER)
         self._loaded = self._read()
         self.context.newest = self._load()
         self._problem = ""
-        self._ends, self._warning = _ends_in(self._loaded[0]), ""
+        self._ends = _ends_in(self._loaded[0])
+        self._warning = ""
 
     async def follow(self) -> None:
         while True:
@@ -51,7 +54,8 @@ class ServerTls:
         try:
             content = self._read()
             if content != self._loaded:
-                self.context.newest, self._loaded = self._load(), content
+                self.context.newest = self._load()
+                self._loaded = content
                 self._ends = _ends_in(content[0])
                 say("info", f"uses the new TLS files ({self._cert})")
             self._problem = ""

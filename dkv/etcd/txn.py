@@ -133,12 +133,15 @@ class _Responder:
     up to the first change, and `after` from there on."""
 
     def __init__(self, call: Call, before: int, after: int) -> None:
-        self._call, self._revision, self._after = call, before, after
+        self._call = call
+        self._revision = before
+        self._after = after
         self._longest = key_bytes_max(call)
         self._deletions: list[tuple[bytes, bytes]] = []  # the bounds of those so far
 
     async def txn(self, request: Message, outcome: tuple[Any, ...]) -> Message:
-        succeeded, results = outcome[0], iter(outcome[1])
+        succeeded = outcome[0]
+        results = iter(outcome[1])
         responses = []
         for op in request.get("success" if succeeded else "failure", ()):
             if put := op.get("request_put"):

@@ -46,7 +46,8 @@ class UserClients:
         try:
             yield held.kv
         finally:
-            held.calls, held.is_used = held.calls - 1, True
+            held.calls = held.calls - 1
+            held.is_used = True
             self._held[key] = self._held.pop(key)
 
     def close_idle(self) -> None:

@@ -41,7 +41,8 @@ _LASTING = frozenset(
     ("Watch.Watch", "Lease.LeaseKeepAlive", "Lock.Lock", "Election.Campaign", "Election.Observe")
 )
 _UPGRADED = "etcdserver: dkv: the cluster was upgraded; log in again"
-_WAIT_S, _RETRY_S = 20, 0.2
+_WAIT_S = 20
+_RETRY_S = 0.2
 _CONFIRM_S = 1.5  # for the leader's word; a client must hear within two seconds that there is none
 _IDLE_S = 60  # a user's client is closed after once or twice this time without a call
 
@@ -61,7 +62,8 @@ class Users:
     """The users of one port. `follow` must run. `clock` returns Unix seconds."""
 
     def __init__(self, node: NodeView, clock: Callable[[], float] = time.time) -> None:
-        self._node, self._clock = node, clock
+        self._node = node
+        self._clock = clock
         self._is_secured = node.settings.keys is not None
         self._access = OPEN
         self._level = 0  # the feature level at which `_access` was read
@@ -137,7 +139,8 @@ class Users:
         port's own client if the call needs no user. `certificate` is one that TLS has verified.
 
         Raises `EtcdError` at once, or when a stream's user loses its credential."""
-        credential, token = None, token.removeprefix("Bearer ")
+        credential = None
+        token = token.removeprefix("Bearer ")
         if self._is_secured and method not in WITHOUT_USER:
             try:
                 credential = await self._identify(token, certificate)

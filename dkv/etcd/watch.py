@@ -32,7 +32,9 @@ from dkv.etcd.range_tree import KeyRange
 from dkv.limits import REVISION_MAX, WATCH_AHEAD_REVISIONS_MAX
 
 _NO_WATCH = -1  # the id in a message that is of no watch, or of all
-_NO_PUT, _NO_DELETE = 0, 1  # of etcd's `FilterType`
+# of etcd's `FilterType`
+_NO_PUT = 0
+_NO_DELETE = 1
 _SEPARATE_MAX = 16  # if more revisions come at once, they share a message
 _APPROVED_ALONE_MAX = 4  # if more watches need the node's approval again, they ask together
 _RETRY_S = 0.1  # while other streams take all the room, and after a failure
@@ -72,12 +74,16 @@ class _Watch:
     def __init__(
         self, stream: "_Stream", number: int, keys: KeyRange, position: Position, request: Message
     ) -> None:
-        self._stream, self.id, self.keys, self.position = stream, number, keys, position
+        self._stream = stream
+        self.id = number
+        self.keys = keys
+        self.position = position
         self.user = stream.call.user
         self.budget = stream.call.account.budget
         self.previous = bool(request.get("prev_kv"))
         self.fragment = bool(request.get("fragment"))
-        self.wants_progress, self.is_idle = bool(request.get("progress_notify")), True
+        self.wants_progress = bool(request.get("progress_notify"))
+        self.is_idle = True
         filters = request.get("filters", ())
         self._is_wanted = _NO_PUT not in filters, _NO_DELETE not in filters  # by `is_deletion`
 
@@ -99,12 +105,14 @@ class _Watch:
                 self.tell([*together], revision)
 
     def wanted(self, changes: list[Change]) -> list[Change]:
-        after, is_wanted = self.position.revision, self._is_wanted
+        after = self.position.revision
+        is_wanted = self._is_wanted
         return [each for each in changes if each.revision > after and is_wanted[each.is_deletion]]
 
     def tell(self, changes: list[Change], revision: int) -> None:
         """Queue whole revisions as one message, or as its fragments."""
-        stream, self.is_idle = self._stream, False
+        stream = self._stream
+        self.is_idle = False
         most = stream.feed.limits.fragment_bytes
         events: list[Message] = []
         size = 0
@@ -112,7 +120,8 @@ class _Watch:
             event = change.events[self.previous]
             if self.fragment and events and size + event.size > most:
                 stream.queue(revision, size, watch_id=self.id, events=events, fragment=True)
-                events, size = [], 0
+                events = []
+                size = 0
             events.append(event.message)
             size += event.size
         stream.queue(revision, size, watch_id=self.id, events=events)
@@ -120,7 +129,8 @@ class _Watch:
 
 class _Stream:
     def __init__(self, call: Call) -> None:
-        self.call, self.feed = call, call.node.part(Feed)
+        self.call = call
+        self.feed = call.node.part(Feed)
         self._watches: dict[int, _Watch] = {}
         self._behind: OrderedDict[int, _Watch] = OrderedDict()  # they take turns
         self._next_id = self._weight = 0
@@ -133,7 +143,8 @@ class _Stream:
         self._newest = 0  # progress is not told below this revision, or clients would go back
         self._access = self.feed.position.access  # for which `_approve_again` has run
         self._error: Exception | None = None
-        self._has_work, self._has_sent = asyncio.Event(), asyncio.Event()
+        self._has_work = asyncio.Event()
+        self._has_sent = asyncio.Event()
 
     # -- the queue -------------------------------------------------------------------------------
     def has_room(self) -> bool:
@@ -261,11 +272,13 @@ class _Stream:
             return (await self.call.node.kv.request("get", key=b"\0", serializable=True)).revision
 
     async def _create(self, request: Message) -> None:
-        start, end = request.get("key") or b"\0", request.get("range_end", b"")
+        start = request.get("key") or b"\0"
+        end = request.get("range_end", b"")
         keys = start, b"" if end == b"\0" else end or start + b"\0"
         if keys[1] and keys[1] <= start:
             return await self._refuse(_EMPTY)
-        first, number = request.get("start_revision", 0), request.get("watch_id", 0)
+        first = request.get("start_revision", 0)
+        number = request.get("watch_id", 0)
         if first < 0:
             return await self._refuse(_NEGATIVE)
         try:
@@ -287,7 +300,8 @@ class _Stream:
         is_allowed = self._error is None and weight <= self.feed.limits.watches_of_a_stream
         if not (is_allowed and self.feed.add(new, present)):
             return None if self._error else await self._refuse(_TOO_MANY)
-        self._watches[new.id], self._weight = new, weight
+        self._watches[new.id] = new
+        self._weight = weight
         self._next_id += not number
         self.queue(present.revision, watch_id=new.id, created=True)
         return None if self.has_room() and self.feed.join(new) else self.fall_behind(new)

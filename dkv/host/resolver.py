@@ -99,7 +99,9 @@ class Resolver:
         timeout_s: float = _LOOK_UP_S,
         start: Callable[[_Work], object] | None = None,
     ) -> None:
-        self.look_up, self.timeout_s, self.start = look_up, timeout_s, start or _start
+        self.look_up = look_up
+        self.timeout_s = timeout_s
+        self.start = start or _start
         self.known: dict[str, str] = {}  # the last IP address of each address that was looked up
         self._former = former or {}
         self._searches: dict[tuple[Address, bool], _Search] = {}
@@ -146,7 +148,8 @@ class Route:
 
         `test`: try a single IP address too, to learn why it fails; a call without `test` abandons
         that. `stay`: keep the present IP address if the host still has it."""
-        address, search = self._address, self._search
+        address = self._address
+        search = self._search
         is_free = search is None or (search.test and not test)
         if address is not None and is_free and (test or not address.is_ip):
             self._search = self._resolver.search(address, self.ip, test=test, stay=stay)
@@ -166,7 +169,8 @@ class Route:
                 return False
             self._search = None
             self.ip, self.why_not = found
-        was_sought, self.is_sought = self.is_sought, False
+        was_sought = self.is_sought
+        self.is_sought = False
         return was_sought
 
 
@@ -176,8 +180,11 @@ class _Search:
     def __init__(
         self, resolver: Resolver, address: Address, present: str, *, test: bool, stay: bool
     ) -> None:
-        self._resolver, self._address = resolver, address
-        self._present, self.test, self._stay = present, test, stay
+        self._resolver = resolver
+        self._address = address
+        self._present = present
+        self.test = test
+        self._stay = stay
         self._last = resolver.last(address)
         self._found: Resolution | None = None
         self._late_s = time.monotonic() + resolver.timeout_s

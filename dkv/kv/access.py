@@ -25,10 +25,15 @@ from dkv.protocol.txn import TARGETS, Txn
 from dkv.security.certificate import CLIENT_ROLES
 
 _ROW_BYTES = 20  # what a name or a grant counts beside its texts
-_SHOWN_PREFIXES, _SHOWN_BYTES = 8, 80  # in a sentence
+# in a sentence
+_SHOWN_PREFIXES = 8
+_SHOWN_BYTES = 80
 _NO_LEASES: Mapping[int, LeaseRecord] = MappingProxyType({})
 _NO_TOKEN_KEYS: Mapping[str, bytes] = MappingProxyType({})
-_KEY, _LEASE, _NOTHING = Touch.KEY, Touch.LEASE, Touch.NOTHING  # an enum's members are slow
+# an enum's members are slow
+_KEY = Touch.KEY
+_LEASE = Touch.LEASE
+_NOTHING = Touch.NOTHING
 
 
 class Grant(NamedTuple):
@@ -197,7 +202,9 @@ class Access:
         users: Iterable[User] = (),
         token_keys: Mapping[str, bytes] = _NO_TOKEN_KEYS,
     ) -> None:
-        self.required, self.names, self.revoked = required, MappingProxyType(names), revoked
+        self.required = required
+        self.names = MappingProxyType(names)
+        self.revoked = revoked
         self.users = MappingProxyType({each.name: each for each in users})
         self.token_keys = MappingProxyType(dict(token_keys))
         self._version = 0  # until somebody asks
@@ -341,7 +348,8 @@ class Access:
             raise OperationRefused(Code.TOO_LARGE)
         serial = max(wall, self._serials.get(name, 0) + 1)
         if old is not None and password is None:
-            password, serial = old.password, old.serial
+            password = old.password
+            serial = old.serial
         added = [User(name, role, password or "", serial, author, wall)] if role else []
         token_keys = self.token_keys.copy()
         if not (added and old and added[0].password_id == old.password_id):
@@ -414,7 +422,8 @@ def _earlier_clock_s(revocation: Revocation) -> int:
 def access_of(facts: Mapping[str, Any]) -> Access:
     """The reverse of `Access.facts`."""
     names = {name: Rights(map(Grant._make, grants)) for name, grants in facts["names"]}
-    revoked, users = map(Revocation._make, facts["revoked"]), map(User._make, facts["users"])
+    revoked = map(Revocation._make, facts["revoked"])
+    users = map(User._make, facts["users"])
     return Access(
         facts["required"], names, tuple(revoked), users, dict(facts.get("token_keys", ()))
     )

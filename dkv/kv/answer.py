@@ -33,7 +33,8 @@ class OperationRefused(Exception):
 
     def __init__(self, code: Code, key_revision: int = 0) -> None:
         super().__init__(code)
-        self.code, self.key_revision = code, key_revision
+        self.code = code
+        self.key_revision = key_revision
         self.at: int | None = None
 
     def error(self, place: int | None) -> tuple[Any, ...]:

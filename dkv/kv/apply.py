@@ -72,7 +72,9 @@ class Applier:
         # show. The reader of this number sets it to 0.
         self.expanded_bytes = 0
         self._beginnings = VersionCache()
-        self._author, self._wall = "", 0  # of the versions that are being written
+        # of the versions that are being written
+        self._author = ""
+        self._wall = 0
         self._caller = Caller("")  # of the request that is being applied
         self._changed_keys = 0  # by the deletes and transactions of that request
         self._pause_us = 0  # at this `work_us` a long entry yields
@@ -106,14 +108,16 @@ class Applier:
         entry is of a newer version."""
         state = self._state
         assert entry.index == state.applied + 1, (entry.index, state.applied)
-        state.tick, self._wall = entry.tick, entry.wall
+        state.tick = entry.tick
+        self._wall = entry.wall
         state.begins_term = entry.term != state.term
         outcome = NO_RESULTS
         state.work_us += OPERATION_US + len(entry.payload) // KIB
         if entry.kind == _COMMANDS:
             node, boot, batch, requests = unpack_fast(entry.payload, use_list=False)  # a `Batch`
             self._pause_us = state.work_us + TURN_WORK_US
-            answers, commands = [], 0
+            answers = []
+            commands = 0
             for request in requests:
                 answers.append((yield from self._apply_request(request)))
                 commands += len(request[5])
@@ -141,7 +145,9 @@ class Applier:
         state.row_sum &= SUM_MASK
         state.state_hash = (state.state_hash + state.sessions.answers_hash) & SUM_MASK
         state.sessions.answers_hash = 0
-        state.applied, state.term, state.checksum = entry.index, entry.term, entry.checksum
+        state.applied = entry.index
+        state.term = entry.term
+        state.checksum = entry.checksum
         state.hashes.append(state.state_hash)
         return outcome
 
@@ -228,8 +234,11 @@ class Applier:
         Sessions remember the answer, and the state hash covers it, so it has no sentences."""
         state = self._state
         self._changed_keys = 0
-        results, errors = [], []
-        check, handlers, caller = state.checker.check, self._handlers, self._caller
+        results = []
+        errors = []
+        check = state.checker.check
+        handlers = self._handlers
+        caller = self._caller
         leases = state.leases.by_id
         for place, op in enumerate(ops):
             if state.work_us >= self._pause_us:
@@ -303,7 +312,8 @@ class Applier:
             start = state.revision if revision is None else revision
             end = state.incarnation.gaps.count_back(start, keep or 0)
         if end > state.compacted:
-            state.compacted, state.floor = end, floor_of(end)
+            state.compacted = end
+            state.floor = floor_of(end)
             state.state_hash += crc32(b"compacted %d" % end)
         return (state.compacted,)
 
@@ -332,7 +342,8 @@ class Applier:
     def _change_access(self, *op: Any) -> bool:
         if not self._caller.is_admin:  # an older gateway cannot check operations that it lacks
             raise OperationRefused(Code.DENIED)
-        state, stamp = self._state, (self._author, self._wall)
+        state = self._state
+        stamp = (self._author, self._wall)
         old: Access = state.access
         values = [*arguments_of(op).values()]
         if op[0] == "access_grant":
@@ -453,14 +464,16 @@ class Applier:
         latest = state.key_index.get(key)
         # As `read_latest`, written out: every put comes here on every node.
         previous = latest >> ID_SHIFT
-        created, count = latest >> PART_BITS & PART_MASK, latest & PART_MASK
+        created = latest >> PART_BITS & PART_MASK
+        count = latest & PART_MASK
         if value is None:
             created = count = 0
             state.keys.delete(key, version_id)
         elif count:
             count += 1
         else:
-            created, count = state.revision, 1
+            created = state.revision
+            count = 1
             if previous <= state.floor:
                 previous = 0  # a tombstone, which another replica may have deleted already
             state.keys.create(key, version_id, was_deleted=latest != ABSENT)
@@ -471,6 +484,8 @@ class Applier:
         state.row_sum += version_id
         state.state_hash += version_hash(version_id, key, value, created, count, lease, previous)
         state.key_index[key] = version_id << ID_SHIFT | created << PART_BITS | count
-        author, tick, wall = self._author, state.tick, self._wall
+        author = self._author
+        tick = state.tick
+        wall = self._wall
         version = version_id, key, value, created, count, lease, author, tick, wall, previous
         state.store.add(version)

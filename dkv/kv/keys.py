@@ -52,15 +52,18 @@ class Keys:
     def __init__(self) -> None:
         self.index = KeyIndex()
         self.leased = LeasedKeys()
-        self.live, self.deleted = SortedSet(b""), SortedSet(b"")
-        self.creations, self.deletions = KeyLog(), KeyLog()
+        self.live = SortedSet(b"")
+        self.deleted = SortedSet(b"")
+        self.creations = KeyLog()
+        self.deletions = KeyLog()
         self.followed = self.row_sum = 0  # the last id that `follow` got, and the sum of all
 
     def follow(self, links: list[Link], floor: int) -> None:
         """Add the next versions. Raises `Unfollowed` if one is out of order, or does not name its
         key's previous version. Compaction covers the ids up to `floor`. A previous version there
         may have been deleted already, and a tombstone there counts as deleted even if it exists."""
-        index, leased = self.index, self.leased
+        index = self.index
+        leased = self.leased
         for version_id, key, created, version, lease, previous in links:
             if version_id <= self.followed:
                 raise Unfollowed(f"version {version_id} is out of order")
@@ -125,7 +128,8 @@ class Keys:
     def between(self, start: bytes, end: bytes, version_id: int) -> Iterator[bytes]:
         """Return in order the keys from `start` to before `end` that existed at this id, and maybe
         others. If `end` is empty the range has no end. The id must not be compacted."""
-        keys, log = self.live.since(start), self.deletions
+        keys = self.live.since(start)
+        log = self.deletions
         first = bisect_right(log.ids, version_id)
         if len(log.keys) - first > STEP_US:
             keys = merge(keys, self.deleted.since(start))
@@ -143,7 +147,8 @@ class Keys:
             while after < last:
                 first = bisect_right(log.ids, after)
                 stop = min(first + TURN_WORK_US, bisect_right(log.ids, last))
-                keys, after = log.keys[first:stop], log.ids[stop - 1]
+                keys = log.keys[first:stop]
+                after = log.ids[stop - 1]
                 count += sign * len([1 for key in keys if start <= key and (key < end or not end)])
                 yield
         return count

@@ -76,7 +76,8 @@ class Leases:
         }
         self.by_id = MappingProxyType(self._by_id)
         self._counts = Counter([record.owner for record in self._by_id.values()])
-        self.ids, self._deadlines = SortedSet(0), SortedSet(0)
+        self.ids = SortedSet(0)
+        self._deadlines = SortedSet(0)
         self.ids.extend(self.by_id)
         self._deadlines.extend(sorted(_ordered(*lease) for lease in self.by_id.items()))
 

@@ -61,7 +61,8 @@ class Records:
         """Return the records that the next commit must write, and the numbers of those that it must
         delete."""
         self._pack_changed()
-        numbers, packed = sorted(self._unwritten), self._packed
+        numbers = sorted(self._unwritten)
+        packed = self._packed
         self._unwritten.clear()
         changed = [(number, packed[number]) for number in numbers if number in packed]
         return changed, [number for number in numbers if number not in packed]

@@ -26,7 +26,8 @@ def new_block(block: tuple[T, ...]) -> tuple[T, ...]:
     global _unseen, _collections
     _unseen += len(block)
     if _unseen > _COLLECT and gc.isenabled():
-        _unseen, _collections = 0, _collections + 1
+        _unseen = 0
+        _collections = _collections + 1
         gc.collect(0 if _collections % 2_000 else 2)  # this puts off its own runs, also full ones
     return block
 

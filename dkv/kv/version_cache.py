@@ -27,7 +27,8 @@ class VersionCache:
         """Remember the packed result of this key's version `version_id`, unless it is too large."""
         if len(packed) > CACHED_GET_BYTES_MAX:
             return
-        before, size = self._known.get(key), len(key) + len(packed) + _OVERHEAD_BYTES
+        before = self._known.get(key)
+        size = len(key) + len(packed) + _OVERHEAD_BYTES
         self._bytes += len(packed) - len(before[1]) if before else size
         if self._bytes > GET_CACHE_BYTES_MAX:
             self._known.clear()

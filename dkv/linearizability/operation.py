@@ -84,7 +84,8 @@ def read_line(line: str) -> Operation:
     op = fields.get("op")
     if op not in OPS:
         raise ValueError(f"`op` must be one of {', '.join(OPS)}")
-    call, ret = _whole(fields, "call"), _whole(fields, "ret")
+    call = _whole(fields, "call")
+    ret = _whole(fields, "ret")
     if call is None:
         raise ValueError("`call` is missing")
     if ret is not None and ret < call:
@@ -196,7 +197,8 @@ def write_line(operation: Operation) -> str:
         is_set = value is not None and value != "" and not (name == "ok" and value)
         if is_set or name in always:
             line[name] = _text(value) if isinstance(value, bytes) else value
-    line["call"], line["ret"] = operation.call, operation.ret
+    line["call"] = operation.call
+    line["ret"] = operation.ret
     return json.dumps(line, ensure_ascii=True)
 
 

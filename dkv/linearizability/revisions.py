@@ -41,12 +41,15 @@ def _backwards(done: list[Operation]) -> Iterator[Window]:
     """Go through time with the highest revision answered so far. An operation that begins later
     must not be at a lower one."""
     ended = sorted(done, key=lambda o: o.ret or 0)
-    highest, owner, place = 0, None, 0
+    highest = 0
+    owner = None
+    place = 0
     for operation in sorted(done, key=lambda o: o.call):
         while place < len(ended) and (ended[place].ret or 0) < operation.call:
             least = max(ended[place].store or 0, ended[place].revision or 0)
             if least > highest:
-                highest, owner = least, ended[place]
+                highest = least
+                owner = ended[place]
             place += 1
         took = _took(operation)
         at = operation.store if took is None else took

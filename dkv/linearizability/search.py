@@ -143,7 +143,9 @@ class _Search:
         """Return the pending operations that began before the first of them ended, and when that
         was."""
         found: list[int] = []
-        total, calls, rets = len(self._calls), self._calls, self._rets
+        total = len(self._calls)
+        calls = self._calls
+        rets = self._rets
         first = -1
         while True:
             bit = ~window & (window + 1)

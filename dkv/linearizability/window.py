@@ -48,7 +48,8 @@ def _without_head(operations: list[Operation]) -> tuple[list[Operation], tuple[K
     back = 1
     quiet = _quiet(operations) if len(operations) > _LONG else []
     while back <= len(quiet):
-        head, tail = operations[: quiet[-back]], operations[quiet[-back] :]
+        head = operations[: quiet[-back]]
+        tail = operations[quiet[-back] :]
         starts = ends(head) or []
         kept = [o for o in head if not o.is_known and o.op != "get"] + tail
         if 0 < len(starts) <= _STARTS_MAX:
@@ -61,7 +62,8 @@ def _without_head(operations: list[Operation]) -> tuple[list[Operation], tuple[K
 
 def _quiet(operations: list[Operation]) -> list[int]:
     """Return the positions at which every answered operation before had ended."""
-    found, latest = [], -1
+    found = []
+    latest = -1
     for place, operation in enumerate(operations):
         if place and operation.call > latest:
             found.append(place)
@@ -93,14 +95,17 @@ class _Reduction:
 
     def _sweep(self, size: int, reads_only: bool) -> bool:
         """Leave out parts of this size, beginning with the oldest, which are needed least."""
-        changed, start = False, 0
+        changed = False
+        start = 0
         while start < len(self._kept) and self._has_patience():
             part = self._kept[start : start + size]
             stays = [o for o in part if reads_only and not o.observes]
             kept = self._kept[:start] + stays + self._kept[start + size :]
             loose = self._loose + [o for o in part if not reads_only and not o.observes]
             if len(stays) < len(part) and self._fails(kept, loose):
-                self._kept, self._loose, changed = kept, loose, True
+                self._kept = kept
+                self._loose = loose
+                changed = True
                 start += len(stays)
             else:
                 start += size

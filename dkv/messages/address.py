@@ -21,7 +21,10 @@ class Local(Enum):
 
 
 # Plain names, because to look up a member of an enum is slow.
-CONSENSUS, LOG, MACHINE, GATEWAY = Local.CONSENSUS, Local.LOG, Local.MACHINE, Local.GATEWAY
+CONSENSUS = Local.CONSENSUS
+LOG = Local.LOG
+MACHINE = Local.MACHINE
+GATEWAY = Local.GATEWAY
 
 # The names of a node's four actors, in the order in which a write passes them.
 ACTOR_NAMES = ("gateway", "consensus", "log", "machine")

@@ -38,7 +38,8 @@ def seen_by_leader(member: dict[str, Any]) -> str:
 
 def own_problem(status: dict[str, Any]) -> str:
     """The problem that a node's own `status` shows. An older node does not report all fields."""
-    consensus, machine = status["consensus"], status["machine"]
+    consensus = status["consensus"]
+    machine = status["machine"]
     if message := read_problem(stalled_parts(status)):
         return message
     waits = status["gateway"].get("waits", "")

@@ -60,10 +60,8 @@ async def out_of_reach(
     """The addresses to which this machine gets no TCP connection, each with the reason. It tries
     once, whereas a client tries until its deadline. `timeout_s` is that of the client, so that a
     slow node is still asked about its problems."""
-    resolver, give_up_s = (
-        Resolver(look_up=look_up, timeout_s=timeout_s),
-        time.monotonic() + timeout_s,
-    )
+    resolver = Resolver(look_up=look_up, timeout_s=timeout_s)
+    give_up_s = time.monotonic() + timeout_s
     searches = {
         a: resolver.search(parse_address(a), "", test=True, stay=False) for a in set(addresses)
     }
@@ -147,7 +145,8 @@ class NodeSet:
         self.names = names
         self.survey: dict[str, dict[str, Any]] = {}
         self._options = {**options, "pin": bool(options["pin"] and not only)}
-        self._timeout_s, self._only = timeout_s, only
+        self._timeout_s = timeout_s
+        self._only = only
         self._preferred: dict[str, str] = {}  # names by endpoint
         self._clients: dict[str, AsyncClient] = {}
         self._refreshed_s = 0.0

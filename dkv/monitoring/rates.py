@@ -62,7 +62,8 @@ def growth(before: Status, after: Status, *path: str) -> int | None:
     """By how much a count has grown. A missing counter is 0, another missing number None."""
     *parts, name = path
     for part in parts:
-        before, after = before.get(part) or {}, after.get(part) or {}
+        before = before.get(part) or {}
+        after = after.get(part) or {}
     if name not in after and "counters" not in parts:
         return None
     return int(after.get(name, 0) - before.get(name, 0))

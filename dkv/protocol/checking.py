@@ -40,7 +40,8 @@ class Checker:
     """Checks operations by the limits of a cluster and its feature level."""
 
     def __init__(self, limits: ClusterLimits, level: int) -> None:
-        self._limits, self.level = limits, level
+        self._limits = limits
+        self.level = level
         self._known = {
             name: (kind, _quick_check(_arguments(kind, level), limits))
             for name, kind in TABLE.items()

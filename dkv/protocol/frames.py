@@ -147,7 +147,8 @@ def read_id(frame: bytes) -> int:
     unpacker.feed(frame[:_PEEK_BYTES])
     try:
         unpacker.read_array_header()
-        version, number = unpacker.unpack(), unpacker.unpack()
+        version = unpacker.unpack()
+        number = unpacker.unpack()
     except Exception as error:
         raise Unanswerable from error
     if version != PROTOCOL or type(number) is not int or not 0 <= number <= INT_MAX:

@@ -14,7 +14,8 @@ from dkv.protocol.operations import TABLE, Malformed
 from dkv.protocol.txn import Traits, Txn, copies, parts_within, read_txn, traits_of
 
 UNKNOWN = "unknown"  # the name of every operation that the table does not have
-_PLAIN, _GROWING = Traits(), Traits(grows=True)
+_PLAIN = Traits()
+_GROWING = Traits(grows=True)
 _ALONE = (
     "in a session, a write must be alone in its message if it copies or keeps values, or is a "
     "transaction with reads or ranges"
@@ -54,7 +55,8 @@ def traits_of_writes(ops: tuple[Op, ...], newest: Checker) -> Traits:
         except Malformed:
             if len(ops) == 1:
                 raise
-            grows, parts = True, parts + unread
+            grows = True
+            parts = parts + unread
             continue
         grows |= traits.grows or carried > CONDITION_BYTES_MAX
         if len(ops) == 1:

@@ -223,5 +223,6 @@ def pack_configuration(config: Configuration) -> bytes:
 def unpack_configuration(packed: bytes) -> Configuration:
     fields = unpack(packed, use_list=False)
     level, present, former, formed_index, formed, opened_index, index = fields
-    records, removed = read_records(present), read_records(former)
+    records = read_records(present)
+    removed = read_records(former)
     return Configuration(records, formed_index, formed, opened_index, index, removed, level)

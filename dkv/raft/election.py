@@ -28,8 +28,10 @@ def become_follower(raft: Raft, term: int) -> None:
         for _round, _index, origin, batch in role.reads:
             raft.post(origin, Refused(batch, Code.NOT_LEADER))
     if term > raft.term:
-        raft.term, raft.vote = term, 0
-    raft.role, raft.is_steady = Follower(raft.now.us, raft.draw_timeout()), False
+        raft.term = term
+        raft.vote = 0
+    raft.role = Follower(raft.now.us, raft.draw_timeout())
+    raft.is_steady = False
 
 
 def pre_campaign(raft: Raft) -> None:
@@ -72,7 +74,8 @@ def ask_again(raft: Raft, role: Candidate) -> None:
 
 def _become_leader(raft: Raft, votes: dict[str, int]) -> None:
     raft.counters.add("elections_won")
-    first, step_us = raft.tail.last.index + 1, raft.timing.election_us_min
+    first = raft.tail.last.index + 1
+    step_us = raft.timing.election_us_min
     raft.role = lead = Leader(raft.me, first, raft.now.us, raft.tick, raft.machine.durable, step_us)
     leader.follow_configuration(raft, lead)
     if raft.config.is_formed:
@@ -88,7 +91,8 @@ def _may_campaign(raft: Raft) -> bool:
     until that entry is committed, because it may have the only log that can win (§4.2.2)."""
     if not _may_vote(raft) or raft.leaving_us:
         return False
-    config, settled = raft.config, raft.config_history.settled
+    config = raft.config
+    settled = raft.config_history.settled
     if not config.is_formed:
         return True
     return any(c.counts(raft.name, raft.disk) for c in (config, settled))

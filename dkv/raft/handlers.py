@@ -90,7 +90,8 @@ def note_stall(raft: Raft, _role: Role, _me: Peer, letter: StallChanged) -> None
 def note_durable(raft: Raft, _role: Role, _me: Peer, letter: Durable) -> None:
     machine = raft.machine
     machine.durable = max(machine.durable, letter.index)
-    machine.quota_reached, machine.proposed_compaction = letter.is_full, letter.compaction
+    machine.quota_reached = letter.is_full
+    machine.proposed_compaction = letter.compaction
 
 
 def note_next_expiry(raft: Raft, _role: Role, _me: Peer, letter: NextExpiry) -> None:

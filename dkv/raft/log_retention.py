@@ -13,7 +13,8 @@ def trim(raft: Raft) -> None:
     newest. Beyond the limits of `retention` it also deletes entries that only a lagging member
     still needs; that member receives a snapshot. Limits in bytes come before those in
     entries."""
-    keep, applied = raft.settings.retention, min(raft.machine.durable, raft.machine.handed)
+    keep = raft.settings.retention
+    applied = min(raft.machine.durable, raft.machine.handed)
     if keep is None or applied <= raft.writes.trimmed:
         return
     through = max(raft.min_match - keep.tail, raft.tail.last.index - keep.entries)

@@ -50,9 +50,11 @@ class LogSize:
     def excess(self, bytes_max: int, through: int) -> int:
         """The index through which the log must be cut to hold at most `bytes_max`, but no higher
         one than `through`; 0 if it holds no more."""
-        bytes_, last = self.bytes, 0
+        bytes_ = self.bytes
+        last = 0
         for index, size in self.stretches:
             if bytes_ <= bytes_max or last >= through:
                 break
-            bytes_, last = bytes_ - size, index
+            bytes_ = bytes_ - size
+            last = index
         return min(last, through)

@@ -17,7 +17,8 @@ class Impossible(Exception):
 
     def __init__(self, code: Code, message: str) -> None:
         super().__init__(message)
-        self.code, self.message = code, message
+        self.code = code
+        self.message = message
 
 
 class Change(NamedTuple):
@@ -72,7 +73,8 @@ def join(config: Configuration, joiner: MemberRecord, *, is_heard: bool = False)
             raise Impossible(Code.ANOTHER_DISK, message)
         if is_heard:
             raise Impossible(Code.CHANGE_PENDING, f"another disk of {joiner.name} is still at work")
-        gone, record = (record,), record._replace(voting=False)
+        gone = (record,)
+        record = record._replace(voting=False)
     new = _updated(record, joiner)._replace(disk=joiner.disk)
     if gone:
         return Change(_with(config, new).records, (*config.removed, *gone)[-REMOVED_MAX:])

@@ -39,11 +39,14 @@ def replicate(raft: Raft, lead: Leader) -> None:
     heartbeat all members get the next entry at once, so that the fastest majority wins. No entry
     is held back while Raft is not steady.
     """
-    last, commit, now_us = raft.tail.last.index, raft.commit, raft.now.us
+    last = raft.tail.last.index
+    commit = raft.commit
+    now_us = raft.now.us
     if lead.reads and lead.reads[-1][0] > lead.round:
         _start_round(raft, lead)
     wanted_round = lead.reads[-1][0] if lead.reads else 0
-    is_due, holds_back = now_us >= lead.release_us, False
+    is_due = now_us >= lead.release_us
+    holds_back = False
     if is_due or not raft.is_steady:
         lead.released = last
     for progress in lead.others:
@@ -114,11 +117,14 @@ def _send_append(
     raft: Raft, progress: Progress, prev_checksum: bytes, entries: tuple[Entry, ...], size: int
 ) -> None:
     """Send an Append with the member's next entries, which have `size` bytes."""
-    prev, commit = progress.next - 1, raft.commit
-    term, sent = raft.tail.term_at(prev), tuple(map(_fields_of, entries))
+    prev = progress.next - 1
+    commit = raft.commit
+    term = raft.tail.term_at(prev)
+    sent = tuple(map(_fields_of, entries))
     fields = (raft.term, prev, term, prev_checksum, sent, commit, progress.holds, raft.min_match)
     raft.out.append((progress.peer, new(Append, fields)))
-    progress.commit_sent, progress.asked_us = commit, raft.now.us
+    progress.commit_sent = commit
+    progress.asked_us = raft.now.us
     if entries:
         progress.sent(prev + len(entries), size, raft.now.us)
 
@@ -126,14 +132,16 @@ def _send_append(
 def beat(raft: Raft, lead: Leader) -> None:
     """The regular heartbeat: a round that goes to every member. It also asks members again whose
     answer may be lost."""
-    now, timing = raft.now.us, raft.timing
+    now = raft.now.us
+    timing = raft.timing
     lead.deadline = now + timing.heartbeat_us
     held = [(p.disk, min(p.match, raft.commit)) for p in lead.progress.values()]
     raft.min_match = max(raft.min_match, min(index for _disk, index in held))
     raft.acknowledged.learn(held, raft.config)
     _start_round(raft, lead)
     lead.beats.append((lead.round, now))
-    lead.released, lead.race_index = raft.tail.last.index, raft.tail.last.index + 1
+    lead.released = raft.tail.last.index
+    lead.race_index = raft.tail.last.index + 1
     for progress in lead.others:
         progress.saves_first = True
         _send_heartbeat(raft, lead, progress, raft.known_acknowledged)
@@ -175,7 +183,8 @@ def _start_round(raft: Raft, lead: Leader) -> None:
 def _send_heartbeat(
     raft: Raft, lead: Leader, progress: Progress, acknowledged: tuple[Held, ...]
 ) -> None:
-    progress.round_sent, progress.commit_sent = lead.round, raft.commit
+    progress.round_sent = lead.round
+    progress.commit_sent = raft.commit
     fields = (raft.term, lead.round, raft.commit, progress.holds, raft.min_match, acknowledged)
     raft.out.append((progress.peer, new(Heartbeat, fields)))
 

@@ -71,7 +71,9 @@ class Candidate(Campaign):
 
     def __init__(self, deadline: int, request: RequestVote, again_us: int) -> None:
         super().__init__(deadline)
-        self.request, self.again_us = request, again_us  # see `election.ask_again`
+        # see `election.ask_again`
+        self.request = request
+        self.again_us = again_us
 
 
 class Leader(Role):
@@ -81,7 +83,9 @@ class Leader(Role):
         super().__init__(now_us)
         self.leader = me
         self.first = first  # of its own term; entries before it do not commit by counting (§5.4.2)
-        self._clock_ms, self._clock_us, self._clock_step_us = float(tick), now_us, step_us
+        self._clock_ms = float(tick)
+        self._clock_us = now_us
+        self._clock_step_us = step_us
 
         # The members; see `leader.follow_configuration`.
         self.progress: dict[str, Progress] = {}  # of every member that has a disk
@@ -109,7 +113,9 @@ class Leader(Role):
         self.transfer_until_us = 0
         self.stall_retry_us = 0  # a stalled leader begins no transfer before this time
         self.disk_low_us = 0  # since when its own disk has been low; 0: it is not
-        self.durable, self.durable_us = durable, now_us  # when state.db last made progress
+        # when state.db last made progress
+        self.durable = durable
+        self.durable_us = now_us
 
         # What it has appended for the state machine. These entries may be lost with the
         # leadership; then the next leader appends them again.

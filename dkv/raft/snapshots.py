@@ -87,7 +87,9 @@ def pass_chunk(raft: Raft, role: Follower, peer: Peer, letter: Chunk) -> None:
 def install(raft: Raft, role: Role, _me: Peer, letter: Installed) -> None:
     """The state machine has installed a snapshot at `letter.index`. The log keeps what follows that
     entry if it holds the entry, else it is emptied."""
-    tail, machine, index = raft.tail, raft.machine, letter.index
+    tail = raft.tail
+    machine = raft.machine
+    index = letter.index
     raft.counters.add("snapshots_installed")
     if not tail.base.index <= index <= tail.last.index or tail.term_at(index) != letter.term:
         _empty_log(raft, letter)
@@ -102,7 +104,8 @@ def install(raft: Raft, role: Role, _me: Peer, letter: Installed) -> None:
 def _empty_log(raft: Raft, letter: Installed) -> None:
     base = Position(letter.index, letter.term, letter.checksum)
     assert base.index > raft.machine.handed, (base, raft.machine.handed)
-    raft.tail, raft.log_size = LogTail(base, (), ()), LogSize()
+    raft.tail = LogTail(base, (), ())
+    raft.log_size = LogSize()
     raft.config_history = ConfigurationHistory((unpack_configuration(letter.configuration),))
     raft.configure(raft.config_history.now)
     raft.tick = letter.tick

@@ -92,7 +92,8 @@ def _lead(raft: Raft, lead: Leader) -> None:
             lease_timer.postpone(raft, lead)
     # A leader leaves once its removal is committed (thesis §4.2.2). One whose promotion is not
     # committed yet must stay to commit it.
-    settled, me = raft.config_history.settled, (raft.name, raft.disk)
+    settled = raft.config_history.settled
+    me = (raft.name, raft.disk)
     if settled.is_formed and not settled.counts(*me) and not raft.config.counts(*me):
         transfer.abdicate(raft, lead)
         election.become_follower(raft, raft.term)

@@ -26,7 +26,8 @@ def armored(label: str, blob: bytes, comments: Iterable[str]) -> bytes:
 def unarmored(label: str, text: bytes, where: str) -> list[bytes]:
     """Return the content of every block with this label, in order. `where` names the text in
     errors. Raises `Damaged`."""
-    begin, end = f"-----BEGIN {label}-----".encode(), f"-----END {label}-----".encode()
+    begin = f"-----BEGIN {label}-----".encode()
+    end = f"-----END {label}-----".encode()
     blobs: list[bytes] = []
     _before, *parts = text.split(begin)
     for part in parts:

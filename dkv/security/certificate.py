@@ -98,7 +98,8 @@ def serial_of(text: bytes) -> int:
 def open_certificate(blob: bytes, authority: bytes, where: str) -> Certificate:
     """Verify and unpack a certificate. Raises `CertificateError` unless this authority signed it
     and it is well formed. `where` names it in errors."""
-    signature, body = blob[:SIGNATURE_BYTES], blob[SIGNATURE_BYTES:]
+    signature = blob[:SIGNATURE_BYTES]
+    body = blob[SIGNATURE_BYTES:]
     try:
         VerifyKey(authority).verify(PREFIX + body, signature)
     except (BadSignatureError, ValueError) as error:

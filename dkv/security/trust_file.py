@@ -92,7 +92,8 @@ def read_trust(text: bytes, where: str) -> Trust:
     blobs = unarmored(AUTHORITY_LABEL, text, where)
     if len(blobs) != 1:
         raise Damaged(f"{where} is not a trust file of dkv")
-    signature, body = blobs[0][:SIGNATURE_BYTES], blobs[0][SIGNATURE_BYTES:]
+    signature = blobs[0][:SIGNATURE_BYTES]
+    body = blobs[0][SIGNATURE_BYTES:]
     try:
         version, key, not_before, not_after = unpack(body)
         is_valid = type(key) is bytes and all(

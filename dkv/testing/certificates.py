@@ -35,7 +35,8 @@ class Certificates:
             raise Misconfigured(f"clients without a name are called {name}: choose another name")
         self._serial = max(self._wall_ms(), self._serial + 1)
         rank = Role[(role or "writer").upper()]
-        key, not_after = os.urandom(_KEY_BYTES), EVERYBODY.not_after
+        key = os.urandom(_KEY_BYTES)
+        not_after = EVERYBODY.not_after
         self.owners[key.hex()] = Principal(name, rank, not_after, key=key, serial=self._serial)
         return key.hex()
 
@@ -65,10 +66,8 @@ def grants_of(owner: Principal, read: Prefixes | None, write: Prefixes | None) -
 
 
 def _prefix(given: object) -> bytes:
-    prefix, most = (
-        given.encode() if isinstance(given, str) else given,
-        ClusterLimits().key_bytes_max,
-    )
+    prefix = given.encode() if isinstance(given, str) else given
+    most = ClusterLimits().key_bytes_max
     if not isinstance(prefix, bytes) or len(prefix) > most:
         raise Misconfigured(
             f"a prefix is a str or bytes of at most {most} bytes, not {given!r:.80}"

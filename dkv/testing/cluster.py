@@ -217,7 +217,8 @@ class MemoryCluster:
         return FromClient(connection, self._users[number], frame)
 
     def _send(self, connection: bytes, frame: bytes) -> None:
-        number, receiver = int.from_bytes(connection[:4]), connection[4:]
+        number = int.from_bytes(connection[:4])
+        receiver = connection[4:]
         if number in self._disconnected:
             self._held_back.append((connection, frame))
             return

@@ -55,7 +55,8 @@ class MemoryNode:
 
     def __init__(self, token: str) -> None:
         store: Any = DictStore()
-        seed, counters = ClusterSeed(b"", token, (_NAME,)), Counters()
+        seed = ClusterSeed(b"", token, (_NAME,))
+        counters = Counters()
         self.state = State(store, _LIMITS, seed.cluster_id())
         self.certificates = Certificates(lambda: _now().wall_ms)
         admission = Admission(_LIMITS, self.certificates.verify, counters)

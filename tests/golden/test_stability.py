@@ -14,7 +14,8 @@ NEW = "this lasts from now on. If its name is good, type `python -m tests.golden
 
 def compare(name: str, found: set[str]) -> None:
     recorded = read(name)
-    missing, new = sorted(recorded - found), sorted(found - recorded)
+    missing = sorted(recorded - found)
+    new = sorted(found - recorded)
     assert not missing, "\n".join((f"{name}: {BROKEN}:", *missing))
     assert not new, "\n".join((f"{name}: {NEW}:", *new))
 

@@ -26,7 +26,9 @@ class Sent:
     """An operation as a node reads it, with its place in its message."""
 
     def __init__(self, endpoint: int, message: Message, place: int) -> None:
-        self.endpoint, self.message, self.place = endpoint, message, place
+        self.endpoint = endpoint
+        self.message = message
+        self.place = place
         self.op = message.ops[place]
         self.name = self.op[0]
 
@@ -54,7 +56,8 @@ class ClientHarness:
         self.leader = ""
         self.renewed: bytes | None = None  # a newer certificate, as if found on the disk
         self.outcomes: list[tuple[Answer | None, RequestError | None]] = []
-        self._silent, self._checker = silent, Checker(ClusterLimits(), THIS.level)
+        self._silent = silent
+        self._checker = Checker(ClusterLimits(), THIS.level)
         self._asked: list[Sent] = []  # questions for the members
         addresses = [f"{name}:3000" for name in NODES[:nodes]]
         self.core = Core(addresses, self, Random(1), certificate=certificate, pipeline=pipeline)
@@ -77,7 +80,8 @@ class ClientHarness:
         return True
 
     def renew_credentials(self) -> bytes | None:
-        renewed, self.renewed = self.renewed, None
+        renewed = self.renewed
+        self.renewed = None
         return renewed
 
     def flush(self) -> None:
@@ -87,7 +91,8 @@ class ClientHarness:
     def _end_turn(self) -> None:
         while not self.held and self.core.ready:
             self.core.flush()
-            asked, self._asked = self._asked, []
+            asked = self._asked
+            self._asked = []
             for sent in asked:
                 told = {"node": NODES[sent.endpoint], "leader": self.leader, "members": ()}
                 self.core.received(sent.endpoint, packed(reply(sent, told)))
@@ -103,7 +108,8 @@ class ClientHarness:
 
     def start_together(self, *ops: str) -> list[Sent]:
         """Start several calls in one turn, and return the operations that were sent."""
-        before, self.held = len(self.sent), True
+        before = len(self.sent)
+        self.held = True
         for op in ops:
             self.start(op)
         self.flush()

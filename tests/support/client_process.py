@@ -41,7 +41,9 @@ class SimulatedEngine:
     connections = True
 
     def __init__(self, world: World, loop: VirtualLoop, name: str, certificate: bytes) -> None:
-        self._world, self._loop, self._name = world, loop, name
+        self._world = world
+        self._loop = loop
+        self._name = name
         rng = Random(f"core {world.seed} {name}")
         self.core = Core([*world.names], self, rng, certificate=certificate)
         self.sends = self.hears = True
@@ -70,7 +72,8 @@ class SimulatedEngine:
         self.core.flush()
 
     def tick(self) -> None:
-        self.core.now_us, self.core.found = self._loop.now_us, []
+        self.core.now_us = self._loop.now_us
+        self.core.found = []
         self.core.tick()
 
     def wake_us(self) -> int | None:
@@ -113,7 +116,8 @@ class SimulatedEngine:
         return self._arrivals[way]
 
     def _deliver(self, endpoint: int, life: int, frame: bytes) -> None:
-        world, node = self._world, self._world.names[endpoint]
+        world = self._world
+        node = self._world.names[endpoint]
         if world.nodes[node].life == life:
             routing_id = f"{self._name} {node}".encode()
             world.connections[routing_id] = partial(self._replied, endpoint)
@@ -131,7 +135,8 @@ class SimulatedEngine:
             if endpoint not in self.core.nodes.endpoints:
                 self.core.add_endpoint(name)
             node = self._world.nodes[name]
-            life, before = node.life if node.actors else 0, self._lives.get(endpoint, 0)
+            life = node.life if node.actors else 0
+            before = self._lives.get(endpoint, 0)
             if life != before or (endpoint in self._broken and self.sends and self.hears):
                 self._broken.discard(endpoint)
                 self._lives[endpoint] = life
@@ -170,7 +175,8 @@ class ClientProcess:
         self.loop = VirtualLoop(world)
         self.engine = SimulatedEngine(world, self.loop, name, certificate)
         self.kv: Any = kind._of(self.engine)  # type: ignore[arg-type]
-        self.kv.timeout, self.kv.read_level = 5.0, LEVELS[0]
+        self.kv.timeout = 5.0
+        self.kv.read_level = LEVELS[0]
         self.kv._rng = Random(f"leases {world.seed} {name}")
         self.kv._clock = lambda: world.now_us * clock_rate / SECOND
         self.engine.on_news = self.kv._flush_soon

@@ -36,7 +36,8 @@ def verify(certificate: bytes, _user: str, _wall_s: int) -> Principal:
 
 def intrude(world: Any, node: str, certificate: str, dice: Random, count: int) -> list[bytes]:
     """Send so many messages to a node. Returns the list that will get the frames of replies."""
-    client, replies = f"intruder {certificate}", list[bytes]()
+    client = f"intruder {certificate}"
+    replies = list[bytes]()
     world.connections[client.encode()] = replies.append
     frames = [pack_message(0, (("present", certificate.encode()),))] if certificate else []
     name = certificate.partition(":")[0] or AUTHOR

@@ -41,8 +41,14 @@ from tests.support.thief import AUTHOR
 
 _SPOKEN_BY_LEADERS = {TAGS[x]: x for x in (Append, Heartbeat, Commit)}
 _REMEMBERING = {TAGS[x] for x in (Heartbeat, PreVote, PreVoted, RequestVote)}
-_CONSENSUS, _MACHINE = Local.CONSENSUS, Local.MACHINE  # looking them up is slow
-_NAME, _DISK, _BOOT, _TO_DISK = 2, 3, 4, 5  # places in an envelope
+# looking them up is slow
+_CONSENSUS = Local.CONSENSUS
+_MACHINE = Local.MACHINE
+# places in an envelope
+_NAME = 2
+_DISK = 3
+_BOOT = 4
+_TO_DISK = 5
 
 
 class Invariants:
@@ -114,7 +120,8 @@ class Invariants:
             self._never_back((name, node.actors.disk, "durable applied"), node.disk.meta.applied)
 
     def leads(self, node: Any) -> None:
-        name, term = node.name, node.raft.term
+        name = node.name
+        term = node.raft.term
         other = self.leaders.get(term)
         if other == name:
             return
@@ -129,7 +136,8 @@ class Invariants:
         tail = leader.raft.tail
         if index <= tail.base.index:
             return
-        term, name = leader.raft.term, leader.name
+        term = leader.raft.term
+        name = leader.name
         self._hold(index <= tail.last.index, name, "leads", term, "without entry", index)
         check = tail.checksum_at(index)
         self._hold(check in (None, self.applied[index]), name, "leads with another entry", index)
@@ -158,7 +166,8 @@ class Invariants:
                 self._hold(held, name, "has not saved", entry.index)
 
     def _first_applied(self, node: Any, entry: Entry) -> None:
-        index, term = entry.index, node.raft.term
+        index = entry.index
+        term = node.raft.term
         self.applied[index] = entry.checksum
         self._reached[term] = max(self._reached.get(term, 0), index)
         is_of_this_history = node.name not in self.distrusted

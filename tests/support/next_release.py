@@ -104,7 +104,8 @@ def _importers() -> set[str]:
     """Return the names of the modules with additions, and of those modules of a node that import
     them, directly or not."""
     imports: dict[str, set[str]] = {}
-    found, more = set[str](), {"dkv_actors.assembly"}
+    found = set[str]()
+    more = {"dkv_actors.assembly"}
     while more:
         imports |= {name: _imports_of(name) for name in more}
         more = {name for wanted in imports.values() for name in wanted} - imports.keys()

@@ -85,12 +85,14 @@ class Members:
         number = ADMIN_BATCHES + self._asked
         key = text = b""
         if op == "join":
-            key, text = self.nodes[fields["name"]].key, self.nodes[fields["name"]].certificate
+            key = self.nodes[fields["name"]].key
+            text = self.nodes[fields["name"]].certificate
         if fields.get("certificate"):
             shown = 1 if shown is None else shown
             fields["certificate"] = certificate_of(fields["name"], shown)
         if shown is not None:
-            key, text = key_of(fields["name"], shown), certificate_of(fields["name"], shown)
+            key = key_of(fields["name"], shown)
+            text = certificate_of(fields["name"], shown)
         fields = {**_DEFAULTS.get(op, {}), **fields}
         request = pack_request(AdminRequest(op, fields, "", key, text))
         self.deliver(node, Local.CONSENSUS, AskLeader(number, 5_000, 0, request))

@@ -16,7 +16,8 @@ class Pipe:
     """One connection, used as the client port uses `unsent`."""
 
     def __init__(self, unsent: Unsent, client: bytes) -> None:
-        self._unsent, self._client = unsent, client
+        self._unsent = unsent
+        self._client = client
         unsent.names.setdefault(client, "")
         self._messages: deque[tuple[int, Mark]] = deque()
         self.size = 0

@@ -20,7 +20,10 @@ DAC_OVERRIDE = 1 << 1
 _ROOT = Path(__file__).parents[2]
 _LIBC = ctypes.CDLL(None, use_errno=True)
 _CAPSET_VERSION = 0x20080522
-_PR_GET_SECUREBITS, _PR_SET_SECUREBITS, _PR_SET_NO_NEW_PRIVS, _PR_CAP_AMBIENT = 27, 28, 38, 47
+_PR_GET_SECUREBITS = 27
+_PR_SET_SECUREBITS = 28
+_PR_SET_NO_NEW_PRIVS = 38
+_PR_CAP_AMBIENT = 47
 _AMBIENT_RAISE = 2
 _NOROOT = 1  # a secure bit: a program gets no capabilities just because root starts it
 

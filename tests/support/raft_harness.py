@@ -13,7 +13,9 @@ from dkv.raft.core import Raft, Start
 from dkv.raft.roles import Leader
 from dkv.raft.settings import RaftSettings
 
-N1, N2, N3 = Peer("n1", 11, 101), Peer("n2", 12, 102), Peer("n3", 13, 103)
+N1 = Peer("n1", 11, 101)
+N2 = Peer("n2", 12, 102)
+N3 = Peer("n3", 13, 103)
 MEMBERS = (("n1", 11), ("n2", 12), ("n3", 13))
 FORMED = bytes(7) + b"f"
 CONFIGURED = Configuration(tuple(MemberRecord(*m) for m in MEMBERS), 1, FORMED, 1)
@@ -80,7 +82,8 @@ class RaftHarness:
         if not self.raft.is_steady or self.raft.now.us >= self.raft.role.deadline:
             turn.do_chores(self.raft)
         turn.end(self.raft)
-        out, self.raft.out = self.raft.out, []
+        out = self.raft.out
+        self.raft.out = []
         return out
 
     def wait(self, us: int) -> list[tuple[Any, Any]]:

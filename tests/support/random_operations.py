@@ -21,7 +21,8 @@ class RandomOperations:
     """`revision` returns the store's. Add to `tokens`, by operation, those that it may get."""
 
     def __init__(self, dice: Random, revision: Callable[[], int]) -> None:
-        self.dice, self._revision = dice, revision
+        self.dice = dice
+        self._revision = revision
         self.tokens: dict[str, list[bytes]] = defaultdict(lambda: [b""])
 
     def op(self, names: tuple[str, ...], depth: int = 0) -> Op:
@@ -45,13 +46,15 @@ class RandomOperations:
         return dice.choice(values[argument.type])
 
     def _body(self, changes: tuple[str, ...], depth: int) -> bytes:
-        count, names = self.dice.randrange, (*changes, "get", "list")
+        count = self.dice.randrange
+        names = (*changes, "get", "list")
         branches = [[self.op(names, depth) for _ in range(count(4))] for _ in range(2)]
         return pack(([self._compare() for _ in range(count(3))], *branches))
 
     def _compare(self) -> Op:
         dice = self.dice
-        target, keys = dice.choice([*TARGETS]), sorted(dice.sample(KEYS, dice.randint(1, 2)))
+        target = dice.choice([*TARGETS])
+        keys = sorted(dice.sample(KEYS, dice.randint(1, 2)))
         return (
             target,
             dice.choice(RELATIONS),

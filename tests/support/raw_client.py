@@ -26,7 +26,8 @@ class MessageAnswer:
     is the error of the whole message."""
 
     def __init__(self, count: int) -> None:
-        self.count, self.revision = count, 0
+        self.count = count
+        self.revision = 0
         self.results: dict[int, Any] = {}
         self.errors: dict[int, Error] = {}
         self.whole: Error | None = None
@@ -34,7 +35,8 @@ class MessageAnswer:
 
     def add(self, place: int, errors: Any, revision: int, results: list[Any], *more: Any) -> None:
         """Add a reply, which must not contradict itself or an earlier one."""
-        self.revision, self.more = revision, more
+        self.revision = revision
+        self.more = more
         for error in errors or ():
             if error.get("place") is None:
                 self.whole = error
@@ -112,7 +114,9 @@ class RawClient:
     """A node's client address. `identity` is None for a cluster without security."""
 
     def __init__(self, address: str, identity: Identity | None, timeout_s: float) -> None:
-        self.address, self.identity, self.timeout_s = address, identity, timeout_s
+        self.address = address
+        self.identity = identity
+        self.timeout_s = timeout_s
         self._number = first_answering(look_up_now(parse_address(address))).ip
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._key = b""

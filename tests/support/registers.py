@@ -47,12 +47,14 @@ class Store:
 
 def record(seed: int, kind: str, count: int = 60) -> list[Operation]:
     """Return a history of several clients on a few keys. Intervals lie around the true moments."""
-    rng, store = Random(seed), Store()
+    rng = Random(seed)
+    store = Store()
     unknown_share = rng.choice((0.0, 0.02, 0.1)) if kind != "appends" else 0.02
     keys = [b"k%d" % n for n in range(rng.randint(1, 3))]
     clients = rng.randint(2, 6)
     free = {n: rng.randint(0, 20) for n in range(clients)}
-    history, moments = [], []
+    history = []
+    moments = []
     for number in range(count):
         client = rng.choice(list(free))
         call = free[client] + rng.randint(0, 8)

@@ -19,5 +19,6 @@ def seeds(count: int) -> list[Any]:
     if "DKV_SEED" in os.environ:
         return [int(os.environ["DKV_SEED"])]
     others = range(2, int(os.environ.get("DKV_SEEDS", count)) + 1)
-    slow, grows = pytest.mark.slow, pytest.mark.grows
+    slow = pytest.mark.slow
+    grows = pytest.mark.grows
     return [1, *(pytest.param(seed, marks=slow if seed <= count else grows) for seed in others)]

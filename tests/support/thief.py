@@ -54,12 +54,15 @@ _SPARE = MemberRecord("n0", 7, key=key_of("n0"))  # it has a certificate, but wa
 
 def lies(raft: Any, stolen: MemberRecord, dice: Random) -> list[Any]:
     """Return the lies for the node that has this `raft`."""
-    term, last, batch = raft.term, raft.tail.last, dice.randint(1, 50)
+    term = raft.term
+    last = raft.tail.last
+    batch = dice.randint(1, 50)
     request = pack_request_of_writes(AUTHOR, 0, 0, 0, (("put", b"forged", b"forged"),))
     entry = (term + 1, int(Kind.COMMANDS), raft.tick, 0, pack_batch("", 0, 0, (request,)))
     victim = raft.config.names[0] if raft.config.names else raft.name
     remove = pack_request(AdminRequest("member_remove", {"name": victim, "force": True}, AUTHOR))
-    held, seat = ((raft.disk, _FAR),), (7, (stolen.name, "elsewhere:1", stolen.key, ""))
+    held = ((raft.disk, _FAR),)
+    seat = (7, (stolen.name, "elsewhere:1", stolen.key, ""))
     return [
         Append(term + 1, last.index, last.term, last.checksum, (entry,), last.index + 1, 0, 0),
         Append(term, last.index, last.term, last.checksum, (), last.index, _FAR, 0),
@@ -118,7 +121,8 @@ def _newest(node: Any, config: Any) -> Any:
 def _passes_for_a_member(node: Any, stolen: MemberRecord) -> bool:
     if node.plan.settings.joining:
         return False
-    book, config = node.address_book, node.raft.config
+    book = node.address_book
+    config = node.raft.config
     is_in_use = stolen.name in book.names(config) and book.key_of(stolen.name) == stolen.key
     disk = node.actors.disk  # not `book.is_new`, whose bugs the thief shall find
     is_known = config.holds(node.name, disk) or config.has_removed(disk)
@@ -126,7 +130,8 @@ def _passes_for_a_member(node: Any, stolen: MemberRecord) -> bool:
 
 
 def _frames(node: Any, stolen: MemberRecord, dice: Random) -> Iterator[tuple[Any, FromPeer]]:
-    raft, identity = node.raft, node.actors.consensus._peer_filter.identity
+    raft = node.raft
+    identity = node.actors.consensus._peer_filter.identity
     seat = _newest(node, raft.config).record(stolen.name)
     disks = [stolen.disk or draw_id(dice), draw_id(dice)]
     if seat is not None and seat.key != stolen.key and seat.disk:

@@ -88,7 +88,8 @@ class SimulatedActor:
     """An actor in the simulation: its mailbox, until when it is busy, and when it wakes next."""
 
     def __init__(self, which: Local, actor: Any) -> None:
-        self.which, self.actor = which, actor
+        self.which = which
+        self.actor = actor
         self.part = "log" if which is Local.LOG else ""  # the file that its turns write
         self.mailbox: list[Any] = []
         self.busy_until = 0
@@ -101,7 +102,8 @@ class Node:
     """A simulated node: its disk, and its actors while it runs."""
 
     def __init__(self, plan: Plan) -> None:
-        self.plan, self.name = plan, plan.settings.name
+        self.plan = plan
+        self.name = plan.settings.name
         self.assemble = assemble  # by the code of its release
         self.disk = SimDisk()
         self.life = (
@@ -242,7 +244,9 @@ class World(Members, Network):
         node = self.nodes[name]
         node.plan = plan or node.plan
         node.life += 1
-        node.ended, node.stopped, node.said = None, set(), []
+        node.ended = None
+        node.stopped = set()
+        node.said = []
         disk = node.disk
         disk.ever = self.ever
         try:
@@ -343,7 +347,8 @@ class World(Members, Network):
 
     # -- turns -----------------------------------------------------------------------------------
     def deliver(self, name: str, which: Local, letter: Any) -> None:
-        node, kind = self.nodes[name], type(letter)
+        node = self.nodes[name]
+        kind = type(letter)
         if kind is LeaderAnswered and which is Local.GATEWAY and letter.batch >= ADMIN_BATCHES:
             self.told[letter.batch] = letter
             return
@@ -406,10 +411,13 @@ class World(Members, Network):
     def _turn(self, node: Node, hosted: SimulatedActor) -> None:
         if node.paused:
             return
-        batch, hosted.mailbox = hosted.mailbox, []
+        batch = hosted.mailbox
+        hosted.mailbox = []
         syncs = len(node.disk.fuse.steps)
-        now, is_inline = self.instant(node), False
-        hosted.now.us, hosted.now.wall_ms = now.us, now.wall_ms
+        now = self.instant(node)
+        is_inline = False
+        hosted.now.us = now.us
+        hosted.now.wall_ms = now.wall_ms
         if hosted.part:
             node.disk.begin_turn(hosted.part)
             node.disk.sync_us = self.between(*node.sync_us) + node.stall_us
@@ -426,7 +434,8 @@ class World(Members, Network):
             return
         took = self.between(10, 80)
         if hosted.part and len(node.disk.fuse.steps) > syncs:
-            took, node.stall_us = node.disk.sync_us, 0
+            took = node.disk.sync_us
+            node.stall_us = 0
             for other in node.hosted.values() if is_inline else ():
                 other.busy_until = max(other.busy_until, self.now_us + took)
         hosted.busy_until = self.now_us + took + hosted.slow_us

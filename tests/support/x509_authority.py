@@ -15,7 +15,8 @@ class OtherAuthority:
     """Writes FOLDER/NAME.crt. With a `parent`, it is an intermediate authority."""
 
     def __init__(self, folder: Path, name: str, parent: "OtherAuthority | None" = None) -> None:
-        self._folder, self._name = folder, _name(name)
+        self._folder = folder
+        self._name = _name(name)
         self._key = ec.generate_private_key(ec.SECP384R1())
         own = (parent or self)._sign(name, self._key, 3_600, is_authority=True)
         self._chain = own if parent else b""

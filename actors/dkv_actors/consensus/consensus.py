@@ -56,8 +56,10 @@ class Consensus:
         serial_of: SerialReader = no_serial,
         joined: Configuration | None = None,
     ) -> None:
-        self._raft, self.counters = raft, raft.counters
-        self.appends, self.commits = raft.appends, raft.commits
+        self._raft = raft
+        self.counters = raft.counters
+        self.appends = raft.appends
+        self.commits = raft.commits
         book = AddressBook(raft.name, raft.disk, raft.config, roster, serial_of, joined)
         self._book = book
         raft.describe = book.describe
@@ -79,7 +81,8 @@ class Consensus:
         raft.now = now
         out: Outbox = [] if self._begun else self._begin()
         for letter in batch:
-            sender, letters = raft.me, [letter]
+            sender = raft.me
+            letters = [letter]
             if type(letter) is FromPeer:  # one at a time: a frame may change who is a member
                 sender, letters = self._peer_filter.read(letter.key, letter.frame)
             for admitted in letters:
@@ -118,7 +121,8 @@ class Consensus:
         return self._update_roster()
 
     def _handle_beside_raft(self, sender: Peer, letter: Any) -> None:
-        raft, role = self._raft, self._raft.role
+        raft = self._raft
+        role = self._raft.role
         if isinstance(letter, Stop):
             patience_us = raft.timing.election_us_max if isinstance(role, Leader) else 0
             self._stopping_us = raft.now.us + patience_us
@@ -137,7 +141,8 @@ class Consensus:
 
     def _follow_raft(self) -> None:
         """Bring what surrounds Raft up to date, before anything reads it."""
-        events, self._raft.events = self._raft.events, []
+        events = self._raft.events
+        self._raft.events = []
         for event in events:
             if isinstance(event, Reconfigured):
                 self._book.follow(event.before, event.now)
@@ -165,7 +170,8 @@ class Consensus:
         """Take over the members' addresses and keys after the certificate files were read again."""
         self._book.read_settings(letter, self._raft.config)
         # Send the roster even if it is the same: it also makes the ports check their keys.
-        self._roster_source, self._roster = None, Roster(())
+        self._roster_source = None
+        self._roster = Roster(())
 
     def _update_roster(self) -> Outbox:
         """The roster, if it has changed. It must go out before this turn's other letters: the event
@@ -186,7 +192,8 @@ class Consensus:
     def _address(self, out: Outbox) -> None:
         """Move Raft's letters to `out`. Those to other nodes are packed into frames, and those
         inside Writes are sealed."""
-        posted, self._raft.out = self._raft.out, []
+        posted = self._raft.out
+        self._raft.out = []
         groups: dict[Peer, list[Any]] = {}
         letter: Any  # Raft's Writes hold peers and letters, not yet names and frames
         for to, letter in posted:

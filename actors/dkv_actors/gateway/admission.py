@@ -85,7 +85,8 @@ class Admission:
 
     def change_access(self, access: Access) -> frozenset[str]:
         """Note the new grants and revocations. Returns the keys that are guests again."""
-        before, self.access = self.access, access
+        before = self.access
+        self.access = access
         if access.revoked == before.revoked:
             return frozenset()
         callers = [(user, owner.caller) for user, owner in self._principals.items()]
@@ -133,7 +134,8 @@ class Admission:
         message: Message | Malformed
         try:
             if principal is None and not self._is_worth_decoding(letter):
-                number, message = read_id(letter.frame), self._not_shown(letter.user)
+                number = read_id(letter.frame)
+                message = self._not_shown(letter.user)
             else:
                 number, message = read_message(letter.frame)
         except Unanswerable:
@@ -148,7 +150,8 @@ class Admission:
             if message.user:
                 principal = self._user(principal, message)
             if len(letter.frame) > self._limits.request_bytes_max:
-                size, most = len(letter.frame), self._limits.request_bytes_max
+                size = len(letter.frame)
+                most = self._limits.request_bytes_max
                 why = f"the message has {size} bytes, the limit is {most}"
                 raise Malformed(Code.TOO_LARGE, why)
             if message.session:
@@ -177,7 +180,8 @@ class Admission:
         """Check a message with a session. It stays one, because a retry must be the same again. So
         an invalid operation among others goes into the log with them, and is refused there. It
         needs the rights for it all the same: it may be valid there, if the level rises before."""
-        ops, check = message.ops, self.checker.check
+        ops = message.ops
+        check = self.checker.check
         _check_rights(principal, _SESSION, ops[0])
         _check_sequences(message)
         kinds: dict[str, OperationKind] = {}
@@ -369,7 +373,8 @@ def _check_node(principal: Principal, kind: OperationKind, op: Op) -> None:
 
 def _check_sequences(message: Message) -> None:
     """Check the sequences of a message. Raises `Malformed` if they contradict each other."""
-    first, lowest = message.first, message.lowest
+    first = message.first
+    lowest = message.lowest
     if first < 1 or lowest < 1:
         raise Malformed(Code.BAD_REQUEST, "in a session `first` and `lowest` begin at 1")
     if lowest > first:

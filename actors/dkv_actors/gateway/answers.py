@@ -60,8 +60,11 @@ class Answers:
         counters: Counters,
         slow_us: int,
     ) -> None:
-        self._turn, self._pending_requests, self._admission = turn, pending_requests, admission
-        self.stats, self.audit = RequestStats(slow_us), Audit(turn, counters)
+        self._turn = turn
+        self._pending_requests = pending_requests
+        self._admission = admission
+        self.stats = RequestStats(slow_us)
+        self.audit = Audit(turn, counters)
         self.heard_us: int | None = None  # when this node last heard from a leader
 
     def answer(self, pending: Pending, packed: bytes) -> None:
@@ -71,7 +74,8 @@ class Answers:
 
     def answer_first(self, pending: Pending, packed: bytes, left: int) -> None:
         """Send the answer to a request's first gets; the last `left` of them still wait."""
-        names, reply_to = pending.names, pending.reply_to
+        names = pending.names
+        reply_to = pending.reply_to
         pending.names = names[:-left]
         self.reply(pending, packed)
         pending.names = names[-left:]
@@ -80,7 +84,8 @@ class Answers:
 
     def reply(self, pending: Pending, packed: bytes) -> None:
         """Like `answer`, for a request that was never opened."""
-        turn, reply_to = self._turn, pending.reply_to
+        turn = self._turn
+        reply_to = pending.reply_to
         if packed[1] != NIL:
             reply = self._with_errors(pending, packed)
         else:
@@ -106,7 +111,9 @@ class Answers:
                 why = self._admission.revocation_of(pending.principal) or _FOREIGN_SESSION
                 first = first._replace(message=why)
             self._note(pending, pending.op, 0, code, first.message)
-            reply_to, count, more = pending.reply_to, len(pending.names), _details(first)
+            reply_to = pending.reply_to
+            count = len(pending.names)
+            more = _details(first)
             return self._refusal(reply_to, count, code, first.message, applied, revision, **more)
         codes = {error.place: Code(error.code) for error in errors}
         self.stats.answered(pending, self._turn, Code.OK, codes)

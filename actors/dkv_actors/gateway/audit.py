@@ -50,7 +50,9 @@ class _Lines:
     so that nobody can hide another. The next line says how many were left out."""
 
     def __init__(self, turn: Turn, severity: str, reason: Reason, most: int) -> None:
-        self._turn, self._severity, self._most = turn, severity, most
+        self._turn = turn
+        self._severity = severity
+        self._most = most
         self._reason: Reason = reason
         self._room = self._until_us = self._left_out = 0
         self._names: set[str] = set()  # that have a line in this second
@@ -65,7 +67,8 @@ class _Lines:
         message += f": {why}" if why else ""
         message += f" (and {self._left_out} more like this)" if self._left_out else ""
         self._names.add(name)
-        self._room, self._left_out = self._room - 1, 0
+        self._room = self._room - 1
+        self._left_out = 0
         self._turn.log(self._severity, self._reason, message)
 
 

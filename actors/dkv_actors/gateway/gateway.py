@@ -81,7 +81,8 @@ def _needs_local_permissions(pending: Pending) -> bool:
 def _needs_confirmation(pending: Pending, leader: str) -> bool:
     """A node without a leader cannot confirm. It answers `tail` as it does serializable reads,
     because people then want to know what it has."""
-    principal, operation = pending.principal, pending.operation
+    principal = pending.principal
+    operation = pending.operation
     is_risky = operation.is_change or (operation.name == "tail" and bool(leader))
     is_admin = principal.role is Role.ADMIN and principal is not EVERYBODY
     return pending.was_denied or (is_risky and (is_admin or principal.is_node))
@@ -107,12 +108,16 @@ class Gateway:
         slow_us: int = 0,
     ) -> None:
         self.counters = counters
-        self._node, self._admission, self._others = node, admission, others
+        self._node = node
+        self._admission = admission
+        self._others = others
         self._turn = turn = Turn()
         self._pending_requests = requests = PendingRequests()
         self._answers = answers = Answers(turn, requests, admission, counters, slow_us)
         self.stats = answers.stats
-        self.unsent, self.readiness, self._serving = unsent, ReadinessProbe(), Serving(turn)
+        self.unsent = unsent
+        self.readiness = ReadinessProbe()
+        self._serving = Serving(turn)
         self._intake = Intake(turn, admission, answers, unsent, self._accept)
         self._watches = ClientWatches(turn, requests, answers, unsent, self._begin)
         self._reads = ClientReads(
@@ -156,8 +161,11 @@ class Gateway:
         self._ended.append(client)
 
     def handle(self, batch: list[Any], now: Instant) -> Outbox:
-        turn, intake, requests = self._turn, self._intake, self._pending_requests
-        turn.now, turn.out = now, []
+        turn = self._turn
+        intake = self._intake
+        requests = self._pending_requests
+        turn.now = now
+        turn.out = []
         intake.budget = TURN_COST
         for letter in batch:
             self._handlers[type(letter)](letter)
@@ -239,7 +247,8 @@ class Gateway:
         needs no room. Neither does `status` while the node is full: people want to know why."""
         if self._stopping:
             return self._stopping
-        operation, shares = pending.operation, self._pending_requests.shares
+        operation = pending.operation
+        shares = self._pending_requests.shares
         if operation.route != "here" and not self._turn.led.opened:
             return self._serving.obstacle
         # A request waits for an election. But a node that has just started may only not have been
@@ -298,7 +307,8 @@ class Gateway:
     def _check_batches(self) -> None:
         """Answer requests whose deadline has passed, and have the others sent again when it is
         time. If there are many, it takes several turns."""
-        now_us, room = self._turn.now.us, TURN_COST
+        now_us = self._turn.now.us
+        room = TURN_COST
         for number in self._pending_requests.due(now_us):
             if room <= 0:
                 self._pending_requests.wake_us = now_us

@@ -54,8 +54,11 @@ class Intake:
     ) -> None:
         self.budget = 0
         self.queue: FairQueue[_Waiting] = FairQueue(self._read_waiting)
-        self._turn, self._admission, self._answers = turn, admission, answers
-        self._unsent, self._accept = unsent, accept
+        self._turn = turn
+        self._admission = admission
+        self._answers = answers
+        self._unsent = unsent
+        self._accept = accept
         self._room = Shares(
             "messages waiting",
             connection=CLIENT_WINDOW_BYTES + REQUESTS_OF_A_CLIENT_MAX * _MESSAGE_BYTES,
@@ -112,7 +115,8 @@ class Intake:
         if unsent.is_crowded and unsent.takes_nothing(letter.client):
             self._refuse(letter, _TAKES_NOTHING)
             return 1
-        cost, is_refused = 0, False
+        cost = 0
+        is_refused = False
         for part in self._admission.read(letter, self._turn.now):
             if isinstance(part, Pending):
                 cost += self._accept(part)

@@ -44,8 +44,11 @@ class LeaderRequests:
         read_key: KeyReader,
         begin: Callable[[Pending], None],
     ) -> None:
-        self._turn, self._pending_requests, self._answers = turn, pending_requests, answers
-        self._read_key, self._begin = read_key, begin
+        self._turn = turn
+        self._pending_requests = pending_requests
+        self._answers = answers
+        self._read_key = read_key
+        self._begin = begin
 
     def add(self, pending: Pending) -> None:
         """Send a request to the leader, through this node's consensus actor."""
@@ -65,9 +68,11 @@ class LeaderRequests:
     def _question(self, pending: Pending) -> bytes:
         """Pack a client's admin request. Raises `Malformed` if a certificate or an address in it is
         not valid: once committed, every member must be able to read it."""
-        name, principal = pending.operation.name, pending.principal
+        name = pending.operation.name
+        principal = pending.principal
         fields = _with_addresses(arguments_of(pending.op))
-        key, certificate = principal.key if principal.is_node else b"", principal.certificate
+        key = principal.key if principal.is_node else b""
+        certificate = principal.certificate
         if name == "member_update" and fields["certificate"]:
             certificate = fields["certificate"]
             key = self._read_key(certificate, fields["name"], self._turn.now.wall_ms // 1_000)
@@ -85,7 +90,8 @@ class LeaderRequests:
         """Ask again in a moment."""
         (pending,) = batch.members
         pending.refused += 1
-        pending.refused_code, pending.refused_words = code, message
+        pending.refused_code = code
+        pending.refused_words = message
         self._pending_requests.hold(self, [pending], self._turn.now.us + HOLD_US)
 
     def answered(self, letter: LeaderAnswered) -> None:
@@ -99,8 +105,10 @@ class LeaderRequests:
             answer = unpack(letter.answer)
             packed = pack_answer(0, (answer,))
         except ValueError:  # no msgpack, or nested too deeply to be packed again
-            answer, packed = None, b""
-        code, message = code_of_leader(letter.code), answer if isinstance(answer, str) else ""
+            answer = None
+            packed = b""
+        code = code_of_leader(letter.code)
+        message = answer if isinstance(answer, str) else ""
         if letter.code == Code.OK and isinstance(answer, dict):
             self._answers.answer(pending, packed)
         elif letter.code == Code.OK:

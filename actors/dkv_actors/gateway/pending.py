@@ -41,7 +41,9 @@ CONFIRM_US = 1_000 * MS  # less than a client waits, so that it hears in time to
 _LAGS = "this node could not learn in time which grants and revocations hold now"
 _RETRY_US = 500 * MS  # it doubles three times
 _BYTES_PER_US = 4  # retries wait longer for many bytes: a slow disk needs this time to write them
-_NO_LEADER, _ADMIN = Code.NO_LEADER, Role.ADMIN  # access to an enum's member is slow
+# access to an enum's member is slow
+_NO_LEADER = Code.NO_LEADER
+_ADMIN = Role.ADMIN
 _WEIGHTS = {name: kind.weight for name, kind in TABLE.items() if kind.weight}
 _SERIALIZABLE = {  # the place of this argument, by operation
     name: place
@@ -121,7 +123,9 @@ class Pending:
         traits: Traits,
         now_us: int,
     ) -> None:
-        self.reply_to, self.principal, self.operation = reply_to, principal, operation
+        self.reply_to = reply_to
+        self.principal = principal
+        self.operation = operation
         self.client = reply_to.client
         self.account = "" if principal is EVERYBODY else principal.name
         self.traits = traits
@@ -134,7 +138,9 @@ class Pending:
         packed: bytes = _pack(ops)
         self.place: Place | None = None
         if operation.route == "write":
-            author, session, first = principal.name, message.session, message.first
+            author = principal.name
+            session = message.session
+            first = message.first
             digest = digest_of(packed) if session else b""
             if session:
                 self.place = author, session, first, digest
@@ -142,7 +148,9 @@ class Pending:
             packed = join_request(
                 author, session, first, message.lowest, digest or 0, packed, caller
             )
-        self.packed, self.count, self.size = packed, len(ops), len(packed)
+        self.packed = packed
+        self.count = len(ops)
+        self.size = len(packed)
         weight = RANGE_OPERATION_WEIGHT if traits.is_heavy or traits.revokes else operation.weight
         if self.count > 1 and not _WEIGHTS.keys().isdisjoint(self.names):
             # A cheap first operation must not hide the others. REQUEST_KEYS_MAX bounds their work.
@@ -153,7 +161,8 @@ class Pending:
         self.deadline_us = now_us + (message.ttl_ms or 1) * MS
         self.since_us = now_us
         self.posted_us = self.ready_us = self.posted = self.refused = 0
-        self.refused_code, self.refused_words = _NO_LEADER, ""
+        self.refused_code = _NO_LEADER
+        self.refused_words = ""
         self.done = self.is_confirmed = self.was_denied = False
         self.confirms: Pending | None = None
 
@@ -166,15 +175,20 @@ class Pending:
         """Return a linearizable read that takes the place of this request for a moment. Its answer
         does not matter: when it comes, this node knows all earlier changes of access. If it fails,
         the client is told that this request was refused."""
-        ops, kind = (("hash",),), TABLE["hash"]
+        ops = (("hash",),)
+        kind = TABLE["hash"]
         message = Message(0, 0, 0, 0, 0, ops)
         read = Pending(self.reply_to, self.principal, message, kind, ops, self.traits, now_us)
-        read.confirms, read.names, read.cost = self, self.names, self.cost
+        read.confirms = self
+        read.names = self.names
+        read.cost = self.cost
         read.operation = self.operation._replace(route="read")
         read.deadline_us = min(self.deadline_us, now_us + CONFIRM_US)
-        read.refused_code, read.refused_words = Code.NOT_READY, _LAGS
+        read.refused_code = Code.NOT_READY
+        read.refused_words = _LAGS
         if self.refused:
-            read.refused_code, read.refused_words = self.refused_code, self.refused_words
+            read.refused_code = self.refused_code
+            read.refused_words = self.refused_words
         return read
 
     def as_read(self, answer: bytes) -> "Pending":
@@ -182,9 +196,14 @@ class Pending:
         ops = ((self.op[0], b""),)
         message = Message(0, 0, 0, 0, 0, ops)
         read = Pending(self.reply_to, self.principal, message, self.operation, ops, self.traits, 0)
-        read.op, read.packed = self.op, pack(((FILL, self.op[1], answer),))
-        read.size, read.cost, read.deadline_us = self.size, self.cost, self.deadline_us
-        read.since_us, read.posted_us, read.ready_us = self.since_us, self.posted_us, self.ready_us
+        read.op = self.op
+        read.packed = pack(((FILL, self.op[1], answer),))
+        read.size = self.size
+        read.cost = self.cost
+        read.deadline_us = self.deadline_us
+        read.since_us = self.since_us
+        read.posted_us = self.posted_us
+        read.ready_us = self.ready_us
         read.posted = 1  # it was executed, if only by a retry
         return read
 
@@ -215,7 +234,9 @@ class PendingBatch:
     is when to check them next: at the retry, or at the first deadline."""
 
     def __init__(self, owner: Owner, members: list[Pending], attempt: int, retry_us: int) -> None:
-        self.owner, self.members, self.attempt = owner, members, attempt
+        self.owner = owner
+        self.members = members
+        self.attempt = attempt
         self.retry_us = self.wake_us = retry_us
 
 
@@ -311,4 +332,5 @@ class PendingRequests:
         for pending in batch.members:
             if pending.deadline_us < wake_us and not pending.done:
                 wake_us = pending.deadline_us
-        batch.wake_us, self.wake_us = wake_us, min(wake_us, self.wake_us)
+        batch.wake_us = wake_us
+        self.wake_us = min(wake_us, self.wake_us)

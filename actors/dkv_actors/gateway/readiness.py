@@ -31,7 +31,8 @@ class ReadinessProbe:
 
     def begin(self, letter: Probe, batch: int, obstacle: str) -> Outbox:
         """Start a probe. `obstacle` says why no read would be accepted now; empty if one would."""
-        self._batch, self.result = batch, (letter.number, obstacle or None)
+        self._batch = batch
+        self.result = (letter.number, obstacle or None)
         return [] if obstacle else [(Local.CONSENSUS, ReadIndex(batch))]
 
     def answered(self, letter: ReadAt | ReadAnswered | Refused, turn: Turn) -> None:

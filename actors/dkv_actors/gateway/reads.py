@@ -37,7 +37,8 @@ class _Reading:
     __slots__ = ("held", "index", "reads")
 
     def __init__(self, reads: list[Pending], index: int | None) -> None:
-        self.reads, self.index = dict(enumerate(reads)), index
+        self.reads = dict(enumerate(reads))
+        self.index = index
         self.held: ReadAnswered | None = None
 
 
@@ -56,8 +57,13 @@ class ClientReads:
         probe: ReadinessProbe,
         go_on: Callable[[Pending], None],
     ) -> None:
-        self._node, self._turn, self._watches, self._probe = node, turn, watches, probe
-        self._pending_requests, self._answers, self._go_on = pending_requests, answers, go_on
+        self._node = node
+        self._turn = turn
+        self._watches = watches
+        self._probe = probe
+        self._pending_requests = pending_requests
+        self._answers = answers
+        self._go_on = go_on
         self.new: list[Pending] = []
         self.ready: list[Pending] = []
         self._attempt = 0  # the highest among `new`
@@ -70,7 +76,8 @@ class ClientReads:
         is_any = False
         for number, reading in list(self._reading.items()):
             for place in [at for at, p in reading.reads.items() if p.client in clients]:
-                is_any, pending = True, reading.reads.pop(place)
+                is_any = True
+                pending = reading.reads.pop(place)
                 if not pending.done:
                     self._pending_requests.close(pending)
             if not reading.reads:
@@ -80,7 +87,8 @@ class ClientReads:
 
     # -- to consensus and the state machine ------------------------------------------------------
     def send(self) -> None:
-        turn, reads = self._turn, self.new
+        turn = self._turn
+        reads = self.new
         if self.ready:
             self._read(self._pending_requests.draw(), self.ready, 0)
             self.ready.clear()
@@ -89,7 +97,8 @@ class ClientReads:
         number = self._pending_requests.post(self, reads, self._attempt, turn.now.us)
         turn.out.append((CONSENSUS, new(ReadIndex, (number, 0))))
         is_lone_get = len(reads) == 1 and reads[0].names == ["get"] and not self._attempt
-        self.new, self._attempt = [], 0
+        self.new = []
+        self._attempt = 0
         if is_lone_get and turn.led.leader == self._node:
             early = self._reading.get(self._early)
             if early is not None and early.index is None:
@@ -128,7 +137,8 @@ class ClientReads:
         """Try again if there was no leader."""
         held = [pending for pending in batch.members if not pending.done]
         for pending in held:
-            pending.refused_code, pending.refused_words = code, ""
+            pending.refused_code = code
+            pending.refused_words = ""
             if code not in TRANSIENT:
                 self._answers.give_up(pending)
         if code in TRANSIENT:
@@ -142,7 +152,8 @@ class ClientReads:
             self._watches.answered(letter)
             self._probe.answered(letter, self._turn)
             return
-        reads, index = reading.reads, reading.index
+        reads = reading.reads
+        index = reading.index
         if index is None:
             reading.held = letter
             return
@@ -152,7 +163,8 @@ class ClientReads:
                 continue
             if not answers:
                 if applied >= index:
-                    pending.refused_code, pending.refused_words = Code.BUSY, _BUSY
+                    pending.refused_code = Code.BUSY
+                    pending.refused_words = _BUSY
                 self._answers.give_up(pending)
             elif applied < index:
                 self._read(self._pending_requests.draw(), [pending], index)

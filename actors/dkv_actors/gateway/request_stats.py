@@ -82,14 +82,17 @@ class RequestStats:
             f"{_ms(now_us - pending.since_us)} and ended with {code.name.lower()}: "
             f"{_stages(pending, now_us)}{others}"
         )
-        self._logged_us, self._left_out = now_us, 0
+        self._logged_us = now_us
+        self._left_out = 0
         turn.log("warning", "slow_request", message, b"%d" % pending.reply_to.id)
 
 
 def _stages(pending: Pending, now_us: int) -> str:
     """Where the time went, up to the stage that the request reached. After retries, the stages of
     the last attempt."""
-    since_us, posted_us, ready_us = pending.since_us, pending.posted_us, pending.ready_us
+    since_us = pending.since_us
+    posted_us = pending.posted_us
+    ready_us = pending.ready_us
     if not posted_us:
         return f"{_ms(now_us - since_us)} at the gateway"
     waited = f"{_ms(posted_us - since_us)} at the gateway"

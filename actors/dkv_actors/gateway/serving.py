@@ -16,7 +16,8 @@ class Serving:
     """Unless `is_served`, call `remind` in each turn."""
 
     def __init__(self, turn: Turn) -> None:
-        self._turn, self.is_served = turn, False
+        self._turn = turn
+        self.is_served = False
         self.is_starting = True  # it has not served since its start
         self._since_us = 0  # since when clients are not served
         self._reminder: Reminder | None = None  # set while clients are not served
@@ -48,7 +49,8 @@ class Serving:
             message = f"all members know feature level {led.level}: older versions are refused now"
             self._turn.log("info", "level", message)
         if self.is_served:
-            self._reminder, self.is_starting = None, False
+            self._reminder = None
+            self.is_starting = False
             if not self._is_open:
                 self._is_open = True
                 self._turn.log("info", "open", "the cluster serves clients")
@@ -57,7 +59,8 @@ class Serving:
         """Log why clients are not served, if it is time. Returns when it is time again."""
         now_us = self._turn.now.us
         if self._reminder is None:
-            self._since_us, self._reminder = now_us, Reminder(now_us)
+            self._since_us = now_us
+            self._reminder = Reminder(now_us)
         if self._reminder.is_due(now_us) and (obstacle := self.obstacle):
             self._is_open, seconds = False, (now_us - self._since_us) // SECOND
             message = f"clients have not been served for {seconds} s: {obstacle[1]}"

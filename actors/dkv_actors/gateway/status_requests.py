@@ -41,9 +41,15 @@ class LocalRequests:
         seed: ClusterSeed,
         status: Callable[[], dict[str, Any]],
     ) -> None:
-        self._node, self._turn, self._applied = node, turn, applied
-        self._pending_requests, self._answers, self._unsent = pending_requests, answers, unsent
-        self._limits, self._seed, self._status = limits, seed, status
+        self._node = node
+        self._turn = turn
+        self._applied = applied
+        self._pending_requests = pending_requests
+        self._answers = answers
+        self._unsent = unsent
+        self._limits = limits
+        self._seed = seed
+        self._status = status
         self._admission = admission
         self.roster = Roster(())
         self._cluster = b""  # until the state machine tells it
@@ -112,7 +118,8 @@ class LocalRequests:
 
     # -- following the log -----------------------------------------------------------------------
     def _add_tail(self, pending: Pending) -> None:
-        fields, now_us = arguments_of(pending.op), self._turn.now.us
+        fields = arguments_of(pending.op)
+        now_us = self._turn.now.us
         query = TailQuery(
             after=fields["after"] or self._applied.last,
             limit=fields["limit"],
@@ -121,7 +128,8 @@ class LocalRequests:
             brief=fields["brief"],
         )
         until_us = min(now_us + fields["wait_ms"] * MS, pending.deadline_us - WATCH_MARGIN_MS * MS)
-        pending.refused_code, pending.refused_words = Code.TIMEOUT, "this node is too busy"
+        pending.refused_code = Code.TIMEOUT
+        pending.refused_words = "this node is too busy"
         self._pending_requests.open(pending)
         self._tails[pending] = until_us, query
 

@@ -52,8 +52,11 @@ class ClientWatches:
         unsent: Unsent,
         begin: Callable[[Pending], None],
     ) -> None:
-        self._turn, self._answers, self._unsent = turn, answers, unsent
-        self._draw, self._begin = pending_requests.draw, begin
+        self._turn = turn
+        self._answers = answers
+        self._unsent = unsent
+        self._draw = pending_requests.draw
+        self._begin = begin
         self.deadline = NEVER_US
         self.polls: dict[int, Pending] = {}  # by batch
         self._batches: dict[tuple[bytes, int], int] = {}  # by connection and the message's id
@@ -92,7 +95,8 @@ class ClientWatches:
     def answered(self, letter: ReadAnswered) -> None:
         """Send the answer. A slow reader gets none: it has its cursor, and can ask again."""
         if letter.batch in self.polls:
-            pending, answer = self._remove(letter.batch), letter.answers[0]
+            pending = self._remove(letter.batch)
+            answer = letter.answers[0]
             is_denied = answer[1] != NIL and read_answer(answer)[0][0].code == Code.DENIED
             if self._unsent.is_full(pending.client):
                 self._answers.refuse(pending, Code.BUSY, UNREAD)
@@ -117,7 +121,8 @@ class ClientWatches:
 
     def end_all(self, code: Code, message: str) -> None:
         """Begin to refuse all polls."""
-        self._ending, self.deadline = dict.fromkeys(self.polls, (code, message)), 0
+        self._ending = dict.fromkeys(self.polls, (code, message))
+        self.deadline = 0
 
     def end_some(self) -> None:
         """End as many of the polls that must end as one turn allows."""

@@ -29,7 +29,9 @@ from dkv_actors.gateway.fair_queue import FairQueue
 from dkv_actors.gateway.pending import HOLD_US, TRANSIENT, Pending, PendingBatch, PendingRequests
 from dkv_actors.gateway.turn import Turn
 
-NEAR_WINDOW, FAR_WINDOW = 288, 2 * ENTRY_COMMANDS_MAX  # the least has room for two values of a MiB
+# the least has room for two values of a MiB
+NEAR_WINDOW = 288
+FAR_WINDOW = 2 * ENTRY_COMMANDS_MAX
 _COST_PER_MS = 32  # more than a node can do
 FEW = 16  # with so few operations under way, a new batch starts at once
 GATHER_US = 10 * MS  # otherwise it waits for those under way, but only so long after the last one
@@ -47,11 +49,16 @@ class ClientWrites:
         fills: list[Pending],
         counters: Counters,
     ) -> None:
-        self._turn, self._pending_requests, self._answers = turn, pending_requests, answers
-        self._fills, self._counters = fills, counters
+        self._turn = turn
+        self._pending_requests = pending_requests
+        self._answers = answers
+        self._fills = fills
+        self._counters = counters
         self.is_waiting = False
         self._next: list[Pending] = []  # the next batch
-        self._window, self._used = FAR_WINDOW, 0  # used: by `_next` and `_under_way`
+        # used: by `_next` and `_under_way`
+        self._window = FAR_WINDOW
+        self._used = 0
         self._under_way: dict[int, tuple[int, int]] = {}  # by number: cost, and when proposed
         self._queue: FairQueue[Pending] = FairQueue(self._add_to_batch)
         self._renewals: list[Pending] = []
@@ -85,7 +92,8 @@ class ClientWrites:
     # -- to consensus ----------------------------------------------------------------------------
     def propose_waiting(self) -> int:
         """Propose what may go now. Returns when to call this again if no letter comes."""
-        now_us, has_leader = self._turn.now.us, bool(self._turn.led.leader)
+        now_us = self._turn.now.us
+        has_leader = bool(self._turn.led.leader)
         if now_us >= self._check_us:
             self._check_us = now_us + HOLD_US
             self._drop_late()
@@ -111,7 +119,8 @@ class ClientWrites:
         return due_us if self.is_waiting else NEVER_US
 
     def _take_next(self) -> list[Pending]:
-        writes, self._next = self._next, []
+        writes = self._next
+        self._next = []
         for pending in writes:
             self._used -= pending.cost
         return writes
@@ -136,7 +145,8 @@ class ClientWrites:
         now_us = self._turn.now.us
         writes = self._answers.drop_late(writes)
         while writes:
-            grows, is_full = writes[0].traits.grows, False
+            grows = writes[0].traits.grows
+            is_full = False
             members: list[Pending] = []
             others: list[Pending] = []
             requests: list[bytes] = []
@@ -150,7 +160,9 @@ class ClientWrites:
                     continue
                 members.append(pending)
                 requests.append(pending.packed)
-                cost, size, count = cost + pending.cost, size + pending.size, count + pending.count
+                cost = cost + pending.cost
+                size = size + pending.size
+                count = count + pending.count
                 deadline_us = max(deadline_us, pending.deadline_us)
             number = self._pending_requests.post(self, members, attempt, now_us)
             self._under_way[number] = cost, now_us
@@ -195,7 +207,8 @@ class ClientWrites:
             was_alone = cost <= FEW and not self._under_way and not self._queue.flows
             self._window = min(window, FAR_WINDOW if was_alone else self._window)
         batch = self._pending_requests.remove(letter.batch)
-        members, places = batch.members if batch else [], self._pending_requests.places
+        members = batch.members if batch else []
+        places = self._pending_requests.places
         for member, answer in zip(members, letter.answers, strict=False):
             if not member.done:
                 member.ready_us = letter.taken_us
@@ -219,7 +232,8 @@ class ClientWrites:
         held: list[Pending] = []
         for pending in batch.members:
             pending.refused += 1
-            pending.refused_code, pending.refused_words = code, ""
+            pending.refused_code = code
+            pending.refused_words = ""
             if pending.done:
                 continue
             if pending.may_repeat and (code in TRANSIENT or not pending.surely_not_applied):

@@ -70,9 +70,12 @@ class Log:
     ) -> None:
         self.counters = counters
         self.deadline = 0  # of the chores
-        self._log_store, self._watermark_store = log_store, watermark_store
+        self._log_store = log_store
+        self._watermark_store = watermark_store
         self._disk_space = disk_space
-        self._hard, self._watermark = hard, watermark  # the watermark as it was last written
+        # the watermark as it was last written
+        self._hard = hard
+        self._watermark = watermark
         # For the next one: the last entry that is committed and saved, and what others have saved.
         self._reached: tuple[int, int, bytes] = watermark.index, watermark.term, watermark.checksum
         self._acknowledged = watermark.acknowledged
@@ -82,7 +85,9 @@ class Log:
         self._number = 0  # of the last Write
         self._sync_us = _SLOW_SYNC_US  # the recent average; a disk must first prove to be quick
         self._wary_us = 0  # the disk has stalled, and counts as slow until then
-        self._chores_us, self._chores_number = -CHORES_US, 0  # when they last ran, and after what
+        # when they last ran, and after what
+        self._chores_us = -CHORES_US
+        self._chores_number = 0
         self._written_bytes = 0  # since the chores
         self._unchecked_bytes = 0  # since the disk's space was checked
         self._space = 0
@@ -117,7 +122,8 @@ class Log:
     def _turn(self, batch: list[Any], now: Instant) -> Outbox:
         out: Outbox = []
         sealed: Outbox = []
-        number, is_stopping = self._number, False
+        number = self._number
+        is_stopping = False
         for letter in batch:
             if type(letter) is Write:
                 self._write(letter, sealed)
@@ -141,7 +147,8 @@ class Log:
             self._sync_us += (took_us - self._sync_us) // 4
         if took_us > CHORES_US:  # stalls may cost the other actors one slow sync per period
             self._wary_us = max(self._wary_us, now.us + took_us * CHORES_US // _SLOW_SYNC_US)
-        hard, watermark = self._hard, self._watermark
+        hard = self._hard
+        watermark = self._watermark
         if hard.term != watermark.hard_term or hard.vote != watermark.vote or is_stopping:
             self._write_watermark()
         if self._number > number:
@@ -263,7 +270,8 @@ class Log:
         self._hard = rebased(self._hard, base, letter.tick, letter.configuration)
         self._log_store.replace(1, ())
         self._log_store.keep(self._hard)
-        self._last, self._reached = base.index, base
+        self._last = base.index
+        self._reached = base
         self._recent.clear()
         self._configuring.clear()
 
@@ -271,7 +279,8 @@ class Log:
     def _do_chores(self, now: Instant, out: Outbox) -> None:
         """They come again until a period has had no write, the disk has enough space, and the file
         has none to give back. While much is written, new entries use the file's free space."""
-        is_idle, watermark = self._number == self._chores_number, self._watermark
+        is_idle = self._number == self._chores_number
+        watermark = self._watermark
         if self._reached[0] != watermark.index or self._acknowledged != watermark.acknowledged:
             self._write_watermark()
         self._log_store.tidy(idle=is_idle)

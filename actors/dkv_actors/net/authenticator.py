@@ -52,7 +52,9 @@ from dkv_actors.net.unread_limit import overfull
 # it. A check takes 3 µs per connection.
 _CHECK_SHARE = 20  # checks take at most 1/20 of it,
 _CHECK_PAGES = 16 * MIB // resource.getpagesize()  # unless the process takes so much new memory
-_BUSY_MS, _IDLE_MS = 10, 50  # how long the thread sleeps: after a check, and otherwise
+# how long the thread sleeps: after a check, and otherwise
+_BUSY_MS = 10
+_IDLE_MS = 50
 _NOT_COUNTED = (
     "this system does not count the bytes of a TCP connection (tried on 127.0.0.1), so whoever "
     "reaches a port can fill this node's memory; run it on Linux 4.1 or later, without a sandbox"
@@ -124,7 +126,9 @@ class ZapHandler(threading.Thread):
             ),
         }
         self.refusals = Refusals()
-        self._files, self._say, self._grip = files, say, Grip()
+        self._files = files
+        self._say = say
+        self._grip = Grip()
         self._overfull = Refusals()
         self._check_s = 0.0  # processor time at which unread messages are checked next,
         self._check_pages = 0  # or this count of `_new_pages`
@@ -172,7 +176,8 @@ class ZapHandler(threading.Thread):
     def _serve(self) -> None:
         """Handle all waiting requests and events. New connections must be recorded before ids are
         issued (see `Connections`)."""
-        requests, self._waiting = self._waiting, []
+        requests = self._waiting
+        self._waiting = []
         while has_more(self._socket):
             requests.append(self._socket.recv_multipart())
         for domain, affinity in AFFINITIES.items():
@@ -222,7 +227,8 @@ class ZapHandler(threading.Thread):
 
     def _end_overfull(self) -> None:
         """End connections that have too much unread, so that they do not fill the memory."""
-        began_s, self._check_pages = time.thread_time(), _new_pages() + _CHECK_PAGES
+        began_s = time.thread_time()
+        self._check_pages = _new_pages() + _CHECK_PAGES
         found = [
             (connections, each)
             for connections in self.connections.values()
@@ -249,7 +255,9 @@ class ZapHandler(threading.Thread):
         except ValueError:
             self.counters.add("zap_malformed")
             return
-        status, text, user = b"400", b"not admitted", b""
+        status = b"400"
+        text = b"not admitted"
+        user = b""
         if version == b"1.0" and not empty:
             status, text, user = self._judge(domain, address, mechanism, credentials)
         if status == b"200" and self.connections[domain].is_barred(user.decode()):
@@ -257,7 +265,9 @@ class ZapHandler(threading.Thread):
             return
         is_client = status == b"200" and domain == CLIENT_DOMAIN
         if is_client and not self._has_room(user.decode()):
-            status, text, user = b"500", b"full", b""
+            status = b"500"
+            text = b"full"
+            user = b""
         properties = self._draw_id(domain) if status == b"200" else b""
         self.counters.add(f"zap_{domain.decode('ascii', 'replace')}_{status.decode()}")
         self._socket.send_multipart([*route, b"", b"1.0", request, status, text, user, properties])

@@ -38,7 +38,8 @@ from dkv.limits import KIB, MS, REMAINS_FRAMES_MAX, SECOND
 from dkv_actors.net.descriptors import Places, Traffic, traffic_of
 from dkv_actors.shares import Shares
 
-_NUMBER_BYTES, _PROOF_BYTES = 6, 10
+_NUMBER_BYTES = 6
+_PROOF_BYTES = 10
 # The time that a guest has before it may be made to leave. When strangers were ended sooner, they
 # reconnected at once, and their handshakes took a whole processor (measured); after a refused
 # handshake libzmq does not try again. It must be less than a port's HANDSHAKE_IVL (3 s). Otherwise
@@ -87,14 +88,20 @@ class Connection:
     its place by that name's share."""
 
     def __init__(self, descriptor: int, number: int, since_us: int) -> None:
-        self.descriptor, self.number, self.since_us = descriptor, number, since_us
-        self.is_open, self.is_unwanted = True, False
-        self.id, self.user, self.guest_messages = b"", "", 0
+        self.descriptor = descriptor
+        self.number = number
+        self.since_us = since_us
+        self.is_open = True
+        self.is_unwanted = False
+        self.id = b""
+        self.user = ""
+        self.guest_messages = 0
         self.read = self.acked = 0
         self.frames = 0  # that the port has read
         self.sample: BacklogSample | None = None  # written by the ZAP handler's thread
         self.name = self.address = ""
-        self.overhead, self.settled_us = _HANDSHAKE_BYTES, since_us
+        self.overhead = _HANDSHAKE_BYTES
+        self.settled_us = since_us
 
 
 class Connections:
@@ -113,7 +120,8 @@ class Connections:
         takes_any_id: bool = False,
         events: str = "",
     ) -> None:
-        self.events, self.places = events, places
+        self.events = events
+        self.places = places
         self.ended: Callable[[bytes], None] | None = None
         self.by_id: dict[bytes, Connection] = {}  # those that have shown a certificate
         self.unwanted: deque[Connection] = deque()  # the ZAP handler must end these
@@ -126,8 +134,11 @@ class Connections:
         self._guests: OrderedDict[int, Connection] = OrderedDict()
         # Those of `_open` that were silent when last checked; some may have spoken since.
         self._silent: OrderedDict[int, Connection] = OrderedDict()
-        self._holder_of, self._takes_any_id, self._traffic = holder_of, takes_any_id, traffic
-        half, most = (places.taken + 1) // 2, places.taken - (places.taken + 7) // 8
+        self._holder_of = holder_of
+        self._takes_any_id = takes_any_id
+        self._traffic = traffic
+        half = (places.taken + 1) // 2
+        most = places.taken - (places.taken + 7) // 8
         self._shares = Shares("connections", connection=most, name=half, node=most)
         self._secret = os.urandom(32)
         self._numbers = count(1)
@@ -254,7 +265,8 @@ class Connections:
         if connection is None or connection.number > number:  # the sender's has ended meanwhile
             connection = Connection(descriptor, number, 0)
             connection.is_open = False
-        connection.id, connection.user = routing_id, user
+        connection.id = routing_id
+        connection.user = user
         connection.guest_messages += 1
         if not self.is_guest(user):
             self.by_id[routing_id] = connection
@@ -313,7 +325,8 @@ class Connections:
         return self._open.get(descriptor)
 
     def _number_of(self, routing_id: bytes) -> int:
-        number, proof = routing_id[:_NUMBER_BYTES], routing_id[_NUMBER_BYTES:]
+        number = routing_id[:_NUMBER_BYTES]
+        proof = routing_id[_NUMBER_BYTES:]
         if compare_digest(proof, self._prove(number)):
             return int.from_bytes(number, "big")
         return 1 << 8 * _NUMBER_BYTES if self._takes_any_id else 0

@@ -81,7 +81,8 @@ class NodeCredentials:
     def have_files_changed(self) -> bool:
         """Whether the files are others than were last read, and the same as at the call before: a
         copy that is under way is not read. It opens no file, so it may be called every second."""
-        before, self._seen = self._seen, self._stamps()
+        before = self._seen
+        self._seen = self._stamps()
         return before == self._seen != self._read_stamps
 
     def _stamps(self) -> dict[Path, tuple[int, ...]]:
@@ -100,7 +101,8 @@ class NodeCredentials:
         """Read the files again, and use certificates that were renewed for the same keys. Raises
         `CertificateError` if the keys differ: new keys end connections, so only `reload` uses
         them. The certificate of a further node is no such change."""
-        old, found = self.keys, self._load()
+        old = self.keys
+        found = self._load()
         is_rekeyed = any(old.by_name.get(name, key) != key for name, key in found.by_name.items())
         if is_rekeyed or (found.peer, found.server) != (old.peer, old.server):
             raise CertificateError(
@@ -112,7 +114,8 @@ class NodeCredentials:
     def warnings(self, now_s: int) -> str:
         """What an operator must know about the certificates, as a log line; empty if all is
         well."""
-        files, keys = self._settings.files, self.keys
+        files = self._settings.files
+        keys = self.keys
         if files is None:
             return ""
         ends = ((what, end_in_words(at, now_s)) for what, at in keys.ends.items())
@@ -146,7 +149,8 @@ class NodeCredentials:
             message = "your certificate is not for this connection's key"
             raise Malformed(Code.CERTIFICATE_REFUSED, message)
         if certificate.role == "node":
-            name, key = certificate.name, certificate.curve_key
+            name = certificate.name
+            key = certificate.curve_key
             return Principal(
                 name, Role.GUEST, certificate.not_after, True, key, text, certificate.serial
             )
@@ -156,7 +160,8 @@ class NodeCredentials:
             )
             raise Malformed(Code.CERTIFICATE_REFUSED, message)
         role = Role[certificate.role.upper()]
-        key, serial = certificate.curve_key, certificate.serial
+        key = certificate.curve_key
+        serial = certificate.serial
         return Principal(certificate.name, role, certificate.not_after, key=key, serial=serial)
 
     def read_member(self, text: bytes, name: str, wall_s: int) -> bytes:

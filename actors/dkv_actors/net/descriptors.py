@@ -18,7 +18,8 @@ from dkv.limits import CONNECTIONS_MAX, PEER_CONNECTIONS_MAX
 
 _OWN = 64  # files, sockets and threads of a node alone (57 were counted)
 _OF_MEMBERS = 32  # links to eight others: two each, of two descriptors
-_PEERS_LEAST, _CLIENTS_LEAST = 16, 8
+_PEERS_LEAST = 16
+_CLIENTS_LEAST = 8
 _SHARE = 8  # one part in eight
 _TcpInfo = ctypes.c_uint64 * 17  # Linux's tcp_info, up to tcpi_bytes_acked and tcpi_bytes_received
 # `PyDLL` keeps the interpreter's lock. To get it back from a busy thread would take up to 5 ms per
@@ -74,7 +75,8 @@ class Traffic(NamedTuple):
 
 def traffic_of(descriptor: int) -> Traffic:
     """Nothing, if it is no TCP connection (any more)."""
-    facts, size = _TcpInfo(), ctypes.c_uint32(ctypes.sizeof(_TcpInfo))
+    facts = _TcpInfo()
+    size = ctypes.c_uint32(ctypes.sizeof(_TcpInfo))
     _getsockopt(descriptor, socket.IPPROTO_TCP, socket.TCP_INFO, facts, ctypes.byref(size))
     return Traffic(facts[-2], facts[-1])
 
@@ -99,7 +101,8 @@ class Grip:
     cannot be given to another connection meanwhile."""
 
     def __init__(self) -> None:
-        self._hand, self._nothing = socket.socket(), socket.socket()
+        self._hand = socket.socket()
+        self._nothing = socket.socket()
 
     def hold(self, descriptor: int) -> None:
         """Raises `OSError` if there is no such descriptor."""

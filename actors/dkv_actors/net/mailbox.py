@@ -45,7 +45,8 @@ class Mailbox:
 
     def __init__(self, context: Context, name: str) -> None:
         self.letters: list[Any] = []
-        self.socket, self._sender = context.socket(zmq.ROUTER), context.socket(zmq.DEALER)
+        self.socket = context.socket(zmq.ROUTER)
+        self._sender = context.socket(zmq.DEALER)
         self.socket.bind(f"inproc://dkv/{name}")
         self._sender.connect(f"inproc://dkv/{name}")
         self._lock = Lock()
@@ -62,7 +63,8 @@ class Mailbox:
         receive(self.socket)  # the sender's routing id
         receive(self.socket)
         with self._lock:
-            batch, self.letters = self.letters, []
+            batch = self.letters
+            self.letters = []
         return batch
 
     def close(self) -> None:

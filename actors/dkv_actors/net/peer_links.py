@@ -56,7 +56,8 @@ class PeerLinks:
         self._node = node
         self._frame_bytes_max = frame_bytes_max
         self._arrivals = arrivals
-        self._resolver, self._say = resolver, say
+        self._resolver = resolver
+        self._say = say
         self._logged: dict[str, str] = {}  # unreachable members and why, as last logged
         self._links: dict[str, Link] = {}
         self._gone: tuple[str, ...] = ()  # former members, which may be switched off
@@ -64,7 +65,8 @@ class PeerLinks:
 
     def introduce(self, roster: Roster) -> None:
         """Have links to exactly these members, except those whose key is not known yet."""
-        own, self._gone = self._keys(), roster.gone
+        own = self._keys()
+        self._gone = roster.gone
         members = {
             name: (peer, key)
             for name, peer, key, _client in roster.members

@@ -108,7 +108,9 @@ class Port:
         # The keys of closed connections whose messages are being discarded, by routing id. New
         # clients may be waiting for that, so it must not take a full look-up for each message.
         self._closed: dict[bytes, str] = {}
-        self._address, self._keys, self._bound_keys = address, keys, keys()
+        self._address = address
+        self._keys = keys
+        self._bound_keys = keys()
         self._frame_adds = 0 if self._bound_keys is None else _CURVE_BYTES
         # Else a frame of a few bytes that arrives alone keeps a buffer of 8 KiB until it is read.
         context.set(_ZERO_COPY_RECV, 0)
@@ -199,7 +201,8 @@ class Port:
         self._count(connection, part)
         if part.more:
             self.counters.add("messages_with_too_many_frames")
-            self._has_rest, self._rest_of = True, connection
+            self._has_rest = True
+            self._rest_of = connection
             return None
         return None if connection is None else (connection, frame)
 
@@ -209,7 +212,8 @@ class Port:
             part = receive(self.socket, NOBLOCK, False)
             self._count(self._rest_of, part)
             if not part.more:
-                self._has_rest, self._rest_of = False, None
+                self._has_rest = False
+                self._rest_of = None
                 return
 
     def _count(self, connection: Connection | None, part: "zmq.Frame") -> None:
@@ -394,24 +398,30 @@ class Link:
         frame_bytes_max: int,
         is_distrusted: bool = False,
     ) -> None:
-        self.target, self.is_distrusted = (address, server_key, keys), is_distrusted
+        self.target = (address, server_key, keys)
+        self.is_distrusted = is_distrusted
         self.down_us = 0  # since when every frame was refused; 0: the link works
         self._missed_us = 0  # when a frame was last refused
         self._why_not = ""  # the reason, as soon as a look-up has found one
-        self._context, self._keys, self._frame_bytes_max = context, keys, frame_bytes_max
+        self._context = context
+        self._keys = keys
+        self._frame_bytes_max = frame_bytes_max
         self._route = Route(resolver, address)
         self._socket: zmq.Socket[bytes] | None = None
         self._seek_us = 0  # when to look up the address again
         self._eager_until_us = 0
         self._is_testing = False  # whether the latest look-up also tries to connect
-        self._source, self._came_us = "", -_EAGER_US  # whence and when the member last connected
+        # whence and when the member last connected
+        self._source = ""
+        self._came_us = -_EAGER_US
         self._connect(self._route.ip)
 
     def _connect(self, ip: str) -> None:
         """Open a new connection. If no IP address is known yet or no socket can be opened, there is
         none until `poll` tries again."""
         self.close()
-        self._trouble, self._ip = "", ip
+        self._trouble = ""
+        self._ip = ip
         if ip:
             try:
                 self._socket = self._context.socket(zmq.DEALER)
@@ -457,7 +467,8 @@ class Link:
         If the link is down, connect now: ZeroMQ would wait before its next attempt. But not
         twice in a row, or two distant nodes could break off each other's handshakes for ever."""
         is_first = now_us - self._came_us > _EAGER_US
-        self._source, self._came_us = self._route.at(host), now_us
+        self._source = self._route.at(host)
+        self._came_us = now_us
         self._eager_until_us = now_us + _EAGER_US
         if is_first and not self.is_up:
             self._connect(self._route.ip)
@@ -467,8 +478,10 @@ class Link:
     def miss(self, now_us: int) -> None:
         """Note that a frame was refused. The first one after a pause is a sign of a move."""
         if not self.down_us or now_us - self._missed_us > _DOWN_US:
-            self.down_us, self._why_not = now_us, ""
-            self._seek_us, self._eager_until_us = now_us + _SEEK_US, now_us + _EAGER_US
+            self.down_us = now_us
+            self._why_not = ""
+            self._seek_us = now_us + _SEEK_US
+            self._eager_until_us = now_us + _EAGER_US
         self._missed_us = now_us
 
     def is_missed(self, now_us: int) -> bool:

@@ -102,6 +102,7 @@ def _unread(connection: Connection, traffic: Callable[[int], Traffic], now_us: i
         answered = (acked - connection.acked) * 17 // 16
         heartbeats = min(received - known, answered, _HEARTBEATS_BYTES * period_us // SECOND)
         connection.overhead += heartbeats
-        connection.acked, connection.settled_us = acked, now_us
+        connection.acked = acked
+        connection.settled_us = now_us
         known += heartbeats
     return max(received - known, 0)

@@ -29,7 +29,9 @@ LINE_BYTES_MAX = 2_048
 _PERIOD_S = 10.0
 _READ_BYTES = 65_536  # what a pipe holds
 _READ_PAUSE_S = 0.02  # so that a flood takes little of the processor
-_PAUSE_S_MIN, _PAUSE_S_MAX = 0.1, 10.0  # before a restart; it doubles while runs are short
+# before a restart; it doubles while runs are short
+_PAUSE_S_MIN = 0.1
+_PAUSE_S_MAX = 10.0
 _SHORT_RUN_S = 5.0
 _GRACE_S = 3.0
 _MISSED_HEARTBEATS_MAX = 15
@@ -54,7 +56,8 @@ class Child(threading.Thread):
     ) -> None:
         super().__init__(name="child", daemon=True)
         self.restarts = 0
-        self._module, self._report = module, report
+        self._module = module
+        self._report = report
         self._line: bytes | None = line  # of the child that shall run; None: none shall
         self._changed = threading.Condition()
         self._output = Output(report)
@@ -159,11 +162,13 @@ class Output:
     def __init__(self, report: Callable[[LogLine], None]) -> None:
         self._report = report
         self._unfinished = b""
-        self._room, self._period_ends_s = 0, 0.0
+        self._room = 0
+        self._period_ends_s = 0.0
 
     def take(self, data: bytes, now_s: float) -> None:
         if now_s >= self._period_ends_s:
-            self._room, self._period_ends_s = LINES_MAX, now_s + _PERIOD_S
+            self._room = LINES_MAX
+            self._period_ends_s = now_s + _PERIOD_S
         whole, _, rest = (self._unfinished + data).rpartition(b"\n")
         self._unfinished = rest[:LINE_BYTES_MAX]
         if not whole or self._room < 0:

@@ -59,11 +59,14 @@ class _Hosted:
     """An actor and what waits for it."""
 
     def __init__(self, actor: Actor, context: Context) -> None:
-        self.actor, self.counters = actor, actor.counters
+        self.actor = actor
+        self.counters = actor.counters
         self.mailbox = Mailbox(context, actor.name.value)
         self.received: list[Any] = []  # from its port
         self.due_us = 0
-        self.now, self.took_us = Instant(0, 0), 0  # of its latest turn
+        # of its latest turn
+        self.now = Instant(0, 0)
+        self.took_us = 0
         self.is_away = False  # its turn runs on the second thread
         self.has_ended = False
 
@@ -82,8 +85,12 @@ class EventLoop:
         links: PeerLinks,
         report: Callable[[Any], None],
     ) -> None:
-        self._node, self._log, self._report = node, actors.log, report
-        self._peers, self._clients, self._links = peers, clients, links
+        self._node = node
+        self._log = actors.log
+        self._report = report
+        self._peers = peers
+        self._clients = clients
+        self._links = links
         in_order: list[Actor] = [actors.consensus, actors.log, actors.machine, actors.gateway]
         self._hosted = {actor.name: _Hosted(actor, context) for actor in in_order}
         self._mailbox = Mailbox(context, "event_loop")  # (destination, letter) of other threads
@@ -109,7 +116,9 @@ class EventLoop:
         second.join()
 
     def _serve(self) -> None:
-        peers, clients, links = self._peers, self._clients, self._links
+        peers = self._peers
+        clients = self._clients
+        links = self._links
         hosted = list(self._hosted.values())
         consensus, log, machine, gateway = hosted
         turns = hosted * 2
@@ -124,11 +133,13 @@ class EventLoop:
                 else:
                     self._send(self._mailbox.take())
 
-            now_us, wall_ms = time.monotonic_ns() // 1_000, time.time_ns() // 1_000_000
+            now_us = time.monotonic_ns() // 1_000
+            wall_ms = time.time_ns() // 1_000_000
             if now_us >= self._watchdog_due_us:
                 self._report_stall(now_us)
             for host in turns:
-                batch, mailbox = host.received, host.mailbox
+                batch = host.received
+                mailbox = host.mailbox
                 if not (batch or mailbox.letters or host.due_us <= now_us) or host.is_away:
                     continue
                 host.received = []
@@ -137,7 +148,8 @@ class EventLoop:
                 if host.has_ended:
                     host.due_us = NEVER_US
                     continue
-                host.now.us, host.now.wall_ms = now_us, wall_ms
+                host.now.us = now_us
+                host.now.wall_ms = wall_ms
                 if host is log and self._log.may_be_slow(batch, now_us):
                     host.is_away = True
                     self._slow_turns.put(batch)
@@ -146,7 +158,8 @@ class EventLoop:
                     self._send(outbox)
                 if host.took_us > _UNHEARD_US:
                     consensus.received += peers.drain(_PEER_BUDGET)
-                now_us, wall_ms = time.monotonic_ns() // 1_000, time.time_ns() // 1_000_000
+                now_us = time.monotonic_ns() // 1_000
+                wall_ms = time.time_ns() // 1_000_000
 
             if links.due_us <= now_us:
                 links.poll()

@@ -46,7 +46,8 @@ class HealthCheck:
         now_s = time.monotonic()
         is_over = now_s >= self._began_s + self._timeout_s + PROBE_CACHE_S
         if is_over or now_s >= max(self._began_s, self._awaited_s) + PROBE_CACHE_S:
-            self._number, self._began_s = self._number + 1, now_s
+            self._number = self._number + 1
+            self._began_s = now_s
             self._ask(Probe(self._number))
         number, read = self._readiness.result
         found = {part: "" for part in PARTS if part != EVENT_LOOP}

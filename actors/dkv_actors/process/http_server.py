@@ -49,13 +49,16 @@ class _Request(BaseHTTPRequestHandler):
     Only the request's first line counts. `wfile` stays empty while `answer` returns None."""
 
     protocol_version = default_request_version = "HTTP/1.1"
-    server_version, sys_version = "dkv", ""
-    error_content_type, error_message_format = _TEXT, "%(explain)s.\n"
+    server_version = "dkv"
+    sys_version = ""
+    error_content_type = _TEXT
+    error_message_format = "%(explain)s.\n"
     wfile: BytesIO
 
     def __init__(self, received: bytes, answer: Callable[[str], Answer | None]) -> None:
         self.raw_requestline = received.partition(b"\r\n")[0]
-        self.rfile, self.wfile = BytesIO(), BytesIO()
+        self.rfile = BytesIO()
+        self.wfile = BytesIO()
         if not self.raw_requestline.decode("latin-1").split():  # the parser would not answer
             self.raw_requestline = b"?"
         if not self.parse_request():
@@ -79,7 +82,8 @@ class _Exchange:
     """One connection: what it has sent, and what is left of its answer (None: it has none yet)."""
 
     def __init__(self, connection: socket.socket) -> None:
-        self.connection, self.deadline_s = connection, time.monotonic() + _TIMEOUT_S
+        self.connection = connection
+        self.deadline_s = time.monotonic() + _TIMEOUT_S
         self.received = b""
         self.unsent: bytes | None = None
 
@@ -100,8 +104,10 @@ class HttpServer(threading.Thread):
         self, address: Address, render: Callable[[], bytes], check: HealthCheck | Starting
     ) -> None:
         super().__init__(name="monitor", daemon=True)
-        self.check, self.render = check, render
-        self._rendered, self._rendered_until_s = b"", 0.0
+        self.check = check
+        self.render = render
+        self._rendered = b""
+        self._rendered_until_s = 0.0
         self._exchanges: list[_Exchange] = []  # the oldest first
         self._socket = listen(address, "metrics", "--metrics-address")
         self._socket.setblocking(False)

@@ -31,7 +31,8 @@ class Logger:
     def __init__(
         self, node: str, level: str, form: str = "text", clock: Callable[[], float] = time.time
     ) -> None:
-        self.form, self._clock = form, clock
+        self.form = form
+        self._clock = clock
         self._node = node
         self.busy_since_us = 0  # when the current write began (monotonic); 0: there is none
         self._floor = LEVELS.index(level)

@@ -24,7 +24,8 @@ class Members:
 
     def __init__(self, settings: Settings, logger: Logger, *, is_member: bool) -> None:
         """`is_member`: this node's log has a configuration. The data directory must be locked."""
-        self._settings, self._logger = settings, logger
+        self._settings = settings
+        self._logger = logger
         self._file: LocalSettings | None = None
         try:
             self._file = LocalSettings(settings.data_dir / "local_settings.db", self._warn)
@@ -42,7 +43,8 @@ class Members:
         """The addresses in --initial-cluster, else the remembered ones, else this node's alone. A
         member's option may name only some members; for the others the remembered addresses
         count."""
-        name, listening = self._settings.name, self._settings.listen_peer
+        name = self._settings.name
+        listening = self._settings.listen_peer
         remembered = {n: str(Address(*a)) for n, a in (self._remembered("members") or {}).items()}
         has_moved = self._remembered("listening") not in (None, str(listening))
         if remembered and has_moved and listening.host not in EVERYWHERE:

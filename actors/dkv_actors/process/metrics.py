@@ -26,7 +26,9 @@ from dkv.counters import Counters, Histogram
 from dkv.health import PARTS
 from dkv_actors.gateway.request_stats import RequestStats
 
-_FIRST, _LAST = 6, 25  # the buckets that are exported: 64 us to 34 s
+# the buckets that are exported: 64 us to 34 s
+_FIRST = 6
+_LAST = 25
 _STORAGE_TIMEOUT_S = 0.5
 _MICRO = 1_000_000
 

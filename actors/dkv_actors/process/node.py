@@ -64,10 +64,12 @@ class Node:
         check_settings(settings)
         self._etcd = etcd
         self._child: Child | None = None
-        self._settings, self._logger = settings, logger
+        self._settings = settings
+        self._logger = logger
         self._events: SimpleQueue[Event] = SimpleQueue()
         self._is_running = self._is_stopping = self._has_served = False
-        self._starting, self._reminder = Starting(), Reminder(0)
+        self._starting = Starting()
+        self._reminder = Reminder(0)
         self._disk = 0  # once the actors have the log
         self._failed: set[str] = set()  # actors
         self._gc = GcSettings()
@@ -98,7 +100,9 @@ class Node:
                 raise
 
     def _run(self, joining: Joining | None) -> None:
-        settings, credentials, report = self._settings, self._credentials, self._events.put
+        settings = self._settings
+        credentials = self._credentials
+        report = self._events.put
         http = self._serve_http()
         if self._etcd is not None:  # a port that is taken ends the start, as the others do
             listen(self._etcd.listen, CHILD, "--listen-etcd").close()
@@ -151,9 +155,11 @@ class Node:
 
     def _waits(self, why: str) -> None:
         """Log why this node has not joined: a new reason at once, the same one ever more rarely."""
-        now_us, message = time.monotonic_ns() // 1_000, f"this node waits to join: {why}"
+        now_us = time.monotonic_ns() // 1_000
+        message = f"this node waits to join: {why}"
         if message != self._starting.why:
-            self._starting.why, self._reminder = message, Reminder(now_us)
+            self._starting.why = message
+            self._reminder = Reminder(now_us)
         elif not self._reminder.is_due(now_us):
             return
         self._logger.say("warning", "joining", message)
@@ -229,7 +235,9 @@ class Node:
     def _exposition(self, actors: Actors) -> "Exposition":
         from dkv_actors.process.metrics import Exposition, Sources
 
-        consensus, gateway, directory = actors.consensus, actors.gateway, self._directory
+        consensus = actors.consensus
+        gateway = actors.gateway
+        directory = self._directory
         log_store = directory.log
         assert log_store is not None
         sources = Sources(
@@ -353,7 +361,8 @@ class Node:
         except DkvError as error:
             self._logger.say("error", "reload", f"{error}; the previous certificates stay in use")
             return
-        keys, zap_handler = self._credentials.keys, self._network.zap_handler
+        keys = self._credentials.keys
+        zap_handler = self._network.zap_handler
         zap_handler.peers = {**zap_handler.peers, **keys.peers}
         self._network.loop.post(Local.CONSENSUS, self._members.roster(keys))
         if self._etcd is not None and self._child is not None:  # it pins the server's key

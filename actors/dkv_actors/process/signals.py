@@ -19,7 +19,8 @@ class SignalThread(threading.Thread):
     def __init__(self, numbers: tuple[int, ...], handle: Callable[[int], None]) -> None:
         """`handle` is called on this thread, with the number of each signal."""
         super().__init__(name="signals", daemon=True)
-        self._numbers, self._on_signal = numbers, handle
+        self._numbers = numbers
+        self._on_signal = handle
         self._is_wanted = True
         signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
 

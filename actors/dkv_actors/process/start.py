@@ -87,7 +87,8 @@ def start(
             except NotYet as why:
                 waits(str(why))
                 time.sleep(_PAUSE_S)
-        seed, settings = introduction.seed, settings._replace(limits=introduction.limits)
+        seed = introduction.seed
+        settings = settings._replace(limits=introduction.limits)
         members.adopt(joined)
         members.remember()
         message = f"{settings.name} is a member now, as a learner until it has caught up"

@@ -21,7 +21,9 @@ class Commits:
     def __init__(self) -> None:
         self.under_way: int | None = None
         self.has_room = True
-        self._bytes, self._due_us = 0, NEVER_US  # of the next commit
+        # of the next commit
+        self._bytes = 0
+        self._due_us = NEVER_US
 
     @property
     def deadline(self) -> int:
@@ -32,7 +34,8 @@ class Commits:
         """Note a change of about `size` bytes."""
         self._bytes += size
         if self._bytes >= STATE_COMMIT_BYTES:
-            self.has_room, self._due_us = False, 0
+            self.has_room = False
+            self._due_us = 0
         elif self._due_us == NEVER_US:
             self._due_us = now_us + STATE_COMMIT_US
 
@@ -47,20 +50,26 @@ class Commits:
         if self._due_us != NEVER_US:
             state.commit()
             self.under_way = state.applied
-            self.has_room, self._bytes, self._due_us = True, 0, NEVER_US
+            self.has_room = True
+            self._bytes = 0
+            self._due_us = NEVER_US
 
     def settle(self, state: State, *, wait: bool) -> int | None:
         """Return the last entry of a commit that has ended since the last call, or None."""
         if not state.store.settle(wait=wait):
             return None
-        durable, self.under_way = self.under_way, None
+        durable = self.under_way
+        self.under_way = None
         return durable
 
     def suspend(self) -> None:
         """Allow no change and no commit, because a snapshot is about to replace the state. Only
         `resume` or the end of the node may follow; a restart replays what was not committed."""
-        self.has_room, self._bytes, self._due_us = False, 0, NEVER_US
+        self.has_room = False
+        self._bytes = 0
+        self._due_us = NEVER_US
 
     def resume(self) -> None:
         """Go on with the state of the snapshot, which is committed."""
-        self.has_room, self.under_way = True, None
+        self.has_room = True
+        self.under_way = None

@@ -18,8 +18,11 @@ class Compactor:
     def __init__(
         self, runner: Runner, commits: Commits, counters: Counters, policy: Policy, drops: int
     ) -> None:
-        self._runner, self._commits, self._counters = runner, commits, counters
-        self._retention, self._drops = HistoryRetention(policy), drops
+        self._runner = runner
+        self._commits = commits
+        self._counters = counters
+        self._retention = HistoryRetention(policy)
+        self._drops = drops
         self._paused_us = 0  # until then, a backup or snapshot is being read
 
     def due_request(self, is_full: bool) -> tuple[bytes, ...]:
@@ -45,7 +48,9 @@ class Compactor:
 
     def _delete(self, state: State) -> Job:
         """Steps are rare while entries are being applied, because their answers wait for each."""
-        runner, steps, applied = self._runner, compact(state, self._drops), state.applied
+        runner = self._runner
+        steps = compact(state, self._drops)
+        applied = state.applied
         while True:
             while runner.now_us < self._paused_us or not self._commits.has_room:
                 yield max(self._paused_us, runner.now_us + TURN_WORK_US)
@@ -55,5 +60,6 @@ class Compactor:
             self._counters.add("versions_deleted", gone)
             changes = max(gone, self._drops)  # merges count too
             self._commits.add(changes * COMMAND_BYTES // 4, runner.now_us)
-            is_idle, applied = state.applied == applied, state.applied
+            is_idle = state.applied == applied
+            applied = state.applied
             yield runner.now_us + (STEP_US if is_idle else TURN_WORK_US)

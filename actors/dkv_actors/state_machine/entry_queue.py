@@ -29,19 +29,30 @@ class EntryQueue:
         self.applying: Steps[EntryResults] | None = None
         self.applied = AppliedEntries(state.limits, state.applied)
         self.expiry = ExpiryReports()
-        self._state, self._applier = state, Applier(state)
-        self._commits, self._counters, self._node, self._boot = commits, counters, node, boot
+        self._state = state
+        self._applier = Applier(state)
+        self._commits = commits
+        self._counters = counters
+        self._node = node
+        self._boot = boot
 
     def replace_state(self, state: State) -> None:
         """Go on with the state of a snapshot."""
-        self._state, self._applier, self.expiry = state, Applier(state), ExpiryReports()
+        self._state = state
+        self._applier = Applier(state)
+        self.expiry = ExpiryReports()
         self.applied.begin(state.applied)
 
     def apply(self, now_us: int, out: Outbox) -> int:
         """Apply entries. If this node proposed one, its results go to the gateway. Returns when the
         state machine must do its chores at the latest, in us."""
-        state, applier, waiting, commits = self._state, self._applier, self.waiting, self._commits
-        counts, end_us, deadline = self._counters.counts, state.work_us + TURN_WORK_US, NEVER_US
+        state = self._state
+        applier = self._applier
+        waiting = self.waiting
+        commits = self._commits
+        counts = self._counters.counts
+        end_us = state.work_us + TURN_WORK_US
+        deadline = NEVER_US
         while waiting and state.work_us < end_us and commits.has_room and state.is_checked:
             taken_us, entry, times = waiting[0]
             if entry.index <= state.applied:
@@ -59,7 +70,8 @@ class EntryQueue:
                 return 0
             self.applying = None
             waiting.popleft()
-            size, applier.expanded_bytes = len(entry.payload) + applier.expanded_bytes, 0
+            size = len(entry.payload) + applier.expanded_bytes
+            applier.expanded_bytes = 0
             commits.add(size + (outcome.commands or 1) * COMMAND_BYTES, now_us)
             counts["entries"] += 1
             counts["commands"] += outcome.commands

@@ -16,7 +16,8 @@ class Quota:
     """`size` is in bytes; 0 means no quota."""
 
     def __init__(self, size: int) -> None:
-        self.size, self.is_reached = size, False
+        self.size = size
+        self.is_reached = False
 
     def measure(self, state: State, out: Outbox) -> None:
         """Bring `is_reached` up to date, and log a change."""

@@ -45,7 +45,9 @@ class ReadQueue:
     """`queues` is empty if no read waits. `keep_history` is called while a backup is being read."""
 
     def __init__(self, runner: Runner, unsent: Unsent, keep_history: Callable[[], None]) -> None:
-        self._runner, self._unsent, self._keep_history = runner, unsent, keep_history
+        self._runner = runner
+        self._unsent = unsent
+        self._keep_history = keep_history
         self.queues: defaultdict[_Queue, deque[_Waiting]] = defaultdict(deque)
         # The queues that `serve` looks at, in their order. Full connections wait for `_sweep_us`.
         self._awake: dict[_Queue, deque[_Waiting]] = {}
@@ -77,7 +79,9 @@ class ReadQueue:
     def serve(self, applied: int) -> int:
         """Go on with the reads whose index is at most `applied` (-1: the state cannot be read yet).
         Returns when to call this again at the latest; call it also after each entry."""
-        runner, queues, awake = self._runner, self.queues, self._awake
+        runner = self._runner
+        queues = self.queues
+        awake = self._awake
         if runner.now_us >= self._sweep_us:
             pause_us = _SWEEP_US + len(queues) * _REQUEST_US  # sweeps never take most of the time
             self._sweep_us = runner.now_us + pause_us if self._drop_late(applied) else 0
@@ -114,7 +118,8 @@ class ReadQueue:
     def _get(self, ready: deque[_Queue], applied: int) -> None:
         """Answer one request of each queue in turn, until the turn's work is done. Queues that
         could go on stay in `ready`."""
-        state, awake = self._runner.state, self._awake
+        state = self._runner.state
+        awake = self._awake
         end_us = state.work_us + TURN_WORK_US
         found: dict[int, tuple[list[int], list[bytes]]] = {}  # places and answers, by batch
         batch = left = 0
@@ -143,12 +148,14 @@ class ReadQueue:
 
     def _read_in_steps(self, queue: _Queue, state: State) -> Job:
         """Answer the reads of a queue, one after the other, until one has to wait."""
-        runner, reads = self._runner, self.queues[queue]
+        runner = self._runner
+        reads = self.queues[queue]
         while reads[0][0] <= state.applied and not self._unsent.is_full(queue[0]):
             _index, _deadline_us, batch, place, ops, caller = reads[0]
             if queue[1] == "snapshot":
                 self._keep_history()
-            applied, steps = state.applied, answer_read(state, ops[0], caller)
+            applied = state.applied
+            steps = answer_read(state, ops[0], caller)
             try:
                 next(steps)
             except StopIteration as end:
@@ -174,7 +181,8 @@ class ReadQueue:
     def _may_be_long(self, queue: _Queue) -> bool:
         """Whether this queue has a place among the long reads, or gets one now."""
         self._long = {each: name for each, name in self._long.items() if each in self._runner}
-        name, names = self._unsent.names.get(queue[0], ""), list(self._long.values())
+        name = self._unsent.names.get(queue[0], "")
+        names = list(self._long.values())
         if len(names) < _LONG_READS_MAX and (not name or names.count(name) < _LONG_READS_MAX // 4):
             self._long[queue] = name
         return queue in self._long
@@ -182,7 +190,8 @@ class ReadQueue:
     def _drop_late(self, applied: int) -> bool:
         """Tell the gateway of the reads whose deadline has passed. Returns whether all of them
         fitted into this turn."""
-        runner, now_us = self._runner, self._runner.now_us
+        runner = self._runner
+        now_us = self._runner.now_us
         late: defaultdict[int, list[int]] = defaultdict(list)  # places, by batch
         room = TURN_WORK_US // _REQUEST_US
         for queue, reads in list(self.queues.items()):

@@ -82,7 +82,9 @@ class Runner:
     def run(self) -> None:
         """Give each owner one step in turn, until all jobs have ended or sleep, or the turn's work
         is done. A job may start and cancel jobs, also itself."""
-        ready, asleep, work_us = self._ready, self._asleep, 0
+        ready = self._ready
+        asleep = self._asleep
+        work_us = 0
         for name in [name for name, (wake_us, _job) in asleep.items() if wake_us <= self.now_us]:
             self._add_ready(name, asleep.pop(name)[1])
         while ready and work_us < TURN_WORK_US:

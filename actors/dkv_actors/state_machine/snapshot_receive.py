@@ -50,8 +50,11 @@ class SnapshotReceiver:
     def __init__(
         self, runner: Runner, stores: Stores, counters: Counters, staged_bytes: int
     ) -> None:
-        self._runner, self._stores, self._disk = runner, stores, runner.state.meta().disk
-        self._counters, self._staged_bytes = counters, staged_bytes
+        self._runner = runner
+        self._stores = stores
+        self._disk = runner.state.meta().disk
+        self._counters = counters
+        self._staged_bytes = staged_bytes
         self._begin(stores.staged())
         runner.start(RECEIVING, self._verify)
 
@@ -98,7 +101,8 @@ class SnapshotReceiver:
             self._bytes = 0
             store.commit(Meta(self._disk), (), ())
         # Needed until the next commit: versions, their keys, and both again in the WAL.
-        has_room, out = self._stores.has_room(3 * self._staged_bytes), self._runner.out
+        has_room = self._stores.has_room(3 * self._staged_bytes)
+        out = self._runner.out
         if has_room:
             ask = AskChunk(self.last_id, self._copy, len(self.sessions), self._checksum)
             out.append((Local.CONSENSUS, ask))
@@ -138,8 +142,10 @@ class SnapshotReceiver:
                 store.add(version)
             self._bytes += len(chunk.versions)
         if again:
-            self._copy, self.sessions = 0, []
-        self._checksum, self._packed_meta = chunk.checksum, chunk.meta
+            self._copy = 0
+            self.sessions = []
+        self._checksum = chunk.checksum
+        self._packed_meta = chunk.meta
         self.sessions.extend(chunk.sessions)
         if not chunk.meta:
             return None
@@ -159,7 +165,9 @@ class SnapshotReceiver:
     def install(self, meta: Meta) -> Generator[int, None, State]:
         """Make the snapshot this node's state and return it; `keys` must be sorted. The commit
         decides: after it, a restart uses the snapshot."""
-        store, keys, old = self.store, self.keys, self._runner.state
+        store = self.store
+        keys = self.keys
+        old = self._runner.state
         assert store is not None
         yield from self._until_settled(store)
         store.commit(meta, self.sessions, ())

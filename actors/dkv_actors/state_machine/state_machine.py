@@ -85,9 +85,12 @@ class Machine:
         self._is_current = False  # as the gateway knows it
 
     def handle(self, batch: list[Any], now: Instant) -> Outbox:
-        runner, entries, state = self._runner, self._entries, self._runner.state
+        runner = self._runner
+        entries = self._entries
+        state = self._runner.state
         out: Outbox = []
-        runner.out, runner.now_us = out, now.us
+        runner.out = out
+        runner.now_us = now.us
         try:
             for letter in batch:
                 kind = type(letter)
@@ -180,7 +183,8 @@ class Machine:
     def _check(self, state: State) -> Job:
         if not state.is_checked:
             yield from self._runner.counted(check_store(state.store, state.keys))
-            state.is_checked, self.deadline = True, 0
+            state.is_checked = True
+            self.deadline = 0
             self._quota.measure(state, self._runner.out)
             if self._quota.is_reached:
                 self._runner.out.append((Local.CONSENSUS, Durable(0, is_full=True)))

@@ -26,7 +26,8 @@ from dkv_actors.state_machine.runner import Job, Runner
 
 # What an answer costs the node, with the poll that follows it. A turn must not make more answers
 # than the gateway can send, or the next polls pile up before the requests of writers.
-_ANSWER_US, _BYTES_PER_US = 200, 32
+_ANSWER_US = 200
+_BYTES_PER_US = 32
 _SLICES = 16  # of history, that are kept; each takes about as much memory as an answer
 _BATCH_BITS = 64
 _LATE = "this node has more events to tell than it could within the request's time"
@@ -36,13 +37,16 @@ _Changes = list[tuple[int, bytes]]  # (id, key), in the order of the ids
 
 class _Poll(WatchPoll):
     def __init__(self, state: State, letter: AwaitChanges, now_us: int) -> None:
-        self.caller, self.op = letter.caller, unpack_fast(letter.read, use_list=False)[0]
+        self.caller = letter.caller
+        self.op = unpack_fast(letter.read, use_list=False)[0]
         if denial := state.check_access(self.caller, self.op):
             raise Malformed(Code.DENIED, denial.message())
         super().__init__(state, arguments_of(self.op))
         wait_ms = 0 if self.has_other_access(state) else letter.wait_ms
-        self.batch, self.until_us = letter.batch, now_us + wait_ms * MS
-        self.name, self.deadline_us = self.caller.name, now_us + letter.ttl_ms * MS
+        self.batch = letter.batch
+        self.until_us = now_us + wait_ms * MS
+        self.name = self.caller.name
+        self.deadline_us = now_us + letter.ttl_ms * MS
         self.awaited = self.range  # a change of these keys wakes it
         self.timer = 0  # its element of `_timers`, if it has one
 
@@ -173,7 +177,8 @@ class Watches:
             self._recent_after = self._recent[-SUB_MAX - 1][0]
             del self._recent[:-SUB_MAX]
             if not (self._polls or self._was_used):
-                state.changed, self._recent = None, []
+                state.changed = None
+                self._recent = []
             self._was_used = False
 
     def _wake_range(self, keys: KeyRange, version_id: int) -> None:
@@ -260,7 +265,8 @@ class Watches:
     def _find(self, state: State, poll: _Poll) -> tuple[list[int], int]:
         """Return the next changes of a poll, and the id up to which there are no others. Raises
         `OperationRefused` if they are compacted."""
-        recent, is_recent = self._recent, poll.after >= self._recent_after
+        recent = self._recent
+        is_recent = poll.after >= self._recent_after
         first = bisect_left(recent, (poll.after + 1,))
         is_near = is_recent and len(recent) - first <= FEW
         if not is_near and (ids := poll.ids_by_keys(state)) is not None:

@@ -55,7 +55,8 @@ def open_state(
 
     Raises `Fault` if no file is intact. Otherwise a damaged file is no loss, because the start
     checks compare the state with the log."""
-    stores, damaged = [], dict[Path, Fault]()
+    stores = []
+    damaged = dict[Path, Fault]()
     for path in sorted([*folder.glob("state.db"), *folder.glob("state.*.db")]):
         try:
             stores.append(SqliteStateStore(path, disk, guard, wake))
@@ -84,7 +85,9 @@ class DataDirectory:
         """Raises `Fault` if the folder cannot be written or is in use. `warn` gets a sentence when
         a damaged file was renamed. `wake` is called, from any thread, when a commit of the state
         has ended."""
-        self.folder, self._warn, self._wake = folder, warn, wake
+        self.folder = folder
+        self._warn = warn
+        self._wake = wake
         self.guard = FileGuard(folder)
         self._stores: list[SqliteLogStore | SqliteStateStore] = []
         self._deleter = ThreadPoolExecutor(1, "deleting")  # a large file takes longer than a turn
@@ -194,7 +197,9 @@ class DataDirectory:
 
     def adopt(self) -> None:
         assert self._staged is not None, "nothing was installed"
-        old, self._state, self._staged = self._state, self._staged, None
+        old = self._state
+        self._state = self._staged
+        self._staged = None
         self._delete(old)
 
     def discard(self) -> None:

@@ -22,7 +22,9 @@ from pathlib import Path
 
 from dkv.limits import LOW_WATER_BYTES_MAX, LOW_WATER_SHARE
 
-ENOUGH, LOW, CRITICAL = 0, 1, 2
+ENOUGH = 0
+LOW = 1
+CRITICAL = 2
 
 
 def mark_of(disk: os.statvfs_result) -> int:
@@ -53,7 +55,9 @@ class FileDiskSpace:
         `prepared` how many bytes the files have in advance for new entries. `warn` is told, once,
         if the reserve file cannot be made."""
         self._warn = warn
-        self._folder, self._unsettled, self._prepared = folder, unsettled, prepared
+        self._folder = folder
+        self._unsettled = unsettled
+        self._prepared = prepared
         self._reserve = folder / "reserve"
         self._reserved = self._reserve.exists()
         self.mark = mark_of(os.statvfs(folder))
@@ -101,7 +105,8 @@ class FileDiskSpace:
             self._reserved = True
         except OSError as error:
             self._remove()
-            warn, self._warn = self._warn, None
+            warn = self._warn
+            self._warn = None
             if warn is not None:
                 warn(
                     f"{self._reserve} cannot be made ({error.strerror}), so this node may end if "

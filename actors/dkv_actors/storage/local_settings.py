@@ -42,7 +42,8 @@ class LocalSettings:
     gets a sentence when a damaged file was renamed. Any other failure raises `Fault`."""
 
     def __init__(self, path: Path, warn: Callable[[str], None]) -> None:
-        self._path, self._warn = path, warn
+        self._path = path
+        self._warn = warn
         self._values: dict[str, Any] = {}
         why = _limited(path, lambda: damage_in(path))
         if why:  # do not let sqlitedict open it: some errors end its thread silently

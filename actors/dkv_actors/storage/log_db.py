@@ -94,7 +94,8 @@ class SqliteLogStore:
             self._db.grow_wal(wal_bytes)
         except (sqlite3.Error, OSError) as error:
             raise fault_of(self._db.path, error) from error
-        self._dirty_pages, self._prepared_pages = 0, wal_bytes // PAGE_BYTES
+        self._dirty_pages = 0
+        self._prepared_pages = wal_bytes // PAGE_BYTES
 
     # -- entries ---------------------------------------------------------------------------------
     def entries(self, first: int, last: int) -> Iterator[Entry]:

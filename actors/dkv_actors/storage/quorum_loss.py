@@ -94,10 +94,8 @@ def forwarded(folder: Path) -> Iterator[tuple[Survivor, State]]:
 
 
 def _bring_forward(folder: Path, opened: ExitStack) -> tuple[Survivor, State]:
-    log_store, watermark_store = (
-        SqliteLogStore(folder / "log.db"),
-        FileWatermarkStore(folder / "watermark"),
-    )
+    log_store = SqliteLogStore(folder / "log.db")
+    watermark_store = FileWatermarkStore(folder / "watermark")
     opened.callback(log_store.close)
     opened.callback(watermark_store.close)
     hard = log_store.hard()
@@ -132,7 +130,8 @@ def _bring_forward(folder: Path, opened: ExitStack) -> tuple[Survivor, State]:
 
 
 def _apply(state: State, log_store: SqliteLogStore, last: int) -> dict[int, int]:
-    size, revisions = 0, {state.applied: state.revision}
+    size = 0
+    revisions = {state.applied: state.revision}
     for entry in log_store.entries(state.applied + 1, last):
         Applier(state).apply(entry)
         revisions[entry.index] = state.revision

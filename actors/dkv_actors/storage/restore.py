@@ -153,11 +153,9 @@ def _fill_directory(
     unfinished.touch(mode=0o600)
     sync_folder(directory.folder)
     with ExitStack() as opened:
-        log_store, watermark_store, state_store = (
-            directory.log_store(),
-            directory.watermark_store(),
-            directory.state_store(disk),
-        )
+        log_store = directory.log_store()
+        watermark_store = directory.watermark_store()
+        state_store = directory.state_store(disk)
         for store in (log_store, watermark_store, state_store):
             opened.callback(store.close)
         fill(state_store, seed, contents, parts)
@@ -187,7 +185,8 @@ def fill(
     store: Store, seed: ClusterSeed, contents: Contents, parts: Iterable[list[VersionTuple]]
 ) -> None:
     """Write the state. It may be committed in steps, because no node starts without a log."""
-    blank, size = store.meta(), 0
+    blank = store.meta()
+    size = 0
     for versions in parts:
         for version in versions:
             store.add(version)
@@ -207,7 +206,8 @@ def fill(
 
 
 def _meta(disk: int, seed: ClusterSeed, contents: Contents) -> Meta:
-    origin, base = contents.origin, base_of(seed, contents)
+    origin = contents.origin
+    base = base_of(seed, contents)
     return Meta(
         disk=disk,
         applied=base.index,

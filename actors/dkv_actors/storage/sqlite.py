@@ -60,7 +60,8 @@ class Database:
     def __init__(
         self, path: Path, cache_kib: int, guard: FileGuard | None = None, *, shared: bool = False
     ) -> None:
-        self.path, self._wal_path = path, path.with_name(path.name + "-wal")
+        self.path = path
+        self._wal_path = path.with_name(path.name + "-wal")
         self._shared = shared
         self._guard = guard or FileGuard(path.parent)
         with ExitStack() as opened:
@@ -160,7 +161,8 @@ class Database:
     def check_lengths(self) -> None:
         """Call this before a commit. Raises `Fault` if another process has changed the length of
         the file or its WAL."""
-        file, wal = os.lseek(self._file, 0, os.SEEK_END), os.lseek(self._wal, 0, os.SEEK_END)
+        file = os.lseek(self._file, 0, os.SEEK_END)
+        wal = os.lseek(self._wal, 0, os.SEEK_END)
         if file != self._file_bytes or wal < self._wal_bytes:
             shorter = self.path if file != self._file_bytes else self._wal_path
             raise Fault(

@@ -158,7 +158,8 @@ class _LogReader:
     """Reads the log once: verifies the chain, and collects what consensus needs to start."""
 
     def __init__(self, hard: HardState, watermark: Watermark, applied: int) -> None:
-        self.hard, self.watermark = hard, watermark
+        self.hard = hard
+        self.watermark = watermark
         self.last = hard.base
         self.tick = hard.base_tick
         self.entries: list[Entry] = []  # from the watermark's entry on

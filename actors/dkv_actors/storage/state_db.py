@@ -54,7 +54,9 @@ class SqliteStateStore:
     ) -> None:
         self._db = Database(path, _CACHE_KIB, guard, shared=True)
         self._read = self._db.reader.execute
-        self._new, self._given = Changes({}, {}), Changes({}, {})  # the latter: to the writer
+        # the latter: to the writer
+        self._new = Changes({}, {})
+        self._given = Changes({}, {})
         self._new_bytes = self._given_bytes = 0  # of the values in them
         self._writes = False  # a commit goes on
         # Id and checksum of each chunk, as one integer. The checksum of a changed chunk has no
@@ -123,7 +125,8 @@ class SqliteStateStore:
         self._new_bytes += len(version[2] or b"")
 
     def version(self, version_id: int) -> Version:
-        new, given = self._new.versions, self._given.versions
+        new = self._new.versions
+        given = self._given.versions
         return Version._make(new.get(version_id) or given.get(version_id) or self._find(version_id))
 
     def _find(self, version_id: int) -> VersionTuple:
@@ -151,7 +154,8 @@ class SqliteStateStore:
 
     def _content(self, chunk: int) -> list[VersionTuple]:
         """The versions of a chunk. Some may have been deleted since it was written."""
-        first, checksum = chunk >> _CHECKSUM_BITS, chunk & _CHECKSUM_MAX
+        first = chunk >> _CHECKSUM_BITS
+        checksum = chunk & _CHECKSUM_MAX
         for changes in (self._new, self._given):
             if first in changes.chunks:
                 return changes.chunks[first]
@@ -273,9 +277,12 @@ class SqliteStateStore:
         self, meta: Meta, changed: Iterable[tuple[int, bytes]], ended: Iterable[int]
     ) -> None:
         self.settle(wait=True)
-        self._given, self._new = self._new, Changes({}, {})
-        self._given_bytes, self._new_bytes = self._new_bytes, 0
-        self._meta, self._writes = meta, True
+        self._given = self._new
+        self._new = Changes({}, {})
+        self._given_bytes = self._new_bytes
+        self._new_bytes = 0
+        self._meta = meta
+        self._writes = True
         self._writer.begin(Transaction(self._given, meta, changed, ended))
 
     def settle(self, *, wait: bool = False) -> bool:
@@ -297,12 +304,14 @@ class SqliteStateStore:
             elif is_thin:
                 self._thinned.add(first)
             self._chunks.add(first << _CHECKSUM_BITS | checksum)
-        self._given, self._given_bytes = Changes({}, {}), 0
+        self._given = Changes({}, {})
+        self._given_bytes = 0
         self._writes = False
 
     def mark_diverged(self, meta: Meta) -> None:
         self.settle(wait=True)
-        self._new, self._new_bytes = Changes({}, {}), 0
+        self._new = Changes({}, {})
+        self._new_bytes = 0
         self.commit(meta, (), ())
         self.settle(wait=True)
 
@@ -326,7 +335,8 @@ class SqliteStateStore:
         return fault_of(self._db.path, error)
 
     def sizes(self) -> dict[str, int]:
-        pages, free = self._writer.pages, self._writer.free_pages
+        pages = self._writer.pages
+        free = self._writer.free_pages
         return {
             "state_bytes": self._db.bytes_on_disk(),
             "live_bytes": (pages - free) * PAGE_BYTES,

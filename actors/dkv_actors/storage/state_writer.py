@@ -62,7 +62,8 @@ class StateWriter:
     after an error."""
 
     def __init__(self, db: Database, wake: Callable[[], None]) -> None:
-        self._db, self._wake = db, wake
+        self._db = db
+        self._wake = wake
         self._commits: SimpleQueue[Transaction | None] = SimpleQueue()
         self.ended: SimpleQueue[Written | BaseException] = SimpleQueue()
         self.durations = Histogram()

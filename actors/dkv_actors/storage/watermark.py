@@ -61,7 +61,8 @@ class FileWatermarkStore:
     def _read_slot(self, number: int) -> tuple[int, Watermark] | None:
         size = _SLOT.size + _SUM_BYTES
         raw = os.pread(self._file, SLOT_BYTES, number * SLOT_BYTES)
-        body, digest = raw[: _SLOT.size], raw[_SLOT.size : size]
+        body = raw[: _SLOT.size]
+        digest = raw[_SLOT.size : size]
         if len(body) < _SLOT.size or _sum(body) != digest:
             return None
         magic, sequence, index, term, hard_term, vote, check = _SLOT.unpack(body)

@@ -148,7 +148,8 @@ def _refused(unusable: dict[Path, Fault], folder: Path) -> Fault:
 
 
 def _describe(survivor: Survivor, lost: Loss) -> None:
-    hard, last = survivor.hard, survivor.last
+    hard = survivor.hard
+    last = survivor.last
     facts = {
         "node": hard.name,
         "disk id": f"{hard.disk:016x}",

@@ -193,7 +193,8 @@ def restore(
     sizes = {limit: given.pop(limit) for limit in ("value_bytes_max", "request_bytes_max")}
     raised = {limit: size for limit, size in sizes.items() if size is not None}
     options = restore_options(given)
-    name, folder = options.name, data_dir or Path(f"{options.name}.dkv")
+    name = options.name
+    folder = data_dir or Path(f"{options.name}.dkv")
     if if_empty != (until is not None):
         raise Misconfigured(
             "--if-empty and --until TIME need each other: without an end, a founder that loses its "
@@ -285,10 +286,8 @@ def make_member(
         keys = counted(len(contents.orphans), "key")
         click.echo(f"orphans     {keys} outlived a lease under dkv 0.3.0, and will be deleted")
     summary = access_summary(contents.origin.access)
-    grants, revoked = (
-        counted(summary["grants"], "grant"),
-        counted(summary["revocations"], "revocation"),
-    )
+    grants = counted(summary["grants"], "grant")
+    revoked = counted(summary["revocations"], "revocation")
     click.echo(f"access      {grants}, {revoked}; repeat what was revoked after the backup")
     click.echo(
         f"limits      --value-bytes-max {limits.value_bytes_max} "

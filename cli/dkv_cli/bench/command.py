@@ -187,7 +187,9 @@ def _conclude(measured: report.Measured) -> None:
 # -- the run -------------------------------------------------------------------------------------
 class _Bench:
     def __init__(self, options: dict[str, Any], plan: BenchPlan, scratch: bytes) -> None:
-        self._options, self._plan, self._scratch = options, plan, scratch
+        self._options = options
+        self._plan = plan
+        self._scratch = scratch
         self._rng = Random()
         self._touched = False
         self._interrupted = False
@@ -261,7 +263,8 @@ class _Bench:
 
     def _load(self) -> Load:
         """The measured load: evenly drawn keys, and gets and puts in the requested share."""
-        plan, rng = self._plan, self._rng
+        plan = self._plan
+        rng = self._rng
         numbers = rng.choices(range(plan.keys), k=_DRAWS)
         draws = cycle([(rng.random() * 100 >= plan.gets, self._key(n)) for n in numbers])
         return self._load_of(draws.__next__, lambda _draw: None, single=plan.single)
@@ -295,10 +298,12 @@ class _Bench:
         *,
         single: bool,
     ) -> Load:
-        plan, key = self._plan, self._key(0)
+        plan = self._plan
+        key = self._key(0)
         ttl_ms = max(int(self._options["timeout"] * 1_000), 1)
         value = self._rng.randbytes(plan.value_size)
-        put, get = bytes_of("put", key, value=value), bytes_of("get", key)
+        put = bytes_of("put", key, value=value)
+        get = bytes_of("get", key)
         if self._options["read_level"] == "serializable":
             get = bytes_of("get", key, serializable=True)
         size = len(key) + len(value)

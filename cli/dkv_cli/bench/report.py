@@ -136,7 +136,8 @@ def _timing(found: Record) -> Table:
         one = found[kind]
         if one["count"]:
             shares = (time_words(one[f"{name}_us"]) for name, _share in _SHARES)
-            mean, longest = time_words(one["mean_us"]), time_words(one["max_us"])
+            mean = time_words(one["mean_us"])
+            longest = time_words(one["max_us"])
             table.add_row(kind, f"{one['per_second']:,.0f}", mean, *shares, longest)
     return table
 

@@ -39,7 +39,8 @@ class Authority:
 
     def found(self, now_s: int, days: int) -> Trust:
         """Return a trust file that names this authority and no server certificate yet."""
-        not_before, not_after = now_s - EARLIER_S, now_s + days * DAY_S
+        not_before = now_s - EARLIER_S
+        not_after = now_s + days * DAY_S
         body = pack([1, self.public, not_before, not_after])
         blob = self._key.sign(AUTHORITY_PREFIX + body).signature + body
         return Trust(self.public, not_before, not_after, blob, ())

@@ -17,7 +17,8 @@ from dkv_cli.files import is_stream
 def write_bundle(path: Path, folder: Path, name: str, typed: Named) -> str:
     """Write the bundle of a client in the folder, or replace an older one of that client. Returns
     in words what was done, and what is in it. Raises `Misconfigured`."""
-    trust, key = load_trust(folder / "trust"), folder / f"{name}.key"
+    trust = load_trust(folder / "trust")
+    key = folder / f"{name}.key"
     if not trust.server_certificates:
         message = f"{folder / 'trust'} names no server yet"
         raise CertificateError(f"{message}: type `dkvctl certs server --dir {folder}` first")
@@ -56,9 +57,11 @@ def _older(path: Path, name: str, trust: Trust) -> Bundle | None:
 def _endpoints(typed: Named, old: Bundle | None, trust: Trust) -> tuple[tuple[str, ...], str]:
     """Return the endpoints for a bundle, and words that name them and their origin."""
     if typed.endpoint:
-        endpoints, origin = parse_endpoints(typed.endpoint, "--endpoint"), ""
+        endpoints = parse_endpoints(typed.endpoint, "--endpoint")
+        origin = ""
     elif old is not None and old.endpoints:
-        endpoints, origin = old.endpoints, " (as before)"
+        endpoints = old.endpoints
+        origin = " (as before)"
     else:
         try:
             target = find_target(typed)
@@ -66,5 +69,6 @@ def _endpoints(typed: Named, old: Bundle | None, trust: Trust) -> tuple[tuple[st
             return (), f"no endpoints ({error}); --endpoint adds them"
         if not target.endpoints or authority_of(target) != trust.authority:
             return (), "no endpoints (dkvctl does not use this cluster now); --endpoint adds them"
-        endpoints, origin = target.endpoints, " (those that dkvctl uses now)"
+        endpoints = target.endpoints
+        origin = " (those that dkvctl uses now)"
     return endpoints, f"endpoints {','.join(endpoints)}{origin}"

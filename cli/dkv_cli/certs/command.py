@@ -351,7 +351,8 @@ def renew(names: tuple[str, ...], folder: Path, days: int | None, new_key: bool)
             _show_authority(made, made.found())
         own = [name for name in names if made.newest(name) or not made.has_x509(name)]
         for certificate in made.named(own) if names else made.expiring():
-            name, role = certificate.name, certificate.role
+            name = certificate.name
+            role = certificate.role
             _show(made, made.rekey(name) if new_key else made.certify(name, role, days, renew=True))
         if any(map(made.has_x509, names)) if names else (folder / "etcd-ca.crt").exists():
             for line in _x509(made).renew(names, days):
@@ -473,7 +474,8 @@ def _new_passphrase(lock: bool) -> str | None:
 
 
 def _show_authority(folder: Folder, news: str) -> None:
-    key, trust = folder.path / "authority.key", folder.path / "trust"
+    key = folder.path / "authority.key"
+    trust = folder.path / "trust"
     if news in ("made", "completed"):
         click.echo(f"{key}  secret: it signs certificates; do not copy it to a node")
     click.echo(f"{trust}  {news or 'unchanged'}: public; every node and client needs it")

@@ -65,8 +65,10 @@ class Folder:
     ) -> None:
         """`passphrase` returns the passphrase of a locked key file. `create`: make the folder if it
         does not exist."""
-        self.path, self._create = path, create
-        self._now_ms, self.now_s = now_ms, now_ms // 1_000
+        self.path = path
+        self._create = create
+        self._now_ms = now_ms
+        self.now_s = now_ms // 1_000
         self._passphrase = passphrase
         self._authority: Authority | None = None
 
@@ -204,7 +206,8 @@ class Folder:
 
     def _retire_key(self, name: str, serial: int) -> None:
         """Rename NAME.key to NAME-SERIAL.key, which needs no passphrase."""
-        path, retired = self.path / f"{name}.key", self.path / f"{name}-{serial}.key"
+        path = self.path / f"{name}.key"
+        retired = self.path / f"{name}-{serial}.key"
         if path.exists() and not retired.exists():
             path.rename(retired)
 
@@ -256,7 +259,8 @@ class Folder:
     def _check(self, certificate: Certificate, name: str, role: str) -> None:
         """Raise `CertificateError` unless the certificate has this name and role and fits its
         key."""
-        path, key = self._cert(name), self.path / f"{name}.key"
+        path = self._cert(name)
+        key = self.path / f"{name}.key"
         if (certificate.name, certificate.role) != (name, role):
             raise CertificateError(
                 f"{path} exists already, and belongs to the {certificate.role} {certificate.name}: "
@@ -319,7 +323,8 @@ class Folder:
 
     def _certificate(self, name: str) -> Certificate | None:
         """Return the certificate in NAME.cert, or None if it is missing or damaged."""
-        trust, path = self._read_trust(), self._cert(name)
+        trust = self._read_trust()
+        path = self._cert(name)
         if trust is None:
             raise CertificateError(self._no_authority())
         if not path.exists():

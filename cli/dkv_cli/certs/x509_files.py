@@ -44,14 +44,16 @@ class X509Files:
     raise `CertificateError`. `is_changed` tells whether a file was written."""
 
     def __init__(self, folder: Folder) -> None:
-        self._folder, self._now_s = folder, folder.now_s
+        self._folder = folder
+        self._now_s = folder.now_s
         self._authority_path = folder.path / "etcd-ca.crt"
         self.is_changed = False
 
     def authority(self) -> str:
         """Make or renew etcd-ca.crt. It keeps its key, so the pairs stay valid."""
         path = self._authority_path
-        old, news = _load(path), "unchanged"
+        old = _load(path)
+        news = "unchanged"
         if old is None or self._is_due(old):
             if old is not None:
                 self._key_of(old)
@@ -83,7 +85,8 @@ class X509Files:
         yield self.authority()
         wanted = set(names)
         for path in sorted(self._folder.path.glob(f"*{_PAIR}")):
-            name, old = path.name.removesuffix(_PAIR), _load(path)
+            name = path.name.removesuffix(_PAIR)
+            old = _load(path)
             if old is None or not self._is_own(old):
                 continue
             if name in wanted if wanted else self._is_due(old) or self._is_revoked(name, old):
@@ -91,7 +94,8 @@ class X509Files:
 
     def _pair(self, name: str, hosts: list[str], days: int | None, *, renew: bool) -> str:
         path = self._path(check_name(name))
-        old, key_path = _load(path), path.with_suffix(".key")
+        old = _load(path)
+        key_path = path.with_suffix(".key")
         if key_path.exists() and b"BEGIN DKV" in read_file(key_path):
             raise CertificateError(f"{key_path} is the key of {name}.etcd: choose another name")
         if old is None:
@@ -272,7 +276,8 @@ def _hosts(certificate: x509.Certificate) -> list[str]:
 
 
 def _times(certificate: x509.Certificate) -> tuple[int, int]:
-    start, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc
+    start = certificate.not_valid_before_utc
+    end = certificate.not_valid_after_utc
     return int(start.timestamp()), int(end.timestamp())
 
 

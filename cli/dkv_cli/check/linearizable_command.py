@@ -110,7 +110,9 @@ class _Workload:
     """Clients that read and write the same few keys, each at one node."""
 
     def __init__(self, options: dict[str, Any], prefix: bytes, clients: int, keys: int) -> None:
-        self._options, self._prefix, self._clients = options, prefix, clients
+        self._options = options
+        self._prefix = prefix
+        self._clients = clients
         self._keys = [prefix + b"%d" % n for n in range(keys)]
         self._recorders: list[AsyncRecorder] = []
 

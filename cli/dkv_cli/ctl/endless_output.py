@@ -21,7 +21,8 @@ class Stream:
 
     def __init__(self, form: str, columns: Sequence[str]) -> None:
         self._form = "jsonl" if form == "json" else form
-        self._columns, self._table = columns, Table(columns)
+        self._columns = columns
+        self._table = Table(columns)
         if callable(signal.getsignal(signal.SIGINT)):  # that of asyncio cannot end a blocked write
             signal.signal(signal.SIGINT, signal.default_int_handler)
         with suppress(OSError):  # the output is no file

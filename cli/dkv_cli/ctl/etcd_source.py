@@ -53,7 +53,8 @@ class EtcdPage(NamedTuple):
 
 async def read_pages(source: EtcdSource) -> AsyncIterator[EtcdPage]:
     """Yield at least one page. All are of the revision of the first. Raises `Ended`."""
-    start, end = source.prefix or b"\0", end_of_prefix(source.prefix) or b"\0"
+    start = source.prefix or b"\0"
+    end = end_of_prefix(source.prefix) or b"\0"
     revision = total = 0
     try:
         async with _channel(source) as channel:
@@ -67,7 +68,8 @@ async def read_pages(source: EtcdSource) -> AsyncIterator[EtcdPage]:
                 request = {"key": start, "range_end": end, "limit": PAGE_KEYS, "revision": revision}
                 reply = await read(request, metadata=metadata, timeout=source.timeout)
                 if not revision:
-                    revision, total = reply["header"]["revision"], reply.get("count", 0)
+                    revision = reply["header"]["revision"]
+                    total = reply.get("count", 0)
                 yield EtcdPage(revision, total, reply.get("kvs", []))
                 if not reply.get("more"):
                     return
@@ -104,7 +106,8 @@ def _method(channel: Channel, name: str) -> UnaryUnaryMethod[Message, Message]:
 def _channel(source: EtcdSource) -> Channel:
     try:
         url = urlsplit(source.url)
-        host, port = url.hostname, url.port or _PORT
+        host = url.hostname
+        port = url.port or _PORT
         is_valid = url.scheme in ("http", "https") and "@" not in source.url
     except ValueError:
         is_valid = False

@@ -18,7 +18,8 @@ from typing import IO, Any, NamedTuple
 
 from dkv_cli.output import from_json, json_text
 
-_BEGIN, _END = "dkv_export", "dkv_export_end"
+_BEGIN = "dkv_export"
+_END = "dkv_export_end"
 _FORMAT = 1
 _DIGEST_BYTES = 16
 _CHARACTERS_PER_BYTE = 6  # in JSON, at most
@@ -81,7 +82,8 @@ class JsonLinesWriter:
     """Writes an export to an open file. It is complete when `finish` has returned."""
 
     def __init__(self, file: IO[bytes], revision: int) -> None:
-        self._file, self._sum = file, _Sum()
+        self._file = file
+        self._sum = _Sum()
         self._write({_BEGIN: _FORMAT, "revision": revision})
 
     @property

@@ -68,7 +68,8 @@ def fresh_survey(
         if not (unheard or behind) or asked_s > give_up_s:
             break
         sleep(_POLL_S)
-        before, asked_s = survey, now_s()
+        before = survey
+        asked_s = now_s()
         survey = ask()
         if (survey["leader"], survey["term"]) != (before["leader"], before["term"]):
             since_s = asked_s = now_s()

@@ -93,13 +93,16 @@ def _changes(survey: dict[str, Any], wanted: Set[str], *, waits: bool) -> Iterat
         unwanted.sort(key=lambda name: (name in useful, name in healthy, name == survey["leader"]))
         is_first_useless = unwanted and unwanted[0] not in useful
         if not is_first_useless and wanted - members and len(members) < MEMBERS_MAX:
-            op, name = "member_add", min(wanted - members)
+            op = "member_add"
+            name = min(wanted - members)
             members.add(name)
         elif not is_first_useless and waits and members & wanted - votes.keys():
-            op, name = "member_promote", min(members & wanted - votes.keys())
+            op = "member_promote"
+            name = min(members & wanted - votes.keys())
             votes[name] = MemberHealth()
         elif unwanted:
-            op, name = "member_remove", unwanted[0]
+            op = "member_remove"
+            name = unwanted[0]
             members.remove(name)
             votes.pop(name, None)
         else:
@@ -133,8 +136,13 @@ class MemberSetter:
         now_s: Callable[[], float] = time.monotonic,
         sleep: Callable[[float], object] = time.sleep,
     ) -> None:
-        self._ask, self._wanted, self._waits, self._say = ask, wanted, waits, say
-        self._timeout_s, self._now_s, self._sleep = timeout_s, now_s, sleep
+        self._ask = ask
+        self._wanted = wanted
+        self._waits = waits
+        self._say = say
+        self._timeout_s = timeout_s
+        self._now_s = now_s
+        self._sleep = sleep
         self._give_up_s = now_s() + timeout_s
         self._reason = ""
 

@@ -267,7 +267,8 @@ class SharedOptions(click.Command):
 def _hidden_options() -> list[click.Option]:
     options = _options()
     for option in options:
-        option.envvar, option.hidden = None, True
+        option.envvar = None
+        option.hidden = True
     return options
 
 

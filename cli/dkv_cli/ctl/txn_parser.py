@@ -68,7 +68,9 @@ def read_compare(text: bytes) -> Compare:
     found = _COMPARE.fullmatch(text.strip())
     if found is None:
         raise click.UsageError("a compare looks like value(KEY) = TEXT, or absent(KEY)")
-    target, key, relation = _name(found[1]), _unquoted(found[2]), found[3]
+    target = _name(found[1])
+    key = _unquoted(found[2])
+    relation = found[3]
     operands = [_unquoted(word) for word in _split(found[4])]
     if target in ("exists", "absent"):
         if relation or operands:
@@ -121,7 +123,9 @@ def _make(name: str, words: list[bytes], options: dict[str, int]) -> Do | None:
 
 def _sort(typed: list[bytes]) -> tuple[list[bytes], dict[str, int]]:
     """Return the arguments and the options. A word in quotes is never an option."""
-    words, options, rest = list[bytes](), {}, iter(typed)
+    words = list[bytes]()
+    options = {}
+    rest = iter(typed)
     for word in rest:
         name, equals, value = word.partition(b"=")
         if word == b"--":
@@ -138,7 +142,9 @@ def _sort(typed: list[bytes]) -> tuple[list[bytes], dict[str, int]]:
 # -- words ---------------------------------------------------------------------------------------
 def _split(text: bytes) -> list[bytes]:
     """Return the words, still with their quotes."""
-    words, text, at = [], text.strip(), 0
+    words = []
+    text = text.strip()
+    at = 0
     while at < len(text):
         found = _WORD.match(text, at)
         if found is None:
@@ -155,7 +161,8 @@ def _unquoted(word: bytes) -> bytes:
 
 
 def _unescaped(found: re.Match[bytes]) -> bytes:
-    letter, digits = found[1][:1], found[1][1:]
+    letter = found[1][:1]
+    digits = found[1][1:]
     if digits:
         number = int(digits, 16)
         return bytes((number,)) if letter == b"x" else chr(number).encode(errors="surrogatepass")

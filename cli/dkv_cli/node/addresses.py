@@ -24,7 +24,8 @@ class Nodes(NamedTuple):
 def nodes_of(entries: str, pattern: str, peer_port: int = 2380, client_port: int = 3000) -> Nodes:
     """The nodes in a value of `--initial-cluster`. `pattern` is that of `--host`; empty: `{name}`.
     Raises `Misconfigured`."""
-    whole, ports = [], dict[str, str]()
+    whole = []
+    ports = dict[str, str]()
     for entry in split_addresses(entries, _OPTION) if entries.strip() else ():
         name, equals, place = entry.strip().partition("=")
         if not equals:
@@ -32,7 +33,8 @@ def nodes_of(entries: str, pattern: str, peer_port: int = 2380, client_port: int
         if both := _CLIENT_PORT.fullmatch(place):
             place, ports[name] = both.groups()
         elif ":" not in place.rpartition("]")[2]:
-            place, ports[name] = f"{place}:{peer_port}", str(client_port)
+            place = f"{place}:{peer_port}"
+            ports[name] = str(client_port)
         whole.append(f"{name}={place}")
     peers = parse_members(",".join(whole), _OPTION) if whole else {}
     clients = {

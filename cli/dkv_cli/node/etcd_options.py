@@ -45,7 +45,8 @@ def etcd_plan(given: dict[str, Any], settings: Settings) -> ChildPlan:
     )
 
     def first_line(credentials: NodeCredentials) -> bytes:
-        server, child = credentials.keys.server, credentials.child
+        server = credentials.keys.server
+        child = credentials.child
         if server is None:
             return port_settings.to_line()
         keys = child.public.decode(), child.secret.decode(), server.public.decode()
@@ -71,7 +72,9 @@ def _check_apart(listen: Address, settings: Settings) -> None:
 def _tls_files(given: dict[str, Any], *, is_open: bool) -> tuple[str, str, str]:
     """The paths of certificate, key and clients' authority; empty if there is none. An open port
     has TLS only if the options ask for it."""
-    cert, key, client_ca = given["etcd_cert"], given["etcd_key"], given["etcd_client_ca"]
+    cert = given["etcd_cert"]
+    key = given["etcd_key"]
+    client_ca = given["etcd_client_ca"]
     folder: Path | None = given["certs"]
     name = given["name"]
     if (cert is None) != (key is None):

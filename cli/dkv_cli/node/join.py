@@ -90,7 +90,8 @@ class Joiner:
     def _ask(self, op: str, **fields: Any) -> Any:
         from dkv.client import Client  # here, because most starts ask nobody
 
-        files, endpoints = self._settings.files, [str(a) for a in self._settings.contacts]
+        files = self._settings.files
+        endpoints = [str(a) for a in self._settings.contacts]
         security: dict[str, Any] = {"insecure": True}
         if files is not None:
             security = {"cert": files.peer_cert, "key": files.peer_key, "cacert": files.trust}

@@ -182,7 +182,8 @@ class _Cluster:
             if code in _FINAL or code == 2:
                 message = f"{name} ended with exit code {code}; its last lines say why"
                 click.echo(f"{message}. The others are stopped.", err=True)
-                self.code, self._ending = code, True
+                self.code = code
+                self._ending = True
                 return
             click.echo(f"{name} died ({_how(code)}): starting it again", err=True)
             self._start_at[name] = time.monotonic() + _RESTART_S

@@ -482,14 +482,16 @@ def _metrics(text: str) -> Address | None:
 
 def _retention(entries: int, mib: int) -> LogRetention:
     """How much log is kept. A short log also has a short tail, and is cut in small steps."""
-    tail, step = min(RETENTION.tail, entries // 2), min(RETENTION.step, max(entries // 8, 1))
+    tail = min(RETENTION.tail, entries // 2)
+    step = min(RETENTION.step, max(entries // 8, 1))
     return LogRetention(tail, entries, step, mib * MIB)
 
 
 def _places(given: dict[str, Any], typed: set[str], peer: Address, client: Address) -> Any:
     """The fields of `Settings` that say where the nodes are, and whether this one may found.
     `peer` and `client` are where it listens."""
-    name, pattern = given["name"], given["host"].strip()
+    name = given["name"]
+    pattern = given["host"].strip()
     members, clients = nodes_of(given["initial_cluster"], pattern, peer.port, client.port)
     listed = split_addresses(given["join"], "--join")
     asked = tuple(parse_address(a, "--join") for a in listed if a.strip())
@@ -499,7 +501,8 @@ def _places(given: dict[str, Any], typed: set[str], peer: Address, client: Addre
     if name not in members and (pattern or (is_newcomer and not asked)):
         host = pattern or ("" if peer.host in EVERYWHERE else peer.host)
         own = nodes_of(name, host, peer.port, client.port)
-        members, clients = members | own.peers, clients | own.clients
+        members = members | own.peers
+        clients = clients | own.clients
     if given["advertise_nodes"].strip():
         clients |= parse_members(given["advertise_nodes"], "--advertise-nodes")
     others = [clients.get(n, Address(a.host, client.port)) for n, a in members.items() if n != name]

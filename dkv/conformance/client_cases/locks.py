@@ -19,8 +19,11 @@ from dkv.conformance.fake_node import FakeReply, Seen
 from dkv.conformance.harness import Harness
 
 _NAME = b"lock"
-_HOLDER, _WAITER = 16**15 - 1, 16**15 - 2  # their keys sort after the client's
-_LONG_MS, _SHORT_MS = 30_000, 700
+# their keys sort after the client's
+_HOLDER = 16**15 - 1
+_WAITER = 16**15 - 2
+_LONG_MS = 30_000
+_SHORT_MS = 700
 _SOON_S = 5.0  # for what a client does at once
 
 
@@ -62,7 +65,8 @@ def _acquired(harness: Harness, number: int) -> Key:
 def _let_it_wait(harness: Harness, number: int, why_not: str) -> None:
     """Let time pass until the client waits for another contender in a new poll. It must not take
     the lock. A poll of its own key says nothing, because a holder has one too."""
-    since_s, others = time.monotonic(), (_key(_HOLDER), _key(_WAITER))
+    since_s = time.monotonic()
+    others = (_key(_HOLDER), _key(_WAITER))
 
     def waits() -> bool:
         return any(p.at_s > since_s and p.op[1] in others for p in harness.nodes["n1"].polls)

@@ -21,7 +21,8 @@ _FINAL = ("denied", "too_large", "bad_request", "unsupported", "compacted")
 _REFUSALS = 5  # per call, before it is answered
 _CALLS = 8
 _ALIKE = 4  # so many shortest pauses differ little if the client does not randomize them
-_SPREAD, _SPREAD_S = 0.12, 0.006
+_SPREAD = 0.12
+_SPREAD_S = 0.006
 _TIMER_S = 0.003  # a timer may end a pause this much too early
 
 

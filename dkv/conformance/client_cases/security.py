@@ -143,7 +143,8 @@ def no_node_at_first(harness: Harness) -> None:
 
 @client_case("C36")
 def a_dead_server_and_a_wrong_key(harness: Harness) -> None:
-    dead, alive = free_port(), harness.ports["n1"]
+    dead = free_port()
+    alive = harness.ports["n1"]
     harness.shut("n1")
     harness.listen("n1", harness.credentials.new)
     wrong = _words_of(harness, f"{HOST}:{alive}")
@@ -189,11 +190,14 @@ def the_key_stays_secret(harness: Harness) -> None:
 @client_case("C39", bundle=True)
 def the_endpoints_of_a_bundle(harness: Harness) -> None:
     harness.dismiss()
-    dead, alive = f"{HOST}:{free_port()}", harness.address("n1")
-    harness.files, harness.endpoints = harness.credentials.bundle(f"{dead},{alive}"), []
+    dead = f"{HOST}:{free_port()}"
+    alive = harness.address("n1")
+    harness.files = harness.credentials.bundle(f"{dead},{alive}")
+    harness.endpoints = []
     done(harness, harness.call("get", key=b"k"), "a get at the bundle's endpoints")
     harness.dismiss()
-    harness.files, harness.endpoints = harness.credentials.bundle(dead), [alive]
+    harness.files = harness.credentials.bundle(dead)
+    harness.endpoints = [alive]
     done(harness, harness.call("get", key=b"k"), "a get at the caller's endpoint")
 
 

@@ -13,7 +13,9 @@ from dkv.conformance.harness import Harness
 from dkv.limits import KIB, OPERATIONS_PER_MESSAGE_MAX, SEQUENCE_WINDOW
 
 _READING_S = 0.3  # how long a driver may need to read its lines
-_SHORT_MS, _LONG_MS, _PATIENT_MS = 1_800, 9_000, 60_000
+_SHORT_MS = 1_800
+_LONG_MS = 9_000
+_PATIENT_MS = 60_000
 _TOO_MANY = OPERATIONS_PER_MESSAGE_MAX + 76
 _TOO_LARGE = 512 * KIB  # all together
 _STUCK_S = 2.0  # if no call ends for so long, they all wait

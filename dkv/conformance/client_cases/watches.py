@@ -36,7 +36,8 @@ def a_node_that_ends_inside_a_revision(harness: Harness) -> None:
             return SILENCE
         return None
 
-    harness.react, harness.store.page_max = react, 2
+    harness.react = react
+    harness.store.page_max = 2
     _put(harness, b"before")
     _put(harness, b"a")
     _put(harness, b"b", b"c", b"d")
@@ -75,7 +76,8 @@ def changes_that_were_compacted(harness: Harness) -> None:
         if len(harness.asked("watch")) > 1:
             harness.store.compacted = 4
 
-    harness.react, harness.store.page_max = react, 1
+    harness.react = react
+    harness.store.page_max = 1
     for name in (b"before", b"a", b"lost", b"b", b"c"):
         _put(harness, name)
     number = harness.call("watch", prefix=_PREFIX, after=1, count=2)

@@ -29,14 +29,18 @@ ACCESS_LIMIT = "grant_bytes_max"
 def backup_part(state: State, fields: dict[str, Any]) -> bytes:
     """Return the packed answer to `snapshot`. Raises `Malformed` if this replica cannot continue
     the backup."""
-    revision, after, facts = fields["revision"], fields["after"], None
+    revision = fields["revision"]
+    after = fields["after"]
+    facts = None
     if fields["cluster"] not in (b"", state.incarnation.cluster):
         raise Malformed(Code.BAD_REQUEST, "the backup began in another cluster")
     if fields["index"] > state.applied or revision > state.revision:
         message = f"this node has applied {state.applied}, at revision {state.revision}"
         raise Malformed(Code.FUTURE_REVISION, message)
     if not revision:
-        revision, after, facts = state.revision, 0, facts_of(state)
+        revision = state.revision
+        after = 0
+        facts = facts_of(state)
     elif state.deleting > max(floor_of(fields["compacted"]), after):
         message = "versions that the backup still needs were compacted: start it again"
         raise Malformed(Code.COMPACTED, message)

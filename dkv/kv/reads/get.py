@@ -18,7 +18,8 @@ _pack = new_packer()
 def get(state: State, ops: tuple[Any, ...], caller: Caller, end_us: int) -> tuple[bytes, int]:
     """Answer gets until `state.work_us` reaches `end_us`, but at least one. Returns the packed
     answer, and how many of the last gets it lacks."""
-    index, cache = state.key_index, state.get_cache
+    index = state.key_index
+    cache = state.get_cache
     parts: list[bytes] = []
     check = state.access.check
     errors: list[tuple[int, int, int, str]] = []

@@ -21,10 +21,12 @@ from dkv.protocol.operations import Malformed
 
 def key_history(state: State, fields: dict[str, Any]) -> Steps[bytes]:
     """Return the packed answer to `history`. Raises `Malformed`."""
-    key, token = fields["key"], b""
+    key = fields["key"]
+    token = b""
     last = _last_shown(state, key, fields["token"]) if fields["token"] else None
     items: list[tuple[Any, ...]] = []
-    room, end_us = LIST_BYTES_MAX, state.work_us + STEP_US
+    room = LIST_BYTES_MAX
+    end_us = state.work_us + STEP_US
     while version_id := _next_id(state, key, last):
         if last and (len(items) >= fields["limit"] or room <= 0):
             token = last.id.to_bytes(VERSION_ID_BYTES) + state.incarnation.nonce
@@ -57,9 +59,11 @@ def _next_id(state: State, key: bytes, last: Version | None) -> int:
     """Return the id of the next version to show, or 0."""
     if last is None:
         latest = state.key_index.get(key)
-        version_id, is_put = id_of(latest), is_live(latest)
+        version_id = id_of(latest)
+        is_put = is_live(latest)
     elif last.id > state.floor:
-        version_id, is_put = last.previous, last.version != 1
+        version_id = last.previous
+        is_put = last.version != 1
     else:
         return 0
     return version_id if is_put or version_id > state.floor else 0

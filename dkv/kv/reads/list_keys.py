@@ -37,7 +37,8 @@ def list_keys(state: State, fields: dict[str, Any]) -> Steps[bytes]:
 def read_page(state: State, fields: dict[str, Any], through: int, room: int) -> Steps[PageRead]:
     """`fields` are the arguments of `list`. The page is as of the id `through`, unless they name
     a revision or have a token: all pages are as of the first one. Raises `Malformed`."""
-    start, end = fields["start"], fields["end"]
+    start = fields["start"]
+    end = fields["end"]
     check_range(start, end)
     if fields["revision"]:
         if state.incarnation.gaps.is_lost(fields["revision"]):
@@ -64,7 +65,9 @@ def read_page(state: State, fields: dict[str, Any], through: int, room: int) -> 
                 count = 0  # at most a tombstone precedes version 1, and that may be gone already
             elif version_id <= through:
                 found = state.version(version_id)
-                created, count, is_leased = found.created, found.version, found.lease > 0
+                created = found.created
+                count = found.version
+                is_leased = found.lease > 0
             elif state.work_us >= end_us:
                 yield
                 end_us = _begin_step(state, through)

@@ -19,7 +19,9 @@ _SHOWN_KEYS = 4  # per lease, in the list of all leases
 def list_leases(state: State, fields: dict[str, Any], caller: Caller) -> bytes:
     """Return the packed answer to `leases`. A token is the next lease, or the next key, and then
     the cluster's nonce. Raises `Malformed`."""
-    nonce, token, lease = state.incarnation.nonce, fields["token"], fields["lease"]
+    nonce = state.incarnation.nonce
+    token = fields["token"]
+    lease = fields["lease"]
     if token:
         state.check_nonce(token[len(token) - len(nonce) :])
     token = token.removesuffix(nonce)
@@ -41,7 +43,8 @@ def _one(state: State, caller: Caller, lease: int, start: bytes) -> tuple[list[A
 
 def _all(state: State, caller: Caller, start: int) -> tuple[list[Any], bytes]:
     items: list[Any] = []
-    size, end_us = 0, state.work_us + LEASE_KEYS_MAX
+    size = 0
+    end_us = state.work_us + LEASE_KEYS_MAX
     is_restricted = state.access.is_restricted(caller)
     for lease in state.leases.ids.since(start):
         if is_restricted and state.leases.by_id[lease].owner != caller.name:
@@ -59,7 +62,8 @@ def _visible_keys(state: State, caller: Caller, lease: int) -> tuple[bytes, ...]
     is_foreign = state.leases.by_id[lease].owner != caller.name and not caller.is_admin
     if is_foreign:
         return ()
-    keys, rights = state.leased.keys(lease), state.access.rights_of(caller)
+    keys = state.leased.keys(lease)
+    rights = state.access.rights_of(caller)
     return (
         tuple([key for key in keys if rights.covers(key, key + b"\0", False)]) if rights else keys
     )

@@ -26,7 +26,8 @@ class WatchPoll:
 
     def __init__(self, state: State, fields: dict[str, Any]) -> None:
         self.range: tuple[bytes, bytes] = fields["start"], fields["end"]
-        self._limit, self._only = fields["limit"], fields["only"]
+        self._limit = fields["limit"]
+        self._only = fields["only"]
         self._previous = fields["previous"]
         self._access: int = fields["access"]
         check_range(*self.range)

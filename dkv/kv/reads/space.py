@@ -26,12 +26,15 @@ _SEPARATOR = b"/"
 
 def space_usage(state: State, fields: dict[str, Any]) -> Steps[bytes]:
     """Return the packed answer to `space`. Raises `Malformed`."""
-    prefix, after, through = fields["prefix"], -1, floor_of(state.revision)
+    prefix = fields["prefix"]
+    after = -1
+    through = floor_of(state.revision)
     if fields["token"]:
         after, through, nonce = _read_token(fields["token"])
         state.check_nonce(nonce)
     found: dict[bytes, list[int]] = {}  # group → keys, live bytes, bytes of history
-    token, room = b"", 2 * LIST_BYTES_MAX
+    token = b""
+    room = 2 * LIST_BYTES_MAX
     while versions := state.store.scan(after, through=through):
         state.work_us += STEP_US
         for version_id, key, value, *_rest in versions:
@@ -42,7 +45,8 @@ def space_usage(state: State, fields: dict[str, Any]) -> Steps[bytes]:
                 is_live = is_latest and value is not None
                 counts[0] += is_live
                 counts[1 if is_live else 2] += len(key) + len(value or b"")
-        after, room = versions[-1][0], room - SLICE_BYTES
+        after = versions[-1][0]
+        room = room - SLICE_BYTES
         if room <= 0 or len(found) >= SPACE_NAMES_MAX:
             token = _pack_token(after, through, state.incarnation.nonce)
             break

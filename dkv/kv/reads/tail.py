@@ -38,14 +38,17 @@ class AppliedEntries:
     machine adds them; the gateway reads them."""
 
     def __init__(self, limits: ClusterLimits, applied: int) -> None:
-        self._checker, self._key_bytes_max = Checker(limits, INT_MAX), limits.key_bytes_max
+        self._checker = Checker(limits, INT_MAX)
+        self._key_bytes_max = limits.key_bytes_max
         # By index: size, entry, results, times at consensus, when it was committed and applied.
         self._kept: dict[int, tuple[int, Entry, EntryResults, EntryTimes, int, int]] = {}
         self.begin(applied)
 
     def begin(self, applied: int) -> None:
         """Forget all entries. The next one follows `applied`."""
-        self.first, self.last, self._bytes = applied + 1, applied, 0
+        self.first = applied + 1
+        self.last = applied
+        self._bytes = 0
         self._kept.clear()
 
     def add(
@@ -65,11 +68,13 @@ class AppliedEntries:
         """Return the `items` of an answer (docs/protocol.md), and the last entry that was looked
         at. It looks at a small part of all, so that the turn is short, but at whole entries."""
         index = max(query.after, self.first - 1)
-        end, room = index + query.limit, TAIL_HISTORY_BYTES // 64
+        end = index + query.limit
+        room = TAIL_HISTORY_BYTES // 64
         items = []
         while index < end and room > 0 and (kept := self._kept.get(index + 1)):
             size, entry, results, (received_us, saved_us), committed_us, applied_us = kept
-            index, room = index + 1, room - size
+            index = index + 1
+            room = room - size
             is_filtered = bool(query.prefix or query.author)
             commands = (
                 [*self._commands(entry, results, query)] if is_filtered or not query.brief else []

@@ -45,10 +45,13 @@ def _item_of(page: PageRead) -> Any:
 def _fill(state: State, reads: list[_Read], outcome: list[Any]) -> Steps[bytes]:
     """Replace the placeholders in `outcome`, the result of a transaction, by what its reads see."""
     revision, changes = outcome[2:]
-    room, end_us = TXN_READ_BYTES_MAX, state.work_us + STEP_US
+    room = TXN_READ_BYTES_MAX
+    end_us = state.work_us + STEP_US
     # Gets come first: a list can end early if the answer is full, a get cannot.
     for op, results, place in sorted(reads, key=lambda read: read[0][0] != "get"):
-        is_get, fields, before = op[0] == "get", arguments_of(op), results[place]
+        is_get = op[0] == "get"
+        fields = arguments_of(op)
+        before = results[place]
         if is_get and room <= 0:
             raise Malformed(Code.TXN_TOO_LARGE, "the gets of a transaction return 1 MiB at most")
         if state.work_us >= end_us:
@@ -56,7 +59,8 @@ def _fill(state: State, reads: list[_Read], outcome: list[Any]) -> Steps[bytes]:
             end_us = state.work_us + STEP_US
         version_id = id_at(revision, before) - 1 if before < changes else last_id_of(revision)
         page = yield from read_page(state, _as_list(fields) if is_get else fields, version_id, room)
-        results[place], room = _item_of(page) if is_get else page.result, page.room
+        results[place] = _item_of(page) if is_get else page.result
+        room = page.room
         state.work_us += OPERATION_US
     return pack_answer(revision, (outcome,))
 

@@ -18,7 +18,8 @@ class Focus(NamedTuple):
     upgrades: bool = False
 
     def plan(self, seed: int) -> Plan:
-        dice, fields = Random(f"focus {seed}"), self._asdict()
+        dice = Random(f"focus {seed}")
+        fields = self._asdict()
         moments = sorted(dice.randrange(self.seconds * 1_000) for _ in range(self.seconds // 4))
         names = dice.choices(fields.pop("faults"), k=len(moments))
         steps = tuple(draw_faults(dice, self.size, moments, names))

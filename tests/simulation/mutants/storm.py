@@ -59,7 +59,8 @@ class Storm:
         return Story(self._opening(), tuple(sorted(self.steps, key=lambda s: s.when_us)))
 
     def _opening(self) -> tuple[str, ...]:
-        profile, dice = self.profile, self.dice
+        profile = self.profile
+        dice = self.dice
         opening = [f"world {len(self.names)} nodes seed={self.seed} {profile.settings}".strip()]
         opening.append(f"candidates {profile.first}")
         opening += [] if profile.founding else ["start", "until serving"]
@@ -92,7 +93,8 @@ class Storm:
             self._value += 1
             put += f" and k{self.dice.randint(0, 4)} v{self._value}"
             put += " expected 1" if self.dice.random() < 0.2 else ""  # rarely true
-        number, count = self.dice.randrange(SESSIONS), 1 + put.count(" and ")
+        number = self.dice.randrange(SESSIONS)
+        count = 1 + put.count(" and ")
         first = self._sequence[number] + 1
         self._sequence[number] += count
         self._at(0, f"put {node} {put} session s{number} {first}")
@@ -131,7 +133,8 @@ class Storm:
 
     def _block(self) -> None:
         """Block one direction."""
-        one, other = self._victim(), self._one()
+        one = self._victim()
+        other = self._one()
         self._at(0, f"block {one} {other}" if self.dice.random() < 0.5 else f"block {other} {one}")
         self._at(self.dice.randint(100, 2_500), "heal")
 

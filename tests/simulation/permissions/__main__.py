@@ -29,7 +29,9 @@ def main() -> int:
     parser.add_argument("--from", type=int, default=1, dest="first", help="the first one")
     parser.add_argument("--processes", type=int, default=cores())
     wanted = parser.parse_args()
-    counts, failed, began = Counter[str](), 0, time.monotonic()
+    counts = Counter[str]()
+    failed = 0
+    began = time.monotonic()
     with Pool(wanted.processes) as pool:
         for found in pool.imap_unordered(_play, range(wanted.first, wanted.first + wanted.seeds)):
             if isinstance(found, str):

@@ -40,7 +40,8 @@ class Judge:
     """`counts` says how often each operation was allowed and denied."""
 
     def __init__(self, world: NamedWorld) -> None:
-        self._world, self.model = world, RuledStore()
+        self._world = world
+        self.model = RuledStore()
         self.counts: Counter[str] = Counter()
         self._moments = [Moment(0, 0, 0, {}, self.model.rules)]
         self._persons: dict[tuple[Any, ...], Person] = {}  # by what the log says of them
@@ -146,7 +147,8 @@ class Judge:
     def _explains_write(
         self, message: Message, place: int, sent: Moment, applied: int, told: Outcome
     ) -> bool:
-        who, op = message.who, message.ops[place]
+        who = message.who
+        op = message.ops[place]
         if op[0] == "put" and told.code == "invalid":  # the gateway may say so, before any rights
             fields = arguments_of(op)
             return any(fields[f"keep_{what}"] and fields[what] for what in ("lease", "value"))

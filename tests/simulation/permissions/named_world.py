@@ -24,7 +24,8 @@ class NamedWorld(SeedWorld):
             self._shown.add(connection)
             self.send_as(who, node, ("present", who.certificate))
         self._asked += 1
-        frame, user = pack_message(self._asked, ops, **header), who.certificate
+        frame = pack_message(self._asked, ops, **header)
+        user = who.certificate
         self.deliver(node, Local.GATEWAY, FromClient(user, user.decode(), frame))
         return self._asked
 

@@ -32,7 +32,8 @@ class Play:
 
     def run(self) -> Counter[str]:
         """Return what has happened how often. Raises `AssertionError` at the first difference."""
-        world, dice = self._world, self._dice
+        world = self._world
+        dice = self._dice
         world.serve()
         puts = [("put", key, b"1", None, dice.choice((0, 0, 6))) for key in dice.sample(KEYS, 8)]
         grants = [
@@ -56,7 +57,8 @@ class Play:
         return self._judge.counts + Counter(faced, new_leaders=len(world.invariants.leaders) - 1)
 
     def _is_settled(self) -> bool:
-        world, last = self._world, max(self._world.invariants.applied)
+        world = self._world
+        last = max(self._world.invariants.applied)
         return all(node.actors and node.state.applied == last for node in world.nodes.values())
 
     def _certify(self, name: str, key_name: str = "") -> Person:
@@ -66,7 +68,8 @@ class Play:
 
     def _fail(self) -> None:
         """Kill a node or cut it off, mostly the leader."""
-        world, dice = self._world, self._dice
+        world = self._world
+        dice = self._dice
         name = dice.choice([world.leader() or "n1", dice.choice(world.names)])
         if dice.random() < 0.6:
             world.crash(name)
@@ -76,9 +79,11 @@ class Play:
             world.after(dice.randrange(2 * SECOND), world.heal)
 
     def _ask(self) -> None:
-        dice, questions = self._dice, self._questions
+        dice = self._dice
+        questions = self._questions
         place = dice.randrange(len(self._persons))
-        who, pick = self._persons[place], dice.random()
+        who = self._persons[place]
+        pick = dice.random()
         if self._judge.model.rules.is_revoked(who) and dice.random() < 0.3:
             key_name = dice.choice(("", "", who.key_name, dice.choice(self._persons).key_name))
             who = self._persons[place] = self._certify(who.name, key_name)
@@ -109,7 +114,8 @@ class Play:
             self._judge.send(self._dice.choice(running), message, partial(self._heard, message))
 
     def _heard(self, message: Message, outcomes: list[Outcome]) -> None:
-        op, told = message.ops[0], outcomes[0]
+        op = message.ops[0]
+        told = outcomes[0]
         self._questions.heard(op, told)
         if op[0] == "open_session" and told.ok:
             self._sessions[message.who.name] = told.result[0]

@@ -32,7 +32,8 @@ _RARE = (("hash",), ("snapshot",), ("compact", None, 0), ("access_require", Fals
 class Questions(Drawing):
     def __init__(self, dice: Random, model: RuledStore) -> None:
         super().__init__(dice, model)
-        self._store, self._who = model, Person("")
+        self._store = model
+        self._who = Person("")
         self._pages: dict[str, list[tuple[dict[str, Any], bytes]]] = {}  # by operation
 
     def writes(self, who: Person, *, several: bool) -> tuple[Op, ...]:
@@ -56,7 +57,8 @@ class Questions(Drawing):
 
     def change(self, whom: Person) -> Op:
         """Return an admin's operation that changes somebody's rights, or what they apply to."""
-        dice, name = self._dice, whom.name
+        dice = self._dice
+        name = whom.name
         had = sorted(self._store.rules.grants.get(name, ()))
         fresh = dice.choice(_GRANTED), dice.random() < 0.7
         serial, key = dice.choice(((0, None), (0, whom.key), (-1, None), (-1, whom.key)))
@@ -80,7 +82,8 @@ class Questions(Drawing):
 
     def _fields(self, name: str) -> dict[str, Any]:
         dice, (start, end) = self._dice, self._range()
-        limit, revision = dice.choice((1, 2, 100)), self._revision()
+        limit = dice.choice((1, 2, 100))
+        revision = self._revision()
         fields: dict[str, Any]
         match name:
             case "get":

@@ -29,8 +29,11 @@ class Reading:
     """Each method of an operation says whether dkv's result is the model's, or raises `Refused`."""
 
     def __init__(self, model: RuledStore, moment: Moment, who: Person) -> None:
-        self._model, self._moment, self._who = model, moment, who
-        self._rules, self._keys = moment.rules, model.past[moment.revision]
+        self._model = model
+        self._moment = moment
+        self._who = who
+        self._rules = moment.rules
+        self._keys = model.past[moment.revision]
 
     def explains(self, op: Op, told: Outcome) -> bool:
         try:
@@ -62,7 +65,8 @@ class Reading:
         return bool(told) and agrees(page, told)
 
     def _history(self, told: Any, key: bytes, limit: int, token: bytes, **_level: bool) -> bool:
-        moment, rows = self._moment, {}
+        moment = self._moment
+        rows = {}
         for revision, changes in enumerate(self._model.changes[: moment.revision + 1]):
             rows |= {r: x for r, x in enumerate(changes, revision * SUB_MAX) if x.key == key}
         last = int.from_bytes(token[:8]) or 2**63
@@ -86,7 +90,9 @@ class Reading:
         return Counter(rows) == counts and all(name.startswith(prefix) for name in rows)
 
     def _leases(self, told: Any, lease: int, **_usual: Any) -> bool:
-        rules, who, rows = self._rules, self._who, []
+        rules = self._rules
+        who = self._who
+        rows = []
         for each, owner in sorted(rules.owners.items()):
             is_own = rules.owns(who, each)
             if each == lease or (not lease and (is_own or not rules.is_restricted(who))):
@@ -100,7 +106,8 @@ class Reading:
         """A revocation that another one covers need not be listed."""
         if not told:
             return False
-        rules, who = self._rules, self._who
+        rules = self._rules
+        who = self._who
         seen = {name for name, *_ in (*rules.grants.items(), *rules.revoked)}
         seen = seen if who.role == "admin" else seen & {who.name}
         grants = {name: {row[:2] for row in rows} for name, rows in told["names"]}

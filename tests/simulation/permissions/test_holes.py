@@ -18,9 +18,14 @@ from tests.support.model.rights import Person
 from tests.support.outcome import Outcome
 from tests.support.requests import keys_of, leased, txn
 
-WEB, BANK, ANYBODY = Person("web"), Person("bank"), Person("anybody")
-SECRET, VALUE = b"secret/password", b"hunter2"
-WEBS, BANKS = 11, 22  # leases
+WEB = Person("web")
+BANK = Person("bank")
+ANYBODY = Person("anybody")
+SECRET = b"secret/password"
+VALUE = b"hunter2"
+# leases
+WEBS = 11
+BANKS = 22
 OWN = {"start": b"web/", "end": b"web0"}
 REVOKE_WEB = ("access_revoke", WEB.name, WEB.serial, FAR_S)
 
@@ -93,7 +98,8 @@ def test_a_transaction_inside_a_transaction_is_checked(world: NamedWorld, inner:
 
 
 def test_a_put_in_a_transaction_tells_no_previous_value(world: NamedWorld) -> None:
-    put, guess = ("put", b"web/a", b"v"), ("value", "=", VALUE, SECRET)
+    put = ("put", b"web/a", b"v")
+    guess = ("value", "=", VALUE, SECRET)
     refused(world, txn(("get", SECRET), put))
     refused(world, txn(put, when=[guess]))
     refused(world, txn(when=[guess], name="read"))

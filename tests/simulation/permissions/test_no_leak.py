@@ -64,7 +64,9 @@ class History:
 
 
 def nothing_leaks(seed: int) -> None:
-    dice, one, other = Random(f"leak {seed}"), History(seed, 1), History(seed, 2)
+    dice = Random(f"leak {seed}")
+    one = History(seed, 1)
+    other = History(seed, 2)
     questions = Questions(dice, one.judge.model)
 
     def ask(who: Person, *ops: Op) -> None:
@@ -77,7 +79,8 @@ def nothing_leaks(seed: int) -> None:
     ask(ROOT, ("access_grant", SPY.name, PREFIXES[1], dice.random() < 0.5))
     ask(ROOT, ("grant", _APART, 2_000))
     for _ in range(_STEPS):
-        pick, number = dice.random(), dice.randrange(6)
+        pick = dice.random()
+        number = dice.randrange(6)
         lease = dice.choice([0, *(x for x in one.judge.model.ttls if x != _APART)])
         if pick < 0.2:
             ask(ROOT, ("put", number, None, lease if seed % 2 else lease and _APART))

@@ -37,7 +37,8 @@ def _bar(console: Console) -> Progress:
 def main() -> int:
     wanted = _arguments()
     console = Console(highlight=False)
-    totals, failures = Totals(), []
+    totals = Totals()
+    failures = []
     began = time.monotonic()
     with _bar(console) as progress:
         task = progress.add_task("", total=wanted.seeds)

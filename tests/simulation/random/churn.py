@@ -32,7 +32,9 @@ _FINAL = frozenset((Code.SUCCESSOR_UNFIT, Code.QUORUM_AT_RISK, Code.NOT_INVITED,
 
 class Churn:
     def __init__(self, world: World, dice: Random, lost: set[str]) -> None:
-        self.world, self.dice, self.lost = world, dice, lost
+        self.world = world
+        self.dice = dice
+        self.lost = lost
         self.size = len(world.names)
         self.made: Counter[str] = Counter()
         self.ever_removed: set[str] = set()

@@ -44,7 +44,10 @@ class Client:
         dice: Random,
         compacts: bool = False,
     ) -> None:
-        self.world, self.history, self.number, self.dice = world, history, number, dice
+        self.world = world
+        self.history = history
+        self.number = number
+        self.dice = dice
         self.nodes = world.names
         self.keeps_session = dice.random() < 0.75
         self.session: Session | None = None
@@ -94,8 +97,10 @@ class Call:
 
 class Worker:
     def __init__(self, client: Client, number: int) -> None:
-        self.client, self.number = client, number
-        self.world, self.dice = client.world, client.dice
+        self.client = client
+        self.number = number
+        self.world = client.world
+        self.dice = client.dice
         self.call: Call | None = None
         self._values = 0
 
@@ -123,7 +128,8 @@ class Worker:
         call = self.call = Call(ops, self.world.now_us + patience)
         client = self.client
         if client.session and call.op in _WRITES:
-            call.session, call.first = client.session, client.session.next(len(ops))
+            call.session = client.session
+            call.first = client.session.next(len(ops))
         elif call.op == "close_session":
             client.session = None
         call.began_us = self.world.now_us
@@ -131,7 +137,8 @@ class Worker:
 
     # -- what to do ------------------------------------------------------------------------------
     def _draw(self) -> tuple[Op, ...]:
-        dice, client = self.dice, self.client
+        dice = self.dice
+        client = self.client
         historian = client.historian
         if historian and historian.random() < 0.04:
             return (operation("compact", keep=historian.choice((0, 0, 3, 30))),)
@@ -141,7 +148,8 @@ class Worker:
             keys = [dice.choice(client.keys) for _ in range(dice.choice(_GATHERED))]
             return tuple(operation("get", key=key, serializable=serializable) for key in keys)
         if pick < 0.40:
-            limit, end = dice.choice((1_000, 1_000, 3)), end_of_prefix(PREFIX)
+            limit = dice.choice((1_000, 1_000, 3))
+            end = end_of_prefix(PREFIX)
             fields = {"start": PREFIX, "end": end, "limit": limit, "serializable": serializable}
             return (operation("list", **fields),)
         if pick < 0.41 and client.session and not client.session.open:

@@ -26,7 +26,8 @@ CALM_SYNC_US = (200, 3_000)
 
 class Faults:
     def __init__(self, world: World, dice: Random) -> None:
-        self.world, self.dice = world, dice
+        self.world = world
+        self.dice = dice
         self.counted: Counter[str] = Counter()
         self.lost: set[str] = set()  # nodes whose disks must not be used any more
         self.rolled_back: dict[str, SimDisk] = {}  # those put back as a whole
@@ -74,7 +75,8 @@ class Faults:
         """Cut the power in the middle of a turn, `steps` disk steps from now."""
         name = self._name(who)
         fuse = self.world.nodes[name].disk.fuse
-        fuse.blow_at, fuse.after = len(fuse.steps) + steps, after
+        fuse.blow_at = len(fuse.steps) + steps
+        fuse.after = after
         self._later(down_ms, lambda: self.start(name))
         return True
 
@@ -144,7 +146,9 @@ class Faults:
     def weather(self, loss: float, duplication: float, delay_us: tuple[int, int], ms: int) -> bool:
         """Lose, duplicate, delay and reorder frames everywhere."""
         world = self.world
-        world.loss, world.duplication, world.delay_us = loss, duplication, delay_us
+        world.loss = loss
+        world.duplication = duplication
+        world.delay_us = delay_us
         self._later(ms, self.calm)
         return len(world.names) > 1
 
@@ -163,7 +167,8 @@ class Faults:
         """Let the log's next sync take so long. With `inline` the node stands still meanwhile, if
         the log expects that sync to be quick."""
         node = self.world.nodes[self._name(who)]
-        node.stall_us, node.syncs_inline = ms * MS, inline
+        node.stall_us = ms * MS
+        node.syncs_inline = inline
         return True
 
     def failing_sync(self, who: int, part: str, done: bool, down_ms: int) -> bool:
@@ -242,7 +247,8 @@ class Faults:
         image = disk.copy()
 
         def put_back() -> None:
-            world, lost = self.world, name in self.lost or not self.may_lose
+            world = self.world
+            lost = name in self.lost or not self.may_lose
             if lost or world.nodes[name].disk is not disk:
                 return
             if is_remembered(world, name, image):
@@ -306,9 +312,12 @@ class Faults:
         self._cuts.clear()
         self.calm()
         for name, node in self.world.nodes.items():
-            node.sync_us, node.stall_us = CALM_SYNC_US, 0
-            node.disk.space_level, node.disk.full = 0, False
-            node.disk.fuse.blow_at, node.disk.fuse.fail_next = None, ""
+            node.sync_us = CALM_SYNC_US
+            node.stall_us = 0
+            node.disk.space_level = 0
+            node.disk.full = False
+            node.disk.fuse.blow_at = None
+            node.disk.fuse.fail_next = ""
             self.world.set_clock_rate(name, 1.0)
 
 

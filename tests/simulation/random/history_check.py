@@ -75,7 +75,8 @@ class ClientHistory:
             self._fits(kept.get(read.key, []), read)
         for operation in self.operations:
             if operation.op == "get":
-                revision, store = operation.revision or 0, operation.store or 0
+                revision = operation.revision or 0
+                store = operation.store or 0
                 read = SerializableRead(operation.key, operation.out, revision, store)
                 self._fits(kept.get(operation.key, []), read)
             elif operation.is_known and operation.value is not None and operation.ok:

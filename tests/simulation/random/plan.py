@@ -47,7 +47,8 @@ class Plan(NamedTuple):
 
 
 def draw(seed: int, seconds: int = SECONDS) -> Plan:
-    dice, churn = Random(f"plan {seed}"), Random(f"churning {seed}")
+    dice = Random(f"plan {seed}")
+    churn = Random(f"churning {seed}")
     size = dice.choice(SIZES)
     limits = ClusterLimits(
         state_hash_entries=dice.choice((16, 64, 1_024)),
@@ -117,7 +118,8 @@ def _absences(dice: Random, size: int, ms: int) -> list[Step]:
     draw_one = _Draw(dice, size)
     absences = []
     for _ in range(dice.randint(2, 4)):
-        at, who = dice.randint(0, ms - 6_000), dice.randrange(size)
+        at = dice.randint(0, ms - 6_000)
+        who = dice.randrange(size)
         long_ms = draw_one.ms(2_500, 6_000)
         fault = dice.choice((("crash", (who, long_ms)), ("partition", ((who,), 0, long_ms))))
         absences.append(Step(at, *fault))
@@ -159,7 +161,8 @@ class _Draw:
     """Draws the arguments of one fault."""
 
     def __init__(self, dice: Random, size: int) -> None:
-        self.dice, self.size = dice, size
+        self.dice = dice
+        self.size = size
 
     def who(self) -> int:
         return LEADER if self.dice.random() < 0.35 else self.dice.randrange(self.size)

@@ -89,7 +89,8 @@ class SeedRun:
     def _begin(self) -> None:
         world = self.world
         for node in world.nodes.values():
-            node.sync_us, node.syncs_inline = self.plan.sync_us, self.plan.seed % 2 == 0
+            node.sync_us = self.plan.sync_us
+            node.syncs_inline = self.plan.seed % 2 == 0
         if self.plan.upgrades:
             world.install("n1", Release(THIRD_LEVEL, "0.4.0"))
         world.start()
@@ -257,7 +258,8 @@ class SeedRun:
 
     def _finish_applications(self) -> None:
         """Wait until each application has succeeded once more, and the last lease has ended."""
-        world, end_us = self.world, self.world.now_us + FINISH_WITHIN_US
+        world = self.world
+        end_us = self.world.now_us + FINISH_WITHIN_US
         while (
             busy := [x.name for x in self.applications if not x.has_ended]
         ) or self.referee.model.ttls:

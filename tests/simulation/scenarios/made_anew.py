@@ -99,11 +99,13 @@ class _Application:
     """A process that mirrors the keys `config/`, holds a lock and counts."""
 
     def __init__(self, process: ClientProcess) -> None:
-        self.process, self.lock = process, process.kv.lock("job")
+        self.process = process
+        self.lock = process.kv.lock("job")
         self.mirror: dict[bytes, bytes] = {}
 
     def begin(self, setting: str) -> None:
-        kv, run = self.process.kv, self.process.run
+        kv = self.process.kv
+        run = self.process.run
         run(kv.put(f"config/{setting}", "v"))
         run(self.lock.acquire())
         self.process.start(self._follow())
@@ -122,7 +124,9 @@ class _Application:
 
 def check_made_anew(seed: int) -> None:
     dice = Random(f"anew {seed}")
-    size, founder, backup = (1, 3)[seed % 2], (THIS, THIS, OLDER)[seed % 3], None
+    size = (1, 3)[seed % 2]
+    founder = (THIS, THIS, OLDER)[seed % 3]
+    backup = None
     world = world_of(seed, *[founder] * size)
     world.serve()
     if seed % 4 == 0:
@@ -133,10 +137,12 @@ def check_made_anew(seed: int) -> None:
         # Without certificates all clients have one name, as two runs of one program have.
         old = _Application(processes.enter_context(ClientProcess(world, "old")))
         old.begin("old")
-        fence, token = old.lock.held, old.lock.token
+        fence = old.lock.held
+        token = old.lock.token
         assert old.count() == 1
         fill(world)
-        kept, cluster = what_clients_keep(world), world.call("n1", "members").result["cluster"]
+        kept = what_clients_keep(world)
+        cluster = world.call("n1", "members").result["cluster"]
         restart_all(world, THIS)
         check_accepted(world, dice.choice(world.names), kept)
         assert world.call("n1", "members").result["cluster"] == cluster

@@ -63,7 +63,8 @@ def test_small_commands_that_wait_together_become_one_entry() -> None:
 
 
 def test_writes_wait_one_round_trip_between_distant_members_also_under_load() -> None:
-    world, round_trip_us = World(seed=4, traced=False), 60 * MS
+    world = World(seed=4, traced=False)
+    round_trip_us = 60 * MS
     leader = world.serve()
     world.delay_us = (round_trip_us // 2, round_trip_us // 2 + 100)
     waits: list[int] = []

@@ -42,7 +42,8 @@ def test_an_outage_of_all_nodes_ends_no_session() -> None:
 
 def test_clocks_at_half_and_double_speed_still_elect_one_leader() -> None:
     world = World(seed=3)
-    world.nodes["n1"].clock_rate, world.nodes["n2"].clock_rate = 0.5, 2.0
+    world.nodes["n1"].clock_rate = 0.5
+    world.nodes["n2"].clock_rate = 2.0
     world.serve()
     for number in range(20):
         for name in world.names:

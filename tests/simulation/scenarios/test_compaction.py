@@ -148,7 +148,8 @@ def test_puts_at_the_quota_are_refused_until_there_is_room(through: str, seed: i
     world = under(Policy(100_000, 600_000, quota=15_000), seed)
     leader = world.serve()
     node = leader if through == "leader" else next(n for n in world.names if n != leader)
-    raft, written = world.nodes[leader].raft, 0
+    raft = world.nodes[leader].raft
+    written = 0
     while (reply := big(world, node, written)).ok and written < 10:
         written += 1
         world.run_until(lambda: raft.machine.durable >= raft.commit)

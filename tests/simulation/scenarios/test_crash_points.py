@@ -71,7 +71,8 @@ def test_the_story_has_every_kind_of_step() -> None:
 @pytest.mark.parametrize("step", range(len(STEPS)), ids=lambda i: f"{i}-{STEPS[i]}")
 def test_a_power_cut_at_any_step_loses_nothing(step: int, after: bool) -> None:
     fuse = Fuse()
-    fuse.blow_at, fuse.after = step, after
+    fuse.blow_at = step
+    fuse.after = after
     run_story(fuse)
     assert fuse.steps == STEPS[: step + 1]
 
@@ -83,7 +84,8 @@ def test_a_power_cut_during_creation_leaves_a_usable_directory(after: bool) -> N
     while number < steps:
         world = World(seed=12)
         disk = world.nodes["n2"].disk
-        disk.fuse.blow_at, disk.fuse.after = number, after
+        disk.fuse.blow_at = number
+        disk.fuse.after = after
         world.start()
         assert world.nodes["n2"].actors is None
         steps = max(steps, created_in_steps())

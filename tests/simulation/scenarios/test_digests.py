@@ -17,7 +17,9 @@ from tests.support.replica import Replica
 from tests.support.requests import txn
 from tests.support.world import World
 
-PUT, GET, LIST = ("put", b"k", b"v"), ("get", b"k"), ("list", b"k")
+PUT = ("put", b"k", b"v")
+GET = ("get", b"k")
+LIST = ("list", b"k")
 NEVER = (("version", "<", 0, b"k"),)
 ALONE: tuple[Op, ...] = (
     PUT,
@@ -76,7 +78,9 @@ def test_the_answer_to_other_writes_ends_no_node_and_changes_nothing() -> None:
     of_old = [row for row in TABLE.values() if row.level < THIRD_LEVEL]  # digests are short there
     assert {op[0] for op in ALONE} == {row.name for row in of_old if row.numbered}
     world = single_node()
-    session, state, tail = world.open_session("n1"), world.nodes["n1"].state, Reader(world, "n1")
+    session = world.open_session("n1")
+    state = world.nodes["n1"].state
+    tail = Reader(world, "n1")
     force_collisions(world)
     tail.read()
     codes = set()

@@ -9,7 +9,8 @@ from dkv.messages.messages import APPEND_BYTES_MAX
 from tests.support.seeds import seeds
 from tests.support.world import World
 
-LOW, CRITICAL = 1, 2
+LOW = 1
+CRITICAL = 2
 
 
 def fail_next(world: World, name: str, what: str) -> None:
@@ -165,7 +166,8 @@ def with_quick_disks(seed: int) -> tuple[World, str, str]:
     """Return a world whose nodes sync inline, its leader and a follower."""
     world = World(seed)
     for node in world.nodes.values():
-        node.sync_us, node.syncs_inline = (200, 500), True
+        node.sync_us = (200, 500)
+        node.syncs_inline = True
     leader = world.serve()
     for _ in range(10):
         assert world.put(leader, b"k", b"old").ok

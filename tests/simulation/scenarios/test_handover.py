@@ -7,7 +7,8 @@ from dkv.messages.messages import Hello, PreVote, RequestVote, Voted
 from tests.support.seeds import seeds
 from tests.support.world import World, everything
 
-THREE, FIVE = ("n1", "n2", "n3"), ("n1", "n2", "n3", "n4", "n5")
+THREE = ("n1", "n2", "n3")
+FIVE = ("n1", "n2", "n3", "n4", "n5")
 
 
 def served(seed: int, names: tuple[str, ...]) -> tuple[World, str, list[str]]:
@@ -22,7 +23,8 @@ def stop_and_write(world: World, leader: str, through: str, dying: str = "") -> 
     """Stop the leader. The next term has a leader, and a write succeeds, within half a second."""
     session = world.open_session(through)
     world.run(20 * MS)
-    term, began_us = world.nodes[leader].raft.term, world.now_us
+    term = world.nodes[leader].raft.term
+    began_us = world.now_us
     if dying:
         world.crash(dying)
     world.stop(leader)
@@ -72,7 +74,8 @@ def test_the_old_leader_stays_until_its_vote_has_arrived(seed: int) -> None:
     """The followers cannot reach each other yet, so the successor needs that vote."""
     world, leader, (first, second) = served(seed, THREE)
     world.blocked = {(first, second), (second, first)}
-    term, votes = world.nodes[leader].raft.term, list[object]()
+    term = world.nodes[leader].raft.term
+    votes = list[object]()
 
     def passes(_sender: str, _receiver: str, letter: object) -> bool:
         votes.extend([letter] if isinstance(letter, Voted) else [])
@@ -114,7 +117,9 @@ def test_a_leader_that_has_handed_over_does_not_campaign_while_it_waits(seed: in
     """Its successor is heard once and never leads. If this node won instead, its end would cost
     one more election."""
     world, leader, _followers = served(seed, FIVE)
-    term, askers, asked = world.nodes[leader].raft.term, set[str](), set[str]()
+    term = world.nodes[leader].raft.term
+    askers = set[str]()
+    asked = set[str]()
 
     def passes(sender: str, receiver: str, letter: object) -> bool:
         if isinstance(letter, PreVote):

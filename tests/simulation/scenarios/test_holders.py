@@ -39,7 +39,8 @@ def test_attack_20_a_waiter_whose_lease_has_ended_does_not_get_the_lock(
     scene: Scene, ending: str
 ) -> None:
     world, anna, ben, carl = scene
-    first, third = anna.kv.lock("job"), carl.kv.lock("job")
+    first = anna.kv.lock("job")
+    third = carl.kv.lock("job")
     anna.run(first.acquire())
     waiting = ben.start(ben.kv.lock("job", ttl=2 if ending == "expired" else 600).acquire())
     world.run(SECOND)

@@ -14,13 +14,15 @@ from tests.support.seeds import seeds
 
 
 def grant_near_the_share(seed: int) -> None:
-    dice, replica = Random(seed), Replica()
+    dice = Random(seed)
+    replica = Replica()
     replica.enter(Kind.OPENED, pack_opened(THIRD_LEVEL, b"nonce"))
     lasting = LEASES_MAX // 2 - 4  # the ids up to 20 come and go
     replica.request(*[("grant", 100 + n, 10**9) for n in range(lasting)], author="greedy")
     seen = set()
     for step in range(300):
-        author, lease = dice.choice(("greedy", "greedy", "anna")), dice.randint(1, 20)
+        author = dice.choice(("greedy", "greedy", "anna"))
+        lease = dice.randint(1, 20)
         leases = replica.state.leases.by_id
         if lease in leases:
             replica.request((dice.choice(("renew", "revoke")), lease), author=author)

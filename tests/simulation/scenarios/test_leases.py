@@ -104,7 +104,8 @@ def test_attack_05_a_full_gateway_takes_renewals() -> None:
 def test_renewals_take_four_entries_per_second() -> None:
     world = World(5, ["n1"])
     holding(world, 10)
-    before, asked = world.nodes["n1"].raft.commit, []
+    before = world.nodes["n1"].raft.commit
+    asked = []
     for _ in range(100):
         asked.append(world.send("n1", ("renew", 7)))
         world.run(10 * MS)
@@ -123,7 +124,8 @@ def test_attack_06_leases_that_end_at_once_take_several_entries() -> None:
 
 
 def test_attack_07_the_keys_of_a_lease_end_in_one_revision_and_in_order() -> None:
-    world, keys = World(7, ["n1"]), [b"%d" % number for number in range(4_095)]
+    world = World(7, ["n1"])
+    keys = [b"%d" % number for number in range(4_095)]
     holding(world, 5)
     do_all(world, "n1", [leased(key, 7) for key in keys])
     assert do(world, "n1", leased(b"one more", 7)).code == "leases_full"
@@ -147,7 +149,8 @@ def test_attack_24_a_plain_put_takes_the_key_from_its_lease_also_after_a_restart
 
 def test_a_snapshot_brings_the_leases_and_their_keys() -> None:
     world = World(8, retention=SHORT)
-    leader, lagging = holding(world, 15), follower_of(world)
+    leader = holding(world, 15)
+    lagging = follower_of(world)
     world.cut(lagging)
     write(world, leader, 30)
     world.run(3 * SECOND)
@@ -159,7 +162,8 @@ def test_a_snapshot_brings_the_leases_and_their_keys() -> None:
 
 
 def test_attack_27_after_a_restore_no_lease_ends_before_it_can_be_renewed() -> None:
-    old, world = World(9), World(10)
+    old = World(9)
+    world = World(10)
     holding(old, 10)
     old.run(8 * SECOND)
     backup = save(old, lambda _part: "n1")

@@ -66,7 +66,8 @@ def test_a_put_without_the_lease_passes_the_lock_on_and_leaves_no_key(scene: Sce
 
 @pytest.mark.parametrize("is_compacted", [False, True])
 def test_the_fence_of_a_paused_holder_does_not_come_back(scene: Scene, is_compacted: bool) -> None:
-    key, lease = scene.item.key, scene.item.lease
+    key = scene.item.key
+    lease = scene.item.lease
     scene.anna.cut()
     scene.do(Do.put(key, "x"))
     scene.ben.run(scene.waiting)
@@ -120,7 +121,9 @@ def test_a_holder_that_proclaims_outlasts_a_compaction(scene: Scene) -> None:
 
 
 def test_a_restore_that_undoes_proclaims_does_not_widen_the_fence(scene: Scene) -> None:
-    world, key, lease = scene.world, scene.item.key, scene.item.lease
+    world = scene.world
+    key = scene.item.key
+    lease = scene.item.lease
     backup = save(world, lambda _part: "n1")
     for number in range(5):
         scene.anna.run(scene.first.proclaim(f"{number}"))

@@ -181,7 +181,8 @@ def test_rounds_for_reads_do_not_wake_a_followers_gateway() -> None:
             rounds.append(world.now_us)
         return True
 
-    world.letter_filter, world.peer_filter = within, between
+    world.letter_filter = within
+    world.peer_filter = between
     began_us = world.now_us
     while world.now_us < began_us + SECOND:
         assert world.get(leader, b"k").ok

@@ -31,7 +31,8 @@ class Job:
     were sent to change something. `meanwhile` runs while such a request is under way."""
 
     def __init__(self, seed: int, size: int) -> None:
-        self.world, self.rng = World(seed, first(size)), Random(seed)
+        self.world = World(seed, first(size))
+        self.rng = Random(seed)
         self.changes: list[tuple[str, str]] = []
         self.meanwhile: Callable[[], None] = lambda: None
         self.starts_nodes = True
@@ -69,7 +70,8 @@ class Job:
 
     def _sleep(self, seconds: float) -> None:
         """Meanwhile all invited nodes start, and ask to join at the same moment."""
-        world, leader = self.world, self.world.leader()
+        world = self.world
+        leader = self.world.leader()
         records = world.nodes[leader].raft.config.records if leader and self.starts_nodes else ()
         for name in [record.name for record in records if not record.disk]:
             if name not in world.running():
@@ -177,7 +179,8 @@ def test_a_full_cluster_makes_room_for_a_newcomer() -> None:
 @pytest.mark.parametrize("seed", seeds(6))
 def test_any_list_is_reached_although_leaders_and_the_command_are_killed(seed: int) -> None:
     job = Job(seed, 3)
-    world, rng = job.world, job.rng
+    world = job.world
+    rng = job.rng
     assert world.put(world.serve(), b"k", b"v").ok
 
     def disturb() -> None:
@@ -189,7 +192,8 @@ def test_any_list_is_reached_although_leaders_and_the_command_are_killed(seed: i
 
     job.meanwhile = disturb
     for _ in range(3):
-        wanted, is_done = sorted(rng.sample(first(7), rng.randint(1, 5))), False
+        wanted = sorted(rng.sample(first(7), rng.randint(1, 5)))
+        is_done = False
         while not is_done:
             with suppress(Killed):
                 job.setter(wanted).carry_out()

@@ -355,7 +355,8 @@ def test_a_wiped_node_returns_under_its_name_after_it_was_replaced(seed: int) ->
     world.run_until(world.is_serving)
     assert world.put(lost, b"k", b"v").ok
     world.crash(lost)
-    new, world.nodes[lost].disk = world.nodes[lost].disk, old
+    new = world.nodes[lost].disk
+    world.nodes[lost].disk = old
     world.start(lost)
     world.run_until(lambda: world.nodes[lost].ended is not None)
     assert ending_of(world, lost) is ExitCode.REMOVED

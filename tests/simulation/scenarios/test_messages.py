@@ -64,7 +64,8 @@ def test_each_operation_is_answered_at_its_place_although_the_answers_come_in_pi
     for number, value in enumerate(values):
         assert world.put(leader, b"%d" % number, value).ok
     gets = [operation("get", key=b"%d" % number) for number in range(8)]  # too large for one answer
-    put, listing = operation("put", key=b"k", value=b"v"), operation("list", limit=1)
+    put = operation("put", key=b"k", value=b"v")
+    listing = operation("list", limit=1)
     outcomes = world.outcomes("n2", put, *gets, operation("members"), listing)
     assert [outcome.found.value for outcome in outcomes[1:9]] == values
     assert outcomes[0].result == 9

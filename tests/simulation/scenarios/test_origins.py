@@ -48,7 +48,8 @@ def test_only_one_of_two_commands_with_the_same_sequence_is_executed(through: st
     asked = world.ask(leader, "put", header, key=b"a", value=b"")
     node = leader if through == "the same node" else other
     again = world.ask(node, "put", header, key=b"b", value=b"")
-    one, two = world.reply(asked), world.reply(again)
+    one = world.reply(asked)
+    two = world.reply(again)
     assert sorted((one.code, two.code)) == ["ok", "sequence_reused"]
     executed, refused = (b"a", b"b") if one.ok else (b"b", b"a")
     assert {one.applied, two.applied} == {"yes", "no"}
@@ -185,7 +186,8 @@ def test_a_definitely_refused_write_is_never_applied_later(seed: int) -> None:
 def test_every_sequence_is_executed_once_under_loss_and_duplication(seed: int) -> None:
     world = World(seed)
     world.serve()
-    world.loss, world.duplication = 0.10, 0.30
+    world.loss = 0.10
+    world.duplication = 0.30
     clients = [LoadClient(world, number) for number in range(5)]
     for client in clients:
         client.start()

@@ -46,7 +46,8 @@ def log_obeys_its_limit(seed: int) -> None:
     dice = Random(seed)
     limit = dice.randint(1, 3) * MIB
     world = World(seed, retention=RETENTION._replace(bytes=limit), traced=False)
-    leader, away = world.serve(), follower_of(world)
+    leader = world.serve()
+    away = follower_of(world)
     if seed % 2:
         world.crash(away)
     written = 0
@@ -72,7 +73,8 @@ def test_the_log_obeys_its_limit_in_bytes(seed: int) -> None:
 
 def test_a_node_that_starts_with_a_lower_limit_cuts_its_log_without_a_new_entry() -> None:
     world = World(1, traced=False)
-    leader, follower = world.serve(), world.nodes[follower_of(world)]
+    leader = world.serve()
+    follower = world.nodes[follower_of(world)]
     for _ in range(3):
         assert world.put(leader, b"k", bytes(MIB)).ok
     world.run(5 * SECOND)
@@ -85,7 +87,8 @@ def test_a_node_that_starts_with_a_lower_limit_cuts_its_log_without_a_new_entry(
 def test_a_member_catches_up_with_entries_that_are_larger_than_a_fetch() -> None:
     limits = ClusterLimits(value_bytes_max=FETCH_BYTES_MAX, request_bytes_max=2 * FETCH_BYTES_MAX)
     world = World(1, limits=limits, traced=False)
-    leader, away = world.serve(), follower_of(world)
+    leader = world.serve()
+    away = follower_of(world)
     world.crash(away)
     for size in (1, FETCH_BYTES_MAX, 1, 1):
         assert world.put(leader, b"k", bytes(size)).ok
@@ -110,8 +113,10 @@ def entries_in_memory(node: Node) -> int:
 def overload(seed: int, *, at_leader: bool, mib: int) -> list[str]:
     """Put `mib` MiB while one state machine is slow, and renew a lease meanwhile and for two TTLs
     more. Then the state machine recovers. Returns what came of the puts."""
-    dice, world = Random(seed), World(seed, traced=False)
-    leader, door = world.serve(), follower_of(world)
+    dice = Random(seed)
+    world = World(seed, traced=False)
+    leader = world.serve()
+    door = follower_of(world)
     slow = world.nodes[leader if at_leader else (set(world.names) - {leader, door}).pop()]
     term = slow.raft.term
     assert do(world, door, txn(("grant", 7, 2_000), leased(b"held", 7))).ok
@@ -166,7 +171,8 @@ def test_a_leader_with_a_slow_state_machine_refuses_puts_and_takes_renewals(seed
 
 def test_a_leader_whose_state_db_hangs_lets_another_member_lead() -> None:
     world = World(1, traced=False)
-    leader, follower = world.serve(), follower_of(world)
+    leader = world.serve()
+    follower = follower_of(world)
     world.letter_filter = lambda name, _actor, letter: name != leader or type(letter) is not Apply
     assert world.put(follower, b"k", b"v").ok
     world.run(9 * world.timing.stall_us)
@@ -189,7 +195,8 @@ _FLOODS: tuple[tuple[Op, ...], ...] = (
 
 def flood_ends_no_lease(seed: int) -> None:
     """Clients ask a slow gateway for more than it can do, also on the connection that renews."""
-    dice, world = Random(seed), World(seed, traced=False)
+    dice = Random(seed)
+    world = World(seed, traced=False)
     leader = world.serve()
     door = dice.choice((leader, follower_of(world)))
     assert do(world, door, txn(("grant", 7, 2_000), leased(b"held", 7))).ok

@@ -231,7 +231,8 @@ def test_a_read_that_needs_more_than_its_sender_is_not_stale(
 def test_a_read_through_any_node_sees_every_write_acknowledged_before_it(seed: int) -> None:
     world = World(seed)
     world.serve()
-    world.loss, world.duplication = 0.05, 0.30
+    world.loss = 0.05
+    world.duplication = 0.30
     last = 0
     for number in range(60):
         through = world.rng.choice(world.names)

@@ -30,7 +30,8 @@ from tests.support.world import World
 READS = tuple(name for name, kind in TABLE.items() if not kind.is_change)
 TOKENS = {"token", "cursor"}
 PAGED = [name for name in READS if TOKENS & arguments_of((name,)).keys()]
-ROUNDS, STEPS = 6, 12
+ROUNDS = 6
+STEPS = 12
 # Attributes of the state that may differ between replicas, because no result depends on them.
 LOCAL = {
     # They make reads faster, or measure them.
@@ -73,10 +74,12 @@ class Reading(RandomOperations):
 
     def step(self) -> None:
         """Send reads of every kind. Some still wait or run while the next entries are applied."""
-        dice, lease = self.dice, self.dice.randint(1, 3)
+        dice = self.dice
+        lease = self.dice.randint(1, 3)
         # These have a next page only after much data, so their tokens are made here.
         state = self.world.nodes[self.reader].state
-        nonce, row = state.incarnation.nonce, dice.randint(0, state.last_id)
+        nonce = state.incarnation.nonce
+        row = dice.randint(0, state.last_id)
         self.tokens["leases"].append(dice.choice(KEYS) + nonce)
         self.tokens["space"].append(pack((row, state.last_id, nonce)))
         for name in READS * 3:
@@ -95,7 +98,8 @@ class Reading(RandomOperations):
         """Keep the tokens of a result for later reads, and sometimes ask for the next page."""
         if not is_ok:
             return
-        name, fields = op[0], arguments_of(op)
+        name = op[0]
+        fields = arguments_of(op)
         self.answered.add(name)
         if any(fields.get(each) for each in TOKENS):
             self.answered.add(f"{name} continued")

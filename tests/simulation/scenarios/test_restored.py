@@ -26,7 +26,8 @@ def save(
     serializable: bool = False,
 ) -> bytes:
     """Save a backup as `dkvctl snapshot save` does. `node(n)` names the node for part n."""
-    file, parts = io.BytesIO(), []
+    file = io.BytesIO()
+    parts = []
     versions, after, of = world.call(node(0), "snapshot", serializable=serializable).result
     begun = {k: of[k] for k in ("cluster", "index", "revision", "compacted")}
     begun["serializable"] = serializable
@@ -43,7 +44,8 @@ def restore(world: World, name: str, data: bytes, salt: bytes = SALT) -> Content
     founding = ClusterSeed(b"", "", world.names, salt)
     contents = examine(BackupReader(io.BytesIO(data), "f"))
     world.wipe(name)
-    disk, number = world.nodes[name].disk, 50 + world.names.index(name)
+    disk = world.nodes[name].disk
+    number = 50 + world.names.index(name)
     store = MemoryStateStore(disk, number)
     fill(store, founding, contents, BackupReader(io.BytesIO(data), "f").versions())
     begin_log(MemoryLogStore(disk), MemoryWatermarkStore(disk), name, number, founding, contents)
@@ -67,7 +69,8 @@ def items(world: World, node: str) -> Any:
 @pytest.mark.parametrize("seed", range(3))
 def test_a_restored_cluster_has_keys_revisions_and_hash_of_the_backup(seed: int) -> None:
     world = filled(seed)
-    named, expected = world.call("n2", "hash").result, items(world, "n2")
+    named = world.call("n2", "hash").result
+    expected = items(world, "n2")
     data = save(world, lambda _: "n2")
     contents = {restore(world, name, data) for name in world.names}
     assert len(contents) == 1
@@ -103,7 +106,8 @@ def test_restored_keys_whose_lease_is_not_in_the_backup_are_deleted(level: int |
 def test_grants_are_restored() -> None:
     world = filled(3, keys=1)
     assert world.call("n1", "access_require", on=True).ok
-    expected, data = world.call("n1", "access").result, save(world, lambda _: "n1")
+    expected = world.call("n1", "access").result
+    data = save(world, lambda _: "n1")
     for name in world.names:
         restore(world, name, data)
     world.new_era()
@@ -209,7 +213,8 @@ def test_a_member_of_the_original_cluster_disturbs_no_restored_cluster() -> None
     world.crash("n3")
     world.run_until(lambda: world.is_serving("n1", "n2"))
     terms = [world.nodes[n].raft.term for n in ("n1", "n2")]
-    mine, world.nodes["n3"].disk = world.nodes["n3"].disk, old
+    mine = world.nodes["n3"].disk
+    world.nodes["n3"].disk = old
     old.hard = old.hard._replace(term=old.hard.term + 90)  # type: ignore[union-attr]
     world.invariants.distrusted.add("n3")
     world.start("n3")

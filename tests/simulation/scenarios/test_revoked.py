@@ -17,7 +17,9 @@ from dkv_actors.gateway.pending import CONFIRM_US, Principal
 from tests.support.outcome import Outcome
 from tests.support.world import Node, World, everything
 
-ROOT, EVE, WEB = "root:admin:1", "eve:admin:1", "web:writer:1"
+ROOT = "root:admin:1"
+EVE = "eve:admin:1"
+WEB = "web:writer:1"
 CHANGES = {
     "member_add": {"name": "n4"},
     "member_remove": {"name": "n1"},
@@ -204,7 +206,8 @@ def test_a_watch_works_right_after_its_grant_at_a_follower_that_lags() -> None:
     world.wait(200 * MS)
     world.lag()
     world.change("access_grant", name="web", prefix=b"b")
-    granted, other = watch(world, b"b"), watch(world, b"c")
+    granted = watch(world, b"b")
+    other = watch(world, b"c")
     world.wait(100 * MS)
     world.catch_up()
     assert world.reply(other, 100 * MS).code == "denied"
@@ -236,7 +239,8 @@ def test_a_restricted_name_sees_nothing_of_other_keys_in_the_status() -> None:
 
 
 def test_refusals_and_actions_are_logged_with_name_address_operation_and_key() -> None:
-    world, value = Secured(), b"the-secret"
+    world = Secured()
+    value = b"the-secret"
     node = world.first
     world.change("access_grant", name="web", prefix=b"a/", write=True)
     assert world.do(WEB, node, "put", key=b"a/1", value=value).ok

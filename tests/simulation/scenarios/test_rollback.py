@@ -50,7 +50,8 @@ def scene(seed: int) -> Scene:
 def refused_with(found: Scene, disk: SimDisk) -> str:
     """Start the victim on this disk twice. It must refuse with this text, and the others
     continue."""
-    world, victim = found.world, found.victim
+    world = found.world
+    victim = found.victim
     world.invariants.distrusted.add(victim)
     world.nodes[victim].disk = disk
     words = ""
@@ -78,11 +79,9 @@ def test_an_intact_disk_is_accepted() -> None:
 def test_a_log_rolled_back_is_found_by_its_watermark() -> None:
     found = scene(2)
     disk = found.latest
-    disk.hard, disk.entries, disk.meta = (
-        found.earlier.hard,
-        found.earlier.entries,
-        found.earlier.meta,
-    )
+    disk.hard = found.earlier.hard
+    disk.entries = found.earlier.entries
+    disk.meta = found.earlier.meta
     assert "shows that it had entry" in refused_with(found, disk)
 
 
@@ -257,7 +256,8 @@ def test_a_rolled_back_disk_neither_acknowledges_nor_votes_before_it_is_found(
     """The third node is cut off, so the leader and this disk alone could lose an acknowledged
     write. The leader's first letter carries the disk's match index."""
     found = scene(seed)
-    world, victim = found.world, found.victim
+    world = found.world
+    victim = found.victim
     leader = world.leader() or ""
     third = next(n for n in world.names if n not in (leader, victim))
     world.cut(third)
@@ -307,7 +307,8 @@ def test_a_snapshot_does_not_hide_that_a_disk_was_put_back(seed: int) -> None:
 def test_a_state_newer_than_its_log_is_refused() -> None:
     found = scene(13)
     disk = found.earlier  # log and watermark of an earlier moment
-    disk.meta, disk.sessions = found.latest.meta, found.latest.sessions
+    disk.meta = found.latest.meta
+    disk.sessions = found.latest.sessions
     disk.versions = found.latest.versions
     assert "was replaced by a copy from another time" in refused_with(found, disk)
 
@@ -335,7 +336,8 @@ def test_a_state_older_than_the_base_of_its_log_is_refused() -> None:
     assert disk.hard is not None
     assert disk.hard.base > Position(256, 0, b"")
     latest = disk.copy()
-    disk.meta, disk.versions = earlier.meta, earlier.versions
+    disk.meta = earlier.meta
+    disk.versions = earlier.versions
     world.put(leader, b"late/4", b"")
     words = refused_with(Scene(world, victim, earlier, latest), disk)
     assert f"the log begins after entry {disk.hard.base.index}" in words

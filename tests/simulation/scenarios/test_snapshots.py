@@ -153,7 +153,9 @@ def test_the_sender_accepts_writes_and_trims_its_log_meanwhile(seed: int) -> Non
 def test_lost_duplicated_and_late_chunks_do_no_harm(seed: int) -> None:
     world = World(seed, retention=SHORT, sizes=SMALL)
     _leader, lagging = left_behind(world)
-    world.loss, world.duplication, world.delay_us = 0.2, 0.5, (30, 20_000)
+    world.loss = 0.2
+    world.duplication = 0.5
+    world.delay_us = (30, 20_000)
     world.heal()
     world.run_until(lambda: installs(world, lagging) == 1, 60 * SECOND)
     world.loss = world.duplication = 0.0
@@ -276,7 +278,8 @@ def test_a_power_cut_at_any_step_leaves_a_node_that_can_start(
 ) -> None:
     for step in range(len(steps)):
         fuse = Fuse()
-        fuse.blow_at, fuse.after = step, after
+        fuse.blow_at = step
+        fuse.after = after
         assert run_story(fuse) == steps[: step + 1]
 
 

@@ -48,7 +48,8 @@ class Solo:
         self.state = State(self.store, ClusterLimits())
         policy = Policy(quota=quota)
         self._machine = Machine(self.state, MemoryStores(SimDisk()), "n1", 1, Counters(), policy)
-        self.now_us, self.is_full = self.state.tick * MS, False
+        self.now_us = self.state.tick * MS
+        self.is_full = False
         self._turn()
         if not self.state.applied:
             self.enter(Kind.OPENED, pack_opened(THIS.level))
@@ -166,7 +167,9 @@ def test_space_follows_live_data_in_any_order(seed: int) -> None:
 
 @pytest.mark.parametrize(("size", "every"), [(200, 6), (1, 2), (2_050, 4)])
 def test_deleting_some_keys_ends_the_quota(tmp_path: Path, size: int, every: int) -> None:
-    solo, dice, count = Solo(tmp_path, quota=256 * KIB), Random(1), 0
+    solo = Solo(tmp_path, quota=256 * KIB)
+    dice = Random(1)
+    count = 0
     while not solo.is_full:
         step = (10 if count else 200) * KIB // (size + 32)
         solo.do(*[put(b"k/%d" % n, dice.randbytes(size)) for n in range(count, count + step)])
@@ -185,7 +188,8 @@ def test_deleting_some_keys_ends_the_quota(tmp_path: Path, size: int, every: int
 
 def test_a_file_with_thin_chunks_is_mended_without_any_entry(tmp_path: Path) -> None:
     """Version 0.3.0 left each thinned chunk on its page."""
-    solo, dice = Solo(tmp_path), Random(1)
+    solo = Solo(tmp_path)
+    dice = Random(1)
     values = {b"k/%d" % number: dice.randbytes(200) for number in range(1_000)}
     solo.do(*[put(key, value) for key, value in values.items()])
     solo.rest()
@@ -217,7 +221,8 @@ def commit_meta(folder: Path, meta: Meta) -> None:
 
 
 def test_sessions_that_forget_their_answers_give_their_pages_back(tmp_path: Path) -> None:
-    solo, sessions = Solo(tmp_path), range(1, 51)
+    solo = Solo(tmp_path)
+    sessions = range(1, 51)
     solo.do(*[operation("open_session") for _ in sessions])
     refused = operation("delete", key=b"k", expected=1)
     for first, count in ((1, 400), (401, 1)):

@@ -16,7 +16,9 @@ class Reader:
     """Follows a node's log as a client does. `entries` has what it was told, by index."""
 
     def __init__(self, world: World, node: str, **fields: Any) -> None:
-        self.world, self.node, self.fields = world, node, fields
+        self.world = world
+        self.node = node
+        self.fields = fields
         self.entries: dict[int, dict[str, Any]] = {}
         self.next = {"after": 0}
         self.page: dict[str, Any] = {}
@@ -266,7 +268,8 @@ def _go_on(world: World, reader: Reader, waiting: dict[str, int]) -> None:
 
 
 def _compare(world: World, reader: Reader) -> None:
-    entries, page = world.nodes[reader.node].disk.entries, reader.page
+    entries = world.nodes[reader.node].disk.entries
+    page = reader.page
     assert {*range(max(page["first"], 2), page["last"] + 1)} <= reader.entries.keys()
     assert all(e["term"] == entries[i].term for i, e in reader.entries.items() if i in entries)
     assert all(e["applied_us"] is None or e["applied_us"] >= 0 for e in reader.entries.values())

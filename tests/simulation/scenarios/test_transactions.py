@@ -48,7 +48,8 @@ def test_attack_02_what_replicas_compare_has_no_sentences() -> None:
 
 
 def test_attack_08_deleted_keys_count_against_no_limit() -> None:
-    swept, unswept = opened(), opened()
+    swept = opened()
+    unswept = opened()
     for replica in (swept, unswept):
         replica.request(*[("put", b"%04d" % number, b"") for number in range(4_200)])
         assert replica.request(txn(("delete_range",)))[0].code is Code.TXN_TOO_LARGE
@@ -75,15 +76,18 @@ def test_attack_09_no_key_gets_two_versions_in_one_revision(ops: tuple[Op, ...])
 
 
 def test_attack_10_no_key_gets_a_lease_that_the_transaction_revokes() -> None:
-    replica, revoke = opened(), ("revoke", 7)
+    replica = opened()
+    revoke = ("revoke", 7)
     replica.request(("grant", 7, 9_000), leased(b"a/k", 7))
-    move, put = ("copy", b"a/", b"b/", True), leased(b"k", 7)
+    move = ("copy", b"a/", b"b/", True)
+    put = leased(b"k", 7)
     answers = replica.request(txn(put, revoke), txn(revoke, put), txn(move, revoke))
     assert [answer.code for answer in answers] == [Code.INVALID] * 3
 
 
 def test_attack_11_a_read_of_a_compacted_revision_is_refused_by_all_replicas() -> None:
-    swept, unswept = opened(), opened()
+    swept = opened()
+    unswept = opened()
     for replica in (swept, unswept):
         replica.request(PUT, PUT, ("compact",))
     assert swept.sweep()

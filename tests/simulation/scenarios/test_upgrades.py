@@ -38,7 +38,8 @@ class Pioneer:
     def _turn(self) -> None:
         if self._is_stopped:
             return
-        world, node = self._world, self._rng.choice(self._world.names)
+        world = self._world
+        node = self._rng.choice(self._world.names)
         if not self._session:
             world.then(world.ask(node, "open_session"), 1, self._opened)
         elif self._rng.random() < 0.5:
@@ -162,7 +163,8 @@ def test_an_old_node_that_comes_back_applies_nothing(seed: int, retention: LogRe
         assert world.outcomes(leader, ("put_new", b"%d" % number, b"v"))[0].ok
     world.run(2 * SECOND)
     disk = world.nodes[back].disk
-    applied, last = disk.meta.applied, max(disk.entries)
+    applied = disk.meta.applied
+    last = max(disk.entries)
     world.reinstall(back, THIS)
     world.run_until(lambda: world.nodes[back].ended is not None)
     assert world.endings == [(back, ExitCode.NEWER_NEEDED.name.lower())]

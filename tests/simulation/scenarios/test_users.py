@@ -15,7 +15,8 @@ from tests.simulation.scenarios.test_revoked import ROOT, Secured, verify
 from tests.support.outcome import Outcome
 
 PORT = "port"
-PUT, GET = ("put", b"pg/a", b"1"), ("get", b"pg/a")
+PUT = ("put", b"pg/a", b"1")
+GET = ("get", b"pg/a")
 
 
 class WithPort(Secured):

@@ -74,7 +74,8 @@ def test_attack_13_thousands_of_watchers_of_one_key_delay_nobody() -> None:
 
 def test_attack_14_a_snapshot_under_a_waiting_watch_hides_no_change() -> None:
     world = World(3, retention=SHORT)
-    leader, lagging = serve(world), follower_of(world)
+    leader = serve(world)
+    lagging = follower_of(world)
     asked = poll(world, lagging, revision=1, **prefix(b"007"))
     world.run(SECOND)
     world.cut(lagging)
@@ -87,7 +88,8 @@ def test_attack_14_a_snapshot_under_a_waiting_watch_hides_no_change() -> None:
 
 def test_attack_15_a_node_that_lags_repeats_nothing() -> None:
     world = World(4)
-    leader, lagging = serve(world), follower_of(world)
+    leader = serve(world)
+    lagging = follower_of(world)
     world.cut(lagging)
     world.put(leader, b"told", b"")
     cursor = world.call(leader, "watch").result[1]
@@ -118,7 +120,8 @@ def test_attack_17_a_deletion_at_the_compacted_revision_is_told() -> None:
 
 
 def test_the_next_compaction_deletes_the_tombstones_that_were_kept() -> None:
-    replica, put = opened(), ("put", b"0", b"")
+    replica = opened()
+    put = ("put", b"0", b"")
     replica.request(*[("put", b"%d" % number, b"") for number in range(4_096)])
     replica.request(txn(("delete_range",)), ("compact",))
     replica.sweep()
@@ -141,10 +144,12 @@ def test_the_compacted_revision_cannot_be_watched_after_a_restore_at_level_3() -
 
 
 def test_attack_18_after_a_restore_cursors_are_void_and_revisions_higher() -> None:
-    old, world = alone(8), World(9, ["n1"])
+    old = alone(8)
+    world = World(9, ["n1"])
     old.put("n1", b"k", b"saved")
     restore(world, "n1", save(old, lambda _part: "n1"))
-    token, cursor = old.put("n1", b"k", b"lost").result, old.call("n1", "watch").result[1]
+    token = old.put("n1", b"k", b"lost").result
+    cursor = old.call("n1", "watch").result[1]
     world.serve()
     assert world.put("n1", b"k", b"new").result > token
     assert world.call("n1", "watch", cursor=cursor).code == "compacted"
@@ -154,7 +159,8 @@ def test_attack_19_an_answer_ends_inside_a_revision_with_large_values() -> None:
     world = alone(10)
     for key in (b"a", b"b", b"c"):
         world.put("n1", key, bytes(MIB))
-    cursor, told = world.call("n1", "watch").result[1], []
+    cursor = world.call("n1", "watch").result[1]
+    told = []
     world.call("n1", "delete_range")
     for _ in range(3):
         (event,), cursor, *progress = world.call("n1", "watch", cursor=cursor, previous=True).result
@@ -175,7 +181,8 @@ def test_attack_26_ranges_that_every_change_pays_for_are_limited() -> None:
 
 
 def test_attack_26_polls_are_limited_and_end_with_their_connection() -> None:
-    front, op = GatewayHarness(), operation("watch", revision=1, wait_ms=1_000)
+    front = GatewayHarness()
+    op = operation("watch", revision=1, wait_ms=1_000)
     front.handle(LeaderHeard(1))
     for _ in range(WATCHES_OF_A_CLIENT_MAX // 1_000):
         front.send(*[op] * 1_000)
@@ -193,7 +200,8 @@ def test_attack_26_polls_are_limited_and_end_with_their_connection() -> None:
 
 def test_a_withdrawn_poll_frees_its_place_and_gets_no_answer() -> None:
     world = alone(13)
-    withdrawn, kept = poll(world, "n1", revision=1), poll(world, "n1", revision=1)
+    withdrawn = poll(world, "n1", revision=1)
+    kept = poll(world, "n1", revision=1)
     world.run(SECOND)
     assert world.call("n1", "withdraw", id=withdrawn).result is True
     world.run(MS)
@@ -228,8 +236,10 @@ def test_a_client_that_reads_nothing_gets_no_more_events() -> None:
 
 def test_a_node_that_is_cut_off_or_stops_ends_its_watches() -> None:
     world = World(12)
-    leader, away = serve(world), follower_of(world)
-    cut_off, stopped = poll(world, away, revision=1), poll(world, leader, revision=1)
+    leader = serve(world)
+    away = follower_of(world)
+    cut_off = poll(world, away, revision=1)
+    stopped = poll(world, leader, revision=1)
     world.cut(away)
     assert world.reply(cut_off, 4 * SECOND).code == "no_leader"
     world.stop(leader)
@@ -245,7 +255,8 @@ def test_an_invented_token_of_history_ends_no_node() -> None:
 
 def test_a_node_that_hears_the_leader_but_takes_no_entries_ends_its_watches() -> None:
     world = World(20)
-    leader, full = world.serve(), follower_of(world)
+    leader = world.serve()
+    full = follower_of(world)
     world.nodes[full].disk.space_level = 2
     assert world.put(leader, b"other", b"").ok  # a Write checks the space
     world.run(SECOND)

@@ -37,7 +37,8 @@ def last_index(world: World) -> int:
 @pytest.mark.parametrize("release", [OLD, THIS], ids=["level 3", "this level"])
 @pytest.mark.parametrize("seed", seeds(1))
 def test_only_a_client_that_may_write_makes_an_entry(seed: int, release: Release) -> None:
-    world, dice = SeedWorld(seed, ("n1", "n2", "n3", "n4"), traced=False), Random(seed)
+    world = SeedWorld(seed, ("n1", "n2", "n3", "n4"), traced=False)
+    dice = Random(seed)
     for name in world.names:
         world.install(name, release)
     leader = world.serve()
@@ -46,7 +47,8 @@ def test_only_a_client_that_may_write_makes_an_entry(seed: int, release: Release
     world.crash(removed)
     world.open_session(leader)
     world.run(SECOND)
-    before, codes = last_index(world), set[str]()
+    before = last_index(world)
+    codes = set[str]()
     for certificate in (*INTRUDERS, f"{removed}:node"):
         for node in world.running():
             replies = intrude(world, node, certificate, dice, 150)
@@ -70,7 +72,8 @@ def compare(size: int) -> Op:
 )
 def test_a_full_cluster_takes_deletes_but_no_other_bulk(full: Any, code: str) -> None:
     world = World(seed=1)
-    leader, node = world.serve(), follower_of(world)
+    leader = world.serve()
+    node = follower_of(world)
     place = {"session": world.open_session(node), "lowest": 1}
     for name in world.names:
         world.deliver(name, Local.CONSENSUS, full)
@@ -106,7 +109,8 @@ def test_a_full_cluster_takes_conditional_deletes_that_a_client_has_grouped(
         world.deliver("n1", Local.CONSENSUS, Durable(0, is_full=True))
 
         async def clean_up() -> list[Any]:
-            when, then = [If.value("other") == bytes(size)], [Do.delete("other")]
+            when = [If.value("other") == bytes(size)]
+            then = [Do.delete("other")]
             calls = [app.kv.txn(when, then) for _ in range(count)]
             return await asyncio.gather(app.kv.delete("k"), *calls)
 
@@ -117,7 +121,8 @@ def test_a_full_cluster_takes_conditional_deletes_that_a_client_has_grouped(
 def test_tail_shows_no_text_of_a_sender_as_an_operation_and_no_bulk_as_a_key() -> None:
     world = World(seed=3)
     leader = world.serve()
-    session, before = world.open_session(leader), last_index(world)
+    session = world.open_session(leader)
+    before = last_index(world)
     ops = DELETE, ("secret", b"value"), (b"put", b"k"), ("delete", BULK)
     world.outcomes(leader, *ops, session=session, first=1, lowest=1)
     (item,) = world.call(leader, "tail", after=before).result["items"]

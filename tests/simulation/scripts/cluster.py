@@ -161,7 +161,8 @@ class ScriptCluster:
 
     def take_held(self, rule: Rule) -> list[tuple[str, str, bytes]]:
         """Remove the held letters that match a rule, and return them with one frame per letter."""
-        taken, left = [], []
+        taken = []
+        left = []
         for sender, receiver, frame in self.world.held:
             envelope, letters = unseal(frame)
             for letter in letters:

@@ -73,7 +73,8 @@ def look(cluster: ScriptCluster, name: str) -> dict[str, Any]:
     node = cluster.world.nodes[name]
     if node.actors is None or getattr(node.raft, "role", None) is None:
         return {"role": "ended" if node.ended else "down"}
-    raft, role = node.raft, node.raft.role
+    raft = node.raft
+    role = node.raft.role
     hard = node.disk.hard
     return {
         "role": ROLES[type(role)],
@@ -99,7 +100,8 @@ def look(cluster: ScriptCluster, name: str) -> dict[str, Any]:
 
 def _of_node(cluster: ScriptCluster, name: str, words: list[str]) -> str | None:
     facts = look(cluster, name)
-    key, expected = words[0], words[1:]
+    key = words[0]
+    expected = words[1:]
     if key in ("leader", "follower", "candidate", "pre-candidate", "down", "ended", "no"):
         if key == "no":  # `no leader`, `no candidate`
             return facts["role"] if facts["role"] == expected[0] else None
@@ -109,17 +111,20 @@ def _of_node(cluster: ScriptCluster, name: str, words: list[str]) -> str | None:
         return facts["role"] if facts["role"] in ("down", "ended") else None
     if key not in facts:
         return f"is {facts['role']}, there is no {key!r}"
-    found, before = facts[key], cluster.before.get(name, {}).get(key)
+    found = facts[key]
+    before = cluster.before.get(name, {}).get(key)
     if isinstance(found, dict):
         member, *expected = expected
-        found, before = found.get(member), (before or {}).get(member)
+        found = found.get(member)
+        before = (before or {}).get(member)
     return None if _holds(found, expected, before) else f"{key} is {found}"
 
 
 def _holds(found: Any, expected: list[str], before: Any) -> bool:
     compare = operator.eq
     if expected[0] in COMPARE:
-        compare, expected = COMPARE[expected[0]], expected[1:]
+        compare = COMPARE[expected[0]]
+        expected = expected[1:]
     word = expected[0]
     if word == "same":
         return compare(found, before)
@@ -196,7 +201,8 @@ def _equal(cluster: ScriptCluster, names: list[str]) -> str | None:
         node = cluster.world.nodes[name]
         if node.actors is None:
             return f"{name} is down"
-        state, raft = node.state, node.raft
+        state = node.state
+        raft = node.raft
         found[name] = (raft.tail.last, state.applied, state.checksum, state.state_hash)
     if len(set(found.values())) == 1:
         return None

@@ -79,7 +79,8 @@ def _replicas(cluster: ScriptCluster, names: list[str]) -> Iterator[str]:
 
 def _sessions(cluster: ScriptCluster) -> Iterator[str]:
     leader = cluster.world.nodes[cluster.world.leader() or ""]
-    due, now = leader.state.sessions.next_expiry(), leader.raft.role.tick(leader.raft.now.us)
+    due = leader.state.sessions.next_expiry()
+    now = leader.raft.role.tick(leader.raft.now.us)
     if 0 < due < now - _LATE_MS:
         yield f"a session should have ended at {due}, and it is {now}"
 

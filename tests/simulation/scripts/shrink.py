@@ -13,14 +13,16 @@ def shrink(
     """Return a failing subsequence from which no single step can be removed (or `tries_max` is
     reached)."""
     left = tuple(steps)
-    chunks, tries = 2, 0
+    chunks = 2
+    tries = 0
     while left and tries < tries_max:
         size = -(-len(left) // chunks)
         for start in range(0, len(left), size):
             tries += 1
             fewer = (*left[:start], *left[start + size :])
             if fails(fewer):
-                left, chunks = fewer, max(chunks - 1, 2)
+                left = fewer
+                chunks = max(chunks - 1, 2)
                 break
         else:
             if size == 1:

@@ -79,7 +79,8 @@ class Interpreter:
     def world(self, size: str, _nodes: str, *settings: str) -> None:
         """`world 3 nodes seed=7 steady session_ttl=2s state_hash_entries=16 log_entries=8`"""
         given = dict(s.split("=") if "=" in s else (s, "") for s in settings)
-        timing, limits = Timing(), ClusterLimits()
+        timing = Timing()
+        limits = ClusterLimits()
         if "steady" in given:  # a leader without a majority does not step down
             timing = timing._replace(step_down_us=3_600 * SECOND)
         if "session_ttl" in given:
@@ -133,7 +134,8 @@ class Interpreter:
         300ms`."""
         within_us = WITHIN_US
         if "within" in words:
-            within_us, words = microseconds(words[-1]), words[:-2]
+            within_us = microseconds(words[-1])
+            words = words[:-2]
         text = " ".join(words)
         if words[0] == "serving":
             reached = self.cluster.until(lambda: self._world.is_serving(*words[1:]), within_us)
@@ -426,7 +428,8 @@ class Interpreter:
         while rest:
             match rest.pop(0):
                 case "and":
-                    key, value = rest.pop(0), rest.pop(0)
+                    key = rest.pop(0)
+                    value = rest.pop(0)
                     ops.append({"key": key.encode(), "value": value.encode()})
                 case "as":
                     name = rest.pop(0)

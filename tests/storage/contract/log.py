@@ -48,7 +48,8 @@ class LogPair:
         memory: type[MemoryLogStore] = MemoryLogStore,
         real: type[SqliteLogStore] = SqliteLogStore,
     ) -> None:
-        self._place, self._lives = place, 0
+        self._place = place
+        self._lives = 0
         self._kinds = memory, real
         self._disk = SimDisk()
         self._folder = place / "0"
@@ -151,7 +152,8 @@ class LogPair:
             watermark_store.write(seen)
 
     def _rows(self, dice: Random) -> None:
-        first, last = dice.randint(-1, 30), dice.randint(-1, 30)
+        first = dice.randint(-1, 30)
+        last = dice.randint(-1, 30)
         self.both(f"rows {first} to {last}", lambda log_store: list(log_store.entries(first, last)))
 
     def _half_a_read(self, dice: Random) -> None:

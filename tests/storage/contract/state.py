@@ -39,7 +39,8 @@ def _dropped(table: Any, ids: list[int]) -> int:
     gone = 0
     while ids:
         count, found = table.drop(ids)
-        ids, gone = ids[count:], gone + found
+        ids = ids[count:]
+        gone = gone + found
     return gone
 
 
@@ -65,7 +66,8 @@ class StatePair:
         memory: type[MemoryStateStore] = MemoryStateStore,
         real: type[SqliteStateStore] = SqliteStateStore,
     ) -> None:
-        self._place, self._lives = place, 0
+        self._place = place
+        self._lives = 0
         self._kinds = memory, real
         self._disk = SimDisk()
         self._folder = place / "0"

@@ -41,7 +41,8 @@ def made() -> SimDisk:
 
 def turn(disk: SimDisk) -> None:
     """A turn of the log actor: an entry and a promise, then the watermark."""
-    log_store, watermark_store = MemoryLogStore(disk), MemoryWatermarkStore(disk)
+    log_store = MemoryLogStore(disk)
+    watermark_store = MemoryWatermarkStore(disk)
     assert watermark_store.read() == SEEN
     log_store.replace(0, (SECOND,))
     log_store.keep(HARD._replace(term=1))
@@ -55,7 +56,8 @@ def found(disk: SimDisk) -> tuple[bool, int, ports.Watermark | None]:
 
 
 def test_a_crash_during_a_turn_leaves_whole_commits_in_order() -> None:
-    seen, torn = set(), 0
+    seen = set()
+    torn = 0
     for seed in range(100):
         disk = made()
         disk.begin_turn(LOG)
@@ -65,7 +67,8 @@ def test_a_crash_during_a_turn_leaves_whole_commits_in_order() -> None:
         disk.lose_unsynced(Random(seed))
         seen.add(found(disk))
         torn += None in disk.slots
-    nothing, log = (False, 0, SEEN), (True, 1, SEEN)
+    nothing = (False, 0, SEEN)
+    log = (True, 1, SEEN)
     assert seen == {nothing, log, (True, 1, SEEN._replace(hard_term=1))}
     assert torn
 
@@ -149,7 +152,8 @@ def test_a_failed_sync_may_have_written_the_data(part: str, done: bool) -> None:
 def test_every_write_to_a_full_disk_fails_with_that_reason() -> None:
     disk = made()
     disk.full = True
-    log_store, entries = MemoryLogStore(disk), [SECOND]
+    log_store = MemoryLogStore(disk)
+    entries = [SECOND]
     for write in (
         lambda: log_store.replace(0, entries),
         lambda: log_store.keep(HARD),

@@ -23,7 +23,8 @@ class Draw:
 
     def __init__(self, origin: Origin, dice: Random) -> None:
         self.files: Files = dict(origin.files)
-        self.older, self.dice = origin.older, dice
+        self.older = origin.older
+        self.dice = dice
         self.name = dice.choice([name for name in sorted(self.files) if self.files[name]])
         self.content = bytearray(self.files[self.name])
 
@@ -86,7 +87,8 @@ def _flip_many(draw: Draw) -> str:
 
 
 def _garble(draw: Draw) -> str:
-    at, size = draw.dice.randrange(len(draw.content)), draw.dice.randint(2, 64)
+    at = draw.dice.randrange(len(draw.content))
+    size = draw.dice.randint(2, 64)
     draw.content[at : at + size] = draw.dice.randbytes(len(draw.content[at : at + size]))
     return f"{size} bytes at {at}"
 
@@ -100,9 +102,12 @@ def _zero(draw: Draw) -> str:
 
 def _swap(draw: Draw) -> str:
     size = draw.dice.choice((SECTOR_BYTES, PAGE_BYTES))
-    a, b = draw.page(size), draw.page(size)
-    one, other = draw.content[a : a + size], draw.content[b : b + size]
-    draw.content[a : a + size], draw.content[b : b + size] = other[: len(one)], one[: len(other)]
+    a = draw.page(size)
+    b = draw.page(size)
+    one = draw.content[a : a + size]
+    other = draw.content[b : b + size]
+    draw.content[a : a + size] = other[: len(one)]
+    draw.content[b : b + size] = one[: len(other)]
     return f"{size} bytes at {a} and {b} swapped"
 
 

@@ -36,7 +36,9 @@ from tests.storage.crash.workload import plan_of
 from tests.support.replica import OpenRead
 from tests.support.stores import MemoryDiskSpace, SimDisk
 
-STARTED, REFUSED, REFUSED_BY_MATCH = "started", "refused", "refused by the leader's match"
+STARTED = "started"
+REFUSED = "refused"
+REFUSED_BY_MATCH = "refused by the leader's match"
 _NOW = Instant(1_000_000, 0)
 READS = (
     *(pack((operation("get", key=b"key/%d" % n),)) for n in range(41)),
@@ -91,7 +93,8 @@ class Node:
         open_files.callback(self.log_store._db.close, orderly=False)
         self.watermark_store = directory.watermark_store()
         open_files.callback(self.watermark_store.close)
-        self._directory, self._open_files = directory, open_files
+        self._directory = directory
+        self._open_files = open_files
         margin = MemoryDiskSpace(SimDisk())
         self.actors = assemble(
             plan_of(folder), self.log_store, self.watermark_store, margin, self._stores(), Random(1)
@@ -149,10 +152,12 @@ class Node:
                 raise state.store.fault(error) from error
 
     def compare_state(self, origin: Origin) -> None:
-        state, model = self.actors.machine._runner.state, origin.history.model
+        state = self.actors.machine._runner.state
+        model = origin.history.model
         if state.meta()._replace(disk=1) != model.meta():
             raise Wrong(f"the state says {state.meta()}, and should say {model.meta()}")
-        found, expected = _sessions(state), _sessions(model)
+        found = _sessions(state)
+        expected = _sessions(model)
         if found != expected:
             raise Wrong(f"sessions {found!r:.300}, and they should be {expected!r:.300}")
         index = dict(model.key_index.items())
@@ -174,7 +179,8 @@ class Node:
         """Return what the log lacks of its promises, or an empty text."""
         promised = origin.history.promised
         assert promised is not None
-        hard, rows = self.log_store.hard(), self._rows()
+        hard = self.log_store.hard()
+        rows = self._rows()
         assert hard is not None
         last = position_of(rows[-1]) if rows else hard.base
         found = Promise(last.index, last.checksum, hard.term, hard.vote, hard.base.index)
@@ -182,7 +188,9 @@ class Node:
 
     def compare_watermark_store(self, origin: Origin) -> None:
         """Check that the start would notice any loss that the watermark knows of."""
-        seen, hard, rows = origin.history.watermark, self.log_store.hard(), self._rows()
+        seen = origin.history.watermark
+        hard = self.log_store.hard()
+        rows = self._rows()
         assert hard is not None
         last = rows[-1].index if rows else hard.base.index
         if last < seen.index or hard.term < seen.hard_term:

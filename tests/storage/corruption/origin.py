@@ -69,7 +69,8 @@ def _settle(life: Life) -> None:
 
 
 def _history(marks: Path) -> tuple[History, int]:
-    history, handed = History(), 0
+    history = History()
+    handed = 0
     feed = msgpack.Unpacker(use_list=False)
     feed.feed(marks.read_bytes())
     for packed in feed:

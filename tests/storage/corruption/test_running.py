@@ -35,7 +35,8 @@ class Running:
     """A node that has applied everything, and whose caches can be emptied."""
 
     def __init__(self, place: Path, origin: Origin, opened: ExitStack) -> None:
-        self.folder, self.origin = place, origin
+        self.folder = place
+        self.origin = origin
         write(place, origin.files)
         self._node = Node(place, opened)
         self._node.serve(origin)

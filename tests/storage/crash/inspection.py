@@ -40,7 +40,8 @@ class _Found:
         files.callback(self.log_store._db.close, orderly=False)
         self.watermark_store = directory.watermark_store()
         files.callback(self.watermark_store.close)
-        self._directory, self._files = directory, files
+        self._directory = directory
+        self._files = files
         margin = MemoryDiskSpace(SimDisk())
         self.actors = assemble(
             plan_of(folder), self.log_store, self.watermark_store, margin, self._stores(), Random(1)
@@ -81,7 +82,8 @@ class _Found:
         return f"the log has {found}, and one of {history.possible} was promised"
 
     def _compare_watermark_store(self, history: History) -> str:
-        found, before = self.watermark_store.read(), history.watermark
+        found = self.watermark_store.read()
+        before = history.watermark
         assert found is not None
         if found.index < before.index:
             return f"the watermark is {found}, and it had been {before}"

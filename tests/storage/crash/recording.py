@@ -14,7 +14,9 @@ from typing import NamedTuple
 
 _HEAD = struct.Struct("<cqII")
 _PROJECT = Path(__file__).parents[3]
-_FAULTED, _KILLED = 3, 137  # exit codes of a workload that did not end orderly
+# exit codes of a workload that did not end orderly
+_FAULTED = 3
+_KILLED = 137
 
 
 class Event(NamedTuple):
@@ -47,7 +49,8 @@ class Recording:
         self.folder = place / "recorded"
         self.folder.mkdir(parents=True)
         self._trace = place / "trace"
-        self._recorder, self._seed = recorder, seed
+        self._recorder = recorder
+        self._seed = seed
         self._lives = 0
 
     def live(self, mode: str = "full", **orders: int) -> bool:

@@ -48,7 +48,9 @@ def test_a_node_ends_after_a_disk_failure_without_further_promises(
     recording = Recording(recorder, tmp_path.resolve(), SEED)
     orders = {order: number_of(undisturbed, kind, name, when)}
     assert not recording.live("steady", **orders)
-    disk, history, kinds = Disk(), History(), []
+    disk = Disk()
+    history = History()
+    kinds = []
     failed = False
     for event in recording.events():
         failed |= (event.kind, event.name) == (failing, name)

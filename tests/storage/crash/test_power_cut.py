@@ -58,7 +58,8 @@ def moments(events: list[Event], seed: int, images: int) -> list[int]:
     and a third are the first promises after a start, because these cover what an earlier run has
     written."""
     rng = Random(seed)
-    promised, first = [], []
+    promised = []
+    first = []
     fresh = True
     for number, event in enumerate(events):
         fresh |= event.name == "lock"
@@ -71,7 +72,8 @@ def moments(events: list[Event], seed: int, images: int) -> list[int]:
 
 def growths(events: list[Event]) -> list[range]:
     """Return, for each start that made the log's WAL longer, the events in which it did so."""
-    found, began = [], 0
+    found = []
+    began = 0
     for number, event in enumerate(events):
         if event.name == "log.db" and event.kind == "S":  # the checkpoint before it
             began = number
@@ -84,7 +86,9 @@ def growths(events: list[Event]) -> list[range]:
 
 def judge(events: list[Event], place: Path, seed: int, cuts: list[int]) -> list[str]:
     """Cut the power after each of these events, and return what was wrong afterwards."""
-    disk, history, wrong = Disk(), History(), []
+    disk = Disk()
+    history = History()
+    wrong = []
     at = 0
     for number, moment in enumerate(cuts):
         for event in events[at : moment + 1]:

@@ -91,7 +91,8 @@ class Life:
         self._is_steady = mode == "steady"
         self._woken = Event()
         self._directory = directory = DataDirectory(folder, wake=self._woken.set)
-        self.log_store, watermark_store = directory.log_store(), directory.watermark_store()
+        self.log_store = directory.log_store()
+        watermark_store = directory.watermark_store()
         if mode == "normal":  # for the control test: as if a pragma had been forgotten
             self.log_store._db.execute("PRAGMA synchronous=NORMAL")
         self.watermark_store = watermark_store
@@ -104,7 +105,8 @@ class Life:
             Random(f"{seed}/disk"),
         )
         self.log_store.prepare(WAL_BYTES)
-        self.log, self.machine = actors.log, actors.machine
+        self.log = actors.log
+        self.machine = actors.machine
         self._believe()
 
     def _stores(self, directory: DataDirectory) -> Any:
@@ -123,14 +125,14 @@ class Life:
 
     def _believe(self) -> None:
         """Continue from what the start-up code has found, and promise that."""
-        hard, watermark, meta = (
-            self.log_store.hard(),
-            self.watermark_store.read(),
-            self.table.meta(),
-        )
+        hard = self.log_store.hard()
+        watermark = self.watermark_store.read()
+        meta = self.table.meta()
         assert hard is not None
         assert watermark is not None
-        self.base, self.term, self.vote = hard.base, hard.term, hard.vote
+        self.base = hard.base
+        self.term = hard.term
+        self.vote = hard.vote
         self.tail: list[Entry] = list(self.log_store.entries(self.base.index + 1, 2**62))
         self.commit = max(watermark.index, meta.applied, handed(self._folder / "marks"))
         self.handed = meta.applied
@@ -167,12 +169,16 @@ class Life:
         return Write(self.number, cut_from, entries, self.term, self.vote, self.commit, ())
 
     def _entry(self) -> Entry:
-        index, rng = self.last.index + 1, self.rng
-        kind, payload = Kind.COMMANDS, b""
+        index = self.last.index + 1
+        rng = self.rng
+        kind = Kind.COMMANDS
+        payload = b""
         if index == 2:
-            kind, payload = Kind.FORMED, pack_members((name, 7) for name in NAMES)
+            kind = Kind.FORMED
+            payload = pack_members((name, 7) for name in NAMES)
         elif index == 3:
-            kind, payload = Kind.OPENED, pack_opened(THIS.level)
+            kind = Kind.OPENED
+            payload = pack_opened(THIS.level)
         elif rng.random() < 0.1:
             kind = Kind.TICK
         else:
@@ -210,7 +216,8 @@ class Life:
 
     def _write_of_level_2(self, key: bytes) -> Op:
         rng = self.rng
-        lease, ttl_ms = rng.choice(_LEASES), rng.choice((2_000, 20_000))
+        lease = rng.choice(_LEASES)
+        ttl_ms = rng.choice((2_000, 20_000))
         value = rng.randbytes(rng.choice(_SMALL))  # large ones spread a revision over chunks
         puts = [("put", each, value, None, lease) for each in (key, key + b"0")]
         grant = txn(("grant", lease, ttl_ms), *puts)

@@ -331,7 +331,8 @@ def _own_leases(log: _Log) -> None:
 
 
 def _grant(log: _Log) -> None:
-    write, read = ("access_grant", "web", b"w/", True), ("access_grant", "web", b"c/")
+    write = ("access_grant", "web", b"w/", True)
+    read = ("access_grant", "web", b"c/")
     log.write("grants, one twice, one to no name", _by(ADMIN, write, read, read, (read[0], "a b")))
     log.write(
         "writes inside and outside of the grants",
@@ -360,7 +361,8 @@ def _grant(log: _Log) -> None:
 
 
 def _add_users(log: _Log) -> None:
-    add, user = ("access_user", "pg", "writer", "hash"), Caller("pg", False, 1, b"", "writer")
+    add = ("access_user", "pg", "writer", "hash")
+    user = Caller("pg", False, 1, b"", "writer")
     put = _by(user, _put(b"pg"))
     log.write("a user writes once it exists", put, _by(ADMIN, add, add, ("begin",)), put)
     password_id = log.replica.state.access.users["pg"].password_id
@@ -377,7 +379,8 @@ def _add_users(log: _Log) -> None:
 
 def _revoke(log: _Log) -> None:
     revoke = ("access_revoke", "web", WEB.serial, 1, WEB.key)
-    renewed, anew = WEB._replace(serial=6), WEB._replace(serial=6, key=b"n" * 32)
+    renewed = WEB._replace(serial=6)
+    anew = WEB._replace(serial=6, key=b"n" * 32)
     callers = WEB, renewed, anew._replace(serial=4), anew, OTHER
     tries = [_by(caller, _put(b"w/a")) for caller in callers]
     log.write("a revocation is of a key, and of older serials", _by(ADMIN, revoke, revoke), *tries)

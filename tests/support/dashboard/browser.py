@@ -143,7 +143,9 @@ class Browser:
 
 class Page:
     def __init__(self, browser: Browser, session: str, context: str) -> None:
-        self._browser, self._session, self.context = browser, session, context
+        self._browser = browser
+        self._session = session
+        self.context = context
         self.complaints: list[str] = []
 
     def note(self, method: str, params: dict[str, Any]) -> None:

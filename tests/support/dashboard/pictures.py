@@ -86,7 +86,8 @@ def furnish(cluster: Cluster) -> None:
 
 
 def take(browser: Browser, dashboard: Dashboard, folder: Path, is_all: bool) -> None:
-    key, row = "#keys?key=config/web/server.json", "#window .put:not([hidden])"
+    key = "#keys?key=config/web/server.json"
+    row = "#window .put:not([hidden])"
     views = {  # the URL, what to wait for, and what to click on
         "cluster": ("#cluster", row, ""),
         "entry": ("#cluster", row, row),

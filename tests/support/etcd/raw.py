@@ -12,7 +12,9 @@ from dkv.etcd.protobuf_codec import encode
 from tests.support.processes.cluster import PATIENCE_S
 
 DATA, HEADERS, PRIORITY, RESET, SETTINGS, PUSH, PING, GOAWAY, WINDOW, CONTINUATION = range(10)
-END_STREAM, ACK, END_HEADERS = 1, 1, 4
+END_STREAM = 1
+ACK = 1
+END_HEADERS = 4
 FRAME_BYTES = 16_384
 
 

@@ -21,7 +21,8 @@ class Secured(EtcdCluster):
         super().__init__(folder, size, secure=True, options=options)
         self.certs = folder / "certs"
         self.ctl(f"certs etcd --dir {self.certs} --node " + " --node ".join(self.names))
-        self.ca, self.other = self.certs / "etcd-ca.crt", OtherAuthority(folder, "other")
+        self.ca = self.certs / "etcd-ca.crt"
+        self.other = OtherAuthority(folder, "other")
         (folder / "both.crt").write_bytes(self.ca.read_bytes() + self.other.file.read_bytes())
 
     def flags(self, name: str, **changes: str) -> list[str]:

@@ -30,8 +30,10 @@ class Comparison:
         self._answers: dict[tuple[int, int], bytes] = {}  # by session and first sequence
 
     def follow(self, entry: Entry, replica: Replica, results: EntryResults) -> None:
-        model, before = self.model, self.model.revision
-        self.executed, self.expired = [], []
+        model = self.model
+        before = self.model.revision
+        self.executed = []
+        self.expired = []
         if entry.kind == Kind.COMMANDS:
             requests = starmap(Request, read_batch(entry.payload).requests)
             for request, answer in zip(requests, results.answers, strict=True):
@@ -58,7 +60,8 @@ class Comparison:
         for place, op in enumerate(request.ops):
             if op[0] in _OF_SESSIONS:
                 continue
-            result, refusal = self.model.write(op, request.author, entry), refusals.get(place)
+            result = self.model.write(op, request.author, entry)
+            refusal = refusals.get(place)
             if isinstance(result, Refused):
                 fits = refusal and result.explains(*refusal)
             else:
@@ -67,7 +70,8 @@ class Comparison:
             self.executed.append((op, result))
 
     def _compare(self, replica: Replica, before: int) -> None:
-        model, state = self.model, replica.state
+        model = self.model
+        state = replica.state
         deadlines = {lease: record.deadline for lease, record in state.leases.by_id.items()}
         ours = model.revision, model.compacted, model.deadlines
         theirs = state.revision, state.compacted, deadlines

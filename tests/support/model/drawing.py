@@ -25,7 +25,8 @@ _LEASES = (1, 2, 3)
 
 class Drawing:
     def __init__(self, dice: Random, model: ModelStore) -> None:
-        self._dice, self._model = dice, model
+        self._dice = dice
+        self._model = model
 
     def single(self) -> Op:
         """Return a write that needs no transaction."""
@@ -47,7 +48,8 @@ class Drawing:
         return bytes(msgpack.packb((compares, *branches)))
 
     def _compare(self) -> Op:
-        dice, item = self._dice, self._item()
+        dice = self._dice
+        item = self._item()
         target = dice.choice(_TARGETS)
         operand = dice.randint(0, 3) if target == "count" else getattr(item, target)
         keys = self._range() if dice.random() < 0.4 else (item.key,)
@@ -55,7 +57,8 @@ class Drawing:
         return target, relation, b"1" if operand is None else operand, *keys
 
     def _operation(self, name: str) -> Op:
-        dice, item = self._dice, self._item()
+        dice = self._dice
+        item = self._item()
         expected = self._rarely(dice.choice((item.revision, item.revision, 0)))
         match name:
             case "put":

@@ -32,7 +32,8 @@ class Refused(Exception):
 
     def __init__(self, code: str) -> None:
         super().__init__(code)
-        self.code, self.at = code, None
+        self.code = code
+        self.at = None
 
     def explains(self, code: str, at: int | None) -> bool:
         return self.code == CONFLICT or (code == self.code and at in (None, self.at))
@@ -66,9 +67,13 @@ class Interpreter:
         foreign: frozenset[int] = frozenset(),
     ) -> None:
         self._foreign = foreign
-        self._past, self._compacted, self._signature = past, compacted, (author, wall)
-        self._before, self._revision = past[-1], len(past)
-        self.keys, self.ttls = dict(self._before), dict(ttls)
+        self._past = past
+        self._compacted = compacted
+        self._signature = (author, wall)
+        self._before = past[-1]
+        self._revision = len(past)
+        self.keys = dict(self._before)
+        self.ttls = dict(ttls)
         self.changes: list[Item] = []
         self._claimed: list[tuple[bytes, bytes]] = []  # ranges that were deleted or copied
         self._revoked: list[int] = []
@@ -106,7 +111,8 @@ class Interpreter:
     def _put(
         self, key: bytes, value: bytes, expected: int | None, lease: int, **flags: bool
     ) -> int:
-        keep_lease, keep_value = flags["keep_lease"], flags["keep_value"]
+        keep_lease = flags["keep_lease"]
+        keep_value = flags["keep_value"]
         refuse_if((keep_lease and lease) or (keep_value and value), "invalid")
         if flags["stamp"]:
             key += f"{self._revision:016x}-{len(self.changes):03x}".encode()

@@ -118,7 +118,8 @@ class Rules(NamedTuple):
 
     def after(self, op: tuple[Any, ...]) -> "Rules":
         """Return the rules after an admin's operation."""
-        fields, grants = arguments_of(op), dict(self.grants)
+        fields = arguments_of(op)
+        grants = dict(self.grants)
         if op[0] == "access_require":
             return self._replace(required=fields["on"])
         name = fields["name"]

@@ -244,7 +244,8 @@ def wait_until_closed(plug: socket.socket, trickle: bytes = b"") -> int:
 
     Meanwhile `trickle` is sent again and again, one byte at a time.
     """
-    said, give_up = 0, time.monotonic() + PATIENCE_S
+    said = 0
+    give_up = time.monotonic() + PATIENCE_S
     plug.settimeout(0.1)
     for byte in itertools.cycle(trickle or (None,)):
         assert time.monotonic() < give_up, f"still open after {PATIENCE_S:.0f} s"

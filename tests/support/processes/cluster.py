@@ -54,7 +54,8 @@ class Cluster:
     def __init__(
         self, folder: Path, size: int = 3, *, secure: bool = True, options: Iterable[str] = ()
     ) -> None:
-        self.folder, self.secure = folder, secure
+        self.folder = folder
+        self.secure = secure
         self.names = [f"n{i + 1}" for i in range(size)]
         self.hosts = dict.fromkeys(self.names, "127.0.0.1")
         ports = free_ports(2 * size)
@@ -186,7 +187,9 @@ class Cluster:
         if not self.secure:
             return {"insecure": True}
         certs = self.folder / "certs"
-        cert, key, trust = certs / f"{who}.cert", certs / f"{who}.key", certs / "trust"
+        cert = certs / f"{who}.cert"
+        key = certs / f"{who}.key"
+        trust = certs / "trust"
         return {"cert": cert, "key": key, "cacert": trust}
 
     def endpoints(self, *names: str) -> list[str]:

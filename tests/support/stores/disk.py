@@ -14,7 +14,9 @@ from dkv_actors.storage.interfaces import HardState, Watermark
 from tests.support.stores import rot
 from tests.support.stores.fuse import DiskError, Fuse
 
-LOG, STATE, WATERMARK = "log", "state", "watermark"
+LOG = "log"
+STATE = "state"
+WATERMARK = "watermark"
 PARTS = (LOG, STATE, WATERMARK)
 _SYNCS = {LOG: "log.commit", STATE: "state.commit", WATERMARK: "watermark.write"}
 
@@ -39,13 +41,16 @@ class Shelf:
 
     def copy(self) -> "Shelf":
         twin = Shelf()
-        twin.meta, twin.sessions = self.meta, {**self.sessions}
+        twin.meta = self.meta
+        twin.sessions = {**self.sessions}
         twin.versions = {**self.versions}
-        twin.undo, twin.going = [*self.undo], [*self.going]
+        twin.undo = [*self.undo]
+        twin.going = [*self.going]
         return twin
 
     def begin_commit(self) -> None:
-        self.going, self.undo = self.undo, []
+        self.going = self.undo
+        self.undo = []
 
     def end_commit(self) -> None:
         self.going = []
@@ -134,7 +139,8 @@ class SimDisk:
     def adopt(self) -> None:
         """Make the received snapshot the state."""
         assert self.staged is not None
-        self.state, self.staged = self.staged, None
+        self.state = self.staged
+        self.staged = None
 
     # -- a crash ---------------------------------------------------------------------------------
     def lose_unsynced(self, dice: Random | None = None) -> None:
@@ -228,7 +234,8 @@ class SimDisk:
 
     def _take(self, other: "SimDisk", parts: Iterable[str]) -> None:
         if LOG in parts:
-            self.hard, self.entries = other.hard, {**other.entries}
+            self.hard = other.hard
+            self.entries = {**other.entries}
         if WATERMARK in parts:
             self.slots = [*other.slots]
         if STATE in parts:

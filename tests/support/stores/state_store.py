@@ -183,7 +183,8 @@ class MemoryStateStore(Port):
 
 class MemoryStores:
     def __init__(self, disk: SimDisk, later: Later = at_once) -> None:
-        self._disk, self._later = disk, later
+        self._disk = disk
+        self._later = later
         self._number = 0
 
     def _open(self, shelf: Shelf) -> MemoryStateStore:

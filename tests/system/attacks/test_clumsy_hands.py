@@ -75,7 +75,8 @@ def _rename_back(folder: Path) -> None:
 def test_a_node_whose_files_are_taken_away_stops_and_loses_nothing(
     node: Cluster, harm: Callable[[Path], None], mend: Callable[[Path], None], is_idle: bool
 ) -> None:
-    folder, acknowledged = node.data_dir("n1"), []
+    folder = node.data_dir("n1")
+    acknowledged = []
     with node.client(timeout=5.0) as kv:
         for number in range(40):
             kv.put(b"%02d" % number, b"v" * 1_000)

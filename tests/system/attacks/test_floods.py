@@ -116,7 +116,8 @@ def test_small_messages_do_not_overtake_large_ones_of_their_connection(node: Nod
 
 
 def test_all_that_a_client_may_send_at_once_is_done(node: Node) -> None:
-    put, count = operation("put", key=b"k", value=bytes(MIB - KIB)), CLIENT_WINDOW_BYTES // MIB
+    put = operation("put", key=b"k", value=bytes(MIB - KIB))
+    count = CLIENT_WINDOW_BYTES // MIB
     with Caller(node.cluster, "n1", "writer") as client:
         for _ in range(count):
             client.send(put, ttl_ms=60_000)

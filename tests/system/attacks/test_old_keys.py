@@ -19,7 +19,8 @@ def test_a_replaced_key_does_not_take_the_members_place_back(cluster: Cluster) -
     """As security.md says: new pair, SIGHUP to its node, then to the others. The thief has the old
     pair, and reads the id of the disk as any client may."""
     name = next(n for n in cluster.names if n != cluster.leader())
-    stolen, text = pair_of(cluster, name), text_of(cluster, name)
+    stolen = pair_of(cluster, name)
+    text = text_of(cluster, name)
     certs = cluster.folder / "certs"
     for old in (certs / f"{name}.cert", certs / f"{name}.key"):
         old.rename(cluster.folder / old.name)

@@ -28,7 +28,8 @@ def follower(cluster: Cluster) -> str:
 def test_the_command_that_replaces_a_lost_disk_works_at_any_time_and_repeatedly(
     cluster: Cluster,
 ) -> None:
-    admin, name = AdminShell(cluster), follower(cluster)
+    admin = AdminShell(cluster)
+    name = follower(cluster)
     replace = ("member", "replace", name)
     lose_disk(cluster, name)
     first = subprocess.Popen(admin.command(*replace), stderr=subprocess.PIPE, text=True)
@@ -63,7 +64,8 @@ def test_health_reports_a_problem_until_the_new_disk_votes(tmp_path: Path) -> No
         with cluster.client() as kv, kv.pipeline() as many:
             for key in range(20_000):
                 many.put(b"%05d" % key, bytes(1_000))
-        admin, name = AdminShell(cluster), follower(cluster)
+        admin = AdminShell(cluster)
+        name = follower(cluster)
         lose_disk(cluster, name)
         wait_until(lambda: admin.type("health")[0] == Exit.UNHEALTHY, "it is missed")
         assert admin.type("member", "replace", name, name, "--wait", "0")[0] == Exit.DONE

@@ -34,7 +34,8 @@ class Crowd:
     def __init__(self, node: Cluster) -> None:
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._context.set(zmq.MAX_SOCKETS, 4_000)
-        self._port, self._server = node.clients["n1"], pair_of(node, "server").public
+        self._port = node.clients["n1"]
+        self._server = pair_of(node, "server").public
         self._sockets: list[zmq.Socket[bytes]] = []
 
     def connect(self, count: int) -> None:
@@ -87,7 +88,8 @@ class Plugs(threading.Thread):
 
     def __init__(self, port: int, count: int) -> None:
         super().__init__(daemon=True)
-        self._port, self._count = port, count
+        self._port = port
+        self._count = count
         self._is_over = threading.Event()
         self.start()
 
@@ -130,7 +132,8 @@ def _next_ids(after: int) -> Iterator[bytes]:
     libc = ctypes.CDLL(None)
     libc.srand(1)
     for _ in range(_ROUTERS):
-        low, high = libc.rand(), libc.rand()
+        low = libc.rand()
+        high = libc.rand()
         yield b"\0" + struct.pack(">I", ((high << 31 | low) + after) & 0xFFFFFFFF)
 
 
@@ -153,7 +156,8 @@ def test_a_connection_with_an_id_that_was_not_drawn_is_closed_unheard() -> None:
             return b""
 
     context: Context = zmq.Context(io_threads=2)
-    keys, counters = KeyPair(*zmq.curve_keypair()), Counters()
+    keys = KeyPair(*zmq.curve_keypair())
+    counters = Counters()
     handler = Late(context, {}, insecure=False)
     handler.start()
     connections = handler.connections[CLIENT_DOMAIN]

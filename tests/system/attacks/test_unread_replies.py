@@ -32,7 +32,8 @@ class Node:
     """One node with a large value, and its memory. `last` is the entry before many long keys."""
 
     def __init__(self, cluster: Cluster, last: int) -> None:
-        self.cluster, self.last = cluster, last
+        self.cluster = cluster
+        self.last = last
         self._status = Path(f"/proc/{cluster.processes['n1'].pid}/status")
         self._normal = self._kib("VmRSS")
 

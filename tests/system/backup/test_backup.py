@@ -28,7 +28,8 @@ class Load:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._enough = threading.Event()
-        self.acknowledged, self.most = 0, STATE_HASHES_MAX * 3 // 4
+        self.acknowledged = 0
+        self.most = STATE_HASHES_MAX * 3 // 4
         self._thread = threading.Thread(target=self._run)
 
     def __enter__(self) -> "Load":
@@ -80,7 +81,8 @@ def test_a_backup_made_under_load_is_restored_with_the_same_hash(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     """A node that serves the backup is killed meanwhile. The full pipe holds the save up."""
-    ctl, file = Ctl(cluster, tmp_path), tmp_path / "a.dkv"
+    ctl = Ctl(cluster, tmp_path)
+    file = tmp_path / "a.dkv"
     with cluster.client() as kv:
         fill(kv, 3_000, 4_000)
     with Load(cluster) as load:
@@ -131,7 +133,8 @@ def _wait(holds: Any) -> None:
 
 
 def test_a_backup_with_a_flipped_bit_is_refused_by_name(node: Cluster, tmp_path: Path) -> None:
-    ctl, file = Ctl(node, tmp_path), tmp_path / "a.dkv"
+    ctl = Ctl(node, tmp_path)
+    file = tmp_path / "a.dkv"
     with node.client() as kv:
         fill(kv, 200, 2_000)
     assert ctl.run("snapshot", "save", "a.dkv")[0] == Exit.DONE
@@ -156,7 +159,8 @@ def test_a_backup_with_a_flipped_bit_is_refused_by_name(node: Cluster, tmp_path:
 def test_a_save_replaces_a_file_only_with_force_and_needs_an_admin(
     node: Cluster, tmp_path: Path
 ) -> None:
-    ctl, file = Ctl(node, tmp_path), tmp_path / "a.dkv"
+    ctl = Ctl(node, tmp_path)
+    file = tmp_path / "a.dkv"
     file.write_text("precious")
     code, said = ctl.run("snapshot", "save", "a.dkv")
     assert (code, "--force" in said) == (Exit.USAGE, True)
@@ -175,7 +179,8 @@ def test_a_save_replaces_a_file_only_with_force_and_needs_an_admin(
 def test_a_folder_keeps_the_newest_backups_and_loses_none_to_a_failed_save(
     node: Cluster, tmp_path: Path
 ) -> None:
-    ctl, folder = Ctl(node, tmp_path), tmp_path / "backups"
+    ctl = Ctl(node, tmp_path)
+    folder = tmp_path / "backups"
     folder.mkdir()
     saved: set[Path] = set()
     for _ in range(3):

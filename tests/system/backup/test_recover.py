@@ -43,7 +43,8 @@ def test_one_of_three_directories_is_enough_for_a_new_cluster_with_all_its_data(
         cluster.kill(name)
     for name in ("n1", "n2"):
         shutil.rmtree(cluster.data_dir(name))
-    old, file = tmp_path / "old", tmp_path / "recovered.dkv"
+    old = tmp_path / "old"
+    file = tmp_path / "recovered.dkv"
     shutil.move(cluster.data_dir("n3"), old)
     told = [f for f in cluster.flags("n1") if f.startswith(("--initial-cluster=", "--peer-trus"))]
     made = recover(

@@ -41,7 +41,8 @@ class Pods(Alike):
 
 
 def test_a_lost_disk_never_brings_the_backup_back_unasked(tmp_path: Path) -> None:
-    soon, past = in_hours(1), in_hours(-1)
+    soon = in_hours(1)
+    past = in_hours(-1)
     with Pods(tmp_path) as pods:
         pods.start(*FOUNDERS)
         with pods.client(*FOUNDERS) as kv:

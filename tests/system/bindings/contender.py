@@ -20,13 +20,15 @@ from contextlib import suppress
 
 from dkv.client import AsyncClient, AsyncLock, Do, LeaseLost, Unavailable, Uncertain
 
-_WAIT_S, _WORK_S = 1.0, 0.02
+_WAIT_S = 1.0
+_WORK_S = 0.02
 
 
 async def follow(kv: AsyncClient, prefix: str, after: int) -> None:
     async with kv.watch(prefix=prefix, revision=after + 1, only="puts") as events:
         async for event in events:
-            key, value = event.key.decode(), (event.value or b"").decode()
+            key = event.key.decode()
+            value = (event.value or b"").decode()
             print("event", event.revision, key, value, flush=True)
             if key == prefix + "end":
                 return

@@ -27,8 +27,12 @@ PROGRAMS = {
     "ruby": ("ruby", "bindings/ruby/programs/contender.rb"),
     "rust": ("bindings/rust/target/release/examples/dkv-contender",),
 }
-_LOCK, _PREFIX, _TTL_S = "locks/one", "contest/", 3
-_KILLS, _TURNS = 5, 3  # each contender has so many turns before, between and after the kills
+_LOCK = "locks/one"
+_PREFIX = "contest/"
+_TTL_S = 3
+# each contender has so many turns before, between and after the kills
+_KILLS = 5
+_TURNS = 3
 _PATIENCE_S = 90.0
 
 
@@ -44,7 +48,8 @@ class Contender:
     """A running program, which ends with `stack`. Its stderr is this process's."""
 
     def __init__(self, name: str, command: Sequence[str], bundle: Path, stack: ExitStack) -> None:
-        self.name, self.file = name, bundle.with_name(f"{name}.printed")
+        self.name = name
+        self.file = bundle.with_name(f"{name}.printed")
         env = {k: v for k, v in os.environ.items() if not k.startswith("DKV_")}
         with self.file.open("wb") as lines:
             process = subprocess.Popen(
@@ -84,7 +89,8 @@ def contend(folder: Path, programs: Mapping[str, Sequence[str]], kills: int) -> 
     with Cluster(folder) as cluster, ExitStack() as stack:
         cluster.patience_s = _PATIENCE_S
         cluster.start()
-        kv, bundle = stack.enter_context(cluster.client()), _write_bundle(cluster)
+        kv = stack.enter_context(cluster.client())
+        bundle = _write_bundle(cluster)
         arguments = _LOCK, _PREFIX, str(kv.put(_PREFIX + "before", "unseen").revision), str(_TTL_S)
         contenders = [
             Contender(name, (*command, name, *arguments), bundle, stack)

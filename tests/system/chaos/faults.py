@@ -23,7 +23,9 @@ class Faults:
     """
 
     def __init__(self, lab: Lab, load: Load, rng: Random, seconds: float) -> None:
-        self._lab, self._load, self._rng = lab, load, rng
+        self._lab = lab
+        self._load = load
+        self._rng = rng
         self._end = asyncio.get_running_loop().time() + seconds
         self._began = now_us()
         self._led = ""  # the leader before the fault
@@ -87,7 +89,8 @@ class Faults:
     # -- kinds -----------------------------------------------------------------------------------
     async def _kill(self) -> str:
         """Kill one, two or all nodes at once with SIGKILL."""
-        rng, up = self._rng, sorted(self._lab.processes)
+        rng = self._rng
+        up = sorted(self._lab.processes)
         victims = [await self._victim()]
         more = rng.choice((0, 0, 0, 1, len(up)))
         victims += rng.sample([n for n in up if n not in victims], min(more, len(up) - 1))
@@ -189,7 +192,8 @@ class Faults:
 
         In between, sound nodes are killed.
         """
-        lab, rng = self._lab, self._rng
+        lab = self._lab
+        rng = self._rng
         able = [n for n in sorted(lab.processes) if n in lab.damaged or len(lab.damaged) < 2]
         name = rng.choice(able) if able else ""
         if not name or (lab.damaged and rng.random() < 0.5):

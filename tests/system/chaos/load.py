@@ -36,7 +36,8 @@ class Load:
     """Clients c1 and c2 know all nodes. Each further client is pinned to a single node."""
 
     def __init__(self, lab: Lab, rng: Random) -> None:
-        self._lab, self._rng = lab, rng
+        self._lab = lab
+        self._rng = rng
         self.history: list[Line] = []
         self.refused: list[Line] = []  # writes that definitely did not happen
         self._done: deque[int] = deque()  # when the last operations were acknowledged

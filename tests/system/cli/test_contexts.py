@@ -27,7 +27,8 @@ UNUSABLE = {
 @pytest.fixture(params=UNUSABLE)
 def unusable(request: pytest.FixtureRequest, shell: Shell) -> tuple[Shell, str]:
     """A shell whose config folder cannot be used, and the expected error."""
-    kind, config = request.param, Path(shell.environment["XDG_CONFIG_HOME"])
+    kind = request.param
+    config = Path(shell.environment["XDG_CONFIG_HOME"])
     if kind == "damaged":
         assert shell.ctl("context", "save", "production").returncode == Exit.DONE
         (config / "dkv" / "contexts" / "production.json").write_text("{")

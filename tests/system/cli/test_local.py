@@ -61,7 +61,8 @@ class Local:
     def stop(self) -> int:
         assert self.process is not None
         self.process.send_signal(signal.SIGINT)
-        code, self.process = self.process.wait(2 * PATIENCE_S), None
+        code = self.process.wait(2 * PATIENCE_S)
+        self.process = None
         return code
 
     def ctl(self, *words: str) -> subprocess.CompletedProcess[str]:

@@ -125,7 +125,8 @@ def test_top_prints_a_table_per_interval_into_a_pipe(node: Cluster, tmp_path: Pa
 
 
 def test_running_tails_follow_members_that_join_and_leave(cluster: Cluster, tmp_path: Path) -> None:
-    ctl, operator = Ctl(cluster, tmp_path), Operator(cluster)
+    ctl = Ctl(cluster, tmp_path)
+    operator = Operator(cluster)
 
     def names(frame: Any) -> set[str]:
         return {node["node"] for node in frame["nodes"] if "error" not in node}
@@ -173,7 +174,9 @@ def test_a_member_that_answered_at_an_endpoint_is_not_asked_where_it_advertises(
 def test_work_begins_anew_for_another_member_at_the_same_address(node: Cluster) -> None:
     (address,) = node.endpoints()
     options = {**node.client_options(), "endpoints": [address], "timeout": 5, "pin": False}
-    node_set, events, replaced = NodeSet(options, {address: "old"}, PATIENCE_S), [], asyncio.Event()
+    node_set = NodeSet(options, {address: "old"}, PATIENCE_S)
+    events = []
+    replaced = asyncio.Event()
 
     async def work(address: str, _kv: AsyncClient) -> None:
         name = node_set.names[address]

@@ -94,7 +94,8 @@ def test_a_command_gets_a_signal_once_whoever_was_sent_it(
 ) -> None:
     holder = start(f"{LOCK} -- {counting(first)}")
     holder.line()
-    dkvctl, job = holder.process.pid, -holder.process.pid
+    dkvctl = holder.process.pid
+    job = -holder.process.pid
     for targets in ([job], [dkvctl], [dkvctl, job]):  # the last as `timeout` does
         holder.process.send_signal(SIGSTOP)  # so that a pause of this test does not part them
         for target in targets:

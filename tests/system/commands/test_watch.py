@@ -78,10 +78,12 @@ def test_one_run_has_the_initial_keys_and_one_all_that_changed_during_a_run(
     assert next_run() == [(f"k/{number:02}", None, "first") for number in range(keys)]
     for number in range(1, 41):
         kv.txn(then=[Do.put("k/a", str(number)), Do.put("k/b", str(number))])
-    seen, runs = None, 0
+    seen = None
+    runs = 0
     while seen != "40":  # the watch may hear of the last revisions only after the run
         (tmp_path / "go").write_text("")
-        changes, runs = next_run(), runs + 1
+        changes = next_run()
+        runs = runs + 1
         assert changes == [(key, seen, changes[0][2]) for key in ("k/a", "k/b")]
         seen = changes[0][2]
     assert runs <= 3

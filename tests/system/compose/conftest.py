@@ -54,7 +54,8 @@ def step(load: Load) -> Step:
     def played(words: str) -> Iterator[None]:
         began = time.monotonic()
         yield
-        took, silence = time.monotonic() - began, load.silence(began)
+        took = time.monotonic() - began
+        silence = load.silence(began)
         print(f"  {words}: {took:.1f} s; longest without an acknowledged write {silence:.2f} s")
 
     return played

@@ -90,7 +90,9 @@ def base_image() -> str:
 
 class Project:
     def __init__(self, name: str, base: str) -> None:
-        self.name, self.base, self.image = name, base, name
+        self.name = name
+        self.base = base
+        self.image = name
         self.next_image = f"{name}-next"  # of the next release
         self.files = ["compose.yaml"]
         self._compose = compose_command()

@@ -187,7 +187,8 @@ def _stop_leader(project: Project, load: Load, step: Step) -> float:
 def test_the_cluster_survives_the_faults_of_the_chaos_overlay(
     project: Project, load: Load, step: Step
 ) -> None:
-    files, project.files = project.files, ["compose.yaml", "chaos.yaml"]
+    files = project.files
+    project.files = ["compose.yaml", "chaos.yaml"]
     with step("20 s of harm by chaos.yaml"):
         said = project.compose("run", "--rm", "-T", "chaos")
     project.files = files
@@ -282,7 +283,8 @@ def test_no_acknowledged_write_is_lost(project: Project, load: Load) -> None:
 
 def test_a_backup_is_restored_on_new_volumes(project: Project, tmp_path: Path) -> None:
     """These are the steps of docs/operations/compose.md."""
-    backup, once = tmp_path / "backup.dkv", ("run", "--rm", "-T", "--no-deps")
+    backup = tmp_path / "backup.dkv"
+    once = ("run", "--rm", "-T", "--no-deps")
     project.ctl("put", "restored", "before")
     with backup.open("wb") as file:
         streams = {"capture_output": False, "stdout": file}
@@ -291,7 +293,8 @@ def test_a_backup_is_restored_on_new_volumes(project: Project, tmp_path: Path) -
     project.compose(*once, "ctl", "snapshot", "inspect", "-", input=backup.read_bytes())
     project.compose("down")
     run("docker", "volume", "rm", *(f"{project.name}_{node}" for node in FOUNDERS))
-    project.files, salt = ["compose.yaml"], secrets.token_hex(16)
+    project.files = ["compose.yaml"]
+    salt = secrets.token_hex(16)
     for node in FOUNDERS:
         project.compose(*once, node, "restore", "-", "--salt", salt, input=backup.read_bytes())
     project.compose("up", "--detach")

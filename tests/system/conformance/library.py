@@ -67,7 +67,8 @@ async def carry_out(kv: AsyncClient, line: Line) -> Line:
     def sent(name: str) -> bytes | None:
         return None if line.get(name) is None else bytes.fromhex(line[name])
 
-    op, key = line["op"], sent("key") or b""
+    op = line["op"]
+    key = sent("key") or b""
     if op == "put":
         put = await kv.put(key, sent("value") or b"", expected=line.get("expected"))
         return {"key_revision": put.key_revision}

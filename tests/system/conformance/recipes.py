@@ -51,21 +51,26 @@ def watch(prefix: bytes, revision: int, count: int) -> Steps[list[Any]]:
         except Failed as failed:
             if failed.error["code"] != "compacted" or not has("skips_what_is_compacted"):
                 raise
-            revision, cursor = failed.error["first"], b""
+            revision = failed.error["first"]
+            cursor = b""
             continue
         events += [event[:3] for event in found]
         revision = 0
         if has("resumes_at_a_revision"):
-            revision, cursor = through + 1, b""
+            revision = through + 1
+            cursor = b""
         if has("resumes_after_its_last_event") and found:
-            revision, cursor = found[-1][2] + 1, b""
+            revision = found[-1][2] + 1
+            cursor = b""
     return events[:count]
 
 
 class Lease:
     def __init__(self, ttl_ms: int) -> None:
-        self.id, self.ttl_ms = random.randrange(1, 2**62), ttl_ms
-        self.sent_at, self.is_over = time.monotonic(), False
+        self.id = random.randrange(1, 2**62)
+        self.ttl_ms = ttl_ms
+        self.sent_at = time.monotonic()
+        self.is_over = False
 
     @property
     def is_held(self) -> bool:
@@ -102,7 +107,8 @@ class Contender(Lease):
         self.id = lease or self.id
         self.prefix, self.key = name + b"/", b"%b/%x" % (name, self.id)
         self.list = "list", self.prefix, after(self.prefix), *[None] * 6, True
-        self.created, self.version = 0, 1
+        self.created = 0
+        self.version = 1
 
     @property
     def fence(self) -> list[Op]:
@@ -199,12 +205,14 @@ class Recipes:
             case "held":
                 return {"held": self.holding is not None and self.holding.is_held}
             case "release" if self.holding is not None:
-                holding, self.holding = self.holding, None
+                holding = self.holding
+                self.holding = None
                 yield from holding.end()
         return {}
 
     def _txn(self, line: Line) -> Steps[Line]:
-        key, value = bytes.fromhex(line["key"]), bytes.fromhex(line["value"])
+        key = bytes.fromhex(line["key"])
+        value = bytes.fromhex(line["value"])
         when: list[Op] = [("revision", "=", line["expected"], key)] if "expected" in line else []
         if line.get("guard"):
             assert isinstance(self.holding, Contender)

@@ -31,8 +31,12 @@ from tests.system.conformance.recipes import COMMANDS, OFFERS, Failed, Recipes, 
 
 Op = tuple[Any, ...]
 Error = dict[str, Any]
-TRY_S, GRACE_S, RENEW_S = 1.2, 0.25, 0.3
-TOGETHER, TOGETHER_BYTES, WINDOW = 64, 128 * 1024, 1024
+TRY_S = 1.2
+GRACE_S = 0.25
+RENEW_S = 0.3
+TOGETHER = 64
+TOGETHER_BYTES = 128 * 1024
+WINDOW = 1024
 WRITES = ("put", "delete", "txn", "grant", "revoke")
 MONITORED = (
     zmq.EVENT_HANDSHAKE_SUCCEEDED
@@ -130,8 +134,13 @@ class Credentials:
 # -- a connection ----------------------------------------------------------------------------------
 class Line:
     def __init__(self, context: Any, address: str, credentials: Credentials | None) -> None:
-        self.address, self.credentials, self._context = address, credentials, context
-        self.node, self.is_up, self.why, self._turn = "", False, "nothing answers there", 0
+        self.address = address
+        self.credentials = credentials
+        self._context = context
+        self.node = ""
+        self.is_up = False
+        self.why = "nothing answers there"
+        self._turn = 0
         self.renew_at = 0.0
         self.open()
 
@@ -157,7 +166,8 @@ class Line:
 
         libzmq gives up for good after some handshakes, and never changes a socket's key.
         """
-        self._turn, self.renew_at = self._turn + 1, 0.0
+        self._turn = self._turn + 1
+        self.renew_at = 0.0
         self.close()
         self.open()
 
@@ -172,9 +182,12 @@ class Call:
     """A line of the driver, or a request of the client itself. `only`: the one node to ask."""
 
     def __init__(self, op: Op, timeout_s: float, number: int = 0, only: Line | None = None) -> None:
-        self.op, self.number, self.only = op, number, only
+        self.op = op
+        self.number = number
+        self.only = only
         self.deadline = time.monotonic() + timeout_s
-        self.numbered, self.is_over = False, False
+        self.numbered = False
+        self.is_over = False
         self.message: Message | None = None
         self.refusal: Error | None = None
         self.items: list[Any] = []
@@ -186,11 +199,16 @@ class Message:
     attempt is under way. `unsure`: an attempt had no answer."""
 
     def __init__(self, calls: list[Call], session: int = 0, first: int = 0, tries: int = 0) -> None:
-        self.calls, self.session, self.first, self.tries = calls, session, first, tries
+        self.calls = calls
+        self.session = session
+        self.first = first
+        self.tries = tries
         self.ops = [call.op for call in calls]
         self.line: Line | None = None
         self.avoid: Line | None = None
-        self.id, self.wake_at, self.unsure = 0, 0.0, False
+        self.id = 0
+        self.wake_at = 0.0
+        self.unsure = False
         for call in calls:
             call.message = self
 
@@ -223,8 +241,13 @@ class Client:
         self.attempts: dict[int, tuple[Message, float]] = {}  # id → when its patience ends
         self.presented: set[int] = set()
         self.ids = itertools.count(1)
-        self.leader, self.turn, self.looked_at = "", 0, 0.0
-        self.session, self.next, self.session_ttl_s, self.used_at = 0, 1, 0.0, 0.0
+        self.leader = ""
+        self.turn = 0
+        self.looked_at = 0.0
+        self.session = 0
+        self.next = 1
+        self.session_ttl_s = 0.0
+        self.used_at = 0.0
         self.opening: Call | None = None
         self.is_locked_out = False
         self.reloaded_at = 0  # messages with lower ids were sent with earlier credentials
@@ -365,7 +388,9 @@ class Client:
     def watch(self, line: Line) -> None:
         event, _value = struct.unpack("=hi", line.monitor.recv_multipart()[0])
         if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
-            line.is_up, line.why, line.renew_at = True, "it does not answer", 0.0
+            line.is_up = True
+            line.why = "it does not answer"
+            line.renew_at = 0.0
             if not has("never_presents"):
                 self._present(line)
             self._look_at(line)
@@ -442,7 +467,8 @@ class Client:
         name, *given = call.op
         told: Any = {}
         if name == "members":
-            line.node, self.leader = result["node"], result["leader"] or self.leader
+            line.node = result["node"]
+            self.leader = result["leader"] or self.leader
             known = {line.address for line in self.lines}
             for member in result["members"] if not has("trusts_its_list") else ():
                 if member["client_address"] not in known:
@@ -450,7 +476,9 @@ class Client:
                         Line(self.context, member["client_address"], line.credentials)
                     )
         elif name == "open_session":
-            self.session, self.next, self.used_at = result[0], 1, time.monotonic()
+            self.session = result[0]
+            self.next = 1
+            self.used_at = time.monotonic()
             self.session_ttl_s = result[1] / 1_000
         elif not call.number:
             told = result
@@ -467,7 +495,8 @@ class Client:
             call.items += result[0]
             told = {"items": call.items}
             if result[2] and not has("stops_at_a_page"):
-                call.op, call.message = (name, *given[:3], result[2]), None
+                call.op = (name, *given[:3], result[2])
+                call.message = None
                 return
         if has("counts_in_doubles") and call.number:
             told = {k: int(float(v)) if type(v) is int else v for k, v in told.items()}
@@ -484,7 +513,9 @@ class Client:
                 self._fail(call, error, "no")
 
     def _refused(self, line: Line, message: Message, calls: list[Call], error: Error) -> None:
-        code, applied, retry = error["code"], error["applied"], error["retry"]
+        code = error["code"]
+        applied = error["applied"]
+        retry = error["retry"]
         self.leader = error.get("leader") or self.leader
         if has("ignores_unknown"):
             applied = "no"
@@ -507,7 +538,8 @@ class Client:
         if has("gives_up_at_once"):
             may_repeat = False
         if has("goes_on_for_ever") and retry == "never":
-            is_settled, may_repeat = False, True
+            is_settled = False
+            may_repeat = True
         if (may_repeat and not is_settled) or code == "certificate_needed":
             for call in calls:
                 call.refusal = error
@@ -545,7 +577,8 @@ class Client:
             message = Message(calls, tries=message.tries)
             message.unsure = unsure
             self.messages.append(message)
-        message.line, message.avoid = None, avoid
+        message.line = None
+        message.avoid = avoid
         message.wake_at = time.monotonic() + pause_s
 
     def _lost(self, message: Message, code: str) -> None:
@@ -566,7 +599,8 @@ class Client:
 
     def _end(self, call: Call, outcome: dict[str, Any]) -> None:
         if not call.is_over:
-            call.is_over, call.outcome = True, outcome
+            call.is_over = True
+            call.outcome = outcome
             self.calls.remove(call)
             if call.number:
                 say(call.number, outcome)
@@ -608,7 +642,8 @@ class Client:
         left_ms = int((soonest - time.monotonic()) * 1_000) + 1
         ready = dict(poller.poll(left_ms if 0 < left_ms < 10 else 10))
         for line in list(self.lines):
-            socket, monitor = line.socket, line.monitor
+            socket = line.socket
+            monitor = line.monitor
             if monitor in ready:
                 self.watch(line)
             if socket in ready and line.socket is socket:
@@ -628,7 +663,8 @@ def chunks(calls: list[Call]) -> Iterator[list[Call]]:
         is_full = len(some) == TOGETHER or size + more > TOGETHER_BYTES
         if some and is_full and not has("fills_messages"):
             yield some
-            some, size = [], 0
+            some = []
+            size = 0
         some.append(call)
         size += more
     if some:
@@ -673,14 +709,16 @@ class Task:
     """Runs a recipe. `number` is the line that it answers, if any."""
 
     def __init__(self, steps: Steps[Any], number: int = 0) -> None:
-        self.steps, self.number = steps, number
+        self.steps = steps
+        self.number = number
         self.call: Call | None = None
 
     def advance(self, client: Client, timeout_ms: int) -> bool:
         """Take the next step, unless a call is under way. Returns whether more steps follow."""
         if self.call is not None and not self.call.is_over:
             return True
-        outcome, self.call = self.call.outcome if self.call else {}, None
+        outcome = self.call.outcome if self.call else {}
+        self.call = None
         try:
             if "error" in outcome:
                 op = self.steps.throw(Failed(outcome["error"]))
@@ -709,8 +747,11 @@ def refuse_all(why: str) -> None:
 def serve(client: Client, timeout_ms: int) -> None:
     poller = zmq.Poller()
     poller.register(0, zmq.POLLIN)
-    rest, is_open, closing = b"", True, None
-    recipes, releasing = Recipes(), None
+    rest = b""
+    is_open = True
+    closing = None
+    recipes = Recipes()
+    releasing = None
     tasks: list[Task] = []
     while True:
         ready = client.turn_once(poller)
@@ -733,7 +774,8 @@ def serve(client: Client, timeout_ms: int) -> None:
                 else:
                     client.begin(call_of(asked, timeout_ms))
             if not data:
-                is_open, releasing = False, Task(recipes.carry_out({"op": "release"}))
+                is_open = False
+                releasing = Task(recipes.carry_out({"op": "release"}))
                 tasks.append(releasing)
                 poller.unregister(0)
     for line in client.lines:
@@ -746,7 +788,8 @@ def main() -> None:
     print(json.dumps(ready), flush=True)
     timeout_ms = int(os.environ["DKV_TIMEOUT_MS"])
     try:
-        credentials, endpoints = None, os.environ.get("DKV_ENDPOINTS", "")
+        credentials = None
+        endpoints = os.environ.get("DKV_ENDPOINTS", "")
         if not re.fullmatch(r"([\w.-]+:\d+,?)*", endpoints):
             raise Unusable("an endpoint must be host:port")
         if os.environ.get("DKV_INSECURE") != "1":

@@ -15,7 +15,8 @@ import pytest
 from dkv.conformance.rules import RULES
 from dkv.conformance.runner import ADVICE, BROKEN, PASSED, SKIPPED, Verdict, judge_client
 
-JOBS, JOBS_EACH = 5, 4
+JOBS = 5
+JOBS_EACH = 4
 pytestmark = pytest.mark.timeout(600)  # the first test waits for all cases, beside all mistakes
 
 

@@ -164,7 +164,8 @@ def _no_collector() -> Iterator[None]:
 @pytest.mark.usefixtures("_no_collector")
 @pytest.mark.grows
 def test_no_mutated_frame_escapes_or_needs_much() -> None:
-    admissions, found = _admissions(), mutated(Random(SEED), _sound())
+    admissions = _admissions()
+    found = mutated(Random(SEED), _sound())
     for _ in range(COUNT // _TOGETHER):
         some = [(admissions[n % 8 == 0], next(found)) for n in range(_TOGETHER)]
         for admission, frame in some:
@@ -223,7 +224,8 @@ def test_no_large_body_of_a_transaction_needs_much(item: bytes, width: int) -> N
 @pytest.mark.parametrize("version", [0, 1, 3, 127])
 def test_another_version_gets_no_answer_and_is_counted(version: int) -> None:
     counters = Counters()
-    admission, sound = Admission(_LIMITS, None, counters), _sound()
+    admission = Admission(_LIMITS, None, counters)
+    sound = _sound()
     for frame in sound:
         other = frame[:1] + bytes((version,)) + frame[2:]
         assert frame[1] == PROTOCOL

@@ -117,7 +117,8 @@ def test_an_error_has_all_its_fields_and_the_retry_of_its_code(caller: Caller) -
 
 def test_nothing_is_done_of_a_message_that_is_bad_as_a_whole(caller: Caller) -> None:
     key = b"whole"
-    put, session = _put(key), open_session(caller)
+    put = _put(key)
+    session = open_session(caller)
     for fields in ({"ttl_ms": -1}, {"ttl_ms": REQUEST_TTL_MS_MAX + 1}, {"session": b"1"}):
         refused(caller.send(put, **fields), "bad_request")
     refused(caller.send(), "bad_request")
@@ -134,7 +135,8 @@ def test_nothing_is_done_of_a_message_that_is_bad_as_a_whole(caller: Caller) -> 
 def test_a_refused_write_does_not_stop_the_others_and_a_repetition_gets_the_same_answers(
     caller: Caller,
 ) -> None:
-    session, key = open_session(caller), b"order"
+    session = open_session(caller)
+    key = b"order"
     ops = (
         _put(key, b"1", expected=0),
         _put(key, b"2", expected=0),
@@ -162,7 +164,8 @@ def test_only_the_reply_to_a_serializable_read_has_lag_ms(caller: Caller) -> Non
 
 # -- transactions --------------------------------------------------------------------------------
 def test_a_body_that_is_invalid_or_beyond_a_limit_is_refused(caller: Caller) -> None:
-    get, put = ("get", b"any"), ("put", b"body", b"v")
+    get = ("get", b"any")
+    put = ("put", b"body", b"v")
     deepest = get
     for _ in range(TXN_DEPTH_MAX):
         deepest = txn(deepest)
@@ -178,7 +181,8 @@ def test_a_body_that_is_invalid_or_beyond_a_limit_is_refused(caller: Caller) -> 
 def test_a_transaction_with_reads_is_alone_in_its_message_and_repeats_its_result(
     caller: Caller,
 ) -> None:
-    session, key = open_session(caller), b"repeated"
+    session = open_session(caller)
+    key = b"repeated"
     op = txn(("add", key), ("get", key))
     before = done(caller.send(op, session=session, first=1))
     done(caller.send(("put", key, b"7")))
@@ -189,7 +193,8 @@ def test_a_transaction_with_reads_is_alone_in_its_message_and_repeats_its_result
 
 def test_a_refused_transaction_changes_nothing_and_says_where_it_failed(caller: Caller) -> None:
     key = b"nothing"
-    put, failing = ("put", key, b"v"), ("delete", key + b"2", INT_MAX)
+    put = ("put", key, b"v")
+    failing = ("delete", key + b"2", INT_MAX)
     error = refused(caller.send(txn(put, failing)), "condition_failed", place=0)
     assert error.get("at") == 1
     for conflict in (put, ("delete", key), ("delete_range", key, key + b"z")):

@@ -117,7 +117,8 @@ def test_history_has_all_versions_and_get_reads_each_by_its_revision(caller: Cal
 
 
 def test_only_its_own_connection_withdraws_a_poll(client: RawClient, caller: Caller) -> None:
-    key, number = b"withdrawn", 2**40
+    key = b"withdrawn"
+    number = 2**40
     poll = _poll(key, cursor=done(caller.send(_poll(key)))[1], wait_ms=60_000)
     with client.caller() as watcher:
         watcher.send_frames(msgpack.packb((PROTOCOL, number, 0, 0, 0, REQUEST_TTL_MS_MAX, (poll,))))
@@ -130,8 +131,10 @@ def test_only_its_own_connection_withdraws_a_poll(client: RawClient, caller: Cal
 
 
 def test_a_lease_from_grant_to_revoke(caller: Caller) -> None:
-    lease, key = 7, b"leased"
-    grant, put = ("grant", lease, _TTL_MS), ("put", key, b"v", None, lease)
+    lease = 7
+    key = b"leased"
+    grant = ("grant", lease, _TTL_MS)
+    put = ("put", key, b"v", None, lease)
     assert done(caller.send(grant)) == _TTL_MS
     refused(caller.send(grant), "lease_exists", place=0)
     done(caller.send(put))

@@ -208,7 +208,8 @@ def cells_of(table: str) -> str:
 def test_grants_and_revocations_are_shown_live_and_never_executed(
     page: Page, served: Cluster
 ) -> None:
-    hostile, long = "<img src=x onerror=alert(1)>\u202e\n", "k" * 1_000
+    hostile = "<img src=x onerror=alert(1)>\u202e\n"
+    long = "k" * 1_000
     shown = "<img src=x onerror=alert(1)>\\u{202e}\\n*"
     words = "document.getElementById('grants-words').textContent"
     page.visit("#cluster?all=1")

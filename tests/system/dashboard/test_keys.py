@@ -59,7 +59,8 @@ def tab(browser: Browser, dashboard: Dashboard) -> Page:
 @pytest.fixture
 def page(tab: Page) -> Iterator[Page]:
     yield tab
-    complaints, tab.complaints = tab.complaints, []
+    complaints = tab.complaints
+    tab.complaints = []
     assert [each for each in complaints if "409" not in each] == []
 
 
@@ -236,7 +237,8 @@ def test_the_largest_value_is_shown_in_part_and_compared_and_edited_whole(
 def test_an_edit_changes_only_the_bytes_that_were_typed_and_keeps_the_lease(
     page: Page, kv: Client, before: bytes, typed: str | None, after: bytes
 ) -> None:
-    key, lease = f"bytes/{before.hex()}", kv.grant(600)
+    key = f"bytes/{before.hex()}"
+    lease = kv.grant(600)
     kv.put(key, before, lease=lease)
     page.visit(f"#keys?key={key}")
     page.wait_for_text("#key-facts", f"{lease:x} of admin, for 10 min")

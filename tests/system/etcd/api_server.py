@@ -29,12 +29,14 @@ class ApiServer:
 
     def __init__(self, folder: Path, urls: list[str]) -> None:
         self._paths = {name: program(name, "KUBE_BIN", _ADVICE) for name in _PROGRAMS}
-        self._folder, self._urls = folder, urls
+        self._folder = folder
+        self._urls = urls
         token = token_hex(16)
         self._headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
         [self._port] = free_ports(1)
         self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        self._tls.check_hostname, self._tls.verify_mode = False, ssl.CERT_NONE
+        self._tls.check_hostname = False
+        self._tls.verify_mode = ssl.CERT_NONE
         self.processes: list[subprocess.Popen[bytes]] = []
         server = {"server": f"https://127.0.0.1:{self._port}", "insecure-skip-tls-verify": True}
         settings = {

@@ -50,7 +50,8 @@ class Etcdctl:
     """`etcdctl("get k")` returns the words of the output. `options` are given to each command."""
 
     def __init__(self, address: str, *options: str) -> None:
-        self.address, self.options = address, options
+        self.address = address
+        self.options = options
 
     def command(self, line: str) -> list[str]:
         patience = [f"--{what}-timeout={PATIENCE_S}s" for what in ("dial", "command")]

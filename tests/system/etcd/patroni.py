@@ -27,7 +27,8 @@ class Etcd:
 
     def __init__(self, folder: Path) -> None:
         self._program = program("etcd", "ETCD_BIN", "apt-get install etcd-server")
-        self._folder, self.names = folder, ["n1", "n2", "n3"]
+        self._folder = folder
+        self.names = ["n1", "n2", "n3"]
         self._clients, self._peers = (
             {name: f"127.0.0.1:{port}" for name, port in zip(self.names, ports, strict=True)}
             for ports in (free_ports(3), free_ports(3))
@@ -40,7 +41,8 @@ class Etcd:
     def serve(self, *names: str) -> None:
         members = ",".join(f"{name}=http://{peer}" for name, peer in self._peers.items())
         for name in names or self.names:
-            client, peer = f"http://{self._clients[name]}", f"http://{self._peers[name]}"
+            client = f"http://{self._clients[name]}"
+            peer = f"http://{self._peers[name]}"
             options = (
                 f"--name={name} --initial-cluster={members} "
                 f"--listen-client-urls={client} --advertise-client-urls={client} "
@@ -78,7 +80,8 @@ class Patroni:
         initdb = program("initdb", "POSTGRES_BIN", "apt-get install postgresql", debian)
         self._bin = Path(initdb).resolve().parent
         self._patroni = program("patroni", "PATRONI_BIN", _PIP)
-        self._folder, self._addresses = folder, addresses
+        self._folder = folder
+        self._addresses = addresses
         self._ports = dict(zip(NAMES, free_ports(3), strict=True))
         self._apis = {n: f"127.0.0.1:{p}" for n, p in zip(NAMES, free_ports(3), strict=True)}
         self._processes: dict[str, subprocess.Popen[bytes]] = {}

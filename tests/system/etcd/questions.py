@@ -86,7 +86,8 @@ class Questions:
     """Asks one server. `lines` has each question, and its answers below it."""
 
     def __init__(self, address: str, etcd: Grpc) -> None:
-        self._address, self._etcd = address, etcd
+        self._address = address
+        self._etcd = etcd
         self.lines: list[str] = []
 
     def note(self, title: str, *answers: str) -> None:
@@ -294,7 +295,8 @@ class Questions:
         self.note(title, status, *map(_document, raw.decode().splitlines()))
 
     def gateway(self) -> None:
-        key, end = base64.b64encode(b"j").decode(), base64.b64encode(b"k").decode()
+        key = base64.b64encode(b"j").decode()
+        end = base64.b64encode(b"k").decode()
         self.post("version", "/version", b"", "GET")
         self.post("version, asked with a body as Patroni does", "/version", {}, "GET")
         self.post(

@@ -27,7 +27,8 @@ class RandomRequests:
     """The caller keeps `revision` at that of the store."""
 
     def __init__(self, seed: int) -> None:
-        self._rng, self._fault = Random(seed), ""
+        self._rng = Random(seed)
+        self._fault = ""
         self.revision = 1
 
     def draw(self) -> tuple[str, Message]:

@@ -173,12 +173,15 @@ def test_a_killed_leader_loses_no_write_and_a_watch_tells_each_once(
         with store.client() as kv:
             kv.ask("leader_transfer", name="n2")
         eventually(lambda: store.leader() != "n1", "another node leads")
-    leader, statuses, slowest_s = store.leader(), {}, 0.0
+    leader = store.leader()
+    statuses = {}
+    slowest_s = 0.0
     with api.watch("secrets") as events, ThreadPoolExecutor(1) as pool:
         for number in range(240):
             if number == 40:
                 pool.submit(store.kill, leader)
-            name, began = f"f{number:04}", time.monotonic()
+            name = f"f{number:04}"
+            began = time.monotonic()
             sent = {"metadata": {"name": name}}
             statuses[name], _ = api.ask(f"{NAMESPACE}/secrets", "POST", sent)
             slowest_s = max(slowest_s, time.monotonic() - began)

@@ -33,7 +33,8 @@ RANGE, PUT, WATCH = map(raw.header_block, ("KV.Range", "KV.Put", "Watch.Watch"))
 ASK = raw.prefixed("KV.Range", {"key": b"k"})
 PING = frame(raw.PING, payload=bytes(8))
 CLOSED_WINDOW = frame(raw.SETTINGS, payload=b"\0\4" + bytes(4))
-PROTOCOL_ERROR, CALM_DOWN = 1, 11
+PROTOCOL_ERROR = 1
+CALM_DOWN = 11
 
 
 @pytest.fixture(scope="module")
@@ -321,7 +322,8 @@ def test_requests_that_are_given_up_do_not_pile_up_before_a_slow_node(own: EtcdC
     with own.grpc() as etcd, raw.connect(own.address(), PREFACE) as connection:
         etcd("KV.Put", key=b"k")
         own.pause("n1")
-        endings, streams = raw.endings_of(connection), iter(range(1, 10**6, 2))
+        endings = raw.endings_of(connection)
+        streams = iter(range(1, 10**6, 2))
 
         def put(frames: bytes) -> str:
             connection.sendall(frames)
@@ -337,7 +339,9 @@ def test_requests_that_are_given_up_do_not_pile_up_before_a_slow_node(own: EtcdC
 
 @pytest.mark.parametrize("has_tls", [False, True], ids=["plain", "TLS"])
 def test_with_few_files_idle_connections_make_room(tmp_path: Path, has_tls: bool) -> None:
-    certs, options, tls = tmp_path / "certs", [], None
+    certs = tmp_path / "certs"
+    options = []
+    tls = None
     if has_tls:
         complete_certificates(certs, ["n1"], etcd=True)
         options = [f"--etcd-cert={certs}/n1.etcd.crt", f"--etcd-key={certs}/n1.etcd.key"]

@@ -43,7 +43,8 @@ def test_a_killed_child_comes_back_and_the_log_and_a_metric_tell_it(tmp_path: Pa
         lines = map(json.loads, cluster.lines("n1").splitlines())
         said = [(x["level"], x["message"][:21]) for x in lines if x["reason"] == "etcd"]
         start = [("info", "serves etcd's API at "), ("warning", "this cluster takes va")]
-        opened, died = ("warning", "the etcd port is open"), ("warning", "the etcd port died of")
+        opened = ("warning", "the etcd port is open")
+        died = ("warning", "the etcd port died of")
         assert said == [opened, *start, died, *start]
 
 
@@ -98,7 +99,8 @@ def test_only_a_new_server_key_replaces_the_child(tmp_path: Path) -> None:
     with EtcdCluster(tmp_path, 1, secure=True, options=["--etcd-open"]) as cluster:
         first = cluster.serve().child()
         reload(cluster)
-        file, new = tmp_path / "certs" / "trust", make_pair(cluster, "server", "server")
+        file = tmp_path / "certs" / "trust"
+        new = make_pair(cluster, "server", "server")
         replace_file(file, load_trust(file)._replace(server_certificates=(new,)).text, 0o644)
         take_into_use(cluster, "server")
         with cluster.grpc() as etcd:

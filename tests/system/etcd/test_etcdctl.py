@@ -59,7 +59,9 @@ def put(etcdctl: Etcdctl, key: str, value: str) -> int:
 
 
 def test_put_get_and_del(etcdctl: Etcdctl, p: str) -> None:
-    a, b, lease = p + "a", p + "b", etcdctl("lease grant 600")[1]
+    a = p + "a"
+    b = p + "b"
+    lease = etcdctl("lease grant 600")[1]
     first = put(etcdctl, a, "1")
     assert etcdctl(f"put {a} 2 --prev-kv --lease {lease}") == ["OK", a, "1"]
     etcdctl(f"put {b} 0")
@@ -138,7 +140,8 @@ def test_what_is_refused_names_the_command_of_dkv(etcdctl: Etcdctl, tmp_path: Pa
     follower = {row["Status"]["header"]["member_id"] for row in rows} - {
         rows[0]["Status"]["leader"]
     }
-    member, url = f"{follower.pop():x}", "--peer-urls=http://n9:2380"
+    member = f"{follower.pop():x}"
+    url = "--peer-urls=http://n9:2380"
     for ask, line, instead in (
         (etcdctl, f"snapshot save {tmp_path}/file", "snapshot save"),
         (both, f"move-leader {member}", "leader transfer"),

@@ -115,7 +115,8 @@ def test_tls_with_a_certificate_or_a_password(
     certs = tmp_path / "certs"
     for words in (["cluster", "n1", "--etcd"], ["etcd", "root"]):
         assert _dkvctl("certs", *words, f"--dir={certs}").exit_code == Exit.DONE
-    url, ca = f"https://127.0.0.1:{free_ports(1)[0]}", certs / "etcd-ca.crt"
+    url = f"https://127.0.0.1:{free_ports(1)[0]}"
+    ca = certs / "etcd-ca.crt"
     tls = [f"--cert-file={certs}/n1.etcd.crt", f"--key-file={certs}/n1.etcd.key"]
     tls += [f"--trusted-ca-file={ca}", "--client-cert-auth", "--bcrypt-cost=4"]
 
@@ -143,7 +144,8 @@ def test_tls_with_a_certificate_or_a_password(
 
 def test_no_tls_connection_outlives_the_event_loop(tmp_path: Path) -> None:
     assert _dkvctl("certs", "cluster", "n1", "--etcd", f"--dir={tmp_path}").exit_code == Exit.DONE
-    url, ca = f"https://127.0.0.1:{free_ports(1)[0]}", tmp_path / "etcd-ca.crt"
+    url = f"https://127.0.0.1:{free_ports(1)[0]}"
+    ca = tmp_path / "etcd-ca.crt"
     tls = [f"--cert-file={tmp_path}/n1.etcd.crt", f"--key-file={tmp_path}/n1.etcd.key"]
 
     async def read() -> None:

@@ -57,7 +57,8 @@ class Seed:
     """A valid request in both protocols."""
 
     def __init__(self, name: str, request: dict) -> None:
-        self.block, self.protobuf = raw.header_block(name), raw.prefixed(name, request)[5:]
+        self.block = raw.header_block(name)
+        self.protobuf = raw.prefixed(name, request)[5:]
         self.path = METHODS[name].json_paths[0].encode()
         self.json = json.dumps(to_json(METHODS[name].request, request)).encode()
 
@@ -84,7 +85,8 @@ ALL = ANSWERED + [Seed(*seed) for seed in _LASTING]
 def mutated(valid: bytes, random: Random) -> bytes:
     changed = bytearray(valid)
     for _ in range(random.choice((1, 1, 1, 2, 5))):
-        at, length = random.randrange(len(changed)), random.randint(1, 9)
+        at = random.randrange(len(changed))
+        length = random.randint(1, 9)
         match random.randrange(6):
             case 0 | 1:
                 changed[at] ^= 1 << random.randrange(8)
@@ -112,7 +114,8 @@ async def http2(reader: asyncio.StreamReader, send, random: Random, seen: Counte
     last = random.choice(ALL).http2(stream, random)
     if random.random() < 0.5:
         payload = random.randbytes(random.choice((0, 4, 5, 6, 8, 20)))
-        kind, flags = random.randrange(20), random.randrange(64)
+        kind = random.randrange(20)
+        flags = random.randrange(64)
         send(last + raw.frame(kind, flags, random.choice((0, 1, stream, stream + 2)), payload))
     else:
         send(mutated(last, random))
@@ -169,7 +172,9 @@ def test_junk_and_idle_connections(own: EtcdCluster, count: int) -> None:
     if 0 < most < 4_096:
         pytest.skip("allow 4,096 open files (ulimit -n)")
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-    child, seen, waits_s = own.child(), Counter(), []
+    child = own.child()
+    seen = Counter()
+    waits_s = []
     memory = raw.Memory(child)
 
     async def run() -> None:

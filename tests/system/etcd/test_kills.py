@@ -25,7 +25,9 @@ _LAST = b"key/0/last"  # in every range
 
 @pytest.mark.parametrize("seconds", [10, pytest.param(300, marks=pytest.mark.etcd_long)])
 def test_histories_watches_and_locks_under_kills(tmp_path: Path, seconds: int) -> None:
-    done, given_up, numbers = Event(), Event(), count()
+    done = Event()
+    given_up = Event()
+    numbers = count()
     with ExitStack() as stack:
         cluster = stack.enter_context(EtcdCluster(tmp_path, secure=True, options=["--etcd-open"]))
         cluster.serve()
@@ -56,7 +58,8 @@ def test_histories_watches_and_locks_under_kills(tmp_path: Path, seconds: int) -
         watched = [watcher.result() for watcher in watchers]
         bugs = [name for name in cluster.names if "which is a bug" in cluster.lines(name)]
 
-    report, kinds = check(history), Counter(hold.kind for hold in holds)
+    report = check(history)
+    kinds = Counter(hold.kind for hold in holds)
     print(f"{kills} kills, {report}, {last - first} revisions, holds: {dict(kinds)}")
     assert report.verdict is KeyVerdict.LINEARIZABLE, "\n".join(report.lines())
     _check_watches(watched, range(first, last + 1), history)
@@ -68,7 +71,8 @@ def test_histories_watches_and_locks_under_kills(tmp_path: Path, seconds: int) -
 
 def _kill_in_turn(cluster: EtcdCluster, seconds: float) -> int:
     """Kill each kind of victim at least once, and the next when the last serves again."""
-    rng, end_s = Random(1), time.monotonic() + seconds
+    rng = Random(1)
+    end_s = time.monotonic() + seconds
     for kills, (is_node, leads) in enumerate(cycle(_VICTIMS)):
         if kills >= len(_VICTIMS) and time.monotonic() > end_s:
             break

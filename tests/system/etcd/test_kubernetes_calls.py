@@ -20,15 +20,19 @@ from tests.support.etcd.clients import Grpc, Stream
 from tests.support.etcd.cluster import EtcdCluster
 from tests.support.sizes import IS_LONG
 
-PREFIX, END = b"/registry/pods/", b"/registry/pods0"
-VERSION, MOD = 0, 2  # targets of a compare
+PREFIX = b"/registry/pods/"
+END = b"/registry/pods0"
+# targets of a compare
+VERSION = 0
+MOD = 2
 WRITES = 3_000 if IS_LONG else 100  # per writer
 Objects = dict[bytes, tuple[int, bytes]]  # key → revision and value
 
 
 def write(etcd: Grpc, seed: int, lease: int) -> Counter[str]:
     """Change objects, and return how often each outcome came."""
-    rng, outcomes = Random(seed), Counter[str]()
+    rng = Random(seed)
+    outcomes = Counter[str]()
     known: dict[bytes, int] = {}
     for _ in range(WRITES):
         key = PREFIX + b"ns/%d" % rng.randrange(25)
@@ -56,7 +60,9 @@ def write(etcd: Grpc, seed: int, lease: int) -> Counter[str]:
 def listed(servers: list[Grpc], limit: int = 0, revision: int = 0) -> tuple[Objects, int]:
     """Return all objects, read in pages of one revision, and that revision."""
     objects: Objects = {}
-    start, counts, turns = PREFIX, set(), cycle(servers)
+    start = PREFIX
+    counts = set()
+    turns = cycle(servers)
     while True:
         reply = next(turns)("KV.Range", key=start, range_end=END, limit=limit, revision=revision)
         revision = revision or reply["header"]["revision"]
@@ -95,7 +101,8 @@ class Cache:
             self.revision = max(self.revision, told)
 
     def _take(self, event: Message) -> None:
-        pair, before = event["kv"], event.get("prev_kv")
+        pair = event["kv"]
+        before = event.get("prev_kv")
         held = self.objects.pop(pair["key"], None)
         assert held == (before and (before["mod_revision"], before["value"]))
         if "type" not in event:
@@ -136,7 +143,8 @@ def act_as_api_servers(addresses: list[str]) -> None:
                 assert cache.objects == listed(servers, revision=cache.revision)[0]
             return revision
 
-        compactions, compacted = 0, 1
+        compactions = 0
+        compacted = 1
         while not all(each.done() for each in writers) or not compactions:
             revision = check_caches()
             if revision > compacted:
@@ -144,7 +152,8 @@ def act_as_api_servers(addresses: list[str]) -> None:
                     True,
                     False,
                 ]
-                compactions, compacted = compactions + 1, revision
+                compactions = compactions + 1
+                compacted = revision
         assert listed(servers, 5, compacted) == listed(servers, 0, compacted)
         with pytest.raises(EtcdError, match="required revision has been compacted"):
             listed(servers[-1:], revision=compacted - 1)

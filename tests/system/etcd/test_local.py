@@ -21,7 +21,8 @@ from tests.system.cli.test_local import Local
 
 def local_with_etcd(folder: Path) -> tuple[Local, int]:
     """As with the default ports, the peers' come right after the first etcd port."""
-    local, ports = Local(folder), free_ports(9)
+    local = Local(folder)
+    ports = free_ports(9)
     local.ports = [
         f"--etcd-port={ports[0]}",
         f"--peer-port={ports[1]}",

@@ -97,7 +97,9 @@ def test_without_a_user_only_what_comes_before_a_login_is_answered(secured: Secu
 
 
 def test_every_way_in_writes_as_the_user_at_every_port(secured: Secured, name: str) -> None:
-    pair, other, token = secured.certify(name), secured.other.pair(name), secured.log_in(name)
+    pair = secured.certify(name)
+    other = secured.other.pair(name)
+    token = secured.log_in(name)
     ways = [
         *(secured.by_grpc(each, "n2") for each in (pair, other)),
         *(secured.by_grpc(node="n2", **{field: token}) for field in ("token", "authorization")),
@@ -181,7 +183,8 @@ def test_a_token_and_its_streams_end_with_the_password(
 
 
 def test_a_revocation_reaches_both_protocols_and_open_streams(secured: Secured, name: str) -> None:
-    pair, lock = secured.certify(name), f"{name}/lock".encode()
+    pair = secured.certify(name)
+    lock = f"{name}/lock".encode()
     with (
         secured.by_grpc(pair) as etcd,
         secured.by_json(pair) as gateway,
@@ -215,7 +218,8 @@ def test_a_revocation_reaches_both_protocols_and_open_streams(secured: Secured, 
 
 
 def test_a_watch_ends_with_its_grant_and_its_stream_goes_on(secured: Secured, name: str) -> None:
-    lost, kept = f"{name}/a", f"{name}/b"
+    lost = f"{name}/a"
+    kept = f"{name}/b"
     secured.ctl(f"access grant {name} --read {lost} --write {kept}")
     with secured.by_grpc(secured.certify(name)) as etcd, watching(etcd, lost.encode()) as watch:
         for key, is_refused in ((name, True), (kept, False)):
@@ -234,7 +238,8 @@ def test_a_certificate_ends_on_an_open_connection(secured: Secured, name: str) -
 
 
 def test_the_auth_service_shows_a_user_only_itself(secured: Secured, name: str) -> None:
-    boss, role = f"{name}-boss", f"writer:{name}"
+    boss = f"{name}-boss"
+    role = f"writer:{name}"
     secured.ctl(f"access user {boss} --role admin")
     secured.ctl(f"access grant {name} --read a/ --write b/")
     granted = [
@@ -305,8 +310,10 @@ def test_a_port_acts_for_as_many_users_as_it_may(tmp_path: Path) -> None:
     cluster = Secured(tmp_path, 1)
     with cluster, ExitStack() as calls:
         cluster.serve()
-        etcd, kv = calls.enter_context(cluster.by_grpc()), calls.enter_context(cluster.client())
-        hashed, watches = argon2id.str(b"sesame", 1, 8_192).decode(), []
+        etcd = calls.enter_context(cluster.by_grpc())
+        kv = calls.enter_context(cluster.client())
+        hashed = argon2id.str(b"sesame", 1, 8_192).decode()
+        watches = []
         for number in range(ETCD_USER_CLIENTS_MAX + 1):
             kv.access_user(f"u{number}", "writer", hashed)
         for number in range(ETCD_USER_CLIENTS_MAX):

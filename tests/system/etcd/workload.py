@@ -24,8 +24,11 @@ _TIMEOUT_S = 5.0
 _PAUSE_S = 0.05
 _KEYS_CHANGE_S = 5  # each write of unknown outcome makes the search of its key's history longer
 _NOT_DONE = "etcdserver: no leader"
-_CREATE, _MOD = 1, 2  # targets of a compare
-_DESCEND, _BY_CREATE = 2, 2
+# targets of a compare
+_CREATE = 1
+_MOD = 2
+_DESCEND = 2
+_BY_CREATE = 2
 _DELETE = 1
 
 
@@ -33,7 +36,10 @@ class Roaming:
     """Calls one port until a call fails, and then the next."""
 
     def __init__(self, ports: list[Grpc], number: int, done: Event) -> None:
-        self.ports, self.number, self.done, self.rng = ports, number, done, Random(number)
+        self.ports = ports
+        self.number = number
+        self.done = done
+        self.rng = Random(number)
         self.turn = number
 
     @property
@@ -71,7 +77,8 @@ def read_and_write(etcd: Roaming) -> list[Operation]:
         if etcd.done.is_set():
             break
         key = b"key/%d/%d" % (etcd.number % 2, time.monotonic() // _KEYS_CHANGE_S)
-        value, pick = b"%d.%d" % (etcd.number, turn), etcd.rng.random()
+        value = b"%d.%d" % (etcd.number, turn)
+        pick = etcd.rng.random()
         with suppress(EtcdError):
             seen = do("get", key).revision
             time.sleep(etcd.rng.uniform(0, _PAUSE_S))
@@ -139,7 +146,8 @@ def watch(etcd: Roaming, start: bytes, end: bytes, first: int, last_key: bytes) 
             for reply in stream:
                 assert not reply.get("canceled"), reply
                 for event in reply.get("events", []):
-                    pair, is_deleted = event["kv"], event.get("type") == _DELETE
+                    pair = event["kv"]
+                    is_deleted = event.get("type") == _DELETE
                     value = None if is_deleted else pair.get("value", b"")
                     changes.append(Change(pair["mod_revision"], pair["key"], value))
                     first = pair["mod_revision"] + 1
@@ -168,7 +176,8 @@ def contend(etcd: Roaming, acquire: Callable[[Roaming, int], bytes]) -> list[Hol
     """Take the lock again and again, each time under a new lease."""
     holds = []
     while not etcd.done.is_set():
-        expires_s, lease = time.monotonic() + _TTL_S, 0
+        expires_s = time.monotonic() + _TTL_S
+        lease = 0
         with suppress(EtcdError):
             lease = etcd("Lease.LeaseGrant", TTL=_TTL_S)["ID"]
             key = acquire(etcd, lease)
@@ -213,7 +222,9 @@ def by_recipe(etcd: Roaming, lease: int) -> bytes:
 
 
 def contend_natively(kv: Client, done: Event) -> list[Hold]:
-    holds, rng, lock = [], Random(0), kv.lock(LOCK, ttl=_TTL_S)
+    holds = []
+    rng = Random(0)
+    lock = kv.lock(LOCK, ttl=_TTL_S)
     while not done.is_set():
         with suppress(Unavailable):
             if lock.acquire(_TIMEOUT_S):

@@ -12,8 +12,10 @@ from dkv.client import AsyncClient, AsyncLock, Outcome
 from dkv.errors import Unavailable
 from tests.system.guarantees.crowd import given, report
 
-LOCK, TTL_S = "lock", 2.0
-_WRITES, _WORK_S = 3, 0.01
+LOCK = "lock"
+TTL_S = 2.0
+_WRITES = 3
+_WORK_S = 0.01
 
 
 class ReportingClient(AsyncClient):

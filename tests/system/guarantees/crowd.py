@@ -35,7 +35,8 @@ class Crowd:
     """Processes that run `module`. A thread passes their reports to `listener`."""
 
     def __init__(self, cluster: Cluster, module: str, listener: object) -> None:
-        self._cluster, self._module = cluster, module
+        self._cluster = cluster
+        self._module = module
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
         self._errors = cluster.folder / "clients.out"
         source, self._pipe = os.pipe()

@@ -23,7 +23,8 @@ class Write(NamedTuple):
 
 class Ledger:
     def __init__(self, checks_tokens: bool) -> None:
-        self._checks_tokens, self._highest = checks_tokens, 0
+        self._checks_tokens = checks_tokens
+        self._highest = 0
         self._sent: dict[int, float] = {}  # by lease: its last confirmed grant or renewal
         self.writes: list[Write] = []
         self.stopped: list[tuple[str, int]] = []  # holders, with their leases

@@ -20,7 +20,8 @@ from tests.system.guarantees.changes import changes_of, revisions_for
 from tests.system.guarantees.crowd import PATIENCE_S, Crowd
 
 EVENTS, ROUNDS = (1_000_000, 36) if IS_LONG else (30_000, 3)
-BEHIND, PINNED = "left behind", "at n1 only"
+BEHIND = "left behind"
+PINNED = "at n1 only"
 READERS: dict[str, dict[str, Any]] = {
     "with previous": {"prefix": "", "previous": True},
     "deletes of a prefix": {"prefix": "a/", "only": "deletes"},
@@ -55,8 +56,12 @@ class Storm:
     """Writes revisions in rounds, each with a fault and a compaction."""
 
     def __init__(self, cluster: Cluster, kv: Client, crowd: Crowd, progress: Progress) -> None:
-        self._cluster, self._kv, self._crowd, self._progress = cluster, kv, crowd, progress
-        self._dice, self._written = Random(1), 0
+        self._cluster = cluster
+        self._kv = kv
+        self._crowd = crowd
+        self._progress = progress
+        self._dice = Random(1)
+        self._written = 0
         self.compactions: set[int] = set()
 
     def run(self, last: int) -> None:
@@ -75,7 +80,8 @@ class Storm:
         self._wait_for(BEHIND)
 
     def _kill_the_leader(self, last: int) -> None:
-        leader, stalled = self._cluster.leader(), self._dice.choice(KEPT)
+        leader = self._cluster.leader()
+        stalled = self._dice.choice(KEPT)
         moment = self._dice.randrange(self._written, (self._written + last) // 2)
         self._crowd.pause(stalled)
         with ThreadPoolExecutor(1) as pool:
@@ -118,7 +124,8 @@ class Storm:
 @pytest.mark.timeout(3_600 if IS_LONG else 180)
 @pytest.mark.grows
 def test_each_event_is_told_once_and_in_order_or_is_compacted(tmp_path: Path) -> None:
-    last, progress = revisions_for(EVENTS), Progress()
+    last = revisions_for(EVENTS)
+    progress = Progress()
     cluster = Cluster(tmp_path, options=["--log-keep-entries=32"])  # so that snapshots are needed
     cluster.patience_s = PATIENCE_S
     with cluster, cluster.client() as kv, Crowd(cluster, reader.__name__, progress) as crowd:

@@ -28,8 +28,11 @@ pytestmark = [
 
 class Storm:
     def __init__(self, cluster: Cluster, crowd: Crowd, ledger: Ledger) -> None:
-        self._cluster, self._crowd, self._ledger = cluster, crowd, ledger
-        self._trap, self._dice = cluster.folder / "trap", Random(1)
+        self._cluster = cluster
+        self._crowd = crowd
+        self._ledger = ledger
+        self._trap = cluster.folder / "trap"
+        self._dice = Random(1)
 
     def run(self, rounds: int) -> None:
         for name in NAMES:
@@ -41,7 +44,9 @@ class Storm:
 
     def _round(self, kills_holder: bool, kills_leader: bool) -> None:
         """Of the holder and another client, kill one, and stop the other for more than the TTL."""
-        cluster, crowd, ledger = self._cluster, self._crowd, self._ledger
+        cluster = self._cluster
+        crowd = self._crowd
+        ledger = self._ledger
         leader = cluster.leader()
         self._trap.touch()
         crowd.wait_until(lambda: ledger.stopped, "a holder stops")
@@ -66,7 +71,8 @@ class Storm:
         self._crowd.start(name, self._trap, launcher=with_clock(NAMES.index(name)))
 
     def _wait_for_writes(self, *names: str) -> None:
-        writes, before = self._ledger.writes, len(self._ledger.writes)
+        writes = self._ledger.writes
+        before = len(self._ledger.writes)
         self._crowd.wait_until(
             lambda: {write.client for write in writes[before:]} >= {*names}, f"{names} write"
         )
@@ -89,7 +95,8 @@ def contend(folder: Path, rounds: int, *, checks_tokens: bool) -> Ledger:
 
 
 def judge(ledger: Ledger) -> None:
-    writes, lifetimes = ledger.writes, ledger.lifetimes()
+    writes = ledger.writes
+    lifetimes = ledger.lifetimes()
     stale = ledger.late(writes)
     accepted = sum(write.is_accepted for write in stale)
     together = len(ledger.late(sorted(writes, key=lambda write: write.checked)))

@@ -76,7 +76,8 @@ class Hosts:
         file.chmod(0o755)
 
     def _programs(self, site: str) -> None:
-        run, there = self.run, self.message["site"]
+        run = self.run
+        there = self.message["site"]
         for name in HOSTS:
             for at in ("opt/python", "opt/source", f"{there[1:]}", "var/lib", "root"):
                 (run / "hosts" / name / at).mkdir(parents=True)

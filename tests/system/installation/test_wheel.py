@@ -43,7 +43,8 @@ def _environment(folder: Path) -> dict[str, str]:
 @pytest.fixture(scope="module")
 def user(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A user's folder with `actors.py`, `cli.py`, the wheel, and `env/` with the wheel in it."""
-    source, folder = tmp_path_factory.mktemp("source"), tmp_path_factory.mktemp("user")
+    source = tmp_path_factory.mktemp("source")
+    folder = tmp_path_factory.mktemp("user")
     for name in ("dkv", "actors", "cli"):
         shutil.copytree(_ROOT / name, source / name, symlinks=True)
     for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):

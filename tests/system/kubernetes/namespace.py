@@ -22,7 +22,8 @@ _DKVCTL = str(Path(sys.executable).with_name("dkvctl"))
 
 def eventually(attempt: Callable[[], Any], what: str) -> Any:
     """Return the first true result. An attempt may also fail with an `AssertionError`."""
-    give_up, error = time.monotonic() + PATIENCE_S, None
+    give_up = time.monotonic() + PATIENCE_S
+    error = None
     while time.monotonic() < give_up:
         try:
             if result := attempt():
@@ -41,7 +42,9 @@ class Namespace:
     """`folder` is where the operator types; it gets `certs/`."""
 
     def __init__(self, cluster: Cluster, image: str, folder: Path) -> None:
-        self.cluster, self.image, self.folder = cluster, image, folder
+        self.cluster = cluster
+        self.image = image
+        self.folder = folder
         self.name = f"dkv-test-{token_hex(3)}"
         self._admin = "client"  # the pod for dkvctl; the chart brings its own
 

@@ -54,7 +54,8 @@ def _restore(dkv: Namespace, backup: Path) -> None:
 def test_the_cronjobs_backup_is_restored_into_a_new_namespace(
     new_namespace: Callable[[], Namespace], tmp_path: Path
 ) -> None:
-    backup, old = tmp_path / "backup.dkv", new_namespace()
+    backup = tmp_path / "backup.dkv"
+    old = new_namespace()
     old.install("backup.enabled=true", "backup.keep=1", "backup.schedule=0 0 29 2 *")
     with checked_load(old) as load:
         with load.step("a backup"):

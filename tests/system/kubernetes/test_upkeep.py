@@ -62,7 +62,8 @@ def test_renewed_certificates_are_used_without_a_restart(dkv: Namespace) -> None
         return {key: at for key, at in found.items() if key[1].startswith("/certs/")}
 
     dkv.install()
-    uids, before = [dkv.uid(pod) for pod in FOUNDERS], ends()
+    uids = [dkv.uid(pod) for pod in FOUNDERS]
+    before = ends()
     assert len(before) == 2 * len(FOUNDERS), "each node has its own and the server's"
     with checked_load(dkv) as load, load.step("the nodes use renewed certificates"):
         dkv.ctl_outside("certs", "renew", "--days", "1000", "server", "admin", *FOUNDERS)

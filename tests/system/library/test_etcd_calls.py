@@ -74,7 +74,8 @@ def test_watch(kv: Client) -> None:
     begun = kv.put("w/a", "0").revision
     with kv.watch(prefix="w/", previous=True) as watch:
         kv.txn(then=[Do.put("w/b", "1"), Do.put("x", "1"), Do.delete("w/a")])
-        put, delete = next(watch), next(watch)
+        put = next(watch)
+        delete = next(watch)
     assert (put.kind, put.key, put.previous, put.last) == ("put", b"w/b", None, False)
     assert (delete.kind, delete.previous.value, delete.last) == ("delete", b"0", True)
     assert [*watch] == []
@@ -112,7 +113,9 @@ def test_lease_keep_alive(kv: Client) -> None:
 
 
 def test_lease_time_to_live(kv: Client) -> None:
-    lease, keys = kv.grant(600), [b"%4000d" % number for number in range(300)]  # two pages
+    # two pages
+    lease = kv.grant(600)
+    keys = [b"%4000d" % number for number in range(300)]
     for at in range(0, 300, 100):
         kv.txn(then=[Do.put(key, "", lease=lease) for key in keys[at : at + 100]])
     info = kv.lease_info(lease)
@@ -142,7 +145,8 @@ def test_lock(connect: Connect) -> None:
 
 
 def test_unlock(kv: Client) -> None:
-    first, second = kv.lock("l"), kv.lock("l")
+    first = kv.lock("l")
+    second = kv.lock("l")
     token = first.acquire()
     assert (second.acquire(0), second.acquire(0.05)) == (0, 0)
     held = first.held
@@ -178,7 +182,8 @@ def test_leader(kv: Client) -> None:
 
 
 def test_observe(kv: Client) -> None:
-    election, leaders = kv.election("e"), kv.election("e").observe()
+    election = kv.election("e")
+    leaders = kv.election("e").observe()
     assert next(leaders) is None
     with election.lead("one"):
         election.proclaim("two")
@@ -187,7 +192,8 @@ def test_observe(kv: Client) -> None:
 
 def test_resign(kv: Client) -> None:
     first = kv.election("e")
-    token, candidates = first.campaign("one"), kv.watch(prefix="e/")
+    token = first.campaign("one")
+    candidates = kv.watch(prefix="e/")
     with ThreadPoolExecutor(1) as pool:
         second = pool.submit(kv.election("e").campaign, "two", PATIENCE_S)
         next(candidates)

@@ -28,7 +28,8 @@ def test_diff_and_revert_go_through_pages_and_leave_leased_keys_alone(kv: Client
     with kv.pipeline() as many:
         for number in range(1_100):
             many.put(f"c/a/{number}", str(number))
-    revision, before = kv.put("c/same", "v").revision, values(kv)
+    revision = kv.put("c/same", "v").revision
+    before = values(kv)
     assert kv.copy("c/a/", "c/b/", move=True) == 1_100
     kv.put("c/same", "v")
     kv.put("c/service", "up", ttl=600)

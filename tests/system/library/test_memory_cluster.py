@@ -24,8 +24,10 @@ def test_a_key_expires_exactly_after_its_ttl(memory: MemoryCluster) -> None:
 
 
 def test_only_a_disconnected_holder_loses_its_lock(memory: MemoryCluster) -> None:
-    one, told = memory.client(), SimpleQueue()
-    lock, other = one.lock("l", on_lost=told.put), memory.client().lock("l")
+    one = memory.client()
+    told = SimpleQueue()
+    lock = one.lock("l", on_lost=told.put)
+    other = memory.client().lock("l")
     token = lock.acquire()
     memory.advance(3_600)
     assert (other.acquire(0), lock.token) == (0, token)
@@ -77,7 +79,8 @@ def test_what_needs_members_is_refused_in_words(memory: MemoryCluster) -> None:
 
 # -- restricted rights ---------------------------------------------------------------------------
 def test_a_named_client_has_its_role_until_it_is_restricted(memory: MemoryCluster) -> None:
-    admin, web = memory.client(), memory.client(name="web")
+    admin = memory.client()
+    web = memory.client(name="web")
     web.put("k", "v")
     assert memory.client(name="eye", role="reader").get("k").author == "web"
     with pytest.raises(Denied, match="eye has the role reader"):
@@ -120,8 +123,10 @@ def test_a_lease_belongs_to_its_name_and_lasts_while_that_may_renew_it(
 
 
 def test_revoking_a_name_ends_its_clients_so_far(memory: MemoryCluster) -> None:
-    old, other = memory.client(name="web"), memory.client(name="other")
-    lease, watch = old.lease(60), old.watch("k")
+    old = memory.client(name="web")
+    other = memory.client(name="other")
+    lease = old.lease(60)
+    watch = old.watch("k")
     memory.revoke("web")
     new = memory.client(name="web")
     for call in (lambda: old.get("k"), lambda: old.put("k", "v"), lambda: next(watch)):

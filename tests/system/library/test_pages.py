@@ -21,7 +21,8 @@ class Reader(ExitStack):
 
     def __init__(self, nodes: Cluster, folder: Path) -> None:
         super().__init__()
-        self._folder, self.unused = folder, set[str]()
+        self._folder = folder
+        self.unused = set[str]()
         self.kv: Client = self.enter_context(nodes.client(timeout=30))
         self.kv.delete_prefix("")
         files = nodes.client_options()
@@ -71,7 +72,8 @@ def test_locks(reader: Reader) -> None:
     observer = reader.start("observer.py")
     assert line(observer) == "the leader is nobody"
     first = reader.start("leader.py", "a")
-    token, candidates = int(line(first).split()[-1]), reader.kv.watch(prefix="scheduler/")
+    token = int(line(first).split()[-1])
+    candidates = reader.kv.watch(prefix="scheduler/")
     second = reader.start("leader.py", "b")
     next(candidates)
     reader.kv.revoke(reader.kv.election("scheduler").leader().lease)

@@ -14,7 +14,8 @@ from tests.system.library.conftest import PATIENCE_S, Connect
 
 
 def test_another_client_continues_at_the_cursor_also_inside_a_revision(connect: Connect) -> None:
-    kv, other = connect(), connect()
+    kv = connect()
+    other = connect()
     cursor = kv.watch(prefix="").cursor
     kv.txn(then=[Do.put(key, "") for key in "abc"])
     kv.put("d", "")
@@ -46,11 +47,9 @@ def test_after_a_compaction_a_watch_fails_or_begins_again(memory: MemoryCluster)
     kv = memory.client()
     kv.put("q", "1")
     kv.put("p/a", "1")
-    plain, initial, quiet = (
-        kv.watch(prefix="p/"),
-        kv.watch(prefix="p/", initial=True),
-        kv.watch("q"),
-    )
+    plain = kv.watch(prefix="p/")
+    initial = kv.watch(prefix="p/", initial=True)
+    quiet = kv.watch("q")
     assert (initial.cursor, next(initial).key, initial.cursor) == (b"", b"p/a", plain.cursor)
     kv.delete("p/a")
     kv.put("p/b", "2")
@@ -73,9 +72,11 @@ def test_the_cursor_of_another_cluster_is_compacted(memory: MemoryCluster) -> No
 
 
 def test_closing_ends_a_thread_that_waits(kv: Client) -> None:
-    first, second = kv.watch("k"), kv.watch("k")
+    first = kv.watch("k")
+    second = kv.watch("k")
     with ThreadPoolExecutor(2) as pool:
-        ended, failed = pool.submit(list, first), pool.submit(list, second)
+        ended = pool.submit(list, first)
+        failed = pool.submit(list, second)
         assert kv.watch("k").next(0.05) is None
         first.close()
         assert ended.result(PATIENCE_S) == []
@@ -154,7 +155,8 @@ def test_closing_does_not_cut_a_batch(kv: Client) -> None:
 
 
 def test_a_watch_does_not_wait_for_the_poll_of_a_loop_that_stands(memory: MemoryCluster) -> None:
-    kv, first = memory.async_client(), asyncio.new_event_loop()
+    kv = memory.async_client()
+    first = asyncio.new_event_loop()
     watch = kv.watch("k")
     first.run_until_complete(watch.__aenter__())
     assert first.run_until_complete(watch.next(0.05)) is None

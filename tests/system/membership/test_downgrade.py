@@ -30,12 +30,14 @@ class Load:
     that is executed twice makes the counter jump. A watch must tell of each, in order."""
 
     def __init__(self, kv: Client) -> None:
-        self.count, self.stopped = 0, Event()
+        self.count = 0
+        self.stopped = Event()
         self.revision = 0  # the watch has told everything up to here
         self._kv = kv
 
     def run(self) -> None:
-        kv, lock = self._kv, self._kv.lock("load", ttl=TTL_S)
+        kv = self._kv
+        lock = self._kv.lock("load", ttl=TTL_S)
         with lock, kv.watch(prefix="done/") as watch:
             while not self.stopped.is_set():
                 key = b"done/%08d" % (self.count + 1)
@@ -44,14 +46,18 @@ class Load:
                 event = watch.next(kv.timeout)
                 assert event is not None
                 assert (event.kind, event.key) == ("put", key)
-                self.count, self.revision = self.count + 1, event.revision
+                self.count = self.count + 1
+                self.revision = event.revision
 
 
 class Story:
     """What an operator does while the load runs."""
 
     def __init__(self, cluster: Mixed, kv: Client, load: Load, has_failed: Event) -> None:
-        self.cluster, self.kv, self.load, self._has_failed = cluster, kv, load, has_failed
+        self.cluster = cluster
+        self.kv = kv
+        self.load = load
+        self._has_failed = has_failed
         self.operator = Operator(cluster)
 
     def work(self, writes: int = 20) -> None:
@@ -119,7 +125,8 @@ class Story:
             events = [watch.next(kv.timeout) for _ in range(2)]
             assert [event and event.kind for event in events] == ["put", "delete"]
         assert not kv.lock("load").acquire(0.2)
-        first, second = kv.lock("turns", ttl=TTL_S), kv.lock("turns", ttl=TTL_S)
+        first = kv.lock("turns", ttl=TTL_S)
+        second = kv.lock("turns", ttl=TTL_S)
         token = first.acquire()
         with ThreadPoolExecutor(1) as thread:
             later = thread.submit(second.acquire, kv.timeout)
@@ -131,7 +138,9 @@ class Story:
 
 
 def there_and_back(story: Story) -> None:
-    cluster, kv, operator = story.cluster, story.kv, story.operator
+    cluster = story.cluster
+    kv = story.kv
+    operator = story.operator
     story.work()
     story.use_leases_and_locks("before")
     for name in ("n1", "n2", "n3"):
@@ -164,12 +173,15 @@ def there_and_back(story: Story) -> None:
 @pytest.mark.skipif(not has_commit(COMMIT_0_4_0), reason=f"git lacks dkv 0.4.0, {COMMIT_0_4_0}")
 def test_a_cluster_goes_back_to_0_4_0_while_the_level_is_held(tmp_path: Path) -> None:
     with Mixed(tmp_path / "nodes", options=OPTIONS) as cluster:
-        cluster.earlier, cluster.patience_s = lay_out(COMMIT_0_4_0, tmp_path / "0.4.0"), 60
-        cluster.old, cluster.variables = frozenset(cluster.names), ("DKV_FEATURE_LEVEL_MAX=3",)
+        cluster.earlier = lay_out(COMMIT_0_4_0, tmp_path / "0.4.0")
+        cluster.patience_s = 60
+        cluster.old = frozenset(cluster.names)
+        cluster.variables = ("DKV_FEATURE_LEVEL_MAX=3",)
         cluster.start()
         cluster.wait_serving()
         with cluster.client() as kv, cluster.client() as writer, ThreadPoolExecutor(1) as thread:
-            load, has_ended = Load(writer), Event()
+            load = Load(writer)
+            has_ended = Event()
             running = thread.submit(load.run)
             running.add_done_callback(lambda _: has_ended.set())
             story = Story(cluster, kv, load, has_ended)
@@ -186,7 +198,9 @@ def test_a_cluster_goes_back_to_0_4_0_while_the_level_is_held(tmp_path: Path) ->
                 assert sum(key.startswith(b"done/") for key in found) == load.count
                 assert sum(key.startswith(b"kept/") for key in found) == 4
 
-            cluster.variables, cluster.old = (), frozenset()  # the second attempt is for good
+            # the second attempt is for good
+            cluster.variables = ()
+            cluster.old = frozenset()
             for name in list(cluster.processes):
                 assert cluster.stop(name) == {name: 0}
                 cluster.start(name)

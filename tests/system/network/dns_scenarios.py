@@ -54,7 +54,8 @@ class NameServer(threading.Thread):
 
         It is empty if there is none.
         """
-        labels, place = [], 12
+        labels = []
+        place = 12
         while question[place]:
             labels.append(question[place + 1 : place + 1 + question[place]].decode())
             place += 1 + question[place]
@@ -181,7 +182,8 @@ def families(folder: Path, names: NameServer) -> None:
     }
     with Cluster(folder / "cluster", 1, secure=False) as cluster:
         (folder / "cluster").mkdir()
-        port, scraped = cluster.clients["n1"], free_ports(1)[0]
+        port = cluster.clients["n1"]
+        scraped = free_ports(1)[0]
         for listen, found_at in wanted.items():
             cluster.start(
                 listen_client_address=f"{listen}:{port}",
@@ -234,7 +236,8 @@ def without_ipv6(folder: Path, names: NameServer) -> None:
 
 
 def main() -> None:
-    scene, folder = sys.argv[1], Path(sys.argv[2])
+    scene = sys.argv[1]
+    folder = Path(sys.argv[2])
     do("ip", "link", "set", "lo", "up")
     names = NameServer(folder)
     drop_capabilities()

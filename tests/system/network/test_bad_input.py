@@ -62,7 +62,8 @@ class Site:
 
     @property
     def thief(self) -> str:
-        leader, target = self.cluster.leader(), self.target
+        leader = self.cluster.leader()
+        target = self.target
         return next(n for n in self.cluster.names if n not in (leader, target))
 
     def facts(self, node: str) -> dict[str, Any]:
@@ -96,7 +97,8 @@ class Site:
     def unharmed(self, *, same_leader: bool = True) -> Iterator[None]:
         """Check that normal clients are served, and that terms, logs and processes are the same."""
         self.do_good()
-        terms, ends = self.terms(), self.ends()
+        terms = self.terms()
+        ends = self.ends()
         yield
         self.do_good()
         assert self.terms() == terms or not same_leader
@@ -254,7 +256,8 @@ def test_row_24_a_client_accepts_only_the_answer_to_its_request(site: Site) -> N
     liar.bind(f"tcp://127.0.0.1:{port}")
     answering = threading.Thread(target=_lie, args=(liar,))
     answering.start()
-    site.cluster.clients["liar"], site.cluster.hosts["liar"] = port, "127.0.0.1"
+    site.cluster.clients["liar"] = port
+    site.cluster.hosts["liar"] = "127.0.0.1"
     try:
         with site.cluster.client("liar") as kv:
             item = kv.get("k")
@@ -296,7 +299,8 @@ def flood(site: Site, per_message: int) -> set[str]:
 
     Each put has an answer, or is counted as dropped because the connection is full.
     """
-    node, messages = site.cluster.leader(), 5 * REQUESTS_IN_FLIGHT_MAX // 4 // per_message
+    node = site.cluster.leader()
+    messages = 5 * REQUESTS_IN_FLIGHT_MAX // 4 // per_message
     puts = [operation("put", key=b"flood", value=b"x")] * per_message
     unbounded = [(zmq.RCVHWM, 0), (zmq.SNDHWM, 0)]
     codes: list[str] = []
@@ -355,7 +359,8 @@ def test_a_reply_for_a_closed_connection_is_dropped_and_counted(site: Site) -> N
     """The first reply shows that the puts have arrived. Mostly it is that to `members`, because
     the puts take a sync, and then the connection is gone. Otherwise the client tries again.
     """
-    node, counter = site.cluster.leader(), "replies_dropped_client_gone"
+    node = site.cluster.leader()
+    counter = "replies_dropped_client_gone"
     puts = [operation("put", key=b"gone", value=b"x")] * 500
     with site.unharmed():
         before = site.counter(node, "gateway", counter)

@@ -25,7 +25,8 @@ from tests.support.processes.attackers import wait_until
 from tests.support.processes.cluster import PATIENCE_S
 from tests.support.processes.ports import free_ports
 
-OWN, OTHER = KeyPair(*zmq.curve_keypair()), KeyPair(*zmq.curve_keypair())
+OWN = KeyPair(*zmq.curve_keypair())
+OTHER = KeyPair(*zmq.curve_keypair())
 
 
 @pytest.fixture
@@ -45,7 +46,8 @@ def test_the_zap_handler_reports_which_member_has_connected(context: Context) ->
     handler = ZapHandler(context, {z85.decode(OWN.public): "n1"}, insecure=False)
     came = handler.arrivals
     handler.start()
-    at, connections = Address("127.0.0.1", 0), handler.connections[PEER_DOMAIN]
+    at = Address("127.0.0.1", 0)
+    connections = handler.connections[PEER_DOMAIN]
     made = PeerPort(context, at, PEER_DOMAIN, lambda: OTHER, 1_000, Counters(), connections)
     with closing(made) as peer_port:
         port = int(peer_port.socket.last_endpoint.rpartition(b":")[2])
@@ -76,7 +78,8 @@ def test_a_removed_member_is_told_but_fills_no_memory_through_its_link(context: 
 
             wait_until(is_told, "a letter on the new link")
             link, _letter = removed.recv_multipart()
-            before, part = _resident_mib(), bytes(MIB // 2)
+            before = _resident_mib()
+            part = bytes(MIB // 2)
             sent = removed.send_multipart([link, *[part] * 400], copy=False, track=True)
             sent.wait(PATIENCE_S)
             assert _resident_mib() - before < 64
@@ -107,15 +110,18 @@ def test_a_member_that_has_returned_is_reached_by_a_new_link_at_once(context: Co
 
 
 # -- a member whose host name gets another IP address --------------------------------------------
-OLD, NEW = "127.0.0.21", "127.0.0.22"
+OLD = "127.0.0.21"
+NEW = "127.0.0.22"
 
 
 class Moving:
     """The links of n1, and a name server for n2.test. `hosts` is empty while it knows none."""
 
     def __init__(self, context: Context) -> None:
-        self.context, self.port = context, free_ports(1)[0]
-        self.hosts, self.look_ups = [OLD], 0
+        self.context = context
+        self.port = free_ports(1)[0]
+        self.hosts = [OLD]
+        self.look_ups = 0
         self.came: dict[str, str] = {}
         resolver = Resolver(look_up=self._look_up)
         self.links = PeerLinks(

@@ -79,7 +79,8 @@ def test_no_acknowledged_write_is_lost_when_all_nodes_are_killed(cluster: Cluste
 
         async def one(client: AsyncClient, number: int) -> None:
             for step in itertools.count():
-                key, value = b"%d" % number, b"%d" % step
+                key = b"%d" % number
+                value = b"%d" % step
                 await client.put(key, value)
                 acknowledged[key] = value
 

@@ -31,7 +31,8 @@ def test_every_command_treats_a_new_volume_as_an_empty_directory(tmp_path: Path)
         assert command("dkv_cli.ctl.main", *place, "snapshot", "save", backup)[0] == 0
         cluster.stop()
         told = ("--insecure", "--name", "n1", "--initial-cluster", f"n1=h:{cluster.peers['n1']}")
-        restored, recovered = new_volume(tmp_path / "restored"), new_volume(tmp_path / "recovered")
+        restored = new_volume(tmp_path / "restored")
+        recovered = new_volume(tmp_path / "recovered")
         restore = ("dkv_cli.node.main", "restore", backup, "--data-dir", restored, *told)
         recover = (
             "dkv_cli.node.main",

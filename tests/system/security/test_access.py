@@ -37,7 +37,9 @@ class Terminal:
     folder."""
 
     def __init__(self, cluster: Cluster, name: str) -> None:
-        self.cluster, self.name, self.certs = cluster, name, cluster.folder / "certs"
+        self.cluster = cluster
+        self.name = name
+        self.certs = cluster.folder / "certs"
         self.own = self.certs  # where the caller's files are
 
     def run(self, line: str, code: int = 0, who: str = "admin", endpoint: str = "") -> Result:
@@ -57,7 +59,8 @@ class Terminal:
         return json.loads(self.run(f"-o json {line}", code).stdout)
 
     def certificate(self) -> Certificate:
-        path, trust = self.certs / f"{self.name}.cert", load_trust(self.certs / "trust")
+        path = self.certs / f"{self.name}.cert"
+        trust = load_trust(self.certs / "trust")
         return load_certificate(path, trust, None, ("admin", "writer", "reader"))
 
 
@@ -209,7 +212,8 @@ def test_one_grant_is_enough_for_the_commands_that_wait(
     shared: Cluster, admin: Client, name: str, tmp_path: Path
 ) -> None:
     admin.access_grant(name, write=f"{name}/")
-    ctl, written = Ctl(shared, tmp_path, name), admin.put(f"{name}/k", "seen")
+    ctl = Ctl(shared, tmp_path, name)
+    written = admin.put(f"{name}/k", "seen")
     assert ctl.run("lock", f"{name}/job", "--", "echo", "held") == (0, "held\n")
     assert ctl.run("lock", "job", "--", "echo", "held")[0] == Exit.DENIED
     with ctl.start("watch", f"{name}/k", f"--revision={written.key_revision}") as watch:
@@ -294,7 +298,8 @@ def test_a_test_depends_on_the_role_and_on_who_asks(ctl: Terminal, name: str) ->
 def test_a_revocation_covers_a_certificate_from_a_fast_clock_for_its_whole_life(
     shared: Cluster, ctl: Terminal, name: str
 ) -> None:
-    key, ahead_ms = ctl.certificate().curve_key, time.time_ns() // 1_000_000 + 600_000
+    key = ctl.certificate().curve_key
+    ahead_ms = time.time_ns() // 1_000_000 + 600_000
     longest = shared.authority.certify(name, key, "writer", ahead_ms - 1, AUTHORITY_DAYS)
     renewed = shared.authority.certify(name, key, "writer", ahead_ms, 1)
     (ctl.certs / f"{name}.cert").write_bytes(renewed.text)

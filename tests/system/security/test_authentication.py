@@ -317,7 +317,8 @@ def test_an_insecure_client_is_told_that_it_needs_a_certificate(
 def test_without_a_zap_handler_a_port_refuses_everyone(domain: bytes) -> None:
     """The port fails closed because of `ZAP_ENFORCE_DOMAIN`."""
     context: Context = zmq.Context(io_threads=2)
-    own, here = draw_curve_pair(), Address("127.0.0.1", free_ports(1)[0])
+    own = draw_curve_pair()
+    here = Address("127.0.0.1", free_ports(1)[0])
     keys = KeyPair(*map(z85.encode, own))
     port = Port(context, here, domain, lambda: keys, 1_000, Counters(), Connections())
     with context, closing(port):

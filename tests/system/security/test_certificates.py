@@ -158,7 +158,8 @@ def test_a_program_that_outlives_its_certificate_goes_on_after_a_renewal(
 def test_a_program_goes_on_when_its_expired_bundle_is_written_anew(
     single: Cluster, tmp_path: Path
 ) -> None:
-    certs, bundle = tmp_path / "certs", tmp_path / "app.dkvkey"
+    certs = tmp_path / "certs"
+    bundle = tmp_path / "app.dkvkey"
     shutil.copytree(single.folder / "certs", certs)
     issue(single.authority, certs, "app", "writer")  # a key that the shared node has not seen
     certify(certs, "app", "writer", time.time() + LIFE_S)
@@ -188,7 +189,8 @@ def test_a_program_learns_a_new_server_key_from_its_trust_file(
     single: Cluster, tmp_path: Path
 ) -> None:
     """The trust file is updated only after the nodes have started to use the new key."""
-    certs, old = single.folder / "certs", tmp_path / "trust"
+    certs = single.folder / "certs"
+    old = tmp_path / "trust"
     shutil.copy(certs / "trust", old)
     files = {"cert": certs / "writer.cert", "key": certs / "writer.key", "cacert": old}
     with Client(single.endpoints(), timeout=PATIENCE_S, **files) as kv:

@@ -13,7 +13,9 @@ from tests.support.processes.cluster import Cluster
 def test_a_node_follows_the_link_that_kubernetes_swaps_in_a_mounted_secret(tmp_path: Path) -> None:
     """Each file is a link into `..data`, which is a link to the folder of the present version."""
     with Cluster(tmp_path, size=1) as cluster:
-        certs, first, second = tmp_path / "certs", tmp_path / "first", tmp_path / "second"
+        certs = tmp_path / "certs"
+        first = tmp_path / "first"
+        second = tmp_path / "second"
         certs.rename(first)
         certs.mkdir()
         (certs / "..data").symlink_to(first)

@@ -34,7 +34,9 @@ def ctl(node: Cluster, who: str, *words: str) -> "subprocess.CompletedProcess[st
 def test_a_watch_is_denied_and_then_its_connection_ends(node: Cluster) -> None:
     who = load_identity(*node.client_options("reader").values(), None)
     with zmq.Context() as context, context.socket(zmq.DEALER) as socket:
-        socket.linger, socket.rcvtimeo, socket.reconnect_ivl = 0, 30_000, -1
+        socket.linger = 0
+        socket.rcvtimeo = 30_000
+        socket.reconnect_ivl = -1
         socket.curve_publickey = z85.encode(who.pair.public)
         socket.curve_secretkey = z85.encode(who.pair.secret)
         socket.curve_serverkey = z85.encode(who.trust.servers(int(time.time()))[0].curve_key)

@@ -30,7 +30,8 @@ def test_small_replies_to_many_connections_are_no_marks() -> None:
 
 def test_a_connection_is_full_until_it_has_taken_something() -> None:
     unsent = Unsent()
-    slow, quick = Pipe(unsent, b"slow"), Pipe(unsent, b"quick")
+    slow = Pipe(unsent, b"slow")
+    quick = Pipe(unsent, b"quick")
     while not unsent.is_full(b"slow"):
         slow.post(100 * KIB)
         quick.post(100 * KIB)
@@ -62,7 +63,8 @@ def crowd(unsent: Unsent, name: str) -> list[Pipe]:
 
 
 def test_a_name_has_a_quarter_of_what_the_node_may_have_unsent() -> None:
-    unsent, quarter = Unsent(), UNSENT_BYTES_MAX // 4 // MIB
+    unsent = Unsent()
+    quarter = UNSENT_BYTES_MAX // 4 // MIB
     assert [len(crowd(unsent, name)) for name in "abcde"] == [quarter] * 4 + [quarter // 16]
 
 

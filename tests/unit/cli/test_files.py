@@ -104,7 +104,8 @@ def test_the_first_of_two_writers_that_replace_nothing_wins(tmp_path: Path) -> N
 
 def test_nothing_is_replaced_without_hard_links_either(tmp_path: Path) -> None:
     """A folder cannot be linked, so it stands for a file on a file system without hard links."""
-    draft, target = tmp_path / "draft", tmp_path / "target"
+    draft = tmp_path / "draft"
+    target = tmp_path / "target"
     draft.mkdir()
     target.write_bytes(b"old")
     with pytest.raises(FileExistsError):

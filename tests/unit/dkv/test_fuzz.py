@@ -160,7 +160,8 @@ def test_any_operation_is_sound_or_malformed(found: list[Any]) -> None:
 def test_any_operations_in_the_log_have_the_same_answers_on_every_replica(
     found: list[Any],
 ) -> None:
-    one, other = opened(LIMITS), opened(LIMITS)
+    one = opened(LIMITS)
+    other = opened(LIMITS)
     ops = _as_read(found)
     assert one.request(*ops) == other.request(*ops)
     assert one.state.meta() == other.state.meta()

@@ -66,7 +66,8 @@ class Fuzzer(RandomOperations):
     def __init__(self, seed: int) -> None:
         super().__init__(Random(seed), lambda: self.one.state.revision)
         limits = ClusterLimits(key_bytes_max=22, value_bytes_max=19)
-        self.one, self.other = opened(limits), opened(limits)
+        self.one = opened(limits)
+        self.other = opened(limits)
         self.outcome = write(self.one, ("add", b"a"))  # of the last write that was done
         write(self.other, ("add", b"a"))
         self.next_page: Op = ("list",)  # the last read that returned a token, with that token
@@ -104,7 +105,8 @@ class Fuzzer(RandomOperations):
             self.one.state.checker.check(op)
         except Malformed:
             return
-        result, name = self._read_both(op), op[0]
+        result = self._read_both(op)
+        name = op[0]
         if result and op is self.next_page:
             self.reached.add(f"{name} continued")
         if result and name in TOKEN_PLACES and result[TOKEN_PLACES[name]]:
@@ -150,7 +152,8 @@ def test_replicas_answer_any_operations_alike(seed: int) -> None:
 def test_the_largest_session_fits_into_a_chunk_of_a_snapshot() -> None:
     """Otherwise no member could receive the state while this session exists."""
     replica = opened()
-    number, adds = replica.session(), [("add", b"%d" % n, INT_MAX) for n in range(255)]
+    number = replica.session()
+    adds = [("add", b"%d" % n, INT_MAX) for n in range(255)]
     inner = pack(((), adds[:TXN_LIST_MAX], ()))
     answer = write(replica, ("txn", pack(((), [*adds[TXN_LIST_MAX:], ("txn", inner)], ()))))
     assert not read_answer(answer).errors

@@ -72,7 +72,8 @@ def test_the_chart_has_the_version_of_dkv() -> None:
 
 
 def test_the_alerts_are_those_of_compose() -> None:
-    ours, theirs = CHART / "alerts.yml", ROOT / "compose/alerts.yml"
+    ours = CHART / "alerts.yml"
+    theirs = ROOT / "compose/alerts.yml"
     assert ours.read_text() == theirs.read_text(), "run `make kubernetes-yaml`"
 
 

@@ -45,7 +45,8 @@ def test_every_knob_is_explained() -> None:
 
 
 def test_a_nodes_knobs_are_options_of_dkv_with_the_same_defaults() -> None:
-    knobs, options = _knobs(), _options()
+    knobs = _knobs()
+    options = _options()
     for file in ("node.yaml", "compose.yaml", "etcd.yaml"):
         text = (FOLDER / file).read_text()
         given = re.findall(r"^ +(DKV_\w+): (.+)", text, re.MULTILINE)

@@ -72,7 +72,8 @@ def prose_of(inline: Token) -> str:
 
 @cache
 def anchors(path: Path) -> set[str]:
-    tokens, seen = parsed(path), Counter[str]()
+    tokens = parsed(path)
+    seen = Counter[str]()
     found = set(tags_of(*tokens).ids)
     for opening, inline in pairwise(tokens):
         if opening.type == "heading_open":
@@ -84,7 +85,8 @@ def anchors(path: Path) -> set[str]:
 
 
 def table_faults(path: Path) -> Iterator[Fault]:
-    lines, columns = path.read_text().split("\n"), 0
+    lines = path.read_text().split("\n")
+    columns = 0
     for before, token in pairwise(parsed(path)):
         if token.type == "tr_open":
             # The parser fills up a short row and cuts a long one, so count in the source.

@@ -362,7 +362,9 @@ def try_out(
     options = run.client_options()
     own = own_identity(options)
     if own is not None and own.certificate.name == name:
-        role, renewed = role or own.certificate.role, True  # or the cluster would not answer
+        # or the cluster would not answer
+        role = role or own.certificate.role
+        renewed = True
     else:
         _check_admin(options, "testing another name")
     with Client(**options) as kv:

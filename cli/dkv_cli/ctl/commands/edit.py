@@ -47,7 +47,8 @@ def edit(run: Choices, key: bytes) -> None:
     If your text cannot be written, it stays in a file that only you can read, and the error names
     the file. Exits with 4 if somebody else was faster, or if the editor fails.
     """
-    editor, options = _editor(), run.client_options()
+    editor = _editor()
+    options = run.client_options()
     with Client(**options) as kv:  # no connection stays open while the user types
         item = kv.get(key, level="linearizable")
     old, revision = (item.value or b"", item.key_revision) if item else (b"", 0)

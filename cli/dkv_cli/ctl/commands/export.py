@@ -55,7 +55,8 @@ def _export(kv: Client, file: IO[bytes], prefix: bytes, revision: int | None) ->
     with Bar() as bar:
         total = kv.count(prefix, revision=revision) if bar.is_shown else None
         page = kv.page(prefix, full=True, revision=revision)
-        writer, leased = JsonLinesWriter(file, page.revision), 0
+        writer = JsonLinesWriter(file, page.revision)
+        leased = 0
         while True:
             for item in page.items:
                 assert item.value is not None

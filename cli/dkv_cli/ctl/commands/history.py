@@ -110,7 +110,8 @@ def revert(run: Choices, key: bytes, revision: int, prefix: bool, dry_run: bool,
 
 def _plan_key(kv: Client, key: bytes, revision: int) -> list[Difference]:
     """Return the key as it is and as it shall be, if these differ."""
-    now, then = kv.get(key), kv.get(key, revision=revision)
+    now = kv.get(key)
+    then = kv.get(key, revision=revision)
     if not now and not then:
         message = f"there is no such key, now or at revision {revision}; for a prefix add --prefix"
         raise Ended(f"{shown(key)}: {message}", Exit.NOT_FOUND)

@@ -231,7 +231,8 @@ async def _read_etcd(
     async for page in read_pages(source):
         export = export or JsonLinesWriter(file, page.revision)
         for item in page.items:
-            key, value = item["key"], item.get("value", b"")
+            key = item["key"]
+            value = item.get("value", b"")
             if "lease" in item:
                 tally.skip(Skip(shown(key), f"it has the lease {item['lease']:x} in etcd"))
             elif why := oversize(Pair(prefix + key, value), limits):
@@ -240,7 +241,8 @@ async def _read_etcd(
                 export.add(key, value)
         read = export.keys + tally.skipped
         tally.bar.show(f"reading etcd, {counted(read, 'key')}", read, page.total)
-        tally.revision, tally.total = page.revision, export.keys
+        tally.revision = page.revision
+        tally.total = export.keys
     assert export is not None
     export.finish()
     file.seek(0)
@@ -303,13 +305,15 @@ def import_keys(
     """
     source: Path | EtcdSource
     if url and not path:
-        source, name = _etcd_source(run, url, etcd), url
+        source = _etcd_source(run, url, etcd)
+        name = url
     elif url or not path:
         raise click.UsageError("give either PATH or --from-etcd URL")
     elif any(value is not None for value in etcd.values()):
         raise click.UsageError("the options --etcd-... need --from-etcd URL")
     else:
-        source, name = path, name_of(path)
+        source = path
+        name = name_of(path)
     with Bar() as bar:
         tally = ImportCounts(bar, dry_run, if_absent)
         try:
@@ -352,7 +356,8 @@ async def _import(
 def _check_file(file: IO[bytes], limits: Limits) -> tuple[int, str]:
     """Read the file once before anything is put. Returns the number of lines, and why the file as a
     whole cannot be imported (empty if it can)."""
-    start, count = file.tell(), 0
+    start = file.tell()
+    count = 0
     for found in read_lines(file, b"", limits):
         if isinstance(found, Flaw):
             return count, found.why

@@ -189,7 +189,8 @@ def delete(run: Choices, key: bytes, if_revision: int | None, prefix: bool, yes:
 def _delete_prefix(kv: Client, prefix: bytes, yes: bool) -> int:
     if not yes:
         _ask(kv.count(prefix), prefix)
-    gone, more = 0, True
+    gone = 0
+    more = True
     while more:
         try:
             step = kv.delete_range(prefix, end_of_prefix(prefix))
@@ -198,7 +199,8 @@ def _delete_prefix(kv: Client, prefix: bytes, yes: bool) -> int:
                 raise
             ending = Exit.UNKNOWN if isinstance(error, Uncertain) else Exit.UNMET
             raise Ended(f"{counted(gone, 'key')} deleted, then: {error}", ending) from None
-        gone, more = gone + step.count, step.more
+        gone = gone + step.count
+        more = step.more
     return gone
 
 

@@ -65,7 +65,8 @@ def list_keys(
 
 def _pages(kv: Client, ask: dict[str, Any], options: dict[str, Any]) -> Iterator[Page]:
     """Ask for pages until the range or the limit ends."""
-    left, token = options["limit"], _read_token(options["token"])
+    left = options["limit"]
+    token = _read_token(options["token"])
     while True:
         limit = LIST_LIMIT_DEFAULT if left is None else min(left, LIST_LIMIT_DEFAULT)
         page = kv.page(**ask, limit=limit, token=token)
@@ -96,7 +97,8 @@ def _table(keys_only: bool) -> Table:
 
 
 def _print_table(pages: Iterator[Page], keys_only: bool) -> str:
-    table, token = _table(keys_only), ""
+    table = _table(keys_only)
+    token = ""
     for page in pages:
         table.add([{**record_of(i, keys_only), "revision": i.key_revision} for i in page.items])
         token = token_text(page)
@@ -106,7 +108,8 @@ def _print_table(pages: Iterator[Page], keys_only: bool) -> str:
 def _print_tree(pages: Iterator[Page], keys_only: bool) -> str:
     """The keys of a branch follow each other, so only the last key must be remembered. A row
     without a revision is a branch that is no key itself."""
-    table, token = _table(keys_only), ""
+    table = _table(keys_only)
+    token = ""
     last: list[bytes] = []
     for page in pages:
         rows: list[Record] = []
@@ -126,10 +129,12 @@ def _print_tree(pages: Iterator[Page], keys_only: bool) -> str:
 
 def _print_json(pages: Iterator[Page], keys_only: bool) -> str:
     items: list[Record] = []
-    token, revision = "", 0
+    token = ""
+    revision = 0
     for page in pages:
         items += [record_of(i, keys_only) for i in page.items]
-        token, revision = token_text(page), page.revision
+        token = token_text(page)
+        revision = page.revision
     document = {"items": items, "count": len(items), "revision": revision, "token": token or None}
     click.echo(json_text(document, indent=2))
     return token

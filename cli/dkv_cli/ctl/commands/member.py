@@ -131,7 +131,8 @@ def list_members(run: Choices) -> None:
 
 def _record(found: dict[str, Any]) -> Record:
     """A member for programs. A disk id is text, because many of them read numbers as doubles."""
-    disk, version = found["disk"], found["version"]
+    disk = found["disk"]
+    version = found["version"]
     return {**found, "disk": f"{disk:016x}" if disk else None, "version": version or None}
 
 

@@ -43,7 +43,8 @@ def compact(run: Choices, revision: int | None, keep: int | None, dry_run: bool)
 
 
 def _plan(machine: dict[str, Any], revision: int | None, keep: int | None) -> Record:
-    newest, now = machine["revision"], machine["compacted"]
+    newest = machine["revision"]
+    now = machine["compacted"]
     asked = newest if revision is None else revision
     if asked > newest:
         raise click.UsageError(f"there is no revision {asked} yet: the newest is {newest}")
@@ -52,7 +53,8 @@ def _plan(machine: dict[str, Any], revision: int | None, keep: int | None) -> Re
 
 
 def _words(plan: Record) -> str:
-    now, end = plan["compacted"], plan["compacted_after"]
+    now = plan["compacted"]
+    end = plan["compacted_after"]
     if end == now:
         return f"nothing would change: history begins at revision {now} already"
     return (
@@ -95,12 +97,14 @@ def df(run: Choices, prefix: bytes, depth: int) -> None:
 
 
 def _cells(row: Record) -> Record:
-    live, history = decimal(row["live_bytes"]), decimal(row["history_bytes"])
+    live = decimal(row["live_bytes"])
+    history = decimal(row["history_bytes"])
     return {**row, "live": live, "history": history}
 
 
 def _files(status: dict[str, Any]) -> str:
-    machine, log = status["machine"], status["log"]
+    machine = status["machine"]
+    log = status["log"]
     state, live, free = (decimal(machine[field]) for field in _BYTES)
     message = f"{status['node']['name']}: state.db {state}, in use {live}, free {free}"
     message += f"; log.db {decimal(log['log_bytes'])}"

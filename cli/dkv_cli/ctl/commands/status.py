@@ -66,7 +66,8 @@ def status(run: Choices, actors: bool) -> None:
         columns = (*_STATUS, "health") if run.form == "raw" else _STATUS
         emit_rows(run.form, rows, columns, _cells)
     if hidden := [row for row in rows if row["out_of_reach"]]:
-        names, first = ", ".join(row["node"] for row in hidden), hidden[0]
+        names = ", ".join(row["node"] for row in hidden)
+        first = hidden[0]
         why = f"{first['address']}: {first['out_of_reach']}"
         note(f"For {names}, this is what the leader reports: this machine cannot connect ({why})")
     _warn_of_ends(rows)

@@ -23,7 +23,8 @@ from dkv_cli.parameter_types import BYTES, WORD
 
 _TIMEOUT_S = 2.5
 _PACE_S = 0.05  # so that a busy node sends few answers with many entries each
-_BACKOFF_S, _BACKOFF_S_MAX = 0.5, 5.0
+_BACKOFF_S = 0.5
+_BACKOFF_S_MAX = 5.0
 _GENESIS = 1  # the first entry, which is no client's command
 _ROUTINE = ("noop", "renew")  # while leases exist, these come every second
 _COLUMNS = ("time", "index", "term", "op", "author", "revision", "size", "took", "key")
@@ -139,11 +140,13 @@ class Printer:
     entries that are no commands."""
 
     def __init__(self, form: str, *, has_all: bool) -> None:
-        self.through, self.cluster = 0, b""
+        self.through = 0
+        self.cluster = b""
         self.ranges: dict[str, tuple[int, int]] = {}
         self.members: set[str] = set()
         self._clusters: dict[str, bytes] = {}  # the id that each node has reported last
-        self._form, self._has_all = form, has_all
+        self._form = form
+        self._has_all = has_all
         self._table = Table(_COLUMNS)
         self._away: set[str] = set()
         self._led: tuple[int, str] = (0, "")
@@ -154,11 +157,14 @@ class Printer:
         cluster = page.get("cluster")
         if not cluster:
             return
-        before, self._clusters[name] = self._clusters.get(name), cluster
+        before = self._clusters.get(name)
+        self._clusters[name] = cluster
         if self.cluster in (b"", cluster):
             self.cluster = cluster
         elif before == self.cluster:
-            self.cluster, self._led, self.ranges = cluster, (0, ""), {}
+            self.cluster = cluster
+            self._led = (0, "")
+            self.ranges = {}
             self.through = max(page["first"] - 1, _GENESIS)
             self._event("reset", f"{name} is in a new cluster, whose log follows", node=name)
         else:

@@ -93,7 +93,8 @@ async def _intervals(node_set: NodeSet, interval: float) -> AsyncIterator[list[R
     their lag is a difference between their answers."""
     before = None
     while True:
-        names, clients = node_set.names, await node_set.clients()
+        names = node_set.names
+        clients = await node_set.clients()
         samples, _ = await asyncio.gather(
             asyncio.gather(*map(_sample, clients.values())), node_set.refresh()
         )
@@ -131,8 +132,11 @@ def records(
         if isinstance(sample, str):
             found.append({"node": names[address] or address, "error": sample})
             continue
-        status, earlier = sample.status, before.get(address)
-        name, consensus, machine = status["node"]["name"], status["consensus"], status["machine"]
+        status = sample.status
+        earlier = before.get(address)
+        name = status["node"]["name"]
+        consensus = status["consensus"]
+        machine = status["machine"]
         lag = furthest - machine["applied"]
         problem = problems.get(name) or own_problem(status) or lag_problem(lag)
         found.append(
@@ -221,7 +225,8 @@ def _actors(present: list[Record]) -> Table:
 
 def _size(count: int) -> str:
     """A number as at most three digits and a unit, so that all columns fit a terminal."""
-    number, unit = float(count), ""
+    number = float(count)
+    unit = ""
     for unit in ("", "k", "M", "G", "T"):
         if number < 999.5 or unit == "T":
             break

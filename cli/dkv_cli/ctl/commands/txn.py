@@ -96,7 +96,8 @@ def txn(run: Choices, when: Lines, then: Lines, otherwise: Lines) -> None:
 
 
 def _paragraphs() -> list[Lines]:
-    is_typed, lines = sys.stdin.isatty(), (line.strip() for line in sys.stdin.buffer)
+    is_typed = sys.stdin.isatty()
+    lines = (line.strip() for line in sys.stdin.buffer)
     found: list[Lines] = []
     for prompt in _PROMPTS:
         if is_typed:

@@ -91,7 +91,8 @@ async def _events(
     """Yield up to `limit` events, and say when a silence is that of the cluster, not of the keys.
     If there are no initial keys, one event `progress` stands for them."""
     async with AsyncClient(**options) as kv, kv.watch(**how, progress=True) as watched:
-        count, is_initial = 0, how["initial"]
+        count = 0
+        is_initial = how["initial"]
         while count != limit:
             event = await watched.next(_SILENT_S)
             if event is None:
@@ -100,7 +101,8 @@ async def _events(
                 note("the cluster answers again")
             if event.kind != "progress" or is_initial:
                 yield event
-            count, is_initial = count + (event.kind != "progress"), False
+            count = count + (event.kind != "progress")
+            is_initial = False
 
 
 async def _print(form: str, events: AsyncIterator[Event], previous: bool) -> None:

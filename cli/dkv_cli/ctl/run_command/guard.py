@@ -32,7 +32,9 @@ ORDER = struct.Struct("di?")
 REPORT = struct.Struct("i??")
 POLL_S = 0.1  # timeouts stand still while the machine is suspended
 _LINGER_S = 0.5  # after the command's end, for children such as `tee` to finish
-_SET_PDEATHSIG, _SET_CHILD_SUBREAPER = 1, 36  # prctl(2)
+# prctl(2)
+_SET_PDEATHSIG = 1
+_SET_CHILD_SUBREAPER = 36
 _SIGNALLED = 128  # plus the signal is the exit code, as in shells
 
 
@@ -88,9 +90,12 @@ class Guard:
     """`orders` is the pipe from dkvctl. `grace` is the time between SIGTERM and SIGKILL."""
 
     def __init__(self, orders: int, grace: float, deadline: float) -> None:
-        self._orders, self._grace, self._deadline = orders, grace, deadline
+        self._orders = orders
+        self._grace = grace
+        self._deadline = deadline
         self._command = 0  # its process, until that has ended
-        self._code, self._linger = 0, math.inf
+        self._code = 0
+        self._linger = math.inf
         self._job = os.getpgrp()
         woken, wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         self._poll = select.poll()
@@ -106,7 +111,8 @@ class Guard:
         adopt_orphans()
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU})
         try:
-            prepare, variables = partial(_prepare_command, os.getpid()), given_environment()
+            prepare = partial(_prepare_command, os.getpid())
+            variables = given_environment()
             process = subprocess.Popen(command, close_fds=False, env=variables, preexec_fn=prepare)
         except OSError as error:
             return -(error.errno or 1), False, False
@@ -136,7 +142,8 @@ class Guard:
         with suppress(ChildProcessError):
             while ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG):
                 if ended.si_pid == self._command:
-                    self._command, self._linger = 0, now() + _LINGER_S
+                    self._command = 0
+                    self._linger = now() + _LINGER_S
                     self._code = ended.si_status + _SIGNALLED * (ended.si_code != os.CLD_EXITED)
             return True
         return False

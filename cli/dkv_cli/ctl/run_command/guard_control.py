@@ -31,7 +31,8 @@ class Guarded:
         grace: float,
         given: bytes | None = None,
     ) -> None:
-        self._name, self._left = command[0], left
+        self._name = command[0]
+        self._left = left
         self._others: list[int] | None = None
         if left() < math.inf:  # else the command may leave processes behind
             self._others = guard.descendants()  # of a shell that has replaced itself by dkvctl
@@ -66,7 +67,8 @@ class Guarded:
 
         def decide() -> None:
             del self._signals[number]
-            before, self._bystander = self._bystander, Bystander()
+            before = self._bystander
+            self._bystander = Bystander()
             self._signals_of_job |= before.leave()
             self.send_deadline(number, number in self._signals_of_job)
             self._signals_of_job.discard(number)

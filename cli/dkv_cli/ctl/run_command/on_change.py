@@ -60,7 +60,8 @@ class Reactor:
         """Go on reading while the command runs. Only the newest event of a key is kept, so a slow
         command needs no more memory than the keys do."""
         changes: dict[bytes, Event] = {}  # a reset has the empty key
-        revision, is_due = 0, asyncio.Event()
+        revision = 0
+        is_due = asyncio.Event()
 
         async def collect() -> None:
             nonlocal revision

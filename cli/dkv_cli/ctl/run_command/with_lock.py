@@ -37,7 +37,8 @@ class Holder:
     """One run of `dkvctl lock` or `dkvctl elect`. `form` is the output format."""
 
     def __init__(self, claim: Claim, form: str) -> None:
-        self._claim, self._form = claim, form
+        self._claim = claim
+        self._form = form
         self._title = f"the {claim.what} `{shown(claim.name)}`"
         self._command: Guarded | None = None
         self._task: asyncio.Task[int] | None = None
@@ -56,7 +57,8 @@ class Holder:
                 await lock.resign()
 
     async def _hold(self, lock: AsyncElection) -> int:
-        claim, token = self._claim, await self._acquire(lock)
+        claim = self._claim
+        token = await self._acquire(lock)
         if claim.command:
             earlier = max(claim.grace - MARGIN * claim.ttl, 0)
 

@@ -28,7 +28,8 @@ class CheckedClient(AsyncClient):
         return await super().ask(op, *values, **named)
 
     async def _do(self, request: CallSpec[Any]) -> Any:
-        referee, asked = self.referee, self.referee.asks(request.op)
+        referee = self.referee
+        asked = self.referee.asks(request.op)
         # The world checks, because the library may swallow an exception in one of its tasks.
         try:
             answer = await super()._do(request._replace(read=lambda answer: answer))
@@ -46,8 +47,11 @@ class Application:
     tasks = 1
 
     def __init__(self, referee: Referee, name: str) -> None:
-        self.referee, self.world, self.model = referee, referee.world, referee.model
-        self.counts, self.name = referee.counts, name
+        self.referee = referee
+        self.world = referee.world
+        self.model = referee.model
+        self.counts = referee.counts
+        self.name = name
         self.dice = Random(f"{name} {self.world.seed}")
         self.is_calm = False
         self._starts = self._uniques = 0
@@ -71,7 +75,8 @@ class Application:
 
     def _start(self) -> None:
         self._starts += 1
-        name, rate = f"{self.name}.{self._starts}", self.dice.choice((0.95, 1.0, 1.05))
+        name = f"{self.name}.{self._starts}"
+        rate = self.dice.choice((0.95, 1.0, 1.05))
         self.process = ClientProcess(
             self.world,
             name,
@@ -96,7 +101,8 @@ class Application:
     def _suffer(self) -> None:
         if self.is_calm:
             return
-        process, us = self.process, self.dice.randint(100, 4_000) * MS
+        process = self.process
+        us = self.dice.randint(100, 4_000) * MS
         match self.dice.choice(_MISHAPS):
             case "block":
                 process.loop.block(us)

@@ -14,11 +14,13 @@ from tests.simulation.random.checks.locks import LOCK, RESOURCE
 
 class Contender(Application):
     async def work(self) -> bool:
-        dice, check = self.dice, self.referee.locks
+        dice = self.dice
+        check = self.referee.locks
         await self.rest(3.0)
         if dice.random() < 0.1:
             await meddle(self)
-        lock, is_taken = self.kv.election(LOCK, ttl=dice.choice((2, 3))), bool(check.queue())
+        lock = self.kv.election(LOCK, ttl=dice.choice((2, 3)))
+        is_taken = bool(check.queue())
         timeout = None if self.is_calm else dice.choice((None, None, 0, 0.5, 1.5))
         token = await lock.campaign(b"", timeout)
         if not token:

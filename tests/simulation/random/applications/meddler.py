@@ -5,7 +5,9 @@ from dkv.client.txn import draw_lease
 from tests.simulation.random.applications.application import Application
 from tests.simulation.random.checks.locks import LOCK
 
-_QUEUE, _ASIDE, _SCRATCH = LOCK + b"/", b"app/aside/", b"app/meddled"
+_QUEUE = LOCK + b"/"
+_ASIDE = b"app/aside/"
+_SCRATCH = b"app/meddled"
 
 
 class Meddler(Application):
@@ -16,13 +18,18 @@ class Meddler(Application):
 
 
 async def meddle(app: Application) -> None:
-    dice, keys = app.dice, app.referee.locks.keys()
+    dice = app.dice
+    keys = app.referee.locks.keys()
     leased = sorted((item for item in keys if item.lease), key=lambda item: item.created)
     if app.is_calm or not leased:
         return
-    victim, other = dice.choice((leased[0], dice.choice(leased))), draw_lease(dice)
-    key, lease, value = victim.key, victim.lease, app.unique()
-    aside, back = _ASIDE + key.removeprefix(_QUEUE), Do.put(key, value, lease=lease)
+    victim = dice.choice((leased[0], dice.choice(leased)))
+    other = draw_lease(dice)
+    key = victim.key
+    lease = victim.lease
+    value = app.unique()
+    aside = _ASIDE + key.removeprefix(_QUEUE)
+    back = Do.put(key, value, lease=lease)
     foreign = _QUEUE + dice.choice((b"7", b"x", b"inner/%x" % other, b"0%x" % other))
     stories = (
         ([Do.put(key, value)], [back]),

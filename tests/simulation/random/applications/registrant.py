@@ -12,7 +12,8 @@ _KEYS = [b"app/service/%d" % number for number in range(12)]
 
 class Registrant(Application):
     async def work(self) -> bool:
-        dice, lost = self.dice, []
+        dice = self.dice
+        lost = []
         with suppress(LeaseLost):
             async with self.kv.lease(dice.choice((2, 3)), on_lost=lost.append) as lease:
                 await self._register(lease.id)

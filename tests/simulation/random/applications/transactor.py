@@ -12,7 +12,8 @@ class Transactor(Application):
 
     async def work(self) -> bool:
         await self.rest(0.7)
-        drawing, pick = Drawing(self.dice, self.model), self.dice.random()
+        drawing = Drawing(self.dice, self.model)
+        pick = self.dice.random()
         with suppress(Rejected):
             if pick < 0.65:
                 await self.kv.ask("txn", drawing.body(tag=self.unique()))

@@ -45,7 +45,8 @@ class Watcher(Application):
         return False
 
     async def _begin(self, options: dict[str, Any]) -> tuple[Any, WatchCheck]:
-        dice, model = self.dice, self.model
+        dice = self.dice
+        model = self.model
         near = max(model.revision + dice.randint(-30, 3), 1)
         revision = 0 if options["initial"] else dice.choice((0, near, model.compacted))
         start = options.get("key") or options["prefix"]
@@ -60,7 +61,8 @@ class Watcher(Application):
 
     async def _follow(self, watch: Any, check: WatchCheck) -> None:
         """Take events for a while. When the faults are over, take all that are left."""
-        clock, pause = self.kv._clock, self.dice.choice((0.1, 0.5, 1.5))
+        clock = self.kv._clock
+        pause = self.dice.choice((0.1, 0.5, 1.5))
         end = clock() + self.dice.uniform(0.5, 6)
         async with watch:
             while check.after is None or (check.missing() if self.is_calm else clock() < end):

@@ -29,7 +29,9 @@ _REUSED_MAX = 100  # drawn transactions use low ids again and again
 
 class LeaseCheck:
     def __init__(self, world: SeedWorld, model: ModelStore, counts: Counter[str]) -> None:
-        self._world, self._model, self._counts = world, model, counts
+        self._world = world
+        self._model = model
+        self._counts = counts
         self.clients: list[Any] = []
         self.excused: set[int] = set()  # leases whose holders cannot know that they have lost
         self._confirmed: dict[int, tuple[Asked, int]] = {}  # lease → last renewal, TTL in ms
@@ -49,7 +51,8 @@ class LeaseCheck:
     def answered(self, asked: Asked, told: Any) -> None:
         op = asked.op
         if op[0] == "txn" and told[0] and told[1]:  # the library grants in the first operation
-            op, told = msgpack.unpackb(op[1])[1][0], told[1][0]
+            op = msgpack.unpackb(op[1])[1][0]
+            told = told[1][0]
         if op[0] in ("grant", "renew") and told and op[1] > _REUSED_MAX:
             self._confirmed[op[1]] = asked, told
             self._counts["renewals"] += op[0] == "renew"

@@ -32,7 +32,8 @@ def _contends(item: Item) -> bool:
 
 class LockCheck:
     def __init__(self, model: ModelStore, excused: set[int]) -> None:
-        self._model, self._excused = model, excused
+        self._model = model
+        self._excused = excused
         self._holders: list[_Holder] = []
         self._unbroken: dict[bytes, Item] = {}  # contenders as they were created
         self._checked = 0  # revision

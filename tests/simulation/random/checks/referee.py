@@ -21,7 +21,8 @@ class Referee:
 
     def __init__(self, world: SeedWorld) -> None:
         self.world = world
-        self._replica, self._comparison = Replica(world.limits), Comparison()
+        self._replica = Replica(world.limits)
+        self._comparison = Comparison()
         self.model = self._comparison.model
         self.counts: Counter[str] = Counter()
         self.transactions = TransactionCheck(self.model, self.counts)

@@ -28,7 +28,8 @@ class Asked(NamedTuple):
 
 class TransactionCheck:
     def __init__(self, model: ModelStore, counts: Counter[str]) -> None:
-        self._model, self._counts = model, counts
+        self._model = model
+        self._counts = counts
         self._executions: dict[Op, list[tuple[int, Any]]] = defaultdict(list)  # time and result
         self._not_applied: list[Asked] = []
 

@@ -33,7 +33,8 @@ def row_before(revision: int) -> int:
 
 def check_poll(model: ModelStore, asked: Asked, told: Any, counts: Counter[str]) -> None:
     fields = arguments_of(asked.op)
-    cursor, revision = fields["cursor"], fields["revision"]
+    cursor = fields["cursor"]
+    revision = fields["revision"]
     after = read_cursor(cursor).version_id if cursor else row_before(revision or asked.revision + 1)
     if isinstance(told, Compacted) and cursor != RESET_CURSOR:
         first = model.compacted + fields["previous"]
@@ -56,7 +57,9 @@ class WatchCheck:
     None while the initial keys come."""
 
     def __init__(self, model: ModelStore, fields: dict[str, Any], after: int | None) -> None:
-        self._model, self._fields, self.after = model, fields, after
+        self._model = model
+        self._fields = fields
+        self.after = after
         self._initial: list[Item] = []
         self._earliest = model.revision  # of which initial keys may be
 
@@ -68,13 +71,15 @@ class WatchCheck:
     def take(self, event: Event, cursor: bytes) -> None:
         """`cursor` is that of the watch after this event."""
         if event.kind == "reset":
-            self.after, self._initial = None, []
+            self.after = None
+            self._initial = []
         if self.after is None:
             self._initial += [Item(*event[1:9])] if event.kind == "put" else []
             if event.last:
                 self.end_initial(cursor)
         elif event.kind == "progress":
-            missing, row = self.missing(), row_before(event.revision + 1)
+            missing = self.missing()
+            row = row_before(event.revision + 1)
             assert not missing or missing.revision > event.revision, f"progress passes {missing}"
             assert row >= self.after, f"progress goes back to {event.revision}"
             self.after = row
@@ -89,7 +94,8 @@ class WatchCheck:
         assert event.last == is_last, f"`last` is wrong in {event}"
 
     def end_initial(self, cursor: bytes) -> None:
-        position, fields = read_cursor(cursor), self._fields
+        position = read_cursor(cursor)
+        fields = self._fields
         assert position.through >= self._earliest, "the initial keys are stale"
         there = items_within(self._model.past[position.through], fields["start"], fields["end"])
         assert self._initial == there, f"the initial keys are {self._initial}, not {there}"

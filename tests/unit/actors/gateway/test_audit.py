@@ -7,7 +7,8 @@ from dkv.protocol.operations import operation
 from dkv_actors.process.logger import Logger
 from tests.support.gateway_harness import GatewayHarness
 
-PUT, COMPACT = ("put", b"k" * 1_000, b"v"), ("compact", 1)
+PUT = ("put", b"k" * 1_000, b"v")
+COMPACT = ("compact", 1)
 
 
 def front() -> GatewayHarness:
@@ -48,7 +49,8 @@ def test_the_lines_of_actions_have_a_limit_too() -> None:
 
 
 def test_a_snapshot_has_one_line_even_if_its_first_part_is_left_out() -> None:
-    made, counts = front(), []
+    made = front()
+    counts = []
     for client, after in ((b"c1", 0), (b"c1", 9), (b"c2", 9), (b"c2", 20), (b"c2", 0)):
         made.send(operation("snapshot", after=after), user="r", client=client)
         counts.append(len(made.said))

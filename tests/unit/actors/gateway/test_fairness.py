@@ -22,9 +22,12 @@ from tests.support.gateway_harness import DONE, GatewayHarness
 from tests.support.pipes import Pipe
 from tests.support.requests import txn
 
-PUT, COPY, MEMBERS = ("put", b"k", b"v"), ("copy", b"a", b"b"), ("members",)
+PUT = ("put", b"k", b"v")
+COPY = ("copy", b"a", b"b")
+MEMBERS = ("members",)
 LARGE = ("put", b"k", bytes(MIB))
-FLOOD, GENTLE = b"flood", b"gentle"
+FLOOD = b"flood"
+GENTLE = b"gentle"
 
 
 def messages(

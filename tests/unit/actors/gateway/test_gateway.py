@@ -25,7 +25,9 @@ from dkv.protocol.frames import pack_message
 from tests.support.gateway_harness import DONE, TTL_US, GatewayHarness
 
 PLACE = {"session": 3, "first": 1, "lowest": 1}
-PUT, GET, OLD_GET = ("put", b"k", b"v"), ("get", b"k"), ("get", b"k", True)
+PUT = ("put", b"k", b"v")
+GET = ("get", b"k")
+OLD_GET = ("get", b"k", True)
 
 
 def messages(*all_ops: tuple[Any, ...]) -> list[FromClient]:

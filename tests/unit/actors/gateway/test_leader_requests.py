@@ -24,7 +24,8 @@ from dkv_actors.gateway.pending import Principal
 from tests.support.gateway_harness import DONE, TTL_US, GatewayHarness
 
 LEAD = [op for op, row in TABLE.items() if row.route == "lead"]
-REMOVE, LIST = ("member_remove", "n2"), ("member_list",)
+REMOVE = ("member_remove", "n2")
+LIST = ("member_list",)
 
 
 def verify(text: bytes, user: str, _wall_s: int) -> Principal:

@@ -16,8 +16,11 @@ from dkv.protocol.operations import TABLE, operation
 from dkv_actors.gateway.writes import FAR_WINDOW
 from tests.support.gateway_harness import GatewayHarness
 
-GET, PUT, LARGE = ("get", b"k"), ("put", b"k", b"v"), ("put", b"k", bytes(512 * KIB))
-STATUS, LIST = ("status",), ("member_list",)
+GET = ("get", b"k")
+PUT = ("put", b"k", b"v")
+LARGE = ("put", b"k", bytes(512 * KIB))
+STATUS = ("status",)
+LIST = ("member_list",)
 COUNT = operation("list", count_only=True, serializable=True)
 LONG = 600_000  # ms
 PER_CONNECTION = REQUESTS_OF_A_CLIENT_MAX // (1 + TABLE["status"].weight)

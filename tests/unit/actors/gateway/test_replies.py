@@ -12,7 +12,8 @@ from dkv.protocol.frames import pack_message, read_replies
 from dkv_actors.gateway.replies import REPLIES_BYTES_MAX
 from tests.support.gateway_harness import DONE, GatewayHarness
 
-PUT, GET = ("put", b"k", b"v"), ("get", b"k", True)
+PUT = ("put", b"k", b"v")
+GET = ("get", b"k", True)
 
 
 def apply(front: GatewayHarness, *sizes: int) -> None:

@@ -19,9 +19,12 @@ class Running:
     """A log on a quick disk, which has just done its chores."""
 
     def __init__(self) -> None:
-        self.disk, self._last, self.now_us = SimDisk(), FIRST, 0
+        self.disk = SimDisk()
+        self._last = FIRST
+        self.now_us = 0
         self.disk.sync_us = 300
-        store, last = MemoryLogStore(self.disk), position_of(FIRST)
+        store = MemoryLogStore(self.disk)
+        last = position_of(FIRST)
         store.create(HARD, [FIRST])
         stores = store, MemoryWatermarkStore(self.disk), MemoryDiskSpace(self.disk)
         self.log = Log(*stores, HARD, Watermark(*last, 0, 0), last, (), (), Counters())
@@ -58,7 +61,8 @@ def test_a_full_disk_is_noticed_before_the_chores_if_much_is_written(
 
 def test_only_small_writes_to_a_quick_disk_are_expected_to_be_quick() -> None:
     running = Running()
-    log, small = running.log, running.write(KIB)
+    log = running.log
+    small = running.write(KIB)
     assert not log.may_be_slow([small], 0)
     assert log.may_be_slow([small], CHORES_US)
     assert log.may_be_slow([small] * 129, 0)
@@ -80,7 +84,8 @@ def test_the_facts_say_since_when_a_turn_waits_for_the_disk() -> None:
             seen.append(log.facts()["turn_began_us"])
             return 0
 
-    disk, last = SimDisk(), position_of(FIRST)
+    disk = SimDisk()
+    last = position_of(FIRST)
     stores = WatchedStore(disk), MemoryWatermarkStore(disk), MemoryDiskSpace(disk)
     log = Log(*stores, HARD, Watermark(*last, 0, 0), last, (), (), Counters())
     log.handle([Write(1, 0, (), 0, 0, 0, ())], Instant(77, 0))

@@ -38,7 +38,8 @@ def entries() -> list[Entry]:
 
 
 def cut(disk: SimDisk, through: int) -> HardState:
-    log_store, watermark_store = MemoryLogStore(disk), MemoryWatermarkStore(disk)
+    log_store = MemoryLogStore(disk)
+    watermark_store = MemoryWatermarkStore(disk)
     hard = log_store.hard()
     assert hard is not None
     watermark = ports.Watermark(*position_of(entries()[-1]), 0, 0)
@@ -104,7 +105,9 @@ def test_a_damaged_entry_is_a_storage_fault(
 
 @pytest.mark.parametrize("is_idle", [True, False], ids=["no more entries", "small entries"])
 def test_log_db_and_its_wal_give_the_space_back(tmp_path: Path, is_idle: bool) -> None:
-    log_store, disk, held = SqliteLogStore(tmp_path / "log.db"), SimDisk(), entries()
+    log_store = SqliteLogStore(tmp_path / "log.db")
+    disk = SimDisk()
+    held = entries()
     log_store.create(HARD, held)
     log_store.prepare(MIB)
     last = position_of(held[-1])
@@ -132,7 +135,8 @@ def test_log_db_and_its_wal_give_the_space_back(tmp_path: Path, is_idle: bool) -
 @pytest.mark.parametrize("marked", [4, 6])
 def test_the_first_entry_after_the_base_can_be_replaced(disk: SimDisk, marked: int) -> None:
     """The watermark is written lazily, so after a crash it may be older than the base."""
-    hard, held = cut(disk, 6), entries()
+    hard = cut(disk, 6)
+    held = entries()
     watermark = ports.Watermark(*position_of(held[marked - 1]), 0, 0)
     stores = MemoryLogStore(disk), MemoryWatermarkStore(disk), MemoryDiskSpace(disk)
     last = position_of(held[-1])

@@ -70,7 +70,8 @@ class Silence:
     """Connections that have received nothing, except those in `spoken`. Counts the checks."""
 
     def __init__(self, *spoken: int) -> None:
-        self.spoken, self.checks = set(spoken), 0
+        self.spoken = set(spoken)
+        self.checks = 0
 
     def __call__(self, descriptor: int) -> Traffic:
         self.checks += 1

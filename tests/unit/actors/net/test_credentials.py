@@ -21,7 +21,8 @@ class Place:
         self.path = path
         with self.open() as folder:
             list(complete(folder, ("n1", "n2")))
-        trust, files = path / "trust", (path / "n1.cert", path / "n1.key")
+        trust = path / "trust"
+        files = (path / "n1.cert", path / "n1.key")
         files = CertificateFiles(*files, trust, path / "server.cert", path / "server.key", trust)
         settings = Settings("n1", path, files=files)
         self.credentials = NodeCredentials(settings)

@@ -36,7 +36,8 @@ class Port:
         self.connections = list(self.table.all())
         for connection, user in zip(self.connections, users, strict=True):
             connection.user = user
-        self.received, self.acked = [0] * len(users), [0] * len(users)
+        self.received = [0] * len(users)
+        self.acked = [0] * len(users)
         self.now_us = 0
 
     def look(self, after_us: int = 50 * MS) -> list[int]:

@@ -33,7 +33,9 @@ class Scripted:
     deadline = NEVER_US
 
     def __init__(self, name: Local, events: SimpleQueue[Any]) -> None:
-        self.name, self.counters, self._events = name, Counters(), events
+        self.name = name
+        self.counters = Counters()
+        self._events = events
         self.answers: dict[str, Callable[[], Outbox]] = {}
         self.now_us = 0
 
@@ -57,7 +59,8 @@ class Running:
     def __init__(self, context: Context) -> None:
         self._events: SimpleQueue[Any] = SimpleQueue()
         self.actors = {to: Scripted(to, self._events) for to in (CONSENSUS, LOG, MACHINE, GATEWAY)}
-        self.peers, self.clients = Port(context, "peers"), Port(context, "clients")
+        self.peers = Port(context, "peers")
+        self.clients = Port(context, "clients")
         links = SimpleNamespace(due_us=NEVER_US, post=lambda _name, frame: self._events.put(frame))
         actors = SimpleNamespace(**{to.value: actor for to, actor in self.actors.items()})
         parts: list[Any] = [actors, self.peers, self.clients, links, self._events.put]

@@ -136,7 +136,8 @@ def test_strangers_that_stop_halfway_keep_nobody_from_an_answer(said: bytes) -> 
     seconds, `ask` would give up."""
     metrics = b"#" * 1_000_000
     with serving(well, metrics=metrics) as (_made, port), ExitStack() as stack:
-        descriptors, threads = len(os.listdir("/proc/self/fd")), threading.active_count()
+        descriptors = len(os.listdir("/proc/self/fd"))
+        threads = threading.active_count()
         for _ in range(200):
             stack.enter_context(socket.create_connection(("127.0.0.1", port), 10)).sendall(said)
         for path in (b"/livez", b"/readyz"):

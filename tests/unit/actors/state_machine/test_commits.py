@@ -50,14 +50,16 @@ class Running:
     """A state machine whose commits end when the test says so."""
 
     def __init__(self) -> None:
-        self.disk, self.now_us = SimDisk(), SECOND
+        self.disk = SimDisk()
+        self.now_us = SECOND
         self.ends: list[Callable[[], None]] = []
         replica = Replica(disk=self.disk)
         replica.state.store = MemoryStateStore(self.disk, 1, later=self.ends.append)
         self.state = replica.state
         stores = MemoryStores(self.disk, later=self.ends.append)
         self.machine = Machine(self.state, stores, "n1", 1, Counters())
-        self.checksum, self.index = NO_CHECKSUM, 0
+        self.checksum = NO_CHECKSUM
+        self.index = 0
 
     def entries(self, puts: Iterable[int]) -> tuple[Entry, ...]:
         """Return one entry for each number, with as many puts."""
@@ -76,7 +78,8 @@ class Running:
     def turn(self, *letters: Any, after_us: int = 0) -> list[Any]:
         """Run a turn and those that follow from it. Returns all letters."""
         self.now_us += after_us
-        batch, found = [*letters], list[Any]()
+        batch = [*letters]
+        found = list[Any]()
         for _ in range(50):
             out = [x for _to, x in self.machine.handle(batch, Instant(self.now_us, 0))]
             found += out
@@ -152,7 +155,8 @@ def test_an_orderly_stop_waits_until_everything_is_durable(begun: bool) -> None:
 def installing() -> Running:
     """Entry 1 is applied but not committed, a snapshot of entry 3 is being committed, and entries
     2 to 4 have come meanwhile."""
-    running, source = Running(), Replica().state
+    running = Running()
+    source = Replica().state
     entries = running.entries([1] * 4)
     for entry in entries[:3]:
         Applier(source).apply(entry)

@@ -133,7 +133,8 @@ def test_a_tick_deletes_a_limited_number_of_keys() -> None:
 
 
 def test_a_refused_revoke_makes_no_call_per_key() -> None:
-    replica, profile = leased(4_096), Profile()
+    replica = leased(4_096)
+    profile = Profile()
     refused = txn(("delete", b"k0007"), ("revoke", 1), ("revoke", 2))
     answers = profile.runcall(replica.request, *[refused] * 10)
     assert {answer.code for answer in answers} == {Code.NO_SUCH_LEASE}
@@ -154,7 +155,8 @@ def test_a_revoke_is_refused_for_its_first_obstacle(keys: tuple[bytes, ...], cod
 
 
 def test_long_keys_count_against_the_size_of_a_cache() -> None:
-    cache, keys = VersionCache(), [b"%04d" % number * 1_024 for number in range(5_000)]
+    cache = VersionCache()
+    keys = [b"%04d" % number * 1_024 for number in range(5_000)]
     for key in keys:
         cache.keep(key, 1, b"")
     assert (cache.of(keys[0], 1), cache.of(keys[-1], 1)) == (None, b"")
@@ -197,7 +199,8 @@ class Watched:
 def test_thousands_of_polls_that_end_together_take_many_short_turns(cause: str, end: bytes) -> None:
     """Each answer brings another poll, and a put would queue after thousands of them."""
     replica, _store = filled(0, b"")
-    node, profile = Watched(replica), Profile()
+    node = Watched(replica)
+    profile = Profile()
     for batch in range(1, 5_001):
         node.ask(batch, "crowd", 1, end)
     assert not node.turn()
@@ -225,7 +228,8 @@ def test_many_writes_do_not_make_events_wait_for_the_clock() -> None:
 
 def test_a_large_revision_does_not_pay_for_each_key_in_each_range() -> None:
     replica, _store = filled(0, b"")
-    node, profile = Watched(replica), Profile()
+    node = Watched(replica)
+    profile = Profile()
     for batch in range(1, 257):
         node.ask(batch, "crowd", 1)
     for first in range(0, 4_000, 100):
@@ -293,7 +297,8 @@ def calls_per_turn(machine: Machine, *letters: Any) -> list[int]:
 
 def applying(replica: Replica, *ops: Op) -> tuple[Machine, Apply]:
     """Return a machine for the replica, and a letter with an entry of these operations."""
-    state, batch = replica.state, pack_batch("n1", 1, 1, (pack_request("", 0, 0, 0, ops),))
+    state = replica.state
+    batch = pack_batch("n1", 1, 1, (pack_request("", 0, 0, 0, ops),))
     entry = follow(state.checksum, (state.applied + 1, state.term, Kind.COMMANDS, 0, 0, batch))
     return Machine(state, MemoryStores(replica.disk), "n1", 1, Counters()), Apply((entry,))
 

@@ -28,7 +28,8 @@ from tests.support.stores import MemoryStores
 
 TTL_MS = 60_000
 SEEDS = range(8 if IS_LONG else 2)
-BIG, SMALL = ("get", b"big"), ("get", b"small")
+BIG = ("get", b"big")
+SMALL = ("get", b"small")
 COUNT = operation("list", start=b"k", end=b"l", revision=2)  # it passes every key, and finds none
 TURN_BYTES = MIB  # of answers in one turn, beyond the last one
 LARGEST = MIB + KIB  # of one answer
@@ -81,7 +82,8 @@ class House(GatewayHarness):
         """Give each actor one turn; every letter posted so far arrives."""
         self.turns += 1
         self.now_us += 100
-        inside, self.inside = self.inside, []
+        inside = self.inside
+        self.inside = []
         lookups = [x for x in inside if isinstance(x, Read | ForgetReads)]
         out = self._machine.handle(lookups, Instant(self.now_us, 1))
         found = [letter for _to, letter in out if isinstance(letter, ReadAnswered)]
@@ -229,7 +231,9 @@ def test_a_message_of_many_large_gets_is_read_only_as_fast_as_it_is_taken() -> N
 
 def test_each_read_of_a_batch_gets_its_own_answer() -> None:
     """Although lines take turns, and answers come in pieces."""
-    house, absent, first = House(), ("get", b"absent"), operation("list", limit=1, keys_only=True)
+    house = House()
+    absent = ("get", b"absent")
+    first = operation("list", limit=1, keys_only=True)
     messages = {b"a": [BIG, SMALL, BIG, absent], b"b": [SMALL, first, absent], b"c": [first, BIG]}
     house.handle(*[FromClient(c, "insecure", pack_message(1, ops)) for c, ops in messages.items()])
     house.run(10)
@@ -288,7 +292,8 @@ def test_each_read_is_answered_once_in_any_order_of_events(seed: int) -> None:
     for _ in range(300):
         for _ in range(dice.randrange(4)):
             count = dice.choice((1, 1, 1, 30))
-            old, ttl_ms = dice.random() < 0.5, dice.choice((TTL_MS, TTL_MS, 2))
+            old = dice.random() < 0.5
+            ttl_ms = dice.choice((TTL_MS, TTL_MS, 2))
             house.ask(dice.choice(clients), dice.choice(ops), count, old=old, ttl_ms=ttl_ms)
             asked += count
         house.turn()

@@ -58,12 +58,14 @@ def turn(machine: Machine, letters: list[Any], now_us: int = 1) -> list[Code]:
 @pytest.mark.parametrize("meanwhile", ["nothing", "a put", "time"])
 def test_thousands_of_polls_that_lose_their_grant_end_in_short_turns(meanwhile: str) -> None:
     """Else a thief could make every node stall at the moment when its rights are taken."""
-    replica, count = restricted(), 2_000
+    replica = restricted()
+    count = 2_000
     machine = machine_of(replica)
     poll = pack([operation("watch", start=b"web/", end=b"web0", revision=1)])
     assert not turn(machine, [AwaitChanges(n, 500, poll, WEB, 60_000) for n in range(1, count + 1)])
     write(replica, NO_CERTIFICATE, ("access_remove", "web"))
-    turns, state = [turn(machine, [])], replica.state
+    turns = [turn(machine, [])]
+    state = replica.state
     if meanwhile == "a put":
         put = pack_batch("n2", 1, 1, (pack_request("anna", 0, 0, 0, (("put", b"web/a", b""),)),))
         entry = follow(state.checksum, (state.applied + 1, 1, Kind.COMMANDS, 0, 0, put))

@@ -17,7 +17,8 @@ def working(steps: list[str], name: str, count: int, state: State) -> Job:
 
 
 def test_jobs_take_turns_and_the_next_turn_goes_on_where_this_one_ended() -> None:
-    runner, steps = Runner(Replica().state), list[str]()
+    runner = Runner(Replica().state)
+    steps = list[str]()
     for name in "ab":
         runner.start(name, partial(working, steps, name, 4))
     runner.run()
@@ -29,7 +30,9 @@ def test_jobs_take_turns_and_the_next_turn_goes_on_where_this_one_ended() -> Non
 
 
 def test_a_job_sleeps_and_begins_again_with_the_state_of_a_snapshot() -> None:
-    first, second, seen = Replica().state, Replica().state, list[State]()
+    first = Replica().state
+    second = Replica().state
+    seen = list[State]()
 
     def sleeping(state: State) -> Job:
         seen.append(state)

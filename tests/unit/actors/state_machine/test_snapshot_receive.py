@@ -23,7 +23,9 @@ from tests.support.replica import Replica
 from tests.support.stores import MemoryStores, SimDisk
 
 DISK = 9
-CHUNK_BYTES, STAGED_BYTES = 150, 300  # small, so that a few values need many chunks
+# small, so that a few values need many chunks
+CHUNK_BYTES = 150
+STAGED_BYTES = 300
 AUTHORS = ("anna", "boris", "clara", "dora", "emil", "fritz", "gustav", "hans", "ida")
 
 
@@ -79,7 +81,8 @@ def source() -> Replica:
 
 class Receiver:
     def __init__(self, replica: Replica, stores: Stores) -> None:
-        self.replica, self.counters = replica, Counters()
+        self.replica = replica
+        self.counters = Counters()
         self.runner = Runner(Replica(replica.limits).state)
         self.runner.state._base = Meta(DISK)
         self.staging = SnapshotReceiver(self.runner, stores, self.counters, STAGED_BYTES)
@@ -191,7 +194,8 @@ def test_a_damaged_or_foreign_chunk_changes_nothing(
 ) -> None:
     receiver = Receiver(source, reopen().stores)
     receiver.go_on(3)
-    row, chunk = receiver.staging.last_id, receiver.chunk()
+    row = receiver.staging.last_id
+    chunk = receiver.chunk()
     for wrong in damaged(chunk):
         assert receiver.staging.receive(wrong) is None
         assert receiver.staging.last_id == row

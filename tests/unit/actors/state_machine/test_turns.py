@@ -46,7 +46,8 @@ class Timed:
     """A state machine on real files. `turns_us` has the CPU time of each turn."""
 
     def __init__(self, folder: Path, turns_us: list[int], files: ExitStack) -> None:
-        self._committed, self._turns_us = Event(), turns_us
+        self._committed = Event()
+        self._turns_us = turns_us
         directory = DataDirectory(folder, wake=self._committed.set)
         files.callback(directory.close)
         state = State(directory.state_store(7), ClusterLimits())
@@ -62,7 +63,8 @@ class Timed:
 
     def run(self, *letters: Any) -> list[Any]:
         """Run turns until nothing is left to do. Returns all letters."""
-        out, commits = self.turn(*letters), self.machine._commits
+        out = self.turn(*letters)
+        commits = self.machine._commits
         while commits.under_way or self.machine.deadline != NEVER_US:
             if self.machine.deadline and (commits.under_way or not commits.has_room):
                 self._committed.wait(0.01)
@@ -114,7 +116,8 @@ def test_no_turn_lasts_a_heartbeat(keys: int, tmp_path: Path, files: ExitStack) 
 
 def too_slow(keys: int, tmp_path: Path, files: ExitStack) -> set[str]:
     """Return the kinds of work that had a turn as long as a heartbeat, or took too long in all."""
-    turns_us, slow = list[int](), set[str]()
+    turns_us = list[int]()
+    slow = set[str]()
 
     @contextmanager
     def doing(what: str, all_us_max: int = NEVER_US) -> Iterator[None]:

@@ -31,9 +31,12 @@ def draw_range(dice: Random) -> KeyRange:
 
 @pytest.mark.parametrize("seed", range(3))
 def test_each_poll_is_told_exactly_the_changes_of_its_range(seed: int) -> None:
-    dice, replica = Random(seed), opened()
-    state, runner = replica.state, Runner(replica.state)
-    watches, batch = Watches(runner), 0
+    dice = Random(seed)
+    replica = opened()
+    state = replica.state
+    runner = Runner(replica.state)
+    watches = Watches(runner)
+    batch = 0
     history: list[tuple[int, bytes]] = []
     asked: dict[int, tuple[KeyRange, int]] = {}
     for turn in range(150):
@@ -45,7 +48,8 @@ def test_each_poll_is_told_exactly_the_changes_of_its_range(seed: int) -> None:
         for _ in range(dice.randrange(20) if 60 < turn < 120 else 0):
             batch += 1
             (start, end), after = asked[batch] = draw_range(dice), dice.choice(history)[0]
-            cursor, limit = Cursor(state.incarnation.cluster, after).pack(), dice.choice((1, 99))
+            cursor = Cursor(state.incarnation.cluster, after).pack()
+            limit = dice.choice((1, 99))
             op = operation("watch", start=start, end=end, cursor=cursor, limit=limit)
             wait_ms = dice.choice((0, 50, 1_000))
             watches.add(AwaitChanges(batch, wait_ms, pack([op]), Caller(dice.choice("ab")), 60_000))

@@ -33,7 +33,8 @@ def make_log(folder: Path) -> Path:
     log_store.create(
         HardState(DIRECTORY_FORMAT, "n1", 7, False, FIRST.payload, FIRST.checksum), (FIRST,)
     )
-    entry, entries = FIRST, []
+    entry = FIRST
+    entries = []
     for index in range(2, 60):
         entry = follow(entry.checksum, (index, 1, Kind.COMMANDS, index, index, b"x" * index))
         entries.append(entry)
@@ -46,7 +47,8 @@ def make_state(folder: Path) -> Path:
     table = SqliteStateStore(folder / "state.db", 7)
     for n in range(1, 80):
         before = id_at(n - 9, 0) if n > 9 else 0
-        key, value = b"k%d" % (n % 9), b"v" * n if n % 5 else None
+        key = b"k%d" % (n % 9)
+        value = b"v" * n if n % 5 else None
         table.add((id_at(n, 0), key, value, n, 1, 0, "a", n, n, before))
     row_sum = sum(id_at(n, 0) for n in range(1, 80))
     table.commit(Meta(7, applied=59, revision=79, row_sum=row_sum), [(1, b"session")], [])

@@ -31,7 +31,8 @@ def test_the_levels_match_those_of_the_simulated_disk() -> None:
 
 
 def test_a_reserve_file_that_cannot_be_made_is_reported_and_tried_again(tmp_path: Path) -> None:
-    reserve, said = tmp_path / "reserve", list[str]()
+    reserve = tmp_path / "reserve"
+    said = list[str]()
     reserve.symlink_to(tmp_path / "missing" / "reserve")
     space = FileDiskSpace(tmp_path, warn=said.append)
     assert space.measure() == ENOUGH

@@ -82,7 +82,8 @@ def test_a_change_in_the_same_second_as_another_is_noticed(tmp_path: Path) -> No
     """Both changes leave the same time on the folder if the file system stores whole seconds."""
     if why_not() or shutil.which("mkfs.ext2") is None:
         pytest.skip("it needs mkfs.ext2 and the right to mount")
-    image, volume = tmp_path / "image", tmp_path / "volume"
+    image = tmp_path / "image"
+    volume = tmp_path / "volume"
     image.write_bytes(bytes(4 * MIB))
     volume.mkdir()
     subprocess.run(["mkfs.ext2", "-q", "-I", "128", image], check=True, capture_output=True)

@@ -60,7 +60,8 @@ def test_a_damaged_file_counts_as_empty_and_is_kept_for_inspection(path: Path) -
 
     The settings are as before, or there are none and a warning says so.
     """
-    sound, lost = path.read_bytes(), 0
+    sound = path.read_bytes()
+    lost = 0
     for seed in range(60):
         dice = Random(seed)
         content = bytearray(sound)

@@ -141,7 +141,8 @@ def test_a_closed_log_store_is_found_again(log_store: LogStore, crash: Open) -> 
 
 # -- the WAL's size ------------------------------------------------------------------------------
 def test_commits_do_not_make_a_prepared_wal_longer(tmp_path: Path) -> None:
-    path, wal = tmp_path / "log.db", tmp_path / "log.db-wal"
+    path = tmp_path / "log.db"
+    wal = tmp_path / "log.db-wal"
     for opening in range(2):
         log_store = SqliteLogStore(path)
         if not opening:

@@ -184,7 +184,8 @@ def test_a_step_of_the_startup_check_is_short_however_well_versions_pack(
     crash: Open, size: int, are_equal: bool
 ) -> None:
     """A chunk keeps equal values once, so its bytes do not say how much work it is."""
-    table, value = crash(), bytes(size)
+    table = crash()
+    value = bytes(size)
     for n in range(1, 5_000):
         table.add(version(n, b"%d" % n, value if are_equal else n.to_bytes(2) + value))
     commit(table, META, [], [])

@@ -35,12 +35,14 @@ class Slots:
     """A watermark store: `open` opens it again, `tear` damages its slot 0 or 1."""
 
     def __init__(self, open_: Callable[[], WatermarkStore], tear: Callable[[int], None]) -> None:
-        self.open, self.tear = open_, tear
+        self.open = open_
+        self.tear = tear
 
 
 @pytest.fixture(params=["memory", "file"])
 def slots(request: pytest.FixtureRequest, tmp_path: Path) -> Slots:
-    disk, path = SimDisk(), tmp_path / "watermark"
+    disk = SimDisk()
+    path = tmp_path / "watermark"
 
     def tear(slot: int) -> None:
         disk.slots[slot] = None
@@ -229,7 +231,8 @@ def test_a_disk_that_was_declared_lost_stays_so_whichever_slot_is_read(
     slots: Slots, torn: int | None
 ) -> None:
     disk = SimDisk()
-    log_store, watermark_store = MemoryLogStore(disk), written(slots, SEEN)
+    log_store = MemoryLogStore(disk)
+    watermark_store = written(slots, SEEN)
     log_store.create(HARD, (FIRST,))
     watermark_store.read()
     space = MemoryDiskSpace(disk)

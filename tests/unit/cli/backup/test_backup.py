@@ -78,7 +78,8 @@ def test_a_saved_backup_can_be_read() -> None:
 
 
 def test_an_empty_store_is_saved_too() -> None:
-    made, file = Replica(), io.BytesIO()
+    made = Replica()
+    file = io.BytesIO()
     made.session()
     save_backup(file, origin(made), ())
     found = read(file.getvalue())
@@ -142,7 +143,8 @@ def test_a_newer_format_is_called_so() -> None:
 
 def records() -> list[bytes]:
     """The first line, then each record."""
-    found, place = [SAVED[:13]], 13
+    found = [SAVED[:13]]
+    place = 13
     while place < len(SAVED):
         size = 9 + int.from_bytes(SAVED[place + 1 : place + 5])
         found.append(SAVED[place : place + size])

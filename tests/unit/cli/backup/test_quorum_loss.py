@@ -83,11 +83,9 @@ STALE = Log((1, 1, 1, 1, 1, 1, 1), committed=4, applied=4)  # longer, of an earl
 
 def make(folder: Path, log: Log) -> Path:
     directory = DataDirectory(folder)
-    log_store, watermark_store, table = (
-        directory.log_store(),
-        directory.watermark_store(),
-        directory.state_store(7),
-    )
+    log_store = directory.log_store()
+    watermark_store = directory.watermark_store()
+    table = directory.state_store(7)
     entries = log.entries()
     first = entries[0]
     hard = HardState(DIRECTORY_FORMAT, folder.name, 7, False, first.payload, first.checksum, term=9)
@@ -146,7 +144,8 @@ def test_the_loss_is_described_in_words() -> None:
 
 
 def test_directories_are_compared_and_left_as_they_are(tmp_path: Path) -> None:
-    a, b = make(tmp_path / "a", SHORT), make(tmp_path / "b", LONG)
+    a = make(tmp_path / "a", SHORT)
+    b = make(tmp_path / "b", LONG)
     before = content(a), content(b)
     result = run(a, b)
     assert result.exit_code == 0, result.output
@@ -161,7 +160,9 @@ def test_directories_are_compared_and_left_as_they_are(tmp_path: Path) -> None:
 
 
 def test_the_backup_has_every_entry_of_the_log(tmp_path: Path) -> None:
-    a, b, file = make(tmp_path / "a", SHORT), make(tmp_path / "b", LONG), tmp_path / "f"
+    a = make(tmp_path / "a", SHORT)
+    b = make(tmp_path / "b", LONG)
+    file = tmp_path / "f"
     result = run(a, b, "--save", file)
     assert result.exit_code == 0, result.output
     assert "This includes 3 entries at the end of its log" in result.output
@@ -176,7 +177,8 @@ def test_the_backup_has_every_entry_of_the_log(tmp_path: Path) -> None:
 
 
 def test_restored_members_belong_to_one_new_cluster(tmp_path: Path) -> None:
-    b, file = make(tmp_path / "b", LONG), tmp_path / "f"
+    b = make(tmp_path / "b", LONG)
+    file = tmp_path / "f"
     (tmp_path / "n1").mkdir()
     told = ("--initial-cluster", "n1=h:1,n2=h:2", "--initial-cluster-token", "token", "--insecure")
     result = run(b, "--save", file, "--make", tmp_path / "n1", "--name", "n1", *told)
@@ -186,7 +188,8 @@ def test_restored_members_belong_to_one_new_cluster(tmp_path: Path) -> None:
     words = [file, "--name", "n2", "--data-dir", tmp_path / "n2", "--salt", salt, *told]
     second = CliRunner().invoke(restore, [str(word) for word in words])
     assert second.exit_code == 0, second.output
-    bases, clusters = set(), set()
+    bases = set()
+    clusters = set()
     for name in ("n1", "n2"):
         with copy_of(tmp_path / name) as copy, forwarded(copy) as (survivor, state):
             bases.add(survivor.last)
@@ -256,7 +259,9 @@ def test_a_directory_in_use_is_refused(tmp_path: Path) -> None:
 @pytest.mark.parametrize("name", ["log.db", "state.db", "watermark"])
 def test_a_damaged_directory_is_named_and_never_chosen(tmp_path: Path, name: str) -> None:
     """No other directory is chosen either, except on request: the damaged one may be further."""
-    a, b, file = make(tmp_path / "a", SHORT), make(tmp_path / "b", LONG), tmp_path / "f"
+    a = make(tmp_path / "a", SHORT)
+    b = make(tmp_path / "b", LONG)
+    file = tmp_path / "f"
     found = bytearray((b / name).read_bytes())
     found[:] = bytes(len(found)) if name == "watermark" else found.replace(b"k2", b"k0")
     (b / name).write_bytes(found)
@@ -274,11 +279,9 @@ def test_a_damaged_directory_is_named_and_never_chosen(tmp_path: Path, name: str
 
 def test_a_newcomer_that_had_received_nothing_cannot_be_recovered(tmp_path: Path) -> None:
     directory = DataDirectory(tmp_path / "a")
-    log_store, watermark_store, table = (
-        directory.log_store(),
-        directory.watermark_store(),
-        directory.state_store(7),
-    )
+    log_store = directory.log_store()
+    watermark_store = directory.watermark_store()
+    table = directory.state_store(7)
     first = genesis(FOUNDING, LIMITS)
     watermark_store.write(start_checks.NOTHING)
     log_store.create(HardState(DIRECTORY_FORMAT, "n4", 7, True, first.payload, first.checksum), ())
@@ -293,7 +296,9 @@ def test_a_newcomer_that_had_received_nothing_cannot_be_recovered(tmp_path: Path
 
 def test_grants_that_only_the_log_has_are_recovered(tmp_path: Path) -> None:
     ops = ("access_grant", "web", b"a/"), ("access_revoke", "old", 5, 9), ("access_require", True)
-    old, new, file = tmp_path / "old", tmp_path / "new", tmp_path / "a.dkv"
+    old = tmp_path / "old"
+    new = tmp_path / "new"
+    file = tmp_path / "a.dkv"
     make(old, SHORT._replace(nonce=b"n" * 8, last=ops))
     names = "--name=n1", "--initial-cluster=n1=h:1", "--insecure"
     assert (

@@ -43,7 +43,8 @@ def original() -> Replica:
 
 
 def saved(made: Replica) -> bytes:
-    file, parts = io.BytesIO(), []
+    file = io.BytesIO()
+    parts = []
     versions, after, _of = made.read("snapshot").result
     while versions:
         parts.append(versions)
@@ -70,11 +71,13 @@ def make(folder: Path, name: str = "n1", data: bytes = DATA) -> None:
 
 
 def test_a_node_accepts_the_directory_and_finds_everything(tmp_path: Path) -> None:
-    made, folder = original(), tmp_path / "d"
+    made = original()
+    folder = tmp_path / "d"
     make(folder)
     assert folder.stat().st_mode & 0o777 == 0o700
     directory = DataDirectory(folder)
-    log_store, watermark_store = directory.log_store(), directory.watermark_store()
+    log_store = directory.log_store()
+    watermark_store = directory.watermark_store()
     hard = log_store.hard()
     assert hard is not None
     table = directory.state_store(hard.disk)

@@ -31,7 +31,9 @@ def in_hours(hours: float) -> str:
     return f"--until={datetime.now(UTC) + timedelta(hours=hours):%Y-%m-%dT%H:%M:%SZ}"
 
 
-DATA, SOON, PAST = backup(b"v"), in_hours(12), in_hours(-1)
+DATA = backup(b"v")
+SOON = in_hours(12)
+PAST = in_hours(-1)
 UNREAD = b"no backup"
 
 

@@ -8,7 +8,8 @@ from dkv.backup.rotation import Rotation
 from dkv.host.files import FileError
 from dkv_cli.files import writing
 
-CLUSTER, OTHER = bytes(16), bytes(15) + b"\1"
+CLUSTER = bytes(16)
+OTHER = bytes(15) + b"\1"
 
 
 def saved(folder: Path, wall_ms: int, cluster: bytes = CLUSTER) -> Rotation:
@@ -30,7 +31,8 @@ def test_the_newest_stay_and_so_do_all_other_files(tmp_path: Path, keep: int) ->
 
 
 def test_a_new_backup_stays_although_the_clock_went_back(tmp_path: Path) -> None:
-    later, new = saved(tmp_path, 2), saved(tmp_path, 1)
+    later = saved(tmp_path, 2)
+    new = saved(tmp_path, 1)
     new.remove_old(1)
     assert {*tmp_path.iterdir()} == {later.path, new.path}
 

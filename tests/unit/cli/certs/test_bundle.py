@@ -189,7 +189,8 @@ def test_an_expired_bundle_names_the_command_that_renews_it(folder: Folder) -> N
 
 def test_a_damaged_bundle_is_refused_with_a_sentence(folder: Folder) -> None:
     folder.make(*MAKE, "--endpoint=a:1")
-    whole, found = BUNDLE.read_bytes(), folder.content()
+    whole = BUNDLE.read_bytes()
+    found = folder.content()
     for text, why in (
         (found["web.key"], "is not a bundle"),
         (whole.replace(found["web.key"], found["admin.key"]), "not the key of its certificate"),

@@ -59,7 +59,8 @@ def test_new_certificates_are_loaded_by_a_node_and_by_a_client(folder: Folder) -
     folder.make("server")
     folder.make("node", "n1", "n2")
     folder.make("client", "anna", "--role=admin")
-    now_s, path = int(time.time()), folder.path
+    now_s = int(time.time())
+    path = folder.path
     for name, role in (("n1", "node"), ("n2", "node"), ("server", "server"), ("anna", "admin")):
         files = (path / f"{name}.cert", path / f"{name}.key", path / "trust")
         identity = load_identity(*files, now_s, roles=(role,))

@@ -156,7 +156,8 @@ def test_a_revoked_pair_is_replaced_once_wherever_that_is_interrupted(
             folder.certify("admin", "admin", renew=True)
 
     certs.complete()
-    old, revoked = certs.load("admin"), revoke_admin(certs, knows_key=knows_key)
+    old = certs.load("admin")
+    revoked = revoke_admin(certs, knows_key=knows_key)
     for interrupted in each_interruption(certs.path, renew):
         interrupted.complete()
         new = interrupted.load("admin")
@@ -231,7 +232,8 @@ def test_a_lost_or_damaged_public_file_is_made_again(
     certs: Certs, lost: str, content: bytes | None
 ) -> None:
     certs.complete()
-    keys, path = certs.files("*.key"), certs.path / lost
+    keys = certs.files("*.key")
+    path = certs.path / lost
     path.unlink() if content is None else path.write_bytes(content)
     certs.complete()
     certs.check()
@@ -292,7 +294,8 @@ def test_a_full_disk_leaves_no_part_of_a_file(certs: Certs) -> None:
 # -- time ----------------------------------------------------------------------------------------
 def test_an_expired_certificate_is_renewed_for_the_same_key(certs: Certs) -> None:
     certs.complete()
-    keys, old = certs.files("*.key"), certs.load("n1")
+    keys = certs.files("*.key")
+    old = certs.load("n1")
     later_s = NOW_S + 400 * DAY_S
     assert set(certs.complete(later_s).values()) == {"renewed, for the same key"}
     certs.check(later_s)
@@ -316,7 +319,8 @@ def test_a_renewed_certificate_lasts_as_long_as_the_old_one(certs: Certs) -> Non
 
 def test_the_authority_is_renewed_too(certs: Certs) -> None:
     certs.complete()
-    before, later_s = certs.trust(), NOW_S + 3_640 * DAY_S
+    before = certs.trust()
+    later_s = NOW_S + 3_640 * DAY_S
     certs.complete(later_s)
     certs.check(later_s + 100 * DAY_S)
     assert certs.trust().authority == before.authority

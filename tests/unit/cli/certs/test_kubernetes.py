@@ -51,7 +51,8 @@ def test_it_prints_the_same_again_until_a_certificate_is_renewed(folder: Folder)
     assert before.out.count('  namespace: "123"\n') == 3
     assert folder.run(*words).out == before.out
     folder.make("renew", "store-1")
-    expected, renewed = secrets(before), files(folder, "store-1.cert")
+    expected = secrets(before)
+    renewed = files(folder, "store-1.cert")
     assert expected["store-certs"]["store-1.cert"] != renewed["store-1.cert"]
     expected["store-certs"] |= renewed
     assert secrets(folder.run(*words)) == expected

@@ -18,7 +18,8 @@ from dkv_cli.exit_codes import Exit
 
 class Ctl:
     def __init__(self, cluster: MemoryCluster) -> None:
-        self.cluster, self.kv = cluster, cluster.client(timeout=30)
+        self.cluster = cluster
+        self.kv = cluster.client(timeout=30)
 
     def run(self, line: str, code: int = 0, given: bytes = b"") -> Result:
         words = shlex.split(f"--endpoint {self.cluster.endpoint} --insecure --timeout 30 {line}")
@@ -275,7 +276,8 @@ def test_a_missing_program_is_reported_before_any_waiting(ctl: Ctl) -> None:
 
 
 def test_a_backup_that_inspect_refuses_is_not_saved(ctl: Ctl, tmp_path: Path) -> None:
-    file, state = tmp_path / "backup", ctl.cluster._node.state
+    file = tmp_path / "backup"
+    state = ctl.cluster._node.state
     ctl.kv.put("a", bytes(600_000))
     ctl.kv.put("b", "1")
     saved = ctl.json(f"snapshot save {file}")

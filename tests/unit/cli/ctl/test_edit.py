@@ -28,7 +28,9 @@ class Desk:
     """A cluster, and a user whose temporary files are in `folder`."""
 
     def __init__(self, cluster: MemoryCluster, folder: Path) -> None:
-        self.cluster, self.kv, self.folder = cluster, cluster.client(timeout=60), folder
+        self.cluster = cluster
+        self.kv = cluster.client(timeout=60)
+        self.folder = folder
 
     def edit(self, script: str, *words: str, **more: str) -> Said:
         env = {
@@ -90,7 +92,8 @@ def test_only_the_editors_own_newline_is_dropped(
 
 
 def test_the_editor_gets_the_value_and_the_key_keeps_its_lease(desk: Desk) -> None:
-    key, lease = "../a/my conf.json", desk.kv.grant(60)
+    key = "../a/my conf.json"
+    lease = desk.kv.grant(60)
     desk.kv.put(key, "old ", lease=lease)
     visual = """sh -c 'basename "$0" | tee -a "$0"'"""
     said = desk.edit("false", key, "-ojsonl", VISUAL=visual)

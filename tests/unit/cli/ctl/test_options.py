@@ -24,7 +24,9 @@ def test_a_key_may_come_through_a_pipe(tmp_path: Path) -> None:
     os.write(sink, (tmp_path / "admin.key").read_bytes())
     os.close(sink)
     run = Choices()
-    run.endpoint, run.cert, run.cacert = ("a:1",), tmp_path / "admin.cert", tmp_path / "trust"
+    run.endpoint = ("a:1",)
+    run.cert = tmp_path / "admin.cert"
+    run.cacert = tmp_path / "trust"
     run.key = Path(f"/dev/fd/{source}")
     options = run.client_options()
     os.close(source)

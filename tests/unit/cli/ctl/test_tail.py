@@ -157,7 +157,8 @@ def sample(at_s: float, **known: Any) -> dict[str, Sample | str]:
 
 
 def test_rates_are_the_growth_of_counters_per_second() -> None:
-    before, now = sample(1, a=status("n1", 7, 0, 0)), sample(3, a=status("n1", 7, 100, 500_000))
+    before = sample(1, a=status("n1", 7, 0, 0))
+    now = sample(3, a=status("n1", 7, 100, 500_000))
     (found,) = top.records(before, now, {"a": "n1"}, {})
     assert (found["commands_per_s"], found["commands_per_entry"], found["lag"]) == (50, 2, 10)
     assert (found["cpu"], found["sync_us"]) == (0.25, 2_000)
@@ -186,7 +187,8 @@ def test_a_node_that_does_not_report_write_latencies_has_none() -> None:
 
 
 def test_a_restarted_node_has_no_rates_and_a_silent_one_is_named() -> None:
-    before, now = sample(1, a=status("n1", 7, 90, 0)), sample(2, a=status("n1", 8, 5, 0))
+    before = sample(1, a=status("n1", 7, 90, 0))
+    now = sample(2, a=status("n1", 8, 5, 0))
     now["b"] = "nobody answers"
     one, other = top.records(before, now, {"a": "n1", "b": "n2"}, {})
     assert one["commands_per_s"] is one["actors"]["log"]["busy"] is None
@@ -196,7 +198,8 @@ def test_a_restarted_node_has_no_rates_and_a_silent_one_is_named() -> None:
 
 
 def test_a_restarted_node_has_no_rates_although_its_container_gives_it_the_same_pid() -> None:
-    before, now = sample(1, a=status("n1", 1, 90, 0)), status("n1", 1, 5, 0)
+    before = sample(1, a=status("n1", 1, 90, 0))
+    now = status("n1", 1, 5, 0)
     now["node"]["up_us"] = 3_000_000
     (found,) = top.records(before, sample(5, a=now), {"a": "n1"}, {})
     assert found["commands_per_s"] is None

@@ -177,7 +177,10 @@ def test_an_option_wins_over_the_environment_over_the_context(run: Run) -> None:
     found = {
         r["name"]: r["endpoints"] for r in json.loads(run("context", "list", "-o", "json").stdout)
     }
-    one, two, three, four = ["a:1", "b:2"], ["env:1"], ["group:1"], ["own:1"]
+    one = ["a:1", "b:2"]
+    two = ["env:1"]
+    three = ["group:1"]
+    four = ["own:1"]
     assert found == {"one": one, "two": two, "three": three, "four": four}
 
 

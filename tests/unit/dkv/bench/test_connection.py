@@ -176,7 +176,8 @@ def test_writes_wait_for_a_session_and_are_numbered_in_it(bench: Bench) -> None:
     assert asked.ops == (("open_session",),)
     bench.reply(asked, (9, 1))
     connection.fill()
-    first, second = bench.hear(), bench.hear()
+    first = bench.hear()
+    second = bench.hear()
     assert [message[1:4] for message in (first, second)] == [(9, 1, 1), (9, 3, 1)]
     bench.reply(second, 4, 4)
     connection.fill()

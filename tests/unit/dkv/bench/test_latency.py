@@ -19,14 +19,16 @@ def latencies(times: list[int]) -> Latencies:
 
 @given(TIMES)
 def test_a_latency_is_in_its_bucket_and_buckets_are_narrow(us: int) -> None:
-    floor, beyond = floor_of(bucket_of(us)), floor_of(bucket_of(us) + 1)
+    floor = floor_of(bucket_of(us))
+    beyond = floor_of(bucket_of(us) + 1)
     assert floor <= us < beyond
     assert beyond - floor <= max(1, floor / 64)
 
 
 @given(st.lists(TIMES, min_size=1, max_size=200))
 def test_percentiles_differ_from_the_sorted_list_by_less_than_a_bucket(times: list[int]) -> None:
-    found, ordered = latencies(times), sorted(times)
+    found = latencies(times)
+    ordered = sorted(times)
     for share in SHARES:
         rank = next(n for n in range(1, len(times) + 1) if n >= share * len(times))
         exact = ordered[rank - 1]

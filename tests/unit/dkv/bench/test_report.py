@@ -57,7 +57,8 @@ def latencies(*times: int) -> Latencies:
 
 
 def measured(**changes: Any) -> Measured:
-    puts, gets = latencies(*[100] * 14, *[1_000] * 6), latencies(*[50] * 10)
+    puts = latencies(*[100] * 14, *[1_000] * 6)
+    gets = latencies(*[50] * 10)
     result = Result(2.0, puts, gets, 240, 300, 25, 15, {}, 0, 0, 0, None, "")
     return Measured(result._replace(**changes), {"n1": BEFORE, "n2": BEFORE}, {"n1": AFTER}, False)
 

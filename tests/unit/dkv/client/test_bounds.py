@@ -17,7 +17,8 @@ T = TypeVar("T")
 class ManyParts(SyncMethods):
     """Answers `space` in 200 parts with the same 100 names, as a store with much history does."""
 
-    read_level, parts = "linearizable", 200
+    read_level = "linearizable"
+    parts = 200
 
     def _do(self, request: CallSpec[T]) -> T:
         self.parts -= 1
@@ -40,7 +41,8 @@ def test_a_watch_joins_no_poll_that_is_more_than_1000_revisions_behind() -> None
     """It would see nothing new until the other watch has caught up."""
 
     async def joins(behind: int) -> bool:
-        polls, watched = SharedPolls(), Watched(b"", b"", None, previous=False, wait_ms=1)
+        polls = SharedPolls()
+        watched = Watched(b"", b"", None, previous=False, wait_ms=1)
         poll = _Fetch(asyncio.Event().wait())
         poll.watches = 1
         polls.add(watched, Cursor(b"cluster", SUB_MAX), poll)

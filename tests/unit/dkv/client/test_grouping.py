@@ -355,7 +355,8 @@ class Storm:
     def reply(self) -> None:
         self.dice.shuffle(self.open)
         count = self.dice.randint(0, len(self.open))
-        now, self.open = self.open[:count], self.open[count:]
+        now = self.open[:count]
+        self.open = self.open[count:]
         for sent in now:
             what = self.dice.choice(("result", "no", "no", "unknown", "silent"))
             self.became(sent, what)

@@ -68,7 +68,8 @@ def members() -> Iterator[tuple[str, Any]]:
 
 
 def test_the_generated_methods_are_current() -> None:
-    found, wanted = sync_methods.TARGET.read_text(), sync_methods.generate()
+    found = sync_methods.TARGET.read_text()
+    wanted = sync_methods.generate()
     assert ast.unparse(ast.parse(found)) == ast.unparse(ast.parse(wanted)), "type `make format`"
 
 

@@ -67,7 +67,8 @@ def test_an_answered_call_is_not_kept_until_its_deadline() -> None:
 
 def test_lowest_follows_the_answered_writes() -> None:
     table = ClientHarness()
-    first, second = table.put(), table.put()
+    first = table.put()
+    second = table.put()
     table.answer(second)
     assert table.put().numbers == (7, 3, 1)
     table.answer(first)
@@ -136,7 +137,8 @@ def test_a_malformed_message_is_dropped(frame: bytes) -> None:
 def test_a_malformed_reply_is_dropped_and_its_neighbours_are_not(told: tuple[Any, ...]) -> None:
     table = ClientHarness(1)
     table.answer(table.put())
-    one, other = table.put(), table.put()
+    one = table.put()
+    other = table.put()
     bad = one.message.id, *told
     table.frame(0, bad, 7, reply(other, 5), ("x", *told), (12345, 0, None, 1, (1,)))
     assert [answer and answer[0] for answer, _error in table.outcomes] == [1, 5]
@@ -399,7 +401,8 @@ def test_a_write_that_may_have_arrived_is_never_sent_in_a_second_session() -> No
     One of them hears that the session is lost; the other one goes on.
     """
     table = ClientHarness()
-    lost, silent = table.put(), table.put()
+    lost = table.put()
+    silent = table.put()
     table.refuse(lost, Code.SESSION_LOST)
     table.open(session=8)
     assert table.take("put").numbers == (8, 1, 1)
@@ -412,7 +415,8 @@ def test_a_write_that_may_have_arrived_is_never_sent_in_a_second_session() -> No
 
 def test_an_answer_of_an_old_session_settles_nothing_in_the_new_one() -> None:
     table = ClientHarness()
-    lost, late = table.put(), table.put()
+    lost = table.put()
+    late = table.put()
     table.refuse(lost, Code.SESSION_LOST)
     table.open(session=8)
     assert [table.take("put").numbers, table.put().numbers] == [(8, 1, 1), (8, 2, 1)]
@@ -620,7 +624,8 @@ def test_steady_calls_learn_without_a_pause_that_the_certificate_has_expired(
     nodes: int, seed: int
 ) -> None:
     """Each node answers in order. Calls begin, and nodes take turns, at random."""
-    table, rng = ClientHarness(nodes, certificate=b"text"), Random(seed)
+    table = ClientHarness(nodes, certificate=b"text")
+    rng = Random(seed)
     while table.sent:
         table.answer(table.take("present"), {})
     table.answer(table.put())
@@ -645,7 +650,8 @@ def test_steady_calls_learn_without_a_pause_that_the_certificate_has_expired(
 def test_calls_succeed_again_once_the_certificate_is_valid(nodes: int, mend: str) -> None:
     """Busy nodes answer in any order, and sometimes have no room for a `present`."""
     for seed in range(50):
-        table, rng = ClientHarness(nodes, certificate=b"old"), Random(seed)
+        table = ClientHarness(nodes, certificate=b"old")
+        rng = Random(seed)
         while table.sent:
             table.answer(table.take("present"), {})
         table.answer(table.put())
@@ -794,7 +800,8 @@ def test_all_calls_that_were_denied_go_on_with_a_certificate_that_has_replaced_t
     table.answer(table.take("present"), {})
     table.start("get")
     table.start("status")
-    sent, table.renewed = [table.take("get"), table.take("status")], b"new"
+    sent = [table.take("get"), table.take("status")]
+    table.renewed = b"new"
     for each in sent:
         table.refuse(each, Code.DENIED)
     assert table.take("present").op[1] == b"new"
@@ -806,7 +813,8 @@ def test_all_calls_that_were_denied_go_on_with_a_certificate_that_has_replaced_t
 def test_a_write_that_was_denied_with_an_unknown_outcome_stays_in_doubt() -> None:
     table = ClientHarness(1, certificate=b"old")
     table.answer(table.take("present"), {})
-    sent, table.renewed = table.put(), b"new"
+    sent = table.put()
+    table.renewed = b"new"
     table.refuse(sent, Code.DENIED, "unknown")
     table.answer(table.take("present"), {})
     table.refuse(table.take("put"), Code.SESSION_LOST)
@@ -945,7 +953,8 @@ def test_a_write_ends_in_time_although_one_before_it_was_cancelled_while_it_wait
 
 def test_a_cancelled_call_is_not_sent_again_and_frees_its_sequence() -> None:
     table = ClientHarness()
-    waiting, sent = table.put(), table.start("put")
+    waiting = table.put()
+    sent = table.start("put")
     table.take("put")
     table.core.cancel(sent)
     table.answer(waiting)

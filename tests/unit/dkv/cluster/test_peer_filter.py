@@ -14,7 +14,8 @@ from dkv.messages.messages import DiskReplaced, Envelope, PreVoted, Removed, Req
 from dkv.raft.configuration import Configuration, ConfigurationHistory, MemberRecord
 from tests.support.raft_harness import CONFIGURED, FORMED, N2, RaftHarness
 
-CLUSTER, GENESIS = b"c" * 16, b"g" * 8
+CLUSTER = b"c" * 16
+GENESIS = b"g" * 8
 FOUNDING = ClusterSeed(b"", "", ("n1", "n2", "n3"))
 UNFORMED = bytes(8)
 LETTER = PreVoted(1, 2, True)
@@ -42,14 +43,16 @@ def configure(desk: RaftHarness, config: Configuration) -> None:
 
 
 def answers(desk: RaftHarness) -> list[Any]:
-    out, desk.raft.out = desk.raft.out, []
+    out = desk.raft.out
+    desk.raft.out = []
     return [letter for to, letter in out if isinstance(to, Peer)]
 
 
 def test_a_disk_that_the_new_configuration_does_not_name_is_refused() -> None:
     """The very same envelope was admitted before."""
     desk = RaftHarness(1, formed=False)
-    peer_filter, stranger = peer_filter_of(desk), envelope(Peer("n2", 99, 1), UNFORMED)
+    peer_filter = peer_filter_of(desk)
+    stranger = envelope(Peer("n2", 99, 1), UNFORMED)
     for _ in range(2):
         assert admitted(peer_filter, stranger, [LETTER]) == [LETTER]
     configure(desk, replace(CONFIGURED, formed_index=2, opened_index=0))
@@ -62,7 +65,8 @@ def test_a_disk_that_the_new_configuration_does_not_name_is_refused() -> None:
 def test_a_candidate_must_know_our_formation_once_the_cluster_is_open() -> None:
     desk = RaftHarness(1)
     configure(desk, replace(desk.raft.config, opened_index=0))
-    peer_filter, other = peer_filter_of(desk), envelope(N2, b"another!")
+    peer_filter = peer_filter_of(desk)
+    other = envelope(N2, b"another!")
     vote = RequestVote(2, 2, 1)
     for _ in range(2):
         assert admitted(peer_filter, other, [vote]) == [vote]

@@ -24,7 +24,8 @@ class Dashboard:
     `k` has the value `v` and the revision 1."""
 
     def __init__(self, kv: AsyncClient, writes: bool, stranger_s: float) -> None:
-        self.model, self.kv = ClusterModel(), kv
+        self.model = ClusterModel()
+        self.kv = kv
         self.model.nodes["n1"] = NodeView("n1", "n1")
         self.auth = Auth(SECRET, ["Dashboard.example"])
         self._routes = Routes(self.model, kv, self.auth, writes)

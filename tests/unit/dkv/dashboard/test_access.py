@@ -49,7 +49,8 @@ def test_only_an_admin_is_told_of_other_names(cluster: MemoryCluster) -> None:
     cluster.client(name="web", write=[b"\xff"])
     cluster.client(name="idle", read=[])
     cluster.revoke("idle")
-    everything, own = told(cluster), told(cluster, name="web")
+    everything = told(cluster)
+    own = told(cluster, name="web")
     assert [(row["name"], row.get("prefix")) for row in everything["grants"]] == [
         ("idle", None),
         ("web", {"base64": "/w=="}),

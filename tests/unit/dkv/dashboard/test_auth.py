@@ -69,7 +69,8 @@ def test_nothing_is_sent_without_the_secret(path: str) -> None:
 
 def test_the_link_and_the_form_lead_on_by_relative_urls_and_set_no_cookie() -> None:
     async def test(dashboard: Dashboard) -> None:
-        ask, url = dashboard.stranger.request, dashboard.url
+        ask = dashboard.stranger.request
+        url = dashboard.url
         how = {"allow_redirects": False, "headers": {"Origin": "null"}}  # as a browser's form
         for answer, location in (
             (await ask("GET", url, params={"secret": SECRET}, **how), f"./#secret={LINKED}"),
@@ -143,7 +144,8 @@ def test_without_allow_writes_there_is_no_path_for_writes() -> None:
 
 def test_a_write_needs_the_token() -> None:
     async def test(dashboard: Dashboard) -> None:
-        body, token = {"key": told(b"k"), "value": told(b"w"), "expected": 1}, dashboard.auth.token
+        body = {"key": told(b"k"), "value": told(b"w"), "expected": 1}
+        token = dashboard.auth.token
         for headers in ({}, {"X-Dkv-Token": "wrong"}):
             assert (await dashboard.post("/api/put", body, **headers)).status == 403
         assert await dashboard.value() == b"v"
@@ -156,7 +158,8 @@ def test_a_write_needs_the_token() -> None:
 
 def test_a_changed_key_keeps_its_lease_and_a_new_key_has_none() -> None:
     async def test(dashboard: Dashboard) -> None:
-        kv, token = dashboard.kv, {"X-Dkv-Token": dashboard.auth.token}
+        kv = dashboard.kv
+        token = {"X-Dkv-Token": dashboard.auth.token}
         revision = (await kv.put("leased", "v", ttl=60)).key_revision
         lease = (await kv.get("leased")).lease
         for key, expected, kept in ((b"leased", revision, lease), (b"new", 0, 0)):
@@ -170,7 +173,8 @@ def test_a_changed_key_keeps_its_lease_and_a_new_key_has_none() -> None:
 
 def test_a_revert_keeps_the_lease_and_a_deleted_key_comes_back_only_with_its_own() -> None:
     async def test(dashboard: Dashboard) -> None:
-        kv, token = dashboard.kv, {"X-Dkv-Token": dashboard.auth.token}
+        kv = dashboard.kv
+        token = {"X-Dkv-Token": dashboard.auth.token}
 
         async def revert(revision: object, expected: int) -> Any:
             body = {"key": told(b"k"), "revision": revision, "expected": expected}
@@ -194,7 +198,8 @@ def test_a_revert_keeps_the_lease_and_a_deleted_key_comes_back_only_with_its_own
 
 def test_the_oldest_version_in_a_compacted_history_is_shown_and_reverted() -> None:
     async def test(dashboard: Dashboard) -> None:
-        kv, token = dashboard.kv, {"X-Dkv-Token": dashboard.auth.token}
+        kv = dashboard.kv
+        token = {"X-Dkv-Token": dashboard.auth.token}
         await kv.put("k", "kept")
         await kv.put("another", "v")
         await kv.compact()

@@ -19,7 +19,8 @@ def cluster() -> Iterator[MemoryCluster]:
 
 def contend(cluster: MemoryCluster, names: dict[int, str]) -> None:
     """Put the key NAME/LEASE for each lease. An empty name makes no lock."""
-    kv, ops = cluster.client(timeout=30), []
+    kv = cluster.client(timeout=30)
+    ops = []
     for lease, name in names.items():
         ops += Do.grant(lease, 60), Do.put(f"{name}/{lease:x}", "secret", lease=lease)
     for at in range(0, len(ops), 128):

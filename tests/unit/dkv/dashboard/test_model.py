@@ -73,7 +73,8 @@ def test_the_recent_log_is_bounded_in_commands_and_bytes() -> None:
 
 
 def test_entries_that_have_left_the_recent_log_are_freed() -> None:
-    others, recent = _entries_alive(), RecentLog()
+    others = _entries_alive()
+    recent = RecentLog()
     commands = [put(b"k")] * 100
     for index in range(1, COMMANDS_MAX // 100 + 400):
         recent.add(EntryView(index, 1, 1_000, commands))
@@ -214,7 +215,8 @@ class NodeLog:
 
     def __init__(self) -> None:
         self.entries: list[dict[str, Any]] = []
-        self.applied, self.cluster = 0, b"first"
+        self.applied = 0
+        self.cluster = b"first"
         self.asked: list[dict[str, Any]] = []
 
     def write(self, term: int = 1) -> None:
@@ -275,7 +277,9 @@ def test_an_entry_is_only_counted_until_it_is_applied(log: NodeLog) -> None:
 def test_the_log_of_a_new_cluster_replaces_the_longer_one_before_it(log: NodeLog) -> None:
     model = model_of("n1")
     model.answered(model.nodes["n1"], 1, role="leader", term=1, leader="n1")
-    tail, feed, new = LogPoller(model, model.nodes["n1"]), Feed(model, ALL, ""), NodeLog()
+    tail = LogPoller(model, model.nodes["n1"])
+    feed = Feed(model, ALL, "")
+    new = NodeLog()
     new.cluster = b"second"
     for each, count in ((log, 9), (new, 3)):
         for _ in range(count):
@@ -339,7 +343,8 @@ def test_a_busy_log_is_shown_from_before_the_start(questions_as_follower: int) -
             self.apply(len(self.entries))
             return await super().tail(**fields | {"after": after})
 
-    log, model = BusyLog(), model_of("n1", "n2")
+    log = BusyLog()
+    model = model_of("n1", "n2")
     for _ in range(5):
         log.write()
     model.answered(model.nodes["n1"], 0, role="leader", term=2)  # its own poller has no answer yet

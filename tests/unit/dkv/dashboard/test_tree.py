@@ -31,7 +31,8 @@ def names(tree: Tree) -> list[bytes]:
 
 async def all_rows(kv: AsyncClient, prefix: bytes) -> list[tuple[bytes, bool]]:
     """The name of each row of all pages, and whether it is a folder."""
-    found, start = [], prefix
+    found = []
+    start = prefix
     while True:
         tree = Tree(kv, prefix, start.removeprefix(prefix))
         await tree.read()
@@ -66,7 +67,8 @@ def test_the_keys_in_a_folder_are_skipped(cluster: MemoryCluster) -> None:
 
     class Counting:
         def __init__(self, kv: AsyncClient) -> None:
-            self.kv, self.keys = kv, 0
+            self.kv = kv
+            self.keys = 0
 
         async def page(self, **options: Any) -> Any:
             page = await self.kv.page(**options)

@@ -25,7 +25,8 @@ class Calling:
     """`call` is made by the port itself. `kv` is another client, an admin."""
 
     def __init__(self, cluster: MemoryCluster) -> None:
-        self.cluster, self.clients = cluster, list[AsyncClient]()
+        self.cluster = cluster
+        self.clients = list[AsyncClient]()
         self.node = NodeView(self.client(), PortSettings("memory", "", Address("", 2379)))
         self.call, self.kv = Call(self.node, self.node.kv, timeout=_PATIENCE_S), self.client()
 

@@ -79,7 +79,8 @@ def test_wrong_json_is_told_why(kind: str, body: bytes, words: str) -> None:
 
 
 def test_nesting_is_bounded() -> None:
-    protobuf, text = b"", b"{}"
+    protobuf = b""
+    text = b"{}"
     for _ in range(120):
         for tag in (b"\x22", b"\x12"):  # request_txn, success
             protobuf = tag + bytes((len(protobuf) & 127 | 128, len(protobuf) >> 7)) + protobuf
@@ -92,7 +93,8 @@ def test_nesting_is_bounded() -> None:
 
 def test_the_elements_of_all_lists_are_bounded() -> None:
     half = {"request_txn": {"compare": [{}] * (ETCD_REQUEST_PARTS_MAX // 2)}}
-    one, two = {"success": [half]}, {"success": [half, half]}
+    one = {"success": [half]}
+    two = {"success": [half, half]}
     assert decode("TxnRequest", encode("TxnRequest", one), ETCD_REQUEST_PARTS_MAX) == one
     with pytest.raises(EtcdError, match="too many operations"):
         decode("TxnRequest", encode("TxnRequest", two), ETCD_REQUEST_PARTS_MAX)

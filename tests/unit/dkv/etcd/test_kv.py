@@ -21,8 +21,11 @@ from dkv.ids import Address
 from dkv.limits import KIB, LIST_LIMIT_MAX, TXN_KEYS_MAX
 from dkv.testing import MemoryCluster
 
-MOD, VALUE = 2, 3  # targets of a compare
-BY_MOD, DESCEND = 3, 2
+# targets of a compare
+MOD = 2
+VALUE = 3
+BY_MOD = 3
+DESCEND = 2
 ALL = {"key": b"\0", "range_end": b"\0"}
 DENIED = 7, "etcdserver: permission denied"
 TIMED_OUT = 14, "etcdserver: request timed out"
@@ -49,7 +52,9 @@ class Port:
     """Calls handlers as the server does. `admin` is a client of dkv itself."""
 
     def __init__(self, cluster: MemoryCluster, runner: asyncio.Runner) -> None:
-        self.cluster, self.run, self.admin = cluster, runner.run, cluster.client()
+        self.cluster = cluster
+        self.run = runner.run
+        self.admin = cluster.client()
         self.clients = [cluster.async_client()]
         self.node = NodeView(self.clients[0], PortSettings("n1", "", Address("", 0)))
         self.run(self.node.begin())
@@ -156,7 +161,8 @@ def test_a_range_of_the_present_begins_again_after_a_compaction(port: Port) -> N
 
 
 def test_bounds_may_be_longer_than_any_key(port: Port) -> None:
-    longest, last = b"a" * 4096, b"\xff" * 4096
+    longest = b"a" * 4096
+    last = b"\xff" * 4096
     for key in longest, b"b", last:
         port.ask(kv.put, key=key)
     assert keys_of(port.ask(kv.range_, key=longest + b"\0", range_end=b"\0")) == [b"b", last]
@@ -271,7 +277,8 @@ def test_a_part_of_a_deletion_may_end_with_the_longest_key(port: Port) -> None:
 
 
 def test_a_value_may_fill_a_low_limit(port: Port) -> None:
-    too_large, limits = (3, "etcdserver: request is too large"), port.node.facts["limits"]
+    too_large = (3, "etcdserver: request is too large")
+    limits = port.node.facts["limits"]
     assert port.error(kv.put, key=b"k", value=b"x" * limits["value_bytes_max"]) == too_large
     limits["value_bytes_max"] = KIB
     port.ask(kv.put, key=b"k", value=b"x" * KIB)

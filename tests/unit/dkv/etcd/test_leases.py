@@ -108,7 +108,9 @@ async def test_keys_and_leases_are_listed_beyond_one_page(port: Calling) -> None
 
 @with_port
 async def test_renewals_of_a_stream_run_together_up_to_their_limit(port: Calling) -> None:
-    read, asked, are_all_asked = count(1), count(1), asyncio.Event()
+    read = count(1)
+    asked = count(1)
+    are_all_asked = asyncio.Event()
 
     class Together(Call):
         async def ask(self, op: str, **arguments: Any) -> Answer:

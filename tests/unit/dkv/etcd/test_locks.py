@@ -11,7 +11,8 @@ from dkv.etcd.feed import Feed, WatchLimits
 from dkv.limits import LIST_LIMIT_DEFAULT
 from tests.unit.dkv.etcd.calling import DENIED, NO_LEASE, Calling, error_of, with_port
 
-EXPIRED, NOT_LEADER = (2, "mutex: session is expired"), (2, "election: not leader")
+EXPIRED = (2, "mutex: session is expired")
+NOT_LEADER = (2, "election: not leader")
 
 
 async def contend(call: Call, lease: int, **more: Any) -> asyncio.Task[Message]:
@@ -71,7 +72,8 @@ async def test_a_waiter_that_lost_its_place_does_not_get_the_lock(port: Calling)
 
 @with_port
 async def test_a_call_that_ends_during_its_put_deletes_only_a_new_key(port: Calling) -> None:
-    is_put, may_answer = asyncio.Event(), asyncio.Event()
+    is_put = asyncio.Event()
+    may_answer = asyncio.Event()
 
     class Slow(Call):
         async def ask(self, op: str, **arguments: Any) -> Answer:
@@ -109,7 +111,8 @@ async def test_a_waiter_keeps_its_place_during_an_outage(port: Calling) -> None:
                 has_joined.set()
             return answer
 
-    call, has_joined = CutOff(port.node, port.client(timeout=0.1)), asyncio.Event()
+    call = CutOff(port.node, port.client(timeout=0.1))
+    has_joined = asyncio.Event()
     await (await contend(port.call, 1))
     waiter = await contend(call, 2)
     await has_joined.wait()
@@ -146,7 +149,8 @@ async def test_a_lock_without_a_lease_gets_one_of_a_minute(port: Calling) -> Non
 
 @with_port
 async def test_bad_requests_get_the_words_of_etcd(port: Calling) -> None:
-    call, no_key = port.call, (3, "etcdserver: key is not provided")
+    call = port.call
+    no_key = (3, "etcdserver: key is not provided")
     for lease in 7, -1, 2**62:
         assert await error_of(locks.lock(call, {"name": b"a", "lease": lease})) == NO_LEASE
     assert await error_of(locks.unlock(call, {})) == no_key
@@ -175,7 +179,8 @@ async def test_a_user_needs_a_grant_also_while_it_waits(port: Calling) -> None:
 
 @with_port
 async def test_an_observer_sees_each_value_of_each_leader(port: Calling) -> None:
-    call, name = port.call_of(name="web", write=["a/"]), {"name": b"a"}
+    call = port.call_of(name="web", write=["a/"])
+    name = {"name": b"a"}
     async with aclosing(locks.observe(port.call_of(name="eye", read=["a/"]), name)) as seen:
         first_seen = asyncio.ensure_future(anext(seen))
         await port.until_polls(1)

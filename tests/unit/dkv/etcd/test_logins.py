@@ -64,7 +64,8 @@ def test_a_password_or_hash_that_costs_too_much_never_fits() -> None:
 
 def test_too_many_logins_at_once_are_refused() -> None:
     async def log_in() -> None:
-        checker, hashed = PasswordChecker(), cheap_hash("x")
+        checker = PasswordChecker()
+        hashed = cheap_hash("x")
         # Keep the threads busy. From Python 3.14 on, a login whose check is done at once ends
         # without giving way to the others, and would make room for the last.
         free = threading.Event()

@@ -6,7 +6,8 @@ from dkv.etcd.range_tree import KeyRange, RangeTree, ranges_with, with_range, wi
 
 
 def test_it_finds_exactly_the_ranges_with_a_key() -> None:
-    dice, tree = Random(1), None
+    dice = Random(1)
+    tree = None
     ranges: set[KeyRange] = set()
     keys = [b"%d" % number for number in range(30)]
     for _ in range(1_000):

@@ -74,7 +74,8 @@ async def test_a_flood_of_logins_keeps_out_no_other_connection_of_its_host(port:
 @with_port
 async def test_a_token_is_in_use_while_its_stream_is_open(port: Calling) -> None:
     """Go's client 3.4 does not log in again for a watch that it resumes."""
-    token, now_s = await log_in(await secured(port), "10.0.0.1", "sesame"), [time.time()]
+    token = await log_in(await secured(port), "10.0.0.1", "sesame")
+    now_s = [time.time()]
     users = Users(port.node, lambda: now_s[0])
     for _ in range(2):
         async with users.admit("Watch.Watch", token, None) as (name, kv):

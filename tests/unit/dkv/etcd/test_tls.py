@@ -24,7 +24,8 @@ def names(tls: ServerTls, ca: Path, pair: Pair | None = None) -> tuple[str, str]
     context.load_verify_locations(ca)
     if pair:
         context.load_cert_chain(*pair)
-    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+    there = ssl.MemoryBIO()
+    back = ssl.MemoryBIO()
     client = context.wrap_bio(back, there, server_hostname="localhost")
     server = tls.context.wrap_bio(there, back, server_side=True)
     for end in (client, server) * 3:
@@ -65,8 +66,11 @@ def test_chains_of_another_authority_work(tmp_path: Path, is_rsa: bool) -> None:
 def test_new_files_count_once_they_are_whole(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    old, new = OtherAuthority(tmp_path, "old"), OtherAuthority(tmp_path, "new")
-    old_user, new_user, ca = old.pair("anna"), new.pair("bert"), tmp_path / "ca"
+    old = OtherAuthority(tmp_path, "old")
+    new = OtherAuthority(tmp_path, "new")
+    old_user = old.pair("anna")
+    new_user = new.pair("bert")
+    ca = tmp_path / "ca"
     ca.write_bytes(old.file.read_bytes())
     cert, key = old.pair("first")
     tls = ServerTls(cert, key, ca)
@@ -97,7 +101,8 @@ def test_new_files_count_once_they_are_whole(
 def test_the_end_of_a_certificate_is_told_daily_until_it_is_renewed(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    authority, day_s = OtherAuthority(tmp_path, "root"), 86_400
+    authority = OtherAuthority(tmp_path, "root")
+    day_s = 86_400
     tls = ServerTls(*authority.pair("port", valid_s=40 * day_s + day_s // 2), None)
     now_s = int(time.time())
 

@@ -46,7 +46,8 @@ async def test_a_watch_from_the_past_goes_on_with_the_present(port: Port) -> Non
 async def test_a_revision_is_whole_although_the_node_sends_it_in_parts(port: Port) -> None:
     keys = [b"k%04d" % n for n in range(1_500)]
     await asyncio.gather(*[port.kv.put(key, bytes(500)) for key in keys])
-    live, late = port.stream(), port.stream()
+    live = port.stream()
+    late = port.stream()
     await live.create(b"k", range_end=b"l")
     await port.kv.txn(then=[Do.delete_prefix("k")])
     await late.create(b"k", range_end=b"l", start_revision=1_502, prev_kv=True)
@@ -131,7 +132,8 @@ async def test_progress_is_the_stores_revision_also_without_watches(port: Port) 
 
 @with_port
 async def test_later_requests_do_not_put_off_the_progress_of_a_late_feed(port: Port) -> None:
-    stream, late = port.stream(), port.node.kv
+    stream = port.stream()
+    late = port.node.kv
     await stream.create(b"k")
     while not await port.polls():
         pass
@@ -214,7 +216,9 @@ async def test_a_cluster_that_is_made_anew_cancels_the_watches(port: Port) -> No
         async with other.async_client() as kv:
             for _ in range(5):
                 await kv.put("k", "of another history")
-            old, port.node.kv, stream.call.kv = port.node.kv, kv, kv
+            old = port.node.kv
+            port.node.kv = kv
+            stream.call.kv = kv
             await old.put("other", "v")  # ends the poll that waits at the old cluster
             cancelled = {"header": 0, "watch_id": 0, "canceled": True, "compact_revision": 1}
             assert await stream.read() == cancelled
@@ -296,7 +300,8 @@ async def test_a_poll_that_names_a_version_of_the_rights_hears_of_another(port: 
 @with_port
 async def test_a_slow_reader_has_a_bounded_queue_and_misses_nothing(port: Port) -> None:
     port.limit(stream_bytes=10_000, recent_bytes=10_000)
-    slow, quick = port.stream(), port.stream()
+    slow = port.stream()
+    quick = port.stream()
     for stream in (slow, quick):
         await stream.create(b"k")
     for revision in range(2, 102):
@@ -323,7 +328,8 @@ async def test_a_slow_reader_is_cancelled_when_its_events_are_compacted(port: Po
 @with_port
 async def test_the_queues_of_a_user_are_bounded(port: Port) -> None:
     port.limit(shared_bytes=30_000, total_bytes=45_000)
-    stalled, quick = [port.stream() for _ in range(2)], port.stream()
+    stalled = [port.stream() for _ in range(2)]
+    quick = port.stream()
     for stream in (*stalled, quick):
         await stream.create(b"k")
     for revision in range(2, 12):
@@ -352,7 +358,8 @@ async def test_streams_that_read_from_history_at_once_stay_within_the_bound(port
 @with_port
 async def test_a_user_that_does_not_read_leaves_room_for_the_others(port: Port) -> None:
     port.limit(shared_bytes=10_000, total_bytes=40_000)
-    stalled, quick = [port.stream("stalled") for _ in range(10)], port.stream("quick")
+    stalled = [port.stream("stalled") for _ in range(10)]
+    quick = port.stream("quick")
     for stream in (*stalled, quick):
         await stream.create(b"k")
     for stream in stalled:

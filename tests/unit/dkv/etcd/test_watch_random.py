@@ -22,8 +22,10 @@ class Store:
     """What was done. `lost` has the revision at which the user lost a prefix, while it lacks it."""
 
     def __init__(self, port: Port, dice: Random) -> None:
-        self.port, self.dice = port, dice
-        self.revision, self.compacted = 1, 0
+        self.port = port
+        self.dice = dice
+        self.revision = 1
+        self.compacted = 0
         self.values: dict[bytes, bytes] = {}
         self.history: list[Change] = []
         self.lost: dict[bytes, int] = {}
@@ -33,7 +35,8 @@ class Store:
         self.revision += 1
         steps = []
         for key in self.dice.sample(KEYS, self.dice.choice((1, 1, 2, 5))):
-            before, value = self.values.pop(key, None), None
+            before = self.values.pop(key, None)
+            value = None
             if before is None or self.dice.random() < 0.7:
                 size = self.dice.choice((1, 1, 1, 1_000, 1_000, 100_000))
                 value = self.values[key] = self.dice.randbytes(size)
@@ -68,7 +71,8 @@ class Reader:
     """A client with one stream, which checks every message against the store."""
 
     def __init__(self, store: Store, user: str) -> None:
-        self.store, self.user = store, user
+        self.store = store
+        self.user = user
         self.stream = store.port.stream(user, read=PREFIXES)
         self.watches: dict[int, Watch] = {}
         self.creating: deque[tuple[Watch, int]] = deque()  # with the store's revision at that time
@@ -95,7 +99,9 @@ class Reader:
         self.stream.send(progress_request={})
 
     def check(self, message: Message) -> None:
-        store, number, revision = self.store, message["watch_id"], message["header"]
+        store = self.store
+        number = message["watch_id"]
+        revision = message["header"]
         assert revision <= store.revision
         if message.get("created"):
             watch, least = self.creating.popleft()
@@ -121,8 +127,10 @@ class Reader:
             self._advance(self.watches[number], revision, message.get("events", []))
 
     def _advance(self, watch: Watch, through: int, events: list[Message]) -> None:
-        store, request = self.store, watch.request
-        start, end = request["key"], request["range_end"] or request["key"] + b"\0"
+        store = self.store
+        request = watch.request
+        start = request["key"]
+        end = request["range_end"] or request["key"] + b"\0"
         wanted = [
             (revision, key, value, before)
             for revision, key, value, before in store.history
@@ -150,9 +158,11 @@ async def play(port: Port, dice: Random) -> None:
     )
     store = Store(port, dice)
     readers = [Reader(store, user) for user in ("", "app", "app")]
-    speeds, late_steps = dict.fromkeys(readers, 20), 0
+    speeds = dict.fromkeys(readers, 20)
+    late_steps = 0
     for _ in range(300):
-        reader, luck = dice.choice(readers), dice.random()
+        reader = dice.choice(readers)
+        luck = dice.random()
         if luck < 0.55:
             await store.write()
         elif luck < 0.72:

@@ -84,8 +84,10 @@ class Port:
     """`kv` is an admin beside the port. The store begins at revision 1."""
 
     def __init__(self, cluster: MemoryCluster, stack: AsyncExitStack) -> None:
-        self.cluster, self._stack = cluster, stack
-        self.kv, own = cluster.async_client(), cluster.async_client()
+        self.cluster = cluster
+        self._stack = stack
+        self.kv = cluster.async_client()
+        own = cluster.async_client()
         stack.push_async_callback(self.kv.close)
         stack.push_async_callback(own.close)
         self.node = NodeView(own, PortSettings("memory", cluster.endpoint, Address("", 0)))

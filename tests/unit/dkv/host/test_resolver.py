@@ -162,7 +162,8 @@ def test_a_caller_may_stay_with_its_number_while_the_name_has_it() -> None:
 
 def test_a_new_number_is_found_while_the_old_one_is_still_being_tested() -> None:
     """An address that swallows packets holds a test up for seconds. Here it never ends."""
-    names, works = Names("10.0.0.3:2483"), list[Callable[[], None]]()
+    names = Names("10.0.0.3:2483")
+    works = list[Callable[[], None]]()
     route = Route(Resolver(look_up=names, start=works.append), "c.test:2483")
     works.pop()()
     assert route.poll()

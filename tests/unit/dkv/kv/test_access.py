@@ -37,7 +37,8 @@ def test_a_range_is_covered_only_if_each_of_its_keys_has_a_granted_prefix(
 
 
 def test_grants_have_a_limit_and_revocations_have_room_beside_them() -> None:
-    access, fitting = OPEN, GRANT_BYTES_MAX // (4 * KIB)
+    access = OPEN
+    fitting = GRANT_BYTES_MAX // (4 * KIB)
     grants = [Grant(b"%4071d" % n, True, "admin", 0) for n in range(fitting)]
     for grant in grants[1:]:
         access = access.grant("web", grant)
@@ -85,7 +86,8 @@ def test_only_a_newer_certificate_deletes_a_revocation_and_only_that_one() -> No
 
 
 def test_a_revocation_reaches_older_certificates_of_the_name_and_all_of_the_key() -> None:
-    stolen, new = b"s" * 32, b"n" * 32
+    stolen = b"s" * 32
+    new = b"n" * 32
     access = OPEN.revoke(Revocation("web", 50, 99, stolen, "admin", 0))
     access = access.revoke(Revocation("web", 40, 99, b"", "admin", 0))  # a late one lowers nothing
     for each in (access, read_access(access.pack())):

@@ -45,12 +45,15 @@ def test_a_backup_shows_the_revision_at_which_it_began(tmp_path: Path) -> None:
 
     Every second part comes from another replica, whose chunks are cut differently.
     """
-    mine, other = SqliteReplica(tmp_path), Replica()
+    mine = SqliteReplica(tmp_path)
+    other = Replica()
     for replica in (mine, other):
         fill(replica, 0, 20_000)
     mine.state.commit()
     versions, after, first = mine.read("snapshot").result
-    of, found, parts = begun(first), list(versions), 1
+    of = begun(first)
+    found = list(versions)
+    parts = 1
     expected = other.state.store.scan(0, through=2**62)
     while len(expected) < first["revision"]:
         expected += other.state.store.scan(expected[-1][0], through=2**62)
@@ -77,7 +80,8 @@ def test_a_part_is_small_and_writes_nothing(tmp_path: Path) -> None:
     waiting = dict(table._new.versions)  # type: ignore[attr-defined]
     assert waiting
     versions, after, of = replica.read("snapshot").result
-    revision, sizes = of["revision"], []
+    revision = of["revision"]
+    sizes = []
     while versions:
         sizes.append(sum(map(version_bytes, versions)))
         versions, after, _of = replica.read("snapshot", revision=revision, after=after).result
@@ -151,7 +155,8 @@ def test_a_backup_can_continue_after_any_version(tmp_path: Path, committed: bool
 
 
 def test_a_file_made_of_parts_is_accepted() -> None:
-    replica, parts = Replica(), []
+    replica = Replica()
+    parts = []
     fill(replica, 0, 2_000)
     versions, after, of = replica.read("snapshot").result
     while versions:

@@ -108,7 +108,8 @@ def known_keys(replica: Replica) -> list[bytes]:
 
 
 def _draw(dice: Random, revision: int) -> Op:
-    key, pick = b"%d" % dice.randint(0, 5), dice.random()
+    key = b"%d" % dice.randint(0, 5)
+    pick = dice.random()
     if pick < 0.5:
         return operation("put", key=key, value=dice.randbytes(3))
     if pick < 0.8:
@@ -188,7 +189,9 @@ def test_sqlite_reuses_deleted_space_and_returns_it_when_idle(tmp_path: Path) ->
     assert replica.read("list", keys_only=True).result[1] == 200
     state.commit()
     table.settle(wait=True)
-    writer, times = table._writer, 0  # its thread waits for a commit, and is not idle yet
+    # its thread waits for a commit, and is not idle yet
+    writer = table._writer
+    times = 0
     while writer._vacuum():
         times += 1
     writer._tidy(0)

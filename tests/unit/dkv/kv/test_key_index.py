@@ -51,7 +51,8 @@ def test_a_key_that_was_never_written_has_revision_0() -> None:
 
 @given(st.lists(st.tuples(st.binary(max_size=1), st.integers(0, 3))), st.integers(1, 5))
 def test_the_key_index_behaves_as_a_dict(changes: list[tuple[bytes, int]], count: int) -> None:
-    index, model = KeyIndex(), dict[bytes, int]()
+    index = KeyIndex()
+    model = dict[bytes, int]()
     for key, latest in changes:
         assert index.get(key) == model.get(key, ABSENT)
         if latest:
@@ -68,7 +69,8 @@ def test_the_key_index_behaves_as_a_dict(changes: list[tuple[bytes, int]], count
 
 def test_the_key_index_grows_in_small_steps() -> None:
     """One dict would take 10 MiB at once, and move all keys there."""
-    index, keys = KeyIndex(), [b"%d" % n for n in range(200_000)]
+    index = KeyIndex()
+    keys = [b"%d" % n for n in range(200_000)]
     tracemalloc.start()
     try:
         for start in range(0, len(keys), 1_000):

@@ -140,7 +140,8 @@ def test_walking_back_to_an_older_revision_takes_several_turns(size: int) -> Non
     for number in range(500):
         replica.put(b"b", bytes(size))
         replica.put(b"c", b"%d" % number)
-    store, walked = _Counting(replica.disk, 1), []
+    store = _Counting(replica.disk, 1)
+    walked = []
     replica.state.store = store
     reading = OpenRead(replica.state, (operation("list", token=token),))
     packed = None
@@ -242,12 +243,14 @@ def test_a_range_that_ends_before_it_begins_is_refused(end: bytes) -> None:
 @pytest.mark.parametrize("seed", range(5))
 def test_a_count_of_any_range_at_any_revision_is_the_number_of_its_keys(seed: int) -> None:
     """Also after restarts and compactions, and if keys change between its steps."""
-    dice, replica = Random(seed), Replica()
+    dice = Random(seed)
+    replica = Replica()
     names = [b"%03d" % number for number in range(400)]
     existed: dict[int, set[bytes]] = {0: set()}
 
     def write() -> None:
-        key, now = dice.choice(names), existed[replica.state.revision]
+        key = dice.choice(names)
+        now = existed[replica.state.revision]
         if dice.random() < 0.4:
             existed[replica.do("delete", key=key).revision] = now - {key}
         else:

@@ -42,7 +42,8 @@ def test_answers_survive_a_restart() -> None:
 def test_pipelined_commands_execute_in_any_order() -> None:
     replica = Replica()
     session = replica.session()
-    third, first = put(replica, session, 3, b"3"), put(replica, session, 1, b"1")
+    third = put(replica, session, 3, b"3")
+    first = put(replica, session, 1, b"1")
     assert (third.revision, first.revision) == (1, 2)
     assert put(replica, session, 3, b"3") == third
     assert put(replica, session, 1, b"1") == first

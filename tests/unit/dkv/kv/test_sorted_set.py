@@ -13,7 +13,8 @@ from dkv.kv.sorted_set import SortedSet
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("share", [0.3, 0.5, 0.9], ids=["shrinks", "stays", "grows"])
 def test_a_sorted_set_holds_the_same_as_a_sorted_list(seed: int, share: float) -> None:
-    dice, held = Random(seed), sorted(Random(seed).sample(range(1, 100_000), 700))
+    dice = Random(seed)
+    held = sorted(Random(seed).sample(range(1, 100_000), 700))
     found = SortedSet(0)
     found.extend(iter(held))
     for _ in range(1_500):
@@ -43,7 +44,8 @@ def test_a_sorted_set_can_become_empty_again() -> None:
 
 
 def test_the_garbage_collector_never_has_many_blocks_to_look_into() -> None:
-    values, thresholds = SortedSet(0), gc.get_threshold()
+    values = SortedSet(0)
+    thresholds = gc.get_threshold()
     gc.set_threshold(0)  # it does not run by itself
     try:
         values.extend(range(0, 1_000_000, 4))

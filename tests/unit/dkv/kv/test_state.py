@@ -132,7 +132,8 @@ OPERATIONS = st.one_of(
 def test_equal_logs_give_equal_states_with_any_commits_and_restarts(
     ops: list[Op], commits: list[int]
 ) -> None:
-    steady, restarted = Replica(), Replica()
+    steady = Replica()
+    restarted = Replica()
     for number, op in enumerate(ops):
         steady.request(op)
         restarted.request(op)

@@ -16,7 +16,8 @@ def ask(replica: Replica, index: int = 0) -> Answer:
 
 
 def test_replicas_with_the_same_entries_have_the_same_hash_at_each() -> None:
-    one, other = Replica(), Replica()
+    one = Replica()
+    other = Replica()
     for n in range(5):
         one.put(b"k%d" % n, b"v")
         other.put(b"k%d" % n, b"v")
@@ -28,7 +29,8 @@ def test_replicas_with_the_same_entries_have_the_same_hash_at_each() -> None:
 
 
 def test_a_different_value_changes_the_hash_from_its_entry_on() -> None:
-    one, other = Replica(), Replica()
+    one = Replica()
+    other = Replica()
     one.put(b"a", b"v")
     other.put(b"a", b"v")
     one.put(b"k", b"right")

@@ -35,7 +35,9 @@ class Pair:
     """A state and the model. Each public method is one random step."""
 
     def __init__(self, seed: int) -> None:
-        self.dice, self.replica, self.comparison = Random(seed), Replica(), Comparison()
+        self.dice = Random(seed)
+        self.replica = Replica()
+        self.comparison = Comparison()
         self.model = self.comparison.model
         self.drawing = Drawing(self.dice, self.model)
         self.seen: Counter[str] = Counter()
@@ -43,7 +45,8 @@ class Pair:
         self._enter(Kind.OPENED, pack_opened(THIRD_LEVEL))
 
     def _enter(self, kind: Kind, payload: bytes = b"") -> tuple[bytes, ...]:
-        replica, state = self.replica, self.replica.state
+        replica = self.replica
+        state = self.replica.state
         replica.tick += self.dice.randint(0, 100)
         entry = follow(state.checksum, (state.applied + 1, 1, kind, replica.tick, 7, payload))
         results = Applier(state).apply(entry)

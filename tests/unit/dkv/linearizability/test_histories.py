@@ -17,7 +17,8 @@ from tests.support.registers import KINDS, MUTATIONS, record, spoil
 
 FOLDER = Path(__file__).resolve().with_name("histories")
 VERDICTS = {path.name: path.stem.endswith("-ok") for path in FOLDER.glob("*.jsonl")}
-GOOD, WRONG = 1_000, 1_000
+GOOD = 1_000
+WRONG = 1_000
 
 
 @pytest.mark.parametrize("name", sorted(VERDICTS))
@@ -44,7 +45,8 @@ def test_the_answers_of_an_atomic_store_are_linearizable(kind: str) -> None:
 @pytest.mark.slow
 def test_one_certainly_wrong_answer_is_found(kind: str, number: int) -> None:
     total = sum(map(len, MUTATIONS.values()))
-    found, seed = 0, 0
+    found = 0
+    seed = 0
     while found <= WRONG // total:
         wrong = spoil(record(seed, kind), MUTATIONS[kind][number], Random(seed))
         if wrong is not None:

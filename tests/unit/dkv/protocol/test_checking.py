@@ -104,7 +104,8 @@ def test_operations_and_arguments_of_a_later_level_do_not_exist_before(
     put = TABLE["put"]._replace(arguments=(*TABLE["put"].arguments, lease))
     renew = TABLE["keep_alive"]._replace(name="renew", level=2)
     monkeypatch.setattr(checking, "TABLE", {"put": put, "renew": renew})
-    old, new = Checker(LIMITS, 1), Checker(LIMITS, 2)
+    old = Checker(LIMITS, 1)
+    new = Checker(LIMITS, 2)
     for op in (("put", b"k", b"v", None, 7), ("renew", 7)):
         with pytest.raises(Malformed) as refused:
             old.check(op)

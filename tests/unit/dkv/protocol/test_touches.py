@@ -74,7 +74,9 @@ def parts() -> list[tuple[str, Any]]:
 
 
 def test_no_part_of_a_transaction_is_open_to_a_name_without_grants() -> None:
-    access, caller, empty = OPEN.require(True), Caller("web"), Txn((), (), ())
+    access = OPEN.require(True)
+    caller = Caller("web")
+    empty = Txn((), (), ())
     assert not access.objection(caller, ("txn", empty))
     for field, part in parts():
         alone = empty._replace(**{field: (part,)})

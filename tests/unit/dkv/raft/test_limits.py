@@ -38,7 +38,8 @@ def test_a_removal_forgets_the_oldest_of_too_many_removed_members() -> None:
 def test_a_member_is_close_up_to_the_gap() -> None:
     harness, lead = leading()
     progress = lead.progress["n2"]
-    progress.match, harness.raft.commit = 1, 1 + PROMOTE_GAP_ENTRIES
+    progress.match = 1
+    harness.raft.commit = 1 + PROMOTE_GAP_ENTRIES
     assert membership_rules.is_close(harness.raft, progress)
     harness.raft.commit += 1
     assert not membership_rules.is_close(harness.raft, progress)

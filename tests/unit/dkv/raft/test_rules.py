@@ -455,7 +455,8 @@ def test_an_append_made_before_the_commit_does_not_replace_its_announcement() ->
     Then acknowledgements move the commit index, which that Append does not name.
     """
     desk = a_leader_of_three()
-    raft, lead = desk.raft, desk.raft.role
+    raft = desk.raft
+    lead = desk.raft.role
     desk.take(N3, Propose(1, 1_000, lead.round, True, (b"command",)))
     entry = raft.tail.get(raft.tail.last.index)
     lead.progress["n3"].probe_from(entry.index)

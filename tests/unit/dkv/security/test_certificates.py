@@ -223,7 +223,9 @@ def test_a_key_of_another_certificate_is_refused(tmp_path: Path) -> None:
 
 def lay_out(folder: Path, role: str, pair: CurvePair = PAIR) -> tuple[Path, Path, Path]:
     made = AUTHORITY.certify("anna", pair.public, role, NOW_S * 1_000, 365)
-    cert, key, trust = folder / "anna.cert", folder / "anna.key", folder / "trust"
+    cert = folder / "anna.cert"
+    key = folder / "anna.key"
+    trust = folder / "trust"
     cert.write_bytes(made.text)
     trust.write_bytes(TRUST.text)
     write_secret(key, KIND, pair.secret, None)
@@ -241,7 +243,8 @@ def test_a_trust_file_names_its_authority_and_its_servers() -> None:
 
 
 def test_the_newest_server_certificate_comes_first_and_expired_ones_are_left_out() -> None:
-    old, new = server(at_s=NOW_S - DAY_S, days=30), server(at_s=NOW_S)
+    old = server(at_s=NOW_S - DAY_S, days=30)
+    new = server(at_s=NOW_S)
     trust = read_trust(TRUST._replace(server_certificates=(old, new)).text, "it")
     assert trust.servers(NOW_S) == (new, old)
     assert trust.servers(NOW_S + 30 * DAY_S) == (new,)

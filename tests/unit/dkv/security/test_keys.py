@@ -106,7 +106,8 @@ def test_a_locked_key_opens_only_with_its_passphrase(path: Path) -> None:
 
 
 def test_two_keys_with_the_same_passphrase_are_locked_differently(path: Path) -> None:
-    first, second = locked_record(path), locked_record(path.with_name("other.key"))
+    first = locked_record(path)
+    second = locked_record(path.with_name("other.key"))
     assert first[4] != second[4], "the salt"
     assert first[5] != second[5]
 
@@ -124,7 +125,9 @@ def test_a_file_that_is_too_long_is_not_read(path: Path) -> None:
     assert "too long" in refused(path)
 
 
-DAMAGED, GREEDY, SHUT = "damaged", "bytes of memory", "does not open it"
+DAMAGED = "damaged"
+GREEDY = "bytes of memory"
+SHUT = "does not open it"
 
 
 @pytest.mark.parametrize(
