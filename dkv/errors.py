@@ -188,7 +188,7 @@ class Misconfigured(DkvError):
         super().__init__(redact(message))
 
 
-class Fault(DkvError):
+class FatalError(DkvError):
     """This node must end, and must not vote again until a person has looked at it."""
 
     def __init__(self, exit_code: ExitCode, message: str) -> None:
@@ -196,7 +196,7 @@ class Fault(DkvError):
         self.exit_code = exit_code
 
 
-class ObsoleteFeatureLevel(Fault):
+class ObsoleteFeatureLevel(FatalError):
     """The node would have to replay entries of a feature level that is no longer supported.
 
     Args:
@@ -213,7 +213,7 @@ class ObsoleteFeatureLevel(Fault):
         )
 
 
-class Disowned(Fault):
+class EvictedError(FatalError):
     """The cluster will never count this disk: it was removed, or is a founder's second one. The
     node can set its files aside and join with a new one."""
 

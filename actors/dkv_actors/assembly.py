@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from dkv.cluster.key_age import SerialReader, no_serial
 from dkv.cluster.peer_filter import ClusterIdentity
 from dkv.counters import Counters
-from dkv.errors import Code, ExitCode, Fault, Misconfigured
+from dkv.errors import Code, ExitCode, FatalError, Misconfigured
 from dkv.ids import ClusterSeed, draw_id
 from dkv.kv.revision_gaps import genesis_gaps
 from dkv.kv.state import State
@@ -18,8 +18,8 @@ from dkv.kv.steps import STEP_SIZES, StepSizes
 from dkv.kv.store import Stores
 from dkv.limits import INT_MAX, ClusterLimits
 from dkv.messages.entries import CONFIGURING, genesis, is_intact
-from dkv.messages.messages import Roster
-from dkv.protocol.operations import Malformed
+from dkv.messages.messages import PeerList
+from dkv.protocol.operations import InvalidRequestError
 from dkv.raft.configuration import Configuration, after
 from dkv.raft.core import Raft
 from dkv_actors.consensus.consensus import Consensus
@@ -28,7 +28,7 @@ from dkv_actors.gateway.gateway import Gateway
 from dkv_actors.gateway.leader_requests import KeyReader
 from dkv_actors.log.log import Log
 from dkv_actors.settings import Settings
-from dkv_actors.state_machine.state_machine import Machine
+from dkv_actors.state_machine.state_machine import StateMachine
 from dkv_actors.storage import start_checks
 from dkv_actors.storage.interfaces import (
     DIRECTORY_FORMAT,
@@ -40,7 +40,7 @@ from dkv_actors.storage.interfaces import (
 
 
 def no_certificates(_text: bytes, _name: str, _wall_s: int) -> bytes:
-    raise Malformed(Code.BAD_REQUEST, "this cluster runs without certificates")
+    raise InvalidRequestError(Code.BAD_REQUEST, "this cluster runs without certificates")
 
 
 class Plan(NamedTuple):
@@ -51,7 +51,7 @@ class Plan(NamedTuple):
 
     settings: Settings
     seed: ClusterSeed
-    roster: Roster
+    peer_list: PeerList
     joined: Configuration | None = None
     facts: Callable[[], dict[str, Any]] = dict
     verify: Verifier | None = None
@@ -65,7 +65,7 @@ class Actors(NamedTuple):
 
     consensus: Consensus
     log: Log
-    machine: Machine
+    machine: StateMachine
     gateway: Gateway
     boot: int
     disk: int
@@ -99,7 +99,7 @@ def _assemble(
     rng: Random,
 ) -> Actors:
     settings = plan.settings
-    roster = plan.roster
+    peer_list = plan.peer_list
     hard = open_log(plan, log_store, watermark_store, rng)
     store = stores.state_store(hard.disk)
     found = start_checks.examine(log_store, watermark_store, store.meta())
@@ -107,10 +107,10 @@ def _assemble(
     boot = draw_id(rng)
     limits = found.limits
     cluster = found.seed.cluster_id()
-    folder = str(settings.data_dir)
-    identity = ClusterIdentity(found.seed, limits, cluster, hard.genesis_check, folder)
+    directory = str(settings.data_dir)
+    identity = ClusterIdentity(found.seed, limits, cluster, hard.genesis_check, directory)
     raft = Raft(found.start, boot, settings.raft, rng)
-    consensus = Consensus(raft, identity, roster, plan.serial_of, plan.joined)
+    consensus = Consensus(raft, identity, peer_list, plan.serial_of, plan.joined)
     log = Log(
         log_store,
         watermark_store,
@@ -123,7 +123,9 @@ def _assemble(
         Counters(),
     )
     state = State(store, limits, cluster, gaps=genesis_gaps(found.seed))
-    machine = Machine(state, stores, settings.name, boot, Counters(), settings.policy, plan.sizes)
+    machine = StateMachine(
+        state, stores, settings.name, boot, Counters(), settings.policy, plan.sizes
+    )
     counters = Counters()
     gateway = Gateway(
         settings.name,
@@ -193,7 +195,7 @@ def open_log(
     except log_store.errors as error:
         raise log_store.fault(error) from error
     if hard.name != settings.name:
-        raise Fault(
+        raise FatalError(
             ExitCode.WRONG_DIRECTORY,
             f"{settings.data_dir} is the data directory of {hard.name}, not of {settings.name}: "
             "check --name and --data-dir",
@@ -222,21 +224,21 @@ def _compare(plan: Plan, found: start_checks.Recovered) -> None:
     """Compare the directory with this node's settings. The directory decides; settings that
     contradict it raise `Fault` or `Misconfigured`."""
     settings = plan.settings
-    folder = plan.settings.data_dir
+    directory = plan.settings.data_dir
     ours = plan.seed
     theirs = found.seed
     if ours.authority != theirs.authority:
-        raise Fault(
+        raise FatalError(
             ExitCode.WRONG_DIRECTORY,
-            f"{folder} belongs to a cluster with another authority, or only one of the two uses "
+            f"{directory} belongs to a cluster with another authority, or only one of the two uses "
             "--insecure: check --certs and --data-dir",
         )
     if found.hard.joining:
         return  # a node that joins gets everything else from its cluster
     if ours.token != theirs.token:
-        raise Fault(
+        raise FatalError(
             ExitCode.WRONG_DIRECTORY,
-            f"{folder} belongs to a cluster with another --initial-cluster-token "
+            f"{directory} belongs to a cluster with another --initial-cluster-token "
             f"({theirs.token!r}, not {ours.token!r})",
         )
     members = set(found.start.config_history[-1].names)
@@ -245,7 +247,7 @@ def _compare(plan: Plan, found: start_checks.Recovered) -> None:
         set(theirs.names),
     ):
         raise Misconfigured(
-            f"--initial-cluster names {', '.join(sorted(ours.names))}, but the cluster in {folder} "
+            f"--initial-cluster names {', '.join(sorted(ours.names))}, but the cluster in {directory} "
             f"has the members {', '.join(sorted(members))}: name these"
         )
     for name, given, stored in zip(

@@ -1,4 +1,4 @@
-"""Shares something that a node has little of between its clients.
+"""ClientLimiter something that a node has little of between its clients.
 
 One connection, and all connections of one certificate name, may hold only a part of what the node
 has, so that others always find some.
@@ -7,7 +7,7 @@ has, so that others always find some.
 _LIGHT_USER_DIVISOR = 16  # a light user holds less than this fraction of a name's limit
 
 
-class Shares:
+class ClientLimiter:
     """Counts what each connection, each name and all clients together hold.
 
     `what` names the thing in refusals, such as "watches". `connection`, `name` and `node` are the

@@ -10,7 +10,7 @@ from collections import deque
 from typing import Protocol
 
 from dkv.limits import KIB, UNSENT_BYTES_MAX, UNSENT_BYTES_OF_A_CLIENT_MAX
-from dkv_actors.shares import Shares
+from dkv_actors.shares import ClientLimiter
 
 MARK_BYTES = 64 * KIB  # between two marks; a mark costs several times as much as a plain message
 _NAME_BYTES_MAX = UNSENT_BYTES_MAX // 4
@@ -35,7 +35,7 @@ class Unsent:
         self.is_crowded = False
         self._since_mark: dict[bytes, int] = {}
         self._marks: dict[bytes, deque[tuple[Mark, str, int]]] = {}  # with name and bytes
-        self._shares = Shares(
+        self._shares = ClientLimiter(
             "unread replies",
             connection=UNSENT_BYTES_OF_A_CLIENT_MAX,
             name=_NAME_BYTES_MAX,

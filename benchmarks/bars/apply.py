@@ -85,8 +85,8 @@ def key_of(number: int) -> bytes:
 class Run:
     """A state on a file, and the CPU time that it has used."""
 
-    def __init__(self, folder: Path) -> None:
-        self.table = SqliteStateStore(folder / "state.db", 7)
+    def __init__(self, directory: Path) -> None:
+        self.table = SqliteStateStore(directory / "state.db", 7)
         self.state = State(self.table, _LIMITS)
         Applier(self.state)._set_level(THIS.level)
         self.apply_s = self.commit_s = 0.0
@@ -147,9 +147,9 @@ def lists(state: State, fields: dict[str, Any]) -> None:
     )
 
 
-def measure(puts: int, keys: int, folder: Path, *, profile: bool) -> None:
+def measure(puts: int, keys: int, directory: Path, *, profile: bool) -> None:
     feed = Feed()
-    run = Run(folder)
+    run = Run(directory)
     run.take(feed.opening())
     known = [key_of(n * 7919 % _KNOWN_KEYS) for n in range(puts)]
     run.report("new keys", list(feed.puts(known[:_KNOWN_KEYS])))
@@ -167,13 +167,13 @@ def measure(puts: int, keys: int, folder: Path, *, profile: bool) -> None:
     lists(run.state, {"keys_only": True})
     run.table.close()
     if keys:
-        restart(keys, folder / "many")
+        restart(keys, directory / "many")
 
 
-def restart(keys: int, folder: Path) -> None:
-    folder.mkdir()
+def restart(keys: int, directory: Path) -> None:
+    directory.mkdir()
     feed = Feed()
-    run = Run(folder)
+    run = Run(directory)
     run.take(feed.opening())
     slices = [range(at, min(at + 10_000, keys)) for at in range(0, keys, 10_000)]
     for numbers in slices:
@@ -183,12 +183,12 @@ def restart(keys: int, folder: Path) -> None:
     print(f"{keys:,} new keys in any order: {puts / keys * 1e6:.2f} us per put")
     run.state.commit()
     run.table.close()
-    size = sum(p.stat().st_size for p in folder.iterdir())
+    size = sum(p.stat().st_size for p in directory.iterdir())
     live = keys * (len(_VALUE) + len(key_of(0)))
     print(f"state.db: {size / live:.2f} times keys and values")
     del run
     subprocess.run(
-        [sys.executable, "-m", "benchmarks.bars.apply", "--opened", str(folder)], check=True
+        [sys.executable, "-m", "benchmarks.bars.apply", "--opened", str(directory)], check=True
     )
 
 
@@ -197,11 +197,11 @@ def resident_mib() -> float:
     return pages * 4096 / 2**20
 
 
-def opened(folder: Path) -> None:
+def opened(directory: Path) -> None:
     before = resident_mib()
     began = time.monotonic()
     cpu = time.thread_time()
-    state = State(SqliteStateStore(folder / "state.db", 7), _LIMITS)
+    state = State(SqliteStateStore(directory / "state.db", 7), _LIMITS)
     scan = check_store(state.store, state.keys)
     longest = 0.0
     turns = 0
@@ -231,8 +231,8 @@ def main() -> None:
     if given.opened:
         opened(given.opened)
         return
-    with tempfile.TemporaryDirectory(prefix="dkv-bar-") as folder:
-        measure(given.puts, given.keys, Path(folder), profile=given.profile)
+    with tempfile.TemporaryDirectory(prefix="dkv-bar-") as directory:
+        measure(given.puts, given.keys, Path(directory), profile=given.profile)
 
 
 if __name__ == "__main__":

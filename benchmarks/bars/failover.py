@@ -90,7 +90,10 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--trials", type=int, default=10)
     given = parser.parse_args()
-    with tempfile.TemporaryDirectory(prefix="dkv-bar-") as folder, Cluster(Path(folder)) as cluster:
+    with (
+        tempfile.TemporaryDirectory(prefix="dkv-bar-") as directory,
+        Cluster(Path(directory)) as cluster,
+    ):
         cluster.start()
         cluster.wait_serving()
         asyncio.run(measure(cluster, given.trials))

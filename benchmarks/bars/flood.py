@@ -34,10 +34,10 @@ _PAUSE_S = 0.02
 
 
 # -- the flood -----------------------------------------------------------------------------------
-def flood(folder: Path, node: str, port: int, rate: float, seconds: float, reads: bool) -> None:
+def flood(directory: Path, node: str, port: int, rate: float, seconds: float, reads: bool) -> None:
     """Send `rate` requests per second, or as fast as the socket accepts them. Prints the outcomes
     as JSON."""
-    where: Any = SimpleNamespace(folder=folder, clients={node: port})
+    where: Any = SimpleNamespace(directory=directory, clients={node: port})
     op = operation("get", key=b"f") if reads else operation("put", key=b"f", value=_VALUE)
     outcomes: dict[str, int] = {"sent": 0, "not taken": 0}
     with Caller(where, node, "writer", options=[(zmq.SNDHWM, 1_000)]) as caller:
@@ -66,7 +66,7 @@ def _hear(caller: Caller, outcomes: dict[str, int]) -> None:
 def start_flood(
     cluster: Cluster, node: str, rate: float, seconds: float, reads: bool
 ) -> "subprocess.Popen[str]":
-    given = (cluster.folder, node, cluster.clients[node], rate, seconds, int(reads))
+    given = (cluster.directory, node, cluster.clients[node], rate, seconds, int(reads))
     command = [sys.executable, "-m", "benchmarks.bars.flood", "--flood", *map(str, given)]
     return subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
 
@@ -127,8 +127,8 @@ async def measure(cluster: Cluster, seconds: float, times: float, reads: bool) -
 
 def main() -> None:
     if sys.argv[1:2] == ["--flood"]:
-        folder, node, port, rate, seconds, reads = sys.argv[2:]
-        flood(Path(folder), node, int(port), float(rate), float(seconds), reads == "1")
+        directory, node, port, rate, seconds, reads = sys.argv[2:]
+        flood(Path(directory), node, int(port), float(rate), float(seconds), reads == "1")
         return
     parser = argparse.ArgumentParser()
     parser.add_argument("--seconds", type=float, default=10.0)
@@ -136,8 +136,8 @@ def main() -> None:
     parser.add_argument("--reads", action="store_true")
     given = parser.parse_args()
     with (
-        tempfile.TemporaryDirectory(prefix="dkv-bar-") as folder,
-        Cluster(Path(folder)) as cluster,
+        tempfile.TemporaryDirectory(prefix="dkv-bar-") as directory,
+        Cluster(Path(directory)) as cluster,
     ):
         cluster.start()
         cluster.wait_serving()

@@ -51,8 +51,10 @@ async def is_restricted(cluster: Cluster) -> bool:
 
 def cpu_ns(cluster: Cluster) -> int:
     """Of all threads of all nodes. Clock ticks would be too coarse for short rounds."""
-    folders = [Path(f"/proc/{process.pid}/task") for process in cluster.processes.values()]
-    return sum(int(x.read_text().split()[0]) for each in folders for x in each.glob("*/schedstat"))
+    directories = [Path(f"/proc/{process.pid}/task") for process in cluster.processes.values()]
+    return sum(
+        int(x.read_text().split()[0]) for each in directories for x in each.glob("*/schedstat")
+    )
 
 
 async def cost_us(

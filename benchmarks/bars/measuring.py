@@ -23,8 +23,11 @@ def running_cluster() -> Iterator[Cluster]:
     """Three secured nodes that serve clients."""
     most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-    with tempfile.TemporaryDirectory(prefix="dkv-bar-") as folder, Cluster(Path(folder)) as cluster:
-        cluster.patience_s = 60.0
+    with (
+        tempfile.TemporaryDirectory(prefix="dkv-bar-") as directory,
+        Cluster(Path(directory)) as cluster,
+    ):
+        cluster.wait_timeout_s = 60.0
         cluster.start()
         cluster.wait_serving()
         yield cluster

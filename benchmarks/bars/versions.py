@@ -32,7 +32,7 @@ PROGRESS = {"write": 40, "hold": 20, "contend": 2}
 @contextmanager
 def load(cluster: Cluster, name: str, source: Path) -> Iterator[subprocess.Popen[bytes]]:
     """Run versions_load.py with the client in the folder `source`."""
-    options = cluster.client_options("writer") | {"timeout": cluster.patience_s}
+    options = cluster.client_options("writer") | {"timeout": cluster.wait_timeout_s}
     command = [sys.executable, "-P", Path(__file__).with_name("versions_load.py"), name]
     command += [",".join(cluster.endpoints()), json.dumps(options, default=str)]
     environment = os.environ | {"PYTHONPATH": str(source)}
@@ -94,8 +94,8 @@ def judge(cluster: Cluster, kv: Client, *loads: subprocess.Popen[bytes]) -> str:
 
 
 def run(commit: str) -> None:
-    with tempfile.TemporaryDirectory() as folder, Mixed(Path(folder) / "nodes") as cluster:
-        cluster.earlier = lay_out(commit, Path(folder) / "earlier")
+    with tempfile.TemporaryDirectory() as directory, Mixed(Path(directory) / "nodes") as cluster:
+        cluster.earlier = lay_out(commit, Path(directory) / "earlier")
         cluster.old = frozenset(cluster.names)
         cluster.start()
         cluster.wait_serving()

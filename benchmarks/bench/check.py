@@ -28,7 +28,7 @@ _UNFIT = 2
 _PACKAGES = ("dkv", "actors", "cli")
 
 
-def checked_out(base: str, folder: Path, stack: ExitStack) -> Path:
+def checked_out(base: str, directory: Path, stack: ExitStack) -> Path:
     """Check out the base commit until the stack closes. Unfit: there is no such commit."""
 
     def git(*words: str) -> subprocess.CompletedProcess[str]:
@@ -36,7 +36,7 @@ def checked_out(base: str, folder: Path, stack: ExitStack) -> Path:
 
     if git("rev-parse", "--verify", "--quiet", f"{base}^{{commit}}").returncode:
         raise Unfit(f"BASE={base}: this repository has no such commit")
-    tree = folder / "base"
+    tree = directory / "base"
     stack.callback(git, "worktree", "prune")
     stack.callback(git, "worktree", "remove", "--force", str(tree))
     made = git("worktree", "add", "--detach", str(tree), base)
@@ -48,9 +48,9 @@ def checked_out(base: str, folder: Path, stack: ExitStack) -> Path:
     return tree
 
 
-def started(name: str, folder: Path, source: Path, stack: ExitStack) -> Dkv:
+def started(name: str, directory: Path, source: Path, stack: ExitStack) -> Dkv:
     """Start a cluster with the code of this tree. Unfit: it does not serve."""
-    nodes = Dkv(folder, source=source)
+    nodes = Dkv(directory, source=source)
     stack.callback(nodes.close)
     try:
         nodes.start()
@@ -119,10 +119,10 @@ def main() -> None:
         parser.error("--rounds and --seconds are at least 1")
     try:
         with ExitStack() as stack:
-            folder = orderly.scratch(stack)
-            source = checked_out(given.base, folder, stack)
-            base = started(given.base, folder / "base-nodes", source, stack)
-            this = started("this tree", folder / "this-nodes", machine.ROOT, stack)
+            directory = orderly.scratch(stack)
+            source = checked_out(given.base, directory, stack)
+            base = started(given.base, directory / "base-nodes", source, stack)
+            this = started("this tree", directory / "this-nodes", machine.ROOT, stack)
             pairs = Pairs(base, this, given.seconds)
             pairs.run(given.rounds)
             if verdict(pairs.found, given.allow / 100)[1]:

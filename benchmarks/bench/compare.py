@@ -28,10 +28,10 @@ from benchmarks.bench.zookeeper import ZooKeeper
 
 
 class System(Protocol):
-    """A system to measure: three nodes with data in `folder`, filled with the keys."""
+    """A system to measure: three nodes with data in `directory`, filled with the keys."""
 
     name: str
-    folder: Path
+    directory: Path
 
     @property
     def pids(self) -> list[int]: ...
@@ -47,7 +47,7 @@ KINDS: dict[str, Any] = {kind.name: kind for kind in (Dkv, Compiled, EtcdPort, E
 
 
 def one_run(system: System, client: str, work: Work, seconds: float) -> figures.Record:
-    return metered(system.pids, system.folder, lambda: system.run(client, work, seconds))
+    return metered(system.pids, system.directory, lambda: system.run(client, work, seconds))
 
 
 class Comparison:
@@ -80,7 +80,7 @@ class Comparison:
         return found
 
 
-def start_all(wanted: list[str], folder: Path, stack: ExitStack) -> list[System]:
+def start_all(wanted: list[str], directory: Path, stack: ExitStack) -> list[System]:
     """Start the systems that are installed, and print what is missing."""
     systems: list[System] = []
     for name in wanted:
@@ -91,7 +91,7 @@ def start_all(wanted: list[str], folder: Path, stack: ExitStack) -> list[System]
             print(f"absent: {', '.join(missing)} (apt-get install {' '.join(missing)}){without}")
         if not kind.can_run():
             continue
-        system: System = kind(folder / name)
+        system: System = kind(directory / name)
         stack.callback(system.close)
         try:
             system.start()
@@ -152,11 +152,11 @@ def main() -> None:
     waits = [work for work in works if figures.is_wait(work.name)]
     try:
         with ExitStack() as stack:
-            folder = orderly.scratch(stack)
+            directory = orderly.scratch(stack)
             facts: dict[str, Any] = {
                 "when": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
                 "commit": machine.commit(),
-                "machine": machine.facts(folder),
+                "machine": machine.facts(directory),
                 "settings": {
                     "rounds": given.rounds,
                     "seconds": given.seconds,
@@ -166,7 +166,7 @@ def main() -> None:
                     "value_bytes": VALUE_BYTES,
                 },
             }
-            systems = start_all(given.only, folder, stack)
+            systems = start_all(given.only, directory, stack)
             if not systems:
                 raise Unfit("no system is up: nothing to measure")
             facts["versions"] = {s.name: s.version() for s in systems}

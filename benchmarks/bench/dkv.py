@@ -51,8 +51,8 @@ class Load(NamedTuple):
 class Nodes(Cluster):
     """A cluster whose nodes run the code of the tree `source`."""
 
-    def __init__(self, folder: Path, source: Path, size: int) -> None:
-        super().__init__(folder, size)
+    def __init__(self, directory: Path, source: Path, size: int) -> None:
+        super().__init__(directory, size)
         self._source = source
 
     def launcher(self, name: str) -> list[str]:
@@ -62,10 +62,10 @@ class Nodes(Cluster):
 class Dkv:
     name = "dkv"
 
-    def __init__(self, folder: Path, *, source: Path = machine.ROOT, size: int = 3) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, *, source: Path = machine.ROOT, size: int = 3) -> None:
+        self.directory = directory
         self._turns = count()
-        self.cluster = Nodes(folder, source, size)
+        self.cluster = Nodes(directory, source, size)
 
     @staticmethod
     def absent() -> list[str]:
@@ -181,8 +181,8 @@ class Compiled(Dkv):
 
     name = "compiled"
 
-    def __init__(self, folder: Path) -> None:
-        super().__init__(folder, source=COMPILED)
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory, source=COMPILED)
 
     @staticmethod
     def absent() -> list[str]:

@@ -28,9 +28,9 @@ _QUOTA_BYTES = 8 * 2**30
 class Etcd:
     name = "etcd"
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self._processes = Processes(folder)
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self._processes = Processes(directory)
         ports = free_ports(2 * _NODES)
         self._clients = ports[:_NODES]
         self._peers = ports[_NODES:]
@@ -65,7 +65,7 @@ class Etcd:
         pairs = [f"n{i}={_url(port)}" for i, port in enumerate(self._peers)]
         for i, (client, peer) in enumerate(zip(self._clients, self._peers, strict=True)):
             self._processes.start(f"n{i}", [
-                "etcd", "--name", f"n{i}", "--data-dir", str(self.folder / f"n{i}"),
+                "etcd", "--name", f"n{i}", "--data-dir", str(self.directory / f"n{i}"),
                 "--listen-client-urls", _url(client), "--advertise-client-urls", _url(client),
                 "--listen-peer-urls", _url(peer), "--initial-advertise-peer-urls", _url(peer),
                 "--initial-cluster", ",".join(pairs), "--initial-cluster-state", "new",
@@ -83,7 +83,7 @@ class Etcd:
         before = self._revision()
         port = self._port(work.at_follower)
         if client == "h2load":
-            done = h2load.run(work, port, seconds, self.folder)
+            done = h2load.run(work, port, seconds, self.directory)
         else:
             make = partial(http2.Calls, work)
             loop = Loop("python", make, [port], work.outstanding, connections=work.lines)
@@ -127,9 +127,9 @@ class EtcdPort(Etcd):
 
     name = "port"
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self.cluster = EtcdCluster(folder, _NODES, secure=True, options=["--etcd-open"])
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.cluster = EtcdCluster(directory, _NODES, secure=True, options=["--etcd-open"])
         self._clients = list(self.cluster.etcd_ports.values())
 
     @staticmethod

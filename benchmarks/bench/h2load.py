@@ -80,7 +80,7 @@ def split(outstanding: int) -> tuple[int, int]:
     return processes, outstanding // processes
 
 
-def run(work: Work, port: int, seconds: float, folder: Path) -> Measured:
+def run(work: Work, port: int, seconds: float, directory: Path) -> Measured:
     """Run h2load, which counts whole seconds: `seconds` is rounded up. Broken: it or etcd
     failed."""
     whole_s = max(int(-(-seconds // 1)), 1)
@@ -88,8 +88,8 @@ def run(work: Work, port: int, seconds: float, folder: Path) -> Measured:
     started = []
     logs = []
     for place in range(processes):
-        data = folder / f"h2load-{place}.data"
-        log = folder / f"h2load-{place}.log"
+        data = directory / f"h2load-{place}.data"
+        log = directory / f"h2load-{place}.log"
         data.write_bytes(http2.message(work, place * (KEYS // processes)))
         log.unlink(missing_ok=True)
         logs.append(log)

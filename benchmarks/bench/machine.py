@@ -18,9 +18,9 @@ class Unfit(Exception):
     """Nothing can be measured here. The text says what is missing."""
 
 
-def facts(folder: Path) -> dict[str, Any]:
-    """Describe the machine for later readers of the figures. `folder` is where the data goes."""
-    kind, device = _filesystem(folder)
+def facts(directory: Path) -> dict[str, Any]:
+    """Describe the machine for later readers of the figures. `directory` is where the data goes."""
+    kind, device = _filesystem(directory)
     return {
         "cpu": _cpu_model(),
         "cores": os.cpu_count(),
@@ -29,7 +29,7 @@ def facts(folder: Path) -> dict[str, Any]:
         "python": platform.python_version(),
         "filesystem": kind,
         "disk": device,
-        "flushes_counted": flushes(folder) is not None,
+        "flushes_counted": flushes(directory) is not None,
         "load_before": round(os.getloadavg()[0], 2),
     }
 
@@ -47,13 +47,13 @@ def commit() -> str:
     return git("rev-parse", "--short=12", "HEAD") + ("+" if git("status", "--porcelain") else "")
 
 
-def check_disk(folder: Path) -> None:
-    """Raise Unfit if `folder` is in memory, where a sync costs nothing and figures would
+def check_disk(directory: Path) -> None:
+    """Raise Unfit if `directory` is in memory, where a sync costs nothing and figures would
     mislead."""
-    kind, _ = _filesystem(folder)
+    kind, _ = _filesystem(directory)
     if kind in _IN_MEMORY:
         raise Unfit(
-            f"{folder} is on {kind}, where a sync costs nothing: set TMPDIR to a folder on a disk"
+            f"{directory} is on {kind}, where a sync costs nothing: set TMPDIR to a folder on a disk"
         )
 
 
@@ -65,12 +65,12 @@ def save(file: Path, told: dict[str, Any]) -> None:
     fresh.replace(file)
 
 
-def _filesystem(folder: Path) -> tuple[str, str]:
-    """Return type and device of the mount that holds `folder`."""
+def _filesystem(directory: Path) -> tuple[str, str]:
+    """Return type and device of the mount that holds `directory`."""
     best = ("", "unknown", "unknown")
     for line in Path("/proc/mounts").read_text().splitlines():
         device, mount, kind, *_ = line.split()
-        if Path(mount) in (folder.resolve(), *folder.resolve().parents) and len(mount) > len(
+        if Path(mount) in (directory.resolve(), *directory.resolve().parents) and len(mount) > len(
             best[0]
         ):
             best = (mount, kind, device)
@@ -84,10 +84,10 @@ def _cpu_model() -> str:
     return platform.machine()
 
 
-def flushes(folder: Path) -> int | None:
-    """Return the flushes of the disk under `folder` since the machine's start, or None if they are
+def flushes(directory: Path) -> int | None:
+    """Return the flushes of the disk under `directory` since the machine's start, or None if they are
     not counted (an older kernel, a disk without a volatile cache, or no disk of its own)."""
-    device = folder.stat().st_dev
+    device = directory.stat().st_dev
     wanted = [str(os.major(device)), str(os.minor(device))]
     for line in Path("/proc/diskstats").read_text().splitlines():
         fields = line.split()
@@ -117,10 +117,10 @@ def memory_mib(pids: Iterable[int]) -> list[float]:
     return [round(p * os.sysconf("SC_PAGE_SIZE") / 2**20, 1) for p in pages]
 
 
-def disk_mib(folder: Path) -> float:
-    """Return the space (MiB) that the files under `folder` occupy."""
+def disk_mib(directory: Path) -> float:
+    """Return the space (MiB) that the files under `directory` occupy."""
     blocks = 0
-    for path in folder.rglob("*"):
+    for path in directory.rglob("*"):
         try:
             blocks += path.lstat().st_blocks
         except OSError:  # deleted meanwhile

@@ -13,17 +13,17 @@ from benchmarks.bench import machine
 from benchmarks.bench.work import Measured
 
 
-def metered(pids: Sequence[int], folder: Path, run: Callable[[], Measured]) -> dict[str, Any]:
-    """Return the record of `run` with its costs. `pids`: the servers, whose data is in `folder`."""
+def metered(pids: Sequence[int], directory: Path, run: Callable[[], Measured]) -> dict[str, Any]:
+    """Return the record of `run` with its costs. `pids`: the servers, whose data is in `directory`."""
 
     def cpu_s() -> tuple[float, float, float]:
         return sum(map(machine.cpu_s, pids)), sum(os.times()[:4]), machine.busy_s()
 
     before = cpu_s()
-    flushed = machine.flushes(folder)
+    flushed = machine.flushes(directory)
     done = run()
     after = cpu_s()
-    flushes = machine.flushes(folder)
+    flushes = machine.flushes(directory)
     servers, client, everyone = (
         (a - b) * 1e6 / done.answered for a, b in zip(after, before, strict=True)
     )

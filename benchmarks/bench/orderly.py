@@ -15,9 +15,9 @@ _INTERRUPTED = 128 + signal.SIGINT
 def scratch(stack: ExitStack) -> Path:
     """Create a folder on a disk that is removed when the stack closes. Unfit: it would be in
     memory."""
-    folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dkv-bench-")))
-    machine.check_disk(folder)
-    return folder
+    directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dkv-bench-")))
+    machine.check_disk(directory)
+    return directory
 
 
 def run(main: Callable[[], None]) -> None:

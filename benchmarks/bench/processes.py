@@ -18,9 +18,9 @@ class NotStarted(Exception):
 
 
 class Processes:
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        folder.mkdir(parents=True)
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        directory.mkdir(parents=True)
         self._running: dict[str, subprocess.Popen[bytes]] = {}
 
     @property
@@ -34,14 +34,16 @@ class Processes:
                 stdin=subprocess.DEVNULL,
                 stdout=lines,
                 stderr=lines,
-                cwd=self.folder,
+                cwd=self.directory,
                 env={**os.environ, **environment},
             )
 
-    def wait_until(self, holds: Callable[[], bool], what: str, patience_s: float = 60.0) -> None:
+    def wait_until(
+        self, holds: Callable[[], bool], what: str, wait_timeout_s: float = 60.0
+    ) -> None:
         """Wait until `holds` is true; its OSError means no. NotStarted: a process ended, or time is
         up."""
-        give_up = time.monotonic() + patience_s
+        give_up = time.monotonic() + wait_timeout_s
         while time.monotonic() < give_up:
             for name, process in self._running.items():
                 if process.poll() is not None:
@@ -54,7 +56,7 @@ class Processes:
                 pass
             time.sleep(_PERIOD_S)
         lines = "; ".join(f"{name}: {self._tail(name)}" for name in self._running)
-        raise NotStarted(f"no {what} within {patience_s:.0f} s. {lines}")
+        raise NotStarted(f"no {what} within {wait_timeout_s:.0f} s. {lines}")
 
     def kill(self) -> None:
         for process in self._running.values():
@@ -64,7 +66,7 @@ class Processes:
         self._running.clear()
 
     def _lines_file(self, name: str) -> Path:
-        return self.folder / f"{name}.out"
+        return self.directory / f"{name}.out"
 
     def _tail(self, name: str) -> str:
         lines = self._lines_file(name).read_text(errors="replace").splitlines()

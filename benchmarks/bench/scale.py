@@ -39,8 +39,8 @@ Record = dict[str, Any]
 
 
 class Scale:
-    def __init__(self, folder: Path, rounds: int, seconds: float) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path, rounds: int, seconds: float) -> None:
+        self._directory = directory
         self._rounds = rounds
         self._seconds = seconds
         self._clusters = 0
@@ -87,7 +87,7 @@ class Scale:
     def _cluster(self, size: int = 3) -> Iterator[Dkv]:
         """Start a cluster. A failure ends this series, but not the others."""
         self._clusters += 1
-        nodes = Dkv(self._folder / f"cluster{self._clusters}", size=size)
+        nodes = Dkv(self._directory / f"cluster{self._clusters}", size=size)
         try:
             nodes.boot()
             yield nodes
@@ -116,7 +116,7 @@ class Scale:
 
 
 def _run(nodes: Dkv, load: Load, seconds: float) -> dict[str, float]:
-    done = metered(nodes.pids, nodes.folder, lambda: nodes.load(load, seconds))
+    done = metered(nodes.pids, nodes.directory, lambda: nodes.load(load, seconds))
     shown = {name: done[name] for name in ("per_second", "p50_ms", "p99_ms", "cpu_us", "errors")}
     return shown | {"mib_per_second": round(done["per_second"] * load.value_bytes / 2**20, 3)}
 
@@ -151,11 +151,11 @@ def main() -> None:
         parser.error("--rounds and --seconds are at least 1")
     with ExitStack() as stack:
         try:
-            folder = orderly.scratch(stack)
+            directory = orderly.scratch(stack)
         except Unfit as error:
             sys.exit(str(error))
-        facts = machine.facts(folder)
-        scale = Scale(folder, given.rounds, given.seconds)
+        facts = machine.facts(directory)
+        scale = Scale(directory, given.rounds, given.seconds)
         for name in given.series:
             print(name)
             scale.keys(given.most_keys) if name == "keys" else getattr(scale, name)()

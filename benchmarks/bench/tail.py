@@ -209,15 +209,15 @@ def main() -> None:
         parser.error("--seconds and --beside-seconds are at least 1")
     try:
         with ExitStack() as stack:
-            folder = orderly.scratch(stack)
+            directory = orderly.scratch(stack)
             told: dict[str, Any] = {
                 "kind": "tail",
                 "when": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
                 "commit": machine.commit(),
-                "machine": machine.facts(folder),
+                "machine": machine.facts(directory),
                 "settings": {"seconds": given.seconds, "beside_seconds": given.beside_seconds},
             }
-            nodes = Dkv(folder / "dkv")
+            nodes = Dkv(directory / "dkv")
             stack.callback(nodes.close)
             nodes.boot()
             nodes.fill(Load(Work("put", _STEADY), keys=KEYS))

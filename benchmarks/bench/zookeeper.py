@@ -32,9 +32,9 @@ _REPLY_HEAD_BYTES = 16  # xid, zxid, error
 class ZooKeeper:
     name = "zookeeper"
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self._processes = Processes(folder)
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self._processes = Processes(directory)
         ports = free_ports(3 * _NODES)
         self._clients = ports[:3]
         self._quorum = ports[3:6]
@@ -69,10 +69,10 @@ class ZooKeeper:
             for i, (quorum, election) in enumerate(zip(self._quorum, self._election, strict=True))
         )
         for i, port in enumerate(self._clients):
-            data = self.folder / f"n{i}"
+            data = self.directory / f"n{i}"
             data.mkdir()
             (data / "myid").write_text(str(i + 1))
-            settings = self.folder / f"n{i}.cfg"
+            settings = self.directory / f"n{i}.cfg"
             settings.write_text(
                 f"tickTime=2000\ninitLimit=10\nsyncLimit=5\ndataDir={data}\nclientPort={port}\n"
                 "clientPortAddress=127.0.0.1\nadmin.enableServer=false\nmaxClientCnxns=0\n"
@@ -80,7 +80,7 @@ class ZooKeeper:
             )
             self._processes.start(f"n{i}", [
                 "java", "-Xmx1000m", "-Dzookeeper.root.logger=WARN,CONSOLE",
-                f"-Dzookeeper.log.dir={self.folder}", "-cp", f"{_CONF}:{_JAR}",
+                f"-Dzookeeper.log.dir={self.directory}", "-cp", f"{_CONF}:{_JAR}",
                 "org.apache.zookeeper.server.quorum.QuorumPeerMain", str(settings),
             ])  # fmt: skip
         self._processes.wait_until(self._all_serve, "leader of ZooKeeper")

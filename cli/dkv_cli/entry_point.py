@@ -20,7 +20,7 @@ from click.core import ParameterSource
 from dkv.errors import DkvError
 from dkv.host.text import printable
 from dkv.redaction import redact
-from dkv_cli.exit_codes import Ended, Exit
+from dkv_cli.exit_codes import CommandError, Exit
 
 
 class Deferred(click.Command):
@@ -59,14 +59,14 @@ class Program(click.Group):
         except click.ClickException as error:
             raise _shown(error) from None
         except (KeyboardInterrupt, click.Abort):
-            raise Ended("interrupted", Exit.INTERRUPTED) from None
+            raise CommandError("interrupted", Exit.INTERRUPTED) from None
         except BrokenPipeError:  # the reader has ended, as in `dkvctl list | head`
             return None
         except OSError as error:
             if ctx.invoked_subcommand is None:  # a node: this is a bug, so keep the traceback
                 raise
             where = f"{error.filename}: " if error.filename else ""
-            raise _shown(Ended(f"{where}{error.strerror or error}", Exit.USAGE)) from None
+            raise _shown(CommandError(f"{where}{error.strerror or error}", Exit.USAGE)) from None
 
     def conclude(self, error: DkvError) -> Exception:
         """The exception that ends the run after `error`."""

@@ -42,7 +42,7 @@ class Exit(IntEnum):
     INTERRUPTED = 130
 
 
-class Ended(click.ClickException):
+class CommandError(click.ClickException):
     """Ends the run with a sentence on stderr and an exit code."""
 
     def __init__(self, message: str, code: Exit) -> None:
@@ -95,7 +95,7 @@ def exit_of(error: DkvError) -> Exit:
     return Exit.UNAVAILABLE if isinstance(error, RequestError) else Exit.USAGE
 
 
-def ended(error: DkvError) -> Ended:
+def ended(error: DkvError) -> CommandError:
     """The sentence and exit code with which an error ends the run."""
     message = str(error)
     if isinstance(error, ConditionFailed):
@@ -104,4 +104,4 @@ def ended(error: DkvError) -> Ended:
     if isinstance(error, Uncertain):
         advice = "Read before you decide, or repeat the command if doing it twice does no harm."
         message = sentences(message, advice)
-    return Ended(message, exit_of(error))
+    return CommandError(message, exit_of(error))

@@ -22,7 +22,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO
 
-from dkv.host.files import FileError, descriptor_of, has_name, sync_folder
+from dkv.host.files import FileError, descriptor_of, has_name, sync_directory
 
 _PARTIAL = ".partial"
 # Errors when the folder allows no new file, or the target is a mounted file.
@@ -81,9 +81,9 @@ def _target(path: Path, replace: bool, mode: int) -> Iterator[IO[bytes]]:
 def _growing(target: str, replace: bool, mode: int) -> Iterator[IO[bytes]]:
     if os.path.lexists(target) and not replace:
         raise FileExistsError
-    folder, name = os.path.split(target)
-    remove_abandoned(folder, lambda found: found == name[:_NAME_LETTERS])
-    draft = f"{folder}/{name[:_NAME_LETTERS]}.{os.urandom(4).hex()}{_PARTIAL}"
+    directory, name = os.path.split(target)
+    remove_abandoned(directory, lambda found: found == name[:_NAME_LETTERS])
+    draft = f"{directory}/{name[:_NAME_LETTERS]}.{os.urandom(4).hex()}{_PARTIAL}"
     try:
         handle = _make_draft(draft, mode)
         with open(handle, "wb") as stream:
@@ -97,7 +97,7 @@ def _growing(target: str, replace: bool, mode: int) -> Iterator[IO[bytes]]:
             os.unlink(draft)
         raise
     try:
-        sync_folder(folder)
+        sync_directory(directory)
     except OSError as error:
         if error.errno != errno.EINVAL:  # a folder shared with a host may not support it
             raise
@@ -114,18 +114,18 @@ def _make_draft(draft: str, mode: int) -> int:
         os.close(handle)  # another run deleted it as abandoned before it was locked
 
 
-def remove_abandoned(folder: str, is_meant: Callable[[str], object]) -> None:
+def remove_abandoned(directory: str, is_meant: Callable[[str], object]) -> None:
     """Delete temporary files that no run is writing: their runs were killed. `is_meant` chooses
     them by the first 50 letters of their final names. Raises `OSError`."""
-    for found in os.listdir(folder):
+    for found in os.listdir(directory):
         name, _dot, middle = found.removesuffix(_PARTIAL).rpartition(".")
         if not found.endswith(_PARTIAL) or len(middle) != 8 or not is_meant(name):
             continue
         with suppress(OSError):  # it is locked, or has just got its final name
-            handle = os.open(f"{folder}/{found}", os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC)
+            handle = os.open(f"{directory}/{found}", os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC)
             try:
                 fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                os.unlink(f"{folder}/{found}")
+                os.unlink(f"{directory}/{found}")
             finally:
                 os.close(handle)
 

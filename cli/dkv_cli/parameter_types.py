@@ -81,7 +81,7 @@ WORD = Word()
 FILE = _Path(
     dir_okay=False, readable=False, allow_dash=True, path_type=Path
 )  # see dkv/host/files.py
-FOLDER = _Path(file_okay=False, readable=False, path_type=Path)
+DIRECTORY = _Path(file_okay=False, readable=False, path_type=Path)
 PLACE = _Path(readable=False, allow_dash=True, path_type=Path)  # a file or a folder
 
 

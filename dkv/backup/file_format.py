@@ -28,7 +28,7 @@ from dkv.errors import Misconfigured
 from dkv.ids import BACKUP_DIGEST_BYTES
 from dkv.kv.access import read_access
 from dkv.kv.key_index import is_live
-from dkv.kv.keys import Keys, Unfollowed
+from dkv.kv.keys import Keys, VersionChainError
 from dkv.kv.reads.backup import ACCESS_LIMIT
 from dkv.kv.revision_gaps import Gap, merge_gaps
 from dkv.kv.store import SUM_MASK
@@ -312,7 +312,7 @@ def examine(reader: BackupReader) -> Contents:
             tick = found[-1][7]
             for version in found:
                 gap_finder.add(version[0] // SUB_MAX)
-    except (Unfollowed, ValueError, TypeError, OverflowError) as error:
+    except (VersionChainError, ValueError, TypeError, OverflowError) as error:
         raise BackupError(f"its versions cannot be those of a store: {error}") from error
     if keys.followed // SUB_MAX > origin.revision:
         raise BackupError(f"it has versions beyond its revision, {origin.revision}")

@@ -19,10 +19,10 @@ class Rotation:
     """`path` is the file for a backup that begins at `wall_ms` (Unix time) in the cluster with the
     id `cluster`. The methods raise `FileError`."""
 
-    def __init__(self, folder: Path, cluster: bytes, wall_ms: int) -> None:
+    def __init__(self, directory: Path, cluster: bytes, wall_ms: int) -> None:
         mark = cluster[-4:].hex()  # the end of the id differs even between clusters of equal names
         second = time.strftime("%Y%m%dT%H%M%S", time.gmtime(wall_ms // 1_000))
-        self.path = folder / f"dkv-{second}.{wall_ms % 1_000:03}Z-{mark}.dkv"
+        self.path = directory / f"dkv-{second}.{wall_ms % 1_000:03}Z-{mark}.dkv"
         self._is_own = re.compile(rf"dkv-{_TIME}-{mark}\.dkv").fullmatch
 
     def remove_unfinished(self) -> None:

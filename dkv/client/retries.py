@@ -400,11 +400,11 @@ class Core:
     ) -> None:
         if answer is None:
             return
-        roster = answer[0]
+        peer_list = answer[0]
         if endpoint in self.nodes.endpoints:
-            self.nodes.endpoints[endpoint].node = roster["node"]
-        self.nodes.leader = roster["leader"] or self.nodes.leader
-        self.found = [m["client_address"] for m in roster["members"]]
+            self.nodes.endpoints[endpoint].node = peer_list["node"]
+        self.nodes.leader = peer_list["leader"] or self.nodes.leader
+        self.found = [m["client_address"] for m in peer_list["members"]]
 
     def _ask_any_for_members(self) -> None:
         """Ask any connected node for the members, so that a new leader becomes known even if no

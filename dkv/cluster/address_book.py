@@ -33,7 +33,7 @@ from dkv.ids import is_address, is_name
 from dkv.kv.access import OPEN, Access
 from dkv.limits import MEMBERS_MAX
 from dkv.messages.entries import Caller
-from dkv.messages.messages import Hello, Member, Roster
+from dkv.messages.messages import Hello, Member, PeerList
 from dkv.raft.configuration import Configuration, ConfigurationHistory, MemberRecord
 
 
@@ -46,7 +46,7 @@ class Statement(NamedTuple):
 
 
 class AddressBook:
-    """`name` and `disk` are this node's, `roster` is from its settings. `joined` is the
+    """`name` and `disk` are this node's, `peer_list` is from its settings. `joined` is the
     configuration that the leader returned when this node joined, if it did."""
 
     def __init__(
@@ -54,7 +54,7 @@ class AddressBook:
         name: str,
         disk: int,
         config: Configuration,
-        roster: Roster,
+        peer_list: PeerList,
         serial_of: SerialReader,
         joined: Configuration | None = None,
     ) -> None:
@@ -72,7 +72,7 @@ class AddressBook:
         current = self.current(config)
         for record in (*current.removed, *current.records):
             self._note(_place(record))
-        self.read_settings(roster, config)
+        self.read_settings(peer_list, config)
 
     def current(self, config: Configuration) -> Configuration:
         """Return this configuration of the log, or the one from joining if that is newer."""
@@ -83,14 +83,14 @@ class AddressBook:
         """Return whether this configuration of the log is from before this node joined."""
         return self.current(config) is not config
 
-    def read_settings(self, roster: Roster, config: Configuration) -> None:
+    def read_settings(self, peer_list: PeerList, config: Configuration) -> None:
         """Take addresses and keys from this node's settings. An empty value changes nothing. Nor
         does a key that was replaced, or a removed member's: its certificate may still be among the
         files."""
-        self._certificates.update(roster.certificates)
-        self.own = next((m for m in roster.members if m[0] == self._name), self.own)
+        self._certificates.update(peer_list.certificates)
+        self.own = next((m for m in peer_list.members if m[0] == self._name), self.own)
         current = self.current(config)
-        for name, peer, key, client in roster.members:
+        for name, peer, key, client in peer_list.members:
             stated = MemberRecord(name, key=key, certificate=self.certificate(name))
             is_old = was_replaced(current, stated, self.serial_of) or key in current.spent_keys
             record = current.record(name)
@@ -153,16 +153,16 @@ class AddressBook:
     def names(self, config: Configuration) -> tuple[str, ...]:
         """The names of the members, as far as this node knows."""
         newer = [name for statement in self.newer for name in statement.members.names]
-        founders = tuple(self._stated) if self.is_new(config) else ()
-        return tuple(dict.fromkeys((*self.current(config).names, *newer, *founders)))
+        initial_members = tuple(self._stated) if self.is_new(config) else ()
+        return tuple(dict.fromkeys((*self.current(config).names, *newer, *initial_members)))
 
-    def roster(self, config: Configuration) -> Roster:
+    def peer_list(self, config: Configuration) -> PeerList:
         """The members, and the removed ones, which are told so when they connect."""
         config = self.current(config)
         names = self.names(config)
         gone = tuple({record.name: None for record in config.removed if record.name not in names})
         known = tuple(self.of(name) for name in (*names, *gone) if self.of(name)[1])
-        return Roster(known, gone, unconfirmed=bool(self.newer))
+        return PeerList(known, gone, unconfirmed=bool(self.newer))
 
     # -- the log ---------------------------------------------------------------------------------
     def follow(self, before: Configuration, now: Configuration) -> None:
@@ -197,31 +197,31 @@ class AddressBook:
         _name, peer, _key, client = self.own
         return Hello(settled.index, peer=peer, client=client)
 
-    def hear_of_move(self, teller: MemberRecord, letter: Hello, config: Configuration) -> None:
+    def hear_of_move(self, teller: MemberRecord, msg: Hello, config: Configuration) -> None:
         """A member states its own new address. For a node that is known only from another member,
         the address in that member's word counts."""
-        if (letter.peer or letter.client) and self._who_answers_for(teller, config) is teller:
+        if (msg.peer or msg.client) and self._who_answers_for(teller, config) is teller:
             before = self._moved.get(teller.name)
-            member = _over(before, (teller.name, letter.peer, b"", letter.client))
+            member = _over(before, (teller.name, msg.peer, b"", msg.client))
             self.changes += member != before
             self._moved[teller.name] = member
 
-    def hear(self, teller: MemberRecord, letter: Hello, history: ConfigurationHistory) -> None:
+    def hear(self, teller: MemberRecord, msg: Hello, history: ConfigurationHistory) -> None:
         """A member answers a Hello with the members of a later configuration than ours."""
         teller = self._who_answers_for(teller, history.now)
         before = next((w for w in self.newer if w.teller.name == teller.name), None)
-        is_news = letter.index > self.current(history.settled).index
+        is_news = msg.index > self.current(history.settled).index
         if not is_news or self.current(history.now).has_removed(teller.disk):
             return
-        if before is not None and letter.index < before.members.index:
+        if before is not None and msg.index < before.members.index:
             return
         records = tuple(
             MemberRecord(name, disk, peer=peer, client=client, key=key)
-            for disk, (name, peer, key, client) in letter.members[:MEMBERS_MAX]
+            for disk, (name, peer, key, client) in msg.members[:MEMBERS_MAX]
             if is_name(name) and is_address(peer) and (not client or is_address(client))
         )
         statement = Statement(
-            teller, Configuration(records, formed_index=letter.index, index=letter.index)
+            teller, Configuration(records, formed_index=msg.index, index=msg.index)
         )
         if self.newer[:1] != (statement,):
             self.newer = (statement, *[w for w in self.newer if w is not before])

@@ -15,12 +15,12 @@ from dkv.cluster.state_hashes import HashComparison
 from dkv.errors import Code
 from dkv.limits import MS
 from dkv.messages.address import GATEWAY, Peer
-from dkv.messages.messages import AskLeader, LeaderAnswered
+from dkv.messages.messages import AdminCall, AdminResponse
 from dkv.packing import pack
 from dkv.raft import member_edits, member_health, membership_rules, transfer
 from dkv.raft.configuration import MemberRecord, pack_configuration
 from dkv.raft.core import Raft
-from dkv.raft.member_edits import Change, Impossible
+from dkv.raft.member_edits import Change, MembershipError
 from dkv.raft.roles import Leader
 
 
@@ -45,22 +45,22 @@ class Admin:
         self._hashes = hashes
         self.waiting: _Waiting | None = None
 
-    def ask(self, peer: Peer, letter: AskLeader) -> None:
+    def ask(self, peer: Peer, msg: AdminCall) -> None:
         """Forward or answer a request: at once, or when what it asks for is done."""
         raft = self._raft
         role = self._raft.role
-        batch = letter.batch
+        batch = msg.batch
         if isinstance(role, Leader):
             try:
-                self._execute(role, peer, letter)
-            except Impossible as refusal:
+                self._execute(role, peer, msg)
+            except MembershipError as refusal:
                 self._answer(peer, batch, refusal.code, refusal.message)
         elif peer != raft.me:
             self._answer(peer, batch, Code.NOT_LEADER, "this node is not the leader any more")
         elif role.leader is None:
             self._answer(peer, batch, Code.NO_LEADER, "no leader is known here")
         else:
-            raft.post(role.leader, letter._replace(round=role.round))
+            raft.post(role.leader, msg._replace(round=role.round))
 
     def answer_waiting(self) -> None:
         """Answer the waiting request, if it is done or has failed."""
@@ -86,13 +86,13 @@ class Admin:
         self.waiting = None
 
     def _answer(self, peer: Peer, batch: int, code: Code, what: Any, applied: str = "no") -> None:
-        answer = LeaderAnswered(batch, code, pack(what), applied)
+        answer = AdminResponse(batch, code, pack(what), applied)
         if peer == self._raft.me:
             self.return_answer(answer)
         else:
             self._raft.post(peer, answer)
 
-    def return_answer(self, answer: LeaderAnswered) -> None:
+    def return_answer(self, answer: AdminResponse) -> None:
         """Pass an answer to this node's gateway. Batch 0 is this node's own announcement."""
         if answer.batch:
             self._raft.post(GATEWAY, answer)
@@ -103,21 +103,21 @@ class Admin:
             members["configuration"] = pack_configuration(self._raft.config_history.settled)
         self._answer(peer, batch, Code.OK, members, "yes")
 
-    # -- the leader; these methods raise `Impossible` --------------------------------------------
-    def _execute(self, lead: Leader, peer: Peer, letter: AskLeader) -> None:
+    # -- the leader; these methods raise `MembershipError` --------------------------------------------
+    def _execute(self, lead: Leader, peer: Peer, msg: AdminCall) -> None:
         raft = self._raft
-        batch = letter.batch
-        if peer != raft.me and lead.age_us(raft.now.us, letter.round) > letter.ttl_ms * MS:
+        batch = msg.batch
+        if peer != raft.me and lead.age_us(raft.now.us, msg.round) > msg.ttl_ms * MS:
             raft.counters.add("questions_expired")
-            raise Impossible(Code.TIMEOUT, "the request reached the leader after its deadline")
-        request = read_request(letter.question)
+            raise MembershipError(Code.TIMEOUT, "the request reached the leader after its deadline")
+        request = read_request(msg.question)
         if request is None:
             raft.counters.add("questions_garbled")
-            raise Impossible(Code.BAD_REQUEST, "the request cannot be read")
+            raise MembershipError(Code.BAD_REQUEST, "the request cannot be read")
         if request.op == "member_list":
             if raft.commit < lead.first:
                 message = "this leader is new and does not know yet which members are committed"
-                raise Impossible(Code.NOT_LEADER, message)
+                raise MembershipError(Code.NOT_LEADER, message)
             self._list(lead, peer, batch, request.op)
         elif request.op == "leader_transfer":
             membership_rules.check_time(raft, lead)
@@ -137,15 +137,15 @@ class Admin:
         """The voter with this name, or the best one if the name is empty."""
         fit = transfer.fitting(self._raft, lead)
         if name and self._raft.config.record(name) is None:
-            raise Impossible(Code.NO_SUCH_MEMBER, f"{name} is no member")
+            raise MembershipError(Code.NO_SUCH_MEMBER, f"{name} is no member")
         if name and name not in fit:
             message = f"{name} does not vote, or is not up and caught up"
-            raise Impossible(Code.SUCCESSOR_UNFIT, message)
+            raise MembershipError(Code.SUCCESSOR_UNFIT, message)
         if not fit:
-            raise Impossible(Code.SUCCESSOR_UNFIT, "no other voter is up")
+            raise MembershipError(Code.SUCCESSOR_UNFIT, "no other voter is up")
         target = name or (transfer.healthy_targets(self._raft, lead) or fit)[0]
         if problem := transfer.target_problem(self._raft, lead, target):
-            raise Impossible(Code.SUCCESSOR_UNFIT, f"{target} {problem}")
+            raise MembershipError(Code.SUCCESSOR_UNFIT, f"{target} {problem}")
         return target
 
     def _change(self, lead: Leader, request: AdminRequest) -> Change | None:
@@ -172,19 +172,19 @@ class Admin:
                 progress = lead.progress[fields["name"]]
                 if not fields["force"] and not membership_rules.is_close(raft, progress):
                     message = f"{progress.name} lags by {raft.commit - progress.match:,} entries"
-                    raise Impossible(Code.NOT_CAUGHT_UP, message)
+                    raise MembershipError(Code.NOT_CAUGHT_UP, message)
             case "member_remove":
                 # Else a removal that is not committed would give `no_such_member`.
                 membership_rules.check_time(raft, lead)
                 change = member_edits.remove(config, fields["name"])
             case _:
-                raise Impossible(Code.UNSUPPORTED, f"this leader does not know {request.op}")
+                raise MembershipError(Code.UNSUPPORTED, f"this leader does not know {request.op}")
         membership_rules.check_quorum(raft, lead, change, force=fields["force"])
         return change
 
     def _check_growth(self) -> None:
         if refusal := bootstrap.growth_refusal(self._raft):
-            raise Impossible(Code.CANNOT_GROW, refusal)
+            raise MembershipError(Code.CANNOT_GROW, refusal)
 
     def _join(self, lead: Leader, request: AdminRequest) -> Change | None:
         raft = self._raft
@@ -196,7 +196,7 @@ class Admin:
                 f"this cluster is at level {level}, and the dkv of {name} knows level "
                 f"{fields['level']} only; {raft.name} runs version {raft.settings.release.version}"
             )
-            raise Impossible(Code.NEWER_NEEDED, message)
+            raise MembershipError(Code.NEWER_NEEDED, message)
         if name != raft.name:  # the leader's options may have changed since the invitation
             self._check_growth()
         present = lead.progress.get(name)
@@ -220,7 +220,7 @@ class Admin:
                 f"this certificate of {stated.name} is revoked. Make a new key with `dkvctl certs "
                 f"renew --new-key {stated.name}`"
             )
-            raise Impossible(Code.CERTIFICATE_REFUSED, message)
+            raise MembershipError(Code.CERTIFICATE_REFUSED, message)
         if was_replaced(raft.config, stated, serial_of):
             message = (
                 f"this key of {stated.name} was replaced by one with a newer certificate, and does "
@@ -228,7 +228,7 @@ class Admin:
                 f"renew --new-key {stated.name}`"
             )
             raft.counters.add("replaced_keys_refused")
-            raise Impossible(Code.CERTIFICATE_REFUSED, message)
+            raise MembershipError(Code.CERTIFICATE_REFUSED, message)
         record = raft.config.record(stated.name)
         known = record.certificate if record is not None and record.key == stated.key else b""
         if serial_of(stated.certificate) < serial_of(known):

@@ -1,4 +1,4 @@
-"""Requests to the leader about the cluster: their fields, and how they are packed in AskLeader.
+"""Requests to the leader about the cluster: their fields, and how they are packed in AdminCall.
 
 The gateway of the node that received the request has verified the certificate.
 """

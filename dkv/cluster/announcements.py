@@ -4,7 +4,7 @@ from dkv.cluster.address_book import AddressBook
 from dkv.cluster.admin import Admin
 from dkv.cluster.admin_requests import AdminRequest, pack_request
 from dkv.messages.address import Peer
-from dkv.messages.messages import AskLeader, Member
+from dkv.messages.messages import AdminCall, Member
 from dkv.raft.configuration import MemberRecord
 from dkv.raft.core import Raft
 
@@ -46,11 +46,11 @@ class Announcer:
         fields = {"name": name, "disk": raft.disk, "peer_address": peer, "client_address": client}
         fields["level"] = raft.settings.release.level
         request = AdminRequest("join", fields, name, key, self._book.certificate(name))
-        letter = AskLeader(0, 1_000, 2**62, pack_request(request))  # no round is later: never late
+        msg = AdminCall(0, 1_000, 2**62, pack_request(request))  # no round is later: never late
         if leader == raft.me:
-            self._admin.ask(raft.me, letter)
+            self._admin.ask(raft.me, msg)
         else:
-            raft.post(leader, letter)
+            raft.post(leader, msg)
 
     def _has_moved(self, own: Member, record: MemberRecord) -> bool:
         """Whether this node's settings name another address or key than its record, or a newer

@@ -29,31 +29,31 @@ from typing import Any, NamedTuple
 
 from dkv.cluster.address_book import AddressBook
 from dkv.cluster.sender_status import MemberRegister, SenderStatus
-from dkv.errors import Disowned, ExitCode, Fault
+from dkv.errors import EvictedError, ExitCode, FatalError
 from dkv.ids import ClusterSeed
 from dkv.limits import ClusterLimits
 from dkv.messages.address import Local, Peer
-from dkv.messages.codec import Garbled, unseal
+from dkv.messages.codec import DecodeError, unseal
 from dkv.messages.messages import (
-    Append,
-    Appended,
+    AppendAccepted,
+    AppendEntries,
     Chunk,
     ClusterMismatched,
     Commit,
     DiskReplaced,
     Envelope,
     Heartbeat,
-    HeartbeatAcked,
+    HeartbeatResponse,
     Hello,
     InstallSnapshot,
     LogLine,
     PreVote,
-    PreVoted,
+    PreVoteResponse,
     ReadIndex,
     Removed,
     RequestVote,
-    TakeOver,
-    Voted,
+    TimeoutNow,
+    VoteResponse,
 )
 from dkv.raft.configuration import Configuration, MemberRecord
 from dkv.raft.core import Raft
@@ -62,9 +62,11 @@ from dkv.raft.quorum import majority
 
 _FOR_THIS_FILTER = frozenset((Hello, ClusterMismatched, DiskReplaced, Removed))
 _OF_LEADERS = frozenset(
-    (Append, Heartbeat, Commit, InstallSnapshot, Chunk, TakeOver, RequestVote, PreVote)
+    (AppendEntries, Heartbeat, Commit, InstallSnapshot, Chunk, TimeoutNow, RequestVote, PreVote)
 )
-_COUNTED = frozenset((Appended, HeartbeatAcked, PreVoted, Voted))  # count for a majority
+_COUNTED = frozenset(
+    (AppendAccepted, HeartbeatResponse, PreVoteResponse, VoteResponse)
+)  # count for a majority
 REJOIN = (
     "If it is lost: run `dkvctl member replace NAME` against the other members, and start this "
     "node with an empty directory"
@@ -81,7 +83,7 @@ class ClusterIdentity(NamedTuple):
     limits: ClusterLimits
     cluster: bytes
     genesis: bytes
-    folder: str  # the data directory, for messages
+    directory: str  # the data directory, for messages
 
 
 class PeerFilter:
@@ -135,7 +137,7 @@ class PeerFilter:
             return raft.me, self._drop("peer_was_removed")
         try:
             envelope, letters = unseal(frame)
-        except Garbled:
+        except DecodeError:
             return raft.me, self._drop("peer_frame_malformed")
         last = self._accepted.get(envelope.name)
         if last is not None and last[0] is envelope and last[1] == key:
@@ -200,42 +202,42 @@ class PeerFilter:
             return letters  # as nearly always
         found = []
         self.raft.is_steady = False
-        for letter in letters:
-            kind = type(letter)
+        for msg in letters:
+            kind = type(msg)
             if kind in _FOR_THIS_FILTER:
-                self._handle(envelope, key, letter)
+                self._handle(envelope, key, msg)
             elif is_of_ours or kind not in _OF_LEADERS:
-                found.append(letter)
+                found.append(msg)
             else:
                 self.raft.counters.add("letter_of_another_formation")
         return found
 
-    def _handle(self, envelope: Envelope, key: bytes, letter: Any) -> None:
+    def _handle(self, envelope: Envelope, key: bytes, msg: Any) -> None:
         raft = self.raft
         name = envelope.name
         teller = MemberRecord(name, envelope.disk, key=key)
-        if isinstance(letter, DiskReplaced | Removed):
+        if isinstance(msg, DiskReplaced | Removed):
             if not self._book.has_key(name, key, raft.config):
                 raft.counters.add("ended_by_who_was_introduced")  # a stolen key could make many
-            elif isinstance(letter, Removed):
-                self._count_removal(name, letter)
+            elif isinstance(msg, Removed):
+                self._count_removal(name, msg)
             else:
-                self._disowned(name, letter)
-        elif isinstance(letter, Hello) and letter.members:
-            self._book.hear(teller, letter, raft.config_history)
-        elif isinstance(letter, Hello):
-            self._book.hear_of_move(teller, letter, raft.config)
-            if letter.index < self._settled.index:
+                self._disowned(name, msg)
+        elif isinstance(msg, Hello) and msg.members:
+            self._book.hear(teller, msg, raft.config_history)
+        elif isinstance(msg, Hello):
+            self._book.hear_of_move(teller, msg, raft.config)
+            if msg.index < self._settled.index:
                 sender = Peer(name, envelope.disk, envelope.boot)
                 self._answer(sender, self._book.introduce(self._settled))
 
-    def _count_removal(self, by: str, letter: Removed) -> None:
+    def _count_removal(self, by: str, msg: Removed) -> None:
         """Count a member that says that this node was removed; at a majority, end the node. (The
         node's own log hardly ever says so if it was away at that time.) If the name has joined
         again since, a lagging member or a late letter may say this wrongly."""
         raft = self.raft
         settled = self._settled
-        if settled.holds(raft.name, raft.disk) and letter.index < settled.index:
+        if settled.holds(raft.name, raft.disk) and msg.index < settled.index:
             raft.counters.add("removed_by_who_lags")
             return
         others = {name for name in self._config.voters if name != raft.name}
@@ -244,7 +246,7 @@ class PeerFilter:
             message = f"{by} says that {raft.name} was removed from the cluster"
             raft.post(Local.EVENT_LOOP, LogLine("warning", "removed", message))
         if len(self._removed_by & others) >= majority(len(others)):
-            raise removal(raft.name, letter.index)
+            raise removal(raft.name, msg.index)
 
     def _refuse(
         self, status: SenderStatus, sender: Peer, envelope: Envelope, letters: list[Any]
@@ -256,9 +258,9 @@ class PeerFilter:
         if envelope.formed == self.raft.config.formed or self._book.is_replaying(self.raft.config):
             return self._drop("peer_disk_unknown")
         # Its disk was replaced or emptied, or belongs to an earlier formation: tell it so.
-        for letter in letters:
-            if isinstance(letter, DiskReplaced):
-                self._disowned(sender.name, letter)
+        for msg in letters:
+            if isinstance(msg, DiskReplaced):
+                self._disowned(sender.name, msg)
         if self.replaced.get(sender.name) != sender.disk:
             self.replaced[sender.name] = sender.disk
             self._say_replaced(sender)
@@ -284,7 +286,7 @@ class PeerFilter:
                 )
         raft.post(Local.EVENT_LOOP, LogLine(severity, "disk_replaced", message))
 
-    def _disowned(self, by: str, letter: DiskReplaced) -> None:
+    def _disowned(self, by: str, msg: DiskReplaced) -> None:
         """Another node knows another disk under our name. An empty disk ends its node at once; one
         that has a configuration only when a majority of the members says so."""
         raft = self.raft
@@ -297,31 +299,31 @@ class PeerFilter:
             return
         if raft.config.is_formed:
             what = (
-                f"{self.identity.folder} holds an earlier or another formation of this cluster: "
+                f"{self.identity.directory} holds an earlier or another formation of this cluster: "
                 f"{', '.join(sorted(self._disowned_by))} know another disk as {raft.name}. "
                 f"Put today's data directory back. {REJOIN}"
             )
         else:
             what = (
                 f"DiskReplaced: {raft.name} is a member of this cluster with another disk than "
-                f"the empty one in {self.identity.folder}. Put the old data directory back. "
+                f"the empty one in {self.identity.directory}. Put the old data directory back. "
                 f"{REJOIN}"
             )
-            if letter.opened:
-                raise Disowned(ExitCode.DISK_REPLACED, what)
+            if msg.opened:
+                raise EvictedError(ExitCode.DISK_REPLACED, what)
             what += (
                 ". If the cluster never opened (its nodes say so), nothing was acknowledged: "
                 "stop all nodes and empty all data directories"
             )
-        raise Fault(ExitCode.DISK_REPLACED, what)
+        raise FatalError(ExitCode.DISK_REPLACED, what)
 
     # -- other clusters, in words ----------------------------------------------------------------
     def _compare(self, sender: Peer, letters: list[Any]) -> None:
         """A node of another cluster: log what differs, or send it our settings so that it can."""
-        for letter in letters:
-            if isinstance(letter, ClusterMismatched):
+        for msg in letters:
+            if isinstance(msg, ClusterMismatched):
                 message = f"{sender.name} belongs to another cluster than this node: "
-                message += "; ".join(self._differences(letter)) or _RESTORED_APART
+                message += "; ".join(self._differences(msg)) or _RESTORED_APART
                 self.raft.post(Local.EVENT_LOOP, LogLine("error", "misfit", message))
                 return
         self._answer(sender, self._mismatch())
@@ -353,17 +355,17 @@ class PeerFilter:
         return found
 
     # -- answers ---------------------------------------------------------------------------------
-    def _answer(self, to: Peer, letter: Any) -> None:
+    def _answer(self, to: Peer, msg: Any) -> None:
         """Send each kind of answer once per election timeout and member, so that two nodes do not
         answer each other for ever. Kinds are counted apart: a Hello must not suppress a
         DiskReplaced."""
         now = self.raft.now.us
-        answer = (to.name, type(letter))
+        answer = (to.name, type(msg))
         pause_us = self.raft.timing.election_us_max
         if now - self._answered_us.get(answer, -pause_us) >= pause_us:
             self._answered_us[answer] = now
             self.raft.is_steady = False
-            self.raft.post(to, letter)
+            self.raft.post(to, msg)
 
     def _drop(self, reason: str) -> list[Any]:
         self.raft.counters.add(reason)

@@ -83,24 +83,24 @@ class HashComparison:
         """The voters whose states differ without a majority; () unless this node leads."""
         return self._differing if self._lead is self._raft.role else ()
 
-    def report(self, peer: Peer, letter: StateHashed) -> None:
+    def report(self, peer: Peer, msg: StateHashed) -> None:
         """A leader counts the hash, also a repeated one, because the voters may have changed.
         Another node sends its own to the leader; that of a third node comes too late."""
         raft = self._raft
         role = self._raft.role
         if not isinstance(role, Leader):
             if peer == raft.me:
-                self._own = letter
+                self._own = msg
                 self.repeat()
-        elif raft.config.counts(peer.name, peer.disk) and letter.index <= raft.commit:
+        elif raft.config.counts(peer.name, peer.disk) and msg.index <= raft.commit:
             if role is not self._lead:
                 self._reported = ReportedHashes(role.first)
                 self._differing = ()
                 self._lead = role
-            self._reported.add(letter.index, (peer.name, peer.disk), letter.state_hash)
-            agreed = self._reported.to_announce(letter.index, self._voters())
+            self._reported.add(msg.index, (peer.name, peer.disk), msg.state_hash)
+            agreed = self._reported.to_announce(msg.index, self._voters())
             if agreed is not None:
-                leader.append(raft, role, Kind.AGREED, pack_agreed(letter.index, agreed))
+                leader.append(raft, role, Kind.AGREED, pack_agreed(msg.index, agreed))
             self._log_split()
 
     def repeat(self) -> None:

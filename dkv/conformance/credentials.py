@@ -44,9 +44,9 @@ class TestCredentials:
     The client's identity is `original`. `renewed` has a newer certificate for the same key, and
     `replaced` has a new key as well."""
 
-    def __init__(self, folder: Path, now_ms: int) -> None:
-        self.folder = folder
-        authority = create_authority(folder / "authority.key", None)
+    def __init__(self, directory: Path, now_ms: int) -> None:
+        self.directory = directory
+        authority = create_authority(directory / "authority.key", None)
         founded = authority.found(now_ms // 1_000, _DAYS)
         self.old = draw_curve_pair()
         self.new = draw_curve_pair()
@@ -56,17 +56,17 @@ class TestCredentials:
         late = authority.certify("server", self.gone.public, "server", now_ms + 2_000, -1)
         client = draw_curve_pair()
         self.client = authority.certify("app", client.public, "writer", now_ms, _DAYS)
-        key = folder / "app.key"
-        certificate = folder / "app.cert"
+        key = directory / "app.key"
+        certificate = directory / "app.cert"
         write_secret(key, KIND, client.secret, None)
         write_new(certificate, self.client.text, 0o644)
         self.original = TestIdentity(self.client, key.read_bytes())
         renewed = authority.certify("app", client.public, "writer", now_ms + 1, _DAYS)
         self.renewed = self.original._replace(certificate=renewed)
         new_pair = draw_curve_pair()
-        write_secret(folder / "new.key", KIND, new_pair.secret, None)
+        write_secret(directory / "new.key", KIND, new_pair.secret, None)
         replaced = authority.certify("app", new_pair.public, "writer", now_ms + 2, _DAYS)
-        self.replaced = TestIdentity(replaced, (folder / "new.key").read_bytes())
+        self.replaced = TestIdentity(replaced, (directory / "new.key").read_bytes())
         self.plain = TestFiles(self._trust("trust", founded, old), certificate, key)
         self.two = self.plain._replace(trust=self._trust("two", founded, old, new))
         self.expired = self.plain._replace(trust=self._trust("expired", founded, old, late))
@@ -78,7 +78,7 @@ class TestCredentials:
         self.misused = self.plain._replace(trust=self._trust("misused", founded, writer))
         ended = self._trust("ended", authority.found(now_ms // 1_000, -1), old)
         self.ended = self.plain._replace(trust=ended)
-        self.open_key = self.plain._replace(key=folder / "open.key")
+        self.open_key = self.plain._replace(key=directory / "open.key")
         write_new(self.open_key.key, key.read_bytes(), 0o644)
         self.open_key.key.chmod(0o644)  # whatever the umask says
 
@@ -86,19 +86,19 @@ class TestCredentials:
         """Write the files of `plain` and these endpoints as a bundle, and return its path."""
         trust, certificate, key = (path.read_bytes() for path in self.plain)
         head = f"# a bundle of the conformance kit\nendpoints: {endpoints}\n".encode()
-        path = Path(tempfile.mkdtemp(dir=self.folder), "app.dkvkey")
+        path = Path(tempfile.mkdtemp(dir=self.directory), "app.dkvkey")
         write_new(path, head + certificate + key + trust, mode)
         path.chmod(mode)  # whatever the umask says
         return path
 
     def _trust(self, name: str, founded: Trust, *servers: Certificate) -> Path:
-        path = self.folder / name
+        path = self.directory / name
         write_new(path, founded._replace(server_certificates=servers).text, 0o644)
         return path
 
     def _forged(self, authority: Authority, now_ms: int) -> Path:
         """Return a trust file whose server key is right, but signed by another authority."""
-        other = create_authority(self.folder / "other.key", None)
+        other = create_authority(self.directory / "other.key", None)
         stranger = _server(other, self.old, now_ms)
         return self._trust("forged", authority.found(now_ms // 1_000, _DAYS), stranger)
 

@@ -12,7 +12,7 @@ import msgpack
 from dkv.limits import LEASE_TTL_MS_MIN, SUB_MAX
 from dkv.protocol.cursor import Cursor, read_cursor
 from dkv.protocol.frames import Op
-from dkv.protocol.operations import Malformed, arguments_of
+from dkv.protocol.operations import InvalidRequestError, arguments_of
 
 _AUTHOR = "app"
 _WALL_MS = 1_700_000_000_000
@@ -187,7 +187,7 @@ class FakeKeys:
         if given["cursor"]:
             try:
                 passed = read_cursor(given["cursor"]).version_id
-            except Malformed as error:
+            except InvalidRequestError as error:
                 raise RefusedOperation("bad_request") from error
         if passed + 1 < self.compacted * SUB_MAX:
             raise RefusedOperation("compacted", first=self.compacted)

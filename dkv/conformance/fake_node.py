@@ -13,8 +13,8 @@ from dkv.conformance.fake_store import FakeStore, StoreRefusal
 from dkv.errors import CODE_BY_NAME, RULES
 from dkv.limits import GUEST_BYTES_MAX, MESSAGE_BYTES_MAX, SEQUENCE_WINDOW, ClusterLimits
 from dkv.protocol.checking import Checker
-from dkv.protocol.frames import Message, Op, Unanswerable, read_message
-from dkv.protocol.operations import TABLE, Malformed, arguments_of
+from dkv.protocol.frames import Op, RequestMessage, Unanswerable, read_message
+from dkv.protocol.operations import TABLE, InvalidRequestError, arguments_of
 from dkv.protocol.txn import read_txn, traits_of
 from dkv.release import THIS
 from dkv.security.armor import unarmored
@@ -34,7 +34,7 @@ class Seen(NamedTuple):
     node: str
     client: bytes
     tick: int
-    message: Message
+    message: RequestMessage
     place: int
     span: int
 
@@ -187,10 +187,10 @@ class FakeNode:
             self.note(now_s, f"got {why}")
             return []
         try:
-            if isinstance(message, Malformed):
+            if isinstance(message, InvalidRequestError):
                 raise message
             self._check(message, len(frames[0]))
-        except Malformed as error:
+        except InvalidRequestError as error:
             return [self._refuse_invalid(client, number, error, now_s)]
         seen = [
             Seen(now_s, self.name, client, tick, message, place, span)
@@ -202,21 +202,21 @@ class FakeNode:
         answers = self._answers(seen, len(frames[0]))
         return [self._posted(asked, reply) for asked, reply in answers]
 
-    def _check(self, message: Message, size: int) -> None:
-        """Raise `Malformed` for what a real node would refuse, and note the rule."""
+    def _check(self, message: RequestMessage, size: int) -> None:
+        """Raise `InvalidRequestError` for what a real node would refuse, and note the rule."""
         for op in message.ops:
             row = _CHECKER.check(op)
             if message.session and not row.numbered:
                 why = f"{op[0]} has no sequence number: it is sent with `session` 0"
-                raise Malformed(CODE_BY_NAME["bad_request"], why)
+                raise InvalidRequestError(CODE_BY_NAME["bad_request"], why)
             if op[0] in ("txn", "read"):
                 is_alone = traits_of(read_txn(op[1], _CHECKER)).is_alone
                 if is_alone and message.session and len(message.ops) > 1:
                     why = "a transaction with a read or a range must be alone in its message"
-                    raise Malformed(CODE_BY_NAME["bad_request"], why)
+                    raise InvalidRequestError(CODE_BY_NAME["bad_request"], why)
         if len(message.ops) > 1 and size > MESSAGE_BYTES_MAX:
             why = f"{len(message.ops)} operations with {size} bytes in one message"
-            raise Malformed(CODE_BY_NAME["too_large"], why)
+            raise InvalidRequestError(CODE_BY_NAME["too_large"], why)
         first = message.first
         lowest = message.lowest
         if message.session and not (
@@ -224,7 +224,7 @@ class FakeNode:
         ):
             self._broken("C6", f"{len(message.ops)} writes from {first} on, with lowest {lowest}")
 
-    def _pieces(self, message: Message) -> list[tuple[int, int]]:
+    def _pieces(self, message: RequestMessage) -> list[tuple[int, int]]:
         """Return each place of the message, and how many operations are answered there."""
 
         def kind(place: int) -> Any:
@@ -240,7 +240,9 @@ class FakeNode:
             pieces += [(first, 1 + len(others)), *((place, 0) for place in others)]
         return pieces
 
-    def _refuse_invalid(self, client: bytes, number: int, error: Malformed, now_s: float) -> Post:
+    def _refuse_invalid(
+        self, client: bytes, number: int, error: InvalidRequestError, now_s: float
+    ) -> Post:
         """Answer an invalid message as a real node does, so that the client's author reads why."""
         self._broken("C3", error.message)
         self.note(now_s, f"got id {number}, invalid: {error.message}")

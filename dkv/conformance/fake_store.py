@@ -4,7 +4,7 @@ from typing import Any
 
 from dkv.conformance.fake_keys import FakeKeys, RefusedOperation
 from dkv.limits import SEQUENCE_WINDOW
-from dkv.protocol.frames import Message, Op
+from dkv.protocol.frames import Op, RequestMessage
 
 
 class FakeSession:
@@ -34,7 +34,7 @@ class FakeStore(FakeKeys):
         self.sessions: dict[int, FakeSession] = {}
         self.opened = 0
 
-    def carry_out(self, message: Message, ops: tuple[Op, ...], now_s: float) -> list[Any]:
+    def carry_out(self, message: RequestMessage, ops: tuple[Op, ...], now_s: float) -> list[Any]:
         """Return the results of these operations of a message; a `RefusedOperation` stands for each
         that is refused. Raises `StoreRefusal`."""
         if not message.session:

@@ -73,8 +73,8 @@ def judge_client(
     chosen.sort(key=lambda case: int(case.rule[1:]))
     breaches: list[Breach] = []
     messages = 0
-    with tempfile.TemporaryDirectory(prefix="dkv-conformance-") as folder:
-        credentials = TestCredentials(Path(folder), time.time_ns() // 1_000_000)
+    with tempfile.TemporaryDirectory(prefix="dkv-conformance-") as directory:
+        credentials = TestCredentials(Path(directory), time.time_ns() // 1_000_000)
         with ThreadPoolExecutor(max(jobs, 1)) as pool:
             for verdict, found, seen in pool.map(
                 lambda case: _run_case(case, command, credentials), chosen

@@ -4,7 +4,7 @@ from typing import Any, NamedTuple
 
 import msgpack
 
-from dkv.protocol.frames import PROTOCOL, Message
+from dkv.protocol.frames import PROTOCOL, RequestMessage
 
 _SHOWN = 24  # bytes of a frame
 
@@ -17,7 +17,7 @@ class Note(NamedTuple):
     message: str
 
 
-def asked(message: Message, place: int) -> str:
+def asked(message: RequestMessage, place: int) -> str:
     """Describe an operation that a node received."""
     name, *arguments = message.ops[place]
     shown = "".join(f" {_short(each)}" for each in arguments)

@@ -23,7 +23,7 @@ from dkv.dashboard.poller import poll
 from dkv.dashboard.routes import Routes
 from dkv.host.resolver import look_up_now
 from dkv.ids import Address
-from dkv_cli.exit_codes import Ended, Exit
+from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.files import writing
 from dkv_cli.output import note
 
@@ -71,7 +71,7 @@ async def _listen(listener: Listener, address: Address) -> None:
         await listener.open(host, address.port)
     except OSError as error:
         message = f"--listen {address}: {error.strerror or error}"
-        raise Ended(
+        raise CommandError(
             f"{message}: choose another, as in --listen 127.0.0.1:8081", Exit.USAGE
         ) from None
 

@@ -94,14 +94,14 @@ class Tree:
                 )
                 self._unread = self._unread or page.revision + 1
                 for item in page.items:
-                    folder = self._folder_of(item.key)
-                    found[folder or item.key] = None if folder else item
+                    directory = self._folder_of(item.key)
+                    found[directory or item.key] = None if directory else item
                     if len(found) > ROWS_MAX:
                         return found
                 if not page.token:
                     break
                 # A key is read twice, because the name after the longest key would be too long.
-                start = end_of_prefix(folder) if folder else item.key
+                start = end_of_prefix(directory) if directory else item.key
         return found
 
     def _folder_of(self, key: bytes) -> bytes:

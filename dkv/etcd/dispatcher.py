@@ -241,11 +241,11 @@ class Dispatcher:
                     self._end(limit, EtcdError(UNAVAILABLE, "etcdserver: no leader; watch again"))
             await asyncio.sleep(_LOOK_EVERY_S)
 
-    async def stop(self, patience_s: float) -> None:
-        """Refuse new calls and end the streams. Other calls have `patience_s` to finish."""
+    async def stop(self, wait_timeout_s: float) -> None:
+        """Refuse new calls and end the streams. Other calls have `wait_timeout_s` to finish."""
         self._is_stopping = True
         clock = asyncio.get_running_loop().time
-        late_s = clock() + patience_s
+        late_s = clock() + wait_timeout_s
         while self._running:
             for limit, (method, _) in self._running.items():
                 if method.streams_replies:

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from dkv.client import AsyncClient
-from dkv.errors import Fault
+from dkv.errors import FatalError
 from dkv.etcd.dispatcher import Dispatcher
 from dkv.etcd.health import send_heartbeats
 from dkv.etcd.log import say, warn_rarely
@@ -49,7 +49,7 @@ async def _serve(settings: PortSettings) -> int:
             ServerTls(Path(settings.cert), Path(settings.key), client_ca) if settings.cert else None
         )
         listener = listen(settings.listen, "etcd's clients", "--listen-etcd")
-    except (CertificateError, Fault) as error:
+    except (CertificateError, FatalError) as error:
         say("error", str(error))
         return 1
     if settings.keys is None:

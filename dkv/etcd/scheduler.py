@@ -1,4 +1,4 @@
-"""Shares the event loop's time between users.
+"""ClientLimiter the event loop's time between users.
 
 asyncio runs all ready callbacks before it polls the sockets again, so a user with 10,000 ready
 tasks would make everybody wait for all of them. Here each user has a `RunQueue`, which runs for a

@@ -53,9 +53,9 @@ def has_name(handle: int, path: str | Path) -> bool:
         return False
 
 
-def sync_folder(folder: str | Path) -> None:
+def sync_directory(directory: str | Path) -> None:
     """Make the names in a folder durable: new, renamed and deleted files."""
-    handle = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    handle = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(handle)
     finally:
@@ -69,7 +69,7 @@ def descriptor_of(path: Path, standard: int) -> int | None:
     text = str(path)
     if text == "-":
         return standard
-    for folder in _DESCRIPTORS:
-        if text.startswith(folder) and text.removeprefix(folder).isdecimal():
-            return int(text.removeprefix(folder))
+    for directory in _DESCRIPTORS:
+        if text.startswith(directory) and text.removeprefix(directory).isdecimal():
+            return int(text.removeprefix(directory))
     return _STREAMS.get(text)

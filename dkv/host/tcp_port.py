@@ -3,7 +3,7 @@
 import os
 import socket
 
-from dkv.errors import ExitCode, Fault, Misconfigured
+from dkv.errors import ExitCode, FatalError, Misconfigured
 from dkv.host.resolver import look_up_now
 from dkv.ids import Address, parse_address
 
@@ -26,4 +26,4 @@ def listen(address: Address, purpose: str, option: str) -> socket.socket:
         number = getattr(error, "errno", None)
         why = os.strerror(number) if number else error
         message = f"cannot listen on {address} for {purpose}: {why}. Give {option} another address"
-        raise Fault(ExitCode.PORT_TAKEN, message) from error
+        raise FatalError(ExitCode.PORT_TAKEN, message) from error

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, NamedTuple
 from zlib import crc32
 
-from dkv.errors import Code, ExitCode, Fault
+from dkv.errors import Code, ExitCode, FatalError
 from dkv.kv.access import Access, Grant, Revocation
 from dkv.kv.answer import OperationRefused, refusal
 from dkv.kv.key_index import ABSENT, ID_SHIFT, PART_BITS, PART_MASK, id_of
@@ -39,7 +39,7 @@ from dkv.messages.entries import (
 )
 from dkv.packing import new, new_packer, pack, unpack_fast
 from dkv.protocol.checking import Checker
-from dkv.protocol.operations import TABLE, Malformed, arguments_of
+from dkv.protocol.operations import TABLE, InvalidRequestError, arguments_of
 from dkv.protocol.txn import Txn, read_txn
 from dkv.release import FOURTH_LEVEL, TXN_LEVEL
 
@@ -137,7 +137,7 @@ class Applier:
         elif entry.kind == Kind.AGREED:
             state.compare(*read_agreed(entry.payload))
         elif entry.kind > Kind.MEMBERS:
-            raise Fault(
+            raise FatalError(
                 ExitCode.NEWER_NEEDED,
                 f"entry {entry.index} is of kind {entry.kind}, which this version does not know: "
                 "a newer version of dkv is needed here",
@@ -256,7 +256,7 @@ class Applier:
             except OperationRefused as refused:
                 errors.append(refused.error(place))
                 results.append(None)
-            except Malformed as malformed:
+            except InvalidRequestError as malformed:
                 errors.append((place, int(malformed.code), 0))
                 results.append(None)
         packed: bytes = self._pack((errors or None, state.revision, results))  # as `pack_answer`

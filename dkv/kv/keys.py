@@ -22,7 +22,7 @@ from dkv.kv.store import SUM_MASK
 from dkv.kv.version import Link
 
 
-class Unfollowed(Exception):
+class VersionChainError(Exception):
     """A version is out of order, or does not follow the previous version of its key."""
 
 
@@ -59,17 +59,17 @@ class Keys:
         self.followed = self.row_sum = 0  # the last id that `follow` got, and the sum of all
 
     def follow(self, links: list[Link], floor: int) -> None:
-        """Add the next versions. Raises `Unfollowed` if one is out of order, or does not name its
+        """Add the next versions. Raises `VersionChainError` if one is out of order, or does not name its
         key's previous version. Compaction covers the ids up to `floor`. A previous version there
         may have been deleted already, and a tombstone there counts as deleted even if it exists."""
         index = self.index
         leased = self.leased
         for version_id, key, created, version, lease, previous in links:
             if version_id <= self.followed:
-                raise Unfollowed(f"version {version_id} is out of order")
+                raise VersionChainError(f"version {version_id} is out of order")
             latest = index.get(key)
             if previous != latest >> ID_SHIFT and not _may_be_compacted(previous, latest, floor):
-                raise Unfollowed(
+                raise VersionChainError(
                     f"version {version_id} does not follow the previous version of its key"
                 )
             index[key] = version_id << ID_SHIFT | created << PART_BITS | version

@@ -11,7 +11,7 @@ and the store wakes the state machine then, with a `StateCommitted` letter.
 from collections.abc import Iterable
 from typing import NamedTuple, Protocol
 
-from dkv.errors import Fault
+from dkv.errors import FatalError
 from dkv.kv.version import Link, Version, VersionTuple
 from dkv.limits import INT_MAX, KIB
 from dkv.messages.entries import WINDOW_BYTES
@@ -58,7 +58,7 @@ class Store(Protocol):
     def errors(self) -> type[Exception]:
         """The exception that the methods raise if the disk fails."""
 
-    def fault(self, error: Exception) -> Fault:
+    def fault(self, error: Exception) -> FatalError:
         """Return the `Fault` with which the node ends after such an exception."""
 
     def meta(self) -> Meta:

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import NamedTuple
 
-from dkv.messages.messages import Letter
+from dkv.messages.messages import Message
 
 
 class Local(Enum):
@@ -53,7 +53,7 @@ class ClientConnection(NamedTuple):
 
 
 Destination = Local | Peer | Member | ClientConnection
-Outbox = list[tuple[Destination, Letter | bytes]]  # bytes: a frame to a member or a client
+Outbox = list[tuple[Destination, Message | bytes]]  # bytes: a frame to a member or a client
 
 
 @dataclass(slots=True)

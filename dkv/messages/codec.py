@@ -21,16 +21,22 @@ from msgspec.structs import astuple
 from dkv.ids import CLUSTER_ID_BYTES, is_name
 from dkv.limits import FRAME_MARGIN_BYTES, INT_MAX, SEQUENCE_WINDOW, TXN_PARTS_MAX, ClusterLimits
 from dkv.messages.entries import CHECKSUM_BYTES, ENTRY_BYTES_MAX
-from dkv.messages.messages import APPEND_BYTES_MAX, CATALOGUE, CHUNK_BYTES, LETTER_VERSION, Envelope
+from dkv.messages.messages import (
+    APPEND_BYTES_MAX,
+    CATALOGUE,
+    CHUNK_BYTES,
+    PEER_PROTOCOL_VERSION,
+    Envelope,
+)
 from dkv.packing import new, unpack
 
-TAGS: dict[type, int] = {letter: tag for tag, letter in CATALOGUE.items()}
-FRAME_LETTERS_MAX = 4_096
+TAGS: dict[type, int] = {msg: tag for tag, msg in CATALOGUE.items()}
+FRAME_MESSAGES_MAX = 4_096
 ARRAY_ITEMS_MAX = 65_536
 SESSION_BYTES_MAX = SEQUENCE_WINDOW * (9 * TXN_PARTS_MAX + 64)  # packed; an int has 9 bytes
 
 
-class Garbled(Exception):
+class DecodeError(Exception):
     """A frame from another node is not valid."""
 
 
@@ -50,11 +56,11 @@ def peer_frame_bytes_max(limits: ClusterLimits) -> int:
 
 def seal(envelope: Envelope, letters: Sequence[Any]) -> bytes:
     """One frame of letters from this node to another."""
-    return encode((LETTER_VERSION, envelope, [(TAGS[type(x)], *x) for x in letters]))
+    return encode((PEER_PROTOCOL_VERSION, envelope, [(TAGS[type(x)], *x) for x in letters]))
 
 
 def unseal(frame: bytes) -> tuple[Envelope, list[Any]]:
-    """Envelope and letters of another node's frame. Raises `Garbled` if anything in it is wrong."""
+    """Envelope and letters of another node's frame. Raises `DecodeError` if anything in it is wrong."""
     try:
         try:
             _version, sender, structs = _decode(frame)
@@ -63,8 +69,8 @@ def unseal(frame: bytes) -> tuple[Envelope, list[Any]]:
             unpack(frame, max_array_len=ARRAY_ITEMS_MAX, max_map_len=0, max_ext_len=0)
             _version, sender, structs = _decode_newer(frame)
     except (ValueError, RecursionError) as error:
-        raise Garbled(error) from error
-    return _envelope(sender), [new(x.letter, astuple(x)) for x in structs]
+        raise DecodeError(error) from error
+    return _envelope(sender), [new(x.msg, astuple(x)) for x in structs]
 
 
 @lru_cache(64)
@@ -80,7 +86,7 @@ def _envelope(fields: tuple[Any, ...]) -> Envelope:
         or len(envelope.genesis) != CHECKSUM_BYTES
         or len(envelope.formed) != CHECKSUM_BYTES
     ):
-        raise Garbled("the envelope names no valid sender")
+        raise DecodeError("the envelope names no valid sender")
     return envelope
 
 
@@ -96,26 +102,26 @@ def _bounded(hint: Any) -> Any:
 
 def _decoder(*, skips_unknown_fields: bool) -> Decoder[Any]:
     """A decoder of frames. msgspec tells only its own structs apart by a tag, so it reads each
-    letter into one with the same fields, whose attribute `letter` is the letter's class."""
+    letter into one with the same fields, whose attribute `msg` is the letter's class."""
     structs = [
         defstruct(
-            letter.__name__,
+            msg.__name__,
             [
-                (name, _bounded(hint), letter._field_defaults.get(name, NODEFAULT))
-                for name, hint in get_type_hints(letter).items()
+                (name, _bounded(hint), msg._field_defaults.get(name, NODEFAULT))
+                for name, hint in get_type_hints(msg).items()
             ],
-            namespace={"letter": letter},
+            namespace={"msg": msg},
             tag=tag,
             array_like=True,
             forbid_unknown_fields=not skips_unknown_fields,
         )
-        for tag, letter in CATALOGUE.items()
+        for tag, msg in CATALOGUE.items()
     ]
     envelope = _bounded(GenericAlias(tuple, tuple(get_type_hints(Envelope).values())))
     letters: Any = Annotated[
-        GenericAlias(list, reduce(or_, structs)), Meta(max_length=FRAME_LETTERS_MAX)
+        GenericAlias(list, reduce(or_, structs)), Meta(max_length=FRAME_MESSAGES_MAX)
     ]
-    return Decoder(GenericAlias(tuple, (Literal[LETTER_VERSION], envelope, letters)))
+    return Decoder(GenericAlias(tuple, (Literal[PEER_PROTOCOL_VERSION], envelope, letters)))
 
 
 _decode = _decoder(skips_unknown_fields=False).decode

@@ -21,7 +21,7 @@ from dkv.release import FIRST_LEVEL
 
 APPEND_BYTES_MAX = 1 * MIB  # entries in one Append; a larger entry travels alone
 CHUNK_BYTES = 256 * KIB  # of a snapshot in one letter, beyond one version
-LETTER_VERSION = 2
+PEER_PROTOCOL_VERSION = 2
 
 EntryFields = tuple[int, int, int, int, bytes]  # in an Append: term, kind, tick, wall, payload
 Member = tuple[str, str, bytes, str]  # name, peer address, peer Curve key, client address
@@ -47,7 +47,7 @@ class FromClient(NamedTuple):
     address: str = ""
 
 
-class EndConnections(NamedTuple):
+class CloseConnections(NamedTuple):
     """The client port must end all connections of these keys (User-Ids)."""
 
     users: frozenset[str]
@@ -75,9 +75,9 @@ class ReadIndex(NamedTuple):
     term: int = 0
 
 
-class AskLeader(NamedTuple):
+class AdminCall(NamedTuple):
     """A request about the cluster itself, for the leader (`dkv.cluster.admin_requests`).
-    The answer is LeaderAnswered. `round` is as in Propose."""
+    The answer is AdminResponse. `round` is as in Propose."""
 
     batch: int
     ttl_ms: int
@@ -93,15 +93,15 @@ class Refused(NamedTuple):
     code: int
 
 
-class ReadAt(NamedTuple):
+class ReadIndexResponse(NamedTuple):
     """The reads of this batch may be answered once `index` is applied."""
 
     batch: int
     index: int
 
 
-class LeaderAnswered(NamedTuple):
-    """The answer to an AskLeader: code OK and a packed map, or another code and a packed sentence.
+class AdminResponse(NamedTuple):
+    """The answer to an AdminCall: code OK and a packed map, or another code and a packed sentence.
     `applied` says whether the change was made: "no", "yes" or "unknown"."""
 
     batch: int
@@ -132,7 +132,7 @@ class LeaderHeard(NamedTuple):
 
 
 # == consensus → log =============================================================================
-class Write(NamedTuple):
+class Persist(NamedTuple):
     """Delete the entries from `cut_from` on, add `entries`, save term and vote; after the commit,
     send the sealed letters.
 
@@ -174,7 +174,7 @@ class DeclareDataLost(NamedTuple):
 
 
 # == log → consensus =============================================================================
-class Saved(NamedTuple):
+class Persisted(NamedTuple):
     """Every Write through `number` is on disk. For a leader this is its own acknowledgement."""
 
     number: int
@@ -211,7 +211,7 @@ class CatchUpTo(NamedTuple):
 
 
 class ReadChunk(NamedTuple):
-    """Read one chunk of the state for `member`; see AskChunk. `configuration` is the committed one,
+    """Read one chunk of the state for `member`; see ChunkRequest. `configuration` is the committed one,
     packed."""
 
     member: str
@@ -291,7 +291,7 @@ class AccessChanged(NamedTuple):
 class Read(NamedTuple):
     """Answer these reads once `index` is applied (0: from any state). Each is a connection, a
     deadline (monotonic us), the packed operations of a request (any number of gets, or one other
-    read), and who asks. Each gets its answer in a ReadAnswered, in any order."""
+    read), and who asks. Each gets its answer in a ReadResponse, in any order."""
 
     batch: int
     index: int
@@ -308,7 +308,7 @@ class ForgetReads(NamedTuple):
 
 class AwaitChanges(NamedTuple):
     """Answer this poll of a watch when it has events, or after `wait_ms`. `read` is packed as in
-    Read. The answer comes in a ReadAnswered. After `ttl_ms` the client no longer waits."""
+    Read. The answer comes in a ReadResponse. After `ttl_ms` the client no longer waits."""
 
     batch: int
     wait_ms: int
@@ -317,7 +317,7 @@ class AwaitChanges(NamedTuple):
     ttl_ms: int
 
 
-class ReadAnswered(NamedTuple):
+class ReadResponse(NamedTuple):
     """The packed answers to the reads at `places` of a batch, from a state that had applied the
     entry `applied`. Without answers, their deadlines have passed. The last answer lacks the last
     `left` gets of its request, which come in later letters."""
@@ -343,7 +343,7 @@ class StateCommitted(NamedTuple):
 
 
 # == every actor =================================================================================
-class Roster(NamedTuple):
+class PeerList(NamedTuple):
     """Names, addresses and keys of the members. Consensus sends it to the event loop and the
     gateway. `gone` names those that were removed; they are told so when they connect.
     `unconfirmed`: a part of it comes from a single member, so use it for connections only; do not
@@ -504,7 +504,7 @@ class PreVote(NamedTuple):
     acknowledged: tuple[Held, ...] = ()
 
 
-class PreVoted(NamedTuple):
+class PreVoteResponse(NamedTuple):
     """The answer to a PreVote. `term` is the voter's own, `asked` the one in the question."""
 
     term: int
@@ -525,14 +525,14 @@ class RequestVote(NamedTuple):
     acknowledged: tuple[Held, ...] = ()
 
 
-class Voted(NamedTuple):
+class VoteResponse(NamedTuple):
     """The answer to a RequestVote. A granted vote is sealed, a refusal is not."""
 
     term: int
     granted: bool
 
 
-class Append(NamedTuple):
+class AppendEntries(NamedTuple):
     """The entries after (prev_index, prev_term, prev_checksum). Without entries it asks whether the
     receiver's log matches there (thesis §3.5).
 
@@ -551,7 +551,7 @@ class Append(NamedTuple):
     min_match: int
 
 
-class Appended(NamedTuple):
+class AppendAccepted(NamedTuple):
     """Sealed: this disk holds the leader's log of `term` through `index`, whose checksum is
     `checksum`."""
 
@@ -560,7 +560,7 @@ class Appended(NamedTuple):
     checksum: bytes
 
 
-class Mismatched(NamedTuple):
+class AppendRejected(NamedTuple):
     """The receiver of an Append has no entry (prev_index, prev_term). The hint is its largest index
     up to there whose term is not newer, with that term. So finding the common part of two diverged
     logs costs one round trip per term (§5.3)."""
@@ -584,7 +584,7 @@ class Heartbeat(NamedTuple):
     acknowledged: tuple[Held, ...] = ()
 
 
-class HeartbeatAcked(NamedTuple):
+class HeartbeatResponse(NamedTuple):
     """The answer to a Heartbeat; it never waits for the log. `space` says how full the member's
     disk is, as in DiskSpaceChanged. `level` and `version` are those of its software
     (`dkv.release`). For `bootstraps_alone`, see `dkv.cluster.bootstrap`. `stalled` is as in
@@ -607,7 +607,7 @@ class Commit(NamedTuple):
     commit: int
 
 
-class TakeOver(NamedTuple):
+class TimeoutNow(NamedTuple):
     """From the leader of `term` to a voter that holds its whole log: start an election now (thesis
     §3.10)."""
 
@@ -616,7 +616,7 @@ class TakeOver(NamedTuple):
 
 class InstallSnapshot(NamedTuple):
     """The leader's log holds only entries after `base`, and the member needs earlier ones. Its
-    state machine must ask for the state with AskChunk, or ask again (thesis §5.3). `level` is the
+    state machine must ask for the state with ChunkRequest, or ask again (thesis §5.3). `level` is the
     cluster's feature level, which the state may need."""
 
     term: int
@@ -624,7 +624,7 @@ class InstallSnapshot(NamedTuple):
     level: int = FIRST_LEVEL
 
 
-class AskChunk(NamedTuple):
+class ChunkRequest(NamedTuple):
     """From the receiving state machine to the leader's consensus actor: send the versions after
     `version_id`. When it has all versions, it asks for the sessions from `place` on, of the copy
     made at entry `copy`. `checksum` is the running checksum of everything received so far. Any
@@ -639,7 +639,7 @@ class AskChunk(NamedTuple):
 class Chunk(NamedTuple):
     """One part of a snapshot: the versions after `version_id`, in order. The last part also has
     the metadata (`meta`) and the sessions from `place` on; `more` says that further sessions
-    follow. `checksum` continues the checksum in AskChunk. The letter has no term, because all
+    follow. `checksum` continues the checksum in ChunkRequest. The letter has no term, because all
     members apply the same entries."""
 
     version_id: int
@@ -652,15 +652,15 @@ class Chunk(NamedTuple):
 
 
 # fmt: off
-Letter = (
-    FromPeer | FromClient | Propose | ReadIndex | AskLeader | Refused | ReadAt | LeaderAnswered
-    | LeaderChanged | LeaderHeard | Write | Fetch | AdvanceBase | DeclareDataLost | Saved | Fetched
+Message = (
+    FromPeer | FromClient | Propose | ReadIndex | AdminCall | Refused | ReadIndexResponse | AdminResponse
+    | LeaderChanged | LeaderHeard | Persist | Fetch | AdvanceBase | DeclareDataLost | Persisted | Fetched
     | Position | DiskSpaceChanged | Apply | ReadChunk | Durable | NextExpiry | StateHashed
-    | ChunkRead | Installed | Identified | Read | ForgetReads | AwaitChanges | ReadAnswered
-    | AccessChanged | Applied | StateCommitted | Roster | Probe | LogLine | Stop | Stopped | Hello
-    | ClusterMismatched | DiskReplaced | Removed | PreVote | PreVoted | RequestVote | Voted
-    | Append | Appended | Mismatched | Heartbeat | HeartbeatAcked | Commit | TakeOver
-    | InstallSnapshot | AskChunk | Chunk | EndConnections | CatchUpTo | CheckDisk | StallChanged
+    | ChunkRead | Installed | Identified | Read | ForgetReads | AwaitChanges | ReadResponse
+    | AccessChanged | Applied | StateCommitted | PeerList | Probe | LogLine | Stop | Stopped | Hello
+    | ClusterMismatched | DiskReplaced | Removed | PreVote | PreVoteResponse | RequestVote | VoteResponse
+    | AppendEntries | AppendAccepted | AppendRejected | Heartbeat | HeartbeatResponse | Commit | TimeoutNow
+    | InstallSnapshot | ChunkRequest | Chunk | CloseConnections | CatchUpTo | CheckDisk | StallChanged
 )
 # fmt: on
 
@@ -668,28 +668,28 @@ Letter = (
 # meaning. A frame with any other letter is dropped as a whole, and counted.
 CATALOGUE: dict[int, Any] = {
     20: Refused,
-    21: ReadAt,
-    24: LeaderAnswered,
+    21: ReadIndexResponse,
+    24: AdminResponse,
     63: StateHashed,
     90: Hello,
     91: ClusterMismatched,
     92: DiskReplaced,
     93: Removed,
     100: PreVote,
-    101: PreVoted,
+    101: PreVoteResponse,
     102: RequestVote,
-    103: Voted,
-    110: Append,
-    111: Appended,
-    112: Mismatched,
+    103: VoteResponse,
+    110: AppendEntries,
+    111: AppendAccepted,
+    112: AppendRejected,
     113: Heartbeat,
-    114: HeartbeatAcked,
+    114: HeartbeatResponse,
     115: Commit,
-    116: TakeOver,
+    116: TimeoutNow,
     120: Propose,
     121: ReadIndex,
-    122: AskLeader,
+    122: AdminCall,
     130: InstallSnapshot,
-    131: AskChunk,
+    131: ChunkRequest,
     132: Chunk,
 }

@@ -14,7 +14,7 @@ from dkv.client import AsyncClient, Denied, RequestError
 from dkv.errors import Code, Misconfigured
 from dkv.host.resolver import LookUp, Resolver, look_up
 from dkv.ids import parse_address
-from dkv_cli.exit_codes import Ended, Exit
+from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import note
 
 _REFRESH_S = 1.0
@@ -122,7 +122,7 @@ async def find_nodes(options: dict[str, Any], only: tuple[str, ...]) -> dict[str
     if strangers := sorted(set(only) - set(found.values())):
         names = ", ".join(sorted(found.values()))
         message = f"there is no node named {', '.join(strangers)} with a known client address"
-        raise Ended(f"{message}; there are: {names}", Exit.NOT_FOUND)
+        raise CommandError(f"{message}; there are: {names}", Exit.NOT_FOUND)
     return {address: name for address, name in found.items() if name in only}
 
 

@@ -15,7 +15,7 @@ from typing import Any
 
 from dkv.errors import Code
 from dkv.limits import ClusterLimits
-from dkv.protocol.operations import TABLE, Argument, Malformed, OperationKind
+from dkv.protocol.operations import TABLE, Argument, InvalidRequestError, OperationKind
 
 _TYPE_WORDS: dict[Any, str] = {
     bytes: "a bin",
@@ -25,7 +25,7 @@ _TYPE_WORDS: dict[Any, str] = {
 }
 
 
-class OfLaterLevel(Malformed):
+class OfLaterLevel(InvalidRequestError):
     """An operation or argument that this version knows, but the feature level does not have."""
 
     def __init__(self, what: str) -> None:
@@ -49,7 +49,7 @@ class Checker:
         }
 
     def check(self, op: Any) -> OperationKind:
-        """Return the kind of an operation. Raises `Malformed` if anything in it is wrong."""
+        """Return the kind of an operation. Raises `InvalidRequestError` if anything in it is wrong."""
         try:
             kind, is_valid = self._known[op[0]]
             if is_valid(op):
@@ -61,12 +61,12 @@ class Checker:
     def _judge(self, op: Any) -> OperationKind:
         if type(op) is not tuple or not op or type(op[0]) is not str:
             message = "an operation is an array that begins with its name"
-            raise Malformed(Code.BAD_REQUEST, message)
+            raise InvalidRequestError(Code.BAD_REQUEST, message)
         name = op[0]
         if name not in self._known:
             if name in TABLE:
                 raise OfLaterLevel(name)
-            raise Malformed(Code.UNSUPPORTED, f"there is no operation {name[:40]!r} here")
+            raise InvalidRequestError(Code.UNSUPPORTED, f"there is no operation {name[:40]!r} here")
         kind = self._known[name][0]
         arguments = _arguments(kind, self.level)
         if len(op) - 1 > len(arguments):
@@ -74,7 +74,7 @@ class Checker:
             if len(op) - 1 <= len(kind.arguments):
                 later = kind.arguments[len(op) - 2].name
                 raise OfLaterLevel(f"`{later}` of {name}")
-            raise Malformed(Code.UNSUPPORTED, message)
+            raise InvalidRequestError(Code.UNSUPPORTED, message)
         for argument, value in zip(arguments, (*op[1:], *[None] * len(arguments)), strict=False):
             _judge_value(argument, value, self._limits)
         return kind
@@ -93,20 +93,24 @@ def _judge_value(argument: Argument, value: Any, limits: ClusterLimits) -> None:
     name = argument.name
     if value is None:
         if argument.required:
-            raise Malformed(Code.BAD_REQUEST, f"`{name}` is missing")
+            raise InvalidRequestError(Code.BAD_REQUEST, f"`{name}` is missing")
         return
     if type(value) is not argument.type:
-        raise Malformed(Code.BAD_REQUEST, f"`{name}` must be {_TYPE_WORDS[argument.type]}")
+        raise InvalidRequestError(
+            Code.BAD_REQUEST, f"`{name}` must be {_TYPE_WORDS[argument.type]}"
+        )
     if argument.type is bool:
         return
     most = _most(argument, limits)
     size = value if argument.type is int else len(value)
     unit = "" if argument.type is int else " bytes"
     if size < argument.least:
-        raise Malformed(Code.BAD_REQUEST, f"`{name}` must be at least {argument.least}{unit}")
+        raise InvalidRequestError(
+            Code.BAD_REQUEST, f"`{name}` must be at least {argument.least}{unit}"
+        )
     if size > most:
         code = Code.BAD_REQUEST if argument.type is int else Code.TOO_LARGE
-        raise Malformed(code, f"`{name}` has {size}{unit}, the limit is {most}")
+        raise InvalidRequestError(code, f"`{name}` has {size}{unit}, the limit is {most}")
 
 
 @lru_cache(maxsize=128)  # the gateway and the state machine have a checker each, often the same

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from dkv.errors import Code
 from dkv.limits import INT_MAX, SUB_MAX
-from dkv.protocol.operations import Malformed
+from dkv.protocol.operations import InvalidRequestError
 
 VERSION_ID_BYTES = 8  # in a cursor or a page token
 
@@ -32,8 +32,8 @@ class Cursor(NamedTuple):
 
 
 def read_cursor(packed: bytes) -> Cursor:
-    """Read a cursor from untrusted bytes. Raises `Malformed`."""
+    """Read a cursor from untrusted bytes. Raises `InvalidRequestError`."""
     version_id = int.from_bytes(packed[-VERSION_ID_BYTES:])
     if len(packed) < VERSION_ID_BYTES or not SUB_MAX - 1 <= version_id <= INT_MAX:
-        raise Malformed(Code.BAD_REQUEST, "`cursor` is not the cursor of a watch")
+        raise InvalidRequestError(Code.BAD_REQUEST, "`cursor` is not the cursor of a watch")
     return Cursor(packed[:-VERSION_ID_BYTES], version_id)

@@ -20,7 +20,7 @@ from dkv.limits import (
     REQUEST_TTL_MS_MAX,
 )
 from dkv.packing import NotMsgpack, Unpacker, new, pack, unpack, unpack_fast
-from dkv.protocol.operations import Malformed
+from dkv.protocol.operations import InvalidRequestError
 
 PROTOCOL = 2  # the first element of every frame
 
@@ -29,7 +29,7 @@ PROTOCOL = 2  # the first element of every frame
 Op = Any
 
 
-class Message(NamedTuple):
+class RequestMessage(NamedTuple):
     """A client's message. `first` is the sequence number of its first operation in the session."""
 
     id: int
@@ -85,7 +85,7 @@ class ArrayLimit:
         return items
 
 
-def read_message(frame: bytes) -> tuple[int, Message | Malformed]:
+def read_message(frame: bytes) -> tuple[int, RequestMessage | InvalidRequestError]:
     """Read a client's frame: the message's id, and the message or what is wrong with it. Its
     operations are not checked yet, and there is at least one. Raises `Unanswerable`."""
     arrays_max = _ARRAYS_MAX if len(frame) <= MESSAGE_BYTES_MAX else _ARRAYS_OF_ONE
@@ -122,18 +122,18 @@ def read_message(frame: bytes) -> tuple[int, Message | Malformed]:
             and type(ops) is tuple
             and ops
         ):
-            return number, new(Message, (number, *fields))
+            return number, new(RequestMessage, (number, *fields))
     return number, _what_is_wrong(fields)
 
 
-def _why_unreadable(size: int) -> Malformed:
+def _why_unreadable(size: int) -> InvalidRequestError:
     if size > MESSAGE_BYTES_MAX:
         message = f"a message of more than {MESSAGE_BYTES_MAX} bytes has one operation"
-        return Malformed(Code.TOO_LARGE, message)
+        return InvalidRequestError(Code.TOO_LARGE, message)
     message = (
         f"a message is msgpack without maps, of at most {OPERATIONS_PER_MESSAGE_MAX} operations"
     )
-    return Malformed(Code.BAD_REQUEST, message)
+    return InvalidRequestError(Code.BAD_REQUEST, message)
 
 
 def refuse_type(*_value: Any) -> None:
@@ -188,12 +188,12 @@ def peek_user(frame: bytes) -> str:
     return user if type(user) is str else ""
 
 
-def _what_is_wrong(fields: list[Any]) -> Malformed:
+def _what_is_wrong(fields: list[Any]) -> InvalidRequestError:
     for (name, most), value in zip(_FIELDS, fields, strict=False):
         if type(value) is not int or not 0 <= value <= most:
-            return Malformed(Code.BAD_REQUEST, f"`{name}` must be between 0 and {most}")
+            return InvalidRequestError(Code.BAD_REQUEST, f"`{name}` must be between 0 and {most}")
     message = "a message is [2, id, session, first, lowest, ttl_ms, [operation, …]]"
-    return Malformed(Code.BAD_REQUEST, message)
+    return InvalidRequestError(Code.BAD_REQUEST, message)
 
 
 class Reply(NamedTuple):

@@ -100,7 +100,7 @@ class OperationKind(NamedTuple):
         return self.route == "write" or (self.route == "lead" and self.name != "member_list")
 
 
-class Malformed(Exception):
+class InvalidRequestError(Exception):
     """An operation or a message is refused: the error code, and a sentence that says what is
     wrong."""
 
@@ -435,6 +435,6 @@ def end_of_prefix(prefix: bytes) -> bytes:
 
 
 def check_range(start: bytes, end: bytes) -> None:
-    """Raise `Malformed` if no key can be in this range."""
+    """Raise `InvalidRequestError` if no key can be in this range."""
     if end and end <= start:
-        raise Malformed(Code.BAD_REQUEST, "`end` must be beyond `start`")
+        raise InvalidRequestError(Code.BAD_REQUEST, "`end` must be beyond `start`")

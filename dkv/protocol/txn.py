@@ -15,7 +15,7 @@ from dkv.limits import INT_MAX, KIB, MESSAGE_BYTES_MAX, TXN_DEPTH_MAX, TXN_LIST_
 from dkv.packing import UNPACK_ERRORS, NotMsgpack, Unpacker, pack, unpack
 from dkv.protocol.checking import Checker
 from dkv.protocol.frames import ArrayLimit, Op, refuse_type
-from dkv.protocol.operations import Malformed, check_range
+from dkv.protocol.operations import InvalidRequestError, check_range
 
 TARGETS: dict[str, Any] = {"value": bytes} | dict.fromkeys(
     ("version", "created", "revision", "lease", "count"), int
@@ -109,7 +109,7 @@ def pack_txn(txn: Txn) -> bytes:
 
 
 def read_txn(body: bytes, checker: Checker) -> Txn:
-    """Read a body from untrusted bytes. Raises `Malformed`."""
+    """Read a body from untrusted bytes. Raises `InvalidRequestError`."""
     return _read(body, checker, 1, [0, 0])
 
 
@@ -119,7 +119,7 @@ def _read(body: bytes, checker: Checker, depth: int, counts: list[int]) -> Txn:
     counts[0] += len(compares)
     counts[1] += len(then) + len(otherwise)
     if max(counts) > TXN_PARTS_MAX or depth > TXN_DEPTH_MAX:
-        raise Malformed(Code.TXN_TOO_LARGE, _TOO_LARGE)
+        raise InvalidRequestError(Code.TXN_TOO_LARGE, _TOO_LARGE)
     for compare in compares:
         _check_compare(compare)
     ops = [*then, *otherwise]
@@ -147,10 +147,10 @@ def _unpack(body: bytes) -> tuple[Any, Any, Any]:
         )
     except NotMsgpack as error:
         if _has_long_list(body):
-            raise Malformed(Code.TXN_TOO_LARGE, _TOO_LARGE) from error
-        raise Malformed(Code.BAD_REQUEST, _SHAPE) from error
+            raise InvalidRequestError(Code.TXN_TOO_LARGE, _TOO_LARGE) from error
+        raise InvalidRequestError(Code.BAD_REQUEST, _SHAPE) from error
     if type(found) is not tuple or [*map(type, found)] != [tuple] * 3:
-        raise Malformed(Code.BAD_REQUEST, _SHAPE)
+        raise InvalidRequestError(Code.BAD_REQUEST, _SHAPE)
     return found
 
 
@@ -175,17 +175,19 @@ def _check_compare(compare: Any) -> None:
         message = (
             "a compare is [target, relation, operand, key], or has start and end instead of key"
         )
-        raise Malformed(Code.BAD_REQUEST, message)
+        raise InvalidRequestError(Code.BAD_REQUEST, message)
     target, relation, operand, *keys = compare
     if target not in TARGETS or relation not in RELATIONS:
         message = f"a compare has one of {', '.join(TARGETS)}, and one of {' '.join(RELATIONS)}"
-        raise Malformed(Code.UNSUPPORTED, message)
+        raise InvalidRequestError(Code.UNSUPPORTED, message)
     if type(operand) is not TARGETS[target] or (target != "value" and not 0 <= operand <= INT_MAX):
         kind = "a bin" if target == "value" else "an integer that is not negative"
-        raise Malformed(Code.BAD_REQUEST, f"`{target}` must be compared with {kind}")
+        raise InvalidRequestError(Code.BAD_REQUEST, f"`{target}` must be compared with {kind}")
     for key in keys:
         if type(key) is not bytes or len(key) > _KEY_BYTES_MAX or keys == [b""]:
-            raise Malformed(Code.BAD_REQUEST, "a compare needs a key, or start and end, as bins")
+            raise InvalidRequestError(
+                Code.BAD_REQUEST, "a compare needs a key, or start and end, as bins"
+            )
     if len(keys) == 2:
         check_range(*keys)
 
@@ -194,10 +196,10 @@ def _check_inside(op: Op) -> None:
     """Refuse what an operation may do only outside a transaction."""
     name = op[0]
     if name not in _ALLOWED:
-        raise Malformed(Code.BAD_REQUEST, f"{name} cannot be part of a transaction")
+        raise InvalidRequestError(Code.BAD_REQUEST, f"{name} cannot be part of a transaction")
     if name in ("list", "delete_range"):
         start, end, limit, token = (*op, None, None, None, None)[1:5]  # `arguments_of` is slow
         check_range(start or b"", end or b"")
         if token or (name == "delete_range" and limit):
             message = "in a transaction, list has no `token` and delete_range has no `limit`"
-            raise Malformed(Code.BAD_REQUEST, message)
+            raise InvalidRequestError(Code.BAD_REQUEST, message)

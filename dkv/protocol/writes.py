@@ -10,7 +10,7 @@ from dkv.errors import Code
 from dkv.limits import CONDITION_BYTES_MAX
 from dkv.protocol.checking import Checker
 from dkv.protocol.frames import Op
-from dkv.protocol.operations import TABLE, Malformed
+from dkv.protocol.operations import TABLE, InvalidRequestError
 from dkv.protocol.txn import Traits, Txn, copies, parts_within, read_txn, traits_of
 
 UNKNOWN = "unknown"  # the name of every operation that the table does not have
@@ -31,7 +31,7 @@ def name_of(op: Any) -> str:
 
 def traits_of_writes(ops: tuple[Op, ...], newest: Checker) -> Traits:
     """Return what the writes of a request may do at any feature level; `newest` checks by the
-    highest one. Raises `Malformed` if one of several must be alone, or if the only one is invalid.
+    highest one. Raises `InvalidRequestError` if one of several must be alone, or if the only one is invalid.
 
     The log holds every byte of a request, whatever comes of it. So a request also needs space if it
     has an invalid operation, or transactions that carry much more than the keys that they
@@ -52,7 +52,7 @@ def traits_of_writes(ops: tuple[Op, ...], newest: Checker) -> Traits:
                 carried += 0 if traits.grows else len(op[1]) - _deleted_key_bytes(txn)
             else:
                 traits = Traits(grows=kind.grows, is_heavy=copies(op))
-        except Malformed:
+        except InvalidRequestError:
             if len(ops) == 1:
                 raise
             grows = True
@@ -62,7 +62,7 @@ def traits_of_writes(ops: tuple[Op, ...], newest: Checker) -> Traits:
         if len(ops) == 1:
             return traits if traits.grows == grows else traits._replace(grows=grows)
         if traits.is_alone:
-            raise Malformed(Code.BAD_REQUEST, _ALONE)
+            raise InvalidRequestError(Code.BAD_REQUEST, _ALONE)
         revokes |= traits.revokes
         parts += traits.parts
     if parts:

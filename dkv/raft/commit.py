@@ -3,7 +3,7 @@
 from operator import attrgetter
 
 from dkv.messages.address import Peer
-from dkv.messages.messages import Appended
+from dkv.messages.messages import AppendAccepted
 from dkv.raft import reads
 from dkv.raft.core import Raft
 from dkv.raft.quorum import majority_value
@@ -12,24 +12,24 @@ from dkv.raft.roles import Leader
 _match_of = attrgetter("match")
 
 
-def count_appended(raft: Raft, lead: Leader, peer: Peer, letter: Appended) -> None:
+def count_appended(raft: Raft, lead: Leader, peer: Peer, msg: AppendAccepted) -> None:
     """Count a member's acknowledgement."""
     progress = lead.progress_of(peer)
-    if progress is None or letter.index > raft.tail.last.index:
+    if progress is None or msg.index > raft.tail.last.index:
         return
-    checksum = raft.tail.checksum_at(letter.index)
-    if checksum is not None and checksum != letter.checksum:
+    checksum = raft.tail.checksum_at(msg.index)
+    if checksum is not None and checksum != msg.checksum:
         # The next Append has this leader's checksum there; the member compares it and stops.
         raft.counters.add("acknowledgements_diverged")
-        progress.probe_from(letter.index + 1)
+        progress.probe_from(msg.index + 1)
         return
     progress.heard_us = raft.now.us
-    sent_us = progress.acknowledged(peer.disk, letter.index)
+    sent_us = progress.acknowledged(peer.disk, msg.index)
     if sent_us is not None:
         raft.appends.add(raft.now.us - sent_us)
-    if letter.index >= min(raft.commit, lead.released):
+    if msg.index >= min(raft.commit, lead.released):
         progress.caught_up_us = raft.now.us
-    if letter.index > raft.commit:
+    if msg.index > raft.commit:
         _advance_commit(raft, lead)
 
 

@@ -127,7 +127,7 @@ class Configuration:
         return any(record.disk == disk for record in self.removed)
 
 
-def founders(names: Iterable[str]) -> Configuration:
+def initial_members(names: Iterable[str]) -> Configuration:
     """The configuration of a cluster that has not formed."""
     return Configuration(tuple(MemberRecord(name) for name in sorted(names)))
 

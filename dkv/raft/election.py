@@ -10,7 +10,14 @@ from dkv.errors import Code
 from dkv.limits import NEVER_US
 from dkv.messages.address import Peer
 from dkv.messages.entries import Kind
-from dkv.messages.messages import PreVote, PreVoted, Refused, RequestVote, TakeOver, Voted
+from dkv.messages.messages import (
+    PreVote,
+    PreVoteResponse,
+    Refused,
+    RequestVote,
+    TimeoutNow,
+    VoteResponse,
+)
 from dkv.raft import formation, leader, replication
 from dkv.raft.core import Raft
 from dkv.raft.roles import Candidate, Follower, Leader, PreCandidate, Role
@@ -59,7 +66,7 @@ def campaign(raft: Raft, *, is_transfer: bool = False) -> None:
     again_us = raft.now.us + raft.timing.heartbeat_us if is_transfer else NEVER_US
     raft.role = Candidate(raft.now.us + raft.draw_timeout(), request, again_us)
     sealed = [(peer, request) for peer in _other_voters(raft)]
-    raft.write(sealed=(*sealed, (raft.me, Voted(raft.term, True))))
+    raft.write(sealed=(*sealed, (raft.me, VoteResponse(raft.term, True))))
 
 
 def ask_again(raft: Raft, role: Candidate) -> None:
@@ -102,17 +109,17 @@ def _other_voters(raft: Raft) -> list[Peer]:
     return [raft.peer(name) for name in raft.config.voters if name != raft.name]
 
 
-def count_pre_vote(raft: Raft, role: PreCandidate, peer: Peer, letter: PreVoted) -> None:
-    if letter.asked == raft.term + 1 and role.count(raft.config, peer, letter.granted):
+def count_pre_vote(raft: Raft, role: PreCandidate, peer: Peer, msg: PreVoteResponse) -> None:
+    if msg.asked == raft.term + 1 and role.count(raft.config, peer, msg.granted):
         campaign(raft)
 
 
-def count_vote(raft: Raft, role: Candidate, peer: Peer, letter: Voted) -> None:
-    if role.count(raft.config, peer, letter.granted):
+def count_vote(raft: Raft, role: Candidate, peer: Peer, msg: VoteResponse) -> None:
+    if role.count(raft.config, peer, msg.granted):
         _become_leader(raft, role.votes)
 
 
-def take_over(raft: Raft, role: Follower, peer: Peer, _letter: TakeOver) -> None:
+def take_over(raft: Raft, role: Follower, peer: Peer, _letter: TimeoutNow) -> None:
     """The leader of this term transfers its leadership to this node (thesis §3.10)."""
     is_leader = peer != raft.me and (role.leader is None or role.leader.name == peer.name)
     if is_leader and raft.config.is_formed and raft.config.counts(raft.name, raft.disk):
@@ -127,12 +134,12 @@ def _may_vote(raft: Raft) -> bool:
     return raft.config.is_formed or not raft.joining
 
 
-def _is_fit(raft: Raft, peer: Peer, letter: PreVote | RequestVote) -> bool:
+def _is_fit(raft: Raft, peer: Peer, msg: PreVote | RequestVote) -> bool:
     """Whether a candidate's log has all entries that this node may have acknowledged (§5.4.1), and
     all that the candidate's own disk is known to have held."""
     last = raft.tail.last
-    is_as_new = (letter.last_term, letter.last_index) >= (last.term, last.index)
-    return is_as_new and letter.last_index >= raft.acknowledged.of(peer.disk)
+    is_as_new = (msg.last_term, msg.last_index) >= (last.term, last.index)
+    return is_as_new and msg.last_index >= raft.acknowledged.of(peer.disk)
 
 
 def hears_a_leader(raft: Raft, role: Role) -> bool:
@@ -145,28 +152,28 @@ def hears_a_leader(raft: Raft, role: Role) -> bool:
     return False
 
 
-def answer_pre_vote(raft: Raft, role: Role, peer: Peer, letter: PreVote) -> None:
+def answer_pre_vote(raft: Raft, role: Role, peer: Peer, msg: PreVote) -> None:
     """If the asker lacks entries that a follower has, the follower campaigns at once: the last
     leader may have sent them to a bare majority."""
     is_led = isinstance(role, Leader) or hears_a_leader(raft, role)
-    is_free = letter.term > raft.term and not is_led and _may_vote(raft)
-    granted = is_free and _is_fit(raft, peer, letter)
-    is_ahead = (raft.tail.last.term, raft.tail.last.index) > (letter.last_term, letter.last_index)
+    is_free = msg.term > raft.term and not is_led and _may_vote(raft)
+    granted = is_free and _is_fit(raft, peer, msg)
+    is_ahead = (raft.tail.last.term, raft.tail.last.index) > (msg.last_term, msg.last_index)
     if isinstance(role, Follower) and is_free and is_ahead and _may_campaign(raft):
         role.deadline = raft.now.us
-    raft.post(peer, PreVoted(raft.term, letter.term, granted, raft.known_acknowledged))
+    raft.post(peer, PreVoteResponse(raft.term, msg.term, granted, raft.known_acknowledged))
 
 
-def answer_vote(raft: Raft, role: Role, peer: Peer, letter: RequestVote) -> None:
+def answer_vote(raft: Raft, role: Role, peer: Peer, msg: RequestVote) -> None:
     """One vote per term, saved before it is sent. A pre-candidate has not voted for itself, so it
     answers as a follower."""
     if isinstance(role, PreCandidate):
         become_follower(raft, raft.term)
     voter = raft.role
     is_free = isinstance(voter, Follower) and not voter.leader and raft.vote in (0, peer.disk)
-    if is_free and _is_fit(raft, peer, letter) and _may_vote(raft):
+    if is_free and _is_fit(raft, peer, msg) and _may_vote(raft):
         raft.vote = peer.disk
         voter.deadline = raft.now.us + raft.draw_timeout()
-        raft.write(sealed=((peer, Voted(raft.term, True)),))
+        raft.write(sealed=((peer, VoteResponse(raft.term, True)),))
     else:
-        raft.post(peer, Voted(raft.term, False))
+        raft.post(peer, VoteResponse(raft.term, False))

@@ -3,32 +3,32 @@ leader's answers back (thesis §6.2)."""
 
 from dkv.errors import Code
 from dkv.messages.address import GATEWAY, Peer
-from dkv.messages.messages import Propose, ReadAt, ReadIndex, Refused
+from dkv.messages.messages import Propose, ReadIndex, ReadIndexResponse, Refused
 from dkv.packing import new
 from dkv.raft.core import SPACE_CRITICAL, Raft
 from dkv.raft.roles import Follower, Role
 
 
-def forward_proposal(raft: Raft, role: Role, peer: Peer, letter: Propose) -> None:
+def forward_proposal(raft: Raft, role: Role, peer: Peer, msg: Propose) -> None:
     """Refuse a proposal if this node's disk takes no entries: then it would never learn the result.
     The refusal is definite."""
     if peer != raft.me or role.leader is None:
-        _refuse(raft, peer, letter.batch)
+        _refuse(raft, peer, msg.batch)
     elif raft.space >= SPACE_CRITICAL:
-        raft.post(GATEWAY, Refused(letter.batch, Code.DISK_LOW))
+        raft.post(GATEWAY, Refused(msg.batch, Code.DISK_LOW))
     else:
-        fields = letter.batch, letter.ttl_ms, role.round, letter.grows, letter.requests
+        fields = msg.batch, msg.ttl_ms, role.round, msg.grows, msg.requests
         raft.out.append((role.leader, new(Propose, fields)))
 
 
-def forward_read(raft: Raft, role: Role, peer: Peer, letter: ReadIndex) -> None:
+def forward_read(raft: Raft, role: Role, peer: Peer, msg: ReadIndex) -> None:
     """This node's term confirms the leader, unless its disk may have been put back: such a disk
     forgets its votes."""
     if peer != raft.me or role.leader is None:
-        _refuse(raft, peer, letter.batch)
+        _refuse(raft, peer, msg.batch)
     else:
         term = raft.term if type(role) is Follower and role.is_disk_checked else 0
-        raft.out.append((role.leader, new(ReadIndex, (letter.batch, term))))
+        raft.out.append((role.leader, new(ReadIndex, (msg.batch, term))))
 
 
 def _refuse(raft: Raft, peer: Peer, batch: int) -> None:
@@ -39,15 +39,15 @@ def _refuse(raft: Raft, peer: Peer, batch: int) -> None:
         raft.post(peer, Refused(batch, Code.NOT_LEADER))
 
 
-def return_read_index(raft: Raft, _role: Role, _peer: Peer, letter: ReadAt) -> None:
+def return_read_index(raft: Raft, _role: Role, _peer: Peer, msg: ReadIndexResponse) -> None:
     """Pass the answer on. If this node's disk takes no entries and the index is beyond its log,
     refuse the reads, because the state would never get there."""
-    if raft.space >= SPACE_CRITICAL and letter.index > raft.tail.last.index:
-        raft.post(GATEWAY, Refused(letter.batch, Code.DISK_LOW))
+    if raft.space >= SPACE_CRITICAL and msg.index > raft.tail.last.index:
+        raft.post(GATEWAY, Refused(msg.batch, Code.DISK_LOW))
     else:
-        raft.post(GATEWAY, letter)
+        raft.post(GATEWAY, msg)
 
 
-def return_refusal(raft: Raft, _role: Role, _peer: Peer, letter: Refused) -> None:
-    if letter.batch:  # no gateway uses 0
-        raft.post(GATEWAY, letter)
+def return_refusal(raft: Raft, _role: Role, _peer: Peer, msg: Refused) -> None:
+    if msg.batch:  # no gateway uses 0
+        raft.post(GATEWAY, msg)

@@ -33,11 +33,11 @@ class MachineFeed:
             self.fetching = self.handed + 1
             out.append((LOG, Fetch(self.fetching, limit)))
 
-    def hand_over_fetched(self, letter: Fetched, limit: int, out: Outbox) -> None:
+    def hand_over_fetched(self, msg: Fetched, limit: int, out: Outbox) -> None:
         """Pass on entries through `limit` that the log has read, if they are the next ones."""
-        if self.fetching and letter.first == self.fetching:
+        if self.fetching and msg.first == self.fetching:
             self.fetching = 0
-            entries = tuple(e for e in letter.entries if self.handed < e.index <= limit)
+            entries = tuple(e for e in msg.entries if self.handed < e.index <= limit)
             if entries and entries[0].index == self.handed + 1:
                 self._apply(entries, out)
 

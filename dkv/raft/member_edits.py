@@ -1,6 +1,6 @@
 """Membership changes as values: each function returns the members after a change.
 
-`Impossible` is raised for a change that no leader could make. `membership_rules` decides whether
+`MembershipError` is raised for a change that no leader could make. `membership_rules` decides whether
 now is the time for one.
 """
 
@@ -12,7 +12,7 @@ from dkv.limits import MEMBERS_MAX
 from dkv.raft.configuration import REMOVED_MAX, Configuration, MemberRecord
 
 
-class Impossible(Exception):
+class MembershipError(Exception):
     """A change that cannot be made. Has an error code and a sentence for people."""
 
     def __init__(self, code: Code, message: str) -> None:
@@ -37,19 +37,19 @@ def _record(config: Configuration, name: str) -> MemberRecord:
     record = config.record(name)
     if record is None:
         known = ", ".join(config.names)
-        raise Impossible(Code.NO_SUCH_MEMBER, f"{name} is no member; the members are {known}")
+        raise MembershipError(Code.NO_SUCH_MEMBER, f"{name} is no member; the members are {known}")
     return record
 
 
 def invite(config: Configuration, record: MemberRecord) -> Change:
     """Add a member that has not come yet: without a disk and a vote."""
     if not is_name(record.name):
-        raise Impossible(Code.BAD_REQUEST, f"{record.name!r} cannot be a node's name")
+        raise MembershipError(Code.BAD_REQUEST, f"{record.name!r} cannot be a node's name")
     if config.record(record.name) is not None:
-        raise Impossible(Code.ALREADY_MEMBER, f"{record.name} is a member already")
+        raise MembershipError(Code.ALREADY_MEMBER, f"{record.name} is a member already")
     if len(config.records) >= MEMBERS_MAX:
         message = f"a cluster has at most {MEMBERS_MAX} members, and this one has them"
-        raise Impossible(Code.MEMBERS_FULL, message)
+        raise MembershipError(Code.MEMBERS_FULL, message)
     return _with(config, record._replace(disk=0, voting=False))
 
 
@@ -59,10 +59,12 @@ def join(config: Configuration, joiner: MemberRecord, *, is_heard: bool = False)
     record = config.record(joiner.name)
     if record is None:
         message = f"{joiner.name} is no member and was not invited"
-        raise Impossible(Code.NOT_INVITED, f"{message}: `dkvctl member add {joiner.name}`")
+        raise MembershipError(Code.NOT_INVITED, f"{message}: `dkvctl member add {joiner.name}`")
     if config.has_removed(joiner.disk):
         message = f"the disk of {joiner.name} was removed from this cluster: it must begin empty"
-        raise Impossible(Code.NO_SUCH_MEMBER, message)  # at this code, the node takes a new disk
+        raise MembershipError(
+            Code.NO_SUCH_MEMBER, message
+        )  # at this code, the node takes a new disk
     gone: tuple[MemberRecord, ...] = ()
     if record.disk not in (0, joiner.disk):
         if record.voting and not record.is_replaceable:
@@ -70,9 +72,11 @@ def join(config: Configuration, joiner: MemberRecord, *, is_heard: bool = False)
                 f"{joiner.name} is a member with another disk than the one that has come now. If "
                 f"the old one is lost: `dkvctl member replace {joiner.name}`"
             )
-            raise Impossible(Code.ANOTHER_DISK, message)
+            raise MembershipError(Code.ANOTHER_DISK, message)
         if is_heard:
-            raise Impossible(Code.CHANGE_PENDING, f"another disk of {joiner.name} is still at work")
+            raise MembershipError(
+                Code.CHANGE_PENDING, f"another disk of {joiner.name} is still at work"
+            )
         gone = (record,)
         record = record._replace(voting=False)
     new = _updated(record, joiner)._replace(disk=joiner.disk)
@@ -100,7 +104,7 @@ def promote(config: Configuration, name: str) -> Change:
     record = _record(config, name)
     if record.voting or not record.disk:
         what = "votes already" if record.voting else "has not come yet"
-        raise Impossible(Code.NOT_A_LEARNER, f"{name} {what}")
+        raise MembershipError(Code.NOT_A_LEARNER, f"{name} {what}")
     return _with(config, record._replace(voting=True, promote=False))
 
 
@@ -109,7 +113,9 @@ def remove(config: Configuration, name: str) -> Change:
     gone = _record(config, name)
     records = tuple(record for record in config.records if record is not gone)
     if not any(record.voting for record in records):
-        raise Impossible(Code.QUORUM_AT_RISK, f"{name} is the last voter: nobody would be left")
+        raise MembershipError(
+            Code.QUORUM_AT_RISK, f"{name} is the last voter: nobody would be left"
+        )
     removed = (*config.removed, gone) if gone.disk else config.removed
     return Change(records, removed[-REMOVED_MAX:])
 

@@ -7,48 +7,50 @@ write (`dkv.health`).
 
 from contextlib import suppress
 
-from dkv.errors import Code, Disowned, ExitCode
+from dkv.errors import Code, EvictedError, ExitCode
 from dkv.health import quorum_problem
 from dkv.limits import PROMOTE_GAP_ENTRIES
 from dkv.messages.entries import Kind
 from dkv.raft import leader, member_edits
 from dkv.raft.configuration import pack_change
 from dkv.raft.core import Raft
-from dkv.raft.member_edits import Change, Impossible
+from dkv.raft.member_edits import Change, MembershipError
 from dkv.raft.member_health import health_of, is_alive
 from dkv.raft.progress import Progress
 from dkv.raft.roles import Leader
 
 
 def make(raft: Raft, lead: Leader, change: Change, level: int = 0) -> None:
-    """Append the change, or raise `Impossible`. `level` is the feature level; 0: it stays."""
+    """Append the change, or raise `MembershipError`. `level` is the feature level; 0: it stays."""
     check_time(raft, lead)
     raft.counters.add("member_changes")
     leader.append(raft, lead, Kind.MEMBERS, pack_change(*change, level or raft.config.level))
 
 
 def check_time(raft: Raft, lead: Leader) -> None:
-    """Raises `Impossible` unless a change may be made now."""
+    """Raises `MembershipError` unless a change may be made now."""
     config = raft.config
     if not raft.is_open:
-        raise Impossible(Code.FORMING, "the cluster is still forming")
+        raise MembershipError(Code.FORMING, "the cluster is still forming")
     if raft.commit < lead.first:
         message = "this leader is new: nothing of its own term is committed yet"
-        raise Impossible(Code.CHANGE_PENDING, message)
+        raise MembershipError(Code.CHANGE_PENDING, message)
     if config.index > raft.commit:
         message = f"the previous change, entry {config.index}, is not committed yet"
-        raise Impossible(Code.CHANGE_PENDING, message)
+        raise MembershipError(Code.CHANGE_PENDING, message)
     if lead.transferee:
-        raise Impossible(Code.NOT_LEADER, f"{raft.name} transfers leadership to {lead.transferee}")
+        raise MembershipError(
+            Code.NOT_LEADER, f"{raft.name} transfers leadership to {lead.transferee}"
+        )
 
 
 def check_quorum(raft: Raft, lead: Leader, change: Change, *, force: bool) -> None:
-    """Raise `Impossible` if the change would stop writes, unless it is forced."""
+    """Raise `MembershipError` if the change would stop writes, unless it is forced."""
     before = {name: health_of(raft, lead, name) for name in raft.config.voters}
     after = {r.name: health_of(raft, lead, r.name) for r in change.records if r.voting}
     problem = quorum_problem(before, after)
     if problem and not force:
-        raise Impossible(Code.QUORUM_AT_RISK, f"afterwards {problem}")
+        raise MembershipError(Code.QUORUM_AT_RISK, f"afterwards {problem}")
 
 
 def is_close(raft: Raft, progress: Progress) -> bool:
@@ -78,7 +80,7 @@ def make_due_change(raft: Raft, lead: Leader) -> None:
     for record in config.records:
         is_wanted = record.promote and not record.voting and record.name in lead.progress
         if is_wanted and is_close(raft, lead.progress[record.name]):
-            with suppress(Impossible):
+            with suppress(MembershipError):
                 change = member_edits.promote(config, record.name)
                 check_quorum(raft, lead, change, force=False)
                 make(raft, lead, change)
@@ -86,13 +88,13 @@ def make_due_change(raft: Raft, lead: Leader) -> None:
     # A disk that acknowledges the entry that made it replaceable is not lost: keep it.
     for record in config.records:
         if record.is_replaceable and lead.progress[record.name].match >= config.index:
-            with suppress(Impossible):
+            with suppress(MembershipError):
                 make(raft, lead, member_edits.withdraw_replacement(config, record.name))
                 return
     # Raise the feature level to what all members offer.
     is_behind = config.level < raft.settings.offered.level
     if is_behind and (level := common_level(raft, lead)) > config.level:
-        with suppress(Impossible):
+        with suppress(MembershipError):
             make(raft, lead, Change(config.records, config.removed), level)
 
 
@@ -107,8 +109,8 @@ def end_if_removed(raft: Raft) -> None:
         raft.leaving_us = raft.now.us + 2 * raft.timing.heartbeat_us  # to send its last letters
 
 
-def removal(name: str, index: int) -> Disowned:
-    return Disowned(
+def removal(name: str, index: int) -> EvictedError:
+    return EvictedError(
         ExitCode.REMOVED,
         f"{name} was removed from its cluster (entry {index}). To bring it back, type `dkvctl "
         f"member add {name}`",

@@ -6,15 +6,15 @@ from dkv.limits import NEVER_US, first_within
 from dkv.messages.address import Local, Peer
 from dkv.messages.entries import Entry, entry_bytes
 from dkv.messages.messages import (
-    Append,
+    AppendEntries,
+    AppendRejected,
     Commit,
     Fetch,
     Fetched,
     Heartbeat,
-    HeartbeatAcked,
+    HeartbeatResponse,
     Held,
     LeaderHeard,
-    Mismatched,
 )
 from dkv.packing import new
 from dkv.raft import member_health, reads, snapshots
@@ -87,13 +87,13 @@ def _send_what_is_new(raft: Raft, progress: Progress) -> None:
         _send_append(raft, progress, checksum, entries, size)
 
 
-def send_fetched(raft: Raft, lead: Leader, letter: Fetched) -> None:
+def send_fetched(raft: Raft, lead: Leader, msg: Fetched) -> None:
     """Send entries that the log has read to the members that need them."""
     for progress in lead.progress.values():
-        if progress.fetching != letter.first:
+        if progress.fetching != msg.first:
             continue
         progress.fetching = 0
-        held = [e for e in letter.entries if _is_mine(raft, e)]
+        held = [e for e in msg.entries if _is_mine(raft, e)]
         prev = progress.next - 1
         checksum = raft.tail.checksum_at(prev)
         if checksum is None and held and held[0].index == prev:
@@ -122,7 +122,7 @@ def _send_append(
     term = raft.tail.term_at(prev)
     sent = tuple(map(_fields_of, entries))
     fields = (raft.term, prev, term, prev_checksum, sent, commit, progress.holds, raft.min_match)
-    raft.out.append((progress.peer, new(Append, fields)))
+    raft.out.append((progress.peer, new(AppendEntries, fields)))
     progress.commit_sent = commit
     progress.asked_us = raft.now.us
     if entries:
@@ -190,36 +190,36 @@ def _send_heartbeat(
 
 
 # -- what members answer -------------------------------------------------------------------------
-def go_back(raft: Raft, lead: Leader, peer: Peer, letter: Mismatched) -> None:
+def go_back(raft: Raft, lead: Leader, peer: Peer, msg: AppendRejected) -> None:
     """The member's log differs before the entries that were sent: go back by one term per round
     trip (§5.3)."""
     progress = lead.progress_of(peer)
     if progress is None:
         return
     progress.heard_us = raft.now.us
-    if letter.prev_index <= progress.match or letter.prev_index >= progress.next:
+    if msg.prev_index <= progress.match or msg.prev_index >= progress.next:
         raft.counters.add("mismatches_stale")
         return
     base = raft.tail.base.index
-    place = max(raft.tail.find(letter.hint_index, letter.hint_term), base)
-    progress.probe_from(min(place, letter.last_index, letter.prev_index - 1) + 1)
+    place = max(raft.tail.find(msg.hint_index, msg.hint_term), base)
+    progress.probe_from(min(place, msg.last_index, msg.prev_index - 1) + 1)
 
 
-def count_heartbeat(raft: Raft, lead: Leader, peer: Peer, letter: HeartbeatAcked) -> None:
+def count_heartbeat(raft: Raft, lead: Leader, peer: Peer, msg: HeartbeatResponse) -> None:
     progress = lead.progress_of(peer)
     if progress is None:
         return
     progress.heard_us = raft.now.us
     if progress.match >= raft.commit:
         progress.caught_up_us = raft.now.us
-    if letter.space != progress.space:
-        progress.space = letter.space
+    if msg.space != progress.space:
+        progress.space = msg.space
         lead.others_space = lead.space_of_others()
-    progress.bootstraps_alone = letter.bootstraps_alone
-    progress.stalled = letter.stalled[:_PART_LENGTH_MAX]
+    progress.bootstraps_alone = msg.bootstraps_alone
+    progress.stalled = msg.stalled[:_PART_LENGTH_MAX]
     progress.release_boot = peer.boot
-    if progress.release != (letter.level, letter.version):
-        progress.release = Release(letter.level, letter.version[:_VERSION_LENGTH_MAX])
-    progress.round = max(progress.round, min(letter.round, lead.round))
+    if progress.release != (msg.level, msg.version):
+        progress.release = Release(msg.level, msg.version[:_VERSION_LENGTH_MAX])
+    progress.round = max(progress.round, min(msg.round, lead.round))
     if progress.round > lead.confirmed:
         reads.confirm(raft, lead)

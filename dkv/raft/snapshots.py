@@ -7,10 +7,10 @@ from dkv.errors import ObsoleteFeatureLevel
 from dkv.messages.address import LOG, MACHINE, Peer
 from dkv.messages.entries import Position
 from dkv.messages.messages import (
-    Appended,
-    AskChunk,
+    AppendAccepted,
     Chunk,
     ChunkRead,
+    ChunkRequest,
     Installed,
     InstallSnapshot,
     ReadChunk,
@@ -33,66 +33,66 @@ def offer(raft: Raft, progress: Progress) -> None:
     raft.post(progress.peer, InstallSnapshot(raft.term, raft.snapshot_index, raft.config.level))
 
 
-def read_chunk(raft: Raft, lead: Leader, peer: Peer, letter: AskChunk) -> None:
+def read_chunk(raft: Raft, lead: Leader, peer: Peer, msg: ChunkRequest) -> None:
     """Let the state machine read a chunk. Ignore requests from members that this leader is not
     sending a snapshot to; they were meant for an earlier leader."""
     progress = lead.progress_of(peer)
     if progress is not None and progress.installing:
         progress.heard_us = progress.asked_us = raft.now.us
         packed = pack_configuration(raft.config_history.settled)
-        raft.post(MACHINE, ReadChunk(peer.name, packed, **letter._asdict()))
+        raft.post(MACHINE, ReadChunk(peer.name, packed, **msg._asdict()))
 
 
-def send_chunk(raft: Raft, lead: Leader, _me: Peer, letter: ChunkRead) -> None:
+def send_chunk(raft: Raft, lead: Leader, _me: Peer, msg: ChunkRead) -> None:
     """Send a member the chunk that the state machine has read."""
-    progress = lead.progress.get(letter.member)
+    progress = lead.progress.get(msg.member)
     if progress is not None and progress.installing:
         progress.asked_us = raft.now.us
-        raft.counters.add("snapshot_chunk_bytes", len(letter.chunk.versions))
-        raft.post(progress.peer, letter.chunk)
+        raft.counters.add("snapshot_chunk_bytes", len(msg.chunk.versions))
+        raft.post(progress.peer, msg.chunk)
 
 
 # -- the member that lags ------------------------------------------------------------------------
-def answer_offer(raft: Raft, role: Follower, peer: Peer, letter: InstallSnapshot) -> None:
+def answer_offer(raft: Raft, role: Follower, peer: Peer, msg: InstallSnapshot) -> None:
     """The state machine must ask for a snapshot; it knows what it has already. If this node has the
     entries by now, tell the leader so. The leader repeats an offer that is ignored."""
     role.follow(peer, raft.now.us)
-    raft.require_level(letter.level)
-    if FIRST_LEVEL < letter.level < MIN_SUPPORTED_LEVEL:
+    raft.require_level(msg.level)
+    if FIRST_LEVEL < msg.level < MIN_SUPPORTED_LEVEL:
         raise ObsoleteFeatureLevel("the cluster's log")
     if not role.is_disk_checked:
         return  # a snapshot would hide that the disk was put back and has forgotten its promises
-    if min(raft.commit, raft.saved, raft.machine.handed) < letter.base:
-        raft.post(MACHINE, letter)
+    if min(raft.commit, raft.saved, raft.machine.handed) < msg.base:
+        raft.post(MACHINE, msg)
     else:
         _acknowledge_committed(raft, role)
 
 
-def pass_request(raft: Raft, role: Role, peer: Peer, letter: AskChunk) -> None:
+def pass_request(raft: Raft, role: Role, peer: Peer, msg: ChunkRequest) -> None:
     """Send the state machine's request for a chunk to the leader."""
     if peer == raft.me and role.leader:
-        raft.post(role.leader, letter)
+        raft.post(role.leader, msg)
 
 
-def pass_chunk(raft: Raft, role: Follower, peer: Peer, letter: Chunk) -> None:
+def pass_chunk(raft: Raft, role: Follower, peer: Peer, msg: Chunk) -> None:
     """Pass on a chunk from the present leader. One from another node comes too late."""
     if role.leader is None or peer.name != role.leader.name:
         return
     if raft.space >= SPACE_CRITICAL:
         raft.counters.add("chunks_refused_disk_critical")
         return
-    raft.post(MACHINE, letter)
+    raft.post(MACHINE, msg)
 
 
-def install(raft: Raft, role: Role, _me: Peer, letter: Installed) -> None:
+def install(raft: Raft, role: Role, _me: Peer, msg: Installed) -> None:
     """The state machine has installed a snapshot at `letter.index`. The log keeps what follows that
     entry if it holds the entry, else it is emptied."""
     tail = raft.tail
     machine = raft.machine
-    index = letter.index
+    index = msg.index
     raft.counters.add("snapshots_installed")
-    if not tail.base.index <= index <= tail.last.index or tail.term_at(index) != letter.term:
-        _empty_log(raft, letter)
+    if not tail.base.index <= index <= tail.last.index or tail.term_at(index) != msg.term:
+        _empty_log(raft, msg)
     raft.commit = max(raft.commit, index)
     raft.config_history.settle(raft.commit)
     machine.handed, machine.durable = max(machine.handed, index), max(machine.durable, index)
@@ -101,18 +101,18 @@ def install(raft: Raft, role: Role, _me: Peer, letter: Installed) -> None:
         _acknowledge_committed(raft, role)
 
 
-def _empty_log(raft: Raft, letter: Installed) -> None:
-    base = Position(letter.index, letter.term, letter.checksum)
+def _empty_log(raft: Raft, msg: Installed) -> None:
+    base = Position(msg.index, msg.term, msg.checksum)
     assert base.index > raft.machine.handed, (base, raft.machine.handed)
     raft.tail = LogTail(base, (), ())
     raft.log_size = LogSize()
-    raft.config_history = ConfigurationHistory((unpack_configuration(letter.configuration),))
+    raft.config_history = ConfigurationHistory((unpack_configuration(msg.configuration),))
     raft.configure(raft.config_history.now)
-    raft.tick = letter.tick
+    raft.tick = msg.tick
     raft.saved = raft.writes.trimmed = base.index
     raft.writes.forget_after(base.index)
     raft.machine.fetching = 0
-    raft.post(LOG, letter)
+    raft.post(LOG, msg)
 
 
 def _acknowledge_committed(raft: Raft, role: Follower) -> None:
@@ -122,4 +122,4 @@ def _acknowledge_committed(raft: Raft, role: Follower) -> None:
     checksum = raft.tail.checksum_at(index) if index >= raft.tail.base.index else None
     if role.leader and checksum is not None:
         role.verified = max(role.verified, index)
-        raft.write(sealed=((role.leader, Appended(raft.term, index, checksum)),))
+        raft.write(sealed=((role.leader, AppendAccepted(raft.term, index, checksum)),))

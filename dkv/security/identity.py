@@ -61,7 +61,7 @@ def load_certificate(
         raise
 
 
-def certificates_beside(folder: Path, trust: Trust) -> tuple[dict[str, Certificate], list[str]]:
+def certificates_beside(directory: Path, trust: Trust) -> tuple[dict[str, Certificate], list[str]]:
     """Return the newest node certificate of each name in a folder, whatever its dates, and the
     reasons why other files were ignored.
 
@@ -70,9 +70,9 @@ def certificates_beside(folder: Path, trust: Trust) -> tuple[dict[str, Certifica
     found: dict[str, Certificate] = {}
     passed_over = []
     try:
-        paths = sorted(folder.glob("*.cert"))
+        paths = sorted(directory.glob("*.cert"))
     except OSError as error:
-        raise CertificateError(f"{folder} cannot be read: {error.strerror}") from error
+        raise CertificateError(f"{directory} cannot be read: {error.strerror}") from error
     for path in paths:
         try:
             certificate = trust.read(read_file(path), str(path), None, ROLES)
@@ -85,12 +85,12 @@ def certificates_beside(folder: Path, trust: Trust) -> tuple[dict[str, Certifica
     return found, passed_over
 
 
-def how_to_renew(folder: Path) -> str:
+def how_to_renew(directory: Path) -> str:
     """Return the advice, in words, on how to renew a certificate in this folder."""
-    folder = folder.absolute()
-    if (folder / AUTHORITY_KEY).exists():
-        return f"type `dkvctl certs renew --dir {folder}`"
+    directory = directory.absolute()
+    if (directory / AUTHORITY_KEY).exists():
+        return f"type `dkvctl certs renew --dir {directory}`"
     return (
         f"where {AUTHORITY_KEY} is, type `dkvctl certs renew --dir` and its folder, then copy the "
-        f"files that it names to {folder}"
+        f"files that it names to {directory}"
     )

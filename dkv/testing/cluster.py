@@ -18,7 +18,7 @@ from dkv.ids import INSECURE_NAME
 from dkv.limits import MS
 from dkv.messages.messages import FromClient
 from dkv.packing import pack
-from dkv.protocol.frames import PROTOCOL, Message, Unanswerable, read_message, read_replies
+from dkv.protocol.frames import PROTOCOL, RequestMessage, Unanswerable, read_message, read_replies
 from dkv.testing.certificates import grants_of
 from dkv.testing.node import MemoryNode
 from dkv_actors.gateway import replies
@@ -198,7 +198,7 @@ class MemoryCluster:
             ports = [port for at, port in enumerate(self._ports) if at not in self._disconnected]
             ready, _writable, _failed = zmq.select(ports, [], [], idle_ms / 1_000)
             with self._mutex:
-                self._node.run(*[letter for port in ready if (letter := self._receive(port))])
+                self._node.run(*[msg for port in ready if (msg := self._receive(port))])
                 while self._node.replies:
                     self._send(*self._node.replies.popleft())
                 idle_ms = min(self._node.idle_us() // MS + 1, _POLL_MS)
@@ -211,7 +211,7 @@ class MemoryCluster:
         connection = number.to_bytes(4) + sender
         with suppress(Unanswerable):
             message = read_message(frame)[1] if self._to_lose > 0 else None
-            if isinstance(message, Message) and message.session:
+            if isinstance(message, RequestMessage) and message.session:
                 self._to_lose -= 1
                 self._losing.add((connection, message.id))
         return FromClient(connection, self._users[number], frame)

@@ -21,16 +21,16 @@ from dkv.messages.entries import (
     pack_opened,
 )
 from dkv.messages.messages import (
+    AdminCall,
+    AdminResponse,
     Apply,
-    AskLeader,
     CatchUpTo,
     FromClient,
-    LeaderAnswered,
     LeaderChanged,
     LeaderHeard,
     Propose,
-    ReadAt,
     ReadIndex,
+    ReadIndexResponse,
 )
 from dkv.packing import pack
 from dkv.protocol.frames import Op, pack_message
@@ -40,7 +40,7 @@ from dkv.testing.store import DictStore
 from dkv_actors.assembly import no_certificates
 from dkv_actors.gateway.admission import Admission
 from dkv_actors.gateway.gateway import Gateway
-from dkv_actors.state_machine.state_machine import Machine
+from dkv_actors.state_machine.state_machine import StateMachine
 
 _NAME = "memory"
 _OWN = b"own"  # the connection of `present`; those of clients are longer
@@ -60,7 +60,7 @@ class MemoryNode:
         self.state = State(store, _LIMITS, seed.cluster_id())
         self.certificates = Certificates(lambda: _now().wall_ms)
         admission = Admission(_LIMITS, self.certificates.verify, counters)
-        self._machine = machine = Machine(self.state, store, _NAME, 1, Counters())
+        self._machine = machine = StateMachine(self.state, store, _NAME, 1, Counters())
         gateway = Gateway(
             _NAME,
             _LIMITS,
@@ -72,7 +72,10 @@ class MemoryNode:
             seed,
             no_certificates,
         )
-        self._actors: dict[Any, Gateway | Machine] = {gateway.name: gateway, machine.name: machine}
+        self._actors: dict[Any, Gateway | StateMachine] = {
+            gateway.name: gateway,
+            machine.name: machine,
+        }
         self.tick = self._index = 0
         self.replies: deque[tuple[bytes, bytes]] = deque()
         self._letters: deque[tuple[Any, Any]] = deque()
@@ -91,12 +94,12 @@ class MemoryNode:
         )
         self._letters += self._actors[Local.MACHINE].handle([], _now())
         while self._letters:
-            to, letter = self._letters.popleft()
+            to, msg = self._letters.popleft()
             if isinstance(to, ClientConnection):
-                self.replies.append((to[0], letter))
+                self.replies.append((to[0], msg))
             elif to in self._actors:
-                self._letters += self._actors[to].handle([letter], _now())
-            elif answer := self._stand_in(to, letter):
+                self._letters += self._actors[to].handle([msg], _now())
+            elif answer := self._stand_in(to, msg):
                 self._letters.append((Local.GATEWAY, answer))
 
     def present(self, user: str) -> None:
@@ -130,15 +133,15 @@ class MemoryNode:
         entry = Entry(self._index, 1, kind, self.tick, _now().wall_ms, payload, NO_CHECKSUM)
         self._letters.append((Local.MACHINE, Apply((entry,))))
 
-    def _stand_in(self, to: Local, letter: Any) -> Any:
+    def _stand_in(self, to: Local, msg: Any) -> Any:
         """Do what consensus or the log would do. Returns the answer to the gateway, or None."""
-        match letter:
+        match msg:
             case Propose():
-                self._append(Kind.COMMANDS, pack_batch(_NAME, 1, letter.batch, letter.requests))
+                self._append(Kind.COMMANDS, pack_batch(_NAME, 1, msg.batch, msg.requests))
             case ReadIndex():
-                return ReadAt(letter.batch, self._index)
-            case AskLeader():
-                return LeaderAnswered(letter.batch, Code.UNSUPPORTED, pack(_NO_RAFT))
+                return ReadIndexResponse(msg.batch, self._index)
+            case AdminCall():
+                return AdminResponse(msg.batch, Code.UNSUPPORTED, pack(_NO_RAFT))
         return None
 
 

@@ -14,8 +14,8 @@ from tests.golden.records import record_fields
 def main() -> None:
     for name, lines in LISTS.items():
         print(f"{name}: {add(name, lines())} new")
-    with tempfile.TemporaryDirectory() as folder:
-        print(f"json_fields: {add('json_fields', record_fields(Path(folder)))} new")
+    with tempfile.TemporaryDirectory() as directory:
+        print(f"json_fields: {add('json_fields', record_fields(Path(directory)))} new")
 
 
 if __name__ == "__main__":

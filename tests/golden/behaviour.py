@@ -31,7 +31,7 @@ from dkv.limits import INT_MAX, ClusterLimits
 from dkv.messages.codec import seal, unseal
 from dkv.messages.entries import Caller, Entry, read_genesis
 from dkv.protocol.checking import Checker
-from dkv.protocol.operations import Malformed, arguments_of
+from dkv.protocol.operations import InvalidRequestError, arguments_of
 from dkv.protocol.txn import read_txn
 from tests.support.replica import Replica
 
@@ -120,7 +120,7 @@ def _verdict(checker: Checker, op: Any) -> str:
         checker.check(op)
         if op[0] in ("txn", "read"):
             read_txn(op[1], checker)
-    except Malformed as error:
+    except InvalidRequestError as error:
         return f"{int(error.code)}: {error.message}"
     return "ok"
 

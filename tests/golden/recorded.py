@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterable
 from pathlib import Path
 
-FOLDER = Path(__file__).parent
+DIRECTORY = Path(__file__).parent
 _DIAGNOSTIC = re.compile(
     r"(dkvctl |operation )?(tail|status|top|bench|conformance)\b|dkv_(actor|thread)_"
 )
@@ -16,12 +16,12 @@ def promises(lines: Iterable[str]) -> set[str]:
 
 
 def read(name: str) -> set[str]:
-    return set((FOLDER / f"{name}.txt").read_text().splitlines())
+    return set((DIRECTORY / f"{name}.txt").read_text().splitlines())
 
 
 def add(name: str, lines: Iterable[str]) -> int:
     """Add new lines to a list, and remove none. Returns how many were new."""
-    file = FOLDER / f"{name}.txt"
+    file = DIRECTORY / f"{name}.txt"
     before = read(name) if file.exists() else set()
     after = before | promises(lines)
     file.write_text("".join(f"{line}\n" for line in sorted(after)))

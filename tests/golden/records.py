@@ -70,28 +70,28 @@ COMMANDS = {  # and their arguments
 BY_NAME = ("certificate_ends", "errors", "histogram", "members", "nodes", "unreachable", "versions")
 
 
-def record_fields(folder: Path) -> Iterator[str]:
+def record_fields(directory: Path) -> Iterator[str]:
     """Yield each field that a command or an operation returns: `status [].term number`."""
-    with Cluster(folder, size=3) as cluster:
+    with Cluster(directory, size=3) as cluster:
         cluster.start()
         cluster.wait_serving()
         cluster.leader()
-        (folder / "DIR").mkdir()
-        (folder / "DIR" / "key").write_text("value")
+        (directory / "DIR").mkdir()
+        (directory / "DIR" / "key").write_text("value")
         environment = _environment(cluster)
-        _ctl(folder, environment, "context save trial")
+        _ctl(directory, environment, "context save trial")
         _write_history(cluster)
         with _load(cluster):
             for command, arguments in COMMANDS.items():
-                found = json.loads(_ctl(folder, environment, f"{command} {arguments} -o json"))
+                found = json.loads(_ctl(directory, environment, f"{command} {arguments} -o json"))
                 yield from fields(found, f"{command} ")
-            yield from _endless(folder, environment)
+            yield from _endless(directory, environment)
             for name in cluster.names:
                 yield from _results(cluster, name)
         cluster.stop()
         for name in cluster.names:
             inspect = [sys.executable, "-m", "dkv_cli.node.main", "inspect", name, "-o", "json"]
-            yield from fields(json.loads(_run(folder, environment, inspect)), "dkv inspect ")
+            yield from fields(json.loads(_run(directory, environment, inspect)), "dkv inspect ")
 
 
 def _write_history(cluster: Cluster) -> None:
@@ -155,28 +155,28 @@ def _environment(cluster: Cluster) -> dict[str, str]:
     }
     kept = {k: v for k, v in os.environ.items() if not k.startswith("DKV")}
     source = str(Path(__file__).parents[2])
-    kept |= {"XDG_CONFIG_HOME": str(cluster.folder), "PYTHONPATH": source, "VISUAL": "true"}
+    kept |= {"XDG_CONFIG_HOME": str(cluster.directory), "PYTHONPATH": source, "VISUAL": "true"}
     return kept | {f"DKVCTL_{name.upper()}": str(value) for name, value in given.items()}
 
 
-def _ctl(folder: Path, environment: dict[str, str], command: str) -> str:
+def _ctl(directory: Path, environment: dict[str, str], command: str) -> str:
     return _run(
-        folder, environment, [sys.executable, "-m", "dkv_cli.ctl.main", *shlex.split(command)]
+        directory, environment, [sys.executable, "-m", "dkv_cli.ctl.main", *shlex.split(command)]
     )
 
 
-def _run(folder: Path, environment: dict[str, str], command: list[str]) -> str:
-    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
+def _run(directory: Path, environment: dict[str, str], command: list[str]) -> str:
+    done = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True)
     assert done.returncode == 0, f"{command}: {done.stderr}"
     return done.stdout
 
 
-def _endless(folder: Path, environment: dict[str, str]) -> Iterator[str]:
+def _endless(directory: Path, environment: dict[str, str]) -> Iterator[str]:
     """Yield the fields in the first lines of commands that do not end by themselves."""
     for name, argument, count in (("tail", "--from=1", 40), ("lock", "x", 1), ("elect", "y", 1)):
         command = [sys.executable, "-m", "dkv_cli.ctl.main", name, argument, "-o", "jsonl"]
         with subprocess.Popen(
-            command, cwd=folder, env=environment, stdout=subprocess.PIPE
+            command, cwd=directory, env=environment, stdout=subprocess.PIPE
         ) as process:
             assert process.stdout is not None
             lines = [json.loads(line) for line in islice(process.stdout, count)]

@@ -9,8 +9,8 @@ from dkv.errors import RULES, Applied, Code, RequestError
 from dkv.limits import SECOND, ClusterLimits
 from dkv.packing import pack
 from dkv.protocol.checking import Checker
-from dkv.protocol.frames import PROTOCOL, Message, read_message
-from dkv.protocol.operations import Malformed
+from dkv.protocol.frames import PROTOCOL, RequestMessage, read_message
+from dkv.protocol.operations import InvalidRequestError
 from dkv.release import THIS
 
 NODES = ("n1", "n2", "n3")
@@ -25,7 +25,7 @@ _OPERATIONS: dict[str, tuple[Any, ...]] = {
 class Sent:
     """An operation as a node reads it, with its place in its message."""
 
-    def __init__(self, endpoint: int, message: Message, place: int) -> None:
+    def __init__(self, endpoint: int, message: RequestMessage, place: int) -> None:
         self.endpoint = endpoint
         self.message = message
         self.place = place
@@ -51,7 +51,7 @@ class ClientHarness:
         silent: bool = False,
     ) -> None:
         self.sent: list[Sent] = []
-        self.messages: list[tuple[int, Message]] = []  # with the endpoint
+        self.messages: list[tuple[int, RequestMessage]] = []  # with the endpoint
         self.full = self.held = False
         self.leader = ""
         self.renewed: bytes | None = None  # a newer certificate, as if found on the disk
@@ -68,7 +68,7 @@ class ClientHarness:
         if self.full:
             return False
         _number, message = read_message(frame)
-        assert not isinstance(message, Malformed), message.message
+        assert not isinstance(message, InvalidRequestError), message.message
         for op in message.ops:
             self._checker.check(op)
         sent = [Sent(endpoint, message, place) for place in range(len(message.ops))]

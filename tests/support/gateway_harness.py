@@ -21,7 +21,7 @@ from dkv.messages.messages import (
     ReadIndex,
 )
 from dkv.protocol.frames import Op, pack_message
-from dkv.protocol.operations import Malformed, Role
+from dkv.protocol.operations import InvalidRequestError, Role
 from dkv.release import THIS
 from dkv_actors.gateway.admission import Admission
 from dkv_actors.gateway.gateway import Gateway
@@ -38,7 +38,7 @@ def verify(text: bytes, user: str, wall_s: int) -> Principal:
     """In these tests a certificate is the text `name:role:key`."""
     name, role, key = text.decode().split(":")
     if key != user:
-        raise Malformed(Code.CERTIFICATE_REFUSED, f"at {wall_s} another connection's key")
+        raise InvalidRequestError(Code.CERTIFICATE_REFUSED, f"at {wall_s} another connection's key")
     return ETCD_PORT if name == ETCD_PORT.name else Principal(name, ROLES[role], 2**40)
 
 
@@ -97,15 +97,15 @@ class GatewayHarness:
         self.handle(AccessChanged(OPEN))
 
     def handle(self, *letters: Any) -> None:
-        for to, letter in self.gateway.handle(list(letters), Instant(self.now_us, 1_700_000_000)):
+        for to, msg in self.gateway.handle(list(letters), Instant(self.now_us, 1_700_000_000)):
             if isinstance(to, ClientConnection):
-                self.frames.append((to.routing_id, letter))
-                self.told += [Told(to.routing_id, *told) for told in outcomes(letter)]
-            elif isinstance(letter, LogLine):
-                self.said.append(letter)
+                self.frames.append((to.routing_id, msg))
+                self.told += [Told(to.routing_id, *told) for told in outcomes(msg)]
+            elif isinstance(msg, LogLine):
+                self.said.append(msg)
             else:
                 assert isinstance(to, Local)
-                self.inside.append(letter)
+                self.inside.append(msg)
 
     def lead(self, leader: str, term: int = 1) -> None:
         self.handle(LeaderChanged(term, leader, True, (), THIS.level))
@@ -158,10 +158,10 @@ class GatewayHarness:
 
     def posted(self) -> Any:
         """Return the only letter that went to another actor."""
-        (letter,) = self.inside
+        (msg,) = self.inside
         self.inside.clear()
-        assert isinstance(letter, Propose | ReadIndex | Read)
-        return letter
+        assert isinstance(msg, Propose | ReadIndex | Read)
+        return msg
 
     def apply(self, batch: int, code: Code = Code.OK) -> None:
         """Have the state machine answer the only request of a batch, which has one operation."""

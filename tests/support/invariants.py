@@ -26,21 +26,21 @@ from dkv.messages.address import Local
 from dkv.messages.codec import TAGS
 from dkv.messages.entries import CONFIGURING, Entry, Kind, Request, read_batch
 from dkv.messages.messages import (
-    Append,
-    Appended,
+    AppendAccepted,
+    AppendEntries,
     Commit,
     Heartbeat,
+    Persist,
     PreVote,
-    PreVoted,
+    PreVoteResponse,
     RequestVote,
-    Voted,
-    Write,
+    VoteResponse,
 )
-from dkv.raft.configuration import Configuration, after, founders
+from dkv.raft.configuration import Configuration, after, initial_members
 from tests.support.thief import AUTHOR
 
-_SPOKEN_BY_LEADERS = {TAGS[x]: x for x in (Append, Heartbeat, Commit)}
-_REMEMBERING = {TAGS[x] for x in (Heartbeat, PreVote, PreVoted, RequestVote)}
+_SPOKEN_BY_LEADERS = {TAGS[x]: x for x in (AppendEntries, Heartbeat, Commit)}
+_REMEMBERING = {TAGS[x] for x in (Heartbeat, PreVote, PreVoteResponse, RequestVote)}
 # looking them up is slow
 _CONSENSUS = Local.CONSENSUS
 _MACHINE = Local.MACHINE
@@ -57,7 +57,7 @@ class Invariants:
         self._nodes = nodes
         self.distrusted: set[str] = set()  # nodes whose disks were tampered with
         self.leaders: dict[int, str] = {}  # term → its leader
-        self._config = founders(nodes)  # the newest that any node has applied
+        self._config = initial_members(nodes)  # the newest that any node has applied
         self.applied: dict[int, bytes] = {}  # index → checksum, as passed to any state machine
         self.retried = 0  # requests of a session that came in more than one entry
         self.on_commit: Callable[[Entry], None] = lambda _entry: None  # once for each, in order
@@ -71,9 +71,9 @@ class Invariants:
         self._forward: dict[tuple[Any, ...], int] = {}
         self._places: set[tuple[int, int]] = set()  # (session, sequence) executed
         self._checks: dict[int, Callable[[Any, Any, tuple[Any, ...]], None]] = {
-            TAGS[Appended]: self._acknowledges,
+            TAGS[AppendAccepted]: self._acknowledges,
             TAGS[RequestVote]: self._asks_for_votes,
-            TAGS[Voted]: self._votes_for,
+            TAGS[VoteResponse]: self._votes_for,
             **dict.fromkeys(_SPOKEN_BY_LEADERS, self._speaks_as_leader),
         }
 
@@ -216,13 +216,13 @@ class Invariants:
                 self.retried += place in self._places
                 self._places.add(place)
 
-    def writes(self, node: Any, letter: Write) -> None:
-        for entry in letter.entries:
+    def writes(self, node: Any, msg: Persist) -> None:
+        for entry in msg.entries:
             check = self._known.setdefault((entry.index, entry.term), entry.checksum)
             self._hold(check == entry.checksum, "two entries", entry.index, "of term", entry.term)
-        if letter.cut_from:
+        if msg.cut_from:
             for index, entry in node.disk.entries.items():
-                kept = index < letter.cut_from or self.applied.get(index) != entry.checksum
+                kept = index < msg.cut_from or self.applied.get(index) != entry.checksum
                 self._hold(kept, node.name, "drops entry", index, "that was applied")
 
     # -- letters to other nodes ------------------------------------------------------------------

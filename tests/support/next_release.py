@@ -57,13 +57,13 @@ _NUMBERS = {
 
 
 # -- for real nodes --------------------------------------------------------------------------------
-def write(folder: Path) -> None:
+def write(directory: Path) -> None:
     """Write the additions into a folder, each under the path of its module. Appended to the modules
     of an installation of this release, they make it the next one."""
     for module, addition in (_ADDITIONS | _NUMBERS).items():
         origin = sys.modules[module].__file__
         assert origin is not None
-        file = folder / Path(origin).relative_to(ROOT)
+        file = directory / Path(origin).relative_to(ROOT)
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(addition)
 

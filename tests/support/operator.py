@@ -14,7 +14,7 @@ from dkv.cluster.admin_requests import AdminRequest, pack_request
 from dkv.errors import Code
 from dkv.limits import MS, SECOND
 from dkv.messages.address import Local
-from dkv.messages.messages import AskLeader, LeaderAnswered, Roster
+from dkv.messages.messages import AdminCall, AdminResponse, PeerList
 from dkv.release import THIS, Release
 from dkv_actors.assembly import assemble
 from tests.support import next_release
@@ -51,7 +51,7 @@ class Members:
 
     names: tuple[str, ...]
     nodes: dict[str, Any]
-    told: dict[int, LeaderAnswered]
+    told: dict[int, AdminResponse]
     _asked: int
     deliver: Any
     run: Any
@@ -67,9 +67,11 @@ class Members:
         texts = {n: self.nodes[n].certificate for n in self.names}
         texts[name] = certificate_of(name, certificate)
         members = tuple((n, f"{n}:2380", key, f"{n}:3000") for n, key in keys.items())
-        roster = Roster(members, certificates=tuple(texts.items()))
+        peer_list = PeerList(members, certificates=tuple(texts.items()))
         plan = next(iter(self.nodes.values())).plan
-        plan = changed(plan, name=name, roster=roster, data_dir=Path("/data", name), joining=True)
+        plan = changed(
+            plan, name=name, peer_list=peer_list, data_dir=Path("/data", name), joining=True
+        )
         plan = plan._replace(joined=None)
         before = self.nodes.get(name)
         self.nodes[name] = type(next(iter(self.nodes.values())))(plan)
@@ -95,10 +97,10 @@ class Members:
             text = certificate_of(fields["name"], shown)
         fields = {**_DEFAULTS.get(op, {}), **fields}
         request = pack_request(AdminRequest(op, fields, "", key, text))
-        self.deliver(node, Local.CONSENSUS, AskLeader(number, 5_000, 0, request))
+        self.deliver(node, Local.CONSENSUS, AdminCall(number, 5_000, 0, request))
         return number
 
-    def answer(self, number: int, within_us: int = 20 * SECOND) -> LeaderAnswered:
+    def answer(self, number: int, within_us: int = 20 * SECOND) -> AdminResponse:
         self.run_until(lambda: number in self.told, within_us)
         return self.told[number]
 

@@ -6,9 +6,17 @@ from typing import Any
 from dkv.limits import MS, RETENTION, LogRetention
 from dkv.messages.address import Instant, Local, Peer
 from dkv.messages.entries import Entry, Kind, Position, follow
-from dkv.messages.messages import Append, Heartbeat, Held, PreVoted, Saved, Voted, Write
+from dkv.messages.messages import (
+    AppendEntries,
+    Heartbeat,
+    Held,
+    Persist,
+    Persisted,
+    PreVoteResponse,
+    VoteResponse,
+)
 from dkv.raft import handlers, turn
-from dkv.raft.configuration import Configuration, MemberRecord, founders
+from dkv.raft.configuration import Configuration, MemberRecord, initial_members
 from dkv.raft.core import Raft, Start
 from dkv.raft.roles import Leader
 from dkv.raft.settings import RaftSettings
@@ -37,7 +45,7 @@ def row_of(term: int, payload: bytes = b"") -> tuple[int, int, int, int, bytes]:
 def start_of(*terms: int, term: int = 0, commit: int = 1, formed: bool = True) -> Start:
     """Return the start of n1 from a disk whose log has these terms."""
     entries = log_of(*terms)
-    unformed = founders(name for name, _disk in MEMBERS)
+    unformed = initial_members(name for name, _disk in MEMBERS)
     return Start(
         name="n1",
         disk=11,
@@ -74,8 +82,8 @@ class RaftHarness:
 
     def take(self, peer: Peer, *letters: Any) -> list[tuple[Any, Any]]:
         """Handle these letters in one turn, and return the outbox."""
-        for letter in letters:
-            handlers.receive(self.raft, peer, letter)
+        for msg in letters:
+            handlers.receive(self.raft, peer, msg)
         return self.end()
 
     def end(self) -> list[tuple[Any, Any]]:
@@ -92,15 +100,17 @@ class RaftHarness:
 
     def save(self) -> list[tuple[Any, Any]]:
         """Let the log acknowledge every `Write` so far."""
-        return self.take(N1, Saved(self.raft.writes.number))
+        return self.take(N1, Persisted(self.raft.writes.number))
 
-    def append(self, *terms: int, prev: int, term: int, commit: int = 0, match: int = 0) -> Append:
+    def append(
+        self, *terms: int, prev: int, term: int, commit: int = 0, match: int = 0
+    ) -> AppendEntries:
         """Return an Append whose previous entry is the one in this node's log."""
         tail = self.raft.tail
         at = tail.get(prev)
         prev_checksum = at.checksum if at else bytes(8)
         prev_term = at.term if at else term
-        return Append(
+        return AppendEntries(
             term, prev, prev_term, prev_checksum, tuple(map(row_of, terms)), commit, match, 0
         )
 
@@ -111,18 +121,18 @@ class RaftHarness:
     def lead(self) -> None:
         """Win an election with the vote of n2."""
         self.wait(2_000 * MS)
-        self.take(N2, PreVoted(self.raft.term, self.raft.term + 1, True))
-        self.take(N1, Voted(self.raft.term, True))
-        self.take(N2, Voted(self.raft.term, True))
+        self.take(N2, PreVoteResponse(self.raft.term, self.raft.term + 1, True))
+        self.take(N1, VoteResponse(self.raft.term, True))
+        self.take(N2, VoteResponse(self.raft.term, True))
         assert isinstance(self.raft.role, Leader)
 
 
 def to(peer: Any, out: list[tuple[Any, Any]]) -> list[Any]:
-    return [letter for who, letter in out if who == peer]
+    return [msg for who, msg in out if who == peer]
 
 
-def writes(out: list[tuple[Any, Any]]) -> list[Write]:
-    return [letter for letter in to(Local.LOG, out) if isinstance(letter, Write)]
+def writes(out: list[tuple[Any, Any]]) -> list[Persist]:
+    return [msg for msg in to(Local.LOG, out) if isinstance(msg, Persist)]
 
 
 def sealed(out: list[tuple[Any, Any]]) -> list[tuple[Any, Any]]:

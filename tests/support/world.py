@@ -29,7 +29,7 @@ from typing import Any
 
 import msgpack
 
-from dkv.errors import DkvError, Fault, Misconfigured
+from dkv.errors import DkvError, FatalError, Misconfigured
 from dkv.ids import ClusterSeed
 from dkv.kv.steps import STEP_SIZES, StepSizes
 from dkv.limits import MS, NEVER_US, RETENTION, SECOND, ClusterLimits, LogRetention, Timing
@@ -37,17 +37,17 @@ from dkv.messages.address import ClientConnection, Instant, Local, Member
 from dkv.messages.codec import TAGS, seal, unseal
 from dkv.messages.messages import (
     APPEND_BYTES_MAX,
+    AdminResponse,
     Apply,
     FromClient,
     FromPeer,
-    LeaderAnswered,
     LogLine,
+    PeerList,
+    Persist,
     Propose,
-    Roster,
     StateCommitted,
     Stop,
     Stopped,
-    Write,
 )
 from dkv.protocol.frames import Op, pack_message
 from dkv.protocol.operations import operation
@@ -126,14 +126,14 @@ class Node:
     @property
     def key(self) -> bytes:
         """The key of its certificate."""
-        for name, _peer, key, _client in self.plan.roster.members:
+        for name, _peer, key, _client in self.plan.peer_list.members:
             if name == self.name:
                 return key
         raise KeyError(self.name)
 
     @property
     def certificate(self) -> bytes:
-        return dict(self.plan.roster.certificates).get(self.name, b"")
+        return dict(self.plan.peer_list.certificates).get(self.name, b"")
 
     @property
     def raft(self) -> Any:
@@ -172,7 +172,7 @@ class World(Members, Network):
         super().__init__(seed, names)
         self.limits = limits or ClusterLimits()
         self.timing = timing or Timing()
-        roster = Roster(
+        peer_list = PeerList(
             tuple((n, f"{n}:2380", key_of(n), f"{n}:3000") for n in self.names),
             certificates=tuple((n, certificate_of(n)) for n in self.names),
         )
@@ -183,7 +183,7 @@ class World(Members, Network):
                 Plan(
                     Settings(name, Path("/data", name), limits=self.limits, raft=raft),
                     cluster_seed,
-                    roster,
+                    peer_list,
                     serial_of=serial_of,
                     sizes=sizes,
                 )
@@ -191,7 +191,7 @@ class World(Members, Network):
             for name in self.names
         }
         self.moved: dict[str, str] = {}  # nodes that have another address now
-        self.told: dict[int, LeaderAnswered] = {}  # answers to admin requests
+        self.told: dict[int, AdminResponse] = {}  # answers to admin requests
         self.replies: dict[tuple[int, int | None], Outcome] = {}  # by message and place
         self._waiters: dict[int, tuple[int, Then]] = {}  # see `then`
         self.connections: dict[bytes, Callable[[bytes], None]] = {}  # routing id → its receiver
@@ -201,7 +201,7 @@ class World(Members, Network):
         self.ever: dict[int, Any] = {}  # every version that any state has had
         self.invariants = Invariants(seed, self.nodes)
         self._trace = blake2b(digest_size=16) if traced else None
-        self.letter_filter: Callable[[str, Local, Any], bool] = everything  # node, actor, letter
+        self.message_filter: Callable[[str, Local, Any], bool] = everything  # node, actor, letter
         self.peer_filter: Callable[[str, str, Any], bool] = everything  # sender, receiver, letter
         self.held: list[tuple[str, str, bytes]] = []  # frames that `peer_filter` stopped
 
@@ -258,7 +258,7 @@ class World(Members, Network):
                 MemoryStores(disk, partial(self._end_later, node, node.life)),
                 Random(self.rng.getrandbits(64)),
             )
-        except (Fault, Misconfigured) as fault:
+        except (FatalError, Misconfigured) as fault:
             self._end(name, fault)
             return
         except Crash:
@@ -298,7 +298,7 @@ class World(Members, Network):
         node.paused = False
         node.disk.lose_unsynced(self.rng)
 
-    def _end(self, name: str, fault: Fault | Misconfigured) -> None:
+    def _end(self, name: str, fault: FatalError | Misconfigured) -> None:
         """End the node for an error that it has found itself."""
         self.crash(name)
         self.nodes[name].ended = fault
@@ -316,9 +316,9 @@ class World(Members, Network):
         self.moved[name] = knows[name] = f"{name}-moved:2380"
         members = tuple(
             (n, knows.get(n, peer), key, client)
-            for n, peer, key, client in node.plan.roster.members
+            for n, peer, key, client in node.plan.peer_list.members
         )
-        self.start_node(name, node.plan._replace(roster=Roster(members)))
+        self.start_node(name, node.plan._replace(peer_list=PeerList(members)))
 
     def wipe(self, name: str) -> None:
         self.crash(name)
@@ -346,22 +346,22 @@ class World(Members, Network):
         self.crash(name)
 
     # -- turns -----------------------------------------------------------------------------------
-    def deliver(self, name: str, which: Local, letter: Any) -> None:
+    def deliver(self, name: str, which: Local, msg: Any) -> None:
         node = self.nodes[name]
-        kind = type(letter)
-        if kind is LeaderAnswered and which is Local.GATEWAY and letter.batch >= ADMIN_BATCHES:
-            self.told[letter.batch] = letter
+        kind = type(msg)
+        if kind is AdminResponse and which is Local.GATEWAY and msg.batch >= ADMIN_BATCHES:
+            self.told[msg.batch] = msg
             return
         if kind is FromPeer and node.plan.settings.joining and not self._has_joined(node):
             return
-        passes = self.letter_filter
-        if node.actors is not None and (passes is everything or passes(name, which, letter)):
+        passes = self.message_filter
+        if node.actors is not None and (passes is everything or passes(name, which, msg)):
             if kind is Apply:
-                self.invariants.applies(node, letter.entries)
-            elif kind is Write:
-                self.invariants.writes(node, letter)
+                self.invariants.applies(node, msg.entries)
+            elif kind is Persist:
+                self.invariants.writes(node, msg)
             hosted = node.hosted[which]
-            hosted.mailbox.append(letter)
+            hosted.mailbox.append(msg)
             if hosted.woken is None or hosted.woken > self.now_us + 60:
                 self._wake(node, hosted, self.now_us + self.between(5, 60))
 
@@ -382,7 +382,7 @@ class World(Members, Network):
                 plan = node.plan._replace(joined=joined)
                 old = node.actors.consensus
                 identity = old._peer_filter.identity
-                consensus = type(old)(node.raft, identity, plan.roster, plan.serial_of, joined)
+                consensus = type(old)(node.raft, identity, plan.peer_list, plan.serial_of, joined)
                 node.plan = plan
                 node.actors = node.actors._replace(consensus=consensus)
                 node.hosted[_CONSENSUS].actor = consensus
@@ -424,7 +424,7 @@ class World(Members, Network):
             is_inline = node.syncs_inline and not hosted.actor.may_be_slow(batch, now.us)
         try:
             outbox = hosted.actor.handle(batch, hosted.now)
-        except Fault as fault:
+        except FatalError as fault:
             if hosted.part:
                 node.disk.end_turn(hosted.part)  # an actor reports a fault only after its syncs
             self._end(node.name, fault)
@@ -473,30 +473,30 @@ class World(Members, Network):
             self._wake_all(node)
 
     def _post(self, node: Node, outbox: Any) -> None:
-        for to, letter in outbox:
+        for to, msg in outbox:
             if to in ACTORS:
                 # It passes by reference. No list, dict or set can be hashed, no object packed.
-                hash(letter)
+                hash(msg)
                 if self._trace is not None:
                     self._note(
                         node,
                         to._value_,
-                        msgpack.packb((type(letter).__name__, letter), default=_plain),
+                        msgpack.packb((type(msg).__name__, msg), default=_plain),
                     )
-                self.deliver(node.name, to, letter)
+                self.deliver(node.name, to, msg)
             elif type(to) is Member:
-                self._note(node, to.name, letter)
-                self._send(node, to.name, letter)
+                self._note(node, to.name, msg)
+                self._send(node, to.name, msg)
             elif type(to) is ClientConnection:
-                self._note(node, "client", letter)
-                self.connections.get(to.routing_id, self._reply)(letter)
+                self._note(node, "client", msg)
+                self.connections.get(to.routing_id, self._reply)(msg)
             elif to is Local.NODE:
-                assert isinstance(letter, Stopped)
-                node.stopped.add(letter.actor)
-            elif isinstance(letter, LogLine):
-                node.said.append(letter)
-            elif isinstance(letter, Roster):
-                node.knows = {name: peer for name, peer, *_ in letter.members}
+                assert isinstance(msg, Stopped)
+                node.stopped.add(msg.actor)
+            elif isinstance(msg, LogLine):
+                node.said.append(msg)
+            elif isinstance(msg, PeerList):
+                node.knows = {name: peer for name, peer, *_ in msg.members}
 
     def _reply(self, frame: bytes) -> None:
         for number, place, outcome in outcomes(frame):

@@ -14,13 +14,13 @@ _PEM = serialization.Encoding.PEM
 class OtherAuthority:
     """Writes FOLDER/NAME.crt. With a `parent`, it is an intermediate authority."""
 
-    def __init__(self, folder: Path, name: str, parent: "OtherAuthority | None" = None) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path, name: str, parent: "OtherAuthority | None" = None) -> None:
+        self._directory = directory
         self._name = _name(name)
         self._key = ec.generate_private_key(ec.SECP384R1())
         own = (parent or self)._sign(name, self._key, 3_600, is_authority=True)
         self._chain = own if parent else b""
-        self.file = folder / f"{name}.crt"
+        self.file = directory / f"{name}.crt"
         self.file.write_bytes(own)
 
     def pair(self, name: str, *, is_rsa: bool = False, valid_s: int = 3_600) -> tuple[Path, Path]:
@@ -31,7 +31,7 @@ class OtherAuthority:
             else ec.generate_private_key(ec.SECP256R1())
         )
         form = serialization.PrivateFormat.TraditionalOpenSSL, serialization.NoEncryption()
-        files = self._folder / f"{name}.other.crt", self._folder / f"{name}.other.key"
+        files = self._directory / f"{name}.other.crt", self._directory / f"{name}.other.key"
         files[0].write_bytes(self._sign(name, key, valid_s, is_authority=False) + self._chain)
         files[1].write_bytes(key.private_bytes(_PEM, *form))
         return files

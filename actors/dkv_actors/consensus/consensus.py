@@ -16,22 +16,22 @@ from dkv.cluster.leader_news import LeaderNews
 from dkv.cluster.peer_filter import ClusterIdentity, PeerFilter
 from dkv.cluster.state_hashes import HashComparison
 from dkv.messages.address import Instant, Local, Member, Outbox, Peer
-from dkv.messages.codec import FRAME_LETTERS_MAX, seal
+from dkv.messages.codec import FRAME_MESSAGES_MAX, seal
 from dkv.messages.messages import (
     AccessChanged,
-    Append,
-    AskLeader,
+    AdminCall,
+    AdminResponse,
+    AppendEntries,
     Chunk,
     Envelope,
     FromPeer,
-    LeaderAnswered,
     LogLine,
+    PeerList,
+    Persist,
     Propose,
-    Roster,
     StateHashed,
     Stop,
     Stopped,
-    Write,
 )
 from dkv.raft import handlers, transfer, turn
 from dkv.raft.configuration import Configuration
@@ -39,7 +39,7 @@ from dkv.raft.core import Raft, Reconfigured
 from dkv.raft.roles import Leader
 
 NOT_FOR_RAFT: frozenset[type] = frozenset(
-    (AccessChanged, AskLeader, LeaderAnswered, StateHashed, Roster, Stop)
+    (AccessChanged, AdminCall, AdminResponse, StateHashed, PeerList, Stop)
 )
 
 
@@ -52,7 +52,7 @@ class Consensus:
         self,
         raft: Raft,
         identity: ClusterIdentity,
-        roster: Roster,
+        peer_list: PeerList,
         serial_of: SerialReader = no_serial,
         joined: Configuration | None = None,
     ) -> None:
@@ -60,7 +60,7 @@ class Consensus:
         self.counters = raft.counters
         self.appends = raft.appends
         self.commits = raft.commits
-        book = AddressBook(raft.name, raft.disk, raft.config, roster, serial_of, joined)
+        book = AddressBook(raft.name, raft.disk, raft.config, peer_list, serial_of, joined)
         self._book = book
         raft.describe = book.describe
         self._peer_filter = PeerFilter(raft, book, identity)
@@ -69,7 +69,7 @@ class Consensus:
         self._announcer = Announcer(raft, book, self._admin)
         self._news = LeaderNews(raft, self._peer_filter.heard_us)
         self._catch_up = CatchUp(raft)
-        self._roster = Roster(())  # as it was last sent
+        self._roster = PeerList(())  # as it was last sent
         self._roster_source: tuple[Any, ...] | None = None  # from what that one was made
         self._stopping_us = 0  # after a Stop: until when leadership may still be transferred
         self._begun = False
@@ -80,11 +80,11 @@ class Consensus:
         raft = self._raft
         raft.now = now
         out: Outbox = [] if self._begun else self._begin()
-        for letter in batch:
+        for msg in batch:
             sender = raft.me
-            letters = [letter]
-            if type(letter) is FromPeer:  # one at a time: a frame may change who is a member
-                sender, letters = self._peer_filter.read(letter.key, letter.frame)
+            letters = [msg]
+            if type(msg) is FromPeer:  # one at a time: a frame may change who is a member
+                sender, letters = self._peer_filter.read(msg.key, msg.frame)
             for admitted in letters:
                 if type(admitted) in NOT_FOR_RAFT:
                     self._handle_beside_raft(sender, admitted)
@@ -120,24 +120,24 @@ class Consensus:
         self._announcer.say_hello()
         return self._update_roster()
 
-    def _handle_beside_raft(self, sender: Peer, letter: Any) -> None:
+    def _handle_beside_raft(self, sender: Peer, msg: Any) -> None:
         raft = self._raft
         role = self._raft.role
-        if isinstance(letter, Stop):
+        if isinstance(msg, Stop):
             patience_us = raft.timing.election_us_max if isinstance(role, Leader) else 0
             self._stopping_us = raft.now.us + patience_us
             return
         raft.is_steady = False
-        if isinstance(letter, AskLeader):
-            self._admin.ask(sender, letter)
-        elif isinstance(letter, LeaderAnswered):
-            self._admin.return_answer(letter)
-        elif isinstance(letter, AccessChanged):
-            self._book.access = letter.access
-        elif isinstance(letter, StateHashed):
-            self._hashes.report(sender, letter)
+        if isinstance(msg, AdminCall):
+            self._admin.ask(sender, msg)
+        elif isinstance(msg, AdminResponse):
+            self._admin.return_answer(msg)
+        elif isinstance(msg, AccessChanged):
+            self._book.access = msg.access
+        elif isinstance(msg, StateHashed):
+            self._hashes.report(sender, msg)
         else:
-            self._reload_roster(letter)
+            self._reload_roster(msg)
 
     def _follow_raft(self) -> None:
         """Bring what surrounds Raft up to date, before anything reads it."""
@@ -166,12 +166,12 @@ class Consensus:
         out.extend(self._update_roster())
 
     # -- the roster ------------------------------------------------------------------------------
-    def _reload_roster(self, letter: Roster) -> None:
+    def _reload_roster(self, msg: PeerList) -> None:
         """Take over the members' addresses and keys after the certificate files were read again."""
-        self._book.read_settings(letter, self._raft.config)
+        self._book.read_settings(msg, self._raft.config)
         # Send the roster even if it is the same: it also makes the ports check their keys.
         self._roster_source = None
-        self._roster = Roster(())
+        self._roster = PeerList(())
 
     def _update_roster(self) -> Outbox:
         """The roster, if it has changed. It must go out before this turn's other letters: the event
@@ -181,12 +181,12 @@ class Consensus:
         if known == self._roster_source:
             return []
         self._roster_source = known
-        roster = self._book.roster(raft.config)
-        if roster == self._roster:
+        peer_list = self._book.peer_list(raft.config)
+        if peer_list == self._roster:
             return []
-        self._roster = roster
-        links: Outbox = [(Local.EVENT_LOOP, roster)]
-        return links if roster.unconfirmed else [*links, (Local.GATEWAY, roster)]
+        self._roster = peer_list
+        links: Outbox = [(Local.EVENT_LOOP, peer_list)]
+        return links if peer_list.unconfirmed else [*links, (Local.GATEWAY, peer_list)]
 
     # -- frames ----------------------------------------------------------------------------------
     def _address(self, out: Outbox) -> None:
@@ -195,21 +195,21 @@ class Consensus:
         posted = self._raft.out
         self._raft.out = []
         groups: dict[Peer, list[Any]] = {}
-        letter: Any  # Raft's Writes hold peers and letters, not yet names and frames
-        for to, letter in posted:
-            kind = type(letter)
+        msg: Any  # Raft's Writes hold peers and letters, not yet names and frames
+        for to, msg in posted:
+            kind = type(msg)
             if type(to) is Peer:
-                groups.setdefault(to, []).append(letter)
-                is_large = kind is Append or kind is Propose or kind is Chunk
-                if is_large or len(groups[to]) == FRAME_LETTERS_MAX:
+                groups.setdefault(to, []).append(msg)
+                is_large = kind is AppendEntries or kind is Propose or kind is Chunk
+                if is_large or len(groups[to]) == FRAME_MESSAGES_MAX:
                     out.append(self._frame(to, groups.pop(to)))
-            elif kind is Write and letter.sealed:
+            elif kind is Persist and msg.sealed:
                 sealed = []
-                for peer, promise in letter.sealed:
+                for peer, promise in msg.sealed:
                     sealed.append((peer.name, self._frame(peer, [promise])[1]))
-                out.append((to, letter._replace(sealed=tuple(sealed))))
+                out.append((to, msg._replace(sealed=tuple(sealed))))
             else:
-                out.append((to, letter))
+                out.append((to, msg))
         for to, group in groups.items():
             out.append(self._frame(to, group))
 

@@ -32,22 +32,22 @@ from dkv.messages.messages import FromClient
 from dkv.packing import new
 from dkv.protocol.checking import Checker, OfLaterLevel
 from dkv.protocol.frames import (
-    Message,
     Op,
+    RequestMessage,
     Unanswerable,
     peek_operations,
     peek_user,
     read_id,
     read_message,
 )
-from dkv.protocol.operations import TABLE, Malformed, OperationKind, Role, arguments_of
+from dkv.protocol.operations import TABLE, InvalidRequestError, OperationKind, Role, arguments_of
 from dkv.protocol.txn import Traits, copies
 from dkv.protocol.writes import traits_of_writes
 from dkv.release import FIRST_LEVEL
-from dkv_actors.gateway.pending import ETCD_PORT, EVERYBODY, Pending, Principal, ReplyAddress
+from dkv_actors.gateway.pending import ETCD_PORT, EVERYBODY, PendingRequest, Principal, ReplyAddress
 
 # Returns the owner of a certificate, given its text, the connection's Curve key (Z85) and Unix
-# seconds. Raises `Malformed` with one of the certificate codes.
+# seconds. Raises `InvalidRequestError` with one of the certificate codes.
 Verifier = Callable[[bytes, str, int], Principal]
 
 
@@ -115,7 +115,7 @@ class Admission:
         )
 
     def account_of(self, user: str, frame: bytes) -> str:
-        """The name that a key's message counts for, in `Shares` and fair queues.
+        """The name that a key's message counts for, in `ClientLimiter` and fair queues.
 
         What the etcd port sends for a user counts for that user. The port has a connection for each
         user, so this also decides who pays for unsent responses.
@@ -127,56 +127,56 @@ class Admission:
             return name
         return owner.name if owner else GUESTS
 
-    def read(self, letter: FromClient, now: Instant) -> Iterable[Pending | Refusal]:
+    def read(self, msg: FromClient, now: Instant) -> Iterable[PendingRequest | Refusal]:
         """What is in a client's message, admitted or refused. Empty for a message that gets no
         answer at all."""
-        principal = self._principal(letter.user, now)
-        message: Message | Malformed
+        principal = self._principal(msg.user, now)
+        message: RequestMessage | InvalidRequestError
         try:
-            if principal is None and not self._is_worth_decoding(letter):
-                number = read_id(letter.frame)
-                message = self._not_shown(letter.user)
+            if principal is None and not self._is_worth_decoding(msg):
+                number = read_id(msg.frame)
+                message = self._not_shown(msg.user)
             else:
-                number, message = read_message(letter.frame)
+                number, message = read_message(msg.frame)
         except Unanswerable:
             self._counters.add("client_messages_malformed")
             return ()
-        whole = new(ReplyAddress, (letter.client, number, 0, True, letter.address))
+        whole = new(ReplyAddress, (msg.client, number, 0, True, msg.address))
         try:
-            if isinstance(message, Malformed):
+            if isinstance(message, InvalidRequestError):
                 raise message
             if principal is None:
-                principal = self._present(letter.user, message, now)
+                principal = self._present(msg.user, message, now)
             if message.user:
                 principal = self._user(principal, message)
-            if len(letter.frame) > self._limits.request_bytes_max:
-                size = len(letter.frame)
+            if len(msg.frame) > self._limits.request_bytes_max:
+                size = len(msg.frame)
                 most = self._limits.request_bytes_max
                 why = f"the message has {size} bytes, the limit is {most}"
-                raise Malformed(Code.TOO_LARGE, why)
+                raise InvalidRequestError(Code.TOO_LARGE, why)
             if message.session:
                 return (self._check_numbered(whole, principal, message, now.us),)
             if len(message.ops) == 1:
                 kind = self._check_one(principal, message.ops[0])
                 return (self._admit(whole, principal, message, kind, message.ops, now.us),)
             return [*self._check_parts(whole, principal, message, now.us)]
-        except Malformed as error:
-            op = None if isinstance(message, Malformed) else message.ops[0]
-            return (self._refuse(whole, error, principal or self._principals.get(letter.user), op),)
+        except InvalidRequestError as error:
+            op = None if isinstance(message, InvalidRequestError) else message.ops[0]
+            return (self._refuse(whole, error, principal or self._principals.get(msg.user), op),)
 
-    def refuse(self, letter: FromClient, code: Code, message: str) -> Iterable[Refusal]:
+    def refuse(self, msg: FromClient, code: Code, message: str) -> Iterable[Refusal]:
         """Refuse a client's message without a look at its operations."""
         try:
-            whole = ReplyAddress(letter.client, read_id(letter.frame))
+            whole = ReplyAddress(msg.client, read_id(msg.frame))
         except Unanswerable:
             self._counters.add("client_messages_malformed")
             return ()
-        return (self._refuse(whole, Malformed(code, message)),)
+        return (self._refuse(whole, InvalidRequestError(code, message)),)
 
     # -- operations ------------------------------------------------------------------------------
     def _check_numbered(
-        self, whole: ReplyAddress, principal: Principal, message: Message, now_us: int
-    ) -> Pending:
+        self, whole: ReplyAddress, principal: Principal, message: RequestMessage, now_us: int
+    ) -> PendingRequest:
         """Check a message with a session. It stays one, because a retry must be the same again. So
         an invalid operation among others goes into the log with them, and is refused there. It
         needs the rights for it all the same: it may be valid there, if the level rises before."""
@@ -188,7 +188,7 @@ class Admission:
         for op in ops:
             try:
                 kinds[op[0]] = check(op)
-            except Malformed:
+            except InvalidRequestError:
                 if len(ops) == 1 or not _is_flat(op):
                     raise
                 if op[0] in TABLE:
@@ -198,22 +198,22 @@ class Admission:
         for kind in kinds.values():
             if not kind.numbered:
                 why = f"{kind.name} has no sequence: send it without a session"
-                raise Malformed(Code.BAD_REQUEST, why)
+                raise InvalidRequestError(Code.BAD_REQUEST, why)
             _check_rights(principal, kind, ops[0])
         traits = traits_of_writes(ops, self._newest)
         first = next(iter(kinds.values()))
-        return Pending(whole, principal, message, first, ops, traits, now_us)
+        return PendingRequest(whole, principal, message, first, ops, traits, now_us)
 
     def _check_parts(
-        self, whole: ReplyAddress, principal: Principal, message: Message, now_us: int
-    ) -> Iterator[Pending | Refusal]:
+        self, whole: ReplyAddress, principal: Principal, message: RequestMessage, now_us: int
+    ) -> Iterator[PendingRequest | Refusal]:
         """Check a message without a session: neighbours of one kind are answered together, all
         other operations one by one."""
         if len(message.ops) > _SESSIONS_MAX:
             opened = sum(op == _OPEN for op in message.ops)
             if opened > _SESSIONS_MAX:
                 why = f"a message opens {_SESSIONS_MAX} sessions at most, this one {opened}"
-                raise Malformed(Code.BAD_REQUEST, why)
+                raise InvalidRequestError(Code.BAD_REQUEST, why)
         checked = [self._check_one(principal, op) for op in message.ops]
         place = 0
         for _same, group in groupby(zip(count(), checked, message.ops, strict=False), _group_of):
@@ -230,36 +230,42 @@ class Admission:
         self,
         reply_to: ReplyAddress,
         principal: Principal,
-        message: Message,
-        kind: OperationKind | Malformed,
+        message: RequestMessage,
+        kind: OperationKind | InvalidRequestError,
         ops: tuple[Op, ...],
         now_us: int,
-    ) -> Pending | Refusal:
+    ) -> PendingRequest | Refusal:
         """Admit or refuse neighbours of one kind. `kind` is what `_check_one` says of the first."""
         try:
-            if isinstance(kind, Malformed):
+            if isinstance(kind, InvalidRequestError):
                 raise kind
             traits = traits_of_writes(ops, self._newest) if kind.route == "write" else _PLAIN
-        except Malformed as error:
+        except InvalidRequestError as error:
             return self._refuse(reply_to, error, principal, ops[0])
-        return Pending(reply_to, principal, message, kind, ops, traits, now_us)
+        return PendingRequest(reply_to, principal, message, kind, ops, traits, now_us)
 
-    def _check_one(self, principal: Principal, op: Op) -> OperationKind | Malformed:
+    def _check_one(self, principal: Principal, op: Op) -> OperationKind | InvalidRequestError:
         try:
             kind = self.checker.check(op)
             _check_rights(principal, kind, op)
-        except Malformed as error:
+        except InvalidRequestError as error:
             return error
         return kind
 
     def _refuse(
-        self, reply_to: ReplyAddress, error: Malformed, by: Principal | None = None, op: Any = None
+        self,
+        reply_to: ReplyAddress,
+        error: InvalidRequestError,
+        by: Principal | None = None,
+        op: Any = None,
     ) -> Refusal:
         # The traceback refers to stack frames that hold both the error and the client's message.
         # That cycle would keep megabytes per rejected message until the next garbage collection.
         error.__traceback__ = None
         if self.is_level_stale and isinstance(error, OfLaterLevel):  # the client must not give up
-            error = Malformed(Code.NOT_READY, "the cluster's feature level is not known here yet")
+            error = InvalidRequestError(
+                Code.NOT_READY, "the cluster's feature level is not known here yet"
+            )
         self._counters.add(f"refused_{error.code.name.lower()}")
         return Refusal(reply_to, error.code, error.message, by.name if by else "", op)
 
@@ -283,12 +289,12 @@ class Admission:
         count, name = peek_operations(request.frame)
         return count == 1 and (name == "present" or is_revoked)
 
-    def _present(self, user: str, message: Message, now: Instant) -> Principal:
-        """Read a guest's message, which may only present its certificate. Raises `Malformed` for
+    def _present(self, user: str, message: RequestMessage, now: Instant) -> Principal:
+        """Read a guest's message, which may only present its certificate. Raises `InvalidRequestError` for
         anything else."""
         assert self._verify is not None
         match message:
-            case Message(ops=(("present", bytes(text)),)):
+            case RequestMessage(ops=(("present", bytes(text)),)):
                 principal = self._verify(text, user, now.wall_ms // 1000)
             case _:
                 raise self._not_shown(user)
@@ -299,13 +305,17 @@ class Admission:
             raise self._not_shown(user)
         return principal
 
-    def _user(self, sender: Principal, message: Message) -> Principal:
-        """Return the user for whom a message is sent. Raises `Malformed`."""
+    def _user(self, sender: Principal, message: RequestMessage) -> Principal:
+        """Return the user for whom a message is sent. Raises `InvalidRequestError`."""
         if sender is not ETCD_PORT:
-            raise Malformed(Code.DENIED, "only a secured node's own etcd port acts for users")
+            raise InvalidRequestError(
+                Code.DENIED, "only a secured node's own etcd port acts for users"
+            )
         role = self.access.role_of(message.user)
         if not role:
-            raise Malformed(Code.DENIED, f"there is no user {message.user[:NAME_BYTES_MAX]!r}")
+            raise InvalidRequestError(
+                Code.DENIED, f"there is no user {message.user[:NAME_BYTES_MAX]!r}"
+            )
         user = sender._replace(
             name=message.user,
             role=Role[role.upper()],
@@ -314,21 +324,23 @@ class Admission:
             user_role=role,
         )
         if why := self.revocation_of(user):
-            raise Malformed(Code.DENIED, why)
+            raise InvalidRequestError(Code.DENIED, why)
         return user
 
-    def _not_shown(self, user: str) -> Malformed:
+    def _not_shown(self, user: str) -> InvalidRequestError:
         """The refusal of a guest's message."""
         if user in self._principals and (why := self.revocation_of(self._principals[user])):
-            return Malformed(Code.DENIED, why)
-        return Malformed(Code.CERTIFICATE_NEEDED, "this connection has not shown a certificate")
+            return InvalidRequestError(Code.DENIED, why)
+        return InvalidRequestError(
+            Code.CERTIFICATE_NEEDED, "this connection has not shown a certificate"
+        )
 
 
-def _group_of(placed: tuple[int, OperationKind | Malformed, Op]) -> Any:
+def _group_of(placed: tuple[int, OperationKind | InvalidRequestError, Op]) -> Any:
     """Neighbours of the same kind are answered together: simple writes, renewals, and gets of the
     present with one consistency."""
     place, kind, op = placed
-    if isinstance(kind, Malformed):
+    if isinstance(kind, InvalidRequestError):
         return place
     if kind.name == "get":
         if len(op) > 3 and op[3]:
@@ -352,7 +364,7 @@ def _check_rights(principal: Principal, kind: OperationKind, op: Op) -> None:
             f"{principal.name} has the role {principal.role.name.lower()}; "
             f"{kind.name} needs {kind.role.name.lower()}"
         )
-        raise Malformed(Code.DENIED, message)
+        raise InvalidRequestError(Code.DENIED, message)
 
 
 def _check_node(principal: Principal, kind: OperationKind, op: Op) -> None:
@@ -361,24 +373,26 @@ def _check_node(principal: Principal, kind: OperationKind, op: Op) -> None:
     if not kind.nodes:
         if kind.name != "present":
             message = f"{principal.name}'s certificate is a node's, so it may only join"
-            raise Malformed(Code.DENIED, f"{message}; {kind.name} needs a client's certificate")
+            raise InvalidRequestError(
+                Code.DENIED, f"{message}; {kind.name} needs a client's certificate"
+            )
     elif not principal.is_node:
         if principal.role < Role.ADMIN:
-            raise Malformed(Code.DENIED, f"{kind.name} needs a node's certificate")
+            raise InvalidRequestError(Code.DENIED, f"{kind.name} needs a node's certificate")
     elif arguments_of(op).get("name", principal.name) != principal.name:
-        raise Malformed(
+        raise InvalidRequestError(
             Code.DENIED, f"the certificate is {principal.name}'s, so only that node may join"
         )
 
 
-def _check_sequences(message: Message) -> None:
-    """Check the sequences of a message. Raises `Malformed` if they contradict each other."""
+def _check_sequences(message: RequestMessage) -> None:
+    """Check the sequences of a message. Raises `InvalidRequestError` if they contradict each other."""
     first = message.first
     lowest = message.lowest
     if first < 1 or lowest < 1:
-        raise Malformed(Code.BAD_REQUEST, "in a session `first` and `lowest` begin at 1")
+        raise InvalidRequestError(Code.BAD_REQUEST, "in a session `first` and `lowest` begin at 1")
     if lowest > first:
-        raise Malformed(Code.STALE, "`first` is below `lowest`, so it was settled before")
+        raise InvalidRequestError(Code.STALE, "`first` is below `lowest`, so it was settled before")
     if first + len(message.ops) - lowest > SEQUENCE_WINDOW:
         why = f"the message ends more than {SEQUENCE_WINDOW} beyond `lowest`"
-        raise Malformed(Code.SEQUENCE_WINDOW, why)
+        raise InvalidRequestError(Code.SEQUENCE_WINDOW, why)

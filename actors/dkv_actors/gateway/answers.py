@@ -9,12 +9,12 @@ from dkv.kv.answer import NIL, OperationError, read_answer
 from dkv.limits import EXPLAINED_ERRORS_MAX, MS
 from dkv.messages.entries import Caller
 from dkv.protocol.frames import Op
-from dkv.protocol.operations import TABLE, Malformed
+from dkv.protocol.operations import TABLE, InvalidRequestError
 from dkv.protocol.txn import read_txn
 from dkv_actors.gateway import replies
 from dkv_actors.gateway.admission import Admission, Refusal
 from dkv_actors.gateway.audit import Audit
-from dkv_actors.gateway.pending import Pending, PendingRequests, ReplyAddress
+from dkv_actors.gateway.pending import PendingRequest, PendingRequests, ReplyAddress
 from dkv_actors.gateway.request_stats import RequestStats
 from dkv_actors.gateway.turn import Turn
 
@@ -67,12 +67,12 @@ class Answers:
         self.audit = Audit(turn, counters)
         self.heard_us: int | None = None  # when this node last heard from a leader
 
-    def answer(self, pending: Pending, packed: bytes) -> None:
+    def answer(self, pending: PendingRequest, packed: bytes) -> None:
         """Send the state machine's answer to the client."""
         self._pending_requests.close(pending)
         self.reply(pending, packed)
 
-    def answer_first(self, pending: Pending, packed: bytes, left: int) -> None:
+    def answer_first(self, pending: PendingRequest, packed: bytes, left: int) -> None:
         """Send the answer to a request's first gets; the last `left` of them still wait."""
         names = pending.names
         reply_to = pending.reply_to
@@ -82,7 +82,7 @@ class Answers:
         place = reply_to.place + len(names) - left
         pending.reply_to = reply_to._replace(place=place, is_whole=False)
 
-    def reply(self, pending: Pending, packed: bytes) -> None:
+    def reply(self, pending: PendingRequest, packed: bytes) -> None:
         """Like `answer`, for a request that was never opened."""
         turn = self._turn
         reply_to = pending.reply_to
@@ -96,7 +96,7 @@ class Answers:
                 reply = replies.with_lag(reply, lag_ms)
         turn.replies[reply_to.client].append(reply)
 
-    def _with_errors(self, pending: Pending, packed: bytes) -> bytes:
+    def _with_errors(self, pending: PendingRequest, packed: bytes) -> bytes:
         errors, revision, results = read_answer(packed)
         first = errors[0]
         if first.place is None:
@@ -123,7 +123,7 @@ class Answers:
         return replies.refused(pending.reply_to, found, revision, results)
 
     def _error_at(
-        self, pending: Pending, refused: OperationError, ops: tuple[Op, ...]
+        self, pending: PendingRequest, refused: OperationError, ops: tuple[Op, ...]
     ) -> dict[str, Any]:
         """The error of one operation among others, explained if these are given in `ops`."""
         assert refused.place is not None
@@ -135,7 +135,7 @@ class Answers:
         self._note(pending, ops[refused.place] if ops else (), refused.place, code, message)
         return self._error(code, message, "no", **more)
 
-    def _note(self, pending: Pending, op: Any, place: int, code: Code, message: str) -> None:
+    def _note(self, pending: PendingRequest, op: Any, place: int, code: Code, message: str) -> None:
         """Log an error if it is a denial. `op` is empty if only the operation's name is at hand."""
         op = op or (pending.names[place],)
         self.audit.refused(pending.principal.name, pending.reply_to, op, code, message)
@@ -148,7 +148,7 @@ class Answers:
         try:
             if self._admission.checker.check(op).name == "txn":
                 op = "txn", read_txn(op[1], self._admission.checker)
-        except Malformed as error:
+        except InvalidRequestError as error:
             return error.message
         if code is Code.DENIED:
             if op[0] == "access_token_key":
@@ -163,7 +163,7 @@ class Answers:
         return _REASONS.get((code, op[0])) or _REASONS.get((code, ""), "")
 
     @staticmethod
-    def _applied(pending: Pending, code: Code) -> Known:
+    def _applied(pending: PendingRequest, code: Code) -> Known:
         """Whether refused writes were applied. The errors `session_lost`, `stale` and `denied` mean
         "not applied" only on a first attempt: an earlier attempt may have been executed, and its
         session forgotten or its certificate revoked since."""
@@ -177,12 +177,16 @@ class Answers:
         return "unknown" if again else "no"
 
     # -- refusals of the gateway -----------------------------------------------------------------
-    def fail(self, pending: Pending, code: Code, message: str, applied: Known = "no") -> None:
+    def fail(
+        self, pending: PendingRequest, code: Code, message: str, applied: Known = "no"
+    ) -> None:
         """Close an open request, and refuse all its operations."""
         self._pending_requests.close(pending)
         self.refuse(pending, code, message, applied)
 
-    def refuse(self, pending: Pending, code: Code, message: str, applied: Known = "no") -> None:
+    def refuse(
+        self, pending: PendingRequest, code: Code, message: str, applied: Known = "no"
+    ) -> None:
         """Refuse all operations of a request that is not open."""
         self.stats.answered(pending, self._turn, code)
         self._note(pending, pending.op, 0, code, message)
@@ -214,7 +218,7 @@ class Answers:
         errors = [self._error(code, message, applied, place=place, **more) for place in places]
         return replies.refused(reply_to, errors, revision, (None,) * len(errors))
 
-    def give_up(self, pending: Pending) -> None:
+    def give_up(self, pending: PendingRequest) -> None:
         """Answer a request whose deadline has passed, or that must not be tried again."""
         if pending.operation.route == "write" and not pending.posted and self._turn.led.leader:
             self.fail(pending, Code.BUSY, "")  # it has waited for other writes
@@ -223,7 +227,7 @@ class Answers:
         else:
             self.fail(pending, Code.TIMEOUT, "no answer within the deadline", "unknown")
 
-    def drop_late(self, pendings: list[Pending]) -> list[Pending]:
+    def drop_late(self, pendings: list[PendingRequest]) -> list[PendingRequest]:
         """Those that still need an answer. Requests whose deadline has passed are answered here;
         others may have got theirs from a retry of the same writes."""
         now_us = self._turn.now.us

@@ -16,7 +16,7 @@ from dkv.limits import ADMIN_LINES_PER_S_MAX, DENIED_LINES_PER_S_MAX, SECOND
 from dkv.messages.messages import Reason
 from dkv.protocol.operations import TABLE, Role
 from dkv.protocol.writes import UNKNOWN, name_of
-from dkv_actors.gateway.pending import Pending, ReplyAddress
+from dkv_actors.gateway.pending import PendingRequest, ReplyAddress
 from dkv_actors.gateway.turn import Turn
 
 # `tail` changes nothing and shows no values, and a dashboard asks for it all the time.
@@ -85,7 +85,7 @@ class Audit:
             self._counters.add("denied")
             self._denied.add(name, reply_to, op, why)
 
-    def accepted(self, pending: Pending) -> None:
+    def accepted(self, pending: PendingRequest) -> None:
         """Note the ACTIONS in a request. A snapshot has one line, not one for each part."""
         for name, op in zip(pending.names, pending.writes() or (pending.op,), strict=True):
             if name == "snapshot":

@@ -24,19 +24,19 @@ from dkv.limits import MS, NEVER_US, REQUESTS_OF_A_CLIENT_MAX, SECOND, ClusterLi
 from dkv.messages.address import Instant, Local, Outbox
 from dkv.messages.messages import (
     AccessChanged,
+    AdminResponse,
     Applied,
-    EndConnections,
+    CloseConnections,
     FromClient,
     Identified,
     Installed,
-    LeaderAnswered,
     LeaderChanged,
     LeaderHeard,
+    PeerList,
     Probe,
-    ReadAnswered,
-    ReadAt,
+    ReadIndexResponse,
+    ReadResponse,
     Refused,
-    Roster,
     Stop,
     Stopped,
 )
@@ -47,7 +47,13 @@ from dkv_actors.gateway.answers import Answers
 from dkv_actors.gateway.audit import ACTIONS
 from dkv_actors.gateway.intake import TURN_COST, Intake
 from dkv_actors.gateway.leader_requests import KeyReader, LeaderRequests
-from dkv_actors.gateway.pending import EVERYBODY, HOLD_US, Pending, PendingRequests, code_of_leader
+from dkv_actors.gateway.pending import (
+    EVERYBODY,
+    HOLD_US,
+    PendingRequest,
+    PendingRequests,
+    code_of_leader,
+)
 from dkv_actors.gateway.readiness import ReadinessProbe
 from dkv_actors.gateway.reads import ClientReads
 from dkv_actors.gateway.serving import Serving
@@ -65,7 +71,7 @@ _STOP_GRACE_US = 2 * SECOND
 REVOKED_GRACE_US = 500 * MS  # for the last replies to a revoked key, before its connections end
 
 
-def _needs_leader(pending: Pending) -> bool:
+def _needs_leader(pending: PendingRequest) -> bool:
     """Whether it is a write or a linearizable read."""
     route = pending.operation.route
     if route == "read":
@@ -73,12 +79,12 @@ def _needs_leader(pending: Pending) -> bool:
     return route == "write"
 
 
-def _needs_local_permissions(pending: Pending) -> bool:
+def _needs_local_permissions(pending: PendingRequest) -> bool:
     """Whether only this node's own state decides if the request is allowed."""
     return not _needs_leader(pending) and pending.operation.name not in _SERVED_WHILE_CATCHING_UP
 
 
-def _needs_confirmation(pending: Pending, leader: str) -> bool:
+def _needs_confirmation(pending: PendingRequest, leader: str) -> bool:
     """A node without a leader cannot confirm. It answers `tail` as it does serializable reads,
     because people then want to know what it has."""
     principal = pending.principal
@@ -137,16 +143,16 @@ class Gateway:
         self._handlers: dict[type, Callable[[Any], None]] = {
             FromClient: self._intake.receive,
             Applied: self._writes.applied,
-            ReadAnswered: self._reads.answered,
-            ReadAt: self._reads.confirmed,
-            LeaderAnswered: self._leader_requests.answered,
+            ReadResponse: self._reads.answered,
+            ReadIndexResponse: self._reads.confirmed,
+            AdminResponse: self._leader_requests.answered,
             Refused: self._refused,
             LeaderChanged: self._leader_changed,
             LeaderHeard: self._leader_heard,
             Identified: self._local_requests.identified,
             AccessChanged: self._access_changed,
             Installed: self._installed,
-            Roster: self._roster_changed,
+            PeerList: self._roster_changed,
             Probe: self._probe,
             Stop: self._stop,
         }
@@ -167,8 +173,8 @@ class Gateway:
         turn.now = now
         turn.out = []
         intake.budget = TURN_COST
-        for letter in batch:
-            self._handlers[type(letter)](letter)
+        for msg in batch:
+            self._handlers[type(msg)](msg)
         due_us = NEVER_US
         # After the letters: a message may have been read just before its connection ended.
         if self._ended or self.unsent.is_crowded:
@@ -203,7 +209,7 @@ class Gateway:
         return turn.out
 
     # -- clients ---------------------------------------------------------------------------------
-    def _accept(self, pending: Pending) -> int:
+    def _accept(self, pending: PendingRequest) -> int:
         """Pass a request to the object that answers it, or refuse it. Returns what it costs."""
         operation = pending.operation
         if obstacle := self._obstacle(pending):
@@ -222,7 +228,7 @@ class Gateway:
             self._begin(pending)
         return pending.cost
 
-    def _begin(self, pending: Pending) -> None:
+    def _begin(self, pending: PendingRequest) -> None:
         """Pass on what is neither a write nor a read. A request comes here again after its
         confirmation, and before a retry. A revocation needs no confirmation: refusing is safe."""
         if why := self._admission.revocation_of(pending.principal):
@@ -242,7 +248,7 @@ class Gateway:
         else:
             self._watches.add(pending)
 
-    def _obstacle(self, pending: Pending) -> tuple[Code, str] | None:
+    def _obstacle(self, pending: PendingRequest) -> tuple[Code, str] | None:
         """Why the gateway cannot accept this request now; None if it can. What it answers at once
         needs no room. Neither does `status` while the node is full: people want to know why."""
         if self._stopping:
@@ -291,17 +297,17 @@ class Gateway:
     def _cut_off_revoked(self) -> int:
         """End the connections of revoked keys whose time is over. Returns when to do so again."""
         while self._revoked and self._revoked[0][0] <= self._turn.now.us:
-            self._turn.out.append((Local.EVENT_LOOP, EndConnections(self._revoked.popleft()[1])))
+            self._turn.out.append((Local.EVENT_LOOP, CloseConnections(self._revoked.popleft()[1])))
         return self._revoked[0][0] if self._revoked else NEVER_US
 
     # -- answers of other actors -----------------------------------------------------------------
-    def _refused(self, letter: Refused) -> None:
-        self._writes.release(letter.batch)
-        batch = self._pending_requests.remove(letter.batch)
+    def _refused(self, msg: Refused) -> None:
+        self._writes.release(msg.batch)
+        batch = self._pending_requests.remove(msg.batch)
         if batch is None:
-            self.readiness.answered(letter, self._turn)
+            self.readiness.answered(msg, self._turn)
         else:
-            batch.owner.refused(batch, code_of_leader(letter.code))
+            batch.owner.refused(batch, code_of_leader(msg.code))
 
     # -- deadlines, retries and changes of the leader --------------------------------------------
     def _check_batches(self) -> None:
@@ -325,14 +331,14 @@ class Gateway:
             else:
                 batch.owner.retry(number, batch, waiting)
 
-    def _leader_changed(self, letter: LeaderChanged) -> None:
+    def _leader_changed(self, msg: LeaderChanged) -> None:
         """Note who leads. If the leader is new, send again what may be lost with the old one."""
         before = self._turn.led
-        self._turn.led = letter
-        self._admission.rise(letter.level)
-        self._admission.is_level_stale = letter.is_level_stale or not letter.opened
+        self._turn.led = msg
+        self._admission.rise(msg.level)
+        self._admission.is_level_stale = msg.is_level_stale or not msg.opened
         self._serving.leader_changed(before)
-        if letter.leader and (letter.leader, letter.term) != (before.leader, before.term):
+        if msg.leader and (msg.leader, msg.term) != (before.leader, before.term):
             self._retry_all()
 
     def _installed(self, _letter: Installed) -> None:
@@ -348,19 +354,19 @@ class Gateway:
                 batch.retry_us = self._turn.now.us
                 self._pending_requests.schedule(batch)
 
-    def _leader_heard(self, letter: LeaderHeard) -> None:
-        self._watches.leader_heard(letter)
+    def _leader_heard(self, msg: LeaderHeard) -> None:
+        self._watches.leader_heard(msg)
         self._answers.heard_us = self._turn.now.us
 
-    def _access_changed(self, letter: AccessChanged) -> None:
-        self._admission.set_access_current(letter.is_current)
-        if letter.access.revoked != self._admission.access.revoked:
-            self._turn.out.append((Local.CONSENSUS, letter))
-        if users := self._admission.change_access(letter.access):
+    def _access_changed(self, msg: AccessChanged) -> None:
+        self._admission.set_access_current(msg.is_current)
+        if msg.access.revoked != self._admission.access.revoked:
+            self._turn.out.append((Local.CONSENSUS, msg))
+        if users := self._admission.change_access(msg.access):
             self._revoked.append((self._turn.now.us + REVOKED_GRACE_US, users))
 
-    def _roster_changed(self, letter: Roster) -> None:
-        self._local_requests.roster = letter
+    def _roster_changed(self, msg: PeerList) -> None:
+        self._local_requests.peer_list = msg
 
     def _stop(self, _letter: Stop) -> None:
         if not self._stopping:
@@ -370,10 +376,10 @@ class Gateway:
             self._watches.end_all(*self._stopping)
 
     # -- facts -----------------------------------------------------------------------------------
-    def _probe(self, letter: Probe) -> None:
+    def _probe(self, msg: Probe) -> None:
         _code, obstacle = self._stopping or self._serving.obstacle or (Code.OK, "")
         number = self._pending_requests.draw()
-        self._turn.out += self.readiness.begin(letter, number, obstacle)
+        self._turn.out += self.readiness.begin(msg, number, obstacle)
 
     def _status(self) -> dict[str, Any]:
         return {**self._others(), "gateway": self.facts()}

@@ -26,9 +26,9 @@ from dkv.protocol.txn import parts_within
 from dkv_actors.gateway.admission import GUESTS, Admission
 from dkv_actors.gateway.answers import Answers
 from dkv_actors.gateway.fair_queue import FairQueue
-from dkv_actors.gateway.pending import COST_BYTES, Pending
+from dkv_actors.gateway.pending import COST_BYTES, PendingRequest
 from dkv_actors.gateway.turn import Turn
-from dkv_actors.shares import Shares
+from dkv_actors.shares import ClientLimiter
 from dkv_actors.unsent import Unsent
 
 TURN_COST = 256  # some milliseconds, here and in the state machine
@@ -50,7 +50,7 @@ class Intake:
         admission: Admission,
         answers: Answers,
         unsent: Unsent,
-        accept: Callable[[Pending], int],
+        accept: Callable[[PendingRequest], int],
     ) -> None:
         self.budget = 0
         self.queue: FairQueue[_Waiting] = FairQueue(self._read_waiting)
@@ -59,7 +59,7 @@ class Intake:
         self._answers = answers
         self._unsent = unsent
         self._accept = accept
-        self._room = Shares(
+        self._room = ClientLimiter(
             "messages waiting",
             connection=CLIENT_WINDOW_BYTES + REQUESTS_OF_A_CLIENT_MAX * _MESSAGE_BYTES,
             name=WAITING_BYTES_MAX // 2,
@@ -67,14 +67,14 @@ class Intake:
             admits_light_users=True,
         )
 
-    def receive(self, letter: FromClient) -> None:
+    def receive(self, msg: FromClient) -> None:
         """Read a message now, let it wait, or refuse it. One small message of each flow may use
         its user's reserve, so that a user's flood keeps out neither its renewals nor its other
         connections."""
-        client, user, frame, _address = letter
+        client, user, frame, _address = msg
         name = self._unsent.names[client] = self._admission.account_of(user, frame)
         if self.budget > 0 and not self.queue.flows:
-            self.budget -= self._read(letter)
+            self.budget -= self._read(msg)
             return
         operations, first = peek_operations(frame)
         # An unauthenticated client's renewal must not overtake the certificate sent before it.
@@ -83,10 +83,10 @@ class Intake:
         if message := self._room.obstacle(client, name):
             may_use_reserve = len(frame) <= _RENEWALS_BYTES and flow not in self.queue.flows
             if not (may_use_reserve and self._room.fits_reserve(client, name, size)):
-                self._refuse(letter, message)
+                self._refuse(msg, message)
                 return
         self._room.add(client, name, size)
-        self.queue.add(flow, name, (letter, name), operations + len(frame) // COST_BYTES)
+        self.queue.add(flow, name, (msg, name), operations + len(frame) // COST_BYTES)
 
     def drop(self, clients: set[bytes]) -> None:
         """Forget connections that have ended, with their messages."""
@@ -94,41 +94,41 @@ class Intake:
         self.queue.forget_debts(clients)
 
         def is_wanted(waiting: _Waiting) -> bool:
-            letter, name = waiting
-            if letter.client in clients:
-                self._room.add(letter.client, name, -len(letter.frame) - _MESSAGE_BYTES)
-            return letter.client not in clients
+            msg, name = waiting
+            if msg.client in clients:
+                self._room.add(msg.client, name, -len(msg.frame) - _MESSAGE_BYTES)
+            return msg.client not in clients
 
         if not flows.isdisjoint(self.queue.flows):
             self.queue.keep(is_wanted)
 
     def _read_waiting(self, waiting: _Waiting) -> int:
-        letter, name = waiting
-        self._room.add(letter.client, name, -len(letter.frame) - _MESSAGE_BYTES)
-        return self._read(letter)
+        msg, name = waiting
+        self._room.add(msg.client, name, -len(msg.frame) - _MESSAGE_BYTES)
+        return self._read(msg)
 
-    def _read(self, letter: FromClient) -> int:
+    def _read(self, msg: FromClient) -> int:
         """Pass on the requests in a message, and return what it has cost. Requests are small, so
         also their refusals could fill the memory if nobody reads them. A message with a refusal may
         have been full of transactions, up to its fault."""
         unsent = self._unsent
-        if unsent.is_crowded and unsent.takes_nothing(letter.client):
-            self._refuse(letter, _TAKES_NOTHING)
+        if unsent.is_crowded and unsent.takes_nothing(msg.client):
+            self._refuse(msg, _TAKES_NOTHING)
             return 1
         cost = 0
         is_refused = False
-        for part in self._admission.read(letter, self._turn.now):
-            if isinstance(part, Pending):
+        for part in self._admission.read(msg, self._turn.now):
+            if isinstance(part, PendingRequest):
                 cost += self._accept(part)
             else:
                 self._answers.refuse_unread(part)
                 is_refused = True
         if is_refused or not cost:
-            operations, first = peek_operations(letter.frame)
-            cost += operations + parts_within(letter.frame) // 4
+            operations, first = peek_operations(msg.frame)
+            cost += operations + parts_within(msg.frame) // 4
             cost += TABLE[first].weight if first in TABLE else 0
         return cost
 
-    def _refuse(self, letter: FromClient, message: str) -> None:
-        for refusal in self._admission.refuse(letter, Code.BUSY, message):
+    def _refuse(self, msg: FromClient, message: str) -> None:
+        for refusal in self._admission.refuse(msg, Code.BUSY, message):
             self._answers.refuse_unread(refusal)

@@ -13,14 +13,14 @@ from dkv.ids import parse_address
 from dkv.kv.answer import pack_answer
 from dkv.limits import MS, NEVER_US
 from dkv.messages.address import Local
-from dkv.messages.messages import AskLeader, LeaderAnswered
+from dkv.messages.messages import AdminCall, AdminResponse
 from dkv.packing import unpack
-from dkv.protocol.operations import Malformed, arguments_of
+from dkv.protocol.operations import InvalidRequestError, arguments_of
 from dkv_actors.gateway.answers import Answers
 from dkv_actors.gateway.pending import (
     HOLD_US,
-    Pending,
     PendingBatch,
+    PendingRequest,
     PendingRequests,
     code_of_leader,
 )
@@ -42,7 +42,7 @@ class LeaderRequests:
         pending_requests: PendingRequests,
         answers: Answers,
         read_key: KeyReader,
-        begin: Callable[[Pending], None],
+        begin: Callable[[PendingRequest], None],
     ) -> None:
         self._turn = turn
         self._pending_requests = pending_requests
@@ -50,12 +50,12 @@ class LeaderRequests:
         self._read_key = read_key
         self._begin = begin
 
-    def add(self, pending: Pending) -> None:
+    def add(self, pending: PendingRequest) -> None:
         """Send a request to the leader, through this node's consensus actor."""
         self._pending_requests.open(pending)
         try:
             question = self._question(pending)
-        except Malformed as error:
+        except InvalidRequestError as error:
             self._answers.fail(pending, error.code, error.message)
             return
         # What changes nothing is asked again if the leader changes, because it may be lost.
@@ -63,10 +63,10 @@ class LeaderRequests:
         number = self._pending_requests.hold(self, [pending], retry_us)
         pending.posted += 1
         ttl_ms = max((pending.deadline_us - self._turn.now.us) // MS, 1)
-        self._turn.out.append((Local.CONSENSUS, AskLeader(number, ttl_ms, 0, question)))
+        self._turn.out.append((Local.CONSENSUS, AdminCall(number, ttl_ms, 0, question)))
 
-    def _question(self, pending: Pending) -> bytes:
-        """Pack a client's admin request. Raises `Malformed` if a certificate or an address in it is
+    def _question(self, pending: PendingRequest) -> bytes:
+        """Pack a client's admin request. Raises `InvalidRequestError` if a certificate or an address in it is
         not valid: once committed, every member must be able to read it."""
         name = pending.operation.name
         principal = pending.principal
@@ -78,7 +78,7 @@ class LeaderRequests:
             key = self._read_key(certificate, fields["name"], self._turn.now.wall_ms // 1_000)
         return pack_request(AdminRequest(name, fields, principal.name, key, certificate))
 
-    def retry(self, number: int, _batch: PendingBatch, waiting: list[Pending]) -> None:
+    def retry(self, number: int, _batch: PendingBatch, waiting: list[PendingRequest]) -> None:
         """Begin anew, because the client's certificate may have been revoked meanwhile."""
         self._pending_requests.remove(number)
         for pending in waiting:
@@ -94,26 +94,26 @@ class LeaderRequests:
         pending.refused_words = message
         self._pending_requests.hold(self, [pending], self._turn.now.us + HOLD_US)
 
-    def answered(self, letter: LeaderAnswered) -> None:
+    def answered(self, msg: AdminResponse) -> None:
         """Pass the answer on. If it cannot be read, perhaps because it is of a newer version, the
         outcome is unknown."""
-        batch = self._pending_requests.remove(letter.batch, self)
+        batch = self._pending_requests.remove(msg.batch, self)
         if batch is None:
             return
         (pending,) = batch.members
         try:
-            answer = unpack(letter.answer)
+            answer = unpack(msg.answer)
             packed = pack_answer(0, (answer,))
         except ValueError:  # no msgpack, or nested too deeply to be packed again
             answer = None
             packed = b""
-        code = code_of_leader(letter.code)
+        code = code_of_leader(msg.code)
         message = answer if isinstance(answer, str) else ""
-        if letter.code == Code.OK and isinstance(answer, dict):
+        if msg.code == Code.OK and isinstance(answer, dict):
             self._answers.answer(pending, packed)
-        elif letter.code == Code.OK:
+        elif msg.code == Code.OK:
             self._answers.fail(pending, Code.TIMEOUT, _UNREADABLE, "unknown")
-        elif letter.applied != "no":
+        elif msg.applied != "no":
             self._answers.fail(pending, code, message, "unknown")
         elif code in _PASSING:
             self.refused(batch, code, message)
@@ -127,4 +127,4 @@ def _with_addresses(fields: dict[str, Any]) -> dict[str, Any]:
     try:
         return fields | {name: str(parse_address(a, f"`{name}`")) for name, a in given.items()}
     except Misconfigured as error:
-        raise Malformed(Code.BAD_REQUEST, str(error)) from error
+        raise InvalidRequestError(Code.BAD_REQUEST, str(error)) from error

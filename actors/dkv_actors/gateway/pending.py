@@ -26,11 +26,11 @@ from dkv.messages.entries import (
     join_request,
 )
 from dkv.packing import new, new_packer, pack, unpack_fast
-from dkv.protocol.frames import Message, Op
+from dkv.protocol.frames import Op, RequestMessage
 from dkv.protocol.operations import TABLE, OperationKind, Role
 from dkv.protocol.txn import Traits
 from dkv.protocol.writes import UNKNOWN
-from dkv_actors.shares import Shares
+from dkv_actors.shares import ClientLimiter
 
 _pack = new_packer()
 COST_BYTES = 4 * KIB  # so many bytes of a request cost as much as one operation
@@ -93,7 +93,7 @@ class ReplyAddress(NamedTuple):
     address: str = ""
 
 
-class Pending:
+class PendingRequest:
     """Operations of a client's message that are answered together, and have no answer yet.
 
     They are the numbered writes of a message, or neighbours of one kind. `operation` is the kind of
@@ -117,7 +117,7 @@ class Pending:
         self,
         reply_to: ReplyAddress,
         principal: Principal,
-        message: Message,
+        message: RequestMessage,
         operation: OperationKind,
         ops: tuple[Op, ...],
         traits: Traits,
@@ -164,21 +164,23 @@ class Pending:
         self.refused_code = _NO_LEADER
         self.refused_words = ""
         self.done = self.is_confirmed = self.was_denied = False
-        self.confirms: Pending | None = None
+        self.confirms: PendingRequest | None = None
 
     def writes(self) -> tuple[Op, ...]:
         """Return its operations if they are writes, else none."""
         is_write = self.operation.route == "write"
         return Request(*unpack_fast(self.packed, use_list=False)).ops if is_write else ()
 
-    def as_confirmation(self, now_us: int) -> "Pending":
+    def as_confirmation(self, now_us: int) -> "PendingRequest":
         """Return a linearizable read that takes the place of this request for a moment. Its answer
         does not matter: when it comes, this node knows all earlier changes of access. If it fails,
         the client is told that this request was refused."""
         ops = (("hash",),)
         kind = TABLE["hash"]
-        message = Message(0, 0, 0, 0, 0, ops)
-        read = Pending(self.reply_to, self.principal, message, kind, ops, self.traits, now_us)
+        message = RequestMessage(0, 0, 0, 0, 0, ops)
+        read = PendingRequest(
+            self.reply_to, self.principal, message, kind, ops, self.traits, now_us
+        )
         read.confirms = self
         read.names = self.names
         read.cost = self.cost
@@ -191,11 +193,13 @@ class Pending:
             read.refused_words = self.refused_words
         return read
 
-    def as_read(self, answer: bytes) -> "Pending":
+    def as_read(self, answer: bytes) -> "PendingRequest":
         """Return the request that fills the reads of this transaction into its answer."""
         ops = ((self.op[0], b""),)
-        message = Message(0, 0, 0, 0, 0, ops)
-        read = Pending(self.reply_to, self.principal, message, self.operation, ops, self.traits, 0)
+        message = RequestMessage(0, 0, 0, 0, 0, ops)
+        read = PendingRequest(
+            self.reply_to, self.principal, message, self.operation, ops, self.traits, 0
+        )
         read.op = self.op
         read.packed = pack(((FILL, self.op[1], answer),))
         read.size = self.size
@@ -222,7 +226,7 @@ class Pending:
 class Owner(Protocol):
     """The part of the gateway that a batch belongs to."""
 
-    def retry(self, number: int, batch: "PendingBatch", waiting: list[Pending]) -> None:
+    def retry(self, number: int, batch: "PendingBatch", waiting: list[PendingRequest]) -> None:
         """It is time to send those of the batch that still wait again."""
 
     def refused(self, batch: "PendingBatch", code: Code) -> None:
@@ -233,7 +237,9 @@ class PendingBatch:
     """Requests that were sent to consensus together, or wait together to be sent again. `wake_us`
     is when to check them next: at the retry, or at the first deadline."""
 
-    def __init__(self, owner: Owner, members: list[Pending], attempt: int, retry_us: int) -> None:
+    def __init__(
+        self, owner: Owner, members: list[PendingRequest], attempt: int, retry_us: int
+    ) -> None:
         self.owner = owner
         self.members = members
         self.attempt = attempt
@@ -249,24 +255,24 @@ class PendingRequests:
         self.bytes = 0
         self._number = 0
         self.batches: dict[int, PendingBatch] = {}
-        self.shares = Shares(
+        self.shares = ClientLimiter(
             "requests under way",
             connection=REQUESTS_OF_A_CLIENT_MAX,
             name=REQUESTS_OF_A_NAME_MAX,
             node=REQUESTS_IN_FLIGHT_MAX,
             admits_light_users=True,
         )
-        self.places: dict[Place, list[Pending]] = {}
+        self.places: dict[Place, list[PendingRequest]] = {}
         self.wake_us = NEVER_US
 
-    def open(self, pending: Pending) -> None:
+    def open(self, pending: PendingRequest) -> None:
         self.count += pending.count
         self.bytes += pending.size
         self.shares.add(pending.client, pending.account, pending.cost)
         if pending.place is not None:
             self.places.setdefault(pending.place, []).append(pending)
 
-    def close(self, pending: Pending) -> None:
+    def close(self, pending: PendingRequest) -> None:
         assert not pending.done
         pending.done = True
         self.count -= pending.count
@@ -289,7 +295,7 @@ class PendingRequests:
             if ended and all(p.done for p in batch.members):
                 del self.batches[number]
 
-    def post(self, owner: Owner, members: list[Pending], attempt: int, now_us: int) -> int:
+    def post(self, owner: Owner, members: list[PendingRequest], attempt: int, now_us: int) -> int:
         """Register a batch that is being sent to consensus; returns its number. It is due for a
         retry after a time that doubles with each `attempt`."""
         for pending in members:
@@ -298,7 +304,9 @@ class PendingRequests:
         wait_us = (_RETRY_US << min(attempt, 3)) + self.bytes // _BYTES_PER_US
         return self.hold(owner, members, now_us + wait_us, attempt)
 
-    def hold(self, owner: Owner, members: list[Pending], retry_us: int, attempt: int = 0) -> int:
+    def hold(
+        self, owner: Owner, members: list[PendingRequest], retry_us: int, attempt: int = 0
+    ) -> int:
         """Register a batch that is not sent now; returns its number. It is due at `retry_us`, or at
         the first deadline of its requests."""
         number = self.draw()

@@ -10,7 +10,7 @@ from dkv.health import PROBE_KEY
 from dkv.limits import SECOND
 from dkv.messages.address import Local, Outbox
 from dkv.messages.entries import NO_CERTIFICATE
-from dkv.messages.messages import Probe, Read, ReadAnswered, ReadAt, ReadIndex, Refused
+from dkv.messages.messages import Probe, Read, ReadIndex, ReadIndexResponse, ReadResponse, Refused
 from dkv.packing import pack
 from dkv_actors.gateway.pending import code_of_leader
 from dkv_actors.gateway.turn import Turn
@@ -29,20 +29,20 @@ class ReadinessProbe:
         self._batch = 0
         self.result: tuple[int, str | None] = (0, None)
 
-    def begin(self, letter: Probe, batch: int, obstacle: str) -> Outbox:
+    def begin(self, msg: Probe, batch: int, obstacle: str) -> Outbox:
         """Start a probe. `obstacle` says why no read would be accepted now; empty if one would."""
         self._batch = batch
-        self.result = (letter.number, obstacle or None)
+        self.result = (msg.number, obstacle or None)
         return [] if obstacle else [(Local.CONSENSUS, ReadIndex(batch))]
 
-    def answered(self, letter: ReadAt | ReadAnswered | Refused, turn: Turn) -> None:
+    def answered(self, msg: ReadIndexResponse | ReadResponse | Refused, turn: Turn) -> None:
         """Handle an answer that is for no client, if it is for the latest probe."""
-        if letter.batch != self._batch:
+        if msg.batch != self._batch:
             return
-        if isinstance(letter, ReadAt):
+        if isinstance(msg, ReadIndexResponse):
             read = b"", turn.now.us + _TTL_US, _GET, NO_CERTIFICATE
-            turn.out.append((Local.MACHINE, Read(letter.batch, letter.index, (read,))))
-        elif isinstance(letter, Refused):
-            self.result = self.result[0], RULES[code_of_leader(letter.code)].message
-        elif letter.answers:  # none: its deadline has passed
+            turn.out.append((Local.MACHINE, Read(msg.batch, msg.index, (read,))))
+        elif isinstance(msg, Refused):
+            self.result = self.result[0], RULES[code_of_leader(msg.code)].message
+        elif msg.answers:  # none: its deadline has passed
             self.result = self.result[0], ""

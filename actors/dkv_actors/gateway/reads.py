@@ -1,7 +1,7 @@
 """Has reads confirmed by a leader and read by the state machine, and sends the answers.
 
 The linearizable reads of a turn are one batch with one `ReadIndex`. Batches do not wait for each
-other. `ReadAt` brings an index that covers every entry that was committed before the batch began.
+other. `ReadIndexResponse` brings an index that covers every entry that was committed before the batch began.
 
 One rule keeps reads from being stale: **an answer leaves only when the index of its batch is known,
 and the state that gave it had applied that index.** Such a state holds only committed entries, and
@@ -18,10 +18,16 @@ from operator import attrgetter
 
 from dkv.errors import Code
 from dkv.messages.address import CONSENSUS, MACHINE
-from dkv.messages.messages import ForgetReads, Read, ReadAnswered, ReadAt, ReadIndex
+from dkv.messages.messages import ForgetReads, Read, ReadIndex, ReadIndexResponse, ReadResponse
 from dkv.packing import new
 from dkv_actors.gateway.answers import Answers
-from dkv_actors.gateway.pending import HOLD_US, TRANSIENT, Pending, PendingBatch, PendingRequests
+from dkv_actors.gateway.pending import (
+    HOLD_US,
+    TRANSIENT,
+    PendingBatch,
+    PendingRequest,
+    PendingRequests,
+)
 from dkv_actors.gateway.readiness import ReadinessProbe
 from dkv_actors.gateway.turn import Turn
 from dkv_actors.gateway.watches import ClientWatches
@@ -36,10 +42,10 @@ class _Reading:
 
     __slots__ = ("held", "index", "reads")
 
-    def __init__(self, reads: list[Pending], index: int | None) -> None:
+    def __init__(self, reads: list[PendingRequest], index: int | None) -> None:
         self.reads = dict(enumerate(reads))
         self.index = index
-        self.held: ReadAnswered | None = None
+        self.held: ReadResponse | None = None
 
 
 class ClientReads:
@@ -55,7 +61,7 @@ class ClientReads:
         answers: Answers,
         watches: ClientWatches,
         probe: ReadinessProbe,
-        go_on: Callable[[Pending], None],
+        go_on: Callable[[PendingRequest], None],
     ) -> None:
         self._node = node
         self._turn = turn
@@ -64,8 +70,8 @@ class ClientReads:
         self._pending_requests = pending_requests
         self._answers = answers
         self._go_on = go_on
-        self.new: list[Pending] = []
-        self.ready: list[Pending] = []
+        self.new: list[PendingRequest] = []
+        self.ready: list[PendingRequest] = []
         self._attempt = 0  # the highest among `new`
         self._reading: dict[int, _Reading] = {}  # by batch
         self._early = 0  # the last batch that was read before its confirmation
@@ -108,30 +114,30 @@ class ClientReads:
             self._early = number
             self._read(number, reads, None)
 
-    def _read(self, number: int, reads: list[Pending], index: int | None) -> None:
+    def _read(self, number: int, reads: list[PendingRequest], index: int | None) -> None:
         self._reading[number] = _Reading(reads, index)
         self._turn.out.append((MACHINE, new(Read, (number, index or 0, tuple(map(_ASKED, reads))))))
 
-    def retry(self, number: int, batch: PendingBatch, waiting: list[Pending]) -> None:
+    def retry(self, number: int, batch: PendingBatch, waiting: list[PendingRequest]) -> None:
         self._pending_requests.remove(number)
         self.new += waiting
         self._attempt = max(self._attempt, batch.attempt + 1)
 
     # -- from consensus and the state machine ----------------------------------------------------
-    def confirmed(self, letter: ReadAt) -> None:
-        batch = self._pending_requests.remove(letter.batch, self)
+    def confirmed(self, msg: ReadIndexResponse) -> None:
+        batch = self._pending_requests.remove(msg.batch, self)
         if batch is None:
-            self._probe.answered(letter, self._turn)
+            self._probe.answered(msg, self._turn)
             return
         for pending in batch.members:
             pending.ready_us = self._turn.now.us
-        early = self._reading.get(letter.batch)
+        early = self._reading.get(msg.batch)
         if early is not None:
-            early.index = letter.index
+            early.index = msg.index
             if early.held is not None:
                 self.answered(early.held)
         elif reads := [pending for pending in batch.members if not pending.done]:
-            self._read(letter.batch, reads, letter.index)
+            self._read(msg.batch, reads, msg.index)
 
     def refused(self, batch: PendingBatch, code: Code) -> None:
         """Try again if there was no leader."""
@@ -145,17 +151,17 @@ class ClientReads:
             retry_us = self._turn.now.us + HOLD_US
             self._pending_requests.hold(self, held, retry_us, batch.attempt + 1)
 
-    def answered(self, letter: ReadAnswered) -> None:
-        number, places, answers, applied, left = letter
+    def answered(self, msg: ReadResponse) -> None:
+        number, places, answers, applied, left = msg
         reading = self._reading.get(number)
         if reading is None:
-            self._watches.answered(letter)
-            self._probe.answered(letter, self._turn)
+            self._watches.answered(msg)
+            self._probe.answered(msg, self._turn)
             return
         reads = reading.reads
         index = reading.index
         if index is None:
-            reading.held = letter
+            reading.held = msg
             return
         for at, place in enumerate(places):
             pending = reads.pop(place, None)

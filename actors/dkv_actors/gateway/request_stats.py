@@ -11,7 +11,7 @@ from dkv.errors import Code
 from dkv.limits import MS, SECOND
 from dkv.protocol.operations import TABLE
 from dkv.protocol.writes import UNKNOWN
-from dkv_actors.gateway.pending import Pending
+from dkv_actors.gateway.pending import PendingRequest
 from dkv_actors.gateway.turn import Turn
 
 ROUTES = ("write", "read", "lead", "here")
@@ -33,7 +33,7 @@ class RequestStats:
 
     def answered(
         self,
-        pending: Pending,
+        pending: PendingRequest,
         turn: Turn,
         code: Code = _DONE,
         codes: dict[int | None, Code] | None = None,
@@ -70,7 +70,7 @@ class RequestStats:
         """Durations by the path of a request, as `Histogram` counts them."""
         return {route: histogram.filled for route, histogram in self.durations.items()}
 
-    def _log_slow(self, pending: Pending, code: Code, turn: Turn) -> None:
+    def _log_slow(self, pending: PendingRequest, code: Code, turn: Turn) -> None:
         now_us = turn.now.us
         self.slow += 1
         if now_us - self._logged_us < SECOND:
@@ -87,7 +87,7 @@ class RequestStats:
         turn.log("warning", "slow_request", message, b"%d" % pending.reply_to.id)
 
 
-def _stages(pending: Pending, now_us: int) -> str:
+def _stages(pending: PendingRequest, now_us: int) -> str:
     """Where the time went, up to the stage that the request reached. After retries, the stages of
     the last attempt."""
     since_us = pending.since_us

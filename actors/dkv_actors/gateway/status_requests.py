@@ -13,11 +13,11 @@ from dkv.ids import ClusterSeed
 from dkv.kv.answer import pack_answer
 from dkv.kv.reads.tail import AppliedEntries, TailQuery
 from dkv.limits import MS, NEVER_US, WATCH_MARGIN_MS, ClusterLimits
-from dkv.messages.messages import Identified, Roster
+from dkv.messages.messages import Identified, PeerList
 from dkv.protocol.operations import arguments_of
 from dkv_actors.gateway.admission import Admission
 from dkv_actors.gateway.answers import UNREAD, Answers
-from dkv_actors.gateway.pending import Pending, PendingRequests
+from dkv_actors.gateway.pending import PendingRequest, PendingRequests
 from dkv_actors.gateway.turn import Turn
 from dkv_actors.unsent import Unsent
 
@@ -51,14 +51,14 @@ class LocalRequests:
         self._seed = seed
         self._status = status
         self._admission = admission
-        self.roster = Roster(())
+        self.peer_list = PeerList(())
         self._cluster = b""  # until the state machine tells it
         self._shared: dict[str, bytes] = {}  # answers that are the same for everybody in a turn
-        self._tails: dict[Pending, tuple[int, TailQuery]] = {}  # with the end of the wait
-        self._statuses: list[Pending] = []
+        self._tails: dict[PendingRequest, tuple[int, TailQuery]] = {}  # with the end of the wait
+        self._statuses: list[PendingRequest] = []
         self.due_us = NEVER_US
 
-    def add(self, pending: Pending) -> None:
+    def add(self, pending: PendingRequest) -> None:
         self.due_us = 0
         match pending.operation.name:
             case "status":  # open until the turn ends, so that one message cannot ask for many
@@ -73,7 +73,7 @@ class LocalRequests:
                 self._answers.reply(pending, pack_answer(0, (facts,)))
             case "introduce" if not self._turn.led.opened:  # the client then asks another node
                 self._answers.refuse(pending, Code.FORMING, "the cluster has not opened yet")
-            case "introduce" if pending.principal.name in self.roster.gone:
+            case "introduce" if pending.principal.name in self.peer_list.gone:
                 name = pending.principal.name
                 message = f"{name} was removed; to invite it again: `dkvctl member add {name}`"
                 self._answers.refuse(pending, Code.NOT_INVITED, message)
@@ -117,7 +117,7 @@ class LocalRequests:
             self._pending_requests.close(pending)
 
     # -- following the log -----------------------------------------------------------------------
-    def _add_tail(self, pending: Pending) -> None:
+    def _add_tail(self, pending: PendingRequest) -> None:
         fields = arguments_of(pending.op)
         now_us = self._turn.now.us
         query = TailQuery(
@@ -133,7 +133,7 @@ class LocalRequests:
         self._pending_requests.open(pending)
         self._tails[pending] = until_us, query
 
-    def _answer_tail(self, pending: Pending, query: TailQuery) -> None:
+    def _answer_tail(self, pending: PendingRequest, query: TailQuery) -> None:
         if self._unsent.is_full(pending.client):
             self._answers.fail(pending, Code.BUSY, UNREAD)
             return
@@ -159,8 +159,8 @@ class LocalRequests:
         self._tails.clear()
 
     # -- facts -----------------------------------------------------------------------------------
-    def identified(self, letter: Identified) -> None:
-        self._cluster = letter.cluster
+    def identified(self, msg: Identified) -> None:
+        self._cluster = msg.cluster
 
     def _members(self) -> dict[str, Any]:
         led = self._turn.led
@@ -170,8 +170,8 @@ class LocalRequests:
             "term": led.term,
             "members": [
                 {"name": name, "peer_address": peer, "client_address": client}
-                for name, peer, _key, client in self.roster.members
-                if name not in self.roster.gone
+                for name, peer, _key, client in self.peer_list.members
+                if name not in self.peer_list.gone
             ],
             "limits": self._limits._asdict(),
             "cluster": self._cluster,
@@ -190,7 +190,7 @@ class LocalRequests:
             "limits": self._limits._asdict(),
             "members": [
                 {"name": name, "peer_address": peer, "client_address": client, "key": key}
-                for name, peer, key, client in self.roster.members
-                if name not in self.roster.gone
+                for name, peer, key, client in self.peer_list.members
+                if name not in self.peer_list.gone
             ],
         }

@@ -23,19 +23,19 @@ from dkv.limits import (
     WATCHES_OF_A_NAME_MAX,
 )
 from dkv.messages.address import Local
-from dkv.messages.messages import AwaitChanges, ForgetReads, LeaderHeard, ReadAnswered
+from dkv.messages.messages import AwaitChanges, ForgetReads, LeaderHeard, ReadResponse
 from dkv.protocol.operations import arguments_of
 from dkv_actors.gateway.answers import UNREAD, Answers
-from dkv_actors.gateway.pending import Pending, PendingRequests
+from dkv_actors.gateway.pending import PendingRequest, PendingRequests
 from dkv_actors.gateway.turn import Turn
-from dkv_actors.shares import Shares
+from dkv_actors.shares import ClientLimiter
 from dkv_actors.unsent import Unsent
 
 _ENDED_TOGETHER = 256  # polls, in one turn
 _LEADERLESS = "this node has not kept up with a leader for seconds: watch at another node"
 
 
-def is_poll(pending: Pending) -> bool:
+def is_poll(pending: PendingRequest) -> bool:
     """Whether it is a watch with a revision or a cursor. One without is a linearizable read."""
     return pending.operation.name == "watch" and any(pending.op[3:5])
 
@@ -50,7 +50,7 @@ class ClientWatches:
         pending_requests: PendingRequests,
         answers: Answers,
         unsent: Unsent,
-        begin: Callable[[Pending], None],
+        begin: Callable[[PendingRequest], None],
     ) -> None:
         self._turn = turn
         self._answers = answers
@@ -58,9 +58,9 @@ class ClientWatches:
         self._draw = pending_requests.draw
         self._begin = begin
         self.deadline = NEVER_US
-        self.polls: dict[int, Pending] = {}  # by batch
+        self.polls: dict[int, PendingRequest] = {}  # by batch
         self._batches: dict[tuple[bytes, int], int] = {}  # by connection and the message's id
-        self._shares = Shares(
+        self._shares = ClientLimiter(
             "watches",
             connection=WATCHES_OF_A_CLIENT_MAX,
             name=WATCHES_OF_A_NAME_MAX,
@@ -70,13 +70,13 @@ class ClientWatches:
         self._leaderless_us = 0  # when the polls end, unless this node reaches the entry `_goal`
         self._goal = 0
 
-    def leader_heard(self, letter: LeaderHeard) -> None:
+    def leader_heard(self, msg: LeaderHeard) -> None:
         """Let the polls go on if this node keeps up. Under load it always lacks some entries, so it
         only needs those that were committed the last time."""
-        if letter.commit - letter.lag >= min(self._goal, letter.commit):
-            self._goal, self._leaderless_us = letter.commit, self._turn.now.us + WATCH_LEADERLESS_US
+        if msg.commit - msg.lag >= min(self._goal, msg.commit):
+            self._goal, self._leaderless_us = msg.commit, self._turn.now.us + WATCH_LEADERLESS_US
 
-    def add(self, pending: Pending) -> None:
+    def add(self, pending: PendingRequest) -> None:
         now_us = self._turn.now.us
         if now_us >= self._leaderless_us:
             self._answers.refuse(pending, Code.NO_LEADER, _LEADERLESS)
@@ -89,14 +89,14 @@ class ClientWatches:
             self.deadline = min(self.deadline, self._leaderless_us)
             ttl_ms = (pending.deadline_us - now_us) // MS
             wait_ms = min(arguments_of(pending.op)["wait_ms"], max(ttl_ms - WATCH_MARGIN_MS, 0))
-            letter = AwaitChanges(batch, wait_ms, pending.packed, pending.principal.caller, ttl_ms)
-            self._turn.out.append((Local.MACHINE, letter))
+            msg = AwaitChanges(batch, wait_ms, pending.packed, pending.principal.caller, ttl_ms)
+            self._turn.out.append((Local.MACHINE, msg))
 
-    def answered(self, letter: ReadAnswered) -> None:
+    def answered(self, msg: ReadResponse) -> None:
         """Send the answer. A slow reader gets none: it has its cursor, and can ask again."""
-        if letter.batch in self.polls:
-            pending = self._remove(letter.batch)
-            answer = letter.answers[0]
+        if msg.batch in self.polls:
+            pending = self._remove(msg.batch)
+            answer = msg.answers[0]
             is_denied = answer[1] != NIL and read_answer(answer)[0][0].code == Code.DENIED
             if self._unsent.is_full(pending.client):
                 self._answers.refuse(pending, Code.BUSY, UNREAD)
@@ -106,7 +106,7 @@ class ClientWatches:
             else:
                 self._answers.reply(pending, answer)
 
-    def withdraw(self, pending: Pending) -> None:
+    def withdraw(self, pending: PendingRequest) -> None:
         """Answer a `withdraw`. Its poll gets no answer."""
         batch = self._batches.get((pending.client, pending.op[1]))
         if batch is not None:
@@ -138,7 +138,7 @@ class ClientWatches:
         if refusal is not None:
             self._answers.refuse(pending, *refusal)
 
-    def _remove(self, batch: int) -> Pending:
+    def _remove(self, batch: int) -> PendingRequest:
         pending = self.polls.pop(batch)
         self._ending.pop(batch, None)
         self._batches.pop((pending.client, pending.reply_to.id), None)

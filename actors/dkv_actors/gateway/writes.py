@@ -26,7 +26,13 @@ from dkv.messages.messages import Applied, Propose
 from dkv.packing import new
 from dkv_actors.gateway.answers import Answers
 from dkv_actors.gateway.fair_queue import FairQueue
-from dkv_actors.gateway.pending import HOLD_US, TRANSIENT, Pending, PendingBatch, PendingRequests
+from dkv_actors.gateway.pending import (
+    HOLD_US,
+    TRANSIENT,
+    PendingBatch,
+    PendingRequest,
+    PendingRequests,
+)
 from dkv_actors.gateway.turn import Turn
 
 # the least has room for two values of a MiB
@@ -46,7 +52,7 @@ class ClientWrites:
         turn: Turn,
         pending_requests: PendingRequests,
         answers: Answers,
-        fills: list[Pending],
+        fills: list[PendingRequest],
         counters: Counters,
     ) -> None:
         self._turn = turn
@@ -55,16 +61,16 @@ class ClientWrites:
         self._fills = fills
         self._counters = counters
         self.is_waiting = False
-        self._next: list[Pending] = []  # the next batch
+        self._next: list[PendingRequest] = []  # the next batch
         # used: by `_next` and `_under_way`
         self._window = FAR_WINDOW
         self._used = 0
         self._under_way: dict[int, tuple[int, int]] = {}  # by number: cost, and when proposed
-        self._queue: FairQueue[Pending] = FairQueue(self._add_to_batch)
-        self._renewals: list[Pending] = []
+        self._queue: FairQueue[PendingRequest] = FairQueue(self._add_to_batch)
+        self._renewals: list[PendingRequest] = []
         self._batch_us = self._renewals_us = self._check_us = 0  # when each is due
 
-    def add(self, pending: Pending) -> None:
+    def add(self, pending: PendingRequest) -> None:
         self.is_waiting = True
         if pending.operation.name == "renew":
             self._renewals.append(pending)
@@ -73,7 +79,7 @@ class ClientWrites:
         else:
             self._queue.add((pending.client, False), pending.account, pending, pending.cost)
 
-    def _add_to_batch(self, pending: Pending) -> int:
+    def _add_to_batch(self, pending: PendingRequest) -> int:
         self._next.append(pending)
         self._used += pending.cost
         return pending.cost
@@ -85,7 +91,7 @@ class ClientWrites:
             if pending.client in clients and not pending.done:
                 self._pending_requests.close(pending)
 
-    def _waiting(self) -> list[Pending]:
+    def _waiting(self) -> list[PendingRequest]:
         queued = [each.item for flow in self._queue.flows.values() for each in flow]
         return self._renewals + self._next + queued
 
@@ -118,7 +124,7 @@ class ClientWrites:
         self.is_waiting = bool(self._next or self._renewals or self._queue.flows)
         return due_us if self.is_waiting else NEVER_US
 
-    def _take_next(self) -> list[Pending]:
+    def _take_next(self) -> list[PendingRequest]:
         writes = self._next
         self._next = []
         for pending in writes:
@@ -138,7 +144,7 @@ class ClientWrites:
             if self._turn.now.us - since_us >= SECOND:
                 self.release(number)
 
-    def _propose(self, writes: list[Pending], attempt: int) -> None:
+    def _propose(self, writes: list[PendingRequest], attempt: int) -> None:
         """Propose the writes that still need an answer. A batch has at most the cost and the bytes
         of an entry, or one request. Writes that need space have batches of their own, because only
         these are refused when a disk is nearly full."""
@@ -147,8 +153,8 @@ class ClientWrites:
         while writes:
             grows = writes[0].traits.grows
             is_full = False
-            members: list[Pending] = []
-            others: list[Pending] = []
+            members: list[PendingRequest] = []
+            others: list[PendingRequest] = []
             requests: list[bytes] = []
             cost = size = count = deadline_us = 0
             for pending in writes:
@@ -170,11 +176,11 @@ class ClientWrites:
             self._counters.add("batches")
             self._counters.add("commands", count)
             ttl_ms = max((deadline_us - now_us) // MS, 1)
-            letter = new(Propose, (number, ttl_ms, 0, grows, tuple(requests)))
-            self._turn.out.append((CONSENSUS, letter))
+            msg = new(Propose, (number, ttl_ms, 0, grows, tuple(requests)))
+            self._turn.out.append((CONSENSUS, msg))
             writes = others
 
-    def retry(self, _number: int, batch: PendingBatch, waiting: list[Pending]) -> None:
+    def retry(self, _number: int, batch: PendingBatch, waiting: list[PendingRequest]) -> None:
         """Propose again what has a session; the rest waits until its deadline. The old batch is
         kept, because its result may still come."""
         batch.retry_us = NEVER_US
@@ -195,29 +201,29 @@ class ClientWrites:
             self.release(number)
 
     # -- from consensus and the state machine ----------------------------------------------------
-    def applied(self, letter: Applied) -> None:
+    def applied(self, msg: Applied) -> None:
         """Answer the requests of a batch. Also give each result to every pending retry of the same
         writes, whichever batch carried it. But the refusal of a whole request is only for the
         request that was refused: a retry may have had a better `lowest`, or come in time."""
-        if letter.batch in self._under_way:
-            cost, since_us = self._under_way.pop(letter.batch)
+        if msg.batch in self._under_way:
+            cost, since_us = self._under_way.pop(msg.batch)
             self._used -= cost
             window = max((self._turn.now.us - since_us) // MS * _COST_PER_MS, NEAR_WINDOW)
             # The time of other batches includes a backlog, which must not make room for more.
             was_alone = cost <= FEW and not self._under_way and not self._queue.flows
             self._window = min(window, FAR_WINDOW if was_alone else self._window)
-        batch = self._pending_requests.remove(letter.batch)
+        batch = self._pending_requests.remove(msg.batch)
         members = batch.members if batch else []
         places = self._pending_requests.places
-        for member, answer in zip(members, letter.answers, strict=False):
+        for member, answer in zip(members, msg.answers, strict=False):
             if not member.done:
-                member.ready_us = letter.taken_us
+                member.ready_us = msg.taken_us
                 self._answer(member, answer)
             if member.place in places and not is_refusal(answer):
                 for same in list(places[member.place]):
                     self._answer(same, answer)
 
-    def _answer(self, pending: Pending, answer: bytes) -> None:
+    def _answer(self, pending: PendingRequest, answer: bytes) -> None:
         if pending.traits.reads and answer[1] == NIL:
             self._pending_requests.close(pending)
             read = pending.as_read(answer)
@@ -229,7 +235,7 @@ class ClientWrites:
     def refused(self, batch: PendingBatch, code: Code) -> None:
         """Try writes of a session again if there was no leader. Also after other refusals if an
         earlier proposal may still be applied, because then the client cannot be told "refused"."""
-        held: list[Pending] = []
+        held: list[PendingRequest] = []
         for pending in batch.members:
             pending.refused += 1
             pending.refused_code = code

@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from dkv.counters import Counters
-from dkv.errors import ExitCode, Fault
+from dkv.errors import ExitCode, FatalError
 from dkv.limits import KIB, MIB, MS, NEVER_US
 from dkv.messages.address import CONSENSUS, Instant, Local, Member, Outbox
 from dkv.messages.entries import CONFIGURING, Entry, Position, entry_bytes, is_intact, position_of
@@ -27,10 +27,10 @@ from dkv.messages.messages import (
     Fetch,
     Fetched,
     Installed,
-    Saved,
+    Persist,
+    Persisted,
     Stop,
     Stopped,
-    Write,
 )
 from dkv.raft import configuration
 from dkv_actors.storage.interfaces import (
@@ -98,10 +98,10 @@ class Log:
         """Whether the turn for this batch may take more than about 2 ms. Only a few new entries on
         a quick disk do not."""
         size = 0
-        for letter in batch:
-            if type(letter) is not Write or letter.cut_from:
+        for msg in batch:
+            if type(msg) is not Persist or msg.cut_from:
                 return True
-            for entry in letter.entries:
+            for entry in msg.entries:
                 size += len(entry.payload)
         is_slow = self._sync_us >= _SLOW_SYNC_US or now_us < self._wary_us
         return is_slow or size > _STEP_BYTES or now_us >= self.deadline
@@ -112,7 +112,7 @@ class Log:
             return self._turn(batch, now)
         except self._log_store.errors as error:
             raise self._log_store.fault(error) from error
-        except Fault as fault:
+        except FatalError as fault:
             if fault.exit_code is ExitCode.FILES_CHANGED:
                 self._watermark_store.write(self._watermark)  # its file may be the one
             raise
@@ -124,24 +124,24 @@ class Log:
         sealed: Outbox = []
         number = self._number
         is_stopping = False
-        for letter in batch:
-            if type(letter) is Write:
-                self._write(letter, sealed)
-            elif type(letter) is Stop:
+        for msg in batch:
+            if type(msg) is Persist:
+                self._write(msg, sealed)
+            elif type(msg) is Stop:
                 is_stopping = True
-            elif type(letter) is Fetch:  # entries up to the base are deleted
-                is_kept = letter.first > self._hard.base.index
-                entries = self._read(letter.first, letter.last) if is_kept else ()
-                out.append((CONSENSUS, Fetched(letter.first, entries)))
-            elif type(letter) is AdvanceBase:
-                out.append((CONSENSUS, self._advance_base(letter.through)))
-            elif type(letter) is Installed:
-                self._rebase(letter)
-            elif type(letter) is CheckDisk:
+            elif type(msg) is Fetch:  # entries up to the base are deleted
+                is_kept = msg.first > self._hard.base.index
+                entries = self._read(msg.first, msg.last) if is_kept else ()
+                out.append((CONSENSUS, Fetched(msg.first, entries)))
+            elif type(msg) is AdvanceBase:
+                out.append((CONSENSUS, self._advance_base(msg.through)))
+            elif type(msg) is Installed:
+                self._rebase(msg)
+            elif type(msg) is CheckDisk:
                 self._must_sync = True
             else:
-                assert type(letter) is DeclareDataLost, letter
-                self._declare_data_lost(letter)
+                assert type(msg) is DeclareDataLost, msg
+                self._declare_data_lost(msg)
         took_us = self._log_store.commit()
         if took_us:
             self._sync_us += (took_us - self._sync_us) // 4
@@ -152,7 +152,7 @@ class Log:
         if hard.term != watermark.hard_term or hard.vote != watermark.vote or is_stopping:
             self._write_watermark()
         if self._number > number:
-            out.append((CONSENSUS, Saved(self._number)))
+            out.append((CONSENSUS, Persisted(self._number)))
         out += sealed
         if is_stopping:
             self._log_store.close()
@@ -168,7 +168,7 @@ class Log:
         return out
 
     # -- writes ----------------------------------------------------------------------------------
-    def _write(self, write: Write, sealed: Outbox) -> None:
+    def _write(self, write: Persist, sealed: Outbox) -> None:
         assert write.number == self._number + 1, (write.number, self._number)
         self._number, recent = write.number, self._recent
         if write.cut_from:
@@ -211,15 +211,15 @@ class Log:
         self._must_sync = False
         self.counters.add("watermark_writes")
 
-    def _declare_data_lost(self, letter: DeclareDataLost) -> None:
+    def _declare_data_lost(self, msg: DeclareDataLost) -> None:
         """End the node for good: it acknowledged an entry that this disk no longer has. The
         watermark records this with a checksum that no log can have, so that every restart fails."""
         self._log_store.commit()
         hard = self._hard
-        claim = Watermark(letter.index, hard.term, b"\xff" * 8, hard.term, hard.vote)
+        claim = Watermark(msg.index, hard.term, b"\xff" * 8, hard.term, hard.vote)
         self._watermark_store.write(claim)
         self._watermark_store.write(claim)  # into both slots, so that no older claim remains
-        raise Fault(ExitCode.STORAGE_FAULT, letter.message)
+        raise FatalError(ExitCode.STORAGE_FAULT, msg.message)
 
     # -- reading and cutting ---------------------------------------------------------------------
     def _read(self, first: int, last: int) -> tuple[Entry, ...]:
@@ -263,11 +263,11 @@ class Log:
         self._log_store.keep(self._hard)
         return self._hard.base
 
-    def _rebase(self, letter: Installed) -> None:
+    def _rebase(self, msg: Installed) -> None:
         """Empty the log and let it begin after an installed snapshot."""
-        base = Position(letter.index, letter.term, letter.checksum)
+        base = Position(msg.index, msg.term, msg.checksum)
         assert base.index > self._reached[0], (base, self._reached)
-        self._hard = rebased(self._hard, base, letter.tick, letter.configuration)
+        self._hard = rebased(self._hard, base, msg.tick, msg.configuration)
         self._log_store.replace(1, ())
         self._log_store.keep(self._hard)
         self._last = base.index
@@ -313,8 +313,8 @@ class Log:
         }
 
 
-def _damaged(index: int, why: str = "") -> Fault:
-    return Fault(
+def _damaged(index: int, why: str = "") -> FatalError:
+    return FatalError(
         ExitCode.STORAGE_FAULT,
         f"entry {index} of the log is damaged or missing{why and ', '}{why}: this disk must "
         "not be trusted any more",

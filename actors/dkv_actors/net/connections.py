@@ -36,7 +36,7 @@ from typing import NamedTuple
 
 from dkv.limits import KIB, MS, REMAINS_FRAMES_MAX, SECOND
 from dkv_actors.net.descriptors import Places, Traffic, traffic_of
-from dkv_actors.shares import Shares
+from dkv_actors.shares import ClientLimiter
 
 _NUMBER_BYTES = 6
 _PROOF_BYTES = 10
@@ -139,7 +139,7 @@ class Connections:
         self._traffic = traffic
         half = (places.taken + 1) // 2
         most = places.taken - (places.taken + 7) // 8
-        self._shares = Shares("connections", connection=most, name=half, node=most)
+        self._shares = ClientLimiter("connections", connection=most, name=half, node=most)
         self._secret = os.urandom(32)
         self._numbers = count(1)
         self._turned_us = 0  # when a guest last had to leave for a newcomer

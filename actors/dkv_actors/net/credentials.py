@@ -19,8 +19,8 @@ import zmq
 from zmq.utils import z85
 
 from dkv.errors import Code
-from dkv.messages.messages import Roster
-from dkv.protocol.operations import Malformed, Role
+from dkv.messages.messages import PeerList
+from dkv.protocol.operations import InvalidRequestError, Role
 from dkv.security.certificate import CLIENT_ROLES, ROLES, Certificate
 from dkv.security.dates import end_in_words
 from dkv.security.errors import CertificateError
@@ -55,10 +55,10 @@ class AllowedKeys(NamedTuple):
     made_s: int = 0
     passed_over: tuple[str, ...] = ()
 
-    def admitted(self, roster: Roster) -> dict[bytes, str]:
+    def admitted(self, peer_list: PeerList) -> dict[bytes, str]:
         """The keys that may connect to the peer port: those of members, and of other nodes with a
         valid certificate."""
-        return {key: name for name, _peer, key, _client in roster.members if key} | self.peers
+        return {key: name for name, _peer, key, _client in peer_list.members if key} | self.peers
 
 
 _NO_KEYS = AllowedKeys(None, None, {}, {}, b"", None, {})
@@ -147,7 +147,7 @@ class NodeCredentials:
         certificate = self._read(text, "your certificate", wall_s, ROLES)
         if z85.encode(certificate.curve_key).decode() != user:
             message = "your certificate is not for this connection's key"
-            raise Malformed(Code.CERTIFICATE_REFUSED, message)
+            raise InvalidRequestError(Code.CERTIFICATE_REFUSED, message)
         if certificate.role == "node":
             name = certificate.name
             key = certificate.curve_key
@@ -158,19 +158,19 @@ class NodeCredentials:
             message = (
                 f"a {certificate.role} certificate is not for clients: use a client's certificate"
             )
-            raise Malformed(Code.CERTIFICATE_REFUSED, message)
+            raise InvalidRequestError(Code.CERTIFICATE_REFUSED, message)
         role = Role[certificate.role.upper()]
         key = certificate.curve_key
         serial = certificate.serial
         return Principal(certificate.name, role, certificate.not_after, key=key, serial=serial)
 
     def read_member(self, text: bytes, name: str, wall_s: int) -> bytes:
-        """The Curve key in the certificate of member `name`. Raises `Malformed` if it is not
+        """The Curve key in the certificate of member `name`. Raises `InvalidRequestError` if it is not
         valid."""
         certificate = self._read(text, "the certificate", wall_s, ("node",))
         if certificate.name != name:
             message = f"the certificate is {certificate.name}'s, not {name}'s"
-            raise Malformed(Code.CERTIFICATE_REFUSED, message)
+            raise InvalidRequestError(Code.CERTIFICATE_REFUSED, message)
         return certificate.curve_key
 
     def _read(self, text: bytes, where: str, wall_s: int, roles: tuple[str, ...]) -> Certificate:
@@ -178,7 +178,7 @@ class NodeCredentials:
         try:
             return self.keys.clients.read(text, where, wall_s, roles)
         except CertificateError as error:
-            raise Malformed(error.code, str(error)) from error
+            raise InvalidRequestError(error.code, str(error)) from error
 
     def _load(self) -> AllowedKeys:
         files = self._settings.files

@@ -18,7 +18,7 @@ from zmq.utils import z85
 from dkv.counters import Counters
 from dkv.host.resolver import Resolver
 from dkv.limits import MS, NEVER_US, SECOND
-from dkv.messages.messages import LogLine, Roster
+from dkv.messages.messages import LogLine, PeerList
 from dkv_actors.net.mailbox import Context
 from dkv_actors.net.sockets import KeyPair, Keys, Link
 
@@ -63,13 +63,13 @@ class PeerLinks:
         self._gone: tuple[str, ...] = ()  # former members, which may be switched off
         self._trust_until_us: dict[str, int] = {}  # of those whose link is not distrusted yet
 
-    def introduce(self, roster: Roster) -> None:
+    def introduce(self, peer_list: PeerList) -> None:
         """Have links to exactly these members, except those whose key is not known yet."""
         own = self._keys()
-        self._gone = roster.gone
+        self._gone = peer_list.gone
         members = {
             name: (peer, key)
-            for name, peer, key, _client in roster.members
+            for name, peer, key, _client in peer_list.members
             if name != self._node and (key or own is None)
         }
         for name in [n for n in self._links if n not in members]:

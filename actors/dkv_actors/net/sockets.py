@@ -18,7 +18,7 @@ import zmq
 from zmq.utils import z85
 
 from dkv.counters import Counters
-from dkv.errors import ExitCode, Fault, Misconfigured
+from dkv.errors import ExitCode, FatalError, Misconfigured
 from dkv.host.resolver import Resolver, Route, look_up_now
 from dkv.ids import Address
 from dkv.limits import GUEST_MESSAGES_MAX, REQUESTS_OF_A_CLIENT_MAX, SECOND
@@ -151,7 +151,7 @@ class Port:
         except (zmq.ZMQError, Misconfigured) as error:
             self.socket.close()
             message = f"cannot listen on {self._address}: {getattr(error, 'strerror', error)}"
-            raise Fault(ExitCode.PORT_TAKEN, message) from error
+            raise FatalError(ExitCode.PORT_TAKEN, message) from error
 
     def _bind_one(self, ip: str, give_up_s: float) -> None:
         """Listen on one address. Retry while it is in use, because an address that this socket has

@@ -19,7 +19,7 @@ _TEXT = """\
 #
 {trace}#
 # The letters contain keys and values of clients: check them before you pass this file on. To see
-# the failure again, build the actors on a copy of the data directory {folder}
+# the failure again, build the actors on a copy of the data directory {directory}
 # (see actors/dkv_actors/assembly.py), and call the {actor} actor's `handle` with BATCH.
 
 from dkv.messages.entries import *  # noqa: F403
@@ -48,18 +48,18 @@ class Crashed(Exception):
 
 
 def write_crash(
-    folder: Path, node: str, actor: str, batch: list[Any], error: BaseException
+    directory: Path, node: str, actor: str, batch: list[Any], error: BaseException
 ) -> Path | None:
-    """Write the dump into `folder`. Returns its path, or None if it could not be written."""
+    """Write the dump into `directory`. Returns its path, or None if it could not be written."""
     when = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
-    path = folder / f"crash-{actor}-{when}.py"
+    path = directory / f"crash-{actor}-{when}.py"
     text = _TEXT.format(
         node=node,
         actor=actor,
         when=when,
         trace=textwrap.indent(redact("".join(traceback.format_exception(error))), "# "),
-        letters="".join(f"    {_source(letter)},\n" for letter in batch),
-        folder=folder,
+        letters="".join(f"    {_source(msg)},\n" for msg in batch),
+        directory=directory,
     )
     try:
         with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:

@@ -34,7 +34,7 @@ from dkv.messages.address import (
     Member,
     Outbox,
 )
-from dkv.messages.messages import EndConnections, FromPeer, Roster, StallChanged, Stopped
+from dkv.messages.messages import CloseConnections, FromPeer, PeerList, StallChanged, Stopped
 from dkv_actors.actor import Actor
 from dkv_actors.assembly import Actors
 from dkv_actors.net.mailbox import POLLIN, Budget, Context, Mailbox
@@ -101,9 +101,9 @@ class EventLoop:
         # The loop runs at least once a second, so a check that is long overdue means that it hangs.
         self.watchdog.watch(EVENT_LOOP, lambda: self._watchdog_due_us)
 
-    def post(self, to: Local, letter: Any) -> None:
+    def post(self, to: Local, msg: Any) -> None:
         """Send a letter to an actor. Any thread may call this."""
-        self._mailbox.post((to, letter))
+        self._mailbox.post((to, msg))
 
     def run(self) -> None:
         second = threading.Thread(target=self._serve_slow_turns, name="log", daemon=True)
@@ -207,29 +207,29 @@ class EventLoop:
 
     def _send(self, outbox: Outbox) -> None:
         hosted = self._hosted
-        letter: Any  # its destination says whether it is a frame
-        for to, letter in outbox:
+        msg: Any  # its destination says whether it is a frame
+        for to, msg in outbox:
             if type(to) is Member:
                 if to.name != self._node:
-                    self._links.post(to.name, letter)
+                    self._links.post(to.name, msg)
                 else:
-                    hosted[CONSENSUS].mailbox.post(FromPeer(b"", letter))
+                    hosted[CONSENSUS].mailbox.post(FromPeer(b"", msg))
             elif type(to) is ClientConnection:
-                self._clients.post(to.routing_id, letter)
+                self._clients.post(to.routing_id, msg)
             elif type(to) is Local and to in hosted:
-                hosted[to].mailbox.post(letter)
-            elif type(letter) is _TurnEnded:
+                hosted[to].mailbox.post(msg)
+            elif type(msg) is _TurnEnded:
                 hosted[LOG].is_away = False
-            elif type(letter) is EndConnections:
-                self._clients.end_connections(letter.users)
+            elif type(msg) is CloseConnections:
+                self._clients.end_connections(msg.users)
             else:
-                if type(letter) is Roster:  # the node's own keys may have changed too
-                    self._links.introduce(letter)
+                if type(msg) is PeerList:  # the node's own keys may have changed too
+                    self._links.introduce(msg)
                     self._peers.renew()
                     self._clients.renew()
-                elif type(letter) is Stopped:  # but the gateway goes on, to refuse requests
-                    hosted[Local(letter.actor)].has_ended = letter.actor != GATEWAY.value
-                self._report(letter)
+                elif type(msg) is Stopped:  # but the gateway goes on, to refuse requests
+                    hosted[Local(msg.actor)].has_ended = msg.actor != GATEWAY.value
+                self._report(msg)
 
     def close(self) -> None:
         """Close the mailboxes, after `run` has returned."""

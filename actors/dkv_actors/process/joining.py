@@ -24,13 +24,13 @@ class Introduction(NamedTuple):
     keys: dict[str, bytes]
 
 
-class NotYet(Exception):
+class JoinPendingError(Exception):
     """No member answers, or the cluster does not take this node in yet. The text says why, and what
     an operator can type."""
 
 
 class Joining(Protocol):
-    """Each call is one attempt of a few seconds at most. It raises `NotYet`, or `Fault` for a
+    """Each call is one attempt of a few seconds at most. It raises `JoinPendingError`, or `Fault` for a
     refusal that waiting cannot change."""
 
     def introduce(self) -> Introduction:
@@ -40,5 +40,5 @@ class Joining(Protocol):
         """Register this disk, and return the committed configuration that includes it.
 
         Raises:
-            Disowned: The cluster has removed this disk.
+            EvictedError: The cluster has removed this disk.
         """

@@ -1,16 +1,16 @@
 """What the process knows about the members, beside the log: their addresses and keys.
 
 It comes from the options, the certificate files, the member that a new node asks, and
-what earlier runs have remembered in the local settings. Consensus gets it as a `Roster`, and sends
+what earlier runs have remembered in the local settings. Consensus gets it as a `PeerList`, and sends
 one back whenever it learns more.
 """
 
 from typing import Any
 
-from dkv.errors import Fault
+from dkv.errors import FatalError
 from dkv.host.resolver import Resolver, Route
 from dkv.ids import EVERYWHERE, Address
-from dkv.messages.messages import Roster
+from dkv.messages.messages import PeerList
 from dkv.raft.configuration import Configuration, pack_configuration, unpack_configuration
 from dkv_actors.net.credentials import AllowedKeys
 from dkv_actors.process.logger import Logger
@@ -29,7 +29,7 @@ class Members:
         self._file: LocalSettings | None = None
         try:
             self._file = LocalSettings(settings.data_dir / "local_settings.db", self._warn)
-        except Fault as error:
+        except FatalError as error:
             self._warn(f"{error}; addresses are not remembered")
         self.addresses = self._initial_addresses(is_member=is_member)
         packed = self._remembered("joined")
@@ -60,18 +60,20 @@ class Members:
         self.addresses = {record.name: record.peer for record in joined.records if record.peer}
         self._client_addresses = {record.name: record.client for record in joined.records}
 
-    def roster(self, allowed: AllowedKeys) -> Roster:
+    def peer_list(self, allowed: AllowedKeys) -> PeerList:
         """The members for consensus, with the keys of these certificates."""
         members = tuple(
             (name, address, allowed.by_name.get(name, b""), self._client_addresses.get(name, ""))
             for name, address in self.addresses.items()
         )
-        return Roster(members, certificates=allowed.certificates)
+        return PeerList(members, certificates=allowed.certificates)
 
-    def update(self, roster: Roster) -> None:
+    def update(self, peer_list: PeerList) -> None:
         """Remember the addresses in a roster from consensus, once the cluster has agreed."""
-        addresses = {name: peer for name, peer, *_ in roster.members if name not in roster.gone}
-        if addresses != self.addresses and not roster.unconfirmed:
+        addresses = {
+            name: peer for name, peer, *_ in peer_list.members if name not in peer_list.gone
+        }
+        if addresses != self.addresses and not peer_list.unconfirmed:
             self.addresses = addresses
             self.remember()
 
@@ -92,7 +94,7 @@ class Members:
         }
         try:
             self._file.write(values)
-        except Fault as error:
+        except FatalError as error:
             self._warn(f"{error}; addresses are not remembered")
 
     def _remembered(self, name: str) -> Any:

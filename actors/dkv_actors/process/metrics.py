@@ -223,7 +223,7 @@ class Sources(NamedTuple):
     requests: RequestStats
     handshakes: Counters
     ends: Callable[[], dict[str, int]]
-    folder: Path
+    directory: Path
     etcd_restarts: Callable[[], int] = int
     stalled: Callable[[], list[str]] = list
 
@@ -275,7 +275,7 @@ class Exposition(Collector):
         """Ask the file system on another thread, because this one also serves the probes."""
         samples: list[tuple[str, list[str], float]] = []
         if self._storage_reader is None or not self._storage_reader.is_alive():
-            unread = _storage(self._sources.folder)
+            unread = _storage(self._sources.directory)
             self._storage_reader = Thread(target=samples.extend, args=(unread,), daemon=True)
             self._storage_reader.start()
             self._storage_reader.join(_STORAGE_TIMEOUT_S)
@@ -312,23 +312,23 @@ def _counts(actor: str, facts: Mapping[str, int]) -> Iterator[tuple[str, list[st
             yield "dkv_actor_events_total", [actor, event], count
 
 
-def _storage(folder: Path) -> Iterator[tuple[str, list[str], float]]:
+def _storage(directory: Path) -> Iterator[tuple[str, list[str], float]]:
     """File sizes and free space. Files that disappear meanwhile are left out."""
-    for path in _files(folder):
+    for path in _files(directory):
         try:
             yield "dkv_storage_file_bytes", [path.name], path.stat().st_size
         except OSError:
             continue
     try:
-        found = statvfs(folder)
+        found = statvfs(directory)
     except OSError:
         return
     yield "dkv_storage_free_bytes", [], found.f_bavail * found.f_frsize
 
 
-def _files(folder: Path) -> Iterable[Path]:
+def _files(directory: Path) -> Iterable[Path]:
     """The files of log and state, with their WALs."""
-    return sorted([*folder.glob("log.db*"), *folder.glob("state*.db*")])
+    return sorted([*directory.glob("log.db*"), *directory.glob("state*.db*")])
 
 
 def _buckets(histogram: Histogram) -> tuple[list[tuple[str, float]], float]:

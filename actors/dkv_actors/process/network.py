@@ -41,7 +41,7 @@ class Network:
         self._context = context
         self.zap_handler = ZapHandler(
             context,
-            credentials.keys.admitted(members.roster(credentials.keys)),
+            credentials.keys.admitted(members.peer_list(credentials.keys)),
             insecure=not credentials.is_secure,
             files=raise_limit(),
             holder_of=actors.gateway.holder_of,

@@ -22,10 +22,10 @@ from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any
 
 from dkv import health
-from dkv.errors import Disowned, DkvError, ExitCode, Fault
+from dkv.errors import DkvError, EvictedError, ExitCode, FatalError
 from dkv.host.tcp_port import listen
 from dkv.messages.address import Local
-from dkv.messages.messages import CheckDisk, LogLine, Probe, Roster, StateCommitted, Stop, Stopped
+from dkv.messages.messages import CheckDisk, LogLine, PeerList, Probe, StateCommitted, Stop, Stopped
 from dkv_actors.assembly import Actors
 from dkv_actors.net.credentials import NodeCredentials
 from dkv_actors.process.child import CHILD, Child, ChildPlan
@@ -54,7 +54,7 @@ _CHECK_FILES_S = 1.0
 _CHECK_DISK_S = 2.0  # at most this often, and only while somebody asks about the node's health
 
 # An int is a signal.
-Event = LogLine | Stopped | Failed | Roster | Probe | CheckDisk | StateCommitted | int
+Event = LogLine | Stopped | Failed | PeerList | Probe | CheckDisk | StateCommitted | int
 
 
 class Node:
@@ -94,7 +94,7 @@ class Node:
         with closing(self._directory):
             try:
                 self._run(joining)
-            except Disowned as why:
+            except EvictedError as why:
                 if joining is not None:
                     self._start_again(why)
                 raise
@@ -135,7 +135,7 @@ class Node:
             self._stop()
             loop.join(_STOP_TIMEOUT_S)
             self._logger.say("info", "stopped", "all files are closed")
-        except Fault as fault:
+        except FatalError as fault:
             if fault.exit_code is ExitCode.FILES_CHANGED:
                 self._save_files()
             raise
@@ -164,10 +164,10 @@ class Node:
             return
         self._logger.say("warning", "joining", message)
 
-    def _start_again(self, why: Disowned) -> None:
+    def _start_again(self, why: EvictedError) -> None:
         """Have the next start set the files aside, and make that start now, by `exec`. Returns if
         the node shall end instead: it was told to stop, or was removed while it served."""
-        former.disown(self._directory.folder, self._disk or self._directory.disk())
+        former.disown(self._directory.directory, self._disk or self._directory.disk())
         self._is_running = False
         if not (self._has_served or self._is_stopping):
             self._logger.say("warning", "disowned", f"{why}. This node starts again, to join")
@@ -259,7 +259,7 @@ class Node:
             gateway.stats,
             self._network.zap_handler.counters,
             lambda: self._credentials.keys.ends,
-            directory.folder,
+            directory.directory,
             lambda: self._child.restarts if self._child else 0,
             self._check_health,
         )
@@ -328,7 +328,7 @@ class Node:
                 self._network.loop.post(Local.MACHINE, event)
             case Failed():
                 self._fail(event)
-            case Roster():
+            case PeerList():
                 self._network.zap_handler.peers = self._credentials.keys.admitted(event)
                 self._members.update(event)
             case _:
@@ -338,7 +338,7 @@ class Node:
         self._failed.add(failed.actor)
         if isinstance(failed.error, DkvError):
             raise failed.error
-        path = write_crash(self._directory.folder, self._settings.name, *failed)
+        path = write_crash(self._directory.directory, self._settings.name, *failed)
         raise Crashed(failed.actor, failed.error, path)
 
     def _signalled(self, number: int) -> None:
@@ -364,7 +364,7 @@ class Node:
         keys = self._credentials.keys
         zap_handler = self._network.zap_handler
         zap_handler.peers = {**zap_handler.peers, **keys.peers}
-        self._network.loop.post(Local.CONSENSUS, self._members.roster(keys))
+        self._network.loop.post(Local.CONSENSUS, self._members.peer_list(keys))
         if self._etcd is not None and self._child is not None:  # it pins the server's key
             self._child.use(self._etcd.first_line(self._credentials))
         self._logger.say("info", "reload", "certificates and keys were read again")
@@ -407,7 +407,7 @@ class Node:
             try:
                 event = self._events.get(timeout=max(give_up - time.monotonic(), 0))
             except Empty:
-                raise Fault(
+                raise FatalError(
                     ExitCode.STORAGE_FAULT, f"{actor} did not stop within {_STOP_TIMEOUT_S:.0f} s"
                 ) from None
             if isinstance(event, Stopped) and event.actor == actor:

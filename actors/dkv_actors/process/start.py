@@ -13,15 +13,15 @@ from contextlib import suppress
 from random import SystemRandom
 from typing import Any
 
-from dkv.errors import Disowned, DkvError, ExitCode, Fault, Misconfigured
+from dkv.errors import DkvError, EvictedError, ExitCode, FatalError, Misconfigured
 from dkv.ids import ClusterSeed
 from dkv.messages.entries import genesis
-from dkv.messages.messages import LogLine, Roster
+from dkv.messages.messages import LogLine, PeerList
 from dkv.raft.configuration import Configuration
 from dkv.security.certificate import serial_of
 from dkv_actors.assembly import Actors, Plan, assemble, is_formed, lacks_own_entry, open_log
 from dkv_actors.net.credentials import NodeCredentials
-from dkv_actors.process.joining import Introduction, Joining, NotYet
+from dkv_actors.process.joining import Introduction, Joining, JoinPendingError
 from dkv_actors.process.logger import Logger
 from dkv_actors.process.member_addresses import Members
 from dkv_actors.settings import Settings
@@ -53,14 +53,14 @@ def start(
     disk_space = directory.disk_space(
         lambda message: report(LogLine("warning", "unprotected", message))
     )
-    if kept := former.set_aside(directory.folder):
+    if kept := former.set_aside(directory.directory):
         message = f"the cluster does not count this node's old data any more; it is in {kept} now"
         logger.say("warning", "set_aside", message)
     log_store = directory.log_store()
     is_member = is_formed(log_store)
     if (hard := log_store.hard()) is not None:
         settings = settings._replace(joining=hard.joining)
-    elif settings.joining or former.was_disowned(directory.folder):
+    elif settings.joining or former.was_disowned(directory.directory):
         settings = settings._replace(joining=True)
     members = Members(settings, logger, is_member=is_member)
     seed = ClusterSeed(credentials.keys.authority, settings.token, tuple(members.addresses))
@@ -71,7 +71,7 @@ def start(
     must_join = settings.joining and members.joined is None and lacks_own_entry(log_store)
     if must_join and joining is None:
         raise Misconfigured(
-            f"the node in {directory.folder} must join a cluster, but knows no member to ask: name "
+            f"the node in {directory.directory} must join a cluster, but knows no member to ask: name "
             "the members in --initial-cluster. If it has lost its data, also run `dkvctl member "
             f"replace {settings.name}`. Only to bootstrap a new cluster, use an empty directory "
             "and no --initial-cluster-state"
@@ -84,7 +84,7 @@ def start(
                     settings, seed.authority, joining, log_store, watermark_store
                 )
                 break
-            except NotYet as why:
+            except JoinPendingError as why:
                 waits(str(why))
                 time.sleep(_PAUSE_S)
         seed = introduction.seed
@@ -94,7 +94,7 @@ def start(
         message = f"{settings.name} is a member now, as a learner until it has caught up"
         logger.say("info", "joining", message)
 
-    plan = Plan(settings, seed, members.roster(credentials.keys), members.joined, facts)
+    plan = Plan(settings, seed, members.peer_list(credentials.keys), members.joined, facts)
     if credentials.is_secure:
         plan = plan._replace(
             verify=credentials.verify, read_key=credentials.read_member, serial_of=serial_of
@@ -115,15 +115,17 @@ def _join(
     introduction = joining.introduce()
     seed = introduction.seed
     if seed.authority != authority:
-        raise Fault(ExitCode.NOT_JOINED, "the cluster has certificates of another authority")
-    plan = Plan(settings._replace(limits=introduction.limits), seed, Roster(()))
+        raise FatalError(ExitCode.NOT_JOINED, "the cluster has certificates of another authority")
+    plan = Plan(settings._replace(limits=introduction.limits), seed, PeerList(()))
     hard = open_log(plan, log_store, watermark_store, SystemRandom())
     if hard.genesis_check != genesis(seed, introduction.limits).checksum:
-        raise Disowned(ExitCode.WRONG_DIRECTORY, "this node had begun to join another cluster")
+        raise EvictedError(ExitCode.WRONG_DIRECTORY, "this node had begun to join another cluster")
     return introduction, joining.join(hard.disk, introduction)
 
 
-def look_for_cluster(actors: Actors, joining: Joining, found: Callable[[Disowned], None]) -> None:
+def look_for_cluster(
+    actors: Actors, joining: Joining, found: Callable[[EvictedError], None]
+) -> None:
     """While a founder's log has no configuration, ask whether its cluster is open already, and tell
     `found` if so. Run this on a thread of its own.
 
@@ -135,11 +137,13 @@ def look_for_cluster(actors: Actors, joining: Joining, found: Callable[[Disowned
         time.sleep(_LOOK_EVERY_S)
         if not actors.consensus.is_founding():
             return
-        with suppress(NotYet, DkvError):
+        with suppress(JoinPendingError, DkvError):
             answer = joining.introduce()
             theirs = answer.seed
             is_ours = (theirs.authority, theirs.token) == (ours.authority, ours.token)
             is_ours = is_ours and ours.salt in (b"", theirs.salt)
             if is_ours and actors.consensus.is_founding():
-                found(Disowned(ExitCode.DISK_REPLACED, "the cluster has formed without this disk"))
+                found(
+                    EvictedError(ExitCode.DISK_REPLACED, "the cluster has formed without this disk")
+                )
                 return

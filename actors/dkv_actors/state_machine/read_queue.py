@@ -25,7 +25,7 @@ from dkv.kv.steps import STEP_US, TURN_WORK_US
 from dkv.limits import MS, NEVER_US
 from dkv.messages.address import GATEWAY
 from dkv.messages.entries import Caller
-from dkv.messages.messages import Read, ReadAnswered
+from dkv.messages.messages import Read, ReadResponse
 from dkv.packing import new, unpack_fast
 from dkv_actors.state_machine.runner import Job, Runner
 from dkv_actors.unsent import Unsent
@@ -59,8 +59,8 @@ class ReadQueue:
     def __len__(self) -> int:
         return sum(map(len, self.queues.values()))
 
-    def add(self, letter: Read) -> None:
-        batch, index, reads = letter
+    def add(self, msg: Read) -> None:
+        batch, index, reads = msg
         for place, (client, deadline_us, packed, caller) in enumerate(reads):
             ops = unpack_fast(packed, use_list=False)
             kind = ops[0][0]
@@ -143,8 +143,8 @@ class ReadQueue:
             answers.append(answer)
         for found_batch, (places, answers) in found.items():
             lacks = left if found_batch == batch else 0
-            letter = new(ReadAnswered, (found_batch, tuple(places), tuple(answers), applied, lacks))
-            self._runner.out.append((GATEWAY, letter))
+            msg = new(ReadResponse, (found_batch, tuple(places), tuple(answers), applied, lacks))
+            self._runner.out.append((GATEWAY, msg))
 
     def _read_in_steps(self, queue: _Queue, state: State) -> Job:
         """Answer the reads of a queue, one after the other, until one has to wait."""
@@ -170,7 +170,7 @@ class ReadQueue:
                 answer = yield from steps
             self._long.pop(queue, "")
             state.work_us += len(answer) // ANSWER_BYTES_PER_US
-            runner.out.append((GATEWAY, ReadAnswered(batch, (place,), (answer,), applied)))
+            runner.out.append((GATEWAY, ReadResponse(batch, (place,), (answer,), applied)))
             reads.popleft()
             if not reads:
                 del self.queues[queue]
@@ -209,5 +209,5 @@ class ReadQueue:
             if not reads:
                 del self.queues[queue]
         for batch, places in late.items():
-            runner.out.append((GATEWAY, ReadAnswered(batch, tuple(places), (), applied)))
+            runner.out.append((GATEWAY, ReadResponse(batch, tuple(places), (), applied)))
         return room > 0

@@ -13,8 +13,8 @@ its disk, and continues after that.
 from collections.abc import Generator, Iterator
 
 from dkv.counters import Counters
-from dkv.errors import Fault
-from dkv.kv.keys import Keys, Unfollowed
+from dkv.errors import FatalError
+from dkv.kv.keys import Keys, VersionChainError
 from dkv.kv.leases import Leases
 from dkv.kv.records import GAPS, Records
 from dkv.kv.revision_gaps import read_gaps
@@ -27,12 +27,12 @@ from dkv.kv.version import link_of, unpack_versions
 from dkv.limits import INT_MAX, SUB_MAX
 from dkv.messages.address import Local
 from dkv.messages.entries import NO_CHECKSUM
-from dkv.messages.messages import AskChunk, Chunk, LogLine
+from dkv.messages.messages import Chunk, ChunkRequest, LogLine
 from dkv_actors.state_machine.runner import Job, Runner
 from dkv_actors.state_machine.state_check import load_keys
 
 RECEIVING = "receiving a snapshot"  # the name of the job
-_NOT_A_CHUNK = (Unfollowed, ValueError, TypeError, LookupError, OverflowError)
+_NOT_A_CHUNK = (VersionChainError, ValueError, TypeError, LookupError, OverflowError)
 # Versions that compaction deleted leave gaps anywhere in a key's chain. So whether any is missing
 # shows only in the sum at the end.
 _ANY_FLOOR = INT_MAX
@@ -79,7 +79,7 @@ class SnapshotReceiver:
             return
         try:
             yield from self._runner.counted(load_keys(self.store, self.keys, _ANY_FLOOR))
-        except (Unfollowed, Fault, self.store.errors):
+        except (VersionChainError, FatalError, self.store.errors):
             self._discard_damaged()
 
     def accept_offer(self, base: int) -> None:
@@ -104,7 +104,7 @@ class SnapshotReceiver:
         has_room = self._stores.has_room(3 * self._staged_bytes)
         out = self._runner.out
         if has_room:
-            ask = AskChunk(self.last_id, self._copy, len(self.sessions), self._checksum)
+            ask = ChunkRequest(self.last_id, self._copy, len(self.sessions), self._checksum)
             out.append((Local.CONSENSUS, ask))
         else:
             self._counters.add("snapshot_waits_for_space")

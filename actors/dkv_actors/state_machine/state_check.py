@@ -7,8 +7,8 @@ equal the one that was committed with them, and each version must name the one b
 key, unless compaction has deleted that. Afterwards the store itself knows what it must contain.
 """
 
-from dkv.errors import ExitCode, Fault
-from dkv.kv.keys import Keys, Unfollowed
+from dkv.errors import ExitCode, FatalError
+from dkv.kv.keys import Keys, VersionChainError
 from dkv.kv.steps import Steps
 from dkv.kv.store import Store
 from dkv.kv.version import floor_of
@@ -19,7 +19,7 @@ def check_store(store: Store, keys: Keys) -> Steps[None]:
     meta = store.meta()
     try:
         yield from load_keys(store, keys, floor_of(meta.compacted))
-    except Unfollowed as unfollowed:
+    except VersionChainError as unfollowed:
         raise _damaged(str(unfollowed)) from unfollowed
     if keys.row_sum != meta.row_sum:
         raise _damaged(
@@ -36,8 +36,8 @@ def load_keys(store: Store, keys: Keys, floor: int) -> Steps[None]:
         yield
 
 
-def _damaged(message: str) -> Fault:
-    return Fault(
+def _damaged(message: str) -> FatalError:
+    return FatalError(
         ExitCode.STORAGE_FAULT,
         f"state.db is damaged: {message}. Keep the data directory for inspection",
     )

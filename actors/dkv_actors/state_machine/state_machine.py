@@ -51,7 +51,7 @@ from dkv_actors.state_machine.watches import Watches
 from dkv_actors.unsent import Unsent
 
 
-class Machine:
+class StateMachine:
     name = Local.MACHINE
 
     def __init__(
@@ -92,21 +92,21 @@ class Machine:
         runner.out = out
         runner.now_us = now.us
         try:
-            for letter in batch:
-                kind = type(letter)
+            for msg in batch:
+                kind = type(msg)
                 if kind is Apply:
-                    times = letter.times or repeat((0, 0))
-                    entries.waiting += zip(repeat(now.us), letter.entries, times, strict=False)
+                    times = msg.times or repeat((0, 0))
+                    entries.waiting += zip(repeat(now.us), msg.entries, times, strict=False)
                 elif kind is Read:
-                    self._reads.add(letter)
+                    self._reads.add(msg)
                 elif kind is AwaitChanges:
-                    self._watches.add(letter)
-                elif kind is ForgetReads and letter.poll:
-                    self._watches.forget(letter.poll)
+                    self._watches.add(msg)
+                elif kind is ForgetReads and msg.poll:
+                    self._watches.forget(msg.poll)
                 elif kind is Stop:
                     return self._stop(state, out)
                 else:
-                    self._handle_letter(state, letter)
+                    self._handle_letter(state, msg)
                     self.deadline = 0
             is_due = now.us >= self.deadline
             if is_due:
@@ -189,24 +189,24 @@ class Machine:
             if self._quota.is_reached:
                 self._runner.out.append((Local.CONSENSUS, Durable(0, is_full=True)))
 
-    def _handle_letter(self, state: State, letter: Any) -> None:
-        match letter:
+    def _handle_letter(self, state: State, msg: Any) -> None:
+        match msg:
             case ReadChunk():
-                self._runner.start(("chunk", letter.member), partial(self._send_chunk, letter))
+                self._runner.start(("chunk", msg.member), partial(self._send_chunk, msg))
             case InstallSnapshot():
-                if letter.base > state.applied and not self._entries.waiting:
-                    self._receiver.accept_offer(letter.base)
+                if msg.base > state.applied and not self._entries.waiting:
+                    self._receiver.accept_offer(msg.base)
             case Chunk():
-                if meta := self._receiver.receive(letter):
+                if meta := self._receiver.receive(msg):
                     self._runner.start(RECEIVING, partial(self._install, meta))
             case CatchUpTo():
-                self._catch_up_index = letter.index
+                self._catch_up_index = msg.index
             case ForgetReads():
-                self._reads.forget(letter.clients)
+                self._reads.forget(msg.clients)
             case StateCommitted():
                 pass  # the chores begin with `_settle`
             case _:
-                raise AssertionError(f"the state machine does not know {letter!r}")
+                raise AssertionError(f"the state machine does not know {msg!r}")
 
     def _send_chunk(self, asked: ReadChunk, state: State) -> Job:
         """Send the next chunk of this state to a member, once the startup check has ended."""

@@ -19,9 +19,9 @@ from dkv.kv.state import State
 from dkv.kv.steps import OPERATION_US, STEP_US
 from dkv.limits import MS, NEVER_US, SUB_MAX, WATCH_ANSWER_BYTES, WATCH_MARGIN_MS
 from dkv.messages.address import Local
-from dkv.messages.messages import AwaitChanges, ReadAnswered
+from dkv.messages.messages import AwaitChanges, ReadResponse
 from dkv.packing import unpack_fast
-from dkv.protocol.operations import Malformed, arguments_of
+from dkv.protocol.operations import InvalidRequestError, arguments_of
 from dkv_actors.state_machine.runner import Job, Runner
 
 # What an answer costs the node, with the poll that follows it. A turn must not make more answers
@@ -36,17 +36,17 @@ _Changes = list[tuple[int, bytes]]  # (id, key), in the order of the ids
 
 
 class _Poll(WatchPoll):
-    def __init__(self, state: State, letter: AwaitChanges, now_us: int) -> None:
-        self.caller = letter.caller
-        self.op = unpack_fast(letter.read, use_list=False)[0]
+    def __init__(self, state: State, msg: AwaitChanges, now_us: int) -> None:
+        self.caller = msg.caller
+        self.op = unpack_fast(msg.read, use_list=False)[0]
         if denial := state.check_access(self.caller, self.op):
-            raise Malformed(Code.DENIED, denial.message())
+            raise InvalidRequestError(Code.DENIED, denial.message())
         super().__init__(state, arguments_of(self.op))
-        wait_ms = 0 if self.has_other_access(state) else letter.wait_ms
-        self.batch = letter.batch
+        wait_ms = 0 if self.has_other_access(state) else msg.wait_ms
+        self.batch = msg.batch
         self.until_us = now_us + wait_ms * MS
         self.name = self.caller.name
-        self.deadline_us = now_us + letter.ttl_ms * MS
+        self.deadline_us = now_us + msg.ttl_ms * MS
         self.awaited = self.range  # a change of these keys wakes it
         self.timer = 0  # its element of `_timers`, if it has one
 
@@ -78,16 +78,16 @@ class Watches:
     def __len__(self) -> int:
         return len(self._polls)
 
-    def add(self, letter: AwaitChanges) -> None:
+    def add(self, msg: AwaitChanges) -> None:
         state = self._runner.state
         if not (state.is_checked and state.is_identified):
-            return self._answer(letter.batch, refusal(Code.NOT_READY, 0))
+            return self._answer(msg.batch, refusal(Code.NOT_READY, 0))
         try:
-            poll = self._polls[letter.batch] = _Poll(state, letter, self._runner.now_us)
-        except Malformed as error:
-            return self._answer(letter.batch, refusal(error.code, state.revision, error.message))
+            poll = self._polls[msg.batch] = _Poll(state, msg, self._runner.now_us)
+        except InvalidRequestError as error:
+            return self._answer(msg.batch, refusal(error.code, state.revision, error.message))
         except OperationRefused as refused:
-            return self._answer(letter.batch, refused.answer(state.revision))
+            return self._answer(msg.batch, refused.answer(state.revision))
         if state.changed is None:
             self._begin_recording(state)
         self._was_used = True
@@ -155,7 +155,7 @@ class Watches:
     def _answer(self, batch: int, answer: bytes) -> None:
         self.forget(batch)
         self._runner.state.work_us += _ANSWER_US
-        self._runner.out.append((Local.GATEWAY, ReadAnswered(batch, (0,), (answer,))))
+        self._runner.out.append((Local.GATEWAY, ReadResponse(batch, (0,), (answer,))))
 
     # -- waiting ---------------------------------------------------------------------------------
     def _begin_recording(self, state: State) -> None:

@@ -15,8 +15,8 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
-from dkv.errors import ExitCode, Fault, Misconfigured
-from dkv.host.files import sync_folder
+from dkv.errors import ExitCode, FatalError, Misconfigured
+from dkv.host.files import sync_directory
 from dkv_actors.storage.disk_space import FileDiskSpace, has_room
 from dkv_actors.storage.file_guard import FileGuard
 from dkv_actors.storage.log_db import SqliteLogStore
@@ -27,40 +27,40 @@ from dkv_actors.storage.watermark import FileWatermarkStore
 _WRITTEN = ("watermark", "log.db*", "state*.db*", "reserve", "local_settings.db*", "crash-*.py")
 
 
-def written_in(folder: Path) -> list[Path]:
+def written_in(directory: Path) -> list[Path]:
     """The files in a folder that a node may have written. Other files do not matter: a new volume
     may contain `lost+found` or `.snapshot`."""
-    return sorted({path for pattern in _WRITTEN for path in folder.glob(pattern)})
+    return sorted({path for pattern in _WRITTEN for path in directory.glob(pattern)})
 
 
-def check_vacant(folder: Path) -> None:
+def check_vacant(directory: Path) -> None:
     """Raise `Misconfigured` if a folder may contain a node's data."""
-    found = written_in(folder)
+    found = written_in(directory)
     if found:
         names = ", ".join(path.name for path in found[:4])
         raise Misconfigured(
-            f"{folder} is a node's data directory already (it holds {names}), and a backup is "
+            f"{directory} is a node's data directory already (it holds {names}), and a backup is "
             "never restored over existing data. Give a new directory, or move these files away"
         )
 
 
 def open_state(
-    folder: Path,
+    directory: Path,
     disk: int,
     guard: FileGuard | None = None,
     wake: Callable[[], None] = lambda: None,
-) -> tuple[SqliteStateStore, list[SqliteStateStore], dict[Path, Fault]]:
+) -> tuple[SqliteStateStore, list[SqliteStateStore], dict[Path, FatalError]]:
     """Open all state files of a folder. Returns the state; the other intact files (an older state,
     or a snapshot that is not installed); and the damaged ones.
 
     Raises `Fault` if no file is intact. Otherwise a damaged file is no loss, because the start
     checks compare the state with the log."""
     stores = []
-    damaged = dict[Path, Fault]()
-    for path in sorted([*folder.glob("state.db"), *folder.glob("state.*.db")]):
+    damaged = dict[Path, FatalError]()
+    for path in sorted([*directory.glob("state.db"), *directory.glob("state.*.db")]):
         try:
             stores.append(SqliteStateStore(path, disk, guard, wake))
-        except Fault as fault:
+        except FatalError as fault:
             if fault.exit_code is not ExitCode.STORAGE_FAULT:
                 raise
             damaged[path] = fault
@@ -68,7 +68,7 @@ def open_state(
     if not whole and damaged:
         raise next(iter(damaged.values()))
     if not whole:
-        whole = [SqliteStateStore(folder / "state.db", disk, guard, wake)]
+        whole = [SqliteStateStore(directory / "state.db", disk, guard, wake)]
     state = max(whole, key=lambda store: store.meta().applied)
     return state, [store for store in stores if store is not state], damaged
 
@@ -78,35 +78,35 @@ class DataDirectory:
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         warn: Callable[[str], None] = lambda _words: None,
         wake: Callable[[], None] = lambda: None,
     ) -> None:
         """Raises `Fault` if the folder cannot be written or is in use. `warn` gets a sentence when
         a damaged file was renamed. `wake` is called, from any thread, when a commit of the state
         has ended."""
-        self.folder = folder
+        self.directory = directory
         self._warn = warn
         self._wake = wake
-        self.guard = FileGuard(folder)
+        self.guard = FileGuard(directory)
         self._stores: list[SqliteLogStore | SqliteStateStore] = []
         self._deleter = ThreadPoolExecutor(1, "deleting")  # a large file takes longer than a turn
         self._deletions: list[Future[None]] = []
         self._deleting_since_us = 0
         self.log: SqliteLogStore | None = None  # once it is open
         try:
-            if not folder.exists():
-                folder.mkdir(mode=0o700, parents=True)
-                sync_folder(folder.parent)
-            self._lock = os.open(folder / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            if not directory.exists():
+                directory.mkdir(mode=0o700, parents=True)
+                sync_directory(directory.parent)
+            self._lock = os.open(directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             self._lock_it()
             os.ftruncate(self._lock, 0)
             os.pwrite(self._lock, f"{os.getpid()}\n".encode(), 0)
-            self.guard.add(folder / "lock")
+            self.guard.add(directory / "lock")
         except OSError as error:
-            raise Fault(
+            raise FatalError(
                 ExitCode.DISK_UNWRITABLE,
-                f"{folder} cannot be written: {error.strerror}. Check --data-dir, its owner and "
+                f"{directory} cannot be written: {error.strerror}. Check --data-dir, its owner and "
                 "its file system",
             ) from error
 
@@ -115,18 +115,18 @@ class DataDirectory:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as error:
             holder = os.pread(self._lock, 32, 0).decode("ascii", "replace").strip()
-            raise Fault(
+            raise FatalError(
                 ExitCode.LOCKED,
-                f"{self.folder} is in use by another process{f' ({holder})' if holder else ''}: "
+                f"{self.directory} is in use by another process{f' ({holder})' if holder else ''}: "
                 "each node needs a data directory of its own",
             ) from error
 
     def log_store(self) -> SqliteLogStore:
-        log_store = SqliteLogStore(self.folder / "log.db", self.guard)
-        if log_store.is_new and any(self.folder.glob("state*.db")):
-            raise Fault(
+        log_store = SqliteLogStore(self.directory / "log.db", self.guard)
+        if log_store.is_new and any(self.directory.glob("state*.db")):
+            raise FatalError(
                 ExitCode.STORAGE_FAULT,
-                f"{self.folder} has a state.db, but its log.db is empty. If log.db was moved away, "
+                f"{self.directory} has a state.db, but its log.db is empty. If log.db was moved away, "
                 "put it back. If `dkv restore` was interrupted, empty the directory and restore "
                 "again. Otherwise this disk has lost data that it acknowledged: replace the member",
             )
@@ -140,12 +140,12 @@ class DataDirectory:
         return hard.disk if hard else 0
 
     def watermark_store(self) -> FileWatermarkStore:
-        watermark_store = FileWatermarkStore(self.folder / "watermark")
-        self.guard.add(self.folder / "watermark")
+        watermark_store = FileWatermarkStore(self.directory / "watermark")
+        self.guard.add(self.directory / "watermark")
         return watermark_store
 
     def disk_space(self, warn: Callable[[str], None]) -> FileDiskSpace:
-        return FileDiskSpace(self.folder, self._unsettled, self._prepared, warn)
+        return FileDiskSpace(self.directory, self._unsettled, self._prepared, warn)
 
     def _unsettled(self) -> int:
         return sum(store.unsettled_bytes for store in self._stores)
@@ -154,14 +154,14 @@ class DataDirectory:
         return self.log.prepared_bytes if self.log else 0
 
     def has_room(self, size: int) -> bool:
-        return has_room(self.folder, size + self._unsettled())
+        return has_room(self.directory, size + self._unsettled())
 
     # -- the state, and a snapshot that is being received ------------------------------------------
     def state_store(self, disk: int) -> SqliteStateStore:
         """Open the newest intact state, and delete older ones. (A file is never renamed to
         state.db, because its WAL would keep the old name.)"""
         self._disk = disk
-        self._state, others, damaged = open_state(self.folder, disk, self.guard, self._wake)
+        self._state, others, damaged = open_state(self.directory, disk, self.guard, self._wake)
         for path, fault in damaged.items():
             self._set_aside(path, fault)
         unfinished = [t for t in others if not t.meta().applied and t.path.name != "state.db"]
@@ -173,7 +173,7 @@ class DataDirectory:
         self._await_deletions()
         return self._state
 
-    def _set_aside(self, path: Path, fault: Fault) -> None:
+    def _set_aside(self, path: Path, fault: FatalError) -> None:
         aside = path.with_name(f"{path.name}.damaged")
         os.replace(path, aside)
         path.with_name(f"{path.name}-wal").unlink(missing_ok=True)
@@ -190,7 +190,7 @@ class DataDirectory:
     def stage(self, number: int) -> SqliteStateStore:
         self.discard()
         self._await_deletions()  # one may be of this name
-        path = self.folder / f"state.{number}.db"
+        path = self.directory / f"state.{number}.db"
         self._staged = SqliteStateStore(path, self._disk, self.guard, self._wake)
         self._stores.append(self._staged)
         return self._staged
@@ -218,7 +218,7 @@ class DataDirectory:
             store.close(orderly=False)
             for path in (store.path.with_name(f"{store.path.name}-wal"), store.path):
                 path.unlink(missing_ok=True)
-            sync_folder(self.folder)
+            sync_directory(self.directory)
         finally:
             self._deleting_since_us = 0
 

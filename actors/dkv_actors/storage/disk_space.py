@@ -32,10 +32,10 @@ def mark_of(disk: os.statvfs_result) -> int:
     return min(LOW_WATER_BYTES_MAX, disk.f_blocks * disk.f_frsize // LOW_WATER_SHARE)
 
 
-def has_room(folder: Path, size: int) -> bool:
+def has_room(directory: Path, size: int) -> bool:
     """Whether the free space stays above the mark after `size` more bytes."""
     try:
-        disk = os.statvfs(folder)
+        disk = os.statvfs(directory)
     except OSError:  # the folder is gone: the next write reports that
         return False
     return disk.f_bavail * disk.f_frsize >= mark_of(disk) + size
@@ -46,7 +46,7 @@ class FileDiskSpace:
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         unsettled: Callable[[], int] = lambda: 0,
         prepared: Callable[[], int] = lambda: 0,
         warn: Callable[[str], None] | None = None,
@@ -55,12 +55,12 @@ class FileDiskSpace:
         `prepared` how many bytes the files have in advance for new entries. `warn` is told, once,
         if the reserve file cannot be made."""
         self._warn = warn
-        self._folder = folder
+        self._directory = directory
         self._unsettled = unsettled
         self._prepared = prepared
-        self._reserve = folder / "reserve"
+        self._reserve = directory / "reserve"
         self._reserved = self._reserve.exists()
-        self.mark = mark_of(os.statvfs(folder))
+        self.mark = mark_of(os.statvfs(directory))
         self.measure()
 
     @property
@@ -71,7 +71,7 @@ class FileDiskSpace:
         """The space level: 0, 1 or 2 (see above). It costs only one
         system call as long as there is enough space."""
         try:
-            disk = os.statvfs(self._folder)
+            disk = os.statvfs(self._directory)
         except OSError:  # as above
             return CRITICAL
         free = disk.f_bavail * disk.f_frsize - self._unsettled()
@@ -86,7 +86,7 @@ class FileDiskSpace:
         """How many of `size` bytes may be written in advance. On a small disk these are fewer, and
         none if the free space would fall below the mark."""
         size = min(size, self._reserve_bytes)
-        return size if has_room(self._folder, size + self._unsettled()) else 0
+        return size if has_room(self._directory, size + self._unsettled()) else 0
 
     def _release(self) -> None:
         if self._reserved:

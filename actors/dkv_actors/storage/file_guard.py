@@ -11,7 +11,7 @@ import os
 import time
 from pathlib import Path
 
-from dkv.errors import ExitCode, Fault
+from dkv.errors import ExitCode, FatalError
 
 # After a change, each check compares all names for this long, because a second change may have the
 # same ctime: its resolution is milliseconds at best, and two seconds at worst.
@@ -21,8 +21,8 @@ _COMPARE_S = 3.0
 class FileGuard:
     """The files of one folder that must stay where they are."""
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = str(folder)  # a Path would cost two calls in each check
+    def __init__(self, directory: Path) -> None:
+        self._directory = str(directory)  # a Path would cost two calls in each check
         self._files: dict[str, tuple[int, int]] = {}
         self._changed_ns = 0  # the folder's ctime when its names were last compared
         self._compare_until = 0.0
@@ -38,9 +38,9 @@ class FileGuard:
     def check(self) -> None:
         """Raise `Fault` if a name is gone or leads to another file."""
         try:
-            changed_ns = os.stat(self._folder).st_ctime_ns
+            changed_ns = os.stat(self._directory).st_ctime_ns
         except OSError as error:
-            raise _moved(self._folder) from error
+            raise _moved(self._directory) from error
         if changed_ns != self._changed_ns:
             self._compare_until = time.monotonic() + _COMPARE_S
             self._changed_ns = changed_ns
@@ -64,8 +64,8 @@ def _identity(path: str) -> tuple[int, int]:
     return found.st_dev, found.st_ino
 
 
-def _moved(path: str) -> Fault:
-    return Fault(
+def _moved(path: str) -> FatalError:
+    return FatalError(
         ExitCode.FILES_CHANGED,
         f"{path} was deleted, renamed or replaced while the node ran, so the node stopped before "
         "it acknowledged more. Put back what was moved, then start it again: it then says whether "

@@ -11,58 +11,58 @@ import shutil
 from contextlib import closing
 from pathlib import Path
 
-from dkv.errors import ExitCode, Fault
-from dkv.host.files import sync_folder
+from dkv.errors import ExitCode, FatalError
+from dkv.host.files import sync_directory
 from dkv.limits import FORMER_DIRECTORIES_MAX
 from dkv_actors.storage.data_dir import written_in
 from dkv_actors.storage.log_db import SqliteLogStore
 
 
-def was_disowned(folder: Path) -> bool:
+def was_disowned(directory: Path) -> bool:
     """Whether a cluster has ever disowned a disk in this data directory."""
-    return (folder / "former").is_dir()
+    return (directory / "former").is_dir()
 
 
-def disown(folder: Path, disk: int) -> None:
+def disown(directory: Path, disk: int) -> None:
     """Note durably that the files of this disk must be set aside. They may still be open. Raises
     `Fault` if the folder cannot be written."""
     try:
-        (folder / "former" / f"moving-{disk}").mkdir(parents=True, exist_ok=True)
-        sync_folder(folder / "former")
-        sync_folder(folder)
+        (directory / "former" / f"moving-{disk}").mkdir(parents=True, exist_ok=True)
+        sync_directory(directory / "former")
+        sync_directory(directory)
     except OSError as error:
-        raise _unwritable(folder, error) from error
+        raise _unwritable(directory, error) from error
 
 
-def set_aside(folder: Path) -> Path | None:
+def set_aside(directory: Path) -> Path | None:
     """Move the files of a disowned disk away, before any is opened. Returns where they are now;
     None if there were none, or if they never held an entry of a cluster. Raises `Fault`."""
     kept = None
     try:
-        for moving in folder.glob("former/moving-*"):
-            disk = _examine(folder)[0]  # somebody may have put another disk's files here since
+        for moving in directory.glob("former/moving-*"):
+            disk = _examine(directory)[0]  # somebody may have put another disk's files here since
             if moving.name == f"moving-{disk}" or (not disk and any(moving.iterdir())):
-                for path in written_in(folder):
+                for path in written_in(directory):
                     if path.name != "reserve":
                         path.rename(moving / path.name)
-                sync_folder(moving)
-                sync_folder(folder)
+                sync_directory(moving)
+                sync_directory(directory)
             if _examine(moving)[1]:
                 kept = _keep(moving)
             else:
                 (moving / "log.db").unlink(missing_ok=True)  # first: a part of it would be damage
                 shutil.rmtree(moving)
-            sync_folder(moving.parent)
+            sync_directory(moving.parent)
     except OSError as error:
-        raise _unwritable(folder, error) from error
+        raise _unwritable(directory, error) from error
     return kept
 
 
-def _examine(folder: Path) -> tuple[int, bool]:
+def _examine(directory: Path) -> tuple[int, bool]:
     """The disk id of the log in a folder (0: none), and whether it has more than a new log."""
-    if not (folder / "log.db").exists():
+    if not (directory / "log.db").exists():
         return 0, False
-    with closing(SqliteLogStore(folder / "log.db")) as log:
+    with closing(SqliteLogStore(directory / "log.db")) as log:
         hard = log.hard()
         if hard is None:
             return 0, False
@@ -77,6 +77,6 @@ def _keep(moving: Path) -> Path:
     return moving.rename(moving.with_name(str(max(numbers, default=0) + 1)))
 
 
-def _unwritable(folder: Path, error: OSError) -> Fault:
-    message = f"the old files in {folder} cannot be set aside: {error.strerror}. Check its disk"
-    return Fault(ExitCode.DISK_UNWRITABLE, message)
+def _unwritable(directory: Path, error: OSError) -> FatalError:
+    message = f"the old files in {directory} cannot be set aside: {error.strerror}. Check its disk"
+    return FatalError(ExitCode.DISK_UNWRITABLE, message)

@@ -7,12 +7,12 @@ loses what was not synced. One contract test runs against both.
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple, Protocol
 
-from dkv.errors import Fault
+from dkv.errors import FatalError
 from dkv.messages.entries import NO_CHECKSUM, Entry, Position
 from dkv.messages.messages import Held
 from dkv.packing import pack, unpack
 from dkv.raft import configuration
-from dkv.raft.configuration import Configuration, founders, read_records
+from dkv.raft.configuration import Configuration, initial_members, read_records
 from dkv.release import FIRST_LEVEL
 
 DIRECTORY_FORMAT = 2  # of log.db and the hard state in it
@@ -48,7 +48,7 @@ class HardState(NamedTuple):
     def configuration(self) -> Configuration:
         """The configuration as of `base`; one without members if no entry had defined one."""
         if not self.formed_index:
-            return founders(())
+            return initial_members(())
         records, removed = [
             read_records(unpack(packed, use_list=False)) if packed else ()
             for packed in (self.members, self.removed)
@@ -114,7 +114,7 @@ class LogStore(Protocol):
         """Make everything durable, with one transaction and one sync. Returns how many microseconds
         that took; 0 if there was nothing to write."""
 
-    def fault(self, error: Exception) -> Fault: ...
+    def fault(self, error: Exception) -> FatalError: ...
 
     def sizes(self) -> dict[str, int]:
         """For `status`: bytes on disk, and the time that syncs took, if known."""

@@ -24,7 +24,7 @@ from zlib import crc32
 import sqlitedict
 from sqlitedict import SqliteDict
 
-from dkv.errors import ExitCode, Fault
+from dkv.errors import ExitCode, FatalError
 from dkv.packing import pack, unpack
 from dkv_actors.storage.sqlite import damage_in, fault_of
 
@@ -52,7 +52,7 @@ class LocalSettings:
         self._file = _open(path)
         try:
             self._values = _limited(path, lambda: dict(self._file.items()))
-        except Fault as fault:
+        except FatalError as fault:
             self._replace_file(str(fault))
 
     def get(self, name: str) -> Any:
@@ -64,7 +64,7 @@ class LocalSettings:
         self._values |= values
         try:
             _write(self._path, self._file, values)
-        except Fault as fault:
+        except FatalError as fault:
             self._replace_file(str(fault))
 
     def _replace_file(self, why: str) -> None:
@@ -91,7 +91,7 @@ class LocalSettings:
         """Close the file. Failures are ignored: everything was durable when `write` returned.
         (After a full disk this may hang, and the node must not end as failed for it; found by chaos
         tests.)"""
-        with suppress(Fault):
+        with suppress(FatalError):
             _limited(self._path, self._file.close)
 
 
@@ -148,7 +148,7 @@ def _limited(path: Path, do: Callable[[], T]) -> T:
     thread.join(_TIMEOUT_S)
     if thread.is_alive():
         message = f"{path}: writing takes longer than {_TIMEOUT_S:.0f} s (is the disk full?)"
-        raise Fault(ExitCode.DISK_UNWRITABLE, message)
+        raise FatalError(ExitCode.DISK_UNWRITABLE, message)
     if errors:
         raise fault_of(path, errors[0]) from errors[0]
     return outcome[0]

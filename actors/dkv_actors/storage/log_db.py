@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from dkv.counters import Histogram
-from dkv.errors import ExitCode, Fault
+from dkv.errors import ExitCode, FatalError
 from dkv.messages.entries import Entry, Position, chain
 from dkv.packing import unpack
 from dkv_actors.storage.file_guard import FileGuard
@@ -54,7 +54,7 @@ class SqliteLogStore:
             return None
         row = self._db.execute("SELECT state, chk FROM hard").fetchone()
         if row is None or not isinstance(row[0], bytes) or _hard_checksum(row[0]) != row[1]:
-            raise Fault(
+            raise FatalError(
                 ExitCode.STORAGE_FAULT,
                 f"{self._db.path}: the hard state (term and vote) is damaged or missing, so this "
                 "node must not vote. Keep the directory for inspection",
@@ -64,13 +64,13 @@ class SqliteLogStore:
     def _unpack_hard(self, packed: bytes) -> HardState:
         found, *fields = unpack(packed, use_list=False)
         if found < DIRECTORY_FORMAT:
-            raise Fault(
+            raise FatalError(
                 ExitCode.WRONG_DIRECTORY,
                 f"{self._db.path.parent} is too old for this version of dkv: run `dkvctl snapshot "
                 "save` with the version that made it, and `dkv restore` with dkv 0.4",
             )
         if found > DIRECTORY_FORMAT_MAX:
-            raise Fault(
+            raise FatalError(
                 ExitCode.NEWER_NEEDED,
                 f"{self._db.path.parent} has format {found}, but this version of dkv reads up to "
                 f"{DIRECTORY_FORMAT_MAX}: install the version that made it",
@@ -185,7 +185,7 @@ class SqliteLogStore:
         """How much of the prepared WAL is left for entries."""
         return max(self._prepared_pages - self._dirty_pages, 0) * PAGE_BYTES
 
-    def fault(self, error: Exception) -> Fault:
+    def fault(self, error: Exception) -> FatalError:
         assert isinstance(error, sqlite3.Error)
         return fault_of(self._db.path, error)
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import IO, NamedTuple
 
 from dkv.backup.file_format import origin_of, save_backup
-from dkv.errors import ExitCode, Fault, Misconfigured
+from dkv.errors import ExitCode, FatalError, Misconfigured
 from dkv.kv.apply import Applier
 from dkv.kv.key_index import is_live
 from dkv.kv.reads.backup import facts_of
@@ -83,26 +83,26 @@ class Loss(NamedTuple):
 
 
 @contextmanager
-def forwarded(folder: Path) -> Iterator[tuple[Survivor, State]]:
+def forwarded(directory: Path) -> Iterator[tuple[Survivor, State]]:
     """Check a copy of a data directory as a start does, and apply the rest of its log. Raises
     `Fault` if its files do not fit together."""
     try:
         with ExitStack() as opened:
-            yield _bring_forward(folder, opened)
+            yield _bring_forward(directory, opened)
     except SqliteLogStore.errors as error:
-        raise fault_of(folder, error) from error
+        raise fault_of(directory, error) from error
 
 
-def _bring_forward(folder: Path, opened: ExitStack) -> tuple[Survivor, State]:
-    log_store = SqliteLogStore(folder / "log.db")
-    watermark_store = FileWatermarkStore(folder / "watermark")
+def _bring_forward(directory: Path, opened: ExitStack) -> tuple[Survivor, State]:
+    log_store = SqliteLogStore(directory / "log.db")
+    watermark_store = FileWatermarkStore(directory / "watermark")
     opened.callback(log_store.close)
     opened.callback(watermark_store.close)
     hard = log_store.hard()
     if hard is None:
         message = "this directory has no data, because its creation was never finished"
-        raise Fault(ExitCode.STORAGE_FAULT, message)
-    store, others, _damaged = open_state(folder, hard.disk)
+        raise FatalError(ExitCode.STORAGE_FAULT, message)
+    store, others, _damaged = open_state(directory, hard.disk)
     for each in (store, *others):
         opened.callback(each.close, orderly=False)
     applied = store.meta().applied

@@ -27,8 +27,8 @@ from pathlib import Path
 from random import Random
 
 from dkv.backup.file_format import Contents
-from dkv.errors import Fault, Misconfigured
-from dkv.host.files import sync_folder
+from dkv.errors import FatalError, Misconfigured
+from dkv.host.files import sync_directory
 from dkv.ids import ClusterSeed, draw_id
 from dkv.kv.access import read_access
 from dkv.kv.leases import LeaseRecord, Leases
@@ -55,14 +55,14 @@ _UNFINISHED = "unfinished"
 
 
 def restore(
-    folder: Path,
+    directory: Path,
     name: str,
     seed: ClusterSeed,
     contents: Contents,
     parts: Iterable[list[VersionTuple]],
     rng: Random,
 ) -> bool:
-    """Create the data directory `folder` of member `name`. Returns False if the same restore has
+    """Create the data directory `directory` of member `name`. Returns False if the same restore has
     created it before. Raises `Misconfigured` if it may contain a node's data, `Fault` if it cannot
     be written. After a failure the folder is as it was."""
     if not 0 <= contents.origin.revision <= RESTORABLE_REVISION_MAX:
@@ -70,97 +70,101 @@ def restore(
             f"the backup is at revision {contents.origin.revision}, which leaves no room for new "
             "revisions: use an older backup, or move the keys with `dkvctl export` and `import`"
         )
-    was_there = folder.exists()
-    with closing(DataDirectory(folder)) as directory:
-        if (folder / _UNFINISHED).exists():
-            _clear_locked(folder)
-        if _was_made(directory, name, seed, contents):
+    was_there = directory.exists()
+    with closing(DataDirectory(directory)) as data_directory:
+        if (directory / _UNFINISHED).exists():
+            _clear_locked(directory)
+        if _was_made(data_directory, name, seed, contents):
             return False
-        check_vacant(folder)
+        check_vacant(directory)
         try:
-            _fill_directory(directory, name, seed, contents, parts, draw_id(rng))
+            _fill_directory(data_directory, name, seed, contents, parts, draw_id(rng))
         except BaseException as error:
-            _undo(folder, was_there=was_there)
+            _undo(directory, was_there=was_there)
             if isinstance(error, SqliteStateStore.errors):
-                raise fault_of(folder, error) from error
+                raise fault_of(directory, error) from error
             raise
     return True
 
 
-def clear_if_blank(folder: Path) -> bool:
+def clear_if_blank(directory: Path) -> bool:
     """Whether no node has data in this folder. If so, delete what a killed restore or a node that
     waited to join has left there. A folder that is in use or cannot be read counts as a node's."""
-    if not written_in(folder):
+    if not written_in(directory):
         return True
-    with suppress(Fault), closing(DataDirectory(folder)):
-        return _clear_locked(folder)
+    with suppress(FatalError), closing(DataDirectory(directory)):
+        return _clear_locked(directory)
     return False
 
 
-def _clear_locked(folder: Path) -> bool:
+def _clear_locked(directory: Path) -> bool:
     """`clear_if_blank` for a folder that this process has locked. The file `unfinished` excuses a
     state, but never a log or a watermark: a node may have started beside that file."""
-    if any(folder.glob("state*.db*")) and not (folder / _UNFINISHED).exists():
+    if any(directory.glob("state*.db*")) and not (directory / _UNFINISHED).exists():
         return False
     with (
-        closing(SqliteLogStore(folder / "log.db")) as log,
-        closing(FileWatermarkStore(folder / "watermark")) as mark,
+        closing(SqliteLogStore(directory / "log.db")) as log,
+        closing(FileWatermarkStore(directory / "watermark")) as mark,
     ):
         if log.hard() is not None or mark.read() not in (None, NOTHING):
             return False
-    _discard(folder)
+    _discard(directory)
     return True
 
 
-def _undo(folder: Path, *, was_there: bool) -> None:
+def _undo(directory: Path, *, was_there: bool) -> None:
     """Remove everything that this restore has written. The folder must still be locked, so that no
     other process has written there."""
-    _discard(folder)
-    (folder / "lock").unlink()
+    _discard(directory)
+    (directory / "lock").unlink()
     if not was_there:
-        folder.rmdir()
+        directory.rmdir()
 
 
-def _discard(folder: Path) -> None:
+def _discard(directory: Path) -> None:
     """Delete the files of an unfinished restore."""
-    for path in (*written_in(folder), folder / _UNFINISHED):
+    for path in (*written_in(directory), directory / _UNFINISHED):
         path.unlink(missing_ok=True)
 
 
-def _was_made(directory: DataDirectory, name: str, seed: ClusterSeed, contents: Contents) -> bool:
+def _was_made(
+    data_directory: DataDirectory, name: str, seed: ClusterSeed, contents: Contents
+) -> bool:
     """Whether the same restore has created this directory for this member. Its node may have run
     since."""
-    if not (directory.folder / "log.db").exists():
+    if not (data_directory.directory / "log.db").exists():
         return False
     try:
-        with closing(directory.log_store()) as log_store:
+        with closing(data_directory.log_store()) as log_store:
             hard = log_store.hard()
-    except Fault:
+    except FatalError:
         return False  # damaged or different, so not the result of this restore
     first = _genesis(seed, contents)
     return hard is not None and (hard.name, hard.genesis_check) == (name, first.checksum)
 
 
 def _fill_directory(
-    directory: DataDirectory,
+    data_directory: DataDirectory,
     name: str,
     seed: ClusterSeed,
     contents: Contents,
     parts: Iterable[list[VersionTuple]],
     disk: int,
 ) -> None:
-    unfinished = directory.folder / _UNFINISHED
+    unfinished = data_directory.directory / _UNFINISHED
     unfinished.touch(mode=0o600)
-    sync_folder(directory.folder)
+    sync_directory(data_directory.directory)
     with ExitStack() as opened:
-        log_store = directory.log_store()
-        watermark_store = directory.watermark_store()
-        state_store = directory.state_store(disk)
+        log_store = data_directory.log_store()
+        watermark_store = data_directory.watermark_store()
+        state_store = data_directory.state_store(disk)
         for store in (log_store, watermark_store, state_store):
             opened.callback(store.close)
         fill(state_store, seed, contents, parts)
         unfinished.unlink()
-        sync_folder(directory.folder)  # before the log exists: with a log it is never deleted
+        sync_directory(
+            data_directory.directory
+        )  # before the log exists: with a log it is never deleted
         begin_log(log_store, watermark_store, name, disk, seed, contents)
 
 

@@ -25,8 +25,8 @@ import sqlite3
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
-from dkv.errors import ExitCode, Fault
-from dkv.host.files import sync_folder
+from dkv.errors import ExitCode, FatalError
+from dkv.host.files import sync_directory
 from dkv_actors.storage.file_guard import FileGuard
 
 PAGE_BYTES = 4096
@@ -71,7 +71,7 @@ class Database:
                 raise fault_of(path, error) from error
             except UnicodeDecodeError as error:  # sqlite3 cannot decode a damaged schema
                 message = f"{path}: its schema is damaged. Keep this data directory for inspection"
-                raise Fault(ExitCode.STORAGE_FAULT, message) from error
+                raise FatalError(ExitCode.STORAGE_FAULT, message) from error
             self._opened = opened.pop_all()
 
     def _open(self, cache_kib: int, opened: ExitStack) -> None:
@@ -95,7 +95,7 @@ class Database:
         for path in (self.path, self._wal_path):
             self._guard.add(path)
             opened.callback(self._guard.remove, path)
-        sync_folder(self.path.parent)
+        sync_directory(self.path.parent)
 
     def _connect(self, opened: ExitStack) -> sqlite3.Connection:
         address = self.path.absolute().as_uri() + ("?vfs=unix-excl" if self._shared else "")
@@ -120,7 +120,7 @@ class Database:
         finally:
             os.close(wal)
         if self._has_wal and not self.path.exists():
-            raise Fault(
+            raise FatalError(
                 ExitCode.STORAGE_FAULT,
                 f"{self.path} is missing, but {self._wal_path.name} is there: put the missing file "
                 "back. If it is gone for good, this disk has lost data that it acknowledged: keep "
@@ -136,7 +136,7 @@ class Database:
         module would report a file that cannot be put into WAL mode.)"""
         valid = [b"\2\2"] if self._has_wal else [b"\2\2", b"", b"\0\0", b"\1\1"]  # or unfinished
         if self._header()[18:20] not in valid:
-            raise Fault(
+            raise FatalError(
                 ExitCode.STORAGE_FAULT,
                 f"{self.path}: its header is damaged. Keep this data directory for inspection",
             )
@@ -149,12 +149,14 @@ class Database:
             row = self.execute(f"PRAGMA {name}").fetchone()
             found = row[0] if row else 0  # mmap_size returns no row if it is compiled out
             if found != expected:
-                raise Fault(
+                raise FatalError(
                     ExitCode.STORAGE_FAULT,
                     f"{self.path}: SQLite did not accept PRAGMA {name}: it is {found!r}",
                 )
         if self._header()[18:20] != b"\2\2":  # SQLite does not report a sync that fails here
-            raise Fault(ExitCode.DISK_UNWRITABLE, f"{self.path}: it could not be put into WAL mode")
+            raise FatalError(
+                ExitCode.DISK_UNWRITABLE, f"{self.path}: it could not be put into WAL mode"
+            )
         self.execute(f"PRAGMA cache_size=-{cache_kib}")
 
     # -- commits -----------------------------------------------------------------------------------
@@ -165,7 +167,7 @@ class Database:
         wal = os.lseek(self._wal, 0, os.SEEK_END)
         if file != self._file_bytes or wal < self._wal_bytes:
             shorter = self.path if file != self._file_bytes else self._wal_path
-            raise Fault(
+            raise FatalError(
                 ExitCode.FILES_CHANGED,
                 f"{shorter} was shortened or overwritten while the node ran, so the node stopped "
                 "before it acknowledged more. Start it again: it then says whether data is lost",
@@ -178,7 +180,7 @@ class Database:
         self._wal_bytes = os.lseek(self._wal, 0, os.SEEK_END)
         try:
             self._guard.check()
-        except Fault:
+        except FatalError:
             with suppress(sqlite3.Error):
                 self.checkpoint()
             raise
@@ -267,7 +269,7 @@ def damage_in(path: Path) -> str:
     return "" if found == "ok" else str(found)
 
 
-def fault_of(path: Path, error: BaseException) -> Fault:
+def fault_of(path: Path, error: BaseException) -> FatalError:
     """The `Fault` for an error of SQLite or the file system. Any such error ends the node: the
     transaction is gone, and a failed fsync must not be repeated (the kernel has dropped the
     pages)."""
@@ -277,11 +279,13 @@ def fault_of(path: Path, error: BaseException) -> Fault:
             f"{path} is open in another process: nothing else may open a node's files, not even "
             "through a hard link"
         )
-        return Fault(ExitCode.LOCKED, message)
+        return FatalError(ExitCode.LOCKED, message)
     if "full" in text:
         message = f"{path}: the disk is full ({text}). Free space, then start the node again"
-        return Fault(ExitCode.DISK_UNWRITABLE, message)
+        return FatalError(ExitCode.DISK_UNWRITABLE, message)
     if "readonly" in text or "I/O error" in text or "unable to open" in text:
         message = f"{path}: the disk cannot be written ({text}). Check its file system and logs"
-        return Fault(ExitCode.DISK_UNWRITABLE, message)
-    return Fault(ExitCode.STORAGE_FAULT, f"{path}: {text}. Keep this data directory for inspection")
+        return FatalError(ExitCode.DISK_UNWRITABLE, message)
+    return FatalError(
+        ExitCode.STORAGE_FAULT, f"{path}: {text}. Keep this data directory for inspection"
+    )

@@ -13,7 +13,7 @@ fault. It must not vote, campaign or acknowledge, because it may have forgotten 
 
 from typing import NamedTuple
 
-from dkv.errors import ExitCode, Fault, ObsoleteFeatureLevel
+from dkv.errors import ExitCode, FatalError, ObsoleteFeatureLevel
 from dkv.ids import ClusterSeed
 from dkv.kv.store import Meta
 from dkv.limits import ClusterLimits
@@ -28,7 +28,7 @@ from dkv.messages.entries import (
     read_genesis,
 )
 from dkv.raft import configuration
-from dkv.raft.configuration import founders
+from dkv.raft.configuration import initial_members
 from dkv.raft.core import Start
 from dkv.raft.log_size import LogSize
 from dkv.release import FIRST_LEVEL, MIN_SUPPORTED_LEVEL
@@ -193,7 +193,7 @@ class _LogReader:
     def start(self, meta: Meta, seed: ClusterSeed) -> Start:
         hard = self.hard
         if not self.config_history[0].is_formed:
-            self.config_history[0] = founders(seed.names)
+            self.config_history[0] = initial_members(seed.names)
         return Start(
             name=hard.name,
             disk=hard.disk,
@@ -218,7 +218,7 @@ def _check_state(hard: HardState, meta: Meta, held: Position | None) -> None:
     if meta.disk != hard.disk:
         raise _fault("state.db and log.db come from different data directories")
     if meta.diverged:
-        raise Fault(
+        raise FatalError(
             ExitCode.DIVERGED,
             "this node's state differs from that of the majority, so it must not be used any more. "
             "Keep its data directory for inspection",
@@ -235,8 +235,8 @@ def _check_state(hard: HardState, meta: Meta, held: Position | None) -> None:
         )
 
 
-def _fault(why: str) -> Fault:
-    return Fault(
+def _fault(why: str) -> FatalError:
+    return FatalError(
         ExitCode.STORAGE_FAULT,
         f"{why}. This disk may have lost data that it acknowledged, so the node does not start. "
         "The other nodes continue. Keep the data directory for inspection",

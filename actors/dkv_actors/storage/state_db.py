@@ -18,7 +18,7 @@ from pathlib import Path
 from zlib import crc32
 
 from dkv.counters import Histogram
-from dkv.errors import ExitCode, Fault
+from dkv.errors import ExitCode, FatalError
 from dkv.kv.records import record_checksum
 from dkv.kv.sorted_set import SortedSet
 from dkv.kv.store import SLICE_BYTES, Meta
@@ -69,9 +69,9 @@ class SqliteStateStore:
             if self._db.is_empty():
                 self._writer.create(disk)
             self._meta = self._read_meta()
-        except (Fault, self.errors) as error:
+        except (FatalError, self.errors) as error:
             self._db.close(orderly=False)
-            raise error if isinstance(error, Fault) else self.fault(error) from error
+            raise error if isinstance(error, FatalError) else self.fault(error) from error
 
     # -- meta and sessions -----------------------------------------------------------------------
     def meta(self) -> Meta:
@@ -83,7 +83,7 @@ class SqliteStateStore:
             raise self._damaged("its meta row")
         state_format, *fields = unpack(found[0], use_list=False)
         if state_format != FORMAT:
-            raise Fault(
+            raise FatalError(
                 ExitCode.NEWER_NEEDED,
                 f"{self._db.path} has format {state_format}, but this version of dkv reads only "
                 f"format {FORMAT}: use the version that made it",
@@ -316,8 +316,8 @@ class SqliteStateStore:
         self.settle(wait=True)
 
     # -- the file --------------------------------------------------------------------------------
-    def _damaged(self, what: str) -> Fault:
-        return Fault(
+    def _damaged(self, what: str) -> FatalError:
+        return FatalError(
             ExitCode.STORAGE_FAULT,
             f"{self._db.path}: {what} is damaged; this disk must not be trusted any more. "
             "Keep its data directory for inspection",
@@ -330,7 +330,7 @@ class SqliteStateStore:
         waiting = self._new_bytes + self._given_bytes + count * _KEY_BYTES
         return 2 * (waiting + self._writer.dirty_pages * PAGE_BYTES)
 
-    def fault(self, error: Exception) -> Fault:
+    def fault(self, error: Exception) -> FatalError:
         assert isinstance(error, sqlite3.Error)
         return fault_of(self._db.path, error)
 

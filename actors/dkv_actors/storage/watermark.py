@@ -17,7 +17,7 @@ from errno import ENOSPC
 from hashlib import blake2b
 from pathlib import Path
 
-from dkv.host.files import has_name, sync_folder
+from dkv.host.files import has_name, sync_directory
 from dkv.messages.entries import CHECKSUM_BYTES
 from dkv.messages.messages import Held
 from dkv_actors.storage.interfaces import Watermark
@@ -37,7 +37,7 @@ class FileWatermarkStore:
         self._path = path
         self._sequence = 0
         try:
-            self._folder = os.stat(path.parent)
+            self._directory = os.stat(path.parent)
             self._open()
         except OSError as error:
             raise fault_of(path, error) from error
@@ -49,7 +49,7 @@ class FileWatermarkStore:
             os.pwrite(self._file, bytes(2 * SLOT_BYTES), 0)
         os.fsync(self._file)  # a killed process may have written without a sync
         if is_new:
-            sync_folder(self._path.parent)
+            sync_directory(self._path.parent)
 
     def read(self) -> Watermark | None:
         found = [slot for slot in map(self._read_slot, (0, 1)) if slot is not None]
@@ -90,8 +90,8 @@ class FileWatermarkStore:
         """Whether the file has left its folder. If the folder was moved, the file went with it."""
         if has_name(self._file, self._path):
             return False
-        folder = self._path.parent
-        return folder.exists() and os.path.samestat(folder.stat(), self._folder)
+        directory = self._path.parent
+        return directory.exists() and os.path.samestat(directory.stat(), self._directory)
 
     def close(self) -> None:
         os.close(self._file)

@@ -12,35 +12,35 @@ from typing import Any
 
 import click
 
-from dkv.errors import ExitCode, Fault, Misconfigured
+from dkv.errors import ExitCode, FatalError, Misconfigured
 from dkv_actors.storage.data_dir import check_vacant
 from dkv_actors.storage.quorum_loss import Loss, Survivor, forwarded, furthest, loss, save
 from dkv_cli.backup.restore_command import cluster_options, draw_salt, make_member, restore_options
 from dkv_cli.files import is_output, writing
 from dkv_cli.node.inspect import copy_of
 from dkv_cli.output import beside, counted
-from dkv_cli.parameter_types import FILE, FOLDER
+from dkv_cli.parameter_types import DIRECTORY, FILE
 
 
 @click.command()
-@click.argument("folders", metavar="DIR…", nargs=-1, required=True, type=FOLDER)
+@click.argument("directories", metavar="DIR…", nargs=-1, required=True, type=DIRECTORY)
 @click.option(
     "--from",
     "source",
-    type=FOLDER,
+    type=DIRECTORY,
     help="The DIR whose data to use.  [default: the one with the newest data]",
 )
 @click.option("--save", "file", type=FILE, help="Write the data to this file, as a backup.")
 @click.option(
     "--make",
     "made",
-    type=FOLDER,
+    type=DIRECTORY,
     help="Make the data directory of a new cluster's first node here. Needs --name and "
     "--initial-cluster.",
 )
 @cluster_options(required=False)
 def recover(
-    folders: tuple[Path, ...],
+    directories: tuple[Path, ...],
     source: Path | None,
     file: Path | None,
     made: Path | None,
@@ -68,7 +68,7 @@ def recover(
         raise Misconfigured("--make reads the backup again: --save it in a file, not in a pipe")
     click.get_current_context().with_resource(beside(file))
     _check_places(file, made)
-    chosen = _choose(folders, source, strict=bool(made or file))
+    chosen = _choose(directories, source, strict=bool(made or file))
     with tempfile.TemporaryDirectory(prefix="dkv-recover-") as room:
         backup = file or Path(room) / "backup.dkv"
         if made or file:
@@ -94,10 +94,10 @@ def _check_places(file: Path | None, made: Path | None) -> None:
         check_vacant(made)
 
 
-def _save(folder: Path, file: Path) -> None:
-    with copy_of(folder) as copy, writing(file) as growing, forwarded(copy) as (it, state):
+def _save(directory: Path, file: Path) -> None:
+    with copy_of(directory) as copy, writing(file) as growing, forwarded(copy) as (it, state):
         save(state, growing, time.time_ns() // 1_000_000, it.unconfirmed)
-    click.echo(f"\nTaken: {folder}, {counted(it.keys, 'key')}, revision {it.revision}.")
+    click.echo(f"\nTaken: {directory}, {counted(it.keys, 'key')}, revision {it.revision}.")
     if it.unsure:
         click.echo(
             f"This includes {counted(it.unsure, 'entry', 'entries')} at the end of its log, which "
@@ -106,43 +106,43 @@ def _save(folder: Path, file: Path) -> None:
 
 
 # -- which one -----------------------------------------------------------------------------------
-def _choose(folders: tuple[Path, ...], source: Path | None, *, strict: bool) -> Path:
+def _choose(directories: tuple[Path, ...], source: Path | None, *, strict: bool) -> Path:
     """Print a comparison of the directories, and return the one to use.
 
     `strict`: its data will be saved. Then an unusable directory is an error, unless the user has
     chosen another one."""
-    if source is not None and source not in folders:
+    if source is not None and source not in directories:
         raise Misconfigured(f"--from {source}: it must be one of the DIR that are compared")
     intact: dict[Path, Survivor] = {}
-    unusable: dict[Path, Fault] = {}
-    for folder in folders:
+    unusable: dict[Path, FatalError] = {}
+    for directory in directories:
         try:
-            with copy_of(folder) as copy, forwarded(copy) as (survivor, _state):
-                intact[folder] = survivor
-        except Fault as fault:
+            with copy_of(directory) as copy, forwarded(copy) as (survivor, _state):
+                intact[directory] = survivor
+        except FatalError as fault:
             if fault.exit_code is ExitCode.LOCKED:
                 raise
-            unusable[folder] = fault
+            unusable[directory] = fault
     best = list(intact)[furthest(list(intact.values()))] if intact else None
-    for folder in folders:
-        click.echo(f"{folder}")
-        if folder in intact and best is not None:
-            _describe(intact[folder], loss(intact[folder], intact[best]))
+    for directory in directories:
+        click.echo(f"{directory}")
+        if directory in intact and best is not None:
+            _describe(intact[directory], loss(intact[directory], intact[best]))
         else:
-            click.echo(f"  cannot be used: {unusable[folder]}")
+            click.echo(f"  cannot be used: {unusable[directory]}")
     chosen = source or best
     if chosen is None or chosen in unusable:
-        raise _refused(unusable, chosen or folders[0])
+        raise _refused(unusable, chosen or directories[0])
     click.echo(f"\nThe newest data: {best}")
     if strict and unusable and source is None:
         raise _refused(unusable, next(iter(unusable)))
     return chosen
 
 
-def _refused(unusable: dict[Path, Fault], folder: Path) -> Fault:
-    return Fault(
-        unusable[folder].exit_code,
-        f"{folder} cannot be used: {unusable[folder]}. It may have held the newest data. To "
+def _refused(unusable: dict[Path, FatalError], directory: Path) -> FatalError:
+    return FatalError(
+        unusable[directory].exit_code,
+        f"{directory} cannot be used: {unusable[directory]}. It may have held the newest data. To "
         "continue without it, choose another directory with --from DIR",
     )
 

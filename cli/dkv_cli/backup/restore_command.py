@@ -33,7 +33,7 @@ from dkv_cli.access_summary import access_summary
 from dkv_cli.exclusive_options import settle
 from dkv_cli.node.addresses import nodes_of
 from dkv_cli.output import counted, note, now_ms
-from dkv_cli.parameter_types import FILE, FOLDER, SIZE, WORD
+from dkv_cli.parameter_types import DIRECTORY, FILE, SIZE, WORD
 
 SALT_BYTES = 16
 
@@ -74,7 +74,7 @@ def cluster_options(*, required: bool) -> Callable[[Command], Command]:
         ),
         click.option(
             "--certs",
-            type=FOLDER,
+            type=DIRECTORY,
             envvar="DKV_CERTS",
             help="The folder with the new cluster's certificates. Only its file `trust` is read.",
         ),
@@ -105,21 +105,21 @@ class RestoreOptions(NamedTuple):
     peer_trusted_ca_file: Path | None
     insecure: bool | None
 
-    def founders(self) -> tuple[str, ...]:
+    def initial_members(self) -> tuple[str, ...]:
         return tuple(nodes_of(self.initial_cluster, self.host.strip()).peers)
 
     def seed(self, salt: bytes) -> ClusterSeed:
         trust = self.peer_trusted_ca_file or (self.certs and self.certs / "trust")
         if trust is None and not self.insecure:
             raise Misconfigured("give --certs; or --insecure, without certificates")
-        founders = self.founders()
-        if check_name(self.name, "--name") not in founders:
-            names = ", ".join(founders)
+        initial_members = self.initial_members()
+        if check_name(self.name, "--name") not in initial_members:
+            names = ", ".join(initial_members)
             raise Misconfigured(
                 f"--initial-cluster must name every member: it names {names}, but not {self.name}"
             )
         authority = load_trust(trust).authority if trust else b""
-        return ClusterSeed(authority, self.initial_cluster_token, founders, salt)
+        return ClusterSeed(authority, self.initial_cluster_token, initial_members, salt)
 
 
 def restore_options(given: dict[str, Any]) -> RestoreOptions:
@@ -134,7 +134,7 @@ def restore_options(given: dict[str, Any]) -> RestoreOptions:
 @click.argument("file", type=FILE)
 @click.option(
     "--data-dir",
-    type=FOLDER,
+    type=DIRECTORY,
     envvar="DKV_DATA_DIR",
     help="The directory to make; no node may have used it before.  [default: NAME.dkv]",
 )
@@ -194,7 +194,7 @@ def restore(
     raised = {limit: size for limit, size in sizes.items() if size is not None}
     options = restore_options(given)
     name = options.name
-    folder = data_dir or Path(f"{options.name}.dkv")
+    directory = data_dir or Path(f"{options.name}.dkv")
     if if_empty != (until is not None):
         raise Misconfigured(
             "--if-empty and --until TIME need each other: without an end, a founder that loses its "
@@ -203,32 +203,32 @@ def restore(
     if until is not None:
         if salt is not None:
             raise Misconfigured("--until excludes --salt: give one or the other")
-        if why := _why_not(options, folder, until):
+        if why := _why_not(options, directory, until):
             click.echo(f"nothing is restored: {why}")
             return
         seed = options.seed(b"")
         click.echo(f"{name} has no data: waiting for the backup from {name_of(file)}")
         if _begins_before(file, until):
-            make_member(file, folder, name, seed, until, raised)
+            make_member(file, directory, name, seed, until, raised)
         else:
             click.echo(f"nothing is restored: {_too_late(name, until)}")
         return
     seed = options.seed(draw_salt() if salt is None else _read_salt(salt))
-    make_member(file, folder, name, seed, raised=raised)
+    make_member(file, directory, name, seed, raised=raised)
     others = [other for other in seed.names if other != name]
     if others and salt is None:
         click.echo(f"\nFor {', '.join(others)}: the same with --salt {seed.salt.hex()}")
 
 
-def _why_not(options: RestoreOptions, folder: Path, until: datetime) -> str:
+def _why_not(options: RestoreOptions, directory: Path, until: datetime) -> str:
     """Why --if-empty has nothing to do; empty if it must restore.
 
     An empty directory does not tell a new cluster from a lost disk. So a person permits the restore
     for a short time, and a command that stays in a pod's template becomes harmless by itself."""
-    if check_name(options.name, "--name") not in options.founders():
+    if check_name(options.name, "--name") not in options.initial_members():
         return f"{options.name} is no founder, and gets its data from the cluster"
-    if not clear_if_blank(folder):
-        return f"{folder} has a node's data"
+    if not clear_if_blank(directory):
+        return f"{directory} has a node's data"
     left = until - datetime.now(UTC)
     if left > timedelta(hours=RESTORE_AHEAD_HOURS_MAX):
         raise Misconfigured(
@@ -257,7 +257,7 @@ def _begins_before(file: Path, until: datetime) -> bool:
 
 def make_member(
     file: Path,
-    folder: Path,
+    directory: Path,
     name: str,
     seed: ClusterSeed,
     until: datetime | None = None,
@@ -278,10 +278,10 @@ def make_member(
             seed = seed._replace(salt=blake2b(source, digest_size=SALT_BYTES).digest())
         stream.seek(start)
         parts = BackupReader(stream, name_of(file)).versions()
-        made = make_directory(folder, name, seed, contents, parts, SystemRandom())
+        made = make_directory(directory, name, seed, contents, parts, SystemRandom())
     message = "" if made else " (made before; nothing was changed)"
     keys = counted(contents.keys, "key")
-    click.echo(f"{folder}: {name}, {keys}, revision {contents.origin.revision}{message}")
+    click.echo(f"{directory}: {name}, {keys}, revision {contents.origin.revision}{message}")
     if contents.orphans:
         keys = counted(len(contents.orphans), "key")
         click.echo(f"orphans     {keys} outlived a lease under dkv 0.3.0, and will be deleted")

@@ -29,7 +29,7 @@ from dkv.monitoring.node_set import ask_each, client_address
 from dkv.monitoring.rates import Status
 from dkv_cli.bench import report
 from dkv_cli.ctl.options import Choices, SharedOptions
-from dkv_cli.exit_codes import Ended, Exit
+from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import emit, note, shown
 from dkv_cli.parameter_types import BYTES, Duration, Size
 
@@ -178,10 +178,10 @@ def _conclude(measured: report.Measured) -> None:
         raise result.fatal
     if measured.interrupted:
         message = "interrupted: the figures are for the time until then"
-        raise Ended(message, Exit.INTERRUPTED)
+        raise CommandError(message, Exit.INTERRUPTED)
     if not result.puts.count + result.gets.count:
         why = result.why_not or "the errors are counted in the report"
-        raise Ended(f"no operation succeeded in the measured time: {why}", Exit.UNAVAILABLE)
+        raise CommandError(f"no operation succeeded in the measured time: {why}", Exit.UNAVAILABLE)
 
 
 # -- the run -------------------------------------------------------------------------------------
@@ -228,14 +228,14 @@ class _Bench:
             named += filter(None, map(client_address, known["members"]))
         found = asyncio.run(_statuses(self._options, dict.fromkeys(named)))
         if not found:
-            raise Ended("no node reported its status: see dkvctl status", Exit.UNAVAILABLE)
+            raise CommandError("no node reported its status: see dkvctl status", Exit.UNAVAILABLE)
         addresses = {name: address for name, (address, _status) in found.items()}
         if self._plan.route == "leader" and leader not in addresses:
             message = "no leader is known: try again, or use --route spread"
             if leader:
                 message = f"no client address of the leader, {leader}, is known"
                 message += ": name it with --endpoint, or use --route spread"
-            raise Ended(message, Exit.UNAVAILABLE)
+            raise CommandError(message, Exit.UNAVAILABLE)
         of = self._options.get
         files = CredentialFiles(
             of("cert"),

@@ -14,20 +14,20 @@ from dkv_cli.certs.writing import replace_file
 from dkv_cli.files import is_stream
 
 
-def write_bundle(path: Path, folder: Path, name: str, typed: Named) -> str:
+def write_bundle(path: Path, directory: Path, name: str, typed: Named) -> str:
     """Write the bundle of a client in the folder, or replace an older one of that client. Returns
     in words what was done, and what is in it. Raises `Misconfigured`."""
-    trust = load_trust(folder / "trust")
-    key = folder / f"{name}.key"
+    trust = load_trust(directory / "trust")
+    key = directory / f"{name}.key"
     if not trust.server_certificates:
-        message = f"{folder / 'trust'} names no server yet"
-        raise CertificateError(f"{message}: type `dkvctl certs server --dir {folder}` first")
+        message = f"{directory / 'trust'} names no server yet"
+        raise CertificateError(f"{message}: type `dkvctl certs server --dir {directory}` first")
     if not key.exists():
         raise CertificateError(
             f"{key} does not exist, and a bundle contains the key: bring it back, or make a new "
             f"one with `dkvctl certs renew --new-key {name}`"
         )
-    certificate = load_certificate(folder / f"{name}.cert", trust, None, CLIENT_ROLES)
+    certificate = load_certificate(directory / f"{name}.cert", trust, None, CLIENT_ROLES)
     old = _older(path, name, trust)
     endpoints, words = _endpoints(typed, old, trust)
     text = bundle_text(certificate, read_file(key, private=True), trust, endpoints)

@@ -1,7 +1,7 @@
 """`dkvctl certs`: make, renew and check keys and certificates.
 
 Everything but `revoke` and `prune` is offline, with the authority's key. What is in a folder of
-certificates, and how it is completed, is in `dkv_cli.certs.folder`.
+certificates, and how it is completed, is in `dkv_cli.certs.directory`.
 """
 
 import sys
@@ -22,10 +22,10 @@ from dkv.security.identity import KIND, load_certificate
 from dkv.security.secrets import curve_pair, is_locked, read_secret
 from dkv.security.trust_file import load_trust
 from dkv_cli.certs.authority import AUTHORITY_DAYS, CERTIFICATE_DAYS
-from dkv_cli.certs.folder import (
+from dkv_cli.certs.directory import (
     ADMIN,
     SERVER,
-    Folder,
+    CertificateDirectory,
     Made,
     complete,
 )
@@ -42,15 +42,15 @@ from dkv_cli.ctl.options import Choices
 from dkv_cli.entry_point import Deferred
 from dkv_cli.extras import missing_extra
 from dkv_cli.files import is_output
-from dkv_cli.parameter_types import FILE, FOLDER
+from dkv_cli.parameter_types import DIRECTORY, FILE
 
 if TYPE_CHECKING:
     from dkv_cli.certs.x509_files import X509Files
 
-_FOLDER = click.option(
+_DIRECTORY = click.option(
     "--dir",
-    "folder",
-    type=FOLDER,
+    "directory",
+    type=DIRECTORY,
     default=Path("certs"),
     show_default=True,
     envvar="DKVCTL_CERTS_DIR",
@@ -98,14 +98,14 @@ def certs() -> None:
 
 @certs.command()
 @click.argument("nodes", nargs=-1, required=True)
-@_FOLDER
+@_DIRECTORY
 @_DAYS
 @_LOCK_AUTHORITY
 @_ETCD
 @_HOSTS
 def cluster(
     nodes: tuple[str, ...],
-    folder: Path,
+    directory: Path,
     days: int | None,
     lock: bool,
     etcd: bool,
@@ -118,7 +118,7 @@ def cluster(
     """
     if hosts and not etcd:
         raise click.UsageError("--host is for the etcd port: give --etcd too")
-    with _open(folder, create=True) as made:
+    with _open(directory, create=True) as made:
         _show_authority(made, made.found(new_passphrase=lambda: _new_passphrase(lock)))
         for each in complete(made, nodes, days):
             _show(made, each)
@@ -141,7 +141,7 @@ def cluster(
     "CLIENT.key.",
 )
 @_ROLE
-@_FOLDER
+@_DIRECTORY
 @_DAYS
 @_LOCK_AUTHORITY
 @_ETCD
@@ -151,7 +151,7 @@ def kubernetes(
     namespace: str | None,
     client: str | None,
     role: str,
-    folder: Path,
+    directory: Path,
     days: int | None,
     lock: bool,
     etcd: bool,
@@ -179,29 +179,29 @@ def kubernetes(
         raise click.UsageError("--host is for the etcd ports: it needs --etcd, and no --client")
     if etcd and not client and not namespace:
         raise click.UsageError("--etcd needs --namespace, which is part of the ports' host names")
-    with redirect_stdout(sys.stderr), _open(folder, create=not client) as made:
+    with redirect_stdout(sys.stderr), _open(directory, create=not client) as made:
         if client and etcd:
             click.echo(_complete_x509(_x509(made), [client], (), (), days))
-            secrets = etcd_secret(folder, name, namespace, f"etcd-client-{client}", client)
+            secrets = etcd_secret(directory, name, namespace, f"etcd-client-{client}", client)
         elif client:
             _show(made, made.certify(client, role, days))
-            secrets = client_secret(folder, name, namespace, client)
+            secrets = client_secret(directory, name, namespace, client)
         else:
             _show_authority(made, made.found(new_passphrase=lambda: _new_passphrase(lock)))
             for each in complete(made, pods(name), days):
                 if each.news:
                     _show(made, each)
-            secrets = cluster_secrets(folder, name, namespace)
+            secrets = cluster_secrets(directory, name, namespace)
             if etcd and namespace:
                 hosts = (*service_hosts(name, namespace), *hosts)
                 click.echo(_complete_x509(_x509(made), [ADMIN], [name], hosts, days))
-                secrets += etcd_secret(folder, name, namespace, "etcd", name)
-                secrets += etcd_secret(folder, name, namespace, "etcd-admin", ADMIN)
+                secrets += etcd_secret(directory, name, namespace, "etcd", name)
+                secrets += etcd_secret(directory, name, namespace, "etcd-admin", ADMIN)
     click.echo(secrets, nl=False)
 
 
 @certs.command()
-@_FOLDER
+@_DIRECTORY
 @click.option(
     "--days",
     type=click.IntRange(1, 36_500),
@@ -210,42 +210,42 @@ def kubernetes(
     help="How many days the authority is valid.",
 )
 @_LOCK_AUTHORITY
-def init(folder: Path, days: int, lock: bool) -> None:
+def init(directory: Path, days: int, lock: bool) -> None:
     """Make an authority: its key (authority.key) and the trust file (trust)."""
-    with _open(folder, create=True) as made:
+    with _open(directory, create=True) as made:
         _show_authority(made, made.found(days, lambda: _new_passphrase(lock)))
 
 
 @certs.command()
-@_FOLDER
+@_DIRECTORY
 @_DAYS
-def server(folder: Path, days: int | None) -> None:
+def server(directory: Path, days: int | None) -> None:
     """Make the certificate and key that all nodes show to clients.
 
     The certificate is also added to the trust file. To replace the key later, type `dkvctl certs
     renew --new-key server`.
     """
-    with _open(folder) as made:
+    with _open(directory) as made:
         _show(made, made.certify(SERVER, SERVER, days))
 
 
 @certs.command()
 @click.argument("names", nargs=-1, required=True)
-@_FOLDER
+@_DIRECTORY
 @_DAYS
-def node(names: tuple[str, ...], folder: Path, days: int | None) -> None:
+def node(names: tuple[str, ...], directory: Path, days: int | None) -> None:
     """Make a certificate and a key for each node.
 
     Use the names from --initial-cluster.
     """
-    with _open(folder) as made:
+    with _open(directory) as made:
         for name in names:
             _show(made, made.certify(name, "node", days))
 
 
 @certs.command()
 @click.argument("name")
-@_FOLDER
+@_DIRECTORY
 @_DAYS
 @_ROLE
 @_LOCK
@@ -265,7 +265,7 @@ def node(names: tuple[str, ...], folder: Path, days: int | None) -> None:
 )
 def client(
     name: str,
-    folder: Path,
+    directory: Path,
     days: int | None,
     role: str,
     lock: bool,
@@ -279,7 +279,7 @@ def client(
     if endpoints and not bundle:
         raise click.UsageError("--endpoint is for the bundle: give --bundle FILE too")
     is_piped = bundle is not None and is_output(bundle)
-    with _open(folder) as made:
+    with _open(directory) as made:
         pair = made.certify(name, role, days, lambda: _new_passphrase(lock))
         with redirect_stdout(sys.stderr if is_piped else sys.stdout):
             _show(made, pair)
@@ -288,7 +288,7 @@ def client(
 
             typed = click.get_current_context().ensure_object(Choices).typed()
             typed = typed._replace(endpoint=endpoints or typed.endpoint)
-            news = write_bundle(bundle, folder, name, typed)
+            news = write_bundle(bundle, directory, name, typed)
             click.echo(f"{bundle}  {news}", err=is_piped)
 
 
@@ -302,13 +302,13 @@ def client(
     help="Make the pair that this node's port shows to clients. Can be given several times.",
 )
 @_HOSTS
-@_FOLDER
+@_DIRECTORY
 @_DAYS
 def etcd_files(
     users: tuple[str, ...],
     nodes: tuple[str, ...],
     hosts: tuple[str, ...],
-    folder: Path,
+    directory: Path,
     days: int | None,
 ) -> None:
     """Make X.509 files for the etcd port: of these users, and of nodes.
@@ -325,18 +325,18 @@ def etcd_files(
         raise click.UsageError("give the name of a user, or --node NAME")
     if hosts and not nodes:
         raise click.UsageError("--host is for a node's pair: give --node NAME too")
-    with _open(folder) as made:
+    with _open(directory) as made:
         click.echo(_complete_x509(_x509(made), users, nodes, hosts, days))
 
 
 @certs.command()
 @click.argument("names", nargs=-1)
-@_FOLDER
+@_DIRECTORY
 @_DAYS
 @click.option(
     "--new-key", is_flag=True, help="Make a new key, too. The old certificate and key are renamed."
 )
-def renew(names: tuple[str, ...], folder: Path, days: int | None, new_key: bool) -> None:
+def renew(names: tuple[str, ...], directory: Path, days: int | None, new_key: bool) -> None:
     """Renew the certificates with these names, or all that end within 30 days.
 
     The keys stay the same, unless they were revoked. Copy each new .cert file over the old one
@@ -346,7 +346,7 @@ def renew(names: tuple[str, ...], folder: Path, days: int | None, new_key: bool)
     """
     if new_key and not names:
         raise click.UsageError("--new-key needs the names of the certificates to replace")
-    with _open(folder) as made:
+    with _open(directory) as made:
         if not names:
             _show_authority(made, made.found())
         own = [name for name in names if made.newest(name) or not made.has_x509(name)]
@@ -354,7 +354,7 @@ def renew(names: tuple[str, ...], folder: Path, days: int | None, new_key: bool)
             name = certificate.name
             role = certificate.role
             _show(made, made.rekey(name) if new_key else made.certify(name, role, days, renew=True))
-        if any(map(made.has_x509, names)) if names else (folder / "etcd-ca.crt").exists():
+        if any(map(made.has_x509, names)) if names else (directory / "etcd-ca.crt").exists():
             for line in _x509(made).renew(names, days):
                 click.echo(line)
 
@@ -407,9 +407,9 @@ def verify(files: tuple[Path, ...], cacert: Path | None) -> None:
             trust = load_trust(cacert or _trust_beside(path))
             certificate = load_certificate(path, trust, now_s, ROLES)
             key = _key_beside(path, certificate)
-        for folder in {path.parent, (cacert or path).parent}:
-            file = folder / "revoked"
-            if file.is_file() and any(each.covers(certificate) for each in read_revoked(folder)):
+        for directory in {path.parent, (cacert or path).parent}:
+            file = directory / "revoked"
+            if file.is_file() and any(each.covers(certificate) for each in read_revoked(directory)):
                 advice = f"`dkvctl certs renew {certificate.name}` makes a new key and certificate"
                 raise CertificateError(f"{path} is revoked, as {file} says: {advice}")
         soon = end_in_words(certificate.not_after, now_s)
@@ -423,29 +423,29 @@ def verify(files: tuple[Path, ...], cacert: Path | None) -> None:
 
 def complete_certificates(path: Path, nodes: Sequence[str], *, etcd: bool = False) -> None:
     """Do the same as `dkvctl certs cluster`, but print only what has changed."""
-    with _open(path, create=True) as folder:
-        for made in complete(folder, nodes):
+    with _open(path, create=True) as directory:
+        for made in complete(directory, nodes):
             if made.news:
-                _show(folder, made)
+                _show(directory, made)
         if etcd:
-            files = _x509(folder)
+            files = _x509(directory)
             lines = _complete_x509(files, [ADMIN], nodes, (), None)
             if files.is_changed:
                 click.echo(lines)
 
 
 # -- making --------------------------------------------------------------------------------------
-def _open(path: Path, *, create: bool = False) -> Folder:
-    return Folder(path, time.time_ns() // 1_000_000, _ask_passphrase, create=create)
+def _open(path: Path, *, create: bool = False) -> CertificateDirectory:
+    return CertificateDirectory(path, time.time_ns() // 1_000_000, _ask_passphrase, create=create)
 
 
-def _x509(folder: Folder) -> "X509Files":
+def _x509(directory: CertificateDirectory) -> "X509Files":
     try:
         from dkv_cli.certs.x509_files import X509Files  # its library is optional, and slow to load
     except ImportError as error:
         message = missing_extra("creating certificates for the etcd port", "etcd")
         raise CertificateError(message) from error
-    return X509Files(folder)
+    return X509Files(directory)
 
 
 def _complete_x509(
@@ -473,16 +473,16 @@ def _new_passphrase(lock: bool) -> str | None:
     return phrase
 
 
-def _show_authority(folder: Folder, news: str) -> None:
-    key = folder.path / "authority.key"
-    trust = folder.path / "trust"
+def _show_authority(directory: CertificateDirectory, news: str) -> None:
+    key = directory.path / "authority.key"
+    trust = directory.path / "trust"
     if news in ("made", "completed"):
         click.echo(f"{key}  secret: it signs certificates; do not copy it to a node")
     click.echo(f"{trust}  {news or 'unchanged'}: public; every node and client needs it")
 
 
-def _show(folder: Folder, made: Made) -> None:
-    path = folder.path / f"{made.certificate.name}.cert"
+def _show(directory: CertificateDirectory, made: Made) -> None:
+    path = directory.path / f"{made.certificate.name}.cert"
     click.echo(f"{path}  {made.news or 'unchanged'}: {_sentence(made.certificate)}")
 
 

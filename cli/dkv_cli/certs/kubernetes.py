@@ -36,20 +36,20 @@ def pods(release: str) -> list[str]:
     return [f"{release}-{number}" for number in range(MEMBERS_MAX)]
 
 
-def cluster_secrets(folder: Path, release: str, namespace: str | None) -> str:
+def cluster_secrets(directory: Path, release: str, namespace: str | None) -> str:
     """Return the three Secrets that the chart needs. Raises `CertificateError`."""
     contents = {
         "certs": ["trust", "server.cert", "server.key", *(f"{p}.cert" for p in pods(release))],
         "keys": [f"{pod}.key" for pod in pods(release)],
         "admin": ["trust", "admin.cert", "admin.key"],
     }
-    return "".join(_secret(folder, release, namespace, *each) for each in contents.items())
+    return "".join(_secret(directory, release, namespace, *each) for each in contents.items())
 
 
-def client_secret(folder: Path, release: str, namespace: str | None, client: str) -> str:
+def client_secret(directory: Path, release: str, namespace: str | None, client: str) -> str:
     """Return the Secret that an application needs. Raises `CertificateError`."""
     files = ("trust", f"{client}.cert", f"{client}.key")
-    return _secret(folder, release, namespace, f"client-{client}", files)
+    return _secret(directory, release, namespace, f"client-{client}", files)
 
 
 def service_hosts(release: str, namespace: str) -> list[str]:
@@ -58,15 +58,15 @@ def service_hosts(release: str, namespace: str) -> list[str]:
     return [host + domain for host in (release, f"*.{release}-peers") for domain in domains]
 
 
-def etcd_secret(folder: Path, release: str, namespace: str | None, part: str, name: str) -> str:
+def etcd_secret(directory: Path, release: str, namespace: str | None, part: str, name: str) -> str:
     """Return a Secret with the X.509 pair of `name`, laid out as cert-manager's are. Raises
     `CertificateError`."""
     files = {"ca.crt": "etcd-ca.crt", "tls.crt": f"{name}.etcd.crt", "tls.key": f"{name}.etcd.key"}
-    return _secret(folder, release, namespace, part, files)
+    return _secret(directory, release, namespace, part, files)
 
 
 def _secret(
-    folder: Path,
+    directory: Path,
     release: str,
     namespace: str | None,
     part: str,
@@ -85,9 +85,9 @@ def _secret(
         "  labels:",
         "    app.kubernetes.io/name: dkv",
         f'    app.kubernetes.io/instance: "{release}"',
-        f"type: dkv/authority-{load_trust(folder / 'trust').authority.hex()[:16]}",
+        f"type: dkv/authority-{load_trust(directory / 'trust').authority.hex()[:16]}",
         "data:",
-        *(f"  {key}: {b64encode(_content(folder / named[key])).decode()}" for key in named),
+        *(f"  {key}: {b64encode(_content(directory / named[key])).decode()}" for key in named),
     ]
     return "".join(f"{line}\n" for line in lines)
 

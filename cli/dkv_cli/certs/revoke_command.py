@@ -22,20 +22,20 @@ from dkv.ids import check_name
 from dkv.security.certificate import Certificate
 from dkv.security.identity import AUTHORITY_KEY
 from dkv.security.trust_file import load_trust
-from dkv_cli.certs.folder import ADMIN, SERVER, Folder
+from dkv_cli.certs.directory import ADMIN, SERVER, CertificateDirectory
 from dkv_cli.certs.revocations import Comparison, send
 from dkv_cli.certs.revoked_file import Revoked, read_revoked
 from dkv_cli.ctl.commands.keys import confirm
 from dkv_cli.ctl.options import Choices, SharedOptions
 from dkv_cli.ctl.own_identity import OwnIdentity, certificate_in, own_identity
-from dkv_cli.exit_codes import Ended, Exit, exit_of, sentences
+from dkv_cli.exit_codes import CommandError, Exit, exit_of, sentences
 from dkv_cli.output import counted, emit, moment, note, now_ms
-from dkv_cli.parameter_types import FILE, FOLDER
+from dkv_cli.parameter_types import DIRECTORY, FILE
 
-_FOLDER = click.option(
+_DIRECTORY = click.option(
     "--dir",
-    "folder",
-    type=FOLDER,
+    "directory",
+    type=DIRECTORY,
     default=Path("certs"),
     show_default=True,
     envvar="DKVCTL_CERTS_DIR",
@@ -59,7 +59,7 @@ class _Status(NamedTuple):
 
 @click.command(cls=SharedOptions)
 @click.argument("name")
-@_FOLDER
+@_DIRECTORY
 @click.option(
     "--file",
     type=FILE,
@@ -71,7 +71,7 @@ class _Status(NamedTuple):
     help="Also if it is your own certificate, or if the folder has no certificate of NAME.",
 )
 @click.pass_obj
-def revoke(run: Choices, name: str, folder: Path, file: Path | None, force: bool) -> None:
+def revoke(run: Choices, name: str, directory: Path, file: Path | None, force: bool) -> None:
     """Revoke all certificates that the client or node NAME has had so far. Needs the role admin.
 
     The cluster refuses them from now on, and ends their connections. This cannot be undone. NAME
@@ -88,12 +88,14 @@ def revoke(run: Choices, name: str, folder: Path, file: Path | None, force: bool
         try:
             status = _status_of(kv, name)
         except RequestError as error:
-            raise Ended(f"nothing was revoked: {error}", exit_of(error)) from error
+            raise CommandError(f"nothing was revoked: {error}", exit_of(error)) from error
         is_user = status.user is not None
         made = None
-        folder = _likely_folder(folder, options.get("bundle") or options.get("cacert"))
-        if _is_authority(folder, own.authority):
-            made = opened.enter_context(Folder(folder, now_ms(), lambda _path: None))
+        directory = _likely_folder(directory, options.get("bundle") or options.get("cacert"))
+        if _is_authority(directory, own.authority):
+            made = opened.enter_context(
+                CertificateDirectory(directory, now_ms(), lambda _path: None)
+            )
         known = [found] if made and (found := made.newest(name)) else []
         if file is not None:
             known.append(certificate_in(file, own.authority))
@@ -105,16 +107,16 @@ def revoke(run: Choices, name: str, folder: Path, file: Path | None, force: bool
                 f"remove {name}`, which checks the quorum, and then repeat this command"
             )
         if made and not (known or is_user or made.has_x509(name) or force):
-            message = f"{folder} has no certificate of {name}: check the name, or add --force"
-            raise Ended(message, Exit.NOT_FOUND)
+            message = f"{directory} has no certificate of {name}: check the name, or add --force"
+            raise CommandError(message, Exit.NOT_FOUND)
         # The authority's clock may have been ahead of this one.
         serial = max([now_ms(), *(each.serial for each in known)])
         keys = sorted({each.curve_key for each in known})
         revoked = [Revoked(name, serial, key) for key in keys] or [Revoked(name, serial, None)]
         if not force and any(each.covers(own.certificate) for each in revoked):
-            raise Ended(
+            raise CommandError(
                 "this would revoke the certificate that you use now: use another admin's, or add "
-                f"--force and then make a new one with `dkvctl certs renew {name} --dir {folder}`",
+                f"--force and then make a new one with `dkvctl certs renew {name} --dir {directory}`",
                 Exit.UNMET,
             )
         if made:
@@ -125,11 +127,11 @@ def revoke(run: Choices, name: str, folder: Path, file: Path | None, force: bool
         _tell_cluster(kv, revoked, own.certificate)
         if is_node and _status_of(kv, name).is_member:
             message = f"{name} has joined just before it was revoked, and is still a member"
-            raise Ended(f"{message}: type `dkvctl member remove {name}`", Exit.UNMET)
+            raise CommandError(f"{message}: type `dkvctl member remove {name}`", Exit.UNMET)
     record = {"name": name, "serial": serial, "keys": [key.hex() for key in keys]}
     emit(run.form, record, f"{name}  revoked: all its certificates made until {moment(serial)}")
     if is_node:
-        note(_node_advice(name, folder))
+        note(_node_advice(name, directory))
         if not made:
             note(_advice(name, keys, is_noted=False))
         return
@@ -147,7 +149,7 @@ def revoke(run: Choices, name: str, folder: Path, file: Path | None, force: bool
             return
     note(
         f"For a new key and bundle, type `dkvctl certs client {name} --role {known[0].role} "
-        f"--dir {folder} --bundle {name}.dkvkey`."
+        f"--dir {directory} --bundle {name}.dkvkey`."
         if made and known
         else _advice(name, keys, is_noted=bool(made))
     )
@@ -155,10 +157,10 @@ def revoke(run: Choices, name: str, folder: Path, file: Path | None, force: bool
 
 @click.command(cls=SharedOptions)
 @click.argument("name")
-@_FOLDER
+@_DIRECTORY
 @click.option("--yes", is_flag=True, help="Do not ask before deleting.")
 @click.pass_obj
-def prune(run: Choices, name: str, folder: Path, yes: bool) -> None:
+def prune(run: Choices, name: str, directory: Path, yes: bool) -> None:
     """Delete the revocations that were made with the stolen key of the admin NAME.
 
     Revoke NAME first. The revocations that the authority's folder records are kept, and added again
@@ -168,17 +170,19 @@ def prune(run: Choices, name: str, folder: Path, yes: bool) -> None:
     check_name(name, "NAME")
     options = run.client_options()
     own = _admin(own_identity(options))
-    folder = _likely_folder(folder, options.get("bundle") or options.get("cacert"))
-    if not _is_authority(folder, own.authority):
+    directory = _likely_folder(directory, options.get("bundle") or options.get("cacert"))
+    if not _is_authority(directory, own.authority):
         raise click.UsageError("name the authority's folder with --dir")
     with Client(**options) as kv:
-        found = Comparison(kv.access(level="linearizable").revoked, read_revoked(folder), name)
+        found = Comparison(kv.access(level="linearizable").revoked, read_revoked(directory), name)
         if not found.is_author_revoked:
-            raise Ended(f"first type `dkvctl certs revoke {name} --dir {folder}`", Exit.UNMET)
+            raise CommandError(
+                f"first type `dkvctl certs revoke {name} --dir {directory}`", Exit.UNMET
+            )
         if any(each.wall >= own.certificate.serial for each in found.unrecorded):
-            raise Ended(
+            raise CommandError(
                 "your certificate is older than these revocations: type `dkvctl certs renew "
-                f"--new-key {own.certificate.name} --dir {folder}`, and use the new one",
+                f"--new-key {own.certificate.name} --dir {directory}`, and use the new one",
                 Exit.DENIED,
             )
         deleted = counted(len(found.unrecorded), "revocation")
@@ -197,7 +201,7 @@ def _admin(own: OwnIdentity | None) -> OwnIdentity:
         raise click.UsageError("a cluster with --insecure has no certificates to revoke")
     if own.certificate.role != ADMIN:
         who = f"{own.certificate.name} has the role {own.certificate.role}"
-        raise Ended(f"{who}; revoking needs admin", Exit.DENIED)
+        raise CommandError(f"{who}; revoking needs admin", Exit.DENIED)
     return own
 
 
@@ -213,11 +217,11 @@ def _status_of(kv: Client, name: str) -> _Status:
     )
 
 
-def _likely_folder(folder: Path, own_file: object) -> Path:
+def _likely_folder(directory: Path, own_file: object) -> Path:
     """Without --dir, prefer the folder of the caller's own files if it has an authority, as that
     of `dkv local` does."""
     is_default = (
-        click.get_current_context().get_parameter_source("folder") is ParameterSource.DEFAULT
+        click.get_current_context().get_parameter_source("directory") is ParameterSource.DEFAULT
     )
     if (
         is_default
@@ -225,16 +229,18 @@ def _likely_folder(folder: Path, own_file: object) -> Path:
         and (Path(own_file).parent / AUTHORITY_KEY).exists()
     ):
         return Path(own_file).parent
-    return folder
+    return directory
 
 
-def _is_authority(folder: Path, authority: bytes) -> bool:
+def _is_authority(directory: Path, authority: bytes) -> bool:
     """Whether this cluster's authority is in the folder. If the user named it, it must be."""
-    if (folder / AUTHORITY_KEY).exists() and load_trust(folder / "trust").authority == authority:
+    if (directory / AUTHORITY_KEY).exists() and load_trust(
+        directory / "trust"
+    ).authority == authority:
         return True
-    if click.get_current_context().get_parameter_source("folder") is not ParameterSource.DEFAULT:
+    if click.get_current_context().get_parameter_source("directory") is not ParameterSource.DEFAULT:
         raise click.UsageError(
-            f"the authority of this cluster is not in {folder}: name its folder, or leave --dir out"
+            f"the authority of this cluster is not in {directory}: name its folder, or leave --dir out"
         )
     return False
 
@@ -268,14 +274,14 @@ def _tell_cluster(kv: Client, revoked: list[Revoked], own: Certificate) -> None:
         send(kv, last)
     except RequestError as error:
         if error.code is Code.TOO_LARGE:
-            raise Ended(_LIST_IS_FULL, exit_of(error)) from error
+            raise CommandError(_LIST_IS_FULL, exit_of(error)) from error
         advice = "The certificates may still work: repeat this command."
-        raise Ended(sentences(str(error), advice), exit_of(error)) from error
+        raise CommandError(sentences(str(error), advice), exit_of(error)) from error
 
 
-def _node_advice(name: str, folder: Path) -> str:
+def _node_advice(name: str, directory: Path) -> str:
     return (
-        f"To bring {name} back, type `dkvctl certs renew --new-key {name} --dir {folder}`. Copy "
+        f"To bring {name} back, type `dkvctl certs renew --new-key {name} --dir {directory}`. Copy "
         f"{name}.cert to every node and send it SIGHUP, type `dkvctl member add {name}`, and start "
         f"{name} with its new key and an empty data directory.\n"
         "If its files were stolen, the attacker also has the server key and can pose as a node to "

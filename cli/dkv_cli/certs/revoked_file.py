@@ -32,10 +32,10 @@ class Revoked(NamedTuple):
         return is_earlier or certificate.curve_key == self.key
 
 
-def read_revoked(folder: Path) -> list[Revoked]:
+def read_revoked(directory: Path) -> list[Revoked]:
     """Return what is revoked in a folder. Raises `CertificateError` for a damaged line, because it
     may have named a stolen key."""
-    path = folder / _FILE
+    path = directory / _FILE
     text = read_file(path, bytes_max=_BYTES_MAX).decode(errors="replace") if path.exists() else ""
     found = []
     for number, line in enumerate(text.splitlines(), 1):
@@ -50,10 +50,10 @@ def read_revoked(folder: Path) -> list[Revoked]:
     return found
 
 
-def add_revoked(folder: Path, added: Iterable[Revoked]) -> None:
+def add_revoked(directory: Path, added: Iterable[Revoked]) -> None:
     """Add lines, all or none. The folder must be locked."""
     lines = [
         f"{name} {serial} {key.hex() if key else '-'}\n"
-        for name, serial, key in (*read_revoked(folder), *added)
+        for name, serial, key in (*read_revoked(directory), *added)
     ]
-    replace_file(folder / _FILE, "".join((_HEAD, *lines)).encode(), 0o644)
+    replace_file(directory / _FILE, "".join((_HEAD, *lines)).encode(), 0o644)

@@ -28,7 +28,7 @@ from dkv.security.errors import CertificateError
 from dkv.security.files import read_file
 from dkv.security.identity import AUTHORITY_KEY
 from dkv_cli.certs.authority import AUTHORITY_DAYS, CERTIFICATE_DAYS, DAY_S, EARLIER_S
-from dkv_cli.certs.folder import Folder, ends_soon
+from dkv_cli.certs.directory import CertificateDirectory, ends_soon
 from dkv_cli.certs.revoked_file import read_revoked
 from dkv_cli.certs.writing import replace_file
 
@@ -40,13 +40,13 @@ _PEM = serialization.Encoding.PEM
 
 
 class X509Files:
-    """The files in an open `folder`. The methods return a line that says what they have done, and
+    """The files in an open `directory`. The methods return a line that says what they have done, and
     raise `CertificateError`. `is_changed` tells whether a file was written."""
 
-    def __init__(self, folder: Folder) -> None:
-        self._folder = folder
-        self._now_s = folder.now_s
-        self._authority_path = folder.path / "etcd-ca.crt"
+    def __init__(self, directory: CertificateDirectory) -> None:
+        self._directory = directory
+        self._now_s = directory.now_s
+        self._authority_path = directory.path / "etcd-ca.crt"
         self.is_changed = False
 
     def authority(self) -> str:
@@ -67,7 +67,7 @@ class X509Files:
 
     def user(self, name: str, days: int | None = None) -> str:
         """Make a user's pair, unless it is good."""
-        own = self._folder.newest(check_name(name))
+        own = self._directory.newest(check_name(name))
         if own is not None and own.role == "node":
             raise CertificateError(f"this name belongs to a node: give it as --node {name}")
         return self._pair(name, [], days, renew=False)
@@ -84,7 +84,7 @@ class X509Files:
         """Make the pairs of these names anew; without names, all that end soon or are revoked."""
         yield self.authority()
         wanted = set(names)
-        for path in sorted(self._folder.path.glob(f"*{_PAIR}")):
+        for path in sorted(self._directory.path.glob(f"*{_PAIR}")):
             name = path.name.removesuffix(_PAIR)
             old = _load(path)
             if old is None or not self._is_own(old):
@@ -187,7 +187,7 @@ class X509Files:
         self.is_changed = True
 
     def _authority_key(self) -> ec.EllipticCurvePrivateKey:
-        secret = int.from_bytes(self._folder.authority().derive(b"etcd x509"))
+        secret = int.from_bytes(self._directory.authority().derive(b"etcd x509"))
         return ec.derive_private_key((secret >> 1) + 1, ec.SECP256R1())  # below the curve's order
 
     def _key_of(self, authority: x509.Certificate) -> ec.EllipticCurvePrivateKey:
@@ -209,7 +209,7 @@ class X509Files:
     def _is_due(self, certificate: x509.Certificate) -> bool:
         """Whether to renew it. Without the authority's key, it is kept until it has ended."""
         start, end = _times(certificate)
-        if (self._folder.path / AUTHORITY_KEY).exists():
+        if (self._directory.path / AUTHORITY_KEY).exists():
             return ends_soon(start, end, self._now_s)
         return end < self._now_s
 
@@ -217,11 +217,11 @@ class X509Files:
         return not _hosts(certificate) and _times(certificate)[0] * 1_000 <= self._revoked_ms(name)
 
     def _revoked_ms(self, name: str) -> int:
-        serials = [each.serial for each in read_revoked(self._folder.path) if each.name == name]
+        serials = [each.serial for each in read_revoked(self._directory.path) if each.name == name]
         return max(serials, default=0)
 
     def _path(self, name: str) -> Path:
-        return self._folder.path / f"{name}{_PAIR}"
+        return self._directory.path / f"{name}{_PAIR}"
 
 
 def _load(path: Path) -> x509.Certificate | None:

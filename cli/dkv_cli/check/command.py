@@ -15,7 +15,7 @@ from dkv.linearizability import check as judge
 from dkv_cli.check.hash_command import compare_hashes
 from dkv_cli.check.linearizable_command import linearizable
 from dkv_cli.ctl.options import Choices, Group, SharedOptions
-from dkv_cli.exit_codes import Ended, Exit
+from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import Record, emit, shown
 from dkv_cli.parameter_types import FILE
 
@@ -45,7 +45,7 @@ def history(run: Choices, files: tuple[Path, ...]) -> None:
     if wrong:
         histories = "histories" if len(files) > 1 else "history"
         message = f"{wrong} of {len(files)} {histories} could not be shown to be linearizable"
-        raise Ended(message, Exit.UNHEALTHY)
+        raise CommandError(message, Exit.UNHEALTHY)
 
 
 def _read(file: Path) -> list[Operation]:

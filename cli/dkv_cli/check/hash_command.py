@@ -17,7 +17,7 @@ from dkv.client import AsyncClient, RequestError
 from dkv.errors import Code
 from dkv.monitoring.node_set import ask_each, names_of
 from dkv_cli.ctl.options import Choices, SharedOptions
-from dkv_cli.exit_codes import Ended, Exit
+from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import Record, emit_rows, note
 
 _ROUNDS = 5
@@ -56,12 +56,12 @@ def _end(rows: list[Record]) -> None:
         message = f"the state of {names} differs from that of the others"
         if len(differing) == len(rows) - silent:
             message = f"the states of {names} differ, and no majority of them agrees"
-        raise Ended(
+        raise CommandError(
             f'{message}. See "Replicas differ" in docs/operations/recovery.md', Exit.UNHEALTHY
         )
     if silent:
         message = f"{silent} of {len(rows)} nodes could not be asked; the others were compared"
-        raise Ended(message, Exit.UNAVAILABLE)
+        raise CommandError(message, Exit.UNAVAILABLE)
 
 
 # -- asking --------------------------------------------------------------------------------------

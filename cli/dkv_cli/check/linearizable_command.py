@@ -21,7 +21,7 @@ from dkv.linearizability import check as judge
 from dkv.linearizability.recorder import AsyncRecorder, merged
 from dkv.monitoring.node_set import client_of, names_of
 from dkv_cli.ctl.options import Choices, SharedOptions
-from dkv_cli.exit_codes import Ended, Exit
+from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.files import writing
 from dkv_cli.output import beside, counted, emit, note, shown
 from dkv_cli.parameter_types import FILE, Duration
@@ -82,11 +82,15 @@ def linearizable(
     work = _Workload(options, _PREFIX + number.encode() + b"/", clients, keys)
     done = _recorded(path, force, work, seconds)
     if not any(o.is_known for o in done.history):
-        raise done.errors[-1] if done.errors else Ended("nothing was answered", Exit.UNAVAILABLE)
+        raise (
+            done.errors[-1]
+            if done.errors
+            else CommandError("nothing was answered", Exit.UNAVAILABLE)
+        )
     report = judge(done.history)
     _print_verdict(run, path, done, report)
     if report.verdict is not KeyVerdict.LINEARIZABLE:
-        raise Ended(f"the history is {report.verdict.value}", Exit.UNHEALTHY)
+        raise CommandError(f"the history is {report.verdict.value}", Exit.UNHEALTHY)
 
 
 def _recorded(path: Path, force: bool, work: "_Workload", seconds: float) -> Run:

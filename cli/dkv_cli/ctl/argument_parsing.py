@@ -6,7 +6,7 @@ import re
 import click
 
 from dkv_cli.ctl.options import SharedOptions
-from dkv_cli.exit_codes import Ended, Exit, sentences
+from dkv_cli.exit_codes import CommandError, Exit, sentences
 
 
 class TakesNumbers(SharedOptions):
@@ -58,12 +58,12 @@ def check_program(name: str, advice: str) -> None:
     from shutil import which  # `dkvctl get` loads this module
 
     if which(name, os.F_OK) is None:
-        raise Ended(f"{name}: there is no such program: {advice}", Exit.NO_PROGRAM)
+        raise CommandError(f"{name}: there is no such program: {advice}", Exit.NO_PROGRAM)
     if which(name) is None:
         raise not_started(name, "it is not executable")
 
 
-def not_started(name: str, why: str) -> Ended:
+def not_started(name: str, why: str) -> CommandError:
     """The error for a program that was found, but cannot run."""
     advice = "check its permissions (chmod +x) and its first line (#!)"
-    return Ended(f"{name} cannot be started ({why}): {advice}", Exit.NOT_STARTED)
+    return CommandError(f"{name} cannot be started ({why}): {advice}", Exit.NOT_STARTED)

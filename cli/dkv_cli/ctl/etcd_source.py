@@ -19,7 +19,7 @@ from dkv.etcd.call import Message
 from dkv.etcd.methods import METHODS
 from dkv.etcd.protobuf_codec import decode, encode
 from dkv.protocol.operations import end_of_prefix
-from dkv_cli.exit_codes import Ended, Exit, sentences
+from dkv_cli.exit_codes import CommandError, Exit, sentences
 
 PAGE_KEYS = 500  # as in Kubernetes' lists. etcd puts a page into one message, whatever its size
 _PORT = 2379
@@ -112,11 +112,11 @@ def _channel(source: EtcdSource) -> Channel:
     except ValueError:
         is_valid = False
     if not is_valid or not host:  # the URL is not repeated, because it may hold a password
-        raise Ended("--from-etcd needs http://HOST:PORT or https://HOST:PORT", Exit.USAGE)
+        raise CommandError("--from-etcd needs http://HOST:PORT or https://HOST:PORT", Exit.USAGE)
     if url.scheme == "https":
         return _Channel(host, port, ssl=_tls(source), codec=_Codec())
     if source.cacert or source.cert:
-        raise Ended("--etcd-cacert and --etcd-cert need a URL with https://", Exit.USAGE)
+        raise CommandError("--etcd-cacert and --etcd-cert need a URL with https://", Exit.USAGE)
     return _Channel(host, port, codec=_Codec())
 
 
@@ -129,32 +129,34 @@ def _tls(source: EtcdSource) -> ssl.SSLContext:
             context.load_cert_chain(source.cert, source.key)
     except OSError as error:
         message = f"{options} cannot be used ({error.strerror}): give the files that etcdctl takes"
-        raise Ended(message, Exit.USAGE) from None
+        raise CommandError(message, Exit.USAGE) from None
     context.set_alpn_protocols(["h2"])
     return context
 
 
-def _refused(source: EtcdSource, error: GRPCError, revision: int) -> Ended:
+def _refused(source: EtcdSource, error: GRPCError, revision: int) -> CommandError:
     said = error.message or error.status.name
     if said.endswith("required revision has been compacted"):
         message = f"etcd compacted revision {revision} while its keys were being read"
         advice = "Import again, or pause etcd's compaction first"
-        return Ended(sentences(message, _NOTHING, advice), Exit.UNMET)
+        return CommandError(sentences(message, _NOTHING, advice), Exit.UNMET)
     message = f"{source.url} answered: {said}"
     if error.status in _REFUSALS:
         advice = "Name a user who may read these keys, with --etcd-user or --etcd-cert"
-        return Ended(sentences(message, _NOTHING, advice), Exit.DENIED)
-    return Ended(sentences(message, _NOTHING), Exit.UNAVAILABLE)
+        return CommandError(sentences(message, _NOTHING, advice), Exit.DENIED)
+    return CommandError(sentences(message, _NOTHING), Exit.UNAVAILABLE)
 
 
-def _unreachable(source: EtcdSource, error: Exception) -> Ended:
+def _unreachable(source: EtcdSource, error: Exception) -> CommandError:
     if isinstance(error, ssl.SSLCertVerificationError):
         message = f"the certificate of {source.url} is not trusted: {error.verify_message}"
         advice = "Give its authority with --etcd-cacert, and use a host that it names"
-        return Ended(sentences(message, _NOTHING, advice), Exit.USAGE)
+        return CommandError(sentences(message, _NOTHING, advice), Exit.USAGE)
     if isinstance(error, TimeoutError):
         message = f"{source.url} did not answer within {source.timeout:g} s"
-        return Ended(sentences(message, _NOTHING, "Try a longer --timeout"), Exit.UNAVAILABLE)
+        return CommandError(
+            sentences(message, _NOTHING, "Try a longer --timeout"), Exit.UNAVAILABLE
+        )
     advice = "Check the address, http or https, and whether etcd demands --etcd-cert"
     message = f"{source.url} cannot be read: {str(error) or 'the connection was closed'}"
-    return Ended(sentences(message, _NOTHING, advice), Exit.UNAVAILABLE)
+    return CommandError(sentences(message, _NOTHING, advice), Exit.UNAVAILABLE)

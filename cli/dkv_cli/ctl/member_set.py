@@ -26,7 +26,7 @@ from dkv.monitoring import health_rules
 from dkv_cli.ctl import member_preview
 from dkv_cli.ctl.fresh_survey import fresh_survey
 from dkv_cli.ctl.member_preview import Step
-from dkv_cli.exit_codes import Ended, Exit
+from dkv_cli.exit_codes import CommandError, Exit
 
 _POLL_S = 0.3
 _HEARD_S = 5.0  # how long the leader may take to hear each member again, or to give it up
@@ -191,7 +191,7 @@ class MemberSetter:
         """Pause, if there is a reason to. Raises `Ended` after the timeout."""
         if self._now_s() >= self._give_up_s:
             message = f"not done after {self._timeout_s:g} s; the same command continues"
-            raise Ended(f"{message}: {reason}" if reason else message, code)
+            raise CommandError(f"{message}: {reason}" if reason else message, code)
         if reason not in ("", self._reason):
             self._say(f"waiting: {reason}")
         self._reason = reason

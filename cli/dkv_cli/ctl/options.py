@@ -17,7 +17,7 @@ from dkv.host.files import reading
 from dkv.host.variables import variable
 from dkv_cli.files import memory_file
 from dkv_cli.output import FORMATS
-from dkv_cli.parameter_types import FILE, FOLDER, WORD, Duration
+from dkv_cli.parameter_types import DIRECTORY, FILE, WORD, Duration
 
 if TYPE_CHECKING:
     from dkv.client import AsyncClient, Client
@@ -195,7 +195,7 @@ def _cluster_options() -> list[click.Option]:
         ),
         _option(
             "--certs",
-            type=FOLDER,
+            type=DIRECTORY,
             help="A folder with admin.cert, admin.key and trust, instead of --cert, --key and "
             "--cacert.",
         ),

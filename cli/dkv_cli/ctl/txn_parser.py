@@ -161,14 +161,14 @@ def _unquoted(word: bytes) -> bytes:
 
 
 def _unescaped(found: re.Match[bytes]) -> bytes:
-    letter = found[1][:1]
+    msg = found[1][:1]
     digits = found[1][1:]
     if digits:
         number = int(digits, 16)
-        return bytes((number,)) if letter == b"x" else chr(number).encode(errors="surrogatepass")
-    if letter not in _LETTERS:
+        return bytes((number,)) if msg == b"x" else chr(number).encode(errors="surrogatepass")
+    if msg not in _LETTERS:
         raise click.UsageError(r"the escapes are \n, \r, \t, \", \\, \xNN and \uNNNN")
-    return _LETTERS[letter]
+    return _LETTERS[msg]
 
 
 def _name(word: bytes) -> str:

@@ -75,7 +75,7 @@ def _tls_files(given: dict[str, Any], *, is_open: bool) -> tuple[str, str, str]:
     cert = given["etcd_cert"]
     key = given["etcd_key"]
     client_ca = given["etcd_client_ca"]
-    folder: Path | None = given["certs"]
+    directory: Path | None = given["certs"]
     name = given["name"]
     if (cert is None) != (key is None):
         raise Misconfigured("--etcd-cert and --etcd-key need each other: give both")
@@ -91,7 +91,7 @@ def _tls_files(given: dict[str, Any], *, is_open: bool) -> tuple[str, str, str]:
     if cert is None and is_open:
         return "", "", ""
     if cert is None:
-        if folder is None or not (cert := folder / f"{name}.etcd.crt").exists():
+        if directory is None or not (cert := directory / f"{name}.etcd.crt").exists():
             missing = f", and {cert} does not exist" if cert else ""
             raise CertificateError(
                 f"the etcd port of a secured node needs TLS{missing}. Make the files with `dkvctl "
@@ -99,9 +99,9 @@ def _tls_files(given: dict[str, Any], *, is_open: bool) -> tuple[str, str, str]:
                 "yours with --etcd-cert and --etcd-key. "
                 "--etcd-open serves without TLS and users: anybody may then read and write"
             )
-        key = folder / f"{name}.etcd.key"
-    if client_ca is None and folder is not None and (folder / "etcd-ca.crt").exists():
-        client_ca = folder / "etcd-ca.crt"
+        key = directory / f"{name}.etcd.key"
+    if client_ca is None and directory is not None and (directory / "etcd-ca.crt").exists():
+        client_ca = directory / "etcd-ca.crt"
     return _readable(cert), _readable(key), _readable(client_ca) if client_ca else ""
 
 

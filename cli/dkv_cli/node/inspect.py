@@ -16,7 +16,7 @@ from typing import Any
 
 import click
 
-from dkv.errors import ExitCode, Fault, Misconfigured
+from dkv.errors import ExitCode, FatalError, Misconfigured
 from dkv.kv.incarnation import Incarnation
 from dkv.kv.records import ACCESS, NONCE, Records
 from dkv.kv.store import Store
@@ -26,13 +26,13 @@ from dkv_actors.storage.interfaces import HardState
 from dkv_actors.storage.log_db import SqliteLogStore
 from dkv_actors.storage.watermark import FileWatermarkStore
 from dkv_cli.access_summary import access_summary
-from dkv_cli.parameter_types import FOLDER
+from dkv_cli.parameter_types import DIRECTORY
 
 _FILES = ("log.db*", "state*.db", "state*.db-wal", "watermark")  # state.N.db: of a snapshot
 
 
 @click.command()
-@click.argument("folder", metavar="DIR", type=FOLDER)
+@click.argument("directory", metavar="DIR", type=DIRECTORY)
 @click.option(
     "-o",
     "--output",
@@ -43,12 +43,12 @@ _FILES = ("log.db*", "state*.db", "state*.db-wal", "watermark")  # state.N.db: o
     help="The output format.",
 )
 @click.pass_context
-def inspect(ctx: click.Context, folder: Path, form: str) -> None:
+def inspect(ctx: click.Context, directory: Path, form: str) -> None:
     """Show what is in the data directory DIR. The node must not run; nothing is changed.
 
     Exits with 0 if a node would start on it, otherwise with the exit code that the node would have.
     """
-    with copy_of(folder) as copy:
+    with copy_of(directory) as copy:
         report, problem = _examine(copy)
     if form == "json":
         click.echo(json.dumps({**report, "problem": str(problem) if problem else None}, indent=2))
@@ -71,47 +71,47 @@ def _words(value: Any) -> str:
 
 
 @contextmanager
-def copy_of(folder: Path) -> Iterator[Path]:
+def copy_of(directory: Path) -> Iterator[Path]:
     """A temporary copy of a data directory, deleted when the block ends.
 
     Raises `Misconfigured` if the folder is no data directory, `Fault` if a running node uses it."""
-    if not (folder / "log.db").exists():
-        raise Misconfigured(f"{folder} is not a data directory: there is no log.db in it")
-    _refuse_if_in_use(folder)
+    if not (directory / "log.db").exists():
+        raise Misconfigured(f"{directory} is not a data directory: there is no log.db in it")
+    _refuse_if_in_use(directory)
     with tempfile.TemporaryDirectory(prefix="dkv-inspect-") as copy:
-        for file in (file for pattern in _FILES for file in folder.glob(pattern)):
+        for file in (file for pattern in _FILES for file in directory.glob(pattern)):
             shutil.copy2(file, Path(copy) / file.name)
         yield Path(copy)
 
 
-def _refuse_if_in_use(folder: Path) -> None:
+def _refuse_if_in_use(directory: Path) -> None:
     try:
-        lock = os.open(folder / "lock", os.O_RDONLY)
+        lock = os.open(directory / "lock", os.O_RDONLY)
     except FileNotFoundError:
         return
     try:
         fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except BlockingIOError:
-        message = f"{folder} is in use by a running node: ask it with `dkvctl status`"
-        raise Fault(ExitCode.LOCKED, message) from None
+        message = f"{directory} is in use by a running node: ask it with `dkvctl status`"
+        raise FatalError(ExitCode.LOCKED, message) from None
     finally:
         os.close(lock)
 
 
-def _examine(folder: Path) -> tuple[dict[str, Any], Fault | None]:
+def _examine(directory: Path) -> tuple[dict[str, Any], FatalError | None]:
     """What could be read, and the first fault that was found, if any."""
     report: dict[str, Any] = {}
     try:
-        log_store = SqliteLogStore(folder / "log.db")
-        _read(folder, log_store, report)
-    except Fault as fault:
+        log_store = SqliteLogStore(directory / "log.db")
+        _read(directory, log_store, report)
+    except FatalError as fault:
         return report, fault
     except SqliteLogStore.errors as error:
-        return report, Fault(ExitCode.STORAGE_FAULT, f"a file is damaged: {error}")
+        return report, FatalError(ExitCode.STORAGE_FAULT, f"a file is damaged: {error}")
     return report, None
 
 
-def _read(folder: Path, log_store: SqliteLogStore, report: dict[str, Any]) -> None:
+def _read(directory: Path, log_store: SqliteLogStore, report: dict[str, Any]) -> None:
     """Fill `report` as far as the files can be read. Raises `Fault` at the first problem."""
     hard = _hard_state(log_store)
     report |= {
@@ -123,14 +123,14 @@ def _read(folder: Path, log_store: SqliteLogStore, report: dict[str, Any]) -> No
         "vote": f"{hard.vote:016x}" if hard.vote else None,
         "log_base": hard.base.index,
     }
-    watermark_store = FileWatermarkStore(folder / "watermark")
+    watermark_store = FileWatermarkStore(directory / "watermark")
     watermark = watermark_store.read()
     report["watermark"] = watermark and {
         "index": watermark.index,
         "term": watermark.term,
         "promised_term": watermark.hard_term,
     }
-    store = open_state(folder, hard.disk)[0]
+    store = open_state(directory, hard.disk)[0]
     meta = store.meta()
     report |= {
         "applied": meta.applied,
@@ -142,7 +142,7 @@ def _read(folder: Path, log_store: SqliteLogStore, report: dict[str, Any]) -> No
     report |= _cluster_of(start_checks.examine(log_store, watermark_store, meta), store)
     if meta.diverged:
         message = "this replica's state differs from that of the other members: it must be replaced"
-        raise Fault(ExitCode.DIVERGED, message)
+        raise FatalError(ExitCode.DIVERGED, message)
 
 
 def _cluster_of(found: start_checks.Recovered, store: Store) -> dict[str, Any]:
@@ -169,5 +169,5 @@ def _hard_state(log_store: SqliteLogStore) -> HardState:
     hard = log_store.hard()
     if hard is None:
         message = "the creation of this directory was never finished: it can be emptied"
-        raise Fault(ExitCode.STORAGE_FAULT, message)
+        raise FatalError(ExitCode.STORAGE_FAULT, message)
     return hard

@@ -7,11 +7,11 @@ data directory (`dkv_actors.process.joining`).
 from collections.abc import Mapping
 from typing import Any
 
-from dkv.errors import Code, Denied, Disowned, ExitCode, Fault, Misconfigured, RequestError
+from dkv.errors import Code, Denied, EvictedError, ExitCode, FatalError, Misconfigured, RequestError
 from dkv.ids import EVERYWHERE, Address, ClusterSeed
 from dkv.limits import ClusterLimits
 from dkv.raft.configuration import Configuration, MemberRecord, unpack_configuration
-from dkv_actors.process.joining import Introduction, NotYet
+from dkv_actors.process.joining import Introduction, JoinPendingError
 from dkv_actors.settings import Settings
 
 _TIMEOUT_S = 5.0
@@ -52,7 +52,9 @@ class Joiner:
         found = self._ask("introduce")
         members = [m for m in found["members"] if m["name"] != self._settings.name]
         if "open" not in found:
-            raise NotYet("the cluster runs a version of dkv before 0.4: upgrade its members")
+            raise JoinPendingError(
+                "the cluster runs a version of dkv before 0.4: upgrade its members"
+            )
         salt = found["salt"]
         backup = found["backup"]
         return Introduction(
@@ -100,8 +102,8 @@ class Joiner:
                 return client.ask(op, **fields)
         except RequestError as error:
             if error.code is Code.NO_SUCH_MEMBER:  # its name is invited, but its disk was removed
-                raise Disowned(ExitCode.REMOVED, str(error)) from error
+                raise EvictedError(ExitCode.REMOVED, str(error)) from error
             if isinstance(error, Denied) or error.code in _REFUSALS:
                 message = f"the cluster at {', '.join(endpoints)} does not let this node in"
-                raise Fault(ExitCode.NOT_JOINED, f"{message}: {error}") from error
-            raise NotYet(str(error)) from error
+                raise FatalError(ExitCode.NOT_JOINED, f"{message}: {error}") from error
+            raise JoinPendingError(str(error)) from error

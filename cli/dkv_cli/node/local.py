@@ -21,7 +21,7 @@ import click
 from dkv.client import Client
 from dkv.client.contexts import Context
 from dkv.client.target import Named
-from dkv.errors import DkvError, ExitCode, Fault
+from dkv.errors import DkvError, ExitCode, FatalError
 from dkv.ids import check_name
 from dkv.security.errors import CertificateError
 from dkv.security.identity import AUTHORITY_KEY
@@ -30,7 +30,7 @@ from dkv_cli.certs.bundle import write_bundle
 from dkv_cli.certs.command import complete_certificates
 from dkv_cli.ctl.contexts import offer_context
 from dkv_cli.node.local_etcd import LocalEtcd
-from dkv_cli.parameter_types import FOLDER, WORD
+from dkv_cli.parameter_types import DIRECTORY, WORD
 
 _NAMES = ("n1", "n2", "n3")
 _RESTART_S = 1.0
@@ -42,8 +42,8 @@ _PR_SET_PDEATHSIG = 1
 @click.command()
 @click.option(
     "--dir",
-    "folder",
-    type=FOLDER,
+    "directory",
+    type=DIRECTORY,
     default=Path(".local"),
     show_default=True,
     help="Where certificates and data are kept.",
@@ -77,18 +77,18 @@ _PR_SET_PDEATHSIG = 1
     show_default=True,
     help="The name of the context that is saved for dkvctl, unless another cluster has it.",
 )
-def local(folder: Path, peer_port: int, client_port: int, etcd_port: int, context: str) -> None:
+def local(directory: Path, peer_port: int, client_port: int, etcd_port: int, context: str) -> None:
     """Run three secured nodes on this machine until Ctrl-C.
 
     Their data is kept for later runs. A node that dies is started again after a second.
     """
-    folder = folder.resolve()
+    directory = directory.resolve()
     check_name(context, "--context")
-    _lock(folder)
-    _complete_certificates(folder)
+    _lock(directory)
+    _complete_certificates(directory)
     used = {first + i for first in (peer_port, client_port) for i in range(len(_NAMES))}
-    etcd = LocalEtcd(folder / "certs", _NAMES, etcd_port, used)
-    cluster = _Cluster(folder, peer_port, client_port, etcd, context)
+    etcd = LocalEtcd(directory / "certs", _NAMES, etcd_port, used)
+    cluster = _Cluster(directory, peer_port, client_port, etcd, context)
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, cluster.end)
     try:
@@ -98,27 +98,27 @@ def local(folder: Path, peer_port: int, client_port: int, etcd_port: int, contex
     sys.exit(cluster.code)
 
 
-def _lock(folder: Path) -> None:
+def _lock(directory: Path) -> None:
     """Lock the folder while this process lives. Without it, the nodes of a first `dkv local` would
     answer a second one, which would take them for its own."""
-    folder.mkdir(parents=True, exist_ok=True)
-    lock = os.open(folder / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    directory.mkdir(parents=True, exist_ok=True)
+    lock = os.open(directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         message = (
-            f"another `dkv local` runs in {folder}: use that one, or give this one another --dir"
+            f"another `dkv local` runs in {directory}: use that one, or give this one another --dir"
         )
-        raise Fault(ExitCode.LOCKED, message) from None
+        raise FatalError(ExitCode.LOCKED, message) from None
 
 
-def _complete_certificates(folder: Path) -> None:
+def _complete_certificates(directory: Path) -> None:
     """Make the certificates that are missing, and renew those that end soon."""
-    certs = folder / "certs"
-    orphans = [name for name in _NAMES if (folder / name / "log.db").exists()]
+    certs = directory / "certs"
+    orphans = [name for name in _NAMES if (directory / name / "log.db").exists()]
     if orphans and not (certs / "trust").exists() and not (certs / AUTHORITY_KEY).exists():
         raise CertificateError(
-            f"{folder / orphans[0]} belongs to a cluster whose certificates are gone. Bring back "
+            f"{directory / orphans[0]} belongs to a cluster whose certificates are gone. Bring back "
             f"{certs}, or start another cluster with --dir. To take the data over, see "
             "'Certificates are gone' in docs/failures.md"
         )
@@ -133,12 +133,12 @@ class _Cluster:
     """The three processes: started, watched, started again, and stopped together."""
 
     def __init__(
-        self, folder: Path, peer_port: int, client_port: int, etcd: LocalEtcd, context: str
+        self, directory: Path, peer_port: int, client_port: int, etcd: LocalEtcd, context: str
     ) -> None:
         self.code = 0
         self._etcd = etcd
         self._context = context
-        self._folder = folder
+        self._directory = directory
         self._peers = {name: f"127.0.0.1:{peer_port + i}" for i, name in enumerate(_NAMES)}
         self._clients = {name: f"127.0.0.1:{client_port + i}" for i, name in enumerate(_NAMES)}
         self._nodes: dict[str, subprocess.Popen[bytes]] = {}
@@ -147,7 +147,7 @@ class _Cluster:
         self._reminder = Reminder(_now_us())
 
     def context(self) -> Context:
-        certs = self._folder / "certs"
+        certs = self._directory / "certs"
         cert, key, trust = (str(certs / f) for f in ("admin.cert", "admin.key", "trust"))
         return Context(self._context, tuple(self._clients.values()), cert, key, trust)
 
@@ -199,7 +199,7 @@ class _Cluster:
         meant for another node have no effect, nor has a module in the current folder (-P)."""
         options = {
             "name": name,
-            "data-dir": self._folder / name,
+            "data-dir": self._directory / name,
             "listen-peer-address": self._peers[name],
             "listen-client-address": self._clients[name],
             "initial-cluster": ",".join(
@@ -207,7 +207,7 @@ class _Cluster:
                 for n, peer in self._peers.items()
             ),
             "initial-cluster-token": "local",
-            "certs": self._folder / "certs",
+            "certs": self._directory / "certs",
             **self._etcd.options(name),
         }
         flags = [f"--{option}={value}" for option, value in options.items()]
@@ -240,13 +240,13 @@ class _Cluster:
         except DkvError as error:
             self._explain(error)
             return False
-        certs = self._folder / "certs"
+        certs = self._directory / "certs"
         try:
             write_bundle(certs / "admin.dkvkey", certs, "admin", Named(context.endpoints))
         except DkvError as error:
             click.echo(f"The admin's bundle was not written: {error}")
         options, remark = offer_context(context)
-        click.echo(_welcome(self._nodes, self._clients, self._folder, options))
+        click.echo(_welcome(self._nodes, self._clients, self._directory, options))
         if remark:
             click.echo(f"{remark}\n")
         return True
@@ -287,7 +287,7 @@ def _how(code: int) -> str:
 def _welcome(
     nodes: "dict[str, subprocess.Popen[bytes]]",
     clients: dict[str, str],
-    folder: Path,
+    directory: Path,
     options: str,
 ) -> str:
     dkvctl = Path(sys.executable).with_name("dkvctl")
@@ -300,5 +300,5 @@ def _welcome(
         f"  {here} get greeting\n"
         f"  {here} status\n"
         f"  {here} dashboard\n\n"
-        f"Data and certificates: {folder}   Ctrl-C stops the nodes; the data stays.\n"
+        f"Data and certificates: {directory}   Ctrl-C stops the nodes; the data stays.\n"
     )

@@ -29,7 +29,7 @@ from dkv_actors.settings import CertificateFiles, Settings
 from dkv_cli.entry_point import Deferred, Program, end_at_once, run
 from dkv_cli.exclusive_options import settle
 from dkv_cli.node.addresses import nodes_of
-from dkv_cli.parameter_types import DURATION, FILE, FOLDER, SIZE, WORD
+from dkv_cli.parameter_types import DIRECTORY, DURATION, FILE, SIZE, WORD
 
 if TYPE_CHECKING:
     from dkv_actors.process.child import ChildPlan
@@ -144,7 +144,7 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
 )
 @click.option("--name", type=WORD, default="n1", show_default=True, help="This node's name.")
 @click.option(
-    "--data-dir", type=FOLDER, help="Where this node keeps its data.  [default: NAME.dkv]"
+    "--data-dir", type=DIRECTORY, help="Where this node keeps its data.  [default: NAME.dkv]"
 )
 @click.option(
     "--listen-peer-address",
@@ -193,7 +193,7 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
 )
 @click.option(
     "--certs",
-    type=FOLDER,
+    type=DIRECTORY,
     help="The folder with NAME.cert, NAME.key, server.cert, server.key, trust, and the other "
     "founders' certificates, as `dkvctl certs` makes them.",
 )
@@ -517,9 +517,9 @@ def _places(given: dict[str, Any], typed: set[str], peer: Address, client: Addre
 def _files(given: dict[str, Any]) -> CertificateFiles | None:
     if given["insecure"]:
         return None
-    folder = given["certs"]
+    directory = given["certs"]
     missing = [f"--{name.replace('_', '-')}" for name in _FILES if given[name] is None]
-    if missing and folder is None:
+    if missing and directory is None:
         what = "--certs" if len(missing) == len(_FILES) else ", ".join(missing)
         raise CertificateError(
             f"{what} missing: a node needs certificates to start. Make them with "
@@ -527,7 +527,7 @@ def _files(given: dict[str, Any]) -> CertificateFiles | None:
         )
     name = given["name"]
     return CertificateFiles(
-        *(given[option] or folder / file.format(name=name) for option, file in _FILES.items())
+        *(given[option] or directory / file.format(name=name) for option, file in _FILES.items())
     )
 
 

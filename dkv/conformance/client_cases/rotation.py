@@ -20,9 +20,9 @@ class _Rotation:
         if harness.driver is not None:
             harness.dismiss()
         self._harness = harness
-        folder = Path(tempfile.mkdtemp(dir=harness.credentials.folder))
-        files = TestFiles(folder / "trust", folder / "app.cert", folder / "app.key")
-        self.paths = [folder / "app.dkvkey"] if bundle else list(files)
+        directory = Path(tempfile.mkdtemp(dir=harness.credentials.directory))
+        files = TestFiles(directory / "trust", directory / "app.cert", directory / "app.key")
+        self.paths = [directory / "app.dkvkey"] if bundle else list(files)
         harness.files = self.paths[0] if bundle else files
         harness.identify_clients()
         self.write(harness.credentials.original)

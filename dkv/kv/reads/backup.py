@@ -19,7 +19,7 @@ from dkv.kv.store import SUM_MASK
 from dkv.kv.version import floor_of, last_id_of
 from dkv.limits import GRANT_BYTES_MAX
 from dkv.messages.messages import CHUNK_BYTES
-from dkv.protocol.operations import Malformed
+from dkv.protocol.operations import InvalidRequestError
 
 # dkvctl 0.3 ignores unknown fields, and would save a backup without its grants and revocations. But
 # it fails at an unknown limit.
@@ -27,23 +27,23 @@ ACCESS_LIMIT = "grant_bytes_max"
 
 
 def backup_part(state: State, fields: dict[str, Any]) -> bytes:
-    """Return the packed answer to `snapshot`. Raises `Malformed` if this replica cannot continue
+    """Return the packed answer to `snapshot`. Raises `InvalidRequestError` if this replica cannot continue
     the backup."""
     revision = fields["revision"]
     after = fields["after"]
     facts = None
     if fields["cluster"] not in (b"", state.incarnation.cluster):
-        raise Malformed(Code.BAD_REQUEST, "the backup began in another cluster")
+        raise InvalidRequestError(Code.BAD_REQUEST, "the backup began in another cluster")
     if fields["index"] > state.applied or revision > state.revision:
         message = f"this node has applied {state.applied}, at revision {state.revision}"
-        raise Malformed(Code.FUTURE_REVISION, message)
+        raise InvalidRequestError(Code.FUTURE_REVISION, message)
     if not revision:
         revision = state.revision
         after = 0
         facts = facts_of(state)
     elif state.deleting > max(floor_of(fields["compacted"]), after):
         message = "versions that the backup still needs were compacted: start it again"
-        raise Malformed(Code.COMPACTED, message)
+        raise InvalidRequestError(Code.COMPACTED, message)
     versions = state.store.scan(after, CHUNK_BYTES, last_id_of(revision))
     state.work_us += len(versions) + (TURN_WORK_US if facts else 0)
     return pack_answer(state.revision, ((versions, versions[-1][0] if versions else 0, facts),))

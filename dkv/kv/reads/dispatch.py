@@ -15,7 +15,7 @@ from dkv.kv.reads.txn import FILL, of_executed, older_get, read_only, txn_of
 from dkv.kv.state import State
 from dkv.kv.steps import Steps
 from dkv.messages.entries import Caller
-from dkv.protocol.operations import Malformed, arguments_of
+from dkv.protocol.operations import InvalidRequestError, arguments_of
 
 
 def answer_read(state: State, op: tuple[Any, ...], caller: Caller) -> Steps[bytes]:
@@ -30,7 +30,7 @@ def answer_read(state: State, op: tuple[Any, ...], caller: Caller) -> Steps[byte
         if name == "read":
             op = name, txn_of(state, op[1])
         if denial := state.check_access(caller, op):
-            raise Malformed(Code.DENIED, denial.message())
+            raise InvalidRequestError(Code.DENIED, denial.message())
         if name == "access":
             state.work_us += (
                 len(state.access.names) + len(state.access.revoked) + len(state.access.users)
@@ -47,7 +47,7 @@ def answer_read(state: State, op: tuple[Any, ...], caller: Caller) -> Steps[byte
         if name in _AT_ONCE:
             return _AT_ONCE[name](state, arguments_of(op))
         return (yield from _LONG[name](state, arguments_of(op)))
-    except Malformed as error:
+    except InvalidRequestError as error:
         return refusal(error.code, state.revision, error.message)
     except OperationRefused as refused:
         return refused.answer(state.revision)
@@ -56,10 +56,10 @@ def answer_read(state: State, op: tuple[Any, ...], caller: Caller) -> Steps[byte
 def _hash(state: State, fields: dict[str, Any]) -> bytes:
     index = fields["index"] or state.applied
     if index > state.applied:
-        raise Malformed(Code.FUTURE_REVISION, f"this node has applied {state.applied}")
+        raise InvalidRequestError(Code.FUTURE_REVISION, f"this node has applied {state.applied}")
     if state.applied - index >= len(state.hashes):
         message = f"this node no longer remembers the state hash at entry {index}"
-        raise Malformed(Code.COMPACTED, message)
+        raise InvalidRequestError(Code.COMPACTED, message)
     state_hash = state.hashes[index - state.applied - 1]
     return pack_answer(state.revision, ((index, f"{state_hash:016x}"),))
 

@@ -16,11 +16,11 @@ from dkv.kv.steps import STEP_US, Steps
 from dkv.kv.version import Version, version_bytes
 from dkv.limits import LIST_BYTES_MAX
 from dkv.protocol.cursor import VERSION_ID_BYTES
-from dkv.protocol.operations import Malformed
+from dkv.protocol.operations import InvalidRequestError
 
 
 def key_history(state: State, fields: dict[str, Any]) -> Steps[bytes]:
-    """Return the packed answer to `history`. Raises `Malformed`."""
+    """Return the packed answer to `history`. Raises `InvalidRequestError`."""
     key = fields["key"]
     token = b""
     last = _last_shown(state, key, fields["token"]) if fields["token"] else None
@@ -46,13 +46,17 @@ def _last_shown(state: State, key: bytes, token: bytes) -> Version:
     if len(token) in (VERSION_ID_BYTES, VERSION_ID_BYTES + NONCE_BYTES) and version_id:
         state.check_nonce(token[VERSION_ID_BYTES:])
         if version_id <= state.floor:
-            raise Malformed(Code.COMPACTED, f"history begins at revision {state.compacted}")
+            raise InvalidRequestError(
+                Code.COMPACTED, f"history begins at revision {state.compacted}"
+            )
         if version_id > state.last_id:
-            raise Malformed(Code.FUTURE_REVISION, f"this node is at revision {state.revision}")
+            raise InvalidRequestError(
+                Code.FUTURE_REVISION, f"this node is at revision {state.revision}"
+            )
         for version in map(Version._make, state.store.scan(version_id - 1, through=version_id)):
             if version.key == key:
                 return version
-    raise Malformed(Code.BAD_REQUEST, "`token` is not of this key's history")
+    raise InvalidRequestError(Code.BAD_REQUEST, "`token` is not of this key's history")
 
 
 def _next_id(state: State, key: bytes, last: Version | None) -> int:

@@ -17,7 +17,7 @@ from dkv.kv.steps import OPERATION_US, STEP_US, Steps
 from dkv.kv.version import id_at, last_id_of
 from dkv.limits import INT_MAX, LIST_BYTES_MAX, SUB_MAX
 from dkv.packing import pack, unpack
-from dkv.protocol.operations import Malformed, check_range
+from dkv.protocol.operations import InvalidRequestError, check_range
 
 
 class PageRead(NamedTuple):
@@ -29,14 +29,14 @@ class PageRead(NamedTuple):
 
 
 def list_keys(state: State, fields: dict[str, Any]) -> Steps[bytes]:
-    """Return the packed answer to `list`. Raises `Malformed`."""
+    """Return the packed answer to `list`. Raises `InvalidRequestError`."""
     page = yield from read_page(state, fields, state.last_id, LIST_BYTES_MAX)
     return pack_answer(page.revision, (page.result,))
 
 
 def read_page(state: State, fields: dict[str, Any], through: int, room: int) -> Steps[PageRead]:
     """`fields` are the arguments of `list`. The page is as of the id `through`, unless they name
-    a revision or have a token: all pages are as of the first one. Raises `Malformed`."""
+    a revision or have a token: all pages are as of the first one. Raises `InvalidRequestError`."""
     start = fields["start"]
     end = fields["end"]
     check_range(start, end)
@@ -48,7 +48,9 @@ def read_page(state: State, fields: dict[str, Any], through: int, room: int) -> 
         through, start, nonce = _read_token(fields["token"], start, end)
         state.check_nonce(nonce)
     if through // SUB_MAX > state.revision:
-        raise Malformed(Code.FUTURE_REVISION, f"this node is at revision {state.revision}")
+        raise InvalidRequestError(
+            Code.FUTURE_REVISION, f"this node is at revision {state.revision}"
+        )
     end_us = _begin_step(state, through)
     items: list[tuple[Any, ...]] = []
     token = b""
@@ -88,17 +90,19 @@ def read_page(state: State, fields: dict[str, Any], through: int, room: int) -> 
     return PageRead(through // SUB_MAX, (*result, *more), room)
 
 
-def _lost_revision_error(state: State, revision: int) -> Malformed:
+def _lost_revision_error(state: State, revision: int) -> InvalidRequestError:
     if not state.is_identified:  # the gap is provisional, and the revision may turn out valid
-        return Malformed(Code.FUTURE_REVISION, "this node has not caught up with the restore yet")
+        return InvalidRequestError(
+            Code.FUTURE_REVISION, "this node has not caught up with the restore yet"
+        )
     message = f"revision {revision} was lost when the cluster was restored"
-    return Malformed(Code.COMPACTED, message)
+    return InvalidRequestError(Code.COMPACTED, message)
 
 
 def _begin_step(state: State, through: int) -> int:
-    """Return the `work_us` at which a step ends. Raises `Malformed` if the id is compacted."""
+    """Return the `work_us` at which a step ends. Raises `InvalidRequestError` if the id is compacted."""
     if through < state.floor:
-        raise Malformed(Code.COMPACTED, f"history begins at revision {state.compacted}")
+        raise InvalidRequestError(Code.COMPACTED, f"history begins at revision {state.compacted}")
     return state.work_us + STEP_US
 
 
@@ -138,16 +142,16 @@ def _pack_token(version_id: int, key: bytes, nonce: bytes) -> bytes:
 
 
 def _read_token(token: bytes, start: bytes, end: bytes) -> tuple[int, bytes, Any]:
-    """Return (id, first key, nonce) of a page token. Raises `Malformed` if it is not a page token,
+    """Return (id, first key, nonce) of a page token. Raises `InvalidRequestError` if it is not a page token,
     or is one of another range."""
     try:
         fields: list[Any] = [*unpack(token, max_array_len=4, max_map_len=0)]
         revision, key, sub, nonce = fields + [SUB_MAX - 1, b""][len(fields) - 2 :]
     except (ValueError, TypeError) as error:
-        raise Malformed(Code.BAD_REQUEST, "`token` is not a page token") from error
+        raise InvalidRequestError(Code.BAD_REQUEST, "`token` is not a page token") from error
     is_typed = type(revision) is type(sub) is int and type(key) is bytes
     if not (is_typed and 0 <= revision <= INT_MAX and 0 <= sub < SUB_MAX):
-        raise Malformed(Code.BAD_REQUEST, "`token` is not a page token")
+        raise InvalidRequestError(Code.BAD_REQUEST, "`token` is not a page token")
     if key < start or (end and key >= end):
-        raise Malformed(Code.BAD_REQUEST, "`token` is of another range")
+        raise InvalidRequestError(Code.BAD_REQUEST, "`token` is of another range")
     return id_at(revision, sub), key, nonce

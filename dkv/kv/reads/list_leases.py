@@ -18,7 +18,7 @@ _SHOWN_KEYS = 4  # per lease, in the list of all leases
 
 def list_leases(state: State, fields: dict[str, Any], caller: Caller) -> bytes:
     """Return the packed answer to `leases`. A token is the next lease, or the next key, and then
-    the cluster's nonce. Raises `Malformed`."""
+    the cluster's nonce. Raises `InvalidRequestError`."""
     nonce = state.incarnation.nonce
     token = fields["token"]
     lease = fields["lease"]

@@ -14,7 +14,7 @@ from dkv.kv.state import State
 from dkv.kv.version import Version, last_id_of, version_bytes
 from dkv.limits import INT_MAX, MS, SUB_MAX, WATCH_ANSWER_BYTES
 from dkv.protocol.cursor import Cursor, read_cursor
-from dkv.protocol.operations import Malformed, check_range
+from dkv.protocol.operations import InvalidRequestError, check_range
 
 FEW = 256  # so many keys or recent changes are searched faster than a slice of history
 _ONLY = ("", "puts", "deletes")
@@ -22,7 +22,7 @@ _ONLY = ("", "puts", "deletes")
 
 class WatchPoll:
     """`fields` are the arguments of `watch`. Every change in the range up to the id `after` was
-    told, or is not wanted. Raises `Malformed` or `OperationRefused`."""
+    told, or is not wanted. Raises `InvalidRequestError` or `OperationRefused`."""
 
     def __init__(self, state: State, fields: dict[str, Any]) -> None:
         self.range: tuple[bytes, bytes] = fields["start"], fields["end"]
@@ -32,12 +32,12 @@ class WatchPoll:
         self._access: int = fields["access"]
         check_range(*self.range)
         if self._only not in _ONLY:
-            raise Malformed(Code.BAD_REQUEST, "`only` must be puts or deletes")
+            raise InvalidRequestError(Code.BAD_REQUEST, "`only` must be puts or deletes")
         self._has_many = False  # keys or changes, so `ids_by_keys` has failed
         self.after = state.last_id
         if fields["cursor"]:
             if fields["revision"]:
-                raise Malformed(Code.BAD_REQUEST, "`cursor` excludes `revision`")
+                raise InvalidRequestError(Code.BAD_REQUEST, "`cursor` excludes `revision`")
             cluster, self.after = read_cursor(fields["cursor"])
             if cluster != state.incarnation.cluster:
                 raise self.compacted(state)

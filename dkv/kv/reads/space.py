@@ -19,13 +19,13 @@ from dkv.kv.store import SLICE_BYTES
 from dkv.kv.version import floor_of
 from dkv.limits import INT_MAX, LIST_BYTES_MAX, SPACE_NAMES_MAX
 from dkv.packing import pack, unpack
-from dkv.protocol.operations import Malformed
+from dkv.protocol.operations import InvalidRequestError
 
 _SEPARATOR = b"/"
 
 
 def space_usage(state: State, fields: dict[str, Any]) -> Steps[bytes]:
-    """Return the packed answer to `space`. Raises `Malformed`."""
+    """Return the packed answer to `space`. Raises `InvalidRequestError`."""
     prefix = fields["prefix"]
     after = -1
     through = floor_of(state.revision)
@@ -61,11 +61,11 @@ def _pack_token(after: int, through: int, nonce: bytes) -> bytes:
 
 
 def _read_token(token: bytes) -> tuple[int, int, Any]:
-    """Return (id after which the part begins, last id, nonce). Raises `Malformed`."""
+    """Return (id after which the part begins, last id, nonce). Raises `InvalidRequestError`."""
     try:
         after, through, *nonce = unpack(token, max_array_len=3, max_map_len=0, max_ext_len=0)
     except (ValueError, TypeError) as error:
-        raise Malformed(Code.BAD_REQUEST, "`token` is not the token of a part") from error
+        raise InvalidRequestError(Code.BAD_REQUEST, "`token` is not the token of a part") from error
     if type(after) is not int or type(through) is not int or not 0 <= after <= through <= INT_MAX:
-        raise Malformed(Code.BAD_REQUEST, "`token` is not the token of a part")
+        raise InvalidRequestError(Code.BAD_REQUEST, "`token` is not the token of a part")
     return after, through, nonce[0] if nonce else b""

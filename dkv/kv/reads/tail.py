@@ -15,7 +15,7 @@ from dkv.messages.address import Instant
 from dkv.messages.entries import Entry, Kind, read_batch
 from dkv.messages.messages import EntryTimes
 from dkv.protocol.checking import Checker
-from dkv.protocol.operations import Malformed, arguments_of
+from dkv.protocol.operations import InvalidRequestError, arguments_of
 from dkv.protocol.txn import READS, read_txn
 from dkv.protocol.writes import UNKNOWN, name_of
 
@@ -124,7 +124,7 @@ class AppliedEntries:
             return name, key if len(key) <= self._key_bytes_max else b"", _value_bytes(op)
         try:
             parts = [*read_txn(key, self._checker).parts()]
-        except Malformed:
+        except InvalidRequestError:
             parts = []
         keys = [key for kind, key in map(_subject, parts) if key and kind not in READS]
         keys.sort(key=lambda key: not key.startswith(prefix))
@@ -134,7 +134,7 @@ class AppliedEntries:
         """What a change of access is about, in place of a key: `web write apps/*`, `web`, `on`."""
         try:
             self._checker.check(op)
-        except Malformed:
+        except InvalidRequestError:
             return b""
         fields = arguments_of(op)
         if "on" in fields:

@@ -19,7 +19,7 @@ from dkv.limits import TXN_READ_BYTES_MAX
 from dkv.messages.entries import NO_CERTIFICATE
 from dkv.packing import unpack_fast
 from dkv.protocol.frames import Op
-from dkv.protocol.operations import Malformed, arguments_of
+from dkv.protocol.operations import InvalidRequestError, arguments_of
 from dkv.protocol.txn import READS, Txn, read_txn, traits_of
 
 FILL = "fill"  # the gateway's own read: (FILL, body of a transaction, its packed answer)
@@ -29,7 +29,7 @@ _ONE_KEY = arguments_of(("list",)) | {"full": True}
 
 
 def older_get(state: State, fields: dict[str, Any]) -> Steps[bytes]:
-    """Return the packed answer to a get as of a revision. Raises `Malformed`."""
+    """Return the packed answer to a get as of a revision. Raises `InvalidRequestError`."""
     page = yield from read_page(state, _as_list(fields), state.last_id, TXN_READ_BYTES_MAX)
     return pack_answer(page.revision, (_item_of(page),))
 
@@ -53,7 +53,9 @@ def _fill(state: State, reads: list[_Read], outcome: list[Any]) -> Steps[bytes]:
         fields = arguments_of(op)
         before = results[place]
         if is_get and room <= 0:
-            raise Malformed(Code.TXN_TOO_LARGE, "the gets of a transaction return 1 MiB at most")
+            raise InvalidRequestError(
+                Code.TXN_TOO_LARGE, "the gets of a transaction return 1 MiB at most"
+            )
         if state.work_us >= end_us:
             yield
             end_us = state.work_us + STEP_US
@@ -67,25 +69,25 @@ def _fill(state: State, reads: list[_Read], outcome: list[Any]) -> Steps[bytes]:
 
 def _reads(txn: Txn, outcome: Any) -> Iterator[_Read]:
     """Yield each read of the branches that were taken, and where its result belongs. Raises
-    `Malformed` if the outcome is that of another write (see `Session.judge`)."""
+    `InvalidRequestError` if the outcome is that of another write (see `Session.judge`)."""
     match outcome:
         case [True, list(results), *_] if len(results) == len(txn.then):
             ops = txn.then
         case [False, list(results), *_] if len(results) == len(txn.otherwise):
             ops = txn.otherwise
         case _:
-            raise Malformed(Code.SEQUENCE_REUSED, _OF_ANOTHER)
+            raise InvalidRequestError(Code.SEQUENCE_REUSED, _OF_ANOTHER)
     for place, (op, result) in enumerate(zip(ops, results, strict=True)):
         if op[0] == "txn":
             yield from _reads(op[1], result)
         elif op[0] in READS:
             if type(result) is not int or result < 0:
-                raise Malformed(Code.SEQUENCE_REUSED, _OF_ANOTHER)
+                raise InvalidRequestError(Code.SEQUENCE_REUSED, _OF_ANOTHER)
             yield op, results, place
 
 
 def txn_of(state: State, body: bytes) -> Txn:
-    """Read a body, and count the work. Raises `Malformed`."""
+    """Read a body, and count the work. Raises `InvalidRequestError`."""
     txn = read_txn(body, state.checker)
     state.work_us += sum(OPERATION_US for _part in txn.parts())
     return txn
@@ -93,24 +95,24 @@ def txn_of(state: State, body: bytes) -> Txn:
 
 def of_executed(state: State, txn: Txn, answer: bytes, objection: str) -> Steps[bytes]:
     """Return the whole answer to a transaction that this replica has applied. `objection`
-    says why its sender may not have it any more. Raises `Malformed`."""
+    says why its sender may not have it any more. Raises `InvalidRequestError`."""
     _errors, _revision, (outcome,) = unpack_fast(answer)
     reads = list(_reads(txn, outcome))
     try:
         if objection:
-            raise Malformed(Code.DENIED, objection)
+            raise InvalidRequestError(Code.DENIED, objection)
         return (yield from _fill(state, reads, outcome))
-    except Malformed as error:
+    except InvalidRequestError as error:
         branch = "held" if outcome[0] else "did not hold"
         message = f"the compares {branch}, but the reads cannot be answered: {error.message}"
-        raise Malformed(Code.ANSWER_DROPPED, message) from error
+        raise InvalidRequestError(Code.ANSWER_DROPPED, message) from error
 
 
 def read_only(state: State, fields: dict[str, Any]) -> Steps[bytes]:
-    """Return the answer to a transaction without writes. Raises `Malformed` or
+    """Return the answer to a transaction without writes. Raises `InvalidRequestError` or
     `OperationRefused`."""
     txn = fields["body"]
     if traits_of(txn).writes:
-        raise Malformed(Code.BAD_REQUEST, "`read` cannot write: send it as `txn`")
+        raise InvalidRequestError(Code.BAD_REQUEST, "`read` cannot write: send it as `txn`")
     outcome = [*Decision(state, state.beginning, NO_CERTIFICATE).decide(txn), state.revision, 0]
     return (yield from _fill(state, list(_reads(txn, outcome)), outcome))

@@ -104,7 +104,7 @@ CATALOGUE = (
     ),
     Mutant(
         "empty_append_unsealed",
-        "Consensus itself acknowledges an Append without entries, although earlier entries are "
+        "Consensus itself acknowledges an AppendEntries without entries, although earlier entries are "
         "still being synced.",
         to.SYNCS,
         (
@@ -112,8 +112,8 @@ CATALOGUE = (
                 follower,
                 "answer_append",
                 "    raft.write(",
-                "    if not letter.entries:\n"
-                "        raft.post(peer, Appended(raft.term, index, checksum))\n"
+                "    if not msg.entries:\n"
+                "        raft.post(peer, AppendAccepted(raft.term, index, checksum))\n"
                 "        return\n"
                 "    raft.write(",
             ),
@@ -201,7 +201,7 @@ CATALOGUE = (
         to.FULL,
         (
             Edit(
-                state_machine.Machine,
+                state_machine.StateMachine,
                 "handle",
                 "        raise runner.state.store.fault(error) from error\n",
                 "        state.store.shelf.forget()\n"
@@ -232,8 +232,8 @@ CATALOGUE = (
             Edit(
                 election,
                 "_is_fit",
-                "(letter.last_term, letter.last_index) >=",
-                "True or (letter.last_term, letter.last_index) >=",
+                "(msg.last_term, msg.last_index) >=",
+                "True or (msg.last_term, msg.last_index) >=",
             ),
         ),
     ),
@@ -275,14 +275,14 @@ CATALOGUE = (
     # -- the log and its copies ------------------------------------------------------------------
     Mutant(
         "stale_append_truncates",
-        "An Append that is old, repeated or shorter than the log cuts off later entries (§5.3).",
+        "An AppendEntries that is old, repeated or shorter than the log cuts off later entries (§5.3).",
         to.LATE,
         (
             Edit(
                 follower,
                 "_append_new",
                 "    return cut_from\n",
-                "    if not raft.writes.unwritten and letter.entries and index < tail.last.index:\n"
+                "    if not raft.writes.unwritten and msg.entries and index < tail.last.index:\n"
                 "        cut_from = index + 1\n        raft.truncate(cut_from)\n"
                 "    return cut_from\n",
             ),
@@ -296,14 +296,12 @@ CATALOGUE = (
     ),
     Mutant(
         "commit_beyond_the_append",
-        "A follower commits up to the index in an Append, beyond what Appends of this term have "
+        "A follower commits up to the index in an AppendEntries, beyond what Appends of this term have "
         "verified (§5.3). It shows with a leader that probes further back than dkv's, as it may.",
         to.SMALL,
         (
-            Edit(
-                replication, "go_back", "letter.prev_index - 1) + 1", "letter.prev_index - 1) - 3"
-            ),
-            Edit(follower, "answer_append", "min(letter.commit, role.verified)", "letter.commit"),
+            Edit(replication, "go_back", "msg.prev_index - 1) + 1", "msg.prev_index - 1) - 3"),
+            Edit(follower, "answer_append", "min(msg.commit, role.verified)", "msg.commit"),
         ),
     ),
     Mutant(
@@ -311,10 +309,8 @@ CATALOGUE = (
         "A follower commits up to the index in a Commit or heartbeat, whatever entry it has there.",
         to.JUNK,
         (
-            Edit(follower, "learn_commit", "min(letter.commit, role.verified)", "letter.commit"),
-            Edit(
-                follower, "answer_heartbeat", "min(letter.commit, role.verified)", "letter.commit"
-            ),
+            Edit(follower, "learn_commit", "min(msg.commit, role.verified)", "msg.commit"),
+            Edit(follower, "answer_heartbeat", "min(msg.commit, role.verified)", "msg.commit"),
         ),
     ),
     Mutant(
@@ -339,14 +335,14 @@ CATALOGUE = (
             Edit(
                 handlers,
                 "_pass_term",
-                "    if letter.term < raft.term:\n",
-                "    if letter.term < raft.term:\n"
-                "        if isinstance(letter, Appended):\n            return True\n",
+                "    if msg.term < raft.term:\n",
+                "    if msg.term < raft.term:\n"
+                "        if isinstance(msg, AppendAccepted):\n            return True\n",
             ),
             Edit(
                 commit,
                 "count_appended",
-                "checksum is not None and checksum != letter.checksum",
+                "checksum is not None and checksum != msg.checksum",
                 "False",
             ),
         ),
@@ -365,10 +361,10 @@ CATALOGUE = (
             Edit(
                 replication,
                 "replicate",
-                "    is_due, holds_back =",
+                "    is_due =",
                 "    if lead.own is not None:\n"
                 "        lead.own.acknowledged(raft.disk, last)\n"
-                "    is_due, holds_back =",
+                "    is_due =",
             ),
         ),
     ),
@@ -401,7 +397,7 @@ CATALOGUE = (
         "read_of_another_term_confirms",
         "A relayed read confirms the leader although its sender is in another term.",
         test_reads.read_of_a_later_term,
-        (Edit(read_index, "answer_read", "letter.term == raft.term", "letter.term"),),
+        (Edit(read_index, "answer_read", "msg.term == raft.term", "msg.term"),),
     ),
     Mutant(
         "relayed_read_before_own_commit",
@@ -427,7 +423,7 @@ CATALOGUE = (
             Edit(
                 replication,
                 "count_heartbeat",
-                "max(progress.round, min(letter.round, lead.round))",
+                "max(progress.round, min(msg.round, lead.round))",
                 "lead.round",
             ),
         ),
@@ -436,7 +432,7 @@ CATALOGUE = (
         "read_before_applied",
         "A read is answered before the state machine has applied the confirmed index.",
         to.LATE,
-        (Edit(ClientReads, "confirmed", "reads, letter.index)", "reads, 0)"),),
+        (Edit(ClientReads, "confirmed", "reads, msg.index)", "reads, 0)"),),
     ),
     Mutant(
         "early_answer_unconfirmed",
@@ -507,7 +503,7 @@ CATALOGUE = (
         to.CRASHES,
         (
             Edit(
-                state_machine.Machine,
+                state_machine.StateMachine,
                 "_check",
                 "check_store(state.store, state.keys)",
                 "check_store(state.store, type(state.keys)())",
@@ -575,7 +571,7 @@ CATALOGUE = (
         to.RETRIES,
         (
             Edit(
-                pending.Pending,
+                pending.PendingRequest,
                 "__init__",
                 "author, session, first, digest\n",
                 "author, session, first, len(ops)\n",
@@ -597,7 +593,7 @@ CATALOGUE = (
                 admission.Admission,
                 "_check_numbered",
                 "check(ops[0])",
-                "return Pending(whole, principal, message, TABLE['put'], ops, _PLAIN, now_us)",
+                "return PendingRequest(whole, principal, message, TABLE['put'], ops, _PLAIN, now_us)",
             ),
         ),
     ),
@@ -647,7 +643,7 @@ CATALOGUE = (
         to.RETRIES,
         (
             Edit(
-                pending.Pending,
+                pending.PendingRequest,
                 "surely_not_applied",
                 "self.posted == self.refused",
                 "True",
@@ -769,7 +765,7 @@ CATALOGUE = (
             Edit(
                 peer_filter.PeerFilter,
                 "_handle",
-                "letter.index < self._settled.index",
+                "msg.index < self._settled.index",
                 "False",
             ),
         ),
@@ -830,7 +826,7 @@ CATALOGUE = (
             Edit(
                 snapshots,
                 "install",
-                "        _empty_log(raft, letter)\n",
+                "        _empty_log(raft, msg)\n",
                 "        return\n",
             ),
         ),

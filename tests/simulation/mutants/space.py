@@ -3,7 +3,7 @@
 from dkv.raft import leader, log_retention, turn
 from dkv.raft.machine_feed import MachineFeed
 from dkv_actors.gateway.intake import Intake
-from dkv_actors.shares import Shares
+from dkv_actors.shares import ClientLimiter
 from dkv_actors.storage.state_db import SqliteStateStore
 from dkv_actors.storage.state_writer import StateWriter
 from tests.simulation.mutants import Edit, Mutant
@@ -48,7 +48,7 @@ SPACE = (
         "renewals_exempt_from_shares",
         "Lease renewals are admitted without a limit, so one user can fill a node with them.",
         test_overload.renewals_leave_room_for_others,
-        (Edit(Shares, "fits_reserve", "2 * cost <= left", "True"),),
+        (Edit(ClientLimiter, "fits_reserve", "2 * cost <= left", "True"),),
     ),
     Mutant(
         "overload_refuses_renewals",

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from dkv.limits import MS
 from tests.simulation.scripts.steps import Step, Story
 
-ANSWERS = ("HeartbeatAcked", "Appended", "Append", "Heartbeat", "Commit", "all")
+ANSWERS = ("HeartbeatResponse", "AppendAccepted", "AppendEntries", "Heartbeat", "Commit", "all")
 SESSIONS = 3
 
 
@@ -173,7 +173,7 @@ class Storm:
     def _island(self) -> None:
         """Cut the leader off while it gets read requests. Acknowledgements that were on their way
         arrive after another node has led."""
-        self._at(0, "hold HeartbeatAcked to leader")
+        self._at(0, "hold HeartbeatResponse to leader")
         self._at(self.dice.randint(50, 400), "cut leader")
         after = self.dice.randint(900, 2_500)
         for _ in range(8):
@@ -227,7 +227,7 @@ class Storm:
         """Of the two nodes that have acknowledged an entry, one loses its disk and the other its
         network. The third node lacks the entry."""
         alone, wiped, behind = self.dice.sample(self.names, 3)
-        self._at(0, f"drop Append to {behind}")
+        self._at(0, f"drop AppendEntries to {behind}")
         after = self.dice.randint(100, 400)
         self._at(after, f"wipe {wiped}", f"cut {alone}", "let all")
         self._at(after + self.dice.randint(1, 300), "start")
@@ -248,7 +248,7 @@ class Storm:
         draw = self.dice.randint
         self._at(0, "image n2", "crash n4 n5")
         back = 1_200 + draw(0, 300)
-        self._at(back, "drop Append to n4", "start n4")
+        self._at(back, "drop AppendEntries to n4", "start n4")
         falls = back + 2_600 + draw(0, 300)
         self._at(falls, "crash", "roll-back n2", "let all", "start n2 n4 n5")
         self._at(falls + 3_000, "start")
@@ -276,8 +276,8 @@ class Storm:
         self._at(100, "ask n1 add n6 learner")
         self._at(200, "ask n1 join n5")
         self._at(300, "ask n1 join n6")
-        self._at(800, "drop Append from n1 to n2,n3,n4,n6", "ask n1 promote n5 force")
-        self._at(850, "cut n1 n5", "candidates n2", "drop Append from n2 to n4")
+        self._at(800, "drop AppendEntries from n1 to n2,n3,n4,n6", "ask n1 promote n5 force")
+        self._at(850, "cut n1 n5", "candidates n2", "drop AppendEntries from n2 to n4")
         self._at(1_900, "campaign n2")
         self._at(1_900 + draw(50, 200), "ask n2 promote n6 force")
         falls = 2_200 + draw(50, 200)
@@ -292,7 +292,7 @@ class Storm:
         self._at(100, "ask n1 add n5 learner")
         self._at(200, "ask n1 join n4")
         self._at(300, "ask n1 join n5")
-        self._at(800, "drop Append from n1 to n2,n3", "ask n1 promote n4 force")
+        self._at(800, "drop AppendEntries from n1 to n2,n3", "ask n1 promote n4 force")
         self._at(800 + draw(1, 30), "ask n1 promote n5 force")
         self._at(850, "cut n1 n4 n5", "candidates all")
         self._at(2_500 + draw(0, 500), "let all", "heal")
@@ -320,7 +320,7 @@ class Storm:
     def _ousted(self) -> None:
         """The leader removes itself while only one of the two others hears of it."""
         draw = self.dice.randint
-        self._at(300, "drop Append from n1 to n3", "ask n1 remove n1 force")
+        self._at(300, "drop AppendEntries from n1 to n3", "ask n1 remove n1 force")
         self._at(300 + draw(20, 400), "crash n2")
         self._at(1_500 + draw(0, 500), "let all")
         self._at(2_500, "start n2")
@@ -330,7 +330,7 @@ class Storm:
         that was replaced."""
         draw = self.dice.randint
         self._at(0, "change replace 1")
-        self._at(2_500, "drop Appended from n2,n3 to n1", "ask n1 remove n1 force")
+        self._at(2_500, "drop AppendAccepted from n2,n3 to n1", "ask n1 remove n1 force")
         self._at(2_500 + draw(20, 200), "thief")
         self._at(3_000, "let all")
 
@@ -338,11 +338,17 @@ class Storm:
         """Figure 8 of the paper: n1 leads, then n5, n1 again, and n5 at last. The times are
         random."""
         draw = self.dice.randint
-        self._at(300, "drop Append from n1 to n3,n4,n5")
-        self._at(300 + draw(20, 150), "crash n1", "candidates n5", "let all", "drop Append from n5")
+        self._at(300, "drop AppendEntries from n1 to n3,n4,n5")
+        self._at(
+            300 + draw(20, 150),
+            "crash n1",
+            "candidates n5",
+            "let all",
+            "drop AppendEntries from n5",
+        )
         self._at(1_100, "campaign n5")
         self._at(1_100 + draw(40, 150), "crash n5", "start n1", "candidates n1", "let all")
-        self._at(1_300, "drop Append from n1 to n4,n5")
+        self._at(1_300, "drop AppendEntries from n1 to n4,n5")
         self._at(1_900, "campaign n1")  # it learns the term,
         self._at(1_950, "campaign n1")  # and asks in the next
         falls = 1_950 + draw(40, 160)
@@ -358,7 +364,7 @@ class Storm:
         for after in range(300, 350):
             self._value += 1
             self._at(after, f"put n1 k0 v{self._value} ttl 300ms")
-        self._at(300, "hold Appended from n2 to n1", "drop Append from n1 to n3,n4,n5")
+        self._at(300, "hold AppendAccepted from n2 to n1", "drop AppendEntries from n1 to n3,n4,n5")
         self._at(300 + draw(50, 300), "cut n1 n2", "candidates n3 n4 n5")
         self._at(2_000, "let all", "heal", "candidates n1")
         self._at(2_000 + draw(100, 300), "cut n2", "pause leader")
@@ -372,7 +378,7 @@ class Storm:
         moved on."""
         draw = self.dice.randint
         self._at(0, "clock n2 0.25")
-        self._at(700, "hold HeartbeatAcked from n3,n4,n5 to n1")
+        self._at(700, "hold HeartbeatResponse from n3,n4,n5 to n1")
         asleep = 700 + draw(50, 250)
         self._at(asleep, "pause n1", "cut n1 n2", "candidates n3 n4 n5")
         wakes = asleep + draw(1_200, 1_700)

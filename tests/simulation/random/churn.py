@@ -14,8 +14,8 @@ import msgpack
 
 from dkv.errors import Code
 from dkv.limits import MS
-from dkv.messages.messages import LeaderAnswered
-from dkv.raft.configuration import Configuration, founders
+from dkv.messages.messages import AdminResponse
+from dkv.raft.configuration import Configuration, initial_members
 from tests.support.world import World
 
 _LOOK_US = 50 * MS
@@ -43,7 +43,7 @@ class Churn:
         self.busy = False
         self.over = False
         self._given = self.size
-        self._last = founders(world.names)
+        self._last = initial_members(world.names)
         self._seen: dict[int, Configuration] = {}  # by index
 
     # -- the current members ---------------------------------------------------------------------
@@ -224,7 +224,7 @@ class Churn:
     def _lives(self) -> bool:
         return any(hasattr(self.world.nodes[n].raft, "role") for n in self.world.running())
 
-    def _settles(self, op: str, told: LeaderAnswered, then: Callable[[], None]) -> bool:
+    def _settles(self, op: str, told: AdminResponse, then: Callable[[], None]) -> bool:
         if told.code in (Code.OK, _DONE.get(op)):
             assert told.code != Code.OK or isinstance(msgpack.unpackb(told.answer), dict)
             then()

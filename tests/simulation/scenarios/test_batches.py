@@ -7,7 +7,7 @@ from typing import Any
 from dkv.limits import FRAME_MARGIN_BYTES, KIB, MIB, MS, SECOND
 from dkv.messages.codec import peer_frame_bytes_max
 from dkv.messages.entries import ENTRY_BYTES_MAX, Kind, read_batch
-from dkv.messages.messages import Append
+from dkv.messages.messages import AppendEntries
 from dkv.packing import pack
 from tests.support.world import World
 
@@ -25,9 +25,9 @@ def test_five_mebibytes_of_commands_become_entries_that_fit_into_frames() -> Non
     follower = next(n for n in world.names if n != leader)
     frames: list[int] = []
 
-    def measure(_sender: str, _receiver: str, letter: Any) -> bool:
-        if isinstance(letter, Append):
-            frames.append(len(pack(letter)))
+    def measure(_sender: str, _receiver: str, msg: Any) -> bool:
+        if isinstance(msg, AppendEntries):
+            frames.append(len(pack(msg)))
         return True
 
     world.peer_filter = measure

@@ -5,7 +5,7 @@ import pytest
 from dkv.errors import Code
 from dkv.limits import MS, SECOND
 from dkv.messages.address import Local
-from dkv.messages.messages import Append, Apply
+from dkv.messages.messages import AppendEntries, Apply
 from dkv.protocol.operations import Role
 from dkv_actors.gateway.pending import ETCD_PORT, Principal
 from tests.simulation.scenarios.test_revoked import EVE, ROOT, Secured, is_revoked, verify
@@ -51,7 +51,7 @@ def stop_replay(world: World, name: str, index: int) -> None:
     """Withhold the entries after `index` from a node."""
 
     def passes(_sender: str, receiver: str, message: object) -> bool:
-        if receiver != name or not isinstance(message, Append):
+        if receiver != name or not isinstance(message, AppendEntries):
             return True
         return not message.prev_index <= index < message.prev_index + len(message.entries)
 
@@ -124,7 +124,7 @@ def test_a_member_that_returns_waits_for_the_permissions_that_it_missed(was_down
 
 def test_a_lone_survivor_serves_once_its_state_has_reached_its_log() -> None:
     world = cluster_with_a_secret()
-    world.letter_filter = lambda name, actor, message: (
+    world.message_filter = lambda name, actor, message: (
         (name, actor, type(message)) != (world.follower, Local.MACHINE, Apply)
     )
     world.revoke("eve")

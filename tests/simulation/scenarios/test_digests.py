@@ -63,15 +63,15 @@ def single_node() -> World:
 def force_collisions(world: World) -> None:
     """Give all requests that gateways propose the same digest."""
 
-    def passes(node: str, actor: Local, letter: Any) -> bool:
-        if not isinstance(letter, Propose):
+    def passes(node: str, actor: Local, msg: Any) -> bool:
+        if not isinstance(msg, Propose):
             return True
-        requests = tuple(pack(Request(*unpack(x))._replace(digest=7)) for x in letter.requests)
-        if requests != letter.requests:
-            world.deliver(node, actor, letter._replace(requests=requests))
-        return requests == letter.requests
+        requests = tuple(pack(Request(*unpack(x))._replace(digest=7)) for x in msg.requests)
+        if requests != msg.requests:
+            world.deliver(node, actor, msg._replace(requests=requests))
+        return requests == msg.requests
 
-    world.letter_filter = passes
+    world.message_filter = passes
 
 
 def test_the_answer_to_other_writes_ends_no_node_and_changes_nothing() -> None:

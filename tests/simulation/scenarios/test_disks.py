@@ -2,7 +2,7 @@
 
 import pytest
 
-from dkv.errors import ExitCode, Fault
+from dkv.errors import ExitCode, FatalError
 from dkv.limits import MIB, MS, SECOND
 from dkv.messages.entries import WINDOW_BYTES
 from dkv.messages.messages import APPEND_BYTES_MAX
@@ -33,7 +33,7 @@ def test_a_failing_statement_ends_the_node_and_loses_nothing(what: str, victim: 
     world.ask(other, "put", key=b"unlucky", value=b"")
     world.run_until(lambda: world.nodes[name].ended is not None)
     fault = world.nodes[name].ended
-    assert isinstance(fault, Fault)
+    assert isinstance(fault, FatalError)
     assert (fault.exit_code, what in str(fault)) == (ExitCode.DISK_UNWRITABLE, True)
     world.run_until(world.is_serving)
     assert world.put(other, b"meanwhile", b"").ok

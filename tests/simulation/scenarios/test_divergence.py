@@ -3,7 +3,7 @@ majority all continue, and people are told."""
 
 import pytest
 
-from dkv.errors import ExitCode, Fault
+from dkv.errors import ExitCode, FatalError
 from dkv.limits import SECOND, ClusterLimits
 from dkv.messages.messages import StateHashed
 from dkv.monitoring.health_rules import seen_by_leader
@@ -35,7 +35,7 @@ def test_a_replica_that_applied_differently_stops_and_the_others_go_on(victim: s
         world.run(SECOND // 10)
     world.run_until(lambda: world.nodes[name].ended is not None)
     fault = world.nodes[name].ended
-    assert isinstance(fault, Fault)
+    assert isinstance(fault, FatalError)
     assert fault.exit_code is ExitCode.DIVERGED
     assert "this replica's state differs from the majority's at entry" in str(fault)
     world.run_until(world.is_serving)
@@ -44,7 +44,7 @@ def test_a_replica_that_applied_differently_stops_and_the_others_go_on(victim: s
     assert world.get(others[1], b"39").found
     world.start(name)  # its disk is marked, so a restart does not help
     again = world.nodes[name].ended
-    assert isinstance(again, Fault)
+    assert isinstance(again, FatalError)
     assert again.exit_code is ExitCode.DIVERGED
 
 
@@ -98,7 +98,7 @@ def test_replicas_that_differ_without_a_majority_are_reported_by_every_leader(se
     assert found(world) == []
     spoil(world, "n1", "n2")
     assert found(world) == ["n1", "n2", "n3"]
-    world.peer_filter = lambda _sender, _to, letter: type(letter) is not StateHashed
+    world.peer_filter = lambda _sender, _to, msg: type(msg) is not StateHashed
     world.manage("n1", "leader_transfer")
     world.run(SECOND)
     world.peer_filter = everything  # the first reports to the new leader are lost

@@ -4,15 +4,15 @@ from functools import partial
 
 import pytest
 
-from dkv.errors import Code, Disowned, ExitCode, Fault
+from dkv.errors import Code, EvictedError, ExitCode, FatalError
 from dkv.limits import SECOND
-from dkv.messages.messages import Append, PreVote
+from dkv.messages.messages import AppendEntries, PreVote
 from tests.support.seeds import seeds
 from tests.support.world import Node, World
 
 
 def ended(node: Node) -> tuple[ExitCode, str]:
-    assert isinstance(node.ended, Fault), node.ended
+    assert isinstance(node.ended, FatalError), node.ended
     return node.ended.exit_code, str(node.ended)
 
 
@@ -94,7 +94,7 @@ def test_wiped_founders_that_are_cut_off_form_no_cluster_and_can_join_later(seed
         assert not any(world.nodes[name].raft.config.is_formed for name in wiped)
     world.heal()
     world.run_until(lambda: all(world.nodes[name].ended for name in wiped))
-    assert all(isinstance(world.nodes[name].ended, Disowned) for name in wiped)
+    assert all(isinstance(world.nodes[name].ended, EvictedError) for name in wiped)
     if len(wiped) > 2:
         return  # the quorum is lost
     kept = next(name for name in world.names if name not in wiped)
@@ -148,7 +148,7 @@ def test_a_node_reports_a_lost_quorum_if_the_two_others_were_wiped() -> None:
 def formed_on_two(seed: int) -> tuple[World, str, str, str]:
     """Let two nodes commit FORMED while the third is cut off and has not seen it."""
     world = World(seed)
-    world.peer_filter = lambda _a, _b, x: not isinstance(x, Append)
+    world.peer_filter = lambda _a, _b, x: not isinstance(x, AppendEntries)
     world.start()
     world.run_until(lambda: world.leader() is not None)
     first = world.leader() or ""

@@ -3,7 +3,7 @@
 import pytest
 
 from dkv.limits import MS, SECOND
-from dkv.messages.messages import Hello, PreVote, RequestVote, Voted
+from dkv.messages.messages import Hello, PreVote, RequestVote, VoteResponse
 from tests.support.seeds import seeds
 from tests.support.world import World, everything
 
@@ -52,14 +52,14 @@ def test_followers_that_missed_each_others_restart_elect_the_successor(seed: int
     stop_and_write(world, leader, followers[0])
 
 
-@pytest.mark.parametrize("kind", [RequestVote, Voted])
+@pytest.mark.parametrize("kind", [RequestVote, VoteResponse])
 @pytest.mark.parametrize("seed", seeds(2))
 def test_the_first_letters_of_the_election_may_be_lost(seed: int, kind: type) -> None:
     world, leader, followers = served(seed, THREE)
     lost: set[tuple[str, str]] = set()
 
-    def passes(sender: str, receiver: str, letter: object) -> bool:
-        if not isinstance(letter, kind) or (sender, receiver) in lost:
+    def passes(sender: str, receiver: str, msg: object) -> bool:
+        if not isinstance(msg, kind) or (sender, receiver) in lost:
             return True
         lost.add((sender, receiver))
         return False
@@ -77,9 +77,9 @@ def test_the_old_leader_stays_until_its_vote_has_arrived(seed: int) -> None:
     term = world.nodes[leader].raft.term
     votes = list[object]()
 
-    def passes(_sender: str, _receiver: str, letter: object) -> bool:
-        votes.extend([letter] if isinstance(letter, Voted) else [])
-        return not isinstance(letter, Voted) or len(votes) > 1
+    def passes(_sender: str, _receiver: str, msg: object) -> bool:
+        votes.extend([msg] if isinstance(msg, VoteResponse) else [])
+        return not isinstance(msg, VoteResponse) or len(votes) > 1
 
     world.peer_filter = passes
     world.stop(leader)
@@ -121,15 +121,15 @@ def test_a_leader_that_has_handed_over_does_not_campaign_while_it_waits(seed: in
     askers = set[str]()
     asked = set[str]()
 
-    def passes(sender: str, receiver: str, letter: object) -> bool:
-        if isinstance(letter, PreVote):
+    def passes(sender: str, receiver: str, msg: object) -> bool:
+        if isinstance(msg, PreVote):
             askers.add(sender)
             return sender == leader
-        if isinstance(letter, RequestVote) and letter.term == term + 1:
+        if isinstance(msg, RequestVote) and msg.term == term + 1:
             is_first = receiver not in asked
             asked.add(receiver)
             return is_first
-        return not (isinstance(letter, Voted) and letter.term == term + 1)
+        return not (isinstance(msg, VoteResponse) and msg.term == term + 1)
 
     world.peer_filter = passes
     world.stop(leader)

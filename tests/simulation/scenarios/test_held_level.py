@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from dkv.limits import MS, SECOND, ClusterLimits
-from dkv.messages.messages import HeartbeatAcked
+from dkv.messages.messages import HeartbeatResponse
 from dkv.release import THIRD_LEVEL, THIS, Release
 from tests.simulation.scenarios.test_upgrades import PUT_NEW, SHORT, becomes_new
 from tests.support.clients import LoadClient, settle
@@ -110,7 +110,7 @@ def test_the_offer_of_a_former_process_does_not_raise_the_level() -> None:
     world.crash("n3")
     world.run(3 * SECOND)
     restart(world, "n1", NEXT, None)
-    world.peer_filter = lambda sender, _to, x: (sender, type(x)) != ("n3", HeartbeatAcked)
+    world.peer_filter = lambda sender, _to, x: (sender, type(x)) != ("n3", HeartbeatResponse)
     hold(world, "n3", THIS.level)
     world.start("n3")
     assert world.put("n2", b"k", b"v").ok

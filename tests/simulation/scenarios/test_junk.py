@@ -8,7 +8,7 @@ from typing import Any
 
 from dkv.limits import SECOND
 from dkv.messages.address import Local
-from dkv.messages.messages import Append, Saved, Write
+from dkv.messages.messages import AppendEntries, Persist, Persisted
 from tests.support.world import World
 
 JUNK = [b"junk/%d" % i for i in range(3)]
@@ -50,7 +50,7 @@ def settle(world: World, old: str) -> None:
 
 def test_a_commit_index_that_arrives_before_its_append_commits_no_junk() -> None:
     world, old, shared = with_junk(seed=1)
-    world.peer_filter = lambda _a, b, x: not (b == old and isinstance(x, Append))
+    world.peer_filter = lambda _a, b, x: not (b == old and isinstance(x, AppendEntries))
     world.heal()
     world.run(2 * SECOND)
     node = world.nodes[old]
@@ -62,28 +62,28 @@ def test_a_commit_index_that_arrives_before_its_append_commits_no_junk() -> None
 
 
 def test_a_saved_of_a_replaced_write_confirms_no_later_entry() -> None:
-    """1. The old leader's junk is on its disk. The log's `Saved` waits in consensus' mailbox.
+    """1. The old leader's junk is on its disk. The log's `Persisted` waits in consensus' mailbox.
     2. The Append that replaces the junk is handled. Its own Write waits in the log's mailbox.
-    3. Now the old `Saved` is read. It speaks of entries that no longer exist."""
+    3. Now the old `Persisted` is read. It speaks of entries that no longer exist."""
     world = World(seed=2)
     old = world.serve()
     world.put(old, b"shared", b"")
     world.run(SECOND)
     shared = world.nodes[old].raft.commit
     node = world.nodes[old]
-    late: list[Saved] = []
-    writes: list[Write] = []
+    late: list[Persisted] = []
+    writes: list[Persist] = []
 
-    def keep(name: str, _actor: Local, letter: Any) -> bool:
-        if name == old and isinstance(letter, Saved):
-            late.append(letter)
+    def keep(name: str, _actor: Local, msg: Any) -> bool:
+        if name == old and isinstance(msg, Persisted):
+            late.append(msg)
             return False
-        if name == old and isinstance(letter, Write) and world.leader() != old:
-            writes.append(letter)
+        if name == old and isinstance(msg, Persist) and world.leader() != old:
+            writes.append(msg)
             return False
         return True
 
-    world.letter_filter = keep
+    world.message_filter = keep
     world.cut(old)
     for key in JUNK:
         world.ask(old, "put", {"ttl_ms": 500}, key=key, value=b"")
@@ -96,9 +96,9 @@ def test_a_saved_of_a_replaced_write_confirms_no_later_entry() -> None:
         assert world.put(new, key, b"").ok
     world.heal()
     world.run_until(lambda: node.raft.commit > shared + len(JUNK))
-    world.letter_filter = lambda n, _a, x: not (n == old and isinstance(x, Write))
-    for letter in late:
-        world.deliver(old, Local.CONSENSUS, letter)
+    world.message_filter = lambda n, _a, x: not (n == old and isinstance(x, Persist))
+    for msg in late:
+        world.deliver(old, Local.CONSENSUS, msg)
     world.run(20_000)
     assert (node.raft.saved, node.raft.machine.handed, node.state.applied) == (
         shared,
@@ -106,7 +106,7 @@ def test_a_saved_of_a_replaced_write_confirms_no_later_entry() -> None:
         shared,
     )
     world.restart(old)  # the Writes that waited are lost with the power: junk is what it has
-    world.letter_filter = lambda *_: True
+    world.message_filter = lambda *_: True
     assert (
         node.disk.entries[shared + 1].payload != world.nodes[new].disk.entries[shared + 1].payload
     )

@@ -4,7 +4,7 @@ import pytest
 
 from dkv.limits import LEASES_MAX, MS, SECOND
 from dkv.messages.entries import Kind
-from dkv.messages.messages import Append
+from dkv.messages.messages import AppendEntries
 from tests.simulation.scenarios.test_restored import restore, save
 from tests.simulation.scenarios.test_snapshots import SHORT, becomes_equal, write
 from tests.simulation.scenarios.test_transactions import opened
@@ -70,7 +70,7 @@ def test_attack_04_a_stale_leader_ends_no_renewed_lease() -> None:
     """Its clock has also run ahead of the log. That time is void when it leads again."""
     world = World(3)
     leader = holding(world, 8)
-    world.peer_filter = lambda sender, _to, letter: sender != leader or type(letter) is not Append
+    world.peer_filter = lambda sender, _to, msg: sender != leader or type(msg) is not AppendEntries
     world.run(9 * SECOND)
     assert Kind.TICK in [entry.kind for entry in world.nodes[leader].disk.entries.values()]
     world.cut(leader)

@@ -5,7 +5,7 @@ from typing import Any
 import msgpack
 import pytest
 
-from dkv.errors import Code, ExitCode, Fault
+from dkv.errors import Code, ExitCode, FatalError
 from dkv.limits import SECOND
 from dkv.raft.configuration import pack_configuration, unpack_configuration
 from dkv.release import THIS, Release
@@ -28,7 +28,7 @@ def survey(world: World, node: str) -> Any:
 
 def ended(world: World, name: str) -> ExitCode | None:
     fault = world.nodes[name].ended
-    return fault.exit_code if isinstance(fault, Fault) else None
+    return fault.exit_code if isinstance(fault, FatalError) else None
 
 
 def upgraded(seed: int) -> tuple[World, str]:

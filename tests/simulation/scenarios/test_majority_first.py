@@ -10,7 +10,7 @@ import pytest
 
 from dkv.limits import MS, SECOND
 from dkv.messages.address import Local
-from dkv.messages.messages import Append, Commit, Heartbeat, LeaderHeard
+from dkv.messages.messages import AppendEntries, Commit, Heartbeat, LeaderHeard
 from tests.support.seeds import seeds
 from tests.support.world import World
 
@@ -69,10 +69,10 @@ def quiet_world(seed: int) -> tuple[World, str, str, str]:
 def test_a_request_at_the_leader_costs_one_follower_and_not_two(op: str) -> None:
     world, leader, _one, _other = quiet_world(11)
     sent: list[Any] = []
-    world.peer_filter = lambda sender, _to, letter: sender != leader or not sent.append(letter)
+    world.peer_filter = lambda sender, _to, msg: sender != leader or not sent.append(msg)
     for _ in range(300):
         timed(world, leader, op)
-    assert 300 < len([x for x in sent if isinstance(x, Append | Heartbeat | Commit)]) < 400
+    assert 300 < len([x for x in sent if isinstance(x, AppendEntries | Heartbeat | Commit)]) < 400
 
 
 @pytest.mark.parametrize("seed", seeds(3))
@@ -122,7 +122,7 @@ def test_the_faster_follower_takes_the_place_of_the_slower_within_a_heartbeat(op
 
 def test_a_follower_that_lacks_the_last_entry_does_not_delay_an_election() -> None:
     world, leader, one, other = quiet_world(15)
-    world.peer_filter = lambda _from, to, letter: to != one or not isinstance(letter, Append)
+    world.peer_filter = lambda _from, to, msg: to != one or not isinstance(msg, AppendEntries)
     timed(world, leader, "put")
     world.crash(leader)
     for name, timeout_us in ((one, 610 * MS), (other, 1_000 * MS)):
@@ -169,19 +169,19 @@ def test_rounds_for_reads_do_not_wake_a_followers_gateway() -> None:
     heard: list[int] = []
     written: list[int] = []
 
-    def within(name: str, actor: Local, letter: Any) -> bool:
-        if name == follower and actor is Local.GATEWAY and isinstance(letter, LeaderHeard):
+    def within(name: str, actor: Local, msg: Any) -> bool:
+        if name == follower and actor is Local.GATEWAY and isinstance(msg, LeaderHeard):
             heard.append(world.now_us)
         if name == follower and actor is Local.LOG:
             written.append(world.now_us)
         return True
 
-    def between(_sender: str, receiver: str, letter: Any) -> bool:
-        if receiver == follower and isinstance(letter, Heartbeat):
+    def between(_sender: str, receiver: str, msg: Any) -> bool:
+        if receiver == follower and isinstance(msg, Heartbeat):
             rounds.append(world.now_us)
         return True
 
-    world.letter_filter = within
+    world.message_filter = within
     world.peer_filter = between
     began_us = world.now_us
     while world.now_us < began_us + SECOND:

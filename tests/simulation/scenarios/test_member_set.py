@@ -13,7 +13,7 @@ from dkv.errors import Code, request_error
 from dkv.limits import MEMBERS_MAX, MS, SECOND
 from dkv.raft.core import SPACE_CRITICAL
 from dkv_cli.ctl.member_set import MemberSetter
-from dkv_cli.exit_codes import Ended, Exit
+from dkv_cli.exit_codes import CommandError, Exit
 from tests.support.seeds import seeds
 from tests.support.world import World
 
@@ -94,7 +94,7 @@ def test_all_newcomers_are_invited_first_and_then_start_together(size: int) -> N
     job.starts_nodes = False
     job.setter(first(size), waits=False).carry_out()
     assert job.roles() == dict.fromkeys(first(size), "invited") | voters(first(3))
-    with pytest.raises(Ended, match="n4 has not joined yet") as ended:
+    with pytest.raises(CommandError, match="n4 has not joined yet") as ended:
         job.setter(first(size)).carry_out()
     assert ended.value.exit_code == Exit.UNMET
     job.starts_nodes = True
@@ -126,7 +126,7 @@ def test_it_waits_for_a_cluster_that_has_not_formed() -> None:
     job = Job(1, 3)
     job.starts_nodes = False
     job.world.start("n1", "n2")
-    with pytest.raises(Ended, match="no leader answers") as ended:
+    with pytest.raises(CommandError, match="no leader answers") as ended:
         job.setter(first(3)).plan()
     assert ended.value.exit_code == Exit.UNAVAILABLE
     job.world.start("n3")
@@ -141,7 +141,7 @@ def test_a_voter_with_a_full_disk_does_not_count_for_the_quorum() -> None:
     full, other = sorted({*first(3)} - {leader})
     job.world.nodes[full].disk.space_level = SPACE_CRITICAL
     job.world.run(5 * SECOND)
-    with pytest.raises(Ended, match=f"quorum would be lost.*Bring {full} back"):
+    with pytest.raises(CommandError, match=f"quorum would be lost.*Bring {full} back"):
         job.setter([leader, full]).carry_out()
     assert job.changes == []
     job.setter([leader]).carry_out()
@@ -161,7 +161,9 @@ def test_exactly_the_lists_that_lose_the_quorum_are_refused() -> None:
             is_lost = 2 * len({*kept} - {*dead}) <= size
             assert bool(job.setter([*kept], waits=False).plan().objection) == is_lost, kept
     assert "no voter would be left" in job.setter(["n6"], waits=False).plan().objection
-    with pytest.raises(Ended, match=f"quorum would be lost.*Bring {dead[0]}, {dead[1]} back"):
+    with pytest.raises(
+        CommandError, match=f"quorum would be lost.*Bring {dead[0]}, {dead[1]} back"
+    ):
         job.setter([leader, *dead]).carry_out()
     assert job.changes == []
     job.setter([leader]).carry_out()

@@ -6,16 +6,16 @@ from typing import Any
 import pytest
 
 from dkv.cluster.admin_requests import AdminRequest, pack_request
-from dkv.errors import Code, Disowned, ExitCode, Fault
+from dkv.errors import Code, EvictedError, ExitCode, FatalError
 from dkv.limits import MS, SECOND
 from dkv.messages.messages import (
-    Append,
-    Appended,
-    AskLeader,
+    AdminCall,
+    AppendAccepted,
+    AppendEntries,
     Heartbeat,
     Removed,
     RequestVote,
-    TakeOver,
+    TimeoutNow,
 )
 from tests.support.operator import ADMIN_BATCHES
 from tests.support.seeds import seeds
@@ -36,7 +36,7 @@ def role_of(world: World, node: str, name: str) -> str:
 
 def ending_of(world: World, name: str) -> ExitCode | None:
     ended = world.nodes[name].ended
-    return ended.exit_code if isinstance(ended, Fault) else None
+    return ended.exit_code if isinstance(ended, FatalError) else None
 
 
 # == adding members ==============================================================================
@@ -95,7 +95,7 @@ def test_a_learner_that_does_not_know_of_its_promotion_votes_when_asked(seed: in
     world, leader = served(seed)
     world.join("n4", leader, learner=True)
     world.run(SECOND)
-    world.peer_filter = lambda _a, b, x: b != "n4" or not isinstance(x, Append)
+    world.peer_filter = lambda _a, b, x: b != "n4" or not isinstance(x, AppendEntries)
     assert not isinstance(world.manage(leader, "member_promote", name="n4"), Code)
     other = next(n for n in ("n1", "n2", "n3") if n != leader)
     world.crash(leader)
@@ -181,7 +181,9 @@ def test_no_other_disk_takes_the_place_of_a_working_one() -> None:
     """The disk is slow: the leader hears from the node, but has no acknowledgement yet."""
     world, leader = served(5)
     name = next(n for n in world.names if n != leader)
-    world.peer_filter = lambda sender, _to, x: not (sender == name and isinstance(x, Appended))
+    world.peer_filter = lambda sender, _to, x: (
+        not (sender == name and isinstance(x, AppendAccepted))
+    )
     replaced(world, leader, name)
     world.run(SECOND)
     assert world.nodes[leader].raft.config.record(name).is_replaceable
@@ -242,7 +244,7 @@ def test_an_old_disk_whose_name_is_invited_again_is_disowned_by_a_majority_only(
     assert ending_of(world, gone) is None
     world.peer_filter = lambda _a, b, x: b != gone or isinstance(x, Removed)
     world.run_until(lambda: world.nodes[gone].ended is not None)
-    assert isinstance(world.nodes[gone].ended, Disowned)
+    assert isinstance(world.nodes[gone].ended, EvictedError)
 
 
 @pytest.mark.parametrize("seed", seeds(3))
@@ -252,7 +254,7 @@ def test_late_news_of_a_removal_does_not_end_the_next_node_of_that_name(seed: in
     gone = next(n for n in world.names if n != leader)
     world.crash(gone)
     world.manage(leader, "member_remove", name=gone)
-    world.peer_filter = lambda _sender, _receiver, letter: not isinstance(letter, Removed)
+    world.peer_filter = lambda _sender, _receiver, msg: not isinstance(msg, Removed)
     world.start(gone)
     world.run_until(lambda: len({sender for sender, *_ in world.held}) == 2)
     world.crash(gone)
@@ -287,7 +289,7 @@ def test_a_removed_learner_ends(seed: int) -> None:
 def test_a_removed_node_that_hears_nothing_raises_no_term() -> None:
     world, leader = served(5)
     gone = next(n for n in world.names if n != leader)
-    world.peer_filter = lambda _a, b, x: not (b == gone and isinstance(x, Removed | Append))
+    world.peer_filter = lambda _a, b, x: not (b == gone and isinstance(x, Removed | AppendEntries))
     world.manage(leader, "member_remove", name=gone)
     term = world.nodes[leader].raft.term
     world.run(60 * SECOND)
@@ -368,7 +370,7 @@ def test_a_wiped_node_returns_under_its_name_after_it_was_replaced(seed: int) ->
 # == one at a time ===============================================================================
 def test_a_second_change_is_refused_until_the_first_is_committed() -> None:
     world, leader = served(4)
-    world.peer_filter = lambda _a, _b, x: not isinstance(x, Append)
+    world.peer_filter = lambda _a, _b, x: not isinstance(x, AppendEntries)
     first = world.ask_leader(leader, "member_add", name="n4")
     world.run(20 * MS)
     second = world.answer(world.ask_leader(leader, "member_add", name="n5"))
@@ -383,7 +385,7 @@ def test_changes_are_refused_until_the_leader_has_committed_an_entry_of_its_own_
     """Ongaro, raft-dev, 10 July 2015."""
     world, leader = served(6)
     world.crash(leader)
-    world.peer_filter = lambda _a, _b, x: not isinstance(x, Append)
+    world.peer_filter = lambda _a, _b, x: not isinstance(x, AppendEntries)
     world.run_until(lambda: world.leader() not in (None, leader))
     new = world.leader()
     assert new is not None
@@ -436,7 +438,7 @@ def test_a_transfer_to_an_unreachable_or_unknown_member_is_refused() -> None:
     world.run(SECOND)
     assert world.manage(leader, "leader_transfer", name=down) is Code.SUCCESSOR_UNFIT
     assert world.manage(leader, "leader_transfer", name="n9") is Code.NO_SUCH_MEMBER
-    world.peer_filter = lambda _a, _b, x: not isinstance(x, TakeOver)
+    world.peer_filter = lambda _a, _b, x: not isinstance(x, TimeoutNow)
     assert world.manage(leader, "leader_transfer", name=up) is Code.SUCCESSOR_UNFIT
     assert world.leader() == leader
     assert world.put(leader, b"k", b"v").ok
@@ -488,11 +490,11 @@ def test_a_member_with_a_new_address_announces_it_to_all() -> None:
     world, leader = served(9)
     moved = next(n for n in world.names if n != leader)
     plan = world.nodes[moved].plan
-    roster = tuple(
-        (n, "elsewhere:1" if n == moved else p, k, c) for n, p, k, c in plan.roster.members
+    peer_list = tuple(
+        (n, "elsewhere:1" if n == moved else p, k, c) for n, p, k, c in plan.peer_list.members
     )
     world.crash(moved)
-    world.start_node(moved, plan._replace(roster=plan.roster._replace(members=roster)))
+    world.start_node(moved, plan._replace(peer_list=plan.peer_list._replace(members=peer_list)))
 
     def known(name: str) -> str:
         return world.nodes[name].address_book.of(moved)[1]
@@ -508,9 +510,13 @@ def test_a_member_with_a_new_address_announces_it_to_all() -> None:
 def start_elsewhere(world: World, name: str, peer: str) -> None:
     """Start it with this as its own address, whether it can be reached there or not."""
     node = world.nodes[name]
-    members = tuple((n, peer if n == name else p, k, c) for n, p, k, c in node.plan.roster.members)
+    members = tuple(
+        (n, peer if n == name else p, k, c) for n, p, k, c in node.plan.peer_list.members
+    )
     world.crash(name)
-    world.start_node(name, node.plan._replace(roster=node.plan.roster._replace(members=members)))
+    world.start_node(
+        name, node.plan._replace(peer_list=node.plan.peer_list._replace(members=members))
+    )
 
 
 @pytest.mark.parametrize("third_is_up", [False, True])
@@ -612,7 +618,7 @@ def test_an_unreadable_admin_request_ends_no_node(junk: bytes) -> None:
     world, leader = served(13)
     other = next(n for n in world.names if n != leader)
     raft = world.nodes[other].raft
-    raft.post(raft.peer(leader), AskLeader(ADMIN_BATCHES, 1_000, 2**62, junk))
+    raft.post(raft.peer(leader), AdminCall(ADMIN_BATCHES, 1_000, 2**62, junk))
     assert world.put(other, b"k", b"v").ok
     world.run(SECOND)
     assert [n for n in world.names if world.nodes[n].ended] == []

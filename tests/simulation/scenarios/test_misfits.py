@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from dkv.errors import ExitCode, Fault, Misconfigured
+from dkv.errors import ExitCode, FatalError, Misconfigured
 from dkv.ids import ClusterSeed
 from dkv.limits import SECOND, ClusterLimits
 from tests.support.plans import changed
@@ -28,7 +28,7 @@ def test_a_disk_of_an_earlier_cluster_is_refused_by_its_disk_id() -> None:
     world.start("n2")
     world.run_until(lambda: world.nodes["n2"].ended is not None)
     fault = world.nodes["n2"].ended
-    assert isinstance(fault, Fault)
+    assert isinstance(fault, FatalError)
     assert fault.exit_code is ExitCode.DISK_REPLACED
     assert "/data/n2 holds an earlier or another formation of this cluster" in str(fault)
     world.run_until(lambda: world.is_serving("n1", "n3"))
@@ -80,7 +80,7 @@ def test_a_known_directory_with_other_settings_is_refused(what: str) -> None:
     plan = world.nodes["n2"].plan
     world.start_node("n2", changed(plan, **changes))
     found = world.nodes["n2"].ended
-    assert isinstance(found, Misconfigured | Fault)
+    assert isinstance(found, Misconfigured | FatalError)
     assert found.exit_code in (ExitCode.MISCONFIGURED, ExitCode.WRONG_DIRECTORY)
     assert words in str(found)
     world.start_node("n2", plan)  # the attempt has changed nothing

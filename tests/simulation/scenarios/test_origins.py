@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from dkv.limits import MS, SECOND, ClusterLimits
-from dkv.messages.messages import Append, PreVote, Propose
+from dkv.messages.messages import AppendEntries, PreVote, Propose
 from tests.support.clients import LoadClient, settle
 from tests.support.seeds import seeds
 from tests.support.world import World
@@ -22,7 +22,7 @@ def test_a_result_for_an_earlier_run_of_a_node_is_not_taken_for_the_present_one(
     leader = world.serve()
     origin = next(n for n in world.names if n != leader)
     world.run(SECOND)  # its watermark knows that the cluster is open
-    world.peer_filter = lambda _a, _b, x: not (isinstance(x, Append) and x.entries)
+    world.peer_filter = lambda _a, _b, x: not (isinstance(x, AppendEntries) and x.entries)
     first = world.ask(origin, "put", key=b"first", value=b"")
     world.run(20 * MS)
     world.restart(origin)

@@ -106,7 +106,7 @@ def entries_in_memory(node: Node) -> int:
         *node.raft.tail._entries.values(),
         *(held[1] for held in machine.actor._entries.waiting),
     ]
-    held += [e for letter in machine.mailbox if isinstance(letter, Apply) for e in letter.entries]
+    held += [e for msg in machine.mailbox if isinstance(msg, Apply) for e in msg.entries]
     return sum({entry.index: entry_bytes(entry) for entry in held}.values())
 
 
@@ -173,7 +173,7 @@ def test_a_leader_whose_state_db_hangs_lets_another_member_lead() -> None:
     world = World(1, traced=False)
     leader = world.serve()
     follower = follower_of(world)
-    world.letter_filter = lambda name, _actor, letter: name != leader or type(letter) is not Apply
+    world.message_filter = lambda name, _actor, msg: name != leader or type(msg) is not Apply
     assert world.put(follower, b"k", b"v").ok
     world.run(9 * world.timing.stall_us)
     assert world.leader() == leader
@@ -207,9 +207,9 @@ def flood_ends_no_lease(seed: int) -> None:
     for _ in range(8):
         for client in clients:
             ops = _FLOODS[0] if client == b"client" else dice.choice(_FLOODS)
-            letter = FromClient(client, "insecure", pack_message(2**40, ops, ttl_ms=60_000))
+            msg = FromClient(client, "insecure", pack_message(2**40, ops, ttl_ms=60_000))
             for _ in range(3_000 if client == b"client" else 10):
-                world.deliver(door, Local.GATEWAY, letter)
+                world.deliver(door, Local.GATEWAY, msg)
         assert do(world, door, ("renew", 7)).result == 2_000, "the lease was not renewed"
         world.run(500 * MS)
     assert gateway.actor.deadline == 0, "the flood has ended too early"

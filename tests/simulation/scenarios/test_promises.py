@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from dkv.limits import MS, SECOND
-from dkv.messages.messages import Append, Appended, RequestVote
+from dkv.messages.messages import AppendAccepted, AppendEntries, RequestVote
 from tests.support.world import World
 
 
@@ -16,8 +16,8 @@ def spoken(world: World) -> list[tuple[str, str, Any]]:
     """Return a list that will get every letter between nodes: sender, receiver, letter."""
     heard: list[tuple[str, str, Any]] = []
 
-    def listen(sender: str, receiver: str, letter: Any) -> bool:
-        heard.append((sender, receiver, letter))
+    def listen(sender: str, receiver: str, msg: Any) -> bool:
+        heard.append((sender, receiver, msg))
         return True
 
     world.peer_filter = listen
@@ -39,11 +39,13 @@ def test_an_empty_append_during_a_sync_is_acknowledged_only_after_the_next_sync(
     index = world.nodes[leader].raft.tail.last.index + 1
 
     def asked_again() -> bool:
-        empty = [x for _a, b, x in heard if b == slow and isinstance(x, Append) and not x.entries]
+        empty = [
+            x for _a, b, x in heard if b == slow and isinstance(x, AppendEntries) and not x.entries
+        ]
         return any(x.prev_index == index for x in empty)
 
     def acknowledged() -> bool:
-        said = [x.index for a, _b, x in heard if a == slow and isinstance(x, Appended)]
+        said = [x.index for a, _b, x in heard if a == slow and isinstance(x, AppendAccepted)]
         return index in said
 
     world.run_until(asked_again)

@@ -11,7 +11,7 @@ import pytest
 from dkv.limits import MS, SECOND, Timing
 from dkv.messages.address import Peer
 from dkv.messages.codec import seal, unseal
-from dkv.messages.messages import Append, Commit, Heartbeat, HeartbeatAcked, ReadIndex
+from dkv.messages.messages import AppendEntries, Commit, Heartbeat, HeartbeatResponse, ReadIndex
 from tests.support.requests import follower_of
 from tests.support.seeds import seeds
 from tests.support.world import World
@@ -57,7 +57,7 @@ def test_late_acknowledgements_of_earlier_rounds_confirm_no_read(seed: int, copi
     world = World(seed, timing=STUBBORN)
     old = world.serve()
     assert world.put(old, b"k", b"old").ok
-    world.peer_filter = lambda _a, b, x: not (b == old and isinstance(x, HeartbeatAcked))
+    world.peer_filter = lambda _a, b, x: not (b == old and isinstance(x, HeartbeatResponse))
     world.run(350 * MS)
     deposed(world, old)
     late = world.ask(old, "get", {"ttl_ms": 60_000}, key=b"k")
@@ -84,7 +84,7 @@ def test_a_read_does_not_join_a_round_that_is_under_way() -> None:
     assert len(others) == 3
     assert world.put(old, b"k", b"old").ok
     world.run(SECOND)
-    world.peer_filter = lambda a, _b, x: not (isinstance(x, HeartbeatAcked) and a in others)
+    world.peer_filter = lambda a, _b, x: not (isinstance(x, HeartbeatResponse) and a in others)
     world.run_until(lambda: len(world.held) == len(others))
     world.pause(old)
     world.cut(old, slow)
@@ -139,8 +139,8 @@ def read_under_a_new_leader(seed: int, *, is_relayed: bool) -> None:
     followers = world.running()
     assert all(world.nodes[n].raft.commit == known for n in followers)
 
-    def only_heartbeats(_sender: str, _receiver: str, letter: Any) -> bool:
-        return not isinstance(letter, Append | Commit)
+    def only_heartbeats(_sender: str, _receiver: str, msg: Any) -> bool:
+        return not isinstance(msg, AppendEntries | Commit)
 
     world.peer_filter = only_heartbeats
     world.run_until(lambda: world.leader() in followers)

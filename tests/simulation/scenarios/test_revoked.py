@@ -7,7 +7,7 @@ import pytest
 from dkv.errors import Code
 from dkv.limits import INT_MAX, MS, SECOND
 from dkv.messages.address import Local
-from dkv.messages.messages import Apply, AskLeader, EndConnections, FromClient, Refused
+from dkv.messages.messages import AdminCall, Apply, CloseConnections, FromClient, Refused
 from dkv.protocol.frames import pack_message
 from dkv.protocol.operations import Role, operation
 from dkv.release import THIS
@@ -51,8 +51,8 @@ class Secured(World):
                 assert self.present(who, name).ok
 
     def _post(self, node: Node, outbox: Any) -> None:
-        ends = [letter for _to, letter in outbox if type(letter) is EndConnections]
-        self.cut_off += [(node.name, letter.users, self.now_us) for letter in ends]
+        ends = [msg for _to, msg in outbox if type(msg) is CloseConnections]
+        self.cut_off += [(node.name, msg.users, self.now_us) for msg in ends]
         super()._post(node, outbox)
 
     def begin(self, who: str, node: str, op: str, /, **values: Any) -> int:
@@ -80,17 +80,17 @@ class Secured(World):
     def lag(self) -> None:
         """The follower applies nothing until `catch_up`."""
 
-        def passes(node: str, _actor: Local, letter: Any) -> bool:
-            is_late = node == self.follower and type(letter) is Apply
-            self._late += [(node, letter)] * is_late
+        def passes(node: str, _actor: Local, msg: Any) -> bool:
+            is_late = node == self.follower and type(msg) is Apply
+            self._late += [(node, msg)] * is_late
             return not is_late
 
-        self.letter_filter = passes
+        self.message_filter = passes
 
     def catch_up(self) -> None:
-        self.letter_filter = everything
-        for node, letter in self._late:
-            self.deliver(node, Local.MACHINE, letter)
+        self.message_filter = everything
+        for node, msg in self._late:
+            self.deliver(node, Local.MACHINE, msg)
 
     def said(self, node: str, reason: str) -> list[str]:
         return [line.message for line in self.nodes[node].said if line.reason == reason]
@@ -150,15 +150,15 @@ def test_a_change_that_has_waited_for_a_leader_is_confirmed_again() -> None:
     revoked, which the follower does not apply."""
     world = Secured()
 
-    def refuses_once(node: str, _actor: Local, letter: Any) -> bool:
-        if type(letter) is not AskLeader:
+    def refuses_once(node: str, _actor: Local, msg: Any) -> bool:
+        if type(msg) is not AdminCall:
             return True
         world.lag()
         world.begin(ROOT, world.first, "access_revoke", name="eve", serial=1, until=INT_MAX)
-        world.deliver(node, Local.GATEWAY, Refused(letter.batch, Code.NO_LEADER))
+        world.deliver(node, Local.GATEWAY, Refused(msg.batch, Code.NO_LEADER))
         return False
 
-    world.letter_filter = refuses_once
+    world.message_filter = refuses_once
     refused = world.do(EVE, world.follower, "member_add", name="n4")
     assert (refused.code, refused.applied) == ("no_leader", "no")
 
@@ -281,10 +281,10 @@ def test_a_write_in_the_session_of_another_name_is_told_and_logged_why() -> None
 
 def test_a_revoked_key_gets_no_list_of_members_that_has_waited_for_a_leader() -> None:
     world = Secured()
-    world.letter_filter = lambda _node, _actor, letter: type(letter) is not AskLeader
+    world.message_filter = lambda _node, _actor, msg: type(msg) is not AdminCall
     asked = world.begin(WEB, world.follower, "member_list")
     world.revoke("web")
     world.wait(100 * MS)
-    world.letter_filter = everything
+    world.message_filter = everything
     assert world.do(ROOT, world.first, "leader_transfer", name=world.follower).ok
     assert is_revoked(world.reply(asked))

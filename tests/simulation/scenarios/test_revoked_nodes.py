@@ -3,7 +3,7 @@
 from dkv.errors import Code
 from dkv.limits import INT_MAX, MS, SECOND
 from dkv.messages.address import Local
-from dkv.messages.messages import Roster
+from dkv.messages.messages import PeerList
 from tests.simulation.scenarios.test_revoked import ROOT, Secured, is_revoked
 from tests.support.intruder import verify
 from tests.support.operator import certificate_of, key_of
@@ -54,10 +54,12 @@ def test_the_peer_port_ignores_a_revoked_key_whose_certificate_is_in_the_folder(
     name = next(each for each in world.names if each != leader)
     revoke(world, leader, name, serial=2)
     member = (name, f"{name}:2380", key_of(name, 1), f"{name}:3000")
-    roster = Roster((member,), certificates=((name, certificate_of(name, 1)),))
-    world.deliver(leader, Local.CONSENSUS, roster)
+    peer_list = PeerList((member,), certificates=((name, certificate_of(name, 1)),))
+    world.deliver(leader, Local.CONSENSUS, peer_list)
     node = world.nodes[name]
-    node.plan = node.plan._replace(roster=roster)  # its messages now come with the revoked key
+    node.plan = node.plan._replace(
+        peer_list=peer_list
+    )  # its messages now come with the revoked key
     world.run(2 * SECOND)
     members = world.manage(leader, "member_list")["members"]
     assert [each["name"] for each in members if not each["alive"]] == [name]

@@ -9,10 +9,10 @@ from typing import NamedTuple
 
 import pytest
 
-from dkv.errors import Code, ExitCode, Fault
+from dkv.errors import Code, ExitCode, FatalError
 from dkv.limits import SECOND, ClusterLimits, LogRetention
 from dkv.messages.entries import Position
-from dkv.messages.messages import Append, Heartbeat, InstallSnapshot, PreVote
+from dkv.messages.messages import AppendEntries, Heartbeat, InstallSnapshot, PreVote
 from tests.support.seeds import seeds
 from tests.support.stores import SimDisk
 from tests.support.world import World, everything
@@ -59,7 +59,7 @@ def refused_with(found: Scene, disk: SimDisk) -> str:
         world.start(victim)
         world.run_until(lambda: world.nodes[victim].ended is not None, 3 * SECOND)
         fault = world.nodes[victim].ended
-        assert isinstance(fault, Fault)
+        assert isinstance(fault, FatalError)
         assert fault.exit_code is ExitCode.STORAGE_FAULT
         words = words or str(fault)
     for name in world.running():
@@ -208,7 +208,7 @@ def test_a_rolled_back_disk_elects_no_leader_with_nodes_that_were_away(seed: int
     world, victim, witness, away, earlier = crowd(seed)
     leader = world.leader() or ""
     heard = away[0]
-    world.peer_filter = lambda _a, b, x: b != heard or not isinstance(x, Append)
+    world.peer_filter = lambda _a, b, x: b != heard or not isinstance(x, AppendEntries)
     world.start(heard)  # it hears heartbeats, but gets no entry
     world.run(3 * SECOND)
     world.crash(heard)
@@ -291,9 +291,11 @@ def test_a_snapshot_does_not_hide_that_a_disk_was_put_back(seed: int) -> None:
     world.nodes[victim].disk = earlier
     sent: set[type] = set()
 
-    def passes(sender: str, to: str, letter: object) -> bool:
-        sent.add(type(letter))
-        return victim not in (sender, to) or not isinstance(letter, Append | Heartbeat | PreVote)
+    def passes(sender: str, to: str, msg: object) -> bool:
+        sent.add(type(msg))
+        return victim not in (sender, to) or not isinstance(
+            msg, AppendEntries | Heartbeat | PreVote
+        )
 
     world.peer_filter = passes
     world.start(victim)

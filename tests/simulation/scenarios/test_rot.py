@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from dkv.errors import ExitCode, Fault
+from dkv.errors import ExitCode, FatalError
 from dkv.limits import SECOND
 from tests.support.seeds import seeds
 from tests.support.stores.disk import LOG, STATE, WATERMARK
@@ -55,7 +55,7 @@ def test_a_damaged_disk_is_refused_at_start(what: str, seed: int) -> None:
     read_all(world, victim, serializable=True)
     ended = world.nodes[victim].ended
     assert (ended is None) == (what in HARMLESS), (what, ended)
-    if isinstance(ended, Fault):
+    if isinstance(ended, FatalError):
         assert ended.exit_code is ExitCode.STORAGE_FAULT
     assert world.put(other, b"more", b"").ok
 
@@ -72,7 +72,9 @@ def test_a_running_node_never_serves_damaged_data(what: str, seed: int) -> None:
     world.restart(victim)
     read_all(world, victim, serializable=True)
     ended = world.nodes[victim].ended
-    assert ended is None or (isinstance(ended, Fault) and ended.exit_code is ExitCode.STORAGE_FAULT)
+    assert ended is None or (
+        isinstance(ended, FatalError) and ended.exit_code is ExitCode.STORAGE_FAULT
+    )
     assert world.put(other, b"and more", b"").ok
 
 
@@ -85,7 +87,7 @@ def test_a_node_ends_at_a_failing_sync_and_can_be_started_again(part: str, done:
     assert world.put(other, b"more", b"").ok
     world.run_until(lambda: world.nodes[victim].ended is not None)
     ended = world.nodes[victim].ended
-    assert isinstance(ended, Fault)
+    assert isinstance(ended, FatalError)
     assert ended.exit_code is ExitCode.DISK_UNWRITABLE
     world.start(victim)
     world.run_until(lambda: world.is_serving(victim))

@@ -1,7 +1,7 @@
 """What a node tells its log and its clients about whether it serves."""
 
 from dkv.limits import MS, SECOND
-from dkv.messages.messages import PreVoted
+from dkv.messages.messages import PreVoteResponse
 from tests.support.world import World, everything
 
 
@@ -64,7 +64,7 @@ def test_a_node_that_has_served_keeps_a_write_until_the_election_has_ended() -> 
     world = World(seed=6)
     leader = world.serve()
     other = next(name for name in world.names if name != leader)
-    world.peer_filter = lambda _a, _b, letter: not isinstance(letter, PreVoted)
+    world.peer_filter = lambda _a, _b, msg: not isinstance(msg, PreVoteResponse)
     world.crash(leader)
     world.run_until(lambda: world.nodes[other].raft.role.leader is None)
     world.run(MS)

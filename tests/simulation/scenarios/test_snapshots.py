@@ -10,7 +10,7 @@ from dkv.kv.steps import StepSizes
 from dkv.limits import MS, SECOND, LogRetention
 from dkv.messages.address import Local
 from dkv.messages.codec import unseal
-from dkv.messages.messages import Append, Chunk
+from dkv.messages.messages import AppendEntries, Chunk
 from tests.support.plans import changed
 from tests.support.seeds import seeds
 from tests.support.stores import Fuse
@@ -69,14 +69,14 @@ def begins(world: World, lagging: str, chunks: int) -> None:
     machine = world.nodes[lagging].actors.machine  # type: ignore[union-attr]
     seen: list[Chunk] = []
 
-    def count(_name: str, _actor: object, letter: object) -> bool:
-        if isinstance(letter, Chunk):
-            seen.append(letter)
+    def count(_name: str, _actor: object, msg: object) -> bool:
+        if isinstance(msg, Chunk):
+            seen.append(msg)
         return True
 
-    world.letter_filter = count
+    world.message_filter = count
     world.run_until(lambda: len(seen) >= chunks)
-    world.letter_filter = everything
+    world.message_filter = everything
     assert machine._receiver.store is not None
 
 
@@ -84,9 +84,9 @@ def chunks_from_now(world: World) -> list[int]:
     """Return a list that will get the row of every chunk: the one after which it continues."""
     rows: list[int] = []
 
-    def look(_sender: str, _receiver: str, letter: object) -> bool:
-        if isinstance(letter, Chunk):
-            rows.append(letter.version_id)
+    def look(_sender: str, _receiver: str, msg: object) -> bool:
+        if isinstance(msg, Chunk):
+            rows.append(msg.version_id)
         return True
 
     world.peer_filter = look
@@ -228,7 +228,7 @@ def test_a_receivers_own_proposal_is_answered_although_it_never_applied_the_entr
     lagging = next(n for n in world.names if n != leader)
     session = world.open_session(lagging)
     world.run(SECOND)
-    world.peer_filter = lambda _a, to, x: not (to == lagging and isinstance(x, Append))
+    world.peer_filter = lambda _a, to, x: not (to == lagging and isinstance(x, AppendEntries))
     place = {"session": session, "first": 1, "lowest": 1, "ttl_ms": 60_000}
     asked = world.ask(lagging, "put", place, key=b"once", value=b"1")
     write(world, leader, 40)

@@ -30,7 +30,7 @@ from dkv.messages.messages import (
 from dkv.protocol.frames import Op
 from dkv.protocol.operations import operation
 from dkv.release import THIS
-from dkv_actors.state_machine.state_machine import Machine
+from dkv_actors.state_machine.state_machine import StateMachine
 from dkv_actors.storage.chunks import chunk_checksum
 from dkv_actors.storage.state_db import SqliteStateStore
 from tests.support.seeds import seeds
@@ -42,12 +42,14 @@ CONSTANT_BYTES = 48 * KIB  # the tables' first pages, and the tombstones of the 
 class Solo:
     """A state machine on state.db. Like a leader, it appends the compactions that it proposes."""
 
-    def __init__(self, folder: Path, quota: int = 0) -> None:
+    def __init__(self, directory: Path, quota: int = 0) -> None:
         self.logged: list[str] = []  # the levels of the lines about the quota
-        self.store = SqliteStateStore(folder / "state.db", 7)
+        self.store = SqliteStateStore(directory / "state.db", 7)
         self.state = State(self.store, ClusterLimits())
         policy = Policy(quota=quota)
-        self._machine = Machine(self.state, MemoryStores(SimDisk()), "n1", 1, Counters(), policy)
+        self._machine = StateMachine(
+            self.state, MemoryStores(SimDisk()), "n1", 1, Counters(), policy
+        )
         self.now_us = self.state.tick * MS
         self.is_full = False
         self._turn()
@@ -57,15 +59,15 @@ class Solo:
     def _turn(self, *letters: Any) -> None:
         out = self._machine.handle(list(letters), Instant(self.now_us, 0))
         self.store.settle(wait=True)
-        for _to, letter in out:
-            match letter:
+        for _to, msg in out:
+            match msg:
                 case Durable(is_full=is_full):
                     self.is_full = is_full
                 case LogLine(level, "quota"):
                     self.logged.append(level)
-        for _to, letter in out:
-            if isinstance(letter, Durable) and letter.compaction:
-                self.enter(Kind.COMMANDS, pack_batch("", 0, 0, letter.compaction))
+        for _to, msg in out:
+            if isinstance(msg, Durable) and msg.compaction:
+                self.enter(Kind.COMMANDS, pack_batch("", 0, 0, msg.compaction))
         if self._machine._commits.under_way:
             self._turn(StateCommitted())
         elif self._machine.deadline == 0:
@@ -131,8 +133,8 @@ def space_follows_live_data(seed: int) -> None:
             if dice.random() < 0.3:
                 dice.choice((solo.rest, solo.compact))()
 
-    with TemporaryDirectory() as folder:
-        solo = Solo(Path(folder))
+    with TemporaryDirectory() as directory:
+        solo = Solo(Path(directory))
         try:
             solo.do(operation("grant", lease=1, ttl_ms=3_600_000))
             keys = [b"k/%d" % number for number in range(count)]
@@ -149,12 +151,12 @@ def space_follows_live_data(seed: int) -> None:
             solo.check_space(live_bytes(values))
         finally:
             solo.stop()
-        check_content(Path(folder), values)
+        check_content(Path(directory), values)
 
 
-def check_content(folder: Path, values: dict[bytes, bytes]) -> None:
+def check_content(directory: Path, values: dict[bytes, bytes]) -> None:
     """The file passes the startup check, and has these values and no others."""
-    solo = Solo(folder)
+    solo = Solo(directory)
     found = solo.store.scan(0, 2**40)
     solo.stop()
     assert {key: value for _row, key, value, *_ in found if value is not None} == values
@@ -214,8 +216,8 @@ def test_a_file_with_thin_chunks_is_mended_without_any_entry(tmp_path: Path) -> 
     check_content(tmp_path, values)
 
 
-def commit_meta(folder: Path, meta: Meta) -> None:
-    store = SqliteStateStore(folder / "state.db", meta.disk)
+def commit_meta(directory: Path, meta: Meta) -> None:
+    store = SqliteStateStore(directory / "state.db", meta.disk)
     store.commit(meta, (), ())
     store.close()
 

@@ -4,7 +4,7 @@ If it said `unsupported`, clients would give up their watches and locks whenever
 """
 
 from dkv.limits import SECOND
-from dkv.messages.messages import Append
+from dkv.messages.messages import AppendEntries
 from tests.support.next_release import NEXT
 from tests.support.world import World
 
@@ -32,7 +32,7 @@ def test_a_node_that_has_missed_an_upgrade_does_not_call_new_operations_unsuppor
     world.manage(world.serve(), "leader_transfer", name="n1")
     world.run(SECOND)
     assert code_at("n2") == "unsupported"
-    world.peer_filter = lambda _sender, to, letter: (to, type(letter)) != ("n2", Append)
+    world.peer_filter = lambda _sender, to, msg: (to, type(msg)) != ("n2", AppendEntries)
     world.reinstall("n3", NEXT)
     world.run(3 * SECOND)
     assert (code_at("n1"), code_at("n2")) == ("ok", "not_ready")

@@ -5,7 +5,7 @@ from cProfile import Profile
 
 from dkv.kv.answer import pack_answer
 from dkv.limits import KIB, MIB, MS, SECOND, WATCHES_OF_A_CLIENT_MAX
-from dkv.messages.messages import LeaderHeard, ReadAnswered
+from dkv.messages.messages import LeaderHeard, ReadResponse
 from dkv.protocol.operations import end_of_prefix, operation
 from dkv.release import THIRD_LEVEL, Release
 from tests.simulation.scenarios.test_compaction import is_swept
@@ -230,7 +230,7 @@ def test_a_client_that_reads_nothing_gets_no_more_events() -> None:
     front.handle(LeaderHeard(1))
     front.send(operation("watch", revision=1))
     Pipe(front.gateway.unsent, b"c1").post(9 * MIB)
-    front.handle(ReadAnswered(front.inside[0].batch, (0,), (pack_answer(1, (bytes(MIB),)),)))
+    front.handle(ReadResponse(front.inside[0].batch, (0,), (pack_answer(1, (bytes(MIB),)),)))
     assert front.codes() == ["busy"]
 
 

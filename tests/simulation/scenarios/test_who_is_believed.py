@@ -6,22 +6,22 @@ from typing import Any
 import pytest
 
 from dkv.cluster.admin_requests import AdminRequest, pack_request
-from dkv.errors import Code, ExitCode, Fault
+from dkv.errors import Code, ExitCode, FatalError
 from dkv.limits import MS, SECOND
 from dkv.messages.address import Local, Peer
 from dkv.messages.codec import seal, unseal
 from dkv.messages.messages import (
-    Append,
-    Appended,
-    AskLeader,
+    AdminCall,
+    AppendAccepted,
+    AppendEntries,
     DiskMember,
     DiskReplaced,
     FromPeer,
     Heartbeat,
     Hello,
+    PeerList,
     ReadIndex,
     Removed,
-    Roster,
 )
 from dkv.raft.configuration import MemberRecord
 from dkv.release import THIS
@@ -33,7 +33,7 @@ from tests.support.world import World, everything
 
 def ending_of(world: World, name: str) -> ExitCode | None:
     ended = world.nodes[name].ended
-    return ended.exit_code if isinstance(ended, Fault) else None
+    return ended.exit_code if isinstance(ended, FatalError) else None
 
 
 def lies_change_nothing(world: World, *names: str, keys: tuple[MemberRecord, ...] = ()) -> None:
@@ -100,7 +100,7 @@ def test_a_leader_being_removed_ignores_a_thief_with_a_replaced_nodes_key(seed: 
     leader = world.serve()
     lost = next(n for n in world.names if n != leader)
     replace(world, leader, lost)
-    world.peer_filter = lambda _a, b, x: b != leader or not isinstance(x, Appended)
+    world.peer_filter = lambda _a, b, x: b != leader or not isinstance(x, AppendAccepted)
     raft = world.nodes[leader].raft
     removal = world.ask_leader(leader, "member_remove", name=leader)
     world.run_until(lambda: raft.config.record(leader) is None)
@@ -143,12 +143,13 @@ def renew_key(world: World, leader: str, name: str) -> None:
     """Its files were replaced, and it was told to read them again, as were the others."""
     for node in world.nodes.values():
         members = tuple(
-            (n, p, key_of(n, 1) if n == name else k, c) for n, p, k, c in node.plan.roster.members
+            (n, p, key_of(n, 1) if n == name else k, c)
+            for n, p, k, c in node.plan.peer_list.members
         )
-        texts = {**dict(node.plan.roster.certificates), name: certificate_of(name, 1)}
-        roster = Roster(members, certificates=tuple(texts.items()))
-        node.plan = node.plan._replace(roster=roster)
-        world.deliver(node.name, Local.CONSENSUS, roster)
+        texts = {**dict(node.plan.peer_list.certificates), name: certificate_of(name, 1)}
+        peer_list = PeerList(members, certificates=tuple(texts.items()))
+        node.plan = node.plan._replace(peer_list=peer_list)
+        world.deliver(node.name, Local.CONSENSUS, peer_list)
     world.run_until(lambda: record_of(world, leader, name).key == key_of(name, 1))
 
 
@@ -208,7 +209,7 @@ def test_an_older_certificate_of_the_same_key_states_an_address_and_stays_the_ol
     older = certificate_of(name, -1)
     fields = {"name": name, "disk": before.disk, **THIEFS}
     question = pack_request(AdminRequest("join", fields, name, before.key, older))
-    world.deliver(leader, Local.CONSENSUS, AskLeader(1, 5_000, 0, question))
+    world.deliver(leader, Local.CONSENSUS, AdminCall(1, 5_000, 0, question))
     world.run_until(lambda: record_of(world, leader, name).peer == "thief:1")
     assert record_of(world, leader, name).certificate == before.certificate
 
@@ -317,7 +318,7 @@ def test_a_thiefs_claims_about_members_are_forgotten_with_it() -> None:
     world.run(SECOND)
     for name in (leader, other):
         raft = world.nodes[name].raft
-        assert "thief" not in str(world.nodes[name].address_book.roster(raft.config))
+        assert "thief" not in str(world.nodes[name].address_book.peer_list(raft.config))
     lies_change_nothing(world, leader, other, keys=lies)
 
 
@@ -364,7 +365,7 @@ def test_a_thief_cannot_hide_a_leader_that_joined_meanwhile(seed: int) -> None:
     world.run_until(lambda: world.is_serving(away), 5 * SECOND)
     known = world.nodes[away].address_book
     world.run(SECOND)
-    assert "thief" not in str(known.roster(world.nodes[away].raft.config))
+    assert "thief" not in str(known.peer_list(world.nodes[away].raft.config))
 
 
 def test_claims_about_members_are_not_passed_on() -> None:
@@ -378,24 +379,24 @@ def test_claims_about_members_are_not_passed_on() -> None:
     world.run(SECOND)
     node = world.nodes[alone]
     known = node.address_book
-    assert "thief" in str(known.roster(node.raft.config))
-    roster = node.actors.gateway._local_requests.roster  # type: ignore[union-attr]
-    assert "thief" not in str((known.introduce(node.raft.config), roster))
+    assert "thief" in str(known.peer_list(node.raft.config))
+    peer_list = node.actors.gateway._local_requests.peer_list  # type: ignore[union-attr]
+    assert "thief" not in str((known.introduce(node.raft.config), peer_list))
     world.heal()
     world.run_until(lambda: world.is_serving(alone))
     world.run(SECOND)
-    assert "thief" not in str(known.roster(node.raft.config))
+    assert "thief" not in str(known.peer_list(node.raft.config))
 
 
-def as_somebody(frame: FromPeer, seat: MemberRecord, letter: Any) -> FromPeer:
+def as_somebody(frame: FromPeer, seat: MemberRecord, msg: Any) -> FromPeer:
     """Return a letter of the same thief under the name, disk and key of a member it introduced."""
     envelope, _letters = unseal(frame.frame)
-    return FromPeer(seat.key, seal(envelope._replace(name=seat.name, disk=seat.disk), [letter]))
+    return FromPeer(seat.key, seal(envelope._replace(name=seat.name, disk=seat.disk), [msg]))
 
 
-@pytest.mark.parametrize("letter", [Removed(2**40), DiskReplaced(opened=True)])
+@pytest.mark.parametrize("msg", [Removed(2**40), DiskReplaced(opened=True)])
 def test_a_thief_counts_once_however_many_members_it_introduces(
-    letter: Removed | DiskReplaced,
+    msg: Removed | DiskReplaced,
 ) -> None:
     """Otherwise one stolen key could end every node, because a majority would say so."""
     world = World(seed=6, names=[f"n{i}" for i in range(1, 6)])
@@ -406,7 +407,7 @@ def test_a_thief_counts_once_however_many_members_it_introduces(
     world.deliver(target, Local.CONSENSUS, frame)
     for seat in lies:
         for disk in (seat.disk, 7):
-            lie = as_somebody(frame, seat._replace(disk=disk), letter)
+            lie = as_somebody(frame, seat._replace(disk=disk), msg)
             envelope, letters = unseal(lie.frame)
             world.deliver(target, Local.CONSENSUS, lie)
             other = seal(envelope._replace(formed=b"another formation"), letters)
@@ -431,7 +432,7 @@ def test_a_thief_completes_no_majority_for_an_isolated_leader() -> None:
     world.deliver(leader, Local.CONSENSUS, frame)
     for seat in lies:
         last = raft.tail.last
-        acknowledged = Appended(raft.term, last.index, last.checksum)
+        acknowledged = AppendAccepted(raft.term, last.index, last.checksum)
         world.deliver(leader, Local.CONSENSUS, as_somebody(frame, seat, acknowledged))
     world.run(100 * MS)
     assert raft.commit == commit
@@ -453,7 +454,7 @@ def test_addresses_announced_by_a_thiefs_friend_are_forgotten_with_the_thief() -
     assert not isinstance(world.manage(leader, "member_remove", name=victim), Code)
     world.run(SECOND)
     raft = world.nodes[target].raft
-    assert "thief" not in str(world.nodes[target].address_book.roster(raft.config))
+    assert "thief" not in str(world.nodes[target].address_book.peer_list(raft.config))
 
 
 # -- a copy of a node ----------------------------------------------------------------------------
@@ -537,7 +538,7 @@ def test_the_remaining_one_of_two_members_is_a_majority() -> None:
     world = World(seed=4, names=("n1", "n2"))
     leader = world.serve()
     gone = next(n for n in world.names if n != leader)
-    world.peer_filter = lambda _a, b, x: b != gone or not isinstance(x, Append | Removed)
+    world.peer_filter = lambda _a, b, x: b != gone or not isinstance(x, AppendEntries | Removed)
     assert not isinstance(world.manage(leader, "member_remove", name=gone), Code)
     world.restart(gone)
     world.run(3 * SECOND)
@@ -572,5 +573,5 @@ def test_a_stolen_key_of_a_current_member_can_remove_another_member() -> None:
     stolen, victim = (name for name in world.names if name != leader)
     request = pack_request(AdminRequest("member_remove", {"name": victim, "force": True}, "thief"))
     envelope, _messages = unseal(introduction(world, stolen, leader).frame)
-    world.receive(stolen, leader, seal(envelope, [AskLeader(0, 5_000, 2**40, request)]))
+    world.receive(stolen, leader, seal(envelope, [AdminCall(0, 5_000, 2**40, request)]))
     world.run_until(lambda: ending_of(world, victim) is ExitCode.REMOVED)

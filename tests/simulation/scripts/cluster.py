@@ -11,7 +11,7 @@ from dkv.limits import RETENTION, ClusterLimits, LogRetention, Timing
 from dkv.messages import messages
 from dkv.messages.address import Local
 from dkv.messages.codec import seal, unseal
-from dkv.messages.messages import APPEND_BYTES_MAX, PreVote, Write
+from dkv.messages.messages import APPEND_BYTES_MAX, Persist, PreVote
 from dkv.protocol.frames import Op
 from tests.support.outcome import Outcome
 from tests.support.world import World
@@ -22,7 +22,7 @@ KINDS = {name: kind for name, kind in vars(messages).items() if hasattr(kind, "_
 class Spoken(NamedTuple):
     sender: str
     receiver: str
-    letter: Any
+    msg: Any
 
 
 class Rule(NamedTuple):
@@ -33,9 +33,9 @@ class Rule(NamedTuple):
     senders: frozenset[str]
     receivers: frozenset[str]
 
-    def meets(self, sender: str, receiver: str, letter: Any) -> bool:
+    def meets(self, sender: str, receiver: str, msg: Any) -> bool:
         return (
-            (not self.kinds or isinstance(letter, self.kinds))
+            (not self.kinds or isinstance(msg, self.kinds))
             and (not self.senders or sender in self.senders)
             and (not self.receivers or receiver in self.receivers)
         )
@@ -121,7 +121,7 @@ class ScriptCluster:
             append_bytes=append_bytes,
         )
         self.world.peer_filter = self._passes
-        self.world.letter_filter = self._reaches
+        self.world.message_filter = self._reaches
         self.rules: list[Rule] = []
         self.spoken: list[Spoken] = []
         self.candidates: frozenset[str] = frozenset(names)
@@ -146,10 +146,10 @@ class ScriptCluster:
                     yield Answered(asked, op, answers[key], answers.when[key])
 
     # -- letters between nodes -------------------------------------------------------------------
-    def _passes(self, sender: str, receiver: str, letter: Any) -> bool:
-        spoken = Spoken(sender, receiver, letter)
+    def _passes(self, sender: str, receiver: str, msg: Any) -> bool:
+        spoken = Spoken(sender, receiver, msg)
         self.spoken.append(spoken)
-        if isinstance(letter, PreVote) and sender not in self.candidates:
+        if isinstance(msg, PreVote) and sender not in self.candidates:
             self._lost.append(spoken)
             return False
         for rule in self.rules:
@@ -165,11 +165,11 @@ class ScriptCluster:
         left = []
         for sender, receiver, frame in self.world.held:
             envelope, letters = unseal(frame)
-            for letter in letters:
-                one = (sender, receiver, seal(envelope, [letter]))
-                if Spoken(sender, receiver, letter) in self._lost:
+            for msg in letters:
+                one = (sender, receiver, seal(envelope, [msg]))
+                if Spoken(sender, receiver, msg) in self._lost:
                     continue
-                (taken if rule.meets(sender, receiver, letter) else left).append(one)
+                (taken if rule.meets(sender, receiver, msg) else left).append(one)
         self.world.held[:] = left
         self._lost.clear()
         return taken
@@ -180,11 +180,11 @@ class ScriptCluster:
             self.world.receive(sender, receiver, frame)
 
     # -- letters inside a node -------------------------------------------------------------------
-    def _reaches(self, name: str, actor: Local, letter: Any) -> bool:
+    def _reaches(self, name: str, actor: Local, msg: Any) -> bool:
         held = self.stuck.get(name)
         if held is None or self._letting or actor is not Local.LOG:
             return True
-        held.append(letter)
+        held.append(msg)
         return False
 
     def stick(self, name: str) -> None:
@@ -197,10 +197,10 @@ class ScriptCluster:
         held = self.stuck.get(name, [])
         self._letting = True
         while held and writes != 0:
-            letter = held.pop(0)
-            if writes is not None and isinstance(letter, Write):
+            msg = held.pop(0)
+            if writes is not None and isinstance(msg, Persist):
                 writes -= 1
-            self.world.deliver(name, Local.LOG, letter)
+            self.world.deliver(name, Local.LOG, msg)
         self._letting = False
         if writes is None:
             self.stuck.pop(name, None)

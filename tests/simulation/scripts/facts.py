@@ -2,7 +2,7 @@
 
 n1 n2: follower, term 2, last 7/2, commit 7     one node, several, or `all`
 n1: match n2 >= 7, next n3 8, commit same       of a leader; `same`, `+1`: since `remember`
-letter Append from n1 to n2: yes                since the stanza began; also `no`, `<= 7`
+letter AppendEntries from n1 to n2: yes                since the stanza began; also `no`, `<= 7`
 p1: ok | unanswered | change_pending | ...      an admin request
 w1: ok | unanswered | value v | not applied | unknown | no_leader ...    a client's request
 equal n1 n2                                     these nodes have the same log and state
@@ -153,7 +153,7 @@ def _letters(cluster: ScriptCluster, words: list[str], expected: str) -> str | N
     empty = words[0] in ("granted", "empty", "full")
     which = words.pop(0) if empty else ""
     rule = rule_of(cluster, words)
-    count = sum(rule.meets(*s) and _is(which, s.letter) for s in cluster.spoken)
+    count = sum(rule.meets(*s) and _is(which, s.msg) for s in cluster.spoken)
     if expected in ("yes", "no"):
         holds = (count > 0) is (expected == "yes")
     else:
@@ -161,14 +161,14 @@ def _letters(cluster: ScriptCluster, words: list[str], expected: str) -> str | N
     return None if holds else f"there were {count} of them"
 
 
-def _is(which: str, letter: Any) -> bool:
+def _is(which: str, msg: Any) -> bool:
     match which:
         case "granted":
-            return bool(letter.granted)
+            return bool(msg.granted)
         case "empty":
-            return not letter.entries
+            return not msg.entries
         case "full":
-            return bool(letter.entries)
+            return bool(msg.entries)
     return True
 
 

@@ -204,7 +204,7 @@ class Interpreter:
         self._world.heal()
 
     def hold(self, *words: str) -> None:
-        """`hold Append from n1 to n2,n3`: hold these letters back until they are released."""
+        """`hold AppendEntries from n1 to n2,n3`: hold these letters back until they are released."""
         self.cluster.rules.append(rule_of(self.cluster, list(words)))
 
     def drop(self, *words: str) -> None:
@@ -215,7 +215,7 @@ class Interpreter:
         self.cluster.rules.clear()
 
     def release(self, *words: str) -> None:
-        """`release Append from n1 reversed twice`: deliver held letters, even across a cut."""
+        """`release AppendEntries from n1 reversed twice`: deliver held letters, even across a cut."""
         kept = [w for w in words if w not in ("reversed", "twice")]
         frames = self.cluster.take_held(rule_of(self.cluster, kept))
         if "reversed" in words:

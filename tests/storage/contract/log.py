@@ -52,16 +52,16 @@ class LogPair:
         self._lives = 0
         self._kinds = memory, real
         self._disk = SimDisk()
-        self._folder = place / "0"
-        self._folder.mkdir()
+        self._directory = place / "0"
+        self._directory.mkdir()
         self._open()
 
     def _open(self) -> None:
         memory, real = self._kinds
-        self.memory, self.real = memory(self._disk), real(self._folder / "log.db")
+        self.memory, self.real = memory(self._disk), real(self._directory / "log.db")
         self.watermark_stores = (
             MemoryWatermarkStore(self._disk),
-            FileWatermarkStore(self._folder / "watermark"),
+            FileWatermarkStore(self._directory / "watermark"),
         )
 
     def end(self) -> None:
@@ -176,11 +176,11 @@ class LogPair:
     def _kill(self, _dice: Random) -> None:
         """Leave the files as a killed process does, with their WAL."""
         self._lives += 1
-        folder = self._place / str(self._lives)
-        shutil.copytree(self._folder, folder)
+        directory = self._place / str(self._lives)
+        shutil.copytree(self._directory, directory)
         self.end()
-        shutil.rmtree(self._folder)
-        self._folder = folder
+        shutil.rmtree(self._directory)
+        self._directory = directory
         self._disk.lose_unsynced()
         self._open()
 

@@ -70,13 +70,13 @@ class StatePair:
         self._lives = 0
         self._kinds = memory, real
         self._disk = SimDisk()
-        self._folder = place / "0"
-        self._folder.mkdir()
+        self._directory = place / "0"
+        self._directory.mkdir()
         self._open()
 
     def _open(self) -> None:
         memory, real = self._kinds
-        self.memory, self.real = memory(self._disk, DISK), real(self._folder / "state.db", DISK)
+        self.memory, self.real = memory(self._disk, DISK), real(self._directory / "state.db", DISK)
         self.both("load", lambda table: _scanned(table.load))
 
     def end(self) -> None:
@@ -175,11 +175,11 @@ class StatePair:
         """Leave the files as a killed process does, with their WAL."""
         self._settle(_dice)
         self._lives += 1
-        folder = self._place / str(self._lives)
-        shutil.copytree(self._folder, folder)
+        directory = self._place / str(self._lives)
+        shutil.copytree(self._directory, directory)
         self.end()
-        shutil.rmtree(self._folder)
-        self._folder = folder
+        shutil.rmtree(self._directory)
+        self._directory = directory
         self._disk.lose_unsynced()
         self._open()
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple, Protocol
 
-from dkv.errors import Fault
+from dkv.errors import FatalError
 
 
 class Step(NamedTuple):
@@ -40,7 +40,7 @@ def outcome(call: Callable[[], Any]) -> Any:
     """Return the result of a call in a form that both sides share. A fault becomes its ending."""
     try:
         return call()
-    except Fault as fault:
+    except FatalError as fault:
         return ("fault", fault.exit_code)
     except Exception as error:
         raise Difference(f"it raised {error!r}") from error
@@ -58,7 +58,7 @@ def script(seed: int, weights: dict[str, int], length: int) -> list[Step]:
 
 
 @contextmanager
-def folder() -> Iterator[Path]:
+def directory() -> Iterator[Path]:
     """Create a folder, in memory if possible: the test decides about crashes, not this disk."""
     memory = Path("/dev/shm")
     with tempfile.TemporaryDirectory(dir=memory if memory.is_dir() else None) as found:
@@ -67,7 +67,7 @@ def folder() -> Iterator[Path]:
 
 def play(make: Make, steps: list[Step]) -> str:
     """Run the steps, and describe the first difference. The text is empty if there is none."""
-    with folder() as place:
+    with directory() as place:
         pair = make(place)
         number = 0
         try:

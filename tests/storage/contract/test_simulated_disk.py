@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from dkv.errors import ExitCode, Fault
+from dkv.errors import ExitCode, FatalError
 from dkv.ids import ClusterSeed
 from dkv.kv.store import Meta
 from dkv.kv.version import Version, id_at
@@ -141,7 +141,7 @@ def test_an_image_equals_the_disk_after_a_power_cut_and_can_be_restored() -> Non
 def test_a_failed_sync_may_have_written_the_data(part: str, done: bool) -> None:
     disk = made()
     disk.fail_sync(part, done=done)
-    with pytest.raises((DiskError, Fault)):
+    with pytest.raises((DiskError, FatalError)):
         turn(disk)
     disk.lose_unsynced()
     entry, term, watermark = found(disk)
@@ -166,7 +166,7 @@ def test_every_write_to_a_full_disk_fails_with_that_reason() -> None:
             ExitCode.DISK_UNWRITABLE,
             True,
         )
-    with pytest.raises(Fault, match="the disk is full"):
+    with pytest.raises(FatalError, match="the disk is full"):
         MemoryWatermarkStore(disk).write(SEEN)
     disk.full = False
     turn(disk)
@@ -180,10 +180,10 @@ def test_damage_stays_in_its_files() -> None:
     rotten = disk.copy()
     disk.roll_back(image, (LOG,))
     assert MemoryLogStore(disk).hard() == HARD
-    with pytest.raises(Fault, match="meta"):
+    with pytest.raises(FatalError, match="meta"):
         MemoryStateStore(disk, 7)
     disk.roll_back(image)
     MemoryStateStore(disk, 7)
     disk.roll_back(rotten, (LOG,))
-    with pytest.raises(Fault, match="term and vote"):
+    with pytest.raises(FatalError, match="term and vote"):
         MemoryLogStore(disk).hard()

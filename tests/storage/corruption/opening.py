@@ -12,14 +12,14 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any
 
-from dkv.errors import Fault, Misconfigured
+from dkv.errors import FatalError, Misconfigured
 from dkv.kv.compaction import compact
 from dkv.kv.store import Store
 from dkv.kv.version import VersionTuple
 from dkv.limits import NEVER_US
 from dkv.messages.address import Instant, Local, Peer
 from dkv.messages.entries import NO_CERTIFICATE, Entry, position_of
-from dkv.messages.messages import Apply, DeclareDataLost, Heartbeat, Read, ReadAnswered
+from dkv.messages.messages import Apply, DeclareDataLost, Heartbeat, Read, ReadResponse
 from dkv.packing import pack, unpack_fast
 from dkv.protocol.operations import operation
 from dkv.raft import handlers, turn
@@ -56,25 +56,25 @@ class Wrong(Exception):
 def verdict(place: Path, origin: Origin, files: Files) -> tuple[str, str]:
     """Return how the start went, and what the node said. Raises `Wrong` if the node failed the
     test."""
-    folder = place / "damaged"
-    folder.mkdir()
-    write(folder, files)
+    directory = place / "damaged"
+    directory.mkdir()
+    write(directory, files)
     try:
         with ExitStack() as open_files:
             vouched = files.get("watermark") == origin.files["watermark"]
-            return _judge(folder, origin, open_files, vouched=vouched)
+            return _judge(directory, origin, open_files, vouched=vouched)
     finally:
-        shutil.rmtree(folder)
+        shutil.rmtree(directory)
 
 
 def _judge(
-    folder: Path, origin: Origin, open_files: ExitStack, *, vouched: bool
+    directory: Path, origin: Origin, open_files: ExitStack, *, vouched: bool
 ) -> tuple[str, str]:
     try:
-        node = Node(folder, open_files)
+        node = Node(directory, open_files)
         node.serve(origin)
         node.sweep(origin)
-    except (Fault, Misconfigured) as fault:
+    except (FatalError, Misconfigured) as fault:
         return REFUSED, f"{fault.exit_code.name}: {fault}"
     short = node.compare_promise(origin)
     if short:
@@ -86,18 +86,23 @@ def _judge(
 
 
 class Node:
-    def __init__(self, folder: Path, open_files: ExitStack) -> None:
-        directory = DataDirectory(folder)
-        open_files.callback(directory.close)
-        self.log_store = directory.log_store()
+    def __init__(self, directory: Path, open_files: ExitStack) -> None:
+        data_directory = DataDirectory(directory)
+        open_files.callback(data_directory.close)
+        self.log_store = data_directory.log_store()
         open_files.callback(self.log_store._db.close, orderly=False)
-        self.watermark_store = directory.watermark_store()
+        self.watermark_store = data_directory.watermark_store()
         open_files.callback(self.watermark_store.close)
-        self._directory = directory
+        self._directory = data_directory
         self._open_files = open_files
         margin = MemoryDiskSpace(SimDisk())
         self.actors = assemble(
-            plan_of(folder), self.log_store, self.watermark_store, margin, self._stores(), Random(1)
+            plan_of(directory),
+            self.log_store,
+            self.watermark_store,
+            margin,
+            self._stores(),
+            Random(1),
         )
 
     def _stores(self) -> Any:
@@ -130,13 +135,13 @@ class Node:
         ]
         while batch or self.actors.machine.deadline == 0:
             out = self.actors.machine.handle(batch, _NOW)
-            for _to, letter in out:
-                if isinstance(letter, ReadAnswered) and reached >= origin.handed:
-                    self._compare_answer(origin, letter, reads)
+            for _to, msg in out:
+                if isinstance(msg, ReadResponse) and reached >= origin.handed:
+                    self._compare_answer(origin, msg, reads)
             batch = []
 
     @staticmethod
-    def _compare_answer(origin: Origin, found: ReadAnswered, reads: tuple[bytes, ...]) -> None:
+    def _compare_answer(origin: Origin, found: ReadResponse, reads: tuple[bytes, ...]) -> None:
         for position, answer in zip(found.places, found.answers, strict=True):
             reading = OpenRead(origin.history.model, unpack_fast(reads[position], use_list=False))
             expected = next(x for x in iter(reading.step, 0) if x is not None)
@@ -213,7 +218,7 @@ class Node:
             raise Wrong(f"the log has {short}, and the leader's match does not tell")
         try:
             self.actors.log.handle(letters, _NOW)
-        except Fault as fault:
+        except FatalError as fault:
             return f"{fault.exit_code.name}: {fault}"
         raise Wrong("a log that was declared lost continues")
 

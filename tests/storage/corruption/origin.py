@@ -12,7 +12,7 @@ from typing import NamedTuple
 import msgpack
 
 from dkv.limits import MS
-from dkv.messages.messages import Apply, Stop, Write
+from dkv.messages.messages import Apply, Persist, Stop
 from dkv_actors.log.log import CHORES_US
 from tests.storage.crash.history import History
 from tests.storage.crash.marks import Applying, unpack
@@ -35,13 +35,13 @@ class Origin(NamedTuple):
 
 def make(place: Path, seed: int, kind: str) -> Origin:
     with tempfile.TemporaryDirectory(dir=place) as found:
-        folder = Path(found)
-        life = Life(folder, seed, 1)
+        directory = Path(found)
+        life = Life(directory, seed, 1)
         life.begin()
         life.machine_turn()
         for _ in range(_TURNS):
             life.turn()
-        older = read(folder)
+        older = read(directory)
         for _ in range(_TURNS):
             life.turn()
         if kind != "hasty":
@@ -49,8 +49,8 @@ def make(place: Path, seed: int, kind: str) -> Origin:
         if kind == "stopped":
             life.machine_turn(Stop())
             life.log.handle([Stop()], life.instant())
-        files = read(folder)
-        history, handed = _history(folder / "marks")
+        files = read(directory)
+        history, handed = _history(directory / "marks")
         life.abandon()
     return Origin(f"{kind} {seed}", files, older, history, handed)
 
@@ -63,7 +63,7 @@ def _settle(life: Life) -> None:
         life.mark(Applying(entries))
         life.machine_turn(Apply(entries))
     life.number += 1
-    life.log_turn(Write(life.number, 0, (), life.term, life.vote, life.commit, ()))
+    life.log_turn(Persist(life.number, 0, (), life.term, life.vote, life.commit, ()))
     life.now_us += 2 * CHORES_US + 100 * MS
     life.log_turn()
 
@@ -81,10 +81,10 @@ def _history(marks: Path) -> tuple[History, int]:
     return history, handed
 
 
-def read(folder: Path) -> Files:
-    return {name: (folder / name).read_bytes() for name in FILES if (folder / name).exists()}
+def read(directory: Path) -> Files:
+    return {name: (directory / name).read_bytes() for name in FILES if (directory / name).exists()}
 
 
-def write(folder: Path, files: Files) -> None:
+def write(directory: Path, files: Files) -> None:
     for name, content in files.items():
-        (folder / name).write_bytes(content)
+        (directory / name).write_bytes(content)

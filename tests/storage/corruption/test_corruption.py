@@ -15,7 +15,7 @@ from random import Random
 
 import pytest
 
-from tests.storage.contract.steps import folder
+from tests.storage.contract.steps import directory
 from tests.storage.corruption.damage import damage
 from tests.storage.corruption.opening import REFUSED, REFUSED_BY_MATCH, STARTED, Wrong, verdict
 from tests.storage.corruption.origin import KINDS, Files, Origin, make
@@ -28,7 +28,7 @@ REASONS = {"STORAGE_FAULT", "WRONG_DIRECTORY", "NEWER_NEEDED", "DISK_UNWRITABLE"
 
 @pytest.fixture(scope="module")
 def place() -> Iterator[Path]:
-    with folder() as found:
+    with directory() as found:
         yield found
 
 

@@ -16,11 +16,11 @@ from random import Random
 
 import pytest
 
-from dkv.errors import Fault
+from dkv.errors import FatalError
 from dkv.packing import pack
 from dkv.protocol.operations import operation
 from dkv_actors.storage.state_db import SqliteStateStore
-from tests.storage.contract.steps import folder
+from tests.storage.contract.steps import directory
 from tests.storage.corruption.damage import DAMAGES, Draw
 from tests.storage.corruption.opening import READS, Node
 from tests.storage.corruption.origin import Files, Origin, make, write
@@ -35,7 +35,7 @@ class Running:
     """A node that has applied everything, and whose caches can be emptied."""
 
     def __init__(self, place: Path, origin: Origin, opened: ExitStack) -> None:
-        self.folder = place
+        self.directory = place
         self.origin = origin
         write(place, origin.files)
         self._node = Node(place, opened)
@@ -58,7 +58,7 @@ class Running:
     def put(self, files: Files) -> None:
         """Overwrite the same files, as a disk would."""
         for name, content in files.items():
-            with (self.folder / name).open("r+b") as file:
+            with (self.directory / name).open("r+b") as file:
                 file.write(content)
                 file.truncate()
 
@@ -71,7 +71,7 @@ def damaged(running: Running, dice: Random) -> tuple[str, Files]:
 
 @pytest.fixture(scope="module")
 def place() -> Iterator[Path]:
-    with folder() as found:
+    with directory() as found:
         yield found
 
 
@@ -91,7 +91,7 @@ def test_reads_from_damaged_files_are_correct_or_refused(place: Path, life: int)
                 running.read_all()
                 found["right"] += 1
             except (
-                Fault,
+                FatalError,
                 SqliteStateStore.errors,
             ):  # the state machine makes a fault of these, too
                 found["refused"] += 1

@@ -67,7 +67,7 @@ class Disk:
         self._unsynced.append(change)
         _rename(self._names, change)
 
-    def leave(self, folder: Path, cut: str, rng: Random) -> None:
+    def leave(self, directory: Path, cut: str, rng: Random) -> None:
         """Fill an empty folder with what is there after the power has returned."""
         names = dict(self._durable)
         survived = {"kept": len(self._unsynced), "lost": 0}.get(cut)
@@ -76,7 +76,7 @@ class Disk:
         for change in self._unsynced[:survived]:
             _rename(names, change)
         for name, file in names.items():
-            (folder / name).write_bytes(file.after(cut, rng))
+            (directory / name).write_bytes(file.after(cut, rng))
 
 
 def _rename(names: dict[str, File], change: dict[str, File | None]) -> None:

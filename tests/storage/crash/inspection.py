@@ -9,7 +9,7 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any
 
-from dkv.errors import Fault
+from dkv.errors import FatalError
 from dkv.messages.address import Instant
 from dkv.messages.entries import Entry, position_of
 from dkv_actors.assembly import assemble
@@ -23,28 +23,33 @@ from tests.support.stores import MemoryDiskSpace, SimDisk
 _NOW = Instant(1_000_000, 0)
 
 
-def verdict(folder: Path, history: History) -> str:
+def verdict(directory: Path, history: History) -> str:
     """Return what is wrong with the directory, or an empty text."""
     with ExitStack() as files:
         try:
-            return _Found(folder, files).compare(history)
-        except Fault as fault:
+            return _Found(directory, files).compare(history)
+        except FatalError as fault:
             return f"it does not start: {fault}"
 
 
 class _Found:
-    def __init__(self, folder: Path, files: ExitStack) -> None:
-        directory = DataDirectory(folder)
-        files.callback(directory.close)
-        self.log_store = directory.log_store()
+    def __init__(self, directory: Path, files: ExitStack) -> None:
+        data_directory = DataDirectory(directory)
+        files.callback(data_directory.close)
+        self.log_store = data_directory.log_store()
         files.callback(self.log_store._db.close, orderly=False)
-        self.watermark_store = directory.watermark_store()
+        self.watermark_store = data_directory.watermark_store()
         files.callback(self.watermark_store.close)
-        self._directory = directory
+        self._directory = data_directory
         self._files = files
         margin = MemoryDiskSpace(SimDisk())
         self.actors = assemble(
-            plan_of(folder), self.log_store, self.watermark_store, margin, self._stores(), Random(1)
+            plan_of(directory),
+            self.log_store,
+            self.watermark_store,
+            margin,
+            self._stores(),
+            Random(1),
         )
         self.log_store.prepare(WAL_BYTES)
         self._scan()

@@ -33,10 +33,10 @@ def compiler() -> str | None:
     return shutil.which("cc") or shutil.which("gcc") or shutil.which("clang")
 
 
-def build_recorder(folder: Path) -> Path:
+def build_recorder(directory: Path) -> Path:
     command = compiler()
     assert command is not None
-    library = folder / "recorder.so"
+    library = directory / "recorder.so"
     source = Path(__file__).with_name("recorder.c")
     subprocess.run([command, "-O1", "-shared", "-fPIC", "-o", library, source], check=True)
     return library
@@ -46,8 +46,8 @@ class Recording:
     """The whole history of a data directory: several runs in one trace."""
 
     def __init__(self, recorder: Path, place: Path, seed: int) -> None:
-        self.folder = place / "recorded"
-        self.folder.mkdir(parents=True)
+        self.directory = place / "recorded"
+        self.directory.mkdir(parents=True)
         self._trace = place / "trace"
         self._recorder = recorder
         self._seed = seed
@@ -57,13 +57,13 @@ class Recording:
         """Run the workload once more. Returns whether it ended orderly. `orders`: see
         recorder.c."""
         self._lives += 1
-        told = (str(self.folder), str(self._seed), str(self._lives), mode)
+        told = (str(self.directory), str(self._seed), str(self._lives), mode)
         ended = subprocess.run(
             [sys.executable, "-m", "tests.storage.crash.workload", *told],
             env={
                 **os.environ,
                 "LD_PRELOAD": str(self._recorder),
-                "DKV_RECORD_FOLDER": str(self.folder),
+                "DKV_RECORD_FOLDER": str(self.directory),
                 "DKV_RECORD_TRACE": str(self._trace),
                 **{f"DKV_{order.upper()}": str(number) for order, number in orders.items()},
             },

@@ -19,9 +19,9 @@ def take(event: Event, disk: Disk, history: History) -> None:
         disk.take(event)
 
 
-def judge_image(folder: Path, disk: Disk, history: History, how: str, rng: Random) -> str:
-    folder.mkdir()
-    disk.leave(folder, how, rng)
-    found = verdict(folder, history)
-    shutil.rmtree(folder)
+def judge_image(directory: Path, disk: Disk, history: History, how: str, rng: Random) -> str:
+    directory.mkdir()
+    disk.leave(directory, how, rng)
+    found = verdict(directory, history)
+    shutil.rmtree(directory)
     return found

@@ -40,8 +40,8 @@ pytestmark = pytest.mark.skipif(compiler() is None, reason="no C compiler to bui
 def place() -> Iterator[Path]:
     """Create a folder, in memory if possible: the test decides what is durable, not this disk."""
     memory = Path("/dev/shm")
-    with tempfile.TemporaryDirectory(dir=memory if memory.is_dir() else None) as folder:
-        yield Path(folder).resolve()
+    with tempfile.TemporaryDirectory(dir=memory if memory.is_dir() else None) as directory:
+        yield Path(directory).resolve()
 
 
 def record(place: Path, seed: int, mode: str) -> list[Event]:

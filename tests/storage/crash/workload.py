@@ -20,7 +20,7 @@ from threading import Event
 from types import SimpleNamespace
 from typing import Any
 
-from dkv.errors import Fault
+from dkv.errors import FatalError
 from dkv.ids import ClusterSeed
 from dkv.limits import KIB, MS
 from dkv.messages.address import Instant
@@ -38,10 +38,10 @@ from dkv.messages.messages import (
     AdvanceBase,
     Apply,
     Durable,
-    Roster,
+    PeerList,
+    Persist,
     StateCommitted,
     Stop,
-    Write,
 )
 from dkv.protocol.frames import Op
 from dkv.protocol.operations import operation
@@ -75,33 +75,33 @@ _LEASES = (1, 2, 3, 4)
 _HUNG_S = 600  # before tests/run.sh gives up, so that the failure shows the seed and the stacks
 
 
-def plan_of(folder: Path) -> Plan:
-    roster = Roster(tuple((name, f"{name}:2380", b"", f"{name}:3000") for name in NAMES))
+def plan_of(directory: Path) -> Plan:
+    peer_list = PeerList(tuple((name, f"{name}:2380", b"", f"{name}:3000") for name in NAMES))
     seed = ClusterSeed(b"", "crash", NAMES)
-    return Plan(Settings("n1", folder), seed, roster)
+    return Plan(Settings("n1", directory), seed, peer_list)
 
 
 class Life:
-    def __init__(self, folder: Path, seed: int, life: int, mode: str = "steady") -> None:
+    def __init__(self, directory: Path, seed: int, life: int, mode: str = "steady") -> None:
         self.rng = Random(f"{seed}/{life}")
         self.life = life
         self.now_us = 1_000_000 * (life + 1)
-        self._marks = os.open(folder / "marks", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
-        self._folder = folder
+        self._marks = os.open(directory / "marks", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+        self._directory = directory
         self._is_steady = mode == "steady"
         self._woken = Event()
-        self._directory = directory = DataDirectory(folder, wake=self._woken.set)
-        self.log_store = directory.log_store()
-        watermark_store = directory.watermark_store()
+        self._directory = data_directory = DataDirectory(directory, wake=self._woken.set)
+        self.log_store = data_directory.log_store()
+        watermark_store = data_directory.watermark_store()
         if mode == "normal":  # for the control test: as if a pragma had been forgotten
             self.log_store._db.execute("PRAGMA synchronous=NORMAL")
         self.watermark_store = watermark_store
         actors = assemble(
-            plan_of(folder),
+            plan_of(directory),
             self.log_store,
             watermark_store,
             MemoryDiskSpace(SimDisk()),
-            self._stores(directory),
+            self._stores(data_directory),
             Random(f"{seed}/disk"),
         )
         self.log_store.prepare(WAL_BYTES)
@@ -109,12 +109,12 @@ class Life:
         self.machine = actors.machine
         self._believe()
 
-    def _stores(self, directory: DataDirectory) -> Any:
+    def _stores(self, data_directory: DataDirectory) -> Any:
         def open_table(disk: int) -> Any:
-            self.table = directory.state_store(disk)
+            self.table = data_directory.state_store(disk)
             return self.table
 
-        return SimpleNamespace(state_store=open_table, staged=directory.staged)
+        return SimpleNamespace(state_store=open_table, staged=data_directory.staged)
 
     def abandon(self) -> None:
         """Close the files without an orderly end."""
@@ -134,7 +134,7 @@ class Life:
         self.term = hard.term
         self.vote = hard.vote
         self.tail: list[Entry] = list(self.log_store.entries(self.base.index + 1, 2**62))
-        self.commit = max(watermark.index, meta.applied, handed(self._folder / "marks"))
+        self.commit = max(watermark.index, meta.applied, handed(self._directory / "marks"))
         self.handed = meta.applied
         self.durable = meta.applied
         self.number = 0
@@ -152,7 +152,7 @@ class Life:
     def last(self) -> Position:
         return position_of(self.tail[-1]) if self.tail else self.base
 
-    def write(self) -> Write:
+    def write(self) -> Persist:
         """Return what consensus may ask for: more entries, replaced ones, a promise, or nothing."""
         draw = self.rng.random()
         cut_from = 0
@@ -166,7 +166,7 @@ class Life:
             self.vote = 0
         entries = tuple(self._entry() for _ in range(self.rng.choice((0, 1, 1, 2, 5))))
         self.number += 1
-        return Write(self.number, cut_from, entries, self.term, self.vote, self.commit, ())
+        return Persist(self.number, cut_from, entries, self.term, self.vote, self.commit, ())
 
     def _entry(self) -> Entry:
         index = self.last.index + 1
@@ -256,7 +256,7 @@ class Life:
     def begin(self) -> None:
         """Promise what the last run left. This needs no write any more."""
         self.number += 1
-        self.log_turn(Write(self.number, 0, (), self.term, self.vote, self.commit, ()))
+        self.log_turn(Persist(self.number, 0, (), self.term, self.vote, self.commit, ()))
 
     # -- the state machine -----------------------------------------------------------------------
     def apply(self) -> None:
@@ -285,10 +285,10 @@ class Life:
         batch = list(letters)
         while True:
             out = self.machine.handle(batch, self.instant())
-            for _to, letter in out:
-                if isinstance(letter, Durable):
-                    self.durable = letter.index
-                    self.mark(Kept(letter.index))
+            for _to, msg in out:
+                if isinstance(msg, Durable):
+                    self.durable = msg.index
+                    self.mark(Kept(msg.index))
             batch = []
             if self.machine.deadline:
                 return
@@ -338,13 +338,13 @@ class Life:
         self.log.handle([Stop()], self.instant())
 
 
-def main(folder: str, seed: str, life: str, mode: str) -> None:
+def main(directory: str, seed: str, life: str, mode: str) -> None:
     faulthandler.dump_traceback_later(_HUNG_S, exit=True)
     try:
-        lived = Life(Path(folder), int(seed), int(life), mode)
+        lived = Life(Path(directory), int(seed), int(life), mode)
         lived.live()
-    except Fault as fault:
-        handle = os.open(Path(folder) / "marks", os.O_WRONLY | os.O_APPEND)
+    except FatalError as fault:
+        handle = os.open(Path(directory) / "marks", os.O_WRONLY | os.O_APPEND)
         os.write(handle, pack(Faulted(str(fault))))
         sys.exit(3)
 

@@ -16,9 +16,9 @@ from tests.storage.golden import RELEASES, letters, life, log
 
 def main() -> None:
     release, _, _patch = __version__.rpartition(".")
-    folder = RELEASES / release
-    if folder.exists():
-        sys.exit(f"{folder} exists, and golden files are never changed")
+    directory = RELEASES / release
+    if directory.exists():
+        sys.exit(f"{directory} exists, and golden files are never changed")
     with tempfile.TemporaryDirectory() as place:
         made = Path(place, release)
         made.mkdir()
@@ -26,8 +26,8 @@ def main() -> None:
         _write(made / "letters.json", letters.records())
         lines = (json.dumps(record, ensure_ascii=False) + "\n" for record in log.records())
         (made / "log.jsonl").write_text("".join(lines))
-        shutil.copytree(made, folder)  # only when all is well
-    print(f"created {folder}")
+        shutil.copytree(made, directory)  # only when all is well
+    print(f"created {directory}")
 
 
 def _write(file: Path, content: Any) -> None:

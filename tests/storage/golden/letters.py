@@ -31,7 +31,7 @@ _NUMBERS = (0, 127, 128, 255, 256, 65_535, 65_536, 2**32 - 1, 2**32, 2**63 - 1)
 def records() -> list[dict[str, Any]]:
     """Return the letters in the order of their tags."""
     letters = (CATALOGUE[tag] for tag in sorted(CATALOGUE))
-    return [_record(letter) for letter in letters]
+    return [_record(msg) for msg in letters]
 
 
 def _record(kind: type) -> dict[str, Any]:

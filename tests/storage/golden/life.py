@@ -14,7 +14,7 @@ from dkv.protocol.operations import operation
 from dkv_actors.storage import start_checks
 from dkv_actors.storage.data_dir import DataDirectory
 from tests.storage.golden.letters import from_json, to_json
-from tests.support.processes.cluster import PATIENCE_S, Cluster
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, Cluster
 from tests.support.raw_client import Caller, RawClient, done, open_session
 from tests.support.requests import txn
 
@@ -25,8 +25,8 @@ LEASES = {1: [], 2**62 - 1: [b"leased/1", b"leased/2"]}  # from 0.3 on
 LEASE_TTL_MS = 86_400_000
 
 
-def live(place: Path, folder: Path) -> dict[str, Any]:
-    """Run a node in `place`. Write its directory, a backup and an export to `folder`, and return
+def live(place: Path, directory: Path) -> dict[str, Any]:
+    """Run a node in `place`. Write its directory, a backup and an export to `directory`, and return
     what a later version must find in them."""
     with Cluster(place, size=1, secure=False) as cluster:
         cluster.start()
@@ -40,11 +40,11 @@ def live(place: Path, folder: Path) -> dict[str, Any]:
         }
         with cluster.client() as kv:
             facts |= told(kv)
-        ctl(cluster, "snapshot", "save", str(folder / "backup.dkv"))
-        ctl(cluster, "export", str(folder / "export.jsonl"))
+        ctl(cluster, "snapshot", "save", str(directory / "backup.dkv"))
+        ctl(cluster, "export", str(directory / "export.jsonl"))
         assert cluster.stop() == {"n1": 0}
     facts["directory"] = read(cluster.data_dir("n1"))
-    _pack(cluster.data_dir("n1"), folder / "directory.tar.gz")
+    _pack(cluster.data_dir("n1"), directory / "directory.tar.gz")
     return facts
 
 
@@ -63,7 +63,7 @@ def _write(kv: Client) -> None:
 
 @contextmanager
 def connected(cluster: Cluster) -> Iterator[Caller]:
-    client = RawClient(cluster.endpoints()[0], None, PATIENCE_S)
+    client = RawClient(cluster.endpoints()[0], None, WAIT_TIMEOUT_S)
     with closing(client), client.caller() as caller:
         yield caller
 
@@ -159,20 +159,20 @@ def _text(value: Any) -> Any:
 
 
 # -- what a directory says -------------------------------------------------------------------------
-def read(folder: Path) -> dict[str, Any]:
+def read(directory: Path) -> dict[str, Any]:
     """Read a copy of the directory by the rules of a start: opening a database may change it."""
     with tempfile.TemporaryDirectory() as place:
         copy = Path(place)
         for name in FILES:
-            (copy / name).write_bytes((folder / name).read_bytes())
+            (copy / name).write_bytes((directory / name).read_bytes())
         with (
-            closing(DataDirectory(copy)) as directory,
-            closing(directory.watermark_store()) as watermark_store,
+            closing(DataDirectory(copy)) as data_directory,
+            closing(data_directory.watermark_store()) as watermark_store,
         ):
-            log_store = directory.log_store()
+            log_store = data_directory.log_store()
             hard = log_store.hard()
             assert hard is not None
-            meta = directory.state_store(hard.disk).meta()
+            meta = data_directory.state_store(hard.disk).meta()
             found = start_checks.examine(log_store, watermark_store, meta)
     now = found.start.config_history[-1]
     return {
@@ -190,22 +190,22 @@ def read(folder: Path) -> dict[str, Any]:
     }
 
 
-def _pack(folder: Path, file: Path) -> None:
+def _pack(directory: Path, file: Path) -> None:
     with tarfile.open(file, "w:gz") as tar:
         for name in FILES:
             member = tarfile.TarInfo(name)  # without owner and time
-            member.size = (folder / name).stat().st_size
-            with (folder / name).open("rb") as content:
+            member.size = (directory / name).stat().st_size
+            with (directory / name).open("rb") as content:
                 tar.addfile(member, content)
 
 
-def unpack(file: Path, folder: Path) -> None:
-    folder.mkdir(mode=0o700, parents=True)
+def unpack(file: Path, directory: Path) -> None:
+    directory.mkdir(mode=0o700, parents=True)
     with tarfile.open(file) as tar:
         for name in FILES:
             content = tar.extractfile(name)
             assert content is not None
-            (folder / name).write_bytes(content.read())
+            (directory / name).write_bytes(content.read())
 
 
 def ctl(cluster: Cluster, *words: str) -> None:

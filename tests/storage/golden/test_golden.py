@@ -153,8 +153,8 @@ def test_a_backup_and_an_export_bring_back_the_same_keys(release: Path, tmp_path
 # -- letters ---------------------------------------------------------------------------------------
 def kind_of(record: dict[str, Any]) -> Any:
     """Find the class by its tag, because it may have another name today."""
-    _version, _envelope, [letter] = msgpack.unpackb(bytes.fromhex(record["frame"]))
-    return CATALOGUE[letter[0]]
+    _version, _envelope, [msg] = msgpack.unpackb(bytes.fromhex(record["frame"]))
+    return CATALOGUE[msg[0]]
 
 
 def letter_of(record: dict[str, Any]) -> Any:
@@ -178,8 +178,8 @@ def test_a_letter_is_encoded_so_that_older_versions_can_read_it(release: Path) -
     """The bytes are equal. A letter that has grown since begins with the same fields."""
     for record in letters_of(release):
         written = seal(letters.ENVELOPE, [letter_of(record)])
-        version, envelope, [letter] = msgpack.unpackb(written, use_list=False)
-        known = msgpack.packb((version, envelope, [letter[: 1 + len(record["fields"])]]))
+        version, envelope, [msg] = msgpack.unpackb(written, use_list=False)
+        known = msgpack.packb((version, envelope, [msg[: 1 + len(record["fields"])]]))
         assert known.hex() == record["frame"], record["letter"]
 
 

@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 import aiohttp
 
 T = TypeVar("T")
-PATIENCE_S = 60.0
+WAIT_TIMEOUT_S = 60.0
 _FLAGS = (
     "--headless",
     "--no-sandbox",
@@ -79,7 +79,7 @@ class Browser:
     async def _connect(self) -> None:
         """Connect to the address that Chromium has written into its profile."""
         told = Path(self._profile) / "DevToolsActivePort"
-        give_up = time.monotonic() + PATIENCE_S
+        give_up = time.monotonic() + WAIT_TIMEOUT_S
         while not (told.exists() and len(told.read_text().splitlines()) == 2):
             assert time.monotonic() < give_up, "chromium did not start"
             await asyncio.sleep(0.05)
@@ -113,7 +113,7 @@ class Browser:
         self._answers[self._asked] = answer
         message = {"id": self._asked, "method": method, "params": params}
         await self._socket.send_json(message | ({"sessionId": session} if session else {}))
-        told = await asyncio.wait_for(answer, PATIENCE_S)
+        told = await asyncio.wait_for(answer, WAIT_TIMEOUT_S)
         assert "error" not in told, f"{method}: {told['error']}"
         result: dict[str, Any] = told["result"]
         return result
@@ -185,23 +185,23 @@ class Page:
         assert "exceptionDetails" not in told, told["exceptionDetails"]
         return told["result"].get("value")
 
-    def wait(self, script: str, patience_s: float = PATIENCE_S) -> Any:
+    def wait(self, script: str, wait_timeout_s: float = WAIT_TIMEOUT_S) -> Any:
         """Wait until the expression is true, also in a document that replaces the present one.
 
         Returns its value. The page evaluates it once per frame.
         """
-        give_up = time.monotonic() + patience_s
+        give_up = time.monotonic() + wait_timeout_s
         while True:
             try:
-                return self._wait_in_document(script, patience_s)
+                return self._wait_in_document(script, wait_timeout_s)
             except AssertionError:  # the document was replaced, or the time is over
                 if time.monotonic() > give_up:
                     raise
 
-    def _wait_in_document(self, script: str, patience_s: float) -> Any:
+    def _wait_in_document(self, script: str, wait_timeout_s: float) -> Any:
         return self.run(
             f"""new Promise((kept, broken) => {{
-                const end = performance.now() + {patience_s * 1000}
+                const end = performance.now() + {wait_timeout_s * 1000}
                 const look = () => {{
                   let value = null
                   try {{ value = ({script}) }} catch {{}}

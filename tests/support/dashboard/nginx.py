@@ -12,7 +12,7 @@ from pathlib import Path
 
 from tests.support.processes.ports import free_ports
 
-PATIENCE_S = 60.0
+WAIT_TIMEOUT_S = 60.0
 _PAGE = Path(__file__).resolve().parents[3] / "docs/dashboard.md"
 _CERTIFY = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=tools"
 _TEMPORARY = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
@@ -24,18 +24,20 @@ def nginx() -> str | None:
 
 
 @contextmanager
-def proxy(folder: Path, dashboard_port: int, other_port: int) -> Iterator[str]:
+def proxy(directory: Path, dashboard_port: int, other_port: int) -> Iterator[str]:
     """Run nginx, and yield its URL without a path. It passes /other/ to `other_port`."""
     [port] = free_ports(1)
     files = "-keyout", "tools.example.key", "-out", "tools.example.crt"
-    subprocess.run([*_CERTIFY.split(), *files], cwd=folder, check=True, capture_output=True)
-    (folder / "nginx.conf").write_text(_configuration(folder, port, dashboard_port, other_port))
-    log = folder / "nginx.out"
+    subprocess.run([*_CERTIFY.split(), *files], cwd=directory, check=True, capture_output=True)
+    (directory / "nginx.conf").write_text(
+        _configuration(directory, port, dashboard_port, other_port)
+    )
+    log = directory / "nginx.out"
     with log.open("wb") as lines:
-        command = [str(nginx()), "-p", folder, "-c", folder / "nginx.conf"]
+        command = [str(nginx()), "-p", directory, "-c", directory / "nginx.conf"]
         process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=lines, stderr=lines)
     try:
-        give_up = time.monotonic() + PATIENCE_S
+        give_up = time.monotonic() + WAIT_TIMEOUT_S
         while not _listens(port):
             assert process.poll() is None, log.read_text()
             assert time.monotonic() < give_up, log.read_text()
@@ -46,13 +48,13 @@ def proxy(folder: Path, dashboard_port: int, other_port: int) -> Iterator[str]:
         process.wait()
 
 
-def _configuration(folder: Path, port: int, dashboard_port: int, other_port: int) -> str:
+def _configuration(directory: Path, port: int, dashboard_port: int, other_port: int) -> str:
     [server] = re.findall(r"```nginx\n(.*?)```", _PAGE.read_text(), re.DOTALL)
     other = f"location /other/ {{ proxy_pass http://127.0.0.1:{other_port}; }}"
     for shown, here in (
         ("listen 443", f"listen 127.0.0.1:{port}"),
         ("127.0.0.1:8080", f"127.0.0.1:{dashboard_port}"),
-        ("/etc/nginx/", f"{folder}/"),
+        ("/etc/nginx/", f"{directory}/"),
         ("server {", f"server {{ {other}"),
     ):
         assert shown in server

@@ -85,7 +85,7 @@ def furnish(cluster: Cluster) -> None:
         kv.access_revoke("laptop", serial=time.time_ns() // 10**6, until=2**40, key=b"k" * 32)
 
 
-def take(browser: Browser, dashboard: Dashboard, folder: Path, is_all: bool) -> None:
+def take(browser: Browser, dashboard: Dashboard, directory: Path, is_all: bool) -> None:
     key = "#keys?key=config/web/server.json"
     row = "#window .put:not([hidden])"
     views = {  # the URL, what to wait for, and what to click on
@@ -112,7 +112,7 @@ def take(browser: Browser, dashboard: Dashboard, folder: Path, is_all: bool) -> 
             if clicked:
                 page.click(clicked)
             page.run("new Promise(done => setTimeout(done, 1000))")
-            page.picture(folder / f"dashboard-{name}.png")
+            page.picture(directory / f"dashboard-{name}.png")
         browser.close(page)
 
 
@@ -120,8 +120,8 @@ def main() -> None:
     pictures = Path(sys.argv[1] if len(sys.argv) > 1 else "docs/pictures")
     pictures.mkdir(parents=True, exist_ok=True)
     with (
-        tempfile.TemporaryDirectory(prefix="dkv-pictures-") as folder,
-        Cluster(Path(folder) / "c") as cluster,
+        tempfile.TemporaryDirectory(prefix="dkv-pictures-") as directory,
+        Cluster(Path(directory) / "c") as cluster,
     ):
         cluster.start()
         cluster.wait_serving()

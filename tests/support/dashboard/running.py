@@ -9,7 +9,7 @@ from types import TracebackType
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.ports import free_ports
 
-PATIENCE_S = 60.0
+WAIT_TIMEOUT_S = 60.0
 
 
 class Dashboard:
@@ -25,7 +25,7 @@ class Dashboard:
         environment = {k: v for k, v in os.environ.items() if not k.startswith("DKV")}
         if secret:
             environment["DKVCTL_DASHBOARD_SECRET"] = secret
-        self.lines_file = cluster.folder / f"dashboard-{self.port}.out"
+        self.lines_file = cluster.directory / f"dashboard-{self.port}.out"
         with self.lines_file.open("ab") as lines:
             self.process = subprocess.Popen(
                 [sys.executable, "-m", "dkv_cli.ctl.main", *named, *credentials, *own],
@@ -52,14 +52,14 @@ class Dashboard:
         return self.lines_file.read_text()
 
     def _printed_link(self) -> str:
-        give_up = time.monotonic() + PATIENCE_S
+        give_up = time.monotonic() + WAIT_TIMEOUT_S
         while time.monotonic() < give_up:
             for line in self.lines.splitlines():
                 if line.startswith("http://"):
                     return line
             assert self.process.poll() is None, self.lines
             time.sleep(0.02)
-        raise AssertionError(f"no link within {PATIENCE_S:.0f} s: {self.lines}")
+        raise AssertionError(f"no link within {WAIT_TIMEOUT_S:.0f} s: {self.lines}")
 
     def kill(self) -> None:
         self.process.kill()
@@ -67,4 +67,4 @@ class Dashboard:
 
     def stop(self) -> int:
         self.process.terminate()
-        return self.process.wait(PATIENCE_S)
+        return self.process.wait(WAIT_TIMEOUT_S)

@@ -14,7 +14,7 @@ from dkv.etcd.call import Message
 from dkv.etcd.errors import EtcdError
 from dkv.etcd.methods import METHODS
 from dkv.etcd.protobuf_codec import decode, encode
-from tests.support.processes.cluster import PATIENCE_S
+from tests.support.processes.cluster import WAIT_TIMEOUT_S
 
 
 class Grpc:
@@ -47,7 +47,7 @@ class Grpc:
     def __exit__(self, *_: object) -> None:
         self.channel.close()
 
-    def __call__(self, method: str, /, timeout: float = PATIENCE_S, **request: Any) -> Message:
+    def __call__(self, method: str, /, timeout: float = WAIT_TIMEOUT_S, **request: Any) -> Message:
         known = METHODS[method]
         ask = self.channel.unary_unary(known.grpc_path)
         try:
@@ -56,7 +56,7 @@ class Grpc:
             raise EtcdError(error.code().value[0], error.details()) from None
         return decode(known.response, reply)
 
-    def stream(self, method: str, /, timeout: float = 3 * PATIENCE_S, **first: Any) -> "Stream":
+    def stream(self, method: str, /, timeout: float = 3 * WAIT_TIMEOUT_S, **first: Any) -> "Stream":
         """Begin a call of any kind without waiting, and send `first` if it is given."""
         stream = Stream(self, method, timeout)
         if first:
@@ -104,9 +104,9 @@ class Json:
     def __init__(self, address: str, tls: ssl.SSLContext | None = None, **headers: str) -> None:
         self.headers = headers
         self.connection = (
-            http.client.HTTPSConnection(address, timeout=PATIENCE_S, context=tls)
+            http.client.HTTPSConnection(address, timeout=WAIT_TIMEOUT_S, context=tls)
             if tls
-            else http.client.HTTPConnection(address, timeout=PATIENCE_S)
+            else http.client.HTTPConnection(address, timeout=WAIT_TIMEOUT_S)
         )
 
     def __enter__(self) -> "Json":

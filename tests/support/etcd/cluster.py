@@ -14,10 +14,10 @@ class EtcdCluster(Cluster):
     """Insecure by default, so the ports need neither TLS nor a user."""
 
     def __init__(
-        self, folder: Path, size: int = 3, *, secure: bool = False, options: Iterable[str] = ()
+        self, directory: Path, size: int = 3, *, secure: bool = False, options: Iterable[str] = ()
     ) -> None:
-        super().__init__(folder, size, secure=secure, options=options)
-        folder.mkdir(parents=True, exist_ok=True)
+        super().__init__(directory, size, secure=secure, options=options)
+        directory.mkdir(parents=True, exist_ok=True)
         self.etcd_ports = dict(zip(self.names, free_ports(size), strict=True))
 
     def __enter__(self) -> "EtcdCluster":
@@ -57,7 +57,7 @@ class EtcdCluster(Cluster):
 
         `wait_serving` is not enough: a port polls its node, so it learns of a leader later.
         """
-        give_up = time.monotonic() + self.patience_s
+        give_up = time.monotonic() + self.wait_timeout_s
         for name in names or self.names:
             while not self._is_healthy(name, options):
                 assert time.monotonic() < give_up, self.lines(name)[-2_000:]

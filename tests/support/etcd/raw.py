@@ -9,7 +9,7 @@ from hpack import Decoder, Encoder, NeverIndexedHeaderTuple
 from dkv.etcd.call import Message
 from dkv.etcd.methods import METHODS
 from dkv.etcd.protobuf_codec import encode
-from tests.support.processes.cluster import PATIENCE_S
+from tests.support.processes.cluster import WAIT_TIMEOUT_S
 
 DATA, HEADERS, PRIORITY, RESET, SETTINGS, PUSH, PING, GOAWAY, WINDOW, CONTINUATION = range(10)
 END_STREAM = 1
@@ -47,7 +47,7 @@ def call(stream: int, block: bytes, body: bytes, flags: int = END_STREAM) -> byt
 
 def connect(address: str, first: bytes = b"") -> socket.socket:
     host, port = address.rsplit(":", 1)
-    connection = socket.create_connection((host, int(port)), PATIENCE_S)
+    connection = socket.create_connection((host, int(port)), WAIT_TIMEOUT_S)
     connection.sendall(first)
     return connection
 
@@ -84,7 +84,7 @@ def is_closed(connection: socket.socket) -> bool:
     except ConnectionError:
         pass
     finally:
-        connection.settimeout(PATIENCE_S)
+        connection.settimeout(WAIT_TIMEOUT_S)
     return True
 
 
@@ -92,8 +92,8 @@ class Memory:
     """How much the memory of a process has grown since now, at its peak."""
 
     def __init__(self, process: int) -> None:
-        self._folder = Path(f"/proc/{process}")
-        (self._folder / "clear_refs").write_text("5")
+        self._directory = Path(f"/proc/{process}")
+        (self._directory / "clear_refs").write_text("5")
         self._normal = self._kib("VmRSS")
 
     @property
@@ -101,5 +101,5 @@ class Memory:
         return (self._kib("VmHWM") - self._normal) // 1_024
 
     def _kib(self, field: str) -> int:
-        lines = (self._folder / "status").read_text().splitlines()
+        lines = (self._directory / "status").read_text().splitlines()
         return next(int(line.split()[1]) for line in lines if line.startswith(field))

@@ -17,13 +17,13 @@ Pair = tuple[Path, Path]
 class Secured(EtcdCluster):
     """Its ports have the files of `dkvctl certs`, and trust another authority's clients too."""
 
-    def __init__(self, folder: Path, size: int, *options: str) -> None:
-        super().__init__(folder, size, secure=True, options=options)
-        self.certs = folder / "certs"
+    def __init__(self, directory: Path, size: int, *options: str) -> None:
+        super().__init__(directory, size, secure=True, options=options)
+        self.certs = directory / "certs"
         self.ctl(f"certs etcd --dir {self.certs} --node " + " --node ".join(self.names))
         self.ca = self.certs / "etcd-ca.crt"
-        self.other = OtherAuthority(folder, "other")
-        (folder / "both.crt").write_bytes(self.ca.read_bytes() + self.other.file.read_bytes())
+        self.other = OtherAuthority(directory, "other")
+        (directory / "both.crt").write_bytes(self.ca.read_bytes() + self.other.file.read_bytes())
 
     def flags(self, name: str, **changes: str) -> list[str]:
         cert, key = map(str, self.pair(name))
@@ -31,7 +31,7 @@ class Secured(EtcdCluster):
         if "--etcd-open" in self.options:
             files["certs"] = str(self.certs)  # an open port finds its client CA only there
         else:
-            files["etcd_client_ca"] = f"{self.folder}/both.crt"
+            files["etcd_client_ca"] = f"{self.directory}/both.crt"
         return super().flags(name, **files | changes)
 
     def wait_ports(self, *names: str, **options: Any) -> None:

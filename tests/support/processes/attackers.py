@@ -25,7 +25,7 @@ from dkv.protocol.operations import operation
 from dkv.security.identity import KIND
 from dkv.security.secrets import CurvePair, curve_pair, read_secret
 from dkv_cli.certs.writing import draw_curve_pair
-from tests.support.processes.cluster import PATIENCE_S, Cluster
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, Cluster
 
 NO_SESSION = 0, 0, 0  # session, first and lowest sequence
 _VERDICTS = (
@@ -37,19 +37,19 @@ _VERDICTS = (
 
 
 def wait_until(holds: Callable[[], Any], what: str) -> None:
-    give_up = time.monotonic() + PATIENCE_S
+    give_up = time.monotonic() + WAIT_TIMEOUT_S
     while not holds():
-        assert time.monotonic() < give_up, f"not within {PATIENCE_S:.0f} s: {what}"
+        assert time.monotonic() < give_up, f"not within {WAIT_TIMEOUT_S:.0f} s: {what}"
         time.sleep(0.02)
 
 
 def pair_of(cluster: Cluster, who: str) -> CurvePair:
     """A key pair from the cluster's folder of certificates."""
-    return curve_pair(read_secret(cluster.folder / "certs" / f"{who}.key", KIND))
+    return curve_pair(read_secret(cluster.directory / "certs" / f"{who}.key", KIND))
 
 
 def text_of(cluster: Cluster, who: str) -> bytes:
-    return (cluster.folder / "certs" / f"{who}.cert").read_bytes()
+    return (cluster.directory / "certs" / f"{who}.cert").read_bytes()
 
 
 class Dealer:
@@ -78,7 +78,7 @@ class Dealer:
 
     def event(self) -> int:
         """Wait for the next handshake or the end of a connection."""
-        assert self._monitor.poll(int(PATIENCE_S * 1_000)), "nothing happened to the connection"
+        assert self._monitor.poll(int(WAIT_TIMEOUT_S * 1_000)), "nothing happened to the connection"
         return int(recv_monitor_message(self._monitor)["event"])
 
     def is_let_in(self) -> bool:
@@ -135,7 +135,7 @@ class Caller(Dealer):
     def hear(self) -> Reply:
         """The next reply."""
         while not self._heard:
-            assert self.socket.poll(int(PATIENCE_S * 1_000)), "no reply"
+            assert self.socket.poll(int(WAIT_TIMEOUT_S * 1_000)), "no reply"
             self._heard += read_replies(self.socket.recv())
         return self._heard.popleft()
 
@@ -193,7 +193,7 @@ def overhear(cluster: Cluster, name: str) -> Envelope:
     port.set(zmq.CURVE_SERVER, 1)
     port.set(zmq.CURVE_SECRETKEY, z85.encode(pair_of(cluster, name).secret))
     port.bind(f"tcp://127.0.0.1:{cluster.peers[name]}")
-    assert port.poll(int(PATIENCE_S * 1_000)), "nobody writes to it"
+    assert port.poll(int(WAIT_TIMEOUT_S * 1_000)), "nobody writes to it"
     envelope, _letters = unseal(port.recv_multipart()[-1])
     context.destroy(0)
     cluster.start(name)
@@ -220,7 +220,7 @@ def greeting(mechanism: bytes, version: bytes = b"\3\1") -> bytes:
 def plugs(ports: Iterable[int], count: int = 1) -> Iterator[list[socket.socket]]:
     """Bare TCP connections, `count` to each port."""
     opened = [
-        socket.create_connection(("127.0.0.1", port), PATIENCE_S)
+        socket.create_connection(("127.0.0.1", port), WAIT_TIMEOUT_S)
         for port in ports
         for _ in range(count)
     ]
@@ -245,10 +245,10 @@ def wait_until_closed(plug: socket.socket, trickle: bytes = b"") -> int:
     Meanwhile `trickle` is sent again and again, one byte at a time.
     """
     said = 0
-    give_up = time.monotonic() + PATIENCE_S
+    give_up = time.monotonic() + WAIT_TIMEOUT_S
     plug.settimeout(0.1)
     for byte in itertools.cycle(trickle or (None,)):
-        assert time.monotonic() < give_up, f"still open after {PATIENCE_S:.0f} s"
+        assert time.monotonic() < give_up, f"still open after {WAIT_TIMEOUT_S:.0f} s"
         try:
             if byte is not None:
                 plug.sendall(bytes((byte,)))

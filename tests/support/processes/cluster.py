@@ -21,40 +21,40 @@ from dkv_cli.certs.authority import Authority, create_authority
 from dkv_cli.certs.writing import draw_curve_pair, write_new, write_secret
 from tests.support.processes.ports import free_ports
 
-PATIENCE_S = 20.0
+WAIT_TIMEOUT_S = 20.0
 _NODE = "dkv_cli.node.main"
 
 
-def make_certificates(folder: Path, names: Iterable[str]) -> Authority:
+def make_certificates(directory: Path, names: Iterable[str]) -> Authority:
     """Make an authority, a server pair, a pair per node, and clients admin, writer and reader."""
-    folder.mkdir(parents=True, exist_ok=True)
-    authority = create_authority(folder / "authority.key", None)
+    directory.mkdir(parents=True, exist_ok=True)
+    authority = create_authority(directory / "authority.key", None)
     now_s = int(time.time())
-    server = issue(authority, folder, "server", "server")
+    server = issue(authority, directory, "server", "server")
     trust = authority.found(now_s, 10)._replace(server_certificates=(server,))
-    write_new(folder / "trust", trust.text, 0o644)
+    write_new(directory / "trust", trust.text, 0o644)
     for name in names:
-        issue(authority, folder, name, "node")
+        issue(authority, directory, name, "node")
     for role in ("admin", "writer", "reader"):
-        issue(authority, folder, role, role)
+        issue(authority, directory, role, role)
     return authority
 
 
-def issue(authority: Authority, folder: Path, name: str, role: str, days: int = 10) -> Any:
+def issue(authority: Authority, directory: Path, name: str, role: str, days: int = 10) -> Any:
     pair = draw_curve_pair()
     certificate = authority.certify(name, pair.public, role, time.time_ns() // 1_000_000, days)
-    write_secret(folder / f"{name}.key", KIND, pair.secret, None)
-    write_new(folder / f"{name}.cert", certificate.text, 0o644)
+    write_secret(directory / f"{name}.key", KIND, pair.secret, None)
+    write_new(directory / f"{name}.cert", certificate.text, 0o644)
     return certificate
 
 
 class Cluster:
-    """`size` nodes n1, n2, … under `folder`, not started yet."""
+    """`size` nodes n1, n2, … under `directory`, not started yet."""
 
     def __init__(
-        self, folder: Path, size: int = 3, *, secure: bool = True, options: Iterable[str] = ()
+        self, directory: Path, size: int = 3, *, secure: bool = True, options: Iterable[str] = ()
     ) -> None:
-        self.folder = folder
+        self.directory = directory
         self.secure = secure
         self.names = [f"n{i + 1}" for i in range(size)]
         self.hosts = dict.fromkeys(self.names, "127.0.0.1")
@@ -64,10 +64,10 @@ class Cluster:
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
         self.options = list(options)
         self.joined: set[str] = set()  # nodes that were added later
-        self.patience_s = PATIENCE_S
+        self.wait_timeout_s = WAIT_TIMEOUT_S
         self.ulimit = ""  # what to type after `ulimit` before a node starts
         if secure:
-            self.authority = make_certificates(folder / "certs", self.names)
+            self.authority = make_certificates(directory / "certs", self.names)
 
     def __enter__(self) -> Self:
         return self
@@ -85,7 +85,7 @@ class Cluster:
 
     # -- processes -------------------------------------------------------------------------------
     def flags(self, name: str, **changes: str) -> list[str]:
-        certs = self.folder / "certs"
+        certs = self.directory / "certs"
         options = {
             "name": name,
             "data-dir": str(self.data_dir(name)),
@@ -121,7 +121,7 @@ class Cluster:
             self.hosts[name] = "127.0.0.1"
             self.peers[name], self.clients[name] = free_ports(2)
             if self.secure:
-                issue(self.authority, self.folder / "certs", name, "node")
+                issue(self.authority, self.directory / "certs", name, "node")
         self.joined.add(name)
 
     def renumber(self) -> None:
@@ -131,7 +131,7 @@ class Cluster:
         self.clients = dict(zip(self.names, ports[1::2], strict=True))
 
     def data_dir(self, name: str) -> Path:
-        return self.folder / name
+        return self.directory / name
 
     def launcher(self, name: str) -> list[str]:
         """The command to which the options of a node are appended."""
@@ -163,7 +163,7 @@ class Cluster:
 
     def wait(self, name: str) -> int:
         """Wait until a node has ended by itself. Returns its exit code."""
-        code = self.processes[name].wait(self.patience_s)
+        code = self.processes[name].wait(self.wait_timeout_s)
         del self.processes[name]
         return code
 
@@ -177,7 +177,7 @@ class Cluster:
         self.processes[name].send_signal(number)
 
     def lines_file(self, name: str) -> Path:
-        return self.folder / f"{name}.out"
+        return self.directory / f"{name}.out"
 
     def lines(self, name: str) -> str:
         return self.lines_file(name).read_text()
@@ -186,7 +186,7 @@ class Cluster:
     def client_options(self, who: str = "admin") -> dict[str, Any]:
         if not self.secure:
             return {"insecure": True}
-        certs = self.folder / "certs"
+        certs = self.directory / "certs"
         cert = certs / f"{who}.cert"
         key = certs / f"{who}.key"
         trust = certs / "trust"
@@ -200,11 +200,11 @@ class Cluster:
 
         If `names` are given, it uses no others.
         """
-        options = {"pin": bool(names), "timeout": self.patience_s, **options}
+        options = {"pin": bool(names), "timeout": self.wait_timeout_s, **options}
         return Client(self.endpoints(*names), **{**self.client_options(who), **options})
 
     def async_client(self, *names: str, who: str = "admin", **options: Any) -> AsyncClient:
-        options = {"pin": bool(names), "timeout": self.patience_s, **options}
+        options = {"pin": bool(names), "timeout": self.wait_timeout_s, **options}
         return AsyncClient(self.endpoints(*names), **{**self.client_options(who), **options})
 
     # -- waiting ---------------------------------------------------------------------------------
@@ -216,7 +216,7 @@ class Cluster:
 
     def leader(self) -> str:
         """The leader, as a majority of the running nodes confirms it."""
-        give_up = time.monotonic() + self.patience_s
+        give_up = time.monotonic() + self.wait_timeout_s
         while time.monotonic() < give_up:
             for name in self.processes:
                 with suppress(DkvError), self.client(name, timeout=1.0) as kv:
@@ -224,7 +224,7 @@ class Cluster:
                     leader = str(kv.members()["leader"])
                     if leader in self.processes:
                         return leader
-        raise AssertionError(f"no leader within {self.patience_s:.0f} s")
+        raise AssertionError(f"no leader within {self.wait_timeout_s:.0f} s")
 
     def _pairs(self, ports: dict[str, int]) -> str:
         return ",".join(f"{name}={self.hosts[name]}:{port}" for name, port in ports.items())

@@ -4,10 +4,10 @@ from contextlib import suppress
 from pathlib import Path
 
 
-def bytes_in(folder: Path, pattern: str = "*") -> int:
+def bytes_in(directory: Path, pattern: str = "*") -> int:
     """Return the size of all files that match. One that disappears meanwhile counts as empty."""
     size = 0
-    for file in folder.glob(pattern):
+    for file in directory.glob(pattern):
         with suppress(FileNotFoundError):
             size += file.stat().st_size
     return size

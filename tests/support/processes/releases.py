@@ -33,13 +33,13 @@ def has_commit(commit: str) -> bool:
         return False
 
 
-def lay_out(commit: str, folder: Path, *more: str) -> Path:
+def lay_out(commit: str, directory: Path, *more: str) -> Path:
     """Extract the source of a commit, and the paths `more`, into a new folder."""
-    folder.mkdir()
+    directory.mkdir()
     archive = subprocess.run(
         ["git", "-C", str(ROOT), "archive", commit, "dkv", "actors", "cli", *more],
         check=True,
         capture_output=True,
     )
-    subprocess.run(["tar", "-x", "-C", str(folder)], input=archive.stdout, check=True)
-    return folder
+    subprocess.run(["tar", "-x", "-C", str(directory)], input=archive.stdout, check=True)
+    return directory

@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from tests.support.processes.cluster import PATIENCE_S
+from tests.support.processes.cluster import WAIT_TIMEOUT_S
 
 Done = subprocess.CompletedProcess[bytes]
 
@@ -17,11 +17,11 @@ Done = subprocess.CompletedProcess[bytes]
 class Shell:
     """Runs commands. `options` are inserted before each command of `dkvctl`."""
 
-    def __init__(self, folder: Path, *options: str) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, *options: str) -> None:
+        self.directory = directory
         self.options = options
         self.environment = {k: v for k, v in os.environ.items() if not k.startswith("DKV")}
-        self.environment["XDG_CONFIG_HOME"] = str(folder / "config")
+        self.environment["XDG_CONFIG_HOME"] = str(directory / "config")
 
     def start(
         self, program: str, *words: str, env: dict[str, str] | None = None, **how: Any
@@ -33,7 +33,7 @@ class Shell:
             "stderr": subprocess.PIPE,
         }
         return subprocess.Popen(
-            command, cwd=self.folder, env=self.environment | (env or {}), **(streams | how)
+            command, cwd=self.directory, env=self.environment | (env or {}), **(streams | how)
         )
 
     def run(self, program: str, *words: str, given: bytes | None = None, **how: Any) -> Done:
@@ -41,7 +41,7 @@ class Shell:
         if given is not None:
             how["stdin"] = subprocess.PIPE
         with self.start(program, *words, **how) as process:
-            out, err = process.communicate(given, timeout=2 * PATIENCE_S)
+            out, err = process.communicate(given, timeout=2 * WAIT_TIMEOUT_S)
         assert b"Traceback" not in (err or b""), err.decode()
         return Done(words, process.returncode, out, err)
 

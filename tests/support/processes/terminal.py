@@ -13,20 +13,20 @@ STEP = re.compile(r"^\$ ((?:.*\\\n)*.*\n)((?:[^$].*\n)*)", re.MULTILINE)
 
 
 class Terminal(ExitStack):
-    """Saves the page's Python programs in `folder`. `steps` are the commands that are not typed
+    """Saves the page's Python programs in `directory`. `steps` are the commands that are not typed
     yet, each with the lines that the page shows after it."""
 
-    def __init__(self, page: str, folder: Path, environment: dict[str, str]) -> None:
+    def __init__(self, page: str, directory: Path, environment: dict[str, str]) -> None:
         super().__init__()
         text = (DOCS / page).read_text()
         for program in re.findall(r"```python\n(.*?)```", text, re.DOTALL):
-            (folder / program.split()[1]).write_text(program)
+            (directory / program.split()[1]).write_text(program)
         self.steps = [
             (command.strip(), shown.splitlines())
             for block in re.findall(r"```console\n(.*?)```", text, re.DOTALL)
             for command, shown in STEP.findall(block)
         ]
-        self._folder = folder
+        self._directory = directory
         self._environment = {k: v for k, v in environment.items() if not k.startswith("DKV")} | {
             "PATH": f"{Path(sys.executable).parent}:{environment['PATH']}",
             "DKVCTL_TIMEOUT": "60",
@@ -50,7 +50,7 @@ class Terminal(ExitStack):
 
     def _start(self, words: list[str]) -> Popen[str]:
         process = Popen(
-            words, cwd=self._folder, env=self._environment, stdout=PIPE, stderr=STDOUT, text=True
+            words, cwd=self._directory, env=self._environment, stdout=PIPE, stderr=STDOUT, text=True
         )
         self.callback(self.enter_context(process).kill)
         return process

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator
 
-from dkv.errors import ExitCode, Fault
+from dkv.errors import ExitCode, FatalError
 from dkv.messages.entries import Entry
 from dkv_actors.storage.interfaces import HardState
 from tests.support.stores.disk import LOG, Change
@@ -18,7 +18,7 @@ class MemoryLogStore(Port):
     def hard(self) -> HardState | None:
         self.read_pages()
         if _HARD in self.disk.rotten:
-            raise Fault(ExitCode.STORAGE_FAULT, "the hard state (term and vote) is damaged")
+            raise FatalError(ExitCode.STORAGE_FAULT, "the hard state (term and vote) is damaged")
         return self.disk.hard
 
     def create(self, hard: HardState, entries: Iterable[Entry]) -> None:

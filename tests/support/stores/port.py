@@ -3,7 +3,7 @@
 from pathlib import Path
 from typing import Any
 
-from dkv.errors import Fault
+from dkv.errors import FatalError
 from dkv_actors.storage.sqlite import fault_of
 from tests.support.stores.disk import SimDisk
 from tests.support.stores.fuse import DiskError
@@ -22,7 +22,7 @@ class Port:
         if Place(self.part, "pages") in self.disk.rotten:
             raise DiskError("database disk image is malformed")
 
-    def fault(self, error: Exception) -> Fault:
+    def fault(self, error: Exception) -> FatalError:
         assert isinstance(error, DiskError)
         return fault_of(Path("memory"), error)
 

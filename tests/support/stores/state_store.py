@@ -7,7 +7,7 @@ from zlib import crc32
 
 from sortedcontainers import SortedList
 
-from dkv.errors import ExitCode, Fault
+from dkv.errors import ExitCode, FatalError
 from dkv.kv.store import Meta
 from dkv.kv.version import Link, Version, VersionTuple, link_of
 from dkv.limits import INT_MAX
@@ -176,9 +176,9 @@ class MemoryStateStore(Port):
         self._end(self._commits)
         self.shelf.forget()
 
-    def _damaged(self, what: str) -> Fault:
+    def _damaged(self, what: str) -> FatalError:
         words = f"{what} is damaged; this disk must not be trusted any more"
-        return Fault(ExitCode.STORAGE_FAULT, words)
+        return FatalError(ExitCode.STORAGE_FAULT, words)
 
 
 class MemoryStores:

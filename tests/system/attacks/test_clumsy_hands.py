@@ -51,23 +51,23 @@ def test_opening_the_databases_is_refused_and_loses_nothing(node: Cluster) -> No
     assert keys_of(node) == [b"before", b"later"]
 
 
-def _delete_what_seems_temporary(folder: Path) -> None:
+def _delete_what_seems_temporary(directory: Path) -> None:
     for name in ("log.db-wal", "state.db-wal", "lock", "watermark"):
-        (folder / name).unlink()
+        (directory / name).unlink()
 
 
-def _rename(folder: Path) -> None:
-    folder.rename(folder.with_name("old"))
+def _rename(directory: Path) -> None:
+    directory.rename(directory.with_name("old"))
 
 
-def _rename_back(folder: Path) -> None:
-    folder.with_name("old").rename(folder)
+def _rename_back(directory: Path) -> None:
+    directory.with_name("old").rename(directory)
 
 
 @pytest.mark.parametrize(
     ("harm", "mend", "is_idle"),
     [
-        (_delete_what_seems_temporary, lambda _folder: None, False),
+        (_delete_what_seems_temporary, lambda _directory: None, False),
         (_rename, _rename_back, True),
     ],
     ids=["WALs, lock and watermark deleted", "directory renamed"],
@@ -75,20 +75,20 @@ def _rename_back(folder: Path) -> None:
 def test_a_node_whose_files_are_taken_away_stops_and_loses_nothing(
     node: Cluster, harm: Callable[[Path], None], mend: Callable[[Path], None], is_idle: bool
 ) -> None:
-    folder = node.data_dir("n1")
+    directory = node.data_dir("n1")
     acknowledged = []
     with node.client(timeout=5.0) as kv:
         for number in range(40):
             kv.put(b"%02d" % number, b"v" * 1_000)
             acknowledged.append(b"%02d" % number)
-        harm(folder)
+        harm(directory)
         if not is_idle:
             with suppress(RequestError):
                 kv.put(b"99", b"more than the disk will hold")
                 raise AssertionError("acknowledged after the files were gone")
     assert node.wait("n1") == ExitCode.FILES_CHANGED
     assert "while the node ran" in node.lines("n1").splitlines()[-1]
-    mend(folder)
+    mend(directory)
     node.start()
     assert [key for key in keys_of(node) if key != b"99"] == acknowledged
 

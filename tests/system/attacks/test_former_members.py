@@ -21,7 +21,7 @@ from dkv.cluster.admin_requests import AdminRequest
 from dkv.errors import Code
 from dkv.messages.entries import CONFIGURING, read_genesis
 from dkv.messages.messages import (
-    AskLeader,
+    AdminCall,
     DiskReplaced,
     Envelope,
     Heartbeat,
@@ -60,7 +60,7 @@ def lies(term: int) -> Iterator[Any]:
     put = msgpack.packb({"op": "put", "key": b"k", "value": b"forged"})
     yield Propose(1, 5_000, FAR, True, (msgpack.packb(("admin", 0, 0, 0, b"", put)),))
     remove = AdminRequest("member_remove", {"name": "n1", "force": True}, "admin")
-    yield AskLeader(1, 5_000, FAR, admin_requests.pack_request(remove))
+    yield AdminCall(1, 5_000, FAR, admin_requests.pack_request(remove))
     yield RequestVote(term + 1, FAR, term + 1, True)
     yield Heartbeat(term + 1, 1, 0, FAR, 0)
     yield Hello(FAR, ((7, ("n9", "127.0.0.1:1", b"k" * 32, "")),))
@@ -84,9 +84,9 @@ def lie(cluster: Cluster, name: str, envelope: Envelope, *disks: int) -> None:
     for node in nodes:
         expected = dropped(node)
         with Thief(cluster, name, node, envelope) as thief:
-            for letter in lies(before[node]["term"]):
+            for msg in lies(before[node]["term"]):
                 for disk in disks:
-                    thief.post(letter, disk=disk)
+                    thief.post(msg, disk=disk)
                     expected += 1
             all_are_dropped = partial(lambda node, count: dropped(node) >= count, node, expected)
             wait_until(all_are_dropped, f"{node} has dropped every lie")
@@ -108,14 +108,14 @@ def test_the_key_of_a_removed_member_is_worthless(cluster: Cluster) -> None:
     gone = operator.grow()
     cluster.wait_serving(gone)  # so it will end, and leave its files where they are
     operator.remove(gone)
-    shutil.copy(cluster.folder / "certs" / f"{gone}.cert", cluster.folder)
-    (cluster.folder / "certs" / f"{gone}.cert").unlink()
+    shutil.copy(cluster.directory / "certs" / f"{gone}.cert", cluster.directory)
+    (cluster.directory / "certs" / f"{gone}.cert").unlink()
     for process in cluster.processes.values():
         process.send_signal(signal.SIGHUP)
     envelope = envelope_of(cluster.data_dir(gone))
     lie(cluster, gone, envelope, envelope.disk, 424_242)
-    certs = cluster.folder / "certs"
-    files = {"cert": cluster.folder / f"{gone}.cert", "key": certs / f"{gone}.key"}
+    certs = cluster.directory / "certs"
+    files = {"cert": cluster.directory / f"{gone}.cert", "key": certs / f"{gone}.key"}
     with (
         Client(cluster.endpoints("n1"), role="node", cacert=certs / "trust", **files) as kv,  # type: ignore[arg-type]
         pytest.raises(RequestError) as refused,

@@ -20,7 +20,7 @@ def acknowledged(cluster: Cluster, name: str, disk: int) -> int:
 
 def test_a_node_on_an_old_copy_ends_and_the_others_go_on(cluster: Cluster) -> None:
     name = next(n for n in cluster.names if n != cluster.leader())
-    copy = cluster.folder / "copy"
+    copy = cluster.directory / "copy"
     cluster.stop(name)
     shutil.copytree(cluster.data_dir(name), copy)
     cluster.start(name)

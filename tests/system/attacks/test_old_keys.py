@@ -21,9 +21,9 @@ def test_a_replaced_key_does_not_take_the_members_place_back(cluster: Cluster) -
     name = next(n for n in cluster.names if n != cluster.leader())
     stolen = pair_of(cluster, name)
     text = text_of(cluster, name)
-    certs = cluster.folder / "certs"
+    certs = cluster.directory / "certs"
     for old in (certs / f"{name}.cert", certs / f"{name}.key"):
-        old.rename(cluster.folder / old.name)
+        old.rename(cluster.directory / old.name)
     issue(cluster.authority, certs, name, "node")
     before = members(cluster)[name]
     for node in (name, *(n for n in cluster.names if n != name)):

@@ -21,7 +21,7 @@ from dkv_actors.net.sockets import CLIENT_DOMAIN, ClientPort, KeyPair
 from dkv_actors.unsent import Unsent
 from dkv_cli.certs.writing import draw_curve_pair
 from tests.support.processes.attackers import Caller, Dealer, code_of, curve, pair_of, wait_until
-from tests.support.processes.cluster import PATIENCE_S, Cluster, issue
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, Cluster, issue
 
 _ROUTERS = 12  # more than a node has
 _GROUP = 50  # handshakes at a time
@@ -53,7 +53,7 @@ class Crowd:
             group = self._sockets[-_GROUP:]
             for dealer in group:
                 dealer.send(_REQUEST)
-            assert all(dealer.poll(int(PATIENCE_S * 1_000)) for dealer in group)
+            assert all(dealer.poll(int(WAIT_TIMEOUT_S * 1_000)) for dealer in group)
 
     def _connect(self) -> "zmq.Socket[bytes]":
         dealer = self._context.socket(zmq.DEALER)
@@ -249,7 +249,7 @@ def test_constant_reconnecting_keeps_no_client_out(single: Cluster) -> None:
     single.ulimit = "-n 256"
     names = [f"newcomer-{number}" for number in range(10)]
     for name in names:
-        issue(single.authority, single.folder / "certs", name, "writer")
+        issue(single.authority, single.directory / "certs", name, "writer")
     with closing(Plugs(single.clients["n1"], 400)), single.client() as kv:
         single.start()
         kv.put(b"k", b"v")

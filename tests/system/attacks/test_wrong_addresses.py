@@ -36,7 +36,7 @@ def test_a_copy_that_was_started_beside_a_node_does_not_keep_it_out(
     """The copy ends, at the latest when it misses a write. The original goes on."""
     name = next(n for n in cluster.names if n != cluster.leader())
     cluster.stop(name)
-    copy = cluster.folder / "copy"
+    copy = cluster.directory / "copy"
     shutil.copytree(cluster.data_dir(name), copy)
     cluster.start(name)
     cluster.wait_serving(name)

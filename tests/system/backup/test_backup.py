@@ -54,11 +54,13 @@ def fill(kv: Client, count: int, size: int) -> None:
             many.put(b"key/%05d" % number, os.urandom(size))
 
 
-def restore(cluster: Cluster, file: Path, name: str, *more: str, folder: Path | None = None) -> Any:
+def restore(
+    cluster: Cluster, file: Path, name: str, *more: str, directory: Path | None = None
+) -> Any:
     """Run `dkv restore` with the options of a node of this cluster."""
     flags = [f for f in cluster.flags(name) if f.startswith(_ALSO_OF_A_RESTORE)]
-    if folder is not None:
-        flags = [f for f in flags if not f.startswith("--data-dir")] + [f"--data-dir={folder}"]
+    if directory is not None:
+        flags = [f for f in flags if not f.startswith("--data-dir")] + [f"--data-dir={directory}"]
     command = [sys.executable, "-m", "dkv_cli.node.main", "restore", str(file), *flags, *more]
     env = {k: v for k, v in os.environ.items() if not k.startswith("DKV_")}
     return subprocess.run(command, capture_output=True, text=True, env=env, check=False)
@@ -147,13 +149,15 @@ def test_a_backup_with_a_flipped_bit_is_refused_by_name(node: Cluster, tmp_path:
         (tmp_path / "b.dkv").write_bytes(damaged)
         code, said = ctl.run("snapshot", "inspect", "b.dkv")
         assert (code, "b.dkv" in said) == (Exit.USAGE, True), said
-        made = restore(node, tmp_path / "b.dkv", "n1", folder=tmp_path / "new")
+        made = restore(node, tmp_path / "b.dkv", "n1", directory=tmp_path / "new")
         assert made.returncode == ExitCode.MISCONFIGURED
         assert "b.dkv" in made.stderr
         assert not (tmp_path / "new").exists()
     assert "Traceback" not in said + made.stderr
-    assert restore(node, file, "n1", folder=tmp_path / "new").returncode == 0
-    assert restore(node, file, "n1", folder=tmp_path / "new").returncode == ExitCode.MISCONFIGURED
+    assert restore(node, file, "n1", directory=tmp_path / "new").returncode == 0
+    assert (
+        restore(node, file, "n1", directory=tmp_path / "new").returncode == ExitCode.MISCONFIGURED
+    )
 
 
 def test_a_save_replaces_a_file_only_with_force_and_needs_an_admin(
@@ -167,7 +171,7 @@ def test_a_save_replaces_a_file_only_with_force_and_needs_an_admin(
     assert file.read_text() == "precious"
     assert ctl.run("snapshot", "save", "a.dkv", "--force")[0] == Exit.DONE
     assert ctl.run("snapshot", "inspect", "a.dkv")[0] == Exit.DONE
-    certs = node.folder / "certs"
+    certs = node.directory / "certs"
     writer = [f"--cert={certs / 'writer.cert'}", f"--key={certs / 'writer.key'}"]
     assert ctl.run("snapshot", "save", "b.dkv", *writer)[0] == Exit.DENIED
     assert ctl.run("snapshot", "save", "none/b.dkv")[0] == Exit.USAGE
@@ -180,17 +184,17 @@ def test_a_folder_keeps_the_newest_backups_and_loses_none_to_a_failed_save(
     node: Cluster, tmp_path: Path
 ) -> None:
     ctl = Ctl(node, tmp_path)
-    folder = tmp_path / "backups"
-    folder.mkdir()
+    directory = tmp_path / "backups"
+    directory.mkdir()
     saved: set[Path] = set()
     for _ in range(3):
         assert ctl.run("snapshot", "save", "backups", "--keep=2")[0] == Exit.DONE
-        saved |= {*folder.iterdir()}
-    assert (len(saved), sorted(folder.iterdir())) == (3, sorted(saved)[1:])
+        saved |= {*directory.iterdir()}
+    assert (len(saved), sorted(directory.iterdir())) == (3, sorted(saved)[1:])
     assert ctl.run("snapshot", "inspect", str(max(saved)))[0] == Exit.DONE
     node.stop()
     assert ctl.run("snapshot", "save", "backups", "--keep=1", "--timeout=1")[0] == Exit.UNAVAILABLE
-    assert sorted(folder.iterdir()) == sorted(saved)[1:]
+    assert sorted(directory.iterdir()) == sorted(saved)[1:]
 
 
 def test_an_export_can_be_imported_again(node: Cluster, tmp_path: Path) -> None:

@@ -23,11 +23,11 @@ SAVE_COMMANDS = [
 ]
 
 
-def run_shell(command: str, folder: Path, **variables: str) -> int:
-    """Run a command with `folder` and dkv's programs on the PATH, and return its exit code."""
-    path = f"{folder}:{Path(sys.executable).parent}:{os.environ['PATH']}"
+def run_shell(command: str, directory: Path, **variables: str) -> int:
+    """Run a command with `directory` and dkv's programs on the PATH, and return its exit code."""
+    path = f"{directory}:{Path(sys.executable).parent}:{os.environ['PATH']}"
     environment = os.environ | variables | {"PATH": path}
-    return subprocess.run(["sh", "-c", command], cwd=folder, env=environment).returncode
+    return subprocess.run(["sh", "-c", command], cwd=directory, env=environment).returncode
 
 
 @pytest.mark.parametrize(("page", "command"), SAVE_COMMANDS, ids=[p for p, _ in SAVE_COMMANDS])
@@ -60,7 +60,7 @@ def test_the_gpg_pipeline_saves_a_backup_that_survives_an_outage(
     with TemporaryDirectory() as keyring:
         variables = {
             "GNUPGHOME": keyring,
-            "DKVCTL_CERTS": str(single.folder / "certs"),
+            "DKVCTL_CERTS": str(single.directory / "certs"),
             "DKVCTL_ENDPOINT": single.endpoints()[0],
         }
         try:

@@ -8,7 +8,7 @@ from pathlib import Path
 from dkv.messages.entries import genesis
 from dkv_actors.storage.log_db import SqliteLogStore
 from dkv_actors.storage.start_checks import seed_of
-from tests.system.membership.test_shared_configuration import FOUNDERS, Alike
+from tests.system.membership.test_shared_configuration import INITIAL_MEMBERS, Alike
 from tests.unit.cli.backup.test_restore_if_empty import in_hours
 
 _ALSO_OF_A_RESTORE = ("--initial-cluster=", "--host", "--certs", "--name", "--data-dir")
@@ -25,8 +25,8 @@ class Pods(Alike):
 
     def save(self) -> None:
         command = [sys.executable, "-m", "dkv_cli.ctl.main", "snapshot", "save", "-"]
-        command += [f"--certs={self.folder / 'certs'}", f"--endpoint={self.endpoints()[0]}"]
-        self.backup = subprocess.check_output([*command, f"--timeout={self.patience_s}"])
+        command += [f"--certs={self.directory / 'certs'}", f"--endpoint={self.endpoints()[0]}"]
+        self.backup = subprocess.check_output([*command, f"--timeout={self.wait_timeout_s}"])
 
     def boot(self, until: str, *names: str) -> None:
         for name in names:
@@ -44,19 +44,19 @@ def test_a_lost_disk_never_brings_the_backup_back_unasked(tmp_path: Path) -> Non
     soon = in_hours(1)
     past = in_hours(-1)
     with Pods(tmp_path) as pods:
-        pods.start(*FOUNDERS)
-        with pods.client(*FOUNDERS) as kv:
+        pods.start(*INITIAL_MEMBERS)
+        with pods.client(*INITIAL_MEMBERS) as kv:
             kv.put("k", "v")
         pods.save()
 
-        for name in FOUNDERS:
+        for name in INITIAL_MEMBERS:
             pods.wipe(name)
-        pods.boot(past, *FOUNDERS)
-        for name in FOUNDERS:
+        pods.boot(past, *INITIAL_MEMBERS)
+        for name in INITIAL_MEMBERS:
             pods.wait_unready(name, "waits to join")
-        pods.stop(*FOUNDERS)
-        pods.boot(soon, *FOUNDERS)
-        with pods.client(*FOUNDERS) as kv:
+        pods.stop(*INITIAL_MEMBERS)
+        pods.boot(soon, *INITIAL_MEMBERS)
+        with pods.client(*INITIAL_MEMBERS) as kv:
             kv.put("later", "v")
 
         for name, until in (("3", past), ("2", soon)):  # 2 is restored again, but not believed
@@ -71,14 +71,14 @@ def test_a_lost_disk_never_brings_the_backup_back_unasked(tmp_path: Path) -> Non
 def test_a_node_that_began_to_join_as_dkv_0_3_did_begins_again(tmp_path: Path) -> None:
     """Its first entry lacks the backup's hash, so the members would refuse it for ever."""
     with Pods(tmp_path) as pods:
-        pods.start(*FOUNDERS)
-        with pods.client(*FOUNDERS) as kv:
+        pods.start(*INITIAL_MEMBERS)
+        with pods.client(*INITIAL_MEMBERS) as kv:
             kv.put("k", "v")
         pods.save()
-        for name in FOUNDERS:
+        for name in INITIAL_MEMBERS:
             pods.wipe(name)
-        pods.boot(in_hours(1), *FOUNDERS)
-        pods.wait_serving(*FOUNDERS)
+        pods.boot(in_hours(1), *INITIAL_MEMBERS)
+        pods.wait_serving(*INITIAL_MEMBERS)
         pods.start("4")
         pods.wait_unready("4", "dkvctl member add 4")
         pods.stop("4")

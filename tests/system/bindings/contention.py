@@ -67,7 +67,7 @@ class Contender:
 
 
 def _write_bundle(cluster: Cluster) -> Path:
-    path = cluster.folder / "writer.dkvkey"
+    path = cluster.directory / "writer.dkvkey"
     head = f"endpoints: {','.join(cluster.endpoints())}\n".encode()
     files = cluster.client_options("writer").values()
     write_new(path, head + b"".join(file.read_bytes() for file in files), 0o600)
@@ -84,10 +84,10 @@ def _kill_leader(cluster: Cluster) -> str:
                 return name
 
 
-def contend(folder: Path, programs: Mapping[str, Sequence[str]], kills: int) -> Contest:
+def contend(directory: Path, programs: Mapping[str, Sequence[str]], kills: int) -> Contest:
     """Run these programs on a new cluster while so many leaders are killed."""
-    with Cluster(folder) as cluster, ExitStack() as stack:
-        cluster.patience_s = _PATIENCE_S
+    with Cluster(directory) as cluster, ExitStack() as stack:
+        cluster.wait_timeout_s = _PATIENCE_S
         cluster.start()
         kv = stack.enter_context(cluster.client())
         bundle = _write_bundle(cluster)
@@ -120,8 +120,8 @@ def contend(folder: Path, programs: Mapping[str, Sequence[str]], kills: int) -> 
 
 def main(names: list[str]) -> int:
     programs = {name: PROGRAMS[name] for name in ("python", *names)}
-    with tempfile.TemporaryDirectory(prefix="dkv-contention-") as folder:
-        contest = contend(Path(folder), programs, _KILLS)
+    with tempfile.TemporaryDirectory(prefix="dkv-contention-") as directory:
+        contest = contend(Path(directory), programs, _KILLS)
     if found := faults(*contest):
         print(*found, sep="\n")
         return 1

@@ -120,8 +120,8 @@ def fault(case: Case, command: list[str], credentials: TestCredentials) -> str:
 
 def main(command: list[str]) -> int:
     is_sound = True
-    with tempfile.TemporaryDirectory() as folder:
-        credentials = TestCredentials(Path(folder), time.time_ns() // 1_000_000)
+    with tempfile.TemporaryDirectory() as directory:
+        credentials = TestCredentials(Path(directory), time.time_ns() // 1_000_000)
         for case in CASES:
             words = fault(case, command, credentials)
             print(f"{case.name}: {words or 'passed'}", flush=True)

@@ -6,7 +6,7 @@ import socket
 import subprocess
 from pathlib import Path
 
-from tests.support.processes.cluster import PATIENCE_S
+from tests.support.processes.cluster import WAIT_TIMEOUT_S
 
 _SCRIPT = Path(__file__).parents[3] / "bindings" / "with_cluster.sh"
 _PORT = 30_000
@@ -38,7 +38,7 @@ def test_simultaneous_runs_have_different_ports_and_avoid_ports_in_use() -> None
         for run in runs:  # both are up before the first one may end
             assert run.stdout is not None
             said.append(run.stdout.readline())
-        ended = [(run.communicate("\n", 2 * PATIENCE_S)[1], run.returncode) for run in runs]
+        ended = [(run.communicate("\n", 2 * WAIT_TIMEOUT_S)[1], run.returncode) for run in runs]
     assert ended == [("", 0), ("", 0)]
     ports = [int(address.rpartition(":")[2]) for line in said for address in line.split(",")]
     assert len(set(ports)) == 6
@@ -51,7 +51,7 @@ def test_a_command_does_not_outlive_its_cluster() -> None:
     assert run.stdout.readline() == "begun\n"
     os.kill(_supervisor(run), signal.SIGTERM)
     _out, words = run.communicate(
-        timeout=2 * PATIENCE_S
+        timeout=2 * WAIT_TIMEOUT_S
     )  # the output ends together with the command
     assert "the cluster ended before sh did" in words
     assert run.returncode == 1

@@ -14,21 +14,21 @@ OVERHEAD_S = 240  # start, verdict, and a machine that has other work
 OUT_OF_TIME = 124
 
 
-def run_enclosed(kind: str, seed: int, seconds: float, folder: Path) -> int:
+def run_enclosed(kind: str, seed: int, seconds: float, directory: Path) -> int:
     """Run it. Returns the exit code. The output goes where this process writes."""
-    words = ("tests.system.chaos.run", kind, str(seed), str(seconds), str(folder))
+    words = ("tests.system.chaos.run", kind, str(seed), str(seconds), str(directory))
     try:
         code = run_in_enclosure(*words, timeout=seconds + OVERHEAD_S).returncode
     except subprocess.TimeoutExpired:
         code = OUT_OF_TIME
     except KeyboardInterrupt:
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(directory, ignore_errors=True)
         raise
     if code:
-        ending = f"exit {code}; histories, lines and data of the nodes: {folder}"
+        ending = f"exit {code}; histories, lines and data of the nodes: {directory}"
         print(f"  {kind}, seed {seed}: {ending}", flush=True)
     else:
-        shutil.rmtree(folder)
+        shutil.rmtree(directory)
     return code
 
 

@@ -18,12 +18,12 @@ CLIENTS = 5
 class Lab(Cluster):
     """`out` has the nodes that had to stop for good, with their last log line."""
 
-    def __init__(self, folder: Path, size: int) -> None:
-        super().__init__(folder, size, options=["--log-keep-all"])
-        self.patience_s = 60.0  # the machine may have other work
+    def __init__(self, directory: Path, size: int) -> None:
+        super().__init__(directory, size, options=["--log-keep-all"])
+        self.wait_timeout_s = 60.0  # the machine may have other work
         self.network = Network(self.names)
         self.hosts = self.network.addresses
-        self.disks = {name: Disk(folder / "disks" / name, DISK_MIB) for name in self.names}
+        self.disks = {name: Disk(directory / "disks" / name, DISK_MIB) for name in self.names}
         self.damaged: dict[str, str] = {}  # node → its store whose files were damaged
         self.out: dict[str, str] = {}
         self.filled: set[str] = set()  # nodes whose disk was full since their last start
@@ -31,7 +31,7 @@ class Lab(Cluster):
         for number in range(
             1, CLIENTS + 1
         ):  # one name per client: the log tells which client wrote
-            issue(self.authority, folder / "certs", f"c{number}", "writer")
+            issue(self.authority, directory / "certs", f"c{number}", "writer")
 
     def data_dir(self, name: str) -> Path:
         return self.disks[name].data

@@ -75,16 +75,16 @@ class Load:
             self._done.popleft()
         return len(self._done)
 
-    async def flows(self, patience_s: float = 60.0) -> int:
+    async def flows(self, wait_timeout_s: float = 60.0) -> int:
         """Wait until enough operations per second are acknowledged. Returns their number."""
-        give_up = time.monotonic() + patience_s
+        give_up = time.monotonic() + wait_timeout_s
         while (rate := self.rate()) < RATE_MIN:
             for task in self._tasks:
                 if task.done():
                     task.result()
             if time.monotonic() > give_up:
                 raise Unexpected(
-                    f"only {rate} operations a second are acknowledged, for {patience_s:.0f} s; a "
+                    f"only {rate} operations a second are acknowledged, for {wait_timeout_s:.0f} s; a "
                     f"fault under less than {RATE_MIN} would prove nothing"
                 )
             await asyncio.sleep(0.05)

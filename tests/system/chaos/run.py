@@ -39,9 +39,9 @@ def size_of(kind: str, rng: Random) -> int:
     return {"corruption": 5, "partition": rng.choice((3, 5))}.get(kind, 3)
 
 
-def perform(run: Run, folder: Path) -> Report:
+def perform(run: Run, directory: Path) -> Report:
     rng = Random(f"real chaos {run.kind} {run.seed}")
-    with Lab(folder, size_of(run.kind, rng)) as lab:
+    with Lab(directory, size_of(run.kind, rng)) as lab:
         lab.start()
         lab.wait_serving()
         load = Load(lab, rng)
@@ -103,12 +103,12 @@ def _keep(lab: Lab, load: Load, verdict: Verdict, words: list[str]) -> None:
         ("settled", verdict.settled),
     ):
         text = "".join(json.dumps(line) + "\n" for line in lines)
-        (lab.folder / f"{name}.jsonl").write_text(text)
-    (lab.folder / "report.txt").write_text("\n".join(words) + "\n")
+        (lab.directory / f"{name}.jsonl").write_text(text)
+    (lab.directory / "report.txt").write_text("\n".join(words) + "\n")
     for name in list(lab.processes):
         lab.kill(name)
     for name in lab.names:
-        shutil.copytree(lab.data_dir(name), lab.folder / "data" / name)
+        shutil.copytree(lab.data_dir(name), lab.directory / "data" / name)
 
 
 def tell(report: Report, took_s: float) -> None:
@@ -124,9 +124,9 @@ def tell(report: Report, took_s: float) -> None:
     sys.stdout.flush()
 
 
-def main(kind: str, seed: str, seconds: str, folder: str) -> int:
+def main(kind: str, seed: str, seconds: str, directory: str) -> int:
     began = time.monotonic()
-    report = perform(Run(kind, int(seed), float(seconds)), Path(folder))
+    report = perform(Run(kind, int(seed), float(seconds)), Path(directory))
     tell(report, time.monotonic() - began)
     return 1 if report.problems else 0
 

@@ -25,17 +25,17 @@ from tests.support.stores import MemoryStateStore, SimDisk
 Line = dict[str, Any]
 
 
-def read_log(folder: Path) -> list[Entry]:
+def read_log(directory: Path) -> list[Entry]:
     """All entries of a stopped node's log. The checksum chain is verified from the first one."""
-    log_store = SqliteLogStore(folder / "log.db")
+    log_store = SqliteLogStore(directory / "log.db")
     try:
         entries = list(log_store.entries(1, 2**62))
     finally:
         log_store.close()
     before = NO_CHECKSUM
     for index, entry in enumerate(entries, 1):
-        assert entry.index == index, f"entry {index} is missing from {folder}"
-        assert is_intact(entry, before), f"entry {index} of {folder} is damaged"
+        assert entry.index == index, f"entry {index} is missing from {directory}"
+        assert is_intact(entry, before), f"entry {index} of {directory} is damaged"
         before = entry.checksum
     return entries
 

@@ -28,5 +28,5 @@ def _enclosure() -> None:
 def test_nothing_acknowledged_is_lost_or_out_of_order(number: int) -> None:
     """The output names the seed and, after a failure, the folder with all facts."""
     seed = FIRST + number
-    folder = Path(tempfile.mkdtemp(prefix="dkv-chaos-"))
-    assert run_enclosed(KINDS[seed % len(KINDS)], seed, SECONDS, folder) == 0
+    directory = Path(tempfile.mkdtemp(prefix="dkv-chaos-"))
+    assert run_enclosed(KINDS[seed % len(KINDS)], seed, SECONDS, directory) == 0

@@ -41,7 +41,7 @@ def patiently(lab: Lab, name: str) -> Rows | None:
 
     None if the node has ended for a reason that its damaged files explain.
     """
-    give_up = time.monotonic() + lab.patience_s
+    give_up = time.monotonic() + lab.wait_timeout_s
     while True:
         for ended in lab.account():
             lab.start(ended)

@@ -18,7 +18,7 @@ import pytest
 
 from dkv.errors import ExitCode
 from dkv_cli.exit_codes import Exit
-from tests.support.processes.cluster import PATIENCE_S, Cluster
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, Cluster
 from tests.support.processes.file_sizes import bytes_in
 from tests.support.processes.shell import Shell
 
@@ -29,20 +29,20 @@ FILES = ("export", "new"), ("snapshot", "save", "new"), ("check", "linearizable"
 @pytest.fixture(scope="module", autouse=True)
 def _keys(insecure_node: Cluster) -> None:
     """Store 12 MB, so that writing a file takes a moment."""
-    with insecure_node.client(timeout=PATIENCE_S) as kv:
+    with insecure_node.client(timeout=WAIT_TIMEOUT_S) as kv:
         for number in range(12):
             kv.put(f"big/{number:02}", os.urandom(500_000).hex())
 
 
 def _wait(holds: Callable[[], object]) -> None:
-    give_up = time.monotonic() + PATIENCE_S
+    give_up = time.monotonic() + WAIT_TIMEOUT_S
     while not holds():
         assert time.monotonic() < give_up
         time.sleep(0.001)
 
 
 def _names(shell: Shell) -> list[str]:
-    return sorted(p.name for p in shell.folder.iterdir())
+    return sorted(p.name for p in shell.directory.iterdir())
 
 
 # -- failures --------------------------------------------------------------------------------------
@@ -53,25 +53,25 @@ def test_a_command_without_a_cluster_leaves_the_last_good_file(
     shell.options = NOWHERE
     assert shell.ctl(*command).returncode == Exit.UNAVAILABLE
     assert _names(shell) == []
-    (shell.folder / "new").write_bytes(b"good")
+    (shell.directory / "new").write_bytes(b"good")
     assert b"--force" in shell.ctl(*command).stderr
     assert shell.ctl(*command, "--force").returncode == Exit.UNAVAILABLE
-    assert (shell.folder / "new").read_bytes() == b"good"
+    assert (shell.directory / "new").read_bytes() == b"good"
     assert _names(shell) == ["new"]
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGKILL])
 def test_a_stopped_command_leaves_the_last_good_file(shell: Shell, number: int) -> None:
     for _ in range(9):  # until it is stopped before its end
-        (shell.folder / "all").write_bytes(b"good")
+        (shell.directory / "all").write_bytes(b"good")
         with shell.start("dkvctl", *shell.options, "export", "--force", "all") as process:
-            _wait(lambda: bytes_in(shell.folder) > 100)
+            _wait(lambda: bytes_in(shell.directory) > 100)
             process.send_signal(number)
             process.communicate()
         if process.returncode != Exit.DONE:
             break
     assert process.returncode == (-number if number == signal.SIGKILL else Exit.INTERRUPTED)
-    assert (shell.folder / "all").read_bytes() == b"good"
+    assert (shell.directory / "all").read_bytes() == b"good"
     if number == signal.SIGKILL:  # it could not clean up; the next run does
         assert len(_names(shell)) == 2
         assert shell.ctl("export", "--force", "all").returncode == Exit.DONE
@@ -84,12 +84,12 @@ def _a_megabyte() -> None:
 
 
 def test_a_full_disk_leaves_the_last_good_file(shell: Shell) -> None:
-    (shell.folder / "all").write_bytes(b"good")
+    (shell.directory / "all").write_bytes(b"good")
     for command in (("export", "--force", "all"), ("snapshot", "save", "--force", "all")):
         done = shell.ctl(*command, preexec_fn=_a_megabyte)
         assert done.returncode == Exit.USAGE
         assert b"all cannot be written: File too large" in done.stderr
-        assert (shell.folder / "all").read_bytes() == b"good"
+        assert (shell.directory / "all").read_bytes() == b"good"
         assert _names(shell) == ["all"]
     with Path("/dev/full").open("wb") as full:
         done = shell.ctl("list", stdout=full)
@@ -102,7 +102,7 @@ def test_two_overlapping_backups_are_both_sound(shell: Shell) -> None:
     with shell.start(*save) as first, _paused(shell, first), shell.start(*save) as second:  # noqa: SIM117
         with _paused(shell, second):
             first.send_signal(signal.SIGCONT)
-            assert first.wait(PATIENCE_S) == Exit.DONE
+            assert first.wait(WAIT_TIMEOUT_S) == Exit.DONE
             assert shell.ctl("snapshot", "inspect", "backup").returncode == Exit.DONE
             second.kill()
     assert shell.ctl("snapshot", "inspect", "backup").returncode == Exit.DONE
@@ -116,7 +116,7 @@ def _paused(shell: Shell, saving: subprocess.Popen[bytes]) -> Iterator[None]:
     def has_begun() -> bool:
         try:
             found = [file.resolve() for file in files.iterdir()]
-            return any(f.parent == shell.folder and f.stat().st_size > 0 for f in found)
+            return any(f.parent == shell.directory and f.stat().st_size > 0 for f in found)
         except FileNotFoundError:  # closed or renamed at this moment
             return False
 
@@ -165,7 +165,7 @@ def test_a_dash_means_a_standard_stream_wherever_a_file_is_expected(
 def test_a_certificate_can_be_read_from_a_pipe(shell: Shell) -> None:
     assert shell.run("dkvctl", "certs", "init").returncode == 0
     assert shell.run("dkvctl", "certs", "node", "n1").returncode == 0
-    text = (shell.folder / "certs" / "n1.cert").read_bytes()
+    text = (shell.directory / "certs" / "n1.cert").read_bytes()
     done = shell.run("dkvctl", "certs", "verify", "-", "--cacert=certs/trust", given=text)
     assert b"good, node n1" in done.stdout
 
@@ -175,7 +175,7 @@ def test_a_closed_standard_stream_receives_no_other_files_output(shell: Shell) -
     for number in (0, 1, 2):
         done = shell.ctl("export", "all", "--force", preexec_fn=lambda n=number: os.close(n))
         assert done.returncode == Exit.DONE
-        assert (shell.folder / "all").read_bytes().startswith(b'{"dkv_export": 1')
+        assert (shell.directory / "all").read_bytes().startswith(b'{"dkv_export": 1')
         assert shell.ctl("put", "k", "v", preexec_fn=lambda n=number: os.close(n)).returncode == 0
 
 
@@ -201,7 +201,7 @@ def test_an_export_is_imported_completely_or_not_at_all(
         b"": "it is empty",
     }
     for text, words in flaws.items():
-        (shell.folder / "cut").write_bytes(text)
+        (shell.directory / "cut").write_bytes(text)
         done = shell.ctl("import", "cut", "--prefix=new/")
         assert done.returncode == Exit.USAGE
         assert words in done.stderr.decode()
@@ -221,7 +221,7 @@ def test_an_export_is_imported_completely_or_not_at_all(
 def test_lines_from_other_sources_are_imported(shell: Shell) -> None:
     listed = shell.ctl("list", "big/00", "-o", "jsonl").stdout
     assert shell.ctl("import", "-", "--prefix=again/", given=listed).returncode == Exit.DONE
-    (shell.folder / "empty").mkdir()
+    (shell.directory / "empty").mkdir()
     done = shell.ctl("import", "empty")
     assert (done.returncode, b"there is no file in it" in done.stderr) == (Exit.USAGE, True)
 
@@ -231,11 +231,11 @@ def test_a_restore_that_fails_leaves_no_directory(shell: Shell) -> None:
     restore = ("restore", "-", "--name=n1", "--initial-cluster=n1=127.0.0.1:9", "--insecure")
     assert shell.run("dkv", *restore, given=backup[:-9]).returncode == ExitCode.MISCONFIGURED
     assert _names(shell) == []
-    (shell.folder / "backup").write_bytes(backup)
+    (shell.directory / "backup").write_bytes(backup)
     restore = ("restore", "backup", *restore[2:])
     assert shell.run("dkv", *restore, preexec_fn=_a_megabyte).returncode == ExitCode.DISK_UNWRITABLE
     assert _names(shell) == ["backup"]
-    (shell.folder / "n1.dkv").mkdir()  # like the mount point of a volume, which has to stay
+    (shell.directory / "n1.dkv").mkdir()  # like the mount point of a volume, which has to stay
     assert shell.run("dkv", *restore, preexec_fn=_a_megabyte).returncode == ExitCode.DISK_UNWRITABLE
-    assert list((shell.folder / "n1.dkv").iterdir()) == []
+    assert list((shell.directory / "n1.dkv").iterdir()) == []
     assert shell.run("dkv", *restore).returncode == 0

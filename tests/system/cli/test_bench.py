@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from dkv_cli.exit_codes import Exit
-from tests.support.processes.cluster import PATIENCE_S, Cluster
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, Cluster
 from tests.system.cli.test_checks import Ctl
 
 
@@ -80,7 +80,7 @@ def test_a_killed_leader_is_counted_and_its_successor_used(
         before = kv.count(b"bench/")
         wait_for(lambda: kv.count(b"bench/") > before + 50)
         process.send_signal(signal.SIGINT)
-        out, err = process.communicate(timeout=2 * PATIENCE_S)
+        out, err = process.communicate(timeout=2 * WAIT_TIMEOUT_S)
     assert process.returncode == Exit.INTERRUPTED, err
     found = figures(out)
     assert found["interrupted"]
@@ -90,7 +90,7 @@ def test_a_killed_leader_is_counted_and_its_successor_used(
 
 
 def wait_for(holds: Any) -> None:
-    give_up = time.monotonic() + PATIENCE_S
+    give_up = time.monotonic() + WAIT_TIMEOUT_S
     while not holds():
         assert time.monotonic() < give_up
         time.sleep(0.02)
@@ -98,7 +98,7 @@ def wait_for(holds: Any) -> None:
 
 def test_errors_have_the_usual_exit_codes(cluster: Cluster, tmp_path: Path) -> None:
     reader = Ctl(cluster, tmp_path)
-    certs = cluster.folder / "certs"
+    certs = cluster.directory / "certs"
     as_reader = (f"--cert={certs}/reader.cert", f"--key={certs}/reader.key")
     code, said = reader.run("bench", "put", *as_reader)
     assert code == Exit.DENIED, said

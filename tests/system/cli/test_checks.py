@@ -12,18 +12,18 @@ from typing import Any
 from dkv.linearizability import KeyVerdict, check, read_history, write_line
 from dkv.linearizability.recorder import Recorder
 from dkv_cli.exit_codes import Exit
-from tests.support.processes.cluster import PATIENCE_S, Cluster
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, Cluster
 
 
 class Ctl:
     """Runs `dkvctl` in a folder of the test."""
 
-    def __init__(self, cluster: Cluster, folder: Path, who: str = "admin") -> None:
+    def __init__(self, cluster: Cluster, directory: Path, who: str = "admin") -> None:
         files = [f"--{name}={path}" for name, path in cluster.client_options(who).items()]
         self._options = [f"--endpoint={','.join(cluster.endpoints())}", *files]
         self._how: dict[str, Any] = {
-            "cwd": folder,
-            "env": {**os.environ, "PYTHONPATH": os.getcwd(), "XDG_CONFIG_HOME": str(folder)},
+            "cwd": directory,
+            "env": {**os.environ, "PYTHONPATH": os.getcwd(), "XDG_CONFIG_HOME": str(directory)},
             "stdout": subprocess.PIPE,
             "stderr": subprocess.PIPE,
             "text": True,
@@ -35,7 +35,7 @@ class Ctl:
 
     def run(self, *words: str) -> tuple[int, str]:
         with self.start(*words) as process:
-            out, err = process.communicate(timeout=4 * PATIENCE_S)
+            out, err = process.communicate(timeout=4 * WAIT_TIMEOUT_S)
         return process.returncode, out + err
 
 
@@ -57,11 +57,11 @@ def test_a_check_leaves_the_cluster_as_it_was(cluster: Cluster, tmp_path: Path) 
 def test_an_interrupted_check_cleans_up(node: Cluster, tmp_path: Path) -> None:
     process = Ctl(node, tmp_path).start("check", "linearizable", "--seconds=600")
     with process, node.client() as kv:
-        give_up = time.monotonic() + PATIENCE_S
+        give_up = time.monotonic() + WAIT_TIMEOUT_S
         while not kv.count(b"dkvctl-check/"):
             assert time.monotonic() < give_up
         process.send_signal(signal.SIGINT)
-        assert process.wait(PATIENCE_S) == Exit.INTERRUPTED
+        assert process.wait(WAIT_TIMEOUT_S) == Exit.INTERRUPTED
         assert kv.count(b"dkvctl-check/") == 0
     (written,) = tmp_path.glob("dkvctl-check-*.jsonl")
     assert read_history(written.read_text().splitlines())

@@ -65,7 +65,7 @@ def test_contexts_are_not_read_if_all_options_are_typed(unusable: tuple[Shell, s
 
 def test_reading_a_saved_context_changes_no_file(shell: Shell) -> None:
     def traces() -> dict[Path, int]:
-        return {path: path.stat().st_mtime_ns for path in shell.folder.rglob("*")}
+        return {path: path.stat().st_mtime_ns for path in shell.directory.rglob("*")}
 
     assert shell.ctl("context", "save", "here").returncode == Exit.DONE
     before = traces()

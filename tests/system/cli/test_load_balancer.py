@@ -65,7 +65,7 @@ def knows(kv: Client, addresses: dict[str, str]) -> bool:
 
 
 def dkvctl(cluster: Cluster, service: str, *words: str) -> tuple[int, Any, str]:
-    shared = [f"--endpoint={service}", f"--certs={cluster.folder / 'certs'}", "-o", "json"]
+    shared = [f"--endpoint={service}", f"--certs={cluster.directory / 'certs'}", "-o", "json"]
     done = CliRunner().invoke(cli, [*shared, *words], catch_exceptions=False)
     return done.exit_code, json.loads(done.stdout), done.stderr
 

@@ -16,7 +16,7 @@ from typing import IO, Any
 import pytest
 
 from dkv.errors import ExitCode
-from tests.support.processes.cluster import PATIENCE_S
+from tests.support.processes.cluster import WAIT_TIMEOUT_S
 from tests.support.processes.ports import free_ports
 from tests.support.processes.terminal import Terminal
 
@@ -27,12 +27,15 @@ OTHERS = {"DKV_INSECURE": "1", "DKV_JOIN": "10.0.0.1:3000", "DKV_ELECTION_TIMEOU
 class Local:
     """`dkv local` in its own folder, with its own contexts."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
         self.environment = {k: v for k, v in os.environ.items() if not k.startswith("DKV")}
-        self.environment |= {"PYTHONPATH": os.getcwd(), "XDG_CONFIG_HOME": str(folder / "config")}
+        self.environment |= {
+            "PYTHONPATH": os.getcwd(),
+            "XDG_CONFIG_HOME": str(directory / "config"),
+        }
         self.environment |= OTHERS
-        (folder / ".env").write_text("DKV_METRICS_ADDRESS=127.0.0.1:9464\n")
+        (directory / ".env").write_text("DKV_METRICS_ADDRESS=127.0.0.1:9464\n")
         peer, client = free_ports(6)[::3]  # three nodes count up from each
         self.peer_port = peer
         self.ports = [f"--peer-port={peer}", f"--client-port={client}", "--etcd-port=0"]
@@ -40,20 +43,20 @@ class Local:
 
     @property
     def said(self) -> str:
-        return (self.folder / "said").read_text()
+        return (self.directory / "said").read_text()
 
     def start(self) -> None:
-        with (self.folder / "said").open("wb") as said:
+        with (self.directory / "said").open("wb") as said:
             self.process = self.launch(said)
         self.wait_for("The cluster is up")
 
     def launch(self, said: IO[bytes]) -> "subprocess.Popen[bytes]":
         command = [sys.executable, "-m", "dkv_cli.node.main", "local", *self.ports]
-        how: dict[str, Any] = {"cwd": self.folder, "env": self.environment}
+        how: dict[str, Any] = {"cwd": self.directory, "env": self.environment}
         return subprocess.Popen(command, stdout=said, stderr=said, **how)
 
     def wait_for(self, words: str) -> None:
-        give_up = time.monotonic() + 2 * PATIENCE_S
+        give_up = time.monotonic() + 2 * WAIT_TIMEOUT_S
         while words not in self.said:
             assert time.monotonic() < give_up, self.said
             time.sleep(0.05)
@@ -61,14 +64,14 @@ class Local:
     def stop(self) -> int:
         assert self.process is not None
         self.process.send_signal(signal.SIGINT)
-        code = self.process.wait(2 * PATIENCE_S)
+        code = self.process.wait(2 * WAIT_TIMEOUT_S)
         self.process = None
         return code
 
     def ctl(self, *words: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
             [sys.executable, "-m", "dkv_cli.ctl.main", *words],
-            cwd=self.folder,
+            cwd=self.directory,
             env=self.environment,
             capture_output=True,
             text=True,
@@ -76,7 +79,7 @@ class Local:
         )
 
     def terminal(self, page: str) -> Terminal:
-        return Terminal(page, self.folder, self.environment)
+        return Terminal(page, self.directory, self.environment)
 
     def pids(self) -> dict[str, int]:
         found = re.findall(r"^  (n\d)  .*pid (\d+)$", self.said, re.MULTILINE)
@@ -89,7 +92,7 @@ def local(tmp_path: Path) -> Iterator[Local]:
     yield made
     if made.process is not None:
         made.process.send_signal(signal.SIGINT)
-        made.process.wait(2 * PATIENCE_S)
+        made.process.wait(2 * WAIT_TIMEOUT_S)
 
 
 @pytest.mark.main_path
@@ -111,9 +114,9 @@ def test_the_tutorial(local: Local) -> None:
     assert "dkvctl uses production, which is still the current context" in local.said
     for option in ("--context=local", "--bundle=.local/certs/admin.dkvkey"):
         assert local.ctl(option, "get", "greeting", "--timeout", "20").stdout.strip() == "hi"
-    with (local.folder / "second").open("w+b") as said, local.launch(said) as second:
-        assert second.wait(PATIENCE_S) == ExitCode.LOCKED
-    assert "another `dkv local` runs in" in (local.folder / "second").read_text()
+    with (local.directory / "second").open("w+b") as said, local.launch(said) as second:
+        assert second.wait(WAIT_TIMEOUT_S) == ExitCode.LOCKED
+    assert "another `dkv local` runs in" in (local.directory / "second").read_text()
     assert local.stop() == 0
 
 
@@ -154,7 +157,7 @@ def test_no_node_outlives_a_kill_while_nodes_are_started(local: Local, started: 
             assert process.poll() is None
         process.kill()
         try:
-            while select.select([output], [], [], PATIENCE_S)[0]:
+            while select.select([output], [], [], WAIT_TIMEOUT_S)[0]:
                 if not output.read(4_096):
                     return
             pytest.fail("a node still runs")

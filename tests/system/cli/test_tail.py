@@ -15,7 +15,7 @@ from dkv.client import AsyncClient
 from dkv.monitoring.node_set import NodeSet
 from dkv_cli.exit_codes import Exit
 from tests.support.processes.churn import Operator
-from tests.support.processes.cluster import PATIENCE_S, Cluster
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, Cluster
 from tests.system.cli.test_checks import Ctl
 
 
@@ -23,7 +23,7 @@ def lines_until(tail: subprocess.Popen[str], holds: Callable[[Any], bool]) -> li
     """The printed lines up to the first one for which `holds` is true."""
     assert tail.stdout is not None
     found = []
-    give_up = threading.Timer(4 * PATIENCE_S, tail.kill)
+    give_up = threading.Timer(4 * WAIT_TIMEOUT_S, tail.kill)
     give_up.start()
     for line in tail.stdout:
         found.append(json.loads(line))
@@ -87,7 +87,7 @@ def test_top_shows_the_progress_of_every_node_and_the_work_of_its_actors(
     assert "there is no node named n9" in said
     cluster.kill(next(name for name in cluster.names if name != cluster.leader()))
     with ctl.start("bench", "put", "--seconds=30", "--warmup=0.1") as load:
-        give_up = time.monotonic() + PATIENCE_S
+        give_up = time.monotonic() + WAIT_TIMEOUT_S
         while True:  # until the load has begun
             code, said = ctl.run("top", "--once", "--interval=0.5", "-o", "json")
             assert code == Exit.DONE, said
@@ -116,7 +116,7 @@ def test_top_shows_the_progress_of_every_node_and_the_work_of_its_actors(
 def test_top_prints_a_table_per_interval_into_a_pipe(node: Cluster, tmp_path: Path) -> None:
     with Ctl(node, tmp_path).start("top", "--interval=0.2") as top:
         assert top.stdout is not None
-        give_up = threading.Timer(PATIENCE_S, top.kill)
+        give_up = threading.Timer(WAIT_TIMEOUT_S, top.kill)
         give_up.start()
         heads = list(islice((line for line in top.stdout if " leads, term " in line), 2))
         give_up.cancel()
@@ -157,10 +157,10 @@ def test_a_member_that_answered_at_an_endpoint_is_not_asked_where_it_advertises(
     options = {**cluster.client_options(), "endpoints": endpoints, "timeout": 5, "pin": False}
 
     async def names() -> dict[str, str]:
-        async with NodeSet(options, dict.fromkeys(endpoints, ""), PATIENCE_S) as node_set:
+        async with NodeSet(options, dict.fromkeys(endpoints, ""), WAIT_TIMEOUT_S) as node_set:
             status = await (await node_set.clients())[tunnel].status(0)
             node_set.prefer(tunnel, status["node"]["name"])
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(WAIT_TIMEOUT_S):
                 while "" in node_set.names.values():
                     await asyncio.sleep(0)
                     await node_set.refresh()
@@ -174,7 +174,7 @@ def test_a_member_that_answered_at_an_endpoint_is_not_asked_where_it_advertises(
 def test_work_begins_anew_for_another_member_at_the_same_address(node: Cluster) -> None:
     (address,) = node.endpoints()
     options = {**node.client_options(), "endpoints": [address], "timeout": 5, "pin": False}
-    node_set = NodeSet(options, {address: "old"}, PATIENCE_S)
+    node_set = NodeSet(options, {address: "old"}, WAIT_TIMEOUT_S)
     events = []
     replaced = asyncio.Event()
 
@@ -189,7 +189,7 @@ def test_work_begins_anew_for_another_member_at_the_same_address(node: Cluster) 
             events.append(f"{name} ends")
 
     async def follow() -> None:
-        async with node_set, asyncio.timeout(PATIENCE_S), asyncio.TaskGroup() as tasks:
+        async with node_set, asyncio.timeout(WAIT_TIMEOUT_S), asyncio.TaskGroup() as tasks:
             following = tasks.create_task(node_set.follow(work, refreshed=lambda: None))
             await replaced.wait()
             following.cancel()
@@ -203,7 +203,7 @@ def test_a_refresh_that_nobody_answered_is_not_repeated_at_once(node: Cluster) -
     options = {**node.client_options(), "endpoints": ["127.0.0.1:1"], "timeout": 5, "pin": False}
 
     async def asks_again() -> bool:
-        async with NodeSet(options, {"127.0.0.1:1": "n1"}, PATIENCE_S) as node_set:
+        async with NodeSet(options, {"127.0.0.1:1": "n1"}, WAIT_TIMEOUT_S) as node_set:
             await node_set.refresh()
             survey = node_set.survey
             await node_set.refresh()

@@ -27,15 +27,17 @@ def test_windows_line_ends_never_create_a_second_data_directory(alone: Shell) ->
     A file `.env` is read by dkv itself, which accepts them.
     """
     peer, client = free_ports(2)
-    place = str(alone.folder / "n1")
+    place = str(alone.directory / "n1")
     addresses = (f"--listen-peer-address=127.0.0.1:{peer}", f"--metrics-address=127.0.0.1:{peer}")
     done = alone.run("dkv", "--insecure", *addresses, env={"DKV_DATA_DIR": f"{place}\r"})
     assert done.returncode == 2
     assert "is a carriage return" in _last(done)
     assert _last(done).endswith("; it comes from the variable DKV_DATA_DIR")
-    assert list(alone.folder.iterdir()) == []
+    assert list(alone.directory.iterdir()) == []
     variables = f"\ufeffDKV_INSECURE=1\r\nDKV_LISTEN_CLIENT_ADDRESS=127.0.0.1:{client}\r\n"
-    (alone.folder / ".env").write_text(f"{variables}DKV_NAME=n9\r\n", encoding="utf-8", newline="")
+    (alone.directory / ".env").write_text(
+        f"{variables}DKV_NAME=n9\r\n", encoding="utf-8", newline=""
+    )
     done = alone.run("dkv", *addresses)
     assert done.returncode == ExitCode.MISCONFIGURED
     assert "is also a listening address" in _last(
@@ -79,10 +81,10 @@ def test_options_win_over_variables(alone: Shell) -> None:
     [(b"\xff\xfeD\0K\0", "is not UTF-8 text"), (b"DKV_QUOTA=10GB", "; it comes from the file of")],
 )
 def test_an_unusable_file_of_variables_is_named(alone: Shell, content: bytes, words: str) -> None:
-    (alone.folder / ".env").write_bytes(content)
+    (alone.directory / ".env").write_bytes(content)
     assert words in _last(alone.run("dkv", "--insecure"))
-    (alone.folder / ".env").unlink()
-    (alone.folder / ".env").mkdir()  # some people keep a Python environment there
+    (alone.directory / ".env").unlink()
+    (alone.directory / ".env").mkdir()  # some people keep a Python environment there
     assert b"Three ways to begin" in alone.run("dkv").stdout
 
 

@@ -15,7 +15,7 @@ import pytest
 
 from dkv.client import Client
 from dkv.testing import MemoryCluster
-from tests.support.processes.cluster import PATIENCE_S
+from tests.support.processes.cluster import WAIT_TIMEOUT_S
 from tests.support.processes.shell import Shell
 
 
@@ -30,7 +30,7 @@ class Running:
     def end(self, code: int, number: int = 0) -> str:
         """Send a signal, if any, and expect this exit code. Returns the rest of both outputs."""
         self.process.send_signal(number)
-        rest = b"".join(filter(None, self.process.communicate(timeout=PATIENCE_S))).decode()
+        rest = b"".join(filter(None, self.process.communicate(timeout=WAIT_TIMEOUT_S))).decode()
         assert self.process.returncode == code, rest
         assert "Traceback" not in rest
         return rest
@@ -63,7 +63,7 @@ def memory() -> Iterator[MemoryCluster]:
 
 @pytest.fixture
 def kv(memory: MemoryCluster) -> Client:
-    return memory.client(timeout=PATIENCE_S)
+    return memory.client(timeout=WAIT_TIMEOUT_S)
 
 
 @pytest.fixture

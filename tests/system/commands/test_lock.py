@@ -24,7 +24,7 @@ import pytest
 
 from dkv.client import Client
 from dkv_cli.exit_codes import Exit
-from tests.support.processes.cluster import PATIENCE_S
+from tests.support.processes.cluster import WAIT_TIMEOUT_S
 from tests.support.processes.shell import Shell
 from tests.system.commands.conftest import Start, counting
 
@@ -42,7 +42,7 @@ def test_a_command_waits_its_turn_and_gets_token_input_and_files(start: Start, k
     with kv.lock("job", ttl=600), kv.watch(prefix="job/") as queue:
         assert "not free" in start(f"{LOCK} --timeout 0", "echo ran").end(Exit.UNMET)
         waiter = start(LOCK, script, stdin=reader, pass_fds=[reader])
-        queued = queue.next(PATIENCE_S)
+        queued = queue.next(WAIT_TIMEOUT_S)
     os.close(reader)
     assert queued
     assert waiter.end(42) == f"{queued.revision} one two\n"
@@ -54,7 +54,7 @@ def test_a_signal_ends_a_waiter_and_a_holder_without_a_command(start: Start, kv:
     assert json.loads(holder.line()) == {"name": "job", "token": 1}
     with kv.watch(prefix="job/") as queue:
         waiter = start(LOCK, "echo ran")
-        assert queue.next(PATIENCE_S)
+        assert queue.next(WAIT_TIMEOUT_S)
     assert "ran" not in waiter.end(Exit.INTERRUPTED, SIGTERM)
     holder.end(Exit.INTERRUPTED, SIGINT)
     assert [*kv.leases()] == []
@@ -150,7 +150,7 @@ def test_the_command_ends_while_dkvctl_is_stopped(start: Start, tmp_path: Path) 
     holder.line()
     assert not select.select([command], [], [], 0)[0]
     holder.process.send_signal(SIGSTOP)
-    assert select.select([command], [], [], PATIENCE_S)[0]
+    assert select.select([command], [], [], WAIT_TIMEOUT_S)[0]
     os.close(command)
     assert "not renewed in time" in holder.end(Exit.UNKNOWN, SIGCONT)
 
@@ -176,7 +176,7 @@ def test_an_observer_sees_each_leader(start: Start, kv: Client) -> None:
     assert first.line() == "web  leadership held, token 1"
     with kv.watch(prefix="web/") as queue:
         second = start("elect web --ttl 10m -- true")
-        assert queue.next(PATIENCE_S)
+        assert queue.next(WAIT_TIMEOUT_S)
     leader = kv.election("web").leader()
     assert leader
     kv.revoke(leader.lease)

@@ -10,7 +10,7 @@ import pytest
 
 from dkv.client import Client, Do
 from dkv_cli.exit_codes import Exit
-from tests.support.processes.cluster import PATIENCE_S
+from tests.support.processes.cluster import WAIT_TIMEOUT_S
 from tests.system.commands.conftest import Start, counting
 
 
@@ -138,6 +138,6 @@ def test_a_service_that_the_command_has_started_runs_on(
     kv.put("k", "v")
     os.mkfifo(tmp_path / "go")
     watch = start("watch k --initial --limit 1", "cat go &")
-    assert watch.process.wait(PATIENCE_S) == Exit.DONE
+    assert watch.process.wait(WAIT_TIMEOUT_S) == Exit.DONE
     (tmp_path / "go").write_text("still here")
     assert watch.end(Exit.DONE) == "still here"

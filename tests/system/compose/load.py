@@ -9,7 +9,7 @@ import time
 from itertools import pairwise
 
 from dkv.client import Client, ConditionFailed, Rejected, Uncertain
-from tests.system.compose.project import FOUNDERS, Project
+from tests.system.compose.project import INITIAL_MEMBERS, Project
 
 WORKERS = 3
 _PACE_S = 0.01
@@ -47,16 +47,16 @@ class Load:
             moments = [since, *(t for t in self.answered if t > since), time.monotonic()]
         return max(b - a for a, b in pairwise(moments))
 
-    def flows(self, patience_s: float = 60.0) -> None:
+    def flows(self, wait_timeout_s: float = 60.0) -> None:
         """Wait until a write is acknowledged that began after this call."""
         since = time.monotonic()
         while not any(t > since for t in self.answered[-WORKERS:]):
-            assert time.monotonic() - since < patience_s, "no write is acknowledged"
+            assert time.monotonic() - since < wait_timeout_s, "no write is acknowledged"
             time.sleep(_PACE_S)
 
     # -- a worker --------------------------------------------------------------------------------
     def _work(self, number: int) -> None:
-        nodes = FOUNDERS[number % 3 :] + FOUNDERS[: number % 3]
+        nodes = INITIAL_MEMBERS[number % 3 :] + INITIAL_MEMBERS[: number % 3]
         try:
             with self._project.client(*nodes, timeout=_TIMEOUT_S) as kv:
                 count = 0

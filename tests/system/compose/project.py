@@ -22,14 +22,14 @@ from dkv.security.identity import load_identity
 from tests.support import next_release
 from tests.support.raw_client import MessageAnswer, RawClient
 
-FOLDER = Path(__file__).resolve().parents[3] / "compose"
-PATIENCE_S = 60.0
+DIRECTORY = Path(__file__).resolve().parents[3] / "compose"
+WAIT_TIMEOUT_S = 60.0
 _LOOK_S = 0.02
 _FIRST_PORT = 24_001
 _METRICS_PORT = 9464  # of each node, in their network
 DASHBOARD_PORT = 24_080
-FOUNDERS = ("n1", "n2", "n3")
-ALL = (*FOUNDERS, "n4", "n5")
+INITIAL_MEMBERS = ("n1", "n2", "n3")
+ALL = (*INITIAL_MEMBERS, "n4", "n5")
 # The next release is plain: its additions are appended to the source.
 _NEXT = """\
 FROM {image}
@@ -80,7 +80,7 @@ def compose_command() -> list[str]:
 def base_image() -> str:
     """The image that `make compose-up` chooses; BASE_IMAGE names another one."""
     with suppress(OSError):
-        command = ["sh", str(FOLDER / "base.sh"), os.environ.get("BASE_IMAGE", "")]
+        command = ["sh", str(DIRECTORY / "base.sh"), os.environ.get("BASE_IMAGE", "")]
         done = subprocess.run(command, capture_output=True)
         if done.returncode:
             raise Missing(done.stderr.decode().strip())
@@ -106,7 +106,7 @@ class Project:
     # -- the engine ------------------------------------------------------------------------------
     def compose(self, *words: str, **options: Any) -> str:
         files = [word for file in self.files for word in ("-f", file)]
-        return run(*self._compose, *files, *words, cwd=FOLDER, env=self._environment, **options)
+        return run(*self._compose, *files, *words, cwd=DIRECTORY, env=self._environment, **options)
 
     def ctl(self, *words: str) -> str:
         return self.compose("run", "--rm", "-T", "ctl", *words)
@@ -141,10 +141,10 @@ class Project:
 
     def build_next(self) -> None:
         """Build the image of the next release: this one's, with additions to its modules."""
-        with tempfile.TemporaryDirectory(prefix="dkv-compose-") as folder:
-            next_release.write(Path(folder, "source"))
-            Path(folder, "Dockerfile").write_text(_NEXT.format(image=self.image))
-            run("docker", "build", "--tag", self.next_image, folder)
+        with tempfile.TemporaryDirectory(prefix="dkv-compose-") as directory:
+            next_release.write(Path(directory, "source"))
+            Path(directory, "Dockerfile").write_text(_NEXT.format(image=self.image))
+            run("docker", "build", "--tag", self.next_image, directory)
 
     def install(self, node: str, image: str) -> None:
         """Replace a node's container by one of another image. Containers that are made later have
@@ -156,7 +156,7 @@ class Project:
         """Fetch the files that a client on this machine needs, as the documentation says."""
         tar = ("run", "--rm", "-T", "--entrypoint", "tar", "ctl", "-c", "-C", "/certs", ".")
         command = [*self._compose, *tar]
-        done = subprocess.run(command, cwd=FOLDER, env=self._environment, capture_output=True)
+        done = subprocess.run(command, cwd=DIRECTORY, env=self._environment, capture_output=True)
         with tarfile.open(fileobj=BytesIO(done.stdout)) as archive:
             # Not `extractall`: if root may not change a file's owner, that leaves its mode too.
             for member in archive:
@@ -173,7 +173,7 @@ class Project:
 
     # -- the cluster from outside ----------------------------------------------------------------
     def endpoints(self, *nodes: str) -> list[str]:
-        return [f"127.0.0.1:{self._ports[node]}" for node in nodes or FOUNDERS]
+        return [f"127.0.0.1:{self._ports[node]}" for node in nodes or INITIAL_MEMBERS]
 
     def client(self, *nodes: str, timeout: float = 10.0) -> Client:
         """A client pinned to these nodes (default: the three).
@@ -197,18 +197,18 @@ class Project:
     def wait_ready(self, *nodes: str) -> float:
         """Wait until each node answers a linearizable read. Returns the seconds."""
         began = time.monotonic()
-        for node in nodes or FOUNDERS:
+        for node in nodes or INITIAL_MEMBERS:
             while True:
                 with suppress(DkvError), self.client(node, timeout=1.0) as kv:
                     kv.get("never")
                     break
-                assert time.monotonic() - began < PATIENCE_S, f"{node} is not ready"
+                assert time.monotonic() - began < WAIT_TIMEOUT_S, f"{node} is not ready"
                 time.sleep(_LOOK_S)
         return time.monotonic() - began
 
     def leader(self, *asked: str) -> tuple[str, int]:
         """The leader's name and term, confirmed by a majority."""
-        give_up = time.monotonic() + PATIENCE_S
+        give_up = time.monotonic() + WAIT_TIMEOUT_S
         while time.monotonic() < give_up:
             with suppress(DkvError), self.client(*asked, timeout=2.0) as kv:
                 kv.get("never")
@@ -216,11 +216,11 @@ class Project:
                 if known["leader"]:
                     return str(known["leader"]), int(known["term"])
             time.sleep(_LOOK_S)
-        raise AssertionError(f"no leader within {PATIENCE_S:.0f} s")
+        raise AssertionError(f"no leader within {WAIT_TIMEOUT_S:.0f} s")
 
     def wait_voters(self, *nodes: str) -> None:
         """Wait until exactly these nodes vote."""
-        give_up = time.monotonic() + PATIENCE_S
+        give_up = time.monotonic() + WAIT_TIMEOUT_S
         voters: tuple[str, ...] = ()
         while voters != nodes:
             assert time.monotonic() < give_up, f"voters are {', '.join(voters) or 'not known'}"

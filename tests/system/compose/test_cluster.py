@@ -15,8 +15,8 @@ from tests.system.compose.load import Load
 from tests.system.compose.project import (
     ALL,
     DASHBOARD_PORT,
-    FOUNDERS,
-    PATIENCE_S,
+    INITIAL_MEMBERS,
+    WAIT_TIMEOUT_S,
     Project,
     run,
 )
@@ -28,7 +28,7 @@ STARTS: list[float] = []  # seconds from each start until the node was ready
 
 
 def _others(node: str) -> list[str]:
-    return [name for name in FOUNDERS if name != node]
+    return [name for name in INITIAL_MEMBERS if name != node]
 
 
 def test_the_image_is_small_and_its_user_is_not_root(project: Project) -> None:
@@ -64,7 +64,7 @@ def test_a_node_is_confined_and_has_no_keys_but_its_own(project: Project) -> Non
 
 
 def test_the_engine_finds_a_ready_node_healthy(project: Project) -> None:
-    give_up = time.monotonic() + PATIENCE_S
+    give_up = time.monotonic() + WAIT_TIMEOUT_S
     while project.inspect("n1")["State"]["Health"]["Status"] != "healthy":
         assert time.monotonic() < give_up, project.inspect("n1")["State"]["Health"]
 
@@ -73,10 +73,10 @@ def test_a_write_through_any_node_is_read_at_each_other(
     project: Project, load: Load, step: Step
 ) -> None:
     with step("a write through each node, read at each other"):
-        for node in FOUNDERS:
+        for node in INITIAL_MEMBERS:
             with project.client(node) as kv:
                 kv.put(f"through/{node}", node)
-            for other in FOUNDERS:
+            for other in INITIAL_MEMBERS:
                 with project.client(other) as kv:
                     item = kv.get(f"through/{node}")
                 assert item is not None
@@ -148,7 +148,7 @@ def test_a_container_with_a_new_address_is_found_again(
 
 def test_a_rolling_restart_succeeds(project: Project, load: Load, step: Step) -> None:
     with step("all are restarted, one after the other"):
-        for node in FOUNDERS:
+        for node in INITIAL_MEMBERS:
             project.compose("restart", node)
             project.wait_ready(node)
 
@@ -221,7 +221,7 @@ def test_a_rolling_upgrade_brings_an_operation_once_every_node_knows_it(
     leader, _term = project.leader()
     words = ""
     for node in (*_others(leader), leader):
-        for asked in FOUNDERS:
+        for asked in INITIAL_MEMBERS:
             refused = project.send(asked, "put_new", b"upgrade", b"v").whole or {}
             assert refused.get("code") == "unsupported"
             words = refused["words"]
@@ -231,10 +231,12 @@ def test_a_rolling_upgrade_brings_an_operation_once_every_node_knows_it(
             load.flows()
     print(f"  it was refused until then: {words}")
     with step("the operation works at each node"):
-        give_up = time.monotonic() + PATIENCE_S
-        while any(project.send(node, "put_new", b"upgrade", b"v").whole for node in FOUNDERS):
+        give_up = time.monotonic() + WAIT_TIMEOUT_S
+        while any(
+            project.send(node, "put_new", b"upgrade", b"v").whole for node in INITIAL_MEMBERS
+        ):
             assert time.monotonic() < give_up, "the level does not rise"
-    assert [project.inspect(node)["RestartCount"] for node in FOUNDERS] == [0, 0, 0]
+    assert [project.inspect(node)["RestartCount"] for node in INITIAL_MEMBERS] == [0, 0, 0]
 
 
 def test_an_older_release_is_refused_after_that(project: Project, load: Load, step: Step) -> None:
@@ -243,7 +245,7 @@ def test_an_older_release_is_refused_after_that(project: Project, load: Load, st
     node = _others(leader)[0]
     with step(f"{node} gets the older release, ends, and gets the newer one again"):
         project.install(node, project.image)
-        give_up = time.monotonic() + PATIENCE_S
+        give_up = time.monotonic() + WAIT_TIMEOUT_S
         while project.inspect(node)["State"]["ExitCode"] != ExitCode.NEWER_NEEDED:
             assert time.monotonic() < give_up, f"{node} goes on"
             time.sleep(0.1)
@@ -292,10 +294,10 @@ def test_a_backup_is_restored_on_new_volumes(project: Project, tmp_path: Path) -
     project.ctl("put", "restored", "after")
     project.compose(*once, "ctl", "snapshot", "inspect", "-", input=backup.read_bytes())
     project.compose("down")
-    run("docker", "volume", "rm", *(f"{project.name}_{node}" for node in FOUNDERS))
+    run("docker", "volume", "rm", *(f"{project.name}_{node}" for node in INITIAL_MEMBERS))
     project.files = ["compose.yaml"]
     salt = secrets.token_hex(16)
-    for node in FOUNDERS:
+    for node in INITIAL_MEMBERS:
         project.compose(*once, node, "restore", "-", "--salt", salt, input=backup.read_bytes())
     project.compose("up", "--detach")
     project.wait_ready()

@@ -10,7 +10,7 @@ import pytest
 from dkv.release import THIS
 from dkv.security.identity import load_identity
 from tests.support.processes.attackers import wait_until
-from tests.support.processes.cluster import PATIENCE_S, Cluster
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, Cluster
 from tests.support.raw_client import Caller, RawClient
 
 
@@ -32,7 +32,7 @@ def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RawClient]:
         cluster.wait_serving(follower)  # so it has applied all that
         files = cluster.client_options("writer")
         identity = load_identity(files["cert"], files["key"], files["cacert"], int(time.time()))
-        with closing(RawClient(cluster.endpoints(follower)[0], identity, PATIENCE_S)) as found:
+        with closing(RawClient(cluster.endpoints(follower)[0], identity, WAIT_TIMEOUT_S)) as found:
             found.find_key()
             yield found
 

@@ -24,10 +24,10 @@ from dkv.limits import MIB, ClusterLimits, client_frame_bytes_max
 from dkv.messages.address import Instant
 from dkv.messages.messages import FromClient
 from dkv.protocol.frames import PROTOCOL, pack_message
-from dkv.protocol.operations import Malformed
+from dkv.protocol.operations import InvalidRequestError
 from dkv.release import THIS
 from dkv_actors.gateway.admission import Admission, Refusal
-from dkv_actors.gateway.pending import Pending
+from dkv_actors.gateway.pending import PendingRequest
 from tests.support.sizes import IS_LONG
 from tests.system.conformance.vectors import BODY, kept
 
@@ -107,7 +107,7 @@ def _harmed(dice: Random, frame: bytes, sound: list[bytes]) -> bytes:
 
 # -- the gateway's admission -----------------------------------------------------------------------
 def _stranger(_text: bytes, _user: str, _wall_s: int) -> None:
-    raise Malformed(Code.CERTIFICATE_REFUSED, "unknown")
+    raise InvalidRequestError(Code.CERTIFICATE_REFUSED, "unknown")
 
 
 def _admissions() -> list[Admission]:
@@ -125,7 +125,7 @@ def _enter(admission: Admission, frame: bytes) -> float:
     found = list(admission.read(message, _NOW))
     took = time.thread_time() - began
     for each in found:
-        assert isinstance(each, Pending | Refusal)
+        assert isinstance(each, PendingRequest | Refusal)
     return took
 
 

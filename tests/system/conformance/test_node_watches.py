@@ -10,7 +10,7 @@ from dkv.limits import (
 )
 from dkv.protocol.frames import PROTOCOL
 from dkv.protocol.operations import end_of_prefix, operation
-from tests.support.processes.cluster import PATIENCE_S
+from tests.support.processes.cluster import WAIT_TIMEOUT_S
 from tests.support.raw_client import Caller, RawClient, done, refused
 from tests.support.requests import txn
 
@@ -24,13 +24,13 @@ def _poll(prefix: bytes, **arguments: Any) -> Any:
 
 def _next_events(caller: Caller, prefix: bytes, **arguments: Any) -> Any:
     """Poll until a result has events, and return it."""
-    end_s = time.monotonic() + PATIENCE_S
+    end_s = time.monotonic() + WAIT_TIMEOUT_S
     while time.monotonic() < end_s:
         result = done(caller.send(_poll(prefix, wait_ms=_WAIT_MS, **arguments)))
         if result[0]:
             return result
         arguments |= {"revision": None, "cursor": result[1]}
-    raise TimeoutError(f"no event within {PATIENCE_S:g} s")
+    raise TimeoutError(f"no event within {WAIT_TIMEOUT_S:g} s")
 
 
 def _change(caller: Caller, key: bytes) -> list[int]:

@@ -10,7 +10,7 @@ import pytest
 
 from dkv.limits import ClusterLimits
 from dkv.protocol.checking import Checker
-from dkv.protocol.frames import Message, Reply, read_message, read_replies
+from dkv.protocol.frames import Reply, RequestMessage, read_message, read_replies
 from dkv.protocol.operations import TABLE
 from dkv.protocol.txn import pack_txn, read_txn
 from dkv.release import THIS
@@ -31,8 +31,8 @@ def read(name: str) -> tuple[bytes, Any]:
 def test_a_node_reads_each_message_as_recorded(name: str) -> None:
     frame, means = read(name)
     number, message = read_message(frame)
-    assert isinstance(message, Message)
-    assert (number, message) == (means[1], Message(*means[1:]))
+    assert isinstance(message, RequestMessage)
+    assert (number, message) == (means[1], RequestMessage(*means[1:]))
     assert [CHECKER.check(op).name for op in message.ops] == [op[0] for op in means[6]]
     for body in [op[1] for op in message.ops if op[0] in ("txn", "read")]:
         assert pack_txn(read_txn(body, CHECKER)) == body

@@ -19,7 +19,7 @@ from dkv.protocol.frames import PROTOCOL
 from dkv.protocol.operations import TABLE
 from dkv_actors.gateway.replies import error
 
-FOLDER = Path(__file__).parents[3] / "docs" / "vectors"
+DIRECTORY = Path(__file__).parents[3] / "docs" / "vectors"
 _ARGUMENTS: dict[Any, Any] = {bytes: b"\x00key\xff", int: 255, str: "n4", bool: True}
 BODY = msgpack.packb(
     (
@@ -155,7 +155,7 @@ def from_json(value: Any) -> Any:
 
 def kept() -> dict[str, list[dict[str, Any]]]:
     """The vectors of all files, by file name."""
-    return {path.stem: json.loads(path.read_text()) for path in sorted(FOLDER.glob("*.json"))}
+    return {path.stem: json.loads(path.read_text()) for path in sorted(DIRECTORY.glob("*.json"))}
 
 
 def main(name: str) -> None:
@@ -167,7 +167,7 @@ def main(name: str) -> None:
         for name, value in made
         if name not in known
     ]
-    with (FOLDER / f"{name}.json").open("x") as file:
+    with (DIRECTORY / f"{name}.json").open("x") as file:
         file.write("[\n" + ",\n".join(lines) + "\n]\n")
 
 

@@ -83,10 +83,10 @@ def url(
     for name, path in (("nginx", nginx()), ("openssl", shutil.which("openssl"))):
         if path is None:
             pytest.skip(f"{name} is not installed")
-    folder = tmp_path_factory.mktemp("nginx")
-    with proxy(folder, dashboard.port, neighbour.server_port) as root:
+    directory = tmp_path_factory.mktemp("nginx")
+    with proxy(directory, dashboard.port, neighbour.server_port) as root:
         yield f"{root}/dkv/"
-    assert "secret" not in (folder / "access.log").read_text()
+    assert "secret" not in (directory / "access.log").read_text()
 
 
 @pytest.fixture

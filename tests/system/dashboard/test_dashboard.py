@@ -238,7 +238,7 @@ def test_grants_and_revocations_are_shown_live_and_never_executed(
 def test_a_restricted_dashboard_says_so_and_gives_a_visitor_no_more_than_its_grants(
     browser: Browser, served: Cluster
 ) -> None:
-    issue(served.authority, served.folder / "certs", "team", "writer")
+    issue(served.authority, served.directory / "certs", "team", "writer")
     with served.client() as kv, Dashboard(served, "--allow-writes", who="team") as dashboard:
         kv.access_grant("team", read=["team/"])
         kv.access_grant("rival", write=["hidden/"])
@@ -287,7 +287,7 @@ def test_a_readers_dashboard_shows_leases_without_their_keys(
 def test_a_revoked_dashboard_says_so_and_forgets_what_it_has_read(
     browser: Browser, served: Cluster
 ) -> None:
-    made = issue(served.authority, served.folder / "certs", "stolen", "admin")
+    made = issue(served.authority, served.directory / "certs", "stolen", "admin")
     with served.client() as kv, Dashboard(served, who="stolen") as dashboard:
         kv.put("read/before", "v")
         kv.access_grant("known", read=["read/"])

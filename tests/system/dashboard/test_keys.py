@@ -319,7 +319,7 @@ def test_a_key_is_created_deleted_and_brought_back(page: Page, kv: Client) -> No
 def test_a_restricted_certificate_browses_its_grants_and_cannot_take_a_foreign_lease(
     browser: Browser, served: Cluster, kv: Client
 ) -> None:
-    issue(served.authority, served.folder / "certs", "team", "writer")
+    issue(served.authority, served.directory / "certs", "team", "writer")
     kv.access_grant("team", read=["shared/team/"], write=["team/"])
     for key in ("shared/team/k", "shared/rival/k", "hidden"):
         kv.put(key, "v")

@@ -27,9 +27,9 @@ class ApiServer:
     ConfigMaps have no watch cache, so their lists and watches reach the store. All others have one.
     """
 
-    def __init__(self, folder: Path, urls: list[str]) -> None:
+    def __init__(self, directory: Path, urls: list[str]) -> None:
         self._paths = {name: program(name, "KUBE_BIN", _ADVICE) for name in _PROGRAMS}
-        self._folder = folder
+        self._directory = directory
         self._urls = urls
         token = token_hex(16)
         self._headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
@@ -45,9 +45,9 @@ class ApiServer:
             "clusters": [{"name": "c", "cluster": server}],
             "users": [{"name": "u", "user": {"token": token}}],
         }
-        (folder / "kubeconfig").write_text(json.dumps(settings))
-        (folder / "tokens").write_text(f"{token},admin,1,system:masters\n")
-        run("openssl", "genrsa", "-out", "accounts.key", "2048", cwd=folder)
+        (directory / "kubeconfig").write_text(json.dumps(settings))
+        (directory / "tokens").write_text(f"{token},admin,1,system:masters\n")
+        run("openssl", "genrsa", "-out", "accounts.key", "2048", cwd=directory)
 
     # -- processes -------------------------------------------------------------------------------
     def start(self) -> None:
@@ -80,13 +80,15 @@ class ApiServer:
 
     def lines(self) -> list[str]:
         """Return what both programs have logged."""
-        return [line for log in self._folder.glob("*.log") for line in log.read_text().split("\n")]
+        return [
+            line for log in self._directory.glob("*.log") for line in log.read_text().split("\n")
+        ]
 
     def _start(self, name: str, options: str, awaited: str) -> None:
-        path = self._folder / f"{name}.log"
+        path = self._directory / f"{name}.log"
         with path.open("ab") as log:
             command = [self._paths[name], *options.split()]
-            process = subprocess.Popen(command, cwd=self._folder, stdout=log, stderr=log)
+            process = subprocess.Popen(command, cwd=self._directory, stdout=log, stderr=log)
         self.processes.append(process)
 
         def is_there() -> bool:
@@ -101,7 +103,7 @@ class ApiServer:
     def kubectl(self, *words: str, sent: Any = None) -> str:
         options = ("--kubeconfig=kubeconfig", "--cache-dir=cache")
         command = (self._paths["kubectl"], *options, *words)
-        return run(*command, cwd=self._folder, input=json.dumps(sent).encode())
+        return run(*command, cwd=self._directory, input=json.dumps(sent).encode())
 
     def ask(self, path: str, method: str = "GET", sent: Any = None) -> tuple[int, bytes]:
         """Return the status and the body of the response."""

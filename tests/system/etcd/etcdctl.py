@@ -8,7 +8,7 @@ from threading import Timer
 
 import pytest
 
-from tests.support.processes.cluster import PATIENCE_S
+from tests.support.processes.cluster import WAIT_TIMEOUT_S
 
 needs_etcdctl = pytest.mark.skipif(
     not shutil.which("etcdctl"), reason="install etcdctl (Debian: etcd-client)"
@@ -36,7 +36,7 @@ def running(command: Sequence[str]) -> Iterator[Running]:
     """Run a program during the block. It is killed if the test hangs, and ends at SIGTERM."""
     pipe = subprocess.PIPE
     with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True) as process:
-        watchdog = Timer(3 * PATIENCE_S, process.kill)
+        watchdog = Timer(3 * WAIT_TIMEOUT_S, process.kill)
         watchdog.start()
         try:
             yield Running(process)
@@ -54,7 +54,7 @@ class Etcdctl:
         self.options = options
 
     def command(self, line: str) -> list[str]:
-        patience = [f"--{what}-timeout={PATIENCE_S}s" for what in ("dial", "command")]
+        patience = [f"--{what}-timeout={WAIT_TIMEOUT_S}s" for what in ("dial", "command")]
         return ["etcdctl", f"--endpoints={self.address}", *patience, *self.options, *line.split()]
 
     def __call__(self, line: str, typed: str = "", *, fails: bool = False) -> list[str]:

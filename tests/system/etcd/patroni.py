@@ -25,9 +25,9 @@ _PIP = "pip install 'patroni[etcd3,psycopg3]' in a virtual environment"
 class Etcd:
     """Three members of etcd, with the methods of `EtcdCluster` that a failover needs."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         self._program = program("etcd", "ETCD_BIN", "apt-get install etcd-server")
-        self._folder = folder
+        self._directory = directory
         self.names = ["n1", "n2", "n3"]
         self._clients, self._peers = (
             {name: f"127.0.0.1:{port}" for name, port in zip(self.names, ports, strict=True)}
@@ -48,9 +48,9 @@ class Etcd:
                 f"--listen-client-urls={client} --advertise-client-urls={client} "
                 f"--listen-peer-urls={peer} --initial-advertise-peer-urls={peer}"
             )
-            with (self._folder / f"{name}.log").open("ab") as log:
+            with (self._directory / f"{name}.log").open("ab") as log:
                 command = [self._program, *options.split()]
-                self._processes[name] = subprocess.Popen(command, cwd=self._folder, stderr=log)
+                self._processes[name] = subprocess.Popen(command, cwd=self._directory, stderr=log)
         eventually(lambda: all(self._status(n).get("leader") for n in self.names), "etcd serves")
 
     def leader(self) -> str:
@@ -75,21 +75,21 @@ class Etcd:
 class Patroni:
     """The servers keep their state at these `addresses`. The primary's lease lasts 20 s."""
 
-    def __init__(self, folder: Path, addresses: list[str]) -> None:
+    def __init__(self, directory: Path, addresses: list[str]) -> None:
         debian = max(glob("/usr/lib/postgresql/*/bin"), default="")
         initdb = program("initdb", "POSTGRES_BIN", "apt-get install postgresql", debian)
         self._bin = Path(initdb).resolve().parent
         self._patroni = program("patroni", "PATRONI_BIN", _PIP)
-        self._folder = folder
+        self._directory = directory
         self._addresses = addresses
         self._ports = dict(zip(NAMES, free_ports(3), strict=True))
         self._apis = {n: f"127.0.0.1:{p}" for n, p in zip(NAMES, free_ports(3), strict=True)}
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
 
     def start(self, name: str) -> None:
-        settings = self._folder / f"{name}.yml"
+        settings = self._directory / f"{name}.yml"
         settings.write_text(json.dumps(self._settings(name)))
-        with (self._folder / f"{name}.log").open("ab") as log, privileges():
+        with (self._directory / f"{name}.log").open("ab") as log, privileges():
             command = [*_HOST.split(), self._patroni, settings]
             self._processes[name] = subprocess.Popen(command, stdout=log, stderr=log)
 
@@ -138,9 +138,9 @@ class Patroni:
             "postgresql": {
                 "listen": address,
                 "connect_address": address,
-                "data_dir": str(self._folder / name),
+                "data_dir": str(self._directory / name),
                 "bin_dir": str(self._bin),
-                "pgpass": str(self._folder / f"{name}.pgpass"),
+                "pgpass": str(self._directory / f"{name}.pgpass"),
                 "basebackup": {"checkpoint": "fast"},
                 "pg_hba": ["host all all all trust", "host replication all all trust"],
                 "parameters": {"unix_socket_directories": ""},

@@ -10,19 +10,19 @@ import grpc
 import pytest
 
 from tests.support.etcd.clients import Grpc
-from tests.support.processes.cluster import PATIENCE_S
+from tests.support.processes.cluster import WAIT_TIMEOUT_S
 from tests.support.processes.ports import free_ports
 
 
 @contextmanager
-def real_etcd(folder: Path, *options: str, second_url: str = "") -> Iterator[str]:
+def real_etcd(directory: Path, *options: str, second_url: str = "") -> Iterator[str]:
     """Yield the address of an etcd with an empty store. Skips the test if etcd is missing."""
     if shutil.which("etcd") is None:
         pytest.skip("install etcd (Debian: etcd-server)")
     address, peer = (f"127.0.0.1:{port}" for port in free_ports(2))
     urls = ",".join(filter(None, [f"http://{address}", second_url]))
     command = [
-        "etcd", "--name=e", f"--data-dir={folder}", "--logger=zap", "--log-level=error",
+        "etcd", "--name=e", f"--data-dir={directory}", "--logger=zap", "--log-level=error",
         f"--listen-client-urls={urls}", f"--advertise-client-urls=http://{address}",
         f"--listen-peer-urls=http://{peer}", f"--initial-advertise-peer-urls=http://{peer}",
         f"--initial-cluster=e=http://{peer}", *options,
@@ -30,7 +30,7 @@ def real_etcd(folder: Path, *options: str, second_url: str = "") -> Iterator[str
     with subprocess.Popen(command) as process:
         try:
             with Grpc(address) as etcd:
-                grpc.channel_ready_future(etcd.channel).result(PATIENCE_S)
+                grpc.channel_ready_future(etcd.channel).result(WAIT_TIMEOUT_S)
                 etcd("KV.Range", key=b"health")
             yield address
         finally:

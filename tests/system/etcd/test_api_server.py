@@ -33,7 +33,7 @@ def ports(request: pytest.FixtureRequest) -> list[str]:
 @pytest.fixture(scope="module")
 def store(ports: list[str], tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]:
     with EtcdCluster(tmp_path_factory.mktemp("dkv"), secure=True, options=["--etcd-open"]) as made:
-        made.patience_s = 60
+        made.wait_timeout_s = 60
         yield made.serve()
 
 

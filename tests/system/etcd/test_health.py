@@ -22,26 +22,26 @@ PAGES = ("/health", "/readyz", "/livez")
 class Probed(Secured):
     """One secured node with metrics, in which calls on chosen files can hang."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         (self._metrics_port,) = free_ports(1)
-        super().__init__(folder, 1, f"--metrics-address=127.0.0.1:{self._metrics_port}")
-        self._library = folder / "hung_calls.so"
+        super().__init__(directory, 1, f"--metrics-address=127.0.0.1:{self._metrics_port}")
+        self._library = directory / "hung_calls.so"
         source = Path(__file__).with_name("hung_calls.c")
         subprocess.run(
             [str(compiler()), "-shared", "-fPIC", "-o", self._library, source], check=True
         )
 
     def launcher(self, name: str) -> list[str]:
-        variables = [f"LD_PRELOAD={self._library}", f"HANG_LINK={self.folder}/hang"]
+        variables = [f"LD_PRELOAD={self._library}", f"HANG_LINK={self.directory}/hang"]
         return ["env", *variables, *super().launcher(name)]
 
     @contextmanager
     def hung(self, what: str) -> Iterator[None]:
-        (self.folder / "hang").symlink_to(what)
+        (self.directory / "hang").symlink_to(what)
         try:
             yield
         finally:
-            (self.folder / "hang").unlink()
+            (self.directory / "hang").unlink()
 
     def node_page(self, path: str) -> tuple[int, str]:
         return get(HTTPConnection("127.0.0.1", self._metrics_port), path)

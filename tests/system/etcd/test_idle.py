@@ -34,8 +34,8 @@ RATES_MAX = {
 class Monitored(Secured):
     """A secured cluster whose nodes serve metrics."""
 
-    def __init__(self, folder: Path) -> None:
-        super().__init__(folder, NODES)
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory, NODES)
         self._metrics_ports = dict(zip(self.names, free_ports(NODES), strict=True))
 
     def flags(self, name: str, **changes: str) -> list[str]:

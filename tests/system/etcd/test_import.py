@@ -12,7 +12,7 @@ from click.testing import CliRunner, Result
 
 from dkv_cli.ctl.etcd_source import PAGE_KEYS, EtcdSource, read_pages
 from dkv_cli.ctl.main import cli
-from dkv_cli.exit_codes import Ended, Exit
+from dkv_cli.exit_codes import CommandError, Exit
 from tests.support.etcd.clients import Grpc
 from tests.support.etcd.cluster import EtcdCluster
 from tests.support.processes.ports import free_ports
@@ -45,7 +45,11 @@ def _dkvctl(*words: str, password: str | None = None) -> Result:
 
 
 def _import(into: EtcdCluster, url: str, *options: str, password: str | None = None) -> Result:
-    target = ["--insecure", f"--endpoint={into.endpoints()[0]}", f"--timeout={into.patience_s}s"]
+    target = [
+        "--insecure",
+        f"--endpoint={into.endpoints()[0]}",
+        f"--timeout={into.wait_timeout_s}s",
+    ]
     return _dkvctl("import", *target, f"--from-etcd={url}", *options, password=password)
 
 
@@ -103,7 +107,7 @@ def test_all_pages_are_of_one_revision(source: Source) -> None:
 
 def test_a_compaction_between_pages_is_explained(source: Source) -> None:
     with pytest.raises(
-        Ended, match=r"etcd compacted revision \d+ .* Nothing was put. Import again"
+        CommandError, match=r"etcd compacted revision \d+ .* Nothing was put. Import again"
     ):
         _read_many(source, compacts=True)
 

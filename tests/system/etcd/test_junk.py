@@ -148,7 +148,7 @@ async def attack(cluster: EtcdCluster, seed: int, count: int, seen: Counter) -> 
     while seen["HTTP/1"] + seen["HTTP/2"] + seen["neither"] < count:
         reader, writer = await asyncio.open_connection("127.0.0.1", cluster.etcd_ports["n1"])
         try:
-            async with asyncio.timeout(3 * cluster.patience_s):
+            async with asyncio.timeout(3 * cluster.wait_timeout_s):
                 await random.choice((http1, http2, neither))(reader, writer.write, random, seen)
                 with suppress(OSError):  # the port has closed the connection first
                     writer.write_eof()

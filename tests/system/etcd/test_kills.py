@@ -53,7 +53,7 @@ def test_histories_watches_and_locks_under_kills(tmp_path: Path, seconds: int) -
         history = [operation for writer in writers for operation in writer.result()]
         holds = sorted(hold for holder in holders for hold in holder.result())
         last = kv.put(_LAST, b"").revision
-        wait(watchers, cluster.patience_s)
+        wait(watchers, cluster.wait_timeout_s)
         given_up.set()
         watched = [watcher.result() for watcher in watchers]
         bugs = [name for name in cluster.names if "which is a bug" in cluster.lines(name)]

@@ -14,14 +14,14 @@ import pytest
 
 from dkv_cli.node.local_etcd import LocalEtcd
 from tests.support.processes.attackers import wait_until
-from tests.support.processes.cluster import PATIENCE_S
+from tests.support.processes.cluster import WAIT_TIMEOUT_S
 from tests.support.processes.ports import free_ports
 from tests.system.cli.test_local import Local
 
 
-def local_with_etcd(folder: Path) -> tuple[Local, int]:
+def local_with_etcd(directory: Path) -> tuple[Local, int]:
     """As with the default ports, the peers' come right after the first etcd port."""
-    local = Local(folder)
+    local = Local(directory)
     ports = free_ports(9)
     local.ports = [
         f"--etcd-port={ports[0]}",
@@ -37,7 +37,7 @@ def test_the_printed_commands_work(tmp_path: Path) -> None:
 
     def run(line: str) -> "subprocess.CompletedProcess[str]":
         return subprocess.run(
-            ["sh", "-c", line], cwd=tmp_path, capture_output=True, text=True, timeout=PATIENCE_S
+            ["sh", "-c", line], cwd=tmp_path, capture_output=True, text=True, timeout=WAIT_TIMEOUT_S
         )
 
     try:

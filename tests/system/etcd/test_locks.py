@@ -15,7 +15,7 @@ from dkv.client import Do
 from dkv.etcd.errors import DEADLINE_EXCEEDED, EtcdError
 from tests.support.etcd.cluster import EtcdCluster
 from tests.support.processes.attackers import wait_until
-from tests.support.processes.cluster import PATIENCE_S
+from tests.support.processes.cluster import WAIT_TIMEOUT_S
 from tests.system.etcd.etcdctl import Etcdctl, needs_etcdctl, running
 
 # A contender queues during a block. It gets a function that waits until it has the lock.
@@ -81,7 +81,10 @@ def test_a_waiter_leaves_the_queue_with_its_call(one: EtcdCluster, prefix: bytes
             etcd("Lock.Lock", timeout=1, name=prefix, lease=lease)
         assert raised.value.code == DEADLINE_EXCEEDED
         with kv.watch(prefix=prefix, revision=before + 1) as events:
-            assert [getattr(events.next(PATIENCE_S), "kind", "") for _ in "12"] == ["put", "delete"]
+            assert [getattr(events.next(WAIT_TIMEOUT_S), "kind", "") for _ in "12"] == [
+                "put",
+                "delete",
+            ]
 
 
 def test_without_a_quorum_waiters_stay_and_members_are_listed(tmp_path: Path) -> None:

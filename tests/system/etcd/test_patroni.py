@@ -19,7 +19,7 @@ pytestmark = pytest.mark.etcd_long
 
 RUNS_THAT_KILL_THE_STORES_LEADER = (2, 4)
 ROWS_PER_RUN = 1_000
-PATIENCE_S = 90
+WAIT_TIMEOUT_S = 90
 LOOK_S = 0.1
 
 
@@ -36,7 +36,7 @@ def sides(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Side]]:
         dkv = stack.enter_context(
             EtcdCluster(new_folder("dkv"), secure=True, options=["--etcd-open"])
         )
-        dkv.patience_s = PATIENCE_S
+        dkv.wait_timeout_s = WAIT_TIMEOUT_S
         made = []
         for store in (dkv, stack.enter_context(closing(Etcd(new_folder("etcd"))))):
             servers = Patroni(new_folder("patroni"), [store.address(n) for n in store.names])
@@ -82,7 +82,7 @@ def _fail_over(side: Side, with_leader: bool) -> float:
     if with_leader:
         store.kill(leader)
     while not servers.primaries():
-        assert time.monotonic() < began + PATIENCE_S, "no server became the primary"
+        assert time.monotonic() < began + WAIT_TIMEOUT_S, "no server became the primary"
         time.sleep(LOOK_S)
     took = time.monotonic() - began
     [new] = servers.primaries()

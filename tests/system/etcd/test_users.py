@@ -29,7 +29,7 @@ from tests.support.etcd.clients import Grpc, Json, Stream
 from tests.support.etcd.cluster import EtcdCluster
 from tests.support.etcd.secured import Secured
 from tests.support.processes.attackers import pair_of, wait_until
-from tests.support.processes.cluster import PATIENCE_S
+from tests.support.processes.cluster import WAIT_TIMEOUT_S
 from tests.support.x509_authority import OtherAuthority
 
 DENIED = 7, "etcdserver: permission denied"
@@ -69,7 +69,7 @@ def json_put(gateway: Json, key: bytes = b"k") -> tuple[int, str]:
     return reply.get("code", 0), reply.get("message", "")
 
 
-def watching(etcd: Grpc, key: bytes, timeout: float = PATIENCE_S) -> Stream:
+def watching(etcd: Grpc, key: bytes, timeout: float = WAIT_TIMEOUT_S) -> Stream:
     stream = etcd.stream("Watch.Watch", timeout, create_request={"key": key})
     assert next(stream).keys() == {"header", "created"}
     return stream
@@ -142,7 +142,7 @@ def test_a_certificate_is_not_enough(secured: Secured, name: str) -> None:
             assert refusal(etcd) == json_put(gateway) == DENIED
     with secured.by_grpc(secured.certify(name), token="stale") as etcd:
         assert refusal(etcd) == BAD_TOKEN
-    unknown = OtherAuthority(secured.folder, "unknown").pair(name)
+    unknown = OtherAuthority(secured.directory, "unknown").pair(name)
     for pair in (secured.pair("n2"), unknown):
         with (
             secured.by_json(pair) as gateway,
@@ -294,7 +294,11 @@ def test_a_port_takes_a_renewed_certificate(secured: Secured) -> None:
 def test_etcdctl_logs_in(secured: Secured, name: str) -> None:
     def etcdctl(*words: str) -> str:
         command = ["etcdctl", f"--endpoints=https://{secured.address()}", f"--cacert={secured.ca}"]
-        command += [f"--dial-timeout={PATIENCE_S}s", f"--command-timeout={PATIENCE_S}s", *words]
+        command += [
+            f"--dial-timeout={WAIT_TIMEOUT_S}s",
+            f"--command-timeout={WAIT_TIMEOUT_S}s",
+            *words,
+        ]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         return done.stdout + done.stderr
 

@@ -13,7 +13,7 @@ from tests.support.etcd.cluster import EtcdCluster
 from tests.support.privileges import WITHOUT_CAPABILITIES, privileges
 from tests.system.compose.project import Missing, run
 from tests.system.kubernetes.cluster import Cluster, check_machine, started
-from tests.system.kubernetes.namespace import PATIENCE_S, eventually
+from tests.system.kubernetes.namespace import WAIT_TIMEOUT_S, eventually
 
 pytestmark = pytest.mark.etcd_long
 
@@ -23,9 +23,9 @@ _DKVCTL = str(Path(sys.executable).with_name("dkvctl"))
 class Store(EtcdCluster):
     """Three secured nodes in the network namespace that the file `network` stands for."""
 
-    def __init__(self, folder: Path, network: str) -> None:
-        self.certs = folder / "certs"
-        super().__init__(folder, secure=True, options=[f"--certs={self.certs}"])
+    def __init__(self, directory: Path, network: str) -> None:
+        self.certs = directory / "certs"
+        super().__init__(directory, secure=True, options=[f"--certs={self.certs}"])
         complete_certificates(self.certs, self.names, etcd=True)
         self._enter = ["nsenter", f"--net={network}", *WITHOUT_CAPABILITIES]
 
@@ -59,7 +59,7 @@ def network() -> Iterator[str]:
 def _start_pod(kubernetes: Cluster, name: str) -> None:
     """A Deployment's pod needs the controllers, the scheduler and the kubelet."""
     kubernetes.run("kubectl", "create", "deployment", name, "--image=localhost/pause:1")
-    kubernetes.run("kubectl", "rollout", "status", f"deploy/{name}", f"--timeout={PATIENCE_S}s")
+    kubernetes.run("kubectl", "rollout", "status", f"deploy/{name}", f"--timeout={WAIT_TIMEOUT_S}s")
 
 
 def test_a_pod_starts_after_dkvs_leader_was_killed(network: str, tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ from typing import Any, Self
 
 from tests.support.processes.cluster import Cluster
 
-PATIENCE_S = 120.0
+WAIT_TIMEOUT_S = 120.0
 _ROOT = Path(__file__).parents[3]
 _PYTHON = sys.executable, "-m"
 
@@ -38,7 +38,7 @@ class Crowd:
         self._cluster = cluster
         self._module = module
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
-        self._errors = cluster.folder / "clients.out"
+        self._errors = cluster.directory / "clients.out"
         source, self._pipe = os.pipe()
         self._pool = ThreadPoolExecutor(1)
         self._listening = self._pool.submit(_listen, source, listener)
@@ -82,13 +82,13 @@ class Crowd:
 
     def wait_until(self, holds: Callable[[], object], what: str) -> None:
         """Wait for a condition. Fails at once if a client or a node has failed."""
-        give_up = time.monotonic() + PATIENCE_S
+        give_up = time.monotonic() + WAIT_TIMEOUT_S
         while not holds():
             for name, process in self._processes.items():
                 assert not process.poll(), f"{name}: {self._errors.read_text()}"
             for name, process in self._cluster.processes.items():
                 assert process.poll() is None, self._cluster.lines(name)
-            assert time.monotonic() < give_up, f"not within {PATIENCE_S:.0f} s: {what}"
+            assert time.monotonic() < give_up, f"not within {WAIT_TIMEOUT_S:.0f} s: {what}"
             time.sleep(0.02)
         assert not self._errors.read_text(), self._errors.read_text()
 

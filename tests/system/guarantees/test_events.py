@@ -17,7 +17,7 @@ from tests.support.processes.cluster import Cluster
 from tests.support.sizes import IS_LONG
 from tests.system.guarantees import reader
 from tests.system.guarantees.changes import changes_of, revisions_for
-from tests.system.guarantees.crowd import PATIENCE_S, Crowd
+from tests.system.guarantees.crowd import WAIT_TIMEOUT_S, Crowd
 
 EVENTS, ROUNDS = (1_000_000, 36) if IS_LONG else (30_000, 3)
 BEHIND = "left behind"
@@ -127,7 +127,7 @@ def test_each_event_is_told_once_and_in_order_or_is_compacted(tmp_path: Path) ->
     last = revisions_for(EVENTS)
     progress = Progress()
     cluster = Cluster(tmp_path, options=["--log-keep-entries=32"])  # so that snapshots are needed
-    cluster.patience_s = PATIENCE_S
+    cluster.wait_timeout_s = WAIT_TIMEOUT_S
     with cluster, cluster.client() as kv, Crowd(cluster, reader.__name__, progress) as crowd:
         cluster.start()
         for name, watched in READERS.items():

@@ -11,7 +11,7 @@ from tests.support.processes.cluster import Cluster
 from tests.support.sizes import IS_LONG
 from tests.system.guarantees import contender
 from tests.system.guarantees.contender import LOCK, TTL_S
-from tests.system.guarantees.crowd import PATIENCE_S, Crowd
+from tests.system.guarantees.crowd import WAIT_TIMEOUT_S, Crowd
 from tests.system.guarantees.ledger import Ledger
 from tests.system.guarantees.wrong_clocks import OFFSETS_H, SkewedCluster, with_clock
 
@@ -31,7 +31,7 @@ class Storm:
         self._cluster = cluster
         self._crowd = crowd
         self._ledger = ledger
-        self._trap = cluster.folder / "trap"
+        self._trap = cluster.directory / "trap"
         self._dice = Random(1)
 
     def run(self, rounds: int) -> None:
@@ -78,10 +78,10 @@ class Storm:
         )
 
 
-def contend(folder: Path, rounds: int, *, checks_tokens: bool) -> Ledger:
+def contend(directory: Path, rounds: int, *, checks_tokens: bool) -> Ledger:
     ledger = Ledger(checks_tokens)
-    with SkewedCluster(folder) as cluster, ThreadPoolExecutor(1) as pool:
-        cluster.patience_s = PATIENCE_S
+    with SkewedCluster(directory) as cluster, ThreadPoolExecutor(1) as pool:
+        cluster.wait_timeout_s = WAIT_TIMEOUT_S
         cluster.start()
         with cluster.client() as kv, kv.watch(prefix=LOCK) as watch:
             following = pool.submit(ledger.follow, watch)

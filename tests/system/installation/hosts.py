@@ -19,7 +19,7 @@ from tests.support.processes.network import do
 ROOT = Path(__file__).parents[3]
 PAGE = ROOT / "docs" / "operations" / "install.md"
 HOSTS = ("n1", "n2", "n3", "n4")
-PATIENCE_S = 60
+WAIT_TIMEOUT_S = 60
 
 _ENTER = """#!/bin/sh
 n=$1; shift
@@ -95,9 +95,9 @@ class Hosts:
             here = {"source": str(ROOT), "site": site, "python": sys.executable}
             self._write(f"bin/{name}", _PROGRAM, module=module, **here)
         self._write("program/pip", "#!/bin/sh\n")
-        for folder, commands in (("bin", _HOME), ("host-bin", _HOST)):
+        for directory, commands in (("bin", _HOME), ("host-bin", _HOST)):
             for name, text in commands.items():
-                self._write(f"{folder}/{name}", f"#!/bin/sh\nset -e\n{text}\n")
+                self._write(f"{directory}/{name}", f"#!/bin/sh\nset -e\n{text}\n")
         (run / "home" / "docs").mkdir(parents=True)
         do("cp", "-r", str(ROOT / "docs" / "systemd"), str(run / "home" / "docs"))
 
@@ -128,7 +128,7 @@ class Hosts:
         subprocess.run([*enter, "sh", "-ec", commands], check=True, cwd=home, env=env)
 
     def wait_open(self, name: str) -> None:
-        until = time.monotonic() + PATIENCE_S
+        until = time.monotonic() + WAIT_TIMEOUT_S
         lines = self.run / f"{name}.lines"
         while " open: " not in lines.read_text():
             assert time.monotonic() < until, lines.read_text()

@@ -36,10 +36,10 @@ def start(unit: str, run: Path) -> None:
     service = {k: v.replace("%i", instance) for k, v in read_unit(UNITS / "dkv@.service").items()}
     user = pwd.getpwnam(service["User"])
     for name in service["StateDirectory"].split():
-        folder = Path("/var/lib") / name
-        folder.mkdir(parents=True, exist_ok=True)
-        folder.chmod(int(service["StateDirectoryMode"], 8))
-        os.chown(folder, user.pw_uid, user.pw_gid)
+        directory = Path("/var/lib") / name
+        directory.mkdir(parents=True, exist_ok=True)
+        directory.chmod(int(service["StateDirectoryMode"], 8))
+        os.chown(directory, user.pw_uid, user.pw_gid)
     lines = Path(service["EnvironmentFile"]).read_text().splitlines()
     told = dict(line.split("=", 1) for line in lines if "=" in line and not line.startswith("#"))
     dropped = ["--no-new-privs", "--bounding-set=-all", "--inh-caps=-all", "--clear-groups"]

@@ -26,36 +26,38 @@ with MemoryCluster() as cluster, cluster.client() as kv:
 """
 
 
-def _run(folder: Path, *command: str | Path, check: bool = True) -> str:
+def _run(directory: Path, *command: str | Path, check: bool = True) -> str:
     """Run a command in the user's folder, which is also first on Python's path."""
     done = subprocess.run(
-        command, cwd=folder, env=_environment(folder), capture_output=True, text=True
+        command, cwd=directory, env=_environment(directory), capture_output=True, text=True
     )
     assert not check or done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 
 
-def _environment(folder: Path) -> dict[str, str]:
+def _environment(directory: Path) -> dict[str, str]:
     others = {name: value for name, value in os.environ.items() if not name.startswith("DKV")}
-    return others | {"PYTHONPATH": str(folder), "XDG_CONFIG_HOME": str(folder / "config")}
+    return others | {"PYTHONPATH": str(directory), "XDG_CONFIG_HOME": str(directory / "config")}
 
 
 @pytest.fixture(scope="module")
 def user(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A user's folder with `actors.py`, `cli.py`, the wheel, and `env/` with the wheel in it."""
     source = tmp_path_factory.mktemp("source")
-    folder = tmp_path_factory.mktemp("user")
+    directory = tmp_path_factory.mktemp("user")
     for name in ("dkv", "actors", "cli"):
         shutil.copytree(_ROOT / name, source / name, symlinks=True)
     for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
         shutil.copy(_ROOT / name, source)
     pip = (sys.executable, "-m", "pip")
-    _run(folder, sys.executable, "-m", "build", "--outdir", folder, source)
-    _run(folder, sys.executable, "-m", "venv", "--without-pip", "env")
-    _run(folder, *pip, "--python", "env/bin/python", "install", *folder.glob("*.whl"))
+    _run(directory, sys.executable, "-m", "build", "--outdir", directory, source)
+    _run(directory, sys.executable, "-m", "venv", "--without-pip", "env")
+    _run(directory, *pip, "--python", "env/bin/python", "install", *directory.glob("*.whl"))
     for name in ("actors", "cli"):
-        (folder / f"{name}.py").write_text("raise SystemExit('dkv has loaded a file of the user')")
-    return folder
+        (directory / f"{name}.py").write_text(
+            "raise SystemExit('dkv has loaded a file of the user')"
+        )
+    return directory
 
 
 def test_it_installs_one_package_with_all_its_files(user: Path) -> None:

@@ -22,7 +22,7 @@ from dkv.protocol.operations import Argument, OperationKind, Touch, end_of_prefi
 from dkv.protocol.txn import Txn, pack_txn
 from dkv_cli.certs.writing import draw_curve_pair
 from tests.support.processes.attackers import Caller, curve, pair_of, text_of
-from tests.support.processes.cluster import PATIENCE_S
+from tests.support.processes.cluster import WAIT_TIMEOUT_S
 from tests.system.isolation.harness import ATTACKER, ATTACKER_PREFIX, VICTIM_PREFIX, SharedNode
 
 LEASE = 7
@@ -99,7 +99,7 @@ def _connect(
             socket.set(option, value)
         socket.connect(f"tcp://{node.endpoints()[0]}")
         socket.send(present)
-        assert socket.poll(int(PATIENCE_S * 1_000)), "the attacker could not connect"
+        assert socket.poll(int(WAIT_TIMEOUT_S * 1_000)), "the attacker could not connect"
         socket.recv()
     return sockets
 

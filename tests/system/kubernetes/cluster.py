@@ -25,11 +25,11 @@ _VOLUMES_OF_A_TEST_MAX = 10
 
 
 class Cluster:
-    """`folder` is that of cluster.sh, or None for the cluster that KUBECONFIG names."""
+    """`directory` is that of cluster.sh, or None for the cluster that KUBECONFIG names."""
 
-    def __init__(self, folder: Path | None) -> None:
-        self._folder = folder
-        self._enter = [str(folder / "run")] if folder else []
+    def __init__(self, directory: Path | None) -> None:
+        self._directory = directory
+        self._enter = [str(directory / "run")] if directory else []
         path = os.pathsep.join(filter(None, (os.environ.get("KUBE_BIN"), os.environ["PATH"])))
         inherited = {k: v for k, v in os.environ.items() if not k.startswith("DKVCTL_")}
         self._environment = {**inherited, "PATH": path}
@@ -49,17 +49,17 @@ class Cluster:
 
     def load(self, image: str) -> None:
         """Give the cluster an image that Docker has."""
-        if self._folder:
-            self.run(*_SCRIPT, "load", str(self._folder), image)
+        if self._directory:
+            self.run(*_SCRIPT, "load", str(self._directory), image)
         else:
             self.run(*shlex.split(os.environ["KUBE_LOAD"]), image)
 
     def provide_volumes(self) -> None:
         """Make sure that a test finds enough volumes. Other clusters make them on demand."""
-        if self._folder:
+        if self._directory:
             phases = self.run("kubectl", "get", "pv", "-o", "jsonpath={..status.phase}")
             if phases.split().count("Available") < _VOLUMES_OF_A_TEST_MAX:
-                self.run(*_SCRIPT, "volumes", str(self._folder))
+                self.run(*_SCRIPT, "volumes", str(self._directory))
 
     def node_address(self) -> str:
         path = "jsonpath={.items[0].status.addresses[?(@.type=='InternalIP')].address}"
@@ -79,8 +79,8 @@ def chosen_cluster() -> Iterator[Cluster]:
             raise Missing(f"no cluster runs in {choice}: sh {_SCRIPT[1]} up {choice}")
         yield Cluster(Path(choice).resolve())
     else:
-        with started() as folder:
-            yield Cluster(folder)
+        with started() as directory:
+            yield Cluster(directory)
 
 
 def check_machine(**variables: str) -> None:
@@ -98,15 +98,18 @@ def started(**variables: str) -> Iterator[Path]:
     The script ends the cluster when its input ends, so also if this process is killed.
     """
     check_machine(**variables)
-    folder = Path(tempfile.mkdtemp(prefix="dkv-kubernetes-"))
+    directory = Path(tempfile.mkdtemp(prefix="dkv-kubernetes-"))
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     with privileges():
         script = subprocess.Popen(
-            [*_SCRIPT, "hold", folder], start_new_session=True, env=os.environ | variables, **pipes
+            [*_SCRIPT, "hold", directory],
+            start_new_session=True,
+            env=os.environ | variables,
+            **pipes,
         )
     with script:
-        assert script.stdout.readline() == "up\n", f"Kubernetes did not start: see {folder}/log"
-        yield folder
-    assert script.returncode == 0, f"Kubernetes did not end: sh {_SCRIPT[1]} down {folder}"
+        assert script.stdout.readline() == "up\n", f"Kubernetes did not start: see {directory}/log"
+        yield directory
+    assert script.returncode == 0, f"Kubernetes did not end: sh {_SCRIPT[1]} down {directory}"
     with privileges():
-        shutil.rmtree(folder)
+        shutil.rmtree(directory)

@@ -22,14 +22,14 @@ def this_image(cluster: Cluster) -> str:
 
 def image_of_0_4_0(cluster: Cluster) -> str:
     """Return the name of that release's image. Raises `Missing` if git does not have it."""
-    with tempfile.TemporaryDirectory(prefix="dkv-0.4.0-") as folder:
+    with tempfile.TemporaryDirectory(prefix="dkv-0.4.0-") as directory:
         archive = subprocess.run(
             f"git archive {_COMMIT_OF_0_4_0}", shell=True, cwd=ROOT, capture_output=True
         )
         if archive.returncode:
             raise Missing(f"release 0.4.0 is built from commit {_COMMIT_OF_0_4_0}, which git lacks")
-        run("tar", "-x", "--no-same-owner", "-C", folder, input=archive.stdout)
-        return _provide(cluster, Path(folder), "0.4.0", "--build-arg", "COMPILE=0")
+        run("tar", "-x", "--no-same-owner", "-C", directory, input=archive.stdout)
+        return _provide(cluster, Path(directory), "0.4.0", "--build-arg", "COMPILE=0")
 
 
 def _provide(cluster: Cluster, source: Path, tag: str, *options: str) -> str:

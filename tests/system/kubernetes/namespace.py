@@ -12,9 +12,9 @@ from typing import Any
 
 from tests.system.kubernetes.cluster import HERE, ROOT, Cluster
 
-FOUNDERS = ("dkv-0", "dkv-1", "dkv-2")
-PATIENCE_S = 300
-_TIMEOUT = f"--timeout={PATIENCE_S}s"
+INITIAL_MEMBERS = ("dkv-0", "dkv-1", "dkv-2")
+WAIT_TIMEOUT_S = 300
+_TIMEOUT = f"--timeout={WAIT_TIMEOUT_S}s"
 _LOOK_S = 0.5
 _CHART = str(ROOT / "kubernetes" / "dkv")
 _DKVCTL = str(Path(sys.executable).with_name("dkvctl"))
@@ -22,7 +22,7 @@ _DKVCTL = str(Path(sys.executable).with_name("dkvctl"))
 
 def eventually(attempt: Callable[[], Any], what: str) -> Any:
     """Return the first true result. An attempt may also fail with an `AssertionError`."""
-    give_up = time.monotonic() + PATIENCE_S
+    give_up = time.monotonic() + WAIT_TIMEOUT_S
     error = None
     while time.monotonic() < give_up:
         try:
@@ -39,12 +39,12 @@ def _set(values: tuple[str, ...]) -> list[str]:
 
 
 class Namespace:
-    """`folder` is where the operator types; it gets `certs/`."""
+    """`directory` is where the operator types; it gets `certs/`."""
 
-    def __init__(self, cluster: Cluster, image: str, folder: Path) -> None:
+    def __init__(self, cluster: Cluster, image: str, directory: Path) -> None:
         self.cluster = cluster
         self.image = image
-        self.folder = folder
+        self.directory = directory
         self.name = f"dkv-test-{token_hex(3)}"
         self._admin = "client"  # the pod for dkvctl; the chart brings its own
 
@@ -60,7 +60,7 @@ class Namespace:
     # -- programs --------------------------------------------------------------------------------
     def kubectl(self, *words: str, **options: Any) -> str:
         command = ("kubectl", "--namespace", self.name, *words)
-        return self.cluster.run(*command, cwd=self.folder, **options)
+        return self.cluster.run(*command, cwd=self.directory, **options)
 
     def apply(self, manifests: str) -> None:
         self.kubectl("apply", "-f", "-", input=manifests.encode())
@@ -74,7 +74,7 @@ class Namespace:
 
     def ctl_outside(self, *words: str) -> str:
         """Run dkvctl on this machine."""
-        return self.cluster.run(_DKVCTL, *words, cwd=self.folder)
+        return self.cluster.run(_DKVCTL, *words, cwd=self.directory)
 
     def ctl(self, *words: str) -> str:
         """Run dkvctl in the admin's pod."""

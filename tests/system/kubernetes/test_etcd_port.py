@@ -1,6 +1,6 @@
 """The chart's etcd port, set up as docs/kubernetes.md says."""
 
-from tests.system.kubernetes.namespace import FOUNDERS, Namespace, eventually
+from tests.system.kubernetes.namespace import INITIAL_MEMBERS, Namespace, eventually
 
 # It asks the Service for the members, and then writes through each of them.
 _CLIENT = """
@@ -31,5 +31,5 @@ def test_a_user_writes_through_the_service_and_through_each_member(dkv: Namespac
     client = ("python3", "-c", _CLIENT, f"https://dkv.{dkv.name}.svc:2379")
     used = eventually(lambda: dkv.kubectl("exec", "deploy/dkv-admin", "--", *client), "it writes")
 
-    assert sorted(used.split()) == list(FOUNDERS)
+    assert sorted(used.split()) == list(INITIAL_MEMBERS)
     assert dkv.ctl("get", "k") == "v"

@@ -4,7 +4,7 @@ import json
 import time
 
 from tests.system.kubernetes.load import checked_load
-from tests.system.kubernetes.namespace import FOUNDERS, Namespace
+from tests.system.kubernetes.namespace import INITIAL_MEMBERS, Namespace
 
 
 def test_three_commands_lead_to_a_put_and_helm_test_passes(dkv: Namespace) -> None:
@@ -33,4 +33,4 @@ def test_status_through_one_outside_address_ends_with_0(dkv: Namespace) -> None:
             rows = dkv.ctl_outside(*outside, "status", "-o", "jsonl").splitlines()
         with load.step("health from outside"):
             dkv.ctl_outside(*outside, "health")
-    assert tuple(json.loads(row)["node"] for row in rows) == FOUNDERS
+    assert tuple(json.loads(row)["node"] for row in rows) == INITIAL_MEMBERS

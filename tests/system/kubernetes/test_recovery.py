@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from tests.system.kubernetes.load import checked_load
-from tests.system.kubernetes.namespace import FOUNDERS, Namespace, eventually
+from tests.system.kubernetes.namespace import INITIAL_MEMBERS, Namespace, eventually
 
 
 def test_a_pod_that_lost_its_volume_waits_for_one_command(dkv: Namespace) -> None:
@@ -43,7 +43,7 @@ def _restore(dkv: Namespace, backup: Path) -> None:
     until = datetime.now(UTC) + timedelta(hours=1)
     dkv.apply_secrets()
     dkv.install_chart(f"restore.until={until:%Y-%m-%dT%H:%M:%SZ}", wait=False)
-    for pod in FOUNDERS:
+    for pod in INITIAL_MEMBERS:
         for state in ("create", "jsonpath={.status.initContainerStatuses[0].state.running}"):
             dkv.kubectl("wait", f"pod/{pod}", "--for", state, "--timeout=5m")
         with backup.open("rb") as file:

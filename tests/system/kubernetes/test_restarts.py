@@ -1,7 +1,7 @@
 """Pods are deleted, and come back on their volumes with new addresses."""
 
 from tests.system.kubernetes.load import Load, checked_load
-from tests.system.kubernetes.namespace import FOUNDERS, Namespace
+from tests.system.kubernetes.namespace import INITIAL_MEMBERS, Namespace
 
 PUT_S_MAX = 0.5  # the shortest election timeout: a longer wait means that a handover has failed
 MILLION_KEYS = """
@@ -28,7 +28,7 @@ def test_the_leaders_pod_is_deleted_ten_times(dkv: Namespace) -> None:
     with checked_load(dkv) as load:
         leader, term = dkv.leader()
         for number in range(10):
-            followers = [pod for pod in FOUNDERS if pod != leader]
+            followers = [pod for pod in INITIAL_MEMBERS if pod != leader]
             pods = [followers[number // 2 % 2], leader] if number % 2 else [leader]
             with load.step(f"{', then '.join(pods)}, which leads term {term}, is deleted"):
                 for pod in pods:
@@ -41,7 +41,7 @@ def test_rolling_restarts_replace_twelve_pods(dkv: Namespace) -> None:
     dkv.install()
     with checked_load(dkv) as load:
         for number in range(1, 5):
-            uids = {pod: dkv.uid(pod) for pod in reversed(FOUNDERS)}
+            uids = {pod: dkv.uid(pod) for pod in reversed(INITIAL_MEMBERS)}
             dkv.kubectl("rollout", "restart", "statefulset/dkv")
             for pod, uid in uids.items():
                 with load.step(f"rolling restart {number} replaces {pod}"):
@@ -53,7 +53,7 @@ def test_rolling_restarts_replace_twelve_pods(dkv: Namespace) -> None:
 def test_all_pods_are_deleted_at_once(dkv: Namespace) -> None:
     dkv.install()
     with checked_load(dkv) as load, load.step("all pods are deleted"):
-        dkv.delete_pods(*FOUNDERS)
+        dkv.delete_pods(*INITIAL_MEMBERS)
 
 
 def test_a_node_with_a_million_keys_is_not_killed_while_it_starts(dkv: Namespace) -> None:
@@ -67,4 +67,4 @@ def test_a_node_with_a_million_keys_is_not_killed_while_it_starts(dkv: Namespace
         at_that_node = ("--endpoint", "dkv-0.dkv-peers:3000", "--pin", "--timeout", "60")
         count = ("list", "many/", "--count-only")
         assert dkv.kubectl("exec", "client", "--", "dkvctl", *at_that_node, *count) == "1000000"
-    assert [dkv.restarts(pod) for pod in FOUNDERS] == [0, 0, 0]
+    assert [dkv.restarts(pod) for pod in INITIAL_MEMBERS] == [0, 0, 0]

@@ -3,7 +3,7 @@
 import json
 
 from tests.system.kubernetes.load import checked_load
-from tests.system.kubernetes.namespace import FOUNDERS, Namespace
+from tests.system.kubernetes.namespace import INITIAL_MEMBERS, Namespace
 
 
 def _voters(dkv: Namespace) -> list[str]:
@@ -32,9 +32,9 @@ def test_kubectl_scales_from_3_to_2_to_3_and_changes_no_member(dkv: Namespace) -
         with load.step("kubectl scale --replicas=2"):
             dkv.kubectl("scale", "statefulset/dkv", "--replicas=2")
             dkv.kubectl("wait", "--for=delete", "pod/dkv-2", "--timeout=120s")
-        assert _voters(dkv) == list(FOUNDERS)
+        assert _voters(dkv) == list(INITIAL_MEMBERS)
         with load.step("kubectl scale --replicas=3"):
             dkv.kubectl("scale", "statefulset/dkv", "--replicas=3")
             dkv.wait_rollout()
-    assert _voters(dkv) == list(FOUNDERS)
+    assert _voters(dkv) == list(INITIAL_MEMBERS)
     assert load.failed_puts() == []

@@ -9,12 +9,15 @@ from tests.system.compose.project import Missing
 from tests.system.kubernetes.cluster import HERE
 from tests.system.kubernetes.images import image_of_0_4_0
 from tests.system.kubernetes.load import checked_load
-from tests.system.kubernetes.namespace import FOUNDERS, Namespace, eventually
+from tests.system.kubernetes.namespace import INITIAL_MEMBERS, Namespace, eventually
 
 
 def _install_without_chart(dkv: Namespace, image: str) -> None:
     dkv.apply_secrets()
-    files = ["trust", *(f"{n}.{kind}" for n in ("server", *FOUNDERS) for kind in ("cert", "key"))]
+    files = [
+        "trust",
+        *(f"{n}.{kind}" for n in ("server", *INITIAL_MEMBERS) for kind in ("cert", "key")),
+    ]
     dkv.kubectl(
         "create", "secret", "generic", "dkv-nodes", *(f"--from-file=certs/{f}" for f in files)
     )
@@ -62,12 +65,14 @@ def test_renewed_certificates_are_used_without_a_restart(dkv: Namespace) -> None
         return {key: at for key, at in found.items() if key[1].startswith("/certs/")}
 
     dkv.install()
-    uids = [dkv.uid(pod) for pod in FOUNDERS]
+    uids = [dkv.uid(pod) for pod in INITIAL_MEMBERS]
     before = ends()
-    assert len(before) == 2 * len(FOUNDERS), "each node has its own and the server's"
+    assert len(before) == 2 * len(INITIAL_MEMBERS), "each node has its own and the server's"
     with checked_load(dkv) as load, load.step("the nodes use renewed certificates"):
-        dkv.ctl_outside("certs", "renew", "--days", "1000", "server", "admin", *FOUNDERS)
+        dkv.ctl_outside("certs", "renew", "--days", "1000", "server", "admin", *INITIAL_MEMBERS)
         dkv.apply_secrets()
         eventually(lambda: all(at > before[key] for key, at in ends().items()), "all end later")
-    assert [(dkv.uid(pod), dkv.restarts(pod)) for pod in FOUNDERS] == [(uid, 0) for uid in uids]
+    assert [(dkv.uid(pod), dkv.restarts(pod)) for pod in INITIAL_MEMBERS] == [
+        (uid, 0) for uid in uids
+    ]
     assert load.failed_puts() == []

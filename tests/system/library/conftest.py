@@ -11,7 +11,7 @@ from dkv.testing import MemoryCluster
 from tests.support.processes.cluster import Cluster
 
 Connect = Callable[[], Client]
-PATIENCE_S = 30  # for what must come; only a failing test waits so long
+WAIT_TIMEOUT_S = 30  # for what must come; only a failing test waits so long
 
 
 @pytest.fixture(scope="package")
@@ -34,7 +34,7 @@ def connect(request: pytest.FixtureRequest) -> Iterator[Connect]:
     with ExitStack() as clients:
 
         def make() -> Client:
-            return clients.enter_context(cluster.client(timeout=PATIENCE_S))
+            return clients.enter_context(cluster.client(timeout=WAIT_TIMEOUT_S))
 
         kv = make()
         kv.delete_prefix("")

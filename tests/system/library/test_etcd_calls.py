@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from dkv.client import Client, Code, Compacted, Do, If, LeaseLost, Rejected
-from tests.system.library.conftest import PATIENCE_S, Connect
+from tests.system.library.conftest import WAIT_TIMEOUT_S, Connect
 
 
 def test_each_call_on_the_page_has_a_test() -> None:
@@ -66,7 +66,7 @@ def test_compact(kv: Client) -> None:
         kv.get("k", revision=old)
     with pytest.raises(Compacted) as refused:
         kv.watch("k", revision=old)
-    assert kv.watch("k", revision=refused.value.first).next(PATIENCE_S).kind == "delete"
+    assert kv.watch("k", revision=refused.value.first).next(WAIT_TIMEOUT_S).kind == "delete"
 
 
 @pytest.mark.main_path
@@ -151,7 +151,7 @@ def test_unlock(kv: Client) -> None:
     assert (second.acquire(0), second.acquire(0.05)) == (0, 0)
     held = first.held
     first.release()
-    assert second.acquire(PATIENCE_S) > token
+    assert second.acquire(WAIT_TIMEOUT_S) > token
     assert (bool(kv.txn([held])), bool(kv.txn([second.held])), first.token) == (False, True, 0)
 
 
@@ -195,7 +195,7 @@ def test_resign(kv: Client) -> None:
     token = first.campaign("one")
     candidates = kv.watch(prefix="e/")
     with ThreadPoolExecutor(1) as pool:
-        second = pool.submit(kv.election("e").campaign, "two", PATIENCE_S)
+        second = pool.submit(kv.election("e").campaign, "two", WAIT_TIMEOUT_S)
         next(candidates)
         assert first.leader().value == b"one"
         first.resign()

@@ -9,7 +9,7 @@ import pytest
 from dkv.client import Denied, Invalid, LeaseLost, Uncertain
 from dkv.errors import Misconfigured
 from dkv.testing import MemoryCluster
-from tests.system.library.conftest import PATIENCE_S
+from tests.system.library.conftest import WAIT_TIMEOUT_S
 
 
 def test_a_key_expires_exactly_after_its_ttl(memory: MemoryCluster) -> None:
@@ -37,7 +37,7 @@ def test_only_a_disconnected_holder_loses_its_lock(memory: MemoryCluster) -> Non
     with pytest.raises(LeaseLost):
         lock.check()
     assert other.acquire(0) > token
-    assert told.get(timeout=PATIENCE_S) is lock
+    assert told.get(timeout=WAIT_TIMEOUT_S) is lock
     memory.reconnect(one)
     other.release()
     assert (lock.lost.is_set(), lock.acquire() > token, lock.lost.is_set()) == (True, True, False)
@@ -52,7 +52,7 @@ def test_a_holder_notices_that_its_key_was_deleted(memory: MemoryCluster) -> Non
                 with pytest.raises(Invalid, match="in use"):
                     await lock.acquire()
                 await kv.delete_prefix("l/")
-                await asyncio.wait_for(lock.lost.wait(), PATIENCE_S)
+                await asyncio.wait_for(lock.lost.wait(), WAIT_TIMEOUT_S)
             assert [info async for info in kv.leases()] == []
             for of_threading in (True, -1):
                 with pytest.raises(Invalid, match="for ever"):

@@ -19,9 +19,9 @@ DOCS = Path(__file__).parents[3] / "docs"
 class Reader(ExitStack):
     """Saves the programs of a page, and starts them. `unused` are those that never ran."""
 
-    def __init__(self, nodes: Cluster, folder: Path) -> None:
+    def __init__(self, nodes: Cluster, directory: Path) -> None:
         super().__init__()
-        self._folder = folder
+        self._directory = directory
         self.unused = set[str]()
         self.kv: Client = self.enter_context(nodes.client(timeout=30))
         self.kv.delete_prefix("")
@@ -34,14 +34,14 @@ class Reader(ExitStack):
     def save(self, page: str) -> None:
         for text in re.findall(r"```python\n(.*?)```", (DOCS / page).read_text(), re.DOTALL):
             name = text.split()[1]
-            (self._folder / name).write_text(text)
+            (self._directory / name).write_text(text)
             self.unused.add(name)
 
     def start(self, *words: str) -> Popen[str]:
         self.unused -= {*words}
         process = Popen(
             (sys.executable, *words),
-            cwd=self._folder,
+            cwd=self._directory,
             env=self._environment,
             stdout=PIPE,
             text=True,

@@ -10,7 +10,7 @@ import pytest
 from dkv.client import Client, Compacted, Do, Rejected
 from dkv.protocol.cursor import Cursor, read_cursor
 from dkv.testing import MemoryCluster
-from tests.system.library.conftest import PATIENCE_S, Connect
+from tests.system.library.conftest import WAIT_TIMEOUT_S, Connect
 
 
 def test_another_client_continues_at_the_cursor_also_inside_a_revision(connect: Connect) -> None:
@@ -79,10 +79,10 @@ def test_closing_ends_a_thread_that_waits(kv: Client) -> None:
         failed = pool.submit(list, second)
         assert kv.watch("k").next(0.05) is None
         first.close()
-        assert ended.result(PATIENCE_S) == []
+        assert ended.result(WAIT_TIMEOUT_S) == []
         kv.close()
         with pytest.raises(Rejected, match="closed"):
-            failed.result(PATIENCE_S)
+            failed.result(WAIT_TIMEOUT_S)
 
 
 def test_watches_of_the_same_keys_share_a_poll(memory: MemoryCluster) -> None:
@@ -164,7 +164,7 @@ def test_a_watch_does_not_wait_for_the_poll_of_a_loop_that_stands(memory: Memory
 
     async def go_on() -> None:
         async with kv:
-            assert await watch.next(PATIENCE_S)
+            assert await watch.next(WAIT_TIMEOUT_S)
 
     asyncio.run(go_on())
     for task in asyncio.all_tasks(first):

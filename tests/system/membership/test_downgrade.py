@@ -174,7 +174,7 @@ def there_and_back(story: Story) -> None:
 def test_a_cluster_goes_back_to_0_4_0_while_the_level_is_held(tmp_path: Path) -> None:
     with Mixed(tmp_path / "nodes", options=OPTIONS) as cluster:
         cluster.earlier = lay_out(COMMIT_0_4_0, tmp_path / "0.4.0")
-        cluster.patience_s = 60
+        cluster.wait_timeout_s = 60
         cluster.old = frozenset(cluster.names)
         cluster.variables = ("DKV_FEATURE_LEVEL_MAX=3",)
         cluster.start()
@@ -213,8 +213,14 @@ def test_status_names_a_hold_and_whether_it_came_too_late(single: Cluster) -> No
     single.start(feature_level_max=str(THIRD_LEVEL - 1))
     assert single.wait("n1") == ExitCode.MISCONFIGURED
     assert "--feature-level-max must be at least 3" in single.lines("n1")
-    command = [sys.executable, "-m", "dkv_cli.ctl.main", "status", f"--timeout={single.patience_s}"]
-    command += [f"--certs={single.folder / 'certs'}", f"--endpoint={single.endpoints()[0]}"]
+    command = [
+        sys.executable,
+        "-m",
+        "dkv_cli.ctl.main",
+        "status",
+        f"--timeout={single.wait_timeout_s}",
+    ]
+    command += [f"--certs={single.directory / 'certs'}", f"--endpoint={single.endpoints()[0]}"]
     for most, level, effect in ((3, 3, "keeps it"), (4, 4, "keeps it"), (3, 4, "came too late")):
         single.start(feature_level_max=str(most))
         with single.client() as kv:

@@ -16,7 +16,7 @@ def test_a_returning_node_follows_a_leader_that_joined_meanwhile(cluster: Cluste
     away = next(n for n in cluster.names if n != operator.leader())
     cluster.stop(away)
     new = operator.grow()
-    (cluster.folder / "certs" / f"{new}.cert").unlink()
+    (cluster.directory / "certs" / f"{new}.cert").unlink()
     operator.transfer(new)
     with cluster.client(new) as kv:
         kv.put(b"k", b"v")

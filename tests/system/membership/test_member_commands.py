@@ -105,9 +105,9 @@ def test_a_node_that_is_killed_while_joining_goes_on_with_the_same_command(
     admin = AdminShell(cluster)
     assert admin.type("member", "add", "n4", "--wait", "0")[0] == Exit.DONE
     cluster.newcomer("n4")
-    folder = cluster.data_dir("n4")
+    directory = cluster.data_dir("n4")
     for reached in (
-        lambda: (folder / "log.db").exists(),
+        lambda: (directory / "log.db").exists(),
         lambda: "is a member now" in cluster.lines("n4"),
         lambda: "serves clients" in cluster.lines("n4"),
     ):
@@ -118,7 +118,7 @@ def test_a_node_that_is_killed_while_joining_goes_on_with_the_same_command(
             assert time.monotonic() < give_up, cluster.lines("n4")
             time.sleep(0.001)
         cluster.kill("n4")
-    (folder / "local_settings.db").unlink()
+    (directory / "local_settings.db").unlink()
     cluster.start("n4")
     cluster.wait_serving("n4")
     give_up = time.monotonic() + _PATIENCE_S

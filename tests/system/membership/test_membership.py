@@ -181,7 +181,7 @@ def test_a_new_member_with_only_its_own_certificate_remembers_the_members_keys(
         kv.ask("member_add", name="n4", learner=False, peer_address="", client_address="")
     cluster.newcomer("n4")
     for file in ("n4.cert", "n4.key"):
-        shutil.copy(cluster.folder / "certs" / file, tmp_path)
+        shutil.copy(cluster.directory / "certs" / file, tmp_path)
     own = {"peer_cert_file": f"{tmp_path}/n4.cert", "peer_key_file": f"{tmp_path}/n4.key"}
     members = list(cluster.processes)
     cluster.start("n4", **own)

@@ -26,27 +26,27 @@ from tests.support.processes.ports import free_ports
 from tests.system.backup.test_backup import restore_all
 from tests.system.cli.test_checks import Ctl
 
-FOUNDERS = ("1", "2", "3")
+INITIAL_MEMBERS = ("1", "2", "3")
 
 
 class Alike(Cluster):
     """Three founders and two more nodes, whose options differ only in name and place."""
 
-    def __init__(self, folder: Path) -> None:
-        super().__init__(folder, size=1)
-        self.names = [*FOUNDERS, "4", "5"]
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory, size=1)
+        self.names = [*INITIAL_MEMBERS, "4", "5"]
         peer, client, self.http = free_ports(3)
         self.hosts = {name: f"127.0.0.{name}" for name in self.names}
         self.peers = dict.fromkeys(self.names, peer)
         self.clients = dict.fromkeys(self.names, client)
         for name in self.names:
-            issue(self.authority, folder / "certs", name, "node")
+            issue(self.authority, directory / "certs", name, "node")
 
     def flags(self, name: str, **_changes: str) -> list[str]:
         return [
             "--initial-cluster=1,2,3",
             "--host=127.0.0.{name}",
-            f"--certs={self.folder / 'certs'}",
+            f"--certs={self.directory / 'certs'}",
             f"--name={name}",
             f"--data-dir={self.data_dir(name)}",
             f"--listen-peer-address={self.hosts[name]}:{self.peers[name]}",
@@ -55,7 +55,7 @@ class Alike(Cluster):
         ]
 
     def probe(self, name: str, path: str) -> tuple[int, str]:
-        connection = HTTPConnection(self.hosts[name], self.http, timeout=self.patience_s)
+        connection = HTTPConnection(self.hosts[name], self.http, timeout=self.wait_timeout_s)
         try:
             connection.request("GET", path)
             answer = connection.getresponse()
@@ -73,7 +73,7 @@ class Alike(Cluster):
 
     def wait_voting(self, *names: str) -> None:
         """Wait until these nodes vote, and have the key that the founders wrote."""
-        with self.client(*FOUNDERS) as kv:
+        with self.client(*INITIAL_MEMBERS) as kv:
 
             def voters() -> set[str]:
                 survey = kv.ask("member_list")
@@ -97,9 +97,9 @@ class Alike(Cluster):
 def alike(tmp_path: Path) -> Iterator[Alike]:
     """The founders serve, and hold the key `k`."""
     with Alike(tmp_path) as made:
-        made.start(*FOUNDERS)
-        made.wait_serving(*FOUNDERS)
-        with made.client(*FOUNDERS) as kv:
+        made.start(*INITIAL_MEMBERS)
+        made.wait_serving(*INITIAL_MEMBERS)
+        with made.client(*INITIAL_MEMBERS) as kv:
             kv.put("k", "v")
         yield made
 
@@ -200,9 +200,11 @@ def test_a_newcomer_whose_disk_was_removed_before_it_got_an_entry_joins_with_ano
         hard = log.hard()
     assert hard is not None
     alike.change("member_add", "4")
-    certs = alike.folder / "certs"
+    certs = alike.directory / "certs"
     files = {"cert": certs / "4.cert", "key": certs / "4.key", "cacert": certs / "trust"}
-    with Client(alike.endpoints(*FOUNDERS), role="node", timeout=alike.patience_s, **files) as kv:
+    with Client(
+        alike.endpoints(*INITIAL_MEMBERS), role="node", timeout=alike.wait_timeout_s, **files
+    ) as kv:
         kv.ask("join", name="4", disk=hard.disk, level=THIS.level)
     alike.change("member_remove", "4")
     alike.change("member_add", "4")
@@ -216,11 +218,11 @@ def test_founders_that_were_all_removed_never_found_again(alike: Alike) -> None:
     alike.change("member_add", "4")
     alike.wait_voting("4")
     alike.change("leader_transfer", "4")
-    for name in FOUNDERS:
+    for name in INITIAL_MEMBERS:
         alike.change("member_remove", name)
         assert alike.wait(name) == ExitCode.REMOVED
-    alike.start(*FOUNDERS)
-    for name in FOUNDERS:
+    alike.start(*INITIAL_MEMBERS)
+    for name in INITIAL_MEMBERS:
         alike.wait_unready(name, "waits to join")
 
 

@@ -21,8 +21,8 @@ from tests.support.processes.ports import free_ports
 class Watched(Cluster):
     """A cluster in which each node has a metrics port."""
 
-    def __init__(self, folder: Path, size: int = 3) -> None:
-        super().__init__(folder, size)
+    def __init__(self, directory: Path, size: int = 3) -> None:
+        super().__init__(directory, size)
         self.metrics = dict(zip(self.names, free_ports(size), strict=True))
 
     def flags(self, name: str, **changes: str) -> list[str]:
@@ -39,7 +39,7 @@ class Watched(Cluster):
 
     def until(self, name: str, path: str, status: int) -> str:
         """Ask until an answer has this status. Returns its body."""
-        give_up = time.monotonic() + self.patience_s
+        give_up = time.monotonic() + self.wait_timeout_s
         while time.monotonic() < give_up:
             found, body = self.ask(name, path)
             if found == status:

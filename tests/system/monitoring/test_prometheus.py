@@ -18,7 +18,7 @@ from tests.support.processes.ports import free_ports
 from tests.system.monitoring.test_metrics import Watched
 
 COMPOSE = Path(__file__).resolve().parents[3] / "compose"
-PATIENCE_S = 40.0
+WAIT_TIMEOUT_S = 40.0
 # The values for Grafana's own variables.
 VARIABLES = {"$__rate_interval": "10s", "$node": ".*"}
 
@@ -34,11 +34,11 @@ def _queries() -> list[str]:
 class Prometheus:
     """A Prometheus server that asks these nodes every half second, until it is closed."""
 
-    def __init__(self, folder: Path, cluster: Watched) -> None:
+    def __init__(self, directory: Path, cluster: Watched) -> None:
         program = shutil.which("prometheus")
         if program is None:
             pytest.skip("prometheus is not installed (Debian: prometheus)")
-        folder.mkdir()
+        directory.mkdir()
         targets = [
             {"targets": [f"127.0.0.1:{port}"], "labels": {"node": name}}
             for name, port in cluster.metrics.items()
@@ -46,15 +46,15 @@ class Prometheus:
         jobs = [{"job_name": "dkv", "static_configs": targets}]
         paces = {"scrape_interval": "500ms", "scrape_timeout": "500ms"}
         settings = {"global": paces, "scrape_configs": jobs}
-        (folder / "prometheus.yml").write_text(json.dumps(settings))  # JSON is also YAML
+        (directory / "prometheus.yml").write_text(json.dumps(settings))  # JSON is also YAML
         [port] = free_ports(1)
         self._url = f"http://127.0.0.1:{port}/api/v1/query?"
-        with (folder / "lines").open("wb") as lines:
+        with (directory / "lines").open("wb") as lines:
             self.process = subprocess.Popen(
                 (
                     program,
-                    f"--config.file={folder}/prometheus.yml",
-                    f"--storage.tsdb.path={folder}/data",
+                    f"--config.file={directory}/prometheus.yml",
+                    f"--storage.tsdb.path={directory}/data",
                     f"--web.listen-address=127.0.0.1:{port}",
                 ),
                 stdout=lines,
@@ -98,7 +98,7 @@ def test_every_query_of_the_dashboard_has_an_answer(watched: Watched, tmp_path: 
     try:
         without = _queries()
         assert len(without) > 30
-        give_up = time.monotonic() + PATIENCE_S
+        give_up = time.monotonic() + WAIT_TIMEOUT_S
         while without and time.monotonic() < give_up:
             _ask_all_sorts(watched)
             without = [query for query in without if not prometheus.has_data(query)]

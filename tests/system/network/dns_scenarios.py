@@ -31,16 +31,16 @@ class NameServer(threading.Thread):
     A name without addresses gets no answer at all. Any other name does not exist.
     """
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         super().__init__(daemon=True)
         self.hosts: dict[str, list[str]] = {}
         self.delay_s = 0.0
         self._socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         self._socket.bind(("127.0.0.1", 53))
-        (folder / "resolv.conf").write_text("nameserver 127.0.0.1\n")
-        (folder / "hosts").write_text("127.0.0.1 localhost\n")
+        (directory / "resolv.conf").write_text("nameserver 127.0.0.1\n")
+        (directory / "hosts").write_text("127.0.0.1 localhost\n")
         for name in ("resolv.conf", "hosts"):
-            do("mount", "--bind", str(folder / name), f"/etc/{name}")
+            do("mount", "--bind", str(directory / name), f"/etc/{name}")
 
     def run(self) -> None:
         while True:
@@ -78,9 +78,9 @@ class NameServer(threading.Thread):
 class NamedCluster(Cluster):
     """A cluster whose nodes know each other as n1.test, n2.test, … at 127.0.0.11, 127.0.0.12, …"""
 
-    def __init__(self, folder: Path, names: NameServer, size: int = 3) -> None:
-        super().__init__(folder / "cluster", size, secure=False)
-        (folder / "cluster").mkdir()
+    def __init__(self, directory: Path, names: NameServer, size: int = 3) -> None:
+        super().__init__(directory / "cluster", size, secure=False)
+        (directory / "cluster").mkdir()
         self.hosts = {name: f"127.0.0.1{name[1:]}" for name in self.names}
         names.hosts |= {f"{name}.test": [number] for name, number in self.hosts.items()}
 
@@ -94,13 +94,13 @@ def dkvctl(*words: str, timeout: float = 30) -> "subprocess.CompletedProcess[str
 
 
 # == scenes ======================================================================================
-def silent(folder: Path, names: NameServer) -> None:
+def silent(directory: Path, names: NameServer) -> None:
     """One member dies, and the name server no longer answers for its name.
 
     The others go on, report it, and stop without delay. A client with such an endpoint uses the
     others.
     """
-    with NamedCluster(folder, names) as cluster:
+    with NamedCluster(directory, names) as cluster:
         cluster.start()
         cluster.wait_serving()
         names.hosts["n3.test"] = names.hosts["gone.test"] = []
@@ -129,9 +129,9 @@ def silent(folder: Path, names: NameServer) -> None:
         assert time.monotonic() - began < 8, "a stop waited for a look-up"
 
 
-def moved(folder: Path, names: NameServer) -> None:
+def moved(directory: Path, names: NameServer) -> None:
     """Containers that are made anew have other addresses under their old names."""
-    with NamedCluster(folder, names) as cluster:
+    with NamedCluster(directory, names) as cluster:
         cluster.start()
         cluster.wait_serving()
         with cluster.client("n1", timeout=5) as kv:
@@ -145,10 +145,10 @@ def moved(folder: Path, names: NameServer) -> None:
         assert "n2.test" not in cluster.lines("n1").rpartition(" open: ")[2]
 
 
-def slow(folder: Path, names: NameServer) -> None:
+def slow(directory: Path, names: NameServer) -> None:
     """A name server that takes a second, or that learns a name late, only delays the start."""
     names.delay_s = 1.0
-    with NamedCluster(folder, names) as cluster:
+    with NamedCluster(directory, names) as cluster:
         known = names.hosts.pop("n3.test")
         cluster.start()
         time.sleep(4)
@@ -156,9 +156,9 @@ def slow(folder: Path, names: NameServer) -> None:
         cluster.wait_serving()
 
 
-def remembered(folder: Path, names: NameServer) -> None:
+def remembered(directory: Path, names: NameServer) -> None:
     """A node that starts while no name is answered for uses the last known addresses."""
-    with NamedCluster(folder, names) as cluster:
+    with NamedCluster(directory, names) as cluster:
         cluster.start()
         cluster.wait_serving()
         cluster.stop("n2")
@@ -167,7 +167,7 @@ def remembered(folder: Path, names: NameServer) -> None:
         cluster.wait_serving("n2")
 
 
-def families(folder: Path, names: NameServer) -> None:
+def families(directory: Path, names: NameServer) -> None:
     """A node is reached by names with IPv4, IPv6 or both, on whichever address it listens."""
     do("ip", "address", "add", "fd00::1/128", "dev", "lo")
     names.hosts |= {"six.test": ["fd00::1"], "both.test": ["127.0.0.1", "fd00::1"]}
@@ -180,8 +180,8 @@ def families(folder: Path, names: NameServer) -> None:
         "both.test": [*everywhere, "127.0.0.1"],
         "127.0.0.1": ["both.test", "localhost"],
     }
-    with Cluster(folder / "cluster", 1, secure=False) as cluster:
-        (folder / "cluster").mkdir()
+    with Cluster(directory / "cluster", 1, secure=False) as cluster:
+        (directory / "cluster").mkdir()
         port = cluster.clients["n1"]
         scraped = free_ports(1)[0]
         for listen, found_at in wanted.items():
@@ -211,16 +211,16 @@ int socket(int family, int type, int protocol) {
 """
 
 
-def without_ipv6(folder: Path, names: NameServer) -> None:
+def without_ipv6(directory: Path, names: NameServer) -> None:
     """Nodes work without an IPv6 address, and on a kernel without IPv6 (`ipv6.disable=1`)."""
     names.hosts["both.test"] = ["fd00::1", "127.0.0.1"]
     with privileges():
         Path("/proc/sys/net/ipv6/conf/all/disable_ipv6").write_text("1")
-    (folder / "no_ipv6.c").write_text("#define _GNU_SOURCE" + _NO_IPV6)
-    library = str(folder / "no_ipv6.so")
-    do("cc", "-shared", "-fPIC", "-o", library, str(folder / "no_ipv6.c"), "-ldl")
-    with Cluster(folder / "cluster", 1, secure=False) as cluster:
-        (folder / "cluster").mkdir()
+    (directory / "no_ipv6.c").write_text("#define _GNU_SOURCE" + _NO_IPV6)
+    library = str(directory / "no_ipv6.so")
+    do("cc", "-shared", "-fPIC", "-o", library, str(directory / "no_ipv6.c"), "-ldl")
+    with Cluster(directory / "cluster", 1, secure=False) as cluster:
+        (directory / "cluster").mkdir()
         port = cluster.clients["n1"]
         for preload in ("", library):
             os.environ["LD_PRELOAD"] = preload
@@ -237,15 +237,15 @@ def without_ipv6(folder: Path, names: NameServer) -> None:
 
 def main() -> None:
     scene = sys.argv[1]
-    folder = Path(sys.argv[2])
+    directory = Path(sys.argv[2])
     do("ip", "link", "set", "lo", "up")
-    names = NameServer(folder)
+    names = NameServer(directory)
     drop_capabilities()
     names.start()
     try:
-        globals()[scene](folder, names)
+        globals()[scene](directory, names)
     except (AssertionError, DkvError):
-        for file in sorted((folder / "cluster").glob("*.out")):
+        for file in sorted((directory / "cluster").glob("*.out")):
             print(f"== {file.name}\n{file.read_text()}", file=sys.stderr)
         raise
 

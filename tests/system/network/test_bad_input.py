@@ -23,9 +23,9 @@ from dkv.limits import (
     client_frame_bytes_max,
 )
 from dkv.messages.codec import peer_frame_bytes_max
-from dkv.messages.messages import Append
+from dkv.messages.messages import AppendEntries
 from dkv.packing import pack
-from dkv.protocol.frames import PROTOCOL, Message, pack_message, read_message
+from dkv.protocol.frames import PROTOCOL, RequestMessage, pack_message, read_message
 from dkv.protocol.operations import operation
 from tests.support.processes.attackers import (
     Caller,
@@ -41,7 +41,7 @@ from tests.support.processes.attackers import (
     wait_until,
     wait_until_closed,
 )
-from tests.support.processes.cluster import PATIENCE_S, Cluster
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, Cluster
 from tests.support.processes.ports import free_ports
 
 GET = operation("get", key=b"good")
@@ -108,7 +108,7 @@ class Site:
         for name, process in self.cluster.processes.items():
             assert process.poll() is None, f"{name} has ended"
             assert "Traceback" not in self.cluster.lines(name)
-            assert not list((self.cluster.folder / name).glob("crash-*"))
+            assert not list((self.cluster.directory / name).glob("crash-*"))
 
     @contextmanager
     def counted(self, node: str, actor: str, name: str, times: int = 1) -> Iterator[None]:
@@ -214,7 +214,7 @@ def test_row_17_a_member_cannot_speak_in_the_leaders_name(site: Site) -> None:
     leader = site.cluster.leader()
     disk = site.facts(leader)["consensus"]["disk"]
     term = site.facts(leader)["consensus"]["term"] + 1
-    lie = Append(term, 1, 0, bytes(8), (), 2**40, 0, 2**40)
+    lie = AppendEntries(term, 1, 0, bytes(8), (), 2**40, 0, 2**40)
     with (
         site.unharmed(),
         site.steal(site.target) as thief,
@@ -225,7 +225,7 @@ def test_row_17_a_member_cannot_speak_in_the_leaders_name(site: Site) -> None:
 
 def test_row_19_a_letter_with_a_field_of_another_type_or_range_is_malformed(site: Site) -> None:
     term = site.facts(site.target)["consensus"]["term"]
-    sound = Append(term, 2, term, bytes(8), (), 0, 0, 0)
+    sound = AppendEntries(term, 2, term, bytes(8), (), 0, 0, 0)
     lies: list[dict[str, Any]] = [
         {"prev_index": -1},
         {"commit": 2**63},
@@ -274,10 +274,10 @@ def _lie(liar: "zmq.Socket[bytes]") -> None:
         result = value, 1, 1, 1, "x", 0
         return bytes(pack((version, (number, place, None, 1, (result,)))))
 
-    while liar.poll(int(PATIENCE_S * 1_000)):
+    while liar.poll(int(WAIT_TIMEOUT_S * 1_000)):
         client, frame = liar.recv_multipart()
         number, message = read_message(frame)
-        assert isinstance(message, Message)
+        assert isinstance(message, RequestMessage)
         if message.ops[0][0] != "get":
             continue
         for other in (number + 1, -1, 2**63, None, b"", "x", (number,)):

@@ -16,13 +16,13 @@ from dkv.counters import Counters
 from dkv.host.resolver import Resolver
 from dkv.ids import Address
 from dkv.limits import MIB, MS, SECOND
-from dkv.messages.messages import Roster
+from dkv.messages.messages import PeerList
 from dkv_actors.net.authenticator import ZapHandler
 from dkv_actors.net.mailbox import Context
 from dkv_actors.net.peer_links import PeerLinks
 from dkv_actors.net.sockets import PEER_DOMAIN, KeyPair, Link, PeerPort
 from tests.support.processes.attackers import wait_until
-from tests.support.processes.cluster import PATIENCE_S
+from tests.support.processes.cluster import WAIT_TIMEOUT_S
 from tests.support.processes.ports import free_ports
 
 OWN = KeyPair(*zmq.curve_keypair())
@@ -38,7 +38,7 @@ def context() -> Iterator[Context]:
 
 def to_n2(context: Context, port: int, came: dict[str, str]) -> PeerLinks:
     links = PeerLinks(context, "n1", lambda: OWN, 1_000, Counters(), came, Resolver(), print)
-    links.introduce(Roster((("n2", f"127.0.0.1:{port}", z85.decode(OTHER.public), ""),)))
+    links.introduce(PeerList((("n2", f"127.0.0.1:{port}", z85.decode(OTHER.public), ""),)))
     return links
 
 
@@ -67,8 +67,8 @@ def test_a_removed_member_is_told_but_fills_no_memory_through_its_link(context: 
         with closing(
             PeerLinks(context, "n1", lambda: OWN, MIB, Counters(), {}, Resolver(), print)
         ) as links:
-            links.introduce(Roster((n2,)))
-            links.introduce(Roster((n2,), gone=("n2",)))
+            links.introduce(PeerList((n2,)))
+            links.introduce(PeerList((n2,), gone=("n2",)))
 
             def is_told() -> bool:
                 links.poll()
@@ -81,7 +81,7 @@ def test_a_removed_member_is_told_but_fills_no_memory_through_its_link(context: 
             before = _resident_mib()
             part = bytes(MIB // 2)
             sent = removed.send_multipart([link, *[part] * 400], copy=False, track=True)
-            sent.wait(PATIENCE_S)
+            sent.wait(WAIT_TIMEOUT_S)
             assert _resident_mib() - before < 64
 
 
@@ -96,7 +96,7 @@ def test_a_member_that_has_returned_is_reached_by_a_new_link_at_once(context: Co
         socket.create_server(("127.0.0.1", 0)) as away,
         closing(to_n2(context, away.getsockname()[1], came)) as links,
     ):
-        away.settimeout(PATIENCE_S)
+        away.settimeout(WAIT_TIMEOUT_S)
         with away.accept()[0]:  # it stays silent: the link waits for the handshake
             old = links._links["n2"]._socket
             links.post("n2", b"nobody takes it")
@@ -128,7 +128,7 @@ class Moving:
             context, "n1", lambda: OWN, 1_000, Counters(), self.came, resolver, print
         )
         n2 = ("n2", f"n2.test:{self.port}", z85.decode(OTHER.public), "")
-        self.links.introduce(Roster((n2,)))
+        self.links.introduce(PeerList((n2,)))
         self.link = self.links._links["n2"]
 
     def _look_up(self, address: Address) -> tuple[str, ...]:
@@ -170,7 +170,7 @@ class Moving:
     def first_frame_reaches(self, n2: "zmq.Socket[bytes]", host: str) -> bool:
         self.idle_until(lambda: self.link._ip.startswith(host) and self.link.is_up)
         self.links.post("n2", b"vote")
-        return bool(n2.poll(int(PATIENCE_S * 1_000)))
+        return bool(n2.poll(int(WAIT_TIMEOUT_S * 1_000)))
 
 
 @pytest.fixture

@@ -72,8 +72,8 @@ def test_a_data_directory_in_use_is_refused(used: Cluster) -> None:
 
 
 def test_a_data_directory_of_another_node_is_refused(used: Cluster) -> None:
-    issue(used.authority, used.folder / "certs", "n9", "node")
-    code, line = _as_n9(used, used.folder / "certs")
+    issue(used.authority, used.directory / "certs", "n9", "node")
+    code, line = _as_n9(used, used.directory / "certs")
     assert code == ExitCode.WRONG_DIRECTORY
     assert "of n1, not of n9" in line
 
@@ -110,7 +110,7 @@ def test_another_member_list_changes_no_members(used: Cluster) -> None:
 
     The command line gives only addresses.
     """
-    issue(used.authority, used.folder / "certs", "n2", "node")
+    issue(used.authority, used.directory / "certs", "n2", "node")
     both = f"n1=127.0.0.1:{used.peers['n1']},n2=127.0.0.1:9"
     used.start(initial_cluster=both)
     with used.client() as kv:
@@ -123,7 +123,7 @@ def test_another_member_list_changes_no_members(used: Cluster) -> None:
     "flag", ["peer_cert_file", "peer_key_file", "cert_file", "trusted_ca_file"]
 )
 def test_a_missing_certificate_is_named(single: Cluster, flag: str) -> None:
-    code, line = ends(single, **{flag: str(single.folder / "nothing")})
+    code, line = ends(single, **{flag: str(single.directory / "nothing")})
     assert code == ExitCode.CERTIFICATE
     assert "does not exist" in line
 
@@ -136,8 +136,8 @@ def test_without_certificates_the_error_mentions_insecure(single: Cluster) -> No
 
 
 def test_another_nodes_certificate_is_refused(single: Cluster) -> None:
-    issue(single.authority, single.folder / "certs", "n7", "node")
-    certs = single.folder / "certs"
+    issue(single.authority, single.directory / "certs", "n7", "node")
+    certs = single.directory / "certs"
     files = {"peer_cert_file": str(certs / "n7.cert"), "peer_key_file": str(certs / "n7.key")}
     code, line = ends(single, **files)
     assert code == ExitCode.CERTIFICATE
@@ -152,8 +152,8 @@ def test_a_malformed_initial_cluster_is_refused(single: Cluster, text: str) -> N
 
 
 def test_a_data_directory_that_cannot_be_made_is_an_error(single: Cluster) -> None:
-    (single.folder / "file").write_text("")
-    code, line = ends(single, data_dir=str(single.folder / "file" / "data"))
+    (single.directory / "file").write_text("")
+    code, line = ends(single, data_dir=str(single.directory / "file" / "data"))
     assert code == ExitCode.DISK_UNWRITABLE
     assert "cannot be written" in line
 

@@ -110,7 +110,7 @@ def test_a_node_with_a_wiped_disk_stays_out_and_says_what_to_do(cluster: Cluster
         kv.put("k", "v")
     wiped = next(name for name in cluster.names if name != cluster.leader())
     cluster.kill(wiped)
-    shutil.rmtree(cluster.folder / wiped)
+    shutil.rmtree(cluster.directory / wiped)
     cluster.start(wiped)
     wait_until(lambda: f"dkvctl member replace {wiped}`" in cluster.lines(wiped), "it says so")
     others = [name for name in cluster.names if name != wiped]
@@ -121,9 +121,9 @@ def test_a_node_with_a_wiped_disk_stays_out_and_says_what_to_do(cluster: Cluster
         assert item.value == b"w"
 
 
-def inspect(folder: object, *options: str) -> subprocess.CompletedProcess[str]:
+def inspect(directory: object, *options: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [sys.executable, "-m", "dkv_cli.node.main", "inspect", str(folder), *options],
+        [sys.executable, "-m", "dkv_cli.node.main", "inspect", str(directory), *options],
         capture_output=True,
         text=True,
         check=False,
@@ -133,18 +133,18 @@ def inspect(folder: object, *options: str) -> subprocess.CompletedProcess[str]:
 def test_inspect_distinguishes_a_sound_directory_from_a_damaged_one(node: Cluster) -> None:
     with node.client() as kv:
         kv.put("k", "v" * 5_000)
-    folder = node.folder / "n1"
-    assert inspect(folder).returncode == ExitCode.LOCKED
+    directory = node.directory / "n1"
+    assert inspect(directory).returncode == ExitCode.LOCKED
     node.stop()
-    before = {path.name: path.read_bytes() for path in folder.iterdir()}
-    sound = inspect(folder)
+    before = {path.name: path.read_bytes() for path in directory.iterdir()}
+    sound = inspect(directory)
     assert sound.returncode == 0, sound.stdout
     assert "a node would start on it" in sound.stdout
-    assert {path.name: path.read_bytes() for path in folder.iterdir()} == before
+    assert {path.name: path.read_bytes() for path in directory.iterdir()} == before
     log = bytearray(before["log.db"])
     place = log.index(b"v" * 1_000)
     log[place] ^= 1
-    (folder / "log.db").write_bytes(log)
-    damaged = inspect(folder)
+    (directory / "log.db").write_bytes(log)
+    damaged = inspect(directory)
     assert damaged.returncode == ExitCode.STORAGE_FAULT
     assert "damaged" in damaged.stdout

@@ -8,7 +8,7 @@ import pytest
 
 from dkv.client import RequestError, Unavailable
 from dkv.errors import Code
-from tests.support.processes.cluster import PATIENCE_S, Cluster
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, Cluster
 from tests.support.processes.disk import Disk
 from tests.support.processes.namespaces import why_not
 from tests.support.processes.network import do
@@ -17,9 +17,9 @@ from tests.support.processes.network import do
 class Small(Cluster):
     """One node on its own small file system."""
 
-    def __init__(self, folder: Path) -> None:
-        super().__init__(folder, 1)
-        self.disk = Disk(folder / "disk", 64)
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory, 1)
+        self.disk = Disk(directory / "disk", 64)
 
     def data_dir(self, name: str) -> Path:
         return self.disk.data
@@ -54,7 +54,7 @@ def test_a_node_starts_again_on_a_full_disk_and_refuses_writes_until_there_is_ro
             kv.put(b"more", b"v")
         assert (refused.value.code, refused.value.applied) == (Code.DISK_LOW, "no")
         small.disk.free()
-        give_up = time.monotonic() + PATIENCE_S
+        give_up = time.monotonic() + WAIT_TIMEOUT_S
         while True:
             try:
                 kv.put(b"more", b"v")

@@ -48,7 +48,7 @@ def test_a_restore_raises_the_limits_and_the_largest_value_takes_every_way(tmp_p
         raised = ("--value-bytes-max=1536KiB", "--request-bytes-max=2MiB", f"--salt={'0' * 32}")
         for name in new.names:
             member = (f"--name={name}", f"--data-dir={new.data_dir(name)}")
-            cluster = ("--initial-cluster=n1,n2", f"--certs={new.folder / 'certs'}")
+            cluster = ("--initial-cluster=n1,n2", f"--certs={new.directory / 'certs'}")
             command = [*new.launcher(name), "restore", "old.dkv", *member, *cluster, *raised]
             subprocess.run(command, cwd=tmp_path, check=True)
         new.start()

@@ -47,8 +47,8 @@ def test_every_command_treats_a_new_volume_as_an_empty_directory(tmp_path: Path)
             code, said = command(*words)  # now the directory has data
             assert code == ExitCode.MISCONFIGURED
             assert "is a node's data directory already (it holds log.db" in said
-        for folder in (restored, recovered):
-            cluster.start(**{"data-dir": str(folder)})
+        for directory in (restored, recovered):
+            cluster.start(**{"data-dir": str(directory)})
             with cluster.client() as kv:
                 item = kv.get(b"k")
                 assert item is not None

@@ -17,21 +17,21 @@ pytestmark = pytest.mark.skipif(compiler() is None, reason="no C compiler is ins
 class Delayed(Watched):
     """A cluster whose syncs take as long as the test says."""
 
-    def __init__(self, folder: Path) -> None:
-        super().__init__(folder)
-        self._library = folder / "slow_syncs.so"
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory)
+        self._library = directory / "slow_syncs.so"
         source = Path(__file__).with_name("slow_syncs.c")
         subprocess.run(
             [str(compiler()), "-shared", "-fPIC", "-o", self._library, source], check=True
         )
 
     def launcher(self, name: str) -> list[str]:
-        told = [f"LD_PRELOAD={self._library}", f"SYNC_DELAY={self.folder / name}.delay"]
+        told = [f"LD_PRELOAD={self._library}", f"SYNC_DELAY={self.directory / name}.delay"]
         return ["env", *told, *super().launcher(name)]
 
     def delay(self, ms: int, *names: str) -> None:
         for name in names or self.names:
-            with (self.folder / f"{name}.delay").open("ab") as file:
+            with (self.directory / f"{name}.delay").open("ab") as file:
                 file.truncate(ms)
 
 
@@ -68,7 +68,7 @@ def test_a_leader_whose_sync_does_not_end_is_replaced_and_reported(cluster: Dela
         kv.put(b"stalls", b"")
         assert "log" in cluster.until(leader, "/livez", 503)
         assert cluster.value(leader, "dkv_raft_term") > 0
-        give_up = time.monotonic() + cluster.patience_s
+        give_up = time.monotonic() + cluster.wait_timeout_s
         while not any(cluster.value(name, "dkv_raft_is_leader") for name in others):
             assert time.monotonic() < give_up
         kv.put(b"k", b"new")

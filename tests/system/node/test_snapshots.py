@@ -23,11 +23,11 @@ def fill(kv: Client, number: int) -> None:
         kv.put(b"%d" % key, b"%d" % number + VALUE)
 
 
-def wait_for(folder: Path, size: int) -> None:
+def wait_for(directory: Path, size: int) -> None:
     """Wait until `size` bytes of a snapshot have been received."""
     give_up = time.monotonic() + 20
     while time.monotonic() < give_up:
-        if bytes_in(folder, "state.*.db*") > size:
+        if bytes_in(directory, "state.*.db*") > size:
             return
         time.sleep(0.002)
     raise AssertionError("no snapshot is being received")

@@ -25,7 +25,7 @@ from dkv_cli.certs.authority import AUTHORITY_DAYS
 from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit
 from tests.support.processes.attackers import wait_until
-from tests.support.processes.cluster import PATIENCE_S, Cluster, issue
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, Cluster, issue
 from tests.support.processes.ports import free_ports
 from tests.system.cli.test_checks import Ctl
 
@@ -39,7 +39,7 @@ class Terminal:
     def __init__(self, cluster: Cluster, name: str) -> None:
         self.cluster = cluster
         self.name = name
-        self.certs = cluster.folder / "certs"
+        self.certs = cluster.directory / "certs"
         self.own = self.certs  # where the caller's files are
 
     def run(self, line: str, code: int = 0, who: str = "admin", endpoint: str = "") -> Result:
@@ -76,7 +76,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 def name(shared: Cluster) -> str:
     """A new writer."""
     name = f"app{next(_NUMBERS):03}"
-    issue(shared.authority, shared.folder / "certs", name, "writer")
+    issue(shared.authority, shared.directory / "certs", name, "writer")
     return name
 
 
@@ -138,7 +138,7 @@ def test_an_empty_list_of_prefixes_does_not_mean_all(admin: Client, name: str) -
 def test_a_denied_renewal_loses_the_lease_at_once(admin: Client, app: Client, name: str) -> None:
     lease = app.lease(2)
     admin.access_remove(name)
-    assert lease.lost.wait(PATIENCE_S)
+    assert lease.lost.wait(WAIT_TIMEOUT_S)
     with pytest.raises(LeaseLost, match=f"renewal was denied .{name} has no grant"):
         lease.check()
 
@@ -167,13 +167,13 @@ def test_holder_waiter_and_observer_end_with_their_grant(
     leaders = holder.observe()
     assert getattr(next(leaders), "value", None) == b"b"
     with ThreadPoolExecutor(1) as pool:
-        waiting = pool.submit(waiter.campaign, "c", PATIENCE_S)
+        waiting = pool.submit(waiter.campaign, "c", WAIT_TIMEOUT_S)
         wait_until(lambda: admin.count(f"{name}/lead/") == 2, "the second one waits")
         admin.access_remove(name, write=f"{name}/lead/")
         assert isinstance(waiting.exception(), Denied)
     with pytest.raises(Denied):
         next(leaders)
-    assert holder.lost.wait(PATIENCE_S)
+    assert holder.lost.wait(WAIT_TIMEOUT_S)
     with pytest.raises(LeaseLost, match="has no grant to read"):
         holder.check()
     wait_until(lambda: not admin.count(f"{name}/lead/"), "both have left the queue")
@@ -220,7 +220,7 @@ def test_one_grant_is_enough_for_the_commands_that_wait(
         assert watch.stdout is not None
         assert any("seen" in line for line in watch.stdout)
         admin.access_remove(name)
-        assert watch.wait(PATIENCE_S) == Exit.DENIED
+        assert watch.wait(WAIT_TIMEOUT_S) == Exit.DENIED
 
 
 # -- dkvctl access -------------------------------------------------------------------------------
@@ -378,7 +378,7 @@ def test_a_revoked_node_gets_in_only_with_a_new_key(
 ) -> None:
     def introduce() -> Any:
         files: dict[str, Any] = shared.client_options(f"{name}-node")
-        with Client(shared.endpoints(), role="node", timeout=PATIENCE_S, **files) as kv:
+        with Client(shared.endpoints(), role="node", timeout=WAIT_TIMEOUT_S, **files) as kv:
             return kv.ask("introduce")
 
     ctl.run("certs node NAME-node --dir DIR")

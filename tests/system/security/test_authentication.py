@@ -62,34 +62,34 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 @pytest.fixture(scope="module")
 def others(cluster: Cluster) -> Authority:
     """Another authority in its own folder. It knows our server key, but none of our secrets."""
-    folder = cluster.folder / "others"
-    folder.mkdir()
-    return create_authority(folder / "authority.key", None)
+    directory = cluster.directory / "others"
+    directory.mkdir()
+    return create_authority(directory / "authority.key", None)
 
 
 def now_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-def files_of(folder: Path, who: str) -> Files:
+def files_of(directory: Path, who: str) -> Files:
     return {
-        "cert": folder / f"{who}.cert",
-        "key": folder / f"{who}.key",
-        "cacert": folder / "trust",
+        "cert": directory / f"{who}.cert",
+        "key": directory / f"{who}.key",
+        "cacert": directory / "trust",
     }
 
 
 def lay_out(
-    folder: Path, authority: Authority, server_key: bytes, client: Certificate, pair: CurvePair
+    directory: Path, authority: Authority, server_key: bytes, client: Certificate, pair: CurvePair
 ) -> Files:
     """Write a client's three files, as this authority would issue them."""
-    folder.mkdir(exist_ok=True, parents=True)
+    directory.mkdir(exist_ok=True, parents=True)
     server = authority.certify("server", server_key, "server", now_ms(), 9)
     trust = authority.found(int(time.time()), 9)._replace(server_certificates=(server,))
-    write_new(folder / "trust", trust.text, 0o644)
-    write_new(folder / "me.cert", client.text, 0o644)
-    write_secret(folder / "me.key", KIND, pair.secret, None)
-    return files_of(folder, "me")
+    write_new(directory / "trust", trust.text, 0o644)
+    write_new(directory / "me.cert", client.text, 0o644)
+    write_secret(directory / "me.key", KIND, pair.secret, None)
+    return files_of(directory, "me")
 
 
 def told(endpoint: str, files: Files) -> DkvError:
@@ -348,7 +348,7 @@ def test_a_server_pair_is_replaced_while_the_cluster_serves(
 
     Clients that have it notice nothing.
     """
-    trust_file = cluster.folder / "certs" / "trust"
+    trust_file = cluster.directory / "certs" / "trust"
     old_trust = tmp_path / "old-trust"
     old_trust.write_bytes(trust_file.read_bytes())
     new = make_pair(cluster, "server", "server")
@@ -371,7 +371,7 @@ def test_a_server_pair_is_replaced_while_the_cluster_serves(
 
 def make_pair(cluster: Cluster, name: str, role: str) -> Certificate:
     """Issue a new pair that is not in use yet."""
-    drafts = cluster.folder / "drafts"
+    drafts = cluster.directory / "drafts"
     drafts.mkdir(exist_ok=True)
     made: Certificate = issue(cluster.authority, drafts, name, role)
     return made
@@ -380,7 +380,7 @@ def make_pair(cluster: Cluster, name: str, role: str) -> Certificate:
 def take_into_use(cluster: Cluster, name: str) -> None:
     for kind in ("cert", "key"):
         file = f"{name}.{kind}"
-        os.replace(cluster.folder / "drafts" / file, cluster.folder / "certs" / file)
+        os.replace(cluster.directory / "drafts" / file, cluster.directory / "certs" / file)
 
 
 def test_a_members_pair_is_replaced_while_the_cluster_serves(cluster: Cluster) -> None:
@@ -401,7 +401,7 @@ def test_a_members_pair_is_replaced_while_the_cluster_serves(cluster: Cluster) -
 
 
 def test_unreadable_files_change_nothing(cluster: Cluster) -> None:
-    path = cluster.folder / "certs" / "server.cert"
+    path = cluster.directory / "certs" / "server.cert"
     good = path.read_bytes()
     path.write_bytes(b"junk")
     try:

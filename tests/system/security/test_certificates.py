@@ -21,7 +21,7 @@ from dkv_cli.certs.authority import DAY_S, load_authority
 from dkv_cli.certs.bundle import write_bundle
 from dkv_cli.certs.writing import draw_curve_pair, replace_file, write_secret
 from tests.support.processes.attackers import wait_until
-from tests.support.processes.cluster import PATIENCE_S, Cluster, issue
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, Cluster, issue
 from tests.system.cli.test_local import Local
 
 LIFE_S = 5  # of a certificate that expires in a test; it must outlast a first put on a busy machine
@@ -36,17 +36,17 @@ def certify(certs: Path, name: str, role: str, ends_s: float) -> None:
     replace_file(certs / f"{name}.cert", certificate.text, 0o644)
 
 
-def run(command: str, folder: Path, **environment: str) -> subprocess.CompletedProcess[str]:
+def run(command: str, directory: Path, **environment: str) -> subprocess.CompletedProcess[str]:
     """Run a command as a person types it: in the shell, with the project's programs in the path."""
     path = f"{Path.cwd() / '.venv' / 'bin'}:/usr/bin:/bin"
     return subprocess.run(
         command,
         shell=True,
-        cwd=folder,
-        env={"PATH": path, "XDG_CONFIG_HOME": str(folder / "config"), **environment},
+        cwd=directory,
+        env={"PATH": path, "XDG_CONFIG_HOME": str(directory / "config"), **environment},
         capture_output=True,
         text=True,
-        timeout=PATIENCE_S,
+        timeout=WAIT_TIMEOUT_S,
         check=False,
     )
 
@@ -84,7 +84,7 @@ def test_local_says_why_it_is_not_up_yet(tmp_path: Path) -> None:
 
 def test_the_advice_about_an_expired_certificate_works(tmp_path: Path) -> None:
     with Cluster(tmp_path / "cluster", size=1) as cluster:
-        certs = cluster.folder / "certs"
+        certs = cluster.directory / "certs"
         for name, role in (("admin", "admin"), ("n1", "node"), ("server", "server")):
             certify(certs, name, role, time.time() - DAY_S)
         cluster.start()
@@ -138,10 +138,10 @@ def test_a_program_that_outlives_its_certificate_goes_on_after_a_renewal(
     single: Cluster, tmp_path: Path, renewed: str
 ) -> None:
     certs = tmp_path / "certs"
-    shutil.copytree(single.folder / "certs", certs)
+    shutil.copytree(single.directory / "certs", certs)
     certify(certs, "writer", "writer", time.time() + LIFE_S)
     files = {"cert": certs / "writer.cert", "key": certs / "writer.key", "cacert": certs / "trust"}
-    with Client(single.endpoints(), timeout=PATIENCE_S, **files) as kv:
+    with Client(single.endpoints(), timeout=WAIT_TIMEOUT_S, **files) as kv:
         kv.put("k", "before")
         wait_until(lambda: "expired" in refusal(single, files), "the certificate has expired")
         if renewed == "with another key":
@@ -160,11 +160,11 @@ def test_a_program_goes_on_when_its_expired_bundle_is_written_anew(
 ) -> None:
     certs = tmp_path / "certs"
     bundle = tmp_path / "app.dkvkey"
-    shutil.copytree(single.folder / "certs", certs)
+    shutil.copytree(single.directory / "certs", certs)
     issue(single.authority, certs, "app", "writer")  # a key that the shared node has not seen
     certify(certs, "app", "writer", time.time() + LIFE_S)
     write_bundle(bundle, certs, "app", Named(tuple(single.endpoints())))
-    with Client(bundle=bundle, timeout=PATIENCE_S) as kv:
+    with Client(bundle=bundle, timeout=WAIT_TIMEOUT_S) as kv:
         kv.put("k", "before")
         wait_until(lambda: "expired" in refusal(single, {"bundle": bundle}), "it has expired")
         with pytest.raises(DkvError, match="expired"):
@@ -177,7 +177,7 @@ def test_commands_with_connections_of_their_own_take_a_bundle(
     single: Cluster, tmp_path: Path
 ) -> None:
     make = (
-        f"dkvctl certs client admin --role admin --dir {single.folder / 'certs'} --bundle - "
+        f"dkvctl certs client admin --role admin --dir {single.directory / 'certs'} --bundle - "
         f"--endpoint {single.endpoints()[0]}"
     )
     for command in ("bench put --seconds 0.2 --warmup 0", "check hash", "lock a -- true"):
@@ -189,11 +189,11 @@ def test_a_program_learns_a_new_server_key_from_its_trust_file(
     single: Cluster, tmp_path: Path
 ) -> None:
     """The trust file is updated only after the nodes have started to use the new key."""
-    certs = single.folder / "certs"
+    certs = single.directory / "certs"
     old = tmp_path / "trust"
     shutil.copy(certs / "trust", old)
     files = {"cert": certs / "writer.cert", "key": certs / "writer.key", "cacert": old}
-    with Client(single.endpoints(), timeout=PATIENCE_S, **files) as kv:
+    with Client(single.endpoints(), timeout=WAIT_TIMEOUT_S, **files) as kv:
         kv.put("k", "before")
         renewed = run(f"dkvctl certs renew --new-key server --dir {certs}", tmp_path)
         assert renewed.returncode == 0, renewed.stderr

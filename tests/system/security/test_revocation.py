@@ -10,7 +10,7 @@ import pytest
 from dkv.client import Client, Denied
 from tests.support.processes.attackers import wait_until
 from tests.support.processes.churn import Operator
-from tests.support.processes.cluster import PATIENCE_S, Cluster
+from tests.support.processes.cluster import WAIT_TIMEOUT_S, Cluster
 from tests.system.backup.test_backup import restore_all
 from tests.system.security.test_access import Terminal
 
@@ -18,7 +18,9 @@ from tests.system.security.test_access import Terminal
 def steal(cluster: Cluster, name: str) -> None:
     """Copy a client's pair to thief.*."""
     for suffix in ("cert", "key"):
-        shutil.copy(cluster.folder / f"certs/{name}.{suffix}", cluster.folder / f"thief.{suffix}")
+        shutil.copy(
+            cluster.directory / f"certs/{name}.{suffix}", cluster.directory / f"thief.{suffix}"
+        )
 
 
 def assert_denied(thief: Client) -> None:
@@ -43,7 +45,7 @@ def revoke_while_connected(cluster: Cluster, ctl: Terminal) -> None:
         thieves = [opened.enter_context(cluster.client(x, who="../thief")) for x in cluster.names]
         for thief in thieves:
             thief.put("web/k", "before")
-        watching = [pool.submit(x.watch("web/idle").next, PATIENCE_S) for x in thieves]
+        watching = [pool.submit(x.watch("web/idle").next, WAIT_TIMEOUT_S) for x in thieves]
         ctl.run("certs revoke web --dir DIR")
         for thief in thieves:
             assert_denied(thief)
@@ -84,7 +86,7 @@ def test_a_revoked_key_stays_out(tmp_path: Path) -> None:
         # A copy of the folder from before would renew the stolen key, and certificates are public.
         later = ctl.certificate().serial + 1
         renewed = cluster.authority.certify("web", stolen.curve_key, "writer", later, 1)
-        (cluster.folder / "thief.cert").write_bytes(renewed.text)
+        (cluster.directory / "thief.cert").write_bytes(renewed.text)
         assert_only_the_owner_gets_in(cluster)
 
         for name in cluster.names:
@@ -97,10 +99,10 @@ def test_a_revoked_key_stays_out(tmp_path: Path) -> None:
         ctl.run(f"snapshot save {backup}", endpoint=cluster.endpoints("n4")[0])
 
     with Cluster(tmp_path / "new", size=1) as new:
-        shutil.rmtree(new.folder / "certs")
-        shutil.copytree(cluster.folder / "certs", new.folder / "certs")
-        for path in cluster.folder.glob("thief.*"):
-            shutil.copy(path, new.folder)
+        shutil.rmtree(new.directory / "certs")
+        shutil.copytree(cluster.directory / "certs", new.directory / "certs")
+        for path in cluster.directory.glob("thief.*"):
+            shutil.copy(path, new.directory)
         restore_all(new, backup)
         new.start()
         assert_only_the_owner_gets_in(new)

@@ -75,14 +75,14 @@ def test_clients_say_why_and_go_on_with_a_new_key(node: Cluster, tmp_path: Path)
 
         issue(node.authority, tmp_path, "writer", "writer")
         for name in ("writer.cert", "writer.key"):
-            (tmp_path / name).replace(node.folder / "certs" / name)
+            (tmp_path / name).replace(node.directory / "certs" / name)
         kv.put("k", "3")
         assert watches[1].next(30).value == b"3"
         assert idle.get("k").value == b"3"  # its watch has sockets of its own, and renewed first
 
 
 def test_a_client_goes_on_with_the_certificate_of_another_name(node: Cluster) -> None:
-    certs = node.folder / "certs"
+    certs = node.directory / "certs"
     for name in ("old", "new"):
         issue(node.authority, certs, name, "writer")
     with node.client(who="old") as kv:

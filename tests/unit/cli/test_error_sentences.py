@@ -51,8 +51,8 @@ def _texts(path: Path) -> Iterator[Text]:
 
 TEXTS = [
     text
-    for folder in ("actors", "cli", "dkv")
-    for path in sorted((ROOT / folder).rglob("*.py"))
+    for directory in ("actors", "cli", "dkv")
+    for path in sorted((ROOT / directory).rglob("*.py"))
     for text in _texts(path)
 ]
 

@@ -18,8 +18,8 @@ def _write(path: Path, content: bytes, **how: bool) -> None:
         file.write(content)
 
 
-def _names(folder: Path) -> list[str]:
-    return sorted(os.listdir(folder))
+def _names(directory: Path) -> list[str]:
+    return sorted(os.listdir(directory))
 
 
 def _mode(path: Path) -> int:
@@ -176,16 +176,16 @@ def test_an_error_of_another_file_is_not_attributed_to_this_one(tmp_path: Path) 
 
 def test_the_error_for_a_file_that_can_only_be_written_in_place_names_a_way_out() -> None:
     """Its folder belongs to another user, or the file is a mount of its own, as in containers."""
-    with TemporaryDirectory() as folder:
-        path = Path(folder, "a")
+    with TemporaryDirectory() as directory:
+        path = Path(directory, "a")
         path.write_bytes(b"old")
         path.chmod(0o666)
-        os.chmod(folder, 0o555)
+        os.chmod(directory, 0o555)
         try:
-            if os.access(folder, os.W_OK, effective_ids=True):
+            if os.access(directory, os.W_OK, effective_ids=True):
                 pytest.skip("root may write everywhere, because it tests another user's checkout")
             with pytest.raises(FileError, match="use - and redirect the output there"):
                 _write(path, b"new", replace=True)
         finally:
-            os.chmod(folder, 0o755)
+            os.chmod(directory, 0o755)
         assert path.read_bytes() == b"old"

@@ -13,7 +13,7 @@ from dkv.errors import Misconfigured
 from dkv.host.text import control_in, printable
 from dkv.host.variables import variable
 from dkv_cli.exclusive_options import settle
-from dkv_cli.parameter_types import DURATION, FILE, FOLDER, SIZE, WORD, Duration, Size
+from dkv_cli.parameter_types import DIRECTORY, DURATION, FILE, SIZE, WORD, Duration, Size
 
 
 def _refused(kind: click.ParamType[Any], text: str) -> str:
@@ -23,7 +23,7 @@ def _refused(kind: click.ParamType[Any], text: str) -> str:
 
 
 # -- text ----------------------------------------------------------------------------------------
-@pytest.mark.parametrize("kind", [WORD, FILE, FOLDER])
+@pytest.mark.parametrize("kind", [WORD, FILE, DIRECTORY])
 @pytest.mark.parametrize(
     ("text", "words"),
     [
@@ -45,8 +45,8 @@ def test_invisible_characters_are_named_and_refused(
 
 @pytest.mark.parametrize("text", ["~/n1", "~anna/n1", "$HOME/n1", "${HOME}/n1"])
 def test_a_path_that_a_shell_should_have_expanded_is_refused(text: str) -> None:
-    assert f"did not expand {text[0]}" in _refused(FOLDER, text)
-    assert FOLDER.convert(f"./{text}", None, None) == Path(text)
+    assert f"did not expand {text[0]}" in _refused(DIRECTORY, text)
+    assert DIRECTORY.convert(f"./{text}", None, None) == Path(text)
 
 
 @pytest.mark.parametrize("text", ["n1", "/var/lib/n 1", "жа", "a\u200cb", "\udcff", "a$b~", "-"])

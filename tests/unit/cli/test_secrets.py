@@ -61,11 +61,14 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(scope="module")
 def certs(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    folder = tmp_path_factory.mktemp("secrets") / "certs"
-    for words in ("cluster n1 --etcd --host=a", f"client app --endpoint=a:1 --bundle={folder}/app"):
-        result = CliRunner().invoke(dkvctl, ["certs", *words.split(), f"--dir={folder}"])
+    directory = tmp_path_factory.mktemp("secrets") / "certs"
+    for words in (
+        "cluster n1 --etcd --host=a",
+        f"client app --endpoint=a:1 --bundle={directory}/app",
+    ):
+        result = CliRunner().invoke(dkvctl, ["certs", *words.split(), f"--dir={directory}"])
         assert result.exit_code == 0, result.output
-    return folder
+    return directory
 
 
 def body_of(key_file: Path) -> str:

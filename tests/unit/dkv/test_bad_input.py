@@ -19,18 +19,18 @@ from dkv.limits import INT_MAX, KIB, ClusterLimits, Timing
 from dkv.messages.address import Instant, Member
 from dkv.messages.codec import seal, unseal
 from dkv.messages.messages import (
-    LETTER_VERSION,
-    Append,
+    PEER_PROTOCOL_VERSION,
+    AppendEntries,
     ClusterMismatched,
     Envelope,
     FromPeer,
     Heartbeat,
     Hello,
     LogLine,
+    PeerList,
+    Persist,
     ReadIndex,
     RequestVote,
-    Roster,
-    Write,
 )
 from dkv.packing import pack
 from dkv.protocol.operations import TABLE
@@ -121,11 +121,11 @@ class Peering:
     """The consensus actor of n1. It is given frames of other nodes."""
 
     def __init__(self) -> None:
-        roster = Roster(tuple((n, f"{n}:1", key_of(n), f"{n}:2") for n in FOUNDING.names))
+        peer_list = PeerList(tuple((n, f"{n}:1", key_of(n), f"{n}:2") for n in FOUNDING.names))
         start = start_of(1, 1, term=3)
         timing = Timing()
         rng = Random(1)
-        self.actor = Consensus(Raft(start, 101, RaftSettings(timing), rng), CHARTER, roster)
+        self.actor = Consensus(Raft(start, 101, RaftSettings(timing), rng), CHARTER, peer_list)
         self.counters = self.actor.counters
         self.handle([])
         self.before = self.facts()
@@ -149,7 +149,7 @@ class Peering:
 
 def answers(out: list[tuple[Any, Any]]) -> list[Any]:
     frames = [frame for to, frame in out if isinstance(to, Member)]
-    return [letter for frame in frames for letter in unseal(frame)[1]]
+    return [msg for frame in frames for msg in unseal(frame)[1]]
 
 
 HUGE = RequestVote(1_000_000, 9_999, 999_999)
@@ -196,7 +196,7 @@ def test_row_16_a_letter_for_another_disk_or_boot_is_dropped(field: str, counter
     peering = Peering()
     changed: dict[str, Any] = {field: 5}
     out = peering.take(LEADER._replace(**changed), HUGE)
-    assert [type(letter) for letter in answers(out)] == [Hello]
+    assert [type(msg) for msg in answers(out)] == [Hello]
     assert peering.facts() == peering.before
     assert peering.counters.facts() == {counter: 1}
 
@@ -212,7 +212,7 @@ def test_row_17_a_sender_name_that_the_key_does_not_prove_is_dropped() -> None:
 def test_row_17_a_stranger_changes_no_term(name: str, counter: str) -> None:
     """Not even one that knows everything that a member knows."""
     peering = Peering()
-    append = Append(1_000_000, 3, 1, log_of(1, 1)[2].checksum, (), 3, 0, 0)
+    append = AppendEntries(1_000_000, 3, 1, log_of(1, 1)[2].checksum, (), 3, 0, 0)
     out = peering.take(LEADER._replace(name=name), append, HUGE)
     peering.only_counted(out, counter)
 
@@ -237,30 +237,30 @@ CHECK = log_of(1)[1].checksum
 
 
 @pytest.mark.parametrize(
-    "letter",
+    "msg",
     [
-        Append(3, 0, 0, bytes(8), (row_of(3),), 0, 0, 0),
-        Append(3, 2, 1, CHECK, (row_of(3), row_of(2)), 0, 0, 0),
-        Append(3, 2, 1, CHECK, (row_of(4),), 0, 0, 0),
-        Append(3, 2, 2, CHECK, (row_of(1),), 0, 0, 0),
+        AppendEntries(3, 0, 0, bytes(8), (row_of(3),), 0, 0, 0),
+        AppendEntries(3, 2, 1, CHECK, (row_of(3), row_of(2)), 0, 0, 0),
+        AppendEntries(3, 2, 1, CHECK, (row_of(4),), 0, 0, 0),
+        AppendEntries(3, 2, 2, CHECK, (row_of(1),), 0, 0, 0),
     ],
 )
-def test_row_19_an_incoherent_append_truncates_nothing(letter: Append) -> None:
+def test_row_19_an_incoherent_append_truncates_nothing(msg: AppendEntries) -> None:
     peering = Peering()
-    peering.only_counted(peering.take(LEADER, letter), "appends_incoherent")
+    peering.only_counted(peering.take(LEADER, msg), "appends_incoherent")
 
 
 def test_row_19_a_letter_with_a_negative_index_is_malformed() -> None:
     peering = Peering()
-    out = peering.take(LEADER, Append(3, -1, 0, bytes(8), (), 0, 0, 0))
+    out = peering.take(LEADER, AppendEntries(3, -1, 0, bytes(8), (), 0, 0, 0))
     peering.only_counted(out, "peer_frame_malformed")
 
 
 def test_row_19_a_commit_index_beyond_the_log_counts_up_to_the_verified_entry() -> None:
     peering = Peering()
-    out = peering.take(LEADER, Append(3, 2, 1, CHECK, (), 999, 0, 0))
+    out = peering.take(LEADER, AppendEntries(3, 2, 1, CHECK, (), 999, 0, 0))
     assert peering.actor._raft.commit == 2
-    assert [x.commit for _to, x in out if isinstance(x, Write)] == [2]
+    assert [x.commit for _to, x in out if isinstance(x, Persist)] == [2]
 
 
 @pytest.mark.parametrize("address", ["n2", "n2:0", "n2:2380/x", "n 2:2380", ":2380"])
@@ -278,7 +278,7 @@ def test_a_request_with_an_unusable_address_is_not_accepted_from_a_peer(address:
 
 def test_a_letter_that_only_a_gateway_may_send_is_refused_from_a_peer() -> None:
     peering = Peering()
-    frame = msgpack.packb((LETTER_VERSION, LEADER, [(10, 1, 1, True, [b"x"])]))
+    frame = msgpack.packb((PEER_PROTOCOL_VERSION, LEADER, [(10, 1, 1, True, [b"x"])]))
     peering.only_counted(peering.handle([FromPeer(key_of("n2"), frame)]), "peer_frame_malformed")
 
 

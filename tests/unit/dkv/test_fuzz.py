@@ -13,13 +13,13 @@ from hypothesis import strategies as st
 
 from dkv.errors import CODE_BY_NAME
 from dkv.limits import INT_MAX, ClusterLimits
-from dkv.messages.codec import Garbled, seal, unseal
+from dkv.messages.codec import DecodeError, seal, unseal
 from dkv.messages.entries import CHECKSUM_BYTES, Kind, pack_batch
-from dkv.messages.messages import Append, Envelope, Propose
+from dkv.messages.messages import AppendEntries, Envelope, Propose
 from dkv.packing import pack
 from dkv.protocol.checking import Checker
 from dkv.protocol.frames import PROTOCOL, Op
-from dkv.protocol.operations import TABLE, Malformed, arguments_of
+from dkv.protocol.operations import TABLE, InvalidRequestError, arguments_of
 from dkv.protocol.txn import RELATIONS, TARGETS
 from dkv.release import THIS
 from tests.support.gateway_harness import GatewayHarness
@@ -126,10 +126,10 @@ def test_any_frame_is_answered_or_accepted_and_can_be_applied(frame: bytes) -> N
     front = GatewayHarness(limits=LIMITS)
     enter(front, frame, "insecure")
     replica = opened(LIMITS)
-    for letter in front.inside:
-        if isinstance(letter, Propose):
-            outcome = replica.enter(Kind.COMMANDS, pack_batch("n1", 1, 1, letter.requests))
-            assert len(outcome.answers) == len(letter.requests)
+    for msg in front.inside:
+        if isinstance(msg, Propose):
+            outcome = replica.enter(Kind.COMMANDS, pack_batch("n1", 1, 1, msg.requests))
+            assert len(outcome.answers) == len(msg.requests)
 
 
 @settings(max_examples=100)
@@ -146,7 +146,7 @@ def test_any_operation_is_sound_or_malformed(found: list[Any]) -> None:
     op = _as_read(found)
     try:
         row = CHECKER.check(op)
-    except Malformed:
+    except InvalidRequestError:
         return
     values = arguments_of(op)
     assert values.keys() == {argument.name for argument in row.arguments}
@@ -173,7 +173,7 @@ def test_any_sound_read_has_an_answer(found: list[Any]) -> None:
     op = _as_read(found)
     try:
         row = CHECKER.check(op)
-    except Malformed:
+    except InvalidRequestError:
         return
     if row.route != "read":
         return
@@ -188,7 +188,7 @@ def _as_read(found: list[Any]) -> Op:
 
 
 ENVELOPE = Envelope(bytes(16), bytes(CHECKSUM_BYTES), "n1", 7, 8, 0, 0, bytes(CHECKSUM_BYTES))
-FRAME = seal(ENVELOPE, [Append(3, 4, 2, bytes(8), ((3, 4, 5, 6, b"payload"),) * 2, 4, 0, 0)])
+FRAME = seal(ENVELOPE, [AppendEntries(3, 4, 2, bytes(8), ((3, 4, 5, 6, b"payload"),) * 2, 4, 0, 0)])
 
 
 @settings(max_examples=400)
@@ -196,7 +196,7 @@ FRAME = seal(ENVELOPE, [Append(3, 4, 2, bytes(8), ((3, 4, 5, 6, b"payload"),) * 
 def test_any_frame_of_a_peer_is_a_list_of_letters_or_garbled(frame: bytes) -> None:
     try:
         _envelope, letters = unseal(frame)
-    except Garbled:
+    except DecodeError:
         return
     assert seal(ENVELOPE, letters)
 
@@ -210,7 +210,7 @@ def test_the_generators_reach_all_kinds_of_operations() -> None:
     def collect(found: list[Any]) -> None:
         try:
             reached.add(CHECKER.check(_as_read(found)).name)
-        except Malformed as error:
+        except InvalidRequestError as error:
             reached.add(error.code.name)
 
     # One round can miss a kind: Hypothesis also draws on constants of whatever modules are loaded.

@@ -18,7 +18,7 @@ from dkv.messages.entries import Caller, Kind, digest_of, pack_batch, pack_opene
 from dkv.messages.messages import CHUNK_BYTES, AwaitChanges
 from dkv.packing import pack
 from dkv.protocol.frames import Op
-from dkv.protocol.operations import Malformed, arguments_of, operation
+from dkv.protocol.operations import InvalidRequestError, arguments_of, operation
 from dkv.release import THIS
 from dkv_actors.state_machine.runner import Runner
 from dkv_actors.state_machine.watches import Watches
@@ -103,7 +103,7 @@ class Fuzzer(RandomOperations):
     def _read(self, op: Op) -> None:
         try:
             self.one.state.checker.check(op)
-        except Malformed:
+        except InvalidRequestError:
             return
         result = self._read_both(op)
         name = op[0]

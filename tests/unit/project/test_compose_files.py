@@ -17,14 +17,14 @@ import pytest
 from dkv_actors.process.metrics import TABLE
 from dkv_cli.node.main import dkv
 
-FOLDER = Path(__file__).resolve().parents[3] / "compose"
-YAML = sorted(FOLDER.glob("*.yaml"))
-DASHBOARD = json.loads((FOLDER / "grafana/dkv.json").read_text())
+DIRECTORY = Path(__file__).resolve().parents[3] / "compose"
+YAML = sorted(DIRECTORY.glob("*.yaml"))
+DASHBOARD = json.loads((DIRECTORY / "grafana/dkv.json").read_text())
 OVERLAYS = ("five", "chaos", "monitoring", "etcd", "patroni")
 
 
 def _knobs() -> dict[str, str]:
-    lines = (FOLDER / ".env").read_text().splitlines()
+    lines = (DIRECTORY / ".env").read_text().splitlines()
     return dict(line.split("=", 1) for line in lines if line and not line.startswith("#"))
 
 
@@ -39,7 +39,7 @@ def test_every_knob_is_used_and_every_variable_is_a_knob() -> None:
 
 
 def test_every_knob_is_explained() -> None:
-    lines = (FOLDER / ".env").read_text().splitlines()
+    lines = (DIRECTORY / ".env").read_text().splitlines()
     bare = [n for n, line in pairwise(lines) if not n and "=" in line]
     assert bare == []
 
@@ -48,7 +48,7 @@ def test_a_nodes_knobs_are_options_of_dkv_with_the_same_defaults() -> None:
     knobs = _knobs()
     options = _options()
     for file in ("node.yaml", "compose.yaml", "etcd.yaml"):
-        text = (FOLDER / file).read_text()
+        text = (DIRECTORY / file).read_text()
         given = re.findall(r"^ +(DKV_\w+): (.+)", text, re.MULTILINE)
         assert given
         for name, value in given:
@@ -76,7 +76,7 @@ def services() -> dict[str, Any]:
     files = [w for name in ("compose", *OVERLAYS) for w in ("-f", f"{name}.yaml")]
     command = [*_compose(), *files, "--profile", "tools", "--profile", "chaos", "config"]
     clean = {k: v for k, v in os.environ.items() if not k.startswith(("DKV", "COMPOSE"))}
-    done = subprocess.run(command, cwd=FOLDER, env=clean, capture_output=True, text=True)
+    done = subprocess.run(command, cwd=DIRECTORY, env=clean, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     yaml = pytest.importorskip("yaml", reason="PyYAML is not installed")
     found: dict[str, Any] = yaml.safe_load(done.stdout)["services"]
@@ -112,7 +112,7 @@ def test_no_node_sees_the_authority(services: dict[str, Any]) -> None:
 # -- metrics ---------------------------------------------------------------------------------------
 def test_the_dashboard_has_its_own_key_and_logs_no_link() -> None:
     yaml = pytest.importorskip("yaml", reason="PyYAML is not installed")
-    dashboard = yaml.safe_load((FOLDER / "compose.yaml").read_text())["services"]["dashboard"]
+    dashboard = yaml.safe_load((DIRECTORY / "compose.yaml").read_text())["services"]["dashboard"]
     assert dashboard["volumes"] == ["dashboard-certs:/certs:ro"]
     assert "--link-file" in dashboard["command"]
 
@@ -120,14 +120,14 @@ def test_the_dashboard_has_its_own_key_and_logs_no_link() -> None:
 def test_dashboard_and_alerts_name_existing_metrics() -> None:
     known = {meaning.name for meaning in TABLE}
     for file in ("alerts.yml", "grafana/dkv.json"):
-        named = set(re.findall(r"dkv_\w+", (FOLDER / file).read_text()))
+        named = set(re.findall(r"dkv_\w+", (DIRECTORY / file).read_text()))
         assert named
         assert {re.sub("_(bucket|count|sum)$", "", name) for name in named} <= known, file
 
 
 def test_no_alert_takes_an_answer_for_a_member() -> None:
     """A node that waits to join answers /metrics with an empty page, so it is `up`."""
-    assert not re.search(r"expr:.*\bup\b", (FOLDER / "alerts.yml").read_text())
+    assert not re.search(r"expr:.*\bup\b", (DIRECTORY / "alerts.yml").read_text())
 
 
 # -- Grafana --------------------------------------------------------------------------------------

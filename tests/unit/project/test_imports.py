@@ -175,14 +175,14 @@ def _imports_of(path: Path) -> Iterator[Import]:
 
 IMPORTS = [
     found
-    for folder in ("dkv", "actors", "cli")
-    for path in sorted((ROOT / folder).rglob("*.py"))
+    for directory in ("dkv", "actors", "cli")
+    for path in sorted((ROOT / directory).rglob("*.py"))
     for found in _imports_of(path)
 ]
 
 
-def _in(folder: str, *but: str) -> list[Import]:
-    inside = [i for i in IMPORTS if i.file.startswith(folder)]
+def _in(directory: str, *but: str) -> list[Import]:
+    inside = [i for i in IMPORTS if i.file.startswith(directory)]
     return [i for i in inside if not any(i.file.startswith(x) for x in but)]
 
 
@@ -280,11 +280,14 @@ def test_few_files_use_each_resource(module: str) -> None:
     assert elsewhere == []
 
 
-@pytest.mark.parametrize("folder", ACTORS)
-def test_each_folder_of_actors_imports_only_the_allowed_ones(folder: str) -> None:
+@pytest.mark.parametrize("directory", ACTORS)
+def test_each_folder_of_actors_imports_only_the_allowed_ones(directory: str) -> None:
     """Actors exchange letters. `assembly.py` builds them, and `process/` runs what it built."""
-    imported = {i.module.split(".")[2] for i in _in(f"actors/{folder}/") if i.top == "actors"}
-    assert imported - {folder} - {f.stem for f in (ROOT / "actors").glob("*.py")} <= ACTORS[folder]
+    imported = {i.module.split(".")[2] for i in _in(f"actors/{directory}/") if i.top == "actors"}
+    assert (
+        imported - {directory} - {f.stem for f in (ROOT / "actors").glob("*.py")}
+        <= ACTORS[directory]
+    )
 
 
 def test_the_client_imports_neither_the_server_nor_its_parts() -> None:

@@ -49,9 +49,11 @@ class Tags(HTMLParser):
 
 
 def documents() -> Iterator[Path]:
-    for folder, folders, names in os.walk(ROOT):
-        folders[:] = sorted(name for name in folders if name not in BUILT and name[0] != ".")
-        yield from (Path(folder, name) for name in sorted(names) if name.endswith(".md"))
+    for directory, directories, names in os.walk(ROOT):
+        directories[:] = sorted(
+            name for name in directories if name not in BUILT and name[0] != "."
+        )
+        yield from (Path(directory, name) for name in sorted(names) if name.endswith(".md"))
 
 
 @cache
@@ -148,11 +150,11 @@ def test_no_table_link_or_path_is_broken() -> None:
 def test_the_map_of_the_code_names_what_exists_and_every_package() -> None:
     [tree] = [token for token in parsed(ROOT / "ARCHITECTURE.md") if token.type == "fence"]
     named: set[Path] = set()
-    folders = [ROOT]
+    directories = [ROOT]
     for indent, names in MAP_LINE.findall(tree.content):
-        del folders[len(indent) // 2 + 1 :]
-        named |= {folders[-1] / name for name in names.split()}
-        folders.append(folders[-1] / names)
+        del directories[len(indent) // 2 + 1 :]
+        named |= {directories[-1] / name for name in names.split()}
+        directories.append(directories[-1] / names)
     assert [path for path in named if not path.exists()] == []
     inits = [init for top in ("dkv", "actors", "cli") for init in ROOT.glob(f"{top}/*/__init__.py")]
     assert {init.resolve().parent for init in inits} <= named

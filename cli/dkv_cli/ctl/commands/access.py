@@ -18,7 +18,7 @@ from dkv.protocol.operations import TABLE, Role, end_of_prefix
 from dkv.security.certificate import CLIENT_ROLES
 from dkv_cli.ctl.options import Choices, Group
 from dkv_cli.ctl.own_identity import own_identity
-from dkv_cli.exit_codes import Ended, Exit
+from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import Record, emit, emit_rows, moment, note, shown
 from dkv_cli.parameter_types import BYTES
 
@@ -102,9 +102,9 @@ def remove(run: Choices, name: str, read: Prefixes, write: Prefixes, forget: boo
         held = {each[:2] for each in before.names.get(name, ())}
         if missing := [each for each in rights if each not in held]:
             message = f"there is no grant to {_words(missing)}: {_sentence(before, name)}"
-            raise Ended(f"nothing was removed, because {message}", Exit.NOT_FOUND)
+            raise CommandError(f"nothing was removed, because {message}", Exit.NOT_FOUND)
         if forget and name not in before.names:
-            raise Ended(f"nothing was removed: {_sentence(before, name)}", Exit.NOT_FOUND)
+            raise CommandError(f"nothing was removed: {_sentence(before, name)}", Exit.NOT_FOUND)
         if forget:
             changed = kv.access_forget(name)
         else:
@@ -172,7 +172,7 @@ def user(run: Choices, name: str, role: str | None, password: bool | None, remov
         old = _user(kv, name)
         if old is None and not role:
             advice = "" if remove else ": give --role ROLE to add it"
-            raise Ended(f"there is no user {name}{advice}", Exit.NOT_FOUND)
+            raise CommandError(f"there is no user {name}{advice}", Exit.NOT_FOUND)
         role = "" if remove else role or (old.role if old else "")
         hashed = _ask_password() if password else None if password is None else ""
         changed = kv.access_user(name, role, hashed)
@@ -228,7 +228,7 @@ def _check_admin(options: dict[str, Any], what: str) -> None:
     own = own_identity(options)
     if own is not None and own.certificate.role != "admin":
         who = f"{own.certificate.name} has the role {own.certificate.role}"
-        raise Ended(f"{who}; {what} needs admin", Exit.DENIED)
+        raise CommandError(f"{who}; {what} needs admin", Exit.DENIED)
 
 
 # -- list ----------------------------------------------------------------------------------------

@@ -12,7 +12,7 @@ import click
 from dkv.conformance.rules import RULES
 from dkv.conformance.runner import ADVICE, BROKEN, PASSED, SKIPPED, Verdict, judge_client
 from dkv_cli.ctl.options import Choices, Group, SharedOptions
-from dkv_cli.exit_codes import Ended, Exit
+from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import emit_rows, shown
 
 _COLUMNS = ("rule", "outcome", "case", "message")
@@ -84,9 +84,9 @@ def _report(form: str, verdicts: Iterable[Verdict], verbose: bool) -> None:
     broken = sorted({v.rule for v in found if v.outcome == BROKEN}, key=lambda r: int(r[1:]))
     tried = {v.rule for v in found if v.outcome != SKIPPED}
     if not tried:
-        raise Ended("no rule could be tested", Exit.UNHEALTHY)
+        raise CommandError("no rule could be tested", Exit.UNHEALTHY)
     if broken:
-        raise Ended(
+        raise CommandError(
             f"{len(broken)} of {len(tried)} rules broken: {', '.join(broken)}", Exit.UNHEALTHY
         )
     if form == "table":

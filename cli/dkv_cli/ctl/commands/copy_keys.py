@@ -4,7 +4,7 @@ import click
 
 from dkv.client import ConditionFailed
 from dkv_cli.ctl.options import Choices, SharedOptions
-from dkv_cli.exit_codes import Ended, Exit
+from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import counted, emit, shown
 from dkv_cli.parameter_types import KEY
 
@@ -46,7 +46,7 @@ def _copy(run: Choices, prefix: bytes, to: bytes, done: str) -> None:
         try:
             count = kv.copy(prefix, to, move=done == "moved")
         except ConditionFailed as error:
-            raise Ended(str(error), Exit.UNMET) from None
+            raise CommandError(str(error), Exit.UNMET) from None
     if not count:
-        raise Ended(f"no key begins with {shown(prefix)}", Exit.NOT_FOUND)
+        raise CommandError(f"no key begins with {shown(prefix)}", Exit.NOT_FOUND)
     emit(run.form, {done: count}, f"{done} {counted(count, 'key')}")

@@ -12,7 +12,7 @@ import click
 from dkv.host.variables import utf8_variable
 from dkv.ids import parse_address
 from dkv_cli.ctl.options import Choices, SharedOptions
-from dkv_cli.exit_codes import Ended, Exit
+from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.extras import missing_extra
 from dkv_cli.parameter_types import FILE, WORD
 
@@ -66,5 +66,5 @@ def dashboard(
         if error.name != "aiohttp":
             raise
         message = missing_extra("the dashboard", "dashboard")
-        raise Ended(message, Exit.USAGE) from None
+        raise CommandError(message, Exit.USAGE) from None
     asyncio.run(serve(options, Orders(address, secret, names, allow_writes, link_file)))

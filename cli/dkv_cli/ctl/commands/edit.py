@@ -24,7 +24,7 @@ from dkv.host.variables import variable
 from dkv_cli.ctl.argument_parsing import check_program, not_started
 from dkv_cli.ctl.commands.keys import check_size
 from dkv_cli.ctl.options import Choices, SharedOptions
-from dkv_cli.exit_codes import Ended, Exit, ended, sentences
+from dkv_cli.exit_codes import CommandError, Exit, ended, sentences
 from dkv_cli.output import emit, shown
 from dkv_cli.parameter_types import KEY
 
@@ -71,7 +71,7 @@ def _check_text(key: bytes, value: bytes) -> None:
             return
     message = f"{shown(key)} has a binary value, which an editor would damage"
     advice = "Use `dkvctl get KEY > FILE`, and then `dkvctl put KEY --file FILE`"
-    raise Ended(sentences(message, advice), Exit.USAGE)
+    raise CommandError(sentences(message, advice), Exit.USAGE)
 
 
 def _without_added_newline(text: bytes, old: bytes) -> bytes:
@@ -94,9 +94,11 @@ def _write(kv: Client, key: bytes, value: bytes, read: Item | None) -> int:
         condition = f"--if-revision {now}" if now else "--if-absent"
         condition += " --keep-lease" if now and lease else ""
         advice = f"To write your text after all: dkvctl put KEY --file FILE {condition}"
-        raise Ended(sentences(message, advice), Exit.UNMET) from None
+        raise CommandError(sentences(message, advice), Exit.UNMET) from None
     except KeyboardInterrupt:
-        raise Ended("interrupted: the text may have been written", Exit.INTERRUPTED) from None
+        raise CommandError(
+            "interrupted: the text may have been written", Exit.INTERRUPTED
+        ) from None
 
 
 # -- the file ------------------------------------------------------------------------------------
@@ -105,8 +107,8 @@ def _draft(key: bytes, value: bytes) -> Iterator[Path]:
     """A private file with the value. It is named after the key, so that the editor knows the
     syntax. If the block fails after the user has typed, the file stays, and the error names it."""
     name = re.sub(rb"[^\w.-]", b"_", key.rpartition(b"/")[2])[-_NAME_BYTES_MAX:].strip(b".")
-    folder = Path(tempfile.mkdtemp(prefix="dkvctl-edit-")).absolute()
-    file = folder / (name.decode() or "value")
+    directory = Path(tempfile.mkdtemp(prefix="dkvctl-edit-")).absolute()
+    file = directory / (name.decode() or "value")
     is_kept = False
     try:
         file.touch(0o600)
@@ -119,12 +121,12 @@ def _draft(key: bytes, value: bytes) -> Iterator[Path]:
                 is_kept = False
                 raise
             if ending := _ending(error):
-                raise Ended(f"{ending.message}\n{where}", Exit(ending.exit_code)) from None
+                raise CommandError(f"{ending.message}\n{where}", Exit(ending.exit_code)) from None
             error.add_note(where)
             raise
     finally:
         if not is_kept:
-            shutil.rmtree(folder)
+            shutil.rmtree(directory)
 
 
 def _where_text_is(file: Path, value: bytes) -> str:
@@ -145,9 +147,9 @@ def _ending(error: BaseException) -> click.ClickException | None:
         case DkvError():
             return ended(error)
         case KeyboardInterrupt():
-            return Ended("interrupted", Exit.INTERRUPTED)
+            return CommandError("interrupted", Exit.INTERRUPTED)
         case OSError():
-            return Ended(str(error), Exit.USAGE)
+            return CommandError(str(error), Exit.USAGE)
     return None
 
 
@@ -190,4 +192,4 @@ def _run_editor(editor: list[str], file: Path) -> None:
         raise KeyboardInterrupt
     if code:
         how = f"exit code {code}" if code > 0 else f"signal {-code}"
-        raise Ended(f"{editor[0]} ended with {how}, so nothing was written", Exit.UNMET)
+        raise CommandError(f"{editor[0]} ended with {how}, so nothing was written", Exit.UNMET)

@@ -30,7 +30,7 @@ from dkv_cli.ctl import member_preview
 from dkv_cli.ctl.commands.status import WRONG_CLOCK, problem_of, rows_of
 from dkv_cli.ctl.fresh_survey import tested_survey
 from dkv_cli.ctl.options import Choices, SharedOptions
-from dkv_cli.exit_codes import Ended, Exit
+from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import emit, note
 
 _TIMEOUT_S = 2.0  # for each node's own status
@@ -73,26 +73,26 @@ def health(run: Choices, live: bool, ready: bool, may_stop: tuple[str, ...]) -> 
                 )
         except RequestError as error:
             problems = [] if live or ready else _own_problems(run, [])
-            raise Ended("; ".join(problems) or str(error), Exit.UNHEALTHY) from error
+            raise CommandError("; ".join(problems) or str(error), Exit.UNHEALTHY) from error
     emit(run.form, record, message)
     for warning in record.get("warnings", ()):
         note(f"warning: {warning}")
     if problems:
-        raise Ended("; ".join(problems), Exit.UNHEALTHY)
+        raise CommandError("; ".join(problems), Exit.UNHEALTHY)
 
 
 def _live(kv: Client) -> tuple[str, dict[str, Any], list[str]]:
     status = kv.status()
     name = status["node"]["name"]
     if problem := liveness_problem(stalled_parts(status)):
-        raise Ended(f"{name} {problem}", Exit.UNHEALTHY)
+        raise CommandError(f"{name} {problem}", Exit.UNHEALTHY)
     return f"{name} is alive", {"node": name, "live": True}, []
 
 
 def _ready(kv: Client) -> tuple[str, dict[str, Any], list[str]]:
     status = kv.status()
     if problem := read_problem(stalled_parts(status)):
-        raise Ended(f"{status['node']['name']} {problem}", Exit.UNHEALTHY)
+        raise CommandError(f"{status['node']['name']} {problem}", Exit.UNHEALTHY)
     try:
         kv.get(PROBE_KEY, level="linearizable")
     except Denied:
@@ -104,7 +104,7 @@ def without(survey: dict[str, Any], names: set[str]) -> tuple[str, dict[str, Any
     """Judge whether these members may stop now. Raises `Ended` for a name that no member has."""
     for name in sorted(names):
         if objection := member_preview.objection_to_changing(survey, name):
-            raise Ended(objection, Exit.NOT_FOUND)
+            raise CommandError(objection, Exit.NOT_FOUND)
     votes = member_preview.votes(survey)
     staying = {name: voter for name, voter in votes.items() if name not in names}
     step = member_preview.Step("", dict.fromkeys(votes, MemberHealth(alive=False)) | staying)

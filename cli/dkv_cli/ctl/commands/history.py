@@ -11,7 +11,7 @@ from dkv.client.results import Difference
 from dkv_cli.ctl.commands.keys import confirm
 from dkv_cli.ctl.item_output import event_record, full_record, lease_text, value_cell
 from dkv_cli.ctl.options import Choices, SharedOptions
-from dkv_cli.exit_codes import Ended, Exit, sentences
+from dkv_cli.exit_codes import CommandError, Exit, sentences
 from dkv_cli.output import Record, counted, emit, emit_rows, note, shown
 from dkv_cli.parameter_types import BYTES, COUNT, KEY, REVISION
 
@@ -26,7 +26,9 @@ def history(run: Choices, key: bytes, limit: int | None) -> None:
     with run.client() as kv:
         records = [event_record(event) for event in islice(kv.history(key), limit)]
     if not records:
-        raise Ended(f"{shown(key)}: there is no such key, and no history of it", Exit.NOT_FOUND)
+        raise CommandError(
+            f"{shown(key)}: there is no such key, and no history of it", Exit.NOT_FOUND
+        )
     emit_rows(run.form, records, ("revision", "time", "author", "op", "value"), _cells)
 
 
@@ -114,13 +116,15 @@ def _plan_key(kv: Client, key: bytes, revision: int) -> list[Difference]:
     then = kv.get(key, revision=revision)
     if not now and not then:
         message = f"there is no such key, now or at revision {revision}; for a prefix add --prefix"
-        raise Ended(f"{shown(key)}: {message}", Exit.NOT_FOUND)
+        raise CommandError(f"{shown(key)}: {message}", Exit.NOT_FOUND)
     advice = f"read its value with `dkvctl get --revision {revision}`, and put that"
     if then and now and now.lease not in (0, then.lease):
         message = f"has the lease {lease_text(now.lease)}, which it did not have then"
-        raise Ended(f"{shown(key)} {message}: {advice}, with or without --keep-lease", Exit.UNMET)
+        raise CommandError(
+            f"{shown(key)} {message}: {advice}, with or without --keep-lease", Exit.UNMET
+        )
     if then and then.lease and kv.lease_info(then.lease) is None:
-        raise Ended(f"{shown(key)} had a lease then, which has ended: {advice}", Exit.UNMET)
+        raise CommandError(f"{shown(key)} had a lease then, which has ended: {advice}", Exit.UNMET)
     is_same = now and then and (now.value, now.lease) == (then.value, then.lease)
     return [] if is_same else [(now, then)]
 
@@ -137,7 +141,7 @@ def _revert_key(form: str, kv: Client, key: bytes, revision: int, then: Item | N
     try:
         at = kv.revert(key, revision).key_revision
     except ConditionFailed as error:
-        raise Ended(str(error), Exit.UNMET) from None
+        raise CommandError(str(error), Exit.UNMET) from None
     message = f"{shown(key)}  revision {at}, {'' if then else 'absent '}as at {revision}"
     emit(form, {"reverted": 1, "key": key, "key_revision": at}, message)
 
@@ -150,6 +154,6 @@ def _revert_prefix(form: str, kv: Client, prefix: bytes, revision: int) -> None:
         raise
     except Rejected as error:  # it is only the last step that was certainly not done
         advice = "Some keys may be reverted already; --dry-run shows the rest."
-        raise Ended(sentences(str(error), advice), Exit.UNMET) from None
+        raise CommandError(sentences(str(error), advice), Exit.UNMET) from None
     message = f"{counted(count, 'key')} as at {revision}; to undo this, revert to {before}"
     emit(form, {"reverted": count, "undo_revision": before}, message)

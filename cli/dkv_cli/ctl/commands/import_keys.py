@@ -32,7 +32,7 @@ from dkv_cli.ctl.export_format import (
     read_lines,
 )
 from dkv_cli.ctl.options import Choices, SharedOptions
-from dkv_cli.exit_codes import Ended, Exit, exit_of, sentences
+from dkv_cli.exit_codes import CommandError, Exit, exit_of, sentences
 from dkv_cli.extras import missing_extra
 from dkv_cli.output import counted, emit, shown
 from dkv_cli.parameter_types import BYTES, FILE, PLACE, WORD
@@ -49,13 +49,13 @@ _DIFFERS = "the key exists with another value, and --if-absent keeps that"
 
 
 # -- a folder ------------------------------------------------------------------------------------
-def walk(folder: Path, prefix: bytes, limits: Limits) -> Iterator[Pair | Skip]:
+def walk(directory: Path, prefix: bytes, limits: Limits) -> Iterator[Pair | Skip]:
     """The files below a folder as keys and values, ordered by name. Each is read when needed."""
-    root = os.path.realpath(folder)
+    root = os.path.realpath(directory)
     closed: list[OSError] = []
-    for here, folders, files in os.walk(root, onerror=closed.append):
-        folders.sort()
-        links = [f for f in folders if os.path.islink(os.path.join(here, f))]
+    for here, directories, files in os.walk(root, onerror=closed.append):
+        directories.sort()
+        links = [f for f in directories if os.path.islink(os.path.join(here, f))]
         for name in sorted(files + links):
             yield _read_file(root, os.path.join(here, name), prefix, limits)
     for error in closed:
@@ -194,7 +194,7 @@ def _etcd_source(run: Choices, url: str, given: dict[str, Any]) -> "EtcdSource":
         from dkv_cli.ctl.etcd_source import EtcdSource
     except ModuleNotFoundError:
         message = missing_extra("--from-etcd", "etcd")
-        raise Ended(message, Exit.USAGE) from None
+        raise CommandError(message, Exit.USAGE) from None
     if given["etcd_key"] and not given["etcd_cert"]:
         raise click.UsageError("--etcd-key needs --etcd-cert")
     return EtcdSource(
@@ -321,7 +321,7 @@ def import_keys(
         except KeyboardInterrupt:
             more = f"; {n} more may have been put" if (n := len(tally.under_way)) else ""
             message = f"interrupted after {counted(tally.put, 'key')}{more}"
-            raise Ended(message, Exit.INTERRUPTED) from None
+            raise CommandError(message, Exit.INTERRUPTED) from None
     _conclude(run, name, tally)
 
 
@@ -338,7 +338,7 @@ async def _import(
                     await put_all(kv, read_lines(export, prefix, limits), tally)
             except OSError as error:
                 message = f"a temporary file cannot hold etcd's keys: {error.strerror}"
-                raise Ended(
+                raise CommandError(
                     sentences(message, "Set TMPDIR to another folder"), Exit.USAGE
                 ) from None
         elif source.is_dir():
@@ -380,13 +380,15 @@ def _conclude(run: Choices, source: str, tally: ImportCounts) -> None:
         more = ", ..." if len(tally.unknown) > _NAMED else ""
         unsure = f"{counted(len(tally.unknown), 'key')} may or may not have been put"
         message = f"{unsure} ({names}{more}): import again, which is safe"
-        raise Ended(sentences(str(tally.error), message), Exit.UNKNOWN)
+        raise CommandError(sentences(str(tally.error), message), Exit.UNKNOWN)
     if tally.error:
         ending = Exit.UNMET if tally.put else exit_of(tally.error)
-        raise Ended(sentences(str(tally.error), "The rest was not put: import again"), ending)
+        raise CommandError(
+            sentences(str(tally.error), "The rest was not put: import again"), ending
+        )
     if tally.flaw:
         done = f"{counted(put, 'key')} of it were put" if put else "Nothing was put"
         message = sentences(f"{source}: {tally.flaw}", done)
-        raise Ended(message, Exit.UNMET if put else Exit.USAGE)
+        raise CommandError(message, Exit.UNMET if put else Exit.USAGE)
     if tally.skipped:
-        raise Ended(f"{tally.skipped:,} could not be imported; each was named", Exit.UNMET)
+        raise CommandError(f"{tally.skipped:,} could not be imported; each was named", Exit.UNMET)

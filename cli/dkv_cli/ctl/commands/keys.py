@@ -16,7 +16,7 @@ from dkv.protocol.operations import end_of_prefix
 from dkv_cli.ctl.argument_parsing import TakesNumbers
 from dkv_cli.ctl.item_output import full_record, lease_text
 from dkv_cli.ctl.options import Choices, SharedOptions
-from dkv_cli.exit_codes import Ended, Exit, sentences
+from dkv_cli.exit_codes import CommandError, Exit, sentences
 from dkv_cli.output import counted, emit, note, shown, write_raw
 from dkv_cli.parameter_types import BYTES, FILE, INTEGER, KEY, LEASE, REVISION, TTL
 
@@ -102,7 +102,7 @@ def _value(value: bytes | None, path: Path | None) -> bytes:
         whole = file.read(_VALUE_BYTES_MAX + 1)
     if len(whole) > _VALUE_BYTES_MAX:
         message = f"{name_of(path)} has more than {_VALUE_BYTES_MAX} bytes, which no cluster allows"
-        raise Ended(f"{message}: split the value", Exit.USAGE)
+        raise CommandError(f"{message}: split the value", Exit.USAGE)
     return whole
 
 
@@ -114,7 +114,7 @@ def check_size(kv: Client, value: bytes) -> None:
     if len(value) > largest:
         message = f"the value has {len(value)} bytes, and this cluster's limit is {largest}"
         advice = "split the value; the limit can only be set when a cluster is created"
-        raise Ended(f"{message}: {advice}", Exit.USAGE)
+        raise CommandError(f"{message}: {advice}", Exit.USAGE)
 
 
 # -- add -----------------------------------------------------------------------------------------
@@ -152,7 +152,7 @@ def get(run: Choices, key: bytes, revision: int | None) -> None:
         message = (
             f"there was no such key at revision {revision}" if revision else "there is no such key"
         )
-        raise Ended(f"{shown(key)}: {message}", Exit.NOT_FOUND)
+        raise CommandError(f"{shown(key)}: {message}", Exit.NOT_FOUND)
     assert item.value is not None
     if run.form == "raw" or (run.output is None and not sys.stdout.isatty()):
         write_raw(item.value)
@@ -182,7 +182,7 @@ def delete(run: Choices, key: bytes, if_revision: int | None, prefix: bool, yes:
         else:
             count = kv.delete(key, expected=if_revision).count
     if not count and not prefix:
-        raise Ended(f"{shown(key)}: there is no such key", Exit.NOT_FOUND)
+        raise CommandError(f"{shown(key)}: there is no such key", Exit.NOT_FOUND)
     emit(run.form, {"deleted": count}, f"deleted {count:,}" if prefix else f"{shown(key)}  deleted")
 
 
@@ -198,7 +198,7 @@ def _delete_prefix(kv: Client, prefix: bytes, yes: bool) -> int:
             if not gone:
                 raise
             ending = Exit.UNKNOWN if isinstance(error, Uncertain) else Exit.UNMET
-            raise Ended(f"{counted(gone, 'key')} deleted, then: {error}", ending) from None
+            raise CommandError(f"{counted(gone, 'key')} deleted, then: {error}", ending) from None
         gone = gone + step.count
         more = step.more
     return gone
@@ -214,6 +214,8 @@ def _ask(count: int, prefix: bytes) -> None:
 def confirm(question: str, refusal: str) -> None:
     """Ask at the terminal, and raise `Ended` unless the answer is yes."""
     if not sys.stdin.isatty():
-        raise Ended(sentences(question, "There is no terminal to answer: add --yes"), Exit.USAGE)
+        raise CommandError(
+            sentences(question, "There is no terminal to answer: add --yes"), Exit.USAGE
+        )
     if not click.confirm(question, err=True):
-        raise Ended(refusal, Exit.UNMET)
+        raise CommandError(refusal, Exit.UNMET)

@@ -6,7 +6,7 @@ import click
 
 from dkv.client import Client, RequestError
 from dkv_cli.ctl.options import Choices, Group
-from dkv_cli.exit_codes import Ended, Exit
+from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import emit
 
 _POLL_S = 0.05
@@ -42,7 +42,7 @@ def transfer(run: Choices, name: str) -> None:
         now = kv.ask("member_list")
     if now["leader"] != transferee:
         message = f"leadership was transferred to {transferee}, but now {now['leader']} leads"
-        raise Ended(message, Exit.UNMET)
+        raise CommandError(message, Exit.UNMET)
     record = {"leader": transferee, "term": now["term"]}
     emit(run.form, record, f"{transferee} leads, term {now['term']}")
 

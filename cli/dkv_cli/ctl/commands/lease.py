@@ -5,7 +5,7 @@ import click
 from dkv.client import LeaseInfo
 from dkv_cli.ctl.item_output import lease_text
 from dkv_cli.ctl.options import Choices, Group
-from dkv_cli.exit_codes import Ended, Exit
+from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import Record, counted, emit, emit_rows, shown
 from dkv_cli.parameter_types import LEASE, TTL
 
@@ -103,9 +103,9 @@ def _print_ttl(form: str, number: int, ttl: float) -> None:
     emit(form, {"lease": name, "ttl_ms": round(ttl * 1_000)}, message)
 
 
-def _missing(number: int) -> Ended:
+def _missing(number: int) -> CommandError:
     message = "this lease has ended or never existed; `dkvctl lease list` shows all"
-    return Ended(f"{lease_text(number)}: {message}", Exit.NOT_FOUND)
+    return CommandError(f"{lease_text(number)}: {message}", Exit.NOT_FOUND)
 
 
 def _record(info: LeaseInfo) -> Record:

@@ -23,7 +23,7 @@ from dkv_cli.ctl.fresh_survey import exercise_disks, tested_survey
 from dkv_cli.ctl.member_preview import Step
 from dkv_cli.ctl.member_set import MemberSetter
 from dkv_cli.ctl.options import Choices, Group
-from dkv_cli.exit_codes import Ended, Exit
+from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import Record, counted, emit_rows, note
 from dkv_cli.parameter_types import FILE, Duration
 from dkv_cli.progress import Bar
@@ -200,7 +200,7 @@ def add(
 def _member(survey: dict[str, Any], name: str) -> dict[str, Any]:
     found: dict[str, Any] | None = next((m for m in survey["members"] if m["name"] == name), None)
     if found is None:
-        raise Ended(f"{name} was removed meanwhile", Exit.UNMET)
+        raise CommandError(f"{name} was removed meanwhile", Exit.UNMET)
     return found
 
 
@@ -214,7 +214,7 @@ class Place(NamedTuple):
 def _invite(kv: Client, survey: dict[str, Any], name: str, place: Place, *, learner: bool) -> None:
     """Invite a node, unless it was invited before, and print how to start it."""
     if objection := member_preview.growth_problem(survey):
-        raise Ended(objection, Exit.UNMET)
+        raise CommandError(objection, Exit.UNMET)
     if member_preview.role_of(survey, name) not in ("learner", "invited"):
         fields = {"peer_address": place.peer, "client_address": place.client}
         survey = kv.ask("member_add", name=name, learner=learner, **fields)
@@ -274,7 +274,7 @@ def _await(kv: Client, name: str, role: str, timeout_s: float) -> None:
             behind = f", {counted(lag, 'entry', 'entries')} behind" if lag else ""
             message = f"{name}: {found['role']}{behind}"
             bar.show(message, found["match"] or 0, survey["commit"] or None)
-    raise Ended(
+    raise CommandError(
         f"{name} is not a {role} after {timeout_s:.0f} s. Type the same command again to wait "
         f"longer. `dkvctl member list` shows its progress, `dkvctl member remove {name}` withdraws "
         "the invitation",
@@ -320,7 +320,7 @@ def set_members(
             _show(run, plan.survey, plan.steps, plan.objection)
             return
         if plan.objection:
-            raise Ended(f"nothing was changed: {plan.objection}", Exit.UNMET)
+            raise CommandError(f"nothing was changed: {plan.objection}", Exit.UNMET)
         if plan.leaving and not yes:
             confirm(f"Remove {', '.join(plan.leaving)} for good?", "nothing was changed")
         setter.carry_out()
@@ -472,7 +472,7 @@ def replace(
             _show(run, survey, member_preview.replacing(survey, old, new), objection, force=force)
             return
         if objection:
-            raise Ended(objection, Exit.NOT_FOUND)
+            raise CommandError(objection, Exit.NOT_FOUND)
         if old == new:
             kv.ask("member_replace", name=old)
             if _needs_disk(kv, new, _member(survey, old)["disk"], place):
@@ -501,7 +501,7 @@ def _needs_disk(kv: Client, name: str, disk: int, place: Place) -> bool:
             _say_how_to_start(survey, name, place)
             return True
     message = f"no leader reports the state of {name}: type the same command again"
-    raise Ended(message, Exit.UNAVAILABLE)
+    raise CommandError(message, Exit.UNAVAILABLE)
 
 
 def _show(
@@ -516,7 +516,7 @@ def _show(
     objection = objection or member_preview.objection(survey, steps, force=force)
     emit_rows(run.form, [s.record() for s in steps], _STEP)
     if objection:
-        raise Ended(f"the change would be refused: {objection}", Exit.UNMET)
+        raise CommandError(f"the change would be refused: {objection}", Exit.UNMET)
     least = member_preview.worst(steps)
     if least.spare < 0:
         note(f"nothing was changed; at the step '{least.what}', writes would be impossible")

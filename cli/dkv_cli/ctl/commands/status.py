@@ -20,7 +20,7 @@ from dkv.monitoring.node_set import ask_each, client_address, out_of_reach
 from dkv.security.dates import end_in_words
 from dkv_cli.ctl.fresh_survey import fresh_survey
 from dkv_cli.ctl.options import Choices, SharedOptions
-from dkv_cli.exit_codes import Ended, Exit
+from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import Record, emit_rows, note
 
 WRONG_CLOCK = "is its clock right? It says:"
@@ -76,7 +76,7 @@ def status(run: Choices, actors: bool) -> None:
     for row in unhealthy:
         note(row["health"])
     if unhealthy:
-        raise Ended(f"{len(unhealthy)} of {len(rows)} nodes have a problem", Exit.UNHEALTHY)
+        raise CommandError(f"{len(unhealthy)} of {len(rows)} nodes have a problem", Exit.UNHEALTHY)
 
 
 def _warn_of_ends(rows: list[Record]) -> None:

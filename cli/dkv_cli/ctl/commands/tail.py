@@ -17,7 +17,7 @@ from dkv.client import AsyncClient, Denied, RequestError, Unavailable
 from dkv.errors import Code
 from dkv.monitoring.node_set import NodeSet, ask_each, find_nodes
 from dkv_cli.ctl.options import Choices, SharedOptions
-from dkv_cli.exit_codes import Ended, Exit
+from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import Record, Table, json_text, note, shown, time_words
 from dkv_cli.parameter_types import BYTES, WORD
 
@@ -78,7 +78,7 @@ def tail(
     except RequestError as error:
         if isinstance(error, Denied):
             raise
-        raise Ended(f"no node could be asked: {error}", Exit.UNAVAILABLE) from error
+        raise CommandError(f"no node could be asked: {error}", Exit.UNAVAILABLE) from error
 
 
 async def _tail(

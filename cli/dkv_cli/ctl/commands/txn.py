@@ -16,7 +16,7 @@ from dkv_cli.ctl.commands.list_keys import token_text
 from dkv_cli.ctl.item_output import full_record
 from dkv_cli.ctl.options import Choices, SharedOptions
 from dkv_cli.ctl.txn_parser import TypedOperation, read_compare, read_operation
-from dkv_cli.exit_codes import Ended, Exit, exit_of
+from dkv_cli.exit_codes import CommandError, Exit, exit_of
 from dkv_cli.output import Record, counted, emit, shown
 from dkv_cli.parameter_types import BYTES
 
@@ -121,12 +121,12 @@ def _read(reader: Callable[[bytes], T], lines: Lines) -> list[T]:
     return found
 
 
-def _refusal(error: Rejected, at: int, branches: Sequence[list[TypedOperation]]) -> Ended:
+def _refusal(error: Rejected, at: int, branches: Sequence[list[TypedOperation]]) -> CommandError:
     """The node names the place of the refused operation, but not its branch."""
     which = " or ".join(f"`{_title(branch[at])}`" for branch in branches if at < len(branch))
     code = exit_of(error)
     # Exit code 4 would tell a script that the operations of --else were done.
-    return Ended(
+    return CommandError(
         f"nothing was changed, because {which} was refused: {error}",
         Exit.USAGE if code is Exit.UNMET else code,
     )

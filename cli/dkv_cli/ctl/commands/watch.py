@@ -12,7 +12,7 @@ from dkv_cli.ctl.endless_output import Stream
 from dkv_cli.ctl.item_output import value_cell, watched_record
 from dkv_cli.ctl.options import Choices
 from dkv_cli.ctl.run_command.on_change import Reactor
-from dkv_cli.exit_codes import Ended, Exit
+from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import note, shown
 from dkv_cli.parameter_types import BYTES, COUNT, REVISION
 
@@ -82,7 +82,7 @@ def watch(
     except Compacted as error:
         advice = f"use --initial, or --revision {error.first} for what is left"
         message = "the watched revision was compacted, or the cluster was restored or recreated"
-        raise Ended(f"{message}: {advice}", Exit.UNMET) from None
+        raise CommandError(f"{message}: {advice}", Exit.UNMET) from None
 
 
 async def _events(

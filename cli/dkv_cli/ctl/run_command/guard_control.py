@@ -12,7 +12,7 @@ from contextlib import suppress
 from dkv_cli.ctl.argument_parsing import not_started
 from dkv_cli.ctl.run_command import guard
 from dkv_cli.ctl.run_command.signals import Bystander
-from dkv_cli.exit_codes import Ended, Exit
+from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.files import memory_file
 from dkv_cli.output import note
 
@@ -93,7 +93,7 @@ class Guarded:
         if not reading.result():
             await self._kill_orphans()
             message = f"the process that guards {self._name} has died, so the command was killed"
-            raise Ended(f"{message}: check what it has left undone", Exit.UNKNOWN)
+            raise CommandError(f"{message}: check what it has left undone", Exit.UNKNOWN)
         code, is_cut_short, had_rest = guard.REPORT.unpack(reading.result())
         if code < 0:
             raise not_started(self._name, os.strerror(-code))

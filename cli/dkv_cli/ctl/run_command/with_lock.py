@@ -12,7 +12,7 @@ import click
 from dkv.client import AsyncClient, AsyncElection, LeaseLost
 from dkv_cli.ctl.run_command.guard_control import Guarded
 from dkv_cli.ctl.run_command.signals import receive_signals
-from dkv_cli.exit_codes import Ended, Exit
+from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.output import emit, note, shown
 
 # The library gives a lock up after 90 % of its TTL. It lasts for this much longer even if clocks
@@ -88,7 +88,7 @@ class Holder:
             timer.cancel()
         if not token:
             advice = "try again later, or allow a longer --timeout"
-            raise Ended(f"{self._title} was not free in time: {advice}", Exit.UNMET)
+            raise CommandError(f"{self._title} was not free in time: {advice}", Exit.UNMET)
         return token
 
     def _note_wait(self) -> None:
@@ -105,11 +105,11 @@ class Holder:
         if self._command is not None:
             self._command.send_deadline()
 
-    def _loss(self, lock: AsyncElection) -> Ended:
+    def _loss(self, lock: AsyncElection) -> CommandError:
         why = "it was not renewed in time"
         try:
             lock.check()
         except LeaseLost as error:
             why = str(error)
         then = ". The command was ended: check what it has left undone" if self._command else ""
-        return Ended(f"{self._title} was lost: {why}{then}", Exit.UNKNOWN)
+        return CommandError(f"{self._title} was lost: {why}{then}", Exit.UNKNOWN)

@@ -22,8 +22,8 @@ def test_a_connection_has_its_rights_while_its_certificate_is_valid(after_ms: in
     admission = Admission(ClusterLimits(), lambda _text, _user, _wall_s: owner, Counters())
 
     def is_admitted(op: Op, wall_ms: int) -> bool:
-        letter = FromClient(b"c1", "key", pack_message(1, (op,)))
-        (verdict,) = admission.read(letter, Instant(0, wall_ms))
+        msg = FromClient(b"c1", "key", pack_message(1, (op,)))
+        (verdict,) = admission.read(msg, Instant(0, wall_ms))
         return not isinstance(verdict, Refusal)
 
     assert is_admitted(("present", CERTIFICATE.text), (NOT_AFTER - 60) * 1_000)

@@ -43,11 +43,11 @@ def proposed(front: GatewayHarness) -> list[Propose]:
 
 
 def count_proposed(front: GatewayHarness) -> int:
-    return sum(len(letter.requests) for letter in proposed(front))
+    return sum(len(msg.requests) for msg in proposed(front))
 
 
-def apply(front: GatewayHarness, letter: Propose) -> None:
-    front.handle(Applied(letter.batch, (DONE,) * len(letter.requests)))
+def apply(front: GatewayHarness, msg: Propose) -> None:
+    front.handle(Applied(msg.batch, (DONE,) * len(msg.requests)))
 
 
 def secured() -> GatewayHarness:
@@ -182,7 +182,7 @@ def test_under_load_a_batch_grows_until_the_last_one_is_applied() -> None:
         front.send(PUT)
     assert proposed(front) == []
     apply(front, first)
-    assert [len(letter.requests) for letter in proposed(front)] == [30]
+    assert [len(msg.requests) for msg in proposed(front)] == [30]
 
 
 def test_a_batch_does_not_wait_for_a_distant_majority() -> None:
@@ -224,9 +224,9 @@ def test_the_window_follows_the_time_of_a_commit_and_a_backlog_does_not_widen_it
     for _ in range(2):
         front.wait(100 * MS)
         under_way = proposed(front)
-        assert sum(len(letter.requests) for letter in under_way) == window
-        for letter in under_way:
-            apply(front, letter)
+        assert sum(len(msg.requests) for msg in under_way) == window
+        for msg in under_way:
+            apply(front, msg)
 
 
 @pytest.mark.parametrize("ops", [[COPY] * 9, [txn(("revoke", 1))]], ids=["copy", "revoke"])
@@ -248,9 +248,9 @@ def test_batches_leave_the_window_although_their_clients_have_given_up(end: str)
     assert proposed(front) == []
     if end == "applied":
         front.wait(100 * MS)
-        front.handle(*[Applied(letter.batch, ()) for letter in under_way])
+        front.handle(*[Applied(msg.batch, ()) for msg in under_way])
     elif end == "refused":
-        front.handle(*[Refused(letter.batch, Code.QUOTA) for letter in under_way])
+        front.handle(*[Refused(msg.batch, Code.QUOTA) for msg in under_way])
     elif end == "new leader":
         front.lead("n2", 2)
     else:

@@ -15,8 +15,8 @@ from dkv.messages.messages import (
     LeaderHeard,
     Propose,
     Read,
-    ReadAnswered,
-    ReadAt,
+    ReadIndexResponse,
+    ReadResponse,
     Refused,
     Stop,
 )
@@ -51,9 +51,9 @@ def test_writes_that_grow_the_store_are_proposed_apart_from_others() -> None:
 def test_the_writes_of_a_message_stay_together() -> None:
     front = GatewayHarness()
     front.send(PUT, ("delete", b"k"), PUT, **PLACE)
-    letter = front.posted()
-    assert (letter.grows, len(letter.requests)) == (True, 1)
-    front.handle(Applied(letter.batch, (pack_answer(7, (5, 6, 7)),)))
+    msg = front.posted()
+    assert (msg.grows, len(msg.requests)) == (True, 1)
+    front.handle(Applied(msg.batch, (pack_answer(7, (5, 6, 7)),)))
     assert [(x.place, x.outcome.result) for x in front.told] == [(0, 5), (1, 6), (2, 7)]
 
 
@@ -220,7 +220,7 @@ def test_a_full_gateway_refuses_definitely_and_has_room_again_after_answers() ->
     front.inside.clear()
     front.send(OLD_GET)
     assert front.error() == ("busy", "no")
-    front.handle(ReadAnswered(lookups[0], (0,), (DONE,)))
+    front.handle(ReadResponse(lookups[0], (0,), (DONE,)))
     front.told.clear()
     front.send(OLD_GET)
     assert front.told == []
@@ -241,7 +241,7 @@ def test_a_serializable_read_asks_no_other_node_and_says_how_old_it_may_be() -> 
     assert (found.index, type(found)) == (0, Read)
     front.handle(LeaderHeard(1))
     front.now_us += 7 * MS
-    front.handle(ReadAnswered(found.batch, (0,), (DONE,)))
+    front.handle(ReadResponse(found.batch, (0,), (DONE,)))
     assert front.told[0].outcome.lag_ms == 7
 
 
@@ -249,15 +249,15 @@ def test_an_answer_to_an_unknown_batch_is_dropped() -> None:
     front = GatewayHarness()
     front.handle(
         Applied(99, (DONE,)),
-        ReadAnswered(99, (0,), (b"",)),
-        ReadAt(99, 1),
+        ReadResponse(99, (0,), (b"",)),
+        ReadIndexResponse(99, 1),
         Refused(99, Code.BUSY),
     )
     assert (front.told, front.inside) == ([], [])
-    front.handle(ReadAt(99, 2**60))
+    front.handle(ReadIndexResponse(99, 2**60))
     front.lead("n2", 2)
     front.send(GET)
-    front.handle(ReadAt(front.posted().batch, 7))
+    front.handle(ReadIndexResponse(front.posted().batch, 7))
     assert front.posted().index == 7
 
 

@@ -8,18 +8,18 @@ import pytest
 from dkv.cluster.admin_requests import AdminRequest, read_request
 from dkv.errors import Code
 from dkv.messages.messages import (
-    AskLeader,
-    LeaderAnswered,
+    AdminCall,
+    AdminResponse,
+    PeerList,
     Propose,
     Read,
-    ReadAnswered,
-    ReadAt,
     ReadIndex,
+    ReadIndexResponse,
+    ReadResponse,
     Refused,
-    Roster,
 )
 from dkv.protocol.frames import Op
-from dkv.protocol.operations import TABLE, Malformed, Role, operation
+from dkv.protocol.operations import TABLE, InvalidRequestError, Role, operation
 from dkv_actors.gateway.pending import Principal
 from tests.support.gateway_harness import DONE, TTL_US, GatewayHarness
 
@@ -46,9 +46,9 @@ class Confirming(GatewayHarness):
     def handle(self, *letters: Any) -> None:
         super().handle(*letters)
         if self.inside and isinstance(self.inside[-1], ReadIndex):
-            self.handle(ReadAt(self.inside.pop().batch, 1))
+            self.handle(ReadIndexResponse(self.inside.pop().batch, 1))
         elif self.inside and isinstance(self.inside[-1], Read):
-            self.handle(ReadAnswered(self.inside.pop().batch, (0,), (DONE,), 1))
+            self.handle(ReadResponse(self.inside.pop().batch, (0,), (DONE,), 1))
 
 
 def front(role: str, name: str = "n4") -> GatewayHarness:
@@ -59,12 +59,12 @@ def front(role: str, name: str = "n4") -> GatewayHarness:
     return made
 
 
-def ask(made: GatewayHarness, op: Op) -> AskLeader:
+def ask(made: GatewayHarness, op: Op) -> AdminCall:
     made.send(op, user="k")
-    (letter,) = made.inside
+    (msg,) = made.inside
     made.inside.clear()
-    assert isinstance(letter, AskLeader)
-    return letter
+    assert isinstance(msg, AdminCall)
+    return msg
 
 
 def question(made: GatewayHarness, op: Op) -> AdminRequest:
@@ -72,7 +72,7 @@ def question(made: GatewayHarness, op: Op) -> AdminRequest:
 
 
 def told(made: GatewayHarness, batch: int, code: Code, answer: Any, applied: str = "no") -> None:
-    made.handle(LeaderAnswered(batch, code, msgpack.packb(answer), applied))
+    made.handle(AdminResponse(batch, code, msgpack.packb(answer), applied))
 
 
 # -- rights --------------------------------------------------------------------------------------
@@ -84,7 +84,7 @@ def test_readers_may_look_admins_change_and_nodes_join(op: str, role: str) -> No
     made.send(operation(op, **values), user="k")
     allowed = {"member_list": ("reader", "writer", "admin"), "join": ("node", "admin")}
     if role in allowed.get(op, ("admin",)):
-        assert [type(letter) for letter in made.inside] == [AskLeader]
+        assert [type(msg) for msg in made.inside] == [AdminCall]
     else:
         assert made.error() == ("denied", "no")
 
@@ -111,7 +111,7 @@ def test_a_nodes_certificate_allows_nothing_but_joining_under_its_own_name(op: O
 def test_the_address_book_is_for_nodes_and_admins(role: str, given: bool) -> None:
     made = front(role)
     members = (("n1", "h:1", b"K1", "h:2"), ("n9", "h:9", b"K9", ""))
-    made.handle(Roster(members, ("n9",)))
+    made.handle(PeerList(members, ("n9",)))
     made.send(("introduce",), user="k")
     if not given:
         assert made.error() == ("denied", "no")
@@ -144,7 +144,7 @@ def test_a_damaged_certificate_is_refused_before_the_leader_is_asked() -> None:
     made = front("admin")
 
     def refuse(_text: bytes, name: str, _wall_s: int) -> bytes:
-        raise Malformed(Code.CERTIFICATE_REFUSED, f"not {name}'s")
+        raise InvalidRequestError(Code.CERTIFICATE_REFUSED, f"not {name}'s")
 
     made.gateway._leader_requests._read_key = refuse
     made.send(operation("member_update", name="n2", certificate=b"text"), user="k")
@@ -177,13 +177,13 @@ def test_a_passing_refusal_is_retried_until_the_deadline_and_then_means_no(
     code: Code,
 ) -> None:
     made = front("admin")
-    letter = ask(made, REMOVE)
+    msg = ask(made, REMOVE)
     rounds = 0
     while made.now_us < 2 * TTL_US and not made.told:
-        told(made, letter.batch, code, "not now")
+        told(made, msg.batch, code, "not now")
         made.wait(60_000)
         if made.inside:
-            (letter,) = made.inside
+            (msg,) = made.inside
             made.inside.clear()
             rounds += 1
     assert rounds > 10
@@ -209,7 +209,7 @@ def test_a_request_waits_while_no_leader_is_known() -> None:
     assert (made.inside, made.told) == ([], [])
     made.lead("n2", 2)
     made.wait(60_000)
-    assert [type(letter) for letter in made.inside] == [AskLeader]
+    assert [type(msg) for msg in made.inside] == [AdminCall]
 
 
 @pytest.mark.parametrize(
@@ -241,9 +241,9 @@ def test_a_lost_answer_leaves_a_change_unknown_and_a_query_undone(op: Op, applie
 
 def test_an_answer_is_given_once_and_late_ones_are_dropped() -> None:
     made = front("admin")
-    letter = ask(made, LIST)
-    told(made, letter.batch, Code.OK, {"leader": "n1"}, "yes")
-    told(made, letter.batch, Code.OK, {"leader": "n2"}, "yes")
+    msg = ask(made, LIST)
+    told(made, msg.batch, Code.OK, {"leader": "n1"}, "yes")
+    told(made, msg.batch, Code.OK, {"leader": "n2"}, "yes")
     told(made, 99, Code.OK, {}, "yes")
     (answer,) = made.told
     assert (answer.outcome.result, answer.outcome.revision) == ({"leader": "n1"}, 0)
@@ -253,7 +253,7 @@ def test_an_answer_is_given_once_and_late_ones_are_dropped() -> None:
 @pytest.mark.parametrize("code", [Code.OK, Code.NO_SUCH_MEMBER, 9_999])
 def test_an_unreadable_answer_harms_nothing(junk: bytes, code: int) -> None:
     made = front("admin")
-    made.handle(LeaderAnswered(ask(made, REMOVE).batch, code, junk, "yes"))
+    made.handle(AdminResponse(ask(made, REMOVE).batch, code, junk, "yes"))
     assert made.error()[1] == "unknown"
 
 
@@ -261,7 +261,7 @@ def test_an_answer_that_names_a_batch_of_writes_changes_nothing() -> None:
     """A member's letter may name any batch. It must not end the writes that wait in that batch."""
     made = GatewayHarness()
     made.send(("put", b"k", b"v"))
-    (batch,) = (letter.batch for letter in made.inside if isinstance(letter, Propose))
+    (batch,) = (msg.batch for msg in made.inside if isinstance(msg, Propose))
     told(made, batch, Code.OK, {})
     told(made, batch, Code.BAD_REQUEST, "no")
     told(made, 2**40, Code.OK, {})
@@ -272,7 +272,7 @@ def test_an_answer_that_names_a_batch_of_writes_changes_nothing() -> None:
 def test_a_read_index_for_another_kind_of_batch_starts_no_read(op: Op) -> None:
     made = GatewayHarness()
     made.send(op)
-    made.handle(ReadAt(made.inside.pop().batch, 1))
+    made.handle(ReadIndexResponse(made.inside.pop().batch, 1))
     assert made.inside == []
     made.wait(2 * TTL_US)
     assert len(made.told) == 1
@@ -291,7 +291,7 @@ def test_a_refusal_without_a_known_error_means_no_leader(op: Op, code: int) -> N
 def test_an_answer_that_is_too_deep_to_pass_on_is_unreadable() -> None:
     made = GatewayHarness()
     deep = b"\x81\xa1k" + b"\x91" * 1_022 + b"\x01"
-    made.handle(LeaderAnswered(ask(made, REMOVE).batch, Code.OK, deep, "yes"))
+    made.handle(AdminResponse(ask(made, REMOVE).batch, Code.OK, deep, "yes"))
     assert made.error() == ("timeout", "unknown")
 
 
@@ -300,7 +300,7 @@ def test_only_what_changes_nothing_is_sent_again_to_a_new_leader() -> None:
     ask(made, LIST)
     ask(made, REMOVE)
     made.lead("n2", 2)
-    assert [read_request(x.question).op for x in made.inside if isinstance(x, AskLeader)] == [
+    assert [read_request(x.question).op for x in made.inside if isinstance(x, AdminCall)] == [
         "member_list"
     ]
 
@@ -310,4 +310,4 @@ def test_a_refusal_that_no_leader_would_send_does_not_end_the_node() -> None:
     made.handle(Refused(ask(made, ("member_list",)).batch, Code.NOT_LEADER))
     made.inside.clear()
     made.wait(100_000)
-    assert [type(letter) for letter in made.inside] == [AskLeader]
+    assert [type(msg) for msg in made.inside] == [AdminCall]

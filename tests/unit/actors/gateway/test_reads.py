@@ -4,7 +4,7 @@ import pytest
 
 from dkv.errors import Code
 from dkv.limits import MS
-from dkv.messages.messages import Read, ReadAnswered, ReadAt, ReadIndex, Refused
+from dkv.messages.messages import Read, ReadIndex, ReadIndexResponse, ReadResponse, Refused
 from tests.support.gateway_harness import DONE, GatewayHarness
 
 GET = ("get", b"k")
@@ -19,8 +19,8 @@ def read_early(front: GatewayHarness) -> int:
     return int(read.batch)
 
 
-def found(batch: int, applied: int) -> ReadAnswered:
-    return ReadAnswered(batch, (0,), (DONE,), applied)
+def found(batch: int, applied: int) -> ReadResponse:
+    return ReadResponse(batch, (0,), (DONE,), applied)
 
 
 @pytest.mark.parametrize("order", [1, -1], ids=["read first", "confirmed first"])
@@ -28,7 +28,7 @@ def found(batch: int, applied: int) -> ReadAnswered:
 def test_an_early_answer_counts_if_its_state_had_the_index(order: int, applied: int) -> None:
     front = GatewayHarness()
     batch = read_early(front)
-    first, second = [found(batch, applied), ReadAt(batch, 7)][::order]
+    first, second = [found(batch, applied), ReadIndexResponse(batch, 7)][::order]
     front.handle(first)
     assert (front.told, front.inside) == ([], [])
     front.handle(second)
@@ -42,9 +42,9 @@ def test_an_early_answer_counts_if_its_state_had_the_index(order: int, applied: 
 def test_an_early_answer_is_worthless_after_a_refusal() -> None:
     front = GatewayHarness()
     batch = read_early(front)
-    front.handle(found(batch, 9), Refused(batch, Code.NOT_LEADER), ReadAt(batch, 7))
+    front.handle(found(batch, 9), Refused(batch, Code.NOT_LEADER), ReadIndexResponse(batch, 7))
     front.wait(100 * MS)
-    front.handle(ReadAt(front.posted().batch, 8))
+    front.handle(ReadIndexResponse(front.posted().batch, 8))
     assert (front.told, front.posted().index) == ([], 8)
 
 
@@ -65,7 +65,7 @@ def test_all_but_a_lone_get_at_the_leader_is_read_after_its_confirmation(
     front = GatewayHarness()
     front.lead(leader, 2)
     front.send(*ops)
-    front.handle(ReadAt(front.posted().batch, 7))
+    front.handle(ReadIndexResponse(front.posted().batch, 7))
     assert front.posted().index == 7
 
 
@@ -76,7 +76,7 @@ def test_reads_that_waited_for_a_leader_share_one_batch() -> None:
         front.send(GET)
         front.handle(Refused(front.posted().batch, Code.NO_LEADER))
     front.lead("n2", 3)
-    front.handle(ReadAt(front.posted().batch, 7))
+    front.handle(ReadIndexResponse(front.posted().batch, 7))
     assert len(front.posted().reads) == 10
 
 

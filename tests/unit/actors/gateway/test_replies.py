@@ -6,7 +6,7 @@ import pytest
 
 from dkv.kv.answer import pack_answer
 from dkv.limits import KIB, MESSAGE_BYTES_MAX
-from dkv.messages.messages import Applied, FromClient, Read, ReadAnswered
+from dkv.messages.messages import Applied, FromClient, Read, ReadResponse
 from dkv.packing import pack
 from dkv.protocol.frames import pack_message, read_replies
 from dkv_actors.gateway.replies import REPLIES_BYTES_MAX
@@ -63,7 +63,7 @@ def test_neighbours_of_one_kind_are_answered_together_and_others_by_themselves()
     for lookup in reads:
         assert isinstance(lookup, Read)
         assert [read[2] for read in lookup.reads] == [pack([GET, GET]), pack([GET])]
-        front.handle(ReadAnswered(lookup.batch, (0, 1), (pack_answer(6, (None, None)), DONE)))
+        front.handle(ReadResponse(lookup.batch, (0, 1), (pack_answer(6, (None, None)), DONE)))
     assert [told.place for told in front.told] == [0, 1, 3, 4, 6]
 
 
@@ -71,9 +71,9 @@ def test_a_long_answer_comes_in_pieces() -> None:
     front = GatewayHarness()
     front.send(*[GET] * 5)
     first = front.posted()
-    front.handle(ReadAnswered(first.batch, (0,), (pack_answer(5, (b"a", b"b")),), left=3))
+    front.handle(ReadResponse(first.batch, (0,), (pack_answer(5, (b"a", b"b")),), left=3))
     assert [told.outcome.result for told in front.told] == [b"a", b"b"]
-    front.handle(ReadAnswered(first.batch, (0,), (pack_answer(5, (b"c", b"d", b"e")),)))
+    front.handle(ReadResponse(first.batch, (0,), (pack_answer(5, (b"c", b"d", b"e")),)))
     assert [(told.place, told.outcome.result) for told in front.told] == [
         *enumerate([b"a", b"b", b"c", b"d", b"e"])
     ]
@@ -108,9 +108,9 @@ def test_a_message_that_is_wrong_as_a_whole_has_one_error_and_does_nothing(
 def test_an_unsound_write_among_others_is_refused_when_they_are_applied() -> None:
     front = GatewayHarness()
     front.send(PUT, ("put", b""), ("nope", 7), **PLACE)
-    letter = front.posted()
+    msg = front.posted()
     errors = ((1, 20, 0), (2, 21, 0))
-    front.handle(Applied(letter.batch, (pack((errors, 5, (5, None, None))),)))
+    front.handle(Applied(msg.batch, (pack((errors, 5, (5, None, None))),)))
     assert [told.outcome.code for told in front.told] == ["ok", "bad_request", "unsupported"]
     words = [told.outcome.error["words"] for told in front.told[1:]]  # type: ignore[index]
     assert "`key` must be at least 1 bytes" in words[0]

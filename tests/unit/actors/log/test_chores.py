@@ -8,7 +8,7 @@ from dkv.counters import Counters
 from dkv.limits import KIB, MS, NEVER_US
 from dkv.messages.address import Instant
 from dkv.messages.entries import Kind, follow, position_of
-from dkv.messages.messages import DiskSpaceChanged, Fetch, Write
+from dkv.messages.messages import DiskSpaceChanged, Fetch, Persist
 from dkv_actors.log.log import CHORES_US, Log
 from dkv_actors.storage.interfaces import Watermark
 from tests.support.stores import MemoryDiskSpace, MemoryLogStore, MemoryWatermarkStore, SimDisk
@@ -30,10 +30,10 @@ class Running:
         self.log = Log(*stores, HARD, Watermark(*last, 0, 0), last, (), (), Counters())
         self.turn(self.write())
 
-    def write(self, size: int = 0) -> Write:
+    def write(self, size: int = 0) -> Persist:
         index = self._last.index + 1
         self._last = follow(self._last.checksum, (index, 1, Kind.NOOP, 5, 6, bytes(size)))
-        return Write(index - 1, 0, (self._last,), 0, 0, index, ())
+        return Persist(index - 1, 0, (self._last,), 0, 0, index, ())
 
     def turn(self, *letters: Any) -> list[Any]:
         return [x for _to, x in self.log.handle(list(letters), Instant(self.now_us, 0))]
@@ -88,5 +88,5 @@ def test_the_facts_say_since_when_a_turn_waits_for_the_disk() -> None:
     last = position_of(FIRST)
     stores = WatchedStore(disk), MemoryWatermarkStore(disk), MemoryDiskSpace(disk)
     log = Log(*stores, HARD, Watermark(*last, 0, 0), last, (), (), Counters())
-    log.handle([Write(1, 0, (), 0, 0, 0, ())], Instant(77, 0))
+    log.handle([Persist(1, 0, (), 0, 0, 0, ())], Instant(77, 0))
     assert (seen, log.facts()["turn_began_us"]) == ([77], 0)

@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 from dkv.counters import Counters
-from dkv.errors import ExitCode, Fault
+from dkv.errors import ExitCode, FatalError
 from dkv.ids import ClusterSeed
 from dkv.limits import MIB, MS, NEVER_US, ClusterLimits
 from dkv.messages.address import Instant
 from dkv.messages.entries import Entry, Kind, Position, follow, genesis, position_of
-from dkv.messages.messages import AdvanceBase, Write
+from dkv.messages.messages import AdvanceBase, Persist
 from dkv.raft.configuration import MemberRecord, pack_change, pack_members
 from dkv_actors.log.log import Log
 from dkv_actors.storage import interfaces as ports
@@ -98,7 +98,7 @@ def test_a_damaged_entry_is_a_storage_fault(
     disk: SimDisk, damage: Callable[[SimDisk], object]
 ) -> None:
     damage(disk)
-    with pytest.raises(Fault) as caught:
+    with pytest.raises(FatalError) as caught:
         cut(disk, 7)
     assert caught.value.exit_code is ExitCode.STORAGE_FAULT
 
@@ -114,9 +114,9 @@ def test_log_db_and_its_wal_give_the_space_back(tmp_path: Path, is_idle: bool) -
     stores = log_store, MemoryWatermarkStore(disk), MemoryDiskSpace(disk)
     log = Log(*stores, HARD, ports.Watermark(*last, 0, 0), last, (), (2, 3, 6), Counters())
 
-    def write(size: int) -> Write:
+    def write(size: int) -> Persist:
         held.append(follow(held[-1].checksum, (len(held) + 1, 1, Kind.NOOP, 5, 6, bytes(size))))
-        return Write(len(held) - last.index, 0, (held[-1],), 1, 0, len(held), ())
+        return Persist(len(held) - last.index, 0, (held[-1],), 1, 0, len(held), ())
 
     log.handle([write(MIB) for _ in range(10)], Instant(0, 0))
     log.handle([AdvanceBase(len(held) - 1)], Instant(0, 0))
@@ -142,5 +142,5 @@ def test_the_first_entry_after_the_base_can_be_replaced(disk: SimDisk, marked: i
     last = position_of(held[-1])
     log = Log(*stores, hard, watermark, last, (last,), (), Counters())
     other = follow(hard.base.checksum, (7, 2, Kind.NOOP, 5, 6, b""))
-    log.handle([Write(1, 7, (other,), 2, 0, 6, ())], Instant(0, 0))
+    log.handle([Persist(1, 7, (other,), 2, 0, 6, ())], Instant(0, 0))
     assert list(disk.entries.values()) == [other]

@@ -9,7 +9,7 @@ from dkv.security.errors import CertificateError
 from dkv_actors.net.credentials import AllowedKeys, NodeCredentials
 from dkv_actors.settings import CertificateFiles, Settings
 from dkv_cli.certs.authority import DAY_S
-from dkv_cli.certs.folder import Folder, complete
+from dkv_cli.certs.directory import CertificateDirectory, complete
 
 NOW_S = int(time.time())
 
@@ -19,16 +19,16 @@ class Place:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        with self.open() as folder:
-            list(complete(folder, ("n1", "n2")))
+        with self.open() as directory:
+            list(complete(directory, ("n1", "n2")))
         trust = path / "trust"
         files = (path / "n1.cert", path / "n1.key")
         files = CertificateFiles(*files, trust, path / "server.cert", path / "server.key", trust)
         settings = Settings("n1", path, files=files)
         self.credentials = NodeCredentials(settings)
 
-    def open(self, now_s: int = NOW_S) -> Folder:
-        return Folder(self.path, now_s * 1_000, lambda _path: None, create=True)
+    def open(self, now_s: int = NOW_S) -> CertificateDirectory:
+        return CertificateDirectory(self.path, now_s * 1_000, lambda _path: None, create=True)
 
     @property
     def ends(self) -> dict[str, int]:
@@ -46,9 +46,9 @@ def keys_of(keys: AllowedKeys) -> object:
 
 def test_renewed_certificates_count_without_a_signal(place: Place) -> None:
     before = place.credentials.keys
-    with place.open(NOW_S + 9 * DAY_S) as folder:
-        folder.certify("n1", "node", renew=True)
-        folder.certify("n2", "node", renew=True)
+    with place.open(NOW_S + 9 * DAY_S) as directory:
+        directory.certify("n1", "node", renew=True)
+        directory.certify("n2", "node", renew=True)
     place.credentials.use_renewed()
     assert place.ends["n1.cert"] == place.ends["of n2"] == NOW_S + 374 * DAY_S
     assert keys_of(place.credentials.keys) == keys_of(before)
@@ -68,23 +68,23 @@ def test_a_change_counts_once_it_has_ended_and_is_reported_once(place: Place) ->
 
 
 def test_files_that_a_signal_had_read_are_no_change(place: Place) -> None:
-    with place.open() as folder:
-        folder.rekey("n1")
+    with place.open() as directory:
+        directory.rekey("n1")
     place.credentials.reload()
     assert looks(place) == [False, False]
 
 
 def test_the_certificate_of_a_further_node_is_no_obstacle(place: Place) -> None:
-    with place.open() as folder:
-        folder.certify("n3", "node")
+    with place.open() as directory:
+        directory.certify("n3", "node")
     assert looks(place) == [False, True]
     place.credentials.use_renewed()
     assert "of n3" in place.ends
 
 
 def test_another_key_waits_for_a_signal_also_after_a_copy_that_stalled(place: Place) -> None:
-    with place.open() as folder:
-        folder.rekey("n2")
+    with place.open() as directory:
+        directory.rekey("n2")
     text = (place.path / "n2.cert").read_bytes()
     for file in place.path.glob("n2*.cert"):
         file.write_bytes(text[: len(text) // 2])
@@ -97,8 +97,8 @@ def test_another_key_waits_for_a_signal_also_after_a_copy_that_stalled(place: Pl
 @pytest.mark.parametrize("name", ["n1", "n2", "server"])
 def test_other_keys_wait_for_a_signal_because_they_end_connections(place: Place, name: str) -> None:
     before = place.credentials.keys
-    with place.open() as folder:
-        folder.rekey(name)
+    with place.open() as directory:
+        directory.rekey(name)
     with pytest.raises(CertificateError, match="send SIGHUP to use them"):
         place.credentials.use_renewed()
     assert place.credentials.keys is before
@@ -128,8 +128,8 @@ def test_warnings_name_expiry_a_late_clock_and_ignored_files(place: Place) -> No
 def test_an_expired_certificate_admits_no_new_member_but_its_key_stays_known(
     place: Place,
 ) -> None:
-    with place.open(NOW_S - 400 * DAY_S) as folder:
-        folder.certify("n3", "node", days=9)
+    with place.open(NOW_S - 400 * DAY_S) as directory:
+        directory.certify("n3", "node", days=9)
     place.credentials.reload()
     keys = place.credentials.keys
     assert sorted(keys.peers.values()) == ["n1", "n2"]

@@ -11,7 +11,7 @@ import pytest
 from dkv.messages.messages import LogLine, Stopped
 from dkv_actors.process.child import CHILD, LINE_BYTES_MAX, LINES_MAX, Child, Output
 
-PATIENCE_S = 30
+WAIT_TIMEOUT_S = 30
 
 
 class Parent:
@@ -25,7 +25,7 @@ class Parent:
         self.child.start()
 
     def said(self) -> str:
-        line = self.reports.get(timeout=PATIENCE_S)
+        line = self.reports.get(timeout=WAIT_TIMEOUT_S)
         assert isinstance(line, LogLine)
         return line.message
 
@@ -33,7 +33,7 @@ class Parent:
         """Returns what was logged until the end."""
         self.child.use(None)
         lines = []
-        while isinstance(line := self.reports.get(timeout=PATIENCE_S), LogLine):
+        while isinstance(line := self.reports.get(timeout=WAIT_TIMEOUT_S), LogLine):
             lines.append(line.message)
         assert line == Stopped(CHILD)
         return lines
@@ -47,7 +47,7 @@ def parent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Parent]:
     made = Parent()
     yield made
     made.child.use(None)
-    made.child.join(PATIENCE_S)
+    made.child.join(WAIT_TIMEOUT_S)
 
 
 def test_a_child_that_ends_is_started_again_after_longer_and_longer_pauses(parent: Parent) -> None:

@@ -17,7 +17,7 @@ from dkv.messages.messages import Stop, Stopped
 from dkv_actors.net.mailbox import Budget, Context, Mailbox
 from dkv_actors.process.event_loop import EventLoop, Failed
 
-PATIENCE_S = 10
+WAIT_TIMEOUT_S = 10
 
 
 class Port(Mailbox):
@@ -45,11 +45,11 @@ class Scripted:
     def handle(self, batch: list[Any], now: Instant) -> Outbox:
         out: Outbox = []
         self.now_us = now.us
-        for letter in batch:
-            if letter == Stop():
+        for msg in batch:
+            if msg == Stop():
                 return [(Local.NODE, Stopped(self.name.value))]
-            self._events.put(letter)
-            out += self.answers.get(letter, list)()
+            self._events.put(msg)
+            out += self.answers.get(msg, list)()
         return out
 
 
@@ -68,11 +68,11 @@ class Running:
         self.thread = threading.Thread(target=self.loop.run, daemon=True)
         self.thread.start()
 
-    def on(self, which: Local, letter: str, do: Callable[[], Outbox]) -> None:
-        self.actors[which].answers[letter] = do
+    def on(self, which: Local, msg: str, do: Callable[[], Outbox]) -> None:
+        self.actors[which].answers[msg] = do
 
     def next(self, count: int) -> list[Any]:
-        return [self._events.get(timeout=PATIENCE_S) for _ in range(count)]
+        return [self._events.get(timeout=WAIT_TIMEOUT_S) for _ in range(count)]
 
 
 @pytest.fixture
@@ -82,7 +82,7 @@ def running() -> Iterator[Running]:
     yield found
     for which in (MACHINE, LOG):
         found.loop.post(which, Stop())
-    found.thread.join(PATIENCE_S)
+    found.thread.join(WAIT_TIMEOUT_S)
     assert not found.thread.is_alive()
     for sockets in (found.loop, found.peers, found.clients):
         sockets.close()
@@ -129,7 +129,7 @@ def test_after_a_stalled_sync_the_peers_and_then_the_clock_are_read(running: Run
 
 def test_only_the_log_waits_for_its_slow_turn(running: Running) -> None:
     synced = threading.Event()
-    running.on(LOG, "slow", lambda: [(Member("n2"), "sealed")] * synced.wait(PATIENCE_S))
+    running.on(LOG, "slow", lambda: [(Member("n2"), "sealed")] * synced.wait(WAIT_TIMEOUT_S))
     running.loop.post(LOG, "slow")
     assert running.next(1) == ["slow"]
     running.loop.post(LOG, "quick")
@@ -139,17 +139,17 @@ def test_only_the_log_waits_for_its_slow_turn(running: Running) -> None:
     assert running.next(2) == ["sealed", "quick"]
 
 
-@pytest.mark.parametrize("letter", ["quick", "slow"])
-def test_a_failed_actor_has_no_other_turn(running: Running, letter: str) -> None:
+@pytest.mark.parametrize("msg", ["quick", "slow"])
+def test_a_failed_actor_has_no_other_turn(running: Running, msg: str) -> None:
     """It may have failed half-way through a turn, so its next letters could promise too much."""
     error = ValueError("diverged")
 
     def fail() -> Outbox:
         raise error
 
-    running.on(LOG, letter, fail)
-    running.loop.post(LOG, letter)
-    assert running.next(2) == [letter, Failed("log", [letter], error)]
+    running.on(LOG, msg, fail)
+    running.loop.post(LOG, msg)
+    assert running.next(2) == [msg, Failed("log", [msg], error)]
     running.loop.post(LOG, "more")
     running.loop.post(MACHINE, Stop())  # it can still close its file
     assert running.next(1) == [Stopped("machine")]

@@ -8,15 +8,15 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from dkv.errors import Code, ExitCode, Fault
+from dkv.errors import Code, ExitCode, FatalError
 from dkv.ids import Address
 from dkv.messages.messages import (
     LeaderChanged,
     Probe,
     Read,
-    ReadAnswered,
-    ReadAt,
     ReadIndex,
+    ReadIndexResponse,
+    ReadResponse,
     Refused,
     Stop,
 )
@@ -160,7 +160,7 @@ def test_a_request_that_waits_for_a_read_delays_no_other() -> None:
 def test_an_address_in_use_ends_the_start_with_a_sentence() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = Address("127.0.0.1", taken.getsockname()[1])
-        with pytest.raises(Fault, match="for metrics: Address already in use") as caught:
+        with pytest.raises(FatalError, match="for metrics: Address already in use") as caught:
             HttpServer(address, bytes, HealthCheck(print, ReadinessProbe(), list))
     assert caught.value.exit_code is ExitCode.PORT_TAKEN
 
@@ -177,11 +177,11 @@ def test_a_probe_takes_the_way_of_a_read() -> None:
     front.handle(Probe(4))
     read = front.inside.pop()
     assert isinstance(read, ReadIndex)
-    front.handle(ReadAt(read.batch, 9))
+    front.handle(ReadIndexResponse(read.batch, 9))
     (lookup,) = front.inside
     assert isinstance(lookup, Read)
     assert (lookup.index, failure(front)) == (9, None)
-    front.handle(ReadAnswered(lookup.batch, (0,), (b"",)))
+    front.handle(ReadResponse(lookup.batch, (0,), (b"",)))
     assert failure(front) == ""
 
 
@@ -207,5 +207,5 @@ def test_only_the_latest_probe_is_answered() -> None:
     first = front.inside[-1].batch
     front.inside.clear()
     front.handle(Probe(4))
-    front.handle(ReadAt(first, 9), Refused(first, Code.BUSY))
+    front.handle(ReadIndexResponse(first, 9), Refused(first, Code.BUSY))
     assert failure(front) is None

@@ -12,7 +12,7 @@ from dkv_actors.process.metrics import TABLE, Exposition, Sources
 from tests.support.gateway_harness import DONE, GatewayHarness, other_facts
 
 
-def sources(folder: Path, front: GatewayHarness | None = None) -> Sources:
+def sources(directory: Path, front: GatewayHarness | None = None) -> Sources:
     front = front or GatewayHarness()
     syncs = Histogram()
     for took_us in (0, 63, 64, 100, 2**24, 2**40):
@@ -28,7 +28,7 @@ def sources(folder: Path, front: GatewayHarness | None = None) -> Sources:
         front.gateway.stats,
         handshakes,
         lambda: {"n1.cert": 1_800_000_000},
-        folder,
+        directory,
     )
 
 

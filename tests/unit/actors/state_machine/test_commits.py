@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from dkv.counters import Counters
-from dkv.errors import ExitCode, Fault
+from dkv.errors import ExitCode, FatalError
 from dkv.kv.answer import read_answer
 from dkv.kv.apply import Applier
 from dkv.kv.store import STATE_COMMIT_BYTES
@@ -24,13 +24,13 @@ from dkv.messages.entries import (
 )
 from dkv.messages.messages import (
     Apply,
-    AskChunk,
+    ChunkRequest,
     Durable,
     Installed,
     InstallSnapshot,
     Read,
-    ReadAnswered,
     ReadChunk,
+    ReadResponse,
     StateCommitted,
     Stop,
     Stopped,
@@ -40,7 +40,7 @@ from dkv.protocol.frames import Op
 from dkv.release import THIRD_LEVEL
 from dkv_actors.state_machine.commits import STATE_COMMIT_COMMANDS, STATE_COMMIT_US
 from dkv_actors.state_machine.snapshot_send import SnapshotSender
-from dkv_actors.state_machine.state_machine import Machine
+from dkv_actors.state_machine.state_machine import StateMachine
 from tests.support.replica import Replica
 from tests.support.stores import MemoryStateStore, MemoryStores, SimDisk
 from tests.support.stores.disk import STATE
@@ -57,7 +57,7 @@ class Running:
         replica.state.store = MemoryStateStore(self.disk, 1, later=self.ends.append)
         self.state = replica.state
         stores = MemoryStores(self.disk, later=self.ends.append)
-        self.machine = Machine(self.state, stores, "n1", 1, Counters())
+        self.machine = StateMachine(self.state, stores, "n1", 1, Counters())
         self.checksum = NO_CHECKSUM
         self.index = 0
 
@@ -118,7 +118,7 @@ def test_entries_wait_for_a_slow_disk_and_reads_do_not() -> None:
     running.turn(Apply(running.entries([half] * 10)))
     assert (running.state.applied, len(running.ends)) == (4, 1)
     read = Read(1, 4, ((b"", NEVER_US, pack([("get", b"k")]), NO_CERTIFICATE),))
-    assert [type(x) for x in running.turn(read)] == [ReadAnswered]
+    assert [type(x) for x in running.turn(read)] == [ReadResponse]
     assert running.machine.deadline == NEVER_US
     assert running.end_commit() == [2]
     assert running.state.applied == 6
@@ -161,7 +161,7 @@ def installing() -> Running:
     for entry in entries[:3]:
         Applier(source).apply(entry)
     running.turn(Apply(entries[:1]))
-    (ask,) = [x for x in running.turn(InstallSnapshot(1, 3)) if isinstance(x, AskChunk)]
+    (ask,) = [x for x in running.turn(InstallSnapshot(1, 3)) if isinstance(x, ChunkRequest)]
     read = SnapshotSender(MIB).answer(source, ReadChunk("n1", b"", *ask), 0)
     assert read is not None
     running.turn(read.chunk)
@@ -192,7 +192,7 @@ def test_a_failed_commit_ends_the_node_at_the_next_turn() -> None:
     running.turn(Apply(running.entries([1])))
     running.turn(after_us=STATE_COMMIT_US)
     running.disk.fail_sync(STATE)
-    with pytest.raises(Fault) as caught:
+    with pytest.raises(FatalError) as caught:
         running.end_commit()
     assert caught.value.exit_code is ExitCode.DISK_UNWRITABLE
 
@@ -203,7 +203,7 @@ def test_a_long_entry_takes_several_turns_and_no_read_or_commit_sees_a_part_of_i
     out = running.machine.handle([Apply(running.entries([5_000, 1])), read], Instant(SECOND, 0))
     assert (out[1:], running.state.applied, running.machine.deadline) == ([], 0, 0)  # AccessChanged
     assert 0 < running.state.revision < 5_000
-    (found,) = [x for x in running.turn(after_us=STATE_COMMIT_US) if isinstance(x, ReadAnswered)]
+    (found,) = [x for x in running.turn(after_us=STATE_COMMIT_US) if isinstance(x, ReadResponse)]
     assert read_answer(found.answers[0]).revision == 5_000
     assert running.end_commit() == [1]
 

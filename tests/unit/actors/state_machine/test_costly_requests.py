@@ -38,7 +38,7 @@ from dkv.protocol.frames import Op
 from dkv.protocol.operations import operation
 from dkv.release import FOURTH_LEVEL, THIRD_LEVEL, THIS
 from dkv_actors.state_machine.runner import Runner
-from dkv_actors.state_machine.state_machine import Machine
+from dkv_actors.state_machine.state_machine import StateMachine
 from dkv_actors.state_machine.watches import Watches
 from tests.support.replica import Replica
 from tests.support.requests import txn
@@ -71,12 +71,12 @@ def filled(keys: int, value: bytes) -> tuple[Replica, CountingStore]:
 
 def one_turn(replica: Replica, read: Op) -> list[Any]:
     """Return the answers that two batches of this read get in one turn."""
-    machine = Machine(replica.state, MemoryStores(replica.disk), "n1", 1, Counters())
+    machine = StateMachine(replica.state, MemoryStores(replica.disk), "n1", 1, Counters())
     batches = [
         Read(batch, 0, ((b"%d" % batch, 2, pack([read]), NO_CERTIFICATE),) * 20) for batch in (1, 2)
     ]
     out = machine.handle(batches, Instant(1, 1))
-    return [answer for _to, letter in out for answer in getattr(letter, "answers", ())]
+    return [answer for _to, msg in out for answer in getattr(msg, "answers", ())]
 
 
 @pytest.mark.parametrize("ranges", [1, 2], ids=["answered", "refused"])
@@ -191,7 +191,7 @@ class Watched:
         self.runner.out = []
         self.watches.wake()
         self.runner.run()
-        return {letter.batch: letter.answers[0] for _to, letter in self.runner.out}
+        return {msg.batch: msg.answers[0] for _to, msg in self.runner.out}
 
 
 @pytest.mark.parametrize("end", [b"z", b""], ids=["one range", "separate ranges"])
@@ -285,7 +285,7 @@ def test_the_polls_of_one_name_do_not_keep_events_from_another(revision: int) ->
     assert 100 in node.turn() | node.turn()
 
 
-def calls_per_turn(machine: Machine, *letters: Any) -> list[int]:
+def calls_per_turn(machine: StateMachine, *letters: Any) -> list[int]:
     """Run turns while there is work, and return the number of calls in each."""
     counts: list[int] = []
     while not counts or not machine.deadline:
@@ -295,12 +295,12 @@ def calls_per_turn(machine: Machine, *letters: Any) -> list[int]:
     return counts
 
 
-def applying(replica: Replica, *ops: Op) -> tuple[Machine, Apply]:
+def applying(replica: Replica, *ops: Op) -> tuple[StateMachine, Apply]:
     """Return a machine for the replica, and a letter with an entry of these operations."""
     state = replica.state
     batch = pack_batch("n1", 1, 1, (pack_request("", 0, 0, 0, ops),))
     entry = follow(state.checksum, (state.applied + 1, state.term, Kind.COMMANDS, 0, 0, batch))
-    return Machine(state, MemoryStores(replica.disk), "n1", 1, Counters()), Apply((entry,))
+    return StateMachine(state, MemoryStores(replica.disk), "n1", 1, Counters()), Apply((entry,))
 
 
 def test_a_turn_searches_a_full_table_of_sessions_only_a_few_times() -> None:
@@ -312,9 +312,9 @@ def test_a_turn_searches_a_full_table_of_sessions_only_a_few_times() -> None:
 
 def test_the_facts_show_no_hash_of_a_part_of_an_entry() -> None:
     replica, _store = filled(4_000, b"")
-    machine, letter = applying(replica, *[operation("delete_range", limit=1_000)] * 4)
+    machine, msg = applying(replica, *[operation("delete_range", limit=1_000)] * 4)
     before = machine.facts()
-    machine.handle([letter], Instant(1, 1))
+    machine.handle([msg], Instant(1, 1))
     assert machine.facts()["state_hash"] == before["state_hash"]
 
 

@@ -16,10 +16,17 @@ from dkv.limits import (
     UNSENT_BYTES_OF_A_CLIENT_MAX,
 )
 from dkv.messages.address import Instant
-from dkv.messages.messages import ForgetReads, FromClient, Read, ReadAnswered, ReadAt, ReadIndex
+from dkv.messages.messages import (
+    ForgetReads,
+    FromClient,
+    Read,
+    ReadIndex,
+    ReadIndexResponse,
+    ReadResponse,
+)
 from dkv.protocol.frames import Op, pack_message
 from dkv.protocol.operations import arguments_of, operation
-from dkv_actors.state_machine.state_machine import Machine
+from dkv_actors.state_machine.state_machine import StateMachine
 from tests.support.gateway_harness import GatewayHarness
 from tests.support.pipes import Pipe
 from tests.support.replica import Replica
@@ -50,7 +57,7 @@ class House(GatewayHarness):
         replica.put(b"small", b"v")
         for number in range(keys):
             replica.put(b"k%06d" % number, value)
-        self._machine = Machine(replica.state, MemoryStores(replica.disk), "n1", 1, Counters())
+        self._machine = StateMachine(replica.state, MemoryStores(replica.disk), "n1", 1, Counters())
         super().__init__(unsent=self._machine.unsent)
 
     @property
@@ -86,11 +93,12 @@ class House(GatewayHarness):
         self.inside = []
         lookups = [x for x in inside if isinstance(x, Read | ForgetReads)]
         out = self._machine.handle(lookups, Instant(self.now_us, 1))
-        found = [letter for _to, letter in out if isinstance(letter, ReadAnswered)]
-        size = sum(len(answer) for letter in found for answer in letter.answers)
+        found = [msg for _to, msg in out if isinstance(msg, ReadResponse)]
+        size = sum(len(answer) for msg in found for answer in msg.answers)
         self.letters_max = max(self.letters_max, size)
         self.handle(
-            *[ReadAt(x.batch, self.index) for x in inside if isinstance(x, ReadIndex)], *found
+            *[ReadIndexResponse(x.batch, self.index) for x in inside if isinstance(x, ReadIndex)],
+            *found,
         )
 
     def run(self, turns: int) -> None:

@@ -26,7 +26,7 @@ from dkv.messages.messages import Apply, AwaitChanges, Read
 from dkv.packing import pack
 from dkv.protocol.frames import Op
 from dkv.protocol.operations import operation
-from dkv_actors.state_machine.state_machine import Machine
+from dkv_actors.state_machine.state_machine import StateMachine
 from tests.simulation.scenarios.test_transactions import opened
 from tests.support.replica import Answer, Replica, answers_of
 from tests.support.stores import MemoryStores
@@ -45,14 +45,14 @@ def restricted() -> Replica:
     return replica
 
 
-def machine_of(replica: Replica) -> Machine:
-    return Machine(replica.state, MemoryStores(replica.disk), "n1", 1, Counters())
+def machine_of(replica: Replica) -> StateMachine:
+    return StateMachine(replica.state, MemoryStores(replica.disk), "n1", 1, Counters())
 
 
-def turn(machine: Machine, letters: list[Any], now_us: int = 1) -> list[Code]:
+def turn(machine: StateMachine, letters: list[Any], now_us: int = 1) -> list[Code]:
     """Return the codes of the reads that one turn answers."""
     out = machine.handle(letters, Instant(now_us, 1))
-    return [answers_of(x)[0].code for _to, letter in out for x in getattr(letter, "answers", ())]
+    return [answers_of(x)[0].code for _to, msg in out for x in getattr(msg, "answers", ())]
 
 
 @pytest.mark.parametrize("meanwhile", ["nothing", "a put", "time"])
@@ -112,7 +112,7 @@ def test_many_connections_give_a_user_no_more_turns_to_read(op: Op) -> None:
 
     other = Read(2, 0, ((b"other", SECOND, pack([op]), Caller("other")),))
     out = [each for batch in ([other], [], []) for each in machine.handle(batch, Instant(1, 1))]
-    assert 2 in [getattr(letter, "batch", 0) for _to, letter in out]
+    assert 2 in [getattr(msg, "batch", 0) for _to, msg in out]
 
 
 def test_only_the_first_denied_gets_are_explained() -> None:

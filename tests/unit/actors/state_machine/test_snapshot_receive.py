@@ -14,7 +14,7 @@ from dkv.kv.steps import STEP_US, finish
 from dkv.kv.store import Meta, Store, Stores
 from dkv.kv.version import id_at
 from dkv.limits import SUB_MAX
-from dkv.messages.messages import AskChunk, Chunk, ReadChunk
+from dkv.messages.messages import Chunk, ChunkRequest, ReadChunk
 from dkv_actors.state_machine.runner import Runner
 from dkv_actors.state_machine.snapshot_receive import SnapshotReceiver
 from dkv_actors.state_machine.snapshot_send import COPY_US, SnapshotSender
@@ -98,7 +98,7 @@ class Receiver:
         self.staging.accept_offer(5)
         self.run()
         _to, ask = self.runner.out.pop()
-        assert isinstance(ask, AskChunk)
+        assert isinstance(ask, ChunkRequest)
         copied = self.copying.answer(self.replica.state, ReadChunk("n9", b"config", *ask), 1)
         assert copied is not None
         return copied.chunk

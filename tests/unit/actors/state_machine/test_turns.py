@@ -23,12 +23,12 @@ from dkv.messages.address import Instant
 from dkv.messages.entries import NO_CERTIFICATE, Kind, follow, pack_batch, pack_opened, pack_request
 from dkv.messages.messages import (
     Apply,
-    AskChunk,
     ChunkRead,
+    ChunkRequest,
     InstallSnapshot,
     Read,
-    ReadAnswered,
     ReadChunk,
+    ReadResponse,
     StateCommitted,
     Stop,
 )
@@ -37,7 +37,7 @@ from dkv.protocol.frames import Op
 from dkv.protocol.operations import operation
 from dkv.release import THIS
 from dkv_actors.process.gc_settings import GcSettings
-from dkv_actors.state_machine.state_machine import Machine
+from dkv_actors.state_machine.state_machine import StateMachine
 from dkv_actors.storage.data_dir import DataDirectory
 from tests.support.replica import answers_of
 
@@ -45,13 +45,13 @@ from tests.support.replica import answers_of
 class Timed:
     """A state machine on real files. `turns_us` has the CPU time of each turn."""
 
-    def __init__(self, folder: Path, turns_us: list[int], files: ExitStack) -> None:
+    def __init__(self, directory: Path, turns_us: list[int], files: ExitStack) -> None:
         self._committed = Event()
         self._turns_us = turns_us
-        directory = DataDirectory(folder, wake=self._committed.set)
-        files.callback(directory.close)
-        state = State(directory.state_store(7), ClusterLimits())
-        self.machine = Machine(state, directory, "n1", 1, Counters())
+        data_directory = DataDirectory(directory, wake=self._committed.set)
+        files.callback(data_directory.close)
+        state = State(data_directory.state_store(7), ClusterLimits())
+        self.machine = StateMachine(state, data_directory, "n1", 1, Counters())
         self.now_us = 1
         self.run()
 
@@ -59,7 +59,7 @@ class Timed:
         began_ns = time.thread_time_ns()
         out = self.machine.handle(list(letters), Instant(self.now_us, 0))
         self._turns_us.append((time.thread_time_ns() - began_ns) // 1_000)
-        return [letter for _to, letter in out]
+        return [msg for _to, msg in out]
 
     def run(self, *letters: Any) -> list[Any]:
         """Run turns until nothing is left to do. Returns all letters."""
@@ -84,12 +84,12 @@ class Timed:
         out = self.run(
             Read(1, 0, ((b"client", NEVER_US, pack([operation(name, **fields)]), NO_CERTIFICATE),))
         )
-        (found,) = [letter for letter in out if isinstance(letter, ReadAnswered)]
+        (found,) = [msg for msg in out if isinstance(msg, ReadResponse)]
         return answers_of(found.answers[0])[0].result
 
     def receive(self, sender: "Timed") -> None:
         out = self.run(InstallSnapshot(1, sender.machine._runner.state.applied))
-        while asks := [letter for letter in out if isinstance(letter, AskChunk)]:
+        while asks := [msg for msg in out if isinstance(msg, ChunkRequest)]:
             sent = sender.run(ReadChunk("n2", b"", *asks[0]))
             out = self.run(*[x.chunk for x in sent if isinstance(x, ChunkRead)])
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from dkv.errors import ExitCode, Fault
+from dkv.errors import ExitCode, FatalError
 from dkv.ids import ClusterSeed
 from dkv.kv.keys import Keys
 from dkv.kv.steps import finish
@@ -28,8 +28,8 @@ from dkv_actors.storage.state_db import SqliteStateStore
 FIRST = genesis(ClusterSeed(b"", "dkv", ("n1",)), ClusterLimits())
 
 
-def make_log(folder: Path) -> Path:
-    log_store = SqliteLogStore(folder / "log.db")
+def make_log(directory: Path) -> Path:
+    log_store = SqliteLogStore(directory / "log.db")
     log_store.create(
         HardState(DIRECTORY_FORMAT, "n1", 7, False, FIRST.payload, FIRST.checksum), (FIRST,)
     )
@@ -40,11 +40,11 @@ def make_log(folder: Path) -> Path:
         entries.append(entry)
     log_store.replace(0, entries)
     log_store.close()
-    return folder / "log.db"
+    return directory / "log.db"
 
 
-def make_state(folder: Path) -> Path:
-    table = SqliteStateStore(folder / "state.db", 7)
+def make_state(directory: Path) -> Path:
+    table = SqliteStateStore(directory / "state.db", 7)
     for n in range(1, 80):
         before = id_at(n - 9, 0) if n > 9 else 0
         key = b"k%d" % (n % 9)
@@ -53,7 +53,7 @@ def make_state(folder: Path) -> Path:
     row_sum = sum(id_at(n, 0) for n in range(1, 80))
     table.commit(Meta(7, applied=59, revision=79, row_sum=row_sum), [(1, b"session")], [])
     table.close()
-    return folder / "state.db"
+    return directory / "state.db"
 
 
 def read_log(path: Path) -> bool:
@@ -108,7 +108,7 @@ def test_a_chunk_with_a_column_of_another_type_is_a_storage_fault(
 ) -> None:
     path = make_state(tmp_path)
     change(path, f"UPDATE chunks SET {column} = ? WHERE id = (SELECT max(id) FROM chunks)", value)
-    with pytest.raises(Fault) as caught:
+    with pytest.raises(FatalError) as caught:
         read_state(path)
     assert caught.value.exit_code is ExitCode.STORAGE_FAULT
 
@@ -126,7 +126,7 @@ def test_a_hard_state_meta_or_session_row_of_another_type_is_a_storage_fault(
 ) -> None:
     path = make(tmp_path)
     change(path, statement, "text")
-    with pytest.raises(Fault) as caught:
+    with pytest.raises(FatalError) as caught:
         read(path)
     assert caught.value.exit_code is ExitCode.STORAGE_FAULT
 
@@ -147,13 +147,13 @@ def test_flipped_bits_are_a_named_error_or_harmless(
             page = rng.randrange(len(content) // 4096) * 4096
             place = page + rng.choice((rng.randrange(200), 4095 - rng.randrange(2_500)))
             content[place] ^= 1 << rng.randrange(8)
-        folder = tmp_path / f"{number}"
-        folder.mkdir()
-        path = folder / "damaged.db"
+        directory = tmp_path / f"{number}"
+        directory.mkdir()
+        path = directory / "damaged.db"
         path.write_bytes(content)
         try:
             endings.add(read(path))
-        except (Fault, sqlite3.Error) as error:
+        except (FatalError, sqlite3.Error) as error:
             endings.add(type(error))
-        shutil.rmtree(folder)
-    assert {True, Fault} <= endings
+        shutil.rmtree(directory)
+    assert {True, FatalError} <= endings

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv.errors import ExitCode, Fault
+from dkv.errors import ExitCode, FatalError
 from dkv.kv.store import Meta
 from dkv_actors.storage.data_dir import DataDirectory
 from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState
@@ -29,9 +29,9 @@ for path in sys.argv[1:]:
 class Opened:
     """A directory with its log and state. `told` has its messages."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         self.told: list[str] = []
-        self.directory = DataDirectory(folder, self.told.append)
+        self.directory = DataDirectory(directory, self.told.append)
         self.log_store = self.directory.log_store()
         if self.log_store.hard() is None:
             self.log_store.create(HardState(DIRECTORY_FORMAT, "n1", DISK, False, b"", b""), ())
@@ -46,7 +46,7 @@ class Opened:
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
+def directory(tmp_path: Path) -> Path:
     """The data directory of a node that has run."""
     opened = Opened(tmp_path / "n1")
     opened.state.commit(Meta(DISK, applied=3), (), ())
@@ -55,8 +55,8 @@ def folder(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def opened(folder: Path) -> Iterator[Opened]:
-    found = Opened(folder)
+def opened(directory: Path) -> Iterator[Opened]:
+    found = Opened(directory)
     yield found
     found.close()
 
@@ -66,48 +66,52 @@ def looks(*paths: Path) -> set[str]:
     return set(subprocess.run(look, capture_output=True, text=True).stdout.splitlines())
 
 
-def test_a_state_received_from_another_node_is_locked_too(opened: Opened, folder: Path) -> None:
+def test_a_state_received_from_another_node_is_locked_too(opened: Opened, directory: Path) -> None:
     staged = opened.directory.stage(5)
-    assert looks(folder / "log.db", folder / "state.db", staged.path) == {"database is locked"}
+    assert looks(directory / "log.db", directory / "state.db", staged.path) == {
+        "database is locked"
+    }
     staged.commit(INSTALLED, (), ())
     opened.directory.adopt()
-    assert looks(folder / "log.db", staged.path) == {"database is locked"}
+    assert looks(directory / "log.db", staged.path) == {"database is locked"}
     opened.log_store.keep(HardState(DIRECTORY_FORMAT, "n1", DISK, False, b"", b"", term=2))
     opened.log_store.commit()  # the node itself deleted state.db
-    assert not (folder / "state.db").exists()
+    assert not (directory / "state.db").exists()
 
 
-def test_a_copy_by_hard_links_cannot_run_beside_the_original(opened: Opened, folder: Path) -> None:
-    copy = folder.with_name("copy")
-    shutil.copytree(folder, copy, copy_function=lambda a, b: Path(b).hardlink_to(a))
+def test_a_copy_by_hard_links_cannot_run_beside_the_original(
+    opened: Opened, directory: Path
+) -> None:
+    copy = directory.with_name("copy")
+    shutil.copytree(directory, copy, copy_function=lambda a, b: Path(b).hardlink_to(a))
     (copy / "lock").unlink()
     code = "import sys; from pathlib import Path; "
     code += "from dkv_actors.storage.data_dir import DataDirectory; "
     code += "DataDirectory(Path(sys.argv[1])).log_store()"
     words = [sys.executable, "-c", code, str(copy)]
     assert "open in another process" in subprocess.run(words, capture_output=True, text=True).stderr
-    assert looks(folder / "log.db") == {"database is locked"}
+    assert looks(directory / "log.db") == {"database is locked"}
 
 
 @pytest.mark.parametrize("content", [b"", b"x" * 5_000], ids=["empty", "garbage"])
 def test_a_damaged_snapshot_is_set_aside_if_there_is_a_whole_state(
-    folder: Path, content: bytes
+    directory: Path, content: bytes
 ) -> None:
-    (folder / "state.9.db").write_bytes(content)
-    found = Opened(folder)
+    (directory / "state.9.db").write_bytes(content)
+    found = Opened(directory)
     assert found.state.meta().applied == 3
     found.close()
-    aside = folder / "state.9.db.damaged"
+    aside = directory / "state.9.db.damaged"
     assert ["is not needed" in words for words in found.told] == [True] * bool(content)
     assert aside.exists() == bool(content)
 
 
-def test_the_only_state_is_never_set_aside(folder: Path) -> None:
-    (folder / "state.db").rename(folder / "state.9.db")
-    content = bytearray((folder / "state.9.db").read_bytes())
+def test_the_only_state_is_never_set_aside(directory: Path) -> None:
+    (directory / "state.db").rename(directory / "state.9.db")
+    content = bytearray((directory / "state.9.db").read_bytes())
     content[18:20] = b"\7\7"
-    (folder / "state.9.db").write_bytes(content)
-    with pytest.raises(Fault, match="header is damaged") as caught:
-        Opened(folder)
+    (directory / "state.9.db").write_bytes(content)
+    with pytest.raises(FatalError, match="header is damaged") as caught:
+        Opened(directory)
     assert caught.value.exit_code is ExitCode.STORAGE_FAULT
-    assert (folder / "state.9.db").read_bytes() == content
+    assert (directory / "state.9.db").read_bytes() == content

@@ -89,6 +89,6 @@ def test_little_is_prepared_on_a_small_disk_and_nothing_on_a_full_one(tmp_path: 
     assert full.to_prepare(100) == 0
 
 
-def _free(folder: Path) -> int:
-    disk = os.statvfs(folder)
+def _free(directory: Path) -> int:
+    disk = os.statvfs(directory)
     return disk.f_bavail * disk.f_frsize

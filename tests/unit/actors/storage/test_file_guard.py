@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv.errors import ExitCode, Fault
+from dkv.errors import ExitCode, FatalError
 from dkv.limits import MIB
 from dkv_actors.storage.file_guard import FileGuard
 from tests.support.processes.namespaces import why_not
@@ -15,7 +15,7 @@ from tests.support.processes.network import do
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
+def directory(tmp_path: Path) -> Path:
     found = tmp_path / "n1"
     found.mkdir()
     (found / "log.db").write_bytes(b"entries")
@@ -23,57 +23,59 @@ def folder(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def guard(folder: Path) -> FileGuard:
-    guard = FileGuard(folder)
-    guard.add(folder / "log.db")
+def guard(directory: Path) -> FileGuard:
+    guard = FileGuard(directory)
+    guard.add(directory / "log.db")
     guard.check()
     return guard
 
 
-def _replace(folder: Path) -> None:
-    (folder / "copy").write_bytes(b"entries")
-    (folder / "copy").rename(folder / "log.db")
+def _replace(directory: Path) -> None:
+    (directory / "copy").write_bytes(b"entries")
+    (directory / "copy").rename(directory / "log.db")
 
 
-def _leave_a_twin(folder: Path) -> None:
+def _leave_a_twin(directory: Path) -> None:
     """The path now leads to another folder, with files of the same content."""
-    folder.rename(folder.with_name("old"))
-    shutil.copytree(folder.with_name("old"), folder)
+    directory.rename(directory.with_name("old"))
+    shutil.copytree(directory.with_name("old"), directory)
 
 
 @pytest.mark.parametrize(
     "harm",
     [
-        lambda folder: (folder / "log.db").unlink(),
-        lambda folder: (folder / "log.db").rename(folder / "log.db.bak"),
+        lambda directory: (directory / "log.db").unlink(),
+        lambda directory: (directory / "log.db").rename(directory / "log.db.bak"),
         _replace,
         shutil.rmtree,
-        lambda folder: folder.rename(folder.with_name("old")),
-        lambda folder: folder.parent.rename(folder.parent.with_name("elsewhere")),
+        lambda directory: directory.rename(directory.with_name("old")),
+        lambda directory: directory.parent.rename(directory.parent.with_name("elsewhere")),
         _leave_a_twin,
     ],
     ids=["deleted", "renamed", "replaced", "all gone", "folder renamed", "parent renamed", "twin"],
 )
 def test_a_moved_deleted_or_replaced_file_is_noticed(
-    folder: Path, guard: FileGuard, harm: Callable[[Path], object]
+    directory: Path, guard: FileGuard, harm: Callable[[Path], object]
 ) -> None:
-    harm(folder)
-    with pytest.raises(Fault, match="while the node ran") as caught:
+    harm(directory)
+    with pytest.raises(FatalError, match="while the node ran") as caught:
         guard.check()
     assert caught.value.exit_code is ExitCode.FILES_CHANGED
 
 
-def test_other_files_may_come_and_go(folder: Path, guard: FileGuard) -> None:
-    (folder / "lost+found").mkdir()
+def test_other_files_may_come_and_go(directory: Path, guard: FileGuard) -> None:
+    (directory / "lost+found").mkdir()
     guard.check()
-    (folder / "lost+found").rmdir()
-    (folder / "log.db").write_bytes(b"more entries")
+    (directory / "lost+found").rmdir()
+    (directory / "log.db").write_bytes(b"more entries")
     guard.check()
 
 
-def test_a_file_that_the_node_deletes_itself_is_not_missed(folder: Path, guard: FileGuard) -> None:
-    guard.remove(folder / "log.db")
-    (folder / "log.db").unlink()
+def test_a_file_that_the_node_deletes_itself_is_not_missed(
+    directory: Path, guard: FileGuard
+) -> None:
+    guard.remove(directory / "log.db")
+    (directory / "log.db").unlink()
     guard.check()
 
 
@@ -96,7 +98,7 @@ def test_a_change_in_the_same_second_as_another_is_noticed(tmp_path: Path) -> No
             (volume / "harmless").touch()
             guard.check()
             (volume / "log.db").rename(volume / "log.db.bak")
-            with pytest.raises(Fault):
+            with pytest.raises(FatalError):
                 guard.check()
             (volume / "log.db.bak").rename(volume / "log.db")
             (volume / "harmless").unlink()

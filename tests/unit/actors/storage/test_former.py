@@ -16,17 +16,17 @@ from dkv_actors.storage.log_db import SqliteLogStore
 FILES = ["log.db", "state.db", "watermark"]
 
 
-def fill(folder: Path, disk: int, entries: int = 2) -> None:
+def fill(directory: Path, disk: int, entries: int = 2) -> None:
     first = genesis(ClusterSeed(b"", "", ("n1",)), ClusterLimits())
     hard = HardState(DIRECTORY_FORMAT, "n1", disk, False, first.payload, first.checksum)
-    with closing(SqliteLogStore(folder / "log.db")) as log:
+    with closing(SqliteLogStore(directory / "log.db")) as log:
         log.create(hard, [first._replace(index=index + 1) for index in range(entries)])
     for name in FILES[1:]:
-        (folder / name).write_text(str(disk))
+        (directory / name).write_text(str(disk))
 
 
-def names(folder: Path) -> list[str]:
-    return sorted(path.name for path in folder.iterdir())
+def names(directory: Path) -> list[str]:
+    return sorted(path.name for path in directory.iterdir())
 
 
 @pytest.mark.parametrize("moved", range(len(FILES) + 1))

@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from dkv.errors import Fault
+from dkv.errors import FatalError
 from dkv_actors.storage import local_settings
 from dkv_actors.storage.local_settings import LocalSettings
 
@@ -102,6 +102,6 @@ def test_a_thread_that_died_on_a_full_disk_blocks_no_caller(
     settings.write({"more": 1})  # there is room again
     assert settings.get("more") == 1
     shutil.rmtree(path.parent)
-    with pytest.raises(Fault):
+    with pytest.raises(FatalError):
         settings.write({"more": 2})
     settings.close()  # closing it is no failure, so the node stops normally

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv.errors import ExitCode, Fault
+from dkv.errors import ExitCode, FatalError
 from dkv.ids import ClusterSeed
 from dkv.kv.store import Meta
 from dkv.limits import ClusterLimits
@@ -221,7 +221,7 @@ def test_a_damaged_or_missing_row_is_a_storage_fault(file: Path, statement: str)
     watermark_store = MemoryWatermarkStore(SimDisk())
     watermark_store.write(interfaces.Watermark(*position_of(LOG[4]), 0, 0))
     log_store = damage(file, statement)
-    with pytest.raises(Fault) as caught:
+    with pytest.raises(FatalError) as caught:
         start_checks.examine(log_store, watermark_store, Meta(7))
     assert caught.value.exit_code is ExitCode.STORAGE_FAULT
     log_store.close()
@@ -248,7 +248,7 @@ def test_a_sound_log_is_accepted(file: Path) -> None:
 )
 def test_a_damaged_hard_state_is_a_storage_fault(file: Path, statement: str) -> None:
     log_store = damage(file, statement)
-    with pytest.raises(Fault, match="must not vote"):
+    with pytest.raises(FatalError, match="must not vote"):
         log_store.hard()
     log_store.close()
 
@@ -262,7 +262,7 @@ def test_another_format_is_refused_with_advice(
 ) -> None:
     log_store = SqliteLogStore(tmp_path / "log.db")
     log_store.create(HARD._replace(format=DIRECTORY_FORMAT + step), LOG[:1])
-    with pytest.raises(Fault, match=advice) as caught:
+    with pytest.raises(FatalError, match=advice) as caught:
         log_store.hard()
     assert caught.value.exit_code is code
     log_store.close()

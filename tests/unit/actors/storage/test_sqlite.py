@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv.errors import ExitCode, Fault
+from dkv.errors import ExitCode, FatalError
 from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState
 from dkv_actors.storage.log_db import SqliteLogStore
 from dkv_actors.storage.sqlite import Database, fault_of
@@ -52,7 +52,7 @@ def test_a_file_that_cannot_have_the_pragmas_is_a_fault(tmp_path: Path) -> None:
     other.execute("PRAGMA auto_vacuum=NONE")
     other.execute("CREATE TABLE t (x)")
     other.close()
-    with pytest.raises(Fault, match="auto_vacuum"):
+    with pytest.raises(FatalError, match="auto_vacuum"):
         Database(path, 1_024)
 
 
@@ -114,9 +114,9 @@ def test_a_file_that_another_process_has_open_is_refused_by_name(
 
 
 def test_a_second_connection_reads_what_is_committed_and_cannot_write(tmp_path: Path) -> None:
-    folder = tmp_path / "100%?#"  # SQLite gets the path as part of an address
-    folder.mkdir()
-    database = Database(folder / "state.db", 1_024, shared=True)
+    directory = tmp_path / "100%?#"  # SQLite gets the path as part of an address
+    directory.mkdir()
+    database = Database(directory / "state.db", 1_024, shared=True)
     count = "SELECT count(*) FROM t"
     database.execute("CREATE TABLE t (x)")
     database.execute("BEGIN IMMEDIATE")
@@ -127,7 +127,7 @@ def test_a_second_connection_reads_what_is_committed_and_cannot_write(tmp_path: 
     with pytest.raises(sqlite3.OperationalError, match="readonly"):
         database.reader.execute("DELETE FROM t")
     database.close()
-    assert [path.name for path in folder.iterdir()] == ["state.db"]
+    assert [path.name for path in directory.iterdir()] == ["state.db"]
 
 
 def test_a_checkpoint_leaves_what_a_reader_still_needs_and_the_next_one_takes_it(
@@ -157,7 +157,7 @@ def test_a_file_that_was_cut_short_is_noticed_before_a_commit_hides_it(
     log_store._db.checkpoint()
     os.truncate(tmp_path / name, left)
     log_store.keep(HardState(DIRECTORY_FORMAT, "n1", 7, False, b"", b"", term=2))
-    with pytest.raises(Fault, match=f"{name} was shortened") as caught:
+    with pytest.raises(FatalError, match=f"{name} was shortened") as caught:
         log_store.commit()
     assert caught.value.exit_code is ExitCode.FILES_CHANGED
     log_store._db.close(orderly=False)
@@ -168,7 +168,7 @@ def test_the_content_of_a_deleted_wal_is_saved_in_its_database(tmp_path: Path) -
     log_store.create(HardState(DIRECTORY_FORMAT, "n1", 7, False, b"", b""), ())
     (tmp_path / "log.db-wal").unlink()
     log_store.keep(HardState(DIRECTORY_FORMAT, "n1", 7, False, b"", b"", term=2))
-    with pytest.raises(Fault, match=r"log\.db-wal was deleted"):
+    with pytest.raises(FatalError, match=r"log\.db-wal was deleted"):
         log_store.commit()
     (tmp_path / "left").write_bytes(
         (tmp_path / "log.db").read_bytes()
@@ -187,7 +187,7 @@ def test_a_commit_without_writes_notices_a_missing_file_too(tmp_path: Path) -> N
     log_store.create(HardState(DIRECTORY_FORMAT, "n1", 7, False, b"", b""), ())
     assert log_store.commit() == 0
     (tmp_path / "log.db").rename(tmp_path / "moved")
-    with pytest.raises(Fault, match=r"log\.db was deleted, renamed or replaced"):
+    with pytest.raises(FatalError, match=r"log\.db was deleted, renamed or replaced"):
         log_store.commit()
     log_store._db.close(orderly=False)
 
@@ -200,7 +200,7 @@ def test_a_wal_whose_file_was_moved_away_is_kept(tmp_path: Path) -> None:
     database.close(orderly=False)
     (tmp_path / "log.db").unlink()
     (tmp_path / "log.db-wal").write_bytes(content)
-    with pytest.raises(Fault, match="put the missing file back") as caught:
+    with pytest.raises(FatalError, match="put the missing file back") as caught:
         Database(tmp_path / "log.db", 1_024)
     assert caught.value.exit_code is ExitCode.STORAGE_FAULT
     assert [p.name for p in tmp_path.iterdir()] == ["log.db-wal"]
@@ -256,7 +256,7 @@ def test_every_sqlite_error_ends_the_node_with_its_reason(text: str, ending: Exi
 
 def test_a_file_that_is_no_database_is_a_fault(tmp_path: Path) -> None:
     (tmp_path / "log.db").write_bytes(b"not a database at all" * 1_000)
-    with pytest.raises(Fault) as caught:
+    with pytest.raises(FatalError) as caught:
         Database(tmp_path / "log.db", 1_024)
     assert caught.value.exit_code is ExitCode.STORAGE_FAULT
 
@@ -269,7 +269,7 @@ def test_a_schema_that_is_no_longer_text_is_a_fault(tmp_path: Path) -> None:
     database.close()
     raw = path.read_bytes().replace(b"tableentries", b"tableentri\xc1s")
     path.write_bytes(raw.replace(b"(x)", b"((("))
-    with pytest.raises(Fault, match="schema is damaged") as caught:
+    with pytest.raises(FatalError, match="schema is damaged") as caught:
         Database(path, 1_024)
     assert caught.value.exit_code is ExitCode.STORAGE_FAULT
 
@@ -293,7 +293,7 @@ def test_a_damaged_header_is_a_storage_fault_and_nothing_is_changed(
     content[18:20] = version
     path.write_bytes(content)
     path.with_name("log.db-wal").write_bytes(wal)
-    with pytest.raises(Fault, match="header") as caught:
+    with pytest.raises(FatalError, match="header") as caught:
         Database(path, 1_024)
     assert caught.value.exit_code is ExitCode.STORAGE_FAULT
     assert path.read_bytes() == content

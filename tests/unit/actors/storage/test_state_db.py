@@ -9,7 +9,7 @@ from zlib import crc32
 import msgpack
 import pytest
 
-from dkv.errors import ExitCode, Fault
+from dkv.errors import ExitCode, FatalError
 from dkv.kv.key_index import read_latest
 from dkv.kv.keys import Keys
 from dkv.kv.steps import STEP_US, finish
@@ -222,7 +222,7 @@ def test_the_startup_check_fills_the_key_index(table: Store) -> None:
 
 def test_a_version_that_is_missing_is_a_storage_fault(table: Store) -> None:
     for row in (0, id_at(3, 1), id_at(50, 0)):  # before, between and after the existing rows
-        with pytest.raises(Fault) as caught:
+        with pytest.raises(FatalError) as caught:
             table.version(row)
         assert caught.value.exit_code is ExitCode.STORAGE_FAULT
 
@@ -293,7 +293,7 @@ def _alter(path: Path, statement: str) -> None:
 def test_a_damaged_chunk_is_found_at_start(tmp_path: Path, change: str) -> None:
     update = f"UPDATE chunks SET {change} WHERE id = {id_at(3, 0)}"
     table = damaged(tmp_path, _NOT_NULL, update, versions=CHUNKS)
-    with pytest.raises(Fault, match="is damaged") as caught:
+    with pytest.raises(FatalError, match="is damaged") as caught:
         whole(table)
     assert caught.value.exit_code is ExitCode.STORAGE_FAULT
     table.close()
@@ -317,7 +317,7 @@ def test_a_chunk_that_is_damaged_or_hidden_later_is_found_when_it_is_read(
     assert scanned(table) == list(CHUNKS)
     table._db.execute(statement)
     for read in (lambda: table.version(id_at(3, 0)), lambda: scanned(table)):
-        with pytest.raises(Fault, match="is damaged") as caught:
+        with pytest.raises(FatalError, match="is damaged") as caught:
             read()
         assert caught.value.exit_code is ExitCode.STORAGE_FAULT
     assert table.version(id_at(4, 0)) == CHUNKS[3]
@@ -333,7 +333,7 @@ def test_an_outdated_chunk_is_found_when_it_is_read(tmp_path: Path) -> None:
     table.drop([id_at(1, 0)])
     commit(table, META, [], [])
     table._db.execute("REPLACE INTO chunks VALUES (?, ?, ?)", before)
-    with pytest.raises(Fault, match="is damaged"):
+    with pytest.raises(FatalError, match="is damaged"):
         scanned(table)
     table.close()
 
@@ -351,7 +351,7 @@ def test_hidden_and_moved_chunks_are_found_by_the_startup_check(
     tmp_path: Path, statement: str, words: str
 ) -> None:
     table = damaged(tmp_path, statement, versions=CHUNKS)
-    with pytest.raises(Fault, match=words) as caught:
+    with pytest.raises(FatalError, match=words) as caught:
         whole(table)
     assert caught.value.exit_code is ExitCode.STORAGE_FAULT
     table.close()
@@ -364,7 +364,7 @@ def test_an_outdated_chunk_is_found_at_start(tmp_path: Path) -> None:
     fewer = pack_versions(unpack_versions(body)[:-1])
     first = id_at(1, 0)
     table._db.execute("UPDATE chunks SET body = ?, chk = ?", (fewer, chunk_checksum(first, fewer)))
-    with pytest.raises(Fault, match="some are missing"):
+    with pytest.raises(FatalError, match="some are missing"):
         whole(table)
     table.close()
 
@@ -375,7 +375,7 @@ def test_a_file_of_another_format_is_left_alone(tmp_path: Path, number: int) -> 
     table = SqliteStateStore(tmp_path / "state.db", DISK)
     table._db.execute("UPDATE meta SET state = ?, chk = ?", (packed, crc32(packed)))
     table.close()
-    with pytest.raises(Fault, match=f"format {number}") as caught:
+    with pytest.raises(FatalError, match=f"format {number}") as caught:
         SqliteStateStore(tmp_path / "state.db", DISK)
     assert caught.value.exit_code is ExitCode.NEWER_NEEDED
 
@@ -385,7 +385,7 @@ def test_a_file_of_another_format_is_left_alone(tmp_path: Path, number: int) -> 
 )
 def test_a_damaged_session_is_a_storage_fault(tmp_path: Path, change: str) -> None:
     table = damaged(tmp_path, f"UPDATE sessions SET {change}")
-    with pytest.raises(Fault, match="session"):
+    with pytest.raises(FatalError, match="session"):
         table.sessions()
     table.close()
 
@@ -395,7 +395,7 @@ def test_a_damaged_session_is_a_storage_fault(tmp_path: Path, change: str) -> No
     ["UPDATE meta SET chk = chk + 1", "UPDATE meta SET state = 7", "DELETE FROM meta"],
 )
 def test_a_damaged_meta_row_is_a_storage_fault(tmp_path: Path, statement: str) -> None:
-    with pytest.raises(Fault, match="meta"):
+    with pytest.raises(FatalError, match="meta"):
         damaged(tmp_path, statement)
 
 
@@ -414,7 +414,7 @@ def test_a_startup_check_that_does_not_advance_ends_with_a_storage_fault() -> No
         table.add(each)
     commit(table, META, [], [])
     assert len(whole(table)) == 5
-    with pytest.raises(Fault, match="out of order"):
+    with pytest.raises(FatalError, match="out of order"):
         whole(_Circle(disk, DISK))
 
 
@@ -430,6 +430,6 @@ def test_a_schema_that_was_changed_by_a_bit_is_a_storage_fault(tmp_path: Path, n
         finally:
             table.close()
 
-    with pytest.raises(Fault) as caught:
+    with pytest.raises(FatalError) as caught:
         read()
     assert caught.value.exit_code is ExitCode.STORAGE_FAULT

@@ -7,7 +7,7 @@ from queue import SimpleQueue
 
 import pytest
 
-from dkv.errors import ExitCode, Fault
+from dkv.errors import ExitCode, FatalError
 from dkv.kv.store import Meta
 from dkv_actors.storage.data_dir import DataDirectory
 from dkv_actors.storage.state_db import SqliteStateStore
@@ -43,16 +43,16 @@ def test_the_state_machine_is_woken_after_each_commit(
     table.close()
 
 
-def _fill_disk(table: SqliteStateStore, _folder: Path) -> None:
+def _fill_disk(table: SqliteStateStore, _directory: Path) -> None:
     table._db.execute("PRAGMA max_page_count=1")  # as if the disk had no room for further pages
 
 
-def _delete_wal(_table: SqliteStateStore, folder: Path) -> None:
-    (folder / "state.db-wal").unlink()
+def _delete_wal(_table: SqliteStateStore, directory: Path) -> None:
+    (directory / "state.db-wal").unlink()
 
 
-def _cut_wal(_table: SqliteStateStore, folder: Path) -> None:
-    os.truncate(folder / "state.db-wal", 0)
+def _cut_wal(_table: SqliteStateStore, directory: Path) -> None:
+    os.truncate(directory / "state.db-wal", 0)
 
 
 @pytest.mark.parametrize(
@@ -77,10 +77,10 @@ def test_an_error_of_the_thread_wakes_the_state_machine_and_is_raised_there(
     table.commit(META, (), ())
     woken.get(timeout=20)
     for wait in (False, True, True):  # it is not forgotten, and nothing waits for ever
-        with pytest.raises((Fault, table.errors)) as caught:
+        with pytest.raises((FatalError, table.errors)) as caught:
             table.settle(wait=wait)
         error = caught.value
-        fault = error if isinstance(error, Fault) else table.fault(error)
+        fault = error if isinstance(error, FatalError) else table.fault(error)
         assert fault.exit_code is ending
     table.close()
 

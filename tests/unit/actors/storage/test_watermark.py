@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from dkv.counters import Counters
-from dkv.errors import ExitCode, Fault
+from dkv.errors import ExitCode, FatalError
 from dkv.ids import ClusterSeed
 from dkv.kv.store import Meta
 from dkv.limits import ClusterLimits
@@ -152,15 +152,15 @@ def test_a_deleted_watermark_file_that_keeps_a_link_is_made_anew(tmp_path: Path)
 
 
 def test_a_watermark_file_stays_with_its_folder(tmp_path: Path) -> None:
-    folder = tmp_path / "n1"
-    folder.mkdir()
-    watermark_store = FileWatermarkStore(folder / "watermark")
-    folder.rename(tmp_path / "old")
+    directory = tmp_path / "n1"
+    directory.mkdir()
+    watermark_store = FileWatermarkStore(directory / "watermark")
+    directory.rename(tmp_path / "old")
     watermark_store.write(OLD)
-    folder.mkdir()
+    directory.mkdir()
     watermark_store.write(NEW)
     watermark_store.close()
-    assert list(folder.iterdir()) == []
+    assert list(directory.iterdir()) == []
     assert FileWatermarkStore(tmp_path / "old" / "watermark").read() == NEW
 
 
@@ -206,20 +206,20 @@ def test_a_log_that_fits_its_watermark_is_accepted(slots: Slots) -> None:
 def test_a_log_that_contradicts_its_watermark_is_a_fault(
     slots: Slots, watermark: ports.Watermark, words: str
 ) -> None:
-    with pytest.raises(Fault, match=words) as caught:
+    with pytest.raises(FatalError, match=words) as caught:
         examine(slots, HARD, watermark)
     assert caught.value.exit_code is ExitCode.STORAGE_FAULT
 
 
 def test_a_log_without_a_readable_watermark_is_a_fault(slots: Slots) -> None:
-    with pytest.raises(Fault, match="cannot tell whether its log"):
+    with pytest.raises(FatalError, match="cannot tell whether its log"):
         examine(slots, HARD)
 
 
 def test_a_missing_log_is_not_made_anew_if_the_watermark_knows_entries(
     slots: Slots,
 ) -> None:
-    with pytest.raises(Fault, match="the log is gone"):
+    with pytest.raises(FatalError, match="the log is gone"):
         start_checks.create(MemoryLogStore(SimDisk()), written(slots, SEEN), HARD, FIRST)
     start_checks.create(
         MemoryLogStore(SimDisk()), written(slots, start_checks.NOTHING), HARD, FIRST
@@ -238,11 +238,11 @@ def test_a_disk_that_was_declared_lost_stays_so_whichever_slot_is_read(
     space = MemoryDiskSpace(disk)
     last = Position(*position_of(FIRST))
     log = Log(log_store, watermark_store, space, HARD, SEEN, last, (), (), Counters())
-    with pytest.raises(Fault, match="lost what it had acknowledged"):
+    with pytest.raises(FatalError, match="lost what it had acknowledged"):
         log.handle([DeclareDataLost(1, "lost what it had acknowledged")], Instant(0, 0))
     watermark_store.close()
     if torn is not None:
         slots.tear(torn)
-    with pytest.raises(Fault) as caught:
+    with pytest.raises(FatalError) as caught:
         start_checks.examine(log_store, slots.open(), Meta(7))
     assert caught.value.exit_code is ExitCode.STORAGE_FAULT

@@ -10,7 +10,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from dkv.backup.file_format import examine
-from dkv.errors import ExitCode, Fault, Misconfigured
+from dkv.errors import ExitCode, FatalError, Misconfigured
 from dkv.ids import ClusterSeed
 from dkv.kv.apply import Applier
 from dkv.kv.revision_gaps import Gap
@@ -81,14 +81,16 @@ LONG = Log((1, 1, 1, 2, 0), committed=3, applied=2)
 STALE = Log((1, 1, 1, 1, 1, 1, 1), committed=4, applied=4)  # longer, of an earlier term
 
 
-def make(folder: Path, log: Log) -> Path:
-    directory = DataDirectory(folder)
-    log_store = directory.log_store()
-    watermark_store = directory.watermark_store()
-    table = directory.state_store(7)
+def make(directory: Path, log: Log) -> Path:
+    data_directory = DataDirectory(directory)
+    log_store = data_directory.log_store()
+    watermark_store = data_directory.watermark_store()
+    table = data_directory.state_store(7)
     entries = log.entries()
     first = entries[0]
-    hard = HardState(DIRECTORY_FORMAT, folder.name, 7, False, first.payload, first.checksum, term=9)
+    hard = HardState(
+        DIRECTORY_FORMAT, directory.name, 7, False, first.payload, first.checksum, term=9
+    )
     start_checks.create(log_store, watermark_store, hard, first)
     log_store.replace(0, entries[1:])
     log_store.commit()
@@ -98,23 +100,23 @@ def make(folder: Path, log: Log) -> Path:
     for entry in entries[: log.applied]:
         Applier(state).apply(entry)
     state.commit()
-    for each in (log_store, watermark_store, table, directory):
+    for each in (log_store, watermark_store, table, data_directory):
         each.close()
-    return folder
+    return directory
 
 
 def run(*words: object) -> Result:
     return CliRunner().invoke(recover, [str(word) for word in words])
 
 
-def content(folder: Path) -> dict[str, bytes]:
-    return {p.name: hashlib.sha256(p.read_bytes()).digest() for p in folder.iterdir()}
+def content(directory: Path) -> dict[str, bytes]:
+    return {p.name: hashlib.sha256(p.read_bytes()).digest() for p in directory.iterdir()}
 
 
-def lost(folder: Path, chosen: Log, best: Log) -> Loss:
+def lost(directory: Path, chosen: Log, best: Log) -> Loss:
     survivors = []
     for name, log in (("a", chosen), ("b", best)):
-        with copy_of(make(folder / name, log)) as copy, forwarded(copy) as (survivor, _state):
+        with copy_of(make(directory / name, log)) as copy, forwarded(copy) as (survivor, _state):
             survivors.append(survivor)
     assert furthest(survivors) == 1
     return loss(*survivors)
@@ -251,7 +253,7 @@ def test_a_directory_in_use_is_refused(tmp_path: Path) -> None:
     with (a / "lock").open("rb") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         result = run(make(tmp_path / "b", LONG), a)
-    assert isinstance(result.exception, Fault)
+    assert isinstance(result.exception, FatalError)
     assert result.exception.exit_code is ExitCode.LOCKED
     assert str(a) in str(result.exception)
 
@@ -268,24 +270,24 @@ def test_a_damaged_directory_is_named_and_never_chosen(tmp_path: Path, name: str
     assert f"The newest data: {a}" in run(a, b).output
     for more in ([], ["--from", b]):
         result = run(a, b, *more, "--save", file)
-        assert isinstance(result.exception, Fault), result.output
+        assert isinstance(result.exception, FatalError), result.output
         assert f"{b} cannot be used" in str(result.exception)
         assert not file.exists()
-    assert isinstance(run(b).exception, Fault)
+    assert isinstance(run(b).exception, FatalError)
     result = run(a, b, "--from", a, "--save", file)
     assert result.exit_code == 0, result.output
     assert examine(reader(file.read_bytes())).keys == 3
 
 
 def test_a_newcomer_that_had_received_nothing_cannot_be_recovered(tmp_path: Path) -> None:
-    directory = DataDirectory(tmp_path / "a")
-    log_store = directory.log_store()
-    watermark_store = directory.watermark_store()
-    table = directory.state_store(7)
+    data_directory = DataDirectory(tmp_path / "a")
+    log_store = data_directory.log_store()
+    watermark_store = data_directory.watermark_store()
+    table = data_directory.state_store(7)
     first = genesis(FOUNDING, LIMITS)
     watermark_store.write(start_checks.NOTHING)
     log_store.create(HardState(DIRECTORY_FORMAT, "n4", 7, True, first.payload, first.checksum), ())
-    for each in (log_store, watermark_store, table, directory):
+    for each in (log_store, watermark_store, table, data_directory):
         each.close()
     b = make(tmp_path / "b", SHORT)
     assert f"The newest data: {b}" in run(tmp_path / "a", b).output

@@ -17,7 +17,7 @@ from dkv.backup.file_format import (
     origin_of,
     save_backup,
 )
-from dkv.errors import ExitCode, Fault, Misconfigured
+from dkv.errors import ExitCode, FatalError, Misconfigured
 from dkv.ids import ClusterSeed
 from dkv.kv.reads.backup import facts_of
 from dkv.kv.state import State
@@ -66,21 +66,21 @@ def contents() -> Contents:
     return examine(reader())
 
 
-def make(folder: Path, name: str = "n1", data: bytes = DATA) -> None:
-    restore(folder, name, FOUNDING, contents(), reader(data).versions(), Random(1))
+def make(directory: Path, name: str = "n1", data: bytes = DATA) -> None:
+    restore(directory, name, FOUNDING, contents(), reader(data).versions(), Random(1))
 
 
 def test_a_node_accepts_the_directory_and_finds_everything(tmp_path: Path) -> None:
     made = original()
-    folder = tmp_path / "d"
-    make(folder)
-    assert folder.stat().st_mode & 0o777 == 0o700
-    directory = DataDirectory(folder)
-    log_store = directory.log_store()
-    watermark_store = directory.watermark_store()
+    directory = tmp_path / "d"
+    make(directory)
+    assert directory.stat().st_mode & 0o777 == 0o700
+    data_directory = DataDirectory(directory)
+    log_store = data_directory.log_store()
+    watermark_store = data_directory.watermark_store()
     hard = log_store.hard()
     assert hard is not None
-    table = directory.state_store(hard.disk)
+    table = data_directory.state_store(hard.disk)
     found = start_checks.examine(log_store, watermark_store, table.meta())
     assert (found.seed._replace(backup=b""), found.limits) == (FOUNDING, LIMITS)
     assert found.seed.backup.startswith(contents().digest)
@@ -95,7 +95,7 @@ def test_a_node_accepts_the_directory_and_finds_everything(tmp_path: Path) -> No
     assert state.revision >= made.state.revision + 10**9
     assert (state.state_hash, state.row_sum) == (made.state.state_hash, made.state.row_sum)
     assert len(state.sessions) == 0
-    for each in (table, log_store, watermark_store, directory):
+    for each in (table, log_store, watermark_store, data_directory):
         each.close()
 
 
@@ -111,11 +111,11 @@ def test_two_members_of_one_restoration_differ_only_in_disk_id_and_name(tmp_path
     for number, name in enumerate(("n1", "n2")):
         place = tmp_path / name
         restore(place, name, FOUNDING, contents(), reader().versions(), Random(number))
-        directory = DataDirectory(place)
-        log_store = directory.log_store()
+        data_directory = DataDirectory(place)
+        log_store = data_directory.log_store()
         hards.append(log_store.hard())
         log_store.close()
-        directory.close()
+        data_directory.close()
     first, second = hards
     assert first is not None
     assert second is not None
@@ -144,8 +144,11 @@ def test_files_that_a_new_volume_contains_are_no_obstacle(tmp_path: Path, name: 
     assert (tmp_path / "d" / name).exists()
 
 
-def disk_of(folder: Path) -> int:
-    with closing(DataDirectory(folder)) as directory, closing(directory.log_store()) as log_store:
+def disk_of(directory: Path) -> int:
+    with (
+        closing(DataDirectory(directory)) as data_directory,
+        closing(data_directory.log_store()) as log_store,
+    ):
         hard = log_store.hard()
     assert hard is not None
     return hard.disk
@@ -154,7 +157,7 @@ def disk_of(folder: Path) -> int:
 def test_a_killed_restore_can_be_repeated_and_a_finished_one_changes_nothing(
     tmp_path: Path,
 ) -> None:
-    folder = tmp_path / "d"
+    directory = tmp_path / "d"
 
     def killed() -> Iterator[list[VersionTuple]]:
         yield next(iter(reader().versions()))
@@ -162,16 +165,16 @@ def test_a_killed_restore_can_be_repeated_and_a_finished_one_changes_nothing(
 
     child = os.fork()
     if not child:
-        restore(folder, "n1", FOUNDING, contents(), killed(), Random(1))
+        restore(directory, "n1", FOUNDING, contents(), killed(), Random(1))
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 9
-    assert restore(folder, "n1", FOUNDING, contents(), reader().versions(), Random(2))
-    disk = disk_of(folder)
-    assert not restore(folder, "n1", FOUNDING, contents(), reader().versions(), Random(3))
-    assert disk_of(folder) == disk
+    assert restore(directory, "n1", FOUNDING, contents(), reader().versions(), Random(2))
+    disk = disk_of(directory)
+    assert not restore(directory, "n1", FOUNDING, contents(), reader().versions(), Random(3))
+    assert disk_of(directory) == disk
     for name, seed in (("n2", FOUNDING), ("n1", FOUNDING._replace(salt=b"t" * 16))):
         with pytest.raises(Misconfigured, match="is a node's data directory already"):
-            restore(folder, name, seed, contents(), reader().versions(), Random(4))
-    assert disk_of(folder) == disk
+            restore(directory, name, seed, contents(), reader().versions(), Random(4))
+    assert disk_of(directory) == disk
 
 
 def test_a_failed_restore_leaves_nothing_behind(tmp_path: Path) -> None:
@@ -188,8 +191,8 @@ def test_no_node_starts_on_the_remains_of_a_killed_restore(tmp_path: Path) -> No
     """The log is made last, so a killed restore leaves a state without a log."""
     make(tmp_path / "d")
     (tmp_path / "d" / "log.db").unlink()
-    directory = DataDirectory(tmp_path / "d")
-    with pytest.raises(Fault, match="`dkv restore` was interrupted") as caught:
-        directory.log_store()
+    data_directory = DataDirectory(tmp_path / "d")
+    with pytest.raises(FatalError, match="`dkv restore` was interrupted") as caught:
+        data_directory.log_store()
     assert caught.value.exit_code is ExitCode.STORAGE_FAULT
-    directory.close()
+    data_directory.close()

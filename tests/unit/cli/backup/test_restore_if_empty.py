@@ -37,16 +37,16 @@ PAST = in_hours(-1)
 UNREAD = b"no backup"
 
 
-def run(folder: Path, *words: str, data: bytes = DATA, file: str = "", **variables: str) -> str:
+def run(directory: Path, *words: str, data: bytes = DATA, file: str = "", **variables: str) -> str:
     """Run the command with the variables of the pod that is named like the folder."""
     env = {
-        "DKV_NAME": folder.name,
-        "DKV_DATA_DIR": str(folder),
+        "DKV_NAME": directory.name,
+        "DKV_DATA_DIR": str(directory),
         "DKV_INITIAL_CLUSTER": "dkv-0,dkv-1,dkv-2",
         "DKV_HOST": "{name}.dkv-peers",
         **(variables or {"DKV_INSECURE": "1"}),
     }
-    stored = folder.with_name("backup.dkv")
+    stored = directory.with_name("backup.dkv")
     stored.parent.mkdir(exist_ok=True)
     stored.write_bytes(data)
     arguments = [file or str(stored), "--if-empty", *words]
@@ -55,8 +55,11 @@ def run(folder: Path, *words: str, data: bytes = DATA, file: str = "", **variabl
     return done.output
 
 
-def seed_in(folder: Path) -> ClusterSeed:
-    with closing(DataDirectory(folder)) as directory, closing(directory.log_store()) as log:
+def seed_in(directory: Path) -> ClusterSeed:
+    with (
+        closing(DataDirectory(directory)) as data_directory,
+        closing(data_directory.log_store()) as log,
+    ):
         hard = log.hard()
     assert hard is not None
     return read_genesis(Entry(1, 0, 0, 0, 0, hard.genesis, hard.genesis_check))[0]
@@ -70,9 +73,9 @@ def test_founders_make_one_cluster_only_of_the_same_backup_and_time(tmp_path: Pa
         "b/dkv-1": (SOON, backup(b"w")),
         "c/dkv-1": (in_hours(2), DATA),
     }
-    for folder, (until, data) in cases.items():
-        run(tmp_path / folder, until, data=data, DKV_CERTS=str(tmp_path / "certs"))
-    first, second, *others = (seed_in(tmp_path / folder) for folder in cases)
+    for directory, (until, data) in cases.items():
+        run(tmp_path / directory, until, data=data, DKV_CERTS=str(tmp_path / "certs"))
+    first, second, *others = (seed_in(tmp_path / directory) for directory in cases)
     assert first == second
     assert first.authority
     assert first.names == ("dkv-0", "dkv-1", "dkv-2")
@@ -80,51 +83,51 @@ def test_founders_make_one_cluster_only_of_the_same_backup_and_time(tmp_path: Pa
 
 
 def test_a_node_keeps_its_data_and_a_newcomer_gets_none(tmp_path: Path) -> None:
-    folder = tmp_path / "dkv-0"
-    run(folder, SOON)
-    disk = disk_of(folder)
+    directory = tmp_path / "dkv-0"
+    run(directory, SOON)
+    disk = disk_of(directory)
     for until in (SOON, PAST, in_hours(1_000)):
-        assert "has a node's data" in run(folder, until, data=UNREAD)
-    assert disk_of(folder) == disk
+        assert "has a node's data" in run(directory, until, data=UNREAD)
+    assert disk_of(directory) == disk
     assert "no founder" in run(tmp_path / "dkv-3", SOON, data=UNREAD)
     assert not (tmp_path / "dkv-3").exists()
 
 
 @pytest.mark.parametrize("left", ["log.db", "state.db", "watermark"])
 def test_the_rest_of_a_node_is_never_replaced(tmp_path: Path, left: str) -> None:
-    folder = tmp_path / "dkv-0"
-    run(folder, SOON)
-    for path in written_in(folder):
+    directory = tmp_path / "dkv-0"
+    run(directory, SOON)
+    for path in written_in(directory):
         if path.name != left:
             path.unlink()
-    assert "has a node's data" in run(folder, SOON)
-    assert (folder / left).exists()
+    assert "has a node's data" in run(directory, SOON)
+    assert (directory / left).exists()
 
 
 def test_a_disk_that_is_lost_later_is_restored_only_with_a_new_time(tmp_path: Path) -> None:
-    folder = tmp_path / "dkv-1"
-    assert "`dkvctl member replace dkv-1`" in run(folder, PAST)
-    assert not folder.exists()
-    with closing(DataDirectory(folder)) as directory:  # the node starts, and waits to join
-        directory.log_store().close()
-        directory.watermark_store().close()
-    assert "1 key" in run(folder, SOON)
+    directory = tmp_path / "dkv-1"
+    assert "`dkvctl member replace dkv-1`" in run(directory, PAST)
+    assert not directory.exists()
+    with closing(DataDirectory(directory)) as data_directory:  # the node starts, and waits to join
+        data_directory.log_store().close()
+        data_directory.watermark_store().close()
+    assert "1 key" in run(directory, SOON)
 
 
 def test_a_cut_stream_leaves_nothing_and_a_killed_restore_counts_for_nothing(
     tmp_path: Path,
 ) -> None:
-    folder = tmp_path / "dkv-0"
+    directory = tmp_path / "dkv-0"
     for cut in (b"", DATA[:-1]):
         with pytest.raises(BackupError):
-            run(folder, SOON, data=cut)
-        assert not folder.exists()
+            run(directory, SOON, data=cut)
+        assert not directory.exists()
     run(tmp_path / "dkv-1", SOON)
-    folder.mkdir()
+    directory.mkdir()
     for until, told in ((PAST, "has passed"), (SOON, "1 key")):
-        shutil.copy(tmp_path / "dkv-1" / "state.db", folder)
-        (folder / "unfinished").touch()
-        assert told in run(folder, until)
+        shutil.copy(tmp_path / "dkv-1" / "state.db", directory)
+        (directory / "unfinished").touch()
+        assert told in run(directory, until)
 
 
 @pytest.mark.parametrize(
@@ -147,22 +150,22 @@ def test_the_mark_of_a_killed_restore_does_not_cost_a_node_its_data(
     tmp_path: Path, lost: str
 ) -> None:
     """A node starts beside the mark, if the restore wrote nothing else or the rest was deleted."""
-    folder = tmp_path / "dkv-0"
-    run(folder, SOON)
-    (folder / "unfinished").touch()
-    (folder / lost).unlink(missing_ok=True)
-    state = (folder / "state.db").read_bytes()
-    assert "has a node's data" in run(folder, SOON)
+    directory = tmp_path / "dkv-0"
+    run(directory, SOON)
+    (directory / "unfinished").touch()
+    (directory / lost).unlink(missing_ok=True)
+    state = (directory / "state.db").read_bytes()
+    assert "has a node's data" in run(directory, SOON)
     with pytest.raises(Misconfigured, match="is a node's data directory already"):
-        make(folder)
-    assert (folder / "state.db").read_bytes() == state
+        make(directory)
+    assert (directory / "state.db").read_bytes() == state
 
 
 def test_the_wait_for_the_backup_ends_with_the_permission(tmp_path: Path) -> None:
     """Otherwise a founder that has lost its disk would never start, and could not be replaced."""
-    folder = tmp_path / "dkv-0"
+    directory = tmp_path / "dkv-0"
     silent, sender = os.pipe()
     with open(silent), open(sender, "w"):
-        told = run(folder, in_hours(2 / 3600), file=f"/dev/fd/{silent}")
+        told = run(directory, in_hours(2 / 3600), file=f"/dev/fd/{silent}")
     assert "`dkvctl member replace dkv-0`" in told
-    assert not folder.exists()
+    assert not directory.exists()

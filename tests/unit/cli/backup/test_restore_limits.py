@@ -14,13 +14,16 @@ from dkv_cli.backup.restore_command import restore
 from tests.unit.cli.backup.test_restore import DATA, LIMITS
 
 
-def restored(folder: Path, *words: str, **variables: str) -> ClusterLimits:
-    (folder / "backup").write_bytes(DATA)
-    member = ("--name=n1", "--initial-cluster=n1", "--insecure", f"--data-dir={folder / 'n1'}")
-    arguments = [str(folder / "backup"), *member, *words]
+def restored(directory: Path, *words: str, **variables: str) -> ClusterLimits:
+    (directory / "backup").write_bytes(DATA)
+    member = ("--name=n1", "--initial-cluster=n1", "--insecure", f"--data-dir={directory / 'n1'}")
+    arguments = [str(directory / "backup"), *member, *words]
     done = CliRunner().invoke(restore, arguments, env=variables, catch_exceptions=False)
     assert done.exit_code == 0, done.output
-    with closing(DataDirectory(folder / "n1")) as directory, closing(directory.log_store()) as log:
+    with (
+        closing(DataDirectory(directory / "n1")) as data_directory,
+        closing(data_directory.log_store()) as log,
+    ):
         hard = log.hard()
     assert hard is not None
     limits = read_genesis(Entry(1, 0, 0, 0, 0, hard.genesis, hard.genesis_check))[1]

@@ -12,8 +12,8 @@ CLUSTER = bytes(16)
 OTHER = bytes(15) + b"\1"
 
 
-def saved(folder: Path, wall_ms: int, cluster: bytes = CLUSTER) -> Rotation:
-    rotation = Rotation(folder, cluster, wall_ms)
+def saved(directory: Path, wall_ms: int, cluster: bytes = CLUSTER) -> Rotation:
+    rotation = Rotation(directory, cluster, wall_ms)
     rotation.path.touch()
     return rotation
 

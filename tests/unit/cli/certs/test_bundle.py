@@ -16,19 +16,19 @@ from dkv_cli.ctl.contexts import save_context, use_context
 from dkv_cli.ctl.options import Choices
 from dkv_cli.ctl.own_identity import own_identity
 from dkv_cli.exit_codes import Exit
-from tests.unit.cli.certs.test_command import Folder
+from tests.unit.cli.certs.test_command import CertificateDirectory
 
 MAKE = ("client", "web", "--bundle=web.dkvkey")
 BUNDLE = Path("web.dkvkey")
 
 
 @pytest.fixture
-def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Folder:
+def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> CertificateDirectory:
     for name in VARIABLES.values():
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     monkeypatch.chdir(tmp_path)
-    made = Folder(tmp_path / "certs")
+    made = CertificateDirectory(tmp_path / "certs")
     made.make("cluster", "n1")
     return made
 
@@ -41,17 +41,19 @@ def now() -> int:
     return int(time.time())
 
 
-def use(folder: Folder, endpoint: str) -> None:
-    files = map(folder.file, ("admin.cert", "admin.key", "trust"))
+def use(directory: CertificateDirectory, endpoint: str) -> None:
+    files = map(directory.file, ("admin.cert", "admin.key", "trust"))
     save_context(Context("saved", (endpoint,), *files))
     use_context("saved")
 
 
-def test_a_bundle_is_secret_and_gives_what_the_three_files_give(folder: Folder) -> None:
-    said = folder.run(*MAKE, "--endpoint=a:1,b:2", "--endpoint=[::1]:3")
+def test_a_bundle_is_secret_and_gives_what_the_three_files_give(
+    directory: CertificateDirectory,
+) -> None:
+    said = directory.run(*MAKE, "--endpoint=a:1,b:2", "--endpoint=[::1]:3")
     assert "made, secret: certificate, key, trust, endpoints a:1,b:2,[::1]:3\n" in said.out
     assert stat.S_IMODE(BUNDLE.stat().st_mode) == 0o600
-    three = [folder.path / name for name in ("web.cert", "web.key", "trust")]
+    three = [directory.path / name for name in ("web.cert", "web.key", "trust")]
     assert BUNDLE.read_bytes().endswith(b"\n".join(path.read_bytes() for path in three))
     files = files_of(BUNDLE)
     assert files.load(now()) == CredentialFiles(*three).load(now())
@@ -59,71 +61,79 @@ def test_a_bundle_is_secret_and_gives_what_the_three_files_give(folder: Folder) 
     assert "SECRET" not in repr(load_bundle(BUNDLE))
 
 
-def test_the_endpoints_of_dkvctl_go_in_only_if_they_are_of_this_cluster(folder: Folder) -> None:
-    other = Folder(folder.path.with_name("other"))
+def test_the_endpoints_of_dkvctl_go_in_only_if_they_are_of_this_cluster(
+    directory: CertificateDirectory,
+) -> None:
+    other = CertificateDirectory(directory.path.with_name("other"))
     other.make("cluster", "n1")
     use(other, "other:1")
-    assert "no endpoints (dkvctl does not use this cluster now)" in folder.run(*MAKE).out
+    assert "no endpoints (dkvctl does not use this cluster now)" in directory.run(*MAKE).out
     assert load_bundle(BUNDLE).endpoints == ()
-    use(folder, "ours:1")
-    assert "endpoints ours:1 (those that dkvctl uses now)" in folder.run(*MAKE).out
+    use(directory, "ours:1")
+    assert "endpoints ours:1 (those that dkvctl uses now)" in directory.run(*MAKE).out
     assert load_bundle(BUNDLE).endpoints == ("ours:1",)
 
 
-def test_the_same_command_renews_a_bundle_and_a_client_notices(folder: Folder) -> None:
-    use(folder, "inside:1")
-    folder.make(*MAKE, "--endpoint=outside:1")
+def test_the_same_command_renews_a_bundle_and_a_client_notices(
+    directory: CertificateDirectory,
+) -> None:
+    use(directory, "inside:1")
+    directory.make(*MAKE, "--endpoint=outside:1")
     files = files_of(BUNDLE)
     before = files.load(now())
-    assert "web.dkvkey  unchanged" in folder.run(*MAKE).out
+    assert "web.dkvkey  unchanged" in directory.run(*MAKE).out
     assert files.load_again(now()) is None
-    folder.make("renew", "--new-key", "web")
-    said = folder.run(*MAKE).out
+    directory.make("renew", "--new-key", "web")
+    said = directory.run(*MAKE).out
     assert "rewritten, secret: certificate, key, trust, endpoints outside:1 (as before)" in said
     after = files.load_again(now())
-    assert after.certificate == (folder.path / "web.cert").read_bytes()
+    assert after.certificate == (directory.path / "web.cert").read_bytes()
     assert after.keys.secret != before.keys.secret
 
 
-def test_a_renewal_that_could_not_be_read_is_read_once_it_can(folder: Folder) -> None:
-    folder.make(*MAKE)
+def test_a_renewal_that_could_not_be_read_is_read_once_it_can(
+    directory: CertificateDirectory,
+) -> None:
+    directory.make(*MAKE)
     files = files_of(BUNDLE)
     files.load(now())
-    folder.make("renew", "web")
-    folder.make(*MAKE)
+    directory.make("renew", "web")
+    directory.make(*MAKE)
     BUNDLE.chmod(0o644)
     assert files.load_again(now()) is None
     BUNDLE.chmod(0o600)
-    assert files.load_again(now()).certificate == (folder.path / "web.cert").read_bytes()
+    assert files.load_again(now()).certificate == (directory.path / "web.cert").read_bytes()
 
 
-def test_a_renewal_arrives_through_the_links_of_a_kubernetes_secret(folder: Folder) -> None:
+def test_a_renewal_arrives_through_the_links_of_a_kubernetes_secret(
+    directory: CertificateDirectory,
+) -> None:
     """Kubernetes writes a new folder, and turns the link `..data` to it."""
     files = files_of(Path("mounted.dkvkey"))
     Path("mounted.dkvkey").symlink_to("..data/web.dkvkey")
     for version in ("..1", "..2"):
         os.mkdir(version)
-        folder.make("client", "web", f"--bundle={version}/web.dkvkey")
+        directory.make("client", "web", f"--bundle={version}/web.dkvkey")
         os.chmod(f"{version}/web.dkvkey", 0o440 if os.geteuid() == 0 else 0o400)
         os.symlink(version, "..new")
         os.replace("..new", "..data")
-        assert files.load_again(now()).certificate == (folder.path / "web.cert").read_bytes()
-        folder.make("renew", "web")
+        assert files.load_again(now()).certificate == (directory.path / "web.cert").read_bytes()
+        directory.make("renew", "web")
 
 
-def test_a_bundle_that_others_may_read_is_refused(folder: Folder) -> None:
-    folder.make(*MAKE, "--endpoint=a:1")
+def test_a_bundle_that_others_may_read_is_refused(directory: CertificateDirectory) -> None:
+    directory.make(*MAKE, "--endpoint=a:1")
     BUNDLE.chmod(0o644)
     with pytest.raises(CertificateError, match=r"can be read by others \(mode 0644\)"):
         Client(bundle=BUNDLE)
-    assert "can be read by others" in folder.run(*MAKE).err
+    assert "can be read by others" in directory.run(*MAKE).err
 
 
-def test_no_other_file_is_overwritten(folder: Folder) -> None:
-    other = Folder(folder.path.with_name("other"))
+def test_no_other_file_is_overwritten(directory: CertificateDirectory) -> None:
+    other = CertificateDirectory(directory.path.with_name("other"))
     other.make("cluster", "n1")
     other.make("client", "web", "--bundle=other.dkvkey")
-    folder.make("client", "db", "--bundle=db.dkvkey")
+    directory.make("client", "db", "--bundle=db.dkvkey")
     for name, why in {
         "certs/authority.key": "is not a bundle",
         "certs/trust": "is not a bundle",
@@ -131,36 +141,38 @@ def test_no_other_file_is_overwritten(folder: Folder) -> None:
         "db.dkvkey": "is the bundle of db",
     }.items():
         before = Path(name).read_bytes()
-        assert why in folder.run("client", "web", f"--bundle={name}").err
+        assert why in directory.run("client", "web", f"--bundle={name}").err
         assert Path(name).read_bytes() == before
 
 
-def test_a_bundle_needs_a_key_and_a_server(folder: Folder) -> None:
-    folder.make("client", "web")
-    (folder.path / "web.key").unlink()
-    assert "a bundle contains the key" in folder.run(*MAKE).err
-    bare = Folder(folder.path.with_name("bare"))
+def test_a_bundle_needs_a_key_and_a_server(directory: CertificateDirectory) -> None:
+    directory.make("client", "web")
+    (directory.path / "web.key").unlink()
+    assert "a bundle contains the key" in directory.run(*MAKE).err
+    bare = CertificateDirectory(directory.path.with_name("bare"))
     bare.make("init")
     assert "names no server yet" in bare.run(*MAKE).err
-    assert folder.run("client", "db", "--endpoint=a:1").code == Exit.USAGE
+    assert directory.run("client", "db", "--endpoint=a:1").code == Exit.USAGE
     assert not BUNDLE.exists()
 
 
-def test_a_locked_key_stays_locked(folder: Folder) -> None:
-    assert folder.run(*MAKE, "--lock", typed="sesame\nsesame\n").code == Exit.DONE
+def test_a_locked_key_stays_locked(directory: CertificateDirectory) -> None:
+    assert directory.run(*MAKE, "--lock", typed="sesame\nsesame\n").code == Exit.DONE
     with pytest.raises(CertificateError, match="locked with a passphrase"):
         files_of(BUNDLE).load(now())
     assert files_of(BUNDLE, "sesame").load(now()).keys
-    assert "its key is locked" in folder.run("verify", str(BUNDLE)).out
+    assert "its key is locked" in directory.run("verify", str(BUNDLE)).out
 
 
-def test_a_renewal_with_another_passphrase_is_cheap_to_try_again(folder: Folder) -> None:
+def test_a_renewal_with_another_passphrase_is_cheap_to_try_again(
+    directory: CertificateDirectory,
+) -> None:
     """A client tries at each refusal, in the thread that renews its leases."""
-    folder.run(*MAKE, "--lock", typed="sesame\nsesame\n")
+    directory.run(*MAKE, "--lock", typed="sesame\nsesame\n")
     files = files_of(BUNDLE, "sesame")
     files.load(now())
     BUNDLE.unlink()
-    folder.run("client", "other", f"--bundle={BUNDLE}", "--lock", typed="barley\nbarley\n")
+    directory.run("client", "other", f"--bundle={BUNDLE}", "--lock", typed="barley\nbarley\n")
     cpu_s = []
     for _ in range(5):
         began_s = time.thread_time()
@@ -169,28 +181,30 @@ def test_a_renewal_with_another_passphrase_is_cheap_to_try_again(folder: Folder)
     assert 5 * min(cpu_s) < cpu_s[0]
 
 
-def test_show_and_verify_take_a_bundle(folder: Folder) -> None:
-    folder.make(*MAKE, "--role=reader", "--endpoint=a:1")
-    shown = folder.run("show", str(BUNDLE)).out
+def test_show_and_verify_take_a_bundle(directory: CertificateDirectory) -> None:
+    directory.make(*MAKE, "--role=reader", "--endpoint=a:1")
+    shown = directory.run("show", str(BUNDLE)).out
     assert shown.startswith("web.dkvkey: bundle, reader web, serial")
     assert "  endpoints a:1\n" in shown
-    assert "its key fits" in folder.run("verify", str(BUNDLE)).out
-    Folder(Path("other")).make("init")
-    assert "another cluster" in folder.run("verify", str(BUNDLE), "--cacert=other/trust").err
+    assert "its key fits" in directory.run("verify", str(BUNDLE)).out
+    CertificateDirectory(Path("other")).make("init")
+    assert "another cluster" in directory.run("verify", str(BUNDLE), "--cacert=other/trust").err
 
 
-def test_an_expired_bundle_names_the_command_that_renews_it(folder: Folder) -> None:
-    folder.make(*MAKE, "--role=reader", "--days=1")
+def test_an_expired_bundle_names_the_command_that_renews_it(
+    directory: CertificateDirectory,
+) -> None:
+    directory.make(*MAKE, "--role=reader", "--days=1")
     command = "dkvctl certs client web --role reader --bundle web.dkvkey"
     with pytest.raises(CertificateError, match=command) as caught:
         files_of(BUNDLE).load(now() + 2 * 86_400)
     assert caught.value.code is Code.CERTIFICATE_EXPIRED
 
 
-def test_a_damaged_bundle_is_refused_with_a_sentence(folder: Folder) -> None:
-    folder.make(*MAKE, "--endpoint=a:1")
+def test_a_damaged_bundle_is_refused_with_a_sentence(directory: CertificateDirectory) -> None:
+    directory.make(*MAKE, "--endpoint=a:1")
     whole = BUNDLE.read_bytes()
-    found = folder.content()
+    found = directory.content()
     for text, why in (
         (found["web.key"], "is not a bundle"),
         (whole.replace(found["web.key"], found["admin.key"]), "not the key of its certificate"),
@@ -207,8 +221,10 @@ def test_a_damaged_bundle_is_refused_with_a_sentence(folder: Folder) -> None:
     assert files_of(BUNDLE).load(now()).certificate == found["web.cert"]
 
 
-def test_a_bundle_can_be_given_as_text(folder: Folder, monkeypatch: pytest.MonkeyPatch) -> None:
-    folder.run(*MAKE, "--endpoint=a:1")
+def test_a_bundle_can_be_given_as_text(
+    directory: CertificateDirectory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    directory.run(*MAKE, "--endpoint=a:1")
     monkeypatch.setenv("DKVCTL_BUNDLE", BUNDLE.read_text().strip())
     options = Choices().client_options()
     assert options["endpoints"] == ["a:1"]
@@ -219,11 +235,11 @@ def test_a_bundle_can_be_given_as_text(folder: Folder, monkeypatch: pytest.Monke
         assert files.load_again(now()) is None
 
 
-def test_a_bundle_is_reloaded_after_a_change_of_directory(folder: Folder) -> None:
-    folder.run(*MAKE)
+def test_a_bundle_is_reloaded_after_a_change_of_directory(directory: CertificateDirectory) -> None:
+    directory.run(*MAKE)
     files = files_of(BUNDLE)
     before = files.load(now())
-    folder.run("renew", "web")
-    folder.run(*MAKE)
+    directory.run("renew", "web")
+    directory.run(*MAKE)
     os.chdir("/")
     assert files.load_again(now()) not in (None, before)

@@ -22,7 +22,7 @@ class Said(NamedTuple):
     err: str
 
 
-class Folder:
+class CertificateDirectory:
     """A folder of certificates on which `dkvctl certs` is run."""
 
     def __init__(self, path: Path) -> None:
@@ -49,18 +49,20 @@ class Folder:
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Folder:
-    made = Folder(tmp_path / "certs")
+def directory(tmp_path: Path) -> CertificateDirectory:
+    made = CertificateDirectory(tmp_path / "certs")
     made.make("init")
     return made
 
 
-def test_new_certificates_are_loaded_by_a_node_and_by_a_client(folder: Folder) -> None:
-    folder.make("server")
-    folder.make("node", "n1", "n2")
-    folder.make("client", "anna", "--role=admin")
+def test_new_certificates_are_loaded_by_a_node_and_by_a_client(
+    directory: CertificateDirectory,
+) -> None:
+    directory.make("server")
+    directory.make("node", "n1", "n2")
+    directory.make("client", "anna", "--role=admin")
     now_s = int(time.time())
-    path = folder.path
+    path = directory.path
     for name, role in (("n1", "node"), ("n2", "node"), ("server", "server"), ("anna", "admin")):
         files = (path / f"{name}.cert", path / f"{name}.key", path / "trust")
         identity = load_identity(*files, now_s, roles=(role,))
@@ -68,9 +70,11 @@ def test_new_certificates_are_loaded_by_a_node_and_by_a_client(folder: Folder) -
         assert len(identity.trust.servers(now_s)) == 1
 
 
-def test_secrets_are_readable_by_their_owner_alone_and_the_rest_by_all(folder: Folder) -> None:
-    folder.make("node", "n1")
-    modes = {p.name: stat.S_IMODE(p.stat().st_mode) for p in folder.path.iterdir()}
+def test_secrets_are_readable_by_their_owner_alone_and_the_rest_by_all(
+    directory: CertificateDirectory,
+) -> None:
+    directory.make("node", "n1")
+    modes = {p.name: stat.S_IMODE(p.stat().st_mode) for p in directory.path.iterdir()}
     assert modes == {"authority.key": 0o600, "n1.key": 0o600, "n1.cert": 0o644, "trust": 0o644}
 
 
@@ -83,146 +87,156 @@ def test_secrets_are_readable_by_their_owner_alone_and_the_rest_by_all(folder: F
     ],
 )
 def test_a_repeated_command_changes_nothing(
-    folder: Folder, words: tuple[str, ...], code: Exit, said: str
+    directory: CertificateDirectory, words: tuple[str, ...], code: Exit, said: str
 ) -> None:
-    folder.make("node", "n1")
-    before = folder.content()
-    again = folder.run(*words)
+    directory.make("node", "n1")
+    before = directory.content()
+    again = directory.run(*words)
     assert (again.code, said in again.out + again.err) == (code, True)
-    assert folder.content() == before
+    assert directory.content() == before
 
 
-def test_an_authority_whose_key_is_kept_elsewhere_is_not_made_anew(folder: Folder) -> None:
-    (folder.path / "authority.key").rename(folder.path.parent / "safe")
-    before = folder.content()
-    folder.make("init")
-    assert folder.content() == before
+def test_an_authority_whose_key_is_kept_elsewhere_is_not_made_anew(
+    directory: CertificateDirectory,
+) -> None:
+    (directory.path / "authority.key").rename(directory.path.parent / "safe")
+    before = directory.content()
+    directory.make("init")
+    assert directory.content() == before
 
 
 def test_one_command_makes_everything_for_a_cluster(tmp_path: Path) -> None:
-    folder = Folder(tmp_path / "certs")
-    folder.make("cluster", "n1", "n2")
+    directory = CertificateDirectory(tmp_path / "certs")
+    directory.make("cluster", "n1", "n2")
     names = {"authority", "server", "n1", "n2", "admin"}
-    assert {p.stem for p in folder.path.glob("*.key")} == names
-    assert {p.stem for p in folder.path.glob("*.cert")} == names - {"authority"}
-    assert len(folder.servers()) == 1
+    assert {p.stem for p in directory.path.glob("*.key")} == names
+    assert {p.stem for p in directory.path.glob("*.cert")} == names - {"authority"}
+    assert len(directory.servers()) == 1
 
 
-def test_a_new_server_key_is_added_to_the_trust_file_next_to_the_old_one(folder: Folder) -> None:
-    folder.make("server")
-    (first,) = folder.servers()
-    folder.make("renew", "--new-key", "server")
-    second, old = folder.servers()
+def test_a_new_server_key_is_added_to_the_trust_file_next_to_the_old_one(
+    directory: CertificateDirectory,
+) -> None:
+    directory.make("server")
+    (first,) = directory.servers()
+    directory.make("renew", "--new-key", "server")
+    second, old = directory.servers()
     assert old == first
     assert second.serial > first.serial
-    kept = load_trust(folder.path / "trust").read(
-        read_file(folder.path / f"server-{first.serial}.cert"), "", int(time.time()), ("server",)
+    kept = load_trust(directory.path / "trust").read(
+        read_file(directory.path / f"server-{first.serial}.cert"), "", int(time.time()), ("server",)
     )
     assert kept == first
-    folder.make("renew", "--new-key", "server")
-    assert [c.serial for c in folder.servers()][1:] == [second.serial], "two are kept"
+    directory.make("renew", "--new-key", "server")
+    assert [c.serial for c in directory.servers()][1:] == [second.serial], "two are kept"
 
 
-def test_renew_covers_certificates_that_end_soon_and_those_that_are_named(folder: Folder) -> None:
-    folder.make("node", "n1", "n2")
-    before = folder.content()
-    folder.make("renew")
-    assert folder.content() == before
-    folder.make("renew", "n2")
-    changed = {name for name, data in folder.content().items() if data != before[name]}
+def test_renew_covers_certificates_that_end_soon_and_those_that_are_named(
+    directory: CertificateDirectory,
+) -> None:
+    directory.make("node", "n1", "n2")
+    before = directory.content()
+    directory.make("renew")
+    assert directory.content() == before
+    directory.make("renew", "n2")
+    changed = {name for name, data in directory.content().items() if data != before[name]}
     assert changed == {"n2.cert"}
-    assert folder.run("renew", "n3").code == Exit.USAGE
-    assert folder.run("renew", "--new-key").code == Exit.USAGE
+    assert directory.run("renew", "n3").code == Exit.USAGE
+    assert directory.run("renew", "--new-key").code == Exit.USAGE
 
 
 def test_certificates_need_an_authority_first(tmp_path: Path) -> None:
-    said = Folder(tmp_path / "none").run("node", "n1")
+    said = CertificateDirectory(tmp_path / "none").run("node", "n1")
     assert said.code == Exit.USAGE
     assert "certs init" in said.err
 
 
-def test_a_trust_file_of_another_authority_is_noticed(folder: Folder, tmp_path: Path) -> None:
-    other = Folder(tmp_path / "other")
+def test_a_trust_file_of_another_authority_is_noticed(
+    directory: CertificateDirectory, tmp_path: Path
+) -> None:
+    other = CertificateDirectory(tmp_path / "other")
     other.make("init")
-    (folder.path / "trust").write_bytes((other.path / "trust").read_bytes())
-    said = folder.run("node", "n1")
+    (directory.path / "trust").write_bytes((other.path / "trust").read_bytes())
+    said = directory.run("node", "n1")
     assert said.code == Exit.USAGE
     assert "another authority" in said.err
-    assert not (folder.path / "n1.cert").exists()
+    assert not (directory.path / "n1.cert").exists()
 
 
 @pytest.mark.parametrize("name", ["../n1", "a/b", "", "n 1", "n1\x1b[2J"])
-def test_an_invalid_name_leaves_no_file(folder: Folder, name: str) -> None:
-    before = sorted(folder.path.parent.rglob("*"))
-    assert folder.run("node", name).code == Exit.USAGE
-    assert sorted(folder.path.parent.rglob("*")) == before
+def test_an_invalid_name_leaves_no_file(directory: CertificateDirectory, name: str) -> None:
+    before = sorted(directory.path.parent.rglob("*"))
+    assert directory.run("node", name).code == Exit.USAGE
+    assert sorted(directory.path.parent.rglob("*")) == before
 
 
 def test_a_locked_authority_asks_for_its_passphrase(tmp_path: Path) -> None:
-    folder = Folder(tmp_path / "certs")
-    assert folder.run("init", "--lock", typed="correct\ncorrect\n").code == Exit.DONE
-    said = folder.run("node", "n1", typed="wrong\n")
+    directory = CertificateDirectory(tmp_path / "certs")
+    assert directory.run("init", "--lock", typed="correct\ncorrect\n").code == Exit.DONE
+    said = directory.run("node", "n1", typed="wrong\n")
     assert said.code == Exit.USAGE
     assert "passphrase does not open it" in said.err
-    assert folder.run("node", "n1", typed="correct\n").code == Exit.DONE
+    assert directory.run("node", "n1", typed="correct\n").code == Exit.DONE
 
 
-def test_a_locked_key_of_a_client_is_said_to_be_locked(folder: Folder) -> None:
-    assert folder.run("client", "anna", "--lock", typed="a\na\n").code == Exit.DONE
-    said = folder.run("verify", folder.file("anna.cert"))
+def test_a_locked_key_of_a_client_is_said_to_be_locked(directory: CertificateDirectory) -> None:
+    assert directory.run("client", "anna", "--lock", typed="a\na\n").code == Exit.DONE
+    said = directory.run("verify", directory.file("anna.cert"))
     assert "its key is locked" in said.out
 
 
-def test_show_says_what_is_in_certificates_and_trust_files(folder: Folder) -> None:
-    folder.make("server")
-    folder.make("client", "anna", "--role=reader", "--days=9")
-    said = folder.run("show", folder.file("anna.cert"), folder.file("trust"))
+def test_show_says_what_is_in_certificates_and_trust_files(directory: CertificateDirectory) -> None:
+    directory.make("server")
+    directory.make("client", "anna", "--role=reader", "--days=9")
+    said = directory.run("show", directory.file("anna.cert"), directory.file("trust"))
     assert said.code == Exit.DONE
     assert "reader anna" in said.out
     assert "trust file" in said.out
     assert "server server" in said.out
 
 
-def test_verify_says_that_a_certificate_is_good_and_its_key_fits(folder: Folder) -> None:
-    folder.make("node", "n1")
-    said = folder.run("verify", folder.file("n1.cert"))
+def test_verify_says_that_a_certificate_is_good_and_its_key_fits(
+    directory: CertificateDirectory,
+) -> None:
+    directory.make("node", "n1")
+    said = directory.run("verify", directory.file("n1.cert"))
     assert (said.code, said.err) == (Exit.DONE, "")
     assert "good, node n1" in said.out
     assert "its key fits" in said.out
 
 
-def test_verify_ignores_a_folder_that_is_named_revoked(folder: Folder) -> None:
-    folder.make("node", "n1")
-    (folder.path / "revoked").mkdir()
-    folder.make("verify", folder.file("n1.cert"))
+def test_verify_ignores_a_folder_that_is_named_revoked(directory: CertificateDirectory) -> None:
+    directory.make("node", "n1")
+    (directory.path / "revoked").mkdir()
+    directory.make("verify", directory.file("n1.cert"))
 
 
-def test_verify_warns_of_an_end_within_thirty_days(folder: Folder) -> None:
-    folder.make("node", "n1", "--days=29")
-    said = folder.run("verify", folder.file("n1.cert"))
+def test_verify_warns_of_an_end_within_thirty_days(directory: CertificateDirectory) -> None:
+    directory.make("node", "n1", "--days=29")
+    said = directory.run("verify", directory.file("n1.cert"))
     assert said.code == Exit.DONE
     assert "warning" in said.err
     assert "in 29 days" in said.err or "in 28 days" in said.err
 
 
 def test_verify_refuses_a_foreign_key_and_a_foreign_authority(
-    folder: Folder, tmp_path: Path
+    directory: CertificateDirectory, tmp_path: Path
 ) -> None:
-    folder.make("node", "n1", "n2")
-    (folder.path / "n1.key").write_bytes((folder.path / "n2.key").read_bytes())
-    said = folder.run("verify", folder.file("n1.cert"))
+    directory.make("node", "n1", "n2")
+    (directory.path / "n1.key").write_bytes((directory.path / "n2.key").read_bytes())
+    said = directory.run("verify", directory.file("n1.cert"))
     assert said.code == Exit.USAGE
     assert "different pairs" in said.err
-    other = Folder(tmp_path / "other")
+    other = CertificateDirectory(tmp_path / "other")
     other.make("init")
-    said = folder.run("verify", folder.file("n2.cert"), f"--cacert={other.file('trust')}")
+    said = directory.run("verify", directory.file("n2.cert"), f"--cacert={other.file('trust')}")
     assert said.code == Exit.USAGE
     assert "not signed by this cluster's authority" in said.err
 
 
-def test_a_damaged_file_is_one_sentence(folder: Folder) -> None:
-    (folder.path / "bad.cert").write_bytes(b"\xff\xfe")
+def test_a_damaged_file_is_one_sentence(directory: CertificateDirectory) -> None:
+    (directory.path / "bad.cert").write_bytes(b"\xff\xfe")
     for verb in ("show", "verify"):
-        said = folder.run(verb, folder.file("bad.cert"))
+        said = directory.run(verb, directory.file("bad.cert"))
         assert said.code == Exit.USAGE
         assert len(said.err.strip().splitlines()) == 1

@@ -25,18 +25,18 @@ class Said(NamedTuple):
 
 
 class Desk:
-    """A cluster, and a user whose temporary files are in `folder`."""
+    """A cluster, and a user whose temporary files are in `directory`."""
 
-    def __init__(self, cluster: MemoryCluster, folder: Path) -> None:
+    def __init__(self, cluster: MemoryCluster, directory: Path) -> None:
         self.cluster = cluster
         self.kv = cluster.client(timeout=60)
-        self.folder = folder
+        self.directory = directory
 
     def edit(self, script: str, *words: str, **more: str) -> Said:
         env = {
             "PATH": os.environ["PATH"],
-            "TMPDIR": str(self.folder),
-            "XDG_CONFIG_HOME": str(self.folder),
+            "TMPDIR": str(self.directory),
+            "XDG_CONFIG_HOME": str(self.directory),
             "EDITOR": shlex.join(["sh", "-c", script]),
             "DKVCTL_ENDPOINT": self.cluster.endpoint,
             "DKVCTL_INSECURE": "1",
@@ -53,12 +53,12 @@ class Desk:
     def kept(self, said: Said) -> bytes:
         """The text in the file that the error names, which must be private."""
         file = Path(said.err.partition("Your text is in ")[2].strip())
-        assert file.parent.parent == self.folder, said.err
+        assert file.parent.parent == self.directory, said.err
         assert [stat.S_IMODE(x.stat().st_mode) for x in (file.parent, file)] == [0o700, 0o600]
         return file.read_bytes()
 
     def is_tidy(self) -> bool:
-        return not any(self.folder.iterdir())
+        return not any(self.directory.iterdir())
 
 
 @pytest.fixture
@@ -157,7 +157,7 @@ def test_a_failed_editor_leaves_a_secret_only_beside_unsaved_text(desk: Desk) ->
     desk.kv.put("k", "secret")
     assert (desk.edit("false").code, desk.is_tidy()) == (Exit.UNMET, True)
     said = desk.edit('echo unsaved > "${0%k}.k.swp"; false')
-    [swap] = desk.folder.glob("*/.k.swp")
+    [swap] = desk.directory.glob("*/.k.swp")
     assert said.err.endswith(f"may have left unsaved text in {swap.parent}\n")
 
 

@@ -18,9 +18,9 @@ from dkv_cli.progress import Bar
 LIMITS = Limits(key_bytes=20, value_bytes=10)
 
 
-def _walk(folder: Path, prefix: bytes = b"") -> dict[Any, Any]:
+def _walk(directory: Path, prefix: bytes = b"") -> dict[Any, Any]:
     """Key → value of the files that are taken, name → reason of the others."""
-    return dict(found for found in walk(folder, prefix, LIMITS))
+    return dict(found for found in walk(directory, prefix, LIMITS))
 
 
 # -- a folder ------------------------------------------------------------------------------------
@@ -38,14 +38,14 @@ def test_a_file_name_that_is_not_text_is_a_valid_key(tmp_path: Path) -> None:
 
 def test_links_are_followed_within_the_folder_and_not_out_of_it(tmp_path: Path) -> None:
     (tmp_path / "secret").write_bytes(b"s")
-    folder = tmp_path / "in"
-    folder.mkdir()
-    (folder / "file").write_bytes(b"v")
-    (folder / "same").symlink_to("file")
-    (folder / "out").symlink_to("../secret")
-    (folder / "all").symlink_to(tmp_path)
-    (folder / "sibling").symlink_to(tmp_path / "in2")
-    found = _walk(folder)
+    directory = tmp_path / "in"
+    directory.mkdir()
+    (directory / "file").write_bytes(b"v")
+    (directory / "same").symlink_to("file")
+    (directory / "out").symlink_to("../secret")
+    (directory / "all").symlink_to(tmp_path)
+    (directory / "sibling").symlink_to(tmp_path / "in2")
+    found = _walk(directory)
     assert {k: v for k, v in found.items() if isinstance(k, bytes)} == {
         b"file": b"v",
         b"same": b"v",

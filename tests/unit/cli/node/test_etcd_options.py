@@ -19,7 +19,7 @@ MUTUAL_TLS = "--etcd-cert=a.crt --etcd-key=a.key --etcd-client-ca=ca.crt"
 
 
 @pytest.fixture(autouse=True)
-def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """`certs` has the files of the etcd port, `bare` lacks them."""
     monkeypatch.chdir(tmp_path)
     for name in ("certs", "bare"):

@@ -6,8 +6,8 @@ import pytest
 
 from dkv.cluster.address_book import AddressBook
 from dkv.limits import SECOND
-from dkv.messages.messages import Roster
-from dkv.raft.configuration import founders
+from dkv.messages.messages import PeerList
+from dkv.raft.configuration import initial_members
 from dkv_actors.assembly import lacks_own_entry
 from dkv_actors.process.logger import Logger
 from dkv_actors.process.member_addresses import Members
@@ -36,11 +36,11 @@ def test_the_members_in_the_response_overrule_old_certificates_also_after_a_rest
     restarted = Members(settings, logger, is_member=True)
     restarted.close()
 
-    outdated = Roster(
+    outdated = PeerList(
         members=(("n1", "n1:2380", key_of("n1", -1), ""), ("n9", "n9:2380", key_of("n9"), "")),
         certificates=(("n1", certificate_of("n1", -1)),),
     )
-    replayed = founders(("n1", "n9"))
+    replayed = initial_members(("n1", "n9"))
     disk = world.nodes["n2"].raft.disk
     book = AddressBook("n2", disk, replayed, outdated, serial_of, restarted.joined)
     assert not book.is_new(replayed)

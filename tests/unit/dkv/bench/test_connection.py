@@ -14,7 +14,7 @@ from dkv.errors import Code, Denied
 from dkv.host.resolver import Resolver
 from dkv.limits import SECOND
 from dkv.packing import pack
-from dkv.protocol.frames import PROTOCOL, Message, read_message
+from dkv.protocol.frames import PROTOCOL, RequestMessage, read_message
 
 KEY = key_of(b"k", 1)
 VALUE = b"v" * 10
@@ -63,11 +63,11 @@ class Bench:
     def _line(self, address: str) -> NodeSocket:
         return NodeSocket(self._context, Resolver(), address, None, -1)
 
-    def hear(self) -> Message:
+    def hear(self) -> RequestMessage:
         """The next message."""
         self._sender, frame = self._node.recv_multipart()
         _number, message = read_message(frame)
-        assert isinstance(message, Message)
+        assert isinstance(message, RequestMessage)
         return message
 
     def say(self, frame: bytes) -> None:
@@ -76,10 +76,10 @@ class Bench:
         assert self.connection.socket.poll(10_000)
         self.connection.read()
 
-    def reply(self, message: Message, *results: Any, place: int = 0) -> None:
+    def reply(self, message: RequestMessage, *results: Any, place: int = 0) -> None:
         self.say(pack((PROTOCOL, (message.id, place, None, 4, results))))
 
-    def refuse(self, message: Message, *errors: dict[str, Any], results: Any = ()) -> None:
+    def refuse(self, message: RequestMessage, *errors: dict[str, Any], results: Any = ()) -> None:
         self.say(pack((PROTOCOL, (message.id, 0, errors, 4, results))))
 
     def lose(self) -> None:
@@ -227,7 +227,7 @@ def test_a_certificate_is_shown_again_if_the_node_has_forgotten_it(bench: Bench)
 
 def test_a_refused_certificate_ends_the_run(bench: Bench) -> None:
     bench.open()
-    bench.refuse(Message(1, 0, 0, 0, 0, ()), error(Code.CERTIFICATE_EXPIRED))
+    bench.refuse(RequestMessage(1, 0, 0, 0, 0, ()), error(Code.CERTIFICATE_EXPIRED))
     assert isinstance(bench.counts.fatal, Denied)
 
 

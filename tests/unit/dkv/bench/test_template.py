@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from dkv.bench.template import bytes_of, key_of
 from dkv.limits import INT_MAX, ClusterLimits
 from dkv.protocol.checking import Checker
-from dkv.protocol.frames import Message, read_message
+from dkv.protocol.frames import RequestMessage, read_message
 from dkv.release import THIS
 
 PREFIX = b"bench/0a1b2c3d/"
@@ -19,7 +19,7 @@ NUMBERS = st.integers(1, INT_MAX)
 def read(frame: bytes) -> tuple[Any, ...]:
     """The fields of a message, as a node reads and checks them."""
     number, message = read_message(frame)
-    assert isinstance(message, Message)
+    assert isinstance(message, RequestMessage)
     assert number == message.id
     for op in message.ops:
         Checker(ClusterLimits(), THIS.level).check(op)

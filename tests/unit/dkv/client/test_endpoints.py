@@ -15,7 +15,7 @@ from dkv.host.resolver import Resolver
 from dkv.ids import Address
 from dkv.limits import MIB
 
-PATIENCE_S = 20.0
+WAIT_TIMEOUT_S = 20.0
 
 
 class Nodes:
@@ -52,7 +52,7 @@ def drive(
 ) -> list[tuple[bool, str]]:
     """Serve a socket as a client does, until `holds` is true of its events so far. Returns them."""
     told: list[tuple[bool, str]] = []
-    give_up = time.monotonic() + PATIENCE_S
+    give_up = time.monotonic() + WAIT_TIMEOUT_S
     while not holds(told):
         assert time.monotonic() < give_up, told
         line.monitor.poll(1)
@@ -81,7 +81,7 @@ def test_a_host_with_a_new_address_is_found_again(nodes: Nodes) -> None:
     told = drive(line, is_up)
     assert told[0] == (False, "the connection ended")
     line.socket.send(b"still there?")
-    assert after.poll(int(PATIENCE_S * 1_000))
+    assert after.poll(int(WAIT_TIMEOUT_S * 1_000))
     line.close()
 
 
@@ -108,7 +108,7 @@ def test_a_socket_that_nothing_serves_does_not_reconnect(nodes: Nodes) -> None:
     line = NodeSocket(nodes.context, Resolver(), f"127.0.0.1:{port}", None, -1)
     drive(line, bool)
     line.renew(now_us() + 1_000_000)
-    assert line.monitor.poll(int(PATIENCE_S * 1_000))
+    assert line.monitor.poll(int(WAIT_TIMEOUT_S * 1_000))
     list(line.news(now_us()))
     assert not line.monitor.poll(500)  # libzmq would have tried five times
     line.close()
@@ -147,7 +147,7 @@ class Told:
         return [line.address for line in self.engine.connections.values()]
 
     def wait_for(self, holds: Callable[[], bool]) -> None:
-        give_up = time.monotonic() + PATIENCE_S
+        give_up = time.monotonic() + WAIT_TIMEOUT_S
         while not holds():
             assert time.monotonic() < give_up
             for number, line in self.engine.connections.items():

@@ -26,11 +26,11 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     monkeypatch.chdir(tmp_path)
     for name in "ab":
-        folder = tmp_path / name
-        make_certificates(folder, ())
-        write_bundle(folder / "full", folder, "writer", Named((f"{name}-bundle:1",)))
-        write_bundle(folder / "bare", folder, "reader", Named())
-        files = (str(folder / file) for file in ("admin.cert", "admin.key", "trust"))
+        directory = tmp_path / name
+        make_certificates(directory, ())
+        write_bundle(directory / "full", directory, "writer", Named((f"{name}-bundle:1",)))
+        write_bundle(directory / "bare", directory, "reader", Named())
+        files = (str(directory / file) for file in ("admin.cert", "admin.key", "trust"))
         save_context(Context(name, (f"{name}-context:1",), *files))
 
 

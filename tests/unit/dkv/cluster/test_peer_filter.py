@@ -10,7 +10,14 @@ from dkv.ids import ClusterSeed
 from dkv.limits import ClusterLimits
 from dkv.messages.address import Instant, Peer
 from dkv.messages.codec import seal
-from dkv.messages.messages import DiskReplaced, Envelope, PreVoted, Removed, RequestVote, Roster
+from dkv.messages.messages import (
+    DiskReplaced,
+    Envelope,
+    PeerList,
+    PreVoteResponse,
+    Removed,
+    RequestVote,
+)
 from dkv.raft.configuration import Configuration, ConfigurationHistory, MemberRecord
 from tests.support.raft_harness import CONFIGURED, FORMED, N2, RaftHarness
 
@@ -18,11 +25,11 @@ CLUSTER = b"c" * 16
 GENESIS = b"g" * 8
 FOUNDING = ClusterSeed(b"", "", ("n1", "n2", "n3"))
 UNFORMED = bytes(8)
-LETTER = PreVoted(1, 2, True)
+LETTER = PreVoteResponse(1, 2, True)
 
 
 def peer_filter_of(desk: RaftHarness) -> PeerFilter:
-    book = AddressBook("n1", 11, desk.raft.config, Roster(()), no_serial)
+    book = AddressBook("n1", 11, desk.raft.config, PeerList(()), no_serial)
     return PeerFilter(
         desk.raft, book, ClusterIdentity(FOUNDING, ClusterLimits(), CLUSTER, GENESIS, "/data/n1")
     )
@@ -45,7 +52,7 @@ def configure(desk: RaftHarness, config: Configuration) -> None:
 def answers(desk: RaftHarness) -> list[Any]:
     out = desk.raft.out
     desk.raft.out = []
-    return [letter for to, letter in out if isinstance(to, Peer)]
+    return [msg for to, msg in out if isinstance(to, Peer)]
 
 
 def test_a_disk_that_the_new_configuration_does_not_name_is_refused() -> None:

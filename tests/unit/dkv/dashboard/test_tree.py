@@ -63,7 +63,7 @@ def test_the_pages_have_each_key_and_folder_once_and_in_order(cluster: MemoryClu
 
 
 def test_the_keys_in_a_folder_are_skipped(cluster: MemoryCluster) -> None:
-    fill(cluster, (f"{folder}/{i}" for folder in "abc" for i in range(500)))
+    fill(cluster, (f"{directory}/{i}" for directory in "abc" for i in range(500)))
 
     class Counting:
         def __init__(self, kv: AsyncClient) -> None:

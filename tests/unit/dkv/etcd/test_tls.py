@@ -13,7 +13,7 @@ pytest.importorskip("cryptography", reason="cryptography is not installed")
 from dkv.etcd.tls import ServerTls
 from dkv.security.errors import CertificateError
 from tests.support.x509_authority import OtherAuthority
-from tests.unit.cli.certs.test_command import Folder
+from tests.unit.cli.certs.test_command import CertificateDirectory
 
 Pair = tuple[Path, Path]
 
@@ -39,7 +39,7 @@ def name_in(certificate: Any) -> str:
 
 
 def test_of_dkvs_own_files_a_node_is_no_user_and_a_user_is_no_node(tmp_path: Path) -> None:
-    Folder(tmp_path).make("cluster", "n1", "--etcd")
+    CertificateDirectory(tmp_path).make("cluster", "n1", "--etcd")
     ca = tmp_path / "etcd-ca.crt"
     node, user = ((tmp_path / f"{x}.etcd.crt", tmp_path / f"{x}.etcd.key") for x in ("n1", "admin"))
     tls = ServerTls(*node, ca)

@@ -8,7 +8,7 @@ from dkv.client import Do
 from dkv.etcd.errors import UNAVAILABLE, EtcdError
 from dkv.kv.revision_gaps import Gap, RevisionGaps
 from dkv.testing import MemoryCluster
-from tests.unit.dkv.etcd.watching import PATIENCE_S, Port, told, until, with_port
+from tests.unit.dkv.etcd.watching import WAIT_TIMEOUT_S, Port, told, until, with_port
 
 DENIED = "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
 ALL = {"range_end": b"\0"}
@@ -291,7 +291,7 @@ async def test_a_poll_that_names_a_version_of_the_rights_hears_of_another(port: 
     while not await port.polls():
         pass
     await port.kv.ask("access_grant", name="app", prefix=b"a/")
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(WAIT_TIMEOUT_S):
         late = await kv.ask("watch", revision=2, wait_ms=60_000, access=known)
         assert (await poll)[4] == late[4] == (await kv.access()).version != known
 

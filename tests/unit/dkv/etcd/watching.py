@@ -16,7 +16,7 @@ from dkv.etcd.watch import watch
 from dkv.ids import Address
 from dkv.testing import MemoryCluster
 
-PATIENCE_S = 20  # only a test that fails waits so long
+WAIT_TIMEOUT_S = 20  # only a test that fails waits so long
 
 
 class CountingCall(Call):
@@ -57,7 +57,7 @@ class Stream:
 
     async def read(self) -> Message:
         """Return the next message, with the revision in place of its header."""
-        message = await self.read_within(PATIENCE_S)
+        message = await self.read_within(WAIT_TIMEOUT_S)
         assert message is not None, "no message has come"
         return message
 
@@ -131,7 +131,7 @@ def with_port(test: Callable[[Port], Awaitable[None]]) -> Callable[[], None]:
 
 
 async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(WAIT_TIMEOUT_S):
         while not condition():
             await asyncio.sleep(0.001)
 

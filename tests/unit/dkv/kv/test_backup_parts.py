@@ -22,9 +22,9 @@ CLUSTER = b"c" * 16
 class SqliteReplica(Replica):
     """A replica whose versions are in SQLite, in chunks of another size than in memory."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         super().__init__()
-        self.state = State(SqliteStateStore(folder / "state.db", 1), ClusterLimits())
+        self.state = State(SqliteStateStore(directory / "state.db", 1), ClusterLimits())
 
 
 def fill(replica: Replica, first: int, last: int, size: int = 40) -> None:

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dkv.errors import Code, ExitCode, Fault
+from dkv.errors import Code, ExitCode, FatalError
 from dkv.kv.apply import Applier
 from dkv.limits import ClusterLimits
 from dkv.messages.entries import Entry, Kind, pack_agreed
@@ -106,7 +106,7 @@ def test_the_clusters_limits_are_checked_again_when_applying() -> None:
 
 def test_an_unknown_kind_of_entry_stops_the_node() -> None:
     replica = Replica()
-    with pytest.raises(Fault, match="newer version") as caught:
+    with pytest.raises(FatalError, match="newer version") as caught:
         replica.enter(max(Kind) + 1)
     assert caught.value.exit_code is ExitCode.NEWER_NEEDED
     assert replica.state.applied == 0
@@ -174,7 +174,7 @@ def test_a_replica_that_differs_from_the_majority_stops_for_good() -> None:
     assert note == (3, replica.state.state_hash)
     replica.enter(Kind.AGREED, pack_agreed(*note))
     replica.enter(Kind.AGREED, pack_agreed(99, 1))  # an index that it does not remember
-    with pytest.raises(Fault) as caught:
+    with pytest.raises(FatalError) as caught:
         replica.enter(Kind.AGREED, pack_agreed(3, replica.state.state_hash + 1))
     assert caught.value.exit_code is ExitCode.DIVERGED
     assert replica.restart().state.meta().diverged
@@ -203,7 +203,7 @@ def test_sessions_are_accepted_as_they_were_committed() -> None:
 def test_a_hidden_session_is_a_storage_fault() -> None:
     replica, _earlier = with_sessions()
     del replica.disk.sessions[2]
-    with pytest.raises(Fault, match="the checksum of its sessions"):
+    with pytest.raises(FatalError, match="the checksum of its sessions"):
         replica.restart()
 
 
@@ -212,5 +212,5 @@ def test_a_session_of_an_earlier_commit_is_a_storage_fault() -> None:
     replica, earlier = with_sessions()
     assert replica.disk.sessions != earlier
     replica.disk.sessions = earlier
-    with pytest.raises(Fault, match="the checksum of its sessions"):
+    with pytest.raises(FatalError, match="the checksum of its sessions"):
         replica.restart()

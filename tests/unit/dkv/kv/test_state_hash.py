@@ -7,7 +7,7 @@ import pytest
 from dkv.errors import Code
 from dkv.kv.state import STATE_HASHES_MAX
 from dkv_cli.check.hash_command import _end, _judged
-from dkv_cli.exit_codes import Ended, Exit
+from dkv_cli.exit_codes import CommandError, Exit
 from tests.support.replica import Answer, Replica
 
 
@@ -97,6 +97,6 @@ def test_the_majority_decides_which_replica_differs(
 def test_the_exit_code_of_a_comparison_names_the_problem(
     hashes: tuple[str | None, ...], code: Exit, words: str
 ) -> None:
-    with pytest.raises(Ended, match=words) as ended:
+    with pytest.raises(CommandError, match=words) as ended:
         _end(_judged(rows(*hashes)))
     assert ended.value.exit_code == code

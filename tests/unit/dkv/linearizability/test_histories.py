@@ -15,17 +15,17 @@ from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit
 from tests.support.registers import KINDS, MUTATIONS, record, spoil
 
-FOLDER = Path(__file__).resolve().with_name("histories")
-VERDICTS = {path.name: path.stem.endswith("-ok") for path in FOLDER.glob("*.jsonl")}
+DIRECTORY = Path(__file__).resolve().with_name("histories")
+VERDICTS = {path.name: path.stem.endswith("-ok") for path in DIRECTORY.glob("*.jsonl")}
 GOOD = 1_000
 WRONG = 1_000
 
 
 @pytest.mark.parametrize("name", sorted(VERDICTS))
 def test_recorded_histories_get_their_known_verdict(name: str) -> None:
-    result = CliRunner().invoke(cli, ("check", "history", str(FOLDER / name)))
+    result = CliRunner().invoke(cli, ("check", "history", str(DIRECTORY / name)))
     verdict = "linearizable" if VERDICTS[name] else "NOT linearizable"
-    assert result.stdout.splitlines()[0] == f"{FOLDER / name}: {verdict}"
+    assert result.stdout.splitlines()[0] == f"{DIRECTORY / name}: {verdict}"
     assert result.exit_code == (Exit.DONE if VERDICTS[name] else Exit.UNHEALTHY)
 
 

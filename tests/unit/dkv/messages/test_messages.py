@@ -11,13 +11,20 @@ from hypothesis import strategies as st
 
 from dkv.ids import CLUSTER_ID_BYTES
 from dkv.limits import INT_MAX
-from dkv.messages.codec import ARRAY_ITEMS_MAX, FRAME_LETTERS_MAX, TAGS, Garbled, seal, unseal
+from dkv.messages.codec import ARRAY_ITEMS_MAX, FRAME_MESSAGES_MAX, TAGS, DecodeError, seal, unseal
 from dkv.messages.entries import CHECKSUM_BYTES
-from dkv.messages.messages import CATALOGUE, LETTER_VERSION, Append, Envelope, Propose, Voted
+from dkv.messages.messages import (
+    CATALOGUE,
+    PEER_PROTOCOL_VERSION,
+    AppendEntries,
+    Envelope,
+    Propose,
+    VoteResponse,
+)
 
-SEALED: list[Any] = sorted(CATALOGUE.values(), key=lambda letter: TAGS[letter])
+SEALED: list[Any] = sorted(CATALOGUE.values(), key=lambda msg: TAGS[msg])
 ENVELOPE = Envelope(bytes(CLUSTER_ID_BYTES), bytes(CHECKSUM_BYTES), "n1", 7, 8, 0, 0, bytes(8))
-VOTE = Voted(3, True)
+VOTE = VoteResponse(3, True)
 
 
 def values(hint: Any) -> st.SearchStrategy[Any]:
@@ -44,10 +51,10 @@ def test_every_letter_between_nodes_has_its_own_tag() -> None:
     assert len(TAGS) == len(CATALOGUE)
 
 
-@pytest.mark.parametrize("letter", SEALED, ids=lambda letter: letter.__name__)
-def test_a_letter_is_unchanged_between_nodes(letter: type) -> None:
+@pytest.mark.parametrize("msg", SEALED, ids=lambda msg: msg.__name__)
+def test_a_letter_is_unchanged_between_nodes(msg: type) -> None:
     @settings(max_examples=25)
-    @given(values(letter))
+    @given(values(msg))
     def check(sent: Any) -> None:
         envelope, received = unseal(seal(ENVELOPE, [sent, VOTE]))
         assert envelope == ENVELOPE
@@ -56,59 +63,59 @@ def test_a_letter_is_unchanged_between_nodes(letter: type) -> None:
     check()
 
 
-@pytest.mark.parametrize("letter", SEALED, ids=lambda letter: letter.__name__)
-def test_a_field_of_another_type_is_refused(letter: type) -> None:
+@pytest.mark.parametrize("msg", SEALED, ids=lambda msg: msg.__name__)
+def test_a_field_of_another_type_is_refused(msg: type) -> None:
     wrong: tuple[Any, ...] = (None, -1, 1.0, 2**63, {}, ("x", 0.5))
 
     @settings(max_examples=25)
-    @given(values(letter), st.data())
+    @given(values(msg), st.data())
     def check(sent: Any, data: st.DataObject) -> None:
         if not sent:
             return
         place = data.draw(st.integers(0, len(sent) - 1))
         fields = list(sent)
         fields[place] = data.draw(st.sampled_from(wrong))
-        with pytest.raises(Garbled):
-            unseal(msgpack.packb((LETTER_VERSION, ENVELOPE, [(TAGS[letter], *fields)])))
+        with pytest.raises(DecodeError):
+            unseal(msgpack.packb((PEER_PROTOCOL_VERSION, ENVELOPE, [(TAGS[msg], *fields)])))
 
     check()
 
 
 @pytest.mark.parametrize("tag", [0, 22, 200, 255])
 def test_an_unknown_tag_is_refused(tag: int) -> None:
-    with pytest.raises(Garbled):
-        unseal(msgpack.packb((LETTER_VERSION, ENVELOPE, [(tag,)])))
+    with pytest.raises(DecodeError):
+        unseal(msgpack.packb((PEER_PROTOCOL_VERSION, ENVELOPE, [(tag,)])))
 
 
 @pytest.mark.parametrize("more", [(), (1,), (1, 2), (1, 2, 3)])
 def test_a_letter_without_a_required_field_is_refused(more: tuple[int, ...]) -> None:
-    with pytest.raises(Garbled):
-        unseal(msgpack.packb((LETTER_VERSION, ENVELOPE, [(TAGS[Voted], *more)])))
+    with pytest.raises(DecodeError):
+        unseal(msgpack.packb((PEER_PROTOCOL_VERSION, ENVELOPE, [(TAGS[VoteResponse], *more)])))
 
 
-@pytest.mark.parametrize("letter", SEALED, ids=lambda letter: letter.__name__)
-def test_fields_that_a_newer_version_adds_are_ignored(letter: type) -> None:
+@pytest.mark.parametrize("msg", SEALED, ids=lambda msg: msg.__name__)
+def test_fields_that_a_newer_version_adds_are_ignored(msg: type) -> None:
     @settings(max_examples=25)
-    @given(values(letter), st.sampled_from([(7,), ("x", None, 0.5), ((1, (b"y",)),)]))
+    @given(values(msg), st.sampled_from([(7,), ("x", None, 0.5), ((1, (b"y",)),)]))
     def check(sent: Any, added: tuple[Any, ...]) -> None:
-        body = [(TAGS[letter], *sent, *added), (TAGS[Voted], *VOTE)]
-        _envelope, received = unseal(msgpack.packb((LETTER_VERSION, ENVELOPE, body)))
+        body = [(TAGS[msg], *sent, *added), (TAGS[VoteResponse], *VOTE)]
+        _envelope, received = unseal(msgpack.packb((PEER_PROTOCOL_VERSION, ENVELOPE, body)))
         assert repr(received) == repr([sent, VOTE])
 
     check()
 
 
 @pytest.mark.parametrize(
-    "letter", [x for x in SEALED if x._field_defaults], ids=lambda letter: letter.__name__
+    "msg", [x for x in SEALED if x._field_defaults], ids=lambda msg: msg.__name__
 )
-def test_fields_that_an_older_version_does_not_send_have_their_default(letter: Any) -> None:
+def test_fields_that_an_older_version_does_not_send_have_their_default(msg: Any) -> None:
     @settings(max_examples=25)
-    @given(values(letter))
+    @given(values(msg))
     def check(sent: Any) -> None:
-        older = sent[: -len(letter._field_defaults)]
-        body = [(TAGS[letter], *older)]
-        _envelope, received = unseal(msgpack.packb((LETTER_VERSION, ENVELOPE, body)))
-        assert repr(received) == repr([letter(*older)])
+        older = sent[: -len(msg._field_defaults)]
+        body = [(TAGS[msg], *older)]
+        _envelope, received = unseal(msgpack.packb((PEER_PROTOCOL_VERSION, ENVELOPE, body)))
+        assert repr(received) == repr([msg(*older)])
 
     check()
 
@@ -130,33 +137,33 @@ def test_fields_that_an_older_version_does_not_send_have_their_default(letter: A
     ],
 )
 def test_an_envelope_without_a_valid_sender_is_refused(field: str, value: Any) -> None:
-    with pytest.raises(Garbled):
+    with pytest.raises(DecodeError):
         unseal(seal(ENVELOPE._replace(**{field: value}), [VOTE]))
 
 
 def frame_of(*letters: bytes) -> bytes:
     """A frame with these packed letters."""
-    start: bytes = msgpack.packb((LETTER_VERSION, ENVELOPE, [None] * len(letters)))
+    start: bytes = msgpack.packb((PEER_PROTOCOL_VERSION, ENVELOPE, [None] * len(letters)))
     return start[: -len(letters)] + b"".join(letters)
 
 
-VOTED = msgpack.packb((TAGS[Voted], *VOTE))
+VOTED = msgpack.packb((TAGS[VoteResponse], *VOTE))
 VOTED_AND = b"\x94" + VOTED[1:]  # an unknown field follows
 PROPOSE = msgpack.packb((TAGS[Propose], 1, 1, 1, True, None))[:-1]  # the requests follow
 HUGE = b"\xff\xff\xff\xff"
 
 
 def test_a_frame_may_reach_the_limits() -> None:
-    assert len(unseal(frame_of(*[VOTED] * FRAME_LETTERS_MAX))[1]) == FRAME_LETTERS_MAX
+    assert len(unseal(frame_of(*[VOTED] * FRAME_MESSAGES_MAX))[1]) == FRAME_MESSAGES_MAX
     assert unseal(frame_of(PROPOSE + msgpack.packb([b""] * ARRAY_ITEMS_MAX)))
 
 
 HOSTILE = {
-    "bool for int": frame_of(msgpack.packb((TAGS[Voted], True, True))),
-    "int for bool": frame_of(msgpack.packb((TAGS[Voted], 1, 1))),
+    "bool for int": frame_of(msgpack.packb((TAGS[VoteResponse], True, True))),
+    "int for bool": frame_of(msgpack.packb((TAGS[VoteResponse], 1, 1))),
     "str for bytes": frame_of(PROPOSE + msgpack.packb(["AAAA"])),
     "bytes after the end": frame_of(VOTED) + b"\x00",
-    "many letters": frame_of(*[VOTED] * (FRAME_LETTERS_MAX + 1)),
+    "many letters": frame_of(*[VOTED] * (FRAME_MESSAGES_MAX + 1)),
     "long array": frame_of(PROPOSE + msgpack.packb([b""] * (ARRAY_ITEMS_MAX + 1))),
     "claims items": frame_of(PROPOSE + b"\xdd" + HUGE),
     "claims bytes": frame_of(PROPOSE + b"\x91\xc6" + HUGE),
@@ -172,7 +179,7 @@ HOSTILE = {
 def test_a_hostile_frame_is_refused_with_little_memory(name: str) -> None:
     tracemalloc.start()
     try:
-        with pytest.raises(Garbled):
+        with pytest.raises(DecodeError):
             unseal(HOSTILE[name])
         assert tracemalloc.get_traced_memory()[1] < 2**20
     finally:
@@ -180,20 +187,20 @@ def test_a_hostile_frame_is_refused_with_little_memory(name: str) -> None:
 
 
 def test_a_frame_of_another_letter_version_is_refused() -> None:
-    with pytest.raises(Garbled):
-        unseal(msgpack.packb((LETTER_VERSION + 1, ENVELOPE, [])))
+    with pytest.raises(DecodeError):
+        unseal(msgpack.packb((PEER_PROTOCOL_VERSION + 1, ENVELOPE, [])))
 
 
 @given(st.data())
 def test_a_garbled_frame_is_refused_or_is_another_frame(data: st.DataObject) -> None:
-    """After any cut, insertion or flip: `Garbled`, or letters with valid fields."""
-    append = Append(3, 4, 2, bytes(8), ((3, 4, 5, 6, b"payload"),), 4, 0, 0)
+    """After any cut, insertion or flip: `DecodeError`, or letters with valid fields."""
+    append = AppendEntries(3, 4, 2, bytes(8), ((3, 4, 5, 6, b"payload"),), 4, 0, 0)
     frame = bytearray(seal(ENVELOPE, [append, VOTE]))
     place = data.draw(st.integers(0, len(frame) - 1))
     frame[place : place + data.draw(st.integers(0, 3))] = data.draw(st.binary(max_size=3))
     try:
         _envelope, letters = unseal(bytes(frame))
-    except Garbled:
+    except DecodeError:
         return
-    for letter in letters:
-        assert unseal(seal(ENVELOPE, [letter]))[1] == [letter]
+    for msg in letters:
+        assert unseal(seal(ENVELOPE, [msg]))[1] == [msg]

@@ -13,7 +13,7 @@ from dkv.protocol.checking import Checker
 from dkv.protocol.operations import (
     TABLE,
     Argument,
-    Malformed,
+    InvalidRequestError,
     arguments_of,
     end_of_prefix,
     operation,
@@ -28,7 +28,7 @@ def refusal(*op: Any, checker: Checker = CHECKER) -> Code | None:
     """The code with which this operation is refused, or None."""
     try:
         assert checker.check(op) is TABLE[op[0]]
-    except Malformed as error:
+    except InvalidRequestError as error:
         return error.code
     return None
 
@@ -80,7 +80,7 @@ def test_an_argument_of_another_type_is_refused_by_name(op: str) -> None:
         for value in (*good.values(), 1.0, (), {}):
             if type(value) is not argument.type:
                 wrong = (op, *sound[:place], value, *sound[place + 1 :])
-                with pytest.raises(Malformed, match=f"`{argument.name}` must be"):
+                with pytest.raises(InvalidRequestError, match=f"`{argument.name}` must be"):
                     CHECKER.check(wrong)
 
 
@@ -107,7 +107,7 @@ def test_operations_and_arguments_of_a_later_level_do_not_exist_before(
     old = Checker(LIMITS, 1)
     new = Checker(LIMITS, 2)
     for op in (("put", b"k", b"v", None, 7), ("renew", 7)):
-        with pytest.raises(Malformed) as refused:
+        with pytest.raises(InvalidRequestError) as refused:
             old.check(op)
         assert refused.value.code is Code.UNSUPPORTED
         assert new.check(op).name == op[0]
@@ -132,7 +132,7 @@ def test_the_fast_check_accepts_exactly_what_the_slow_one_does(op: str, given_: 
     is_sound = known is not None and known[1]((op, *given_))
     try:
         CHECKER._judge((op, *given_))
-    except Malformed:
+    except InvalidRequestError:
         assert not is_sound
     else:
         assert is_sound
@@ -146,7 +146,7 @@ def test_a_prefix_ends_at_the_first_key_after_it(prefix: bytes, key: bytes) -> N
 
 @pytest.mark.parametrize("op", [None, 7, "put", b"put", [], (), {}, (7,), (None, b"k"), ["get"]])
 def test_an_operation_is_an_array_that_begins_with_a_name(op: Any) -> None:
-    with pytest.raises(Malformed) as refused:
+    with pytest.raises(InvalidRequestError) as refused:
         CHECKER.check(op)
     assert refused.value.code is Code.BAD_REQUEST
 

@@ -12,15 +12,15 @@ from dkv.errors import Code
 from dkv.kv.answer import pack_answer
 from dkv.limits import INT_MAX, MIB, OPERATIONS_PER_MESSAGE_MAX, REQUEST_TTL_MS_MAX
 from dkv.protocol.frames import (
-    Message,
     Reply,
+    RequestMessage,
     Unanswerable,
     pack_message,
     read_id,
     read_message,
     read_replies,
 )
-from dkv.protocol.operations import Malformed
+from dkv.protocol.operations import InvalidRequestError
 from dkv_actors.gateway import replies
 from dkv_actors.gateway.pending import ReplyAddress
 
@@ -35,7 +35,10 @@ def test_a_message_is_read_as_it_was_packed(
     number: int, session: int, first: int, lowest: int, ttl_ms: int
 ) -> None:
     frame = pack_message(number, (OP,), session, first, lowest, ttl_ms)
-    assert read_message(frame) == (number, Message(number, session, first, lowest, ttl_ms, (OP,)))
+    assert read_message(frame) == (
+        number,
+        RequestMessage(number, session, first, lowest, ttl_ms, (OP,)),
+    )
     assert read_id(frame) == number
 
 
@@ -70,7 +73,7 @@ def test_a_frame_without_a_readable_id_gets_no_answer(frame: bytes) -> None:
 def test_a_frame_that_begins_like_a_message_is_refused_under_its_id(frame: bytes) -> None:
     number, found = read_message(frame)
     assert number == 7
-    assert isinstance(found, Malformed)
+    assert isinstance(found, InvalidRequestError)
     assert found.code is Code.BAD_REQUEST
 
 
@@ -79,14 +82,14 @@ def test_a_frame_that_begins_like_a_message_is_refused_under_its_id(frame: bytes
 def test_a_message_with_a_wrong_field_is_refused_under_its_id(place: int, wrong: Any) -> None:
     number, found = read_message(msgpack.packb([*SOUND[:place], wrong, *SOUND[place + 1 :]]))
     assert number == 7
-    assert isinstance(found, Malformed)
+    assert isinstance(found, InvalidRequestError)
     assert found.code is Code.BAD_REQUEST
 
 
 @pytest.mark.parametrize("count", [*range(2, 7), 8])
 def test_a_message_has_seven_elements(count: int) -> None:
     _number, found = read_message(msgpack.packb([*SOUND, 9][:count]))
-    assert isinstance(found, Malformed)
+    assert isinstance(found, InvalidRequestError)
 
 
 @pytest.mark.parametrize("item", [b"\x90", b"\x91\x90", b"\x91\xc0", b"\x92\xc0\xc0"])
@@ -96,7 +99,7 @@ def test_megabytes_of_small_arrays_are_refused_without_memory(item: bytes) -> No
     tracemalloc.start()
     try:
         number, found = read_message(frame)
-        assert (number, type(found)) == (7, Malformed)
+        assert (number, type(found)) == (7, InvalidRequestError)
         assert tracemalloc.get_traced_memory()[1] < MIB
     finally:
         tracemalloc.stop()

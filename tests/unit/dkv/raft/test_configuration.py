@@ -8,7 +8,7 @@ from dkv.raft.configuration import (
     ConfigurationHistory,
     MemberRecord,
     after,
-    founders,
+    initial_members,
     pack_change,
     pack_members,
 )
@@ -16,7 +16,7 @@ from dkv.raft.configuration import (
 DISKS = {"n1": 11, "n2": 12, "n3": 13}
 FORMED = follow(NO_CHECKSUM, (2, 1, Kind.FORMED, 0, 0, pack_members(DISKS.items())))
 OPENED = follow(FORMED.checksum, (3, 1, Kind.OPENED, 0, 0, b""))
-UNFORMED = founders(("n3", "n1", "n2"))
+UNFORMED = initial_members(("n3", "n1", "n2"))
 RECORDS = tuple(MemberRecord(name, disk) for name, disk in DISKS.items())
 LEARNER = MemberRecord(
     "n4", 14, voting=False, promote=True, peer="h:1", client="h:2", key=b"k", since=5

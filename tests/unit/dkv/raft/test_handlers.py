@@ -16,10 +16,10 @@ from dkv.messages.messages import (
     Hello,
     Installed,
     NextExpiry,
+    Persisted,
     Propose,
     ReadIndex,
     Removed,
-    Saved,
     StallChanged,
 )
 from dkv.raft.handlers import HANDLERS, ROLES, TERMED
@@ -30,7 +30,7 @@ READ_BY_THE_FILTER = {Hello, ClusterMismatched, DiskReplaced, Removed}  # the pe
 OF_THIS_NODE = {
     Propose,
     ReadIndex,
-    Saved,
+    Persisted,
     Fetched,
     Position,
     DiskSpaceChanged,
@@ -44,7 +44,7 @@ OF_OTHERS = frozenset(CATALOGUE.values()) - READ_BY_THE_FILTER - READ_BY_THE_ACT
 ELSEWHERE = {  # other actors or event loops read them
     "CatchUpTo",
     "AwaitChanges",
-    "EndConnections",
+    "CloseConnections",
     "FromClient",
     "LeaderChanged",
     "LeaderHeard",
@@ -56,7 +56,7 @@ ELSEWHERE = {  # other actors or event loops read them
     "ReadChunk",
     "Read",
     "ForgetReads",
-    "ReadAnswered",
+    "ReadResponse",
     "Applied",
     "Probe",
     "CheckDisk",
@@ -69,7 +69,7 @@ ELSEWHERE = {  # other actors or event loops read them
 
 @pytest.mark.parametrize("role", ROLES, ids=lambda role: role.__name__)
 def test_every_role_has_a_handler_for_every_letter_that_raft_can_meet(role: type) -> None:
-    handled = {letter for r, letter in HANDLERS if r is role}
+    handled = {msg for r, msg in HANDLERS if r is role}
     assert handled == OF_THIS_NODE | OF_OTHERS
 
 
@@ -83,8 +83,12 @@ def test_every_letter_of_the_catalogue_has_its_reader() -> None:
 
 
 def test_every_letter_with_its_senders_term_passes_the_check_of_terms() -> None:
-    """PreVote names a term that has not begun, and PreVoted names two. A ReadIndex is served
+    """PreVote names a term that has not begun, and PreVoteResponse names two. A ReadIndex is served
     whatever its term is. Their handlers check terms themselves.
     """
     stating = {x for x in OF_OTHERS if "term" in getattr(x, "_fields", ())}
-    assert {x.__name__ for x in stating - set(TERMED)} == {"PreVote", "PreVoted", "ReadIndex"}
+    assert {x.__name__ for x in stating - set(TERMED)} == {
+        "PreVote",
+        "PreVoteResponse",
+        "ReadIndex",
+    }

@@ -6,7 +6,7 @@ import pytest
 
 from dkv.errors import Code
 from dkv.limits import MEMBERS_MAX, PROMOTE_GAP_ENTRIES
-from dkv.messages.messages import HeartbeatAcked
+from dkv.messages.messages import HeartbeatResponse
 from dkv.raft import member_edits, membership_rules
 from dkv.raft.configuration import REMOVED_MAX, Configuration, MemberRecord
 from dkv.raft.roles import BEATS_KEPT, Leader
@@ -24,7 +24,7 @@ def leading() -> tuple[RaftHarness, Leader]:
 def test_a_full_cluster_invites_nobody() -> None:
     nearly_full = Configuration(tuple(MemberRecord(f"n{n}") for n in range(1, MEMBERS_MAX)))
     full = Configuration(member_edits.invite(nearly_full, MemberRecord("last")).records)
-    with pytest.raises(member_edits.Impossible) as refusal:
+    with pytest.raises(member_edits.MembershipError) as refusal:
         member_edits.invite(full, MemberRecord("more"))
     assert refusal.value.code is Code.MEMBERS_FULL
 
@@ -47,7 +47,7 @@ def test_a_member_is_close_up_to_the_gap() -> None:
 
 def test_a_leader_cuts_a_long_version() -> None:
     harness, lead = leading()
-    harness.take(N2, HeartbeatAcked(harness.raft.term, 1, 0, 2, "9" * 65))
+    harness.take(N2, HeartbeatResponse(harness.raft.term, 1, 0, 2, "9" * 65))
     assert lead.progress["n2"].release == (2, "9" * 64)
 
 
@@ -56,6 +56,6 @@ def test_a_very_old_letter_is_as_old_as_the_oldest_heartbeat_that_the_leader_rem
     heartbeat_us = harness.raft.timing.heartbeat_us
     for _ in range(BEATS_KEPT + 10):
         harness.wait(heartbeat_us)
-        harness.take(N2, HeartbeatAcked(harness.raft.term, lead.round, 0))
+        harness.take(N2, HeartbeatResponse(harness.raft.term, lead.round, 0))
         harness.save()
     assert lead.age_us(harness.raft.now.us, last_heard=0) == (BEATS_KEPT - 1) * heartbeat_us

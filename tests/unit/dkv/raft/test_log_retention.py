@@ -4,7 +4,7 @@ import pytest
 
 from dkv.limits import MIB, RETENTION, LogRetention
 from dkv.messages.address import Local
-from dkv.messages.messages import AdvanceBase, Appended, DiskSpaceChanged, Durable, Heartbeat
+from dkv.messages.messages import AdvanceBase, AppendAccepted, DiskSpaceChanged, Durable, Heartbeat
 from tests.support.raft_harness import N1, N2, RaftHarness, log_of, sealed, to, writes
 
 LONG = RETENTION.tail + RETENTION.step + 1
@@ -16,7 +16,7 @@ def cuts(*, keep_log: bool) -> list[AdvanceBase]:
     desk = RaftHarness(*[1] * LONG, term=1, commit=LONG, retention=retention)
     out = desk.take(N2, Heartbeat(1, 1, LONG, 0, LONG))
     out += desk.take(N1, Durable(LONG))
-    return [letter for letter in to(Local.LOG, out) if isinstance(letter, AdvanceBase)]
+    return [msg for msg in to(Local.LOG, out) if isinstance(msg, AdvanceBase)]
 
 
 def test_entries_that_every_member_has_are_trimmed_except_the_newest() -> None:
@@ -30,7 +30,7 @@ def lagging(retention: LogRetention) -> list[AdvanceBase]:
         desk.raft.log_size.add(entry.index, 1_000_000)
     out = desk.take(N2, Heartbeat(1, 1, LONG, 0, 3))
     out += desk.take(N1, Durable(LONG))
-    return [letter for letter in to(Local.LOG, out) if isinstance(letter, AdvanceBase)]
+    return [msg for msg in to(Local.LOG, out) if isinstance(msg, AdvanceBase)]
 
 
 def test_entries_that_a_member_lacks_are_kept_within_limits() -> None:
@@ -86,5 +86,5 @@ def test_entries_that_left_the_memory_are_acknowledged_with_a_true_checksum(coun
     repeated = desk.append(*[1] * count, prev=4, term=1)
     desk.raft.tail.shed(0, 8)
     ((_leader, answer),) = sealed(desk.take(N2, repeated))
-    assert answer == Appended(1, answer.index, checks[answer.index])
+    assert answer == AppendAccepted(1, answer.index, checks[answer.index])
     assert answer.index >= 4 + count

@@ -3,7 +3,7 @@
 import pytest
 
 from dkv.messages.entries import WINDOW_BYTES
-from dkv.raft.progress import WINDOW_LETTERS, Progress
+from dkv.raft.progress import WINDOW_MESSAGES, Progress
 
 DISK = 7
 
@@ -34,7 +34,7 @@ def test_match_never_falls() -> None:
 
 def test_the_window_closes_by_letters_and_opens_with_acknowledgements() -> None:
     progress = replicating(10)
-    for index in range(11, 11 + WINDOW_LETTERS):
+    for index in range(11, 11 + WINDOW_MESSAGES):
         assert progress.open
         progress.sent(index, 1, 0)
     assert not progress.open

@@ -1,6 +1,12 @@
 """Rollback detection: acknowledged indexes are remembered per member disk, and never fall."""
 
-from dkv.messages.messages import HeartbeatAcked, PreVote, PreVoted, RequestVote, Voted
+from dkv.messages.messages import (
+    HeartbeatResponse,
+    PreVote,
+    PreVoteResponse,
+    RequestVote,
+    VoteResponse,
+)
 from dkv.raft.configuration import Configuration, MemberRecord
 from dkv.raft.rollback_detection import AcknowledgedIndexes
 from tests.support.raft_harness import N2, N3, RaftHarness, sealed, to, writes
@@ -19,10 +25,10 @@ def test_a_candidate_whose_disk_has_lost_entries_gets_no_vote_and_is_told() -> N
     desk = RaftHarness(1)  # its own log is shorter than n2's was
     desk.raft.acknowledged.learn([(N2.disk, 9)], desk.raft.config)
     told = ((N2.disk, 9),)
-    assert to(N2, desk.take(N2, PreVote(5, 8, 1))) == [PreVoted(1, 5, False, told)]
-    assert to(N3, desk.take(N3, PreVote(5, 8, 1))) == [PreVoted(1, 5, True, told)]
-    assert to(N2, desk.take(N2, RequestVote(5, 8, 1))) == [Voted(5, False)]
-    assert sealed(desk.take(N2, RequestVote(5, 9, 1))) == [(N2, Voted(5, True))]
+    assert to(N2, desk.take(N2, PreVote(5, 8, 1))) == [PreVoteResponse(1, 5, False, told)]
+    assert to(N3, desk.take(N3, PreVote(5, 8, 1))) == [PreVoteResponse(1, 5, True, told)]
+    assert to(N2, desk.take(N2, RequestVote(5, 8, 1))) == [VoteResponse(5, False)]
+    assert sealed(desk.take(N2, RequestVote(5, 9, 1))) == [(N2, VoteResponse(5, True))]
 
 
 def test_a_node_that_learns_of_lost_entries_does_not_vote() -> None:
@@ -39,4 +45,4 @@ def test_new_acknowledged_indexes_are_written_to_the_log_once() -> None:
     desk.wait(desk.raft.timing.heartbeat_us)
     out = desk.take(N2, beat)
     assert writes(out) == []
-    assert [type(x) for x in to(N2, out)] == [HeartbeatAcked]
+    assert [type(x) for x in to(N2, out)] == [HeartbeatResponse]

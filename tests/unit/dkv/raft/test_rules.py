@@ -4,36 +4,36 @@ from typing import Any
 
 import pytest
 
-from dkv.errors import Code, ExitCode, Fault
+from dkv.errors import Code, ExitCode, FatalError
 from dkv.limits import MS
 from dkv.messages.address import Instant, Local, Peer
 from dkv.messages.entries import Kind, position_of
 from dkv.messages.messages import (
-    Append,
-    Appended,
+    AppendAccepted,
+    AppendEntries,
+    AppendRejected,
     Apply,
     Commit,
     DeclareDataLost,
     Fetched,
     Heartbeat,
-    HeartbeatAcked,
+    HeartbeatResponse,
     InstallSnapshot,
     LeaderHeard,
-    Mismatched,
+    Persisted,
     PreVote,
-    PreVoted,
+    PreVoteResponse,
     Propose,
-    ReadAt,
     ReadIndex,
+    ReadIndexResponse,
     Refused,
     RequestVote,
-    Saved,
-    Voted,
+    VoteResponse,
 )
 from dkv.raft import handlers
 from dkv.raft.configuration import pack_change
 from dkv.raft.handlers import TERM_MAX
-from dkv.raft.progress import WINDOW_LETTERS
+from dkv.raft.progress import WINDOW_MESSAGES
 from dkv.raft.roles import Candidate, Follower, Leader, PreCandidate
 from dkv.release import THIS
 from tests.support.raft_harness import N1, N2, N3, RaftHarness, log_of, row_of, sealed, to, writes
@@ -44,14 +44,14 @@ def test_a_vote_is_sealed_in_the_write_that_saves_it() -> None:
     desk = RaftHarness(1)
     out = desk.take(N2, RequestVote(5, 2, 1))
     assert to(N2, out) == []
-    assert sealed(out) == [(N2, Voted(5, True))]
+    assert sealed(out) == [(N2, VoteResponse(5, True))]
     assert [(w.term, w.vote) for w in writes(out)] == [(5, N2.disk)]
 
 
 def test_a_new_term_is_saved_even_if_the_vote_is_refused() -> None:
     desk = RaftHarness(1, 2)
     out = desk.take(N2, RequestVote(5, 1, 0))
-    assert to(N2, out) == [Voted(5, False)]
+    assert to(N2, out) == [VoteResponse(5, False)]
     assert [(w.term, w.vote) for w in writes(out)] == [(5, 0)]
 
 
@@ -60,23 +60,23 @@ def test_a_candidacy_and_its_own_vote_are_sealed() -> None:
     desk.wait(2_000 * MS)
     assert isinstance(desk.raft.role, PreCandidate)
     assert desk.raft.term == 1
-    out = desk.take(N2, PreVoted(1, 2, True))
+    out = desk.take(N2, PreVoteResponse(1, 2, True))
     assert isinstance(desk.raft.role, Candidate)
     assert not any(isinstance(x, RequestVote) for _who, x in out)
     assert sealed(out) == [
         (N2, RequestVote(2, 2, 1)),
         (N3, RequestVote(2, 2, 1)),
-        (N1, Voted(2, True)),
+        (N1, VoteResponse(2, True)),
     ]
 
 
 def test_a_candidates_own_vote_counts_only_once_it_is_on_disk() -> None:
     desk = RaftHarness(1)
     desk.wait(2_000 * MS)
-    desk.take(N2, PreVoted(1, 2, True))
-    desk.take(N2, Voted(2, True))
+    desk.take(N2, PreVoteResponse(1, 2, True))
+    desk.take(N2, VoteResponse(2, True))
     assert isinstance(desk.raft.role, Candidate)
-    desk.take(N1, Voted(2, True))
+    desk.take(N1, VoteResponse(2, True))
     assert isinstance(desk.raft.role, Leader)
 
 
@@ -84,13 +84,13 @@ def test_an_acknowledgement_is_sealed_even_of_an_append_without_entries() -> Non
     desk = RaftHarness(1, 1)
     out = desk.take(N2, desk.append(prev=3, term=1))
     assert to(N2, out) == []
-    assert sealed(out) == [(N2, Appended(1, 3, log_of(1, 1)[2].checksum))]
+    assert sealed(out) == [(N2, AppendAccepted(1, 3, log_of(1, 1)[2].checksum))]
 
 
 def test_a_heartbeat_is_answered_without_the_log() -> None:
     desk = RaftHarness(1)
     out = desk.take(N2, Heartbeat(1, 9, 1, 0, 0))
-    assert to(N2, out) == [HeartbeatAcked(1, 9, 0, *THIS)]
+    assert to(N2, out) == [HeartbeatResponse(1, 9, 0, *THIS)]
     assert writes(out) == []
 
 
@@ -99,9 +99,9 @@ def test_a_node_votes_once_per_term() -> None:
     desk = RaftHarness(1)
     desk.take(N2, RequestVote(5, 2, 1))
     out = desk.take(N3, RequestVote(5, 9, 4))
-    assert to(N3, out) == [Voted(5, False)]
+    assert to(N3, out) == [VoteResponse(5, False)]
     assert sealed(desk.take(N2, RequestVote(5, 2, 1))) == [
-        (N2, Voted(5, True))
+        (N2, VoteResponse(5, True))
     ]  # the same answer again
 
 
@@ -122,29 +122,29 @@ def test_a_node_that_hears_a_leader_neither_votes_nor_adopts_the_candidates_term
     desk.take(N2, Heartbeat(1, 1, 1, 0, 0))
     out = desk.take(N3, RequestVote(7, 9, 6))
     assert (out, desk.raft.term) == ([], 1)
-    assert to(N3, desk.take(N3, PreVote(2, 9, 6))) == [PreVoted(1, 2, False)]
+    assert to(N3, desk.take(N3, PreVote(2, 9, 6))) == [PreVoteResponse(1, 2, False)]
 
 
 def test_a_pre_vote_changes_no_term() -> None:
     desk = RaftHarness(1)
     out = desk.take(N2, PreVote(7, 2, 1))
-    assert to(N2, out) == [PreVoted(1, 7, True)]
+    assert to(N2, out) == [PreVoteResponse(1, 7, True)]
     assert (desk.raft.term, desk.raft.vote, writes(out)) == (1, 0, [])
 
 
 def test_a_vote_from_a_foreign_disk_under_a_members_name_does_not_count() -> None:
     desk = RaftHarness(1)
     desk.wait(2_000 * MS)
-    desk.take(Peer("n2", 99, 102), PreVoted(1, 2, True))
+    desk.take(Peer("n2", 99, 102), PreVoteResponse(1, 2, True))
     assert isinstance(desk.raft.role, PreCandidate)
 
 
 def test_before_formed_a_majority_of_votes_is_not_enough() -> None:
     desk = RaftHarness(formed=False)
     desk.wait(2_000 * MS)
-    desk.take(N2, PreVoted(0, 1, True))
+    desk.take(N2, PreVoteResponse(0, 1, True))
     assert isinstance(desk.raft.role, PreCandidate)
-    desk.take(N3, PreVoted(0, 1, True))
+    desk.take(N3, PreVoteResponse(0, 1, True))
     assert isinstance(desk.raft.role, Candidate)
 
 
@@ -175,7 +175,7 @@ def test_an_old_or_short_append_truncates_nothing() -> None:
     out = desk.take(N2, desk.append(1, prev=1, term=1))
     assert desk.raft.tail.last.index == 4
     assert [(w.cut_from, w.entries) for w in writes(out)] == [(0, ())]
-    assert sealed(out) == [(N2, Appended(1, 2, log_of(1)[1].checksum))]
+    assert sealed(out) == [(N2, AppendAccepted(1, 2, log_of(1)[1].checksum))]
 
 
 def test_a_conflicting_entry_replaces_itself_and_what_follows() -> None:
@@ -193,7 +193,7 @@ def test_entries_saved_before_a_truncation_do_not_count_as_saved_after_it() -> N
     assert desk.raft.saved == 3
     desk.take(N3, desk.append(2, prev=2, term=2))
     assert desk.raft.saved == 2
-    desk.take(N1, Saved(1))
+    desk.take(N1, Persisted(1))
     assert desk.raft.saved == 2
     desk.save()
     assert desk.raft.saved == 3
@@ -201,7 +201,7 @@ def test_entries_saved_before_a_truncation_do_not_count_as_saved_after_it() -> N
 
 def test_a_committed_entry_is_never_replaced() -> None:
     desk = RaftHarness(1, 1, commit=3)
-    with pytest.raises(Fault, match="committed here") as caught:
+    with pytest.raises(FatalError, match="committed here") as caught:
         desk.take(N2, desk.append(2, prev=2, term=2))
     assert caught.value.exit_code is ExitCode.DIVERGED
     assert desk.raft.tail.last.index == 3
@@ -210,16 +210,16 @@ def test_a_committed_entry_is_never_replaced() -> None:
 def test_another_checksum_or_content_in_the_same_term_is_divergence() -> None:
     desk = RaftHarness(1, 1)
     wrong = desk.append(prev=2, term=1)._replace(prev_checksum=b"another!")
-    with pytest.raises(Fault, match="another check"):
+    with pytest.raises(FatalError, match="another check"):
         desk.take(N2, wrong)
-    with pytest.raises(Fault, match="other content"):
+    with pytest.raises(FatalError, match="other content"):
         desk.take(N2, desk.append(prev=2, term=1)._replace(entries=(row_of(1, b"other"),)))
 
 
 def test_a_mismatch_is_answered_with_the_last_index_of_no_newer_term() -> None:
     desk = RaftHarness(1, 1, 3, 3)
-    out = desk.take(N2, Append(4, 5, 2, bytes(8), (), 0, 0, 0))
-    assert to(N2, out) == [Mismatched(4, 5, 5, 1, 3)]
+    out = desk.take(N2, AppendEntries(4, 5, 2, bytes(8), (), 0, 0, 0))
+    assert to(N2, out) == [AppendRejected(4, 5, 5, 1, 3)]
     assert sealed(out) == []
 
 
@@ -246,15 +246,15 @@ def test_the_state_machine_gets_committed_and_saved_entries_once() -> None:
 def test_an_append_of_an_older_term_is_refused_with_the_new_term() -> None:
     desk = RaftHarness(1, term=5)
     out = desk.take(N2, desk.append(2, prev=2, term=2))
-    assert to(N2, out) == [Mismatched(5, 2, 2, 0, 0)]
+    assert to(N2, out) == [AppendRejected(5, 2, 2, 0, 0)]
     assert desk.raft.tail.last.index == 2
 
 
 def test_an_absurd_term_is_dropped() -> None:
     desk = RaftHarness(1)
-    for letter in (RequestVote(2**62, 9, 1), Heartbeat(TERM_MAX + 1, 1, 1, 0, 0)):
-        assert desk.take(N2, letter) == []
-    desk.take(N2, PreVoted(2**62, 2, False))
+    for msg in (RequestVote(2**62, 9, 1), Heartbeat(TERM_MAX + 1, 1, 1, 0, 0)):
+        assert desk.take(N2, msg) == []
+    desk.take(N2, PreVoteResponse(2**62, 2, False))
     assert desk.raft.term == 1
     assert desk.counters.get("terms_absurd") == 2
 
@@ -268,8 +268,8 @@ def test_an_incoherent_append_changes_nothing(
 ) -> None:
     desk = RaftHarness(1, 1, term=3)
     check = log_of(1)[1].checksum
-    letter = Append(3, prev_index, prev_term, check, tuple(map(row_of, terms)), 9, 0, 0)
-    assert desk.take(N2, letter) == []
+    msg = AppendEntries(3, prev_index, prev_term, check, tuple(map(row_of, terms)), 9, 0, 0)
+    assert desk.take(N2, msg) == []
     assert (desk.raft.tail.last.index, desk.raft.commit) == (3, 1)
     assert desk.counters.get("appends_incoherent") == 1
 
@@ -286,10 +286,10 @@ def test_an_entry_of_an_earlier_term_is_not_committed_by_counting() -> None:
     """Figure 8: a majority has entry 2, and it may still be replaced."""
     desk = RaftHarness(1)
     desk.lead()
-    desk.take(N2, Appended(2, 2, log_of(1)[1].checksum))
+    desk.take(N2, AppendAccepted(2, 2, log_of(1)[1].checksum))
     assert desk.raft.commit == 1
     last = desk.raft.tail.last
-    desk.take(N2, Appended(2, 3, last.checksum))
+    desk.take(N2, AppendAccepted(2, 3, last.checksum))
     desk.save()
     assert desk.raft.commit == 3
 
@@ -298,16 +298,18 @@ def test_a_leader_counts_its_own_log_only_once_it_is_saved() -> None:
     desk = RaftHarness(1)
     desk.lead()
     last = desk.raft.tail.last
-    desk.take(N2, Appended(2, 3, last.checksum))
+    desk.take(N2, AppendAccepted(2, 3, last.checksum))
     assert desk.raft.commit == 1
-    desk.take(N3, Appended(2, 3, last.checksum))  # two others are a majority without the leader
+    desk.take(
+        N3, AppendAccepted(2, 3, last.checksum)
+    )  # two others are a majority without the leader
     assert desk.raft.commit == 3
 
 
 def test_an_acknowledgement_of_an_older_term_is_ignored() -> None:
     desk = RaftHarness(1)
     desk.lead()
-    desk.take(N2, Appended(1, 2, log_of(1)[1].checksum))
+    desk.take(N2, AppendAccepted(1, 2, log_of(1)[1].checksum))
     assert isinstance(desk.raft.role, Leader)
     assert desk.raft.role.progress["n2"].match == 0
     assert desk.counters.get("letters_of_older_terms") == 1
@@ -316,7 +318,7 @@ def test_an_acknowledgement_of_an_older_term_is_ignored() -> None:
 def test_an_acknowledgement_with_another_checksum_does_not_count() -> None:
     desk = RaftHarness(1)
     desk.lead()
-    desk.take(N2, Appended(2, 3, b"another!"))
+    desk.take(N2, AppendAccepted(2, 3, b"another!"))
     assert desk.raft.role.progress["n2"].match == 0  # type: ignore[union-attr]
     assert desk.counters.get("acknowledgements_diverged") == 1
 
@@ -324,7 +326,7 @@ def test_an_acknowledgement_with_another_checksum_does_not_count() -> None:
 def test_an_acknowledgement_of_another_disk_does_not_count() -> None:
     desk = RaftHarness(1)
     desk.lead()
-    desk.take(Peer("n2", 99, 5), Appended(2, 3, desk.raft.tail.last.checksum))
+    desk.take(Peer("n2", 99, 5), AppendAccepted(2, 3, desk.raft.tail.last.checksum))
     assert desk.raft.role.progress["n2"].match == 0  # type: ignore[union-attr]
 
 
@@ -336,9 +338,9 @@ def test_a_leaders_log_does_not_count_for_the_disk_that_replaces_it() -> None:
     change = (1, Kind.MEMBERS, 0, 0, pack_change((new, *others), (old,)))
     desk.take(N2, desk.append(prev=2, term=1)._replace(entries=(change,)))
     desk.wait(2_000 * MS)
-    for letter in (PreVoted(1, 2, True), Voted(2, True)):
+    for msg in (PreVoteResponse(1, 2, True), VoteResponse(2, True)):
         for peer in (N2, N3):
-            desk.take(peer, letter)
+            desk.take(peer, msg)
     assert not to(Peer("n1", 99, 0), desk.save() + desk.wait(100 * MS))
     acknowledge_last(desk, N2, N3)
     assert (desk.raft.commit, desk.raft.config.voters) == (4, ("n2", "n3"))
@@ -347,8 +349,8 @@ def test_a_leaders_log_does_not_count_for_the_disk_that_replaces_it() -> None:
 def test_a_rejection_at_or_below_match_is_stale() -> None:
     desk = RaftHarness(1)
     desk.lead()
-    desk.take(N2, Appended(2, 3, desk.raft.tail.last.checksum))
-    desk.take(N2, Mismatched(2, 3, 1, 0, 1))
+    desk.take(N2, AppendAccepted(2, 3, desk.raft.tail.last.checksum))
+    desk.take(N2, AppendRejected(2, 3, 1, 0, 1))
     progress = desk.raft.role.progress["n2"]  # type: ignore[union-attr]
     assert (progress.match, progress.next, progress.probing) == (3, 4, False)
 
@@ -357,23 +359,25 @@ def test_a_read_waits_for_an_entry_of_the_leaders_own_term() -> None:
     desk = RaftHarness(1)
     desk.lead()
     desk.take(N1, ReadIndex(1))
-    assert not to(Local.GATEWAY, desk.take(N2, HeartbeatAcked(2, 2, 0)))
+    assert not to(Local.GATEWAY, desk.take(N2, HeartbeatResponse(2, 2, 0)))
     desk.save()
-    out = desk.take(N2, Appended(2, 3, desk.raft.tail.last.checksum))
-    assert ReadAt(1, 3) in to(Local.GATEWAY, out)
+    out = desk.take(N2, AppendAccepted(2, 3, desk.raft.tail.last.checksum))
+    assert ReadIndexResponse(1, 3) in to(Local.GATEWAY, out)
 
 
 def test_rounds_overlap_and_each_confirms_only_the_reads_before_it() -> None:
     desk = a_leader_of_three()
     (first,), (second,) = (to(N2, desk.take(N1, ReadIndex(batch))) for batch in (1, 2))
     for batch, heartbeat in enumerate((first, second), 1):
-        out = desk.take(N2, HeartbeatAcked(desk.raft.term, heartbeat.round, 0))
-        assert to(Local.GATEWAY, out) == [ReadAt(batch, desk.raft.commit)]
+        out = desk.take(N2, HeartbeatResponse(desk.raft.term, heartbeat.round, 0))
+        assert to(Local.GATEWAY, out) == [ReadIndexResponse(batch, desk.raft.commit)]
 
 
 def test_a_relayed_read_needs_a_round_only_if_it_does_not_name_the_term() -> None:
     desk = a_leader_of_three()
-    assert desk.take(N3, ReadIndex(1, desk.raft.term)) == [(N3, ReadAt(1, desk.raft.commit))]
+    assert desk.take(N3, ReadIndex(1, desk.raft.term)) == [
+        (N3, ReadIndexResponse(1, desk.raft.commit))
+    ]
     assert [type(x) for x in to(N3, desk.take(N3, ReadIndex(2)))] == [Heartbeat]
 
 
@@ -392,7 +396,7 @@ def test_a_leader_whose_disk_stalls_gives_up_its_role() -> None:
     for _ in range(4):
         desk.wait(900 * MS)
         round_ = desk.raft.role.round if isinstance(desk.raft.role, Leader) else 0
-        desk.take(N2, HeartbeatAcked(2, round_, 0))
+        desk.take(N2, HeartbeatResponse(2, round_, 0))
     assert isinstance(desk.raft.role, Follower)
 
 
@@ -412,7 +416,7 @@ def a_leader_of_three() -> RaftHarness:
     desk.lead()
     last = desk.raft.tail.last
     for peer in (N1, N2, N3):
-        desk.take(peer, Appended(desk.raft.term, last.index, last.checksum))
+        desk.take(peer, AppendAccepted(desk.raft.term, last.index, last.checksum))
     desk.save()
     desk.wait(100 * MS)
     assert desk.raft.commit == last.index
@@ -421,7 +425,7 @@ def a_leader_of_three() -> RaftHarness:
 
 def acknowledge_last(desk: RaftHarness, *peers: Peer) -> list[tuple[Any, Any]]:
     last = desk.raft.tail.last
-    acknowledgement = Appended(desk.raft.term, last.index, last.checksum)
+    acknowledgement = AppendAccepted(desk.raft.term, last.index, last.checksum)
     for peer in peers[:-1]:
         handlers.receive(desk.raft, peer, acknowledgement)
     return desk.take(peers[-1], acknowledgement)
@@ -463,7 +467,7 @@ def test_an_append_made_before_the_commit_does_not_replace_its_announcement() ->
     lead.progress["n3"].fetching = entry.index
     handlers.receive(raft, N1, Fetched(entry.index, (entry,)))
     out = acknowledge_last(desk, N1, N2)
-    appends = [x for x in to(N3, out) if isinstance(x, Append)]
+    appends = [x for x in to(N3, out) if isinstance(x, AppendEntries)]
     assert [x.commit for x in appends] == [entry.index - 1]
     assert Commit(raft.term, entry.index) in to(N3, out)
 
@@ -506,8 +510,8 @@ def test_a_member_gets_a_snapshot_although_its_next_entry_is_still_in_memory() -
     desk = RaftHarness(1)
     desk.lead()
     last = desk.raft.tail.last
-    desk.take(N3, Appended(desk.raft.term, last.index, last.checksum))
-    for batch in range(WINDOW_LETTERS + 4):
+    desk.take(N3, AppendAccepted(desk.raft.term, last.index, last.checksum))
+    for batch in range(WINDOW_MESSAGES + 4):
         desk.take(N1, Propose(batch, 1_000, 0, True, (b"x",)))
     last = desk.raft.tail.last
     desk.raft.now = Instant(desk.raft.now.us + 500 * MS, 0)
@@ -520,8 +524,8 @@ def test_a_leader_never_probes_before_the_first_entry() -> None:
     must not go back to an Append with the first entry, which members drop."""
     desk = RaftHarness(1, 1)
     desk.lead()
-    out = desk.take(N3, Mismatched(desk.raft.term, 3, 3, 0, 0))
-    assert [x.prev_index for x in to(N3, out) if isinstance(x, Append)] == [1]
+    out = desk.take(N3, AppendRejected(desk.raft.term, 3, 3, 0, 0))
+    assert [x.prev_index for x in to(N3, out) if isinstance(x, AppendEntries)] == [1]
 
 
 def test_the_answer_to_a_heartbeat_of_an_earlier_term_confirms_no_round() -> None:

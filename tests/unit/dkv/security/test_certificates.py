@@ -221,11 +221,11 @@ def test_a_key_of_another_certificate_is_refused(tmp_path: Path) -> None:
     assert "different pairs" in str(error)
 
 
-def lay_out(folder: Path, role: str, pair: CurvePair = PAIR) -> tuple[Path, Path, Path]:
+def lay_out(directory: Path, role: str, pair: CurvePair = PAIR) -> tuple[Path, Path, Path]:
     made = AUTHORITY.certify("anna", pair.public, role, NOW_S * 1_000, 365)
-    cert = folder / "anna.cert"
-    key = folder / "anna.key"
-    trust = folder / "trust"
+    cert = directory / "anna.cert"
+    key = directory / "anna.key"
+    trust = directory / "trust"
     cert.write_bytes(made.text)
     trust.write_bytes(TRUST.text)
     write_secret(key, KIND, pair.secret, None)

@@ -15,7 +15,7 @@ from dkv.security.errors import CertificateError
 from dkv.security.identity import load_identity
 from dkv.security.trust_file import Trust, load_trust
 from dkv_cli.certs.authority import DAY_S, load_authority
-from dkv_cli.certs.folder import Folder, complete
+from dkv_cli.certs.directory import CertificateDirectory, complete
 from dkv_cli.certs.revoked_file import Revoked
 
 NOW_S = 1_800_000_000
@@ -31,11 +31,11 @@ class Certs:
 
     def complete(self, now_s: int = NOW_S) -> dict[str, str]:
         """Complete the folder. Returns what was done, by name."""
-        with self.open(now_s) as folder:
-            return {m.certificate.name: m.news for m in complete(folder, NODES)}
+        with self.open(now_s) as directory:
+            return {m.certificate.name: m.news for m in complete(directory, NODES)}
 
-    def open(self, now_s: int = NOW_S) -> Folder:
-        return Folder(self.path, now_s * 1_000, lambda _path: None, create=True)
+    def open(self, now_s: int = NOW_S) -> CertificateDirectory:
+        return CertificateDirectory(self.path, now_s * 1_000, lambda _path: None, create=True)
 
     def files(self, pattern: str = "*") -> dict[str, bytes]:
         return {p.name: p.read_bytes() for p in self.path.glob(pattern)}
@@ -58,8 +58,8 @@ class Certs:
 def certs(tmp_path: Path) -> Iterator[Certs]:
     """In memory if possible, because each file is synced, hundreds of times."""
     memory = Path("/dev/shm")
-    with TemporaryDirectory(dir=memory if memory.is_dir() else tmp_path) as folder:
-        yield Certs(Path(folder) / "certs")
+    with TemporaryDirectory(dir=memory if memory.is_dir() else tmp_path) as directory:
+        yield Certs(Path(directory) / "certs")
 
 
 # -- interruptions -------------------------------------------------------------------------------
@@ -87,13 +87,13 @@ def killed_at(event: int, work: Callable[[], object]) -> bool:
     return code == 9
 
 
-def each_interruption(folder: Path, work: Callable[[Certs], object]) -> Iterator[Certs]:
+def each_interruption(directory: Path, work: Callable[[Certs], object]) -> Iterator[Certs]:
     """Yields the folder as it is after an interruption at each possible moment of the work."""
     event = 1
     while True:
-        certs = Certs(folder.with_name(f"interrupted-{event}"))
-        if folder.exists():
-            shutil.copytree(folder, certs.path)
+        certs = Certs(directory.with_name(f"interrupted-{event}"))
+        if directory.exists():
+            shutil.copytree(directory, certs.path)
         if not killed_at(event, lambda certs=certs: work(certs)):  # type: ignore[misc]
             assert event > 10
             return
@@ -122,8 +122,8 @@ def test_a_renewal_that_was_interrupted_anywhere_can_be_completed(certs: Certs) 
 
 def test_a_replaced_key_is_new_even_if_the_replacement_was_interrupted(certs: Certs) -> None:
     def rekey(certs: Certs) -> None:
-        with certs.open() as folder:
-            folder.rekey("server")
+        with certs.open() as directory:
+            directory.rekey("server")
 
     certs.complete()
     old = certs.load("server")
@@ -142,8 +142,8 @@ def revoke_admin(certs: Certs, *, knows_key: bool = True) -> Revoked:
     """The clock of the machine that revokes is a minute ahead."""
     key = certs.load("admin").curve_key if knows_key else None
     revoked = Revoked("admin", (NOW_S + 60) * 1_000, key)
-    with certs.open() as folder:
-        folder.revoke([revoked])
+    with certs.open() as directory:
+        directory.revoke([revoked])
     return revoked
 
 
@@ -152,8 +152,8 @@ def test_a_revoked_pair_is_replaced_once_wherever_that_is_interrupted(
     certs: Certs, knows_key: bool
 ) -> None:
     def renew(certs: Certs) -> None:
-        with certs.open() as folder:
-            folder.certify("admin", "admin", renew=True)
+        with certs.open() as directory:
+            directory.certify("admin", "admin", renew=True)
 
     certs.complete()
     old = certs.load("admin")
@@ -179,18 +179,18 @@ def test_a_key_is_not_certified_if_its_certificate_was_gone_at_the_revocation(ce
     certs.complete()
     stolen = certs.load("admin")
     (certs.path / "admin.cert").unlink()
-    with certs.open() as folder:
-        folder.revoke([Revoked("admin", stolen.serial, None)])
+    with certs.open() as directory:
+        directory.revoke([Revoked("admin", stolen.serial, None)])
     certs.complete()
     assert certs.load("admin").curve_key != stolen.curve_key
 
 
 def test_a_revoked_key_is_replaced_without_its_passphrase(certs: Certs) -> None:
     certs.complete()
-    with certs.open() as folder:
-        old = folder.certify("anna", "writer", new_passphrase=lambda: "only hers").certificate
-        folder.revoke([Revoked("anna", old.serial, old.curve_key)])
-        assert folder.certify("anna", "writer").certificate.curve_key != old.curve_key
+    with certs.open() as directory:
+        old = directory.certify("anna", "writer", new_passphrase=lambda: "only hers").certificate
+        directory.revoke([Revoked("anna", old.serial, old.curve_key)])
+        assert directory.certify("anna", "writer").certificate.curve_key != old.curve_key
 
 
 def test_a_damaged_list_of_revocations_stops_renewals(certs: Certs) -> None:
@@ -203,8 +203,8 @@ def test_a_damaged_list_of_revocations_stops_renewals(certs: Certs) -> None:
 
 def test_the_trust_file_names_only_the_last_two_server_keys(certs: Certs) -> None:
     certs.complete()
-    with certs.open() as folder:
-        made = [folder.rekey("server").certificate for _ in range(2)]
+    with certs.open() as directory:
+        made = [directory.rekey("server").certificate for _ in range(2)]
     assert set(certs.trust().server_certificates) == set(made)
 
 
@@ -217,8 +217,8 @@ def test_a_complete_folder_is_not_changed(certs: Certs) -> None:
 
 
 def test_a_trust_file_that_does_not_name_the_server_is_corrected(certs: Certs) -> None:
-    with certs.open() as folder:
-        folder.found()
+    with certs.open() as directory:
+        directory.found()
     early = certs.files("trust")["trust"]
     certs.complete()
     (certs.path / "trust").write_bytes(early)
@@ -244,8 +244,8 @@ def test_a_lost_or_damaged_public_file_is_made_again(
 def test_a_damaged_key_that_was_never_used_is_set_aside(certs: Certs, name: str) -> None:
     certs.path.mkdir()
     if name != "authority.key":
-        with certs.open() as folder:
-            folder.found()
+        with certs.open() as directory:
+            directory.found()
     (certs.path / name).write_bytes(b"")
     (certs.path / name).chmod(0o600)
     certs.complete()
@@ -277,13 +277,13 @@ def test_no_second_authority_is_made_next_to_certificates_of_the_first(certs: Ce
 
 
 def test_a_full_disk_leaves_no_part_of_a_file(certs: Certs) -> None:
-    with certs.open() as folder:
-        folder.found()
+    with certs.open() as directory:
+        directory.found()
         before = certs.files()
         resource.setrlimit(resource.RLIMIT_FSIZE, (100, resource.RLIM_INFINITY))
         try:
             with pytest.raises(CertificateError, match=r"n1\.key cannot be written"):
-                folder.certify("n1", "node")
+                directory.certify("n1", "node")
         finally:
             resource.setrlimit(resource.RLIMIT_FSIZE, (resource.RLIM_INFINITY,) * 2)
     assert certs.files() == before
@@ -306,14 +306,14 @@ def test_an_expired_certificate_is_renewed_for_the_same_key(certs: Certs) -> Non
 
 
 def test_a_renewed_certificate_lasts_as_long_as_the_old_one(certs: Certs) -> None:
-    with certs.open() as folder:
-        folder.found()
-        folder.certify("app", "reader", days=9)
-    with certs.open(NOW_S + 5 * DAY_S) as folder:
-        assert folder.expiring() == []
-    with certs.open(NOW_S + 7 * DAY_S) as folder:
-        assert [c.name for c in folder.expiring()] == ["app"]
-        renewed = folder.certify("app", "reader").certificate
+    with certs.open() as directory:
+        directory.found()
+        directory.certify("app", "reader", days=9)
+    with certs.open(NOW_S + 5 * DAY_S) as directory:
+        assert directory.expiring() == []
+    with certs.open(NOW_S + 7 * DAY_S) as directory:
+        assert [c.name for c in directory.expiring()] == ["app"]
+        renewed = directory.certify("app", "reader").certificate
     assert renewed.not_after == NOW_S + 16 * DAY_S
 
 
@@ -329,8 +329,8 @@ def test_the_authority_is_renewed_too(certs: Certs) -> None:
 def test_a_newer_certificate_has_the_higher_serial_whatever_the_clock(certs: Certs) -> None:
     certs.complete()
     old = certs.load("n1")
-    with certs.open(NOW_S - 99 * DAY_S) as folder:
-        new = folder.certify("n1", "node", renew=True).certificate
+    with certs.open(NOW_S - 99 * DAY_S) as directory:
+        new = directory.certify("n1", "node", renew=True).certificate
     assert new.serial > old.serial
 
 

@@ -57,7 +57,7 @@ class Made(NamedTuple):
     news: str
 
 
-class Folder:
+class CertificateDirectory:
     """A context manager that locks the folder: another process that works on it waits."""
 
     def __init__(
@@ -72,7 +72,7 @@ class Folder:
         self._passphrase = passphrase
         self._authority: Authority | None = None
 
-    def __enter__(self) -> "Folder":
+    def __enter__(self) -> "CertificateDirectory":
         try:
             if self._create:
                 self.path.mkdir(mode=0o755, parents=True, exist_ok=True)
@@ -372,13 +372,15 @@ def _days(what: Certificate | Trust) -> int:
     return max((what.not_after - what.not_before) // DAY_S, 1)
 
 
-def complete(folder: Folder, nodes: Iterable[str], days: int | None = None) -> Iterator[Made]:
+def complete(
+    directory: CertificateDirectory, nodes: Iterable[str], days: int | None = None
+) -> Iterator[Made]:
     """Make or complete everything that a cluster of these nodes and its first admin need."""
-    folder.found()
-    yield folder.certify(SERVER, SERVER, days)
+    directory.found()
+    yield directory.certify(SERVER, SERVER, days)
     for name in nodes:
-        yield folder.certify(name, "node", days)
-    yield folder.certify(ADMIN, ADMIN, days)
+        yield directory.certify(name, "node", days)
+    yield directory.certify(ADMIN, ADMIN, days)
 
 
 def _is_damaged(key: Path, kind: str) -> bool:
