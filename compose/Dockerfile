@@ -1,33 +1,24 @@
 # A node of dkv, and its command line. Build from the project's folder:
 #   docker build -f compose/Dockerfile -t dkv .
 # Any base of the Debian family with python3 (3.11 or newer) will do. The packages come from an index,
-# in the versions of compose/constraints.txt.
-# The node is compiled, which takes minutes; --build-arg COMPILE=0 leaves it plain.
+# in the versions of requirements/runtime.txt.
 # No BuildKit is needed. The image has no init of its own: run it with --init.
 ARG BASE_IMAGE=python:3.12.15-slim-bookworm
 
 FROM ${BASE_IMAGE} AS build
 ARG PIP_INDEX_URL=https://pypi.org/simple
-ARG COMPILE=1
-# The compiler stays in this stage. Debian's Python has its headers in a package of their own.
-RUN test "$COMPILE" != 1 || { apt-get update \
-    && apt-get install --yes --no-install-recommends gcc libc6-dev \
-       $(test "$(command -v python3)" != /usr/bin/python3 || echo python3-dev); }
-# What dkv needs first, for that changes seldom; then dkv; then without pip, which nobody calls.
-COPY pyproject.toml compose/constraints.txt /src/
-# The pins hold for the tools of a build, too. For those, pip reads the second variable from 25.3 on.
-ENV PIP_CONSTRAINT=/src/constraints.txt PIP_BUILD_CONSTRAINT=/src/constraints.txt
+# Install the dependencies in a layer of their own, because they rarely change.
+COPY requirements/runtime.txt requirements/build.txt /src/
+# Pin the build backends too. From version 25.3, pip reads the second variable for them.
+ENV PIP_CONSTRAINT=/src/build.txt PIP_BUILD_CONSTRAINT=/src/build.txt
 RUN python3 -m venv /opt/dkv \
-    && python3 -c "import tomllib; p = tomllib.load(open('/src/pyproject.toml', 'rb'))['project']; \
-       extras = p['optional-dependencies']; \
-       print(*p['dependencies'], *extras['dashboard'], *extras['etcd'], sep='\n')" >/src/needs \
-    && /opt/dkv/bin/pip install --no-cache-dir --index-url "$PIP_INDEX_URL" -r /src/needs
-COPY setup.py README.md LICENSE /src/
+    && /opt/dkv/bin/pip install --no-cache-dir --index-url "$PIP_INDEX_URL" -r /src/runtime.txt
+COPY pyproject.toml README.md LICENSE /src/
 COPY dkv /src/dkv
 COPY actors /src/actors
 COPY cli /src/cli
 # Compiled files must not depend on the time of their source: a layer may change it by a second.
-RUN DKV_COMPILE=$COMPILE /opt/dkv/bin/pip install --no-cache-dir --index-url "$PIP_INDEX_URL" --no-deps /src \
+RUN /opt/dkv/bin/pip install --no-cache-dir --index-url "$PIP_INDEX_URL" --no-deps /src \
     && /opt/dkv/bin/pip uninstall --yes --quiet setuptools pip \
     && python3 -m compileall -q -f --invalidation-mode checked-hash /opt/dkv/lib \
     && /opt/dkv/bin/python -c 'import dkv_actors.process.node, dkv.etcd.main' \

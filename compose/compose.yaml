@@ -18,7 +18,6 @@ services:
       args:
         BASE_IMAGE: ${DKV_BASE_IMAGE}
         PIP_INDEX_URL: ${PIP_INDEX_URL}
-        COMPILE: ${DKV_COMPILE}
     entrypoint: [dkv-certs]
     command: [n1, n2, n3]
     environment:

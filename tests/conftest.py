@@ -1,12 +1,16 @@
-"""Decides which target of `make` runs a test, and runs all tests without capabilities.
+"""Assigns tests to suites, and runs all tests without Linux capabilities.
 
-make test           every test without the marks `slow` and `long`
-make test-system    `slow`. Each test in tests/system has it, unless it is marked `main_path`.
-make test-long      `long`, and at their full size those marked `grows`
-make etcd-test      `etcd_long`, which no other target runs
+Plain `pytest` runs the quick suite, and `pytest --suite NAME` runs another one:
+
+    quick       tests without a marker, and `smoke` tests in tests/system  (make test)
+    system      `slow` tests, and the rest of tests/system                 (make test-system)
+    long        `long` tests, and `scalable` tests at full size            (make test-long)
+    etcd        `etcd_long` tests                                          (make etcd-test)
+    containers  tests that need Docker or Kubernetes                       (make compose-test, ...)
+
+`pytest PATH` runs all tests under the path, but skips those of the long and etcd suites.
 """
 
-import os
 from pathlib import Path
 
 import pytest
@@ -17,13 +21,40 @@ from tests.support.sizes import IS_LONG
 _SYSTEM = Path(__file__).parent / "system"
 
 
-def pytest_itemcollected(item: pytest.Item) -> None:
-    if item.path.is_relative_to(_SYSTEM) and not item.get_closest_marker("main_path"):
-        item.add_marker(pytest.mark.slow)
-    if item.get_closest_marker("long") and not IS_LONG:
-        item.add_marker(pytest.mark.skip(reason="make test-long runs it, or DKV_LONG=1"))
-    if item.get_closest_marker("etcd_long") and not os.environ.get("DKV_ETCD_LONG"):
-        item.add_marker(pytest.mark.skip(reason="make etcd-test runs it, or DKV_ETCD_LONG=1"))
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--suite",
+        choices=["quick", "system", "long", "etcd", "containers"],
+        help="run only this suite (default: quick, unless paths are given)",
+    )
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    suite = config.getoption("suite")
+    if suite is None and not config.getoption("file_or_dir"):
+        suite = "quick"
+    if suite is not None:
+        config.hook.pytest_deselected(items=[item for item in items if suite not in _suites(item)])
+        items[:] = [item for item in items if suite in _suites(item)]
+    for item in items:
+        if item.get_closest_marker("long") and not IS_LONG:
+            item.add_marker(pytest.mark.skip(reason="needs DKV_LONG=1, which make test-long sets"))
+        if item.get_closest_marker("etcd_long") and suite != "etcd":
+            item.add_marker(pytest.mark.skip(reason="needs --suite etcd, as in make etcd-test"))
+
+
+def _suites(item: pytest.Item) -> set[str]:
+    """Return the names of the suites that include a test."""
+    markers = {marker.name for marker in item.iter_markers()}
+    if item.path.parent in (_SYSTEM / "compose", _SYSTEM / "kubernetes") and "smoke" not in markers:
+        return {"containers"}
+    if "etcd_long" in markers:
+        return {"etcd"}
+    if "long" in markers:
+        return {"long"}
+    is_system_test = item.path.is_relative_to(_SYSTEM) and "smoke" not in markers
+    suite = "system" if is_system_test or "slow" in markers else "quick"
+    return {suite, "long"} if "scalable" in markers else {suite}
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -1,7 +1,7 @@
 """`make bench`: both builds of dkv and its etcd port beside etcd, with the same guarantees.
 
     python -m benchmarks.bench.compare [--rounds 5] [--seconds 2] [--works put@64 …]
-        [--wait-rounds 20] [--wait-seconds 0.25] [--only dkv compiled port etcd zookeeper]
+        [--wait-rounds 20] [--wait-seconds 0.25] [--only dkv port etcd zookeeper]
 
 All systems run, but only one is loaded at a time. Each round goes through all works, and each work
 through all systems, in an order that changes with the round. The speed of a machine changes from
@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from benchmarks.bench import figures, machine, orderly
-from benchmarks.bench.dkv import Compiled, Dkv
+from benchmarks.bench.dkv import Dkv
 from benchmarks.bench.etcd import Etcd, EtcdPort
 from benchmarks.bench.machine import Unfit
 from benchmarks.bench.meter import metered
@@ -43,7 +43,7 @@ class System(Protocol):
     def close(self) -> None: ...
 
 
-KINDS: dict[str, Any] = {kind.name: kind for kind in (Dkv, Compiled, EtcdPort, Etcd, ZooKeeper)}
+KINDS: dict[str, Any] = {kind.name: kind for kind in (Dkv, EtcdPort, Etcd, ZooKeeper)}
 
 
 def one_run(system: System, client: str, work: Work, seconds: float) -> figures.Record:

@@ -33,8 +33,8 @@ from dkv.client.grouping import GROUP_CALLS
 from dkv.errors import DkvError, RequestError
 from dkv.limits import SECOND
 from tests.support.processes.cluster import Cluster
+from tests.support.processes.releases import node_command_for
 
-COMPILED = machine.ROOT / "build" / "compiled"  # `make compiled` makes this tree
 _FILLING = 256  # pending puts
 _CONNECTING_US = 60 * SECOND
 _TTL_MS = 5_000
@@ -55,8 +55,8 @@ class Nodes(Cluster):
         super().__init__(directory, size)
         self._source = source
 
-    def launcher(self, name: str) -> list[str]:
-        return ["env", "-C", str(self._source), *super().launcher(name)]
+    def node_command(self, name: str) -> list[str]:
+        return node_command_for(self._source)
 
 
 class Dkv:
@@ -174,20 +174,3 @@ class Dkv:
                 await stack.enter_async_context(client)
             await asyncio.gather(*[client.members() for client in made])
             yield made
-
-
-class Compiled(Dkv):
-    """The compiled build of this tree."""
-
-    name = "compiled"
-
-    def __init__(self, directory: Path) -> None:
-        super().__init__(directory, source=COMPILED)
-
-    @staticmethod
-    def absent() -> list[str]:
-        return [] if Compiled.can_run() else ["gcc", "python3-dev"]
-
-    @staticmethod
-    def can_run() -> bool:
-        return COMPILED.is_dir()

@@ -12,7 +12,7 @@ Record = dict[str, Any]
 Round = Mapping[str, Mapping[str, Record]]
 Ratios = dict[str, dict[str, Record]]  # work → build → "figure", "p99" and "rounds"
 
-BUILDS = ("dkv", "compiled", "port")  # the last is the plain build, through its etcd port
+BUILDS = ("dkv", "port")  # "port" is dkv through its etcd port
 FLUSHES_A_PUT_MIN = 1.0  # at one outstanding: a put on a majority of the disks needs at least this
 
 
@@ -83,7 +83,7 @@ def ratios(rounds: Sequence[Round], other: str) -> Ratios:
 
 
 def ratio_table(found: Ratios, other: str) -> str:
-    rows = [[f"over {other}", "", "plain", "p99", "compiled", "p99", "port", "p99", "rounds"]]
+    rows = [[f"over {other}", "", "dkv", "p99", "port", "p99", "rounds"]]
     for work, builds in found.items():
         cells = [
             f"{builds[build][name]:.2f}" if build in builds else "-"

@@ -24,12 +24,11 @@ from benchmarks.bench import figures, machine
 _OUT = machine.ROOT / "docs" / "plots"
 _COLOURS = {
     "dkv": "#6fb1c7",
-    "compiled": "#1f6f8b",
     "port": "#7fa86b",
     "etcd": "#c97b2e",
     "zookeeper": "#7a7a7a",
 }
-_BUILDS = {"dkv": "dkv, plain", "compiled": "dkv, compiled", "port": "dkv, etcd port"}
+_BUILDS = {"dkv": "dkv", "port": "dkv, etcd port"}
 _SERIES = {
     "keys": "keys in the store",
     "values": "bytes per value",

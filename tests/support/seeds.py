@@ -20,5 +20,5 @@ def seeds(count: int) -> list[Any]:
         return [int(os.environ["DKV_SEED"])]
     others = range(2, int(os.environ.get("DKV_SEEDS", count)) + 1)
     slow = pytest.mark.slow
-    grows = pytest.mark.grows
+    grows = pytest.mark.scalable
     return [1, *(pytest.param(seed, marks=slow if seed <= count else grows) for seed in others)]

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-IS_LONG = bool(os.environ.get("DKV_LONG"))  # a test that reads this is marked `grows`
+IS_LONG = bool(os.environ.get("DKV_LONG"))  # a test that reads this is marked `scalable`
 
 
 def portions(quick: int, slow: int, long: int) -> list[Any]:

@@ -8,7 +8,6 @@ nothing that a node can start without, because imports take most of the time of 
 import os
 import sys
 from collections.abc import Callable
-from importlib.util import find_spec
 from io import StringIO
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -59,7 +58,6 @@ _FILES = {  # in the order of `CertificateFiles`, with their names in --certs
     "key_file": "server.key",
     "trusted_ca_file": "trust",
 }
-_BUILD = "compiled" if find_spec("dkv_compiled__mypyc") else "plain"  # see setup.py
 _LIMITS = ClusterLimits()
 _TIMING = Timing()
 _POLICY = Policy()
@@ -342,7 +340,7 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
     show_default=True,
     help="The least severe lines that are logged.",
 )
-@click.version_option(f"{__version__} ({_BUILD})", prog_name="dkv")
+@click.version_option(__version__, prog_name="dkv")
 @click.pass_context
 def dkv(ctx: click.Context, /, **given: Any) -> None:
     """Run a node of a dkv cluster.

@@ -1,7 +1,7 @@
 """Tests of the simulator itself: a seed determines everything, a run in which too little happens
 fails, and wrong answers are found.
 
-The seeds are a suite of their own: `make sim`, and the last step of tests/run.sh.
+The seeds are a suite of their own: `make sim`, and test_seeds.py.
 """
 
 import os

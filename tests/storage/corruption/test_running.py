@@ -76,7 +76,7 @@ def place() -> Iterator[Path]:
 
 
 @pytest.mark.parametrize("life", range(1, LIVES + 1))
-@pytest.mark.grows
+@pytest.mark.scalable
 def test_reads_from_damaged_files_are_correct_or_refused(place: Path, life: int) -> None:
     found: Counter[str] = Counter()
     one = os.environ.get("DKV_SEED")

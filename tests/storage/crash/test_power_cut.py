@@ -106,7 +106,9 @@ def judge(events: list[Event], place: Path, seed: int, cuts: list[int]) -> list[
     [
         (DIRECTORIES, QUICK_IMAGES),
         *(
-            pytest.param(n, -(-IMAGES // DIRECTORIES), marks=(pytest.mark.slow, pytest.mark.grows))
+            pytest.param(
+                n, -(-IMAGES // DIRECTORIES), marks=(pytest.mark.slow, pytest.mark.scalable)
+            )
             for n in range(DIRECTORIES)
         ),
     ],

@@ -72,7 +72,7 @@ WAL_BYTES = 256 * KIB  # prepared at each opening; less than in a node, so that 
 _SMALL = (0, 60, 700, 6_000)
 _ENTRY_MS = 200  # of cluster time per entry, so that leases expire
 _LEASES = (1, 2, 3, 4)
-_HUNG_S = 600  # before tests/run.sh gives up, so that the failure shows the seed and the stacks
+_HUNG_S = 150  # before pytest times out, so that the failure shows the seed and the stacks
 
 
 def plan_of(directory: Path) -> Plan:

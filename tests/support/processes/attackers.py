@@ -86,6 +86,17 @@ class Dealer:
         event = self.event()
         return event == zmq.EVENT_HANDSHAKE_SUCCEEDED
 
+    def disconnects_before_response(self) -> bool:
+        """Wait until the connection is closed (True) or a response arrives (False)."""
+        while True:
+            wait_until(
+                lambda: self._monitor.poll(0) or self.socket.poll(0), "a response or a disconnect"
+            )
+            if not self._monitor.poll(0):
+                return False
+            if self.event() == zmq.EVENT_DISCONNECTED:
+                return True
+
     def wait_for_the_end(self) -> None:
         while self.event() != zmq.EVENT_DISCONNECTED:
             pass

@@ -133,9 +133,13 @@ class Cluster:
     def data_dir(self, name: str) -> Path:
         return self.directory / name
 
+    def node_command(self, name: str) -> list[str]:
+        """Return the command that runs `dkv` for this node."""
+        return [sys.executable, "-m", _NODE]
+
     def launcher(self, name: str) -> list[str]:
         """The command to which the options of a node are appended."""
-        server = [sys.executable, "-m", _NODE]
+        server = self.node_command(name)
         limited = ["sh", "-c", f'ulimit {self.ulimit}; exec "$@"', "sh"] if self.ulimit else []
         return [*limited, *server]
 

@@ -1,6 +1,7 @@
 """Real nodes that run the code of an earlier commit, beside nodes of this one."""
 
 import subprocess
+import sys
 from pathlib import Path
 
 from tests.support.processes.cluster import Cluster
@@ -17,11 +18,22 @@ class Mixed(Cluster):
     old = frozenset[str]()
     variables: tuple[str, ...] = ()
 
-    def launcher(self, name: str) -> list[str]:
-        command = super().launcher(name)
+    def node_command(self, name: str) -> list[str]:
+        command = super().node_command(name)
         if name in self.old and self.earlier is not None:
-            command = [f"PYTHONPATH={self.earlier}", "PYTHONSAFEPATH=1", *command]
+            command = node_command_for(self.earlier)
         return ["env", *self.variables, *command]
+
+
+def node_command_for(source: Path) -> list[str]:
+    """Return the command that runs `dkv` from another source tree instead of the installed one."""
+    if (source / "cli/dkv_cli").is_dir():
+        python_path = f"{source}:{source}/actors:{source}/cli"
+        module = "dkv_cli.node.main"
+    else:  # The layout of 0.4.
+        python_path = str(source)
+        module = "dkv.cli.node.main"
+    return ["env", f"PYTHONPATH={python_path}", "PYTHONSAFEPATH=1", sys.executable, "-m", module]
 
 
 def has_commit(commit: str) -> bool:

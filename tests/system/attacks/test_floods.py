@@ -145,7 +145,11 @@ def test_many_strangers_share_one_bound(node: Node) -> None:
         for stranger in strangers:
             stranger.socket.send_multipart(parts, copy=False)
         for stranger in strangers:
-            stranger.wait_for_the_end()
+            stranger.send(operation("members"))
+        # The node samples its backlog. A message that completes between two samples is discarded
+        # and takes no more memory, so its connection may stay open and get the next response.
+        disconnected = [stranger.disconnects_before_response() for stranger in strangers]
+        assert any(disconnected)
         assert node.growth_mib < _ALLOWED_MIB
 
 

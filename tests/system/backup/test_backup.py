@@ -78,7 +78,7 @@ def restore_all(cluster: Cluster, file: Path) -> None:
         salt = ["--salt", made.stdout.split("salt ")[1].split()[0]]
 
 
-@pytest.mark.main_path
+@pytest.mark.smoke
 def test_a_backup_made_under_load_is_restored_with_the_same_hash(
     cluster: Cluster, tmp_path: Path
 ) -> None:

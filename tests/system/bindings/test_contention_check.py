@@ -4,7 +4,7 @@ import pytest
 
 from tests.system.bindings.contention_check import Put, faults
 
-pytestmark = pytest.mark.main_path
+pytestmark = pytest.mark.smoke
 
 KILLS = [450]
 EVENTS = """\

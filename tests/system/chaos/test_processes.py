@@ -24,7 +24,7 @@ def _enclosure() -> None:
 
 
 @pytest.mark.parametrize("number", range(RUNS))
-@pytest.mark.grows
+@pytest.mark.scalable
 def test_nothing_acknowledged_is_lost_or_out_of_order(number: int) -> None:
     """The output names the seed and, after a failure, the folder with all facts."""
     seed = FIRST + number

@@ -95,7 +95,7 @@ def local(tmp_path: Path) -> Iterator[Local]:
         made.process.wait(2 * WAIT_TIMEOUT_S)
 
 
-@pytest.mark.main_path
+@pytest.mark.smoke
 def test_the_tutorial(local: Local) -> None:
     local.start()
     with local.terminal("tutorial.md") as terminal:

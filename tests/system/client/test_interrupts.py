@@ -27,7 +27,7 @@ asyncio.run(akv.close())
     assert said == ["n1", "n1"]
 
 
-@pytest.mark.grows
+@pytest.mark.scalable
 def test_interruptions_at_any_place_break_no_promise(programs: Programs) -> None:
     """A timer interrupts one thread at any place of the client's code, while others write.
 
@@ -107,7 +107,7 @@ kv.close()
     assert said == ["True {''}"]
 
 
-@pytest.mark.grows
+@pytest.mark.scalable
 def test_a_program_ends_wherever_ctrl_c_interrupted_it(programs: Programs) -> None:
     """It is interrupted where functions begin or return, from the first call to the last socket.
 

@@ -82,7 +82,7 @@ print(second.lost.is_set(), second.token, outcome(second.release), returns_to(be
     assert said == ["True", "[]", CLOSED, "True 0 done True"]
 
 
-@pytest.mark.grows
+@pytest.mark.scalable
 def test_a_signal_handler_can_run_at_any_place(programs: Programs) -> None:
     """It runs after each call that `acquire` and `release` make, and raises, uses the client or
     closes it."""

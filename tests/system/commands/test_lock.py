@@ -33,7 +33,7 @@ LOCK = "lock job --ttl 10m --grace 10ms"  # a slow machine does not lose it
 STUBBORN = "trap '' TERM; (setsid sh -c \"echo $PPID; exec sleep 200\" &); sleep 200"
 
 
-@pytest.mark.main_path
+@pytest.mark.smoke
 def test_a_command_waits_its_turn_and_gets_token_input_and_files(start: Start, kv: Client) -> None:
     reader, writer = os.pipe()
     os.write(writer, b"one\ntwo\n")

@@ -162,7 +162,7 @@ def _no_collector() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("_no_collector")
-@pytest.mark.grows
+@pytest.mark.scalable
 def test_no_mutated_frame_escapes_or_needs_much() -> None:
     admissions = _admissions()
     found = mutated(Random(SEED), _sound())

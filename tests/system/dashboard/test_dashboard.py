@@ -64,7 +64,7 @@ def row_of(key: str) -> str:
 
 
 # -- the log -------------------------------------------------------------------------------------
-@pytest.mark.grows
+@pytest.mark.scalable
 def test_an_entry_appears_soon_and_then_as_applied_on_every_node(
     page: Page, served: Cluster
 ) -> None:

@@ -384,7 +384,7 @@ def test_every_view_is_accessible_in_both_themes_and_fits_a_phone(
 SHAPES = {"a thousand folders": "{}/{}", "one folder": "{}:{}", "a folder each": "{}:{}/k"}
 
 
-@pytest.mark.grows
+@pytest.mark.scalable
 @pytest.mark.parametrize("shape", [*SHAPES][: None if IS_LONG else 1])
 def test_among_many_keys_the_tree_opens_and_follows_and_refuses_a_lost_race(
     browser: Browser, tmp_path: Path, shape: str

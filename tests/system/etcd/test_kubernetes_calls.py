@@ -167,7 +167,7 @@ def act_as_api_servers(addresses: list[str]) -> None:
         assert PREFIX + b"event" not in caches[0].objects
 
 
-@pytest.mark.grows
+@pytest.mark.scalable
 def test_the_port_serves_what_an_api_server_relies_on(tmp_path: Path) -> None:
     with EtcdCluster(tmp_path, 3) as cluster:  # of its own, because it compacts
         cluster.serve()

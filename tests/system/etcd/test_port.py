@@ -32,7 +32,7 @@ def curl(*arguments: str | Path, body: str = "") -> str:
     return subprocess.run(command, input=body, capture_output=True, text=True, check=True).stdout
 
 
-@pytest.mark.main_path
+@pytest.mark.smoke
 def test_grpc_and_json_share_the_port(etcd: Grpc, gateway: Json, prefix: bytes) -> None:
     revision = etcd("KV.Put", key=prefix, value=b"\xff")["header"]["revision"]
     revisions = {"create_revision": str(revision), "mod_revision": str(revision)}

@@ -122,7 +122,7 @@ class Storm:
 
 
 @pytest.mark.timeout(3_600 if IS_LONG else 180)
-@pytest.mark.grows
+@pytest.mark.scalable
 def test_each_event_is_told_once_and_in_order_or_is_compacted(tmp_path: Path) -> None:
     last = revisions_for(EVENTS)
     progress = Progress()

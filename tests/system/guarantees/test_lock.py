@@ -21,7 +21,7 @@ PROMISED_S = 0.95 * TTL_S
 
 pytestmark = [
     pytest.mark.skipif(not shutil.which("faketime"), reason="faketime is not installed"),
-    pytest.mark.grows,
+    pytest.mark.scalable,
     pytest.mark.timeout(3_600 if IS_LONG else 180),
 ]
 

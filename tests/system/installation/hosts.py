@@ -29,7 +29,8 @@ exec ip netns exec $n unshare --mount sh -c '
     cd /root; PATH={run}/host-bin:$PATH; exec "$@"' sh "$@"
 """
 _PROGRAM = """#!/bin/sh
-PYTHONPATH={source}:{site} PYTHONDONTWRITEBYTECODE=1 exec {python} -m cli.{module} "$@"
+export PYTHONPATH={source}:{source}/actors:{source}/cli:{site} PYTHONDONTWRITEBYTECODE=1
+exec {python} -m dkv_cli.{module} "$@"
 """
 _HOME = {
     "make": "mkdir dist; touch dist/dkv.whl",

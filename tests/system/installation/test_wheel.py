@@ -1,6 +1,6 @@
 """The wheel, as a user installs it: in a new virtual environment, beside files of their own.
 
-It is built from the source archive, which must have the files behind dkv/actors and dkv/cli.
+It is built from the source archive.
 """
 
 import os
@@ -46,8 +46,8 @@ def user(tmp_path_factory: pytest.TempPathFactory) -> Path:
     source = tmp_path_factory.mktemp("source")
     directory = tmp_path_factory.mktemp("user")
     for name in ("dkv", "actors", "cli"):
-        shutil.copytree(_ROOT / name, source / name, symlinks=True)
-    for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
+        shutil.copytree(_ROOT / name, source / name)
+    for name in ("pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(_ROOT / name, source)
     pip = (sys.executable, "-m", "pip")
     _run(directory, sys.executable, "-m", "build", "--outdir", directory, source)
@@ -60,11 +60,11 @@ def user(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
-def test_it_installs_one_package_with_all_its_files(user: Path) -> None:
+def test_it_installs_three_packages_with_all_their_files(user: Path) -> None:
     (wheel,) = user.glob("*.whl")
     names = {name for name in zipfile.ZipFile(wheel).namelist() if ".dist-info/" not in name}
-    assert {name.partition("/")[0] for name in names} == {"dkv"}
-    assert {"dkv/py.typed", "dkv/cli/dashboard/page/index.html"} <= names
+    assert {name.partition("/")[0] for name in names} == {"dkv", "dkv_actors", "dkv_cli"}
+    assert {"dkv/py.typed", "dkv/dashboard/page/index.html"} <= names
 
 
 def test_a_test_can_use_a_cluster_in_memory(user: Path) -> None:

@@ -39,7 +39,7 @@ from tests.system.isolation.harness import (
     assert_isolated,
 )
 
-pytestmark = pytest.mark.grows
+pytestmark = pytest.mark.scalable
 
 _COPIES = 8 if IS_LONG else 1  # of each flooding connection
 _LARGE_KEYS = 8

@@ -51,7 +51,7 @@ def test_all_attackers_at_once_harm_no_other_user(
         assert_isolated(node, victim)
 
 
-@pytest.mark.grows
+@pytest.mark.scalable
 @pytest.mark.parametrize("authenticated", [False, True], ids=["unauthenticated", "unprivileged"])
 def test_pipelined_tiny_messages_harm_no_other_user(
     node: SharedNode, victim: Victim, authenticated: bool
@@ -64,7 +64,7 @@ def test_pipelined_tiny_messages_harm_no_other_user(
         assert_isolated(node, victim)
 
 
-@pytest.mark.grows
+@pytest.mark.scalable
 def test_a_user_that_fills_all_its_sessions_keeps_nobody_from_locking(
     node: SharedNode, victim: Victim
 ) -> None:

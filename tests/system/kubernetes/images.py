@@ -15,9 +15,8 @@ _COMMIT_OF_0_4_0 = "c654c61a57cde61771fc16910e0fe66c5e9d3ef6"
 
 
 def this_image(cluster: Cluster) -> str:
-    """Return the name of this checkout's image. It is plain, unless COMPILE is 1."""
-    compiled = f"COMPILE={os.environ.get('COMPILE') or 0}"
-    return _provide(cluster, ROOT, "checkout", "--build-arg", compiled)
+    """Return the name of this checkout's image."""
+    return _provide(cluster, ROOT, "checkout")
 
 
 def image_of_0_4_0(cluster: Cluster) -> str:

@@ -48,7 +48,7 @@ def test_delete_range(kv: Client) -> None:
     assert (before.count, count, [item.key for item in after.items]) == (3, 2, [b"c"])
 
 
-@pytest.mark.main_path
+@pytest.mark.smoke
 def test_txn(kv: Client) -> None:
     then = [Do.put("a", "1"), Do.txn([If.absent("a")], [Do.add("n", 5), Do.get("a")])]
     done = kv.txn([If.absent("a"), If.count("") == 0], then, [Do.get("n")])
@@ -69,7 +69,7 @@ def test_compact(kv: Client) -> None:
     assert kv.watch("k", revision=refused.value.first).next(WAIT_TIMEOUT_S).kind == "delete"
 
 
-@pytest.mark.main_path
+@pytest.mark.smoke
 def test_watch(kv: Client) -> None:
     begun = kv.put("w/a", "0").revision
     with kv.watch(prefix="w/", previous=True) as watch:
@@ -103,7 +103,7 @@ def test_lease_revoke(kv: Client) -> None:
         kv.revoke(lease)
 
 
-@pytest.mark.main_path
+@pytest.mark.smoke
 def test_lease_keep_alive(kv: Client) -> None:
     with kv.lease(existing=kv.grant(60)) as lease:
         assert lease.ttl == kv.renew(lease) == 60
@@ -130,7 +130,7 @@ def test_lease_leases(kv: Client) -> None:
     assert [info.id for info in kv.leases()][:600] == [*range(1, 601)]
 
 
-@pytest.mark.main_path
+@pytest.mark.smoke
 def test_lock(connect: Connect) -> None:
     def count(kv: Client) -> None:
         for _ in range(5):

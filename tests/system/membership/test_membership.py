@@ -67,7 +67,7 @@ def test_a_removed_learner_ends_although_no_member_writes_to_it(cluster: Cluster
     assert "n4 was removed from its cluster" in cluster.lines("n4")
 
 
-@pytest.mark.main_path
+@pytest.mark.smoke
 def test_a_lost_disk_is_replaced_under_its_name(cluster: Cluster) -> None:
     operator = Operator(cluster)
     with cluster.client() as kv:
@@ -111,7 +111,7 @@ def test_all_nodes_can_move_to_new_ports_at_once(cluster: Cluster) -> None:
     wait_until(lambda: where() == expected, "the log has the new addresses")
 
 
-@pytest.mark.main_path
+@pytest.mark.smoke
 def test_leadership_is_transferred_on_request_and_when_the_leader_stops(cluster: Cluster) -> None:
     operator = Operator(cluster)
     transferee = next(n for n in cluster.names if n != operator.leader())

@@ -32,7 +32,7 @@ def used(single: Cluster) -> Cluster:
     return single
 
 
-@pytest.mark.main_path
+@pytest.mark.smoke
 def test_a_restart_finds_its_data(used: Cluster) -> None:
     used.start()
     with used.client() as kv:

@@ -65,14 +65,14 @@ async def count_under(cluster: Cluster, kills: int) -> tuple[Counter, int]:
         return counter, int(item.value or b"0")
 
 
-@pytest.mark.main_path
+@pytest.mark.smoke
 def test_a_counter_is_exact_although_leaders_are_killed(cluster: Cluster) -> None:
     counter, value = asyncio.run(count_under(cluster, kills=3))
     assert counter.acknowledged <= value <= counter.acknowledged + counter.unknown
     assert counter.unknown == 0, "a deadline of 30 s outlasts an election"
 
 
-@pytest.mark.main_path
+@pytest.mark.smoke
 def test_no_acknowledged_write_is_lost_when_all_nodes_are_killed(cluster: Cluster) -> None:
     async def write() -> dict[bytes, bytes]:
         acknowledged: dict[bytes, bytes] = {}

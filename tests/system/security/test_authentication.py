@@ -132,7 +132,7 @@ def test_a_wrong_server_key_has_its_own_error(
     assert "does not prove the server key of the trust file" in said
 
 
-@pytest.mark.main_path
+@pytest.mark.smoke
 def test_a_certificate_of_another_authority_has_its_own_error(
     cluster: Cluster, others: Authority, tmp_path: Path
 ) -> None:
@@ -194,7 +194,7 @@ ALLOWED = {"admin": {"put", "get"}, "writer": {"put", "get"}, "reader": {"get"}}
 
 
 @pytest.mark.parametrize("role", ALLOWED)
-@pytest.mark.main_path
+@pytest.mark.smoke
 def test_a_role_allows_what_it_includes_and_no_more(cluster: Cluster, role: str) -> None:
     with Caller(cluster, "n1", role) as caller:
         replies = {
@@ -221,7 +221,7 @@ def test_the_role_is_checked_for_each_operation_of_a_message(cluster: Cluster) -
         assert {reply.place: code_of(reply) for reply in replies} == {0: "ok", 1: "denied"}
 
 
-@pytest.mark.main_path
+@pytest.mark.smoke
 def test_a_guest_may_only_present_itself(cluster: Cluster) -> None:
     said = {}
     for op in TABLE:  # one guest per op: a single one would soon be ignored
@@ -287,7 +287,7 @@ def test_the_peer_port_accepts_a_members_key(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("who", ["admin", "writer", "server", ""])
-@pytest.mark.main_path
+@pytest.mark.smoke
 def test_the_peer_port_refuses_clients_and_strangers(cluster: Cluster, who: str) -> None:
     assert not lets_in(cluster, "n1", pair_of(cluster, who) if who else draw_curve_pair())
 
@@ -297,7 +297,7 @@ PLAIN = [(zmq.PLAIN_USERNAME, b"admin"), (zmq.PLAIN_PASSWORD, b"admin")]
 
 @pytest.mark.parametrize("options", [[], PLAIN], ids=["NULL", "PLAIN"])
 @pytest.mark.parametrize("door", ["clients", "peers"])
-@pytest.mark.main_path
+@pytest.mark.smoke
 def test_connections_without_curve_are_refused(
     cluster: Cluster, door: str, options: list[tuple[int, Any]]
 ) -> None:

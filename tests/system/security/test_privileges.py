@@ -8,7 +8,7 @@ import pytest
 from tests.support.privileges import DAC_OVERRIDE, capabilities, privileges
 from tests.support.processes.cluster import Cluster
 
-pytestmark = pytest.mark.main_path
+pytestmark = pytest.mark.smoke
 
 
 def test_a_node_has_no_capabilities(single: Cluster) -> None:

@@ -131,7 +131,7 @@ class Fuzzer(RandomOperations):
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
-@pytest.mark.grows
+@pytest.mark.scalable
 def test_replicas_answer_any_operations_alike(seed: int) -> None:
     fuzzer = Fuzzer(seed)
     for _ in range(STEPS):

@@ -156,7 +156,9 @@ def test_the_map_of_the_code_names_what_exists_and_every_package() -> None:
         named |= {directories[-1] / name for name in names.split()}
         directories.append(directories[-1] / names)
     assert [path for path in named if not path.exists()] == []
-    inits = [init for top in ("dkv", "actors", "cli") for init in ROOT.glob(f"{top}/*/__init__.py")]
+    inits = [
+        init for top in ("dkv", "actors/*", "cli/*") for init in ROOT.glob(f"{top}/*/__init__.py")
+    ]
     assert {init.resolve().parent for init in inits} <= named
 
 

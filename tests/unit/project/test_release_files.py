@@ -2,8 +2,10 @@
 
 import re
 import tomllib
+from itertools import chain
 from pathlib import Path
 
+import pytest
 import yaml
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
@@ -33,12 +35,17 @@ def test_ci_runs_every_supported_python() -> None:
     assert ".ci/run" in [step.get("run") for step in job["steps"]]
 
 
-def test_all_that_the_image_asks_for_is_pinned_to_a_version_that_fits() -> None:
-    pins = dict(_find(r"^([\w-]+)==(\S+)", "compose/constraints.txt"))
-    needs = [*PROJECT["dependencies"], *PYPROJECT["build-system"]["requires"]]
-    needs += _find(r'^COMPILER = "(.+?)"', "setup.py")
-    for extra in _find(r"extras\['(\w+)'\]", "compose/Dockerfile"):
-        needs += PROJECT["optional-dependencies"][extra]
+def _pins(name: str) -> dict[str, str]:
+    return dict(_find(r"^([\w-]+)==(\S+)", f"requirements/{name}.txt"))
+
+
+@pytest.mark.parametrize("name", ["runtime", *PYPROJECT["dependency-groups"]])
+def test_every_requirement_is_pinned_to_a_matching_version(name: str) -> None:
+    pins = _pins(name)
+    if name == "runtime":
+        needs = chain(PROJECT["dependencies"], *PROJECT["optional-dependencies"].values())
+    else:
+        needs = (entry for entry in PYPROJECT["dependency-groups"][name] if isinstance(entry, str))
     for need in map(Requirement, needs):
         pin = pins.get(canonicalize_name(need.name))
         assert pin, f"{need} has no pin: run `make pins`"

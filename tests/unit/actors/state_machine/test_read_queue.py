@@ -289,7 +289,7 @@ def test_reads_wait_for_their_index_until_their_deadline_and_serializable_ones_d
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.grows
+@pytest.mark.scalable
 @pytest.mark.slow
 def test_each_read_is_answered_once_in_any_order_of_events(seed: int) -> None:
     dice = Random(seed)
@@ -322,7 +322,7 @@ def test_each_read_is_answered_once_in_any_order_of_events(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.grows
+@pytest.mark.scalable
 def test_nothing_stays_of_connections_that_end_at_any_moment(seed: int) -> None:
     dice = Random(seed)
     house = House(keys=20_000)
