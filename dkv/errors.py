@@ -196,7 +196,7 @@ class FatalError(DkvError):
         self.exit_code = exit_code
 
 
-class ObsoleteFeatureLevel(FatalError):
+class ObsoleteFeatureLevelError(FatalError):
     """The node would have to replay entries of a feature level that is no longer supported.
 
     Args:
@@ -295,7 +295,7 @@ def request_error(code: Code, message: str, applied: Applied, leader: str = "") 
     return _CLASS_BY_CODE.get(code, Rejected)(code, message, applied, leader)
 
 
-def read_error(fields: dict[str, Any]) -> RequestError:
+def parse_error(fields: dict[str, Any]) -> RequestError:
     """The exception for a reply's `error` fields. If a newer node sends a code that is not known
     here, its fields `applied` and `retry` decide: it is treated like BUSY if the request may be
     sent again, else like BAD_REQUEST."""

@@ -19,7 +19,7 @@ from dkv.limits import MS, STALL_US
 PROBE_KEY = b"health"  # probes read this key; it need not exist
 PROBE_TIMEOUT_S = 2.0
 PROBE_CACHE_S = 0.25  # probes are unauthenticated, so they share each result for this long
-LAG_ENTRIES_MAX = 1_000  # by which a healthy member may lag under load (measured: 10)
+MAX_LAG_ENTRIES = 1_000  # by which a healthy member may lag under load (measured: 10)
 
 # The parts that can stall. Their names appear in metrics and in messages between nodes.
 LOG = "log"  # log.db, the watermark and the free-space check
@@ -63,7 +63,7 @@ def space_problem(space_level: int) -> str:
 
 def lag_problem(lag_entries: int) -> str:
     """Describe a node that lacks this many committed entries, if that is too many."""
-    return f"is {lag_entries:,} entries behind" if lag_entries > LAG_ENTRIES_MAX else ""
+    return f"is {lag_entries:,} entries behind" if lag_entries > MAX_LAG_ENTRIES else ""
 
 
 def stalled_parts(status: Mapping[str, Any]) -> list[str]:
@@ -113,7 +113,7 @@ class MemberHealth(NamedTuple):
     lag_entries: int = 0
 
     @classmethod
-    def of(cls, member: Mapping[str, Any]) -> Self:
+    def from_response(cls, member: Mapping[str, Any]) -> Self:
         """Parse one member of a `member_list` response."""
         # A leader of version 0.4 reports no stalls, only for how long a member has lagged.
         has_lagged = (member.get("lag_ms") or 0) * MS > STALL_US

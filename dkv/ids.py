@@ -10,7 +10,7 @@ from random import Random
 from typing import NamedTuple
 
 from dkv.errors import Misconfigured
-from dkv.limits import INT_MAX, MEMBERS_MAX, NAME_BYTES_MAX
+from dkv.limits import INT_MAX, MAX_MEMBERS, MAX_NAME_BYTES
 from dkv.packing import pack
 from dkv.redaction import REDACTED, contains_key
 
@@ -20,35 +20,35 @@ NONCE_BYTES = 8  # of a cluster (dkv/kv/incarnation.py)
 CLUSTER_ID_BYTES = 16
 
 _WITHOUT_MARKS = str.maketrans("", "", "._-")
-INSECURE_NAME = "insecure"  # of every client of a cluster without certificates
+INSECURE_PRINCIPAL = "insecure"  # of every client of a cluster without certificates
 
 
-def is_name(text: object) -> bool:
+def is_valid_name(text: object) -> bool:
     """Whether `text` may be the name of a node or certificate. Such a name can be part of a file
     name."""
-    if type(text) is not str or not 0 < len(text) <= NAME_BYTES_MAX:
+    if type(text) is not str or not 0 < len(text) <= MAX_NAME_BYTES:
         return False
     return text.isascii() and text[0].isalnum() and text.translate(_WITHOUT_MARKS).isalnum()
 
 
 def check_name(text: str, what: str = "name") -> str:
     """Return `text` if it is a name. Otherwise raise `Misconfigured`, which explains the syntax."""
-    if not is_name(text):
+    if not is_valid_name(text):
         if ":" in text:  # etcdctl takes a user as NAME:PASSWORD
             text = f"{text.partition(':')[0]}:{REDACTED}"
         raise Misconfigured(
             f"{what} {text!r} is not usable: letters, digits, '.', '_', '-', "
-            f"beginning with a letter or digit, at most {NAME_BYTES_MAX} of them"
+            f"beginning with a letter or digit, at most {MAX_NAME_BYTES} of them"
         )
     return text
 
 
-def draw_id(rng: Random) -> int:
+def generate_id(rng: Random) -> int:
     """A new disk or boot id, never `UNKNOWN`."""
     return rng.randint(1, INT_MAX)
 
 
-EVERYWHERE = ("", "0.0.0.0", "::")  # hosts to listen on; others cannot connect to them
+WILDCARD_HOSTS = ("", "0.0.0.0", "::")  # hosts to listen on; others cannot connect to them
 
 
 class Address(NamedTuple):
@@ -168,7 +168,7 @@ def _read_host(host: str) -> tuple[str, str]:
     return host, ""
 
 
-def is_address(text: str) -> bool:
+def is_valid_address(text: str) -> bool:
     try:
         parse_address(text)
     except Misconfigured:
@@ -191,8 +191,8 @@ def parse_members(text: str, option: str) -> dict[str, Address]:
         if name in members:
             raise Misconfigured(f"{option}: {name} is listed twice")
         members[name] = parse_address(address, f"{option}: address of {name}")
-    if len(members) > MEMBERS_MAX:
-        raise Misconfigured(f"{option}: at most {MEMBERS_MAX} members, {len(members)} given")
+    if len(members) > MAX_MEMBERS:
+        raise Misconfigured(f"{option}: at most {MAX_MEMBERS} members, {len(members)} given")
     if len(set(members.values())) != len(members):
         raise Misconfigured(f"{option}: two members have the same address")
     return members

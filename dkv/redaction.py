@@ -10,7 +10,7 @@ from binascii import b2a_base64
 from functools import cache
 
 REDACTED = "<redacted>"
-KEY_GIVEN = (
+SECRET_KEY_ERROR = (
     "it contains a secret key. Give the path of the file instead; only a bundle can also be given "
     "as text, unchanged and not encoded"
 )

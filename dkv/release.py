@@ -27,11 +27,11 @@ from typing import NamedTuple
 
 from dkv import __version__
 
-FIRST_LEVEL = 1  # the cluster is not bootstrapped yet, or its level is not known
+BOOTSTRAP_LEVEL = 1  # the cluster is not bootstrapped yet, or its level is not known
 TXN_LEVEL = 2
-THIRD_LEVEL = 3
-FOURTH_LEVEL = 4
-MIN_SUPPORTED_LEVEL = THIRD_LEVEL  # entries of a cluster below this level cannot be replayed
+FEATURE_LEVEL_3 = 3
+FEATURE_LEVEL_4 = 4
+MIN_SUPPORTED_LEVEL = FEATURE_LEVEL_3  # entries of a cluster below this level cannot be replayed
 
 
 class Release(NamedTuple):
@@ -41,4 +41,4 @@ class Release(NamedTuple):
     version: str
 
 
-THIS = Release(FOURTH_LEVEL, __version__)
+CURRENT_RELEASE = Release(FEATURE_LEVEL_4, __version__)

@@ -11,7 +11,7 @@ from dkv.cluster.key_age import SerialReader, no_serial
 from dkv.cluster.peer_filter import ClusterIdentity
 from dkv.counters import Counters
 from dkv.errors import Code, ExitCode, FatalError, Misconfigured
-from dkv.ids import ClusterSeed, draw_id
+from dkv.ids import ClusterSeed, generate_id
 from dkv.kv.revision_gaps import genesis_gaps
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_SIZES, StepSizes
@@ -104,7 +104,7 @@ def _assemble(
     store = stores.state_store(hard.disk)
     found = start_checks.examine(log_store, watermark_store, store.meta())
     _compare(plan, found)
-    boot = draw_id(rng)
+    boot = generate_id(rng)
     limits = found.limits
     cluster = found.seed.cluster_id()
     directory = str(settings.data_dir)
@@ -211,7 +211,7 @@ def _create(
     hard = HardState(
         DIRECTORY_FORMAT,
         settings.name,
-        draw_id(rng),
+        generate_id(rng),
         settings.joining,
         first.payload,
         first.checksum,

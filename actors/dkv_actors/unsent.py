@@ -9,11 +9,11 @@ messages are released.
 from collections import deque
 from typing import Protocol
 
-from dkv.limits import KIB, UNSENT_BYTES_MAX, UNSENT_BYTES_OF_A_CLIENT_MAX
+from dkv.limits import KIB, MAX_UNSENT_BYTES, MAX_UNSENT_BYTES_PER_CONNECTION
 from dkv_actors.shares import ClientLimiter
 
 MARK_BYTES = 64 * KIB  # between two marks; a mark costs several times as much as a plain message
-_NAME_BYTES_MAX = UNSENT_BYTES_MAX // 4
+_NAME_BYTES_MAX = MAX_UNSENT_BYTES // 4
 _MESSAGE_BYTES = 256  # memory that a message takes beside its last frame
 
 
@@ -37,9 +37,9 @@ class Unsent:
         self._marks: dict[bytes, deque[tuple[Mark, str, int]]] = {}  # with name and bytes
         self._shares = ClientLimiter(
             "unread replies",
-            connection=UNSENT_BYTES_OF_A_CLIENT_MAX,
+            connection=MAX_UNSENT_BYTES_PER_CONNECTION,
             name=_NAME_BYTES_MAX,
-            node=UNSENT_BYTES_MAX,
+            node=MAX_UNSENT_BYTES,
             admits_light_users=True,
         )
 
@@ -57,7 +57,7 @@ class Unsent:
         size = self._since_mark.pop(client)
         self._marks.setdefault(client, deque()).append((mark, name, size))
         self._shares.add(client, name, size)
-        self.is_crowded = self._shares.total >= UNSENT_BYTES_OF_A_CLIENT_MAX
+        self.is_crowded = self._shares.total >= MAX_UNSENT_BYTES_PER_CONNECTION
 
     def drop(self, client: bytes) -> None:
         """Forget a connection that has ended."""
@@ -79,7 +79,7 @@ class Unsent:
         limit unsent, or an equal part of the node's."""
         if not self.is_full(client) or client not in self._marks:
             return False
-        most = min(2 * UNSENT_BYTES_OF_A_CLIENT_MAX, UNSENT_BYTES_MAX // 2 // len(self._marks))
+        most = min(2 * MAX_UNSENT_BYTES_PER_CONNECTION, MAX_UNSENT_BYTES // 2 // len(self._marks))
         return self._shares.held_by(client) >= most
 
     def evict(self, name: str) -> list[bytes]:
@@ -89,7 +89,7 @@ class Unsent:
         that exceeds its limit by half loses the connections that hold most, down to the limit.
         """
         shares = self._shares
-        limit = _NAME_BYTES_MAX if name else UNSENT_BYTES_MAX
+        limit = _NAME_BYTES_MAX if name else MAX_UNSENT_BYTES
         if shares.held_by_name(name) < limit + limit // 2:
             return []
         self.refresh()
@@ -106,7 +106,7 @@ class Unsent:
         """Note what all connections have taken."""
         for client in list(self._marks):
             self._release(client)
-        self.is_crowded = self._shares.total >= UNSENT_BYTES_OF_A_CLIENT_MAX
+        self.is_crowded = self._shares.total >= MAX_UNSENT_BYTES_PER_CONNECTION
 
     def _release(self, client: bytes) -> None:
         marks = self._marks.get(client)

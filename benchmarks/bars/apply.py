@@ -33,7 +33,7 @@ from dkv.messages.entries import (
     read_batch,
 )
 from dkv.protocol.operations import operation
-from dkv.release import THIS
+from dkv.release import CURRENT_RELEASE
 from dkv_actors.state_machine.commits import STATE_COMMIT_COMMANDS
 from dkv_actors.state_machine.state_check import check_store
 from dkv_actors.storage.state_db import SqliteStateStore
@@ -88,7 +88,7 @@ class Run:
     def __init__(self, directory: Path) -> None:
         self.table = SqliteStateStore(directory / "state.db", 7)
         self.state = State(self.table, _LIMITS)
-        Applier(self.state)._set_level(THIS.level)
+        Applier(self.state)._set_level(CURRENT_RELEASE.level)
         self.apply_s = self.commit_s = 0.0
         self._since = 0
 

@@ -23,7 +23,7 @@ from benchmarks.bench.work import Work
 from dkv.etcd.budgets import Account, Budgets
 from dkv.etcd.dispatcher import Caller, Exchange
 from dkv.etcd.port import Port
-from dkv.limits import ETCD_REQUEST_BYTES_MAX
+from dkv.limits import ETCD_MAX_REQUEST_BYTES
 from tests.support.etcd.cluster import EtcdCluster
 
 _WORK = Work("put", 32)
@@ -40,7 +40,7 @@ class _Idle:
 
     async def serve(self, _method: object, caller: Caller, exchange: Exchange) -> None:
         caller.connection.assign(self._account.budget)
-        await exchange.receive(ETCD_REQUEST_BYTES_MAX)
+        await exchange.receive(ETCD_MAX_REQUEST_BYTES)
         await exchange.send(dict(_REPLY), self._account)
 
 

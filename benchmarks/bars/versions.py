@@ -19,7 +19,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from dkv.client import Client
-from dkv.release import THIS
+from dkv.release import CURRENT_RELEASE
 from tests.support.processes.attackers import wait_until
 from tests.support.processes.churn import Operator
 from tests.support.processes.cluster import Cluster
@@ -66,7 +66,7 @@ def upgrade(cluster: Mixed, kv: Client) -> None:
             let_work(kv)
         versions = {member: told["version"] for member, told in operator.survey().items()}
         print(f"{name} is upgraded, and each node has led: {versions}", flush=True)
-    wait_until(lambda: kv.ask("member_list")["level"] == THIS.level, "the level rises")
+    wait_until(lambda: kv.ask("member_list")["level"] == CURRENT_RELEASE.level, "the level rises")
     let_work(kv)
 
 
@@ -105,7 +105,7 @@ def run(commit: str) -> None:
             with load(cluster, "old", cluster.earlier) as old, load(cluster, "new", ROOT) as new:
                 upgrade(cluster, kv)
                 figures = judge(cluster, kv, old, new)
-        print(f"Upgraded from level {before} to {THIS.level}: {figures}.")
+        print(f"Upgraded from level {before} to {CURRENT_RELEASE.level}: {figures}.")
 
 
 if __name__ == "__main__":

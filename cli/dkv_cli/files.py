@@ -22,7 +22,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO
 
-from dkv.host.files import FileError, descriptor_of, has_name, sync_directory
+from dkv.host.files import FileError, inherited_descriptor, is_same_file, sync_directory
 
 _PARTIAL = ".partial"
 # Errors when the folder allows no new file, or the target is a mounted file.
@@ -32,12 +32,12 @@ _NAME_LETTERS = 50  # of the final name in the temporary one, so that this is ne
 
 def is_stream(path: Path) -> bool:
     """Whether the path stands for an open file of this process, such as `-` or /dev/fd/3."""
-    return descriptor_of(path, 0) is not None
+    return inherited_descriptor(path, 0) is not None
 
 
 def is_output(path: Path) -> bool:
     """Whether this is standard output. Then messages for people go to standard error."""
-    return descriptor_of(path, 1) == 1
+    return inherited_descriptor(path, 1) == 1
 
 
 @contextmanager
@@ -67,7 +67,7 @@ def writing(
 
 @contextmanager
 def _target(path: Path, replace: bool, mode: int) -> Iterator[IO[bytes]]:
-    number = descriptor_of(path, 1)
+    number = inherited_descriptor(path, 1)
     if number is not None or _is_special(path):
         sys.stdout.flush()
         with open(path if number is None else os.dup(number), "wb") as stream:
@@ -109,7 +109,7 @@ def _make_draft(draft: str, mode: int) -> int:
         handle = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
         with suppress(OSError):  # on a file system without locks, nothing deletes old drafts
             fcntl.flock(handle, fcntl.LOCK_EX)
-        if has_name(handle, draft):
+        if is_same_file(handle, draft):
             return handle
         os.close(handle)  # another run deleted it as abandoned before it was locked
 

@@ -11,9 +11,9 @@ from typing import Any
 
 import click
 
-from dkv.host.text import control_in
-from dkv.limits import INT_MAX, LEASE_ID_MAX, LEASE_TTL_MS_MIN
-from dkv.redaction import KEY_GIVEN, contains_key, redact
+from dkv.host.text import describe_control_character
+from dkv.limits import INT_MAX, MAX_LEASE_ID, MIN_LEASE_TTL_MS
+from dkv.redaction import SECRET_KEY_ERROR, contains_key, redact
 
 _UNITS_S = {"ms": 0.001, "s": 1, "m": 60, "h": 3_600, "d": 86_400}
 _UNITS_BYTES = {"KiB": 2**10, "MiB": 2**20, "GiB": 2**30, "TiB": 2**40}
@@ -28,8 +28,10 @@ def flaw(text: str) -> str:
     if not text:
         return "it is empty"
     if contains_key(text):
-        return KEY_GIVEN
-    return control_in(text) or ("" if text == text.strip() else "it begins or ends with a space")
+        return SECRET_KEY_ERROR
+    return describe_control_character(text) or (
+        "" if text == text.strip() else "it begins or ends with a space"
+    )
 
 
 class Bytes(click.ParamType[bytes]):
@@ -130,7 +132,7 @@ class Size(click.ParamType[int]):
 
 
 DURATION = Duration()
-TTL = Duration(LEASE_TTL_MS_MIN / 1_000)
+TTL = Duration(MIN_LEASE_TTL_MS / 1_000)
 SIZE = Size()
 
 
@@ -157,7 +159,7 @@ class LeaseId(click.ParamType[int]):
     name = "id"
 
     def convert(self, value: Any, param: Any, ctx: Any) -> int:
-        if not (re.fullmatch(r"[0-9a-fA-F]{1,16}", value) and 0 < int(value, 16) <= LEASE_ID_MAX):
+        if not (re.fullmatch(r"[0-9a-fA-F]{1,16}", value) and 0 < int(value, 16) <= MAX_LEASE_ID):
             message = "is not the id of a lease, as `dkvctl lease grant TTL -o raw` prints it"
             self.fail(f"{value!r} {message}", param, ctx)
         return int(value, 16)

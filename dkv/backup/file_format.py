@@ -33,7 +33,7 @@ from dkv.kv.reads.backup import ACCESS_LIMIT
 from dkv.kv.revision_gaps import Gap, merge_gaps
 from dkv.kv.store import SUM_MASK
 from dkv.kv.version import VersionTuple, floor_of, link_of, pack_versions, unpack_versions
-from dkv.limits import LEASE_ID_MAX, LEASE_TTL_MS_MAX, MIB, SUB_MAX, ClusterLimits
+from dkv.limits import MAX_LEASE_ID, MAX_LEASE_TTL_MS, MAX_SUB_REVISIONS, MIB, ClusterLimits
 from dkv.packing import pack, unpack
 
 FORMAT = 4
@@ -113,7 +113,7 @@ def origin_of(fields: dict[str, Any], wall: int = 0) -> Origin:
 
 def _lease_of(lease: Any, ttl_ms: Any, owner: Any, *_later: Any) -> tuple[int, int, str]:
     is_typed = type(lease) is type(ttl_ms) is int and type(owner) is str
-    if not (is_typed and 0 < lease <= LEASE_ID_MAX and 0 < ttl_ms <= LEASE_TTL_MS_MAX):
+    if not (is_typed and 0 < lease <= MAX_LEASE_ID and 0 < ttl_ms <= MAX_LEASE_TTL_MS):
         raise ValueError("a lease is malformed")
     return lease, ttl_ms, owner
 
@@ -311,10 +311,10 @@ def examine(reader: BackupReader) -> Contents:
             versions = versions + len(found)
             tick = found[-1][7]
             for version in found:
-                gap_finder.add(version[0] // SUB_MAX)
+                gap_finder.add(version[0] // MAX_SUB_REVISIONS)
     except (VersionChainError, ValueError, TypeError, OverflowError) as error:
         raise BackupError(f"its versions cannot be those of a store: {error}") from error
-    if keys.followed // SUB_MAX > origin.revision:
+    if keys.followed // MAX_SUB_REVISIONS > origin.revision:
         raise BackupError(f"it has versions beyond its revision, {origin.revision}")
     leases = {lease for lease, _ttl_ms, _owner in origin.leases}
     orphans = tuple(sorted(k for k, lease in keys.leased.lease_of.items() if lease not in leases))

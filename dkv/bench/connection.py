@@ -17,7 +17,7 @@ from dkv.bench.latency import Latencies
 from dkv.bench.template import OperationBytes
 from dkv.client.node_socket import NodeSocket
 from dkv.client.session import SessionNumbers
-from dkv.errors import Code, RequestError, read_error
+from dkv.errors import Code, RequestError, parse_error
 from dkv.limits import MS
 from dkv.protocol.frames import Reply, pack_message, read_replies
 
@@ -270,7 +270,7 @@ class LoadConnection:
     def _refused(self, flight: Flight, reply: Reply) -> None:
         """Handle a reply with errors: of single operations, or one of the whole message."""
         for fields in reply.errors or ():
-            error = read_error(fields)
+            error = parse_error(fields)
             place = fields.get("place")
             keys = [k for k in flight.keys if k] if place is None else [flight.keys[place]]
             self._tally.errors[error.name] += len(keys)
@@ -300,7 +300,7 @@ class LoadConnection:
     def _spoke(self, reply: Reply) -> None:
         """Handle a reply to an operation of `_ask`, or one that came after the deadline."""
         what, number = self._asked.pop(reply.id, ("", 0))
-        error = read_error(reply.errors[0]) if reply.errors else None
+        error = parse_error(reply.errors[0]) if reply.errors else None
         if not what:
             self._tally.late += 1
         elif error is not None:

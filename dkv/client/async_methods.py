@@ -38,7 +38,7 @@ from dkv.client.results import (
 )
 from dkv.client.txn import Compare, Do, Outcome
 from dkv.errors import Code, ConditionFailed, Invalid
-from dkv.limits import TXN_KEYS_MAX
+from dkv.limits import MAX_TXN_KEYS
 from dkv.protocol.operations import end_of_prefix
 
 T = TypeVar("T")
@@ -162,11 +162,11 @@ class AsyncMethods(ABC):
         to = as_bytes(to)
         leases: dict[bytes, int] = {}  # that the copies will have
         page = None
-        while page is None or (page.token and len(leases) <= TXN_KEYS_MAX):
+        while page is None or (page.token and len(leases) <= MAX_TXN_KEYS):
             page = await self._do(calls.keys_after(page, prefix, end_of_prefix(prefix)))
             leases |= {to + x.key[len(prefix) :]: x.lease if move else 0 for x in page.items}
         page = None
-        while 0 < len(leases) <= TXN_KEYS_MAX and (page is None or page.token):
+        while 0 < len(leases) <= MAX_TXN_KEYS and (page is None or page.token):
             end = end_of_prefix(max(leases))  # no longer than a key may be
             page = await self._do(calls.keys_after(page, min(leases), end))
             for item in page.items:

@@ -24,7 +24,7 @@ from dkv.client.results import (
     event_of,
 )
 from dkv.errors import Code, ConditionFailed, Invalid
-from dkv.limits import LEASE_TTL_MS_MAX, MS, TXN_KEYS_MAX
+from dkv.limits import MAX_LEASE_TTL_MS, MAX_TXN_KEYS, MS
 from dkv.protocol.frames import Op
 from dkv.protocol.operations import TABLE, end_of_prefix, operation
 from dkv.redaction import redact
@@ -142,7 +142,7 @@ def lease_id(lease: HasId | int) -> int:
 def ttl_ms(ttl: float) -> int:
     """Convert a TTL from seconds. Raises `Invalid` unless it is positive; a node raises it to
     at least 2 s."""
-    if not 0 < as_seconds("ttl", ttl) <= LEASE_TTL_MS_MAX / 1_000:
+    if not 0 < as_seconds("ttl", ttl) <= MAX_LEASE_TTL_MS / 1_000:
         raise Invalid(
             Code.BAD_REQUEST, f"a TTL is a number of seconds above 0 and up to 9e9, not {ttl!r}"
         )
@@ -224,7 +224,7 @@ def page(prefix: Key | None, level: str, options: PageOptions) -> CallSpec[Page]
 
 def keys_after(previous: Page | None, start: bytes, end: bytes) -> CallSpec[Page]:
     """The next page of a range, with leases but without values, as large as a transaction."""
-    options = PageOptions(start=start, end=end, keys_only=True, full=True, limit=TXN_KEYS_MAX)
+    options = PageOptions(start=start, end=end, keys_only=True, full=True, limit=MAX_TXN_KEYS)
     options["token"] = previous.token if previous else None
     return page(None, LINEARIZABLE, options)
 

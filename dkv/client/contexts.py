@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from dkv.client.bundle import BundleText
 from dkv.errors import Misconfigured
-from dkv.host.variables import variable
+from dkv.host.variables import read_variable
 from dkv.ids import check_name
 
 _ELSEWHERE = "give --endpoint and certificates instead, or set XDG_CONFIG_HOME to another folder"
@@ -39,7 +39,7 @@ class Context(NamedTuple):
 
 def config_folder() -> Path:
     """The folder for contexts. Raises `Misconfigured` if there is no home directory."""
-    home = variable("XDG_CONFIG_HOME") or ""
+    home = read_variable("XDG_CONFIG_HOME") or ""
     if os.path.isabs(home):
         return Path(home, "dkv")
     try:

@@ -30,14 +30,14 @@ from dkv.client.grouping import Call, Done
 from dkv.client.node_socket import KEY_REFUSED, UNPROVEN, CurveKeys
 from dkv.client.retries import Core
 from dkv.errors import Code, Misconfigured, Rejected
-from dkv.host.variables import variable
+from dkv.host.variables import read_variable
 from dkv.ids import parse_address, split_addresses
-from dkv.limits import MEMBERS_MAX, MIB, MS
+from dkv.limits import MAX_MEMBERS, MIB, MS
 from dkv.packing import pack
 from dkv.security.certificate import CLIENT_ROLES
 
 _REPLY_BYTES_MAX = 32 * MIB
-_LEARNED_MAX = 2 * MEMBERS_MAX  # addresses learned from nodes, of members and former members
+_LEARNED_MAX = 2 * MAX_MEMBERS  # addresses learned from nodes, of members and former members
 _CLOSE_US = 500 * MS  # the time allowed for closing the session
 _CLOSED = "the client is closed: make a new one"
 
@@ -85,7 +85,7 @@ class Engine:
             cert = found.cert
             key = found.key
             cacert = found.cacert
-            passphrase = passphrase or variable("DKVCTL_PASSPHRASE")
+            passphrase = passphrase or read_variable("DKVCTL_PASSPHRASE")
         if isinstance(endpoints, str):
             endpoints = split_addresses(endpoints, "endpoint")
         addresses = [str(parse_address(e, "endpoint")) for e in endpoints or () if e.strip()]

@@ -41,7 +41,7 @@ from dkv.errors import (
     RequestError,
     Unavailable,
     Uncertain,
-    read_error,
+    parse_error,
     request_error,
 )
 from dkv.limits import MIB, MS, NEVER_US
@@ -213,7 +213,7 @@ class Core:
     def _error_of(self, group: CallGroup, refusal: dict[str, Any]) -> RequestError:
         """Return the error after a refusal. If a retry was refused, an earlier attempt may still
         have been executed, so the outcome is unknown. A read is never in doubt."""
-        error = read_error(refusal)
+        error = parse_error(refusal)
         applied: Applied = error.applied if group.is_write else "no"
         if group.is_write and group.unsure and applied == "no":
             applied = "unknown"
@@ -499,7 +499,7 @@ class Core:
     ) -> None:
         """Handle the error of one call in a message. In a session it is the result of executing the
         write, so it holds for all attempts."""
-        error = read_error(refusal)
+        error = parse_error(refusal)
         if group.is_numbered:
             self._end_call(group, call, None, error)
         elif error.code is Code.DENIED and self._is_renewed_since(number):
@@ -515,7 +515,7 @@ class Core:
             known.denied = None
             return
         refusal = next(iter(refusals.values()))
-        if read_error(refusal).retry != "never" or self.renew_certificate():
+        if parse_error(refusal).retry != "never" or self.renew_certificate():
             known.present_us = 0  # the calls get their own refusals, and are repeated
             return
         known.denied = refusal
@@ -555,7 +555,7 @@ class Core:
             return  # it was sent again, or will be
         endpoint = group.at
         del self._attempts[group.attempts.pop()]
-        error = read_error(refusal)
+        error = parse_error(refusal)
         self.nodes.leader = error.leader or self.nodes.leader
         group.unsure |= error.applied != "no"
         if error.code is Code.CERTIFICATE_NEEDED:

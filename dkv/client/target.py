@@ -18,8 +18,8 @@ from typing import NamedTuple
 from dkv.client.bundle import BundleText, load_bundle, text_or_path
 from dkv.client.contexts import Context, current_context, find_context
 from dkv.errors import Misconfigured
-from dkv.host.files import descriptor_of
-from dkv.host.variables import variable
+from dkv.host.files import inherited_descriptor
+from dkv.host.variables import read_variable
 from dkv.ids import parse_address, split_addresses
 from dkv.security.errors import CertificateError
 from dkv.security.trust_file import load_trust
@@ -121,8 +121,10 @@ def _sources(typed: Named) -> Iterator[tuple[str, Context]]:
 def _variables() -> Named:
     bundle = text_or_path(os.environ.get(VARIABLES["bundle"], ""))
     if isinstance(bundle, str):  # only text may have line breaks
-        bundle = variable(VARIABLES["bundle"]) or ""
-    texts = {field: variable(name) or "" for field, name in VARIABLES.items() if field != "bundle"}
+        bundle = read_variable(VARIABLES["bundle"]) or ""
+    texts = {
+        field: read_variable(name) or "" for field, name in VARIABLES.items() if field != "bundle"
+    }
     endpoints = texts.pop("endpoint").split()
     insecure = texts.pop("insecure").strip().lower()
     if insecure not in _YES + _NO:
@@ -171,9 +173,9 @@ def _check_cluster(found: Context, source: Context, origin: str) -> None:
 
 
 def _absolute(path: str) -> str:
-    return os.path.abspath(path) if path and descriptor_of(Path(path), 0) is None else path
+    return os.path.abspath(path) if path and inherited_descriptor(Path(path), 0) is None else path
 
 
 def _is_file(path: str) -> bool:
     """Whether the path can be read without using it up, unlike a pipe."""
-    return descriptor_of(Path(path), 0) is None and os.path.isfile(path)
+    return inherited_descriptor(Path(path), 0) is None and os.path.isfile(path)

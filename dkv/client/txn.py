@@ -12,7 +12,7 @@ from dkv.client.calls import CallSpec, HasId, Key, PageOptions, as_bytes, lease_
 from dkv.client.grouping import ALONE, PUTS, WRITES, Answer
 from dkv.client.results import Difference, Item, Written
 from dkv.errors import Code, Invalid
-from dkv.limits import KIB, LEASE_ID_MAX, TXN_LIST_MAX, first_within
+from dkv.limits import KIB, MAX_LEASE_ID, MAX_TXN_LIST_LENGTH, take_within_size
 from dkv.protocol.frames import Op
 from dkv.protocol.operations import end_of_prefix
 from dkv.protocol.txn import Traits, Txn, pack_txn, traits_of
@@ -276,7 +276,7 @@ def _whole(answer: Answer) -> results.Answer:
 
 def draw_lease(rng: Random) -> int:
     """Return an id for a new lease."""
-    return rng.randint(1, LEASE_ID_MAX)
+    return rng.randint(1, MAX_LEASE_ID)
 
 
 def put(
@@ -318,7 +318,9 @@ def revert(changed: list[Difference], done: int) -> tuple[CallSpec[Outcome], int
     their number. It fails if one of their keys has changed again."""
     when = []
     then = []
-    for old, new in first_within(_REVERT_BYTES, changed[done : done + TXN_LIST_MAX], _bytes_of):
+    for old, new in take_within_size(
+        _REVERT_BYTES, changed[done : done + MAX_TXN_LIST_LENGTH], _bytes_of
+    ):
         key = _key_of((old, new))
         when.append(If.revision(key) == (new.key_revision if new else 0))
         then.append(Do.put(key, old.value) if old else Do.delete(key))

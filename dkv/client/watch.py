@@ -15,7 +15,7 @@ from dkv.client.calls import LINEARIZABLE, Key, as_bytes, as_seconds
 from dkv.client.forks import keep_for_parent
 from dkv.client.results import Event, Item, event_of
 from dkv.errors import Code, Compacted, Invalid, Rejected, Unavailable
-from dkv.limits import SUB_MAX
+from dkv.limits import MAX_SUB_REVISIONS
 from dkv.protocol.cursor import Cursor, read_cursor
 from dkv.protocol.operations import end_of_prefix
 
@@ -23,9 +23,9 @@ RETRY_S = 0.1  # after a call that no node has answered
 _WAIT_MS = 20_000
 _WAIT_MS_PROGRESS = 5_000
 _WAIT_MS_REST = 10
-_SHARED_IDS = 1_000 * SUB_MAX  # a watch joins a poll that began at most so much earlier
+_SHARED_IDS = 1_000 * MAX_SUB_REVISIONS  # a watch joins a poll that began at most so much earlier
 # It is of no cluster, so every node answers `compacted`, and the watch begins with a reset.
-RESET_CURSOR = Cursor(b"reset", SUB_MAX - 1).pack()
+RESET_CURSOR = Cursor(b"reset", MAX_SUB_REVISIONS - 1).pack()
 
 
 class Watched(NamedTuple):
@@ -305,7 +305,9 @@ class AsyncWatch:
             sub = change[8]
             previous = change[9] and Item(*change[9][:8])
             is_last = place == len(changes) or changes[place][2] != revision
-            events.append((revision * SUB_MAX + sub - 1, event_of(change, previous, is_last)))
+            events.append(
+                (revision * MAX_SUB_REVISIONS + sub - 1, event_of(change, previous, is_last))
+            )
         return events, read_cursor(cursor)
 
     def _add(self, events: list[tuple[int, Event]], cursor: Cursor) -> None:

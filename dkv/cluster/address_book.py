@@ -29,9 +29,9 @@ state different addresses, the one that spoke last counts; each speaks about onc
 from typing import NamedTuple
 
 from dkv.cluster.key_age import SerialReader, was_replaced
-from dkv.ids import is_address, is_name
+from dkv.ids import is_valid_address, is_valid_name
 from dkv.kv.access import OPEN, Access
-from dkv.limits import MEMBERS_MAX
+from dkv.limits import MAX_MEMBERS
 from dkv.messages.entries import Caller
 from dkv.messages.messages import Hello, Member, PeerList
 from dkv.raft.configuration import Configuration, ConfigurationHistory, MemberRecord
@@ -217,8 +217,10 @@ class AddressBook:
             return
         records = tuple(
             MemberRecord(name, disk, peer=peer, client=client, key=key)
-            for disk, (name, peer, key, client) in msg.members[:MEMBERS_MAX]
-            if is_name(name) and is_address(peer) and (not client or is_address(client))
+            for disk, (name, peer, key, client) in msg.members[:MAX_MEMBERS]
+            if is_valid_name(name)
+            and is_valid_address(peer)
+            and (not client or is_valid_address(client))
         )
         statement = Statement(
             teller, Configuration(records, formed_index=msg.index, index=msg.index)

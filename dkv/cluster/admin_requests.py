@@ -5,7 +5,7 @@ The gateway of the node that received the request has verified the certificate.
 
 from typing import Any, NamedTuple
 
-from dkv.ids import is_address
+from dkv.ids import is_valid_address
 from dkv.packing import pack, unpack
 
 
@@ -46,7 +46,7 @@ def read_request(packed: bytes) -> AdminRequest | None:
         types = _FIELDS.get(found.op, {})
         valid = all(type(found.fields[name]) is kind for name, kind in types.items())
         addresses = [found.fields[name] for name in _ADDRESSES if name in types]
-        valid = valid and all(is_address(address) for address in addresses if address)
+        valid = valid and all(is_valid_address(address) for address in addresses if address)
     except Exception:  # the bytes come from another node: they may hold anything
         return None
     shapes = (str, dict, str, bytes, bytes)

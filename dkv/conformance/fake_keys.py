@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import msgpack
 
-from dkv.limits import LEASE_TTL_MS_MIN, SUB_MAX
+from dkv.limits import MAX_SUB_REVISIONS, MIN_LEASE_TTL_MS
 from dkv.protocol.cursor import Cursor, read_cursor
 from dkv.protocol.frames import Op
 from dkv.protocol.operations import InvalidRequestError, arguments_of
@@ -45,7 +45,7 @@ class Change(NamedTuple):
 
     @property
     def version_id(self) -> int:
-        return self.after.key_revision * SUB_MAX + self.sub
+        return self.after.key_revision * MAX_SUB_REVISIONS + self.sub
 
 
 class RefusedOperation(Exception):
@@ -110,7 +110,7 @@ class FakeKeys:
             case "grant":
                 if given["lease"] in self.leases:
                     raise RefusedOperation("lease_exists")
-                self.leases[given["lease"]] = max(given["ttl_ms"], LEASE_TTL_MS_MIN)
+                self.leases[given["lease"]] = max(given["ttl_ms"], MIN_LEASE_TTL_MS)
                 return self.leases[given["lease"]]
             case "renew":
                 return self.leases.get(given["lease"], 0)
@@ -182,14 +182,14 @@ class FakeKeys:
 
     def _watch(self, given: dict[str, Any]) -> Any:
         """Return the changes that there are now; the node does the waiting."""
-        newest = (self.revision + 1) * SUB_MAX - 1
-        passed = given["revision"] * SUB_MAX - 1 if given["revision"] else newest
+        newest = (self.revision + 1) * MAX_SUB_REVISIONS - 1
+        passed = given["revision"] * MAX_SUB_REVISIONS - 1 if given["revision"] else newest
         if given["cursor"]:
             try:
                 passed = read_cursor(given["cursor"]).version_id
             except InvalidRequestError as error:
                 raise RefusedOperation("bad_request") from error
-        if passed + 1 < self.compacted * SUB_MAX:
+        if passed + 1 < self.compacted * MAX_SUB_REVISIONS:
             raise RefusedOperation("compacted", first=self.compacted)
         found = [
             change

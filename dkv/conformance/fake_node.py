@@ -11,17 +11,22 @@ from dkv.conformance import transcript
 from dkv.conformance.fake_keys import RefusedOperation
 from dkv.conformance.fake_store import FakeStore, StoreRefusal
 from dkv.errors import CODE_BY_NAME, RULES
-from dkv.limits import GUEST_BYTES_MAX, MESSAGE_BYTES_MAX, SEQUENCE_WINDOW, ClusterLimits
+from dkv.limits import (
+    MAX_MESSAGE_BYTES,
+    MAX_UNAUTHENTICATED_MESSAGE_BYTES,
+    SEQUENCE_WINDOW,
+    ClusterLimits,
+)
 from dkv.protocol.checking import Checker
 from dkv.protocol.frames import Op, RequestMessage, Unanswerable, read_message
 from dkv.protocol.operations import TABLE, InvalidRequestError, arguments_of
 from dkv.protocol.txn import read_txn, traits_of
-from dkv.release import THIS
+from dkv.release import CURRENT_RELEASE
 from dkv.security.armor import unarmored
 from dkv.security.certificate import LABEL, Certificate
 from dkv.security.errors import Damaged
 
-_CHECKER = Checker(ClusterLimits(), THIS.level)
+_CHECKER = Checker(ClusterLimits(), CURRENT_RELEASE.level)
 _MARGIN_MS = 500  # a poll stops waiting so long before the end of its `ttl_ms`
 
 
@@ -214,7 +219,7 @@ class FakeNode:
                 if is_alone and message.session and len(message.ops) > 1:
                     why = "a transaction with a read or a range must be alone in its message"
                     raise InvalidRequestError(CODE_BY_NAME["bad_request"], why)
-        if len(message.ops) > 1 and size > MESSAGE_BYTES_MAX:
+        if len(message.ops) > 1 and size > MAX_MESSAGE_BYTES:
             why = f"{len(message.ops)} operations with {size} bytes in one message"
             raise InvalidRequestError(CODE_BY_NAME["too_large"], why)
         first = message.first
@@ -294,7 +299,7 @@ class FakeNode:
     def _meet(self, client: bytes, presents: bool, size: int) -> None:
         if client not in self._met and not presents and not self._has_hung_up:
             self._broken("C4", "the first message of a connection presents no certificate")
-        if presents and size > GUEST_BYTES_MAX:
+        if presents and size > MAX_UNAUTHENTICATED_MESSAGE_BYTES:
             self._broken("C4", f"a `present` of {size} bytes")
         self._met.add(client)
 

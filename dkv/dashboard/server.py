@@ -21,7 +21,7 @@ from dkv.dashboard.listener import Listener
 from dkv.dashboard.model import ClusterModel
 from dkv.dashboard.poller import poll
 from dkv.dashboard.routes import Routes
-from dkv.host.resolver import look_up_now
+from dkv.host.resolver import look_up_with_timeout
 from dkv.ids import Address
 from dkv_cli.exit_codes import CommandError, Exit
 from dkv_cli.files import writing
@@ -66,7 +66,9 @@ async def _listen(listener: Listener, address: Address) -> None:
     """Listen for browsers. Without a host, on every interface, by IPv4 and IPv6."""
     host = None if address.host in ("", "::") else address.host
     if host and not address.is_ip:
-        look_up_now(address)  # here, because a silent name server would block the event loop
+        look_up_with_timeout(
+            address
+        )  # here, because a silent name server would block the event loop
     try:
         await listener.open(host, address.port)
     except OSError as error:

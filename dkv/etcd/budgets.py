@@ -33,7 +33,7 @@ from dkv.host.heap import trim_heap
 
 _CONTAINER_BYTES = 200  # about the size of a small dict, list or tuple
 _LOGIN_BYTES = 128 * limits.KIB  # a connection that only logs in stays below this
-_RESPONSE_BYTES = 2 * limits.LIST_BYTES_MAX  # a page of the node, as received and as decoded
+_RESPONSE_BYTES = 2 * limits.MAX_LIST_BYTES  # a page of the node, as received and as decoded
 _GARBAGE_BYTES = 128 * limits.MIB
 _TRIM_BYTES = 32 * limits.MIB
 _SPARE_FRACTION = 1 / 32  # eviction frees this much more than it must, because it has to sort
@@ -42,9 +42,9 @@ _SPARE_FRACTION = 1 / 32  # eviction frees this much more than it must, because 
 class BudgetLimits(NamedTuple):
     """dkv/limits.py explains them."""
 
-    port_bytes: int = limits.ETCD_PORT_BYTES_MAX
-    user_bytes: int = limits.ETCD_USER_BYTES_MAX
-    unauthenticated_bytes: int = limits.ETCD_UNAUTHENTICATED_BYTES_MAX
+    port_bytes: int = limits.ETCD_MAX_PORT_BYTES
+    user_bytes: int = limits.ETCD_MAX_USER_BYTES
+    unauthenticated_bytes: int = limits.ETCD_MAX_UNAUTHENTICATED_BYTES
     stall_s: float = limits.ETCD_STALL_S
 
 
@@ -59,11 +59,11 @@ class Work(IntEnum):
 
 
 _WINDOW_SIZES = {
-    Work.READ: limits.ETCD_USER_READS_MAX,
-    Work.READING_WRITE: limits.ETCD_USER_READS_MAX // 2,
+    Work.READ: limits.ETCD_MAX_USER_READS,
+    Work.READING_WRITE: limits.ETCD_MAX_USER_READS // 2,
     Work.WRITE: limits.SEQUENCE_WINDOW,
-    Work.RENEWAL: limits.ETCD_USER_RENEWALS_MAX,
-    Work.CATCH_UP: limits.ETCD_USER_CATCH_UPS_MAX,
+    Work.RENEWAL: limits.ETCD_MAX_USER_RENEWALS,
+    Work.CATCH_UP: limits.ETCD_MAX_USER_CATCH_UPS,
 }
 
 

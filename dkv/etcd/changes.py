@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 from dkv.client import Answer
 from dkv.etcd.call import Message
 from dkv.etcd.ranges import pair_of
-from dkv.limits import SUB_MAX
+from dkv.limits import MAX_SUB_REVISIONS
 from dkv.protocol.cursor import Cursor, read_cursor
 
 Ask = Callable[..., Awaitable[Answer]]  # `Call.ask`, or `AsyncClient.request`
@@ -66,7 +66,9 @@ async def read_changes(
     even if the node still remembers the changes."""
     where: dict[str, Any] = {"revision": after.revision + 1}
     if after.access != UNKNOWN_ACCESS:
-        where = {"cursor": Cursor(after.cluster, (after.revision + 1) * SUB_MAX - 1).pack()}
+        where = {
+            "cursor": Cursor(after.cluster, (after.revision + 1) * MAX_SUB_REVISIONS - 1).pack()
+        }
     changes: list[Change] = []
     size = 0
     while True:

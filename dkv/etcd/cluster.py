@@ -14,7 +14,7 @@ from dkv.errors import Misconfigured
 from dkv.etcd.budgets import Work
 from dkv.etcd.call import Call, Message
 from dkv.etcd.settings import PortSettings
-from dkv.ids import EVERYWHERE, Address, parse_address
+from dkv.ids import WILDCARD_HOSTS, Address, parse_address
 
 _LEADER_S = 0.5  # clients ask for the members just when a leader has died, so this is short
 
@@ -74,7 +74,7 @@ def client_urls(
             )
             urls[name] = f"{scheme}://{address}" if is_usable else ""
             continue
-        if listen.host not in EVERYWHERE:
+        if listen.host not in WILDCARD_HOSTS:
             # A host name stays, because the port's certificate has it.
             is_named = is_usable and not address.is_ip and not _is_loopback(listen.host)
             address = address if is_named else listen
@@ -94,7 +94,7 @@ def _address_of(text: str) -> Address | None:
     """Return an address to which one can connect, or None."""
     with suppress(Misconfigured):
         address = parse_address(text)
-        return None if address.host in EVERYWHERE else address
+        return None if address.host in WILDCARD_HOSTS else address
     return None
 
 

@@ -20,7 +20,7 @@ from dkv.etcd.errors import RESOURCE_EXHAUSTED, EtcdError
 from dkv.etcd.log import warn_rarely
 from dkv.etcd.scheduler import OWNER, SLICE_S, RunQueue
 from dkv.etcd.tls import TlsSession
-from dkv.limits import ETCD_CONNECTIONS_MAX, ETCD_LOGIN_CONNECTIONS, KIB
+from dkv.limits import ETCD_LOGIN_CONNECTIONS, ETCD_MAX_CONNECTIONS, KIB
 
 PIECE_BYTES = 32 * KIB  # read from a socket at once
 CALL_BYTES = 20 * KIB  # what a call counts beside its messages: its task, stream and headers
@@ -60,7 +60,7 @@ class Connections:
         self._by_user: dict[Budget, OrderedDict[Connection, None]] = defaultdict(OrderedDict)
         self._places = places
         self._user_places = (
-            places * ETCD_CONNECTIONS_MAX // (ETCD_CONNECTIONS_MAX + ETCD_LOGIN_CONNECTIONS)
+            places * ETCD_MAX_CONNECTIONS // (ETCD_MAX_CONNECTIONS + ETCD_LOGIN_CONNECTIONS)
         )
 
     def is_full(self) -> bool:

@@ -33,13 +33,13 @@ from dkv.etcd.scheduler import OWNER
 from dkv.etcd.services import HANDLERS, not_served
 from dkv.etcd.users import Users
 from dkv.limits import (
-    ETCD_ABANDONED_BYTES_MAX,
-    ETCD_REQUEST_BYTES_MAX,
-    ETCD_REQUEST_S_MAX,
-    ETCD_UNAUTHENTICATED_REQUEST_BYTES_MAX,
+    DEFAULT_REQUEST_TTL_MS,
+    ETCD_MAX_ABANDONED_BYTES,
+    ETCD_MAX_REQUEST_BYTES,
+    ETCD_MAX_REQUEST_S,
+    ETCD_MAX_UNAUTHENTICATED_REQUEST_BYTES,
     KIB,
-    REQUEST_TTL_MS_DEFAULT,
-    REQUEST_TTL_MS_MAX,
+    MAX_REQUEST_TTL_MS,
 )
 
 _LOOK_EVERY_S = 0.5
@@ -142,9 +142,9 @@ class Dispatcher:
             raise not_served(method.name)
         if self._is_stopping:
             raise EtcdError(UNAVAILABLE, _STOPPED)
-        timeout = REQUEST_TTL_MS_DEFAULT / 1000
+        timeout = DEFAULT_REQUEST_TTL_MS / 1000
         if caller.timeout is not None and not method.streams_replies:
-            timeout = min(max(caller.timeout, 0.001), REQUEST_TTL_MS_MAX / 1000)
+            timeout = min(max(caller.timeout, 0.001), MAX_REQUEST_TTL_MS / 1000)
         limit = asyncio.timeout(caller.timeout)
         client = caller.connection
         account = Account(client.account.budget, partial(self._evict, limit, method))
@@ -265,7 +265,7 @@ class Dispatcher:
         self._abandoning.add(budget)
 
     def _has_abandoned_too_much(self, budget: Budget) -> bool:
-        return budget.abandoned_bytes > ETCD_ABANDONED_BYTES_MAX and self._facts is self.node.facts
+        return budget.abandoned_bytes > ETCD_MAX_ABANDONED_BYTES and self._facts is self.node.facts
 
     def _evict(self, limit: asyncio.Timeout, method: Method, reason: str) -> None:
         warn_rarely(f"ended a call of {method.name}: {reason}")
@@ -308,14 +308,14 @@ class _InputPause:
 
 async def _only_request(exchange: Exchange, call: Call) -> Message:
     is_known = call.user or call.node.settings.is_open
-    bytes_max = ETCD_REQUEST_BYTES_MAX if is_known else ETCD_UNAUTHENTICATED_REQUEST_BYTES_MAX
+    bytes_max = ETCD_MAX_REQUEST_BYTES if is_known else ETCD_MAX_UNAUTHENTICATED_REQUEST_BYTES
     start_s = monotonic()
     request = await exchange.receive(bytes_max)
     if request is None:
         raise EtcdError(INVALID_ARGUMENT, "etcdserver: dkv: the call has no request")
     # Otherwise a client could open calls now, and use them after its credential has expired.
-    if monotonic() - start_s > ETCD_REQUEST_S_MAX:
-        text = f"the request took over {ETCD_REQUEST_S_MAX} s to arrive; send it again"
+    if monotonic() - start_s > ETCD_MAX_REQUEST_S:
+        text = f"the request took over {ETCD_MAX_REQUEST_S} s to arrive; send it again"
         raise EtcdError(UNAVAILABLE, f"etcdserver: dkv: {text}")
     return request
 
@@ -324,7 +324,7 @@ async def _requests(exchange: Exchange, account: Account) -> AsyncIterator[Messa
     """Yield the requests of a stream. Each is charged until the next one replaces it."""
     charged = 0
     count = 0
-    while (request := await exchange.receive(ETCD_REQUEST_BYTES_MAX)) is not None:
+    while (request := await exchange.receive(ETCD_MAX_REQUEST_BYTES)) is not None:
         size = size_in_memory(request)
         account.charge(size - charged)
         charged = size

@@ -40,14 +40,14 @@ _NOWHERE = Position(b"", 0, UNKNOWN_ACCESS)  # no watch can join there
 class WatchLimits(NamedTuple):
     """dkv/limits.py explains them. A watch counts once more for each KiB of its range."""
 
-    watches: int = limits.WATCHES_MAX
-    watches_of_a_user: int = limits.WATCHES_OF_A_NAME_MAX
-    watches_of_a_stream: int = limits.WATCHES_OF_A_CLIENT_MAX
+    watches: int = limits.MAX_WATCHES
+    watches_of_a_user: int = limits.MAX_WATCHES_PER_PRINCIPAL
+    watches_of_a_stream: int = limits.MAX_WATCHES_PER_CONNECTION
     stream_bytes: int = limits.ETCD_STREAM_QUEUE_BYTES
     shared_bytes: int = limits.ETCD_QUEUES_SHARED_BYTES
-    total_bytes: int = limits.ETCD_QUEUES_BYTES_MAX
+    total_bytes: int = limits.ETCD_MAX_QUEUES_BYTES
     recent_bytes: int = limits.ETCD_RECENT_BYTES
-    revision_bytes: int = limits.ETCD_REVISION_BYTES_MAX
+    revision_bytes: int = limits.ETCD_MAX_REVISION_BYTES
     fragment_bytes: int = limits.ETCD_FRAGMENT_BYTES
     progress_s: float = 5.0
 

@@ -38,11 +38,11 @@ from dkv.etcd.protobuf_codec import decode, write_protobuf
 from dkv.etcd.response_body import ResponseBody
 from dkv.etcd.services import not_served
 from dkv.limits import (
-    ETCD_HEADER_BYTES_MAX,
-    ETCD_REQUEST_BYTES_MAX,
-    ETCD_REQUEST_PARTS_MAX,
+    ETCD_MAX_HEADER_BYTES,
+    ETCD_MAX_REQUEST_BYTES,
+    ETCD_MAX_REQUEST_PARTS,
+    ETCD_MAX_STREAMS,
     ETCD_STALL_S,
-    ETCD_STREAMS_MAX,
 )
 
 _BY_PATH = {method.grpc_path: method for method in METHODS.values()}
@@ -50,7 +50,7 @@ _CONTENT_TYPES = ("application/grpc", "application/grpc+proto")
 _HEAD = [(":status", "200"), ("content-type", "application/grpc")]
 _OK = [("grpc-status", "0")]
 _PREFIX_BYTES = 5  # before each message: whether it is compressed, and its length
-_UNREAD_BYTES_MAX = 2 * ETCD_REQUEST_BYTES_MAX
+_UNREAD_BYTES_MAX = 2 * ETCD_MAX_REQUEST_BYTES
 
 # Frames that ask for no work have an allowance. Time and replies refill it, because clients ping
 # when data arrives, and may reset each stream.
@@ -63,12 +63,12 @@ _FRAME_COSTS: dict[type, int] = {
 }
 # grpclib does not know the first, and would keep trailers, which gRPC's clients never send.
 _IGNORED = events.UnknownFrameReceived, events.TrailersReceived
-_ALLOWANCE_MAX = 4 * ETCD_STREAMS_MAX
+_ALLOWANCE_MAX = 4 * ETCD_MAX_STREAMS
 _ALLOWANCE_PER_S = 100
 _ALLOWANCE_PER_REPLY = 4
 _SETTINGS_MAX = 32  # h2 keeps those that it does not know, too
 
-H2Connection.DEFAULT_MAX_HEADER_LIST_SIZE = ETCD_HEADER_BYTES_MAX
+H2Connection.DEFAULT_MAX_HEADER_LIST_SIZE = ETCD_MAX_HEADER_BYTES
 H2Connection.MAX_CLOSED_STREAMS = 256  # that it remembers; its default takes megabytes
 # Extensions must be ignored (RFC 9113 §5.5). h2 raises KeyError for some that hyperframe can read.
 for _extension in FRAMES.keys() - range(10):
@@ -98,7 +98,7 @@ class GrpcConnection(H2Protocol, AbstractHandler):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
         self._h2 = self.connection._connection
-        self._h2.update_settings({SettingCodes.MAX_CONCURRENT_STREAMS: ETCD_STREAMS_MAX})
+        self._h2.update_settings({SettingCodes.MAX_CONCURRENT_STREAMS: ETCD_MAX_STREAMS})
 
     def data_received(self, data: bytes) -> None:
         try:
@@ -206,7 +206,7 @@ class _Exchange:
         encoded = await self._inbox.next_message(bytes_max)
         if encoded is None:
             return None
-        return decode(self._method.request, encoded, ETCD_REQUEST_PARTS_MAX)
+        return decode(self._method.request, encoded, ETCD_MAX_REQUEST_PARTS)
 
     async def send(self, response: Message, account: Account) -> None:
         body = ResponseBody(account)

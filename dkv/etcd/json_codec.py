@@ -13,7 +13,7 @@ from dkv.etcd.call import Message
 from dkv.etcd.errors import INVALID_ARGUMENT, EtcdError
 from dkv.etcd.messages import CONTAINERS, ENUMS, MESSAGES, Field
 from dkv.etcd.response_body import ResponseBody, drain_in_batches
-from dkv.limits import ETCD_REQUEST_PARTS_MAX
+from dkv.limits import ETCD_MAX_REQUEST_PARTS
 
 _DEPTH_MAX = 100  # as in protobuf
 _RANGES = {"int64": range(-(2**63), 2**63), "uint64": range(2**64), "uint32": range(2**32)}
@@ -105,7 +105,7 @@ def _written(kind: str, value: Any) -> Any:
 def from_json(kind: str, body: bytes | bytearray) -> list[Message]:
     """Return the messages that follow each other in `body`, with the fields that are set.
     Unknown fields are ignored. Raises `EtcdError`."""
-    if sum(map(body.count, (b",", b"{", b"["))) > ETCD_REQUEST_PARTS_MAX:
+    if sum(map(body.count, (b",", b"{", b"["))) > ETCD_MAX_REQUEST_PARTS:
         raise EtcdError(INVALID_ARGUMENT, "etcdserver: too many operations in txn request")
     try:
         text = body.decode()

@@ -18,7 +18,7 @@ from dkv.etcd.json_codec import dump, from_json, write_json
 from dkv.etcd.maintenance import VERSION
 from dkv.etcd.methods import METHODS, Method
 from dkv.etcd.response_body import ResponseBody
-from dkv.limits import ETCD_HEADER_BYTES_MAX
+from dkv.limits import ETCD_MAX_HEADER_BYTES
 
 _BY_PATH = {path: method for method in METHODS.values() for path in method.json_paths}
 _STATUS_BY_CODE = {
@@ -49,7 +49,7 @@ class JsonGateway:
             access_log=None,
             auto_decompress=False,
             read_bufsize=PIECE_BYTES,
-            max_field_size=ETCD_HEADER_BYTES_MAX,
+            max_field_size=ETCD_MAX_HEADER_BYTES,
         )
 
     async def _answer(self, request: web.BaseRequest) -> web.StreamResponse:
@@ -59,7 +59,7 @@ class JsonGateway:
         header_bytes = len(request.raw_path) + 64
         header_bytes += sum(len(name) + len(value) + 4 for name, value in request.raw_headers)
         client.parsed(header_bytes)
-        if header_bytes > ETCD_HEADER_BYTES_MAX:
+        if header_bytes > ETCD_MAX_HEADER_BYTES:
             refusal = web.Response(status=431, text="Request Header Fields Too Large\n")
             refusal.force_close()
             client.account.charge(2 * header_bytes)  # until the connection has ended

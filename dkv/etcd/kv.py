@@ -17,7 +17,7 @@ from dkv.etcd.kv_checks import (
 )
 from dkv.etcd.ranges import RangeRead, bounds_of, key_bytes_max, pair_of, pairs_before
 from dkv.etcd.txn import TxnTooLarge, execute, put_arguments, unanswered
-from dkv.limits import TXN_KEYS_MAX
+from dkv.limits import MAX_TXN_KEYS
 
 _GET_FIELDS = frozenset(("key", "limit", "serializable"))  # of a range that dkv's `get` can answer
 _RANGE_TRIES = 3
@@ -93,7 +93,7 @@ async def _delete_in_parts(call: Call, request: Message) -> Message:
     assert bounds
     deleted = 0
     pairs = []
-    limit = TXN_KEYS_MAX
+    limit = MAX_TXN_KEYS
     while True:
         start, end = bounds
         page = await call.ask("list", start=start, end=end, limit=limit, keys_only=True)

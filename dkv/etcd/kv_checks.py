@@ -9,7 +9,7 @@ from bisect import bisect_left
 from dkv.etcd.call import Message
 from dkv.etcd.errors import INVALID_ARGUMENT, NOT_FOUND, EtcdError
 from dkv.etcd.ranges import SORT_ORDERS, SORT_TARGETS
-from dkv.limits import KIB, LEASE_ID_MAX, TXN_LIST_MAX
+from dkv.limits import KIB, MAX_LEASE_ID, MAX_TXN_LIST_LENGTH
 
 KEY_NOT_FOUND = "key not found"
 DUPLICATE_KEY = "duplicate key given in txn request"
@@ -57,13 +57,13 @@ def check_put(request: Message, limits: dict[str, int]) -> None:
 
 def check_lease(lease: int, least: int = 0) -> None:
     """Refuse an id that no lease can have."""
-    if not least <= lease <= LEASE_ID_MAX:
+    if not least <= lease <= MAX_LEASE_ID:
         raise EtcdError(NOT_FOUND, "etcdserver: requested lease not found")
 
 
 def check_txn(request: Message, limits: dict[str, int]) -> None:
     """Check both branches, whichever will be taken."""
-    _check_parts(request, limits, TXN_LIST_MAX)
+    _check_parts(request, limits, MAX_TXN_LIST_LENGTH)
     _writes_of_txn(request)
 
 

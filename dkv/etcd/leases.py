@@ -10,7 +10,7 @@ from dkv.etcd.call import Call, Message
 from dkv.etcd.errors import OUT_OF_RANGE, EtcdError
 from dkv.etcd.kv_checks import check_lease, invalid
 from dkv.etcd.node_view import NodeView
-from dkv.limits import ETCD_RENEWALS_MAX, KIB, LEASE_ID_MAX, LEASE_TTL_MS_MAX
+from dkv.limits import ETCD_MAX_RENEWALS, KIB, MAX_LEASE_ID, MAX_LEASE_TTL_MS
 
 # Twice what its task and request take: Python cannot reuse the memory of small objects for large
 # ones while a few of them survive.
@@ -35,9 +35,9 @@ async def grant(call: Call, request: Message) -> Message:
     """Grant a lease. The node raises a TTL to its minimum."""
     given = request.get("ID", 0)
     ttl_ms = max(request.get("TTL", 0), 0) * 1_000
-    if ttl_ms > LEASE_TTL_MS_MAX:
+    if ttl_ms > MAX_LEASE_TTL_MS:
         raise EtcdError(OUT_OF_RANGE, "etcdserver: too large lease TTL")
-    if not 0 <= given <= LEASE_ID_MAX:
+    if not 0 <= given <= MAX_LEASE_ID:
         raise invalid("dkv's lease IDs are from 1 to 2^62-1: send 0, and the server draws one")
     while True:
         lease = given or call.node.part(LeaseIds).draw()
@@ -60,7 +60,7 @@ async def keep_alive(call: Call, requests: AsyncIterator[Message]) -> AsyncGener
     """Renew leases, and answer in the order of the requests.
 
     A node collects renewals for up to 250 ms, so they run at the same time. While
-    ETCD_RENEWALS_MAX of them wait to be answered, no further request is read."""
+    ETCD_MAX_RENEWALS of them wait to be answered, no further request is read."""
     renewals: asyncio.Queue[asyncio.Task[Message] | None] = asyncio.Queue()
     budget = call.account.budget
     answered = asyncio.Event()
@@ -68,7 +68,7 @@ async def keep_alive(call: Call, requests: AsyncIterator[Message]) -> AsyncGener
 
     def has_room() -> bool:
         is_short = budget.held_bytes > budget.port.limits.user_bytes // 2
-        return unanswered < (_RENEWALS_IF_SHORT if is_short else ETCD_RENEWALS_MAX)
+        return unanswered < (_RENEWALS_IF_SHORT if is_short else ETCD_MAX_RENEWALS)
 
     async def read() -> None:
         nonlocal unanswered
@@ -103,7 +103,7 @@ async def time_to_live(call: Call, request: Message) -> Message:
     lease = request.get("ID", 0)
     keys = list[bytes]()
     token = b""
-    if not 0 < lease <= LEASE_ID_MAX:
+    if not 0 < lease <= MAX_LEASE_ID:
         return {"header": await _present_header(call), "ID": lease, "TTL": -1}
     while True:
         (rows, token), revision = await call.ask("leases", lease=lease, token=token)
@@ -131,7 +131,7 @@ async def list_leases(call: Call, _request: Message) -> Message:
 
 
 async def _renew(call: Call, lease: int) -> Message:
-    if not 0 < lease <= LEASE_ID_MAX:
+    if not 0 < lease <= MAX_LEASE_ID:
         return {"header": await _present_header(call), "ID": lease, "TTL": 0}
     ttl_ms, revision = await call.ask("renew", lease=lease)
     return {"header": call.header(revision), "ID": lease, "TTL": ttl_ms // 1_000}
@@ -139,4 +139,4 @@ async def _renew(call: Call, lease: int) -> Message:
 
 async def _present_header(call: Call) -> Message:
     """For a request about an id that no lease can have. Every user may ask for a lease."""
-    return call.header((await call.ask("leases", lease=LEASE_ID_MAX)).revision)
+    return call.header((await call.ask("leases", lease=MAX_LEASE_ID)).revision)

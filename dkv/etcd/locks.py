@@ -21,7 +21,7 @@ from dkv.etcd.kv_checks import check_key, check_put
 from dkv.etcd.node_view import NodeView
 from dkv.etcd.ranges import pair_of
 from dkv.etcd.watch import watch
-from dkv.limits import REQUEST_TTL_MS_DEFAULT
+from dkv.limits import DEFAULT_REQUEST_TTL_MS
 from dkv.protocol.operations import end_of_prefix
 from dkv.protocol.txn import Txn
 
@@ -172,7 +172,7 @@ async def _acquire(call: Call, request: Message, value: bytes | None = None) -> 
         await asyncio.wait([withdrawals[key]])
     # The put outlasts a short deadline, because only its answer tells which key to delete.
     patient = copy(call)
-    patient.timeout = max(call.timeout, REQUEST_TTL_MS_DEFAULT / 1_000)
+    patient.timeout = max(call.timeout, DEFAULT_REQUEST_TTL_MS / 1_000)
     joining = asyncio.create_task(_join(patient, key, lease, value))
     has_waited = False
     try:

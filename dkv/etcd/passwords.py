@@ -17,11 +17,11 @@ from nacl.signing import SigningKey
 from dkv.etcd.errors import too_many_requests
 from dkv.kv.access import User
 from dkv.limits import (
-    ETCD_LOGINS_MAX,
+    ETCD_MAX_LOGINS,
+    MAX_PASSWORD_BYTES,
+    MAX_PASSWORD_MEMORY_BYTES,
+    MAX_PASSWORD_PASSES,
     MIB,
-    PASSWORD_BYTES_MAX,
-    PASSWORD_MEMORY_BYTES_MAX,
-    PASSWORD_PASSES_MAX,
 )
 
 # as OWASP recommends; etcdctl logs in for every command
@@ -94,11 +94,11 @@ class PasswordChecker:
 
     async def _run(self, check: Callable[[bytes], T], password: str, login: Login) -> T | None:
         typed = password.encode(errors="surrogatepass")
-        if len(typed) > PASSWORD_BYTES_MAX:
+        if len(typed) > MAX_PASSWORD_BYTES:
             return None
         jobs = self._waiting.setdefault(login.host, {})
         # First attempts are limited by the number of connections.
-        if login.attempts and len(jobs) >= ETCD_LOGINS_MAX:
+        if login.attempts and len(jobs) >= ETCD_MAX_LOGINS:
             raise too_many_requests()
         result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         jobs[result] = _Job(login, partial(check, typed))
@@ -141,7 +141,7 @@ def _is_usable(hashed: str) -> bool:
         return False
     memory_bytes = int(costs[1]) * 1_024
     passes = int(costs[2])
-    return memory_bytes <= PASSWORD_MEMORY_BYTES_MAX and passes <= PASSWORD_PASSES_MAX
+    return memory_bytes <= MAX_PASSWORD_MEMORY_BYTES and passes <= MAX_PASSWORD_PASSES
 
 
 def _verify(typed: bytes, hashed: str) -> bool:

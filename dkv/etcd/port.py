@@ -11,15 +11,15 @@ from dkv.etcd.grpc_server import GrpcConnection
 from dkv.etcd.json_gateway import JsonGateway
 from dkv.etcd.log import warn_rarely
 from dkv.limits import (
-    ETCD_CONNECTIONS_MAX,
     ETCD_LOGIN_CONNECTIONS,
+    ETCD_MAX_CONNECTIONS,
+    ETCD_MAX_USER_CLIENTS,
     ETCD_SPARE_CLIENTS,
-    ETCD_USER_CLIENTS_MAX,
     KIB,
 )
 
 # For the clients that act for users, and for connections that are closing.
-_OWN_FILES = 10 * (ETCD_USER_CLIENTS_MAX + 2 * ETCD_SPARE_CLIENTS) + 256
+_OWN_FILES = 10 * (ETCD_MAX_USER_CLIENTS + 2 * ETCD_SPARE_CLIENTS) + 256
 _LOGIN_S = 1.0  # at a full port, a new connection has at least this long to show its user
 # The kernel ends the connection of a client that has vanished, and with it its watches and waits.
 _TCP_OPTIONS = {"TCP_KEEPIDLE": 30, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 3}
@@ -87,7 +87,7 @@ class Port:
 def _places() -> int:
     """Raise the limit of open files, and return how many connections it allows."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    files = ETCD_CONNECTIONS_MAX + ETCD_LOGIN_CONNECTIONS + _OWN_FILES
+    files = ETCD_MAX_CONNECTIONS + ETCD_LOGIN_CONNECTIONS + _OWN_FILES
     if hard != resource.RLIM_INFINITY:
         files = min(files, hard)
     if soft != resource.RLIM_INFINITY and soft < files:

@@ -10,7 +10,7 @@ from typing import Any
 
 from dkv.etcd.call import Call, Message
 from dkv.etcd.errors import RESOURCE_EXHAUSTED, EtcdError
-from dkv.limits import ETCD_RANGES_BYTES_MAX, LIST_LIMIT_MAX, MIB
+from dkv.limits import ETCD_MAX_RANGES_BYTES, MAX_LIST_LIMIT, MIB
 from dkv.protocol.operations import end_of_prefix
 
 Item = tuple[Any, ...]  # as in a page of `list`
@@ -23,7 +23,7 @@ _PLACES = {KEY: 0, VALUE: 1, MOD: 2, CREATE: 3, VERSION: 4}  # in an item
 _FILTERS = "min_mod_revision", "max_mod_revision", "min_create_revision", "max_create_revision"
 _PAIR_BYTES = 512  # about the memory of a pair beside its key and value
 _TOO_LARGE = (
-    f"etcdserver: the reply exceeds dkv's limit of {ETCD_RANGES_BYTES_MAX // MIB} MiB: "
+    f"etcdserver: the reply exceeds dkv's limit of {ETCD_MAX_RANGES_BYTES // MIB} MiB: "
     "read the range in parts, with a limit"
 )
 
@@ -90,7 +90,7 @@ class RangeRead:
         }
 
     def _page_limit(self, collected: int) -> int:
-        return LIST_LIMIT_MAX if self._reads_all else min(self._limit - collected, LIST_LIMIT_MAX)
+        return MAX_LIST_LIMIT if self._reads_all else min(self._limit - collected, MAX_LIST_LIMIT)
 
     async def finish(self, call: Call, page: Page) -> Message:
         """Read the pages after the first one, and return the RangeResponse without its header."""
@@ -101,7 +101,7 @@ class RangeRead:
         while True:
             items = self._filter(items) if any(self._filters) else items
             call.collect(_bytes_of(items))
-            if call.account.response_bytes > ETCD_RANGES_BYTES_MAX:
+            if call.account.response_bytes > ETCD_MAX_RANGES_BYTES:
                 raise EtcdError(RESOURCE_EXHAUSTED, _TOO_LARGE)
             kept += items
             if limit and len(kept) > limit:
@@ -125,8 +125,8 @@ class RangeRead:
         while kept:  # a page at a time, so that other users run, and nothing is held twice
             if pairs:
                 await asyncio.sleep(0)
-            pairs += map(pair_of, kept[:LIST_LIMIT_MAX])
-            del kept[:LIST_LIMIT_MAX]
+            pairs += map(pair_of, kept[:MAX_LIST_LIMIT])
+            del kept[:MAX_LIST_LIMIT]
         return {"kvs": pairs, "more": more, "count": 0 if self._is_empty else total}
 
     def _filter(self, items: list[Item]) -> list[Item]:

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from dkv.etcd.budgets import Account
 from dkv.etcd.errors import RESOURCE_EXHAUSTED, EtcdError
 from dkv.etcd.node_view import Message
-from dkv.limits import ETCD_REPLY_BYTES_MAX, KIB, MIB
+from dkv.limits import ETCD_MAX_REPLY_BYTES, KIB, MIB
 
 _LARGE_BYTES = 256 * KIB
 _CHUNK_BYTES = 32 * KIB  # encoded or sent at once
@@ -37,8 +37,8 @@ class ResponseBody:
     def append(self, piece: bytes) -> None:
         """Raises `EtcdError` if the response becomes too large."""
         self.size += len(piece)
-        if self.size > ETCD_REPLY_BYTES_MAX:
-            text = f"a reply may have {ETCD_REPLY_BYTES_MAX // MIB} MiB; ask for fewer keys at once"
+        if self.size > ETCD_MAX_REPLY_BYTES:
+            text = f"a reply may have {ETCD_MAX_REPLY_BYTES // MIB} MiB; ask for fewer keys at once"
             raise EtcdError(RESOURCE_EXHAUSTED, f"etcdserver: dkv: {text}")
         if self.size > self._account.response_bytes:
             self._account.resize_response(self.size)

@@ -18,7 +18,7 @@ from nacl.exceptions import CryptoError
 from nacl.signing import SigningKey, VerifyKey
 
 from dkv.kv.access import Access, User
-from dkv.limits import ETCD_TOKEN_IDLE_S, ETCD_TOKEN_S, ETCD_TOKENS_IN_USE_MAX
+from dkv.limits import ETCD_MAX_TOKENS_IN_USE, ETCD_TOKEN_IDLE_S, ETCD_TOKEN_TTL_S
 
 _TOKEN = re.compile(
     r"(?P<name>.+)\.(?P<expiry>[0-9]{1,12})\.((?P<signature>[0-9a-f]{128})|(?P<mac>[0-9a-f]{64}))"
@@ -44,12 +44,12 @@ class Tokens:
 
     def issue(self, user: User, key: SigningKey, now_s: float) -> str:
         """Return a token that is signed with the key of the user's password."""
-        claim = f"{user.name}.{int(now_s) + ETCD_TOKEN_S}"
+        claim = f"{user.name}.{int(now_s) + ETCD_TOKEN_TTL_S}"
         return f"{claim}.{key.sign(claim.encode()).signature.hex()}"
 
     def issue_legacy(self, user: User, now_s: float) -> str:
         """Return a token in the format of dkv 0.4."""
-        expiry = str(int(now_s) + ETCD_TOKEN_S)
+        expiry = str(int(now_s) + ETCD_TOKEN_TTL_S)
         return f"{user.name}.{expiry}.{self._mac(user, expiry)}"
 
     def verify(
@@ -78,7 +78,7 @@ class Tokens:
         """Keep a token that `verify` has accepted valid for ETCD_TOKEN_IDLE_S more."""
         self._used_s[token] = now_s
         self._used_s.move_to_end(token)
-        if len(self._used_s) > ETCD_TOKENS_IN_USE_MAX:
+        if len(self._used_s) > ETCD_MAX_TOKENS_IN_USE:
             self._used_s.popitem(last=False)
 
     def _mac(self, user: User, expiry: str) -> str:
@@ -86,7 +86,7 @@ class Tokens:
         return hmac.digest(self._legacy_key, covered, "sha256").hex()
 
 
-@lru_cache(maxsize=ETCD_TOKENS_IN_USE_MAX)
+@lru_cache(maxsize=ETCD_MAX_TOKENS_IN_USE)
 def _check_signature(token: str, token_key: bytes) -> None:
     """Raise `CryptoError` for a wrong signature. Exceptions are not cached, so invalid tokens
     cannot push valid ones out of the cache."""

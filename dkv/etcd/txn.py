@@ -14,7 +14,7 @@ from dkv.etcd.call import Call, Message
 from dkv.etcd.errors import INVALID_ARGUMENT, UNAVAILABLE, EtcdError
 from dkv.etcd.kv_checks import DUPLICATE_KEY, KEY_NOT_FOUND, invalid
 from dkv.etcd.ranges import RangeRead, bounds_of, key_bytes_max, pairs_before
-from dkv.limits import MIB, TXN_DEPTH_MAX, TXN_KEYS_MAX, TXN_PARTS_MAX, TXN_READ_BYTES_MAX
+from dkv.limits import MAX_TXN_DEPTH, MAX_TXN_KEYS, MAX_TXN_PARTS, MAX_TXN_READ_BYTES, MIB
 from dkv.protocol.frames import Op
 from dkv.protocol.operations import operation
 from dkv.protocol.txn import Txn, traits_of
@@ -36,9 +36,9 @@ class TxnTooLarge(EtcdError):
     def __init__(self) -> None:
         super().__init__(
             INVALID_ARGUMENT,
-            f"etcdserver: txn exceeds dkv's limits: {TXN_DEPTH_MAX} levels, {TXN_PARTS_MAX} "
-            f"operations in all branches, {TXN_KEYS_MAX} keys that it changes or compares by "
-            f"range, and {TXN_READ_BYTES_MAX // MIB} MiB of values that it compares or keeps; "
+            f"etcdserver: txn exceeds dkv's limits: {MAX_TXN_DEPTH} levels, {MAX_TXN_PARTS} "
+            f"operations in all branches, {MAX_TXN_KEYS} keys that it changes or compares by "
+            f"range, and {MAX_TXN_READ_BYTES // MIB} MiB of values that it compares or keeps; "
             "split it",
         )
 

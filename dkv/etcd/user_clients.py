@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from dkv.client import AsyncClient
 from dkv.etcd.errors import too_many_requests
-from dkv.limits import ETCD_SPARE_CLIENTS, ETCD_USER_CLIENTS_MAX
+from dkv.limits import ETCD_MAX_USER_CLIENTS, ETCD_SPARE_CLIENTS
 
 
 @dataclass(slots=True)
@@ -35,7 +35,7 @@ class UserClients:
         key = name, serial, password_id
         held = self._held.get(key)
         if held is None:
-            if len(self._held) >= ETCD_USER_CLIENTS_MAX:
+            if len(self._held) >= ETCD_MAX_USER_CLIENTS:
                 idle = next((x for x, other in self._held.items() if not other.calls), None)
                 if idle is not None:
                     self._close(idle)
@@ -60,8 +60,8 @@ class UserClients:
     def _limit_for(self, name: str, is_admin: bool) -> int:
         """A user with many certificates must not lock out the others, nor many users an admin."""
         if any(key[0] == name for key in self._held):
-            return ETCD_USER_CLIENTS_MAX
-        return ETCD_USER_CLIENTS_MAX + ETCD_SPARE_CLIENTS * (2 if is_admin else 1)
+            return ETCD_MAX_USER_CLIENTS
+        return ETCD_MAX_USER_CLIENTS + ETCD_SPARE_CLIENTS * (2 if is_admin else 1)
 
     def _close(self, key: tuple[str, int, bytes]) -> None:
         task = asyncio.create_task(self._held.pop(key).kv.close())

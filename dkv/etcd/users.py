@@ -29,9 +29,9 @@ from dkv.etcd.scheduler import create_shared_task
 from dkv.etcd.tokens import Tokens
 from dkv.etcd.user_clients import UserClients
 from dkv.kv.access import OPEN, User, access_of
-from dkv.limits import NAME_BYTES_MAX
+from dkv.limits import MAX_NAME_BYTES
 from dkv.messages.entries import Caller
-from dkv.release import FOURTH_LEVEL
+from dkv.release import FEATURE_LEVEL_4
 
 # Patroni asks for the members before it logs in.
 WITHOUT_USER = frozenset(("Auth.Authenticate", "Auth.AuthStatus", "Cluster.MemberList"))
@@ -129,7 +129,7 @@ class Users:
     def _uses_legacy_tokens(self) -> bool:
         # The permissions are not read again when the level rises, but the node's facts are.
         level: int = self._node.facts.get("level", 0)
-        return max(self._level, level) < FOURTH_LEVEL
+        return max(self._level, level) < FEATURE_LEVEL_4
 
     @asynccontextmanager
     async def admit(
@@ -189,7 +189,7 @@ class Users:
             return None
         if token:
             raise _invalid_token()
-        name = _common_name(certificate or {})[:NAME_BYTES_MAX]
+        name = _common_name(certificate or {})[:MAX_NAME_BYTES]
         say("warning", f"refused the certificate of {name!r}: no such user, revoked, or expired")
         raise permission_denied()
 

@@ -29,7 +29,7 @@ from dkv.etcd.changes import (
 from dkv.etcd.errors import UNAVAILABLE, EtcdError, etcd_error, too_many_requests
 from dkv.etcd.feed import Feed, weight_of
 from dkv.etcd.range_tree import KeyRange
-from dkv.limits import REVISION_MAX, WATCH_AHEAD_REVISIONS_MAX
+from dkv.limits import MAX_REVISION, MAX_WATCH_AHEAD_REVISIONS
 
 _NO_WATCH = -1  # the id in a message that is of no watch, or of all
 # of etcd's `FilterType`
@@ -290,9 +290,9 @@ class _Stream:
         if number and number in self._watches:
             return await self._refuse(_DUPLICATE)
         if first:  # only a read from history tells whether a revision is compacted or lost
-            is_upcoming = 0 < first - present.revision <= WATCH_AHEAD_REVISIONS_MAX
+            is_upcoming = 0 < first - present.revision <= MAX_WATCH_AHEAD_REVISIONS
             access = present.access if is_upcoming else UNKNOWN_ACCESS
-            position = Position(present.cluster, min(first, REVISION_MAX - 1) - 1, access)
+            position = Position(present.cluster, min(first, MAX_REVISION - 1) - 1, access)
         while not number and self._next_id in self._watches:
             self._next_id += 1
         new = _Watch(self, number or self._next_id, keys, position, request)

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import IO
 
 from dkv.errors import Misconfigured
-from dkv.redaction import KEY_GIVEN, contains_key
+from dkv.redaction import SECRET_KEY_ERROR, contains_key
 
 _STREAMS = {"/dev/stdin": 0, "/dev/stdout": 1, "/dev/stderr": 2}
 _DESCRIPTORS = ("/dev/fd/", "/proc/self/fd/")
@@ -18,11 +18,11 @@ class FileError(Misconfigured):
 
 
 @contextmanager
-def reading(path: Path) -> Iterator[IO[bytes]]:
+def open_input(path: Path) -> Iterator[IO[bytes]]:
     """Open a file, or standard input (`-`), for reading. Raises `FileError`."""
     if contains_key(str(path)):  # an OSError would quote it
-        raise FileError(f"a file name cannot be used: {KEY_GIVEN}")
-    number = descriptor_of(path, 0)
+        raise FileError(f"a file name cannot be used: {SECRET_KEY_ERROR}")
+    number = inherited_descriptor(path, 0)
     try:
         with open(path if number is None else os.dup(number), "rb") as stream:
             yield stream
@@ -33,15 +33,15 @@ def reading(path: Path) -> Iterator[IO[bytes]]:
     except OSError as error:
         if error.filename not in (None, str(path)) or isinstance(error, BrokenPipeError):
             raise
-        raise FileError(f"{name_of(path)} cannot be read: {error.strerror}") from error
+        raise FileError(f"{input_name(path)} cannot be read: {error.strerror}") from error
 
 
-def name_of(path: Path) -> str:
+def input_name(path: Path) -> str:
     """The name of an input file in a sentence."""
-    return "standard input" if descriptor_of(path, 0) == 0 else str(path)
+    return "standard input" if inherited_descriptor(path, 0) == 0 else str(path)
 
 
-def has_name(handle: int, path: str | Path) -> bool:
+def is_same_file(handle: int, path: str | Path) -> bool:
     """Whether `path` still leads to this open file.
 
     Its count of links does not tell: on NFS and fuse-overlayfs, a deleted file keeps one while it
@@ -62,7 +62,7 @@ def sync_directory(directory: str | Path) -> None:
         os.close(handle)
 
 
-def descriptor_of(path: Path, standard: int) -> int | None:
+def inherited_descriptor(path: Path, standard: int) -> int | None:
     """The number of the open file that a path such as `-`, /dev/stdout or /dev/fd/63 stands for. It
     is duplicated, not opened again: that would begin at its start, and may be forbidden to this
     user."""

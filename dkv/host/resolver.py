@@ -36,7 +36,7 @@ class Resolution(NamedTuple):
     `why_not` says why a connection there would fail; it is empty if nothing speaks against one."""
 
     ip: str
-    why_not: str
+    error: str
 
 
 def look_up(address: Address) -> tuple[str, ...]:
@@ -51,7 +51,7 @@ def look_up(address: Address) -> tuple[str, ...]:
     return tuple(dict.fromkeys(ips))
 
 
-def look_up_now(address: Address) -> tuple[str, ...]:
+def look_up_with_timeout(address: Address) -> tuple[str, ...]:
     """Like `look_up`, but waits at most 3 s. Raises `Misconfigured` with the reason."""
     ips: list[str] = []
     errors = [_SILENCE]
@@ -68,7 +68,7 @@ def look_up_now(address: Address) -> tuple[str, ...]:
     return tuple(ips)
 
 
-def first_answering(ips: tuple[str, ...], failed: str = "") -> Resolution:
+def first_reachable(ips: tuple[str, ...], failed: str = "") -> Resolution:
     """The first IP address that accepts a connection. `failed` is tried last. Can take several
     seconds."""
     order = sorted(ips, key=lambda ip: ip == failed)
@@ -94,7 +94,7 @@ class Resolver:
 
     def __init__(
         self,
-        former: Mapping[str, str] | None = None,
+        fallback: Mapping[str, str] | None = None,
         look_up: LookUp = look_up,
         timeout_s: float = _LOOK_UP_S,
         start: Callable[[_Work], object] | None = None,
@@ -102,13 +102,13 @@ class Resolver:
         self.look_up = look_up
         self.timeout_s = timeout_s
         self.start = start or _start
-        self.known: dict[str, str] = {}  # the last IP address of each address that was looked up
-        self._former = former or {}
+        self.cache: dict[str, str] = {}  # the last IP address of each address that was looked up
+        self._former = fallback or {}
         self._searches: dict[tuple[Address, bool], _Search] = {}
 
-    def last(self, address: Address) -> str:
+    def last_known_ip(self, address: Address) -> str:
         """The IP address that was found last; empty if there was none."""
-        return self.known.get(str(address)) or self._former.get(str(address), "")
+        return self.cache.get(str(address)) or self._former.get(str(address), "")
 
     def search(self, address: Address, present: str, *, test: bool, stay: bool) -> "_Search":
         """Start a look-up of this address, or join the one that is running. One without a test
@@ -131,18 +131,18 @@ class Route:
         self._resolver = resolver
         self._search: _Search | None = None
         self._address: Address | None = None
-        self.is_sought = False  # a look-up is running; `poll` tells when it has ended
-        self.ip = self.why_not = ""
+        self.is_resolving = False  # a look-up is running; `poll` tells when it has ended
+        self.ip = self.error = ""
         try:
             self._address = address = parse_address(text)
         except Misconfigured as error:
-            self.why_not = str(error)
+            self.error = str(error)
             return
-        self.ip = str(address) if address.is_ip else resolver.known.get(str(address), "")
+        self.ip = str(address) if address.is_ip else resolver.cache.get(str(address), "")
         if not self.ip:
-            self.seek()
+            self.refresh()
 
-    def seek(self, *, test: bool = False, stay: bool = False) -> None:
+    def refresh(self, *, probe: bool = False, keep_current: bool = False) -> None:
         """Look the host up again, because a connection failed or ended. If it has several IP
         addresses, one that accepts a connection is chosen, and the present one is tried last.
 
@@ -150,12 +150,12 @@ class Route:
         that. `stay`: keep the present IP address if the host still has it."""
         address = self._address
         search = self._search
-        is_free = search is None or (search.test and not test)
-        if address is not None and is_free and (test or not address.is_ip):
-            self._search = self._resolver.search(address, self.ip, test=test, stay=stay)
-        self.is_sought = True
+        is_free = search is None or (search.test and not probe)
+        if address is not None and is_free and (probe or not address.is_ip):
+            self._search = self._resolver.search(address, self.ip, test=probe, stay=keep_current)
+        self.is_resolving = True
 
-    def at(self, host: str) -> str:
+    def with_host(self, host: str) -> str:
         """This address with the IP address `host` for its host name; empty if it has no name."""
         address = self._address
         return str(Address(host, address.port)) if address and not address.is_ip else ""
@@ -168,9 +168,9 @@ class Route:
             if found is None:
                 return False
             self._search = None
-            self.ip, self.why_not = found
-        was_sought = self.is_sought
-        self.is_sought = False
+            self.ip, self.error = found
+        was_sought = self.is_resolving
+        self.is_resolving = False
         return was_sought
 
 
@@ -185,7 +185,7 @@ class _Search:
         self._present = present
         self.test = test
         self._stay = stay
-        self._last = resolver.last(address)
+        self._last = resolver.last_known_ip(address)
         self._found: Resolution | None = None
         self._late_s = time.monotonic() + resolver.timeout_s
 
@@ -217,11 +217,11 @@ class _Search:
             ips = (self._present,)
         found = Resolution("".join(ips[:1]), complaint)
         if len(ips) > 1 or (ips and self.test):
-            found = first_answering(ips, self._present)
-            if found.why_not and complaint:
-                found = found._replace(why_not=f"{complaint}; {found.why_not}")
+            found = first_reachable(ips, self._present)
+            if found.error and complaint:
+                found = found._replace(error=f"{complaint}; {found.error}")
         if ips and not complaint and not self._address.is_ip:
-            self._resolver.known[str(self._address)] = found.ip
+            self._resolver.cache[str(self._address)] = found.ip
         self._found = found
 
 

@@ -4,7 +4,7 @@ import os
 import socket
 
 from dkv.errors import ExitCode, FatalError, Misconfigured
-from dkv.host.resolver import look_up_now
+from dkv.host.resolver import look_up_with_timeout
 from dkv.ids import Address, parse_address
 
 _BACKLOG = 4_096  # connections that wait in the kernel, where they take no descriptor
@@ -19,7 +19,7 @@ def listen(address: Address, purpose: str, option: str) -> socket.socket:
             return socket.create_server(
                 where, family=socket.AF_INET6, backlog=_BACKLOG, dualstack_ipv6=True
             )
-        host = parse_address(look_up_now(address)[0]).host if address.host else ""
+        host = parse_address(look_up_with_timeout(address)[0]).host if address.host else ""
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         return socket.create_server((host, address.port), family=family, backlog=_BACKLOG)
     except (OSError, Misconfigured) as error:

@@ -17,7 +17,7 @@ def printable(text: str) -> str:
     return "".join(c if c.isprintable() else repr(c)[1:-1] for c in text)
 
 
-def control_in(text: str) -> str:
+def describe_control_character(text: str) -> str:
     """A description of the first control character in the text; empty if there is none."""
     for place, char in enumerate(text, 1):
         if ord(char) < 0x20 or 0x7F <= ord(char) < 0xA0:

@@ -14,10 +14,10 @@ from zlib import crc32
 
 from dkv.errors import Code
 from dkv.host.text import printable
-from dkv.ids import is_name
+from dkv.ids import is_valid_name
 from dkv.kv.answer import OperationRefused
 from dkv.kv.leases import LeaseRecord
-from dkv.limits import GRANT_BYTES_MAX, RESERVED_REVOCATIONS_MAX, REVOCATIONS_MAX, USERS_MAX
+from dkv.limits import MAX_GRANT_BYTES, MAX_RESERVED_REVOCATIONS, MAX_REVOCATIONS, MAX_USERS
 from dkv.messages.entries import NO_CERTIFICATE, Caller
 from dkv.packing import pack, unpack
 from dkv.protocol.operations import TABLE, OperationKind, Touch, end_of_prefix
@@ -289,7 +289,7 @@ class Access:
         reserve beyond the limit, and a caller can always revoke itself: the attacker may have the
         same name. Revocations are not merged, so that the attacker's can be deleted one by one.
         """
-        if not is_name(new.name):
+        if not is_valid_name(new.name):
             raise OperationRefused(Code.INVALID)
         now_s = _earlier_clock_s(new)
         identity = new.identity
@@ -301,8 +301,8 @@ class Access:
             elif old.until >= now_s:
                 kept.append(old)
         access = self._but(revoked=(*kept, new))
-        reserved = [each for each in kept[REVOCATIONS_MAX:] if each.author == new.author]
-        if len(reserved) >= RESERVED_REVOCATIONS_MAX and not access.is_revoked(caller):
+        reserved = [each for each in kept[MAX_REVOCATIONS:] if each.author == new.author]
+        if len(reserved) >= MAX_RESERVED_REVOCATIONS and not access.is_revoked(caller):
             raise OperationRefused(Code.TOO_LARGE)
         return access
 
@@ -318,7 +318,7 @@ class Access:
 
     def revoke_at_level_3(self, new: Revocation) -> "Access":
         """As `revoke`, but without a reserve, and merged with one of the same name and key."""
-        if not is_name(new.name):
+        if not is_valid_name(new.name):
             raise OperationRefused(Code.INVALID)
         now_s = _earlier_clock_s(new)
         kept = []
@@ -331,20 +331,20 @@ class Access:
                 )
             elif old.until >= now_s:
                 kept.append(old)
-        if len(kept) >= REVOCATIONS_MAX:
+        if len(kept) >= MAX_REVOCATIONS:
             raise OperationRefused(Code.TOO_LARGE)
         return self._but(revoked=(*kept, new))
 
     def user(self, name: str, role: str, password: str | None, author: str, wall: int) -> "Access":
         """Add or change a user, or remove it if `role` is empty. The password None stays as it is.
         A new one is later than all revocations of the name, whatever the clocks say."""
-        if not is_name(name) or (role and role not in CLIENT_ROLES):
+        if not is_valid_name(name) or (role and role not in CLIENT_ROLES):
             raise OperationRefused(Code.INVALID)
         users = self.users.copy()
         old = users.pop(name, None)
         if role == self.role_of(name) and (old is None or password in (None, old.password)):
             return self
-        if len(users) >= USERS_MAX and role:
+        if len(users) >= MAX_USERS and role:
             raise OperationRefused(Code.TOO_LARGE)
         serial = max(wall, self._serials.get(name, 0) + 1)
         if old is not None and password is None:
@@ -366,10 +366,10 @@ class Access:
         return self._but(token_keys=self.token_keys | {name: key})
 
     def _with(self, name: str, rights: Rights) -> "Access":
-        if not is_name(name):
+        if not is_valid_name(name):
             raise OperationRefused(Code.INVALID)
         names = self.names | {name: rights}
-        if sum([_ROW_BYTES + len(each) + names[each].size for each in names]) > GRANT_BYTES_MAX:
+        if sum([_ROW_BYTES + len(each) + names[each].size for each in names]) > MAX_GRANT_BYTES:
             raise OperationRefused(Code.TOO_LARGE)
         return self._but(names=names)
 

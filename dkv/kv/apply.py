@@ -27,7 +27,7 @@ from dkv.kv.store import SUM_MASK
 from dkv.kv.txn import Decision, KeyChanges
 from dkv.kv.version import floor_of, version_hash
 from dkv.kv.version_cache import VersionCache
-from dkv.limits import KIB, LATE_DELETE_KEYS_MAX, REQUEST_KEYS_MAX, SUB_MAX
+from dkv.limits import KIB, MAX_KEYS_PER_REQUEST, MAX_SUB_REVISIONS, MAX_THROTTLED_DELETE_KEYS
 from dkv.messages.entries import (
     NO_CERTIFICATE,
     Caller,
@@ -41,7 +41,7 @@ from dkv.packing import new, new_packer, pack, unpack_fast
 from dkv.protocol.checking import Checker
 from dkv.protocol.operations import TABLE, InvalidRequestError, arguments_of
 from dkv.protocol.txn import Txn, read_txn
-from dkv.release import FOURTH_LEVEL, TXN_LEVEL
+from dkv.release import FEATURE_LEVEL_4, TXN_LEVEL
 
 _VERSION_BYTES = 512  # about the memory that a version takes until it is committed
 _COMMANDS = int(Kind.COMMANDS)
@@ -155,7 +155,7 @@ class Applier:
         """Replace the provisional revision of a restored cluster (see `revision_gaps`)."""
         state = self._state
         is_restored = state.revision >= FIXED_JUMP  # nothing is written before OPENED
-        if is_restored and read_level(opened.payload) >= FOURTH_LEVEL:
+        if is_restored and read_level(opened.payload) >= FEATURE_LEVEL_4:
             gaps = final_gaps(state.incarnation.gaps, state.revision, opened.wall)
             state.revision = gaps.ranges[-1].last + 1
             state.incarnation = state.incarnation._replace(gaps=gaps)
@@ -168,9 +168,9 @@ class Applier:
         Operators often compact just before they save. A watch must be able to resume from there.
         """
         state = self._state
-        if level < FOURTH_LEVEL or not state.incarnation.gaps.is_lost(state.compacted + 1):
+        if level < FEATURE_LEVEL_4 or not state.incarnation.gaps.is_lost(state.compacted + 1):
             return False
-        return bool(state.store.scan(state.floor - SUB_MAX, 1, state.floor))
+        return bool(state.store.scan(state.floor - MAX_SUB_REVISIONS, 1, state.floor))
 
     def _set_level(self, level: int) -> None:
         state = self._state
@@ -204,7 +204,7 @@ class Applier:
         author, session_id, first, lowest, digest, ops = request[:6]
         self._author = author
         caller = self._caller = Caller(author, *(request[6] if len(request) > 6 else ()))
-        if caller.user_role and state.checker.level < FOURTH_LEVEL:
+        if caller.user_role and state.checker.level < FEATURE_LEVEL_4:
             # All members must decide alike. Those that run dkv 0.4 take the password id for a
             # certificate's key, and so ignore it unless that key is revoked.
             as_certificate = caller._replace(user_role="")
@@ -221,7 +221,7 @@ class Applier:
         if answer is None:
             answer = yield from self._execute(ops)
             state.sessions.record(session_id, session, first, (len(ops), digest, answer))
-            if state.checker.level >= FOURTH_LEVEL:
+            if state.checker.level >= FEATURE_LEVEL_4:
                 state.sessions.limit_memory(author, session_id)
         elif isinstance(answer, Code):
             return refusal(answer, state.revision, count=len(ops))
@@ -271,7 +271,7 @@ class Applier:
         if expected is not None:
             state.expect(key, expected)
         revision = state.revision = state.revision + 1
-        self._add(revision * SUB_MAX, key, value, 0)
+        self._add(revision * MAX_SUB_REVISIONS, key, value, 0)
         return revision
 
     def _delete(self, key: bytes, expected: int | None = None) -> int:
@@ -285,7 +285,7 @@ class Applier:
         if end and end <= start:
             raise OperationRefused(Code.INVALID)
         if self._is_over_budget():
-            limit = min(limit, LATE_DELETE_KEYS_MAX)
+            limit = min(limit, MAX_THROTTLED_DELETE_KEYS)
         keys, more = self._state.existing_keys(start, end, limit)
         self._write(dict.fromkeys(keys, (None, 0)))
         return len(keys), more
@@ -296,7 +296,10 @@ class Applier:
         A request is applied as a whole while all others wait. A thousand bulk deletes in it could
         take longer than the TTL of other users' leases.
         """
-        return self._changed_keys >= REQUEST_KEYS_MAX and self._state.checker.level >= FOURTH_LEVEL
+        return (
+            self._changed_keys >= MAX_KEYS_PER_REQUEST
+            and self._state.checker.level >= FEATURE_LEVEL_4
+        )
 
     def _compact(self, revision: int | None = None, keep: int | None = None) -> tuple[int]:
         """End history at a revision. All replicas refuse reads as of earlier revisions from this
@@ -307,7 +310,7 @@ class Applier:
         end = max(state.revision - (keep or 0), 0) if revision is None else revision
         if end > state.revision:
             raise OperationRefused(Code.FUTURE_REVISION)
-        if state.checker.level >= FOURTH_LEVEL:
+        if state.checker.level >= FEATURE_LEVEL_4:
             # A lost revision is no error: Kubernetes compacts to one that it noted minutes ago.
             start = state.revision if revision is None else revision
             end = state.incarnation.gaps.count_back(start, keep or 0)
@@ -324,7 +327,7 @@ class Applier:
     def _open_session(self) -> tuple[int, int]:
         state = self._state
         state.work_us += len(state.sessions) // 4  # it may search them for an idle one
-        has_priority = self._caller.is_admin and state.checker.level >= FOURTH_LEVEL
+        has_priority = self._caller.is_admin and state.checker.level >= FEATURE_LEVEL_4
         session_id = state.sessions.open(self._author, state.tick, has_priority)
         if session_id is None:
             raise OperationRefused(Code.SESSIONS_FULL)
@@ -358,7 +361,7 @@ class Applier:
             access = old.user(values[0], values[1], values[2], self._author, self._wall)
         elif op[0] == "access_unrevoke":
             access = old.unrevoke((values[0], values[1], values[2], values[3]), self._caller)
-        elif state.checker.level < FOURTH_LEVEL:
+        elif state.checker.level < FEATURE_LEVEL_4:
             access = old.revoke_at_level_3(Revocation._make((*values, *stamp)))
         else:
             access = old.revoke(Revocation._make((*values, *stamp)), self._caller)
@@ -398,7 +401,9 @@ class Applier:
         state = self._state
         decision = Decision(state, self._cached_beginning, self._caller)
         succeeded, results = decision.decide(txn)
-        is_bulk_delete = bool(decision.revoked) and len(decision.changes) > LATE_DELETE_KEYS_MAX
+        is_bulk_delete = (
+            bool(decision.revoked) and len(decision.changes) > MAX_THROTTLED_DELETE_KEYS
+        )
         if is_bulk_delete and self._is_over_budget():
             raise OperationRefused(Code.TXN_TOO_LARGE)
         for lease, ttl_ms in decision.granted.items():
@@ -452,7 +457,7 @@ class Applier:
         self._changed_keys += len(changes)
         state.revision += bool(changes)
         state.work_us += OPERATION_US * len(changes)
-        first_id = state.revision * SUB_MAX
+        first_id = state.revision * MAX_SUB_REVISIONS
         for version_id, (key, (value, lease)) in enumerate(changes.items(), first_id):
             self._add(version_id, key, value, lease)
             self.expanded_bytes += _VERSION_BYTES + len(key) + len(value or b"")

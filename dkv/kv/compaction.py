@@ -24,7 +24,7 @@ from dkv.kv.state import State
 from dkv.kv.steps import STEP_SIZES
 from dkv.kv.store import SUM_MASK
 from dkv.kv.version import version_bytes
-from dkv.limits import INT_MAX, SUB_MAX
+from dkv.limits import INT_MAX, MAX_SUB_REVISIONS
 
 _DROP_IDS = 64  # ids passed to the store in one call
 
@@ -38,7 +38,7 @@ def held_back_bytes(state: State) -> int:
     quota must not count them: there may be no key left whose deletion would make one."""
     if state.compacted < state.revision:
         return 0
-    last = state.store.scan(state.floor - SUB_MAX, INT_MAX, state.floor)
+    last = state.store.scan(state.floor - MAX_SUB_REVISIONS, INT_MAX, state.floor)
     return sum([version_bytes(version) for version in last if version[2] is None])
 
 
@@ -78,15 +78,15 @@ def _find(state: State) -> Generator[int, None, tuple[list[int], dict[int, bytes
     """Return ids to delete, the keys of the tombstones among them, and the last id scanned. It
     collects thousands, so that neighbours go together."""
     floor = state.floor  # fixed per round, so that no tombstone is passed over
-    scanned = max(state.swept - SUB_MAX, 0)
+    scanned = max(state.swept - MAX_SUB_REVISIONS, 0)
     dead: list[int] = []
     tombstones: dict[int, bytes] = {}
-    while scanned < floor and (len(dead) < SUB_MAX or scanned <= state.swept):
+    while scanned < floor and (len(dead) < MAX_SUB_REVISIONS or scanned <= state.swept):
         found = state.store.scan(scanned, through=floor)
         for version_id, key, _value, _created, version, *_rest, previous in found:
             if version != 1:  # version 1 has no predecessor, or a tombstone, which is found itself
                 dead.append(previous)
-            if not version and version_id <= floor - SUB_MAX:
+            if not version and version_id <= floor - MAX_SUB_REVISIONS:
                 dead.append(version_id)
                 tombstones[version_id] = key
         scanned = found[-1][0] if found else floor

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from itertools import chain
 from typing import Final
 
-from dkv.limits import SUB_MAX
+from dkv.limits import MAX_SUB_REVISIONS
 
 _SHARDS: Final = 251  # a prime: a dict needs keys that differ in the low bits of their hashes
 
@@ -79,4 +79,4 @@ def is_live(latest: int) -> bool:
 
 def revision_of(latest: int) -> int:
     """Return the key's revision, 0 if it does not exist. `expected` is compared with this."""
-    return (latest >> ID_SHIFT) // SUB_MAX if latest & PART_MASK else 0
+    return (latest >> ID_SHIFT) // MAX_SUB_REVISIONS if latest & PART_MASK else 0

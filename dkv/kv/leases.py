@@ -17,11 +17,11 @@ from typing import NamedTuple
 
 from dkv.kv.records import FIRST_LEASE, Records
 from dkv.kv.sorted_set import SortedSet
-from dkv.limits import LEASE_ID_MAX, SUB_MAX
+from dkv.limits import MAX_LEASE_ID, MAX_SUB_REVISIONS
 from dkv.packing import pack, unpack
 
-EXPIRED_KEYS_MAX = SUB_MAX  # per TICK entry; a lease without keys counts as one
-_ID_BITS = LEASE_ID_MAX.bit_length()
+EXPIRED_KEYS_MAX = MAX_SUB_REVISIONS  # per TICK entry; a lease without keys counts as one
+_ID_BITS = MAX_LEASE_ID.bit_length()
 
 
 class LeaseRecord(NamedTuple):
@@ -113,7 +113,7 @@ class Leases:
         in between."""
         room = EXPIRED_KEYS_MAX
         for each in takewhile(lambda each: each >> _ID_BITS <= tick, self._deadlines.since(0)):
-            lease = each & LEASE_ID_MAX
+            lease = each & MAX_LEASE_ID
             room -= leased.count(lease) or 1
             if room < 0:
                 return

@@ -11,10 +11,10 @@ from typing import Protocol
 from zlib import crc32
 
 from dkv.kv.store import SUM_MASK
-from dkv.limits import LEASE_ID_MAX
+from dkv.limits import MAX_LEASE_ID
 
 NONCE = 0  # the number of the cluster's nonce (dkv/kv/incarnation.py); no session has it
-FIRST_LEASE = LEASE_ID_MAX + 1  # a lease's number is this plus its id; sessions have lower ones
+FIRST_LEASE = MAX_LEASE_ID + 1  # a lease's number is this plus its id; sessions have lower ones
 ACCESS = FIRST_LEASE  # the number of grants and revocations (dkv/kv/access.py); no lease has id 0
 GAPS = FIRST_LEASE - 1  # the number of the revision gaps (dkv/kv/revision_gaps.py); above sessions
 

@@ -19,7 +19,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from dkv.ids import BACKUP_DIGEST_BYTES, ClusterSeed
-from dkv.limits import REVISION_MAX, WATCH_AHEAD_REVISIONS_MAX
+from dkv.limits import MAX_REVISION, MAX_WATCH_AHEAD_REVISIONS
 from dkv.packing import pack, unpack
 
 # These decide what OPENED does, so changing one needs a new feature level.
@@ -27,9 +27,9 @@ FIXED_JUMP = 10**9  # the whole jump in 0.3 and 0.4; now the smallest one withou
 _JUMP_SPREAD = 2**40
 _EPOCH_MS = 1_577_836_800_000  # 2020-01-01 UTC; counted from 1970, revisions would run out in 2041
 _REVISIONS_PER_MS = 1_000
-_CLOCK_REVISION_MAX = REVISION_MAX - 2**48  # in 2082; the rest is left for writes
+_CLOCK_REVISION_MAX = MAX_REVISION - 2**48  # in 2082; the rest is left for writes
 
-RESTORABLE_REVISION_MAX = REVISION_MAX - 4 * _JUMP_SPREAD
+RESTORABLE_REVISION_MAX = MAX_REVISION - 4 * _JUMP_SPREAD
 _GAPS_MAX = 64  # bounds the size of the genesis entry
 
 
@@ -88,7 +88,7 @@ class RevisionGaps(NamedTuple):
 
         That takes a wrong clock or a held feature level. The watch would wait silently for years.
         """
-        return bool(self.ranges) and start > current + WATCH_AHEAD_REVISIONS_MAX
+        return bool(self.ranges) and start > current + MAX_WATCH_AHEAD_REVISIONS
 
 
 NO_GAPS = RevisionGaps()

@@ -15,7 +15,7 @@ from dkv.errors import FatalError
 from dkv.kv.version import Link, Version, VersionTuple
 from dkv.limits import INT_MAX, KIB
 from dkv.messages.entries import WINDOW_BYTES
-from dkv.release import FIRST_LEVEL
+from dkv.release import BOOTSTRAP_LEVEL
 
 SLICE_BYTES = 64 * KIB  # of versions that one step of long work reads
 STATE_COMMIT_BYTES = WINDOW_BYTES // 2  # one half is written while the other is applied
@@ -50,7 +50,7 @@ class Meta(NamedTuple):
     tick: int = 0  # cluster time of the applied entry, ms
     installed: int = 0  # the entry of the snapshot that this state was installed from; 0: none
     configuration: bytes = b""  # the members at that entry, packed
-    feature_level: int = FIRST_LEVEL  # the cluster's feature level at the applied entry
+    feature_level: int = BOOTSTRAP_LEVEL  # the cluster's feature level at the applied entry
 
 
 class Store(Protocol):

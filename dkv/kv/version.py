@@ -13,7 +13,7 @@ from itertools import repeat
 from typing import Any, NamedTuple
 from zlib import crc32
 
-from dkv.limits import SUB_MAX
+from dkv.limits import MAX_SUB_REVISIONS
 from dkv.packing import pack, unpack_fast
 
 VersionTuple = tuple[Any, ...]  # the fields of a `Version`; a plain tuple takes less time to make
@@ -43,22 +43,22 @@ class Version(NamedTuple):
 
     @property
     def revision(self) -> int:
-        return self.id // SUB_MAX
+        return self.id // MAX_SUB_REVISIONS
 
     def item(self) -> tuple[Any, ...]:
         """Return the version as clients get it."""
         version_id, key, value, created, version, lease, author, _tick, wall, _previous = self
-        return key, value, version_id // SUB_MAX, created, version, author, wall, lease
+        return key, value, version_id // MAX_SUB_REVISIONS, created, version, author, wall, lease
 
 
 def id_at(revision: int, sub: int) -> int:
     """Return revision and place as one integer. Ids ascend in the order of writing."""
-    return revision * SUB_MAX + sub
+    return revision * MAX_SUB_REVISIONS + sub
 
 
 def last_id_of(revision: int) -> int:
     """Return the highest id that a revision can have."""
-    return id_at(revision, SUB_MAX - 1)
+    return id_at(revision, MAX_SUB_REVISIONS - 1)
 
 
 def floor_of(compacted: int) -> int:

@@ -18,8 +18,8 @@ from msgspec import NODEFAULT, Meta, defstruct
 from msgspec.msgpack import Decoder, encode
 from msgspec.structs import astuple
 
-from dkv.ids import CLUSTER_ID_BYTES, is_name
-from dkv.limits import FRAME_MARGIN_BYTES, INT_MAX, SEQUENCE_WINDOW, TXN_PARTS_MAX, ClusterLimits
+from dkv.ids import CLUSTER_ID_BYTES, is_valid_name
+from dkv.limits import FRAME_MARGIN_BYTES, INT_MAX, MAX_TXN_PARTS, SEQUENCE_WINDOW, ClusterLimits
 from dkv.messages.entries import CHECKSUM_BYTES, ENTRY_BYTES_MAX
 from dkv.messages.messages import (
     APPEND_BYTES_MAX,
@@ -33,7 +33,7 @@ from dkv.packing import new, unpack
 TAGS: dict[type, int] = {msg: tag for tag, msg in CATALOGUE.items()}
 FRAME_MESSAGES_MAX = 4_096
 ARRAY_ITEMS_MAX = 65_536
-SESSION_BYTES_MAX = SEQUENCE_WINDOW * (9 * TXN_PARTS_MAX + 64)  # packed; an int has 9 bytes
+SESSION_BYTES_MAX = SEQUENCE_WINDOW * (9 * MAX_TXN_PARTS + 64)  # packed; an int has 9 bytes
 
 
 class DecodeError(Exception):
@@ -79,7 +79,7 @@ def _envelope(fields: tuple[Any, ...]) -> Envelope:
     frame."""
     envelope = Envelope(*fields)
     if (
-        not is_name(envelope.name)
+        not is_valid_name(envelope.name)
         or not envelope.disk
         or not envelope.boot
         or len(envelope.cluster) != CLUSTER_ID_BYTES

@@ -9,10 +9,10 @@ from enum import IntEnum
 from hashlib import blake2b, sha256
 from typing import Any, NamedTuple
 
-from dkv.ids import INSECURE_NAME, ClusterSeed
+from dkv.ids import INSECURE_PRINCIPAL, ClusterSeed
 from dkv.limits import INT_MAX, MIB, ClusterLimits
 from dkv.packing import new, pack, pack_array_header, unpack, unpack_fast
-from dkv.release import FIRST_LEVEL, THIRD_LEVEL
+from dkv.release import BOOTSTRAP_LEVEL, FEATURE_LEVEL_3
 
 CHECKSUM_BYTES = 8
 ENTRY_BYTES_MAX = 1 * MIB  # commands in one entry; a larger command gets its own entry
@@ -131,7 +131,7 @@ class Caller(NamedTuple):
 
 
 # The node itself, and every client of a cluster without security. No revocation reaches its serial.
-NO_CERTIFICATE = Caller(INSECURE_NAME, True, INT_MAX)
+NO_CERTIFICATE = Caller(INSECURE_PRINCIPAL, True, INT_MAX)
 
 
 class Request(NamedTuple):
@@ -216,7 +216,7 @@ def read_batch(payload: bytes) -> Batch:
 
 def read_level(payload: bytes) -> int:
     """The feature level in the payload of OPENED or MEMBERS, which begins with it."""
-    level: int = unpack(payload, use_list=False)[0] if payload else FIRST_LEVEL
+    level: int = unpack(payload, use_list=False)[0] if payload else BOOTSTRAP_LEVEL
     return level
 
 
@@ -228,7 +228,7 @@ def pack_opened(level: int, nonce: bytes = b"") -> bytes:
 
 def read_nonce(payload: bytes) -> bytes:
     """The nonce in the payload of OPENED; empty if it has none."""
-    return unpack(payload)[1] if read_level(payload) >= THIRD_LEVEL else b""
+    return unpack(payload)[1] if read_level(payload) >= FEATURE_LEVEL_3 else b""
 
 
 def pack_agreed(index: int, state_hash: int) -> bytes:

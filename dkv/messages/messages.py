@@ -17,7 +17,7 @@ from typing import Any, Literal, NamedTuple
 
 from dkv.limits import KIB, MIB
 from dkv.messages.entries import Caller, Entry, Position
-from dkv.release import FIRST_LEVEL
+from dkv.release import BOOTSTRAP_LEVEL
 
 APPEND_BYTES_MAX = 1 * MIB  # entries in one Append; a larger entry travels alone
 CHUNK_BYTES = 256 * KIB  # of a snapshot in one letter, beyond one version
@@ -119,7 +119,7 @@ class LeaderChanged(NamedTuple):
     leader: str
     opened: bool
     waiting: tuple[str, ...]
-    level: int = FIRST_LEVEL  # the cluster's feature level, as far as it is committed
+    level: int = BOOTSTRAP_LEVEL  # the cluster's feature level, as far as it is committed
     is_level_stale: bool = False  # the level may have risen without this node's knowledge
 
 
@@ -593,7 +593,7 @@ class HeartbeatResponse(NamedTuple):
     term: int
     round: int
     space: int
-    level: int = FIRST_LEVEL
+    level: int = BOOTSTRAP_LEVEL
     version: str = ""
     bootstraps_alone: bool = False
     stalled: str = ""
@@ -601,7 +601,7 @@ class HeartbeatResponse(NamedTuple):
 
 class Commit(NamedTuple):
     """The commit index. Members whose clients wait for it get it at once; the others only if no
-    Append or heartbeat has told them within 10 ms (`Timing.commit_tick_us`)."""
+    Append or heartbeat has told them within 10 ms (`Timing.append_delay_us`)."""
 
     term: int
     commit: int
@@ -621,7 +621,7 @@ class InstallSnapshot(NamedTuple):
 
     term: int
     base: int
-    level: int = FIRST_LEVEL
+    level: int = BOOTSTRAP_LEVEL
 
 
 class ChunkRequest(NamedTuple):

@@ -28,7 +28,7 @@ def seen_by_leader(member: dict[str, Any]) -> str:
         return f"is silent for {(member['heard_ms'] or 0) / 1000:.0f} s{message}"
     if member.get("differs"):
         return _DIFFERS
-    health = MemberHealth.of(member)
+    health = MemberHealth.from_response(member)
     has_fault = health.stalled or health.space_level
     if member["role"] == "learner" and member["promote"] and not has_fault:
         left = f": it still lacks {counted(lag, 'log entry', 'log entries')}" if lag else ""

@@ -68,7 +68,7 @@ async def out_of_reach(
     while time.monotonic() < give_up_s and not all(s.has_ended for s in searches.values()):
         await asyncio.sleep(_POLL_S)
     found = {address: search.found for address, search in searches.items()}
-    reasons = {address: f.why_not if f else "no answer" for address, f in found.items()}
+    reasons = {address: f.error if f else "no answer" for address, f in found.items()}
     return {address: why for address, why in reasons.items() if why}
 
 

@@ -7,7 +7,7 @@ another history.
 from typing import NamedTuple
 
 from dkv.errors import Code
-from dkv.limits import INT_MAX, SUB_MAX
+from dkv.limits import INT_MAX, MAX_SUB_REVISIONS
 from dkv.protocol.operations import InvalidRequestError
 
 VERSION_ID_BYTES = 8  # in a cursor or a page token
@@ -20,12 +20,12 @@ class Cursor(NamedTuple):
     @property
     def through(self) -> int:
         """The last revision of which all changes were passed."""
-        return (self.version_id + 1) // SUB_MAX - 1
+        return (self.version_id + 1) // MAX_SUB_REVISIONS - 1
 
     @property
     def is_whole(self) -> bool:
         """Whether it is at the end of a revision, and not inside the one after `through`."""
-        return (self.version_id + 1) % SUB_MAX == 0
+        return (self.version_id + 1) % MAX_SUB_REVISIONS == 0
 
     def pack(self) -> bytes:
         return self.cluster + self.version_id.to_bytes(VERSION_ID_BYTES)
@@ -34,6 +34,6 @@ class Cursor(NamedTuple):
 def read_cursor(packed: bytes) -> Cursor:
     """Read a cursor from untrusted bytes. Raises `InvalidRequestError`."""
     version_id = int.from_bytes(packed[-VERSION_ID_BYTES:])
-    if len(packed) < VERSION_ID_BYTES or not SUB_MAX - 1 <= version_id <= INT_MAX:
+    if len(packed) < VERSION_ID_BYTES or not MAX_SUB_REVISIONS - 1 <= version_id <= INT_MAX:
         raise InvalidRequestError(Code.BAD_REQUEST, "`cursor` is not the cursor of a watch")
     return Cursor(packed[:-VERSION_ID_BYTES], version_id)

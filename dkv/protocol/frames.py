@@ -12,12 +12,12 @@ from typing import Any, NamedTuple
 
 from dkv.errors import Code
 from dkv.limits import (
+    DEFAULT_REQUEST_TTL_MS,
     INT_MAX,
     KIB,
-    MESSAGE_BYTES_MAX,
-    OPERATIONS_PER_MESSAGE_MAX,
-    REQUEST_TTL_MS_DEFAULT,
-    REQUEST_TTL_MS_MAX,
+    MAX_MESSAGE_BYTES,
+    MAX_OPERATIONS_PER_MESSAGE,
+    MAX_REQUEST_TTL_MS,
 )
 from dkv.packing import NotMsgpack, Unpacker, new, pack, unpack, unpack_fast
 from dkv.protocol.operations import InvalidRequestError
@@ -49,7 +49,7 @@ def pack_message(
     session: int = 0,
     first: int = 0,
     lowest: int = 0,
-    ttl_ms: int = REQUEST_TTL_MS_DEFAULT,
+    ttl_ms: int = DEFAULT_REQUEST_TTL_MS,
 ) -> bytes:
     return pack((PROTOCOL, number, session, first, lowest, ttl_ms, ops))
 
@@ -61,13 +61,13 @@ class Unanswerable(Exception):
 _PEEK_BYTES = 96  # the numbers of a message, and the name of its first operation, are in these
 _SMALL_BYTES = 64 * KIB  # so much of anything takes a few MB at most
 # The arrays in a larger frame: the frame, its operations, and each of them.
-_ARRAYS_MAX = OPERATIONS_PER_MESSAGE_MAX + 2
+_ARRAYS_MAX = MAX_OPERATIONS_PER_MESSAGE + 2
 _ARRAYS_OF_ONE = 3  # the same with one operation
 _FIELDS = (
     ("session", INT_MAX),
     ("first", INT_MAX),
     ("lowest", INT_MAX),
-    ("ttl_ms", REQUEST_TTL_MS_MAX),
+    ("ttl_ms", MAX_REQUEST_TTL_MS),
 )
 
 
@@ -88,13 +88,13 @@ class ArrayLimit:
 def read_message(frame: bytes) -> tuple[int, RequestMessage | InvalidRequestError]:
     """Read a client's frame: the message's id, and the message or what is wrong with it. Its
     operations are not checked yet, and there is at least one. Raises `Unanswerable`."""
-    arrays_max = _ARRAYS_MAX if len(frame) <= MESSAGE_BYTES_MAX else _ARRAYS_OF_ONE
+    arrays_max = _ARRAYS_MAX if len(frame) <= MAX_MESSAGE_BYTES else _ARRAYS_OF_ONE
     try:
         found = unpack_fast(
             frame,
             use_list=False,
             list_hook=None if len(frame) <= _SMALL_BYTES else ArrayLimit(arrays_max).array,
-            max_array_len=OPERATIONS_PER_MESSAGE_MAX,
+            max_array_len=MAX_OPERATIONS_PER_MESSAGE,
             max_map_len=0,
             max_ext_len=0,  # timestamps do not pass the hook
             ext_hook=refuse_type,
@@ -118,7 +118,7 @@ def read_message(frame: bytes) -> tuple[int, RequestMessage | InvalidRequestErro
             and 0 <= session <= INT_MAX
             and 0 <= first <= INT_MAX
             and 0 <= lowest <= INT_MAX
-            and 0 <= ttl_ms <= REQUEST_TTL_MS_MAX
+            and 0 <= ttl_ms <= MAX_REQUEST_TTL_MS
             and type(ops) is tuple
             and ops
         ):
@@ -127,11 +127,11 @@ def read_message(frame: bytes) -> tuple[int, RequestMessage | InvalidRequestErro
 
 
 def _why_unreadable(size: int) -> InvalidRequestError:
-    if size > MESSAGE_BYTES_MAX:
-        message = f"a message of more than {MESSAGE_BYTES_MAX} bytes has one operation"
+    if size > MAX_MESSAGE_BYTES:
+        message = f"a message of more than {MAX_MESSAGE_BYTES} bytes has one operation"
         return InvalidRequestError(Code.TOO_LARGE, message)
     message = (
-        f"a message is msgpack without maps, of at most {OPERATIONS_PER_MESSAGE_MAX} operations"
+        f"a message is msgpack without maps, of at most {MAX_OPERATIONS_PER_MESSAGE} operations"
     )
     return InvalidRequestError(Code.BAD_REQUEST, message)
 
@@ -157,7 +157,7 @@ def read_id(frame: bytes) -> int:
 
 
 def peek_operations(frame: bytes) -> tuple[int, str]:
-    """Read only how many operations a frame says it has, from 1 to OPERATIONS_PER_MESSAGE_MAX, and
+    """Read only how many operations a frame says it has, from 1 to MAX_OPERATIONS_PER_MESSAGE, and
     the name of the first one, or "". The frame may be anything."""
     unpacker = Unpacker(max_buffer_size=_PEEK_BYTES)
     unpacker.feed(frame[:_PEEK_BYTES])
@@ -166,7 +166,7 @@ def peek_operations(frame: bytes) -> tuple[int, str]:
         unpacker.read_array_header()
         for _field in range(2 + len(_FIELDS)):  # with the version and the id
             unpacker.skip()
-        count = min(max(unpacker.read_array_header(), 1), OPERATIONS_PER_MESSAGE_MAX)
+        count = min(max(unpacker.read_array_header(), 1), MAX_OPERATIONS_PER_MESSAGE)
         unpacker.read_array_header()
         name = unpacker.unpack()
         return count, name if type(name) is str else ""

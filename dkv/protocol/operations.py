@@ -14,21 +14,21 @@ from typing import Any, NamedTuple
 
 from dkv.errors import Code
 from dkv.limits import (
-    HISTORY_LIMIT_MAX,
+    DEFAULT_LIST_LIMIT,
     INT_MAX,
-    LEASE_ID_MAX,
-    LEASE_TTL_MS_MAX,
-    LIST_LIMIT_DEFAULT,
-    LIST_LIMIT_MAX,
-    NAME_BYTES_MAX,
-    RANGE_DELETE_MAX,
-    SPACE_DEPTH_MAX,
-    TAIL_ENTRIES_MAX,
-    TAIL_WAIT_MS_MAX,
-    WATCH_EVENTS_MAX,
-    WATCH_WAIT_MS_MAX,
+    MAX_HISTORY_LIMIT,
+    MAX_LEASE_ID,
+    MAX_LEASE_TTL_MS,
+    MAX_LIST_LIMIT,
+    MAX_NAME_BYTES,
+    MAX_RANGE_DELETE_KEYS,
+    MAX_SPACE_DEPTH,
+    MAX_TAIL_ENTRIES,
+    MAX_TAIL_WAIT_MS,
+    MAX_WATCH_EVENTS,
+    MAX_WATCH_WAIT_MS,
 )
-from dkv.release import FIRST_LEVEL, FOURTH_LEVEL, THIRD_LEVEL, TXN_LEVEL
+from dkv.release import BOOTSTRAP_LEVEL, FEATURE_LEVEL_3, FEATURE_LEVEL_4, TXN_LEVEL
 
 
 class Role(IntEnum):
@@ -67,7 +67,7 @@ class Argument(NamedTuple):
     default: Any = None
     least: int = 0
     required: bool = False
-    level: int = FIRST_LEVEL
+    level: int = BOOTSTRAP_LEVEL
     touches: Touch | None = None
 
 
@@ -90,7 +90,7 @@ class OperationKind(NamedTuple):
     numbered: bool = False  # in a session it has a sequence number, and is executed once
     nodes: bool = False  # allowed with a node's certificate, and with an admin's
     waits: bool = False  # it may wait for news, so a long duration does not count as slow
-    level: int = FIRST_LEVEL
+    level: int = BOOTSTRAP_LEVEL
     weight: int = 0  # work that its size does not show, in operations: part of a request's cost
     touches: Touch | None = None
 
@@ -124,13 +124,13 @@ _END = _plain("end", bytes, "key_bytes_max", b"")  # empty: no end
 _SESSION = Argument("session", int, least=1, required=True)
 _REVISION = Argument("revision", int, default=0)
 _SERIALIZABLE = Argument("serializable", bool, default=False)
-_NAME = Argument("name", str, NAME_BYTES_MAX, least=1, required=True)
+_NAME = Argument("name", str, MAX_NAME_BYTES, least=1, required=True)
 _PEER = Argument("peer_address", str, 300, "")
 _CLIENT = Argument("client_address", str, 300, "")
 _FORCE = Argument("force", bool, default=False)
 _WRITE = Argument("write", bool, default=False)
-_LEASE = Argument("lease", int, LEASE_ID_MAX, least=1, required=True, touches=Touch.LEASE)
-_ANY_LEASE = Argument("lease", int, LEASE_ID_MAX, 0, touches=Touch.LEASE)
+_LEASE = Argument("lease", int, MAX_LEASE_ID, least=1, required=True, touches=Touch.LEASE)
+_ANY_LEASE = Argument("lease", int, MAX_LEASE_ID, 0, touches=Touch.LEASE)
 _TOKEN = _plain("token", bytes, 2 * 4096, b"")
 _BODY = Argument("body", bytes, "request_bytes_max", required=True, touches=Touch.BODY)
 _OUTCOME = "[succeeded bool, results array, revision int, changes int]"
@@ -163,7 +163,7 @@ _access = _route(
     role=Role.ADMIN,
     returns="bool",
     numbered=True,
-    level=THIRD_LEVEL,
+    level=FEATURE_LEVEL_3,
     touches=Touch.NOTHING,
 )
 _here = _route("here", role=Role.READER, touches=Touch.NOTHING)
@@ -184,7 +184,7 @@ _OPERATIONS = (
         "delete_range",
         _START,
         _END,
-        Argument("limit", int, RANGE_DELETE_MAX, RANGE_DELETE_MAX, 1),
+        Argument("limit", int, MAX_RANGE_DELETE_KEYS, MAX_RANGE_DELETE_KEYS, 1),
         returns="[deleted int, more bool]",
         weight=3,
     ),
@@ -209,7 +209,7 @@ _OPERATIONS = (
         level=TXN_LEVEL,
     ),
     _write(
-        "grant", _LEASE, Argument("ttl_ms", int, LEASE_TTL_MS_MAX, required=True), level=TXN_LEVEL
+        "grant", _LEASE, Argument("ttl_ms", int, MAX_LEASE_TTL_MS, required=True), level=TXN_LEVEL
     ),
     _write("revoke", _LEASE, level=TXN_LEVEL, weight=15),
     _write("renew", _LEASE, numbered=False, level=TXN_LEVEL),
@@ -233,7 +233,7 @@ _OPERATIONS = (
         Argument("serial", int, required=True),
         _NAME._replace(name="author"),
         _plain("key", bytes, 32, b"", 32),
-        level=FOURTH_LEVEL,
+        level=FEATURE_LEVEL_4,
     ),
     _access(
         "access_user",
@@ -248,14 +248,14 @@ _OPERATIONS = (
         _plain("public_key", bytes, 32, least=32, required=True),
         returns="nil",
         numbered=False,
-        level=FOURTH_LEVEL,
+        level=FEATURE_LEVEL_4,
     ),
-    _write("begin", returns="nil", level=THIRD_LEVEL, role=Role.ADMIN, touches=Touch.NOTHING),
+    _write("begin", returns="nil", level=FEATURE_LEVEL_3, role=Role.ADMIN, touches=Touch.NOTHING),
     _read(
         "access",
         _SERIALIZABLE,
         returns="{required bool, names array, revoked array, users array, version int}",
-        level=THIRD_LEVEL,
+        level=FEATURE_LEVEL_3,
         touches=Touch.NOTHING,
     ),
     _read(
@@ -270,7 +270,7 @@ _OPERATIONS = (
         "list",
         _START,
         _END,
-        Argument("limit", int, LIST_LIMIT_MAX, LIST_LIMIT_DEFAULT, 1),
+        Argument("limit", int, MAX_LIST_LIMIT, DEFAULT_LIST_LIMIT, 1),
         _TOKEN,
         _REVISION,
         Argument("keys_only", bool, default=False),
@@ -286,22 +286,22 @@ _OPERATIONS = (
         _END._replace(limit=4096 + 1),  # the end of the longest key's range
         _REVISION,
         _plain("cursor", bytes, 64, b""),
-        Argument("wait_ms", int, WATCH_WAIT_MS_MAX, 0),
-        Argument("limit", int, WATCH_EVENTS_MAX, 1_000, 1),
+        Argument("wait_ms", int, MAX_WATCH_WAIT_MS, 0),
+        Argument("limit", int, MAX_WATCH_EVENTS, 1_000, 1),
         Argument("only", str, 16, ""),
         *_flags("previous"),
-        Argument("access", int, default=0, level=THIRD_LEVEL),  # it adds a part to the result
+        Argument("access", int, default=0, level=FEATURE_LEVEL_3),  # it adds a part to the result
         returns="[events array, cursor bin, through int, whole bool]",
         waits=True,
         level=TXN_LEVEL,
     ),
     # It writes no entry, but a message of a session may carry it into the log, where all members
     # must refuse it with the same code. So it has a level.
-    _here("withdraw", Argument("id", int, required=True), returns="bool", level=THIRD_LEVEL),
+    _here("withdraw", Argument("id", int, required=True), returns="bool", level=FEATURE_LEVEL_3),
     _read(
         "history",
         _KEY,
-        Argument("limit", int, HISTORY_LIMIT_MAX, 100, 1),
+        Argument("limit", int, MAX_HISTORY_LIMIT, 100, 1),
         _TOKEN,
         _SERIALIZABLE,
         returns="[versions array, token bin]",
@@ -336,7 +336,7 @@ _OPERATIONS = (
     _read(
         "space",
         Argument("prefix", bytes, "key_bytes_max", b"", touches=Touch.PREFIX),
-        Argument("depth", int, SPACE_DEPTH_MAX, 1),
+        Argument("depth", int, MAX_SPACE_DEPTH, 1),
         _plain("token", bytes, 64, b""),
         _SERIALIZABLE,
         returns=_ROWS,
@@ -354,10 +354,10 @@ _OPERATIONS = (
         "tail",
         # `after_term`, `settled` and `committed` are ignored. They keep their positions.
         *[Argument(name, int, default=0) for name in ("after", "after_term", "settled")],
-        Argument("limit", int, TAIL_ENTRIES_MAX, TAIL_ENTRIES_MAX, 1),
-        Argument("wait_ms", int, TAIL_WAIT_MS_MAX, 0),
+        Argument("limit", int, MAX_TAIL_ENTRIES, MAX_TAIL_ENTRIES, 1),
+        Argument("wait_ms", int, MAX_TAIL_WAIT_MS, 0),
         _plain("prefix", bytes, "key_bytes_max"),
-        Argument("author", str, NAME_BYTES_MAX),
+        Argument("author", str, MAX_NAME_BYTES),
         Argument("brief", bool, default=False),
         Argument("committed", bool, default=False),
         returns="{items array, after int, first int, applied int, cluster bin, role str, "
@@ -373,14 +373,14 @@ _OPERATIONS = (
     _lead("member_promote", _NAME, _FORCE),
     _lead("member_replace", _NAME),
     _lead("member_update", _NAME, _PEER, _CLIENT, _plain("certificate", bytes, 4096, b"")),
-    _lead("leader_transfer", Argument("name", str, NAME_BYTES_MAX, ""), returns="{leader str}"),
+    _lead("leader_transfer", Argument("name", str, MAX_NAME_BYTES, ""), returns="{leader str}"),
     _lead(
         "join",
         _NAME,
         Argument("disk", int, least=1, required=True),
         _PEER,
         _CLIENT,
-        Argument("level", int, default=FIRST_LEVEL),
+        Argument("level", int, default=BOOTSTRAP_LEVEL),
         role=Role.GUEST,
         nodes=True,
         weight=16 * _COSTLY,  # the key of a node that was never invited may ask for it

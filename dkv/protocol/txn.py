@@ -11,7 +11,14 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from dkv.errors import Code
-from dkv.limits import INT_MAX, KIB, MESSAGE_BYTES_MAX, TXN_DEPTH_MAX, TXN_LIST_MAX, TXN_PARTS_MAX
+from dkv.limits import (
+    INT_MAX,
+    KIB,
+    MAX_MESSAGE_BYTES,
+    MAX_TXN_DEPTH,
+    MAX_TXN_LIST_LENGTH,
+    MAX_TXN_PARTS,
+)
 from dkv.packing import UNPACK_ERRORS, NotMsgpack, Unpacker, pack, unpack
 from dkv.protocol.checking import Checker
 from dkv.protocol.frames import ArrayLimit, Op, refuse_type
@@ -28,10 +35,12 @@ _ARRAYS_MAX = 1_024
 _SMALL_BYTES = 1 * KIB  # it cannot have more arrays than that
 _KEY_BYTES_MAX = 4 * KIB + 1
 _KEEP_VALUE = 6  # its place in a put
-_SHAPE = f"a transaction is msgpack [compares, then, else], with at most {TXN_LIST_MAX} of each"
+_SHAPE = (
+    f"a transaction is msgpack [compares, then, else], with at most {MAX_TXN_LIST_LENGTH} of each"
+)
 _TOO_LARGE = (
-    f"a transaction has at most {TXN_LIST_MAX} compares, {TXN_LIST_MAX} operations per "
-    f"branch, {TXN_PARTS_MAX} of each with nested ones, and {TXN_DEPTH_MAX} levels"
+    f"a transaction has at most {MAX_TXN_LIST_LENGTH} compares, {MAX_TXN_LIST_LENGTH} operations per "
+    f"branch, {MAX_TXN_PARTS} of each with nested ones, and {MAX_TXN_DEPTH} levels"
 )
 
 
@@ -92,7 +101,7 @@ def traits_of(txn: Txn) -> Traits:
 
 def parts_within(packed: bytes) -> int:
     """About how many compares and operations these bytes can hold, if they cannot be counted."""
-    return min(len(packed), MESSAGE_BYTES_MAX) // 12
+    return min(len(packed), MAX_MESSAGE_BYTES) // 12
 
 
 def copies(op: Op) -> bool:
@@ -118,7 +127,7 @@ def _read(body: bytes, checker: Checker, depth: int, counts: list[int]) -> Txn:
     compares, then, otherwise = _unpack(body)
     counts[0] += len(compares)
     counts[1] += len(then) + len(otherwise)
-    if max(counts) > TXN_PARTS_MAX or depth > TXN_DEPTH_MAX:
+    if max(counts) > MAX_TXN_PARTS or depth > MAX_TXN_DEPTH:
         raise InvalidRequestError(Code.TXN_TOO_LARGE, _TOO_LARGE)
     for compare in compares:
         _check_compare(compare)
@@ -139,7 +148,7 @@ def _unpack(body: bytes) -> tuple[Any, Any, Any]:
             body,
             use_list=False,
             list_hook=hook,
-            max_array_len=TXN_LIST_MAX,
+            max_array_len=MAX_TXN_LIST_LENGTH,
             max_map_len=0,
             max_ext_len=0,
             object_hook=refuse_type,
@@ -161,7 +170,7 @@ def _has_long_list(body: bytes) -> bool:
     try:
         for _ in range(3 if unpacker.read_array_header() == 3 else 0):
             count = unpacker.read_array_header()
-            if count > TXN_LIST_MAX:
+            if count > MAX_TXN_LIST_LENGTH:
                 return True
             for _ in range(count):
                 unpacker.skip()

@@ -7,7 +7,7 @@ So the functions here take any operation, and none returns text of the sender.
 from typing import Any
 
 from dkv.errors import Code
-from dkv.limits import CONDITION_BYTES_MAX
+from dkv.limits import MAX_CONDITION_BYTES
 from dkv.protocol.checking import Checker
 from dkv.protocol.frames import Op
 from dkv.protocol.operations import TABLE, InvalidRequestError
@@ -58,7 +58,7 @@ def traits_of_writes(ops: tuple[Op, ...], newest: Checker) -> Traits:
             grows = True
             parts = parts + unread
             continue
-        grows |= traits.grows or carried > CONDITION_BYTES_MAX
+        grows |= traits.grows or carried > MAX_CONDITION_BYTES
         if len(ops) == 1:
             return traits if traits.grows == grows else traits._replace(grows=grows)
         if traits.is_alone:

@@ -26,7 +26,7 @@ from dkv.ids import UNKNOWN
 from dkv.messages.entries import NO_CHECKSUM, Entry, Kind, read_level
 from dkv.packing import pack, unpack
 from dkv.raft.quorum import majority
-from dkv.release import FIRST_LEVEL, MIN_SUPPORTED_LEVEL
+from dkv.release import BOOTSTRAP_LEVEL, MIN_SUPPORTED_LEVEL
 
 REMOVED_MAX = 64  # removed disks that are told so; letters of older ones are only ignored
 
@@ -63,7 +63,7 @@ class Configuration:
     opened_index: int = 0
     index: int = 0
     removed: tuple[MemberRecord, ...] = ()
-    level: int = FIRST_LEVEL
+    level: int = BOOTSTRAP_LEVEL
 
     @cached_property
     def _by_name(self) -> dict[str, MemberRecord]:

@@ -1,6 +1,6 @@
 """How much log a node keeps: when its oldest entries are deleted, and when it is full."""
 
-from dkv.limits import BACKLOG_BYTES_MAX
+from dkv.limits import MAX_BACKLOG_BYTES
 from dkv.messages.address import Local, Peer
 from dkv.messages.entries import WINDOW_BYTES, Position
 from dkv.messages.messages import APPEND_BYTES_MAX, AdvanceBase
@@ -46,4 +46,4 @@ def is_full(raft: Raft) -> bool:
     if keep is None or raft.machine.handed >= raft.commit:
         return False
     waiting_bytes = raft.log_size.between(raft.machine.durable, raft.commit)
-    return waiting_bytes > max(keep.bytes, 2 * BACKLOG_BYTES_MAX)
+    return waiting_bytes > max(keep.bytes, 2 * MAX_BACKLOG_BYTES)

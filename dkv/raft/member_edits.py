@@ -7,8 +7,8 @@ now is the time for one.
 from typing import NamedTuple
 
 from dkv.errors import Code
-from dkv.ids import is_name
-from dkv.limits import MEMBERS_MAX
+from dkv.ids import is_valid_name
+from dkv.limits import MAX_MEMBERS
 from dkv.raft.configuration import REMOVED_MAX, Configuration, MemberRecord
 
 
@@ -43,12 +43,12 @@ def _record(config: Configuration, name: str) -> MemberRecord:
 
 def invite(config: Configuration, record: MemberRecord) -> Change:
     """Add a member that has not come yet: without a disk and a vote."""
-    if not is_name(record.name):
+    if not is_valid_name(record.name):
         raise MembershipError(Code.BAD_REQUEST, f"{record.name!r} cannot be a node's name")
     if config.record(record.name) is not None:
         raise MembershipError(Code.ALREADY_MEMBER, f"{record.name} is a member already")
-    if len(config.records) >= MEMBERS_MAX:
-        message = f"a cluster has at most {MEMBERS_MAX} members, and this one has them"
+    if len(config.records) >= MAX_MEMBERS:
+        message = f"a cluster has at most {MAX_MEMBERS} members, and this one has them"
         raise MembershipError(Code.MEMBERS_FULL, message)
     return _with(config, record._replace(disk=0, voting=False))
 

@@ -9,7 +9,7 @@ from contextlib import suppress
 
 from dkv.errors import Code, EvictedError, ExitCode
 from dkv.health import quorum_problem
-from dkv.limits import PROMOTE_GAP_ENTRIES
+from dkv.limits import MAX_PROMOTION_LAG_ENTRIES
 from dkv.messages.entries import Kind
 from dkv.raft import leader, member_edits
 from dkv.raft.configuration import pack_change
@@ -56,7 +56,7 @@ def check_quorum(raft: Raft, lead: Leader, change: Change, *, force: bool) -> No
 def is_close(raft: Raft, progress: Progress) -> bool:
     """Whether a learner's log is so close that voting with it costs no wait (§4.2.1)."""
     lag = raft.commit - progress.match  # voters lack the entries under way too
-    return progress.match > 0 and is_alive(raft, progress) and lag <= PROMOTE_GAP_ENTRIES
+    return progress.match > 0 and is_alive(raft, progress) and lag <= MAX_PROMOTION_LAG_ENTRIES
 
 
 def common_level(raft: Raft, lead: Leader) -> int:

@@ -2,7 +2,7 @@
 
 from operator import itemgetter
 
-from dkv.limits import NEVER_US, first_within
+from dkv.limits import NEVER_US, take_within_size
 from dkv.messages.address import Local, Peer
 from dkv.messages.entries import Entry, entry_bytes
 from dkv.messages.messages import (
@@ -34,7 +34,7 @@ def replicate(raft: Raft, lead: Leader) -> None:
 
     The majority comes first. Entries and rounds go at once to the members that completed the last
     majority. A member with clients gets entries at once, and the commit index that they wait for.
-    All else is held back for `commit_tick_us` at most, and then sent together. If a member is
+    All else is held back for `append_delay_us` at most, and then sent together. If a member is
     silent, another one then completes the majority, and so takes its place. After each regular
     heartbeat all members get the next entry at once, so that the fastest majority wins. No entry
     is held back while Raft is not steady.
@@ -69,7 +69,7 @@ def replicate(raft: Raft, lead: Leader) -> None:
     if not holds_back:
         lead.release_us = NEVER_US
     elif lead.release_us == NEVER_US:
-        lead.release_us = now_us + raft.timing.commit_tick_us
+        lead.release_us = now_us + raft.timing.append_delay_us
 
 
 def _send_what_is_new(raft: Raft, progress: Progress) -> None:
@@ -100,7 +100,7 @@ def send_fetched(raft: Raft, lead: Leader, msg: Fetched) -> None:
             checksum = held[0].checksum
         later = [e for e in held if e.index > prev]
         if checksum is not None and later and later[0].index == progress.next:
-            entries = first_within(raft.settings.append_bytes, later, entry_bytes)
+            entries = take_within_size(raft.settings.append_bytes, later, entry_bytes)
             _send_append(raft, progress, checksum, entries, sum(map(entry_bytes, entries)))
 
 

@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 from dkv.limits import RETENTION, LogRetention, Timing
 from dkv.messages.messages import APPEND_BYTES_MAX
-from dkv.release import THIS, Release
+from dkv.release import CURRENT_RELEASE, Release
 
 
 class RaftSettings(NamedTuple):
@@ -12,7 +12,7 @@ class RaftSettings(NamedTuple):
 
     timing: Timing = Timing()
     retention: LogRetention | None = RETENTION  # None: the log keeps every entry
-    release: Release = THIS
+    release: Release = CURRENT_RELEASE
     append_bytes: int = APPEND_BYTES_MAX  # of the entries in one Append; a larger entry has its own
     level_max: int | None = None  # the operator holds the cluster's feature level at this one
     bootstraps_alone: bool = False  # with an empty data directory, it would form a cluster of one

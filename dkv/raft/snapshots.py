@@ -3,7 +3,7 @@
 The state machines read and install the chunks. Consensus only passes them on.
 """
 
-from dkv.errors import ObsoleteFeatureLevel
+from dkv.errors import ObsoleteFeatureLevelError
 from dkv.messages.address import LOG, MACHINE, Peer
 from dkv.messages.entries import Position
 from dkv.messages.messages import (
@@ -21,7 +21,7 @@ from dkv.raft.log_size import LogSize
 from dkv.raft.log_tail import LogTail
 from dkv.raft.progress import Progress
 from dkv.raft.roles import Follower, Leader, Role
-from dkv.release import FIRST_LEVEL, MIN_SUPPORTED_LEVEL
+from dkv.release import BOOTSTRAP_LEVEL, MIN_SUPPORTED_LEVEL
 
 
 # -- the leader ----------------------------------------------------------------------------------
@@ -58,8 +58,8 @@ def answer_offer(raft: Raft, role: Follower, peer: Peer, msg: InstallSnapshot) -
     entries by now, tell the leader so. The leader repeats an offer that is ignored."""
     role.follow(peer, raft.now.us)
     raft.require_level(msg.level)
-    if FIRST_LEVEL < msg.level < MIN_SUPPORTED_LEVEL:
-        raise ObsoleteFeatureLevel("the cluster's log")
+    if BOOTSTRAP_LEVEL < msg.level < MIN_SUPPORTED_LEVEL:
+        raise ObsoleteFeatureLevelError("the cluster's log")
     if not role.is_disk_checked:
         return  # a snapshot would hide that the disk was put back and has forgotten its promises
     if min(raft.commit, raft.saved, raft.machine.handed) < msg.base:

@@ -18,7 +18,7 @@ from nacl.exceptions import BadSignatureError
 from nacl.signing import VerifyKey
 
 from dkv.errors import Code
-from dkv.ids import is_name
+from dkv.ids import is_valid_name
 from dkv.limits import INT_MAX
 from dkv.packing import unpack
 from dkv.security.armor import armored, unarmored
@@ -123,7 +123,7 @@ def _are_valid(fields: list[object]) -> bool:
         return False
     name, key, role, *numbers = fields
     return (
-        is_name(name)
+        is_valid_name(name)
         and type(key) is bytes
         and len(key) == PUBLIC_KEY_BYTES
         and role in ROLES

@@ -7,7 +7,7 @@ import os
 import stat
 from pathlib import Path
 
-from dkv.host.files import FileError, reading
+from dkv.host.files import FileError, open_input
 from dkv.security.errors import CertificateError
 
 FILE_BYTES_MAX = 4_096
@@ -22,7 +22,7 @@ def read_file(path: Path, *, private: bool = False, bytes_max: int = FILE_BYTES_
     """Return the content of a file. Raises `CertificateError` if it is missing, unreadable or too
     long, or if it is `private` and other users may read it."""
     try:
-        with reading(path) as stream:
+        with open_input(path) as stream:
             status = os.fstat(stream.fileno())
             data = stream.read(bytes_max + 1)
     except FileError as error:

@@ -4,7 +4,7 @@ import os
 from collections.abc import Callable, Iterable
 
 from dkv.errors import Misconfigured
-from dkv.ids import INSECURE_NAME, check_name
+from dkv.ids import INSECURE_PRINCIPAL, check_name
 from dkv.limits import ClusterLimits
 from dkv.protocol.frames import Op
 from dkv.protocol.operations import Role
@@ -20,7 +20,7 @@ class Certificates:
 
     def __init__(self, wall_ms: Callable[[], int]) -> None:
         self._wall_ms = wall_ms
-        self.owners = {INSECURE_NAME: EVERYBODY}
+        self.owners = {INSECURE_PRINCIPAL: EVERYBODY}
         self._serial = 0
 
     def issue(self, name: str | None, role: str | None) -> str:
@@ -28,10 +28,10 @@ class Certificates:
         if name is None:
             if role is not None:
                 raise Misconfigured('a client with a role needs a name: add name="…"')
-            return INSECURE_NAME
+            return INSECURE_PRINCIPAL
         if role not in (None, *CLIENT_ROLES):
             raise Misconfigured(f"the role is one of {', '.join(CLIENT_ROLES)}, not {role!r}")
-        if check_name(name) == INSECURE_NAME:
+        if check_name(name) == INSECURE_PRINCIPAL:
             raise Misconfigured(f"clients without a name are called {name}: choose another name")
         self._serial = max(self._wall_ms(), self._serial + 1)
         rank = Role[(role or "writer").upper()]
@@ -46,7 +46,7 @@ class Certificates:
 
     def revocation(self, name: str) -> Op:
         """Return the operation that revokes all certificates that `name` has so far."""
-        if name == INSECURE_NAME or all(each.name != name for each in self.owners.values()):
+        if name == INSECURE_PRINCIPAL or all(each.name != name for each in self.owners.values()):
             raise Misconfigured(f"no client has the name {name!r}: use `cluster.client(name=…)`")
         return "access_revoke", name, self._serial, EVERYBODY.not_after
 

@@ -14,7 +14,7 @@ from dkv.client import AsyncClient, AsyncLease, Client
 from dkv.client.calls import as_seconds
 from dkv.client.gevent_compat import SharedEvent, start_thread, unpatched
 from dkv.errors import Code, Misconfigured
-from dkv.ids import INSECURE_NAME
+from dkv.ids import INSECURE_PRINCIPAL
 from dkv.limits import MS
 from dkv.messages.messages import FromClient
 from dkv.packing import pack
@@ -63,7 +63,7 @@ class MemoryCluster:
         self._to_lose = 0
         self._losing: set[tuple[bytes, int]] = set()  # connection and id of such messages
         self._is_closed = False
-        self.endpoint = self._listen(INSECURE_NAME)
+        self.endpoint = self._listen(INSECURE_PRINCIPAL)
         self._ended = SharedEvent()
         start_thread(self._run)
 
@@ -91,7 +91,7 @@ class MemoryCluster:
         does. A client that is made later has a new certificate. Raises `Misconfigured` if no client
         has the name."""
         with self._mutex:
-            self._node.write(self._node.certificates.revocation(name), user=INSECURE_NAME)
+            self._node.write(self._node.certificates.revocation(name), user=INSECURE_PRINCIPAL)
 
     def advance(self, seconds: float) -> None:
         """Let time pass at once. Connected clients keep their leases and locks, if they may still
@@ -166,7 +166,7 @@ class MemoryCluster:
             grants = grants_of(self._node.certificates.owners[user], read, write)
             client = kind(self._listen(user), insecure=True, **rest)
             if grants:
-                self._node.write(*grants, user=INSECURE_NAME)
+                self._node.write(*grants, user=INSECURE_PRINCIPAL)
             self._clients[client] = len(self._ports) - 1
         return client
 

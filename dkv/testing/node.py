@@ -9,7 +9,7 @@ from dkv.counters import Counters
 from dkv.errors import Code
 from dkv.ids import NONCE_BYTES, ClusterSeed
 from dkv.kv.state import State
-from dkv.limits import LEASE_TTL_MS_MAX, ClusterLimits
+from dkv.limits import MAX_LEASE_TTL_MS, ClusterLimits
 from dkv.messages.address import ClientConnection, Instant, Local
 from dkv.messages.entries import (
     NO_CERTIFICATE,
@@ -34,7 +34,7 @@ from dkv.messages.messages import (
 )
 from dkv.packing import pack
 from dkv.protocol.frames import Op, pack_message
-from dkv.release import THIS
+from dkv.release import CURRENT_RELEASE
 from dkv.testing.certificates import Certificates
 from dkv.testing.store import DictStore
 from dkv_actors.assembly import no_certificates
@@ -46,7 +46,7 @@ _NAME = "memory"
 _OWN = b"own"  # the connection of `present`; those of clients are longer
 _NO_RAFT = "a MemoryCluster has no members"
 # Clients judge the age of their sessions by the real clock, so these must not expire.
-_LIMITS = ClusterLimits(session_ttl_ms=LEASE_TTL_MS_MAX)
+_LIMITS = ClusterLimits(session_ttl_ms=MAX_LEASE_TTL_MS)
 
 
 class MemoryNode:
@@ -79,9 +79,9 @@ class MemoryNode:
         self.tick = self._index = 0
         self.replies: deque[tuple[bytes, bytes]] = deque()
         self._letters: deque[tuple[Any, Any]] = deque()
-        self._append(Kind.OPENED, pack_opened(THIS.level, os.urandom(NONCE_BYTES)))
+        self._append(Kind.OPENED, pack_opened(CURRENT_RELEASE.level, os.urandom(NONCE_BYTES)))
         self._letters.append((Local.MACHINE, CatchUpTo(self._index)))
-        self.run(LeaderChanged(1, _NAME, True, (), THIS.level))
+        self.run(LeaderChanged(1, _NAME, True, (), CURRENT_RELEASE.level))
 
     def idle_us(self) -> int:
         """Return how long nothing is due."""

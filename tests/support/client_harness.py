@@ -11,7 +11,7 @@ from dkv.packing import pack
 from dkv.protocol.checking import Checker
 from dkv.protocol.frames import PROTOCOL, RequestMessage, read_message
 from dkv.protocol.operations import InvalidRequestError
-from dkv.release import THIS
+from dkv.release import CURRENT_RELEASE
 
 NODES = ("n1", "n2", "n3")
 _OPERATIONS: dict[str, tuple[Any, ...]] = {
@@ -57,7 +57,7 @@ class ClientHarness:
         self.renewed: bytes | None = None  # a newer certificate, as if found on the disk
         self.outcomes: list[tuple[Answer | None, RequestError | None]] = []
         self._silent = silent
-        self._checker = Checker(ClusterLimits(), THIS.level)
+        self._checker = Checker(ClusterLimits(), CURRENT_RELEASE.level)
         self._asked: list[Sent] = []  # questions for the members
         addresses = [f"{name}:3000" for name in NODES[:nodes]]
         self.core = Core(addresses, self, Random(1), certificate=certificate, pipeline=pipeline)

@@ -22,7 +22,7 @@ from dkv.messages.messages import (
 )
 from dkv.protocol.frames import Op, pack_message
 from dkv.protocol.operations import InvalidRequestError, Role
-from dkv.release import THIS
+from dkv.release import CURRENT_RELEASE
 from dkv_actors.gateway.admission import Admission
 from dkv_actors.gateway.gateway import Gateway
 from dkv_actors.gateway.pending import ETCD_PORT, Principal
@@ -108,7 +108,7 @@ class GatewayHarness:
                 self.inside.append(msg)
 
     def lead(self, leader: str, term: int = 1) -> None:
-        self.handle(LeaderChanged(term, leader, True, (), THIS.level))
+        self.handle(LeaderChanged(term, leader, True, (), CURRENT_RELEASE.level))
 
     def wait(self, us: int) -> None:
         end = self.now_us + us
@@ -152,7 +152,7 @@ class GatewayHarness:
         """Check that a message was dropped: no reply, no letter. Returns the name of its
         counter."""
         assert (self.told, self.inside) == ([], [])
-        ((name, count),) = self.counters.facts().items()
+        ((name, count),) = self.counters.as_dict().items()
         assert count == 1
         return name
 

@@ -18,11 +18,11 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from dkv.release import THIS, Release
+from dkv.release import CURRENT_RELEASE, Release
 from dkv_actors.assembly import Actors
 
 ROOT = Path(__file__).resolve().parents[2]
-NEXT = Release(THIS.level + 1, "99.0.0")
+NEXT = Release(CURRENT_RELEASE.level + 1, "99.0.0")
 
 
 # What it has at the end of a module.

@@ -15,7 +15,7 @@ from dkv.errors import Code
 from dkv.limits import MS, SECOND
 from dkv.messages.address import Local
 from dkv.messages.messages import AdminCall, AdminResponse, PeerList
-from dkv.release import THIS, Release
+from dkv.release import CURRENT_RELEASE, Release
 from dkv_actors.assembly import assemble
 from tests.support import next_release
 from tests.support.next_release import NEXT
@@ -24,7 +24,7 @@ from tests.support.plans import changed
 ADMIN_BATCHES = 1 << 40  # batch numbers that no gateway uses
 _DEFAULTS: dict[str, dict[str, Any]] = {
     "member_add": {"peer_address": "", "client_address": "", "learner": False},
-    "join": {"level": THIS.level},
+    "join": {"level": CURRENT_RELEASE.level},
     "member_remove": {"force": False},
     "member_promote": {"force": False},
     "member_update": {"peer_address": "", "client_address": "", "certificate": b""},

@@ -10,7 +10,7 @@ import msgpack
 import zmq
 from zmq.utils import z85
 
-from dkv.host.resolver import first_answering, look_up_now
+from dkv.host.resolver import first_reachable, look_up_with_timeout
 from dkv.ids import parse_address
 from dkv.protocol.frames import PROTOCOL
 from dkv.protocol.operations import operation
@@ -117,7 +117,7 @@ class RawClient:
         self.address = address
         self.identity = identity
         self.timeout_s = timeout_s
-        self._number = first_answering(look_up_now(parse_address(address))).ip
+        self._number = first_reachable(look_up_with_timeout(parse_address(address))).ip
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._key = b""
         self._keys: tuple[bytes, ...] = (b"",)

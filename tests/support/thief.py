@@ -11,7 +11,7 @@ from random import Random
 from typing import Any
 
 from dkv.cluster.admin_requests import AdminRequest, pack_request
-from dkv.ids import draw_id
+from dkv.ids import generate_id
 from dkv.messages.codec import seal
 from dkv.messages.entries import Kind, pack_batch
 from dkv.messages.entries import pack_request as pack_request_of_writes
@@ -135,11 +135,11 @@ def _frames(node: Any, stolen: MemberRecord, dice: Random) -> Iterator[tuple[Any
     raft = node.raft
     identity = node.actors.consensus._peer_filter.identity
     seat = _newest(node, raft.config).record(stolen.name)
-    disks = [stolen.disk or draw_id(dice), draw_id(dice)]
+    disks = [stolen.disk or generate_id(dice), generate_id(dice)]
     if seat is not None and seat.key != stolen.key and seat.disk:
         disks.append(seat.disk)  # with the same key it would really be the member
     for lie in lies(raft, stolen, dice):
-        boots = draw_id(dice), dice.choice((0, raft.disk)), dice.choice((0, raft.me.boot))
+        boots = generate_id(dice), dice.choice((0, raft.disk)), dice.choice((0, raft.me.boot))
         about = identity.cluster, identity.genesis, stolen.name, dice.choice(disks)
         envelope = Envelope(*about, *boots, raft.config.formed)
         yield node.actors.consensus.name, FromPeer(stolen.key, seal(envelope, [lie]))

@@ -291,7 +291,7 @@ class World(Members, Network):
         """Kill the node and cut its power: unsynced writes and all letters inside it are lost."""
         node = self.nodes[name]
         if node.actors is not None:
-            self.counters.update(node.actors.consensus.counters.facts())
+            self.counters.update(node.actors.consensus.counters.as_dict())
         node.life += 1
         node.actors = None
         node.hosted = {}

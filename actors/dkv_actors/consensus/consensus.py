@@ -246,7 +246,7 @@ class Consensus:
             "level_max": raft.settings.level_max,
             "version": raft.settings.release.version,
             "replaced": sorted(self._peer_filter.replaced),
-            "counters": self.counters.facts(),
+            "counters": self.counters.as_dict(),
         }
         if isinstance(role, Leader):
             facts["match"] = {name: p.match for name, p in role.progress.copy().items()}

@@ -20,10 +20,10 @@ from dkv.counters import Counters
 from dkv.errors import Code
 from dkv.kv.access import OPEN, Access
 from dkv.limits import (
-    CONNECTIONS_MAX,
-    GUEST_BYTES_MAX,
     INT_MAX,
-    NAME_BYTES_MAX,
+    MAX_CONNECTIONS,
+    MAX_NAME_BYTES,
+    MAX_UNAUTHENTICATED_MESSAGE_BYTES,
     SEQUENCE_WINDOW,
     ClusterLimits,
 )
@@ -43,7 +43,7 @@ from dkv.protocol.frames import (
 from dkv.protocol.operations import TABLE, InvalidRequestError, OperationKind, Role, arguments_of
 from dkv.protocol.txn import Traits, copies
 from dkv.protocol.writes import traits_of_writes
-from dkv.release import FIRST_LEVEL
+from dkv.release import BOOTSTRAP_LEVEL
 from dkv_actors.gateway.pending import ETCD_PORT, EVERYBODY, PendingRequest, Principal, ReplyAddress
 
 # Returns the owner of a certificate, given its text, the connection's Curve key (Z85) and Unix
@@ -74,7 +74,7 @@ class Admission:
     def __init__(self, limits: ClusterLimits, verify: Verifier | None, counters: Counters) -> None:
         """If `verify` is None, there is no security, and all clients are admins."""
         self._limits = limits
-        self.checker = Checker(limits, FIRST_LEVEL)
+        self.checker = Checker(limits, BOOTSTRAP_LEVEL)
         self.is_level_stale = True  # see `LeaderChanged`
         self.access = OPEN  # see `AccessChanged`
         self.is_access_current = verify is None
@@ -282,7 +282,7 @@ class Admission:
 
     def _is_worth_decoding(self, request: FromClient) -> bool:
         """Whether to decode a frame of an unauthenticated client, judged by its first bytes."""
-        if len(request.frame) > GUEST_BYTES_MAX:
+        if len(request.frame) > MAX_UNAUTHENTICATED_MESSAGE_BYTES:
             return False
         # The audit log records what a revoked certificate tried to do.
         is_revoked = request.user in self._principals
@@ -299,7 +299,7 @@ class Admission:
             case _:
                 raise self._not_shown(user)
         self._principals[user] = principal
-        if len(self._principals) > CONNECTIONS_MAX:
+        if len(self._principals) > MAX_CONNECTIONS:
             self._principals.popitem(last=False)
         if self.revocation_of(principal):
             raise self._not_shown(user)
@@ -314,7 +314,7 @@ class Admission:
         role = self.access.role_of(message.user)
         if not role:
             raise InvalidRequestError(
-                Code.DENIED, f"there is no user {message.user[:NAME_BYTES_MAX]!r}"
+                Code.DENIED, f"there is no user {message.user[:MAX_NAME_BYTES]!r}"
             )
         user = sender._replace(
             name=message.user,

@@ -6,7 +6,7 @@ from dkv.counters import Counters
 from dkv.errors import Applied as Known
 from dkv.errors import Code
 from dkv.kv.answer import NIL, OperationError, read_answer
-from dkv.limits import EXPLAINED_ERRORS_MAX, MS
+from dkv.limits import MAX_DETAILED_ERRORS, MS
 from dkv.messages.entries import Caller
 from dkv.protocol.frames import Op
 from dkv.protocol.operations import TABLE, InvalidRequestError
@@ -118,8 +118,8 @@ class Answers:
         codes = {error.place: Code(error.code) for error in errors}
         self.stats.answered(pending, self._turn, Code.OK, codes)
         ops = pending.writes()  # the errors of gets have their sentences
-        found = [self._error_at(pending, error, ops) for error in errors[:EXPLAINED_ERRORS_MAX]]
-        found += [self._error_at(pending, error, ()) for error in errors[EXPLAINED_ERRORS_MAX:]]
+        found = [self._error_at(pending, error, ops) for error in errors[:MAX_DETAILED_ERRORS]]
+        found += [self._error_at(pending, error, ()) for error in errors[MAX_DETAILED_ERRORS:]]
         return replies.refused(pending.reply_to, found, revision, results)
 
     def _error_at(

@@ -12,7 +12,7 @@ from typing import Any
 
 from dkv.counters import Counters
 from dkv.errors import Code
-from dkv.limits import ADMIN_LINES_PER_S_MAX, DENIED_LINES_PER_S_MAX, SECOND
+from dkv.limits import MAX_ADMIN_LINES_PER_S, MAX_DENIED_LINES_PER_S, SECOND
 from dkv.messages.messages import Reason
 from dkv.protocol.operations import TABLE, Role
 from dkv.protocol.writes import UNKNOWN, name_of
@@ -75,8 +75,8 @@ class _Lines:
 class Audit:
     def __init__(self, turn: Turn, counters: Counters) -> None:
         self._counters = counters
-        self._denied = _Lines(turn, "warning", "denied", DENIED_LINES_PER_S_MAX)
-        self._actions = _Lines(turn, "info", "admin", ADMIN_LINES_PER_S_MAX)
+        self._denied = _Lines(turn, "warning", "denied", MAX_DENIED_LINES_PER_S)
+        self._actions = _Lines(turn, "info", "admin", MAX_ADMIN_LINES_PER_S)
         self._snapshot_reader = b""  # the connection that has last asked for a part of a snapshot
 
     def refused(self, name: str, reply_to: ReplyAddress, op: Any, code: Code, why: str) -> None:

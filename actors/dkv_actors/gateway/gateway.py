@@ -20,7 +20,7 @@ from dkv.counters import Counters
 from dkv.errors import Code
 from dkv.ids import ClusterSeed
 from dkv.kv.reads.tail import AppliedEntries
-from dkv.limits import MS, NEVER_US, REQUESTS_OF_A_CLIENT_MAX, SECOND, ClusterLimits
+from dkv.limits import MAX_REQUESTS_PER_CONNECTION, MS, NEVER_US, SECOND, ClusterLimits
 from dkv.messages.address import Instant, Local, Outbox
 from dkv.messages.messages import (
     AccessChanged,
@@ -269,7 +269,7 @@ class Gateway:
         if operation.name == "renew":  # so that a user's own overload does not expire its leases
             is_full = not shares.fits_reserve(pending.client, pending.account, pending.cost)
         elif operation.name == "status":
-            is_full = shares.held_by(pending.client) >= REQUESTS_OF_A_CLIENT_MAX
+            is_full = shares.held_by(pending.client) >= MAX_REQUESTS_PER_CONNECTION
         else:
             is_full = operation.route != "here" or operation.waits
         return (Code.BUSY, message) if is_full else None
@@ -394,5 +394,5 @@ class Gateway:
             "grants": sum([len(each.grants) for each in access.names.values()]),
             "revocations": len(access.revoked),
             "took": self.stats.took(),
-            "counters": self.counters.facts(),
+            "counters": self.counters.as_dict(),
         }

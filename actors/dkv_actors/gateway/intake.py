@@ -15,9 +15,9 @@ from collections.abc import Callable
 from dkv.errors import Code
 from dkv.limits import (
     CLIENT_WINDOW_BYTES,
-    OPERATIONS_PER_MESSAGE_MAX,
-    REQUESTS_OF_A_CLIENT_MAX,
-    WAITING_BYTES_MAX,
+    MAX_OPERATIONS_PER_MESSAGE,
+    MAX_REQUESTS_PER_CONNECTION,
+    MAX_WAITING_BYTES,
 )
 from dkv.messages.messages import FromClient
 from dkv.protocol.frames import peek_operations
@@ -33,7 +33,7 @@ from dkv_actors.unsent import Unsent
 
 TURN_COST = 256  # some milliseconds, here and in the state machine
 _MESSAGE_BYTES = 512  # memory that a waiting message takes beside its frame
-_RENEWALS_BYTES = 20 * OPERATIONS_PER_MESSAGE_MAX  # a message that is full of renewals has less
+_RENEWALS_BYTES = 20 * MAX_OPERATIONS_PER_MESSAGE  # a message that is full of renewals has less
 _TAKES_NOTHING = "this connection does not read its replies"
 
 _Waiting = tuple[FromClient, str]  # with the name that it counts for
@@ -61,9 +61,9 @@ class Intake:
         self._accept = accept
         self._room = ClientLimiter(
             "messages waiting",
-            connection=CLIENT_WINDOW_BYTES + REQUESTS_OF_A_CLIENT_MAX * _MESSAGE_BYTES,
-            name=WAITING_BYTES_MAX // 2,
-            node=WAITING_BYTES_MAX,
+            connection=CLIENT_WINDOW_BYTES + MAX_REQUESTS_PER_CONNECTION * _MESSAGE_BYTES,
+            name=MAX_WAITING_BYTES // 2,
+            node=MAX_WAITING_BYTES,
             admits_light_users=True,
         )
 

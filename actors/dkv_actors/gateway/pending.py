@@ -8,15 +8,15 @@ neither appended nor forwarded it. So each `Pending` counts its proposals and th
 from typing import NamedTuple, Protocol
 
 from dkv.errors import RULES, Code
-from dkv.ids import INSECURE_NAME
+from dkv.ids import INSECURE_PRINCIPAL
 from dkv.kv.reads.txn import FILL
 from dkv.limits import (
     KIB,
+    MAX_REQUESTS_IN_FLIGHT,
+    MAX_REQUESTS_PER_CONNECTION,
+    MAX_REQUESTS_PER_PRINCIPAL,
     MS,
     NEVER_US,
-    REQUESTS_IN_FLIGHT_MAX,
-    REQUESTS_OF_A_CLIENT_MAX,
-    REQUESTS_OF_A_NAME_MAX,
 )
 from dkv.messages.entries import (
     NO_CERTIFICATE,
@@ -77,7 +77,7 @@ class Principal(NamedTuple):
         return new(Caller, (self.name, self.role is _ADMIN, self.serial, self.key, self.user_role))
 
 
-EVERYBODY = Principal(INSECURE_NAME, Role.ADMIN, 2**62, serial=NO_CERTIFICATE.serial)
+EVERYBODY = Principal(INSECURE_PRINCIPAL, Role.ADMIN, 2**62, serial=NO_CERTIFICATE.serial)
 ETCD_PORT = EVERYBODY._replace(name="etcd port")  # the node's child; no certificate has this name
 
 
@@ -153,7 +153,7 @@ class PendingRequest:
         self.size = len(packed)
         weight = RANGE_OPERATION_WEIGHT if traits.is_heavy or traits.revokes else operation.weight
         if self.count > 1 and not _WEIGHTS.keys().isdisjoint(self.names):
-            # A cheap first operation must not hide the others. REQUEST_KEYS_MAX bounds their work.
+            # A cheap first operation must not hide the others. MAX_KEYS_PER_REQUEST bounds their work.
             total = sum([_WEIGHTS.get(name, 0) for name in self.names])
             weight = max(weight, min(total, RANGE_OPERATION_WEIGHT))
         self.weight = weight
@@ -257,9 +257,9 @@ class PendingRequests:
         self.batches: dict[int, PendingBatch] = {}
         self.shares = ClientLimiter(
             "requests under way",
-            connection=REQUESTS_OF_A_CLIENT_MAX,
-            name=REQUESTS_OF_A_NAME_MAX,
-            node=REQUESTS_IN_FLIGHT_MAX,
+            connection=MAX_REQUESTS_PER_CONNECTION,
+            name=MAX_REQUESTS_PER_PRINCIPAL,
+            node=MAX_REQUESTS_IN_FLIGHT,
             admits_light_users=True,
         )
         self.places: dict[Place, list[PendingRequest]] = {}

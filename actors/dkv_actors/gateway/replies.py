@@ -8,7 +8,7 @@ several replies (measured: about 4 us here).
 from typing import Any
 
 from dkv.errors import RULES, Applied, Code
-from dkv.limits import KIB, first_within
+from dkv.limits import KIB, take_within_size
 from dkv.messages.address import ClientConnection, Outbox
 from dkv.packing import new, new_packer, pack_array_header
 from dkv.protocol.frames import PROTOCOL
@@ -63,7 +63,7 @@ def send(replies: dict[bytes, list[bytes]], out: Outbox) -> None:
         while waiting:
             first = waiting[:_REPLIES_MAX]
             if sum(map(len, first)) > REPLIES_BYTES_MAX:
-                first = list(first_within(REPLIES_BYTES_MAX, first, len))
+                first = list(take_within_size(REPLIES_BYTES_MAX, first, len))
             frame = b"".join((pack_array_header(1 + len(first)), _PROTOCOL, *first))
             out.append((to, frame))
             del waiting[: len(first)]

@@ -68,7 +68,7 @@ class RequestStats:
 
     def took(self) -> dict[str, list[int]]:
         """Durations by the path of a request, as `Histogram` counts them."""
-        return {route: histogram.filled for route, histogram in self.durations.items()}
+        return {route: histogram.trimmed_counts for route, histogram in self.durations.items()}
 
     def _log_slow(self, pending: PendingRequest, code: Code, turn: Turn) -> None:
         now_us = turn.now.us

@@ -14,13 +14,13 @@ from dkv.errors import Code
 from dkv.kv.answer import NIL, pack_answer, read_answer
 from dkv.limits import (
     KIB,
+    MAX_WATCHES,
+    MAX_WATCHES_PER_CONNECTION,
+    MAX_WATCHES_PER_PRINCIPAL,
     MS,
     NEVER_US,
     WATCH_LEADERLESS_US,
     WATCH_MARGIN_MS,
-    WATCHES_MAX,
-    WATCHES_OF_A_CLIENT_MAX,
-    WATCHES_OF_A_NAME_MAX,
 )
 from dkv.messages.address import Local
 from dkv.messages.messages import AwaitChanges, ForgetReads, LeaderHeard, ReadResponse
@@ -62,9 +62,9 @@ class ClientWatches:
         self._batches: dict[tuple[bytes, int], int] = {}  # by connection and the message's id
         self._shares = ClientLimiter(
             "watches",
-            connection=WATCHES_OF_A_CLIENT_MAX,
-            name=WATCHES_OF_A_NAME_MAX,
-            node=WATCHES_MAX,
+            connection=MAX_WATCHES_PER_CONNECTION,
+            name=MAX_WATCHES_PER_PRINCIPAL,
+            node=MAX_WATCHES,
         )
         self._ending: dict[int, tuple[Code, str] | None] = {}  # by batch: the refusal, if any
         self._leaderless_us = 0  # when the polls end, unless this node reaches the entry `_goal`

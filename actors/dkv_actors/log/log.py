@@ -309,7 +309,7 @@ class Log:
             "watermark": self._watermark.index,
             "space_level": self._space,
             **self._log_store.sizes(),
-            "counters": self.counters.facts(),
+            "counters": self.counters.as_dict(),
         }
 
 

@@ -274,7 +274,7 @@ class ZapHandler(threading.Thread):
 
     def _draw_id(self, domain: bytes) -> bytes:
         """A new routing id, as a property in ZMTP's format."""
-        drawn = self.connections[domain].draw_id()
+        drawn = self.connections[domain].generate_id()
         return _ID_PROPERTY + struct.pack(">I", len(drawn)) + drawn
 
     def _has_room(self, user: str) -> bool:

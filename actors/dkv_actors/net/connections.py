@@ -34,7 +34,7 @@ from hmac import compare_digest
 from itertools import count
 from typing import NamedTuple
 
-from dkv.limits import KIB, MS, REMAINS_FRAMES_MAX, SECOND
+from dkv.limits import KIB, MAX_ORPHANED_FRAMES, MS, SECOND
 from dkv_actors.net.descriptors import Places, Traffic, traffic_of
 from dkv_actors.shares import ClientLimiter
 
@@ -157,7 +157,7 @@ class Connections:
 
     def is_barred(self, user: str) -> bool:
         """Whether a new connection of this key must wait. Both threads may call this."""
-        return self.remains.get("" if self.is_guest(user) else user, 0) > REMAINS_FRAMES_MAX
+        return self.remains.get("" if self.is_guest(user) else user, 0) > MAX_ORPHANED_FRAMES
 
     # -- called by the ZAP handler's thread ------------------------------------------------------
     def enter(self, descriptor: int, now_us: int) -> bool:
@@ -248,7 +248,7 @@ class Connections:
             if connection.id and self.ended is not None:  # last: its messages are ignored by now
                 self.ended(connection.id)
 
-    def draw_id(self) -> bytes:
+    def generate_id(self) -> bytes:
         """A new id, for a connection that is being admitted. All connections that were accepted
         before must have been recorded with `enter`."""
         number = next(self._numbers).to_bytes(_NUMBER_BYTES, "big")
@@ -281,7 +281,7 @@ class Connections:
         self._last_rounds[key] = self._round
         before = self.remains.get(key, 0)
         self.remains[key] = after = before + 1 + size // _FRAME_BYTES
-        if not before <= REMAINS_FRAMES_MAX < after:
+        if not before <= MAX_ORPHANED_FRAMES < after:
             return []
         return [each for each in self.all() if each.user == key or self.is_guest(each.user)]
 

@@ -14,7 +14,7 @@ import socket
 from typing import NamedTuple
 
 from dkv.ids import Address
-from dkv.limits import CONNECTIONS_MAX, PEER_CONNECTIONS_MAX
+from dkv.limits import MAX_CONNECTIONS, MAX_PEER_CONNECTIONS
 
 _OWN = 64  # files, sockets and threads of a node alone (57 were counted)
 _OF_MEMBERS = 32  # links to eight others: two each, of two descriptors
@@ -38,7 +38,7 @@ class Places(NamedTuple):
 def raise_limit() -> int:
     """Raise the soft limit of open files, as far as it is allowed and useful. Returns the limit."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    useful = _OWN + _OF_MEMBERS + PEER_CONNECTIONS_MAX + CONNECTIONS_MAX
+    useful = _OWN + _OF_MEMBERS + MAX_PEER_CONNECTIONS + MAX_CONNECTIONS
     wanted = useful if hard == resource.RLIM_INFINITY else min(hard, useful)
     if soft != resource.RLIM_INFINITY and soft < wanted:
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
@@ -48,14 +48,14 @@ def raise_limit() -> int:
 
 def share_out(limit: int) -> tuple[Places, Places]:
     """How many connections the peer port and the client port may have, with so many files."""
-    peers = min(max(limit // _SHARE, _PEERS_LEAST), PEER_CONNECTIONS_MAX)
-    clients = min(max(limit - _OWN - _OF_MEMBERS - peers, _CLIENTS_LEAST), CONNECTIONS_MAX)
+    peers = min(max(limit // _SHARE, _PEERS_LEAST), MAX_PEER_CONNECTIONS)
+    clients = min(max(limit - _OWN - _OF_MEMBERS - peers, _CLIENTS_LEAST), MAX_CONNECTIONS)
     return _places(peers), _places(clients)
 
 
 def advice(limit: int) -> str:
     """What an operator can do if clients are refused for want of room."""
-    if share_out(limit)[1].taken < _places(CONNECTIONS_MAX).taken:
+    if share_out(limit)[1].taken < _places(MAX_CONNECTIONS).taken:
         return f"this process may open only {limit:,} files; allow more (ulimit -n, LimitNOFILE=)"
     return "this is the most that a node accepts; let clients share connections or use other nodes"
 

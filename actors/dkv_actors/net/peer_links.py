@@ -131,7 +131,7 @@ class PeerLinks:
             elif is_due and (name not in self._gone or link.is_missed(now_us)):
                 link.check(now_us)
             link.poll(now_us)
-            if link.is_sought:
+            if link.is_resolving:
                 self.due_us = now_us + _POLL_US
         if is_due:
             self._log_unreachable()

@@ -19,9 +19,9 @@ from zmq.utils import z85
 
 from dkv.counters import Counters
 from dkv.errors import ExitCode, FatalError, Misconfigured
-from dkv.host.resolver import Resolver, Route, look_up_now
+from dkv.host.resolver import Resolver, Route, look_up_with_timeout
 from dkv.ids import Address
-from dkv.limits import GUEST_MESSAGES_MAX, REQUESTS_OF_A_CLIENT_MAX, SECOND
+from dkv.limits import MAX_REQUESTS_PER_CONNECTION, MAX_UNAUTHENTICATED_MESSAGES, SECOND
 from dkv.messages.messages import FromClient, FromPeer
 from dkv.packing import new
 from dkv_actors.net.connections import Connection, Connections
@@ -84,7 +84,7 @@ def _ips(address: Address) -> tuple[str, ...]:
     interfaces", one socket for IPv6 and IPv4 (IPv4 alone on a machine without IPv6)."""
     if address.host in ("", "::"):
         return (f"*:{address.port}",)
-    return (str(address),) if address.is_ip else look_up_now(address)
+    return (str(address),) if address.is_ip else look_up_with_timeout(address)
 
 
 class Port:
@@ -119,7 +119,7 @@ class Port:
         self.socket.set(zmq.ROUTER_MANDATORY, 1)
         # libzmq accepts all that wait here before the ZAP handler can end those that are too many.
         self.socket.set(zmq.BACKLOG, min(512, connections.places.margin))
-        self.socket.set(zmq.SNDHWM, REQUESTS_OF_A_CLIENT_MAX)  # a reply for each
+        self.socket.set(zmq.SNDHWM, MAX_REQUESTS_PER_CONNECTION)  # a reply for each
         # No limit: libzmq aborts the process (`!_io_error`) when a connection has ended while its
         # pipe was full, and it then reads a heartbeat of that connection. It would not count the
         # parts of a message anyway. actors/dkv_actors/net/unread_limit.py limits what waits there.
@@ -249,7 +249,7 @@ class Port:
         elif not connection.user:
             self.counters.add("messages_without_user")
             return None
-        elif connection.guest_messages > GUEST_MESSAGES_MAX:
+        elif connection.guest_messages > MAX_UNAUTHENTICATED_MESSAGES:
             self.counters.add("guests_ended", int(not connection.is_unwanted))
             self._end(connection)
             return None
@@ -467,7 +467,7 @@ class Link:
         If the link is down, connect now: ZeroMQ would wait before its next attempt. But not
         twice in a row, or two distant nodes could break off each other's handshakes for ever."""
         is_first = now_us - self._came_us > _EAGER_US
-        self._source = self._route.at(host)
+        self._source = self._route.with_host(host)
         self._came_us = now_us
         self._eager_until_us = now_us + _EAGER_US
         if is_first and not self.is_up:
@@ -497,7 +497,7 @@ class Link:
             self._seek_us = now_us + _SEEK_US
             if is_eager and self._source not in ("", self._ip):
                 self._seek(stay=True)
-        elif now_us >= self._seek_us and not self.is_sought:
+        elif now_us >= self._seek_us and not self.is_resolving:
             self._seek_us = now_us + _SEEK_US
             self._seek(test=self.is_missed(now_us) and not is_eager)
         elif is_eager:
@@ -505,11 +505,11 @@ class Link:
 
     def _seek(self, *, test: bool = False, stay: bool = False) -> None:
         self._is_testing = test
-        self._route.seek(test=test, stay=stay)
+        self._route.refresh(probe=test, keep_current=stay)
 
     @property
-    def is_sought(self) -> bool:
-        return self._route.is_sought
+    def is_resolving(self) -> bool:
+        return self._route.is_resolving
 
     def poll(self, now_us: int) -> None:
         """If a look-up has finished, connect to the best IP address, unless this link uses it
@@ -525,7 +525,7 @@ class Link:
         if ip != self._ip or self._socket is None:
             self._connect(ip)
         if self._is_testing:
-            why = self._trouble or route.why_not or _NO_MESSAGES
+            why = self._trouble or route.error or _NO_MESSAGES
             if self.down_us and why == _NO_MESSAGES != self._why_not:
                 self.down_us = now_us  # the host accepts connections now: allow for a handshake
             self._why_not = why

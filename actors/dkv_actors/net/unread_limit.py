@@ -13,10 +13,10 @@ from collections.abc import Callable
 
 from dkv.limits import (
     KIB,
+    MAX_UNAUTHENTICATED_UNREAD_BYTES,
+    MAX_UNREAD_BYTES,
+    MAX_UNREAD_BYTES_PER_CONNECTION,
     SECOND,
-    UNREAD_BYTES_MAX,
-    UNREAD_BYTES_OF_A_CONNECTION_MAX,
-    UNREAD_BYTES_OF_GUESTS_MAX,
 )
 from dkv_actors.net.connections import BacklogSample, Connection, Connections, KeyHolder
 from dkv_actors.net.descriptors import Traffic
@@ -47,11 +47,11 @@ def overfull(
     sizes: dict[Connection, int] = {}
     for each in connections.all():
         unread = _unread(each, traffic, now_us)
-        if unread > UNREAD_BYTES_OF_A_CONNECTION_MAX:
+        if unread > MAX_UNREAD_BYTES_PER_CONNECTION:
             ending.append(each)
         elif size := _estimate_memory(each, unread):
             sizes[each] = size
-    if sum(sizes.values()) <= UNREAD_BYTES_OF_GUESTS_MAX:
+    if sum(sizes.values()) <= MAX_UNAUTHENTICATED_UNREAD_BYTES:
         return ending
 
     of_user: Counter[KeyHolder | None] = Counter()
@@ -59,14 +59,14 @@ def overfull(
     for each in sorted(sizes, key=sizes.__getitem__):
         holder: KeyHolder | None = connections.holder_of(each.user)
         of_user[holder] += sizes[each]
-        if holder is None and of_user[None] > UNREAD_BYTES_OF_GUESTS_MAX:
+        if holder is None and of_user[None] > MAX_UNAUTHENTICATED_UNREAD_BYTES:
             ending.append(each)
         else:
             ranks[each] = of_user[holder]
     total = 0
     for each in sorted(ranks, key=ranks.__getitem__):
         total += sizes[each]
-        if total > UNREAD_BYTES_MAX:
+        if total > MAX_UNREAD_BYTES:
             ending.append(each)
     return ending[::-1]
 

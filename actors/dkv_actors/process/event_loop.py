@@ -199,7 +199,7 @@ class EventLoop:
         host.took_us = took_us = time.monotonic_ns() // 1_000 - host.now.us
         counters = host.counters
         counters.turns += 1
-        counters.letters += len(batch)
+        counters.messages += len(batch)
         counters.busy_us += took_us
         if took_us > counters.turn_us_max:
             counters.turn_us_max = took_us

@@ -9,7 +9,7 @@ from typing import Any
 
 from dkv.errors import FatalError
 from dkv.host.resolver import Resolver, Route
-from dkv.ids import EVERYWHERE, Address
+from dkv.ids import WILDCARD_HOSTS, Address
 from dkv.messages.messages import PeerList
 from dkv.raft.configuration import Configuration, pack_configuration, unpack_configuration
 from dkv_actors.net.credentials import AllowedKeys
@@ -47,7 +47,7 @@ class Members:
         listening = self._settings.listen_peer
         remembered = {n: str(Address(*a)) for n, a in (self._remembered("members") or {}).items()}
         has_moved = self._remembered("listening") not in (None, str(listening))
-        if remembered and has_moved and listening.host not in EVERYWHERE:
+        if remembered and has_moved and listening.host not in WILDCARD_HOSTS:
             remembered[name] = str(listening)
         if given := {n: str(address) for n, address in self._settings.members.items()}:
             return remembered | given if is_member else given
@@ -89,7 +89,7 @@ class Members:
                 if port.isdecimal()
             },
             "joined": pack_configuration(self.joined) if self.joined else b"",
-            "numbers": self.resolver.known,
+            "numbers": self.resolver.cache,
             "listening": str(self._settings.listen_peer),
         }
         try:

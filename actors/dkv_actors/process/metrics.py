@@ -257,11 +257,11 @@ class Exposition(Collector):
             for name, fact in _GAUGES[source].items():
                 yield name, [], int(facts[fact]) if isinstance(fact, str) else int(fact(facts))
         for actor, counters in sources.counters.items():
-            yield from _counts(actor, counters.facts())
+            yield from _counts(actor, counters.as_dict())
         for (op, outcome), count in sources.requests.counts().items():
             yield "dkv_gateway_requests_total", [op, outcome], count
         yield "dkv_gateway_slow_requests_total", [], sources.requests.slow
-        for event, count in sources.handshakes.facts().items():
+        for event, count in sources.handshakes.as_dict().items():
             yield "dkv_handshakes_total", [event], count
         for certificate, end in sources.ends().items():
             yield "dkv_certificate_end_timestamp_seconds", [certificate], end

@@ -24,7 +24,7 @@ from dkv.kv.state import State
 from dkv.kv.steps import STEP_US
 from dkv.kv.store import Meta, Store, Stores
 from dkv.kv.version import link_of, unpack_versions
-from dkv.limits import INT_MAX, SUB_MAX
+from dkv.limits import INT_MAX, MAX_SUB_REVISIONS
 from dkv.messages.address import Local
 from dkv.messages.entries import NO_CHECKSUM
 from dkv.messages.messages import Chunk, ChunkRequest, LogLine
@@ -182,7 +182,7 @@ class SnapshotReceiver:
 
     def discard_if_overtaken(self) -> None:
         """Give the snapshot up if the log has brought more than it has."""
-        is_overtaken = self.last_id <= self._runner.state.revision * SUB_MAX
+        is_overtaken = self.last_id <= self._runner.state.revision * MAX_SUB_REVISIONS
         if self.store is not None and is_overtaken and RECEIVING not in self._runner:
             self.discard()
 

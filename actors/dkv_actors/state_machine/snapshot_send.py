@@ -11,7 +11,7 @@ from typing import NamedTuple
 from dkv.kv.snapshot_format import Sessions, pack_meta, running_checksum
 from dkv.kv.state import State
 from dkv.kv.version import VersionTuple, pack_versions, version_bytes
-from dkv.limits import SUB_MAX, first_within
+from dkv.limits import MAX_SUB_REVISIONS, take_within_size
 from dkv.messages.messages import Chunk, ChunkRead, ReadChunk
 
 COPY_US = 5_000_000  # how long such a copy is held after the last request for it
@@ -36,10 +36,10 @@ class SnapshotSender:
         copy = self._copies.get(asked.member)
         if asked.copy and copy is not None and copy.applied == asked.copy:
             return self._rest(asked, copy._replace(asked_us=now_us), ())
-        if asked.version_id // SUB_MAX > state.revision:
+        if asked.version_id // MAX_SUB_REVISIONS > state.revision:
             return None  # the member has more than this replica
         found = state.store.scan(asked.version_id, self._chunk_bytes)
-        versions = first_within(self._chunk_bytes, found, version_bytes)
+        versions = take_within_size(self._chunk_bytes, found, version_bytes)
         last = versions[-1][0] if versions else asked.version_id
         if len(versions) < len(found) or state.store.scan(last, 1):
             return _chunk(asked, 0, versions, (), b"", more=True)

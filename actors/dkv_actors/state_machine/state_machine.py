@@ -258,5 +258,5 @@ class StateMachine:
             "waiting_for_space": self._receiver.waits_for_space,
             "waiting_reads": len(self._reads),
             **state.store.sizes(),
-            "counters": self.counters.facts(),
+            "counters": self.counters.as_dict(),
         }

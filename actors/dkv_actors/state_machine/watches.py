@@ -17,7 +17,7 @@ from dkv.kv.reads.watch_matching import ALL_KEYS, KeyRange, RangeIndex, contains
 from dkv.kv.sorted_set import SortedSet
 from dkv.kv.state import State
 from dkv.kv.steps import OPERATION_US, STEP_US
-from dkv.limits import MS, NEVER_US, SUB_MAX, WATCH_ANSWER_BYTES, WATCH_MARGIN_MS
+from dkv.limits import MAX_SUB_REVISIONS, MS, NEVER_US, WATCH_MARGIN_MS, WATCH_RESPONSE_BYTES
 from dkv.messages.address import Local
 from dkv.messages.messages import AwaitChanges, ReadResponse
 from dkv.packing import unpack_fast
@@ -173,9 +173,9 @@ class Watches:
                 self._wake_range(keys, state.changed[0][0] - 1)
         self._recent += state.changed
         state.changed = []
-        if len(self._recent) > 2 * SUB_MAX:
-            self._recent_after = self._recent[-SUB_MAX - 1][0]
-            del self._recent[:-SUB_MAX]
+        if len(self._recent) > 2 * MAX_SUB_REVISIONS:
+            self._recent_after = self._recent[-MAX_SUB_REVISIONS - 1][0]
+            del self._recent[:-MAX_SUB_REVISIONS]
             if not (self._polls or self._was_used):
                 state.changed = None
                 self._recent = []
@@ -272,7 +272,7 @@ class Watches:
         if not is_near and (ids := poll.ids_by_keys(state)) is not None:
             return ids, state.last_id
         if is_recent:
-            last = first + SUB_MAX
+            last = first + MAX_SUB_REVISIONS
             changes = recent[first:last]
             through = recent[last][0] - 1 if last < len(recent) else state.last_id
         elif poll.is_before_history(state, poll.after + 1):
@@ -297,7 +297,7 @@ class Watches:
 
     def _read_history(self, state: State, after: int) -> tuple[_Changes, int]:
         """Read a slice. All polls that are in it and want none of its changes move on at once."""
-        size = WATCH_ANSWER_BYTES // 4
+        size = WATCH_RESPONSE_BYTES // 4
         changes = [(version[0], version[1]) for version in state.store.scan(after, size)]
         following = changes and state.store.scan(changes[-1][0], 1)
         through = following[0][0] - 1 if following else state.last_id

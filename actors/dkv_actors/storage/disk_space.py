@@ -20,7 +20,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from dkv.limits import LOW_WATER_BYTES_MAX, LOW_WATER_SHARE
+from dkv.limits import LOW_WATER_DIVISOR, MAX_LOW_WATER_BYTES
 
 ENOUGH = 0
 LOW = 1
@@ -29,7 +29,7 @@ CRITICAL = 2
 
 def mark_of(disk: os.statvfs_result) -> int:
     """The low-water mark: if fewer bytes are free, writes that need space are refused."""
-    return min(LOW_WATER_BYTES_MAX, disk.f_blocks * disk.f_frsize // LOW_WATER_SHARE)
+    return min(MAX_LOW_WATER_BYTES, disk.f_blocks * disk.f_frsize // LOW_WATER_DIVISOR)
 
 
 def has_room(directory: Path, size: int) -> bool:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from dkv.errors import ExitCode, FatalError
 from dkv.host.files import sync_directory
-from dkv.limits import FORMER_DIRECTORIES_MAX
+from dkv.limits import MAX_ARCHIVED_DIRECTORIES
 from dkv_actors.storage.data_dir import written_in
 from dkv_actors.storage.log_db import SqliteLogStore
 
@@ -72,7 +72,7 @@ def _examine(directory: Path) -> tuple[int, bool]:
 def _keep(moving: Path) -> Path:
     """Give the folder the next number, and delete the oldest ones beyond the limit."""
     numbers = sorted(int(path.name) for path in moving.parent.iterdir() if path.name.isdecimal())
-    for number in numbers[::-1][FORMER_DIRECTORIES_MAX - 1 :]:
+    for number in numbers[::-1][MAX_ARCHIVED_DIRECTORIES - 1 :]:
         shutil.rmtree(moving.with_name(str(number)))
     return moving.rename(moving.with_name(str(max(numbers, default=0) + 1)))
 

@@ -13,7 +13,7 @@ from dkv.messages.messages import Held
 from dkv.packing import pack, unpack
 from dkv.raft import configuration
 from dkv.raft.configuration import Configuration, initial_members, read_records
-from dkv.release import FIRST_LEVEL
+from dkv.release import BOOTSTRAP_LEVEL
 
 DIRECTORY_FORMAT = 2  # of log.db and the hard state in it
 DIRECTORY_FORMAT_MAX = 3  # the same layout; dkv 0.4 writes it when it restores grants
@@ -43,7 +43,7 @@ class HardState(NamedTuple):
     opened_index: int = 0
     changed_index: int = 0
     removed: bytes = b""
-    level: int = FIRST_LEVEL
+    level: int = BOOTSTRAP_LEVEL
 
     def configuration(self) -> Configuration:
         """The configuration as of `base`; one without members if no entry had defined one."""

@@ -29,7 +29,7 @@ from random import Random
 from dkv.backup.file_format import Contents
 from dkv.errors import FatalError, Misconfigured
 from dkv.host.files import sync_directory
-from dkv.ids import ClusterSeed, draw_id
+from dkv.ids import ClusterSeed, generate_id
 from dkv.kv.access import read_access
 from dkv.kv.leases import LeaseRecord, Leases
 from dkv.kv.records import ACCESS, Records
@@ -78,7 +78,7 @@ def restore(
             return False
         check_vacant(directory)
         try:
-            _fill_directory(data_directory, name, seed, contents, parts, draw_id(rng))
+            _fill_directory(data_directory, name, seed, contents, parts, generate_id(rng))
         except BaseException as error:
             _undo(directory, was_there=was_there)
             if isinstance(error, SqliteStateStore.errors):

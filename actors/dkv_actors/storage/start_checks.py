@@ -13,7 +13,7 @@ fault. It must not vote, campaign or acknowledge, because it may have forgotten 
 
 from typing import NamedTuple
 
-from dkv.errors import ExitCode, FatalError, ObsoleteFeatureLevel
+from dkv.errors import ExitCode, FatalError, ObsoleteFeatureLevelError
 from dkv.ids import ClusterSeed
 from dkv.kv.store import Meta
 from dkv.limits import ClusterLimits
@@ -31,7 +31,7 @@ from dkv.raft import configuration
 from dkv.raft.configuration import initial_members
 from dkv.raft.core import Start
 from dkv.raft.log_size import LogSize
-from dkv.release import FIRST_LEVEL, MIN_SUPPORTED_LEVEL
+from dkv.release import BOOTSTRAP_LEVEL, MIN_SUPPORTED_LEVEL
 from dkv_actors.storage.interfaces import HardState, LogStore, Watermark, WatermarkStore, rebased
 
 NOTHING = Watermark(0, 0, NO_CHECKSUM, 0, 0)
@@ -119,8 +119,8 @@ def _check_feature_level(reader: "_LogReader", meta: Meta) -> None:
         return  # The log may still contain older entries, but they are already applied.
     # A new or restored state is at the first level, and then the log decides.
     log_is_obsolete = any(config.has_obsolete_level for config in reader.config_history)
-    if meta.feature_level > FIRST_LEVEL or log_is_obsolete:
-        raise ObsoleteFeatureLevel("the data directory")
+    if meta.feature_level > BOOTSTRAP_LEVEL or log_is_obsolete:
+        raise ObsoleteFeatureLevelError("the data directory")
 
 
 def _ends_before_state(reader: "_LogReader", meta: Meta) -> bool:

@@ -17,7 +17,7 @@ from errno import ENOSPC
 from hashlib import blake2b
 from pathlib import Path
 
-from dkv.host.files import has_name, sync_directory
+from dkv.host.files import is_same_file, sync_directory
 from dkv.messages.entries import CHECKSUM_BYTES
 from dkv.messages.messages import Held
 from dkv_actors.storage.interfaces import Watermark
@@ -88,7 +88,7 @@ class FileWatermarkStore:
 
     def _is_deleted(self) -> bool:
         """Whether the file has left its folder. If the folder was moved, the file went with it."""
-        if has_name(self._file, self._path):
+        if is_same_file(self._file, self._path):
             return False
         directory = self._path.parent
         return directory.exists() and os.path.samestat(directory.stat(), self._directory)

@@ -22,10 +22,10 @@ import click
 
 from dkv.backup.file_format import BackupReader, examine
 from dkv.errors import Misconfigured
-from dkv.host.files import descriptor_of, name_of, reading
+from dkv.host.files import inherited_descriptor, input_name, open_input
 from dkv.ids import ClusterSeed, check_name
 from dkv.kv.revision_gaps import clock_revision
-from dkv.limits import RESTORE_AHEAD_HOURS_MAX, ClusterLimits, Timing, check_limits
+from dkv.limits import MAX_RESTORE_AHEAD_HOURS, ClusterLimits, Timing, check_limits
 from dkv.security.trust_file import load_trust
 from dkv_actors.storage.restore import clear_if_blank
 from dkv_actors.storage.restore import restore as make_directory
@@ -155,7 +155,7 @@ def restore_options(given: dict[str, Any]) -> RestoreOptions:
     type=click.DateTime(["%Y-%m-%dT%H:%M:%S%z"]),
     metavar="TIME",
     help=f"When --if-empty stops restoring, such as 2027-01-31T12:00:00Z: at most "
-    f"{RESTORE_AHEAD_HOURS_MAX} hours ahead, and the same for all founders. It replaces --salt.",
+    f"{MAX_RESTORE_AHEAD_HOURS} hours ahead, and the same for all founders. It replaces --salt.",
 )
 @click.option(
     "--value-bytes-max",
@@ -207,7 +207,7 @@ def restore(
             click.echo(f"nothing is restored: {why}")
             return
         seed = options.seed(b"")
-        click.echo(f"{name} has no data: waiting for the backup from {name_of(file)}")
+        click.echo(f"{name} has no data: waiting for the backup from {input_name(file)}")
         if _begins_before(file, until):
             make_member(file, directory, name, seed, until, raised)
         else:
@@ -230,9 +230,9 @@ def _why_not(options: RestoreOptions, directory: Path, until: datetime) -> str:
     if not clear_if_blank(directory):
         return f"{directory} has a node's data"
     left = until - datetime.now(UTC)
-    if left > timedelta(hours=RESTORE_AHEAD_HOURS_MAX):
+    if left > timedelta(hours=MAX_RESTORE_AHEAD_HOURS):
         raise Misconfigured(
-            f"--until is more than {RESTORE_AHEAD_HOURS_MAX} hours ahead: choose an earlier time, "
+            f"--until is more than {MAX_RESTORE_AHEAD_HOURS} hours ahead: choose an earlier time, "
             "or check this machine's clock"
         )
     return "" if left > timedelta(0) else _too_late(options.name, until)
@@ -247,7 +247,7 @@ def _too_late(name: str, until: datetime) -> str:
 
 def _begins_before(file: Path, until: datetime) -> bool:
     """Wait until a stream such as standard input has its first byte or ends, at most till then."""
-    number = descriptor_of(file, 0)
+    number = inherited_descriptor(file, 0)
     if number is None:
         return True
     waiting = select.poll()
@@ -270,14 +270,14 @@ def make_member(
     those of the backup."""
     with _twice(file) as stream:
         start = stream.tell()
-        contents = examine(BackupReader(stream, name_of(file)))
+        contents = examine(BackupReader(stream, input_name(file)))
         limits = _raise(contents.origin.limits, raised)
         contents = contents._replace(origin=contents.origin._replace(limits=limits))
         if until is not None:
             source = b"%d " % until.timestamp() + contents.digest
             seed = seed._replace(salt=blake2b(source, digest_size=SALT_BYTES).digest())
         stream.seek(start)
-        parts = BackupReader(stream, name_of(file)).versions()
+        parts = BackupReader(stream, input_name(file)).versions()
         made = make_directory(directory, name, seed, contents, parts, SystemRandom())
     message = "" if made else " (made before; nothing was changed)"
     keys = counted(contents.keys, "key")
@@ -322,7 +322,7 @@ def _raise(saved: ClusterLimits, raised: Mapping[str, int]) -> ClusterLimits:
 def _twice(file: Path) -> Iterator[IO[bytes]]:
     """A stream that can be read twice, because a backup is verified before anything is made of it.
     What comes through a pipe is copied to a temporary file."""
-    with reading(file) as stream:
+    with open_input(file) as stream:
         if stream.seekable():
             yield stream
             return

@@ -15,10 +15,10 @@ from rich.filesize import decimal
 from dkv.backup.file_format import BackupReader, Contents, examine, origin_of, save_backup
 from dkv.backup.rotation import Rotation
 from dkv.client import Client
-from dkv.host.files import name_of, reading
+from dkv.host.files import input_name, open_input
 from dkv.kv.revision_gaps import gaps_from_pairs
 from dkv.kv.version import VersionTuple
-from dkv.limits import SUB_MAX
+from dkv.limits import MAX_SUB_REVISIONS
 from dkv_cli.access_summary import access_summary
 from dkv_cli.ctl.options import Choices, Group
 from dkv_cli.files import is_output, writing
@@ -93,7 +93,7 @@ def _parts(kv: Client, part: dict[str, Any], bar: Bar) -> Iterator[list[VersionT
     while part["versions"]:
         yield part["versions"]
         count += len(part["versions"])
-        done = gaps.count_through(part["next"] // SUB_MAX)
+        done = gaps.count_through(part["next"] // MAX_SUB_REVISIONS)
         bar.show(f"saving, {counted(count, 'version')}", done, total)
         part = kv.snapshot_part(**begun, after=part["next"])
 
@@ -117,8 +117,8 @@ def inspect(run: Choices, file: Path) -> None:
     If FILE is -, it is read from standard input. Exits with 2 if FILE is damaged, cut short, in a
     newer format or not a backup.
     """
-    with reading(file) as stream:
-        contents = examine(BackupReader(stream, name_of(file)))
+    with open_input(file) as stream:
+        contents = examine(BackupReader(stream, input_name(file)))
     record = _record(contents)
     width = max(map(len, record))
     saved = moment(record["wall"])

@@ -24,7 +24,7 @@ from dkv.client import Client, Denied, RequestError
 from dkv.client.credentials import CredentialFiles
 from dkv.client.grouping import GROUP_BYTES, GROUP_CALLS
 from dkv.errors import Misconfigured
-from dkv.limits import KIB, MIB, REQUESTS_IN_FLIGHT_MAX, SECOND
+from dkv.limits import KIB, MAX_REQUESTS_IN_FLIGHT, MIB, SECOND
 from dkv.monitoring.node_set import ask_each, client_address
 from dkv.monitoring.rates import Status
 from dkv_cli.bench import report
@@ -67,7 +67,7 @@ class BenchPlan(NamedTuple):
 @click.option("--clients", type=click.IntRange(1, 256), default=1, help="How many connections.")
 @click.option(
     "--outstanding",
-    type=click.IntRange(1, REQUESTS_IN_FLIGHT_MAX),
+    type=click.IntRange(1, MAX_REQUESTS_IN_FLIGHT),
     default=64,
     help="How many operations wait for an answer at any time, on all connections together. "
     "A connection has at most 16 MiB of values under way.",

@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from dkv.errors import Misconfigured
-from dkv.limits import MEMBERS_MAX
+from dkv.limits import MAX_MEMBERS
 from dkv.security.errors import CertificateError
 from dkv.security.files import read_file
 from dkv.security.secrets import is_locked
@@ -33,7 +33,7 @@ def check_label(text: str, what: str) -> None:
 
 def pods(release: str) -> list[str]:
     """Return the names of all pods that can be members."""
-    return [f"{release}-{number}" for number in range(MEMBERS_MAX)]
+    return [f"{release}-{number}" for number in range(MAX_MEMBERS)]
 
 
 def cluster_secrets(directory: Path, release: str, namespace: str | None) -> str:

@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 
 from dkv.errors import Misconfigured
-from dkv.host.files import name_of, reading
+from dkv.host.files import input_name, open_input
 from dkv.linearizability import KeyVerdict, Operation, Report, read_history
 from dkv.linearizability import check as judge
 from dkv_cli.check.hash_command import compare_hashes
@@ -40,7 +40,7 @@ def history(run: Choices, files: tuple[Path, ...]) -> None:
     If a history is not linearizable, the shortest part that proves it is shown. Exits with 8 unless
     all histories are linearizable.
     """
-    reports = [_print_verdict(run, name_of(file), judge(_read(file))) for file in files]
+    reports = [_print_verdict(run, input_name(file), judge(_read(file))) for file in files]
     wrong = sum(r.verdict is not KeyVerdict.LINEARIZABLE for r in reports)
     if wrong:
         histories = "histories" if len(files) > 1 else "history"
@@ -49,8 +49,8 @@ def history(run: Choices, files: tuple[Path, ...]) -> None:
 
 
 def _read(file: Path) -> list[Operation]:
-    name = name_of(file)
-    with reading(file) as stream:
+    name = input_name(file)
+    with open_input(file) as stream:
         try:
             found = read_history(line.decode() for line in stream)
         except UnicodeDecodeError:

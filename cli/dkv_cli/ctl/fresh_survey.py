@@ -63,7 +63,7 @@ def fresh_survey(
         passed_ms = int((asked_s - since_s) * 1_000)
         others = (m for m in survey["members"] if m["alive"] and m["heard_ms"] is not None)
         unheard = [m for m in others if m["heard_ms"] >= passed_ms]
-        healthy = (m for m in survey["members"] if MemberHealth.of(m).can_persist)
+        healthy = (m for m in survey["members"] if MemberHealth.from_response(m).can_persist)
         behind = [m for m in healthy if m["match"] is not None and m["match"] < commit]
         if not (unheard or behind) or asked_s > give_up_s:
             break

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from dkv.errors import Code, request_error
 from dkv.health import MemberHealth, quorum_problem
-from dkv.limits import MEMBERS_MAX
+from dkv.limits import MAX_MEMBERS
 from dkv_cli.output import Record
 
 
@@ -49,7 +49,9 @@ class Step(NamedTuple):
 def votes(survey: dict[str, Any]) -> dict[str, MemberHealth]:
     """Return the health of each voter, by name."""
     voting = ("leader", "voter")
-    return {m["name"]: MemberHealth.of(m) for m in survey["members"] if m["role"] in voting}
+    return {
+        m["name"]: MemberHealth.from_response(m) for m in survey["members"] if m["role"] in voting
+    }
 
 
 def adding(survey: dict[str, Any], name: str, *, learner: bool) -> list[Step]:
@@ -60,7 +62,7 @@ def adding(survey: dict[str, Any], name: str, *, learner: bool) -> list[Step]:
 
 def promoting(survey: dict[str, Any], name: str) -> list[Step]:
     known = votes(survey)
-    members = {m["name"]: MemberHealth.of(m) for m in survey["members"]}
+    members = {m["name"]: MemberHealth.from_response(m) for m in survey["members"]}
     learner = members.get(name, MemberHealth(alive=False))
     return [Step("now", known), Step(f"{name} votes", {**known, name: learner})]
 
@@ -140,8 +142,8 @@ def objection_to_adding(survey: dict[str, Any], name: str) -> str:
     role = role_of(survey, name)
     if role in ("leader", "voter"):
         return f"{name} is a member already"
-    if not role and len(survey["members"]) >= MEMBERS_MAX:
-        return f"a cluster has at most {MEMBERS_MAX} members, and this one is full"
+    if not role and len(survey["members"]) >= MAX_MEMBERS:
+        return f"a cluster has at most {MAX_MEMBERS} members, and this one is full"
     return growth_problem(survey)
 
 

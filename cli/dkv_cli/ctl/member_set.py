@@ -21,7 +21,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from dkv.errors import Denied, Invalid, RequestError
 from dkv.health import MemberHealth, quorum_problem
-from dkv.limits import MEMBERS_MAX
+from dkv.limits import MAX_MEMBERS
 from dkv.monitoring import health_rules
 from dkv_cli.ctl import member_preview
 from dkv_cli.ctl.fresh_survey import fresh_survey
@@ -92,7 +92,7 @@ def _changes(survey: dict[str, Any], wanted: Set[str], *, waits: bool) -> Iterat
         useful = {name for name, voter in votes.items() if voter.stores_entries}
         unwanted.sort(key=lambda name: (name in useful, name in healthy, name == survey["leader"]))
         is_first_useless = unwanted and unwanted[0] not in useful
-        if not is_first_useless and wanted - members and len(members) < MEMBERS_MAX:
+        if not is_first_useless and wanted - members and len(members) < MAX_MEMBERS:
             op = "member_add"
             name = min(wanted - members)
             members.add(name)

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
-from dkv.host.files import reading
-from dkv.host.variables import variable
+from dkv.host.files import open_input
+from dkv.host.variables import read_variable
 from dkv_cli.files import memory_file
 from dkv_cli.output import FORMATS
 from dkv_cli.parameter_types import DIRECTORY, FILE, WORD, Duration
@@ -126,7 +126,7 @@ def _lasting(path: str) -> str:
     `--key <(pass show key)`, is copied to memory, never to a disk."""
     if os.path.isfile(path):
         return path
-    with reading(Path(path)) as stream:
+    with open_input(Path(path)) as stream:
         content = stream.read(_FILE_BYTES_MAX)
     return f"/proc/{os.getpid()}/fd/{memory_file(content)}"  # each reader opens it anew
 
@@ -137,7 +137,7 @@ def _passphrase(key: "Path | BundleText") -> str | None:
     needs_passphrase = is_locked(key) if isinstance(key, Path) else LOCKED_COMMENT in key.content
     if not needs_passphrase:
         return None
-    given = variable("DKVCTL_PASSPHRASE")
+    given = read_variable("DKVCTL_PASSPHRASE")
     if given is None and sys.stdin.isatty():
         given = click.prompt(f"Passphrase of {key}", hide_input=True, err=True)
     return given

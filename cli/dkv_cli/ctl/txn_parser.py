@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import click
 
 from dkv.client import Compare, Do, If
-from dkv.limits import LIST_LIMIT_MAX
+from dkv.limits import MAX_LIST_LIMIT
 from dkv_cli.output import shown
 from dkv_cli.parameter_types import INTEGER, LEASE
 
@@ -109,7 +109,7 @@ def _make(name: str, words: list[bytes], options: dict[str, int]) -> Do | None:
         case "get", [key] if not options:
             do = Do.get(key)
         case "get" | "list", [prefix]:
-            do = Do.list(prefix, limit=LIST_LIMIT_MAX, full=True)
+            do = Do.list(prefix, limit=MAX_LIST_LIMIT, full=True)
         case "delete", [key]:
             do = Do.delete_prefix(key) if options else Do.delete(key)
         case "add", [key] | [key, _]:

@@ -10,8 +10,8 @@ from typing import Any
 
 from dkv.errors import Misconfigured
 from dkv.etcd.settings import PortSettings
-from dkv.host.files import reading
-from dkv.ids import EVERYWHERE, Address, check_name, parse_address, split_addresses
+from dkv.host.files import open_input
+from dkv.ids import WILDCARD_HOSTS, Address, check_name, parse_address, split_addresses
 from dkv.security.errors import CertificateError
 from dkv_actors.net.credentials import NodeCredentials
 from dkv_actors.process.child import ChildPlan
@@ -36,7 +36,7 @@ def etcd_plan(given: dict[str, Any], settings: Settings) -> ChildPlan:
     host, port = settings.listen_client
     port_settings = PortSettings(
         settings.name,
-        str(Address("127.0.0.1" if host in EVERYWHERE else host, port)),
+        str(Address("127.0.0.1" if host in WILDCARD_HOSTS else host, port)),
         listen,
         None,
         *_tls_files(given, is_open=is_open),
@@ -65,7 +65,7 @@ def _check_apart(listen: Address, settings: Settings) -> None:
     ):
         if other is not None and other.port == listen.port:
             hosts = {other.host, listen.host}
-            if len(hosts) == 1 or not hosts.isdisjoint(EVERYWHERE):
+            if len(hosts) == 1 or not hosts.isdisjoint(WILDCARD_HOSTS):
                 raise Misconfigured(f"--listen-etcd has the port of {option}: choose another one")
 
 
@@ -106,7 +106,7 @@ def _tls_files(given: dict[str, Any], *, is_open: bool) -> tuple[str, str, str]:
 
 
 def _readable(path: Path) -> str:
-    with reading(path):
+    with open_input(path):
         if not path.is_file():
             raise Misconfigured(f"{path} is no plain file: the etcd port must read it many times")
     return str(path.absolute())

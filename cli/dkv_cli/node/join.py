@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from dkv.errors import Code, Denied, EvictedError, ExitCode, FatalError, Misconfigured, RequestError
-from dkv.ids import EVERYWHERE, Address, ClusterSeed
+from dkv.ids import WILDCARD_HOSTS, Address, ClusterSeed
 from dkv.limits import ClusterLimits
 from dkv.raft.configuration import Configuration, MemberRecord, unpack_configuration
 from dkv_actors.process.joining import Introduction, JoinPendingError
@@ -80,7 +80,7 @@ class Joiner:
     def _reachable(self, given: Mapping[str, Address], listening: Address, host: str) -> Address:
         if self._settings.name in given:
             return given[self._settings.name]
-        if listening.host not in EVERYWHERE:
+        if listening.host not in WILDCARD_HOSTS:
             return listening
         if not host:
             raise Misconfigured(

@@ -16,9 +16,16 @@ import click
 
 from dkv import __version__
 from dkv.errors import DkvError, ExitCode, Misconfigured
-from dkv.host.files import reading
+from dkv.host.files import open_input
 from dkv.host.text import printable
-from dkv.ids import EVERYWHERE, Address, check_name, parse_address, parse_members, split_addresses
+from dkv.ids import (
+    WILDCARD_HOSTS,
+    Address,
+    check_name,
+    parse_address,
+    parse_members,
+    split_addresses,
+)
 from dkv.kv.retention import Policy
 from dkv.limits import MIB, MS, RETENTION, ClusterLimits, LogRetention, Timing
 from dkv.raft.settings import RaftSettings
@@ -116,7 +123,7 @@ def _read_env_file(ctx: click.Context, _param: click.Parameter, path: Path | Non
             return
     from dotenv import dotenv_values
 
-    with reading(path) as file:  # it may belong to another program, and hold text of any kind
+    with open_input(path) as file:  # it may belong to another program, and hold text of any kind
         text = file.read().decode("utf-8-sig", "surrogateescape")
     if "\0" in text:
         raise Misconfigured(f"{path} is not UTF-8 text: save it again as UTF-8")
@@ -364,7 +371,10 @@ def dkv(ctx: click.Context, /, **given: Any) -> None:
 
     settle(given, ctx.get_parameter_source, ("insecure",), ("certs", *_FILES))
     settle(given, ctx.get_parameter_source, ("log_keep_all",), ("log_keep_entries", "log_keep_mib"))
-    if ctx.get_parameter_source("value_bytes_max") is _DEFAULT and not _limits_of(given).has_room:
+    if (
+        ctx.get_parameter_source("value_bytes_max") is _DEFAULT
+        and not _limits_of(given).fits_largest_put
+    ):
         given["value_bytes_max"] = 1 * MIB  # the default of 0.3, whose options must stay valid
     settings = _settings(given, _typed(ctx))
     etcd = _etcd(given, _typed(ctx), settings)
@@ -497,7 +507,7 @@ def _places(given: dict[str, Any], typed: set[str], peer: Address, client: Addre
         members = {n: address for n, address in members.items() if n == name}
     is_newcomer = bool(members) and name not in members
     if name not in members and (pattern or (is_newcomer and not asked)):
-        host = pattern or ("" if peer.host in EVERYWHERE else peer.host)
+        host = pattern or ("" if peer.host in WILDCARD_HOSTS else peer.host)
         own = nodes_of(name, host, peer.port, client.port)
         members = members | own.peers
         clients = clients | own.clients

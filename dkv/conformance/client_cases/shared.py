@@ -10,13 +10,13 @@ from contextlib import contextmanager
 from dkv.conformance.case import SILENCE, always, client_case, done, expect, refuse, rejected
 from dkv.conformance.fake_node import FakeReply, Seen, refusal
 from dkv.conformance.harness import Harness
-from dkv.limits import KIB, OPERATIONS_PER_MESSAGE_MAX, SEQUENCE_WINDOW
+from dkv.limits import KIB, MAX_OPERATIONS_PER_MESSAGE, SEQUENCE_WINDOW
 
 _READING_S = 0.3  # how long a driver may need to read its lines
 _SHORT_MS = 1_800
 _LONG_MS = 9_000
 _PATIENT_MS = 60_000
-_TOO_MANY = OPERATIONS_PER_MESSAGE_MAX + 76
+_TOO_MANY = MAX_OPERATIONS_PER_MESSAGE + 76
 _TOO_LARGE = 512 * KIB  # all together
 _STUCK_S = 2.0  # if no call ends for so long, they all wait
 

@@ -17,7 +17,7 @@ from dkv.kv.state import State
 from dkv.kv.steps import TURN_WORK_US
 from dkv.kv.store import SUM_MASK
 from dkv.kv.version import floor_of, last_id_of
-from dkv.limits import GRANT_BYTES_MAX
+from dkv.limits import MAX_GRANT_BYTES
 from dkv.messages.messages import CHUNK_BYTES
 from dkv.protocol.operations import InvalidRequestError
 
@@ -61,7 +61,7 @@ def facts_of(state: State) -> dict[str, Any]:
         "row_sum": state.row_sum & SUM_MASK,
         "state_hash": state.state_hash & SUM_MASK,
         "sessions": len(state.sessions),
-        "limits": state.limits._asdict() | ({ACCESS_LIMIT: GRANT_BYTES_MAX} if access else {}),
+        "limits": state.limits._asdict() | ({ACCESS_LIMIT: MAX_GRANT_BYTES} if access else {}),
         "access": access,
         "gaps": state.incarnation.gaps.ranges,
         "leases": [

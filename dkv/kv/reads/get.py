@@ -5,7 +5,7 @@ from typing import Any
 from dkv.errors import Code
 from dkv.kv.key_index import ABSENT, id_of, is_live
 from dkv.kv.state import State
-from dkv.limits import EXPLAINED_ERRORS_MAX
+from dkv.limits import MAX_DETAILED_ERRORS
 from dkv.messages.entries import Caller
 from dkv.packing import new_packer, pack, pack_array_header
 
@@ -27,7 +27,7 @@ def get(state: State, ops: tuple[Any, ...], caller: Caller, end_us: int) -> tupl
         key = op[1]
         latest = index.get(key)
         if denial := check(caller, op):
-            why = denial.message() if len(errors) < EXPLAINED_ERRORS_MAX else ""
+            why = denial.message() if len(errors) < MAX_DETAILED_ERRORS else ""
             errors.append((len(parts), int(Code.DENIED), 0, why))
             state.work_us += _DENIAL_US + len(why) // 4
             latest = ABSENT

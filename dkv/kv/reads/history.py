@@ -14,7 +14,7 @@ from dkv.kv.key_index import id_of, is_live
 from dkv.kv.state import State
 from dkv.kv.steps import STEP_US, Steps
 from dkv.kv.version import Version, version_bytes
-from dkv.limits import LIST_BYTES_MAX
+from dkv.limits import MAX_LIST_BYTES
 from dkv.protocol.cursor import VERSION_ID_BYTES
 from dkv.protocol.operations import InvalidRequestError
 
@@ -25,7 +25,7 @@ def key_history(state: State, fields: dict[str, Any]) -> Steps[bytes]:
     token = b""
     last = _last_shown(state, key, fields["token"]) if fields["token"] else None
     items: list[tuple[Any, ...]] = []
-    room = LIST_BYTES_MAX
+    room = MAX_LIST_BYTES
     end_us = state.work_us + STEP_US
     while version_id := _next_id(state, key, last):
         if last and (len(items) >= fields["limit"] or room <= 0):

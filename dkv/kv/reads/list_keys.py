@@ -15,7 +15,7 @@ from dkv.kv.key_index import read_latest
 from dkv.kv.state import State
 from dkv.kv.steps import OPERATION_US, STEP_US, Steps
 from dkv.kv.version import id_at, last_id_of
-from dkv.limits import INT_MAX, LIST_BYTES_MAX, SUB_MAX
+from dkv.limits import INT_MAX, MAX_LIST_BYTES, MAX_SUB_REVISIONS
 from dkv.packing import pack, unpack
 from dkv.protocol.operations import InvalidRequestError, check_range
 
@@ -30,7 +30,7 @@ class PageRead(NamedTuple):
 
 def list_keys(state: State, fields: dict[str, Any]) -> Steps[bytes]:
     """Return the packed answer to `list`. Raises `InvalidRequestError`."""
-    page = yield from read_page(state, fields, state.last_id, LIST_BYTES_MAX)
+    page = yield from read_page(state, fields, state.last_id, MAX_LIST_BYTES)
     return pack_answer(page.revision, (page.result,))
 
 
@@ -47,7 +47,7 @@ def read_page(state: State, fields: dict[str, Any], through: int, room: int) -> 
     if fields["token"]:
         through, start, nonce = _read_token(fields["token"], start, end)
         state.check_nonce(nonce)
-    if through // SUB_MAX > state.revision:
+    if through // MAX_SUB_REVISIONS > state.revision:
         raise InvalidRequestError(
             Code.FUTURE_REVISION, f"this node is at revision {state.revision}"
         )
@@ -76,7 +76,7 @@ def read_page(state: State, fields: dict[str, Any], through: int, room: int) -> 
         if count:
             value = None if fields["keys_only"] else state.version(version_id).value
             more = state.version(version_id).item()[5:] if is_leased or fields["full"] else ()
-            items.append((key, value, version_id // SUB_MAX, created, count, *more))
+            items.append((key, value, version_id // MAX_SUB_REVISIONS, created, count, *more))
             room -= len(key) + len(value or b"") + 32
         state.work_us += 2
         if state.work_us >= end_us:
@@ -87,7 +87,7 @@ def read_page(state: State, fields: dict[str, Any], through: int, room: int) -> 
         total = yield from _count(state, start, end, through)
     result = items, total if fields["count_only"] else len(items), token
     more = (total, state.revision) if fields["total"] else ()
-    return PageRead(through // SUB_MAX, (*result, *more), room)
+    return PageRead(through // MAX_SUB_REVISIONS, (*result, *more), room)
 
 
 def _lost_revision_error(state: State, revision: int) -> InvalidRequestError:
@@ -135,10 +135,10 @@ def _count(state: State, start: bytes, end: bytes, through: int) -> Steps[int]:
 def _pack_token(version_id: int, key: bytes, nonce: bytes) -> bytes:
     """Without a nonce the token has the form that older nodes read. Then the place in the revision
     is needed only for a list inside a transaction."""
-    revision, sub = divmod(version_id, SUB_MAX)
+    revision, sub = divmod(version_id, MAX_SUB_REVISIONS)
     if nonce:
         return pack((revision, key, sub, nonce))
-    return pack((revision, key) if sub == SUB_MAX - 1 else (revision, key, sub))
+    return pack((revision, key) if sub == MAX_SUB_REVISIONS - 1 else (revision, key, sub))
 
 
 def _read_token(token: bytes, start: bytes, end: bytes) -> tuple[int, bytes, Any]:
@@ -146,11 +146,11 @@ def _read_token(token: bytes, start: bytes, end: bytes) -> tuple[int, bytes, Any
     or is one of another range."""
     try:
         fields: list[Any] = [*unpack(token, max_array_len=4, max_map_len=0)]
-        revision, key, sub, nonce = fields + [SUB_MAX - 1, b""][len(fields) - 2 :]
+        revision, key, sub, nonce = fields + [MAX_SUB_REVISIONS - 1, b""][len(fields) - 2 :]
     except (ValueError, TypeError) as error:
         raise InvalidRequestError(Code.BAD_REQUEST, "`token` is not a page token") from error
     is_typed = type(revision) is type(sub) is int and type(key) is bytes
-    if not (is_typed and 0 <= revision <= INT_MAX and 0 <= sub < SUB_MAX):
+    if not (is_typed and 0 <= revision <= INT_MAX and 0 <= sub < MAX_SUB_REVISIONS):
         raise InvalidRequestError(Code.BAD_REQUEST, "`token` is not a page token")
     if key < start or (end and key >= end):
         raise InvalidRequestError(Code.BAD_REQUEST, "`token` is of another range")

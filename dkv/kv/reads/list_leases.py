@@ -10,7 +10,7 @@ from typing import Any
 from dkv.kv.answer import pack_answer
 from dkv.kv.state import State
 from dkv.kv.steps import OPERATION_US
-from dkv.limits import LEASE_KEYS_MAX, LIST_BYTES_MAX, first_within
+from dkv.limits import MAX_KEYS_PER_LEASE, MAX_LIST_BYTES, take_within_size
 from dkv.messages.entries import Caller
 
 _SHOWN_KEYS = 4  # per lease, in the list of all leases
@@ -37,20 +37,20 @@ def _one(state: State, caller: Caller, lease: int, start: bytes) -> tuple[list[A
         return [], b""
     keys = _visible_keys(state, caller, lease)
     keys = keys[bisect_left(keys, start) :]
-    count = len(first_within(LIST_BYTES_MAX, keys, len))
+    count = len(take_within_size(MAX_LIST_BYTES, keys, len))
     return [_item(state, lease, keys[:count])], keys[count] if count < len(keys) else b""
 
 
 def _all(state: State, caller: Caller, start: int) -> tuple[list[Any], bytes]:
     items: list[Any] = []
     size = 0
-    end_us = state.work_us + LEASE_KEYS_MAX
+    end_us = state.work_us + MAX_KEYS_PER_LEASE
     is_restricted = state.access.is_restricted(caller)
     for lease in state.leases.ids.since(start):
         if is_restricted and state.leases.by_id[lease].owner != caller.name:
             state.work_us += 1
             continue  # before the page may end, because the token is a lease's id
-        if state.work_us >= end_us or size >= LIST_BYTES_MAX:
+        if state.work_us >= end_us or size >= MAX_LIST_BYTES:
             return items, lease.to_bytes(8)
         keys = _visible_keys(state, caller, lease)[:_SHOWN_KEYS]
         items.append(_item(state, lease, keys))

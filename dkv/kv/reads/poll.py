@@ -12,7 +12,7 @@ from dkv.kv.answer import OperationRefused, pack_answer
 from dkv.kv.key_index import id_of
 from dkv.kv.state import State
 from dkv.kv.version import Version, last_id_of, version_bytes
-from dkv.limits import INT_MAX, MS, SUB_MAX, WATCH_ANSWER_BYTES
+from dkv.limits import INT_MAX, MAX_SUB_REVISIONS, MS, WATCH_RESPONSE_BYTES
 from dkv.protocol.cursor import Cursor, read_cursor
 from dkv.protocol.operations import InvalidRequestError, check_range
 
@@ -65,7 +65,7 @@ class WatchPoll:
 
     def is_before_history(self, state: State, version_id: int) -> bool:
         """Whether compaction may delete what an event at this id needs."""
-        return version_id // SUB_MAX < self._first_revision(state)
+        return version_id // MAX_SUB_REVISIONS < self._first_revision(state)
 
     def has_other_access(self, state: State) -> bool:
         """Whether the caller has named a version of the rights, and it is not the state's."""
@@ -105,7 +105,7 @@ class WatchPoll:
         events: list[tuple[Any, ...]] = []
         size = 0
         for version_id in ids:
-            if len(events) >= self._limit or size >= WATCH_ANSWER_BYTES:
+            if len(events) >= self._limit or size >= WATCH_RESPONSE_BYTES:
                 through = version_id - 1
                 break
             version = state.store.version(version_id)
@@ -113,7 +113,9 @@ class WatchPoll:
             if self._only in ("", "puts" if version.version else "deletes"):
                 before = self._replaced(state, version)
                 size += version_bytes(before) if before else 0
-                events.append((*version.item(), version_id % SUB_MAX, before and before.item()))
+                events.append(
+                    (*version.item(), version_id % MAX_SUB_REVISIONS, before and before.item())
+                )
         self.after = max(self.after, through)
         return events, size
 

@@ -17,7 +17,7 @@ from dkv.kv.state import State
 from dkv.kv.steps import STEP_US, Steps
 from dkv.kv.store import SLICE_BYTES
 from dkv.kv.version import floor_of
-from dkv.limits import INT_MAX, LIST_BYTES_MAX, SPACE_NAMES_MAX
+from dkv.limits import INT_MAX, MAX_LIST_BYTES, MAX_SPACE_NAMES
 from dkv.packing import pack, unpack
 from dkv.protocol.operations import InvalidRequestError
 
@@ -34,7 +34,7 @@ def space_usage(state: State, fields: dict[str, Any]) -> Steps[bytes]:
         state.check_nonce(nonce)
     found: dict[bytes, list[int]] = {}  # group → keys, live bytes, bytes of history
     token = b""
-    room = 2 * LIST_BYTES_MAX
+    room = 2 * MAX_LIST_BYTES
     while versions := state.store.scan(after, through=through):
         state.work_us += STEP_US
         for version_id, key, value, *_rest in versions:
@@ -47,7 +47,7 @@ def space_usage(state: State, fields: dict[str, Any]) -> Steps[bytes]:
                 counts[1 if is_live else 2] += len(key) + len(value or b"")
         after = versions[-1][0]
         room = room - SLICE_BYTES
-        if room <= 0 or len(found) >= SPACE_NAMES_MAX:
+        if room <= 0 or len(found) >= MAX_SPACE_NAMES:
             token = _pack_token(after, through, state.incarnation.nonce)
             break
         yield

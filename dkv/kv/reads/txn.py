@@ -15,7 +15,7 @@ from dkv.kv.state import State
 from dkv.kv.steps import OPERATION_US, STEP_US, Steps
 from dkv.kv.txn import Decision
 from dkv.kv.version import id_at, last_id_of
-from dkv.limits import TXN_READ_BYTES_MAX
+from dkv.limits import MAX_TXN_READ_BYTES
 from dkv.messages.entries import NO_CERTIFICATE
 from dkv.packing import unpack_fast
 from dkv.protocol.frames import Op
@@ -30,7 +30,7 @@ _ONE_KEY = arguments_of(("list",)) | {"full": True}
 
 def older_get(state: State, fields: dict[str, Any]) -> Steps[bytes]:
     """Return the packed answer to a get as of a revision. Raises `InvalidRequestError`."""
-    page = yield from read_page(state, _as_list(fields), state.last_id, TXN_READ_BYTES_MAX)
+    page = yield from read_page(state, _as_list(fields), state.last_id, MAX_TXN_READ_BYTES)
     return pack_answer(page.revision, (_item_of(page),))
 
 
@@ -45,7 +45,7 @@ def _item_of(page: PageRead) -> Any:
 def _fill(state: State, reads: list[_Read], outcome: list[Any]) -> Steps[bytes]:
     """Replace the placeholders in `outcome`, the result of a transaction, by what its reads see."""
     revision, changes = outcome[2:]
-    room = TXN_READ_BYTES_MAX
+    room = MAX_TXN_READ_BYTES
     end_us = state.work_us + STEP_US
     # Gets come first: a list can end early if the answer is full, a get cannot.
     for op, results, place in sorted(reads, key=lambda read: read[0][0] != "get"):

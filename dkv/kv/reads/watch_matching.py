@@ -6,7 +6,7 @@ other range costs one search among all keys. The last two are limited, because w
 
 from bisect import bisect_left
 
-from dkv.limits import WATCHED_PREFIX_LENGTHS_MAX, WATCHED_RANGES_MAX
+from dkv.limits import MAX_WATCHED_PREFIX_LENGTHS, MAX_WATCHED_RANGES
 from dkv.protocol.operations import end_of_prefix
 
 KeyRange = tuple[bytes, bytes]  # from the first key to before the second; b"": without an end
@@ -23,13 +23,13 @@ class RangeIndex:
         """Add a range that is not there yet. Returns False if there is no room for its kind."""
         start, end = keys
         has_length = (
-            len(start) in self._prefixes or len(self._prefixes) < WATCHED_PREFIX_LENGTHS_MAX
+            len(start) in self._prefixes or len(self._prefixes) < MAX_WATCHED_PREFIX_LENGTHS
         )
         if end == start + b"\0":
             self._keys[start] = keys
         elif has_length and end == end_of_prefix(start):
             self._prefixes.setdefault(len(start), {})[start] = keys
-        elif len(self._others) < WATCHED_RANGES_MAX or keys == ALL_KEYS:
+        elif len(self._others) < MAX_WATCHED_RANGES or keys == ALL_KEYS:
             self._others[keys] = None
         else:
             return False

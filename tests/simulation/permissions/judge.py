@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import msgpack
 
-from dkv.limits import SUB_MAX
+from dkv.limits import MAX_SUB_REVISIONS
 from dkv.messages.entries import Entry, Kind, Request, read_batch, read_level
 from dkv.protocol.frames import Op
 from dkv.protocol.operations import TABLE, arguments_of
@@ -62,8 +62,10 @@ class Judge:
     def finish(self) -> None:
         """Compare all versions, so also those of writes whose answer was lost."""
         for row, version in self._world.ever.items():
-            changes = self.model.changes[row // SUB_MAX]
-            assert changes[row % SUB_MAX] == version.item(), f"{version} is not in {changes}"
+            changes = self.model.changes[row // MAX_SUB_REVISIONS]
+            assert changes[row % MAX_SUB_REVISIONS] == version.item(), (
+                f"{version} is not in {changes}"
+            )
         assert len(self._world.ever) == sum(map(len, self.model.changes)), "a version is missing"
 
     # -- the log ---------------------------------------------------------------------------------

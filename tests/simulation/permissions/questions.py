@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 import msgpack
 
-from dkv.limits import SUB_MAX
+from dkv.limits import MAX_SUB_REVISIONS
 from dkv.protocol.cursor import read_cursor
 from dkv.protocol.frames import Op
 from dkv.protocol.operations import arguments_of, end_of_prefix, operation
@@ -120,7 +120,7 @@ class Questions(Drawing):
     def _forged(self, name: str, token: bytes) -> bytes:
         dice = self._dice
         revision = max(self._store.revision - dice.randrange(6), 1)
-        row = revision * SUB_MAX + dice.randrange(2)
+        row = revision * MAX_SUB_REVISIONS + dice.randrange(2)
         if name == "watch":
             return read_cursor(token)._replace(version_id=row).pack()
         if name == "history":

@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 
 import msgpack
 
-from dkv.limits import SUB_MAX
+from dkv.limits import MAX_SUB_REVISIONS
 from dkv.protocol.frames import Op
 from dkv.protocol.operations import arguments_of, operation
 from tests.support.model.interpreter import Interpreter, Refused, agrees, is_within, refuse_if
@@ -68,11 +68,13 @@ class Reading:
         moment = self._moment
         rows = {}
         for revision, changes in enumerate(self._model.changes[: moment.revision + 1]):
-            rows |= {r: x for r, x in enumerate(changes, revision * SUB_MAX) if x.key == key}
+            rows |= {
+                r: x for r, x in enumerate(changes, revision * MAX_SUB_REVISIONS) if x.key == key
+            }
         last = int.from_bytes(token[:8]) or 2**63
         if token:
-            refuse_if(last // SUB_MAX <= moment.compacted, "compacted")
-            refuse_if(last // SUB_MAX > moment.revision, "future_revision")
+            refuse_if(last // MAX_SUB_REVISIONS <= moment.compacted, "compacted")
+            refuse_if(last // MAX_SUB_REVISIONS > moment.revision, "future_revision")
             refuse_if(last not in rows, "bad_request")
         kept = [x for row, x in rows.items() if x.revision > moment.compacted and row < last]
         base = self._model.past[moment.compacted].get(key)

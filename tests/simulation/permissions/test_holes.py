@@ -8,7 +8,7 @@ from typing import Any
 import msgpack
 import pytest
 
-from dkv.limits import KIB, MS, SECOND, SUB_MAX
+from dkv.limits import KIB, MAX_SUB_REVISIONS, MS, SECOND
 from dkv.protocol.cursor import read_cursor
 from dkv.protocol.frames import Op
 from dkv.protocol.operations import operation
@@ -204,7 +204,7 @@ def test_a_token_of_another_keys_history_is_refused(world: NamedWorld) -> None:
 
 def test_a_changed_cursor_tells_only_the_range_of_its_poll(world: NamedWorld) -> None:
     cursor = world.do(BANK, ("watch", b"secret/", b"secret0")).result[1]
-    forged = read_cursor(cursor)._replace(version_id=SUB_MAX - 1).pack()
+    forged = read_cursor(cursor)._replace(version_id=MAX_SUB_REVISIONS - 1).pack()
     told = world.do(WEB, operation("watch", **OWN, cursor=forged, previous=True))
     assert keys_of(told) == [b"web/a", b"web/a", b"web/b"]
     refused(world, operation("watch", start=b"secret/", end=b"secret0", cursor=forged))

@@ -15,7 +15,7 @@ from dkv.limits import MS, SECOND
 from dkv.messages.address import Local
 from dkv.messages.entries import pack_request
 from dkv.messages.messages import Propose
-from dkv.release import THIRD_LEVEL, THIS, Release
+from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3, Release
 from tests.simulation.random.applications import KINDS
 from tests.simulation.random.applications.application import Application
 from tests.simulation.random.checks.referee import Referee
@@ -92,7 +92,7 @@ class SeedRun:
             node.sync_us = self.plan.sync_us
             node.syncs_inline = self.plan.seed % 2 == 0
         if self.plan.upgrades:
-            world.install("n1", Release(THIRD_LEVEL, "0.4.0"))
+            world.install("n1", Release(FEATURE_LEVEL_3, "0.4.0"))
         world.start()
         world.run_until(world.is_serving, 60 * SECOND)
         for client in self.clients:
@@ -109,8 +109,8 @@ class SeedRun:
         request = pack_request("early", 0, 0, 0, (("access_unrevoke", "web", 1, "admin"),))
         world.deliver("n1", Local.CONSENSUS, Propose(ADMIN_BATCHES, 1_000, 0, True, (request,)))
         world.run(SECOND)
-        world.reinstall("n1", THIS)
-        world.run_until(lambda: self.referee.model.level == THIS.level)
+        world.reinstall("n1", CURRENT_RELEASE)
+        world.run_until(lambda: self.referee.model.level == CURRENT_RELEASE.level)
         world.run(200 * MS)  # until all have heard of it
         self.referee.counts["upgrades"] += 1
 
@@ -306,7 +306,7 @@ class SeedRun:
         world = self.world
         counters = world.counters.copy()
         for name in world.running():
-            counters.update(world.nodes[name].actors.consensus.counters.facts())  # type: ignore[union-attr]
+            counters.update(world.nodes[name].actors.consensus.counters.as_dict())  # type: ignore[union-attr]
         seconds = (world.now_us - self.began_us) / SECOND
         faults = dict(self.faults.counted)
         endings: dict[str, int] = {}

@@ -1,6 +1,6 @@
 """The world of a seed: its clients have names, and it knows how fast any clock has run."""
 
-from dkv.ids import INSECURE_NAME
+from dkv.ids import INSECURE_PRINCIPAL
 from dkv_actors.assembly import Plan
 from tests.support.intruder import verify
 from tests.support.world import World
@@ -23,5 +23,5 @@ class SeedWorld(World):
     def start_node(self, name: str, plan: Plan | None = None) -> None:
         super().start_node(name, (plan or self.nodes[name].plan)._replace(verify=verify))
         self.send(
-            name, ("present", f"{INSECURE_NAME}:admin".encode())
+            name, ("present", f"{INSECURE_PRINCIPAL}:admin".encode())
         )  # for all later calls of `send`

@@ -11,17 +11,17 @@ from random import Random
 from typing import Any
 
 from dkv.client import Do
-from dkv.limits import LEASE_KEYS_MAX, MS, SECOND, SPACE_NAMES_MAX
+from dkv.limits import MAX_KEYS_PER_LEASE, MAX_SPACE_NAMES, MS, SECOND
 from dkv.messages.address import Local
 from dkv.protocol.frames import Op
 from dkv.protocol.operations import operation
-from dkv.release import THIRD_LEVEL, THIS, Release
+from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3, Release
 from tests.simulation.scenarios.test_restored import restore, save
 from tests.support.client_process import ClientProcess
 from tests.support.requests import do, do_all, leased
 from tests.support.world import World
 
-OLDER = Release(THIRD_LEVEL, "0.4.0")
+OLDER = Release(FEATURE_LEVEL_3, "0.4.0")
 _LONG_MS = 3_600_000
 _DOUBLE_MAX = 2**53  # JavaScript and jq hold integers up to here
 
@@ -35,10 +35,10 @@ def world_of(seed: int, *releases: Release) -> World:
 
 def fill(world: World) -> None:
     """Write so much that each kind of read has a second page."""
-    leases = range(1, LEASE_KEYS_MAX // 8 + 2)
+    leases = range(1, MAX_KEYS_PER_LEASE // 8 + 2)
     do_all(world, "n1", [("grant", lease, _LONG_MS) for lease in leases])
     do_all(world, "n1", [leased(b"%04096d" % n, 1) for n in range(260)])
-    do_all(world, "n1", [("put", b"g%d/k" % n, b"") for n in range(SPACE_NAMES_MAX)])
+    do_all(world, "n1", [("put", b"g%d/k" % n, b"") for n in range(MAX_SPACE_NAMES)])
     for value in (b"1", b"2"):
         assert world.put("n1", b"k", value).ok
 
@@ -125,7 +125,7 @@ class _Application:
 def check_made_anew(seed: int) -> None:
     dice = Random(f"anew {seed}")
     size = (1, 3)[seed % 2]
-    founder = (THIS, THIS, OLDER)[seed % 3]
+    founder = (CURRENT_RELEASE, CURRENT_RELEASE, OLDER)[seed % 3]
     backup = None
     world = world_of(seed, *[founder] * size)
     world.serve()
@@ -143,11 +143,11 @@ def check_made_anew(seed: int) -> None:
         fill(world)
         kept = what_clients_keep(world)
         cluster = world.call("n1", "members").result["cluster"]
-        restart_all(world, THIS)
+        restart_all(world, CURRENT_RELEASE)
         check_accepted(world, dice.choice(world.names), kept)
         assert world.call("n1", "members").result["cluster"] == cluster
 
-        _make_anew(world, backup, THIS)
+        _make_anew(world, backup, CURRENT_RELEASE)
         _check_while_forming(world, dice, kept["cursor"])
         new = _Application(processes.enter_context(ClientProcess(world, "new")))
         new.begin("new")

@@ -11,7 +11,7 @@ from dkv.messages.messages import Propose
 from dkv.packing import pack, unpack
 from dkv.protocol.frames import Op
 from dkv.protocol.operations import TABLE
-from dkv.release import THIRD_LEVEL
+from dkv.release import FEATURE_LEVEL_3
 from tests.simulation.scenarios.test_tail import Reader
 from tests.support.replica import Replica
 from tests.support.requests import txn
@@ -75,7 +75,9 @@ def force_collisions(world: World) -> None:
 
 
 def test_the_answer_to_other_writes_ends_no_node_and_changes_nothing() -> None:
-    of_old = [row for row in TABLE.values() if row.level < THIRD_LEVEL]  # digests are short there
+    of_old = [
+        row for row in TABLE.values() if row.level < FEATURE_LEVEL_3
+    ]  # digests are short there
     assert {op[0] for op in ALONE} == {row.name for row in of_old if row.numbered}
     world = single_node()
     session = world.open_session("n1")

@@ -10,7 +10,7 @@ import pytest
 
 from dkv.limits import MS, SECOND, ClusterLimits
 from dkv.messages.messages import HeartbeatResponse
-from dkv.release import THIRD_LEVEL, THIS, Release
+from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3, Release
 from tests.simulation.scenarios.test_upgrades import PUT_NEW, SHORT, becomes_new
 from tests.support.clients import LoadClient, settle
 from tests.support.next_release import NEXT
@@ -43,7 +43,7 @@ def test_a_held_cluster_goes_back_under_load(seed: int) -> None:
     clients = [LoadClient(world, number) for number in range(2)]
     for client in clients:
         client.start()
-    for release, level in ((NEXT, THIS.level), (THIS, None)):
+    for release, level in ((NEXT, CURRENT_RELEASE.level), (CURRENT_RELEASE, None)):
         for name in rng.sample(world.names, 3):
             world.crash(name)
             world.run(rng.randint(0, 800) * MS)
@@ -52,7 +52,7 @@ def test_a_held_cluster_goes_back_under_load(seed: int) -> None:
             world.start(name)
             world.run_until(world.is_serving)
         world.run(SECOND)
-        assert world.levels() == {THIS.level}
+        assert world.levels() == {CURRENT_RELEASE.level}
     settle(world, clients)
     assert world.endings == []
 
@@ -61,13 +61,13 @@ def test_a_held_cluster_goes_back_under_load(seed: int) -> None:
 def test_one_member_holds_the_level_until_it_lets_go(leads: bool) -> None:
     world = World(3)
     world.serve()
-    for name, level in (("n1", THIS.level), ("n2", None), ("n3", NEXT.level + 1)):
+    for name, level in (("n1", CURRENT_RELEASE.level), ("n2", None), ("n3", NEXT.level + 1)):
         restart(world, name, NEXT, level)
     leader = "n1" if leads else "n2"
     if world.leader() != leader:
         world.manage(leader, "leader_transfer", name=leader)
     world.run(2 * SECOND)
-    assert (world.leader(), world.levels()) == (leader, {THIS.level})
+    assert (world.leader(), world.levels()) == (leader, {CURRENT_RELEASE.level})
     assert world.outcomes("n2", PUT_NEW)[0].code == "unsupported"
     assert [said(world, name) for name in world.names] == [["info"], [], []]
     restart(world, "n1", NEXT, None)
@@ -77,12 +77,12 @@ def test_one_member_holds_the_level_until_it_lets_go(leads: bool) -> None:
 
 def test_a_new_cluster_opens_at_the_level_that_is_held() -> None:
     world = World(4)
-    hold(world, "n2", THIRD_LEVEL)
+    hold(world, "n2", FEATURE_LEVEL_3)
     leader = world.serve()
     assert world.put(leader, b"k", b"v").ok
     for name in world.names:
-        restart(world, name, Release(THIRD_LEVEL, "0.4.0"), None)
-    assert (world.levels(), world.endings) == ({THIRD_LEVEL}, [])
+        restart(world, name, Release(FEATURE_LEVEL_3, "0.4.0"), None)
+    assert (world.levels(), world.endings) == ({FEATURE_LEVEL_3}, [])
     assert world.get("n1", b"k").found.value == b"v"
 
 
@@ -91,9 +91,9 @@ def test_a_hold_that_comes_too_late_is_logged_and_changes_nothing() -> None:
     world = World(5)
     world.serve()
     for name in world.names:
-        restart(world, name, THIS, THIRD_LEVEL)
+        restart(world, name, CURRENT_RELEASE, FEATURE_LEVEL_3)
     world.manage("n1", "member_add", name="n4")  # a change of members writes the level again
-    assert (world.levels(), world.endings) == ({THIS.level}, [])
+    assert (world.levels(), world.endings) == ({CURRENT_RELEASE.level}, [])
     assert all(said(world, name) == ["warning"] for name in ("n1", "n2", "n3"))
     assert world.outcomes("n1", ("withdraw", 1))[0].ok
 
@@ -102,7 +102,7 @@ def test_the_offer_of_a_former_process_does_not_raise_the_level() -> None:
     """n3 comes back with a hold, and acknowledges entries while its heartbeats are lost."""
     world = World(6)
     world.serve()
-    for name, level in (("n1", THIS.level), ("n2", None), ("n3", None)):
+    for name, level in (("n1", CURRENT_RELEASE.level), ("n2", None), ("n3", None)):
         restart(world, name, NEXT, level)
     if world.leader() != "n2":
         world.manage("n2", "leader_transfer", name="n2")
@@ -111,9 +111,9 @@ def test_the_offer_of_a_former_process_does_not_raise_the_level() -> None:
     world.run(3 * SECOND)
     restart(world, "n1", NEXT, None)
     world.peer_filter = lambda sender, _to, x: (sender, type(x)) != ("n3", HeartbeatResponse)
-    hold(world, "n3", THIS.level)
+    hold(world, "n3", CURRENT_RELEASE.level)
     world.start("n3")
     assert world.put("n2", b"k", b"v").ok
     world.run(2 * SECOND)
     assert world.get("n3", b"k", serializable=True).found
-    assert (world.leader(), world.levels()) == ("n2", {THIS.level})
+    assert (world.leader(), world.levels()) == ("n2", {CURRENT_RELEASE.level})

@@ -6,9 +6,9 @@ from random import Random
 import pytest
 
 from dkv.errors import Code
-from dkv.limits import LEASES_MAX
+from dkv.limits import MAX_LEASES
 from dkv.messages.entries import Kind, pack_opened
-from dkv.release import THIRD_LEVEL
+from dkv.release import FEATURE_LEVEL_3
 from tests.support.replica import Replica
 from tests.support.seeds import seeds
 
@@ -16,8 +16,8 @@ from tests.support.seeds import seeds
 def grant_near_the_share(seed: int) -> None:
     dice = Random(seed)
     replica = Replica()
-    replica.enter(Kind.OPENED, pack_opened(THIRD_LEVEL, b"nonce"))
-    lasting = LEASES_MAX // 2 - 4  # the ids up to 20 come and go
+    replica.enter(Kind.OPENED, pack_opened(FEATURE_LEVEL_3, b"nonce"))
+    lasting = MAX_LEASES // 2 - 4  # the ids up to 20 come and go
     replica.request(*[("grant", 100 + n, 10**9) for n in range(lasting)], author="greedy")
     seen = set()
     for step in range(300):
@@ -29,7 +29,7 @@ def grant_near_the_share(seed: int) -> None:
         else:
             owners = [leases[n].owner for n in range(1, 21) if n in leases]
             held = owners.count(author) + (lasting if author == "greedy" else 0)
-            due = Code.OK if held < LEASES_MAX - len(leases) else Code.LEASES_FULL
+            due = Code.OK if held < MAX_LEASES - len(leases) else Code.LEASES_FULL
             assert replica.request(("grant", lease, 5_000), author=author)[0].code == due
             seen.add((author, due))
         replica.tick += dice.randrange(300)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dkv.limits import LEASES_MAX, MS, SECOND
+from dkv.limits import MAX_LEASES, MS, SECOND
 from dkv.messages.entries import Kind
 from dkv.messages.messages import AppendEntries
 from tests.simulation.scenarios.test_restored import restore, save
@@ -116,8 +116,8 @@ def test_renewals_take_four_entries_per_second() -> None:
 def test_attack_06_leases_that_end_at_once_take_several_entries() -> None:
     world = World(6, ["n1"])
     world.serve()
-    do_all(world, "n1", [("grant", lease, 0) for lease in range(1, LEASES_MAX + 1)])
-    assert do(world, "n1", ("grant", LEASES_MAX + 1, 0)).code == "leases_full"
+    do_all(world, "n1", [("grant", lease, 0) for lease in range(1, MAX_LEASES + 1)])
+    assert do(world, "n1", ("grant", MAX_LEASES + 1, 0)).code == "leases_full"
     node = world.nodes["n1"]
     world.run_until(lambda: not node.state.leases.by_id, 4 * SECOND)
     assert [entry.kind for entry in node.disk.entries.values()].count(Kind.TICK) == 13

@@ -8,7 +8,7 @@ import pytest
 from dkv.errors import Code, ExitCode, FatalError
 from dkv.limits import SECOND
 from dkv.raft.configuration import pack_configuration, unpack_configuration
-from dkv.release import THIS, Release
+from dkv.release import CURRENT_RELEASE, Release
 from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState
 from tests.support.next_release import NEXT
 from tests.support.seeds import seeds
@@ -33,7 +33,7 @@ def ended(world: World, name: str) -> ExitCode | None:
 
 def upgraded(seed: int) -> tuple[World, str]:
     """Return a cluster whose last old node, n3, has just been upgraded."""
-    world = world_of(seed, n1=NEXT, n2=NEXT, n3=THIS)
+    world = world_of(seed, n1=NEXT, n2=NEXT, n3=CURRENT_RELEASE)
     world.serve()
     world.reinstall("n3")
     world.run_until(lambda: world.levels() == {NEXT.level} and world.is_serving())
@@ -44,17 +44,21 @@ def upgraded(seed: int) -> tuple[World, str]:
 
 @pytest.mark.parametrize("seed", seeds(6))
 def test_the_level_stays_until_the_last_old_node_is_replaced(seed: int) -> None:
-    world = world_of(seed, n1=NEXT, n2=NEXT, n3=THIS)
+    world = world_of(seed, n1=NEXT, n2=NEXT, n3=CURRENT_RELEASE)
     leader = world.serve()
     world.run(2 * SECOND)
-    assert world.levels() == {THIS.level}
+    assert world.levels() == {CURRENT_RELEASE.level}
     assert all(world.put(n, b"k", b"v").ok for n in world.names)
     told = survey(world, leader)
-    assert told["level"] == THIS.level
-    assert [m["version"] for m in told["members"]] == [NEXT.version, NEXT.version, THIS.version]
+    assert told["level"] == CURRENT_RELEASE.level
+    assert [m["version"] for m in told["members"]] == [
+        NEXT.version,
+        NEXT.version,
+        CURRENT_RELEASE.version,
+    ]
     world.crash("n3")
     world.run(2 * SECOND)
-    assert world.levels() == {THIS.level}  # the node may come back with the old version
+    assert world.levels() == {CURRENT_RELEASE.level}  # the node may come back with the old version
     world.install("n3", NEXT)
     world.start("n3")
     world.run_until(lambda: world.levels() == {NEXT.level} and world.is_serving())
@@ -65,7 +69,7 @@ def test_the_level_stays_until_the_last_old_node_is_replaced(seed: int) -> None:
 
 
 def test_a_silent_member_holds_the_level_back_although_it_had_reported_a_higher_one() -> None:
-    world = world_of(5, n1=NEXT, n2=NEXT, n3=NEXT, n4=NEXT, n5=THIS)
+    world = world_of(5, n1=NEXT, n2=NEXT, n3=NEXT, n4=NEXT, n5=CURRENT_RELEASE)
     leader = world.serve()
     world.run(SECOND)  # all have reported their level
     silent = next(n for n in ("n1", "n2", "n3", "n4") if n != leader)
@@ -75,7 +79,7 @@ def test_a_silent_member_holds_the_level_back_although_it_had_reported_a_higher_
     world.run(3 * SECOND)
     assert (world.leader(), world.levels()) == (
         leader,
-        {THIS.level},
+        {CURRENT_RELEASE.level},
     )  # the silent one may come back older
     world.start(silent)
     world.run_until(lambda: world.levels() == {NEXT.level})
@@ -86,7 +90,7 @@ def test_an_old_node_is_refused_once_the_level_is_raised(seed: int) -> None:
     world, leader = upgraded(seed)
     gone = next(n for n in world.names if n != leader)
     world.run(SECOND)
-    world.reinstall(gone, THIS)
+    world.reinstall(gone, CURRENT_RELEASE)
     assert ended(world, gone) is ExitCode.NEWER_NEEDED
     assert "install the version that the other members run" in str(world.nodes[gone].ended)
     world.install(gone, NEXT)  # the refusal has changed nothing
@@ -96,14 +100,14 @@ def test_an_old_node_is_refused_once_the_level_is_raised(seed: int) -> None:
 
 
 def test_a_downgraded_node_ends_when_it_learns_of_the_raised_level() -> None:
-    world = world_of(3, n1=NEXT, n2=NEXT, n3=THIS)
+    world = world_of(3, n1=NEXT, n2=NEXT, n3=CURRENT_RELEASE)
     world.serve()
     world.manage("n1", "leader_transfer", name="n1")
     world.run_until(lambda: world.leader() == "n1" and world.is_serving())
     world.reinstall("n3")
     world.run_until(lambda: NEXT.level in world.levels())
-    assert world.nodes["n3"].raft.config.level == THIS.level
-    world.reinstall("n3", THIS)
+    assert world.nodes["n3"].raft.config.level == CURRENT_RELEASE.level
+    world.reinstall("n3", CURRENT_RELEASE)
     world.run_until(lambda: world.nodes["n3"].ended is not None)
     assert ended(world, "n3") is ExitCode.NEWER_NEEDED
     world.install("n3", NEXT)
@@ -115,7 +119,7 @@ def test_a_newcomer_with_an_old_version_is_refused() -> None:
     world, leader = upgraded(4)
     assert not isinstance(world.manage(leader, "member_add", name="n4"), Code)
     world.newcomer("n4")
-    world.install("n4", THIS)
+    world.install("n4", CURRENT_RELEASE)
     world.start("n4")
     assert world.come("n4", leader) is Code.NEWER_NEEDED
     assert world.nodes[leader].raft.config.record("n4").disk == 0
@@ -126,14 +130,14 @@ def test_a_newcomer_with_an_old_version_is_refused() -> None:
 
 
 def test_an_old_learner_holds_the_level_until_it_is_removed() -> None:
-    world = world_of(5, n1=THIS, n2=THIS, n3=THIS)
+    world = world_of(5, n1=CURRENT_RELEASE, n2=CURRENT_RELEASE, n3=CURRENT_RELEASE)
     leader = world.serve()
     world.join("n4", leader, learner=True)
     for name in ("n1", "n2", "n3"):
         world.reinstall(name)
         world.run_until(world.is_serving)
     world.run(2 * SECOND)
-    assert world.levels() == {THIS.level}
+    assert world.levels() == {CURRENT_RELEASE.level}
     leader = world.leader() or ""
     assert not isinstance(world.manage(leader, "member_remove", name="n4"), Code)
     world.run_until(lambda: world.nodes[leader].raft.config.level == NEXT.level)

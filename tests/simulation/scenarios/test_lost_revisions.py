@@ -8,7 +8,7 @@ from dkv.backup.file_format import BackupReader, pack_backup
 from dkv.kv.retention import Policy
 from dkv.kv.revision_gaps import Gap
 from dkv.limits import SECOND, LogRetention
-from dkv.release import THIRD_LEVEL
+from dkv.release import FEATURE_LEVEL_3
 from tests.simulation.scenarios.lost_revisions import (
     check_lost_revisions,
     check_refused,
@@ -82,17 +82,17 @@ def test_watchers_are_told_despite_wrong_clocks(world: World, years: tuple[int, 
 def test_watchers_are_told_while_the_feature_level_is_held(world: World) -> None:
     data = backup_of(world)
     seen = write(world, 1)
-    hold(world, "n1", THIRD_LEVEL)
+    hold(world, "n1", FEATURE_LEVEL_3)
     for salt in (b"a" * 16, b"b" * 16, b"c" * 16):
         start = restore_cluster(world, data, salt)
-        assert world.nodes["n1"].state.checker.level == THIRD_LEVEL
+        assert world.nodes["n1"].state.checker.level == FEATURE_LEVEL_3
         for revision in seen:
             assert world.call("n1", "watch", revision=revision + 1).code == "compacted"
         assert write(world, 1) == watched_revisions(world, "n1", 6)
         seen.append(start)
 
 
-@pytest.mark.parametrize("level", [None, THIRD_LEVEL])
+@pytest.mark.parametrize("level", [None, FEATURE_LEVEL_3])
 def test_a_follower_has_the_gaps_after_a_snapshot(level: int | None) -> None:
     world = World(1, traced=False)
     for name, node in world.nodes.items():

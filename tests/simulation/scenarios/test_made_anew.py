@@ -3,7 +3,7 @@
 import pytest
 
 from dkv.limits import SECOND, LogRetention
-from dkv.release import THIS, Release
+from dkv.release import CURRENT_RELEASE, Release
 from tests.simulation.scenarios.made_anew import (
     OLDER,
     check_accepted,
@@ -23,11 +23,11 @@ def test_a_new_cluster_accepts_nothing_of_the_one_before_it(seed: int) -> None:
     check_made_anew(seed)
 
 
-@pytest.mark.parametrize(("founder", "size"), [(THIS, 1), (OLDER, 3)])
+@pytest.mark.parametrize(("founder", "size"), [(CURRENT_RELEASE, 1), (OLDER, 3)])
 def test_copies_that_are_put_back_give_out_no_session_again(founder: Release, size: int) -> None:
     world = world_of(1, *[founder] * size)
     world.serve()
-    restart_all(world, THIS)
+    restart_all(world, CURRENT_RELEASE)
     for name in world.names:
         world.stop(name)
     copies = {name: node.disk.copy() for name, node in world.nodes.items()}
@@ -43,7 +43,7 @@ def test_copies_that_are_put_back_give_out_no_session_again(founder: Release, si
 
 
 def test_a_node_that_does_not_know_the_id_yet_tells_no_other_one() -> None:
-    world = world_of(1, THIS, THIS, THIS)
+    world = world_of(1, CURRENT_RELEASE, CURRENT_RELEASE, CURRENT_RELEASE)
     world.start("n1")
     assert world.call("n1", "members").result["cluster"] == b""
     world.start("n2", "n3")
@@ -53,7 +53,7 @@ def test_a_node_that_does_not_know_the_id_yet_tells_no_other_one() -> None:
 
 
 def test_a_snapshot_brings_the_nonce_to_a_new_member() -> None:
-    world = world_of(1, THIS)
+    world = world_of(1, CURRENT_RELEASE)
     node = world.nodes["n1"]
     node.plan = changed(node.plan, retention=LogRetention(tail=4, entries=8, step=4))
     world.serve()
@@ -68,7 +68,7 @@ def test_a_snapshot_brings_the_nonce_to_a_new_member() -> None:
 
 
 def test_a_mirror_outlives_a_cluster_that_ends_between_its_cursor_and_its_keys() -> None:
-    world = world_of(1, THIS)
+    world = world_of(1, CURRENT_RELEASE)
     world.serve()
     assert world.put("n1", b"old", b"v").ok
     with ClientProcess(world, "app") as app:

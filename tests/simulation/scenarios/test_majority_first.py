@@ -81,7 +81,7 @@ def test_every_member_applies_a_write_soon_after_its_answer(seed: int) -> None:
     world, leader, one, other = quiet_world(seed)
     for _ in range(30):
         timed(world, leader, "put")
-        world.run(world.timing.commit_tick_us + 2 * MS)
+        world.run(world.timing.append_delay_us + 2 * MS)
         index = world.nodes[leader].raft.commit
         assert world.nodes[one].state.applied == world.nodes[other].state.applied == index
 
@@ -103,7 +103,7 @@ def test_the_loss_of_a_follower_costs_one_tick(op: str, lost: int) -> None:
         timed(world, leader, op)
     world.crash(followers[lost])
     waits = sorted(timed(world, leader, op) for _ in range(200))
-    assert waits[-1] < world.timing.commit_tick_us + 3 * MS
+    assert waits[-1] < world.timing.append_delay_us + 3 * MS
     assert waits[-2] < 3 * MS
 
 

@@ -10,7 +10,7 @@ import msgpack
 import pytest
 
 from dkv.errors import Code, request_error
-from dkv.limits import MEMBERS_MAX, MS, SECOND
+from dkv.limits import MAX_MEMBERS, MS, SECOND
 from dkv.raft.core import SPACE_CRITICAL
 from dkv_cli.ctl.member_set import MemberSetter
 from dkv_cli.exit_codes import CommandError, Exit
@@ -87,7 +87,7 @@ def voters(names: list[str]) -> dict[str, str]:
     return dict.fromkeys(names, "voter")
 
 
-@pytest.mark.parametrize("size", [5, MEMBERS_MAX])
+@pytest.mark.parametrize("size", [5, MAX_MEMBERS])
 def test_all_newcomers_are_invited_first_and_then_start_together(size: int) -> None:
     job = Job(1, 3)
     job.world.serve()
@@ -171,9 +171,9 @@ def test_exactly_the_lists_that_lose_the_quorum_are_refused() -> None:
 
 
 def test_a_full_cluster_makes_room_for_a_newcomer() -> None:
-    job = Job(1, MEMBERS_MAX)
+    job = Job(1, MAX_MEMBERS)
     job.world.serve()
-    wanted = [*first(MEMBERS_MAX)[2:], "x1", "x2"]
+    wanted = [*first(MAX_MEMBERS)[2:], "x1", "x2"]
     job.setter(wanted).carry_out()
     assert job.world.voters() == wanted
 

@@ -8,11 +8,11 @@ from random import Random
 import pytest
 
 from dkv.limits import (
-    BACKLOG_BYTES_MAX,
     KIB,
+    MAX_BACKLOG_BYTES,
+    MAX_REQUESTS_PER_PRINCIPAL,
     MIB,
     MS,
-    REQUESTS_OF_A_NAME_MAX,
     RETENTION,
     SECOND,
     ClusterLimits,
@@ -134,7 +134,7 @@ def overload(seed: int, *, at_leader: bool, mib: int) -> list[str]:
         if at_leader:
             raft = slow.raft
             backlog = raft.log_size.between(raft.machine.durable, raft.tail.last.index)
-            assert backlog <= BACKLOG_BYTES_MAX + _STEP_BYTES, "the leader took too many puts"
+            assert backlog <= MAX_BACKLOG_BYTES + _STEP_BYTES, "the leader took too many puts"
     slow.hosted[Local.MACHINE].slow_us = 0
     while not have_applied_all(world):
         assert do(world, door, ("renew", 7)).result == 2_000, "the lease was not renewed"
@@ -154,9 +154,9 @@ def slow_follower_has_bounded_memory(seed: int) -> None:
 
 def slow_leader_refuses_puts(seed: int) -> None:
     # The slow state machine commits up to a few times meanwhile, which shortens the backlog.
-    codes = overload(seed, at_leader=True, mib=(BACKLOG_BYTES_MAX // MIB) + 40)
+    codes = overload(seed, at_leader=True, mib=(MAX_BACKLOG_BYTES // MIB) + 40)
     assert "busy" in codes, "the leader took every put"
-    assert codes.index("busy") >= (BACKLOG_BYTES_MAX - _STEP_BYTES) // MIB
+    assert codes.index("busy") >= (MAX_BACKLOG_BYTES - _STEP_BYTES) // MIB
 
 
 @pytest.mark.parametrize("seed", seeds(1))
@@ -229,7 +229,9 @@ def renewals_leave_room_for_others(seed: int) -> None:
     for number in range(100):
         front.send(*[("renew", 7)] * dice.randint(1, 1_024), user="a", client=b"%d" % number)
     held = front.gateway.facts()["in_flight"]
-    assert held <= 1.5 * REQUESTS_OF_A_NAME_MAX, "renewals exceed their user's share and reserve"
+    assert held <= 1.5 * MAX_REQUESTS_PER_PRINCIPAL, (
+        "renewals exceed their user's share and reserve"
+    )
 
 
 @pytest.mark.parametrize("seed", seeds(1))

@@ -9,7 +9,7 @@ import pytest
 from dkv.backup.file_format import BackupReader, Contents, examine, origin_of, save_backup
 from dkv.ids import ClusterSeed
 from dkv.limits import SECOND
-from dkv.release import THIRD_LEVEL
+from dkv.release import FEATURE_LEVEL_3
 from dkv_actors.storage.restore import begin_log, fill
 from tests.simulation.scenarios.test_held_level import hold
 from tests.support.stores import MemoryLogStore, MemoryStateStore, MemoryWatermarkStore
@@ -88,7 +88,7 @@ def test_a_restored_cluster_has_keys_revisions_and_hash_of_the_backup(seed: int)
     assert len(items(world, "n1")) == len(expected) + 1
 
 
-@pytest.mark.parametrize("level", [None, THIRD_LEVEL])
+@pytest.mark.parametrize("level", [None, FEATURE_LEVEL_3])
 def test_restored_keys_whose_lease_is_not_in_the_backup_are_deleted(level: int | None) -> None:
     original = World(1, ["n1"])
     original.serve()

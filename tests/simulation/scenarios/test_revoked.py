@@ -10,7 +10,7 @@ from dkv.messages.address import Local
 from dkv.messages.messages import AdminCall, Apply, CloseConnections, FromClient, Refused
 from dkv.protocol.frames import pack_message
 from dkv.protocol.operations import Role, operation
-from dkv.release import THIS
+from dkv.release import CURRENT_RELEASE
 from dkv_actors.gateway.admission import Verifier
 from dkv_actors.gateway.gateway import REVOKED_GRACE_US
 from dkv_actors.gateway.pending import CONFIRM_US, Principal
@@ -44,7 +44,9 @@ class Secured(World):
             node.plan = node.plan._replace(verify=verifier)
         self.first = self.serve()
         self.follower = next(name for name in self.names if name != self.first)
-        self.run_until(lambda: all(n.raft.config.level == THIS.level for n in self.nodes.values()))
+        self.run_until(
+            lambda: all(n.raft.config.level == CURRENT_RELEASE.level for n in self.nodes.values())
+        )
         self.wait(200 * MS)
         for name in self.names:
             for who in (ROOT, EVE, WEB):

@@ -29,7 +29,7 @@ from dkv.messages.messages import (
 )
 from dkv.protocol.frames import Op
 from dkv.protocol.operations import operation
-from dkv.release import THIS
+from dkv.release import CURRENT_RELEASE
 from dkv_actors.state_machine.state_machine import StateMachine
 from dkv_actors.storage.chunks import chunk_checksum
 from dkv_actors.storage.state_db import SqliteStateStore
@@ -54,7 +54,7 @@ class Solo:
         self.is_full = False
         self._turn()
         if not self.state.applied:
-            self.enter(Kind.OPENED, pack_opened(THIS.level))
+            self.enter(Kind.OPENED, pack_opened(CURRENT_RELEASE.level))
 
     def _turn(self, *letters: Any) -> None:
         out = self._machine.handle(list(letters), Instant(self.now_us, 0))

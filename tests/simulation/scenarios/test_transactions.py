@@ -7,7 +7,7 @@ from dkv.limits import KIB, SECOND
 from dkv.messages.entries import Kind, pack_opened
 from dkv.protocol.frames import Op
 from dkv.protocol.operations import operation
-from dkv.release import THIS
+from dkv.release import CURRENT_RELEASE
 from tests.support.next_release import NEXT
 from tests.support.replica import Replica
 from tests.support.requests import do, do_all, leased, txn
@@ -18,7 +18,7 @@ PUT = ("put", b"k", b"v")
 
 def opened() -> Replica:
     replica = Replica()
-    replica.enter(Kind.OPENED, pack_opened(THIS.level))
+    replica.enter(Kind.OPENED, pack_opened(CURRENT_RELEASE.level))
     return replica
 
 

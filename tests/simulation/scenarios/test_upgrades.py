@@ -10,7 +10,7 @@ import pytest
 
 from dkv.errors import ExitCode
 from dkv.limits import MS, RETENTION, SECOND, ClusterLimits, LogRetention
-from dkv.release import THIS
+from dkv.release import CURRENT_RELEASE
 from tests.support.clients import LoadClient, settle
 from tests.support.next_release import NEXT
 from tests.support.outcome import Outcome
@@ -100,9 +100,9 @@ def test_additions_are_refused_until_the_last_old_node_is_upgraded(seed: int) ->
     order = rng.sample(world.names, len(world.names))
     steps = [(name, NEXT) for name in order]
     if rng.random() < 0.4:
-        steps[1:1] = [(order[0], THIS), (order[0], NEXT)]
+        steps[1:1] = [(order[0], CURRENT_RELEASE), (order[0], NEXT)]
     for name, release in steps:
-        assert world.levels() == {THIS.level}
+        assert world.levels() == {CURRENT_RELEASE.level}
         world.run(rng.randint(50, 800) * MS)
         (world.crash if rng.random() < 0.5 else world.stop)(name)
         world.run(rng.randint(0, 800) * MS)
@@ -156,7 +156,7 @@ def test_an_old_node_that_comes_back_applies_nothing(seed: int, retention: LogRe
     world.run_until(lambda: NEXT.level in world.levels())
     leader = world.leader() or ""
     back = next(name for name in world.names if name != leader)
-    assert world.nodes[back].raft.config.level == THIS.level
+    assert world.nodes[back].raft.config.level == CURRENT_RELEASE.level
     world.crash(back)
     world.run(SECOND)
     for number in range(30):
@@ -165,7 +165,7 @@ def test_an_old_node_that_comes_back_applies_nothing(seed: int, retention: LogRe
     disk = world.nodes[back].disk
     applied = disk.meta.applied
     last = max(disk.entries)
-    world.reinstall(back, THIS)
+    world.reinstall(back, CURRENT_RELEASE)
     world.run_until(lambda: world.nodes[back].ended is not None)
     assert world.endings == [(back, ExitCode.NEWER_NEEDED.name.lower())]
     assert (disk.meta.applied, max(disk.entries)) == (applied, last)

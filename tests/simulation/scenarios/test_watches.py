@@ -4,10 +4,10 @@ numbers."""
 from cProfile import Profile
 
 from dkv.kv.answer import pack_answer
-from dkv.limits import KIB, MIB, MS, SECOND, WATCHES_OF_A_CLIENT_MAX
+from dkv.limits import KIB, MAX_WATCHES_PER_CONNECTION, MIB, MS, SECOND
 from dkv.messages.messages import LeaderHeard, ReadResponse
 from dkv.protocol.operations import end_of_prefix, operation
-from dkv.release import THIRD_LEVEL, Release
+from dkv.release import FEATURE_LEVEL_3, Release
 from tests.simulation.scenarios.test_compaction import is_swept
 from tests.simulation.scenarios.test_restored import restore, save
 from tests.simulation.scenarios.test_snapshots import SHORT, write
@@ -136,7 +136,7 @@ def test_the_compacted_revision_cannot_be_watched_after_a_restore_at_level_3() -
     original = alone(7)
     original.outcomes("n1", ("put", b"k", b""), ("delete", b"k"), ("compact",))
     world = World(7, ["n1"])
-    world.install("n1", Release(THIRD_LEVEL, "0.4.0"))
+    world.install("n1", Release(FEATURE_LEVEL_3, "0.4.0"))
     restore(world, "n1", save(original, lambda _part: "n1"))
     world.serve()
     assert world.call("n1", "watch", revision=2).code == "compacted"
@@ -184,7 +184,7 @@ def test_attack_26_polls_are_limited_and_end_with_their_connection() -> None:
     front = GatewayHarness()
     op = operation("watch", revision=1, wait_ms=1_000)
     front.handle(LeaderHeard(1))
-    for _ in range(WATCHES_OF_A_CLIENT_MAX // 1_000):
+    for _ in range(MAX_WATCHES_PER_CONNECTION // 1_000):
         front.send(*[op] * 1_000)
     front.send(op)
     front.send(op, client=b"another")
@@ -192,7 +192,7 @@ def test_attack_26_polls_are_limited_and_end_with_their_connection() -> None:
     assert front.codes() == ["busy"]
     front.gateway.connection_ended(b"c1")
     front.handle()
-    assert len(front.gateway._watches.polls) > WATCHES_OF_A_CLIENT_MAX // 2  # turns stay short
+    assert len(front.gateway._watches.polls) > MAX_WATCHES_PER_CONNECTION // 2  # turns stay short
     while front.gateway.deadline == 0:
         front.handle()
     assert len(front.gateway._watches.polls) == 1

@@ -24,7 +24,7 @@ from dkv.messages.messages import (
     Removed,
 )
 from dkv.raft.configuration import MemberRecord
-from dkv.release import THIS
+from dkv.release import CURRENT_RELEASE
 from tests.support.operator import certificate_of, key_of
 from tests.support.seeds import seeds
 from tests.support.thief import lie_to_everybody
@@ -136,7 +136,7 @@ def test_thieves_with_the_keys_of_two_replaced_nodes_change_nothing() -> None:
 
 
 # -- replaced keys -------------------------------------------------------------------------------
-THIEFS = {"level": THIS.level, "peer_address": "thief:1", "client_address": "thief:2"}
+THIEFS = {"level": CURRENT_RELEASE.level, "peer_address": "thief:1", "client_address": "thief:2"}
 
 
 def renew_key(world: World, leader: str, name: str) -> None:

@@ -10,11 +10,11 @@ import pytest
 from dkv.client import Do, If
 from dkv.client.grouping import GROUP_BYTES
 from dkv.errors import Code
-from dkv.limits import CONDITION_BYTES_MAX, KIB, MS, SECOND
+from dkv.limits import KIB, MAX_CONDITION_BYTES, MS, SECOND
 from dkv.messages.address import Local
 from dkv.messages.messages import DiskSpaceChanged, Durable
 from dkv.protocol.frames import Op
-from dkv.release import THIRD_LEVEL, THIS, Release
+from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3, Release
 from tests.simulation.random.seed_world import SeedWorld
 from tests.support.client_process import ClientProcess
 from tests.support.intruder import INTRUDERS, intrude
@@ -24,7 +24,7 @@ from tests.support.seeds import seeds
 from tests.support.thief import lie_to_everybody
 from tests.support.world import World
 
-OLD = Release(THIRD_LEVEL, "0.4.0")
+OLD = Release(FEATURE_LEVEL_3, "0.4.0")
 BULK = bytes(200 * KIB)
 DELETE = ("delete", b"k")
 UNKNOWN = ("secret", BULK), ("secret",)
@@ -34,7 +34,7 @@ def last_index(world: World) -> int:
     return max(int(world.nodes[name].raft.tail.last.index) for name in world.running())
 
 
-@pytest.mark.parametrize("release", [OLD, THIS], ids=["level 3", "this level"])
+@pytest.mark.parametrize("release", [OLD, CURRENT_RELEASE], ids=["level 3", "this level"])
 @pytest.mark.parametrize("seed", seeds(1))
 def test_only_a_client_that_may_write_makes_an_entry(seed: int, release: Release) -> None:
     world = SeedWorld(seed, ("n1", "n2", "n3", "n4"), traced=False)
@@ -84,8 +84,8 @@ def test_a_full_cluster_takes_deletes_but_no_other_bulk(full: Any, code: str) ->
         (DELETE, ("delete", BULK)),
         (DELETE, ("txn", BULK)),
         (("put", b"k", BULK, None, "no lease"), DELETE),
-        (compare(CONDITION_BYTES_MAX),),
-        (compare(CONDITION_BYTES_MAX // 2),) * 2,
+        (compare(MAX_CONDITION_BYTES),),
+        (compare(MAX_CONDITION_BYTES // 2),) * 2,
         (txn(*[("get", bytes(4 * KIB))] * 40),),
     ):
         assert world.outcomes(node, *ops, first=1, **place)[0].code == code
@@ -94,7 +94,7 @@ def test_a_full_cluster_takes_deletes_but_no_other_bulk(full: Any, code: str) ->
     assert last_index(world) == before
     deletes = [("delete", b"%d" % number * KIB) for number in range(50)]
     assert do(world, node, txn(*deletes)).ok
-    assert do(world, node, compare(CONDITION_BYTES_MAX - 100)).ok
+    assert do(world, node, compare(MAX_CONDITION_BYTES - 100)).ok
     assert all(told.ok for told in world.outcomes(node, *deletes, first=1, **place))
 
 

@@ -7,7 +7,7 @@ The first entry of every log is dkv's own (index 1, term 0). The first two that 
 FORMED and OPENED, so entry k of a figure has the index k + 1.
 """
 
-from dkv.ids import draw_id
+from dkv.ids import generate_id
 from dkv.messages.entries import (
     NO_CHECKSUM,
     Entry,
@@ -20,7 +20,7 @@ from dkv.messages.entries import (
 )
 from dkv.protocol.operations import operation
 from dkv.raft.configuration import MemberRecord, pack_members
-from dkv.release import THIS
+from dkv.release import CURRENT_RELEASE
 from dkv_actors.storage.interfaces import DIRECTORY_FORMAT, HardState, Watermark
 from tests.support.operator import certificate_of, key_of
 from tests.support.stores import SimDisk
@@ -29,7 +29,7 @@ from tests.support.world import World
 
 def prepare(world: World, logs: dict[str, list[int]], seen: dict[str, int]) -> None:
     """Write these logs to the nodes' disks. `seen` has the last term that each node knows."""
-    disks = {name: draw_id(world.rng) for name in world.names}
+    disks = {name: generate_id(world.rng) for name in world.names}
     for name in world.names:
         world.nodes[name].disk = _disk(world, name, disks, logs.get(name, []), seen.get(name, 0))
 
@@ -71,7 +71,7 @@ def _content(index: int, term: int, disks: dict[str, int]) -> tuple[Kind, bytes]
         )
         return Kind.FORMED, pack_members(seats)
     if index == 3:
-        return Kind.OPENED, pack_opened(THIS.level)
+        return Kind.OPENED, pack_opened(CURRENT_RELEASE.level)
     put = operation("put", key=b"%d" % index, value=b"of term %d" % term)
     request = pack_request("insecure", 0, 0, 0, (put,))
     return Kind.COMMANDS, pack_batch("nobody", 1, index, (request,))

@@ -9,8 +9,8 @@ from typing import Any
 
 from dkv.kv.steps import StepSizes
 from dkv.limits import (
+    DEFAULT_REQUEST_TTL_MS,
     MS,
-    REQUEST_TTL_MS_DEFAULT,
     RETENTION,
     SECOND,
     ClusterLimits,
@@ -421,7 +421,7 @@ class Interpreter:
     def _ask(self, node: str, op: str, fields: dict[str, Any], words: tuple[str, ...]) -> None:
         """`and KEY VALUE`, `as w1`, `ttl 500ms`, `session s1 3 [lowest 2]`, `expected 7`,
         `serializable`"""
-        header = {"ttl_ms": REQUEST_TTL_MS_DEFAULT}
+        header = {"ttl_ms": DEFAULT_REQUEST_TTL_MS}
         ops = [fields]
         rest = list(words)
         name = f"request {len(self.cluster.asked) + 1}"

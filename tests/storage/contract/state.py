@@ -8,7 +8,7 @@ from typing import Any
 
 from dkv.kv.store import Meta
 from dkv.kv.version import VersionTuple, id_at
-from dkv.limits import SUB_MAX
+from dkv.limits import MAX_SUB_REVISIONS
 from dkv_actors.storage.state_db import SqliteStateStore
 from dkv_actors.storage.state_writer import STATE_CHECKPOINT_PAGES
 from tests.storage.contract.steps import Step, outcome, same
@@ -100,7 +100,7 @@ class StatePair:
 
     # -- steps -------------------------------------------------------------------------------------
     def _last(self) -> tuple[int, int]:
-        return divmod(max(self._disk.ever, default=0), SUB_MAX)
+        return divmod(max(self._disk.ever, default=0), MAX_SUB_REVISIONS)
 
     def _add(self, dice: Random) -> None:
         revision, _sub = self._last()
@@ -109,7 +109,7 @@ class StatePair:
     def _again(self, dice: Random) -> None:
         """Add another version at the same revision."""
         revision, sub = self._last()
-        if revision and sub + 1 < SUB_MAX:
+        if revision and sub + 1 < MAX_SUB_REVISIONS:
             self._put(dice, revision, sub + 1)
 
     def _put(self, dice: Random, revision: int, sub: int) -> None:
@@ -145,7 +145,12 @@ class StatePair:
     def _version(self, dice: Random) -> None:
         """Read neighbours, too: they share a chunk, and one may be missing in between."""
         version_id = dice.choice((0, 1, *self._disk.versions))
-        for near in (version_id, version_id + 1, version_id + SUB_MAX, version_id - SUB_MAX):
+        for near in (
+            version_id,
+            version_id + 1,
+            version_id + MAX_SUB_REVISIONS,
+            version_id - MAX_SUB_REVISIONS,
+        ):
             self.both(f"version {near}", lambda table: table.version(near))  # noqa: B023
 
     def _span(self, dice: Random) -> None:
@@ -159,7 +164,9 @@ class StatePair:
         held = sorted(self._disk.versions)
         share = dice.choice((0.1, 0.5, 1.0))
         ids = [version_id for version_id in held if dice.random() < share]
-        ids = sorted({*ids, *(version_id + dice.choice((0, 1, SUB_MAX)) for version_id in ids)})
+        ids = sorted(
+            {*ids, *(version_id + dice.choice((0, 1, MAX_SUB_REVISIONS)) for version_id in ids)}
+        )
         self.both(f"drop {ids}", lambda table: _dropped(table, ids))
 
     def _merge(self, _dice: Random) -> None:

@@ -46,7 +46,7 @@ from dkv.messages.messages import (
 from dkv.protocol.frames import Op
 from dkv.protocol.operations import operation
 from dkv.raft.configuration import pack_members
-from dkv.release import THIS
+from dkv.release import CURRENT_RELEASE
 from dkv_actors.assembly import Plan, assemble
 from dkv_actors.settings import Settings
 from dkv_actors.storage.data_dir import DataDirectory
@@ -178,7 +178,7 @@ class Life:
             payload = pack_members((name, 7) for name in NAMES)
         elif index == 3:
             kind = Kind.OPENED
-            payload = pack_opened(THIS.level)
+            payload = pack_opened(CURRENT_RELEASE.level)
         elif rng.random() < 0.1:
             kind = Kind.TICK
         else:

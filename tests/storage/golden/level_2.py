@@ -5,7 +5,7 @@ A step is the operations of one request, or the milliseconds that pass before a 
 
 from typing import Any
 
-from dkv.limits import INT_MAX, LEASE_ID_MAX, LEASE_KEYS_MAX, TXN_LIST_MAX
+from dkv.limits import INT_MAX, MAX_KEYS_PER_LEASE, MAX_LEASE_ID, MAX_TXN_LIST_LENGTH
 from dkv.protocol.frames import Op
 from dkv.protocol.operations import operation
 from dkv.protocol.txn import RELATIONS, TARGETS
@@ -26,7 +26,7 @@ def _compares(*keys: bytes) -> list[Op]:
 
 
 _GET = ("get", b"t/1")
-_MANY = [_put(b"m" + number.to_bytes(2), lease=8) for number in range(LEASE_KEYS_MAX)]
+_MANY = [_put(b"m" + number.to_bytes(2), lease=8) for number in range(MAX_KEYS_PER_LEASE)]
 
 ONE_OF_EACH = (
     ("grant", 1, 0),
@@ -39,7 +39,7 @@ ONE_OF_EACH = (
 )
 
 STEPS: dict[str, list[Op] | int] = {
-    "leases are granted once": [("grant", 1, 30_000), ("grant", 1, 9), ("grant", LEASE_ID_MAX, 1)],
+    "leases are granted once": [("grant", 1, 30_000), ("grant", 1, 9), ("grant", MAX_LEASE_ID, 1)],
     "changes share a revision, and reads leave their place": [
         txn(_GET, _put(b"t/2", b"2"), _put(b"t/1", b"1", lease=1), ("list",), ("delete", b"q"))
     ],
@@ -111,7 +111,7 @@ STEPS: dict[str, list[Op] | int] = {
     "bodies at their limits and beyond": [
         txn(txn(txn(txn()))),
         txn(txn(txn(txn(txn())))),
-        txn(*[("list",)] * (TXN_LIST_MAX + 1)),
+        txn(*[("list",)] * (MAX_TXN_LIST_LENGTH + 1)),
         *[txn(*[("list",)] * 127, last, otherwise=[("list",)] * 128) for last in (_GET, txn(_GET))],
     ],
     "a lease is revoked once": [("revoke", 1), ("revoke", 1), ("renew", 1)],
@@ -128,12 +128,15 @@ STEPS: dict[str, list[Op] | int] = {
     "the renewed lease expires": 1_999,
     "a lease gets all the keys that it may have": [
         ("grant", 8, 0),
-        *[txn(*_MANY[at : at + TXN_LIST_MAX]) for at in range(0, len(_MANY), TXN_LIST_MAX)],
+        *[
+            txn(*_MANY[at : at + MAX_TXN_LIST_LENGTH])
+            for at in range(0, len(_MANY), MAX_TXN_LIST_LENGTH)
+        ],
     ],
     "too many keys for a lease, a range and a revision": [
         _put(b"z", lease=8),
         _MANY[0],
-        txn(when=[("count", "=", LEASE_KEYS_MAX, b"m", b"n")]),
+        txn(when=[("count", "=", MAX_KEYS_PER_LEASE, b"m", b"n")]),
         txn(when=[("count", ">", 0, b"m", b"n\0")]),
         txn(("revoke", 8), _put(b"z")),
         txn(("grant", 9, 0), _put(b"z", lease=9)),

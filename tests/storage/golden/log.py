@@ -28,7 +28,7 @@ from dkv.packing import pack, unpack
 from dkv.protocol.frames import Op
 from dkv.protocol.operations import operation
 from dkv.raft.configuration import MemberRecord, pack_change, pack_members
-from dkv.release import FIRST_LEVEL, THIRD_LEVEL, THIS, TXN_LEVEL
+from dkv.release import BOOTSTRAP_LEVEL, CURRENT_RELEASE, FEATURE_LEVEL_3, TXN_LEVEL
 from tests.storage.golden import level_2
 from tests.support.replica import Replica
 
@@ -132,7 +132,7 @@ def _request(
     level: int = TXN_LEVEL,
 ) -> bytes:
     request = pack_request(author, session, first, first if lowest is None else lowest, ops)
-    if level >= THIRD_LEVEL or not session:
+    if level >= FEATURE_LEVEL_3 or not session:
         return request
     # A gateway of dkv 0.4 writes a short digest until it learns the cluster's level.
     author, session, first, lowest, digest, ops = unpack(request, use_list=False)
@@ -141,7 +141,9 @@ def _request(
 
 def _by(caller: Caller, *ops: Op, session: int = 0, first: int = 0) -> bytes:
     """Return a request of level 3, which says more of its caller than the name."""
-    request = _request(*ops, author=caller.name, session=session, first=first, level=THIRD_LEVEL)
+    request = _request(
+        *ops, author=caller.name, session=session, first=first, level=FEATURE_LEVEL_3
+    )
     return pack((*unpack(request)[:6], caller[1:]))
 
 
@@ -277,7 +279,7 @@ def _set_level(log: _Log, level: int) -> None:
 
 
 def _raise_level(log: _Log) -> None:
-    _set_level(log, FIRST_LEVEL)
+    _set_level(log, BOOTSTRAP_LEVEL)
     log.write("operations of the next level", _request(*level_2.ONE_OF_EACH))
     log.write("history ends with a deletion", _request(("delete", b"kept"), ("compact",)))
     _set_level(log, TXN_LEVEL)
@@ -303,7 +305,7 @@ def _end(log: _Log) -> None:
     )
     place = {"author": "anna", "session": session, "lowest": 1}
     log.write("a write with a short digest", _request(_put(b"s"), first=1, **place))
-    for level in range(TXN_LEVEL, THIS.level + 1):
+    for level in range(TXN_LEVEL, CURRENT_RELEASE.level + 1):
         _set_level(log, level)
     log.write(
         "writes and retries with digests of both widths",
@@ -311,10 +313,12 @@ def _end(log: _Log) -> None:
             _request(_put(b"s", value), first=first, level=level, **place)
             for first in (1, 2)
             for value in (b"v", b"other")
-            for level in (THIRD_LEVEL, TXN_LEVEL)
+            for level in (FEATURE_LEVEL_3, TXN_LEVEL)
         ],
     )
-    log.enter("the nonce of a new cluster", Kind.OPENED, pack_opened(THIS.level, b"a nonce."))
+    log.enter(
+        "the nonce of a new cluster", Kind.OPENED, pack_opened(CURRENT_RELEASE.level, b"a nonce.")
+    )
     log.write("it chooses the ids of sessions", _request(("open_session",)))
     log.enter("replicas compare their states", Kind.AGREED, pack_agreed(*log.agreed))
     log.write("a write after the comparison", _request(_put(b"a", b"last")))

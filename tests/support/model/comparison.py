@@ -10,7 +10,7 @@ from typing import Any
 from dkv.errors import Code
 from dkv.kv.answer import is_refusal, read_answer
 from dkv.kv.apply import EntryResults
-from dkv.limits import SUB_MAX
+from dkv.limits import MAX_SUB_REVISIONS
 from dkv.messages.entries import Entry, Kind, Request, read_batch, read_level
 from tests.support.model.interpreter import Refused, agrees
 from tests.support.model.store import ModelStore
@@ -78,7 +78,7 @@ class Comparison:
         assert ours == theirs, f"the model is at {ours}, dkv at {theirs}"
         for revision in range(before + 1, model.revision + 1):
             written: list[Any] = []
-            while version := replica.disk.ever.get(revision * SUB_MAX + len(written)):
+            while version := replica.disk.ever.get(revision * MAX_SUB_REVISIONS + len(written)):
                 written.append(version.item())
             changes = model.changes[revision]
             assert written == changes, f"the model writes {changes}, dkv {written}"

@@ -17,7 +17,7 @@ import zmq
 from zmq.utils import z85
 from zmq.utils.monitor import recv_monitor_message
 
-from dkv.limits import REQUEST_TTL_MS_DEFAULT
+from dkv.limits import DEFAULT_REQUEST_TTL_MS
 from dkv.messages.codec import seal, unseal
 from dkv.messages.messages import Envelope
 from dkv.protocol.frames import Op, Reply, pack_message, read_replies
@@ -140,7 +140,7 @@ class Caller(Dealer):
     def send(self, *ops: Op, sequences: tuple[int, int, int] = NO_SESSION, ttl_ms: int = 0) -> int:
         """Send a message with these operations, and return its id."""
         number = next(self._ids)
-        self.say(pack_message(number, ops, *sequences, ttl_ms or REQUEST_TTL_MS_DEFAULT))
+        self.say(pack_message(number, ops, *sequences, ttl_ms or DEFAULT_REQUEST_TTL_MS))
         return number
 
     def hear(self) -> Reply:

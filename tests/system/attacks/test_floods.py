@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import zmq
 
-from dkv.limits import CLIENT_WINDOW_BYTES, KIB, MIB, UNREAD_BYTES_OF_A_CONNECTION_MAX
+from dkv.limits import CLIENT_WINDOW_BYTES, KIB, MAX_UNREAD_BYTES_PER_CONNECTION, MIB
 from dkv.protocol.frames import Op, pack_message
 from dkv.protocol.operations import operation
 from dkv_actors.net.descriptors import raise_limit
@@ -137,7 +137,7 @@ def test_a_client_beyond_its_window_is_told_busy(node: Node) -> None:
 
 def test_many_strangers_share_one_bound(node: Node) -> None:
     """Each sends less than one connection may have unread."""
-    parts = _unfinished(UNREAD_BYTES_OF_A_CONNECTION_MAX // MIB - 4)
+    parts = _unfinished(MAX_UNREAD_BYTES_PER_CONNECTION // MIB - 4)
     with ExitStack() as stack:
         strangers = [
             stack.enter_context(Caller(node.cluster, "n1", options=_NO_BOUND)) for _ in range(8)

@@ -5,7 +5,7 @@ from typing import Any
 
 from zmq.utils import z85
 
-from dkv.release import THIS
+from dkv.release import CURRENT_RELEASE
 from tests.support.processes.attackers import Caller, code_of, pair_of, text_of, wait_until
 from tests.support.processes.cluster import Cluster, issue
 
@@ -35,11 +35,15 @@ def test_a_replaced_key_does_not_take_the_members_place_back(cluster: Cluster) -
 
         def is_refused() -> bool:  # once the node has stated its new key to the leader
             own = {what: before[what] for what in place}
-            answer = thief.ask("join", name=name, disk=before["disk"], level=THIS.level, **own)
+            answer = thief.ask(
+                "join", name=name, disk=before["disk"], level=CURRENT_RELEASE.level, **own
+            )
             return code_of(answer) == "certificate_refused"
 
         wait_until(is_refused, "the old key is refused")
-        answer = thief.ask("join", name=name, disk=before["disk"], level=THIS.level, **place)
+        answer = thief.ask(
+            "join", name=name, disk=before["disk"], level=CURRENT_RELEASE.level, **place
+        )
         assert code_of(answer) == "certificate_refused", z85.encode(stolen.public)
     cluster.wait_serving()
     assert members(cluster)[name]["peer_address"] == before["peer_address"]

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import zmq
 
-from dkv.limits import MIB, OPERATIONS_PER_MESSAGE_MAX
+from dkv.limits import MAX_OPERATIONS_PER_MESSAGE, MIB
 from dkv.protocol.operations import operation
 from tests.support.processes.attackers import Caller, code_of, wait_until
 from tests.support.processes.cluster import Cluster, issue
@@ -29,7 +29,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 def ask_many(caller: Caller, messages: int, name: str, /, **arguments: Any) -> None:
     """Send messages that are full of the same operation."""
-    ops = [operation(name, **arguments)] * OPERATIONS_PER_MESSAGE_MAX
+    ops = [operation(name, **arguments)] * MAX_OPERATIONS_PER_MESSAGE
     for _ in range(messages):
         caller.send(*ops, ttl_ms=_TTL_MS)
 

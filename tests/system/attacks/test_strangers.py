@@ -12,7 +12,7 @@ import zmq
 
 from dkv.counters import Counters
 from dkv.ids import Address
-from dkv.limits import GUEST_MESSAGES_MAX
+from dkv.limits import MAX_UNAUTHENTICATED_MESSAGES
 from dkv.protocol.frames import pack_message
 from dkv.protocol.operations import operation
 from dkv_actors.net.authenticator import ZapHandler
@@ -200,7 +200,7 @@ def test_a_stranger_that_goes_on_talking_is_disconnected(node: Cluster) -> None:
     """So its messages cannot fill the memory. No other client notices."""
     with Caller(node, "n1") as stranger, node.client() as kv:
         assert stranger.is_let_in()
-        for _ in range(2 * GUEST_MESSAGES_MAX):
+        for _ in range(2 * MAX_UNAUTHENTICATED_MESSAGES):
             stranger.say(b"noise")
         stranger.wait_for_the_end()
         kv.put(b"k", b"v")

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from dkv.release import THIS
+from dkv.release import CURRENT_RELEASE
 from dkv.security.identity import load_identity
 from tests.support.processes.attackers import wait_until
 from tests.support.processes.cluster import WAIT_TIMEOUT_S, Cluster
@@ -15,7 +15,7 @@ from tests.support.raw_client import Caller, RawClient
 
 
 def _has_level(survey: dict[str, Any]) -> bool:
-    return survey["level"] == THIS.level and not survey["pending"]
+    return survey["level"] == CURRENT_RELEASE.level and not survey["pending"]
 
 
 @pytest.fixture(scope="module")

@@ -25,7 +25,7 @@ from dkv.messages.address import Instant
 from dkv.messages.messages import FromClient
 from dkv.protocol.frames import PROTOCOL, pack_message
 from dkv.protocol.operations import InvalidRequestError
-from dkv.release import THIS
+from dkv.release import CURRENT_RELEASE
 from dkv_actors.gateway.admission import Admission, Refusal
 from dkv_actors.gateway.pending import PendingRequest
 from tests.support.sizes import IS_LONG
@@ -114,7 +114,7 @@ def _admissions() -> list[Admission]:
     """One without security, which reads everything, and one that treats every client as a guest."""
     insecure = Admission(_LIMITS, None, Counters())
     closed = Admission(_LIMITS, _stranger, Counters())  # type: ignore[arg-type]
-    insecure.rise(THIS.level)
+    insecure.rise(CURRENT_RELEASE.level)
     return [insecure, closed]
 
 
@@ -230,4 +230,4 @@ def test_another_version_gets_no_answer_and_is_counted(version: int) -> None:
         other = frame[:1] + bytes((version,)) + frame[2:]
         assert frame[1] == PROTOCOL
         assert list(admission.read(FromClient(b"c", "insecure", other), _NOW)) == []
-    assert counters.facts() == {"client_messages_malformed": len(sound)}
+    assert counters.as_dict() == {"client_messages_malformed": len(sound)}

@@ -7,12 +7,12 @@ import msgpack
 from dkv.errors import CODE_BY_NAME, RULES
 from dkv.limits import (
     INT_MAX,
-    LIST_LIMIT_MAX,
-    MESSAGE_BYTES_MAX,
-    OPERATIONS_PER_MESSAGE_MAX,
-    REQUEST_TTL_MS_MAX,
-    TXN_DEPTH_MAX,
-    TXN_LIST_MAX,
+    MAX_LIST_LIMIT,
+    MAX_MESSAGE_BYTES,
+    MAX_OPERATIONS_PER_MESSAGE,
+    MAX_REQUEST_TTL_MS,
+    MAX_TXN_DEPTH,
+    MAX_TXN_LIST_LENGTH,
     ClusterLimits,
 )
 from dkv.protocol.frames import PROTOCOL
@@ -73,8 +73,8 @@ def test_an_argument_at_its_limit_is_taken_and_one_beyond_is_refused(caller: Cal
     refused(caller.send(_put(b"huge", largest + b"v")), "too_large")
     refused(caller.ask("get", key=longest + b"k"), "too_large")
     refused(caller.ask("get", key=b""), "bad_request")
-    done(caller.ask("list", start=b"any", limit=LIST_LIMIT_MAX, keys_only=True))
-    for count in (0, LIST_LIMIT_MAX + 1):
+    done(caller.ask("list", start=b"any", limit=MAX_LIST_LIMIT, keys_only=True))
+    for count in (0, MAX_LIST_LIMIT + 1):
         refused(caller.ask("list", start=b"any", limit=count), "bad_request")
 
 
@@ -119,17 +119,17 @@ def test_nothing_is_done_of_a_message_that_is_bad_as_a_whole(caller: Caller) -> 
     key = b"whole"
     put = _put(key)
     session = open_session(caller)
-    for fields in ({"ttl_ms": -1}, {"ttl_ms": REQUEST_TTL_MS_MAX + 1}, {"session": b"1"}):
+    for fields in ({"ttl_ms": -1}, {"ttl_ms": MAX_REQUEST_TTL_MS + 1}, {"session": b"1"}):
         refused(caller.send(put, **fields), "bad_request")
     refused(caller.send(), "bad_request")
     refused(caller.send(put, ("get", key), session=session, first=1), "bad_request")
     refused(caller.send(put, ("put", key, [b"v"]), session=session, first=1), "bad_request")
-    half = _put(key, bytes(MESSAGE_BYTES_MAX // 2))
+    half = _put(key, bytes(MAX_MESSAGE_BYTES // 2))
     refused(caller.send(half, half), "too_large")
     caller.send_frames(msgpack.packb((PROTOCOL, 0, *_HEAD)))
     refused(caller.answer(0, 1), "bad_request")
     assert done(caller.ask("get", key=key)) is None, "some of a message that was refused is done"
-    done(caller.send(*[("get", key)] * OPERATIONS_PER_MESSAGE_MAX))
+    done(caller.send(*[("get", key)] * MAX_OPERATIONS_PER_MESSAGE))
 
 
 def test_a_refused_write_does_not_stop_the_others_and_a_repetition_gets_the_same_answers(
@@ -167,11 +167,11 @@ def test_a_body_that_is_invalid_or_beyond_a_limit_is_refused(caller: Caller) -> 
     get = ("get", b"any")
     put = ("put", b"body", b"v")
     deepest = get
-    for _ in range(TXN_DEPTH_MAX):
+    for _ in range(MAX_TXN_DEPTH):
         deepest = txn(deepest)
-    for valid in (deepest, txn(*[get] * TXN_LIST_MAX)):
+    for valid in (deepest, txn(*[get] * MAX_TXN_LIST_LENGTH)):
         done(caller.send(valid))
-    for large in (txn(deepest), txn(*[get] * (TXN_LIST_MAX + 1))):
+    for large in (txn(deepest), txn(*[get] * (MAX_TXN_LIST_LENGTH + 1))):
         refused(caller.send(large), "txn_too_large")
     for bad in (("txn", b"\xc1"), txn(otherwise=[("members",)]), txn(txn(put), name="read")):
         refused(caller.send(bad), "bad_request")

@@ -13,13 +13,13 @@ from dkv.protocol.checking import Checker
 from dkv.protocol.frames import Reply, RequestMessage, read_message, read_replies
 from dkv.protocol.operations import TABLE
 from dkv.protocol.txn import pack_txn, read_txn
-from dkv.release import THIS
+from dkv.release import CURRENT_RELEASE
 from tests.system.conformance.vectors import from_json, kept
 
 ALL = {vector["name"]: vector for vectors in kept().values() for vector in vectors}
 MESSAGES = [name for name in ALL if name.startswith("message: ")]
 REPLIES = [name for name in ALL if name.startswith("reply: ")]
-CHECKER = Checker(ClusterLimits(), THIS.level)
+CHECKER = Checker(ClusterLimits(), CURRENT_RELEASE.level)
 
 
 def read(name: str) -> tuple[bytes, Any]:

@@ -13,13 +13,13 @@ import pytest
 from dkv.client import Do
 from dkv.etcd.errors import EtcdError
 from dkv.limits import (
-    ETCD_ABANDONED_BYTES_MAX,
-    ETCD_HEADER_BYTES_MAX,
-    ETCD_REPLY_BYTES_MAX,
-    ETCD_REQUEST_BYTES_MAX,
-    ETCD_REQUEST_PARTS_MAX,
-    ETCD_STREAMS_MAX,
-    ETCD_USER_BYTES_MAX,
+    ETCD_MAX_ABANDONED_BYTES,
+    ETCD_MAX_HEADER_BYTES,
+    ETCD_MAX_REPLY_BYTES,
+    ETCD_MAX_REQUEST_BYTES,
+    ETCD_MAX_REQUEST_PARTS,
+    ETCD_MAX_STREAMS,
+    ETCD_MAX_USER_BYTES,
     MIB,
 )
 from dkv_cli.certs.command import complete_certificates
@@ -73,7 +73,7 @@ def flood(connection: socket.socket, frames: bytes, times: int) -> bool:
 def test_a_request_that_is_too_large_is_refused_and_not_kept(node: EtcdCluster) -> None:
     memory = raw.Memory(node.child())
     with node.grpc() as etcd, node.json() as gateway:
-        for size in (ETCD_REQUEST_BYTES_MAX, 64 * MIB):
+        for size in (ETCD_MAX_REQUEST_BYTES, 64 * MIB):
             with pytest.raises(EtcdError, match="larger than max") as refused:
                 etcd("KV.Put", key=b"k", value=bytes(size))
             assert refused.value.code == 8
@@ -116,7 +116,7 @@ def test_a_malformed_call_is_told_why(
 @pytest.mark.long
 def test_a_reply_that_is_too_large_is_refused(node: EtcdCluster) -> None:
     with node.grpc() as etcd, node.json() as gateway:
-        for number in range(ETCD_REPLY_BYTES_MAX // 1_000_000 + 1):
+        for number in range(ETCD_MAX_REPLY_BYTES // 1_000_000 + 1):
             etcd("KV.Put", key=b"big/%d" % number, value=bytes(1_000_000))
         with pytest.raises(EtcdError, match="a reply may have"):
             etcd("KV.Range", key=b"big/", range_end=b"big0")
@@ -125,7 +125,7 @@ def test_a_reply_that_is_too_large_is_refused(node: EtcdCluster) -> None:
 
 
 def test_headers_are_bounded(node: EtcdCluster) -> None:
-    half = "x" * (ETCD_HEADER_BYTES_MAX // 2)
+    half = "x" * (ETCD_MAX_HEADER_BYTES // 2)
     with node.json(a=half) as fits, node.json(a=half, b=half) as too_long:
         assert fits("/version", method="GET")[0] == 200
         assert too_long("/version", method="GET")[0] == 431
@@ -160,8 +160,8 @@ def test_headers_without_end_close_the_connection(
 
 # -- one HTTP/2 connection ------------------------------------------------------------------------
 def test_streams_per_connection_are_bounded(node: EtcdCluster) -> None:
-    waiting = b"".join(raw.call(2 * i + 1, RANGE, b"", 0) for i in range(ETCD_STREAMS_MAX - 1))
-    last = 2 * ETCD_STREAMS_MAX
+    waiting = b"".join(raw.call(2 * i + 1, RANGE, b"", 0) for i in range(ETCD_MAX_STREAMS - 1))
+    last = 2 * ETCD_MAX_STREAMS
     with raw.connect(node.address(), PREFACE + waiting + raw.call(last + 1, RANGE, ASK)) as client:
         assert next(raw.endings_of(client))["grpc-status"] == "0"
         client.sendall(raw.call(last + 3, RANGE, b"", 0) + raw.call(last + 5, RANGE, b"", 0))
@@ -272,7 +272,7 @@ def test_an_unread_reply_is_kept_only_as_bytes(own: EtcdCluster) -> None:
 
 
 def test_a_json_stream_does_not_keep_the_requests_that_it_has_served(own: EtcdCluster) -> None:
-    body = b"{}" * (ETCD_REQUEST_PARTS_MAX - 2) + b'{"create_request": {"key": "aw=="}}'
+    body = b"{}" * (ETCD_MAX_REQUEST_PARTS - 2) + b'{"create_request": {"key": "aw=="}}'
     memory = raw.Memory(own.child())
     with ExitStack() as stack:
         for _ in range(50):
@@ -286,13 +286,13 @@ def test_half_sent_requests_hold_bounded_memory_and_keep_nobody_out(node: EtcdCl
     json_half = b"POST /v3/kv/put HTTP/1.1\r\nHost: h\r\nContent-Length: 2000000\r\n\r\n"
     with ExitStack() as stack, node.json() as honest:
         assert honest("/v3/kv/range", {"key": "aw=="})[0] == 200
-        for _ in range(ETCD_USER_BYTES_MAX // MIB):
+        for _ in range(ETCD_MAX_USER_BYTES // MIB):
             stack.enter_context(raw.connect(node.address(), json_half + bytes(MIB)))
             last = stack.enter_context(raw.connect(node.address(), grpc_half + PING))
             assert any(kind == raw.PING for kind, *_ in raw.frames_of(last))  # the port has read it
         largest = {"key": "bGFyZ2U=", "value": "A" * 1_360_000}
         assert honest("/v3/kv/put", largest)[0] == 200
-    assert memory.growth_mib < 1.4 * ETCD_USER_BYTES_MAX / MIB
+    assert memory.growth_mib < 1.4 * ETCD_MAX_USER_BYTES / MIB
     # Hundreds of connections were closed, and few lines say so.
     wait_until(lambda: "closed a connection" in node.lines("n1"), "it is logged")
     assert node.lines("n1").count("closed a connection") < 30
@@ -303,7 +303,7 @@ def test_unread_responses_end_with_an_error_when_the_budget_is_full(node: EtcdCl
         etcd("KV.Put", key=b"large", value=bytes(1_000_000))
     ask = raw.prefixed("KV.Range", {"key": b"large"})
     with raw.connect(node.address(), PREFACE) as greedy:  # its window stays closed
-        streams = range(1, 3 * ETCD_USER_BYTES_MAX // MIB, 2)
+        streams = range(1, 3 * ETCD_MAX_USER_BYTES // MIB, 2)
         greedy.sendall(b"".join(raw.call(stream, RANGE, ask) for stream in streams))
         assert next(raw.endings_of(greedy))["grpc-message"] == "etcdserver: too many requests"
 
@@ -329,7 +329,7 @@ def test_requests_that_are_given_up_do_not_pile_up_before_a_slow_node(own: EtcdC
             connection.sendall(frames)
             return next(endings)["grpc-status"]
 
-        count = ETCD_ABANDONED_BYTES_MAX // len(body) + 5
+        count = ETCD_MAX_ABANDONED_BYTES // len(body) + 5
         codes = [put(raw.call(next(streams), block, body)) for _ in range(count)]
         assert (codes[0] in ("4", "14"), codes[-1]) == (True, "8")
         own.resume("n1")

@@ -23,7 +23,7 @@ from dkv.etcd.errors import EtcdError
 from dkv.etcd.services import HANDLERS
 from dkv.etcd.tokens import Tokens
 from dkv.kv.access import access_of
-from dkv.limits import ETCD_USER_CLIENTS_MAX
+from dkv.limits import ETCD_MAX_USER_CLIENTS
 from dkv_cli.exit_codes import Exit
 from tests.support.etcd.clients import Grpc, Json, Stream
 from tests.support.etcd.cluster import EtcdCluster
@@ -318,13 +318,13 @@ def test_a_port_acts_for_as_many_users_as_it_may(tmp_path: Path) -> None:
         kv = calls.enter_context(cluster.client())
         hashed = argon2id.str(b"sesame", 1, 8_192).decode()
         watches = []
-        for number in range(ETCD_USER_CLIENTS_MAX + 1):
+        for number in range(ETCD_MAX_USER_CLIENTS + 1):
             kv.access_user(f"u{number}", "writer", hashed)
-        for number in range(ETCD_USER_CLIENTS_MAX):
+        for number in range(ETCD_MAX_USER_CLIENTS):
             token = etcd("Auth.Authenticate", name=f"u{number}", password="sesame")["token"]
             own = calls.enter_context(cluster.by_grpc(token=token))
             watches.append(calls.enter_context(watching(own, b"k", 600)))
-        etcd.metadata["token"] = cluster.log_in(f"u{ETCD_USER_CLIENTS_MAX}")
+        etcd.metadata["token"] = cluster.log_in(f"u{ETCD_MAX_USER_CLIENTS}")
         assert refusal(etcd) == (8, "etcdserver: too many requests")
         kv.access_user("u0", "")
         with pytest.raises(EtcdError, match=BAD_TOKEN[1]):

@@ -15,7 +15,7 @@ from dkv.etcd.call import Message
 from dkv.etcd.json_codec import dump, to_json
 from dkv.etcd.messages import MESSAGES
 from dkv.etcd.methods import Method
-from dkv.limits import ETCD_REQUEST_PARTS_MAX, ETCD_STREAMS_MAX, TXN_LIST_MAX
+from dkv.limits import ETCD_MAX_REQUEST_PARTS, ETCD_MAX_STREAMS, MAX_TXN_LIST_LENGTH
 from dkv.protocol.operations import end_of_prefix
 from tests.support.etcd import raw
 from tests.system.isolation.harness import ATTACKER_PREFIX
@@ -57,7 +57,7 @@ def costly_request(kind: str) -> Message:
             continue
         if field.kind in MESSAGES:
             inner = costly_request(field.kind)
-            request[field.name] = [inner] * TXN_LIST_MAX if field.is_repeated else inner
+            request[field.name] = [inner] * MAX_TXN_LIST_LENGTH if field.is_repeated else inner
         elif (field.name, field.kind) in _VALUES:
             request[field.name] = _VALUES[field.name, field.kind]
         if field.is_in_oneof:
@@ -69,7 +69,7 @@ def _inflating_request(kind: str) -> Message:
     """Return the message that grows most when it is decoded; an empty one if it has no list."""
     for field in MESSAGES[kind]:
         if field.is_repeated and field.kind in MESSAGES:
-            return {field.name: [{}] * (ETCD_REQUEST_PARTS_MAX // 2 - 1)}
+            return {field.name: [{}] * (ETCD_MAX_REQUEST_PARTS // 2 - 1)}
     return {}
 
 
@@ -82,7 +82,7 @@ def _grpc_calls(method: Method, request: Message, token: str, reads: bool) -> It
         flags = 0
     yield raw.PREFACE + (_OPEN_WINDOWS if reads else CLOSED_WINDOWS)
     # With more open streams than allowed, the port would close the connection and be rid of them.
-    streams = count(1, 2) if reads else range(1, 2 * ETCD_STREAMS_MAX, 2)
+    streams = count(1, 2) if reads else range(1, 2 * ETCD_MAX_STREAMS, 2)
     for stream in streams:
         yield raw.call(stream, headers, body, flags)
 

@@ -11,8 +11,8 @@ import zmq
 
 from dkv.limits import (
     KIB,
-    MESSAGE_BYTES_MAX,
-    OPERATIONS_PER_MESSAGE_MAX,
+    MAX_MESSAGE_BYTES,
+    MAX_OPERATIONS_PER_MESSAGE,
     SEQUENCE_WINDOW,
     ClusterLimits,
 )
@@ -78,7 +78,7 @@ def _value(kind: OperationKind, argument: Argument, prefix: bytes) -> Any:
 def _messages(kind: OperationKind) -> list[bytes]:
     """Return full batches on the attacker's keys and on forbidden keys, and a single operation."""
     own = sample(kind, ATTACKER_PREFIX)
-    count = min(OPERATIONS_PER_MESSAGE_MAX, (MESSAGE_BYTES_MAX - KIB) // len(pack(own)))
+    count = min(MAX_OPERATIONS_PER_MESSAGE, (MAX_MESSAGE_BYTES - KIB) // len(pack(own)))
     batches = [(own,) * count, (sample(kind, VICTIM_PREFIX),) * count, (own,)]
     return [pack_message(1, ops, ttl_ms=60_000) for ops in batches]
 

@@ -8,7 +8,7 @@ from dkv.limits import ClusterLimits
 from dkv.protocol.checking import Checker
 from dkv.protocol.frames import pack_message
 from dkv.protocol.operations import TABLE
-from dkv.release import THIS
+from dkv.release import CURRENT_RELEASE
 from tests.system.isolation.harness import (
     ATTACKER_PREFIX,
     LOCK_TTL_S,
@@ -31,7 +31,7 @@ from tests.system.isolation.native_flood import (
 
 def test_the_floods_are_well_formed() -> None:
     """A malformed operation would be rejected before it costs anything."""
-    checker = Checker(ClusterLimits(), THIS.level)
+    checker = Checker(ClusterLimits(), CURRENT_RELEASE.level)
     for kind in TABLE.values():
         assert checker.check(sample(kind, ATTACKER_PREFIX)) is kind
 

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from dkv.release import THIRD_LEVEL, THIS
+from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3
 from tests.system.compose.project import Missing
 from tests.system.kubernetes.cluster import HERE
 from tests.system.kubernetes.images import image_of_0_4_0
@@ -46,15 +46,15 @@ def test_an_upgrade_from_0_4_0_can_be_undone_while_the_level_is_held(dkv: Namesp
     _install_without_chart(dkv, older)
     with checked_load(dkv) as load:
         with load.step("the upgrade, with the level held"):
-            _roll_out(dkv, dkv.image, THIRD_LEVEL)
-        assert _releases(dkv) == [(THIRD_LEVEL, THIS.version)] * 3
+            _roll_out(dkv, dkv.image, FEATURE_LEVEL_3)
+        assert _releases(dkv) == [(FEATURE_LEVEL_3, CURRENT_RELEASE.version)] * 3
         with load.step("back to 0.4.0"):
             dkv.kubectl("rollout", "undo", "statefulset/dkv")
             dkv.wait_rollout()
-        assert _releases(dkv) == [(THIRD_LEVEL, "0.4.0")] * 3
+        assert _releases(dkv) == [(FEATURE_LEVEL_3, "0.4.0")] * 3
         with load.step("the upgrade again, and the level rises"):
-            _roll_out(dkv, dkv.image, THIS.level)
-            eventually(lambda: _releases(dkv) == [THIS] * 3, "the level has risen")
+            _roll_out(dkv, dkv.image, CURRENT_RELEASE.level)
+            eventually(lambda: _releases(dkv) == [CURRENT_RELEASE] * 3, "the level has risen")
     assert load.failed_puts() == []
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from dkv.client import Client, ConditionFailed, Do, If, Invalid
-from dkv.limits import SPACE_NAMES_MAX
+from dkv.limits import MAX_SPACE_NAMES
 
 
 def values(kv: Client) -> dict[bytes, bytes | None]:
@@ -84,7 +84,7 @@ def test_large_values_are_reverted_in_steps_of_256_kib(kv: Client) -> None:
 
 
 def test_space_joins_the_parts_of_a_long_answer(kv: Client) -> None:
-    names = [b"s/%04d/" % number for number in range(5 * SPACE_NAMES_MAX)]
+    names = [b"s/%04d/" % number for number in range(5 * MAX_SPACE_NAMES)]
     with kv.pipeline() as many:
         for name in names:
             many.put(name + b"k", "v")

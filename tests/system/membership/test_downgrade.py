@@ -15,7 +15,7 @@ import pytest
 from dkv.client import Client, Do, Invalid
 from dkv.errors import ExitCode
 from dkv.protocol.operations import arguments_of
-from dkv.release import THIRD_LEVEL, THIS
+from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3
 from tests.support.processes.attackers import wait_until
 from tests.support.processes.churn import Operator
 from tests.support.processes.cluster import Cluster
@@ -76,7 +76,9 @@ class Story:
         cluster.old = cluster.old | {name} if old else cluster.old - {name}
         cluster.start(name)
         cluster.wait_serving(name)
-        assert self.status(name)["consensus"]["version"] == ("0.4.0" if old else THIS.version)
+        assert self.status(name)["consensus"]["version"] == (
+            "0.4.0" if old else CURRENT_RELEASE.version
+        )
         self.work()
         self.compare_hashes()
 
@@ -154,7 +156,7 @@ def there_and_back(story: Story) -> None:
     operator.remove("n1")
     story.install("n3", old=False, killed=True)
     story.use_leases_and_locks("later")
-    assert kv.ask("member_list")["level"] == THIRD_LEVEL
+    assert kv.ask("member_list")["level"] == FEATURE_LEVEL_3
     wait_until(
         lambda: "holds the cluster at feature level 3" in cluster.lines("n4"), "it is logged"
     )
@@ -205,12 +207,14 @@ def test_a_cluster_goes_back_to_0_4_0_while_the_level_is_held(tmp_path: Path) ->
                 assert cluster.stop(name) == {name: 0}
                 cluster.start(name)
                 cluster.wait_serving(name)
-            wait_until(lambda: kv.ask("member_list")["level"] == THIS.level, "the level rises")
+            wait_until(
+                lambda: kv.ask("member_list")["level"] == CURRENT_RELEASE.level, "the level rises"
+            )
             story.compare_hashes()
 
 
 def test_status_names_a_hold_and_whether_it_came_too_late(single: Cluster) -> None:
-    single.start(feature_level_max=str(THIRD_LEVEL - 1))
+    single.start(feature_level_max=str(FEATURE_LEVEL_3 - 1))
     assert single.wait("n1") == ExitCode.MISCONFIGURED
     assert "--feature-level-max must be at least 3" in single.lines("n1")
     command = [

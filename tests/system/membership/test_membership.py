@@ -9,7 +9,7 @@ import pytest
 
 from dkv.client import RequestError
 from dkv.errors import Code, ExitCode
-from dkv.release import THIS
+from dkv.release import CURRENT_RELEASE
 from tests.support.processes.attackers import wait_until
 from tests.support.processes.churn import Operator
 from tests.support.processes.cluster import Cluster
@@ -142,7 +142,7 @@ def test_impossible_membership_requests_are_refused_with_their_code(node: Cluste
         garbage = b"no certificate"
         ask = {"name": "n1", "certificate": garbage}
         assert refused(lambda: kv.ask("member_update", **ask)) is Code.CERTIFICATE_REFUSED
-        joined = {"name": "n4", "disk": 5, "level": THIS.level}
+        joined = {"name": "n4", "disk": 5, "level": CURRENT_RELEASE.level}
         assert refused(lambda: kv.ask("join", **joined)) is Code.CANNOT_GROW
 
 

@@ -16,7 +16,7 @@ import pytest
 
 from dkv.client import Client
 from dkv.errors import ExitCode
-from dkv.release import THIS
+from dkv.release import CURRENT_RELEASE
 from dkv_actors.storage import former
 from dkv_actors.storage.log_db import SqliteLogStore
 from tests.support.processes.attackers import wait_until
@@ -205,7 +205,7 @@ def test_a_newcomer_whose_disk_was_removed_before_it_got_an_entry_joins_with_ano
     with Client(
         alike.endpoints(*INITIAL_MEMBERS), role="node", timeout=alike.wait_timeout_s, **files
     ) as kv:
-        kv.ask("join", name="4", disk=hard.disk, level=THIS.level)
+        kv.ask("join", name="4", disk=hard.disk, level=CURRENT_RELEASE.level)
     alike.change("member_remove", "4")
     alike.change("member_add", "4")
     alike.start("4")

@@ -16,9 +16,9 @@ import zmq
 from zmq.utils import z85
 
 from dkv.limits import (
+    MAX_OPERATIONS_PER_MESSAGE,
+    MAX_REQUESTS_IN_FLIGHT,
     MIB,
-    OPERATIONS_PER_MESSAGE_MAX,
-    REQUESTS_IN_FLIGHT_MAX,
     ClusterLimits,
     client_frame_bytes_max,
 )
@@ -300,7 +300,7 @@ def flood(site: Site, per_message: int) -> set[str]:
     Each put has an answer, or is counted as dropped because the connection is full.
     """
     node = site.cluster.leader()
-    messages = 5 * REQUESTS_IN_FLIGHT_MAX // 4 // per_message
+    messages = 5 * MAX_REQUESTS_IN_FLIGHT // 4 // per_message
     puts = [operation("put", key=b"flood", value=b"x")] * per_message
     unbounded = [(zmq.RCVHWM, 0), (zmq.SNDHWM, 0)]
     codes: list[str] = []
@@ -323,7 +323,7 @@ def flood(site: Site, per_message: int) -> set[str]:
     return set(codes)
 
 
-@pytest.mark.parametrize("per_message", [1, OPERATIONS_PER_MESSAGE_MAX])
+@pytest.mark.parametrize("per_message", [1, MAX_OPERATIONS_PER_MESSAGE])
 def test_row_25_a_flood_is_answered_or_refused_and_others_are_served(
     site: Site, per_message: int
 ) -> None:
@@ -334,7 +334,7 @@ def test_row_25_a_flood_is_answered_or_refused_and_others_are_served(
 
 
 @pytest.mark.long  # it takes both cores
-@pytest.mark.parametrize("per_message", [1, OPERATIONS_PER_MESSAGE_MAX])
+@pytest.mark.parametrize("per_message", [1, MAX_OPERATIONS_PER_MESSAGE])
 def test_row_25_a_flood_causes_no_election(site: Site, per_message: int) -> None:
     with site.unharmed():
         flood(site, per_message)

@@ -21,7 +21,7 @@ from dkv.counters import Counters
 from dkv.errors import DkvError
 from dkv.ids import Address
 from dkv.protocol.operations import TABLE, operation
-from dkv.release import THIS
+from dkv.release import CURRENT_RELEASE
 from dkv.security.certificate import Certificate
 from dkv.security.errors import CertificateError
 from dkv.security.identity import KIND
@@ -251,7 +251,10 @@ def test_a_node_certificate_only_allows_its_node_to_join(cluster: Cluster) -> No
         assert code_of(caller.ask("get", key=b"k")) == "denied"
         assert code_of(caller.ask("put", key=b"k", value=b"v")) == "denied"
         assert code_of(caller.ask("join", name="n3", disk=5)) == "denied"
-        assert code_of(caller.ask("join", name="n2", disk=5, level=THIS.level)) == "another_disk"
+        assert (
+            code_of(caller.ask("join", name="n2", disk=5, level=CURRENT_RELEASE.level))
+            == "another_disk"
+        )
 
 
 def test_a_certificate_is_remembered_only_for_its_key(cluster: Cluster) -> None:

@@ -3,7 +3,7 @@
 They are counted with marks: messages whose release ZeroMQ reports.
 """
 
-from dkv.limits import KIB, MIB, UNSENT_BYTES_MAX, UNSENT_BYTES_OF_A_CLIENT_MAX
+from dkv.limits import KIB, MAX_UNSENT_BYTES, MAX_UNSENT_BYTES_PER_CONNECTION, MIB
 from dkv_actors.unsent import MARK_BYTES, Unsent
 from tests.support.pipes import Mark, Pipe
 
@@ -37,7 +37,7 @@ def test_a_connection_is_full_until_it_has_taken_something() -> None:
         quick.post(100 * KIB)
         quick.take(1)
     assert not unsent.is_full(b"quick")
-    assert abs(slow.size - UNSENT_BYTES_OF_A_CLIENT_MAX) <= 2 * MARK_BYTES + 100 * KIB
+    assert abs(slow.size - MAX_UNSENT_BYTES_PER_CONNECTION) <= 2 * MARK_BYTES + 100 * KIB
     slow.take(2)
     assert not unsent.is_full(b"slow")
 
@@ -45,7 +45,7 @@ def test_a_connection_is_full_until_it_has_taken_something() -> None:
 def test_small_replies_fill_a_connection_too() -> None:
     unsent = Unsent()
     pipe = Pipe(unsent, b"c")
-    for _ in range(UNSENT_BYTES_OF_A_CLIENT_MAX // 256 + MARK_BYTES // 256):
+    for _ in range(MAX_UNSENT_BYTES_PER_CONNECTION // 256 + MARK_BYTES // 256):
         pipe.post(0)
     assert unsent.is_full(b"c")
 
@@ -64,7 +64,7 @@ def crowd(unsent: Unsent, name: str) -> list[Pipe]:
 
 def test_a_name_has_a_quarter_of_what_the_node_may_have_unsent() -> None:
     unsent = Unsent()
-    quarter = UNSENT_BYTES_MAX // 4 // MIB
+    quarter = MAX_UNSENT_BYTES // 4 // MIB
     assert [len(crowd(unsent, name)) for name in "abcde"] == [quarter] * 4 + [quarter // 16]
 
 
@@ -98,7 +98,7 @@ def test_many_connections_of_a_full_name_get_fewer_small_replies() -> None:
 
 def test_a_closed_connection_is_not_full() -> None:
     unsent = Unsent()
-    Pipe(unsent, b"c").post(UNSENT_BYTES_OF_A_CLIENT_MAX)
+    Pipe(unsent, b"c").post(MAX_UNSENT_BYTES_PER_CONNECTION)
     assert unsent.is_full(b"c")
     unsent.drop(b"c")
     assert not unsent.is_full(b"c")

@@ -9,7 +9,7 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from dkv.errors import Misconfigured
-from dkv.host.files import FileError, name_of, reading
+from dkv.host.files import FileError, input_name, open_input
 from dkv_cli.files import _give_name, is_output, writing
 
 
@@ -152,7 +152,7 @@ def test_an_open_file_is_written_at_its_current_position(tmp_path: Path) -> None
 def test_standard_streams_have_several_names() -> None:
     assert all(map(is_output, map(Path, ("-", "/dev/stdout", "/dev/fd/1", "/proc/self/fd/1"))))
     assert not any(map(is_output, map(Path, ("/tmp/-", "/dev/stderr", "/dev/fd/x"))))
-    assert name_of(Path("-")) == name_of(Path("/dev/stdin")) == "standard input"
+    assert input_name(Path("-")) == input_name(Path("/dev/stdin")) == "standard input"
 
 
 # -- messages --------------------------------------------------------------------------------------
@@ -161,7 +161,7 @@ def test_a_file_that_cannot_be_read_or_written_is_reported_in_a_sentence(tmp_pat
         (tmp_path / "none", "none does not exist"),
         (tmp_path, "cannot be read: Is a directory"),
     ):
-        with pytest.raises(Misconfigured, match=words), reading(path):
+        with pytest.raises(Misconfigured, match=words), open_input(path):
             pytest.fail("there is nothing to read")
     for path in (tmp_path, tmp_path / "none" / "a"):
         with pytest.raises(Misconfigured, match="cannot be written"), writing(path, replace=True):
@@ -170,7 +170,7 @@ def test_a_file_that_cannot_be_read_or_written_is_reported_in_a_sentence(tmp_pat
 
 def test_an_error_of_another_file_is_not_attributed_to_this_one(tmp_path: Path) -> None:
     (tmp_path / "a").write_bytes(b"")
-    with pytest.raises(FileNotFoundError), reading(tmp_path / "a"):
+    with pytest.raises(FileNotFoundError), open_input(tmp_path / "a"):
         (tmp_path / "other").read_bytes()
 
 

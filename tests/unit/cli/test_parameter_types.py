@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dkv.errors import Misconfigured
-from dkv.host.text import control_in, printable
-from dkv.host.variables import variable
+from dkv.host.text import describe_control_character, printable
+from dkv.host.variables import read_variable
 from dkv_cli.exclusive_options import settle
 from dkv_cli.parameter_types import DIRECTORY, DURATION, FILE, SIZE, WORD, Duration, Size
 
@@ -57,7 +57,7 @@ def test_other_paths_are_taken_unchanged(text: str) -> None:
 @given(st.text())
 def test_printed_text_has_one_line_and_no_terminal_controls(text: str) -> None:
     assert printable(text).isprintable()
-    assert control_in(text).isprintable()
+    assert describe_control_character(text).isprintable()
 
 
 # -- numbers with units --------------------------------------------------------------------------
@@ -129,8 +129,8 @@ def test_a_malformed_secret_in_a_variable_is_refused_and_not_printed(
 ) -> None:
     """A blank at its end is allowed, because it may be part of the secret."""
     monkeypatch.setenv("DKVCTL_PASSPHRASE", "sesame ")
-    assert variable("DKVCTL_PASSPHRASE") == "sesame "
+    assert read_variable("DKVCTL_PASSPHRASE") == "sesame "
     monkeypatch.setenv("DKVCTL_PASSPHRASE", "sesame\r")
     with pytest.raises(Misconfigured, match="character 7 is a carriage return") as caught:
-        variable("DKVCTL_PASSPHRASE")
+        read_variable("DKVCTL_PASSPHRASE")
     assert "sesame" not in str(caught.value)

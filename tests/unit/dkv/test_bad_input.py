@@ -144,7 +144,7 @@ class Peering:
     def only_counted(self, out: list[tuple[Any, Any]], counter: str) -> None:
         assert out == []
         assert self.facts() == self.before
-        assert self.counters.facts() == {counter: 1}
+        assert self.counters.as_dict() == {counter: 1}
 
 
 def answers(out: list[tuple[Any, Any]]) -> list[Any]:
@@ -158,7 +158,7 @@ HUGE = RequestVote(1_000_000, 9_999, 999_999)
 def test_a_correct_letter_is_accepted() -> None:
     peering = Peering()
     assert peering.take(LEADER, Heartbeat(3, 1, 1, 0, 0)) != []
-    assert peering.counters.facts() == {}
+    assert peering.counters.as_dict() == {}
 
 
 def test_more_answers_than_a_frame_may_hold_are_sent_in_several() -> None:
@@ -173,7 +173,7 @@ def test_row_16_another_cluster_is_told_the_difference_once_per_second() -> None
     assert [type(x) for x in answers(peering.take(stranger, HUGE))] == [ClusterMismatched]
     assert answers(peering.take(stranger, HUGE)) == []
     assert peering.facts() == peering.before
-    assert peering.counters.facts() == {"peer_of_another_cluster": 2}
+    assert peering.counters.as_dict() == {"peer_of_another_cluster": 2}
 
 
 @pytest.mark.parametrize(
@@ -185,7 +185,7 @@ def test_row_16_another_genesis_or_formation_changes_no_term(field: str, counter
     changed: dict[str, Any] = {field: b"\1" * 8}
     peering.take(LEADER._replace(**changed), HUGE)
     assert peering.facts() == peering.before
-    assert peering.counters.facts() == {counter: 1}
+    assert peering.counters.as_dict() == {counter: 1}
 
 
 @pytest.mark.parametrize(
@@ -198,7 +198,7 @@ def test_row_16_a_letter_for_another_disk_or_boot_is_dropped(field: str, counter
     out = peering.take(LEADER._replace(**changed), HUGE)
     assert [type(msg) for msg in answers(out)] == [Hello]
     assert peering.facts() == peering.before
-    assert peering.counters.facts() == {counter: 1}
+    assert peering.counters.as_dict() == {counter: 1}
 
 
 def test_row_17_a_sender_name_that_the_key_does_not_prove_is_dropped() -> None:
@@ -224,7 +224,7 @@ def test_row_17_a_foreign_disk_changes_no_term(formed: bytes, counter: str) -> N
     peering = Peering()
     peering.take(LEADER._replace(disk=99, formed=formed), HUGE)
     assert peering.facts() == peering.before
-    assert peering.counters.facts() == {counter: 1}
+    assert peering.counters.as_dict() == {counter: 1}
 
 
 @pytest.mark.parametrize("term", [2**41, 2**62, INT_MAX])

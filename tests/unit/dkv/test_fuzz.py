@@ -21,13 +21,13 @@ from dkv.protocol.checking import Checker
 from dkv.protocol.frames import PROTOCOL, Op
 from dkv.protocol.operations import TABLE, InvalidRequestError, arguments_of
 from dkv.protocol.txn import RELATIONS, TARGETS
-from dkv.release import THIS
+from dkv.release import CURRENT_RELEASE
 from tests.support.gateway_harness import GatewayHarness
 from tests.support.replica import answers_of
 from tests.unit.dkv.test_fuzz_state import opened, read
 
 LIMITS = ClusterLimits(key_bytes_max=8, value_bytes_max=16, request_bytes_max=2_000)
-CHECKER = Checker(LIMITS, THIS.level)
+CHECKER = Checker(LIMITS, CURRENT_RELEASE.level)
 
 NUMBERS = st.sampled_from((-(2**63), -1, 0, 1, 2, 255, 1_024, INT_MAX, 2**63, 2**64 - 1))
 WORDS = st.sampled_from((*TABLE, "key", "value", "", "\0"))
@@ -110,13 +110,13 @@ def damaged(draw: st.DrawFn, sound: st.SearchStrategy[bytes]) -> bytes:
 
 def enter(front: GatewayHarness, frame: bytes, user: str) -> None:
     """Give the gateway this frame. It is dropped and counted, refused with a code, or accepted."""
-    counted = sum(front.counters.facts().values())
+    counted = sum(front.counters.as_dict().values())
     front.frame(frame, user)
     front.wait(1)
     for told in front.told:
         assert told.outcome.code == "ok" or told.outcome.code in CODE_BY_NAME
         assert told.outcome.ok or told.outcome.applied == "no"
-    dropped = sum(front.counters.facts().values()) > counted
+    dropped = sum(front.counters.as_dict().values()) > counted
     assert dropped or front.told or front.inside
 
 

@@ -12,14 +12,14 @@ import pytest
 from dkv.errors import Code
 from dkv.kv.answer import read_answer
 from dkv.kv.reads.txn import FILL
-from dkv.limits import INT_MAX, SEQUENCE_WINDOW, TXN_LIST_MAX, ClusterLimits
+from dkv.limits import INT_MAX, MAX_TXN_LIST_LENGTH, SEQUENCE_WINDOW, ClusterLimits
 from dkv.messages.codec import peer_frame_bytes_max
 from dkv.messages.entries import Caller, Kind, digest_of, pack_batch, pack_opened, pack_request
 from dkv.messages.messages import CHUNK_BYTES, AwaitChanges
 from dkv.packing import pack
 from dkv.protocol.frames import Op
 from dkv.protocol.operations import InvalidRequestError, arguments_of, operation
-from dkv.release import THIS
+from dkv.release import CURRENT_RELEASE
 from dkv_actors.state_machine.runner import Runner
 from dkv_actors.state_machine.watches import Watches
 from tests.support.random_operations import WRITES, RandomOperations
@@ -34,7 +34,7 @@ TOKEN_PLACES = {"list": 2, "watch": 1, "history": 1, "leases": 1}  # in the resu
 
 def opened(limits: ClusterLimits | None = None) -> Replica:
     replica = Replica(limits)
-    replica.enter(Kind.OPENED, pack_opened(THIS.level))
+    replica.enter(Kind.OPENED, pack_opened(CURRENT_RELEASE.level))
     return replica
 
 
@@ -154,8 +154,8 @@ def test_the_largest_session_fits_into_a_chunk_of_a_snapshot() -> None:
     replica = opened()
     number = replica.session()
     adds = [("add", b"%d" % n, INT_MAX) for n in range(255)]
-    inner = pack(((), adds[:TXN_LIST_MAX], ()))
-    answer = write(replica, ("txn", pack(((), [*adds[TXN_LIST_MAX:], ("txn", inner)], ()))))
+    inner = pack(((), adds[:MAX_TXN_LIST_LENGTH], ()))
+    answer = write(replica, ("txn", pack(((), [*adds[MAX_TXN_LIST_LENGTH:], ("txn", inner)], ()))))
     assert not read_answer(answer).errors
     session = replica.state.sessions.use(number, "anna", 0)
     assert not isinstance(session, Code)

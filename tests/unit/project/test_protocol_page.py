@@ -70,17 +70,17 @@ def test_each_limit_has_its_real_value() -> None:
 
 def test_the_limits_of_transactions_leases_and_watches_have_their_real_values() -> None:
     phrases = (
-        f"beyond {fixed.TXN_LIST_MAX} compares",
-        f"{fixed.TXN_PARTS_MAX} of each with nested ones, {fixed.TXN_DEPTH_MAX} levels",
-        f"{fixed.SUB_MAX:,} changes (a moved key is two), {fixed.TXN_KEYS_MAX:,} existing keys",
-        f"in ms, which is at least {fixed.LEASE_TTL_MS_MIN:,}",
-        f"{fixed.LEASES_MAX:,} leases, each with up to {fixed.LEASE_KEYS_MAX:,} keys",
-        f"{fixed.WATCHES_MAX:,} per node, {fixed.WATCHES_OF_A_NAME_MAX:,} per certificate name",
-        f"{fixed.WATCHES_OF_A_CLIENT_MAX:,} per connection",
-        f"{fixed.WATCHED_PREFIX_LENGTHS_MAX} different lengths",
-        f"{fixed.WATCHED_RANGES_MAX} other ranges",
-        f"{fixed.GRANT_BYTES_MAX // MIB} MiB of grants, {fixed.REVOCATIONS_MAX:,} revocations",
-        f"or {fixed.USERS_MAX:,} users",
+        f"beyond {fixed.MAX_TXN_LIST_LENGTH} compares",
+        f"{fixed.MAX_TXN_PARTS} of each with nested ones, {fixed.MAX_TXN_DEPTH} levels",
+        f"{fixed.MAX_SUB_REVISIONS:,} changes (a moved key is two), {fixed.MAX_TXN_KEYS:,} existing keys",
+        f"in ms, which is at least {fixed.MIN_LEASE_TTL_MS:,}",
+        f"{fixed.MAX_LEASES:,} leases, each with up to {fixed.MAX_KEYS_PER_LEASE:,} keys",
+        f"{fixed.MAX_WATCHES:,} per node, {fixed.MAX_WATCHES_PER_PRINCIPAL:,} per certificate name",
+        f"{fixed.MAX_WATCHES_PER_CONNECTION:,} per connection",
+        f"{fixed.MAX_WATCHED_PREFIX_LENGTHS} different lengths",
+        f"{fixed.MAX_WATCHED_RANGES} other ranges",
+        f"{fixed.MAX_GRANT_BYTES // MIB} MiB of grants, {fixed.MAX_REVOCATIONS:,} revocations",
+        f"or {fixed.MAX_USERS:,} users",
     )
     assert [phrase for phrase in phrases if phrase not in " ".join(PAGE.split())] == []
 

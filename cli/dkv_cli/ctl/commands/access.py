@@ -11,7 +11,7 @@ from dkv.client import AccessList, Client, Grant, User
 from dkv.client.lock_contenders import key_of
 from dkv.ids import check_name
 from dkv.kv.access import access_of
-from dkv.limits import INT_MAX, PASSWORD_BYTES_MAX
+from dkv.limits import INT_MAX, MAX_PASSWORD_BYTES
 from dkv.messages.entries import Caller
 from dkv.protocol.frames import Op
 from dkv.protocol.operations import TABLE, Role, end_of_prefix
@@ -199,11 +199,11 @@ def _ask_password() -> str:
         typed = click.prompt("New password", hide_input=True, confirmation_prompt=True, err=True)
         password = typed.encode(errors="surrogateescape")
     else:
-        password = sys.stdin.buffer.readline(PASSWORD_BYTES_MAX + 2).rstrip(b"\r\n")
+        password = sys.stdin.buffer.readline(MAX_PASSWORD_BYTES + 2).rstrip(b"\r\n")
     text = password.decode(errors="ignore")
-    if not 0 < len(password) <= PASSWORD_BYTES_MAX or text.encode() != password:
+    if not 0 < len(password) <= MAX_PASSWORD_BYTES or text.encode() != password:
         raise click.UsageError(
-            f"a password is one line of UTF-8, of 1 to {PASSWORD_BYTES_MAX} bytes"
+            f"a password is one line of UTF-8, of 1 to {MAX_PASSWORD_BYTES} bytes"
         )
     return hash_password(text)
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import click
 
-from dkv.host.variables import utf8_variable
+from dkv.host.variables import read_utf8_variable
 from dkv.ids import parse_address
 from dkv_cli.ctl.options import Choices, SharedOptions
 from dkv_cli.exit_codes import CommandError, Exit
@@ -55,7 +55,7 @@ def dashboard(
     DKVCTL_DASHBOARD_SECRET has one. The log needs a certificate with the role admin.
     """
     address = parse_address(listen, "--listen", needs_host=False)
-    secret = utf8_variable("DKVCTL_DASHBOARD_SECRET") or ""
+    secret = read_utf8_variable("DKVCTL_DASHBOARD_SECRET") or ""
     if secret and len(secret) < _SECRET_LETTERS_MIN:
         message = f"DKVCTL_DASHBOARD_SECRET must have at least {_SECRET_LETTERS_MIN} characters"
         raise click.UsageError(message)

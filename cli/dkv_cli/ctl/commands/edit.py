@@ -20,7 +20,7 @@ import click
 
 from dkv.client import Client, ConditionFailed, Item
 from dkv.errors import DkvError
-from dkv.host.variables import variable
+from dkv.host.variables import read_variable
 from dkv_cli.ctl.argument_parsing import check_program, not_started
 from dkv_cli.ctl.commands.keys import check_size
 from dkv_cli.ctl.options import Choices, SharedOptions
@@ -156,7 +156,7 @@ def _ending(error: BaseException) -> click.ClickException | None:
 # -- the editor ----------------------------------------------------------------------------------
 def _editor() -> list[str]:
     """The editor's program and its options."""
-    line = variable("VISUAL") or variable("EDITOR")
+    line = read_variable("VISUAL") or read_variable("EDITOR")
     if not line and not os.isatty(0):
         raise click.UsageError("there is no terminal for vi: set EDITOR, or use `dkvctl put`")
     try:

@@ -20,8 +20,8 @@ import click
 
 from dkv.client import AsyncClient, ConditionFailed, Do, If, Invalid, Uncertain
 from dkv.errors import RequestError
-from dkv.host.files import name_of, reading
-from dkv.host.variables import utf8_variable
+from dkv.host.files import input_name, open_input
+from dkv.host.variables import read_utf8_variable
 from dkv_cli.ctl.export_format import (
     Flaw,
     JsonLinesWriter,
@@ -213,7 +213,7 @@ def _etcd_password(user: str) -> str:
     if ":" in user:
         message = "--etcd-user takes only the name: put the password into DKVCTL_ETCD_PASSWORD"
         raise click.UsageError(message)
-    if (given := utf8_variable("DKVCTL_ETCD_PASSWORD")) is not None:
+    if (given := read_utf8_variable("DKVCTL_ETCD_PASSWORD")) is not None:
         return given
     if not sys.stdin.isatty():
         raise click.UsageError("--etcd-user needs a password: set DKVCTL_ETCD_PASSWORD")
@@ -313,7 +313,7 @@ def import_keys(
         raise click.UsageError("the options --etcd-... need --from-etcd URL")
     else:
         source = path
-        name = name_of(path)
+        name = input_name(path)
     with Bar() as bar:
         tally = ImportCounts(bar, dry_run, if_absent)
         try:
@@ -346,7 +346,7 @@ async def _import(
             tally.flaw = "" if tally.total else "there is no file in it"
             await put_all(kv, walk(source, prefix, limits), tally)
         else:
-            with reading(source) as file:
+            with open_input(source) as file:
                 if file.seekable():
                     tally.total, tally.flaw = _check_file(file, limits)
                 if not tally.flaw:

@@ -10,7 +10,7 @@ import click
 from dkv.client import Client, Uncertain
 from dkv.client.lock_contenders import lock_of
 from dkv.errors import RequestError
-from dkv.host.files import name_of, reading
+from dkv.host.files import input_name, open_input
 from dkv.limits import MIB
 from dkv.protocol.operations import end_of_prefix
 from dkv_cli.ctl.argument_parsing import TakesNumbers
@@ -98,10 +98,12 @@ def _value(value: bytes | None, path: Path | None) -> bytes:
     if value not in (None, b"-"):
         return value
     path = path or Path("-")
-    with reading(path) as file:
+    with open_input(path) as file:
         whole = file.read(_VALUE_BYTES_MAX + 1)
     if len(whole) > _VALUE_BYTES_MAX:
-        message = f"{name_of(path)} has more than {_VALUE_BYTES_MAX} bytes, which no cluster allows"
+        message = (
+            f"{input_name(path)} has more than {_VALUE_BYTES_MAX} bytes, which no cluster allows"
+        )
         raise CommandError(f"{message}: split the value", Exit.USAGE)
     return whole
 

@@ -11,7 +11,7 @@ from typing import Any
 import click
 
 from dkv.client import Client, Page
-from dkv.limits import LIST_LIMIT_DEFAULT
+from dkv.limits import DEFAULT_LIST_LIMIT
 from dkv_cli.ctl.item_output import record_of
 from dkv_cli.ctl.options import Choices, SharedOptions
 from dkv_cli.output import Record, Table, emit, json_text, note, write_raw
@@ -68,7 +68,7 @@ def _pages(kv: Client, ask: dict[str, Any], options: dict[str, Any]) -> Iterator
     left = options["limit"]
     token = _read_token(options["token"])
     while True:
-        limit = LIST_LIMIT_DEFAULT if left is None else min(left, LIST_LIMIT_DEFAULT)
+        limit = DEFAULT_LIST_LIMIT if left is None else min(left, DEFAULT_LIST_LIMIT)
         page = kv.page(**ask, limit=limit, token=token)
         if ask["revision"] not in (None, page.revision):
             message = f"--token continues a list of revision {page.revision}"

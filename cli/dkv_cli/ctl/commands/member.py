@@ -15,7 +15,7 @@ import click
 from dkv.client import Client, RequestError
 from dkv.errors import Code
 from dkv.ids import check_name, parse_address
-from dkv.limits import MEMBERS_MAX
+from dkv.limits import MAX_MEMBERS
 from dkv.security.files import read_file
 from dkv_cli.ctl import member_preview
 from dkv_cli.ctl.commands.keys import confirm
@@ -310,8 +310,8 @@ def set_members(
     If the command is interrupted, type it again to continue.
     """
     wanted = {check_name(name) for name in names}
-    if len(wanted) > MEMBERS_MAX:
-        raise click.UsageError(f"a cluster has at most {MEMBERS_MAX} members: give fewer names")
+    if len(wanted) > MAX_MEMBERS:
+        raise click.UsageError(f"a cluster has at most {MAX_MEMBERS} members: give fewer names")
     with run.client() as kv:
         exercise_disks(kv, run.client_options())
         setter = MemberSetter(kv.ask, wanted, timeout_s, waits=not no_wait, say=note)

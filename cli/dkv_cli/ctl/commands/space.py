@@ -6,7 +6,7 @@ import click
 from rich.filesize import decimal
 
 from dkv.kv.revision_gaps import gaps_from_pairs
-from dkv.limits import INT_MAX, SPACE_DEPTH_MAX
+from dkv.limits import INT_MAX, MAX_SPACE_DEPTH
 from dkv_cli.ctl.options import Choices, SharedOptions
 from dkv_cli.output import Record, emit, emit_rows, note
 from dkv_cli.parameter_types import BYTES
@@ -66,7 +66,7 @@ def _words(plan: Record) -> str:
 @click.argument("prefix", type=BYTES, default=b"")
 @click.option(
     "--depth",
-    type=click.IntRange(0, SPACE_DEPTH_MAX),
+    type=click.IntRange(0, MAX_SPACE_DEPTH),
     default=1,
     show_default=True,
     help="How many levels of the names (a/b/) to list separately.",

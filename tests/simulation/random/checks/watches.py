@@ -7,7 +7,7 @@ from typing import Any
 from dkv.client import Event
 from dkv.client.watch import RESET_CURSOR
 from dkv.errors import Compacted, RequestError
-from dkv.limits import SUB_MAX
+from dkv.limits import MAX_SUB_REVISIONS
 from dkv.protocol.cursor import read_cursor
 from dkv.protocol.operations import arguments_of
 from tests.simulation.random.checks.transactions import Asked
@@ -19,8 +19,8 @@ def changes_after(
     model: ModelStore, fields: dict[str, Any], after: int
 ) -> Iterator[tuple[int, Item, Item | None]]:
     """Yield row, version and previous version of what a watch with these arguments wants."""
-    for revision in range(after // SUB_MAX, model.revision + 1):
-        for row, item in enumerate(model.changes[revision], revision * SUB_MAX):
+    for revision in range(after // MAX_SUB_REVISIONS, model.revision + 1):
+        for row, item in enumerate(model.changes[revision], revision * MAX_SUB_REVISIONS):
             is_wanted = fields["only"] != ("puts" if item.value is None else "deletes")
             if row > after and is_wanted and is_within(item.key, fields["start"], fields["end"]):
                 previous = model.past[revision - 1].get(item.key)
@@ -28,7 +28,7 @@ def changes_after(
 
 
 def row_before(revision: int) -> int:
-    return revision * SUB_MAX - 1
+    return revision * MAX_SUB_REVISIONS - 1
 
 
 def check_poll(model: ModelStore, asked: Asked, told: Any, counts: Counter[str]) -> None:
@@ -38,16 +38,25 @@ def check_poll(model: ModelStore, asked: Asked, told: Any, counts: Counter[str])
     after = read_cursor(cursor).version_id if cursor else row_before(revision or asked.revision + 1)
     if isinstance(told, Compacted) and cursor != RESET_CURSOR:
         first = model.compacted + fields["previous"]
-        assert (after + 1) // SUB_MAX < told.first <= first, f"compacted without need: {fields}"
+        assert (after + 1) // MAX_SUB_REVISIONS < told.first <= first, (
+            f"compacted without need: {fields}"
+        )
         counts["watches_compacted"] += 1
     if isinstance(told, RequestError):
         return
     events, reached, through, whole = told[0], read_cursor(told[1]).version_id, *told[2:]
     newest = max(after, row_before(model.revision + 1))
     assert after <= reached <= newest, f"a cursor at {reached} is not within {after} to {newest}"
-    assert (through + 1, whole) == ((reached + 1) // SUB_MAX, (reached + 1) % SUB_MAX == 0), told
+    assert (through + 1, whole) == (
+        (reached + 1) // MAX_SUB_REVISIONS,
+        (reached + 1) % MAX_SUB_REVISIONS == 0,
+    ), told
     found = changes_after(model, fields, after) if cursor or revision else ()
-    wanted = [(*item, row % SUB_MAX, previous) for row, item, previous in found if row <= reached]
+    wanted = [
+        (*item, row % MAX_SUB_REVISIONS, previous)
+        for row, item, previous in found
+        if row <= reached
+    ]
     assert [*events] == wanted, f"a poll is told {events}, but there was {wanted}"
     counts["revisions_split"] += not whole
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dkv.limits import ADMIN_LINES_PER_S_MAX, DENIED_LINES_PER_S_MAX, SECOND
+from dkv.limits import MAX_ADMIN_LINES_PER_S, MAX_DENIED_LINES_PER_S, SECOND
 from dkv.protocol.operations import operation
 from dkv_actors.process.logger import Logger
 from tests.support.gateway_harness import GatewayHarness
@@ -23,7 +23,7 @@ def test_a_flood_of_refusals_is_counted_and_hides_no_action(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     made = front()
-    for _ in range(DENIED_LINES_PER_S_MAX + 5):
+    for _ in range(MAX_DENIED_LINES_PER_S + 5):
         made.send(PUT, user="w")
     made.send(("put", b"k", b"v"), COMPACT, COMPACT, user="r", session=1, first=1, lowest=1)
     made.wait(SECOND)
@@ -33,19 +33,19 @@ def test_a_flood_of_refusals_is_counted_and_hides_no_action(
         logger.say(*line)
     lines = capsys.readouterr().err.splitlines()
     reasons = [line.split()[3] for line in lines]
-    assert reasons == ["denied:"] * DENIED_LINES_PER_S_MAX + ["admin:", "admin:", "denied:"]
+    assert reasons == ["denied:"] * MAX_DENIED_LINES_PER_S + ["admin:", "admin:", "denied:"]
     assert lines[-1].endswith("put needs writer (and 5 more like this)")
     assert max(map(len, lines)) < 400
-    counts = made.counters.facts()
-    assert (counts["denied"], counts["admin_actions"]) == (DENIED_LINES_PER_S_MAX + 6, 2)
+    counts = made.counters.as_dict()
+    assert (counts["denied"], counts["admin_actions"]) == (MAX_DENIED_LINES_PER_S + 6, 2)
 
 
 def test_the_lines_of_actions_have_a_limit_too() -> None:
     made = front()
     for client in (b"c1", b"c2"):
-        made.send(*[COMPACT] * (ADMIN_LINES_PER_S_MAX // 2 + 1), user="r", client=client)
-    assert len(made.said) == ADMIN_LINES_PER_S_MAX
-    assert made.counters.facts()["admin_actions"] == ADMIN_LINES_PER_S_MAX + 2
+        made.send(*[COMPACT] * (MAX_ADMIN_LINES_PER_S // 2 + 1), user="r", client=client)
+    assert len(made.said) == MAX_ADMIN_LINES_PER_S
+    assert made.counters.as_dict()["admin_actions"] == MAX_ADMIN_LINES_PER_S + 2
 
 
 def test_a_snapshot_has_one_line_even_if_its_first_part_is_left_out() -> None:
@@ -62,8 +62,8 @@ def test_a_flood_of_refusals_hides_no_other_name() -> None:
     made.present("thief", "reader", "t")
     for _ in range(2):
         made.said.clear()
-        for user in "w" * DENIED_LINES_PER_S_MAX + "wttw":
+        for user in "w" * MAX_DENIED_LINES_PER_S + "wttw":
             made.send(PUT, user=user)
         names = [line.message.split()[0] for line in made.said]
-        assert names == ["web"] * DENIED_LINES_PER_S_MAX + ["thief"]
+        assert names == ["web"] * MAX_DENIED_LINES_PER_S + ["thief"]
         made.wait(SECOND)

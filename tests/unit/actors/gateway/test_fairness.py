@@ -6,13 +6,13 @@ from dkv.errors import Code
 from dkv.limits import (
     CLIENT_WINDOW_BYTES,
     KIB,
+    MAX_OPERATIONS_PER_MESSAGE,
+    MAX_REQUESTS_PER_CONNECTION,
+    MAX_UNSENT_BYTES_PER_CONNECTION,
+    MAX_WAITING_BYTES,
     MIB,
     MS,
-    OPERATIONS_PER_MESSAGE_MAX,
-    REQUESTS_OF_A_CLIENT_MAX,
     SECOND,
-    UNSENT_BYTES_OF_A_CLIENT_MAX,
-    WAITING_BYTES_MAX,
 )
 from dkv.messages.messages import Applied, FromClient, Propose, Refused
 from dkv.protocol.frames import Op, pack_message
@@ -70,7 +70,7 @@ def test_a_turn_reads_messages_within_its_budget_and_the_next_one_follows_at_onc
 @pytest.mark.parametrize("user", ["a", "guest"])
 @pytest.mark.parametrize(
     "ops",
-    [[()] * OPERATIONS_PER_MESSAGE_MAX, [("present", b"anna:reader:other")], [MEMBERS]],
+    [[()] * MAX_OPERATIONS_PER_MESSAGE, [("present", b"anna:reader:other")], [MEMBERS]],
     ids=["empty", "present", "cheap"],
 )
 def test_many_connections_of_others_delay_a_put_by_a_turn(user: str, ops: list[Op]) -> None:
@@ -122,7 +122,7 @@ def test_without_security_many_renewals_wait_for_no_round_of_all_connections() -
 def test_what_begins_like_a_renewal_gets_no_second_share_of_the_room_to_wait(user: str) -> None:
     front = secured()
     frames = [pack_message(1, [first, LARGE]) for first in (PUT, ("renew", 7))]
-    clients = [b"%d" % number for number in range(WAITING_BYTES_MAX // MIB)]
+    clients = [b"%d" % number for number in range(MAX_WAITING_BYTES // MIB)]
     flood = [FromClient(each, user, frame) for each in clients for frame in frames]
     front.handle(*flood, *messages(LARGE, client=GENTLE, user="b"))
     assert GENTLE not in [told.client for told in front.told]
@@ -138,11 +138,11 @@ def test_a_connection_may_have_its_window_waiting_and_not_much_more() -> None:
 
 def test_a_name_has_half_of_the_room_to_wait_and_a_small_message_needs_none() -> None:
     front = secured()
-    clients = [b"%d" % number for number in range(WAITING_BYTES_MAX // MIB)]
+    clients = [b"%d" % number for number in range(MAX_WAITING_BYTES // MIB)]
     flood = [messages(LARGE, client=each, user="b")[0] for each in clients]
     front.handle(*flood, *messages(LARGE, user="a"), *messages(PUT, client=GENTLE, user="b"))
     refused = [told.client for told in front.told if told.outcome.code == "busy"]
-    assert len(refused) == WAITING_BYTES_MAX // MIB // 2 - 1
+    assert len(refused) == MAX_WAITING_BYTES // MIB // 2 - 1
     assert {FLOOD, GENTLE}.isdisjoint(refused)
 
 
@@ -158,7 +158,7 @@ def test_the_waiting_messages_of_an_ended_connection_are_dropped() -> None:
 def test_a_connection_that_reads_no_replies_is_refused_unread() -> None:
     front = GatewayHarness()
     pipe = Pipe(front.gateway.unsent, b"c1")
-    pipe.post(2 * UNSENT_BYTES_OF_A_CLIENT_MAX)
+    pipe.post(2 * MAX_UNSENT_BYTES_PER_CONNECTION)
     front.send(MEMBERS, MEMBERS)
     assert front.error() == ("busy", "no")
     pipe.take_all()
@@ -280,7 +280,7 @@ def test_a_write_that_expires_while_it_gathers_is_told_why(op: Op, leader: str, 
 
 def test_one_connection_cannot_take_all_the_room() -> None:
     front = GatewayHarness()
-    front.handle(*messages(PUT, count=REQUESTS_OF_A_CLIENT_MAX + 1))
+    front.handle(*messages(PUT, count=MAX_REQUESTS_PER_CONNECTION + 1))
     front.wait(MS)
     (told,) = front.told
     assert (told.client, told.outcome.code, told.outcome.applied) == (FLOOD, "busy", "no")

@@ -6,7 +6,7 @@ import pytest
 
 from dkv.errors import Code
 from dkv.kv.answer import pack_answer
-from dkv.limits import MS, REQUESTS_IN_FLIGHT_MAX
+from dkv.limits import MAX_REQUESTS_IN_FLIGHT, MS
 from dkv.messages.entries import NO_CERTIFICATE, Request
 from dkv.messages.messages import (
     Applied,
@@ -213,7 +213,7 @@ def test_one_silent_proposal_makes_a_later_refusal_unknown() -> None:
 
 def test_a_full_gateway_refuses_definitely_and_has_room_again_after_answers() -> None:
     front = GatewayHarness()
-    for number in range(REQUESTS_IN_FLIGHT_MAX):
+    for number in range(MAX_REQUESTS_IN_FLIGHT):
         front.send(OLD_GET, client=b"%d" % (number // 1_024))
     assert front.told == []
     lookups = [x.batch for x in front.inside]

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from dkv.kv.access import OPEN
-from dkv.limits import KIB, MIB, MS, UNSENT_BYTES_MAX, WAITING_BYTES_MAX
+from dkv.limits import KIB, MAX_UNSENT_BYTES, MAX_WAITING_BYTES, MIB, MS
 from dkv.messages.messages import AccessChanged, FromClient
 from dkv.packing import pack
 from dkv.protocol.frames import PROTOCOL, Op
@@ -72,7 +72,7 @@ def test_two_users_that_fill_the_node_do_not_lock_out_a_third(front: GatewayHarn
 
 def test_small_messages_on_many_connections_take_bounded_memory(front: GatewayHarness) -> None:
     (message,) = messages(("put", b"k", bytes(19 * KIB)), user="anna")
-    count = WAITING_BYTES_MAX // len(message.frame)
+    count = MAX_WAITING_BYTES // len(message.frame)
     front.handle(*[message._replace(client=b"%d" % number) for number in range(count)])
     assert front.codes().count("busy") > count // 5
 
@@ -86,7 +86,7 @@ def test_an_unauthenticated_request_is_rejected_before_it_is_decoded(front: Gate
 
 def test_users_of_the_etcd_port_wait_in_separate_shares(front: GatewayHarness) -> None:
     message = through_port("anna", b"", LARGE)
-    many = [message._replace(client=b"%d" % number) for number in range(WAITING_BYTES_MAX // MIB)]
+    many = [message._replace(client=b"%d" % number) for number in range(MAX_WAITING_BYTES // MIB)]
     front.handle(*many, through_port("bert", GENTLE, LARGE))
     assert GENTLE not in [told.client for told in front.told]
     assert "busy" in front.codes()
@@ -94,7 +94,7 @@ def test_users_of_the_etcd_port_wait_in_separate_shares(front: GatewayHarness) -
 
 def test_users_of_the_etcd_port_pay_for_their_own_unsent_responses(front: GatewayHarness) -> None:
     front.handle(through_port("anna", b"slow", PUT), through_port("bert", GENTLE, PUT))
-    Pipe(front.gateway.unsent, b"slow").post(UNSENT_BYTES_MAX // 4)
+    Pipe(front.gateway.unsent, b"slow").post(MAX_UNSENT_BYTES // 4)
     assert not front.gateway.unsent.is_full(GENTLE)
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from dkv.errors import Code
 from dkv.kv.answer import OperationError
-from dkv.limits import CONNECTIONS_MAX, GUEST_BYTES_MAX, SECOND
+from dkv.limits import MAX_CONNECTIONS, MAX_UNAUTHENTICATED_MESSAGE_BYTES, SECOND
 from dkv.messages.messages import Applied, Stop, Stopped
 from dkv.packing import pack
 from dkv.protocol.frames import read_replies
@@ -30,14 +30,14 @@ def test_only_the_first_errors_of_a_message_are_explained() -> None:
 
 def test_a_large_message_of_a_guest_is_not_read() -> None:
     front = GatewayHarness(secure=True)
-    front.send(("present", b"anna:writer:" + b"k" * GUEST_BYTES_MAX), user="key")
+    front.send(("present", b"anna:writer:" + b"k" * MAX_UNAUTHENTICATED_MESSAGE_BYTES), user="key")
     assert front.error() == ("certificate_needed", "no")
 
 
 @pytest.mark.slow
 def test_the_key_that_was_silent_longest_must_show_its_certificate_again() -> None:
     front = GatewayHarness(secure=True)
-    for number in range(CONNECTIONS_MAX + 1):
+    for number in range(MAX_CONNECTIONS + 1):
         front.present("anna", "writer", f"key{number}")
     assert front.admission.owner_of("key0") is None
     assert front.admission.owner_of("key1") is not None

@@ -4,10 +4,10 @@ import pytest
 
 from dkv.limits import (
     KIB,
+    MAX_OPERATIONS_PER_MESSAGE,
+    MAX_REQUESTS_PER_CONNECTION,
+    MAX_REQUESTS_PER_PRINCIPAL,
     MS,
-    OPERATIONS_PER_MESSAGE_MAX,
-    REQUESTS_OF_A_CLIENT_MAX,
-    REQUESTS_OF_A_NAME_MAX,
     SECOND,
 )
 from dkv.messages.messages import Propose
@@ -23,7 +23,7 @@ STATUS = ("status",)
 LIST = ("member_list",)
 COUNT = operation("list", count_only=True, serializable=True)
 LONG = 600_000  # ms
-PER_CONNECTION = REQUESTS_OF_A_CLIENT_MAX // (1 + TABLE["status"].weight)
+PER_CONNECTION = MAX_REQUESTS_PER_CONNECTION // (1 + TABLE["status"].weight)
 
 
 def secured() -> GatewayHarness:
@@ -45,7 +45,7 @@ def end(front: GatewayHarness, client: bytes) -> None:
 # -- shares ----------------------------------------------------------------------------------------
 @pytest.mark.parametrize(
     ("op", "count"),
-    [(GET, REQUESTS_OF_A_NAME_MAX), (LARGE, REQUESTS_OF_A_NAME_MAX // 129 + 1)],
+    [(GET, MAX_REQUESTS_PER_PRINCIPAL), (LARGE, MAX_REQUESTS_PER_PRINCIPAL // 129 + 1)],
     ids=["requests", "bytes"],
 )
 def test_the_connections_of_one_name_leave_places_to_others(op: Op, count: int) -> None:
@@ -63,9 +63,9 @@ def test_the_connections_of_one_name_leave_places_to_others(op: Op, count: int) 
 @pytest.mark.parametrize("op", [GET, PUT])
 def test_every_operation_of_a_message_counts(op: Op) -> None:
     front = secured()
-    for _ in range(REQUESTS_OF_A_CLIENT_MAX // OPERATIONS_PER_MESSAGE_MAX):
-        front.send(*[op] * OPERATIONS_PER_MESSAGE_MAX, user="a", ttl_ms=1_000)
-    assert in_flight(front) == REQUESTS_OF_A_CLIENT_MAX
+    for _ in range(MAX_REQUESTS_PER_CONNECTION // MAX_OPERATIONS_PER_MESSAGE):
+        front.send(*[op] * MAX_OPERATIONS_PER_MESSAGE, user="a", ttl_ms=1_000)
+    assert in_flight(front) == MAX_REQUESTS_PER_CONNECTION
     assert front.codes() == []
     front.send(op, user="a")
     assert front.codes() == ["busy"]
@@ -92,7 +92,7 @@ def test_joins_of_a_connection_are_fewer_still() -> None:
 
 def test_what_costs_little_is_answered_on_a_full_connection() -> None:
     front = secured()
-    for _ in range(REQUESTS_OF_A_CLIENT_MAX):
+    for _ in range(MAX_REQUESTS_PER_CONNECTION):
         front.send(GET, user="a")
     front.send(("members",), ("members",), user="a")
     assert front.codes() == ["ok", "ok"]

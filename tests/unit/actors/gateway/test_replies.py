@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from dkv.kv.answer import pack_answer
-from dkv.limits import KIB, MESSAGE_BYTES_MAX
+from dkv.limits import KIB, MAX_MESSAGE_BYTES
 from dkv.messages.messages import Applied, FromClient, Read, ReadResponse
 from dkv.packing import pack
 from dkv.protocol.frames import pack_message, read_replies
@@ -93,7 +93,7 @@ PLACE = {"session": 3, "first": 1, "lowest": 1}
         ((PUT,), {"session": 3}, "bad_request"),
         ((PUT,), {"session": 3, "first": 1, "lowest": 2}, "stale"),
         ((PUT, PUT), {"session": 3, "first": 1_024, "lowest": 1}, "sequence_window"),
-        ((PUT, ("put", b"k", bytes(MESSAGE_BYTES_MAX))), PLACE, "too_large"),
+        ((PUT, ("put", b"k", bytes(MAX_MESSAGE_BYTES))), PLACE, "too_large"),
     ],
 )
 def test_a_message_that_is_wrong_as_a_whole_has_one_error_and_does_nothing(

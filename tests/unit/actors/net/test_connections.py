@@ -17,7 +17,7 @@ def opened_at(connections: Connections, descriptor: int) -> Connection:
 def test_an_id_belongs_to_the_connection_that_had_the_descriptor_when_it_was_drawn() -> None:
     connections = Connections()
     opened = opened_at(connections, 7)
-    drawn = connections.draw_id()
+    drawn = connections.generate_id()
     assert connections.meet(drawn, "anna", 7) is opened is connections.by_id[drawn]
     assert (opened.id, opened.user, opened.is_open) == (drawn, "anna", True)
 
@@ -26,7 +26,7 @@ def test_a_late_message_of_a_closed_connection_is_not_taken_for_its_successors()
     """By now its descriptor belongs to another connection."""
     connections = Connections()
     connections.enter(7, 0)
-    late = connections.draw_id()
+    late = connections.generate_id()
     connections.leave(7)
     after = opened_at(connections, 7)
     found = connections.meet(late, "anna", 7)
@@ -38,7 +38,7 @@ def test_a_late_message_of_a_closed_connection_is_not_taken_for_its_successors()
 def test_a_connection_that_has_left_is_forgotten() -> None:
     connections = Connections()
     opened = opened_at(connections, 7)
-    drawn = connections.draw_id()
+    drawn = connections.generate_id()
     connections.meet(drawn, "anna", 7)
     connections.leave(7)
     assert not opened.is_open
@@ -46,12 +46,12 @@ def test_a_connection_that_has_left_is_forgotten() -> None:
 
 
 @pytest.mark.parametrize(
-    "chosen", [b"", b"app-1", b"\0\x79\xe2\xa9\xe3", bytes(len(Connections().draw_id()))]
+    "chosen", [b"", b"app-1", b"\0\x79\xe2\xa9\xe3", bytes(len(Connections().generate_id()))]
 )
 def test_an_id_that_was_not_drawn_belongs_to_no_connection(chosen: bytes) -> None:
     connections = Connections()
     connections.enter(7, 0)
-    drawn = connections.draw_id()
+    drawn = connections.generate_id()
     next_one = bytes((*drawn[:5], drawn[5] + 1)) + drawn[6:]
     assert connections.meet(chosen, "anna", 7) is None
     assert connections.meet(next_one, "anna", 7) is None
@@ -85,7 +85,7 @@ def crowd(places: Places, known: set[str] | dict[str, KeyHolder]) -> Connections
     connections = Connections(places, holders.get, traffic=Silence(*range(20)))
     for number in range(places.taken + 1):
         connections.enter(number, number * SECOND)
-        connections.meet(connections.draw_id(), f"key {number}", number)
+        connections.meet(connections.generate_id(), f"key {number}", number)
     return connections
 
 
@@ -205,6 +205,6 @@ def test_a_client_whose_message_was_read_is_not_silent() -> None:
     """Not even if the kernel does not count bytes."""
     connections = Connections(Places(1, 0), traffic=Silence())
     connections.enter(0, 0)
-    connections.meet(connections.draw_id(), "anna", 0)
+    connections.meet(connections.generate_id(), "anna", 0)
     assert not connections.enter(1, SECOND)
     assert turned_out(connections) == [1]

@@ -5,7 +5,7 @@ import socket
 
 import pytest
 
-from dkv.limits import CONNECTIONS_MAX, PEER_CONNECTIONS_MAX
+from dkv.limits import MAX_CONNECTIONS, MAX_PEER_CONNECTIONS
 from dkv_actors.net.descriptors import Grip, advice, is_traffic_counted, share_out, traffic_of
 
 
@@ -19,7 +19,7 @@ def test_descriptors_are_left_for_the_node_and_its_members(limit: int) -> None:
 
 
 def test_descriptors_beyond_the_nodes_need_are_not_used() -> None:
-    assert [sum(places) for places in share_out(2**20)] == [PEER_CONNECTIONS_MAX, CONNECTIONS_MAX]
+    assert [sum(places) for places in share_out(2**20)] == [MAX_PEER_CONNECTIONS, MAX_CONNECTIONS]
     assert "ulimit" not in advice(2**20)
 
 

@@ -5,13 +5,13 @@ import pytest
 from dkv.limits import (
     CLIENT_WINDOW_BYTES,
     KIB,
+    MAX_ORPHANED_FRAMES,
+    MAX_UNAUTHENTICATED_UNREAD_BYTES,
+    MAX_UNREAD_BYTES,
+    MAX_UNREAD_BYTES_PER_CONNECTION,
     MIB,
     MS,
-    REMAINS_FRAMES_MAX,
     SECOND,
-    UNREAD_BYTES_MAX,
-    UNREAD_BYTES_OF_A_CONNECTION_MAX,
-    UNREAD_BYTES_OF_GUESTS_MAX,
     ClusterLimits,
 )
 from dkv.messages.codec import peer_frame_bytes_max
@@ -51,7 +51,7 @@ class Port:
 
 def test_a_connection_ends_when_too_much_of_it_is_unread() -> None:
     port = Port("app")
-    port.received[0] = UNREAD_BYTES_OF_A_CONNECTION_MAX
+    port.received[0] = MAX_UNREAD_BYTES_PER_CONNECTION
     assert port.look() == []
     port.received[0] += MIB
     assert port.look() == [0]
@@ -67,7 +67,7 @@ def test_clients_and_members_within_their_windows_stay_if_nothing_is_read() -> N
 
 
 @pytest.mark.parametrize(
-    ("user", "most"), [("", UNREAD_BYTES_OF_GUESTS_MAX), ("app", UNREAD_BYTES_MAX)]
+    ("user", "most"), [("", MAX_UNAUTHENTICATED_UNREAD_BYTES), ("app", MAX_UNREAD_BYTES)]
 )
 def test_many_share_a_bound_and_those_with_the_most_end(user: str, most: int) -> None:
     port = Port(*[user] * 13)
@@ -86,7 +86,7 @@ def test_heartbeats_are_not_unread_however_often_the_node_looks(
     looks_per_beat: int, beats: int
 ) -> None:
     port = Port("app")
-    port.received[0] = UNREAD_BYTES_OF_A_CONNECTION_MAX
+    port.received[0] = MAX_UNREAD_BYTES_PER_CONNECTION
     for _ in range(100):
         port.received[0] += beats * 42
         port.acked[0] += beats * 40
@@ -117,7 +117,7 @@ def test_a_key_that_leaves_many_remains_is_barred_and_guests_are_one_key(
     users: list[str], ended: list[int], barred: list[str]
 ) -> None:
     table = Port("app1", "app2", "guest", "").table
-    for number in range(REMAINS_FRAMES_MAX):
+    for number in range(MAX_ORPHANED_FRAMES):
         assert not table.count_remains(users[number % len(users)], 40)
     assert not table.is_barred(users[0])
     assert [each.descriptor for each in table.count_remains(users[0], 40)] == ended
@@ -159,7 +159,7 @@ def test_small_requests_before_a_backlog_do_not_inflate_it() -> None:
 
 def test_new_clients_do_not_wait_for_the_backlog_of_another_user() -> None:
     table = Port().table
-    for _ in range(REMAINS_FRAMES_MAX + 1):
+    for _ in range(MAX_ORPHANED_FRAMES + 1):
         for user in ("guest", "app"):
             table.note_turn(user.encode())
             table.count_remains(user, 40)

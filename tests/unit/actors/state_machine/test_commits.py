@@ -37,7 +37,7 @@ from dkv.messages.messages import (
 )
 from dkv.packing import pack
 from dkv.protocol.frames import Op
-from dkv.release import THIRD_LEVEL
+from dkv.release import FEATURE_LEVEL_3
 from dkv_actors.state_machine.commits import STATE_COMMIT_COMMANDS, STATE_COMMIT_US
 from dkv_actors.state_machine.snapshot_send import SnapshotSender
 from dkv_actors.state_machine.state_machine import StateMachine
@@ -131,7 +131,7 @@ def test_entries_wait_for_a_slow_disk_and_reads_do_not() -> None:
 def test_small_entries_that_write_much_wait_for_a_slow_disk() -> None:
     """The window of consensus counts the bytes of entries, so it would let all of these pass."""
     running = Running()
-    Applier(running.state).apply(running.entry_of(Kind.OPENED, pack_opened(THIRD_LEVEL)))
+    Applier(running.state).apply(running.entry_of(Kind.OPENED, pack_opened(FEATURE_LEVEL_3)))
     running.turn(Apply((running.entry(("put", b"k", bytes(MIB))),)))
     copies = [running.entry(("copy", b"k", b"%d" % number)) for number in range(100)]
     running.turn(Apply(tuple(copies)))

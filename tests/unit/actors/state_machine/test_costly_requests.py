@@ -15,12 +15,12 @@ from dkv.kv.version import Version, VersionTuple
 from dkv.kv.version_cache import CACHED_GET_BYTES_MAX, VersionCache
 from dkv.limits import (
     INT_MAX,
-    LATE_DELETE_KEYS_MAX,
+    MAX_KEYS_PER_REQUEST,
+    MAX_THROTTLED_DELETE_KEYS,
+    MAX_TXN_READ_BYTES,
     MIB,
-    REQUEST_KEYS_MAX,
     SECOND,
-    TXN_READ_BYTES_MAX,
-    WATCH_ANSWER_BYTES,
+    WATCH_RESPONSE_BYTES,
 )
 from dkv.messages.address import Instant
 from dkv.messages.entries import (
@@ -36,7 +36,7 @@ from dkv.messages.messages import Apply, AwaitChanges, Read
 from dkv.packing import pack
 from dkv.protocol.frames import Op
 from dkv.protocol.operations import operation
-from dkv.release import FOURTH_LEVEL, THIRD_LEVEL, THIS
+from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3, FEATURE_LEVEL_4
 from dkv_actors.state_machine.runner import Runner
 from dkv_actors.state_machine.state_machine import StateMachine
 from dkv_actors.state_machine.watches import Watches
@@ -63,7 +63,7 @@ def filled(keys: int, value: bytes) -> tuple[Replica, CountingStore]:
     replica = Replica()
     store = CountingStore(replica.disk, 1)
     replica.state = State(store, replica.limits)
-    replica.enter(Kind.OPENED, pack_opened(THIS.level))
+    replica.enter(Kind.OPENED, pack_opened(CURRENT_RELEASE.level))
     for number in range(keys):
         replica.put(b"k%d" % number, value)
     return replica, store
@@ -103,14 +103,14 @@ def test_a_request_does_not_read_a_large_value_again_and_again() -> None:
 
 @pytest.mark.parametrize(("more", "code"), [(0, Code.OK), (1, Code.TXN_TOO_LARGE)])
 def test_a_transaction_compares_values_up_to_a_limit(more: int, code: Code) -> None:
-    replica, _store = filled(2, bytes(TXN_READ_BYTES_MAX // 2 + more))
+    replica, _store = filled(2, bytes(MAX_TXN_READ_BYTES // 2 + more))
     compares = tuple(("value", ">", b"", key) for key in (b"k0", b"k1"))
     assert replica.request(txn(when=compares))[0].code is code
 
 
 @pytest.mark.parametrize(("gets", "code"), [(2, Code.OK), (3, Code.TXN_TOO_LARGE)])
 def test_a_transaction_gets_values_up_to_a_limit(gets: int, code: Code) -> None:
-    replica, _store = filled(1, bytes(TXN_READ_BYTES_MAX // 2))
+    replica, _store = filled(1, bytes(MAX_TXN_READ_BYTES // 2))
     _name, body = txn(*[("get", b"k0")] * gets)
     assert replica.read("read", body=body).code is code
 
@@ -246,7 +246,7 @@ def test_a_turn_makes_few_large_answers() -> None:
 
 
 def test_an_answer_to_a_poll_ends_when_its_bytes_are_full() -> None:
-    node = Watched(filled(6, bytes(WATCH_ANSWER_BYTES // 4))[0])
+    node = Watched(filled(6, bytes(WATCH_RESPONSE_BYTES // 4))[0])
     node.ask(1, "reader", 1)
     _errors, _revision, ((events, *_cursor),) = read_answer(node.turn()[1])
     assert len(events) == 4
@@ -333,11 +333,11 @@ def test_a_search_through_recent_deletions_counts_as_work() -> None:
     assert replica.state.work_us - began_us > 50
 
 
-@pytest.mark.parametrize("level", [THIRD_LEVEL, FOURTH_LEVEL])
+@pytest.mark.parametrize("level", [FEATURE_LEVEL_3, FEATURE_LEVEL_4])
 def test_one_request_deletes_a_bounded_number_of_keys(level: int) -> None:
     replica = Replica()
     replica.enter(Kind.OPENED, pack_opened(level))
-    ranges = REQUEST_KEYS_MAX // 1_000 + 2
+    ranges = MAX_KEYS_PER_REQUEST // 1_000 + 2
     for batch in range(ranges + 1):
         replica.request(*[("put", b"k%d/%d" % (batch, n), b"") for n in range(1_000)])
     replica.request(("grant", 1, 60_000), *[("put", b"a%d" % n, b"", None, 1) for n in range(100)])
@@ -347,9 +347,9 @@ def test_one_request_deletes_a_bounded_number_of_keys(level: int) -> None:
     *_, last_range, large_lease, lock = replica.request(*ops)
 
     assert lock.result == 1
-    if level == THIRD_LEVEL:
+    if level == FEATURE_LEVEL_3:
         assert (last_range.result[0], large_lease.result) == (1_000, 100)
     else:
-        assert tuple(last_range.result) == (LATE_DELETE_KEYS_MAX, True)
+        assert tuple(last_range.result) == (MAX_THROTTLED_DELETE_KEYS, True)
         assert large_lease.code is Code.TXN_TOO_LARGE
         assert replica.request(("revoke", 1))[0].result == 100

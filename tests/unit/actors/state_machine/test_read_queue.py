@@ -9,11 +9,11 @@ import pytest
 from dkv.counters import Counters
 from dkv.limits import (
     KIB,
+    MAX_OPERATIONS_PER_MESSAGE,
+    MAX_UNSENT_BYTES_PER_CONNECTION,
     MIB,
     MS,
-    OPERATIONS_PER_MESSAGE_MAX,
     SECOND,
-    UNSENT_BYTES_OF_A_CLIENT_MAX,
 )
 from dkv.messages.address import Instant
 from dkv.messages.messages import (
@@ -112,8 +112,8 @@ def test_a_client_that_takes_no_replies_gets_the_rest_once_it_does(old: bool) ->
     house.ask(b"slow", BIG, 100, old=old)
     house.run(200)
     pipe = house.pipes[b"slow"]
-    assert pipe.size >= UNSENT_BYTES_OF_A_CLIENT_MAX
-    assert pipe.size <= UNSENT_BYTES_OF_A_CLIENT_MAX + TURN_BYTES + LARGEST
+    assert pipe.size >= MAX_UNSENT_BYTES_PER_CONNECTION
+    assert pipe.size <= MAX_UNSENT_BYTES_PER_CONNECTION + TURN_BYTES + LARGEST
     assert house.letters_max <= TURN_BYTES + LARGEST
     house.ask(b"other", SMALL, old=old)
     house.run(3)
@@ -147,9 +147,9 @@ def test_refusals_that_nobody_reads_do_not_fill_the_memory() -> None:
     """An operation of two bytes is refused with more than a hundred."""
     house = House()
     for _ in range(400):
-        house.send(*[("",)] * OPERATIONS_PER_MESSAGE_MAX, client=b"slow")
+        house.send(*[("",)] * MAX_OPERATIONS_PER_MESSAGE, client=b"slow")
     pipe = house.pipes[b"slow"]
-    assert abs(pipe.size - 2 * UNSENT_BYTES_OF_A_CLIENT_MAX) < MIB
+    assert abs(pipe.size - 2 * MAX_UNSENT_BYTES_PER_CONNECTION) < MIB
     assert {error["code"] for error in house.errors[-10:]} == {"busy"}
     pipe.take_all()
     house.errors.clear()
@@ -161,7 +161,7 @@ def test_refusals_that_nobody_reads_do_not_fill_the_memory() -> None:
 def test_a_state_machine_answers_so_many_gets_per_turn() -> None:
     """Although the results of these are small."""
     house = House()
-    gets = [operation("get", key=b"absent", serializable=True)] * OPERATIONS_PER_MESSAGE_MAX
+    gets = [operation("get", key=b"absent", serializable=True)] * MAX_OPERATIONS_PER_MESSAGE
     for number in range(30):
         house.send(*gets, client=b"%d" % number)
     total = len(gets) * 30
@@ -229,12 +229,12 @@ def test_long_reads_are_forgotten_after_their_deadline() -> None:
 
 def test_a_message_of_many_large_gets_is_read_only_as_fast_as_it_is_taken() -> None:
     house = House()
-    house.send(*[BIG] * OPERATIONS_PER_MESSAGE_MAX, client=b"slow", ttl_ms=TTL_MS)
+    house.send(*[BIG] * MAX_OPERATIONS_PER_MESSAGE, client=b"slow", ttl_ms=TTL_MS)
     house.run(100)
-    assert house.answered[b"slow"] == UNSENT_BYTES_OF_A_CLIENT_MAX // MIB
+    assert house.answered[b"slow"] == MAX_UNSENT_BYTES_PER_CONNECTION // MIB
     house.pipes[b"slow"].take_all()
     house.run(300)
-    assert house.answered[b"slow"] == 2 * UNSENT_BYTES_OF_A_CLIENT_MAX // MIB
+    assert house.answered[b"slow"] == 2 * MAX_UNSENT_BYTES_PER_CONNECTION // MIB
 
 
 def test_each_read_of_a_batch_gets_its_own_answer() -> None:
@@ -308,7 +308,7 @@ def test_each_read_is_answered_once_in_any_order_of_events(seed: int) -> None:
         if dice.random() < 0.3 and house.pipes:
             dice.choice([*house.pipes.values()]).take(dice.randrange(10))
         for pipe in house.pipes.values():
-            assert pipe.size <= UNSENT_BYTES_OF_A_CLIENT_MAX + 4 * (TURN_BYTES + LARGEST)
+            assert pipe.size <= MAX_UNSENT_BYTES_PER_CONNECTION + 4 * (TURN_BYTES + LARGEST)
     while house.answered.total() < asked:
         assert house.now_us < 50 * SECOND
         for pipe in house.pipes.values():

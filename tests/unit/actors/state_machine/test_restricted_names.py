@@ -11,7 +11,7 @@ from dkv.kv.answer import read_answer
 from dkv.kv.reads.dispatch import answer_read
 from dkv.kv.reads.get import get
 from dkv.kv.steps import finish
-from dkv.limits import EXPLAINED_ERRORS_MAX, LEASE_KEYS_MAX, MIB, NEVER_US, SECOND
+from dkv.limits import MAX_DETAILED_ERRORS, MAX_KEYS_PER_LEASE, MIB, NEVER_US, SECOND
 from dkv.messages.address import Instant
 from dkv.messages.entries import (
     NO_CERTIFICATE,
@@ -85,7 +85,7 @@ def test_a_turn_ends_after_a_few_searches_through_thousands_of_names() -> None:
 def test_the_token_of_a_page_of_leases_is_no_lease_of_another_name() -> None:
     replica = restricted()
     write(replica, WEB, ("grant", 1, 60_000), ("grant", 3, 60_000))
-    write(replica, WEB, *[("put", b"web/%d" % n, b"", None, 1) for n in range(LEASE_KEYS_MAX)])
+    write(replica, WEB, *[("put", b"web/%d" % n, b"", None, 1) for n in range(MAX_KEYS_PER_LEASE)])
     write(replica, Caller("other"), ("grant", 2, 60_000))
     (page,) = answers_of(finish(answer_read(replica.state, ("leases",), WEB)))
     assert int.from_bytes(page.result[1][:8]) == 3
@@ -119,4 +119,4 @@ def test_only_the_first_denied_gets_are_explained() -> None:
     answer, _left = get(restricted().state, (("get", b"secret"),) * 100, WEB, NEVER_US)
     errors = read_answer(answer)[0]
     assert [error.code for error in errors] == [Code.DENIED] * 100
-    assert sum(bool(error.message) for error in errors) == EXPLAINED_ERRORS_MAX
+    assert sum(bool(error.message) for error in errors) == MAX_DETAILED_ERRORS

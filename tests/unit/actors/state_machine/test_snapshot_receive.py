@@ -13,7 +13,7 @@ from dkv.kv.state import State
 from dkv.kv.steps import STEP_US, finish
 from dkv.kv.store import Meta, Store, Stores
 from dkv.kv.version import id_at
-from dkv.limits import SUB_MAX
+from dkv.limits import MAX_SUB_REVISIONS
 from dkv.messages.messages import Chunk, ChunkRequest, ReadChunk
 from dkv_actors.state_machine.runner import Runner
 from dkv_actors.state_machine.snapshot_receive import SnapshotReceiver
@@ -236,7 +236,7 @@ def test_nonsense_with_a_valid_checksum_discards_only_the_received_part(
 
 
 def test_a_replica_that_has_less_than_the_member_does_not_answer(source: Replica) -> None:
-    asked = ReadChunk("n9", b"", (source.state.revision + 1) * SUB_MAX, 0, 0, bytes(8))
+    asked = ReadChunk("n9", b"", (source.state.revision + 1) * MAX_SUB_REVISIONS, 0, 0, bytes(8))
     assert SnapshotSender(CHUNK_BYTES).answer(source.state, asked, 1) is None
     assert (
         SnapshotSender(CHUNK_BYTES).answer(source.state, asked._replace(version_id=0), 1)
@@ -248,7 +248,7 @@ def test_copies_of_sessions_do_not_last(source: Replica) -> None:
     copier = SnapshotSender(CHUNK_BYTES)
 
     def ask(member: str, now_us: int) -> bool:
-        last = id_at(source.state.revision, SUB_MAX - 1)
+        last = id_at(source.state.revision, MAX_SUB_REVISIONS - 1)
         return (
             copier.answer(source.state, ReadChunk(member, b"", last, 0, 0, bytes(8)), now_us)
             is not None

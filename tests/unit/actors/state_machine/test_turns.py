@@ -18,7 +18,7 @@ import pytest
 
 from dkv.counters import Counters
 from dkv.kv.state import State
-from dkv.limits import LEASE_KEYS_MAX, MS, NEVER_US, ClusterLimits, Timing
+from dkv.limits import MAX_KEYS_PER_LEASE, MS, NEVER_US, ClusterLimits, Timing
 from dkv.messages.address import Instant
 from dkv.messages.entries import NO_CERTIFICATE, Kind, follow, pack_batch, pack_opened, pack_request
 from dkv.messages.messages import (
@@ -35,7 +35,7 @@ from dkv.messages.messages import (
 from dkv.packing import pack
 from dkv.protocol.frames import Op
 from dkv.protocol.operations import operation
-from dkv.release import THIS
+from dkv.release import CURRENT_RELEASE
 from dkv_actors.process.gc_settings import GcSettings
 from dkv_actors.state_machine.state_machine import StateMachine
 from dkv_actors.storage.data_dir import DataDirectory
@@ -129,7 +129,7 @@ def too_slow(keys: int, tmp_path: Path, files: ExitStack) -> set[str]:
 
     first, second = (Timed(tmp_path / name, turns_us, files) for name in ("n1", "n2"))
     with doing("puts"):
-        first.enter(Kind.OPENED, pack_opened(THIS.level))
+        first.enter(Kind.OPENED, pack_opened(CURRENT_RELEASE.level))
         for _ in range(keys // 1_000):
             first.write(*[("put", b"k" + os.urandom(12), bytes(32)) for _ in range(1_000)])
     with doing("a count", 100 * MS):
@@ -142,7 +142,7 @@ def too_slow(keys: int, tmp_path: Path, files: ExitStack) -> set[str]:
         second.receive(first)
     with doing("the end of a lease"):
         first.write(("grant", 1, 2_000))
-        first.write(*[("put", b"l%d" % n, b"", None, 1) for n in range(LEASE_KEYS_MAX)])
+        first.write(*[("put", b"l%d" % n, b"", None, 1) for n in range(MAX_KEYS_PER_LEASE)])
         first.enter(Kind.TICK, b"", tick=2_000)
     with doing("one request that deletes 32,000 keys"):
         first.write(*[operation("delete_range", start=b"k", limit=1_000)] * 32)

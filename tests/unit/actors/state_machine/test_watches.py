@@ -6,7 +6,7 @@ import pytest
 
 from dkv.kv.answer import read_answer
 from dkv.kv.reads.watch_matching import KeyRange
-from dkv.limits import MS, SUB_MAX
+from dkv.limits import MAX_SUB_REVISIONS, MS
 from dkv.messages.entries import Caller
 from dkv.messages.messages import AwaitChanges
 from dkv.packing import pack
@@ -43,7 +43,7 @@ def test_each_poll_is_told_exactly_the_changes_of_its_range(seed: int) -> None:
         if turn < 120:
             keys = sorted({draw_key(dice, turn // 30) for _ in range(dice.choice((1, 120, 120)))})
             replica.request(txn(*[("put", key, bytes(100)) for key in keys]))
-            history += enumerate(keys, state.revision * SUB_MAX)
+            history += enumerate(keys, state.revision * MAX_SUB_REVISIONS)
             watches.wake()
         for _ in range(dice.randrange(20) if 60 < turn < 120 else 0):
             batch += 1
@@ -64,6 +64,8 @@ def test_each_poll_is_told_exactly_the_changes_of_its_range(seed: int) -> None:
             ((start, end), after), reached = asked.pop(number), read_cursor(cursor).version_id
             passed = [(row, key) for row, key in history if after < row <= reached]
             wanted = [(row, key) for row, key in passed if start <= key and (not end or key < end)]
-            assert [(event[2] * SUB_MAX + event[8], event[0]) for event in events] == wanted
+            assert [
+                (event[2] * MAX_SUB_REVISIONS + event[8], event[0]) for event in events
+            ] == wanted
         runner.out.clear()
     assert (asked, len(watches), len(runner), watches._groups) == ({}, 0, 0, {})

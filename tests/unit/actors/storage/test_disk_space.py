@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from dkv.limits import LOW_WATER_BYTES_MAX, LOW_WATER_SHARE
+from dkv.limits import LOW_WATER_DIVISOR, MAX_LOW_WATER_BYTES
 from dkv_actors.storage.disk_space import CRITICAL, ENOUGH, LOW, FileDiskSpace, mark_of
 from dkv_actors.storage.interfaces import DiskSpace
 from tests.support.stores import MemoryDiskSpace, SimDisk
@@ -17,10 +17,10 @@ def test_a_disk_with_room_has_enough_space(tmp_path: Path, kind: str) -> None:
     assert space.measure() == ENOUGH
 
 
-@pytest.mark.parametrize("share", [4_096, LOW_WATER_BYTES_MAX, 2 * LOW_WATER_BYTES_MAX])
+@pytest.mark.parametrize("share", [4_096, MAX_LOW_WATER_BYTES, 2 * MAX_LOW_WATER_BYTES])
 def test_the_mark_is_a_share_of_the_disk_up_to_a_limit(share: int) -> None:
-    disk = os.statvfs_result((512, 512, share * LOW_WATER_SHARE // 512, 0, 0, 0, 0, 0, 0, 255))
-    assert mark_of(disk) == min(share, LOW_WATER_BYTES_MAX)
+    disk = os.statvfs_result((512, 512, share * LOW_WATER_DIVISOR // 512, 0, 0, 0, 0, 0, 0, 255))
+    assert mark_of(disk) == min(share, MAX_LOW_WATER_BYTES)
 
 
 def test_the_levels_match_those_of_the_simulated_disk() -> None:
@@ -44,7 +44,7 @@ def test_a_reserve_file_that_cannot_be_made_is_reported_and_tried_again(tmp_path
 def test_the_reserve_file_is_kept_and_found_again(tmp_path: Path) -> None:
     space = FileDiskSpace(tmp_path)
     reserve = tmp_path / "reserve"
-    assert space.mark <= LOW_WATER_BYTES_MAX
+    assert space.mark <= MAX_LOW_WATER_BYTES
     assert reserve.stat().st_size == space.mark // 4
     made = reserve.stat().st_mtime_ns
     assert FileDiskSpace(tmp_path).measure() == ENOUGH

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from dkv.ids import ClusterSeed
-from dkv.limits import FORMER_DIRECTORIES_MAX, ClusterLimits
+from dkv.limits import MAX_ARCHIVED_DIRECTORIES, ClusterLimits
 from dkv.messages.entries import genesis
 from dkv_actors.storage import former
 from dkv_actors.storage.data_dir import written_in
@@ -45,7 +45,7 @@ def test_only_the_latest_are_kept_and_empty_ones_displace_none(tmp_path: Path) -
         former.disown(tmp_path, disk)
         former.set_aside(tmp_path)
     kept = sorted(int(path.read_text()) for path in tmp_path.glob("former/*/state.db"))
-    assert kept == list(range(12 - FORMER_DIRECTORIES_MAX, 12))
+    assert kept == list(range(12 - MAX_ARCHIVED_DIRECTORIES, 12))
     assert written_in(tmp_path) == []
 
 

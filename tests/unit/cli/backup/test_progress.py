@@ -2,7 +2,7 @@
 
 from unittest.mock import Mock
 
-from dkv.limits import SUB_MAX
+from dkv.limits import MAX_SUB_REVISIONS
 from dkv_cli.backup.snapshot_command import _parts
 
 
@@ -11,7 +11,7 @@ def test_progress_does_not_count_the_revisions_that_a_restore_has_skipped() -> N
     origin = {"cluster": b"", "index": 1, "revision": jump + 60, "compacted": 0}
     origin["gaps"] = [(41, jump)]
     first, *rest = [
-        {"of": origin, "versions": [()], "next": revision * SUB_MAX}
+        {"of": origin, "versions": [()], "next": revision * MAX_SUB_REVISIONS}
         for revision in (20, jump + 10, jump + 60)
     ]
     kv = Mock()

@@ -23,7 +23,7 @@ from dkv.kv.reads.backup import facts_of
 from dkv.kv.state import State
 from dkv.kv.steps import finish
 from dkv.kv.version import VersionTuple
-from dkv.limits import REVISION_MAX, ClusterLimits
+from dkv.limits import MAX_REVISION, ClusterLimits
 from dkv_actors.state_machine.state_check import check_store
 from dkv_actors.storage import start_checks
 from dkv_actors.storage.data_dir import DataDirectory
@@ -100,7 +100,7 @@ def test_a_node_accepts_the_directory_and_finds_everything(tmp_path: Path) -> No
 
 
 def test_a_backup_without_room_for_new_revisions_is_refused(tmp_path: Path) -> None:
-    full = contents()._replace(origin=contents().origin._replace(revision=REVISION_MAX - 9))
+    full = contents()._replace(origin=contents().origin._replace(revision=MAX_REVISION - 9))
     with pytest.raises(Misconfigured, match="no room for new revisions"):
         restore(tmp_path / "d", "n1", FOUNDING, full, reader().versions(), Random(1))
     assert not (tmp_path / "d").exists()

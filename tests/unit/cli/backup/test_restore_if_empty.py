@@ -12,7 +12,7 @@ from click.testing import CliRunner
 from dkv.backup.file_format import BackupError
 from dkv.errors import Misconfigured
 from dkv.ids import ClusterSeed
-from dkv.limits import RESTORE_AHEAD_HOURS_MAX
+from dkv.limits import MAX_RESTORE_AHEAD_HOURS
 from dkv.messages.entries import Entry, read_genesis
 from dkv_actors.storage.data_dir import DataDirectory, written_in
 from dkv_cli.backup.restore_command import restore
@@ -134,7 +134,7 @@ def test_a_cut_stream_leaves_nothing_and_a_killed_restore_counts_for_nothing(
     ("words", "message"),
     [
         ((), "need each other"),
-        ((in_hours(RESTORE_AHEAD_HOURS_MAX + 12),), "hours ahead"),
+        ((in_hours(MAX_RESTORE_AHEAD_HOURS + 12),), "hours ahead"),
         ((SOON, "--salt=" + "0" * 32), "excludes --salt"),
     ],
     ids=["no time", "a distant time", "a salt"],

@@ -10,7 +10,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from dkv.client import ConditionFailed
-from dkv.limits import LIST_LIMIT_DEFAULT, ClusterLimits
+from dkv.limits import DEFAULT_LIST_LIMIT, ClusterLimits
 from dkv.testing import MemoryCluster
 from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import Exit
@@ -101,10 +101,10 @@ def test_a_tree_has_a_row_for_each_key_and_each_branch(ctl: Ctl) -> None:
 
 def test_a_branch_goes_on_in_the_next_page(ctl: Ctl) -> None:
     with ctl.kv.pipeline() as batch:
-        for number in range(LIST_LIMIT_DEFAULT + 1):
+        for number in range(DEFAULT_LIST_LIMIT + 1):
             batch.put(f"a/{number}", "")
     rows = ctl.lines("list --tree")
-    assert (rows.count("a/"), len(rows)) == (1, LIST_LIMIT_DEFAULT + 3)
+    assert (rows.count("a/"), len(rows)) == (1, DEFAULT_LIST_LIMIT + 3)
 
 
 def test_a_list_as_of_a_revision(ctl: Ctl) -> None:

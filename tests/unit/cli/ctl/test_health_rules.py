@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from dkv.health import LAG_ENTRIES_MAX
+from dkv.health import MAX_LAG_ENTRIES
 from dkv.monitoring.health_rules import own_problem, seen_by_leader
 
 
@@ -18,7 +18,7 @@ def member(role: str = "voter", **more: Any) -> dict[str, Any]:
     [
         member(),
         member("leader", heard_ms=None, lag_entries=None, space=None),
-        member(lag_entries=LAG_ENTRIES_MAX),
+        member(lag_entries=MAX_LAG_ENTRIES),
         member("learner", lag_entries=5),  # it was added to stay a learner
     ],
 )
@@ -36,7 +36,7 @@ def test_a_member_that_does_its_duty_is_healthy(well: dict[str, Any]) -> None:
             "does not vote yet: it still lacks 551 log entries",
         ),
         (member("learner", promote=True), "does not vote yet"),
-        (member(lag_entries=LAG_ENTRIES_MAX + 1), "is 1,001 entries behind"),
+        (member(lag_entries=MAX_LAG_ENTRIES + 1), "is 1,001 entries behind"),
         (member(stalled="state"), "has waited for its disk for seconds (state.db)"),
         (member(stalled="a part of a later version"), "is stalled"),
         (member(lag_ms=4_000), "has stored no new entries"),  # from a leader of version 0.4

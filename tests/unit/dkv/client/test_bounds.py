@@ -8,7 +8,7 @@ from dkv.client import SpaceRow
 from dkv.client.calls import CallSpec
 from dkv.client.sync_methods import SyncMethods
 from dkv.client.watch import SharedPolls, Watched, _Fetch
-from dkv.limits import MIB, SUB_MAX
+from dkv.limits import MAX_SUB_REVISIONS, MIB
 from dkv.protocol.cursor import Cursor
 
 T = TypeVar("T")
@@ -45,7 +45,7 @@ def test_a_watch_joins_no_poll_that_is_more_than_1000_revisions_behind() -> None
         watched = Watched(b"", b"", None, previous=False, wait_ms=1)
         poll = _Fetch(asyncio.Event().wait())
         poll.watches = 1
-        polls.add(watched, Cursor(b"cluster", SUB_MAX), poll)
-        return polls.find(watched, Cursor(b"cluster", (1 + behind) * SUB_MAX)) is poll
+        polls.add(watched, Cursor(b"cluster", MAX_SUB_REVISIONS), poll)
+        return polls.find(watched, Cursor(b"cluster", (1 + behind) * MAX_SUB_REVISIONS)) is poll
 
     assert [asyncio.run(joins(x)) for x in (-1, 0, 1_000, 1_001)] == [False, True, True, False]

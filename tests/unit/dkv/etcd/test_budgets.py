@@ -13,7 +13,7 @@ from dkv.etcd.budgets import Account, Budget, BudgetLimits, Budgets, Work
 from dkv.etcd.connection import Connection, Connections
 from dkv.etcd.errors import EtcdError
 from dkv.etcd.scheduler import OWNER, SLICE_S, FairLoop
-from dkv.limits import ETCD_STALL_S, ETCD_USER_READS_MAX, MIB
+from dkv.limits import ETCD_MAX_USER_READS, ETCD_STALL_S, MIB
 from tests.unit.dkv.etcd.calling import connections_of
 
 
@@ -132,7 +132,7 @@ async def test_reads_in_flight_leave_memory_for_their_responses(budgets: Budgets
 async def test_full_windows_stop_no_other_user_and_lose_no_slot(budgets: Budgets) -> None:
     budgets.limits = BudgetLimits()
     window, second, third = (budgets.of(user).windows[Work.READ] for user in "abc")
-    for _ in range(ETCD_USER_READS_MAX):
+    for _ in range(ETCD_MAX_USER_READS):
         await window.acquire()
         await second.acquire()
     await third.acquire(timeout_s=0)
@@ -148,7 +148,7 @@ async def test_full_windows_stop_no_other_user_and_lose_no_slot(budgets: Budgets
     window.release()
     late.cancel()  # it has been given the slot, and must pass it on
     await last
-    assert budgets.in_flight[Work.READ] == 2 * ETCD_USER_READS_MAX
+    assert budgets.in_flight[Work.READ] == 2 * ETCD_MAX_USER_READS
 
 
 # -- time -----------------------------------------------------------------------------------------

@@ -14,7 +14,7 @@ from dkv.etcd.methods import METHODS
 from dkv.etcd.protobuf_codec import decode, encode, write_protobuf
 from dkv.etcd.response_body import ResponseBody
 from dkv.etcd.services import HANDLERS
-from dkv.limits import ETCD_REQUEST_PARTS_MAX
+from dkv.limits import ETCD_MAX_REQUEST_PARTS
 
 
 def test_the_tables_fit_together() -> None:
@@ -92,12 +92,12 @@ def test_nesting_is_bounded() -> None:
 
 
 def test_the_elements_of_all_lists_are_bounded() -> None:
-    half = {"request_txn": {"compare": [{}] * (ETCD_REQUEST_PARTS_MAX // 2)}}
+    half = {"request_txn": {"compare": [{}] * (ETCD_MAX_REQUEST_PARTS // 2)}}
     one = {"success": [half]}
     two = {"success": [half, half]}
-    assert decode("TxnRequest", encode("TxnRequest", one), ETCD_REQUEST_PARTS_MAX) == one
+    assert decode("TxnRequest", encode("TxnRequest", one), ETCD_MAX_REQUEST_PARTS) == one
     with pytest.raises(EtcdError, match="too many operations"):
-        decode("TxnRequest", encode("TxnRequest", two), ETCD_REQUEST_PARTS_MAX)
+        decode("TxnRequest", encode("TxnRequest", two), ETCD_MAX_REQUEST_PARTS)
     with pytest.raises(EtcdError, match="too many operations"):
         from_json("TxnRequest", json.dumps(two).encode())
 

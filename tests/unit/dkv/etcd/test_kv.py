@@ -18,7 +18,7 @@ from dkv.etcd.errors import EtcdError, etcd_error
 from dkv.etcd.node_view import NodeView
 from dkv.etcd.settings import PortSettings
 from dkv.ids import Address
-from dkv.limits import KIB, LIST_LIMIT_MAX, TXN_KEYS_MAX
+from dkv.limits import KIB, MAX_LIST_LIMIT, MAX_TXN_KEYS
 from dkv.testing import MemoryCluster
 
 # targets of a compare
@@ -127,8 +127,8 @@ def test_a_range_of_several_pages_is_one_reply(port: Port) -> None:
 
 
 def test_a_limit_may_exceed_that_of_a_page(port: Port) -> None:
-    keys = port.fill(LIST_LIMIT_MAX + 2)
-    reply = port.ask(kv.range_, **ALL, limit=LIST_LIMIT_MAX + 1)
+    keys = port.fill(MAX_LIST_LIMIT + 2)
+    reply = port.ask(kv.range_, **ALL, limit=MAX_LIST_LIMIT + 1)
     assert (keys_of(reply), reply["more"], reply["count"]) == (keys[:-1], True, len(keys))
 
 
@@ -251,27 +251,27 @@ def test_a_duplicate_key_is_refused_in_the_branch_that_is_not_taken(port: Port) 
 
 
 def test_a_deletion_takes_one_revision_for_each_4096_keys(port: Port) -> None:
-    keys = port.fill(2 * TXN_KEYS_MAX + 1)
+    keys = port.fill(2 * MAX_TXN_KEYS + 1)
     before = port.ask(kv.put, key=b"z")["header"]["revision"]
-    reply = port.ask(kv.delete_range, key=keys[0], range_end=keys[TXN_KEYS_MAX])
-    assert (reply["deleted"], reply["header"]["revision"]) == (TXN_KEYS_MAX, before + 1)
+    reply = port.ask(kv.delete_range, key=keys[0], range_end=keys[MAX_TXN_KEYS])
+    assert (reply["deleted"], reply["header"]["revision"]) == (MAX_TXN_KEYS, before + 1)
     code, message = port.error(kv.txn, success=[delete(b"k/", range_end=b"k0")])
     assert code == 3
     assert "4096 keys" in message
     reply = port.ask(kv.delete_range, key=b"k/", range_end=b"k0", prev_kv=True)
-    assert (reply["deleted"], reply["header"]["revision"]) == (TXN_KEYS_MAX + 1, before + 3)
-    assert keys_of(reply, "prev_kvs") == keys[TXN_KEYS_MAX:]
+    assert (reply["deleted"], reply["header"]["revision"]) == (MAX_TXN_KEYS + 1, before + 3)
+    assert keys_of(reply, "prev_kvs") == keys[MAX_TXN_KEYS:]
     assert keys_of(port.ask(kv.range_, **ALL)) == [b"z"]
 
 
 def test_a_deletion_in_parts_takes_keys_that_are_put_meanwhile(port: Port) -> None:
-    keys = port.fill(TXN_KEYS_MAX + 1)
+    keys = port.fill(MAX_TXN_KEYS + 1)
     port.call.meanwhile = lambda: len(port.call.ops) == 2 and port.admin.put(keys[0] + b"+", "")
     assert port.ask(kv.delete_range, **ALL)["deleted"] == len(keys) + 1
 
 
 def test_a_part_of_a_deletion_may_end_with_the_longest_key(port: Port) -> None:
-    keys = port.fill(TXN_KEYS_MAX)
+    keys = port.fill(MAX_TXN_KEYS)
     port.admin.put(keys[-2].ljust(4096, b"x"), "")
     assert port.ask(kv.delete_range, **ALL)["deleted"] == len(keys) + 1
 

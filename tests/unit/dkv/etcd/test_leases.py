@@ -13,18 +13,18 @@ from dkv.etcd.budgets import Work
 from dkv.etcd.call import Call, Message
 from dkv.etcd.errors import EtcdError
 from dkv.limits import (
-    ETCD_RENEWALS_MAX,
-    ETCD_USER_BYTES_MAX,
-    ETCD_USER_READS_MAX,
-    ETCD_USER_RENEWALS_MAX,
-    LEASE_ID_MAX,
-    LEASE_KEYS_MAX,
-    REQUEST_KEYS_MAX,
+    ETCD_MAX_RENEWALS,
+    ETCD_MAX_USER_BYTES,
+    ETCD_MAX_USER_READS,
+    ETCD_MAX_USER_RENEWALS,
+    MAX_KEYS_PER_LEASE,
+    MAX_KEYS_PER_REQUEST,
+    MAX_LEASE_ID,
     SEQUENCE_WINDOW,
 )
 from tests.unit.dkv.etcd.calling import DENIED, NO_LEASE, Calling, error_of, with_port
 
-IMPOSSIBLE = 0, -1, LEASE_ID_MAX + 1
+IMPOSSIBLE = 0, -1, MAX_LEASE_ID + 1
 
 
 async def requests_for(*ids: int) -> AsyncIterator[Message]:
@@ -42,8 +42,8 @@ async def test_a_ttl_is_from_two_to_nine_billion_seconds(port: Calling) -> None:
 
 @with_port
 async def test_a_client_may_choose_an_id_once(port: Calling) -> None:
-    assert (await leases.grant(port.call, {"ID": LEASE_ID_MAX}))["ID"] == LEASE_ID_MAX
-    error = await error_of(leases.grant(port.call, {"ID": LEASE_ID_MAX}))
+    assert (await leases.grant(port.call, {"ID": MAX_LEASE_ID}))["ID"] == MAX_LEASE_ID
+    error = await error_of(leases.grant(port.call, {"ID": MAX_LEASE_ID}))
     assert error == (9, "etcdserver: lease already exists")
     for lease in IMPOSSIBLE[1:]:
         code, message = await error_of(leases.grant(port.call, {"ID": lease}))
@@ -56,7 +56,7 @@ async def test_drawn_ids_rise_and_skip_one_that_is_taken(port: Calling) -> None:
     replies = await asyncio.gather(*[leases.grant(port.call, {}) for _ in range(100)])
     ids = [reply["ID"] for reply in replies]
     assert ids == sorted(set(ids))
-    ahead = port.node.part(leases.LeaseIds)._last = LEASE_ID_MAX - 9  # as after a step of the clock
+    ahead = port.node.part(leases.LeaseIds)._last = MAX_LEASE_ID - 9  # as after a step of the clock
     await leases.grant(port.call, {"ID": ahead + 1})
     assert (await leases.grant(port.call, {}))["ID"] == ahead + 2
 
@@ -114,37 +114,37 @@ async def test_renewals_of_a_stream_run_together_up_to_their_limit(port: Calling
 
     class Together(Call):
         async def ask(self, op: str, **arguments: Any) -> Answer:
-            if next(asked) == ETCD_RENEWALS_MAX:
+            if next(asked) == ETCD_MAX_RENEWALS:
                 are_all_asked.set()
             await are_all_asked.wait()
             return await super().ask(op, **arguments)
 
     async def flood() -> AsyncIterator[Message]:
         for lease in read:
-            assert lease < 3 * ETCD_RENEWALS_MAX
+            assert lease < 3 * ETCD_MAX_RENEWALS
             yield {"ID": lease}
 
     call = Together(port.node, port.node.kv, timeout=30)
     async with aclosing(leases.keep_alive(call, flood())) as replies:
         assert (await anext(replies))["ID"] == 1
         await port.kv.get("k")  # the client reads no more, so the port does not either
-        assert next(read) == ETCD_RENEWALS_MAX + 1
-        ids = [(await anext(replies))["ID"] for _ in range(ETCD_RENEWALS_MAX)]
-        assert ids == [*range(2, ETCD_RENEWALS_MAX + 1), ETCD_RENEWALS_MAX + 2]
+        assert next(read) == ETCD_MAX_RENEWALS + 1
+        ids = [(await anext(replies))["ID"] for _ in range(ETCD_MAX_RENEWALS)]
+        assert ids == [*range(2, ETCD_MAX_RENEWALS + 1), ETCD_MAX_RENEWALS + 2]
 
 
 @with_port
 async def test_unread_renewals_of_one_user_delay_none_of_another(port: Calling) -> None:
     greedy = Call(port.node, port.node.kv, "greedy")
-    greedy.account.charge(ETCD_USER_BYTES_MAX)
-    for _ in range(ETCD_USER_RENEWALS_MAX):
+    greedy.account.charge(ETCD_MAX_USER_BYTES)
+    for _ in range(ETCD_MAX_USER_RENEWALS):
         await greedy.window(Work.RENEWAL).acquire()
     in_flight = greedy.account.budget.port.in_flight
     victim = Call(port.node, port.client(), "victim", timeout=30)
     port.cluster.disconnect(victim.kv)  # so that all its renewals stay in flight
     async with aclosing(leases.keep_alive(victim, requests_for(*range(1, 101)))) as replies:
         first = asyncio.ensure_future(anext(replies))
-        while in_flight[Work.RENEWAL] < ETCD_USER_RENEWALS_MAX + 100:
+        while in_flight[Work.RENEWAL] < ETCD_MAX_USER_RENEWALS + 100:
             await asyncio.sleep(0)
         port.cluster.reconnect(victim.kv)
         assert (await first)["ID"] == 1
@@ -153,7 +153,7 @@ async def test_unread_renewals_of_one_user_delay_none_of_another(port: Calling) 
 @with_port
 async def test_renewals_do_not_wait_for_their_users_other_requests(port: Calling) -> None:
     await leases.grant(port.call, {"ID": 1, "TTL": 60})
-    for work, size in ((Work.READ, ETCD_USER_READS_MAX), (Work.WRITE, SEQUENCE_WINDOW)):
+    for work, size in ((Work.READ, ETCD_MAX_USER_READS), (Work.WRITE, SEQUENCE_WINDOW)):
         for _ in range(size):
             await port.call.window(work).acquire()
     async with aclosing(leases.keep_alive(port.call, requests_for(1))) as replies:
@@ -191,6 +191,8 @@ async def test_concurrent_revokes_do_not_exceed_the_key_limit_of_a_request(port:
     for lease in ids:
         await leases.grant(port.call, {"ID": lease, "TTL": 600})
         await asyncio.gather(*[port.kv.put(f"{lease}/{n}", "", lease=lease) for n in range(20)])
-    with patch("dkv.kv.apply.REQUEST_KEYS_MAX", REQUEST_KEYS_MAX // LEASE_KEYS_MAX * 20):
+    with patch(
+        "dkv.kv.apply.MAX_KEYS_PER_REQUEST", MAX_KEYS_PER_REQUEST // MAX_KEYS_PER_LEASE * 20
+    ):
         await asyncio.gather(*[leases.revoke(port.call, {"ID": lease}) for lease in ids])
     assert not (await port.kv.page()).items

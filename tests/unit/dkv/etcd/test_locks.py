@@ -8,7 +8,7 @@ from dkv.client import Answer, Do
 from dkv.etcd import leases, locks
 from dkv.etcd.call import Call, Message
 from dkv.etcd.feed import Feed, WatchLimits
-from dkv.limits import LIST_LIMIT_DEFAULT
+from dkv.limits import DEFAULT_LIST_LIMIT
 from tests.unit.dkv.etcd.calling import DENIED, NO_LEASE, Calling, error_of, with_port
 
 EXPIRED = (2, "mutex: session is expired")
@@ -127,7 +127,7 @@ async def test_a_waiter_keeps_its_place_during_an_outage(port: Calling) -> None:
 @with_port
 async def test_the_oldest_key_counts_on_whichever_page_it_is(port: Calling) -> None:
     await port.kv.put("a/z", "oldest")
-    await asyncio.gather(*[port.kv.put(f"a/x{n}", "") for n in range(LIST_LIMIT_DEFAULT)])
+    await asyncio.gather(*[port.kv.put(f"a/x{n}", "") for n in range(DEFAULT_LIST_LIMIT)])
     assert (await locks.leader(port.call, {"name": b"a"}))["kv"]["value"] == b"oldest"
     await port.kv.delete("a/z")
     await port.kv.put("a/y", "newest")

@@ -17,16 +17,16 @@ from dkv.etcd.tokens import Tokens
 from dkv.etcd.user_clients import UserClients
 from dkv.kv.access import Access, User
 from dkv.limits import (
-    ETCD_LOGINS_MAX,
+    ETCD_MAX_LOGINS,
+    ETCD_MAX_TOKENS_IN_USE,
+    ETCD_MAX_USER_CLIENTS,
     ETCD_SPARE_CLIENTS,
     ETCD_TOKEN_IDLE_S,
-    ETCD_TOKEN_S,
-    ETCD_TOKENS_IN_USE_MAX,
-    ETCD_USER_CLIENTS_MAX,
+    ETCD_TOKEN_TTL_S,
     KIB,
-    PASSWORD_BYTES_MAX,
-    PASSWORD_MEMORY_BYTES_MAX,
-    PASSWORD_PASSES_MAX,
+    MAX_PASSWORD_BYTES,
+    MAX_PASSWORD_MEMORY_BYTES,
+    MAX_PASSWORD_PASSES,
 )
 
 WEB = User("web.1", "writer", "a hash", 7, "admin", 7)
@@ -55,11 +55,11 @@ def test_only_its_password_fits_a_hash() -> None:
 
 
 def test_a_password_or_hash_that_costs_too_much_never_fits() -> None:
-    longest = "x" * PASSWORD_BYTES_MAX
-    assert fits(longest, cheap_hash(longest, PASSWORD_PASSES_MAX))
+    longest = "x" * MAX_PASSWORD_BYTES
+    assert fits(longest, cheap_hash(longest, MAX_PASSWORD_PASSES))
     assert not fits(longest + "x", cheap_hash(longest + "x"))
-    assert not fits("x", cheap_hash("x", PASSWORD_PASSES_MAX + 1))
-    assert not fits("x", cheap_hash("x", 1, PASSWORD_MEMORY_BYTES_MAX + KIB))
+    assert not fits("x", cheap_hash("x", MAX_PASSWORD_PASSES + 1))
+    assert not fits("x", cheap_hash("x", 1, MAX_PASSWORD_MEMORY_BYTES + KIB))
 
 
 def test_too_many_logins_at_once_are_refused() -> None:
@@ -73,7 +73,7 @@ def test_too_many_logins_at_once_are_refused() -> None:
             checker._threads.submit(free.wait)
         logins = [
             checker.fits("x", hashed, Login(attempts=n))
-            for n in range(_THREADS + ETCD_LOGINS_MAX + 1)
+            for n in range(_THREADS + ETCD_MAX_LOGINS + 1)
         ]
         answers = asyncio.gather(*logins, return_exceptions=True)
         asyncio.get_running_loop().call_soon(free.set)  # after the first step of each login
@@ -91,7 +91,7 @@ def test_a_token_holds_only_for_its_user_and_password() -> None:
     assert other_port.verify(token, ACCESS.user(WEB.name, "reader", None, "admin", 8), 1)
     for password in ("another", ""):
         assert not other_port.verify(token, ACCESS.user(WEB.name, "writer", password, "", 7), 1)
-    longer = token.replace(f".{ETCD_TOKEN_S}.", ".99999.")
+    longer = token.replace(f".{ETCD_TOKEN_TTL_S}.", ".99999.")
     for forged in (token.replace(WEB.name, "root"), longer, token[:-1], "root.x.é", "root..", "."):
         assert not other_port.verify(forged, ACCESS, 1)
 
@@ -99,19 +99,19 @@ def test_a_token_holds_only_for_its_user_and_password() -> None:
 def test_a_token_ends_when_it_is_old_and_not_in_use() -> None:
     port = Tokens(b"key")
     token = port.issue(WEB, KEY, 0)
-    assert not Tokens(b"key").verify(token, ACCESS, ETCD_TOKEN_S + 1)
+    assert not Tokens(b"key").verify(token, ACCESS, ETCD_TOKEN_TTL_S + 1)
     for pauses in range(3):
-        assert port.verify(token, ACCESS, ETCD_TOKEN_S + pauses * ETCD_TOKEN_IDLE_S)
-    assert not port.verify(token, ACCESS, ETCD_TOKEN_S + 3 * ETCD_TOKEN_IDLE_S + 1)
+        assert port.verify(token, ACCESS, ETCD_TOKEN_TTL_S + pauses * ETCD_TOKEN_IDLE_S)
+    assert not port.verify(token, ACCESS, ETCD_TOKEN_TTL_S + 3 * ETCD_TOKEN_IDLE_S + 1)
 
 
 def test_the_use_of_the_oldest_of_too_many_tokens_is_forgotten() -> None:
     port = Tokens(b"key")
     first, second = (port.issue(WEB, KEY, at) for at in range(2))
-    for token in (first, second, *map(str, range(ETCD_TOKENS_IN_USE_MAX - 1))):
-        port.note_use(token, ETCD_TOKEN_S)
-    assert not port.verify(first, ACCESS, ETCD_TOKEN_S + 2)
-    assert port.verify(second, ACCESS, ETCD_TOKEN_S + 2)
+    for token in (first, second, *map(str, range(ETCD_MAX_TOKENS_IN_USE - 1))):
+        port.note_use(token, ETCD_TOKEN_TTL_S)
+    assert not port.verify(first, ACCESS, ETCD_TOKEN_TTL_S + 2)
+    assert port.verify(second, ACCESS, ETCD_TOKEN_TTL_S + 2)
 
 
 def test_a_legacy_token_needs_a_password_and_the_clusters_key() -> None:
@@ -143,7 +143,7 @@ def test_clients_are_shared_limited_and_closed_when_idle() -> None:
     async def lend() -> None:
         clients = UserClients(AsyncClient("127.0.0.1:1", insecure=True))
         with ExitStack() as calls:
-            serials = range(ETCD_USER_CLIENTS_MAX - 1)
+            serials = range(ETCD_MAX_USER_CLIENTS - 1)
             busy = [calls.enter_context(clients.lend("web", serial)) for serial in serials]
             with clients.lend("anna", 0) as anna:
                 with pytest.raises(EtcdError, match="too many requests"), clients.lend("anna", 1):
@@ -185,7 +185,7 @@ def test_other_hosts_names_and_connections_overtake_a_flood_of_logins() -> None:
 def test_a_user_with_many_certificates_leaves_clients_for_others_and_admins() -> None:
     clients = UserClients(AsyncClient("127.0.0.1:1", insecure=True))
     with ExitStack() as calls:
-        for serial in range(ETCD_USER_CLIENTS_MAX):
+        for serial in range(ETCD_MAX_USER_CLIENTS):
             calls.enter_context(clients.lend("web", serial))
         for number in range(ETCD_SPARE_CLIENTS):
             calls.enter_context(clients.lend(f"user{number}", 0))

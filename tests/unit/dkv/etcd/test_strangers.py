@@ -8,7 +8,7 @@ from dkv.etcd.connection import Connection
 from dkv.etcd.dispatcher import Caller, Dispatcher
 from dkv.etcd.methods import METHODS
 from dkv.etcd.users import WITHOUT_USER, Users
-from dkv.limits import ETCD_LOGINS_MAX, ETCD_TOKEN_S
+from dkv.limits import ETCD_MAX_LOGINS, ETCD_TOKEN_TTL_S
 from tests.unit.dkv.etcd.calling import Calling, OneRequest, connections_of, error_of, with_port
 from tests.unit.dkv.etcd.test_logins import cheap_hash
 
@@ -65,7 +65,7 @@ async def test_a_flood_of_logins_keeps_out_no_other_connection_of_its_host(port:
     dispatcher = await secured(port)
     await port.kv.access_user("web", "writer", cheap_hash("sesame", 1, 1 << 20))
     attacker = connections_of(dispatcher.budgets).open("10.0.0.1")
-    flood = [error_of(log_in(dispatcher, "", "x", attacker)) for _ in range(2 * ETCD_LOGINS_MAX)]
+    flood = [error_of(log_in(dispatcher, "", "x", attacker)) for _ in range(2 * ETCD_MAX_LOGINS)]
     *errors, token = await asyncio.gather(*flood, log_in(dispatcher, "10.0.0.1", "sesame"))
     assert token
     assert (8, "etcdserver: too many requests") in errors
@@ -80,5 +80,5 @@ async def test_a_token_is_in_use_while_its_stream_is_open(port: Calling) -> None
     for _ in range(2):
         async with users.admit("Watch.Watch", token, None) as (name, kv):
             port.clients.append(kv)
-            now_s[0] += 2 * ETCD_TOKEN_S
+            now_s[0] += 2 * ETCD_TOKEN_TTL_S
         assert name == "web"

@@ -56,19 +56,19 @@ def route_to(text: str, look_up: LookUp, **how: float) -> Route:
 def test_an_ip_address_is_not_looked_up(text: str) -> None:
     names = Names()
     route = route_to(text, names)
-    assert (route.ip, route.is_sought) == (text, False)
-    route.seek()
+    assert (route.ip, route.is_resolving) == (text, False)
+    route.refresh()
     assert route.poll()
-    assert (route.ip, route.why_not, names.asked) == (text, "", 0)
+    assert (route.ip, route.error, names.asked) == (text, "", 0)
 
 
 def test_an_unreadable_address_has_no_number_and_a_reason() -> None:
     """A cluster may store an address that an earlier version accepted."""
     route = route_to("$HOST:2380", Names("10.0.0.1:2380"))
-    route.seek(test=True)
+    route.refresh(probe=True)
     assert route.poll()
     assert route.ip == ""
-    assert "'$' (character 1)" in route.why_not
+    assert "'$' (character 1)" in route.error
 
 
 # -- names ---------------------------------------------------------------------------------------
@@ -76,7 +76,7 @@ def test_a_name_is_looked_up_once_and_remembered() -> None:
     names = Names("10.0.0.3:2483")
     resolver = Resolver(look_up=names)
     route = Route(resolver, "c.test:2483")
-    assert (route.ip, route.is_sought) == ("", True)
+    assert (route.ip, route.is_resolving) == ("", True)
     settle(route)
     assert route.ip == "10.0.0.3:2483"
     assert Route(resolver, "c.test:2483").ip == "10.0.0.3:2483"
@@ -89,14 +89,14 @@ def test_a_name_that_is_no_longer_known_keeps_its_last_number() -> None:
         route = route_to(f"c.test:{port}", names)
         settle(route)
         names.numbers = ()
-        route.seek(test=True)
+        route.refresh(probe=True)
         settle(route)
-        assert (route.ip, route.why_not) == (f"127.0.0.1:{port}", "")  # a node still answers there
-    route.seek(test=True)
+        assert (route.ip, route.error) == (f"127.0.0.1:{port}", "")  # a node still answers there
+    route.refresh(probe=True)
     settle(route)
     assert route.ip == f"127.0.0.1:{port}"
-    assert "c.test cannot be looked up (Name or service not known)" in route.why_not
-    assert "refused" in route.why_not
+    assert "c.test cannot be looked up (Name or service not known)" in route.error
+    assert "refused" in route.error
 
 
 def test_a_number_from_an_earlier_run_is_used_only_if_no_look_up_succeeds() -> None:
@@ -120,14 +120,14 @@ def test_a_silent_name_server_blocks_no_caller_and_is_asked_once() -> None:
     resolver = Resolver(look_up=names, timeout_s=0)
     routes = [Route(resolver, "c.test:2483") for _ in range(3)]
     for route in (*routes, *routes):
-        route.seek()
+        route.refresh()
         assert route.poll()
-        assert (route.ip, "no name server answers" in route.why_not) == ("", True)
+        assert (route.ip, "no name server answers" in route.error) == ("", True)
     assert names.asked == 1
     names.speaks.set()
-    route.seek()
+    route.refresh()
     settle(route)
-    assert (route.ip, route.why_not) == ("10.0.0.3:2483", "")
+    assert (route.ip, route.error) == ("10.0.0.3:2483", "")
 
 
 # -- several numbers -----------------------------------------------------------------------------
@@ -146,7 +146,7 @@ def test_the_number_at_which_the_caller_failed_is_tried_last() -> None:
         for number in (*numbers, *numbers):
             settle(route)
             assert route.ip == number
-            route.seek()
+            route.refresh()
         settle(route)
 
 
@@ -155,9 +155,9 @@ def test_a_caller_may_stay_with_its_number_while_the_name_has_it() -> None:
     route = route_to("c.test:2483", names)
     settle(route)
     names.numbers = ("10.0.0.4:2483", "10.0.0.3:2483")
-    route.seek(stay=True)
+    route.refresh(keep_current=True)
     settle(route)
-    assert (route.ip, route.why_not) == ("10.0.0.3:2483", "")
+    assert (route.ip, route.error) == ("10.0.0.3:2483", "")
 
 
 def test_a_new_number_is_found_while_the_old_one_is_still_being_tested() -> None:
@@ -167,10 +167,10 @@ def test_a_new_number_is_found_while_the_old_one_is_still_being_tested() -> None
     route = Route(Resolver(look_up=names, start=works.append), "c.test:2483")
     works.pop()()
     assert route.poll()
-    route.seek(test=True)
+    route.refresh(probe=True)
     works.clear()
     names.numbers = ("10.0.0.4:2483",)
-    route.seek()
+    route.refresh()
     for work in works:
         work()
     assert (route.poll(), route.ip) == (True, "10.0.0.4:2483")
@@ -180,6 +180,6 @@ def test_a_test_of_a_number_says_why_nothing_answers() -> None:
     with listening("127.0.0.1") as port:
         pass
     route = Route(Resolver(), f"127.0.0.1:{port}")
-    route.seek(test=True)
+    route.refresh(probe=True)
     settle(route)
-    assert route.why_not == "Connection refused"
+    assert route.error == "Connection refused"

@@ -8,15 +8,15 @@ from dkv.errors import Code
 from dkv.kv.access import OPEN, Access, Grant, Revocation, Rights, User, read_access
 from dkv.kv.answer import OperationRefused
 from dkv.limits import (
-    GRANT_BYTES_MAX,
     INT_MAX,
     KIB,
-    RESERVED_REVOCATIONS_MAX,
-    REVOCATIONS_MAX,
-    USERS_MAX,
+    MAX_GRANT_BYTES,
+    MAX_RESERVED_REVOCATIONS,
+    MAX_REVOCATIONS,
+    MAX_USERS,
 )
 from dkv.messages.entries import NO_CERTIFICATE, Caller, Kind, pack_opened
-from dkv.release import THIRD_LEVEL
+from dkv.release import FEATURE_LEVEL_3
 from tests.support.replica import Replica
 from tests.unit.actors.state_machine.test_restricted_names import write
 
@@ -38,7 +38,7 @@ def test_a_range_is_covered_only_if_each_of_its_keys_has_a_granted_prefix(
 
 def test_grants_have_a_limit_and_revocations_have_room_beside_them() -> None:
     access = OPEN
-    fitting = GRANT_BYTES_MAX // (4 * KIB)
+    fitting = MAX_GRANT_BYTES // (4 * KIB)
     grants = [Grant(b"%4071d" % n, True, "admin", 0) for n in range(fitting)]
     for grant in grants[1:]:
         access = access.grant("web", grant)
@@ -54,7 +54,7 @@ def _revocation(name: str, now_s: int, until: int, wall_s: int | None = None) ->
 
 
 def test_a_revocation_is_dropped_only_if_both_clocks_say_that_it_has_ended() -> None:
-    full = Access(False, {}, tuple(_revocation(f"n{n}", 1, 100) for n in range(REVOCATIONS_MAX)))
+    full = Access(False, {}, tuple(_revocation(f"n{n}", 1, 100) for n in range(MAX_REVOCATIONS)))
     for admin_s, leader_s in ((100, 100), (101, 99), (99, 101)):
         with pytest.raises(OperationRefused) as caught:
             full.revoke_at_level_3(_revocation("web", admin_s, 200, leader_s))
@@ -65,7 +65,7 @@ def test_a_revocation_is_dropped_only_if_both_clocks_say_that_it_has_ended() -> 
 
 def test_an_attacker_that_has_filled_the_list_can_be_revoked() -> None:
     attacker = Caller("anna", True, 5, b"a" * 32)
-    count = REVOCATIONS_MAX + RESERVED_REVOCATIONS_MAX
+    count = MAX_REVOCATIONS + MAX_RESERVED_REVOCATIONS
     *junk, extra = (Revocation(f"x{n}", 1, INT_MAX, b"", "anna", 6) for n in range(count + 1))
     full = Access(False, {}, tuple(junk))
     with pytest.raises(OperationRefused):
@@ -103,7 +103,7 @@ def test_nobody_is_locked_out_of_a_cluster_without_security() -> None:
 
 
 def test_users_have_a_limit_and_can_be_changed_at_it() -> None:
-    full = Access(False, {}, (), [User(f"u{n}", "reader", "", 1, "", 1) for n in range(USERS_MAX)])
+    full = Access(False, {}, (), [User(f"u{n}", "reader", "", 1, "", 1) for n in range(MAX_USERS)])
     with pytest.raises(OperationRefused) as caught:
         full.user("pg", "reader", None, "admin", 2)
     assert caught.value.code is Code.TOO_LARGE
@@ -127,7 +127,7 @@ def test_only_admins_see_hashes_and_the_record_keeps_them() -> None:
 def test_level_3_treats_a_password_id_as_version_0_4_does() -> None:
     """That version takes it for a certificate's key: it matters only if it is revoked."""
     replica = Replica()
-    replica.enter(Kind.OPENED, pack_opened(THIRD_LEVEL, b"a nonce."))
+    replica.enter(Kind.OPENED, pack_opened(FEATURE_LEVEL_3, b"a nonce."))
     admin = Caller("root", True)
     user = Caller("pg", False, 5, b"p" * 32, "writer")
     write(replica, admin, ("access_user", "pg", "writer"))

@@ -20,16 +20,16 @@ from dkv.kv.key_index import (
     revision_of,
 )
 from dkv.kv.version import id_at
-from dkv.limits import INT_MAX, MIB, SUB_MAX
+from dkv.limits import INT_MAX, MAX_SUB_REVISIONS, MIB
 
-REVISIONS = st.integers(1, INT_MAX // SUB_MAX - 1)
+REVISIONS = st.integers(1, INT_MAX // MAX_SUB_REVISIONS - 1)
 
 
 def pack_latest(row: int, created: int, version: int) -> int:
     return row << ID_SHIFT | created << PART_BITS | version
 
 
-@given(REVISIONS, st.integers(0, SUB_MAX - 1), REVISIONS, REVISIONS)
+@given(REVISIONS, st.integers(0, MAX_SUB_REVISIONS - 1), REVISIONS, REVISIONS)
 def test_the_entry_of_a_live_key_is_read_as_it_was_packed(
     revision: int, sub: int, created: int, count: int
 ) -> None:
@@ -39,7 +39,7 @@ def test_the_entry_of_a_live_key_is_read_as_it_was_packed(
     assert (is_live(head), revision_of(head)) == (True, revision)
 
 
-@given(REVISIONS, st.integers(0, SUB_MAX - 1))
+@given(REVISIONS, st.integers(0, MAX_SUB_REVISIONS - 1))
 def test_a_deleted_key_has_a_row_and_is_at_revision_0(revision: int, sub: int) -> None:
     head = pack_latest(id_at(revision, sub), 0, 0)
     assert (id_of(head), is_live(head), revision_of(head)) == (id_at(revision, sub), False, 0)

@@ -1,15 +1,15 @@
 """One certificate name cannot take all leases."""
 
 from dkv.errors import Code
-from dkv.ids import INSECURE_NAME
-from dkv.limits import LEASES_MAX
+from dkv.ids import INSECURE_PRINCIPAL
+from dkv.limits import MAX_LEASES
 from dkv.messages.entries import Kind, pack_opened
 from dkv.protocol.operations import operation
 from dkv.protocol.txn import Txn, pack_txn
-from dkv.release import THIRD_LEVEL
+from dkv.release import FEATURE_LEVEL_3
 from tests.support.replica import Replica
 
-HALF = LEASES_MAX // 2
+HALF = MAX_LEASES // 2
 
 
 def replica_at(level: int) -> Replica:
@@ -28,9 +28,9 @@ def granted(replica: Replica, author: str, count: int = 1) -> int:
 
 
 def test_a_name_gets_half_of_the_leases_that_others_have_left() -> None:
-    replica = replica_at(THIRD_LEVEL)
+    replica = replica_at(FEATURE_LEVEL_3)
     assert granted(replica, "greedy", HALF - 1) == HALF - 1
-    two = pack_txn(Txn((), (("grant", LEASES_MAX, 5_000), ("grant", LEASES_MAX + 1, 5_000)), ()))
+    two = pack_txn(Txn((), (("grant", MAX_LEASES, 5_000), ("grant", MAX_LEASES + 1, 5_000)), ()))
     assert replica.request(operation("txn", body=two), author="greedy")[0].code == Code.LEASES_FULL
     assert granted(replica, "greedy", 2) == 1
     replica.request(("renew", 1), author="greedy")
@@ -49,4 +49,4 @@ def test_a_name_gets_half_of_the_leases_that_others_have_left() -> None:
 
 
 def test_without_certificates_the_only_name_gets_all_leases() -> None:
-    assert granted(replica_at(THIRD_LEVEL), INSECURE_NAME, LEASES_MAX + 1) == LEASES_MAX
+    assert granted(replica_at(FEATURE_LEVEL_3), INSECURE_PRINCIPAL, MAX_LEASES + 1) == MAX_LEASES

@@ -8,7 +8,7 @@ import pytest
 
 from dkv.errors import Code
 from dkv.kv.version import Version
-from dkv.limits import LIST_BYTES_MAX
+from dkv.limits import MAX_LIST_BYTES
 from dkv.protocol.operations import operation
 from tests.support.replica import OpenRead, Replica, answers_of
 from tests.support.stores import MemoryStateStore
@@ -155,7 +155,7 @@ def test_walking_back_to_an_older_revision_takes_several_turns(size: int) -> Non
     assert items == ((b"b", b"of b", 2, 2, 1), (b"c", b"of c", 3, 3, 1))
     assert len(walked) >= 5
     assert max(read for read, _bytes in walked) <= 205
-    assert max(read_bytes for _read, read_bytes in walked) <= LIST_BYTES_MAX
+    assert max(read_bytes for _read, read_bytes in walked) <= MAX_LIST_BYTES
 
 
 def test_a_key_that_comes_up_while_the_list_walks_back_is_not_on_its_page() -> None:
@@ -203,7 +203,7 @@ def test_a_list_that_compaction_has_overtaken_fails_and_is_not_short() -> None:
 def test_a_page_ends_when_its_bytes_are_full() -> None:
     replica = Replica()
     for i in range(5):
-        replica.put(b"%d" % i, bytes(LIST_BYTES_MAX // 2))
+        replica.put(b"%d" % i, bytes(MAX_LIST_BYTES // 2))
     assert replica.read("list").result[1] == 2
     assert keys(replica) == [b"%d" % i for i in range(5)]
     assert replica.read("list", keys_only=True).result[1] == 5

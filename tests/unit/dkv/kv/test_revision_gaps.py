@@ -11,7 +11,7 @@ from dkv.kv.revision_gaps import (
     final_gaps,
     merge_gaps,
 )
-from dkv.limits import INT_MAX, REVISION_MAX
+from dkv.limits import INT_MAX, MAX_REVISION
 
 START_OF_2027_MS = 1_798_761_600_000
 
@@ -41,4 +41,4 @@ def test_a_directory_restored_by_0_4_jumps_to_the_microseconds_since_2020() -> N
 @pytest.mark.parametrize("backup_revision", [0, 10**15, RESTORABLE_REVISION_MAX])
 def test_any_clock_jumps_forward_and_leaves_room(wall_ms: int, backup_revision: int) -> None:
     (gap,) = final_gaps(NO_GAPS, backup_revision + FIXED_JUMP, wall_ms).ranges
-    assert backup_revision + FIXED_JUMP <= gap.last + 1 < REVISION_MAX - 10**12
+    assert backup_revision + FIXED_JUMP <= gap.last + 1 < MAX_REVISION - 10**12

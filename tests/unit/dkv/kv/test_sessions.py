@@ -6,9 +6,14 @@ from dkv.errors import Code
 from dkv.kv.apply import Applier
 from dkv.kv.records import Records
 from dkv.kv.sessions import Sessions
-from dkv.limits import SEQUENCE_WINDOW, SESSION_BYTES_OF_A_NAME_MAX, SESSION_IDLE_MS, ClusterLimits
+from dkv.limits import (
+    MAX_SESSION_BYTES_PER_PRINCIPAL,
+    SEQUENCE_WINDOW,
+    SESSION_IDLE_MS,
+    ClusterLimits,
+)
 from dkv.messages.entries import Caller, Kind, follow, pack_opened
-from dkv.release import FOURTH_LEVEL, THIRD_LEVEL, THIS
+from dkv.release import CURRENT_RELEASE, FEATURE_LEVEL_3, FEATURE_LEVEL_4
 from tests.support.replica import Answer, Replica
 from tests.unit.actors.state_machine.test_restricted_names import write
 
@@ -284,7 +289,7 @@ def test_recorded_answers_are_part_of_the_state_hash() -> None:
 def test_ids_skip_only_at_the_first_entry_of_a_leader() -> None:
     """A leader also writes a NOOP every second while leases exist."""
     replica = Replica()
-    replica.enter(Kind.OPENED, pack_opened(THIS.level))
+    replica.enter(Kind.OPENED, pack_opened(CURRENT_RELEASE.level))
     first = replica.session()
     replica.enter(Kind.NOOP)
     assert replica.session() == first + 1
@@ -294,7 +299,7 @@ def test_ids_skip_only_at_the_first_entry_of_a_leader() -> None:
 
 
 @pytest.mark.parametrize(
-    ("level", "code"), [(THIRD_LEVEL, Code.SESSIONS_FULL), (FOURTH_LEVEL, Code.OK)]
+    ("level", "code"), [(FEATURE_LEVEL_3, Code.SESSIONS_FULL), (FEATURE_LEVEL_4, Code.OK)]
 )
 def test_an_admin_gets_a_session_while_others_use_all(level: int, code: Code) -> None:
     replica = Replica(ClusterLimits(sessions_max=2, sessions_per_name_max=2))
@@ -306,7 +311,7 @@ def test_an_admin_gets_a_session_while_others_use_all(level: int, code: Code) ->
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-@pytest.mark.parametrize("level", [THIRD_LEVEL, FOURTH_LEVEL])
+@pytest.mark.parametrize("level", [FEATURE_LEVEL_3, FEATURE_LEVEL_4])
 def test_a_user_whose_answers_take_too_much_memory_loses_its_oldest_session(
     level: int, restarts: bool
 ) -> None:
@@ -315,7 +320,7 @@ def test_a_user_whose_answers_take_too_much_memory_loses_its_oldest_session(
     other = replica.session("bert")
     oldest, newer, current = (replica.session("anna") for _ in range(3))
     for number in (oldest, newer):
-        _remember(replica.state.sessions, number, 1, SESSION_BYTES_OF_A_NAME_MAX // 2)
+        _remember(replica.state.sessions, number, 1, MAX_SESSION_BYTES_PER_PRINCIPAL // 2)
     if restarts:
         replica.state.commit()
         replica = replica.restart()
@@ -323,7 +328,7 @@ def test_a_user_whose_answers_take_too_much_memory_loses_its_oldest_session(
     place = {"session": current, "first": 1, "author": "anna"}
     assert replica.do("put", place, key=b"k", value=b"1").code is Code.OK
 
-    expected = Code.SESSION_LOST if level >= FOURTH_LEVEL else Code.OK
+    expected = Code.SESSION_LOST if level >= FEATURE_LEVEL_4 else Code.OK
     assert replica.do("keep_alive", {"author": "anna"}, session=oldest).code is expected
     for number, author in ((newer, "anna"), (current, "anna"), (other, "bert")):
         assert replica.do("keep_alive", {"author": author}, session=number).code is Code.OK
@@ -335,7 +340,7 @@ def test_acknowledged_answers_do_not_count_against_the_memory_limit() -> None:
     busy = sessions.open("anna", 0)
     assert busy is not None
     for sequence in range(1, 10):
-        _remember(sessions, busy, sequence, SESSION_BYTES_OF_A_NAME_MAX // 4)
+        _remember(sessions, busy, sequence, MAX_SESSION_BYTES_PER_PRINCIPAL // 4)
         sessions.limit_memory("anna", busy)
     assert len(sessions) == 2
 

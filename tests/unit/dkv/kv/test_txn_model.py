@@ -10,7 +10,7 @@ from dkv.errors import Code
 from dkv.kv.apply import Applier
 from dkv.kv.reads.txn import FILL
 from dkv.messages.entries import Kind, follow, pack_batch, pack_opened, pack_request
-from dkv.release import THIRD_LEVEL
+from dkv.release import FEATURE_LEVEL_3
 from tests.support.model.comparison import Comparison
 from tests.support.model.drawing import Drawing
 from tests.support.model.interpreter import CONFLICT, Refused, agrees
@@ -42,7 +42,7 @@ class Pair:
         self.drawing = Drawing(self.dice, self.model)
         self.seen: Counter[str] = Counter()
         self._executed: list[tuple[bytes, bytes, Any]] = []  # body, answer, the model's result
-        self._enter(Kind.OPENED, pack_opened(THIRD_LEVEL))
+        self._enter(Kind.OPENED, pack_opened(FEATURE_LEVEL_3))
 
     def _enter(self, kind: Kind, payload: bytes = b"") -> tuple[bytes, ...]:
         replica = self.replica

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dkv.errors import Code
-from dkv.limits import INT_MAX, LIST_LIMIT_MAX, RANGE_DELETE_MAX, ClusterLimits
+from dkv.limits import INT_MAX, MAX_LIST_LIMIT, MAX_RANGE_DELETE_KEYS, ClusterLimits
 from dkv.protocol import checking
 from dkv.protocol.checking import Checker
 from dkv.protocol.operations import (
@@ -18,10 +18,10 @@ from dkv.protocol.operations import (
     end_of_prefix,
     operation,
 )
-from dkv.release import THIS
+from dkv.release import CURRENT_RELEASE
 
 LIMITS = ClusterLimits()
-CHECKER = Checker(LIMITS, THIS.level)
+CHECKER = Checker(LIMITS, CURRENT_RELEASE.level)
 
 
 def refusal(*op: Any, checker: Checker = CHECKER) -> Code | None:
@@ -56,8 +56,8 @@ def test_a_value_may_be_empty_but_not_absent() -> None:
     ("op", "least", "most"),
     [
         (("put", b"k", b""), 0, INT_MAX),
-        (("list", b"", b""), 1, LIST_LIMIT_MAX),
-        (("delete_range", b"", b""), 1, RANGE_DELETE_MAX),
+        (("list", b"", b""), 1, MAX_LIST_LIMIT),
+        (("delete_range", b"", b""), 1, MAX_RANGE_DELETE_KEYS),
     ],
 )
 def test_each_number_has_its_range(op: tuple[Any, ...], least: int, most: int) -> None:

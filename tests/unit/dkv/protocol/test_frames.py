@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from dkv.errors import Code
 from dkv.kv.answer import pack_answer
-from dkv.limits import INT_MAX, MIB, OPERATIONS_PER_MESSAGE_MAX, REQUEST_TTL_MS_MAX
+from dkv.limits import INT_MAX, MAX_OPERATIONS_PER_MESSAGE, MAX_REQUEST_TTL_MS, MIB
 from dkv.protocol.frames import (
     Reply,
     RequestMessage,
@@ -30,7 +30,7 @@ SOUND = [2, 7, 1, 2, 3, 4, [["get", b"k"]]]
 numbers = st.sampled_from((0, 1, 127, 128, 255, 256, 65_535, 65_536, 2**32 - 1, 2**32, INT_MAX))
 
 
-@given(numbers, numbers, numbers, numbers, st.integers(0, REQUEST_TTL_MS_MAX))
+@given(numbers, numbers, numbers, numbers, st.integers(0, MAX_REQUEST_TTL_MS))
 def test_a_message_is_read_as_it_was_packed(
     number: int, session: int, first: int, lowest: int, ttl_ms: int
 ) -> None:
@@ -67,7 +67,7 @@ def test_a_frame_without_a_readable_id_gets_no_answer(frame: bytes) -> None:
         msgpack.packb(SOUND)[:-1],
         msgpack.packb([2, 7, 0, 0, 0, 4, [["put", b"k", msgpack.ExtType(5, b"")]]]),
         msgpack.packb([2, 7, 0, 0, 0, 4, [["put", b"k", {"a": 1}]]]),
-        msgpack.packb([2, 7, 0, 0, 0, 4, [OP] * (OPERATIONS_PER_MESSAGE_MAX + 1)]),
+        msgpack.packb([2, 7, 0, 0, 0, 4, [OP] * (MAX_OPERATIONS_PER_MESSAGE + 1)]),
     ],
 )
 def test_a_frame_that_begins_like_a_message_is_refused_under_its_id(frame: bytes) -> None:

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from dkv.errors import Code
-from dkv.limits import MEMBERS_MAX, PROMOTE_GAP_ENTRIES
+from dkv.limits import MAX_MEMBERS, MAX_PROMOTION_LAG_ENTRIES
 from dkv.messages.messages import HeartbeatResponse
 from dkv.raft import member_edits, membership_rules
 from dkv.raft.configuration import REMOVED_MAX, Configuration, MemberRecord
@@ -22,7 +22,7 @@ def leading() -> tuple[RaftHarness, Leader]:
 
 
 def test_a_full_cluster_invites_nobody() -> None:
-    nearly_full = Configuration(tuple(MemberRecord(f"n{n}") for n in range(1, MEMBERS_MAX)))
+    nearly_full = Configuration(tuple(MemberRecord(f"n{n}") for n in range(1, MAX_MEMBERS)))
     full = Configuration(member_edits.invite(nearly_full, MemberRecord("last")).records)
     with pytest.raises(member_edits.MembershipError) as refusal:
         member_edits.invite(full, MemberRecord("more"))
@@ -39,7 +39,7 @@ def test_a_member_is_close_up_to_the_gap() -> None:
     harness, lead = leading()
     progress = lead.progress["n2"]
     progress.match = 1
-    harness.raft.commit = 1 + PROMOTE_GAP_ENTRIES
+    harness.raft.commit = 1 + MAX_PROMOTION_LAG_ENTRIES
     assert membership_rules.is_close(harness.raft, progress)
     harness.raft.commit += 1
     assert not membership_rules.is_close(harness.raft, progress)

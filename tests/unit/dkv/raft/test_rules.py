@@ -35,7 +35,7 @@ from dkv.raft.configuration import pack_change
 from dkv.raft.handlers import TERM_MAX
 from dkv.raft.progress import WINDOW_MESSAGES
 from dkv.raft.roles import Candidate, Follower, Leader, PreCandidate
-from dkv.release import THIS
+from dkv.release import CURRENT_RELEASE
 from tests.support.raft_harness import N1, N2, N3, RaftHarness, log_of, row_of, sealed, to, writes
 
 
@@ -90,7 +90,7 @@ def test_an_acknowledgement_is_sealed_even_of_an_append_without_entries() -> Non
 def test_a_heartbeat_is_answered_without_the_log() -> None:
     desk = RaftHarness(1)
     out = desk.take(N2, Heartbeat(1, 9, 1, 0, 0))
-    assert to(N2, out) == [HeartbeatResponse(1, 9, 0, *THIS)]
+    assert to(N2, out) == [HeartbeatResponse(1, 9, 0, *CURRENT_RELEASE)]
     assert writes(out) == []
 
 
@@ -440,9 +440,9 @@ def test_the_member_that_relayed_a_command_hears_of_its_commit_at_once_the_other
     told = Commit(desk.raft.term, desk.raft.commit)
     assert desk.raft.commit == desk.raft.tail.last.index
     assert (to(N2, out), to(N3, out)) == ([], [told])
-    out = desk.wait(desk.raft.timing.commit_tick_us)
+    out = desk.wait(desk.raft.timing.append_delay_us)
     assert (to(N2, out), to(N3, out)) == ([told], [])
-    assert not to(N2, desk.wait(desk.raft.timing.commit_tick_us))
+    assert not to(N2, desk.wait(desk.raft.timing.append_delay_us))
 
 
 def test_a_commit_of_the_leaders_own_clients_is_announced_with_the_next_tick() -> None:
