@@ -22,7 +22,7 @@ from benchmarks.bench.sockets import Loop
 from benchmarks.bench.work import Work
 from dkv.etcd.budgets import Account, Budgets
 from dkv.etcd.dispatcher import Caller, Exchange
-from dkv.etcd.port import Port
+from dkv.etcd.transport.port import Port
 from dkv.limits import ETCD_MAX_REQUEST_BYTES
 from tests.support.etcd.cluster import EtcdCluster
 

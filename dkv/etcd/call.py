@@ -4,9 +4,9 @@ from typing import Any
 
 from dkv.client import Answer, AsyncClient
 from dkv.etcd.budgets import Account, Budgets, Window, Work, size_in_memory
-from dkv.etcd.connection import Connection
 from dkv.etcd.errors import no_leader
 from dkv.etcd.node_view import Message, NodeView
+from dkv.etcd.transport.connection import Connection
 from dkv.protocol.operations import TABLE
 from dkv.protocol.txn import traits_of
 

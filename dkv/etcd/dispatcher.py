@@ -12,9 +12,9 @@ from time import monotonic
 from typing import NamedTuple, Protocol
 
 from dkv.client import RequestError
+from dkv.etcd.auth.authenticator import Users
 from dkv.etcd.budgets import Account, Budget, Budgets, size_in_memory
 from dkv.etcd.call import Call, Message
-from dkv.etcd.connection import Connection
 from dkv.etcd.errors import (
     DEADLINE_EXCEEDED,
     INTERNAL,
@@ -27,11 +27,11 @@ from dkv.etcd.errors import (
     too_many_requests,
 )
 from dkv.etcd.log import warn_rarely
-from dkv.etcd.methods import Method
 from dkv.etcd.node_view import NodeView
+from dkv.etcd.proto.methods import Method
 from dkv.etcd.scheduler import OWNER
-from dkv.etcd.services import HANDLERS, not_served
-from dkv.etcd.users import Users
+from dkv.etcd.services.registry import HANDLERS, not_served
+from dkv.etcd.transport.connection import Connection
 from dkv.limits import (
     DEFAULT_REQUEST_TTL_MS,
     ETCD_MAX_ABANDONED_BYTES,

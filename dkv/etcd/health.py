@@ -17,9 +17,9 @@ from aiohttp import web
 
 from dkv import health
 from dkv.client import RequestError
-from dkv.etcd.maintenance import lacks_space
 from dkv.etcd.node_view import NodeView
 from dkv.etcd.scheduler import create_shared_task
+from dkv.etcd.services.maintenance import lacks_space
 from dkv.host.child_start import HEARTBEAT, HEARTBEAT_S
 
 T = TypeVar("T")

@@ -12,15 +12,15 @@ from typing import Any
 
 from dkv.client import AsyncClient
 from dkv.errors import FatalError
+from dkv.etcd.auth.authenticator import Users
 from dkv.etcd.dispatcher import Dispatcher
 from dkv.etcd.health import send_heartbeats
 from dkv.etcd.log import say, warn_rarely
 from dkv.etcd.node_view import NodeView
-from dkv.etcd.port import Port
 from dkv.etcd.scheduler import FairLoop
 from dkv.etcd.settings import PortSettings
-from dkv.etcd.tls import ServerTls
-from dkv.etcd.users import Users
+from dkv.etcd.transport.port import Port
+from dkv.etcd.transport.tls import ServerTls
 from dkv.host.heap import keep_large_blocks_off_heap
 from dkv.host.tcp_port import listen
 from dkv.security.errors import CertificateError

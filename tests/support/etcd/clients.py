@@ -12,8 +12,8 @@ import grpc
 
 from dkv.etcd.call import Message
 from dkv.etcd.errors import EtcdError
-from dkv.etcd.methods import METHODS
-from dkv.etcd.protobuf_codec import decode, encode
+from dkv.etcd.proto.methods import METHODS
+from dkv.etcd.transport.protobuf_codec import decode, encode
 from tests.support.processes.cluster import WAIT_TIMEOUT_S
 
 

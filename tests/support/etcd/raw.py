@@ -7,8 +7,8 @@ from pathlib import Path
 from hpack import Decoder, Encoder, NeverIndexedHeaderTuple
 
 from dkv.etcd.call import Message
-from dkv.etcd.methods import METHODS
-from dkv.etcd.protobuf_codec import encode
+from dkv.etcd.proto.methods import METHODS
+from dkv.etcd.transport.protobuf_codec import encode
 from tests.support.processes.cluster import WAIT_TIMEOUT_S
 
 DATA, HEADERS, PRIORITY, RESET, SETTINGS, PUSH, PING, GOAWAY, WINDOW, CONTINUATION = range(10)

@@ -10,7 +10,7 @@ from typing import NamedTuple
 import pytest
 from click.testing import CliRunner, Result
 
-from dkv_cli.ctl.etcd_source import PAGE_KEYS, EtcdSource, read_pages
+from dkv.etcd.import_source import PAGE_KEYS, EtcdSource, read_pages
 from dkv_cli.ctl.main import cli
 from dkv_cli.exit_codes import CommandError, Exit
 from tests.support.etcd.clients import Grpc

@@ -13,8 +13,8 @@ from random import Random
 import pytest
 
 from dkv.client import AsyncClient
-from dkv.etcd.json_codec import to_json
-from dkv.etcd.methods import METHODS
+from dkv.etcd.proto.methods import METHODS
+from dkv.etcd.transport.json_codec import to_json
 from tests.support.etcd import raw
 from tests.support.etcd.cluster import EtcdCluster
 

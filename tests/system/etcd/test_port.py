@@ -12,8 +12,8 @@ import grpc
 import pytest
 
 from dkv.etcd.errors import EtcdError
-from dkv.etcd.methods import METHODS
-from dkv.etcd.services import HANDLERS
+from dkv.etcd.proto.methods import METHODS
+from dkv.etcd.services.registry import HANDLERS
 from dkv_cli.certs.command import complete_certificates
 from tests.support.etcd import raw
 from tests.support.etcd.clients import Grpc, Json

@@ -19,9 +19,9 @@ import pytest
 from nacl.pwhash import argon2id
 from zmq.utils import z85
 
+from dkv.etcd.auth.tokens import Tokens
 from dkv.etcd.errors import EtcdError
-from dkv.etcd.services import HANDLERS
-from dkv.etcd.tokens import Tokens
+from dkv.etcd.services.registry import HANDLERS
 from dkv.kv.access import access_of
 from dkv.limits import ETCD_MAX_USER_CLIENTS
 from dkv_cli.exit_codes import Exit

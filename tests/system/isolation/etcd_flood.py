@@ -12,9 +12,9 @@ from itertools import count, islice, repeat
 from typing import NamedTuple
 
 from dkv.etcd.call import Message
-from dkv.etcd.json_codec import dump, to_json
 from dkv.etcd.messages import MESSAGES
-from dkv.etcd.methods import Method
+from dkv.etcd.proto.methods import Method
+from dkv.etcd.transport.json_codec import dump, to_json
 from dkv.limits import ETCD_MAX_REQUEST_PARTS, ETCD_MAX_STREAMS, MAX_TXN_LIST_LENGTH
 from dkv.protocol.operations import end_of_prefix
 from tests.support.etcd import raw

@@ -11,9 +11,9 @@ from itertools import chain, product, repeat
 import pytest
 
 from dkv.client import Rejected
-from dkv.etcd.methods import METHODS
-from dkv.etcd.passwords import hash_password
-from dkv.etcd.services import HANDLERS
+from dkv.etcd.auth.passwords import hash_password
+from dkv.etcd.proto.methods import METHODS
+from dkv.etcd.services.registry import HANDLERS
 from dkv.protocol.operations import TABLE
 from tests.support.etcd import raw
 from tests.support.etcd.clients import Grpc

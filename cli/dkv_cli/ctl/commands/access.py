@@ -193,7 +193,7 @@ def _user(kv: Client, name: str) -> User | None:
 
 def _ask_password() -> str:
     """Return the hash of a new password."""
-    from dkv.etcd.passwords import hash_password  # it loads asyncio
+    from dkv.etcd.auth.passwords import hash_password  # it loads asyncio
 
     if sys.stdin.isatty():
         typed = click.prompt("New password", hide_input=True, confirmation_prompt=True, err=True)

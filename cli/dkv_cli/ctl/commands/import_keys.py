@@ -39,7 +39,7 @@ from dkv_cli.parameter_types import BYTES, FILE, PLACE, WORD
 from dkv_cli.progress import Bar
 
 if TYPE_CHECKING:
-    from dkv_cli.ctl.etcd_source import EtcdSource
+    from dkv.etcd.import_source import EtcdSource
 
 OUTSTANDING = 64
 _NAMED = 10  # keys of unknown outcome that are printed by name
@@ -191,7 +191,7 @@ async def _put_unless_leased(kv: AsyncClient, pair: Pair) -> bool:
 # -- etcd ----------------------------------------------------------------------------------------
 def _etcd_source(run: Choices, url: str, given: dict[str, Any]) -> "EtcdSource":
     try:
-        from dkv_cli.ctl.etcd_source import EtcdSource
+        from dkv.etcd.import_source import EtcdSource
     except ModuleNotFoundError:
         message = missing_extra("--from-etcd", "etcd")
         raise CommandError(message, Exit.USAGE) from None
@@ -225,7 +225,7 @@ async def _read_etcd(
 ) -> None:
     """Write etcd's keys into `file` as an export, and name those that are left out. So the user
     hears of them before the first put, and etcd need not keep the revision until the last."""
-    from dkv_cli.ctl.etcd_source import read_pages
+    from dkv.etcd.import_source import read_pages
 
     export: JsonLinesWriter | None = None
     async for page in read_pages(source):

@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 from dkv.etcd.budgets import Account, Budget, BudgetLimits, Budgets, Work
-from dkv.etcd.connection import Connection, Connections
 from dkv.etcd.errors import EtcdError
 from dkv.etcd.scheduler import OWNER, SLICE_S, FairLoop
+from dkv.etcd.transport.connection import Connection, Connections
 from dkv.limits import ETCD_MAX_USER_READS, ETCD_STALL_S, MIB
-from tests.unit.dkv.etcd.calling import connections_of
+from tests.support.etcd.handlers import connections_of
 
 
 def with_budgets(test: Callable[[Budgets], Coroutine[Any, Any, None]]) -> Callable[[], None]:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dkv.etcd.cluster import client_urls
+from dkv.etcd.services.cluster import client_urls
 from dkv.etcd.settings import PortSettings
 from dkv.ids import Address
 

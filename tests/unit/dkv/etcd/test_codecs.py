@@ -8,12 +8,12 @@ import pytest
 from dkv.etcd.budgets import Account, Budgets
 from dkv.etcd.call import Message
 from dkv.etcd.errors import EtcdError
-from dkv.etcd.json_codec import dump, from_json, to_json, write_json
 from dkv.etcd.messages import MESSAGES
-from dkv.etcd.methods import METHODS
-from dkv.etcd.protobuf_codec import decode, encode, write_protobuf
-from dkv.etcd.response_body import ResponseBody
-from dkv.etcd.services import HANDLERS
+from dkv.etcd.proto.methods import METHODS
+from dkv.etcd.services.registry import HANDLERS
+from dkv.etcd.transport.json_codec import dump, from_json, to_json, write_json
+from dkv.etcd.transport.protobuf_codec import decode, encode, write_protobuf
+from dkv.etcd.transport.response_body import ResponseBody
 from dkv.limits import ETCD_MAX_REQUEST_PARTS
 
 

@@ -7,9 +7,9 @@ from unittest.mock import patch
 from dkv.etcd.budgets import Account
 from dkv.etcd.call import Message
 from dkv.etcd.dispatcher import Caller, Dispatcher
-from dkv.etcd.methods import METHODS
-from dkv.etcd.response_body import ResponseBody
-from tests.unit.dkv.etcd.calling import Calling, OneRequest, connections_of, error_of, with_port
+from dkv.etcd.proto.methods import METHODS
+from dkv.etcd.transport.response_body import ResponseBody
+from tests.support.etcd.handlers import Calling, OneRequest, connections_of, error_of, with_port
 
 
 @with_port

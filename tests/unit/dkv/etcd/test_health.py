@@ -5,7 +5,7 @@ import asyncio
 from aiohttp.test_utils import make_mocked_request
 
 from dkv.etcd.health import HealthPages
-from tests.unit.dkv.etcd.calling import Calling, with_port
+from tests.support.etcd.handlers import Calling, with_port
 
 
 @with_port

@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 
 from dkv.client import Answer, Do, RequestError
-from dkv.etcd import kv
 from dkv.etcd.budgets import BudgetLimits, Budgets
 from dkv.etcd.call import Call, Message
 from dkv.etcd.errors import EtcdError, etcd_error
 from dkv.etcd.node_view import NodeView
+from dkv.etcd.services import kv
 from dkv.etcd.settings import PortSettings
 from dkv.ids import Address
 from dkv.limits import KIB, MAX_LIST_LIMIT, MAX_TXN_KEYS

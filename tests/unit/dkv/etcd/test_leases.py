@@ -8,10 +8,10 @@ from typing import Any
 from unittest.mock import patch
 
 from dkv.client import Answer, Do
-from dkv.etcd import leases
 from dkv.etcd.budgets import Work
 from dkv.etcd.call import Call, Message
 from dkv.etcd.errors import EtcdError
+from dkv.etcd.services import leases
 from dkv.limits import (
     ETCD_MAX_RENEWALS,
     ETCD_MAX_USER_BYTES,
@@ -22,7 +22,7 @@ from dkv.limits import (
     MAX_LEASE_ID,
     SEQUENCE_WINDOW,
 )
-from tests.unit.dkv.etcd.calling import DENIED, NO_LEASE, Calling, error_of, with_port
+from tests.support.etcd.handlers import DENIED, NO_LEASE, Calling, error_of, with_port
 
 IMPOSSIBLE = 0, -1, MAX_LEASE_ID + 1
 

@@ -5,11 +5,11 @@ from contextlib import aclosing
 from typing import Any
 
 from dkv.client import Answer, Do
-from dkv.etcd import leases, locks
 from dkv.etcd.call import Call, Message
-from dkv.etcd.feed import Feed, WatchLimits
+from dkv.etcd.services import leases, locks
+from dkv.etcd.services.watch_feed import Feed, WatchLimits
 from dkv.limits import DEFAULT_LIST_LIMIT
-from tests.unit.dkv.etcd.calling import DENIED, NO_LEASE, Calling, error_of, with_port
+from tests.support.etcd.handlers import DENIED, NO_LEASE, Calling, error_of, with_port
 
 EXPIRED = (2, "mutex: session is expired")
 NOT_LEADER = (2, "election: not leader")

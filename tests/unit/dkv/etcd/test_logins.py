@@ -11,10 +11,10 @@ from nacl.pwhash import argon2id
 from nacl.signing import SigningKey
 
 from dkv.client import AsyncClient
+from dkv.etcd.auth.passwords import _THREADS, Login, PasswordChecker, hash_password
+from dkv.etcd.auth.tokens import Tokens
+from dkv.etcd.auth.user_clients import UserClients
 from dkv.etcd.errors import EtcdError
-from dkv.etcd.passwords import _THREADS, Login, PasswordChecker, hash_password
-from dkv.etcd.tokens import Tokens
-from dkv.etcd.user_clients import UserClients
 from dkv.kv.access import Access, User
 from dkv.limits import (
     ETCD_MAX_LOGINS,

@@ -1,7 +1,7 @@
 """etcd's Maintenance service on a `MemoryCluster`. Alarms need real nodes."""
 
-from dkv.etcd import maintenance
-from tests.unit.dkv.etcd.calling import DENIED, Calling, error_of, with_port
+from dkv.etcd.services import maintenance
+from tests.support.etcd.handlers import DENIED, Calling, error_of, with_port
 
 
 @with_port

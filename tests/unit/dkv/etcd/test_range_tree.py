@@ -2,7 +2,7 @@
 
 from random import Random
 
-from dkv.etcd.range_tree import KeyRange, RangeTree, ranges_with, with_range, without_range
+from dkv.etcd.services.range_tree import KeyRange, RangeTree, ranges_with, with_range, without_range
 
 
 def test_it_finds_exactly_the_ranges_with_a_key() -> None:

@@ -8,9 +8,9 @@ import pytest
 
 from dkv.etcd.budgets import Account, Budgets
 from dkv.etcd.call import Message
-from dkv.etcd.json_codec import write_json
-from dkv.etcd.protobuf_codec import write_protobuf
-from dkv.etcd.response_body import ResponseBody
+from dkv.etcd.transport.json_codec import write_json
+from dkv.etcd.transport.protobuf_codec import write_protobuf
+from dkv.etcd.transport.response_body import ResponseBody
 from dkv.limits import MIB
 
 Writer = Callable[[str, Message, ResponseBody], Coroutine[None, None, None]]

@@ -10,7 +10,7 @@ import pytest
 
 pytest.importorskip("cryptography", reason="cryptography is not installed")
 
-from dkv.etcd.tls import ServerTls
+from dkv.etcd.transport.tls import ServerTls
 from dkv.security.errors import CertificateError
 from tests.support.x509_authority import OtherAuthority
 from tests.unit.cli.certs.test_command import CertificateDirectory

@@ -8,7 +8,7 @@ from dkv.client import Do
 from dkv.etcd.errors import UNAVAILABLE, EtcdError
 from dkv.kv.revision_gaps import Gap, RevisionGaps
 from dkv.testing import MemoryCluster
-from tests.unit.dkv.etcd.watching import WAIT_TIMEOUT_S, Port, told, until, with_port
+from tests.support.etcd.watch_streams import WAIT_TIMEOUT_S, Port, told, until, with_port
 
 DENIED = "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
 ALL = {"range_end": b"\0"}

@@ -10,8 +10,8 @@ import pytest
 
 from dkv.client import Do
 from dkv.etcd.call import Message
+from tests.support.etcd.watch_streams import Port, with_port
 from tests.support.sizes import portions
-from tests.unit.dkv.etcd.watching import Port, with_port
 
 PREFIXES = b"a", b"b", b"c"
 KEYS = [b"%s%d" % (prefix, number) for prefix in PREFIXES for number in range(4)]

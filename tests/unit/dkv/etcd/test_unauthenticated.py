@@ -3,13 +3,13 @@
 import asyncio
 import time
 
+from dkv.etcd.auth.authenticator import WITHOUT_USER, Users
 from dkv.etcd.call import Message
-from dkv.etcd.connection import Connection
 from dkv.etcd.dispatcher import Caller, Dispatcher
-from dkv.etcd.methods import METHODS
-from dkv.etcd.users import WITHOUT_USER, Users
+from dkv.etcd.proto.methods import METHODS
+from dkv.etcd.transport.connection import Connection
 from dkv.limits import ETCD_MAX_LOGINS, ETCD_TOKEN_TTL_S
-from tests.unit.dkv.etcd.calling import Calling, OneRequest, connections_of, error_of, with_port
+from tests.support.etcd.handlers import Calling, OneRequest, connections_of, error_of, with_port
 from tests.unit.dkv.etcd.test_logins import cheap_hash
 
 

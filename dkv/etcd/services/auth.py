@@ -4,10 +4,10 @@ An admin has the role `root`. Another user has its dkv role, such as `writer`; i
 it, it has a role of its own, such as `writer:web`.
 """
 
+from dkv.etcd.auth.authenticator import Users
 from dkv.etcd.budgets import Budgets
 from dkv.etcd.call import Call, Message
 from dkv.etcd.errors import FAILED_PRECONDITION, EtcdError, permission_denied
-from dkv.etcd.users import Users
 from dkv.kv.access import Access, access_of
 from dkv.protocol.operations import end_of_prefix
 

@@ -16,8 +16,8 @@ from grpclib.encoding.base import CodecBase
 from grpclib.exceptions import GRPCError, ProtocolError, StreamTerminatedError
 
 from dkv.etcd.call import Message
-from dkv.etcd.methods import METHODS
-from dkv.etcd.protobuf_codec import decode, encode
+from dkv.etcd.proto.methods import METHODS
+from dkv.etcd.transport.protobuf_codec import decode, encode
 from dkv.protocol.operations import end_of_prefix
 from dkv_cli.exit_codes import CommandError, Exit, sentences
 

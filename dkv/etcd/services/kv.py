@@ -7,7 +7,9 @@ after a change of leader. Every read is made as the caller, within the keys that
 from dkv.errors import Compacted, ConditionFailed, RequestError
 from dkv.etcd.call import Call, Message
 from dkv.etcd.errors import OUT_OF_RANGE, EtcdError
-from dkv.etcd.kv_checks import (
+from dkv.etcd.services.ranges import RangeRead, bounds_of, key_bytes_max, pair_of, pairs_before
+from dkv.etcd.services.txn import TxnTooLarge, execute, put_arguments, unanswered
+from dkv.etcd.services.validation import (
     KEY_NOT_FOUND,
     check_key,
     check_put,
@@ -15,8 +17,6 @@ from dkv.etcd.kv_checks import (
     check_txn,
     invalid,
 )
-from dkv.etcd.ranges import RangeRead, bounds_of, key_bytes_max, pair_of, pairs_before
-from dkv.etcd.txn import TxnTooLarge, execute, put_arguments, unanswered
 from dkv.limits import MAX_TXN_KEYS
 
 _GET_FIELDS = frozenset(("key", "limit", "serializable"))  # of a range that dkv's `get` can answer

@@ -24,7 +24,6 @@ from hyperframe.frame import FRAMES
 
 from dkv.etcd.budgets import Account
 from dkv.etcd.call import Message
-from dkv.etcd.connection import CALL_BYTES, Connection
 from dkv.etcd.dispatcher import Dispatcher, caller_of
 from dkv.etcd.errors import (
     INVALID_ARGUMENT,
@@ -33,10 +32,11 @@ from dkv.etcd.errors import (
     EtcdError,
     too_many_requests,
 )
-from dkv.etcd.methods import METHODS, Method
-from dkv.etcd.protobuf_codec import decode, write_protobuf
-from dkv.etcd.response_body import ResponseBody
-from dkv.etcd.services import not_served
+from dkv.etcd.proto.methods import METHODS, Method
+from dkv.etcd.services.registry import not_served
+from dkv.etcd.transport.connection import CALL_BYTES, Connection
+from dkv.etcd.transport.protobuf_codec import decode, write_protobuf
+from dkv.etcd.transport.response_body import ResponseBody
 from dkv.limits import (
     ETCD_MAX_HEADER_BYTES,
     ETCD_MAX_REQUEST_BYTES,

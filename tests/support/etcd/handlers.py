@@ -9,10 +9,10 @@ import pytest
 from dkv.client import AsyncClient, RequestError
 from dkv.etcd.budgets import Account, Budgets
 from dkv.etcd.call import Call, Message
-from dkv.etcd.connection import Connections
 from dkv.etcd.errors import EtcdError, etcd_error
 from dkv.etcd.node_view import NodeView
 from dkv.etcd.settings import PortSettings
+from dkv.etcd.transport.connection import Connections
 from dkv.ids import Address
 from dkv.testing import MemoryCluster
 

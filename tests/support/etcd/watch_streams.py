@@ -9,10 +9,10 @@ from typing import Any, cast
 from dkv.client import Answer
 from dkv.etcd.budgets import Budgets
 from dkv.etcd.call import Call, Message
-from dkv.etcd.feed import Feed
 from dkv.etcd.node_view import NodeView
+from dkv.etcd.services.watch import watch
+from dkv.etcd.services.watch_feed import Feed
 from dkv.etcd.settings import PortSettings
-from dkv.etcd.watch import watch
 from dkv.ids import Address
 from dkv.testing import MemoryCluster
 

@@ -13,10 +13,12 @@ from time import monotonic
 from typing import Any
 
 from dkv.client import Answer, Compacted, Denied, Invalid, RequestError
-from dkv.etcd.approval import approve_together
 from dkv.etcd.budgets import Work, size_in_memory
 from dkv.etcd.call import Call, Message
-from dkv.etcd.changes import (
+from dkv.etcd.errors import UNAVAILABLE, EtcdError, etcd_error, too_many_requests
+from dkv.etcd.services.range_tree import KeyRange
+from dkv.etcd.services.watch_feed import Feed, weight_of
+from dkv.etcd.services.watch_history import (
     OBJECT_BYTES,
     UNKNOWN_ACCESS,
     Batch,
@@ -26,9 +28,7 @@ from dkv.etcd.changes import (
     read_changes,
     read_present,
 )
-from dkv.etcd.errors import UNAVAILABLE, EtcdError, etcd_error, too_many_requests
-from dkv.etcd.feed import Feed, weight_of
-from dkv.etcd.range_tree import KeyRange
+from dkv.etcd.services.watch_permissions import approve_together
 from dkv.limits import MAX_REVISION, MAX_WATCH_AHEAD_REVISIONS
 
 _NO_WATCH = -1  # the id in a message that is of no watch, or of all

@@ -19,7 +19,7 @@ from dkv.etcd.budgets import Account, Budget, Budgets
 from dkv.etcd.errors import RESOURCE_EXHAUSTED, EtcdError
 from dkv.etcd.log import warn_rarely
 from dkv.etcd.scheduler import OWNER, SLICE_S, RunQueue
-from dkv.etcd.tls import TlsSession
+from dkv.etcd.transport.tls import TlsSession
 from dkv.limits import ETCD_LOGIN_CONNECTIONS, ETCD_MAX_CONNECTIONS, KIB
 
 PIECE_BYTES = 32 * KIB  # read from a socket at once

@@ -13,6 +13,9 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any, NamedTuple
 
 from dkv.client import AsyncClient, Code, RequestError
+from dkv.etcd.auth.passwords import Login, PasswordChecker
+from dkv.etcd.auth.tokens import Tokens
+from dkv.etcd.auth.user_clients import UserClients
 from dkv.etcd.errors import (
     FAILED_PRECONDITION,
     INVALID_ARGUMENT,
@@ -24,10 +27,7 @@ from dkv.etcd.errors import (
 )
 from dkv.etcd.log import say
 from dkv.etcd.node_view import NodeView
-from dkv.etcd.passwords import Login, PasswordChecker
 from dkv.etcd.scheduler import create_shared_task
-from dkv.etcd.tokens import Tokens
-from dkv.etcd.user_clients import UserClients
 from dkv.kv.access import OPEN, User, access_of
 from dkv.limits import MAX_NAME_BYTES
 from dkv.messages.entries import Caller

@@ -16,7 +16,10 @@ from typing import NamedTuple, Protocol
 from dkv import limits
 from dkv.client import Compacted
 from dkv.etcd.budgets import Budget
-from dkv.etcd.changes import (
+from dkv.etcd.node_view import NodeView
+from dkv.etcd.scheduler import create_shared_task
+from dkv.etcd.services.range_tree import KeyRange, RangeTree, ranges_with, with_range, without_range
+from dkv.etcd.services.watch_history import (
     UNKNOWN_ACCESS,
     Batch,
     Change,
@@ -25,9 +28,6 @@ from dkv.etcd.changes import (
     read_changes,
     read_present,
 )
-from dkv.etcd.node_view import NodeView
-from dkv.etcd.range_tree import KeyRange, RangeTree, ranges_with, with_range, without_range
-from dkv.etcd.scheduler import create_shared_task
 
 _WAIT_MS = 10_000
 # The feed works for all users, so one of them may cost it only so much for each batch. Beyond that,

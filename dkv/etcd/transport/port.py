@@ -5,11 +5,11 @@ import resource
 import socket
 from ssl import SSLContext
 
-from dkv.etcd.connection import Connection, Connections
 from dkv.etcd.dispatcher import Dispatcher
-from dkv.etcd.grpc_server import GrpcConnection
-from dkv.etcd.json_gateway import JsonGateway
 from dkv.etcd.log import warn_rarely
+from dkv.etcd.transport.connection import Connection, Connections
+from dkv.etcd.transport.grpc_server import GrpcConnection
+from dkv.etcd.transport.json_gateway import JsonGateway
 from dkv.limits import (
     ETCD_LOGIN_CONNECTIONS,
     ETCD_MAX_CONNECTIONS,

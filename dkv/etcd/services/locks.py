@@ -13,14 +13,14 @@ from copy import copy
 from typing import Any, NamedTuple
 
 from dkv.client import Compacted, Item, RequestError, Unavailable
-from dkv.etcd import leases
 from dkv.etcd.budgets import Work, size_in_memory
 from dkv.etcd.call import Call, Message
 from dkv.etcd.errors import UNAVAILABLE, UNKNOWN, EtcdError
-from dkv.etcd.kv_checks import check_key, check_put
 from dkv.etcd.node_view import NodeView
-from dkv.etcd.ranges import pair_of
-from dkv.etcd.watch import watch
+from dkv.etcd.services import leases
+from dkv.etcd.services.ranges import pair_of
+from dkv.etcd.services.validation import check_key, check_put
+from dkv.etcd.services.watch import watch
 from dkv.limits import DEFAULT_REQUEST_TTL_MS
 from dkv.protocol.operations import end_of_prefix
 from dkv.protocol.txn import Txn

@@ -12,8 +12,8 @@ from typing import Any
 from dkv.errors import Code, Rejected, RequestError
 from dkv.etcd.call import Call, Message
 from dkv.etcd.errors import INVALID_ARGUMENT, UNAVAILABLE, EtcdError
-from dkv.etcd.kv_checks import DUPLICATE_KEY, KEY_NOT_FOUND, invalid
-from dkv.etcd.ranges import RangeRead, bounds_of, key_bytes_max, pairs_before
+from dkv.etcd.services.ranges import RangeRead, bounds_of, key_bytes_max, pairs_before
+from dkv.etcd.services.validation import DUPLICATE_KEY, KEY_NOT_FOUND, invalid
 from dkv.limits import MAX_TXN_DEPTH, MAX_TXN_KEYS, MAX_TXN_PARTS, MAX_TXN_READ_BYTES, MIB
 from dkv.protocol.frames import Op
 from dkv.protocol.operations import operation

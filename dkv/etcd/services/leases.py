@@ -8,8 +8,8 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from dkv.client import Code, Rejected
 from dkv.etcd.call import Call, Message
 from dkv.etcd.errors import OUT_OF_RANGE, EtcdError
-from dkv.etcd.kv_checks import check_lease, invalid
 from dkv.etcd.node_view import NodeView
+from dkv.etcd.services.validation import check_lease, invalid
 from dkv.limits import ETCD_MAX_RENEWALS, KIB, MAX_LEASE_ID, MAX_LEASE_TTL_MS
 
 # Twice what its task and request take: Python cannot reuse the memory of small objects for large

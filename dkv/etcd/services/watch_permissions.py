@@ -9,8 +9,8 @@ from contextlib import suppress
 
 from dkv.client import Denied
 from dkv.etcd.call import Call
-from dkv.etcd.changes import read_present
-from dkv.etcd.range_tree import KeyRange
+from dkv.etcd.services.range_tree import KeyRange
+from dkv.etcd.services.watch_history import read_present
 from dkv.protocol.operations import end_of_prefix
 
 

@@ -3,8 +3,8 @@
 from typing import Any
 
 from dkv.etcd.call import Call, Message
-from dkv.etcd.cluster import seen_by_leader
 from dkv.etcd.errors import OUT_OF_RANGE, UNIMPLEMENTED, EtcdError, no_leader
+from dkv.etcd.services.cluster import seen_by_leader
 from dkv.health import read_problem, stalled_parts
 
 VERSION = "3.5.21"  # of the etcd whose API this is; clients choose their features by it

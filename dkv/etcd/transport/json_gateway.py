@@ -10,14 +10,14 @@ from aiohttp.http import HttpProcessingError
 
 from dkv.etcd.budgets import Account, size_in_memory
 from dkv.etcd.call import Message
-from dkv.etcd.connection import CALL_BYTES, PIECE_BYTES, Connection
 from dkv.etcd.dispatcher import Dispatcher, caller_of
 from dkv.etcd.errors import INVALID_ARGUMENT, RESOURCE_EXHAUSTED, EtcdError
 from dkv.etcd.health import HealthPages
-from dkv.etcd.json_codec import dump, from_json, write_json
-from dkv.etcd.maintenance import VERSION
-from dkv.etcd.methods import METHODS, Method
-from dkv.etcd.response_body import ResponseBody
+from dkv.etcd.proto.methods import METHODS, Method
+from dkv.etcd.services.maintenance import VERSION
+from dkv.etcd.transport.connection import CALL_BYTES, PIECE_BYTES, Connection
+from dkv.etcd.transport.json_codec import dump, from_json, write_json
+from dkv.etcd.transport.response_body import ResponseBody
 from dkv.limits import ETCD_MAX_HEADER_BYTES
 
 _BY_PATH = {path: method for method in METHODS.values() for path in method.json_paths}

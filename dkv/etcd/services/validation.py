@@ -8,7 +8,7 @@ from bisect import bisect_left
 
 from dkv.etcd.call import Message
 from dkv.etcd.errors import INVALID_ARGUMENT, NOT_FOUND, EtcdError
-from dkv.etcd.ranges import SORT_ORDERS, SORT_TARGETS
+from dkv.etcd.services.ranges import SORT_ORDERS, SORT_TARGETS
 from dkv.limits import KIB, MAX_LEASE_ID, MAX_TXN_LIST_LENGTH
 
 KEY_NOT_FOUND = "key not found"

@@ -13,7 +13,7 @@ from google.protobuf.message import DecodeError
 from dkv.etcd.call import Message
 from dkv.etcd.errors import INVALID_ARGUMENT, EtcdError
 from dkv.etcd.messages import CONTAINERS, ENUMS, MESSAGES
-from dkv.etcd.response_body import ResponseBody, drain_in_batches
+from dkv.etcd.transport.response_body import ResponseBody, drain_in_batches
 
 _Proto = descriptor_pb2.FieldDescriptorProto
 _LENGTH_DELIMITED = 2  # the wire type of a nested message

@@ -12,7 +12,7 @@ from typing import Any
 from dkv.etcd.call import Message
 from dkv.etcd.errors import INVALID_ARGUMENT, EtcdError
 from dkv.etcd.messages import CONTAINERS, ENUMS, MESSAGES, Field
-from dkv.etcd.response_body import ResponseBody, drain_in_batches
+from dkv.etcd.transport.response_body import ResponseBody, drain_in_batches
 from dkv.limits import ETCD_MAX_REQUEST_PARTS
 
 _DEPTH_MAX = 100  # as in protobuf

@@ -3,8 +3,8 @@
 from collections.abc import Callable
 from typing import Any
 
-from dkv.etcd import auth, cluster, kv, leases, locks, maintenance, watch
 from dkv.etcd.errors import UNIMPLEMENTED, EtcdError
+from dkv.etcd.services import auth, cluster, kv, leases, locks, maintenance, watch
 
 # A handler takes a `Call` and the request, or an async iterator if the requests are a stream. It
 # is a coroutine that returns the reply, or an async generator if the replies are a stream.

@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 
 from dkv.client import Answer
 from dkv.etcd.call import Message
-from dkv.etcd.ranges import pair_of
+from dkv.etcd.services.ranges import pair_of
 from dkv.limits import MAX_SUB_REVISIONS
 from dkv.protocol.cursor import Cursor, read_cursor
 
