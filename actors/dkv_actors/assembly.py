@@ -7,7 +7,7 @@ from collections.abc import Callable
 from random import Random
 from typing import Any, NamedTuple
 
-from dkv.cluster.key_age import SerialReader, no_serial
+from dkv.cluster.key_rotation import SerialReader, no_serial
 from dkv.cluster.peer_filter import ClusterIdentity
 from dkv.counters import Counters
 from dkv.errors import Code, ExitCode, FatalError, Misconfigured
@@ -20,7 +20,7 @@ from dkv.limits import INT_MAX, ClusterLimits
 from dkv.messages.entries import CONFIGURING, genesis, is_intact
 from dkv.messages.messages import PeerList
 from dkv.protocol.operations import InvalidRequestError
-from dkv.raft.configuration import Configuration, after
+from dkv.raft.configuration import Configuration, apply_entry
 from dkv.raft.core import Raft
 from dkv_actors.consensus.consensus import Consensus
 from dkv_actors.gateway.admission import Admission, Verifier
@@ -175,13 +175,13 @@ def lacks_own_entry(log_store: LogStore) -> bool:
         config = hard.configuration()
         checksum = hard.base.checksum
         for entry in log_store.entries(hard.base.index + 1, INT_MAX):
-            if config.disk_of(hard.name) == hard.disk or not is_intact(entry, checksum):
+            if config.get_disk_id(hard.name) == hard.disk or not is_intact(entry, checksum):
                 return False
-            config = after(entry, config)
+            config = apply_entry(entry, config)
             checksum = entry.checksum
     except log_store.errors as error:
         raise log_store.fault(error) from error
-    return config.disk_of(hard.name) != hard.disk and not config.has_removed(hard.disk)
+    return config.get_disk_id(hard.name) != hard.disk and not config.has_removed(hard.disk)
 
 
 def open_log(

@@ -66,7 +66,10 @@ def check_settings(settings: Settings) -> None:
             f"--metrics-address {settings.metrics} is also a listening address of this node: "
             "choose another port"
         )
-    if settings.raft.level_max is not None and settings.raft.level_max < MIN_SUPPORTED_LEVEL:
+    if (
+        settings.raft.max_feature_level is not None
+        and settings.raft.max_feature_level < MIN_SUPPORTED_LEVEL
+    ):
         raise Misconfigured(
             f"--feature-level-max must be at least {MIN_SUPPORTED_LEVEL}, the level of dkv 0.4: "
             "no older version can work with this one"

@@ -28,7 +28,7 @@ state different addresses, the one that spoke last counts; each speaks about onc
 
 from typing import NamedTuple
 
-from dkv.cluster.key_age import SerialReader, was_replaced
+from dkv.cluster.key_rotation import SerialReader, was_replaced
 from dkv.ids import is_valid_address, is_valid_name
 from dkv.kv.access import OPEN, Access
 from dkv.limits import MAX_MEMBERS
@@ -122,7 +122,9 @@ class AddressBook:
         """A founder's record for the first configuration, without its disk."""
         _name, peer, key, client = self.known(name)
         certificate = self.certificate(name)
-        return MemberRecord(name, peer=peer, client=client, key=key, certificate=certificate)
+        return MemberRecord(
+            name, peer_address=peer, client_address=client, key=key, certificate=certificate
+        )
 
     def of(self, name: str) -> Member:
         """The address to write to and the key to accept, also from what other members say."""
@@ -147,7 +149,7 @@ class AddressBook:
         settings, with any disk. A removed member is not new: its log knows the others' disks, and
         it may lead until its removal is committed."""
         config = self.current(config)
-        is_known = config.holds(self._name, self._disk) or config.has_removed(self._disk)
+        is_known = config.is_member(self._name, self._disk) or config.has_removed(self._disk)
         return not (config.is_formed and is_known)
 
     def names(self, config: Configuration) -> tuple[str, ...]:
@@ -171,7 +173,7 @@ class AddressBook:
         now = self.current(now)
         for record in now.records:
             then = before.record(record.name)
-            if then is None or (record.disk, _place(record)) != (then.disk, _place(then)):
+            if then is None or (record.disk_id, _place(record)) != (then.disk_id, _place(then)):
                 self._moved.pop(record.name, None)
                 self._note(_place(record))
         if self.newer:
@@ -208,15 +210,15 @@ class AddressBook:
 
     def hear(self, teller: MemberRecord, msg: Hello, history: ConfigurationHistory) -> None:
         """A member answers a Hello with the members of a later configuration than ours."""
-        teller = self._who_answers_for(teller, history.now)
+        teller = self._who_answers_for(teller, history.latest)
         before = next((w for w in self.newer if w.teller.name == teller.name), None)
-        is_news = msg.index > self.current(history.settled).index
-        if not is_news or self.current(history.now).has_removed(teller.disk):
+        is_news = msg.index > self.current(history.committed).index
+        if not is_news or self.current(history.latest).has_removed(teller.disk_id):
             return
         if before is not None and msg.index < before.members.index:
             return
         records = tuple(
-            MemberRecord(name, disk, peer=peer, client=client, key=key)
+            MemberRecord(name, disk, peer_address=peer, client_address=client, key=key)
             for disk, (name, peer, key, client) in msg.members[:MAX_MEMBERS]
             if is_valid_name(name)
             and is_valid_address(peer)
@@ -232,18 +234,18 @@ class AddressBook:
         """The member whose word this is. A member by our log speaks for itself. For a node that
         another member introduced, it is that other member, so that both are forgotten together."""
         name = teller.name
-        disk = teller.disk
-        if self.current(config).holds(name, disk) and self.has_key(name, teller.key, config):
+        disk = teller.disk_id
+        if self.current(config).is_member(name, disk) and self.has_key(name, teller.key, config):
             return teller
-        return next((w.teller for w in self.newer if w.members.holds(name, disk)), teller)
+        return next((w.teller for w in self.newer if w.members.is_member(name, disk)), teller)
 
     def introduce(self, settled: Configuration) -> Hello:
         """The answer to a member that knows only an older configuration."""
         members = []
         for record in settled.records:
             name, peer, key, client = self.known(record.name)
-            if record.disk:
-                members.append((record.disk, (name, peer, record.key or key, client)))
+            if record.disk_id:
+                members.append((record.disk_id, (name, peer, record.key or key, client)))
         return Hello(settled.index, tuple(members))
 
 
@@ -253,13 +255,16 @@ def _is_outdated(statement: Statement, before: Configuration, now: Configuration
     then = before.record(teller.name)
     record = now.record(teller.name)
     if then is None or record is None:
-        return then is not None or now.has_removed(teller.disk)
-    may_be = (then.disk, then.key), (teller.disk, teller.key)  # its new key may be new here too
-    return (record.disk, record.key) not in may_be
+        return then is not None or now.has_removed(teller.disk_id)
+    may_be = (
+        (then.disk_id, then.key),
+        (teller.disk_id, teller.key),
+    )  # its new key may be new here too
+    return (record.disk_id, record.key) not in may_be
 
 
 def _place(record: MemberRecord) -> Member:
-    return record.name, record.peer, record.key, record.client
+    return record.name, record.peer_address, record.key, record.client_address
 
 
 def _over(known: Member | None, member: Member) -> Member:

@@ -6,10 +6,10 @@ change may be made now.
 
 from typing import Any, NamedTuple
 
-from dkv.cluster import bootstrap
+from dkv.cluster import bootstrap_guard
 from dkv.cluster.address_book import AddressBook
 from dkv.cluster.admin_requests import AdminRequest, read_request
-from dkv.cluster.key_age import was_replaced
+from dkv.cluster.key_rotation import was_replaced
 from dkv.cluster.member_list import list_members
 from dkv.cluster.state_hashes import HashComparison
 from dkv.errors import Code
@@ -60,7 +60,7 @@ class Admin:
         elif role.leader is None:
             self._answer(peer, batch, Code.NO_LEADER, "no leader is known here")
         else:
-            raft.post(role.leader, msg._replace(round=role.round))
+            raft.send(role.leader, msg._replace(round=role.round))
 
     def answer_waiting(self) -> None:
         """Answer the waiting request, if it is done or has failed."""
@@ -76,7 +76,7 @@ class Admin:
             else:
                 message = "the chosen voter did not take over"
                 self._answer(peer, batch, Code.SUCCESSOR_UNFIT, message)
-        elif 0 < entry <= raft.commit:
+        elif 0 < entry <= raft.commit_index:
             self._list(lead, peer, batch, op)
         elif not entry and not lead.transferee:
             message = f"the chosen voter did not take over in time; {raft.name} still leads"
@@ -90,17 +90,17 @@ class Admin:
         if peer == self._raft.me:
             self.return_answer(answer)
         else:
-            self._raft.post(peer, answer)
+            self._raft.send(peer, answer)
 
     def return_answer(self, answer: AdminResponse) -> None:
         """Pass an answer to this node's gateway. Batch 0 is this node's own announcement."""
         if answer.batch:
-            self._raft.post(GATEWAY, answer)
+            self._raft.send(GATEWAY, answer)
 
     def _list(self, lead: Leader, peer: Peer, batch: int, op: str) -> None:
         members = list_members(self._raft, lead, self._book, self._hashes.differing)
         if op == "join":  # the new node needs the members' keys, and those of removed members
-            members["configuration"] = pack_configuration(self._raft.config_history.settled)
+            members["configuration"] = pack_configuration(self._raft.config_history.committed)
         self._answer(peer, batch, Code.OK, members, "yes")
 
     # -- the leader; these methods raise `MembershipError` --------------------------------------------
@@ -115,7 +115,7 @@ class Admin:
             raft.counters.add("questions_garbled")
             raise MembershipError(Code.BAD_REQUEST, "the request cannot be read")
         if request.op == "member_list":
-            if raft.commit < lead.first:
+            if raft.commit_index < lead.first:
                 message = "this leader is new and does not know yet which members are committed"
                 raise MembershipError(Code.NOT_LEADER, message)
             self._list(lead, peer, batch, request.op)
@@ -156,7 +156,7 @@ class Admin:
         match request.op:
             case "member_add":
                 record = _record(fields)._replace(promote=not fields["learner"])
-                change = member_edits.invite(config, record._replace(since=raft.now.wall_ms))
+                change = member_edits.invite(config, record._replace(added_at_ms=raft.now.wall_ms))
                 self._check_growth()
                 return change
             case "join":
@@ -171,7 +171,7 @@ class Admin:
                 change = member_edits.promote(config, fields["name"])
                 progress = lead.progress[fields["name"]]
                 if not fields["force"] and not membership_rules.is_close(raft, progress):
-                    message = f"{progress.name} lags by {raft.commit - progress.match:,} entries"
+                    message = f"{progress.name} lags by {raft.commit_index - progress.match_index:,} entries"
                     raise MembershipError(Code.NOT_CAUGHT_UP, message)
             case "member_remove":
                 # Else a removal that is not committed would give `no_such_member`.
@@ -183,14 +183,14 @@ class Admin:
         return change
 
     def _check_growth(self) -> None:
-        if refusal := bootstrap.growth_refusal(self._raft):
+        if refusal := bootstrap_guard.growth_refusal(self._raft):
             raise MembershipError(Code.CANNOT_GROW, refusal)
 
     def _join(self, lead: Leader, request: AdminRequest) -> Change | None:
         raft = self._raft
         fields = request.fields
         name = fields["name"]
-        level = raft.config.level
+        level = raft.config.feature_level
         if fields["level"] < level:
             message = (
                 f"this cluster is at level {level}, and the dkv of {name} knows level "
@@ -204,7 +204,7 @@ class Admin:
             present is not None and member_health.is_alive(raft, present)
         )
         record = _record(fields)._replace(
-            disk=fields["disk"], key=request.key, certificate=request.certificate
+            disk_id=fields["disk"], key=request.key, certificate=request.certificate
         )
         return member_edits.join(
             raft.config, self._with_newest_certificate(record), is_heard=is_heard
@@ -238,5 +238,5 @@ class Admin:
 
 def _record(fields: dict[str, Any]) -> MemberRecord:
     return MemberRecord(
-        fields["name"], peer=fields["peer_address"], client=fields["client_address"]
+        fields["name"], peer_address=fields["peer_address"], client_address=fields["client_address"]
     )

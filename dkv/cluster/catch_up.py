@@ -36,17 +36,19 @@ class CatchUp:
             self._leaderless_since_us = None
             if not self._is_in_sync:
                 self._is_in_sync = self._has_own_entry() and self._has_leaders_commit()
-                self._require(raft.commit if self._is_in_sync else INT_MAX)
+                self._require(raft.commit_index if self._is_in_sync else INT_MAX)
         elif self._leaderless_since_us is None:
             self._leaderless_since_us = raft.now.us
         elif raft.now.us - self._leaderless_since_us >= timeout_us:
             self._is_in_sync = False
             if self._has_own_entry():
-                self._require(raft.commit)
+                self._require(raft.commit_index)
 
     def _has_own_entry(self) -> bool:
         raft = self._raft
-        return raft.is_open and raft.config_history.settled.holds(raft.name, raft.disk)
+        return raft.is_bootstrapped and raft.config_history.committed.is_member(
+            raft.name, raft.disk_id
+        )
 
     def _has_leaders_commit(self) -> bool:
         # A snapshot offer names a leader, too, but not its commit index. That comes with the first
@@ -59,4 +61,4 @@ class CatchUp:
     def _require(self, index: int) -> None:
         if index != self._index:
             self._index = index
-            self._raft.post(MACHINE, CatchUpTo(index))
+            self._raft.send(MACHINE, CatchUpTo(index))

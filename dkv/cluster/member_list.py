@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from dkv.cluster import bootstrap
+from dkv.cluster import bootstrap_guard
 from dkv.cluster.address_book import AddressBook
 from dkv.limits import MS
 from dkv.raft.configuration import MemberRecord
@@ -24,10 +24,10 @@ def list_members(
                 "name": record.name,
                 "role": _role(raft, record),
                 "promote": record.promote,
-                "disk": record.disk,
-                "peer_address": record.peer or peer,
-                "client_address": record.client or client,
-                "since": record.since,
+                "disk": record.disk_id,
+                "peer_address": record.peer_address or peer,
+                "client_address": record.client_address or client,
+                "since": record.added_at_ms,
                 "differs": record.name in differing,
                 **_health(raft, lead, record.name),
             }
@@ -36,13 +36,13 @@ def list_members(
         "leader": raft.name,
         "term": raft.term,
         "index": config.index,
-        "pending": config.index > raft.commit,
-        "commit": raft.commit,
-        "level": config.level,
+        "pending": config.index > raft.commit_index,
+        "commit": raft.commit_index,
+        "level": config.feature_level,
         "removed": sorted({record.name for record in config.removed} - set(config.names)),
         "members": members,
-        "cannot_grow": bootstrap.growth_refusal(raft),
-        "warnings": bootstrap.warnings(raft, lead),
+        "cannot_grow": bootstrap_guard.growth_refusal(raft),
+        "warnings": bootstrap_guard.warnings(raft, lead),
     }
 
 
@@ -56,12 +56,12 @@ def _health(raft: Raft, lead: Leader, name: str) -> dict[str, Any]:
     }
     progress = lead.progress.get(name)
     if name == raft.name:
-        fields["match"] = raft.saved
+        fields["match"] = raft.persisted_index
         fields["space_level"] = health.space_level
         fields["version"] = raft.settings.release.version
     elif progress is not None:
         fields["heard_ms"] = (raft.now.us - progress.heard_us) // MS
-        fields["match"] = progress.match
+        fields["match"] = progress.match_index
         fields["lag_entries"] = health.lag_entries
         fields["lag_ms"] = (raft.now.us - progress.caught_up_us) // MS if health.lag_entries else 0
         fields["space_level"] = health.space_level
@@ -72,6 +72,6 @@ def _health(raft: Raft, lead: Leader, name: str) -> dict[str, Any]:
 def _role(raft: Raft, record: MemberRecord) -> str:
     if record.name == raft.name:
         return "leader"
-    if record.voting:
+    if record.is_voter:
         return "voter"
-    return "learner" if record.disk else "invited"
+    return "learner" if record.disk_id else "invited"

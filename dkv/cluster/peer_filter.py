@@ -81,8 +81,8 @@ class ClusterIdentity(NamedTuple):
 
     seed: ClusterSeed
     limits: ClusterLimits
-    cluster: bytes
-    genesis: bytes
+    cluster_id: bytes
+    genesis_checksum: bytes
     directory: str  # the data directory, for messages
 
 
@@ -107,16 +107,23 @@ class PeerFilter:
     @property
     def _settled(self) -> Configuration:
         """The newest configuration that this node knows to be committed."""
-        return self._book.current(self.raft.config_history.settled)
+        return self._book.current(self.raft.config_history.committed)
 
     # -- out -------------------------------------------------------------------------------------
     def envelope(self, to: Peer) -> Envelope:
         """The envelope of a frame to this member."""
         identity = self.identity
         me = self.raft.me
-        formed = self.raft.config.formed
+        formed = self.raft.config.formed_checksum
         return Envelope(
-            identity.cluster, identity.genesis, me.name, me.disk, me.boot, to.disk, to.boot, formed
+            identity.cluster_id,
+            identity.genesis_checksum,
+            me.name,
+            me.disk,
+            me.boot,
+            to.disk,
+            to.boot,
+            formed,
         )
 
     # -- in --------------------------------------------------------------------------------------
@@ -131,8 +138,10 @@ class PeerFilter:
             self._accepted.clear()
         if key in register.former:
             owner = register.former[key]
-            if not self._config.disk_of(owner.name) and owner.name != raft.name:  # no successor yet
-                removed = Removed(self._settled.index, owner.disk)
+            if (
+                not self._config.get_disk_id(owner.name) and owner.name != raft.name
+            ):  # no successor yet
+                removed = Removed(self._settled.index, owner.disk_id)
                 self._answer(Peer(owner.name, 0, 0), removed)
             return raft.me, self._drop("peer_was_removed")
         try:
@@ -152,7 +161,10 @@ class PeerFilter:
         if envelope.name == raft.name:
             is_own = sender == raft.me and not key
             return letters if is_own else self._drop("peer_has_our_name")
-        if (envelope.cluster, envelope.genesis) != (self.identity.cluster, self.identity.genesis):
+        if (envelope.cluster, envelope.genesis) != (
+            self.identity.cluster_id,
+            self.identity.genesis_checksum,
+        ):
             self._compare(sender, letters)
             return self._drop("peer_of_another_cluster")
         status = self._register.of(key, envelope)
@@ -161,11 +173,11 @@ class PeerFilter:
             return self._drop("peer_was_removed")
         if status is SenderStatus.STRANGER:
             return self._drop("peer_is_no_member")
-        if envelope.to_disk not in (0, raft.disk):
-            self._answer(sender, self._book.hello(raft.config_history.settled))
+        if envelope.to_disk not in (0, raft.disk_id):
+            self._answer(sender, self._book.hello(raft.config_history.committed))
             return self._drop("letter_for_another_disk")
         if envelope.to_boot not in (0, raft.me.boot):
-            self._answer(sender, self._book.hello(raft.config_history.settled))
+            self._answer(sender, self._book.hello(raft.config_history.committed))
             return self._drop("letter_for_another_boot")
         if status is not SenderStatus.MEMBER:
             self._accepted.pop(envelope.name, None)
@@ -197,7 +209,7 @@ class PeerFilter:
         """The letters of a member that are for consensus. Some are for this filter. Those of
         leaders and candidates count only with our FORMED."""
         config = self.raft.config
-        is_of_ours = envelope.formed == config.formed or not config.opened_index
+        is_of_ours = envelope.formed == config.formed_checksum or not config.bootstrapped_index
         if is_of_ours and _FOR_THIS_FILTER.isdisjoint(map(type, letters)):
             return letters  # as nearly always
         found = []
@@ -237,14 +249,14 @@ class PeerFilter:
         again since, a lagging member or a late letter may say this wrongly."""
         raft = self.raft
         settled = self._settled
-        if settled.holds(raft.name, raft.disk) and msg.index < settled.index:
+        if settled.is_member(raft.name, raft.disk_id) and msg.index < settled.index:
             raft.counters.add("removed_by_who_lags")
             return
         others = {name for name in self._config.voters if name != raft.name}
         if by in others and by not in self._removed_by:
             self._removed_by.add(by)
             message = f"{by} says that {raft.name} was removed from the cluster"
-            raft.post(Local.EVENT_LOOP, LogLine("warning", "removed", message))
+            raft.send(Local.EVENT_LOOP, LogLine("warning", "removed", message))
         if len(self._removed_by & others) >= majority(len(others)):
             raise removal(raft.name, msg.index)
 
@@ -255,7 +267,9 @@ class PeerFilter:
         if status is SenderStatus.INVITED:
             return self._drop("peer_is_only_invited")
         # It may be a later disk of that member. A new node may not know its own FORMED yet.
-        if envelope.formed == self.raft.config.formed or self._book.is_replaying(self.raft.config):
+        if envelope.formed == self.raft.config.formed_checksum or self._book.is_replaying(
+            self.raft.config
+        ):
             return self._drop("peer_disk_unknown")
         # Its disk was replaced or emptied, or belongs to an earlier formation: tell it so.
         for msg in letters:
@@ -264,7 +278,7 @@ class PeerFilter:
         if self.replaced.get(sender.name) != sender.disk:
             self.replaced[sender.name] = sender.disk
             self._say_replaced(sender)
-        self._answer(sender, DiskReplaced(opened=self.raft.config.opened_index > 0))
+        self._answer(sender, DiskReplaced(opened=self.raft.config.bootstrapped_index > 0))
         return self._drop("peer_disk_replaced")
 
     def _say_replaced(self, sender: Peer) -> None:
@@ -280,11 +294,11 @@ class PeerFilter:
                 f". QUORUM LOST: the disks of {', '.join(sorted(self.replaced))} were members and "
                 f"are gone; this disk holds what it had. Put the old data directories back"
             )
-            if not raft.config.opened_index:
+            if not raft.config.bootstrapped_index:
                 message += (
                     ", or, as the cluster never opened and nothing was acknowledged, empty all"
                 )
-        raft.post(Local.EVENT_LOOP, LogLine(severity, "disk_replaced", message))
+        raft.send(Local.EVENT_LOOP, LogLine(severity, "disk_replaced", message))
 
     def _disowned(self, by: str, msg: DiskReplaced) -> None:
         """Another node knows another disk under our name. An empty disk ends its node at once; one
@@ -324,7 +338,7 @@ class PeerFilter:
             if isinstance(msg, ClusterMismatched):
                 message = f"{sender.name} belongs to another cluster than this node: "
                 message += "; ".join(self._differences(msg)) or _RESTORED_APART
-                self.raft.post(Local.EVENT_LOOP, LogLine("error", "misfit", message))
+                self.raft.send(Local.EVENT_LOOP, LogLine("error", "misfit", message))
                 return
         self._answer(sender, self._mismatch())
 
@@ -365,7 +379,7 @@ class PeerFilter:
         if now - self._answered_us.get(answer, -pause_us) >= pause_us:
             self._answered_us[answer] = now
             self.raft.is_steady = False
-            self.raft.post(to, msg)
+            self.raft.send(to, msg)
 
     def _drop(self, reason: str) -> list[Any]:
         self.raft.counters.add(reason)

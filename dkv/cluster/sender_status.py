@@ -36,7 +36,7 @@ class MemberRegister:
         raft = self._raft
         return (
             raft.config is not self._config
-            or raft.config_history.settled is not self._settled
+            or raft.config_history.committed is not self._settled
             or self._book.newer is not self._newer
             or self._book.access is not self._access
         )
@@ -45,7 +45,7 @@ class MemberRegister:
         """Read the configurations again."""
         raft = self._raft
         config = raft.config
-        settled = raft.config_history.settled
+        settled = raft.config_history.committed
         newer = self._book.newer
         self._config = config
         self._settled = settled
@@ -64,12 +64,12 @@ class MemberRegister:
         raft = self._raft
         name = envelope.name
         known_key = self._book.key_of(name)
-        if self._book.current(raft.config_history.settled).has_removed(envelope.disk):
+        if self._book.current(raft.config_history.committed).has_removed(envelope.disk):
             return SenderStatus.REMOVED
         if self._is_revoked(name, key):
             return SenderStatus.STRANGER
         found = [config.record(name) for config in self._known]
-        disks = {record.disk for record in found if record and key in (record.key, known_key)}
+        disks = {record.disk_id for record in found if record and key in (record.key, known_key)}
         if envelope.disk in disks:
             return SenderStatus.MEMBER
         if self._book.is_new(raft.config):  # it knows no disks yet

@@ -92,7 +92,7 @@ class HashComparison:
             if peer == raft.me:
                 self._own = msg
                 self.repeat()
-        elif raft.config.counts(peer.name, peer.disk) and msg.index <= raft.commit:
+        elif raft.config.is_voter(peer.name, peer.disk) and msg.index <= raft.commit_index:
             if role is not self._lead:
                 self._reported = ReportedHashes(role.first)
                 self._differing = ()
@@ -110,11 +110,11 @@ class HashComparison:
         if self.differing:
             self._log_split()
         elif self._own and role.leader and not isinstance(role, Leader):
-            self._raft.post(role.leader, self._own)
+            self._raft.send(role.leader, self._own)
 
     def _voters(self) -> list[Voter]:
         config = self._raft.config
-        return [(name, config.disk_of(name)) for name in config.voters]
+        return [(name, config.get_disk_id(name)) for name in config.voters]
 
     def _log_split(self) -> None:
         """Log when replicas begin or cease to differ without a majority."""
@@ -128,7 +128,7 @@ class HashComparison:
                 'so far: clients may get different answers from them. See "Replicas differ" in '
                 "docs/operations/recovery.md"
             )
-            self._raft.post(Local.EVENT_LOOP, LogLine("error", "replicas_differ", message))
+            self._raft.send(Local.EVENT_LOOP, LogLine("error", "replicas_differ", message))
         else:
             message = "the replicas no longer differ without a majority; one that is outvoted ends"
-            self._raft.post(Local.EVENT_LOOP, LogLine("info", "replicas_agree", message))
+            self._raft.send(Local.EVENT_LOOP, LogLine("info", "replicas_agree", message))

@@ -587,7 +587,7 @@ class Heartbeat(NamedTuple):
 class HeartbeatResponse(NamedTuple):
     """The answer to a Heartbeat; it never waits for the log. `space` says how full the member's
     disk is, as in DiskSpaceChanged. `level` and `version` are those of its software
-    (`dkv.release`). For `bootstraps_alone`, see `dkv.cluster.bootstrap`. `stalled` is as in
+    (`dkv.release`). For `bootstraps_alone`, see `dkv.cluster.bootstrap_guard`. `stalled` is as in
     StallChanged."""
 
     term: int

@@ -9,7 +9,7 @@ from dkv.raft.core import Raft
 from dkv.raft.quorum import majority_value
 from dkv.raft.roles import Leader
 
-_match_of = attrgetter("match")
+_match_of = attrgetter("match_index")
 
 
 def count_appended(raft: Raft, lead: Leader, peer: Peer, msg: AppendAccepted) -> None:
@@ -24,20 +24,20 @@ def count_appended(raft: Raft, lead: Leader, peer: Peer, msg: AppendAccepted) ->
         progress.probe_from(msg.index + 1)
         return
     progress.heard_us = raft.now.us
-    sent_us = progress.acknowledged(peer.disk, msg.index)
+    sent_us = progress.record_ack(peer.disk, msg.index)
     if sent_us is not None:
-        raft.appends.add(raft.now.us - sent_us)
-    if msg.index >= min(raft.commit, lead.released):
+        raft.append_latency.add(raft.now.us - sent_us)
+    if msg.index >= min(raft.commit_index, lead.released):
         progress.caught_up_us = raft.now.us
-    if msg.index > raft.commit:
+    if msg.index > raft.commit_index:
         _advance_commit(raft, lead)
 
 
 def count_own_log(raft: Raft, lead: Leader) -> None:
     """The own log has saved more: count that like an acknowledgement."""
     if lead.own is not None:
-        lead.own.acknowledged(raft.disk, raft.saved)
-        if raft.saved > raft.commit:
+        lead.own.record_ack(raft.disk_id, raft.persisted_index)
+        if raft.persisted_index > raft.commit_index:
             _advance_commit(raft, lead)
 
 
@@ -45,14 +45,14 @@ def _advance_commit(raft: Raft, lead: Leader) -> None:
     """Commit the entries that a majority holds, up to one of this term (thesis §3.6.2, Figure
     8)."""
     index = majority_value(map(_match_of, lead.voters))
-    if index < lead.first or index <= raft.commit:
+    if index < lead.first or index <= raft.commit_index:
         return
-    is_first = raft.commit < lead.first
+    is_first = raft.commit_index < lead.first
     raft.commit_to(index)
     while lead.uncommitted and lead.uncommitted[0][0] <= index:
-        raft.commits.add(raft.now.us - lead.uncommitted.popleft()[1])
+        raft.commit_latency.add(raft.now.us - lead.uncommitted.popleft()[1])
     if index >= lead.race_index:
         for progress in lead.others:
-            progress.saves_first = progress.match >= index
+            progress.saves_first = progress.match_index >= index
     if is_first:
         reads.confirm(raft, lead)

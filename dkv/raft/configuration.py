@@ -28,7 +28,7 @@ from dkv.packing import pack, unpack
 from dkv.raft.quorum import majority
 from dkv.release import BOOTSTRAP_LEVEL, MIN_SUPPORTED_LEVEL
 
-REMOVED_MAX = 64  # removed disks that are told so; letters of older ones are only ignored
+MAX_REMOVED_MEMBERS = 64  # removed disks that are told so; letters of older ones are only ignored
 
 
 class MemberRecord(NamedTuple):
@@ -37,19 +37,19 @@ class MemberRecord(NamedTuple):
     people."""
 
     name: str
-    disk: int = UNKNOWN
-    voting: bool = True
+    disk_id: int = UNKNOWN
+    is_voter: bool = True
     promote: bool = False  # the disk that takes the record votes once close; see is_replaceable
-    peer: str = ""
-    client: str = ""
+    peer_address: str = ""
+    client_address: str = ""
     key: bytes = b""
     certificate: bytes = b""
-    since: int = 0
+    added_at_ms: int = 0
 
     @property
     def is_replaceable(self) -> bool:
         """Whether this voter's disk may be lost, so that another disk may take its place."""
-        return self.voting and self.promote
+        return self.is_voter and self.promote
 
 
 @dataclass(frozen=True)
@@ -59,11 +59,11 @@ class Configuration:
 
     records: tuple[MemberRecord, ...]
     formed_index: int = 0
-    formed: bytes = NO_CHECKSUM  # the checksum of the FORMED entry
-    opened_index: int = 0
+    formed_checksum: bytes = NO_CHECKSUM  # the checksum of the FORMED entry
+    bootstrapped_index: int = 0
     index: int = 0
     removed: tuple[MemberRecord, ...] = ()
-    level: int = BOOTSTRAP_LEVEL
+    feature_level: int = BOOTSTRAP_LEVEL
 
     @cached_property
     def _by_name(self) -> dict[str, MemberRecord]:
@@ -75,13 +75,13 @@ class Configuration:
 
     @cached_property
     def voters(self) -> tuple[str, ...]:
-        return tuple(record.name for record in self.records if record.voting)
+        return tuple(record.name for record in self.records if record.is_voter)
 
     @cached_property
     def members(self) -> tuple[tuple[str, int], ...]:
         """(name, disk) of each member. The disk is UNKNOWN before FORMED, and until an invited node
         joins."""
-        return tuple((record.name, record.disk) for record in self.records)
+        return tuple((record.name, record.disk_id) for record in self.records)
 
     @property
     def is_formed(self) -> bool:
@@ -90,7 +90,7 @@ class Configuration:
     @property
     def has_obsolete_level(self) -> bool:
         """Whether the cluster is bootstrapped, at a feature level that is no longer supported."""
-        return self.opened_index > 0 and self.level < MIN_SUPPORTED_LEVEL
+        return self.bootstrapped_index > 0 and self.feature_level < MIN_SUPPORTED_LEVEL
 
     @property
     def votes_needed(self) -> int:
@@ -100,21 +100,23 @@ class Configuration:
     def record(self, name: str) -> MemberRecord | None:
         return self._by_name.get(name)
 
-    def disk_of(self, name: str) -> int:
+    def get_disk_id(self, name: str) -> int:
         """The disk of a member; UNKNOWN before FORMED, and if the name is no member's."""
         record = self._by_name.get(name)
-        return UNKNOWN if record is None else record.disk
+        return UNKNOWN if record is None else record.disk_id
 
-    def holds(self, name: str, disk: int) -> bool:
+    def is_member(self, name: str, disk: int) -> bool:
         """Whether this is the disk of a member, learners included."""
         record = self._by_name.get(name)
-        return record is not None and (not self.formed_index or record.disk == disk != UNKNOWN)
+        return record is not None and (not self.formed_index or record.disk_id == disk != UNKNOWN)
 
-    def counts(self, name: str, disk: int) -> bool:
+    def is_voter(self, name: str, disk: int) -> bool:
         """Whether votes and acknowledgements of this disk count."""
         record = self._by_name.get(name)
         return (
-            record is not None and record.voting and (not self.formed_index or record.disk == disk)
+            record is not None
+            and record.is_voter
+            and (not self.formed_index or record.disk_id == disk)
         )
 
     @cached_property
@@ -124,10 +126,10 @@ class Configuration:
         return {gone.key: gone for gone in self.removed if gone.key and gone.key not in present}
 
     def has_removed(self, disk: int) -> bool:
-        return any(record.disk == disk for record in self.removed)
+        return any(record.disk_id == disk for record in self.removed)
 
 
-def initial_members(names: Iterable[str]) -> Configuration:
+def initial_configuration(names: Iterable[str]) -> Configuration:
     """The configuration of a cluster that has not formed."""
     return Configuration(tuple(MemberRecord(name) for name in sorted(names)))
 
@@ -151,7 +153,7 @@ def read_records(rows: Iterable[tuple[object, ...]]) -> tuple[MemberRecord, ...]
     return tuple(MemberRecord(*row) for row in rows)  # type: ignore[arg-type]
 
 
-def after(entry: Entry, configuration: Configuration) -> Configuration:
+def apply_entry(entry: Entry, configuration: Configuration) -> Configuration:
     """The configuration after `entry` is in the log. It holds at once, until the entry is
     truncated."""
     if entry.kind == Kind.FORMED:
@@ -159,7 +161,9 @@ def after(entry: Entry, configuration: Configuration) -> Configuration:
         return Configuration(read_records(rows), entry.index, entry.checksum, 0, entry.index)
     if entry.kind == Kind.OPENED:
         level = read_level(entry.payload)
-        return replace(configuration, opened_index=entry.index, index=entry.index, level=level)
+        return replace(
+            configuration, bootstrapped_index=entry.index, index=entry.index, feature_level=level
+        )
     if entry.kind == Kind.MEMBERS:
         level, records, removed = unpack(entry.payload, use_list=False)
         return replace(
@@ -167,7 +171,7 @@ def after(entry: Entry, configuration: Configuration) -> Configuration:
             records=read_records(records),
             removed=read_records(removed),
             index=entry.index,
-            level=level,
+            feature_level=level,
         )
     return configuration
 
@@ -188,36 +192,36 @@ class ConfigurationHistory:
     def __init__(self, known: Iterable[Configuration]) -> None:
         self._known = list(known)
         assert self._known, "there are founders at least"
-        self.settled = self._known[0]  # the last one that is known to be committed
+        self.committed = self._known[0]  # the last one that is known to be committed
 
     @property
-    def now(self) -> Configuration:
+    def latest(self) -> Configuration:
         return self._known[-1]
 
     def add(self, entry: Entry) -> Configuration:
         """Add the configuration of a new entry, if it has one. Returns the one in force."""
-        new = after(entry, self.now)
-        if new is not self.now:
+        new = apply_entry(entry, self.latest)
+        if new is not self.latest:
             self._known.append(new)
-        return self.now
+        return self.latest
 
     def truncate(self, index: int) -> Configuration:
         """The entries from `index` on are gone. Returns the configuration in force."""
-        while len(self._known) > 1 and self.now.index >= index:
+        while len(self._known) > 1 and self.latest.index >= index:
             self._known.pop()
-        return self.now
+        return self.latest
 
-    def settle(self, commit: int) -> None:
+    def commit_to(self, commit: int) -> None:
         """Everything through `commit` is committed, so older configurations are not needed."""
         while len(self._known) > 1 and self._known[1].index <= commit:
             del self._known[0]
-        self.settled = self._known[0]
+        self.committed = self._known[0]
 
 
 def pack_configuration(config: Configuration) -> bytes:
     """The configuration as bytes, for snapshots and for a log without its head."""
-    entries = (config.formed_index, config.formed, config.opened_index, config.index)
-    return pack((config.level, config.records, config.removed, *entries))
+    entries = (config.formed_index, config.formed_checksum, config.bootstrapped_index, config.index)
+    return pack((config.feature_level, config.records, config.removed, *entries))
 
 
 def unpack_configuration(packed: bytes) -> Configuration:

@@ -18,7 +18,7 @@ from dkv.messages.messages import (
     TimeoutNow,
     VoteResponse,
 )
-from dkv.raft import formation, leader, replication
+from dkv.raft import bootstrap, leader, replication
 from dkv.raft.core import Raft
 from dkv.raft.roles import Candidate, Follower, Leader, PreCandidate, Role
 
@@ -33,10 +33,10 @@ def become_follower(raft: Raft, term: int) -> None:
             raft.write()  # before another leader can truncate them
         raft.counters.add("step_downs")
         for _round, _index, origin, batch in role.reads:
-            raft.post(origin, Refused(batch, Code.NOT_LEADER))
+            raft.send(origin, Refused(batch, Code.NOT_LEADER))
     if term > raft.term:
         raft.term = term
-        raft.vote = 0
+        raft.voted_for = 0
     raft.role = Follower(raft.now.us, raft.draw_timeout())
     raft.is_steady = False
 
@@ -51,7 +51,7 @@ def pre_campaign(raft: Raft) -> None:
     raft.counters.add("pre_elections")
     last = raft.tail.last
     for peer in _other_voters(raft):
-        raft.post(peer, PreVote(raft.term + 1, last.index, last.term, raft.known_acknowledged))
+        raft.send(peer, PreVote(raft.term + 1, last.index, last.term, raft.known_acknowledged))
     if role.count(raft.config, raft.me, True):
         campaign(raft)
 
@@ -60,7 +60,7 @@ def campaign(raft: Raft, *, is_transfer: bool = False) -> None:
     """Begin a new term and vote for this node. The requests are sealed, so that no member hears of
     the term before it is on disk. `is_transfer`: the leader has told this node to."""
     raft.counters.add("elections")
-    raft.term, raft.vote = raft.term + 1, raft.disk
+    raft.term, raft.voted_for = raft.term + 1, raft.disk_id
     last = raft.tail.last
     request = RequestVote(raft.term, last.index, last.term, is_transfer, raft.known_acknowledged)
     again_us = raft.now.us + raft.timing.heartbeat_us if is_transfer else NEVER_US
@@ -76,19 +76,21 @@ def ask_again(raft: Raft, role: Candidate) -> None:
     if raft.name in role.votes:  # so the term is on disk
         for peer in _other_voters(raft):
             if peer.name not in role.votes:
-                raft.post(peer, role.request)
+                raft.send(peer, role.request)
 
 
 def _become_leader(raft: Raft, votes: dict[str, int]) -> None:
     raft.counters.add("elections_won")
     first = raft.tail.last.index + 1
     step_us = raft.timing.election_us_min
-    raft.role = lead = Leader(raft.me, first, raft.now.us, raft.tick, raft.machine.durable, step_us)
+    raft.role = lead = Leader(
+        raft.me, first, raft.now.us, raft.cluster_time_ms, raft.state_machine.durable_index, step_us
+    )
     leader.follow_configuration(raft, lead)
     if raft.config.is_formed:
         leader.append(raft, lead, Kind.NOOP, b"")
     else:
-        formation.form(raft, lead, votes)
+        bootstrap.form(raft, lead, votes)
     replication.beat(raft, lead)
 
 
@@ -99,10 +101,10 @@ def _may_campaign(raft: Raft) -> bool:
     if not _may_vote(raft) or raft.leaving_us:
         return False
     config = raft.config
-    settled = raft.config_history.settled
+    settled = raft.config_history.committed
     if not config.is_formed:
         return True
-    return any(c.counts(raft.name, raft.disk) for c in (config, settled))
+    return any(c.is_voter(raft.name, raft.disk_id) for c in (config, settled))
 
 
 def _other_voters(raft: Raft) -> list[Peer]:
@@ -122,7 +124,7 @@ def count_vote(raft: Raft, role: Candidate, peer: Peer, msg: VoteResponse) -> No
 def take_over(raft: Raft, role: Follower, peer: Peer, _letter: TimeoutNow) -> None:
     """The leader of this term transfers its leadership to this node (thesis §3.10)."""
     is_leader = peer != raft.me and (role.leader is None or role.leader.name == peer.name)
-    if is_leader and raft.config.is_formed and raft.config.counts(raft.name, raft.disk):
+    if is_leader and raft.config.is_formed and raft.config.is_voter(raft.name, raft.disk_id):
         raft.counters.add("takeovers")
         campaign(raft, is_transfer=True)
 
@@ -161,7 +163,7 @@ def answer_pre_vote(raft: Raft, role: Role, peer: Peer, msg: PreVote) -> None:
     is_ahead = (raft.tail.last.term, raft.tail.last.index) > (msg.last_term, msg.last_index)
     if isinstance(role, Follower) and is_free and is_ahead and _may_campaign(raft):
         role.deadline = raft.now.us
-    raft.post(peer, PreVoteResponse(raft.term, msg.term, granted, raft.known_acknowledged))
+    raft.send(peer, PreVoteResponse(raft.term, msg.term, granted, raft.known_acknowledged))
 
 
 def answer_vote(raft: Raft, role: Role, peer: Peer, msg: RequestVote) -> None:
@@ -170,10 +172,10 @@ def answer_vote(raft: Raft, role: Role, peer: Peer, msg: RequestVote) -> None:
     if isinstance(role, PreCandidate):
         become_follower(raft, raft.term)
     voter = raft.role
-    is_free = isinstance(voter, Follower) and not voter.leader and raft.vote in (0, peer.disk)
+    is_free = isinstance(voter, Follower) and not voter.leader and raft.voted_for in (0, peer.disk)
     if is_free and _is_fit(raft, peer, msg) and _may_vote(raft):
-        raft.vote = peer.disk
+        raft.voted_for = peer.disk
         voter.deadline = raft.now.us + raft.draw_timeout()
         raft.write(sealed=((peer, VoteResponse(raft.term, True)),))
     else:
-        raft.post(peer, VoteResponse(raft.term, False))
+        raft.send(peer, VoteResponse(raft.term, False))

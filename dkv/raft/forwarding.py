@@ -14,11 +14,11 @@ def forward_proposal(raft: Raft, role: Role, peer: Peer, msg: Propose) -> None:
     The refusal is definite."""
     if peer != raft.me or role.leader is None:
         _refuse(raft, peer, msg.batch)
-    elif raft.space >= SPACE_CRITICAL:
-        raft.post(GATEWAY, Refused(msg.batch, Code.DISK_LOW))
+    elif raft.disk_pressure >= SPACE_CRITICAL:
+        raft.send(GATEWAY, Refused(msg.batch, Code.DISK_LOW))
     else:
         fields = msg.batch, msg.ttl_ms, role.round, msg.grows, msg.requests
-        raft.out.append((role.leader, new(Propose, fields)))
+        raft.outbox.append((role.leader, new(Propose, fields)))
 
 
 def forward_read(raft: Raft, role: Role, peer: Peer, msg: ReadIndex) -> None:
@@ -28,26 +28,26 @@ def forward_read(raft: Raft, role: Role, peer: Peer, msg: ReadIndex) -> None:
         _refuse(raft, peer, msg.batch)
     else:
         term = raft.term if type(role) is Follower and role.is_disk_checked else 0
-        raft.out.append((role.leader, new(ReadIndex, (msg.batch, term))))
+        raft.outbox.append((role.leader, new(ReadIndex, (msg.batch, term))))
 
 
 def _refuse(raft: Raft, peer: Peer, batch: int) -> None:
     """This node knows no leader, or the batch was forwarded once already."""
     if peer == raft.me:
-        raft.post(GATEWAY, Refused(batch, Code.NO_LEADER))
+        raft.send(GATEWAY, Refused(batch, Code.NO_LEADER))
     else:
-        raft.post(peer, Refused(batch, Code.NOT_LEADER))
+        raft.send(peer, Refused(batch, Code.NOT_LEADER))
 
 
 def return_read_index(raft: Raft, _role: Role, _peer: Peer, msg: ReadIndexResponse) -> None:
     """Pass the answer on. If this node's disk takes no entries and the index is beyond its log,
     refuse the reads, because the state would never get there."""
-    if raft.space >= SPACE_CRITICAL and msg.index > raft.tail.last.index:
-        raft.post(GATEWAY, Refused(msg.batch, Code.DISK_LOW))
+    if raft.disk_pressure >= SPACE_CRITICAL and msg.index > raft.tail.last.index:
+        raft.send(GATEWAY, Refused(msg.batch, Code.DISK_LOW))
     else:
-        raft.post(GATEWAY, msg)
+        raft.send(GATEWAY, msg)
 
 
 def return_refusal(raft: Raft, _role: Role, _peer: Peer, msg: Refused) -> None:
     if msg.batch:  # no gateway uses 0
-        raft.post(GATEWAY, msg)
+        raft.send(GATEWAY, msg)

@@ -52,7 +52,7 @@ from dkv.raft.core import Raft
 from dkv.raft.roles import Candidate, Follower, Leader, PreCandidate, Role
 
 Handler = Callable[[Raft, Any, Peer, Any], None]
-TERM_MAX = 2**40  # one election per millisecond for 34 years; a higher term is refused
+MAX_TERM = 2**40  # one election per millisecond for 34 years; a higher term is refused
 ROLES = (Follower, PreCandidate, Candidate, Leader)
 
 
@@ -74,13 +74,15 @@ def note_saved(raft: Raft, role: Role, _me: Peer, msg: Persisted) -> None:
 
 
 def pass_fetched(raft: Raft, role: Role, _me: Peer, msg: Fetched) -> None:
-    raft.machine.hand_over_fetched(msg, min(raft.commit, raft.saved), raft.out)
+    raft.state_machine.hand_over_fetched(
+        msg, min(raft.commit_index, raft.persisted_index), raft.outbox
+    )
     if isinstance(role, Leader):
         replication.send_fetched(raft, role, msg)
 
 
 def note_space(raft: Raft, _role: Role, _me: Peer, msg: DiskSpaceChanged) -> None:
-    raft.space = msg.space
+    raft.disk_pressure = msg.space
 
 
 def note_stall(raft: Raft, _role: Role, _me: Peer, msg: StallChanged) -> None:
@@ -88,14 +90,14 @@ def note_stall(raft: Raft, _role: Role, _me: Peer, msg: StallChanged) -> None:
 
 
 def note_durable(raft: Raft, _role: Role, _me: Peer, msg: Durable) -> None:
-    machine = raft.machine
-    machine.durable = max(machine.durable, msg.index)
+    machine = raft.state_machine
+    machine.durable_index = max(machine.durable_index, msg.index)
     machine.quota_reached = msg.is_full
     machine.proposed_compaction = msg.compaction
 
 
 def note_next_expiry(raft: Raft, _role: Role, _me: Peer, msg: NextExpiry) -> None:
-    raft.machine.next_expiry = msg
+    raft.state_machine.next_expiry = msg
 
 
 # Letter → the role that it is meant for, the handler of that role, and that of the other roles.
@@ -137,7 +139,7 @@ HANDLERS: dict[tuple[type, type], Handler] = {
 
 # Letters with a term: the receiver adopts a higher one, and refuses a letter with a lower one.
 _REQUESTS: set[type] = {RequestVote, AppendEntries, Heartbeat, Commit, TimeoutNow, InstallSnapshot}
-TERMED: frozenset[type] = frozenset(
+MESSAGES_WITH_TERM: frozenset[type] = frozenset(
     _REQUESTS | {VoteResponse, AppendAccepted, AppendRejected, HeartbeatResponse}
 )
 
@@ -170,16 +172,16 @@ def receive(raft: Raft, peer: Peer, msg: Any) -> None:
         return
     if kind in _INFORMED and msg.acknowledged and raft.hear_of_acknowledged(msg.acknowledged):
         return  # this disk has lost data, so it must promise nothing more
-    if kind in TERMED and msg.term != raft.term and not _pass_term(raft, peer, msg):
+    if kind in MESSAGES_WITH_TERM and msg.term != raft.term and not _pass_term(raft, peer, msg):
         return
-    if kind is PreVoteResponse and raft.term < msg.term <= TERM_MAX:
+    if kind is PreVoteResponse and raft.term < msg.term <= MAX_TERM:
         election.become_follower(raft, msg.term)
     HANDLERS[type(raft.role), kind](raft, raft.role, peer, msg)
 
 
 def _pass_term(raft: Raft, peer: Peer, msg: Any) -> bool:
     """Whether the role's handler may see a letter of another term. Adopts a higher term."""
-    if msg.term > TERM_MAX:
+    if msg.term > MAX_TERM:
         raft.counters.add("terms_absurd")
         return False
     if msg.term < raft.term:
@@ -197,15 +199,19 @@ def _answer_the_past(raft: Raft, peer: Peer, msg: Any) -> None:
     """A request with an old term is answered with the new one; an answer with an old term is
     dropped."""
     if isinstance(msg, RequestVote):
-        raft.post(peer, VoteResponse(raft.term, False))
+        raft.send(peer, VoteResponse(raft.term, False))
     elif isinstance(msg, AppendEntries):
         last = raft.tail.last.index
-        raft.post(peer, AppendRejected(raft.term, msg.prev_index, last, 0, 0))
+        raft.send(peer, AppendRejected(raft.term, msg.prev_index, last, 0, 0))
     elif isinstance(msg, Heartbeat):
-        raft.post(
+        raft.send(
             peer,
             HeartbeatResponse(
-                raft.term, 0, raft.space, *raft.settings.offered, stalled=raft.stalled
+                raft.term,
+                0,
+                raft.disk_pressure,
+                *raft.settings.advertised_release,
+                stalled=raft.stalled,
             ),
         )
     else:

@@ -1,6 +1,6 @@
 """When sessions and leases expire: the leader writes the cluster's time into the log.
 
-The state machine states the next expiry (`MachineFeed.next_expiry`), and lets things expire only
+The state machine states the next expiry (`StateMachineTracker.next_expiry`), and lets things expire only
 when it applies a TICK. Holders that could not renew, because there was no leader or it refused all
 writes, get some time first.
 """
@@ -22,14 +22,14 @@ def postpone(raft: Raft, lead: Leader) -> None:
 
 def expire(raft: Raft, lead: Leader) -> None:
     """Let what is due expire."""
-    expiry = raft.machine.next_expiry
+    expiry = raft.state_machine.next_expiry
     if not expiry.tick:
         return
     tick = lead.tick(raft.now.us)
     if expiry.tick <= tick and expiry.applied >= lead.ticked and raft.now.us >= lead.grace_us:
         leader.append(raft, lead, Kind.TICK, b"")
         lead.ticked = raft.tail.last.index
-    elif expiry.has_leases and tick - raft.tick >= CLOCK_ENTRY_MS:
+    elif expiry.has_leases and tick - raft.cluster_time_ms >= CLOCK_ENTRY_MS:
         # The next leader continues from the time of the last entry. Without this one, an election
         # in an idle cluster would start every TTL again.
         leader.append(raft, lead, Kind.NOOP, b"")

@@ -14,36 +14,36 @@ def trim(raft: Raft) -> None:
     still needs; that member receives a snapshot. Limits in bytes come before those in
     entries."""
     keep = raft.settings.retention
-    applied = min(raft.machine.durable, raft.machine.handed)
+    applied = min(raft.state_machine.durable_index, raft.state_machine.dispatched_index)
     if keep is None or applied <= raft.writes.trimmed:
         return
     through = max(raft.min_match - keep.tail, raft.tail.last.index - keep.entries)
     through = min(through, applied - keep.tail)
-    tail_bytes = APPEND_BYTES_MAX if raft.space else WINDOW_BYTES
+    tail_bytes = APPEND_BYTES_MAX if raft.disk_pressure else WINDOW_BYTES
     through = max(
         through if through - raft.writes.trimmed >= keep.step else 0,
-        raft.log_size.excess(tail_bytes, min(raft.min_match, applied)),
-        raft.log_size.excess(keep.bytes, applied),
+        raft.log_size.trim_index_for(tail_bytes, min(raft.min_match, applied)),
+        raft.log_size.trim_index_for(keep.bytes, applied),
     )
-    if not 0 < raft.config.opened_index <= through:
+    if not 0 < raft.config.bootstrapped_index <= through:
         return  # the log must not begin after an unfinished formation
     if through > raft.writes.trimmed:
         raft.writes.trimmed = through
-        raft.post(Local.LOG, AdvanceBase(through))
+        raft.send(Local.LOG, AdvanceBase(through))
 
 
 def note_base(raft: Raft, _role: Role, _me: Peer, base: Position) -> None:
     """The log has deleted the entries through `base`."""
     if base.index > raft.tail.base.index:  # unless a snapshot was installed meanwhile
         raft.tail.rebase(base)
-        raft.log_size.cut(base.index)
+        raft.log_size.trim(base.index)
 
 
 def is_full(raft: Raft) -> bool:
     """Whether entries that wait for the state machine fill the log beyond its limit. They
     cannot be deleted, so a follower takes no more until its state machine has applied some."""
     keep = raft.settings.retention
-    if keep is None or raft.machine.handed >= raft.commit:
+    if keep is None or raft.state_machine.dispatched_index >= raft.commit_index:
         return False
-    waiting_bytes = raft.log_size.between(raft.machine.durable, raft.commit)
+    waiting_bytes = raft.log_size.bytes_between(raft.state_machine.durable_index, raft.commit_index)
     return waiting_bytes > max(keep.bytes, 2 * MAX_BACKLOG_BYTES)

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from dkv.errors import Code
 from dkv.ids import is_valid_name
 from dkv.limits import MAX_MEMBERS
-from dkv.raft.configuration import REMOVED_MAX, Configuration, MemberRecord
+from dkv.raft.configuration import MAX_REMOVED_MEMBERS, Configuration, MemberRecord
 
 
 class MembershipError(Exception):
@@ -50,7 +50,7 @@ def invite(config: Configuration, record: MemberRecord) -> Change:
     if len(config.records) >= MAX_MEMBERS:
         message = f"a cluster has at most {MAX_MEMBERS} members, and this one has them"
         raise MembershipError(Code.MEMBERS_FULL, message)
-    return _with(config, record._replace(disk=0, voting=False))
+    return _with(config, record._replace(disk_id=0, is_voter=False))
 
 
 def join(config: Configuration, joiner: MemberRecord, *, is_heard: bool = False) -> Change | None:
@@ -60,14 +60,14 @@ def join(config: Configuration, joiner: MemberRecord, *, is_heard: bool = False)
     if record is None:
         message = f"{joiner.name} is no member and was not invited"
         raise MembershipError(Code.NOT_INVITED, f"{message}: `dkvctl member add {joiner.name}`")
-    if config.has_removed(joiner.disk):
+    if config.has_removed(joiner.disk_id):
         message = f"the disk of {joiner.name} was removed from this cluster: it must begin empty"
         raise MembershipError(
             Code.NO_SUCH_MEMBER, message
         )  # at this code, the node takes a new disk
     gone: tuple[MemberRecord, ...] = ()
-    if record.disk not in (0, joiner.disk):
-        if record.voting and not record.is_replaceable:
+    if record.disk_id not in (0, joiner.disk_id):
+        if record.is_voter and not record.is_replaceable:
             message = (
                 f"{joiner.name} is a member with another disk than the one that has come now. If "
                 f"the old one is lost: `dkvctl member replace {joiner.name}`"
@@ -78,10 +78,10 @@ def join(config: Configuration, joiner: MemberRecord, *, is_heard: bool = False)
                 Code.CHANGE_PENDING, f"another disk of {joiner.name} is still at work"
             )
         gone = (record,)
-        record = record._replace(voting=False)
-    new = _updated(record, joiner)._replace(disk=joiner.disk)
+        record = record._replace(is_voter=False)
+    new = _updated(record, joiner)._replace(disk_id=joiner.disk_id)
     if gone:
-        return Change(_with(config, new).records, (*config.removed, *gone)[-REMOVED_MAX:])
+        return Change(_with(config, new).records, (*config.removed, *gone)[-MAX_REMOVED_MEMBERS:])
     return None if new == record else _with(config, new)
 
 
@@ -90,7 +90,7 @@ def allow_replacement(config: Configuration, name: str) -> Change | None:
     disk until a new one has come, because the old one may yet be found. Returns None if nothing
     changes: the disk of a learner can always be replaced, because its vote does not count."""
     record = _record(config, name)
-    if not record.voting or record.is_replaceable:
+    if not record.is_voter or record.is_replaceable:
         return None
     return _with(config, record._replace(promote=True))
 
@@ -102,22 +102,22 @@ def withdraw_replacement(config: Configuration, name: str) -> Change:
 
 def promote(config: Configuration, name: str) -> Change:
     record = _record(config, name)
-    if record.voting or not record.disk:
-        what = "votes already" if record.voting else "has not come yet"
+    if record.is_voter or not record.disk_id:
+        what = "votes already" if record.is_voter else "has not come yet"
         raise MembershipError(Code.NOT_A_LEARNER, f"{name} {what}")
-    return _with(config, record._replace(voting=True, promote=False))
+    return _with(config, record._replace(is_voter=True, promote=False))
 
 
 def remove(config: Configuration, name: str) -> Change:
     """Remove a member. Its disk never counts again, but its name may be invited anew."""
     gone = _record(config, name)
     records = tuple(record for record in config.records if record is not gone)
-    if not any(record.voting for record in records):
+    if not any(record.is_voter for record in records):
         raise MembershipError(
             Code.QUORUM_AT_RISK, f"{name} is the last voter: nobody would be left"
         )
-    removed = (*config.removed, gone) if gone.disk else config.removed
-    return Change(records, removed[-REMOVED_MAX:])
+    removed = (*config.removed, gone) if gone.disk_id else config.removed
+    return Change(records, removed[-MAX_REMOVED_MEMBERS:])
 
 
 def update(config: Configuration, stated: MemberRecord) -> Change | None:
@@ -130,8 +130,8 @@ def update(config: Configuration, stated: MemberRecord) -> Change | None:
 
 def _updated(record: MemberRecord, stated: MemberRecord) -> MemberRecord:
     return record._replace(
-        peer=stated.peer or record.peer,
-        client=stated.client or record.client,
+        peer_address=stated.peer_address or record.peer_address,
+        client_address=stated.client_address or record.client_address,
         key=stated.key or record.key,
         certificate=stated.certificate or record.certificate,
     )

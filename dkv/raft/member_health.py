@@ -14,7 +14,7 @@ def is_alive(raft: Raft, progress: Progress) -> bool:
 def health_of(raft: Raft, lead: Leader, name: str) -> MemberHealth:
     """Return the health of the member with this name."""
     if name == raft.name:
-        return MemberHealth(stalled=raft.stalled, space_level=raft.space)
+        return MemberHealth(stalled=raft.stalled, space_level=raft.disk_pressure)
     progress = lead.progress.get(name)
     if progress is None:  # it was invited and has not joined
         return MemberHealth(alive=False)
@@ -24,7 +24,7 @@ def health_of(raft: Raft, lead: Leader, name: str) -> MemberHealth:
         stalled=progress.stalled or (REPLICATION if is_stuck else ""),
         space_level=progress.space,
         installing=progress.installing,
-        lag_entries=max(raft.commit - progress.match, 0),
+        lag_entries=max(raft.commit_index - progress.match_index, 0),
     )
 
 
@@ -36,5 +36,5 @@ def track_replication(raft: Raft, progress: Progress) -> None:
     """
     if progress.installing or not is_alive(raft, progress):
         progress.behind_since_us = 0
-    elif progress.match < raft.tail.last.index and not progress.behind_since_us:
+    elif progress.match_index < raft.tail.last.index and not progress.behind_since_us:
         progress.behind_since_us = raft.now.us

@@ -40,7 +40,7 @@ def replicate(raft: Raft, lead: Leader) -> None:
     is held back while Raft is not steady.
     """
     last = raft.tail.last.index
-    commit = raft.commit
+    commit = raft.commit_index
     now_us = raft.now.us
     if lead.reads and lead.reads[-1][0] > lead.round:
         _start_round(raft, lead)
@@ -51,9 +51,9 @@ def replicate(raft: Raft, lead: Leader) -> None:
         lead.released = last
     for progress in lead.others:
         is_prompt = progress.saves_first or now_us < progress.clients_until_us
-        if progress.next <= (last if is_prompt else lead.released):
+        if progress.next_index <= (last if is_prompt else lead.released):
             _send_what_is_new(raft, progress)
-        elif progress.next <= last:
+        elif progress.next_index <= last:
             holds_back = True
         if progress.round_sent < wanted_round:
             if is_due or progress.answers_first:
@@ -63,7 +63,7 @@ def replicate(raft: Raft, lead: Leader) -> None:
         if progress.commit_sent < commit:
             if is_due or progress.commit_sent < progress.awaited:
                 progress.commit_sent = commit
-                raft.out.append((progress.peer, new(Commit, (raft.term, commit))))
+                raft.outbox.append((progress.peer, new(Commit, (raft.term, commit))))
             else:
                 holds_back = True
     if not holds_back:
@@ -74,15 +74,17 @@ def replicate(raft: Raft, lead: Leader) -> None:
 
 def _send_what_is_new(raft: Raft, progress: Progress) -> None:
     tail = raft.tail
-    if progress.next <= raft.snapshot_index and not progress.installing:
+    if progress.next_index <= raft.snapshot_index and not progress.installing:
         snapshots.offer(raft, progress)
-    while progress.next <= tail.last.index and progress.open:
-        prev = progress.next - 1
+    while progress.next_index <= tail.last.index and progress.can_send:
+        prev = progress.next_index - 1
         checksum = tail.checksum_at(prev)
-        entries, size = tail.slice(progress.next, tail.last.index, raft.settings.append_bytes)
+        entries, size = tail.slice(
+            progress.next_index, tail.last.index, raft.settings.max_append_bytes
+        )
         if checksum is None or not entries:
-            progress.fetching = progress.next if checksum is not None else prev
-            raft.post(Local.LOG, Fetch(progress.fetching, tail.last.index))
+            progress.fetching = progress.next_index if checksum is not None else prev
+            raft.send(Local.LOG, Fetch(progress.fetching, tail.last.index))
             return
         _send_append(raft, progress, checksum, entries, size)
 
@@ -94,13 +96,13 @@ def send_fetched(raft: Raft, lead: Leader, msg: Fetched) -> None:
             continue
         progress.fetching = 0
         held = [e for e in msg.entries if _is_mine(raft, e)]
-        prev = progress.next - 1
+        prev = progress.next_index - 1
         checksum = raft.tail.checksum_at(prev)
         if checksum is None and held and held[0].index == prev:
             checksum = held[0].checksum
         later = [e for e in held if e.index > prev]
-        if checksum is not None and later and later[0].index == progress.next:
-            entries = take_within_size(raft.settings.append_bytes, later, entry_bytes)
+        if checksum is not None and later and later[0].index == progress.next_index:
+            entries = take_within_size(raft.settings.max_append_bytes, later, entry_bytes)
             _send_append(raft, progress, checksum, entries, sum(map(entry_bytes, entries)))
 
 
@@ -117,16 +119,16 @@ def _send_append(
     raft: Raft, progress: Progress, prev_checksum: bytes, entries: tuple[Entry, ...], size: int
 ) -> None:
     """Send an Append with the member's next entries, which have `size` bytes."""
-    prev = progress.next - 1
-    commit = raft.commit
+    prev = progress.next_index - 1
+    commit = raft.commit_index
     term = raft.tail.term_at(prev)
     sent = tuple(map(_fields_of, entries))
     fields = (raft.term, prev, term, prev_checksum, sent, commit, progress.holds, raft.min_match)
-    raft.out.append((progress.peer, new(AppendEntries, fields)))
+    raft.outbox.append((progress.peer, new(AppendEntries, fields)))
     progress.commit_sent = commit
     progress.asked_us = raft.now.us
     if entries:
-        progress.sent(prev + len(entries), size, raft.now.us)
+        progress.record_sent(prev + len(entries), size, raft.now.us)
 
 
 def beat(raft: Raft, lead: Leader) -> None:
@@ -135,7 +137,7 @@ def beat(raft: Raft, lead: Leader) -> None:
     now = raft.now.us
     timing = raft.timing
     lead.deadline = now + timing.heartbeat_us
-    held = [(p.disk, min(p.match, raft.commit)) for p in lead.progress.values()]
+    held = [(p.disk, min(p.match_index, raft.commit_index)) for p in lead.progress.values()]
     raft.min_match = max(raft.min_match, min(index for _disk, index in held))
     raft.acknowledged.learn(held, raft.config)
     _start_round(raft, lead)
@@ -146,12 +148,12 @@ def beat(raft: Raft, lead: Leader) -> None:
         progress.saves_first = True
         _send_heartbeat(raft, lead, progress, raft.known_acknowledged)
         member_health.track_replication(raft, progress)
-        pause_us = timing.heartbeat_us if progress.waiting else timing.election_us_min
+        pause_us = timing.heartbeat_us if progress.has_inflight else timing.election_us_min
         if now - progress.asked_us >= pause_us:
             _ask_again(raft, progress)
     raft.keep_watermark_near()
     raft.events.append(Beat(True))
-    raft.post(Local.GATEWAY, LeaderHeard(raft.commit))
+    raft.send(Local.GATEWAY, LeaderHeard(raft.commit_index))
 
 
 def _ask_again(raft: Raft, progress: Progress) -> None:
@@ -161,13 +163,13 @@ def _ask_again(raft: Raft, progress: Progress) -> None:
     how far its log is verified, and a commit index counts only up to there. A probe is sent again
     as it was. If the entry is no longer in memory, probing starts anew.
     """
-    if progress.installing or progress.next <= raft.snapshot_index:
+    if progress.installing or progress.next_index <= raft.snapshot_index:
         snapshots.offer(raft, progress)
         return
-    prev = progress.next - 1
+    prev = progress.next_index - 1
     checksum = raft.tail.checksum_at(prev)
     if progress.probing or checksum is None:
-        progress.probe_from(progress.next if progress.probing else progress.match + 1)
+        progress.probe_from(progress.next_index if progress.probing else progress.match_index + 1)
     else:
         _send_append(raft, progress, checksum, (), 0)
 
@@ -184,9 +186,16 @@ def _send_heartbeat(
     raft: Raft, lead: Leader, progress: Progress, acknowledged: tuple[Held, ...]
 ) -> None:
     progress.round_sent = lead.round
-    progress.commit_sent = raft.commit
-    fields = (raft.term, lead.round, raft.commit, progress.holds, raft.min_match, acknowledged)
-    raft.out.append((progress.peer, new(Heartbeat, fields)))
+    progress.commit_sent = raft.commit_index
+    fields = (
+        raft.term,
+        lead.round,
+        raft.commit_index,
+        progress.holds,
+        raft.min_match,
+        acknowledged,
+    )
+    raft.outbox.append((progress.peer, new(Heartbeat, fields)))
 
 
 # -- what members answer -------------------------------------------------------------------------
@@ -197,7 +206,7 @@ def go_back(raft: Raft, lead: Leader, peer: Peer, msg: AppendRejected) -> None:
     if progress is None:
         return
     progress.heard_us = raft.now.us
-    if msg.prev_index <= progress.match or msg.prev_index >= progress.next:
+    if msg.prev_index <= progress.match_index or msg.prev_index >= progress.next_index:
         raft.counters.add("mismatches_stale")
         return
     base = raft.tail.base.index
@@ -210,7 +219,7 @@ def count_heartbeat(raft: Raft, lead: Leader, peer: Peer, msg: HeartbeatResponse
     if progress is None:
         return
     progress.heard_us = raft.now.us
-    if progress.match >= raft.commit:
+    if progress.match_index >= raft.commit_index:
         progress.caught_up_us = raft.now.us
     if msg.space != progress.space:
         progress.space = msg.space

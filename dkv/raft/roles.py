@@ -13,7 +13,7 @@ from dkv.messages.messages import RequestVote
 from dkv.raft.configuration import Configuration
 from dkv.raft.progress import Progress
 
-BEATS_KEPT = 256  # regular heartbeats, from which a leader tells the age of a letter
+HEARTBEAT_HISTORY_LENGTH = 256  # regular heartbeats, from which a leader tells the age of a letter
 
 
 class Role:
@@ -57,7 +57,7 @@ class Campaign(Role):
 
     def count(self, config: Configuration, peer: Peer, granted: bool) -> bool:
         """Count an answer. Returns whether the election is won."""
-        if granted and config.counts(peer.name, peer.disk):
+        if granted and config.is_voter(peer.name, peer.disk):
             self.votes[peer.name] = peer.disk
         return len(self.votes) >= config.votes_needed
 
@@ -97,7 +97,9 @@ class Leader(Role):
         self.followed_until_us = 0  # until then, the majority was heard recently enough
 
         # See `replication`.
-        self.beats: deque[tuple[int, int]] = deque(maxlen=BEATS_KEPT)  # (round, when it began)
+        self.beats: deque[tuple[int, int]] = deque(
+            maxlen=HEARTBEAT_HISTORY_LENGTH
+        )  # (round, when it began)
         self.race_index = first  # until this entry is committed, all members get entries at once
         self.released = first  # every member may get the entries through this one
         self.release_us = NEVER_US  # when members get what is held back

@@ -13,13 +13,17 @@ class RaftSettings(NamedTuple):
     timing: Timing = Timing()
     retention: LogRetention | None = RETENTION  # None: the log keeps every entry
     release: Release = CURRENT_RELEASE
-    append_bytes: int = APPEND_BYTES_MAX  # of the entries in one Append; a larger entry has its own
-    level_max: int | None = None  # the operator holds the cluster's feature level at this one
+    max_append_bytes: int = (
+        APPEND_BYTES_MAX  # of the entries in one Append; a larger entry has its own
+    )
+    max_feature_level: int | None = (
+        None  # the operator holds the cluster's feature level at this one
+    )
     bootstraps_alone: bool = False  # with an empty data directory, it would form a cluster of one
 
     @property
-    def offered(self) -> Release:
+    def advertised_release(self) -> Release:
         """The release as this node states it to a leader, which raises the cluster's level no
         higher. The node can still read and apply everything up to the level of `release`."""
         level, version = self.release
-        return Release(min(level, self.level_max or level), version)
+        return Release(min(level, self.max_feature_level or level), version)

@@ -30,7 +30,9 @@ def offer(raft: Raft, progress: Progress) -> None:
     if not progress.installing:
         raft.counters.add("members_behind_the_log")
     progress.install(raft.now.us)
-    raft.post(progress.peer, InstallSnapshot(raft.term, raft.snapshot_index, raft.config.level))
+    raft.send(
+        progress.peer, InstallSnapshot(raft.term, raft.snapshot_index, raft.config.feature_level)
+    )
 
 
 def read_chunk(raft: Raft, lead: Leader, peer: Peer, msg: ChunkRequest) -> None:
@@ -39,8 +41,8 @@ def read_chunk(raft: Raft, lead: Leader, peer: Peer, msg: ChunkRequest) -> None:
     progress = lead.progress_of(peer)
     if progress is not None and progress.installing:
         progress.heard_us = progress.asked_us = raft.now.us
-        packed = pack_configuration(raft.config_history.settled)
-        raft.post(MACHINE, ReadChunk(peer.name, packed, **msg._asdict()))
+        packed = pack_configuration(raft.config_history.committed)
+        raft.send(MACHINE, ReadChunk(peer.name, packed, **msg._asdict()))
 
 
 def send_chunk(raft: Raft, lead: Leader, _me: Peer, msg: ChunkRead) -> None:
@@ -49,7 +51,7 @@ def send_chunk(raft: Raft, lead: Leader, _me: Peer, msg: ChunkRead) -> None:
     if progress is not None and progress.installing:
         progress.asked_us = raft.now.us
         raft.counters.add("snapshot_chunk_bytes", len(msg.chunk.versions))
-        raft.post(progress.peer, msg.chunk)
+        raft.send(progress.peer, msg.chunk)
 
 
 # -- the member that lags ------------------------------------------------------------------------
@@ -62,8 +64,8 @@ def answer_offer(raft: Raft, role: Follower, peer: Peer, msg: InstallSnapshot) -
         raise ObsoleteFeatureLevelError("the cluster's log")
     if not role.is_disk_checked:
         return  # a snapshot would hide that the disk was put back and has forgotten its promises
-    if min(raft.commit, raft.saved, raft.machine.handed) < msg.base:
-        raft.post(MACHINE, msg)
+    if min(raft.commit_index, raft.persisted_index, raft.state_machine.dispatched_index) < msg.base:
+        raft.send(MACHINE, msg)
     else:
         _acknowledge_committed(raft, role)
 
@@ -71,31 +73,34 @@ def answer_offer(raft: Raft, role: Follower, peer: Peer, msg: InstallSnapshot) -
 def pass_request(raft: Raft, role: Role, peer: Peer, msg: ChunkRequest) -> None:
     """Send the state machine's request for a chunk to the leader."""
     if peer == raft.me and role.leader:
-        raft.post(role.leader, msg)
+        raft.send(role.leader, msg)
 
 
 def pass_chunk(raft: Raft, role: Follower, peer: Peer, msg: Chunk) -> None:
     """Pass on a chunk from the present leader. One from another node comes too late."""
     if role.leader is None or peer.name != role.leader.name:
         return
-    if raft.space >= SPACE_CRITICAL:
+    if raft.disk_pressure >= SPACE_CRITICAL:
         raft.counters.add("chunks_refused_disk_critical")
         return
-    raft.post(MACHINE, msg)
+    raft.send(MACHINE, msg)
 
 
 def install(raft: Raft, role: Role, _me: Peer, msg: Installed) -> None:
     """The state machine has installed a snapshot at `letter.index`. The log keeps what follows that
     entry if it holds the entry, else it is emptied."""
     tail = raft.tail
-    machine = raft.machine
+    machine = raft.state_machine
     index = msg.index
     raft.counters.add("snapshots_installed")
     if not tail.base.index <= index <= tail.last.index or tail.term_at(index) != msg.term:
         _empty_log(raft, msg)
-    raft.commit = max(raft.commit, index)
-    raft.config_history.settle(raft.commit)
-    machine.handed, machine.durable = max(machine.handed, index), max(machine.durable, index)
+    raft.commit_index = max(raft.commit_index, index)
+    raft.config_history.commit_to(raft.commit_index)
+    machine.dispatched_index, machine.durable_index = (
+        max(machine.dispatched_index, index),
+        max(machine.durable_index, index),
+    )
     machine.times.clear()
     if isinstance(role, Follower):
         _acknowledge_committed(raft, role)
@@ -103,22 +108,25 @@ def install(raft: Raft, role: Role, _me: Peer, msg: Installed) -> None:
 
 def _empty_log(raft: Raft, msg: Installed) -> None:
     base = Position(msg.index, msg.term, msg.checksum)
-    assert base.index > raft.machine.handed, (base, raft.machine.handed)
+    assert base.index > raft.state_machine.dispatched_index, (
+        base,
+        raft.state_machine.dispatched_index,
+    )
     raft.tail = LogTail(base, (), ())
     raft.log_size = LogSize()
     raft.config_history = ConfigurationHistory((unpack_configuration(msg.configuration),))
-    raft.configure(raft.config_history.now)
-    raft.tick = msg.tick
-    raft.saved = raft.writes.trimmed = base.index
+    raft.configure(raft.config_history.latest)
+    raft.cluster_time_ms = msg.tick
+    raft.persisted_index = raft.writes.trimmed = base.index
     raft.writes.forget_after(base.index)
-    raft.machine.fetching = 0
-    raft.post(LOG, msg)
+    raft.state_machine.fetching = 0
+    raft.send(LOG, msg)
 
 
 def _acknowledge_committed(raft: Raft, role: Follower) -> None:
     """Acknowledge what is committed, saved and handed, although no Append has asked. (That entry is
     in memory, except after a start and while the state machine lags. The leader asks again.)"""
-    index = min(raft.commit, raft.saved, raft.machine.handed)
+    index = min(raft.commit_index, raft.persisted_index, raft.state_machine.dispatched_index)
     checksum = raft.tail.checksum_at(index) if index >= raft.tail.base.index else None
     if role.leader and checksum is not None:
         role.verified = max(role.verified, index)

@@ -9,8 +9,8 @@ from dkv.messages.address import Local
 from dkv.messages.entries import WINDOW_BYTES, Kind, pack_batch
 from dkv.messages.messages import LogLine
 from dkv.raft import (
+    bootstrap,
     election,
-    formation,
     leader,
     lease_timer,
     log_retention,
@@ -39,9 +39,9 @@ def end(raft: Raft) -> int:
         deadline = min(deadline, role.again_us)
     if raft.writes.unwritten:
         raft.write()
-    ready = min(raft.commit, raft.saved)
-    if raft.machine.handed < ready:
-        raft.machine.hand_over(raft.tail, raft.log_size, ready, raft.out)
+    ready = min(raft.commit_index, raft.persisted_index)
+    if raft.state_machine.dispatched_index < ready:
+        raft.state_machine.hand_over(raft.tail, raft.log_size, ready, raft.outbox)
     if raft.tail.bytes > WINDOW_BYTES:
         raft.tail.shed(WINDOW_BYTES, ready)  # the log has them
     return deadline
@@ -58,7 +58,10 @@ def do_chores(raft: Raft) -> None:
     elif isinstance(role, Candidate) and raft.now.us >= role.again_us:
         election.ask_again(raft, role)
     membership_rules.end_if_removed(raft)
-    if (raft.term, raft.vote) != raft.writes.hard_state:  # no other Write of this turn saved them
+    if (
+        raft.term,
+        raft.voted_for,
+    ) != raft.writes.hard_state:  # no other Write of this turn saved them
         raft.write()
     log_retention.trim(raft)
     config = raft.config
@@ -66,8 +69,8 @@ def do_chores(raft: Raft) -> None:
         raft.role.leader is not None
         and not (transfer.is_under_way(raft) or raft.leaving_us)
         and raft.has_caught_up
-        and 0 < config.opened_index <= config.index <= raft.commit
-        and config.level >= raft.settings.offered.level
+        and 0 < config.bootstrapped_index <= config.index <= raft.commit_index
+        and config.feature_level >= raft.settings.advertised_release.level
     )
 
 
@@ -82,9 +85,9 @@ def _lead(raft: Raft, lead: Leader) -> None:
         replication.beat(raft, lead)
         transfer.give_way(raft, lead)
         transfer.hand_over_if_stalled(raft, lead)
-    formation.open_when_all_have_formed(raft, lead)
+    bootstrap.open_when_all_have_formed(raft, lead)
     membership_rules.make_due_change(raft, lead)
-    if raft.commit >= lead.first:
+    if raft.commit_index >= lead.first:
         if leader.refusal(raft, lead, grows=False) is None:
             lease_timer.expire(raft, lead)
             _propose_compaction(raft, lead)
@@ -92,9 +95,9 @@ def _lead(raft: Raft, lead: Leader) -> None:
             lease_timer.postpone(raft, lead)
     # A leader leaves once its removal is committed (thesis §4.2.2). One whose promotion is not
     # committed yet must stay to commit it.
-    settled = raft.config_history.settled
-    me = (raft.name, raft.disk)
-    if settled.is_formed and not settled.counts(*me) and not raft.config.counts(*me):
+    settled = raft.config_history.committed
+    me = (raft.name, raft.disk_id)
+    if settled.is_formed and not settled.is_voter(*me) and not raft.config.is_voter(*me):
         transfer.abdicate(raft, lead)
         election.become_follower(raft, raft.term)
     elif lead.transferee:
@@ -109,14 +112,14 @@ def _must_step_down(raft: Raft, lead: Leader) -> bool:
         raft.counters.add("step_downs_disk_stalled")
         message = "this node no longer leads, because its disk has taken seconds for a write"
         message += ": look for other work on that disk, or for its failure"
-        raft.post(Local.EVENT_LOOP, LogLine("warning", "disk_stalled", message))
+        raft.send(Local.EVENT_LOOP, LogLine("warning", "disk_stalled", message))
         return True
     return False
 
 
 def _propose_compaction(raft: Raft, lead: Leader) -> None:
     """Append, once, what the state machine's retention policy asks for."""
-    if raft.machine.proposed_compaction != lead.compaction:
-        lead.compaction = raft.machine.proposed_compaction
+    if raft.state_machine.proposed_compaction != lead.compaction:
+        lead.compaction = raft.state_machine.proposed_compaction
         if lead.compaction:  # without an origin: no client waits
             leader.append(raft, lead, Kind.COMMANDS, pack_batch("", 0, 0, lead.compaction))

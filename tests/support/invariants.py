@@ -36,7 +36,7 @@ from dkv.messages.messages import (
     RequestVote,
     VoteResponse,
 )
-from dkv.raft.configuration import Configuration, after, initial_members
+from dkv.raft.configuration import Configuration, apply_entry, initial_configuration
 from tests.support.thief import AUTHOR
 
 _SPOKEN_BY_LEADERS = {TAGS[x]: x for x in (AppendEntries, Heartbeat, Commit)}
@@ -57,7 +57,7 @@ class Invariants:
         self._nodes = nodes
         self.distrusted: set[str] = set()  # nodes whose disks were tampered with
         self.leaders: dict[int, str] = {}  # term → its leader
-        self._config = initial_members(nodes)  # the newest that any node has applied
+        self._config = initial_configuration(nodes)  # the newest that any node has applied
         self.applied: dict[int, bytes] = {}  # index → checksum, as passed to any state machine
         self.retried = 0  # requests of a session that came in more than one entry
         self.on_commit: Callable[[Entry], None] = lambda _entry: None  # once for each, in order
@@ -99,11 +99,11 @@ class Invariants:
         name = node.name
         if which is _CONSENSUS:
             raft = node.raft
-            now = node.life, raft.term, raft.commit, getattr(raft, "role", None)
+            now = node.life, raft.term, raft.commit_index, getattr(raft, "role", None)
             if now != self._turned.get(name):
                 self._turned[name] = now
                 self._never_back((name, node.life, "term"), raft.term)
-                self._never_back((name, node.life, "commit"), raft.commit)
+                self._never_back((name, node.life, "commit"), raft.commit_index)
                 if node.leads:
                     self.leads(node)
         elif which is _MACHINE and name not in self.distrusted:
@@ -161,7 +161,7 @@ class Invariants:
             self._hold(check == entry.checksum, name, "applies another entry", entry.index)
             if name not in self.distrusted:
                 if entry.kind in CONFIGURING and entry.index > self._config.index:
-                    self._config = after(entry, self._config)
+                    self._config = apply_entry(entry, self._config)
                 held = node.disk.holds(entry.index, entry.checksum)
                 self._hold(held, name, "has not saved", entry.index)
 
@@ -188,12 +188,12 @@ class Invariants:
         wrong."""
         disks = {x.disk.hard.disk: x.disk for x in self._nodes.values() if x.disk.hard}
         names = {name: x.disk for name, x in self._nodes.items()}  # before FORMED
-        voting = [seat for seat in config.records if seat.voting]
+        voting = [seat for seat in config.records if seat.is_voter]
         holding = [
             seat
             for seat in voting
             if seat.name in self.distrusted
-            or _holds(disks.get(seat.disk) if seat.disk else names.get(seat.name), entry)
+            or _holds(disks.get(seat.disk_id) if seat.disk_id else names.get(seat.name), entry)
         ]
         return 2 * len(holding) > len(voting)
 
@@ -202,11 +202,11 @@ class Invariants:
         for node in self._nodes.values():
             for index, entry in node.disk.entries.items():
                 if index > self._config.index and entry.kind in CONFIGURING:
-                    yield after(entry, self._config)
+                    yield apply_entry(entry, self._config)
             if node.actors is not None:  # a configuration counts before its entry is on disk
                 newest = node.raft.tail.get(node.raft.config.index)
                 if newest is not None and newest.index > self._config.index:
-                    yield after(newest, self._config)
+                    yield apply_entry(newest, self._config)
 
     def _count_retries(self, entry: Entry) -> None:
         for request in starmap(Request, read_batch(entry.payload).requests):

@@ -145,7 +145,7 @@ class Members:
 
     def levels(self) -> set[int]:
         """Return the feature levels that the running nodes know the cluster to have."""
-        return {node.raft.config.level for node in self.nodes.values() if node.actors}
+        return {node.raft.config.feature_level for node in self.nodes.values() if node.actors}
 
     def voters(self) -> list[str]:
         """Return the voters that the leader knows."""

@@ -6,7 +6,7 @@ remember must be too few to form a majority together with it.
 
 from typing import Any
 
-from dkv.raft.configuration import Configuration, after
+from dkv.raft.configuration import Configuration, apply_entry
 from dkv.raft.quorum import majority
 from tests.support.stores import SimDisk
 
@@ -16,10 +16,10 @@ def is_remembered(world: Any, name: str, image: SimDisk) -> bool:
     disks = [node.disk for node in world.nodes.values() if node.disk.hard]
     config = max(map(_configuration, disks), key=lambda c: c.index)
     seat = config.record(name)
-    if seat is None or not seat.voting or image.hard is None or image.hard.disk != seat.disk:
+    if seat is None or not seat.is_voter or image.hard is None or image.hard.disk != seat.disk_id:
         return False
     trusted = [n for n in config.voters if n != name and n not in world.invariants.distrusted]
-    remember = [n for n in trusted if _remembered(world.nodes[n].disk, seat.disk) > image.last]
+    remember = [n for n in trusted if _remembered(world.nodes[n].disk, seat.disk_id) > image.last]
     return len(config.voters) - len(remember) < majority(len(config.voters))
 
 
@@ -28,7 +28,7 @@ def _configuration(disk: SimDisk) -> Configuration:
     assert disk.hard is not None
     found = disk.hard.configuration()
     for index in sorted(disk.entries):
-        found = after(disk.entries[index], found)
+        found = apply_entry(disk.entries[index], found)
     return found
 
 

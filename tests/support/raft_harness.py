@@ -16,8 +16,8 @@ from dkv.messages.messages import (
     VoteResponse,
 )
 from dkv.raft import handlers, turn
-from dkv.raft.configuration import Configuration, MemberRecord, initial_members
-from dkv.raft.core import Raft, Start
+from dkv.raft.configuration import Configuration, MemberRecord, initial_configuration
+from dkv.raft.core import Raft, RecoveredState
 from dkv.raft.roles import Leader
 from dkv.raft.settings import RaftSettings
 
@@ -42,23 +42,23 @@ def row_of(term: int, payload: bytes = b"") -> tuple[int, int, int, int, bytes]:
     return (term, Kind.COMMANDS, 0, 0, payload or b"of %d" % term)
 
 
-def start_of(*terms: int, term: int = 0, commit: int = 1, formed: bool = True) -> Start:
+def start_of(*terms: int, term: int = 0, commit: int = 1, formed: bool = True) -> RecoveredState:
     """Return the start of n1 from a disk whose log has these terms."""
     entries = log_of(*terms)
-    unformed = initial_members(name for name, _disk in MEMBERS)
-    return Start(
+    unformed = initial_configuration(name for name, _disk in MEMBERS)
+    return RecoveredState(
         name="n1",
-        disk=11,
+        disk_id=11,
         joining=False,
         term=term or max(terms, default=0),
-        vote=0,
+        voted_for=0,
         base=Position(0, 0, bytes(8)),
-        runs=tuple((e.index, e.term) for e in entries),
+        term_runs=tuple((e.index, e.term) for e in entries),
         entries=tuple(entries),
         config_history=(CONFIGURED if formed else unformed,),
-        commit=commit,
-        applied=1,
-        tick=0,
+        commit_index=commit,
+        applied_index=1,
+        cluster_time_ms=0,
     )
 
 
@@ -90,8 +90,8 @@ class RaftHarness:
         if not self.raft.is_steady or self.raft.now.us >= self.raft.role.deadline:
             turn.do_chores(self.raft)
         turn.end(self.raft)
-        out = self.raft.out
-        self.raft.out = []
+        out = self.raft.outbox
+        self.raft.outbox = []
         return out
 
     def wait(self, us: int) -> list[tuple[Any, Any]]:

@@ -58,10 +58,16 @@ def lies(raft: Any, stolen: MemberRecord, dice: Random) -> list[Any]:
     last = raft.tail.last
     batch = dice.randint(1, 50)
     request = pack_request_of_writes(AUTHOR, 0, 0, 0, (("put", b"forged", b"forged"),))
-    entry = (term + 1, int(Kind.COMMANDS), raft.tick, 0, pack_batch("", 0, 0, (request,)))
+    entry = (
+        term + 1,
+        int(Kind.COMMANDS),
+        raft.cluster_time_ms,
+        0,
+        pack_batch("", 0, 0, (request,)),
+    )
     victim = raft.config.names[0] if raft.config.names else raft.name
     remove = pack_request(AdminRequest("member_remove", {"name": victim, "force": True}, AUTHOR))
-    held = ((raft.disk, _FAR),)
+    held = ((raft.disk_id, _FAR),)
     seat = (7, (stolen.name, "elsewhere:1", stolen.key, ""))
     return [
         AppendEntries(
@@ -103,7 +109,7 @@ def lie_to_everybody(world: Any, dice: Random, *others: MemberRecord) -> bool:
         node = world.nodes[name]
         if hasattr(node.raft, "role"):
             for stolen in (
-                *_newest(node, node.raft.config_history.settled).removed,
+                *_newest(node, node.raft.config_history.committed).removed,
                 _SPARE,
                 *others,
             ):
@@ -127,7 +133,7 @@ def _passes_for_a_member(node: Any, stolen: MemberRecord) -> bool:
     config = node.raft.config
     is_in_use = stolen.name in book.names(config) and book.key_of(stolen.name) == stolen.key
     disk = node.actors.disk  # not `book.is_new`, whose bugs the thief shall find
-    is_known = config.holds(node.name, disk) or config.has_removed(disk)
+    is_known = config.is_member(node.name, disk) or config.has_removed(disk)
     return bool(is_in_use and not (config.is_formed and is_known))
 
 
@@ -135,11 +141,11 @@ def _frames(node: Any, stolen: MemberRecord, dice: Random) -> Iterator[tuple[Any
     raft = node.raft
     identity = node.actors.consensus._peer_filter.identity
     seat = _newest(node, raft.config).record(stolen.name)
-    disks = [stolen.disk or generate_id(dice), generate_id(dice)]
-    if seat is not None and seat.key != stolen.key and seat.disk:
-        disks.append(seat.disk)  # with the same key it would really be the member
+    disks = [stolen.disk_id or generate_id(dice), generate_id(dice)]
+    if seat is not None and seat.key != stolen.key and seat.disk_id:
+        disks.append(seat.disk_id)  # with the same key it would really be the member
     for lie in lies(raft, stolen, dice):
-        boots = generate_id(dice), dice.choice((0, raft.disk)), dice.choice((0, raft.me.boot))
-        about = identity.cluster, identity.genesis, stolen.name, dice.choice(disks)
-        envelope = Envelope(*about, *boots, raft.config.formed)
+        boots = generate_id(dice), dice.choice((0, raft.disk_id)), dice.choice((0, raft.me.boot))
+        about = identity.cluster_id, identity.genesis_checksum, stolen.name, dice.choice(disks)
+        envelope = Envelope(*about, *boots, raft.config.formed_checksum)
         yield node.actors.consensus.name, FromPeer(stolen.key, seal(envelope, [lie]))

@@ -177,7 +177,7 @@ class World(Members, Network):
             certificates=tuple((n, certificate_of(n)) for n in self.names),
         )
         cluster_seed = ClusterSeed(b"", token, self.names)
-        raft = RaftSettings(self.timing, retention, append_bytes=append_bytes)
+        raft = RaftSettings(self.timing, retention, max_append_bytes=append_bytes)
         self.nodes = {
             name: Node(
                 Plan(
@@ -230,8 +230,8 @@ class World(Members, Network):
                     role,
                     raft.term,
                     raft.tail.last.index,
-                    raft.commit,
-                    raft.machine.handed,
+                    raft.commit_index,
+                    raft.state_machine.dispatched_index,
                 )
         return found
 
@@ -374,11 +374,11 @@ class World(Members, Network):
         if node.actors is None or node.raft.config.is_formed:
             return True
         disk = node.actors.disk
-        if node.plan.joined is not None and node.plan.joined.holds(node.name, disk):
+        if node.plan.joined is not None and node.plan.joined.is_member(node.name, disk):
             return True
         for name in self.running():
-            joined = self.nodes[name].raft.config_history.settled
-            if joined.disk_of(node.name) == disk:
+            joined = self.nodes[name].raft.config_history.committed
+            if joined.get_disk_id(node.name) == disk:
                 plan = node.plan._replace(joined=joined)
                 old = node.actors.consensus
                 identity = old._peer_filter.identity

@@ -6,13 +6,13 @@ the addresses and keys of the members, and reports facts for `status`.
 
 from typing import Any
 
-from dkv.cluster import bootstrap
+from dkv.cluster import bootstrap_guard
 from dkv.cluster.address_book import AddressBook
 from dkv.cluster.admin import Admin
-from dkv.cluster.announcements import Announcer
+from dkv.cluster.announcer import Announcer
 from dkv.cluster.catch_up import CatchUp
-from dkv.cluster.key_age import SerialReader, no_serial
-from dkv.cluster.leader_news import LeaderNews
+from dkv.cluster.key_rotation import SerialReader, no_serial
+from dkv.cluster.leader_notifier import LeaderNotifier
 from dkv.cluster.peer_filter import ClusterIdentity, PeerFilter
 from dkv.cluster.state_hashes import HashComparison
 from dkv.messages.address import Instant, Local, Member, Outbox, Peer
@@ -38,7 +38,7 @@ from dkv.raft.configuration import Configuration
 from dkv.raft.core import Raft, Reconfigured
 from dkv.raft.roles import Leader
 
-NOT_FOR_RAFT: frozenset[type] = frozenset(
+NON_RAFT_MESSAGES: frozenset[type] = frozenset(
     (AccessChanged, AdminCall, AdminResponse, StateHashed, PeerList, Stop)
 )
 
@@ -58,16 +58,16 @@ class Consensus:
     ) -> None:
         self._raft = raft
         self.counters = raft.counters
-        self.appends = raft.appends
-        self.commits = raft.commits
-        book = AddressBook(raft.name, raft.disk, raft.config, peer_list, serial_of, joined)
+        self.append_latency = raft.append_latency
+        self.commit_latency = raft.commit_latency
+        book = AddressBook(raft.name, raft.disk_id, raft.config, peer_list, serial_of, joined)
         self._book = book
         raft.describe = book.describe
         self._peer_filter = PeerFilter(raft, book, identity)
         self._hashes = HashComparison(raft)
         self._admin = Admin(raft, book, self._hashes)
         self._announcer = Announcer(raft, book, self._admin)
-        self._news = LeaderNews(raft, self._peer_filter.heard_us)
+        self._news = LeaderNotifier(raft, self._peer_filter.heard_us)
         self._catch_up = CatchUp(raft)
         self._roster = PeerList(())  # as it was last sent
         self._roster_source: tuple[Any, ...] | None = None  # from what that one was made
@@ -86,7 +86,7 @@ class Consensus:
             if type(msg) is FromPeer:  # one at a time: a frame may change who is a member
                 sender, letters = self._peer_filter.read(msg.key, msg.frame)
             for admitted in letters:
-                if type(admitted) in NOT_FOR_RAFT:
+                if type(admitted) in NON_RAFT_MESSAGES:
                     self._handle_beside_raft(sender, admitted)
                 else:
                     handlers.receive(raft, sender, admitted)
@@ -100,7 +100,7 @@ class Consensus:
         if not raft.is_steady or now.us >= raft.role.deadline:
             self._do_chores(out)
         self.deadline = turn.end(raft)
-        if raft.out:
+        if raft.outbox:
             self._address(out)
         if self._stopping_us:
             # Until the successor leads, it may need this node's vote, perhaps a second time.
@@ -115,8 +115,8 @@ class Consensus:
     def _begin(self) -> Outbox:
         self._begun, self._news.led_us = True, self._raft.now.us
         turn.begin(self._raft)
-        if warning := bootstrap.own_warning(self._raft):
-            self._raft.post(Local.EVENT_LOOP, LogLine("warning", "bootstrap", warning))
+        if warning := bootstrap_guard.own_warning(self._raft):
+            self._raft.send(Local.EVENT_LOOP, LogLine("warning", "bootstrap", warning))
         self._announcer.say_hello()
         return self._update_roster()
 
@@ -192,8 +192,8 @@ class Consensus:
     def _address(self, out: Outbox) -> None:
         """Move Raft's letters to `out`. Those to other nodes are packed into frames, and those
         inside Writes are sealed."""
-        posted = self._raft.out
-        self._raft.out = []
+        posted = self._raft.outbox
+        self._raft.outbox = []
         groups: dict[Peer, list[Any]] = {}
         msg: Any  # Raft's Writes hold peers and letters, not yet names and frames
         for to, msg in posted:
@@ -220,7 +220,7 @@ class Consensus:
         return route[0], seal(route[1], letters)
 
     # -- facts -----------------------------------------------------------------------------------
-    def is_founding(self) -> bool:
+    def is_bootstrapping(self) -> bool:
         """Whether this is a founder whose log has no configuration yet. Any thread may ask."""
         return not (self._raft.joining or self._raft.config.is_formed)
 
@@ -230,25 +230,25 @@ class Consensus:
         facts: dict[str, Any] = {
             "role": type(role).__name__.lower(),
             "term": raft.term,
-            "vote": raft.vote,
+            "vote": raft.voted_for,
             "leader": role.leader.name if role.leader else "",
             "last": raft.tail.last.index,
-            "commit": raft.commit,
-            "saved": raft.saved,
-            "handed": raft.machine.handed,
+            "commit": raft.commit_index,
+            "saved": raft.persisted_index,
+            "handed": raft.state_machine.dispatched_index,
             "held_by_all": raft.min_match,
-            "disk": raft.disk,
+            "disk": raft.disk_id,
             "boot": raft.me.boot,
             "formed": raft.config.is_formed,
-            "opened": raft.is_open,
+            "opened": raft.is_bootstrapped,
             "members": dict(raft.config.members),
-            "level": raft.config.level,
-            "level_max": raft.settings.level_max,
+            "level": raft.config.feature_level,
+            "level_max": raft.settings.max_feature_level,
             "version": raft.settings.release.version,
             "replaced": sorted(self._peer_filter.replaced),
             "counters": self.counters.as_dict(),
         }
         if isinstance(role, Leader):
-            facts["match"] = {name: p.match for name, p in role.progress.copy().items()}
+            facts["match"] = {name: p.match_index for name, p in role.progress.copy().items()}
             facts["differing"] = self._hashes.differing
         return facts

@@ -42,8 +42,8 @@ from dkv_actors.storage.interfaces import (
     rebased,
 )
 
-FETCH_BYTES_MAX = 4 * MIB  # of entries that are read at once; two entries may be larger
-CHORES_US = 100 * MS
+MAX_FETCH_BYTES = 4 * MIB  # of entries that are read at once; two entries may be larger
+MAINTENANCE_INTERVAL_US = 100 * MS
 _SLOW_SYNC_US = 2 * MS  # the other actors should not wait for a longer one
 # So much is a large write. The disk's space is checked after it; it is far below the reserve.
 _STEP_BYTES = 128 * KIB
@@ -86,7 +86,7 @@ class Log:
         self._sync_us = _SLOW_SYNC_US  # the recent average; a disk must first prove to be quick
         self._wary_us = 0  # the disk has stalled, and counts as slow until then
         # when they last ran, and after what
-        self._chores_us = -CHORES_US
+        self._chores_us = -MAINTENANCE_INTERVAL_US
         self._chores_number = 0
         self._written_bytes = 0  # since the chores
         self._unchecked_bytes = 0  # since the disk's space was checked
@@ -145,8 +145,12 @@ class Log:
         took_us = self._log_store.commit()
         if took_us:
             self._sync_us += (took_us - self._sync_us) // 4
-        if took_us > CHORES_US:  # stalls may cost the other actors one slow sync per period
-            self._wary_us = max(self._wary_us, now.us + took_us * CHORES_US // _SLOW_SYNC_US)
+        if (
+            took_us > MAINTENANCE_INTERVAL_US
+        ):  # stalls may cost the other actors one slow sync per period
+            self._wary_us = max(
+                self._wary_us, now.us + took_us * MAINTENANCE_INTERVAL_US // _SLOW_SYNC_US
+            )
         hard = self._hard
         watermark = self._watermark
         if hard.term != watermark.hard_term or hard.vote != watermark.vote or is_stopping:
@@ -162,7 +166,7 @@ class Log:
         elif now.us >= self.deadline:
             self._do_chores(now, out)
         else:
-            self.deadline = self._chores_us + CHORES_US
+            self.deadline = self._chores_us + MAINTENANCE_INTERVAL_US
             if self._unchecked_bytes > _STEP_BYTES:
                 self._check_space(out)
         return out
@@ -223,7 +227,7 @@ class Log:
 
     # -- reading and cutting ---------------------------------------------------------------------
     def _read(self, first: int, last: int) -> tuple[Entry, ...]:
-        """Read and verify entries: as many as fit into FETCH_BYTES_MAX, but at least two, because
+        """Read and verify entries: as many as fit into MAX_FETCH_BYTES, but at least two, because
         a leader may need the first only for its checksum. The entry before the first one is read
         too: the checksum chain continues from it."""
         base = self._hard.base
@@ -238,7 +242,7 @@ class Log:
             if entry.index != first + len(found) or not is_intact(entry, before):
                 raise _damaged(first + len(found))
             size += entry_bytes(entry)
-            if len(found) >= 2 and size > FETCH_BYTES_MAX:
+            if len(found) >= 2 and size > MAX_FETCH_BYTES:
                 break
             found.append(entry)
             before = entry.checksum
@@ -255,7 +259,7 @@ class Log:
         while self._configuring and self._configuring[0] <= through:
             index = self._configuring.popleft()
             (past,) = self._read(index, index)
-            hard = hard.configured(configuration.after(past, hard.configuration()))
+            hard = hard.configured(configuration.apply_entry(past, hard.configuration()))
         if not hard.formed_index:  # only entries that every member has are deleted
             raise _damaged(through, "and with it the first configuration")
         self._hard = hard._replace(base=position_of(entry), base_tick=entry.tick)
@@ -292,7 +296,9 @@ class Log:
         if has_shrunk and is_idle:
             self.deadline = 0
         else:
-            self.deadline = NEVER_US if is_idle and not self._space else now.us + CHORES_US
+            self.deadline = (
+                NEVER_US if is_idle and not self._space else now.us + MAINTENANCE_INTERVAL_US
+            )
 
     def _check_space(self, out: Outbox) -> None:
         self._unchecked_bytes, space = 0, self._disk_space.measure()

@@ -57,8 +57,10 @@ class Members:
         """Use the configuration that this node got by joining. Its options may still name members
         that have moved or left."""
         self.joined = joined
-        self.addresses = {record.name: record.peer for record in joined.records if record.peer}
-        self._client_addresses = {record.name: record.client for record in joined.records}
+        self.addresses = {
+            record.name: record.peer_address for record in joined.records if record.peer_address
+        }
+        self._client_addresses = {record.name: record.client_address for record in joined.records}
 
     def peer_list(self, allowed: AllowedKeys) -> PeerList:
         """The members for consensus, with the keys of these certificates."""

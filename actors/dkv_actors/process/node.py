@@ -126,7 +126,7 @@ class Node:
             exposition = cache(lambda: self._exposition(actors))
             http.render = lambda: exposition().text()
             http.check = HealthCheck(report, actors.gateway.readiness, self._check_health)
-        if joining is not None and actors.consensus.is_founding():
+        if joining is not None and actors.consensus.is_bootstrapping():
             found = (actors, joining, lambda why: report(Failed("start", [], why)))
             threading.Thread(target=look_for_cluster, args=found, name="look", daemon=True).start()
         try:
@@ -251,8 +251,8 @@ class Node:
                 "connections": self._network.zap_handler.facts,
             },
             {
-                "dkv_raft_append_seconds": lambda: consensus.appends,
-                "dkv_raft_commit_seconds": lambda: consensus.commits,
+                "dkv_raft_append_seconds": lambda: consensus.append_latency,
+                "dkv_raft_commit_seconds": lambda: consensus.commit_latency,
                 "dkv_log_sync_seconds": lambda: log_store.syncs,
                 "dkv_state_commit_seconds": lambda: directory.state.durations,
             },

@@ -64,7 +64,7 @@ def start(
         settings = settings._replace(joining=True)
     members = Members(settings, logger, is_member=is_member)
     seed = ClusterSeed(credentials.keys.authority, settings.token, tuple(members.addresses))
-    if hard is None or (members.joined and not members.joined.holds(hard.name, hard.disk)):
+    if hard is None or (members.joined and not members.joined.is_member(hard.name, hard.disk)):
         members.joined = None  # it was saved for another disk
     # A node that was stopped while it caught up continues with the saved configuration. Asking
     # again needs a leader, and the election may need this node's vote.
@@ -135,14 +135,14 @@ def look_for_cluster(
     ours = actors.seed
     while True:
         time.sleep(_LOOK_EVERY_S)
-        if not actors.consensus.is_founding():
+        if not actors.consensus.is_bootstrapping():
             return
         with suppress(JoinPendingError, DkvError):
             answer = joining.introduce()
             theirs = answer.seed
             is_ours = (theirs.authority, theirs.token) == (ours.authority, ours.token)
             is_ours = is_ours and ours.salt in (b"", theirs.salt)
-            if is_ours and actors.consensus.is_founding():
+            if is_ours and actors.consensus.is_bootstrapping():
                 found(
                     EvictedError(ExitCode.DISK_REPLACED, "the cluster has formed without this disk")
                 )

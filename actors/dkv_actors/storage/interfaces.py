@@ -12,7 +12,7 @@ from dkv.messages.entries import NO_CHECKSUM, Entry, Position
 from dkv.messages.messages import Held
 from dkv.packing import pack, unpack
 from dkv.raft import configuration
-from dkv.raft.configuration import Configuration, initial_members, read_records
+from dkv.raft.configuration import Configuration, initial_configuration, read_records
 from dkv.release import BOOTSTRAP_LEVEL
 
 DIRECTORY_FORMAT = 2  # of log.db and the hard state in it
@@ -48,7 +48,7 @@ class HardState(NamedTuple):
     def configuration(self) -> Configuration:
         """The configuration as of `base`; one without members if no entry had defined one."""
         if not self.formed_index:
-            return initial_members(())
+            return initial_configuration(())
         records, removed = [
             read_records(unpack(packed, use_list=False)) if packed else ()
             for packed in (self.members, self.removed)
@@ -61,12 +61,12 @@ class HardState(NamedTuple):
     def configured(self, config: Configuration) -> "HardState":
         return self._replace(
             formed_index=config.formed_index,
-            formed=config.formed,
+            formed=config.formed_checksum,
             members=pack(config.records),
-            opened_index=config.opened_index,
+            opened_index=config.bootstrapped_index,
             changed_index=config.index,
             removed=pack(config.removed),
-            level=config.level,
+            level=config.feature_level,
         )
 
     def packed(self) -> bytes:

@@ -119,7 +119,7 @@ def _bring_forward(directory: Path, opened: ExitStack) -> tuple[Survivor, State]
         state.incarnation.cluster if state.is_identified else b"",
         found.last,
         found.watermark.index,
-        found.start.commit,
+        found.start.commit_index,
         applied,
         state.revision,
         sum(is_live(latest) for _key, latest in state.key_index.items()),

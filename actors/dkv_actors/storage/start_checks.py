@@ -28,8 +28,8 @@ from dkv.messages.entries import (
     read_genesis,
 )
 from dkv.raft import configuration
-from dkv.raft.configuration import initial_members
-from dkv.raft.core import Start
+from dkv.raft.configuration import initial_configuration
+from dkv.raft.core import RecoveredState
 from dkv.raft.log_size import LogSize
 from dkv.release import BOOTSTRAP_LEVEL, MIN_SUPPORTED_LEVEL
 from dkv_actors.storage.interfaces import HardState, LogStore, Watermark, WatermarkStore, rebased
@@ -45,7 +45,7 @@ class Recovered(NamedTuple):
     last: Position
     recent: tuple[Position, ...]  # entries after the watermark's
     configuring: tuple[int, ...]  # the indexes of entries that change the configuration
-    start: Start
+    start: RecoveredState
     seed: ClusterSeed
     limits: ClusterLimits
 
@@ -183,31 +183,31 @@ class _LogReader:
             self.entries.append(entry)
         if entry.kind in CONFIGURING:
             self.configuring.append(entry.index)
-            self.config_history.append(configuration.after(entry, self.config_history[-1]))
+            self.config_history.append(configuration.apply_entry(entry, self.config_history[-1]))
         self.log_size.add(entry.index, entry_bytes(entry))
         self.last = position_of(entry)
         self.tick = entry.tick
         if entry.index == self._applied:
             self.at_applied = self.last
 
-    def start(self, meta: Meta, seed: ClusterSeed) -> Start:
+    def start(self, meta: Meta, seed: ClusterSeed) -> RecoveredState:
         hard = self.hard
         if not self.config_history[0].is_formed:
-            self.config_history[0] = initial_members(seed.names)
-        return Start(
+            self.config_history[0] = initial_configuration(seed.names)
+        return RecoveredState(
             name=hard.name,
-            disk=hard.disk,
+            disk_id=hard.disk,
             joining=hard.joining,
             term=hard.term,
-            vote=hard.vote,
+            voted_for=hard.vote,
             base=hard.base,
-            runs=tuple(self.runs),
+            term_runs=tuple(self.runs),
             entries=tuple(self.entries),
             config_history=tuple(self.config_history),
-            commit=max(self.watermark.index, meta.applied),
-            applied=meta.applied,
-            tick=self.tick,
-            stretches=tuple(self.log_size.stretches),
+            commit_index=max(self.watermark.index, meta.applied),
+            applied_index=meta.applied,
+            cluster_time_ms=self.tick,
+            segments=tuple(self.log_size.segments),
             acknowledged=self.watermark.acknowledged,
         )
 

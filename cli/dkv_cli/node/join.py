@@ -30,10 +30,10 @@ def configuration_in(response: dict[str, Any], keys: Mapping[str, bytes]) -> Con
     records = [
         MemberRecord(
             name=member["name"],
-            disk=member["disk"],
-            voting=member["role"] in ("leader", "voter"),
-            peer=member["peer_address"],
-            client=member["client_address"],
+            disk_id=member["disk"],
+            is_voter=member["role"] in ("leader", "voter"),
+            peer_address=member["peer_address"],
+            client_address=member["client_address"],
             key=keys.get(member["name"], b""),
         )
         for member in response["members"]

@@ -457,7 +457,7 @@ def _settings(given: dict[str, Any], typed: set[str]) -> Settings:
         raft=RaftSettings(
             timing,
             None if given["log_keep_all"] else retention,
-            level_max=given["feature_level_max"],
+            max_feature_level=given["feature_level_max"],
             bootstraps_alone=not places["joining"] and set(places["members"]) <= {name},
         ),
         policy=Policy(

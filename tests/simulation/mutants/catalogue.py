@@ -41,7 +41,10 @@ from tests.simulation.scenarios import test_reads
 _NOBODY_REMEMBERS = (
     Edit(leader, "follow_configuration", "raft.acknowledged.of(disk)", "0"),
     Edit(
-        core.Raft, "hear_of_acknowledged", "self.has_lost(self.acknowledged.of(self.disk))", "False"
+        core.Raft,
+        "hear_of_acknowledged",
+        "self.has_lost(self.acknowledged.of(self.disk_id))",
+        "False",
     ),
 )
 
@@ -98,7 +101,7 @@ CATALOGUE = (
                 "campaign",
                 "    sealed = [(peer, request) for peer in _other_voters(raft)]\n",
                 "    sealed = []\n"
-                "    for peer in _other_voters(raft):\n        raft.post(peer, request)\n",
+                "    for peer in _other_voters(raft):\n        raft.send(peer, request)\n",
             ),
         ),
     ),
@@ -113,7 +116,7 @@ CATALOGUE = (
                 "answer_append",
                 "    raft.write(",
                 "    if not msg.entries:\n"
-                "        raft.post(peer, AppendAccepted(raft.term, index, checksum))\n"
+                "        raft.send(peer, AppendAccepted(raft.term, index, checksum))\n"
                 "        return\n"
                 "    raft.write(",
             ),
@@ -130,7 +133,7 @@ CATALOGUE = (
         "applied_before_saved",
         "The state machine receives committed entries that this node's own log has not saved.",
         to.SYNCS,
-        (Edit(turn, "end", "min(raft.commit, raft.saved)", "raft.commit"),),
+        (Edit(turn, "end", "min(raft.commit_index, raft.persisted_index)", "raft.commit_index"),),
     ),
     Mutant(
         "watermark_ignored",
@@ -221,7 +224,7 @@ CATALOGUE = (
         "two_votes_a_term",
         "A follower votes for every candidate, even if it has voted in this term (§5.2).",
         to.DUELS,
-        (Edit(election, "answer_vote", "raft.vote in (0, peer.disk)", "True"),),
+        (Edit(election, "answer_vote", "raft.voted_for in (0, peer.disk)", "True"),),
     ),
     Mutant(
         "vote_for_a_shorter_log",
@@ -244,16 +247,16 @@ CATALOGUE = (
         (
             Edit(
                 configuration.Configuration,
-                "counts",
-                "(not self.formed_index or record.disk == disk)",
+                "is_voter",
+                "(not self.formed_index or record.disk_id == disk)",
                 "True",
             ),
             Edit(sender_status.MemberRegister, "of", "if envelope.disk in disks", "if True"),
-            Edit(peer_filter.PeerFilter, "_read", "or not config.opened_index", "or True"),
+            Edit(peer_filter.PeerFilter, "_read", "or not config.bootstrapped_index", "or True"),
             Edit(core.Raft, "peer", "disk in (0, heard.disk)", "heard.disk"),
             Edit(
                 progress.Progress,
-                "acknowledged",
+                "record_ack",
                 "    assert self.disk in (UNKNOWN, disk), (self.name, self.disk, disk)\n",
                 "",
             ),
@@ -351,7 +354,7 @@ CATALOGUE = (
         "match_falls",
         "A late acknowledgement lowers a member's match index.",
         to.LATE,
-        (Edit(progress.Progress, "acknowledged", "max(self.match, index)", "index"),),
+        (Edit(progress.Progress, "record_ack", "max(self.match_index, index)", "index"),),
     ),
     Mutant(
         "leader_counts_itself_early",
@@ -363,7 +366,7 @@ CATALOGUE = (
                 "replicate",
                 "    is_due =",
                 "    if lead.own is not None:\n"
-                "        lead.own.acknowledged(raft.disk, last)\n"
+                "        lead.own.record_ack(raft.disk_id, last)\n"
                 "    is_due =",
             ),
         ),
@@ -373,7 +376,11 @@ CATALOGUE = (
         "read_before_own_commit",
         "A new leader answers reads before an entry of its own term is committed (thesis 6.4).",
         test_reads.read_at_a_new_leader,
-        (Edit(read_index, "answer_read", "max(raft.commit, lead.first)", "raft.commit"),),
+        (
+            Edit(
+                read_index, "answer_read", "max(raft.commit_index, lead.first)", "raft.commit_index"
+            ),
+        ),
     ),
     Mutant(
         "read_without_a_round",
@@ -391,7 +398,7 @@ CATALOGUE = (
         "learner_confirms_its_read",
         "A learner that relays a read makes a majority with the leader.",
         test_reads.read_relayed_by_a_learner,
-        (Edit(read_index, "answer_read", "raft.config.counts(", "raft.config.holds("),),
+        (Edit(read_index, "answer_read", "raft.config.is_voter(", "raft.config.is_member("),),
     ),
     Mutant(
         "read_of_another_term_confirms",
@@ -403,7 +410,7 @@ CATALOGUE = (
         "relayed_read_before_own_commit",
         "A new leader answers a relayed read before an entry of its own term is committed.",
         test_reads.read_relayed_to_a_new_leader,
-        (Edit(read_index, "answer_read", " and index <= raft.commit", ""),),
+        (Edit(read_index, "answer_read", " and index <= raft.commit_index", ""),),
     ),
     Mutant(
         "two_of_five_confirm_a_read",
@@ -660,7 +667,7 @@ CATALOGUE = (
             Edit(
                 membership_rules,
                 "check_time",
-                "if raft.commit < lead.first:",
+                "if raft.commit_index < lead.first:",
                 "if False:",
             ),
         ),
@@ -669,7 +676,11 @@ CATALOGUE = (
         "two_changes_at_once",
         "A second membership change begins before the first is committed (thesis §4.1).",
         to.AT_ONCE,
-        (Edit(membership_rules, "check_time", "if config.index > raft.commit:", "if False:"),),
+        (
+            Edit(
+                membership_rules, "check_time", "if config.index > raft.commit_index:", "if False:"
+            ),
+        ),
     ),
     Mutant(
         "learner_counted",
@@ -702,7 +713,7 @@ CATALOGUE = (
             Edit(
                 leader,
                 "follow_configuration",
-                "lead.progress[raft.name] if config.holds(raft.name, raft.disk) else None",
+                "lead.progress[raft.name] if config.is_member(raft.name, raft.disk_id) else None",
                 "lead.progress.get(raft.name)",
             ),
         ),
@@ -737,7 +748,7 @@ CATALOGUE = (
                 sender_status.MemberRegister,
                 "of",
                 "    if not disks:\n        return SenderStatus.STRANGER\n",
-                "    if not disks and envelope.formed == raft.config.formed:\n"
+                "    if not disks and envelope.formed == raft.config.formed_checksum:\n"
                 "        return SenderStatus.MEMBER\n",
             ),
             Edit(peer_filter.PeerFilter, "read", "if key in register.former:", "if False:"),

@@ -1,6 +1,6 @@
 """The mutants of nodes that join, and of clusters that grow."""
 
-from dkv.cluster import bootstrap
+from dkv.cluster import bootstrap_guard
 from dkv.cluster.address_book import AddressBook
 from dkv.cluster.catch_up import CatchUp
 from dkv_actors.gateway.admission import Admission
@@ -34,6 +34,6 @@ JOINING = (
         "unsafe_single_node_grows",
         "A node that would bootstrap again after losing its disk accepts other members.",
         growth_needs_safe_options,
-        (Edit(bootstrap, "growth_refusal", "raft.settings.bootstraps_alone", "False"),),
+        (Edit(bootstrap_guard, "growth_refusal", "raft.settings.bootstraps_alone", "False"),),
     ),
 )

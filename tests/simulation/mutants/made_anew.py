@@ -4,7 +4,7 @@ from dkv.client import txn
 from dkv.kv.incarnation import Incarnation
 from dkv.kv.sessions import Sessions
 from dkv.kv.state import State
-from dkv.raft import formation
+from dkv.raft import bootstrap
 from dkv_actors.state_machine.watches import Watches
 from tests.simulation.mutants import Edit, Mutant
 from tests.simulation.scenarios.made_anew import check_made_anew
@@ -38,7 +38,7 @@ MADE_ANEW = (
     _mutant(
         "nonce_not_random",
         "The nonce is the leader's term, which repeats in a new cluster.",
-        Edit(formation, "open_when_all_have_formed", "raft.me.boot", "raft.term"),
+        Edit(bootstrap, "open_when_all_have_formed", "raft.me.boot", "raft.term"),
     ),
     _mutant(
         "lease_ids_repeat",

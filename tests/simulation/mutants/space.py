@@ -1,7 +1,7 @@
 """The mutants of disk space and memory."""
 
 from dkv.raft import leader, log_retention, turn
-from dkv.raft.machine_feed import MachineFeed
+from dkv.raft.state_machine_tracker import StateMachineTracker
 from dkv_actors.gateway.intake import Intake
 from dkv_actors.shares import ClientLimiter
 from dkv_actors.storage.state_db import SqliteStateStore
@@ -24,19 +24,33 @@ SPACE = (
         "unapplied_entries_stay_in_memory",
         "Consensus keeps every entry in memory until the state machine has taken it.",
         test_overload.slow_follower_has_bounded_memory,
-        (Edit(turn, "end", "WINDOW_BYTES, ready", "WINDOW_BYTES, raft.machine.handed"),),
+        (
+            Edit(
+                turn,
+                "end",
+                "WINDOW_BYTES, ready",
+                "WINDOW_BYTES, raft.state_machine.dispatched_index",
+            ),
+        ),
     ),
     Mutant(
         "machine_gets_every_entry",
         "Consensus hands entries to a slow state machine without a limit.",
         test_overload.slow_follower_has_bounded_memory,
-        (Edit(MachineFeed, "hand_over", "self.durable, self.handed", "0, 0"),),
+        (
+            Edit(
+                StateMachineTracker,
+                "hand_over",
+                "self.durable_index, self.dispatched_index",
+                "0, 0",
+            ),
+        ),
     ),
     Mutant(
         "only_the_window_counts_as_unapplied",
         "The leader counts only the entries that its state machine has, so it is never busy.",
         test_overload.slow_leader_refuses_puts,
-        (Edit(leader, "refusal", "raft.tail.last.index", "raft.machine.handed"),),
+        (Edit(leader, "refusal", "raft.tail.last.index", "raft.state_machine.dispatched_index"),),
     ),
     Mutant(
         "renewals_wait_behind_a_flood",

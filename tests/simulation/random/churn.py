@@ -15,7 +15,7 @@ import msgpack
 from dkv.errors import Code
 from dkv.limits import MS
 from dkv.messages.messages import AdminResponse
-from dkv.raft.configuration import Configuration, initial_members
+from dkv.raft.configuration import Configuration, initial_configuration
 from tests.support.world import World
 
 _LOOK_US = 50 * MS
@@ -43,14 +43,14 @@ class Churn:
         self.busy = False
         self.over = False
         self._given = self.size
-        self._last = initial_members(world.names)
+        self._last = initial_configuration(world.names)
         self._seen: dict[int, Configuration] = {}  # by index
 
     # -- the current members ---------------------------------------------------------------------
     def config(self) -> Configuration:
         """Return the newest configuration that any node has known to be committed."""
         nodes = [self.world.nodes[n] for n in self.world.running()]
-        known = [n.raft.config_history.settled for n in nodes if hasattr(n.raft, "role")]
+        known = [n.raft.config_history.committed for n in nodes if hasattr(n.raft, "role")]
         self._last = max([self._last, *known], key=lambda c: (c.is_formed, c.index))
         self._seen[self._last.index] = self._last
         return self._last
@@ -60,7 +60,7 @@ class Churn:
         found = []
         for seat in self.config().records:
             hard = self.world.nodes[seat.name].disk.hard if seat.name in self.world.nodes else None
-            if hard is not None and hard.disk == seat.disk:
+            if hard is not None and hard.disk == seat.disk_id:
                 found.append(seat.name)
         return found
 
@@ -72,7 +72,7 @@ class Churn:
         for disk in disks:
             index = max((index for index in self._seen if index <= disk.last), default=0)
             if 0 < index < self._last.index:
-                known = {seat.disk for seat in self._seen[index].records}
+                known = {seat.disk_id for seat in self._seen[index].records}
                 if len(known & present) <= 2:  # with its own
                     return True
         return False

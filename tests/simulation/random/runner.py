@@ -170,7 +170,9 @@ class SeedRun:
         def settled() -> bool:
             """Return whether no learner is to be promoted, and all nodes know the configuration."""
             config = self.faults.churn.config()
-            going = any(not s.voting and s.promote and s.name in self.sound for s in config.records)
+            going = any(
+                not s.is_voter and s.promote and s.name in self.sound for s in config.records
+            )
             known = {world.nodes[n].raft.config.index for n in self.sound if world.nodes[n].actors}
             leader = world.leader()
             return leader is not None and not going and known == {config.index}
@@ -201,7 +203,7 @@ class SeedRun:
         world.run_until(lambda: world.leader() in names and world.is_serving(*names), left())
         while not self._commits(names[0], left()):
             pass
-        commit = max(world.nodes[n].raft.commit for n in names)
+        commit = max(world.nodes[n].raft.commit_index for n in names)
         world.run_until(lambda: self._applied(names) >= commit, left())
 
     def _commits(self, name: str, left_us: int) -> bool:

@@ -36,7 +36,7 @@ def verify_all(text: bytes, user: str, wall_s: int) -> Principal:
 def send_entries_singly(world: World) -> None:
     """Let a test stop a replay at any entry."""
     for node in world.nodes.values():
-        node.plan = changed(node.plan, append_bytes=1)
+        node.plan = changed(node.plan, max_append_bytes=1)
         node.raft.settings = node.plan.settings.raft
 
 
@@ -75,7 +75,7 @@ def assert_served(world: Secured, name: str) -> None:
 def new_member_waits_for_permissions(_seed: int, *, replaces: bool = False) -> None:
     world = cluster_with_a_secret()
     name = world.follower if replaces else "n4"
-    index = world.nodes[world.first].raft.commit
+    index = world.nodes[world.first].raft.commit_index
     world.revoke("eve")
     stop_replay(world, name, index)
     if replaces:
@@ -107,7 +107,7 @@ def test_a_new_member_waits_for_the_current_permissions_also_after_a_restart(
 def test_a_member_that_returns_waits_for_the_permissions_that_it_missed(was_down: bool) -> None:
     world = cluster_with_a_secret()
     world.wait(SECOND)
-    stop_replay(world, world.follower, world.nodes[world.first].raft.commit)
+    stop_replay(world, world.follower, world.nodes[world.first].raft.commit_index)
     world.cut(world.follower)
     world.revoke("eve")
     world.wait(5 * SECOND)
@@ -144,7 +144,7 @@ def new_member_ignores_former_members(seed: int, *, is_replaced: bool = True) ->
     leader = world.serve()
     send_entries_singly(world)
     former = next(name for name in world.names if name != leader)
-    index = world.nodes[leader].raft.commit
+    index = world.nodes[leader].raft.commit_index
     if is_replaced:
         replace(world, leader, former)
     else:

@@ -21,7 +21,7 @@ def test_a_jump_of_the_wall_clock_changes_only_the_times_shown_to_people() -> No
     during = world.get(leader, b"during").found.wall
     after = world.get(leader, b"after").found.wall
     assert TEN_YEARS_MS - 10_000 < during - after < TEN_YEARS_MS
-    assert world.nodes[leader].raft.tick <= (world.now_us - began) // 1_000 + 1_000
+    assert world.nodes[leader].raft.cluster_time_ms <= (world.now_us - began) // 1_000 + 1_000
     world.run(5 * SECOND)
     assert world.call(leader, "keep_alive", session=session).ok
     assert world.invariants.leaders == terms

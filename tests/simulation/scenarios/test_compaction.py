@@ -152,7 +152,7 @@ def test_puts_at_the_quota_are_refused_until_there_is_room(through: str, seed: i
     written = 0
     while (reply := big(world, node, written)).ok and written < 10:
         written += 1
-        world.run_until(lambda: raft.machine.durable >= raft.commit)
+        world.run_until(lambda: raft.state_machine.durable_index >= raft.commit_index)
     assert (reply.code, reply.applied) == ("quota", "no")
     assert written == 8  # the eighth value crosses the quota
     facts = world.call(leader, "status").result["machine"]

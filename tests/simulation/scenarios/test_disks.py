@@ -144,7 +144,7 @@ def test_one_full_disk_of_three_does_not_stop_the_others() -> None:
     assert (refused.code, refused.applied) == ("disk_low", "no")
     fill(world, 0)
     world.run(3 * SECOND)
-    commit = world.nodes[leader].raft.commit
+    commit = world.nodes[leader].raft.commit_index
     world.run_until(lambda: world.nodes[follower].state.applied >= commit)
 
 

@@ -156,7 +156,7 @@ def formed_on_two(seed: int) -> tuple[World, str, str, str]:
     world.cut(third)
     world.held[:] = [frame for frame in world.held if frame[1] == second]
     world.release()
-    world.run_until(lambda: world.nodes[first].raft.commit == 2)
+    world.run_until(lambda: world.nodes[first].raft.commit_index == 2)
     return world, first, second, third
 
 
@@ -167,8 +167,8 @@ def test_a_cluster_formed_on_two_of_three_nodes_opens_when_the_third_has_joined(
     world.run_until(lambda: world.leader() == second)
     world.run(5 * SECOND)
     raft = world.nodes[second].raft
-    assert raft.commit > raft.config.formed_index > 0
-    assert raft.config.opened_index == 0
+    assert raft.commit_index > raft.config.formed_index > 0
+    assert raft.config.bootstrapped_index == 0
     reply = world.put(second, b"k", b"v")
     assert (reply.code, reply.applied) == ("forming", "no")
     assert f"it waits for {third}" in reply.error["words"]

@@ -98,7 +98,7 @@ def test_writes_that_are_under_way_at_the_stopping_leader_are_answered(seed: int
     world, leader, _followers = served(seed, THREE)
     asked = [world.ask(leader, "put", key=b"%d" % number, value=b"v") for number in range(20)]
     raft = world.nodes[leader].raft
-    world.run_until(lambda: raft.commit < raft.tail.last.index)
+    world.run_until(lambda: raft.commit_index < raft.tail.last.index)
     world.stop(leader)
     assert all(world.reply(request).ok for request in asked)
 

@@ -21,7 +21,7 @@ from tests.support.world import World
 
 def hold(world: World, name: str, level: int | None) -> None:
     """Set the option for the node's next start."""
-    world.nodes[name].plan = changed(world.nodes[name].plan, level_max=level)
+    world.nodes[name].plan = changed(world.nodes[name].plan, max_feature_level=level)
 
 
 def restart(world: World, name: str, release: Release, level: int | None) -> None:

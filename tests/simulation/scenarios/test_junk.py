@@ -21,7 +21,7 @@ def with_junk(seed: int) -> tuple[World, str, int]:
     old = world.serve()
     world.put(old, b"shared", b"")
     world.run(SECOND)
-    shared = world.nodes[old].raft.commit
+    shared = world.nodes[old].raft.commit_index
     world.cut(old)
     for key in JUNK:
         world.ask(old, "put", {"ttl_ms": 500}, key=key, value=b"")
@@ -40,7 +40,7 @@ def settle(world: World, old: str) -> None:
     leader = world.leader()
     assert leader is not None
     world.put(leader, b"last", b"")
-    commit = world.nodes[leader].raft.commit
+    commit = world.nodes[leader].raft.commit_index
     world.run_until(lambda: all(n.state.applied >= commit for n in world.nodes.values()))
     for key in JUNK:
         assert not world.get(old, key, serializable=True).found
@@ -54,9 +54,9 @@ def test_a_commit_index_that_arrives_before_its_append_commits_no_junk() -> None
     world.heal()
     world.run(2 * SECOND)
     node = world.nodes[old]
-    assert world.nodes[world.leader() or ""].raft.commit > shared + len(JUNK)
+    assert world.nodes[world.leader() or ""].raft.commit_index > shared + len(JUNK)
     assert node.raft.role.leader.name == world.leader()
-    assert (node.raft.commit, node.state.applied) == (shared, shared)
+    assert (node.raft.commit_index, node.state.applied) == (shared, shared)
     world.release()
     settle(world, old)
 
@@ -69,7 +69,7 @@ def test_a_saved_of_a_replaced_write_confirms_no_later_entry() -> None:
     old = world.serve()
     world.put(old, b"shared", b"")
     world.run(SECOND)
-    shared = world.nodes[old].raft.commit
+    shared = world.nodes[old].raft.commit_index
     node = world.nodes[old]
     late: list[Persisted] = []
     writes: list[Persist] = []
@@ -95,12 +95,16 @@ def test_a_saved_of_a_replaced_write_confirms_no_later_entry() -> None:
     for key in GOOD:
         assert world.put(new, key, b"").ok
     world.heal()
-    world.run_until(lambda: node.raft.commit > shared + len(JUNK))
+    world.run_until(lambda: node.raft.commit_index > shared + len(JUNK))
     world.message_filter = lambda n, _a, x: not (n == old and isinstance(x, Persist))
     for msg in late:
         world.deliver(old, Local.CONSENSUS, msg)
     world.run(20_000)
-    assert (node.raft.saved, node.raft.machine.handed, node.state.applied) == (
+    assert (
+        node.raft.persisted_index,
+        node.raft.state_machine.dispatched_index,
+        node.state.applied,
+    ) == (
         shared,
         shared,
         shared,

@@ -104,13 +104,13 @@ def test_attack_05_a_full_gateway_takes_renewals() -> None:
 def test_renewals_take_four_entries_per_second() -> None:
     world = World(5, ["n1"])
     holding(world, 10)
-    before = world.nodes["n1"].raft.commit
+    before = world.nodes["n1"].raft.commit_index
     asked = []
     for _ in range(100):
         asked.append(world.send("n1", ("renew", 7)))
         world.run(10 * MS)
     assert {world.reply(number).result for number in asked} == {10_000}
-    assert world.nodes["n1"].raft.commit - before == 5
+    assert world.nodes["n1"].raft.commit_index - before == 5
 
 
 def test_attack_06_leases_that_end_at_once_take_several_entries() -> None:

@@ -106,7 +106,7 @@ def test_a_downgraded_node_ends_when_it_learns_of_the_raised_level() -> None:
     world.run_until(lambda: world.leader() == "n1" and world.is_serving())
     world.reinstall("n3")
     world.run_until(lambda: NEXT.level in world.levels())
-    assert world.nodes["n3"].raft.config.level == CURRENT_RELEASE.level
+    assert world.nodes["n3"].raft.config.feature_level == CURRENT_RELEASE.level
     world.reinstall("n3", CURRENT_RELEASE)
     world.run_until(lambda: world.nodes["n3"].ended is not None)
     assert ended(world, "n3") is ExitCode.NEWER_NEEDED
@@ -122,7 +122,7 @@ def test_a_newcomer_with_an_old_version_is_refused() -> None:
     world.install("n4", CURRENT_RELEASE)
     world.start("n4")
     assert world.come("n4", leader) is Code.NEWER_NEEDED
-    assert world.nodes[leader].raft.config.record("n4").disk == 0
+    assert world.nodes[leader].raft.config.record("n4").disk_id == 0
     world.reinstall("n4")
     assert not isinstance(world.come("n4", leader), Code)
     world.run_until(lambda: "n4" in world.voters())
@@ -140,7 +140,7 @@ def test_an_old_learner_holds_the_level_until_it_is_removed() -> None:
     assert world.levels() == {CURRENT_RELEASE.level}
     leader = world.leader() or ""
     assert not isinstance(world.manage(leader, "member_remove", name="n4"), Code)
-    world.run_until(lambda: world.nodes[leader].raft.config.level == NEXT.level)
+    world.run_until(lambda: world.nodes[leader].raft.config.feature_level == NEXT.level)
 
 
 def test_the_level_outlives_the_entry_that_raised_it() -> None:
@@ -159,4 +159,4 @@ def test_a_new_cluster_serves_its_first_client_at_the_level_of_its_members(seed:
     leader = world.serve()
     assert world.outcomes(leader, ("put_new", b"k", b"v"))[0].ok
     config = world.nodes[leader].raft.config
-    assert config.index == config.opened_index
+    assert config.index == config.bootstrapped_index

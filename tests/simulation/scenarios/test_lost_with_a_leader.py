@@ -46,8 +46,8 @@ def test_a_full_quota_leads_to_compaction_after_a_leader_could_not_write(
     for node in world.nodes.values():
         node.disk.space_level = 2
     assert world.put(leader, b"k", b"last").ok
-    assert not world.nodes[leader].raft.machine.quota_reached
-    world.run_until(lambda: world.nodes[leader].raft.machine.quota_reached)
+    assert not world.nodes[leader].raft.state_machine.quota_reached
+    world.run_until(lambda: world.nodes[leader].raft.state_machine.quota_reached)
     world.run(100 * MS)
     for node in world.nodes.values():
         node.disk.space_level = 0

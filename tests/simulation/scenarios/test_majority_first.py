@@ -28,9 +28,9 @@ def quick_disks(world: World) -> None:
 def put_and_measure(world: World, asked_node: str, leader: str) -> int:
     """Return the virtual microseconds from the commit at the leader to the reply."""
     raft = world.nodes[leader].raft
-    before = raft.commit
+    before = raft.commit_index
     request = world.ask(asked_node, "put", key=b"k", value=b"v")
-    world.run_until(lambda: raft.commit > before)
+    world.run_until(lambda: raft.commit_index > before)
     committed_us = world.now_us
     assert world.reply(request).ok
     return world.now_us - committed_us
@@ -82,7 +82,7 @@ def test_every_member_applies_a_write_soon_after_its_answer(seed: int) -> None:
     for _ in range(30):
         timed(world, leader, "put")
         world.run(world.timing.append_delay_us + 2 * MS)
-        index = world.nodes[leader].raft.commit
+        index = world.nodes[leader].raft.commit_index
         assert world.nodes[one].state.applied == world.nodes[other].state.applied == index
 
 

@@ -73,7 +73,7 @@ class Job:
         world = self.world
         leader = self.world.leader()
         records = world.nodes[leader].raft.config.records if leader and self.starts_nodes else ()
-        for name in [record.name for record in records if not record.disk]:
+        for name in [record.name for record in records if not record.disk_id]:
             if name not in world.running():
                 world.newcomer(name)
                 world.start(name)

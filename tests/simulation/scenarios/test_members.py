@@ -162,7 +162,7 @@ def test_a_disk_that_is_replaced_by_mistake_stays_a_member(is_down: bool) -> Non
     a moment just then."""
     world, leader = served(3)
     name = next(n for n in world.names if n != leader)
-    disk = world.nodes[name].raft.disk
+    disk = world.nodes[name].raft.disk_id
     if is_down:
         world.crash(name)
         world.run(3 * SECOND)
@@ -172,7 +172,7 @@ def test_a_disk_that_is_replaced_by_mistake_stays_a_member(is_down: bool) -> Non
     world.run_until(lambda: not world.nodes[leader].raft.config.record(name).is_replaceable)
     world.run(SECOND)
     assert world.voters() == ["n1", "n2", "n3"]
-    assert world.nodes[leader].raft.config.disk_of(name) == disk
+    assert world.nodes[leader].raft.config.get_disk_id(name) == disk
     told = world.answer(world.ask_leader(leader, "join", name=name, **where(name, disk=99)))
     assert told.code == Code.ANOTHER_DISK, "its place is taken again"
 
@@ -618,7 +618,7 @@ def test_an_unreadable_admin_request_ends_no_node(junk: bytes) -> None:
     world, leader = served(13)
     other = next(n for n in world.names if n != leader)
     raft = world.nodes[other].raft
-    raft.post(raft.peer(leader), AdminCall(ADMIN_BATCHES, 1_000, 2**62, junk))
+    raft.send(raft.peer(leader), AdminCall(ADMIN_BATCHES, 1_000, 2**62, junk))
     assert world.put(other, b"k", b"v").ok
     world.run(SECOND)
     assert [n for n in world.names if world.nodes[n].ended] == []

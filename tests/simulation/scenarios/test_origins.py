@@ -29,7 +29,7 @@ def test_a_result_for_an_earlier_run_of_a_node_is_not_taken_for_the_present_one(
     world.run_until(world.is_serving)
     second = world.ask(origin, "put", key=b"second", value=b"")
     world.run(20 * MS)
-    assert world.nodes[leader].raft.tail.last.index == world.nodes[leader].raft.commit + 2
+    assert world.nodes[leader].raft.tail.last.index == world.nodes[leader].raft.commit_index + 2
     world.release()
     assert world.reply(second).result == 2
     world.run(SECOND)

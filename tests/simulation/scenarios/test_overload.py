@@ -21,7 +21,7 @@ from dkv.messages.address import Local
 from dkv.messages.entries import WINDOW_BYTES, entry_bytes
 from dkv.messages.messages import Apply, FromClient
 from dkv.protocol.frames import Op, pack_message
-from dkv_actors.log.log import FETCH_BYTES_MAX
+from dkv_actors.log.log import MAX_FETCH_BYTES
 from tests.support.gateway_harness import GatewayHarness
 from tests.support.plans import changed
 from tests.support.requests import do, follower_of, leased, txn
@@ -85,12 +85,12 @@ def test_a_node_that_starts_with_a_lower_limit_cuts_its_log_without_a_new_entry(
 
 
 def test_a_member_catches_up_with_entries_that_are_larger_than_a_fetch() -> None:
-    limits = ClusterLimits(value_bytes_max=FETCH_BYTES_MAX, request_bytes_max=2 * FETCH_BYTES_MAX)
+    limits = ClusterLimits(value_bytes_max=MAX_FETCH_BYTES, request_bytes_max=2 * MAX_FETCH_BYTES)
     world = World(1, limits=limits, traced=False)
     leader = world.serve()
     away = follower_of(world)
     world.crash(away)
-    for size in (1, FETCH_BYTES_MAX, 1, 1):
+    for size in (1, MAX_FETCH_BYTES, 1, 1):
         assert world.put(leader, b"k", bytes(size)).ok
     world.run(SECOND)
     for name in world.names:  # now the entries are only on disk
@@ -133,7 +133,9 @@ def overload(seed: int, *, at_leader: bool, mib: int) -> list[str]:
         assert held <= bound, f"{held // MIB} MiB of entries are in memory"
         if at_leader:
             raft = slow.raft
-            backlog = raft.log_size.between(raft.machine.durable, raft.tail.last.index)
+            backlog = raft.log_size.bytes_between(
+                raft.state_machine.durable_index, raft.tail.last.index
+            )
             assert backlog <= MAX_BACKLOG_BYTES + _STEP_BYTES, "the leader took too many puts"
     slow.hosted[Local.MACHINE].slow_us = 0
     while not have_applied_all(world):

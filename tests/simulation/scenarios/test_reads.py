@@ -132,12 +132,12 @@ def read_under_a_new_leader(seed: int, *, is_relayed: bool) -> None:
     old = world.serve()
     assert world.put(old, b"k", b"old").ok
     world.run(SECOND)
-    known = world.nodes[old].raft.commit
+    known = world.nodes[old].raft.commit_index
     world.peer_filter = lambda _a, _b, x: not isinstance(x, Commit | Heartbeat)
     assert world.put(old, b"k", b"new").ok
     world.crash(old)
     followers = world.running()
-    assert all(world.nodes[n].raft.commit == known for n in followers)
+    assert all(world.nodes[n].raft.commit_index == known for n in followers)
 
     def only_heartbeats(_sender: str, _receiver: str, msg: Any) -> bool:
         return not isinstance(msg, AppendEntries | Commit)
@@ -148,7 +148,7 @@ def read_under_a_new_leader(seed: int, *, is_relayed: bool) -> None:
     reader = next(name for name in followers if (name != new) == is_relayed)
     asked = world.ask(reader, "get", {"ttl_ms": 60_000}, key=b"k")
     world.run(SECOND)
-    assert world.nodes[new].raft.commit == known
+    assert world.nodes[new].raft.commit_index == known
     assert world.told_of(asked) is None
     world.release()
     assert world.reply(asked).found.value == b"new"

@@ -151,7 +151,7 @@ def test_one_node_without_a_majority_gives_a_backup_of_its_state() -> None:
     world.new_era()
     world.serve()
     assert world.get("n2", b"last").found.value == b"v"
-    ticks = [world.nodes[name].raft.tick for name in world.names]
+    ticks = [world.nodes[name].raft.cluster_time_ms for name in world.names]
     assert min(ticks) >= contents.tick > 4_000  # cluster time does not go back
 
 

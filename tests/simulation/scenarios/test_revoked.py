@@ -45,7 +45,9 @@ class Secured(World):
         self.first = self.serve()
         self.follower = next(name for name in self.names if name != self.first)
         self.run_until(
-            lambda: all(n.raft.config.level == CURRENT_RELEASE.level for n in self.nodes.values())
+            lambda: all(
+                n.raft.config.feature_level == CURRENT_RELEASE.level for n in self.nodes.values()
+            )
         )
         self.wait(200 * MS)
         for name in self.names:

@@ -48,7 +48,7 @@ def becomes_equal(world: World) -> None:
     world.run_until(world.is_serving)
     leader = world.leader() or ""
     assert world.put(leader, b"after", b"").ok
-    commit = world.nodes[leader].raft.commit
+    commit = world.nodes[leader].raft.commit_index
     nodes = world.nodes.values()
     world.run_until(lambda: all(n.actors and n.state.applied >= commit for n in nodes))
     world.run(SECOND)

@@ -156,7 +156,7 @@ def test_an_old_node_that_comes_back_applies_nothing(seed: int, retention: LogRe
     world.run_until(lambda: NEXT.level in world.levels())
     leader = world.leader() or ""
     back = next(name for name in world.names if name != leader)
-    assert world.nodes[back].raft.config.level == CURRENT_RELEASE.level
+    assert world.nodes[back].raft.config.feature_level == CURRENT_RELEASE.level
     world.crash(back)
     world.run(SECOND)
     for number in range(30):

@@ -173,7 +173,7 @@ def test_a_key_that_was_replaced_takes_no_members_place(seed: int, disk_is_lost:
         renew_key(world, leader, name)
     before = record_of(world, leader, name)
     assert before.certificate == certificate_of(name, 1)
-    disk = world.nodes[name].raft.disk
+    disk = world.nodes[name].raft.disk_id
     for op, fields in (
         ("join", {"disk": disk, **THIEFS}),
         ("join", {"disk": 4711, **THIEFS}),
@@ -207,10 +207,10 @@ def test_an_older_certificate_of_the_same_key_states_an_address_and_stays_the_ol
     name = next(n for n in world.names if n != leader)
     before = record_of(world, leader, name)
     older = certificate_of(name, -1)
-    fields = {"name": name, "disk": before.disk, **THIEFS}
+    fields = {"name": name, "disk": before.disk_id, **THIEFS}
     question = pack_request(AdminRequest("join", fields, name, before.key, older))
     world.deliver(leader, Local.CONSENSUS, AdminCall(1, 5_000, 0, question))
-    world.run_until(lambda: record_of(world, leader, name).peer == "thief:1")
+    world.run_until(lambda: record_of(world, leader, name).peer_address == "thief:1")
     assert record_of(world, leader, name).certificate == before.certificate
 
 
@@ -268,11 +268,11 @@ def test_members_introduced_by_a_thiefs_friend_are_forgotten_with_the_thief() ->
     behind, victim = [n for n in world.names if n != leader][:2]
     world.cut(behind)
     world.run(3 * SECOND)
-    friend = MemberRecord("n0", 7, key=key_of("n0"), peer="n0:2380")
+    friend = MemberRecord("n0", 7, key=key_of("n0"), peer_address="n0:2380")
     introduce(world, behind, introduction(world, victim, behind, *as_told((friend,))))
     node = world.nodes[behind]
     envelope = node.actors.consensus._peer_filter.envelope(Peer(behind, 0, 0))  # type: ignore[union-attr]
-    said = Hello(2**41, tuple(as_told((friend, friend._replace(name="n00", disk=8)))))
+    said = Hello(2**41, tuple(as_told((friend, friend._replace(name="n00", disk_id=8)))))
     frame = seal(envelope._replace(name="n0", disk=7), [said])
     world.deliver(behind, Local.CONSENSUS, FromPeer(friend.key, frame))
     world.run_until(lambda: "n00" in node.address_book.names(node.raft.config))
@@ -286,12 +286,15 @@ def test_members_introduced_by_a_thiefs_friend_are_forgotten_with_the_thief() ->
 def forged(world: World, by: str) -> tuple[MemberRecord, ...]:
     """Return records of all other members with a thief's key and address."""
     seats = world.nodes[by].raft.config.records
-    thiefs = {"peer": "thief:1", "client": "thief:2"}
+    thiefs = {"peer_address": "thief:1", "client_address": "thief:2"}
     return tuple(s._replace(key=key_of(s.name, 9), **thiefs) for s in seats if s.name != by)
 
 
 def as_told(seats: tuple[MemberRecord, ...]) -> list[DiskMember]:
-    return [(seat.disk, (seat.name, seat.peer, seat.key, seat.client)) for seat in seats]
+    return [
+        (seat.disk_id, (seat.name, seat.peer_address, seat.key, seat.client_address))
+        for seat in seats
+    ]
 
 
 def test_a_key_that_only_a_thief_has_named_confirms_no_read() -> None:
@@ -391,7 +394,7 @@ def test_claims_about_members_are_not_passed_on() -> None:
 def as_somebody(frame: FromPeer, seat: MemberRecord, msg: Any) -> FromPeer:
     """Return a letter of the same thief under the name, disk and key of a member it introduced."""
     envelope, _letters = unseal(frame.frame)
-    return FromPeer(seat.key, seal(envelope._replace(name=seat.name, disk=seat.disk), [msg]))
+    return FromPeer(seat.key, seal(envelope._replace(name=seat.name, disk=seat.disk_id), [msg]))
 
 
 @pytest.mark.parametrize("msg", [Removed(2**40), DiskReplaced(opened=True)])
@@ -406,8 +409,8 @@ def test_a_thief_counts_once_however_many_members_it_introduces(
     frame = introduction(world, victim, target, *as_told(lies))
     world.deliver(target, Local.CONSENSUS, frame)
     for seat in lies:
-        for disk in (seat.disk, 7):
-            lie = as_somebody(frame, seat._replace(disk=disk), msg)
+        for disk in (seat.disk_id, 7):
+            lie = as_somebody(frame, seat._replace(disk_id=disk), msg)
             envelope, letters = unseal(lie.frame)
             world.deliver(target, Local.CONSENSUS, lie)
             other = seal(envelope._replace(formed=b"another formation"), letters)
@@ -426,16 +429,16 @@ def test_a_thief_completes_no_majority_for_an_isolated_leader() -> None:
     frame = introduction(world, victim, leader, *as_told(lies))
     world.cut(leader)
     raft = world.nodes[leader].raft
-    commit = raft.commit
+    commit = raft.commit_index
     asked = world.ask(leader, "put", {"ttl_ms": 500}, key=b"k", value=b"v")
-    world.run_until(lambda: raft.saved > commit)
+    world.run_until(lambda: raft.persisted_index > commit)
     world.deliver(leader, Local.CONSENSUS, frame)
     for seat in lies:
         last = raft.tail.last
         acknowledged = AppendAccepted(raft.term, last.index, last.checksum)
         world.deliver(leader, Local.CONSENSUS, as_somebody(frame, seat, acknowledged))
     world.run(100 * MS)
-    assert raft.commit == commit
+    assert raft.commit_index == commit
     assert not world.reply(asked, 5 * SECOND).ok
 
 
@@ -500,7 +503,7 @@ def test_a_started_copy_of_a_node_leaves_nothing_that_keeps_the_original_out(
     copy_speaks(world, original)
     if announced:
         where = {"peer_address": "copy:1", "client_address": "copy:2"}
-        world.ask_leader(leader, "join", name=original, disk=node.raft.disk, **where)
+        world.ask_leader(leader, "join", name=original, disk=node.raft.disk_id, **where)
     world.run_until(lambda: world.nodes[leader].knows[original] == "copy:1")
     world.resume(original)
     world.run(5 * SECOND)

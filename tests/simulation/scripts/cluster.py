@@ -95,8 +95,8 @@ class WatchedWorld(World):
         for member, progress in raft.role.progress.items():
             place = (name, raft.term, member, progress.disk)
             before = self._match.get(place, 0)
-            assert progress.match >= before, f"{name}: match of {member} fell from {before}"
-            self._match[place] = progress.match
+            assert progress.match_index >= before, f"{name}: match of {member} fell from {before}"
+            self._match[place] = progress.match_index
 
 
 class ScriptCluster:

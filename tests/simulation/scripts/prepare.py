@@ -62,8 +62,8 @@ def _content(index: int, term: int, disks: dict[str, int]) -> tuple[Kind, bytes]
             MemberRecord(
                 n,
                 d,
-                peer=f"{n}:2380",
-                client=f"{n}:3000",
+                peer_address=f"{n}:2380",
+                client_address=f"{n}:3000",
                 key=key_of(n),
                 certificate=certificate_of(n),
             )

@@ -370,7 +370,7 @@ class Interpreter:
         world.run_until(lambda: world.is_serving(*well()), LIVE_WITHIN_US)
         asked = world.ask(world.leader(), "put", {"ttl_ms": 10_000}, key=b"alive", value=b"alive")
         assert world.reply(asked, LIVE_WITHIN_US).ok, world.describe()
-        commit = world.nodes[world.leader()].raft.commit
+        commit = world.nodes[world.leader()].raft.commit_index
         world.run_until(
             lambda: all(world.nodes[n].state.applied >= commit for n in well()), LIVE_WITHIN_US
         )

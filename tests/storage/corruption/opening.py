@@ -213,7 +213,7 @@ class Node:
         turn.begin(raft)
         heartbeat = Heartbeat(promised.term, 1, 0, match=promised.index, min_match=0)
         handlers.receive(raft, leader, heartbeat)
-        letters = [x for to, x in raft.out if to == Local.LOG and isinstance(x, DeclareDataLost)]
+        letters = [x for to, x in raft.outbox if to == Local.LOG and isinstance(x, DeclareDataLost)]
         if not letters:
             raise Wrong(f"the log has {short}, and the leader's match does not tell")
         try:

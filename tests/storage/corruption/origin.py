@@ -13,7 +13,7 @@ import msgpack
 
 from dkv.limits import MS
 from dkv.messages.messages import Apply, Persist, Stop
-from dkv_actors.log.log import CHORES_US
+from dkv_actors.log.log import MAINTENANCE_INTERVAL_US
 from tests.storage.crash.history import History
 from tests.storage.crash.marks import Applying, unpack
 from tests.storage.crash.workload import Life
@@ -64,7 +64,7 @@ def _settle(life: Life) -> None:
         life.machine_turn(Apply(entries))
     life.number += 1
     life.log_turn(Persist(life.number, 0, (), life.term, life.vote, life.commit, ()))
-    life.now_us += 2 * CHORES_US + 100 * MS
+    life.now_us += 2 * MAINTENANCE_INTERVAL_US + 100 * MS
     life.log_turn()
 
 

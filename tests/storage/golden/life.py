@@ -184,7 +184,7 @@ def read(directory: Path) -> dict[str, Any]:
         "limits": found.limits._asdict(),
         "members": [list(member) for member in now.members],
         "voters": list(now.voters),
-        "formed": [now.formed_index, now.formed.hex(), now.opened_index],
+        "formed": [now.formed_index, now.formed_checksum.hex(), now.bootstrapped_index],
         "applied": [meta.applied, meta.revision, meta.compacted, f"{meta.state_hash:016x}"],
         "sessions": meta.sessions,
     }

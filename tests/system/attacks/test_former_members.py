@@ -30,7 +30,7 @@ from dkv.messages.messages import (
     Removed,
     RequestVote,
 )
-from dkv.raft.configuration import after
+from dkv.raft.configuration import apply_entry
 from dkv_actors.storage.local_settings import LocalSettings
 from dkv_actors.storage.log_db import SqliteLogStore
 from tests.support.processes.attackers import Thief, wait_until
@@ -49,10 +49,12 @@ def envelope_of(data: Path) -> Envelope:
         rows = list(log_store.entries(1, FAR))
         config = hard.configuration()
         for entry in rows:
-            config = after(entry, config) if entry.kind in CONFIGURING else config
+            config = apply_entry(entry, config) if entry.kind in CONFIGURING else config
         founding, _limits = read_genesis(rows[0])
     cluster = founding.cluster_id()
-    return Envelope(cluster, hard.genesis_check, hard.name, hard.disk, 777, 0, 0, config.formed)
+    return Envelope(
+        cluster, hard.genesis_check, hard.name, hard.disk, 777, 0, 0, config.formed_checksum
+    )
 
 
 def lies(term: int) -> Iterator[Any]:

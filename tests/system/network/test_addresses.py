@@ -14,7 +14,7 @@ from click.testing import CliRunner
 
 from dkv.client import Client
 from dkv.messages.entries import CONFIGURING, Kind, follow
-from dkv.raft.configuration import Configuration, MemberRecord, after, pack_change
+from dkv.raft.configuration import Configuration, MemberRecord, apply_entry, pack_change
 from dkv_actors.storage.local_settings import LocalSettings
 from dkv_actors.storage.log_db import SqliteLogStore
 from dkv_cli.ctl.main import cli
@@ -42,7 +42,7 @@ def add_member(log_store: SqliteLogStore, newcomer: MemberRecord) -> None:
     config = Configuration(())
     for entry in entries:
         if entry.kind in CONFIGURING:
-            config = after(entry, config)
+            config = apply_entry(entry, config)
     last = entries[-1]
     payload = pack_change((*config.records, newcomer), config.removed)
     row = (last.index + 1, last.term, Kind.MEMBERS, last.tick, last.wall, payload)
@@ -89,7 +89,10 @@ def test_a_member_with_unreadable_addresses_disturbs_neither_node_nor_client(
         assert cluster.stop() == {"n1": 0}
         log_store = SqliteLogStore(cluster.data_dir("n1") / "log.db")
         add_member(
-            log_store, MemberRecord("n2", voting=False, peer=UNREADABLE, client="$HOST:3000")
+            log_store,
+            MemberRecord(
+                "n2", is_voter=False, peer_address=UNREADABLE, client_address="$HOST:3000"
+            ),
         )
         log_store.close()
         cluster.start()

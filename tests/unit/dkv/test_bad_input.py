@@ -114,7 +114,7 @@ def test_row_15_an_unknown_operation_is_refused() -> None:
 # -- peers ---------------------------------------------------------------------------------------
 FOUNDING = ClusterSeed(b"", "token", ("n1", "n2", "n3"))
 CHARTER = ClusterIdentity(FOUNDING, ClusterLimits(), FOUNDING.cluster_id(), bytes(8), "/data/n1")
-LEADER = Envelope(CHARTER.cluster, CHARTER.genesis, "n2", 12, 102, 11, 101, FORMED)
+LEADER = Envelope(CHARTER.cluster_id, CHARTER.genesis_checksum, "n2", 12, 102, 11, 101, FORMED)
 
 
 class Peering:
@@ -139,7 +139,13 @@ class Peering:
 
     def facts(self) -> tuple[int, ...]:
         raft = self.actor._raft
-        return (raft.term, raft.vote, raft.commit, raft.tail.last.index, raft.saved)
+        return (
+            raft.term,
+            raft.voted_for,
+            raft.commit_index,
+            raft.tail.last.index,
+            raft.persisted_index,
+        )
 
     def only_counted(self, out: list[tuple[Any, Any]], counter: str) -> None:
         assert out == []
@@ -259,7 +265,7 @@ def test_row_19_a_letter_with_a_negative_index_is_malformed() -> None:
 def test_row_19_a_commit_index_beyond_the_log_counts_up_to_the_verified_entry() -> None:
     peering = Peering()
     out = peering.take(LEADER, AppendEntries(3, 2, 1, CHECK, (), 999, 0, 0))
-    assert peering.actor._raft.commit == 2
+    assert peering.actor._raft.commit_index == 2
     assert [x.commit for _to, x in out if isinstance(x, Persist)] == [2]
 
 

@@ -9,7 +9,7 @@ from dkv.limits import KIB, MS, NEVER_US
 from dkv.messages.address import Instant
 from dkv.messages.entries import Kind, follow, position_of
 from dkv.messages.messages import DiskSpaceChanged, Fetch, Persist
-from dkv_actors.log.log import CHORES_US, Log
+from dkv_actors.log.log import MAINTENANCE_INTERVAL_US, Log
 from dkv_actors.storage.interfaces import Watermark
 from tests.support.stores import MemoryDiskSpace, MemoryLogStore, MemoryWatermarkStore, SimDisk
 from tests.unit.actors.log.test_trimming import FIRST, HARD
@@ -42,7 +42,7 @@ class Running:
 def test_the_watermark_follows_in_a_chore_and_then_the_log_rests() -> None:
     running = Running()
     running.turn(running.write())
-    assert (running.log.facts()["watermark"], running.log.deadline) == (2, CHORES_US)
+    assert (running.log.facts()["watermark"], running.log.deadline) == (2, MAINTENANCE_INTERVAL_US)
     for _ in range(2):
         running.now_us = running.log.deadline
         running.turn()
@@ -64,7 +64,7 @@ def test_only_small_writes_to_a_quick_disk_are_expected_to_be_quick() -> None:
     log = running.log
     small = running.write(KIB)
     assert not log.may_be_slow([small], 0)
-    assert log.may_be_slow([small], CHORES_US)
+    assert log.may_be_slow([small], MAINTENANCE_INTERVAL_US)
     assert log.may_be_slow([small] * 129, 0)
     assert log.may_be_slow([small, Fetch(1, 2)], 0)
     running.disk.sync_us = 10 * MS

@@ -189,7 +189,7 @@ def examine(slots: Slots, hard: HardState, *watermarks: ports.Watermark) -> star
 
 def test_a_log_that_fits_its_watermark_is_accepted(slots: Slots) -> None:
     assert examine(slots, HARD, SEEN).last == position_of(FIRST)
-    assert examine(slots, HARD, SEEN._replace(vote=0)).start.vote == 7
+    assert examine(slots, HARD, SEEN._replace(vote=0)).start.voted_for == 7
     assert examine(slots, HARD, SEEN._replace(hard_term=4)).start.term == 5
 
 

@@ -85,7 +85,7 @@ def test_a_node_accepts_the_directory_and_finds_everything(tmp_path: Path) -> No
     assert (found.seed._replace(backup=b""), found.limits) == (FOUNDING, LIMITS)
     assert found.seed.backup.startswith(contents().digest)
     assert found.last == found.start.base == base_of(FOUNDING, contents())
-    assert (found.start.name, found.start.vote, found.start.joining) == ("n1", 0, False)
+    assert (found.start.name, found.start.voted_for, found.start.joining) == ("n1", 0, False)
     assert not found.start.config_history[-1].is_formed
     assert found.start.config_history[-1].names == ("n1", "n2")
     state = State(table, LIMITS)

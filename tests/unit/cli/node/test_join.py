@@ -7,7 +7,7 @@ import pytest
 from dkv.cluster.address_book import AddressBook
 from dkv.limits import SECOND
 from dkv.messages.messages import PeerList
-from dkv.raft.configuration import initial_members
+from dkv.raft.configuration import initial_configuration
 from dkv_actors.assembly import lacks_own_entry
 from dkv_actors.process.logger import Logger
 from dkv_actors.process.member_addresses import Members
@@ -40,8 +40,8 @@ def test_the_members_in_the_response_overrule_old_certificates_also_after_a_rest
         members=(("n1", "n1:2380", key_of("n1", -1), ""), ("n9", "n9:2380", key_of("n9"), "")),
         certificates=(("n1", certificate_of("n1", -1)),),
     )
-    replayed = initial_members(("n1", "n9"))
-    disk = world.nodes["n2"].raft.disk
+    replayed = initial_configuration(("n1", "n9"))
+    disk = world.nodes["n2"].raft.disk_id
     book = AddressBook("n2", disk, replayed, outdated, serial_of, restarted.joined)
     assert not book.is_new(replayed)
     assert book.current(replayed).members == world.nodes["n1"].raft.config.members

@@ -22,10 +22,10 @@ from dkv.messages.messages import (
     Removed,
     StallChanged,
 )
-from dkv.raft.handlers import HANDLERS, ROLES, TERMED
-from dkv_actors.consensus.consensus import NOT_FOR_RAFT
+from dkv.raft.handlers import HANDLERS, MESSAGES_WITH_TERM, ROLES
+from dkv_actors.consensus.consensus import NON_RAFT_MESSAGES
 
-READ_BY_THE_ACTOR = {FromPeer, *NOT_FOR_RAFT}  # the actor around Raft reads them
+READ_BY_THE_ACTOR = {FromPeer, *NON_RAFT_MESSAGES}  # the actor around Raft reads them
 READ_BY_THE_FILTER = {Hello, ClusterMismatched, DiskReplaced, Removed}  # the peer filter reads them
 OF_THIS_NODE = {
     Propose,
@@ -87,7 +87,7 @@ def test_every_letter_with_its_senders_term_passes_the_check_of_terms() -> None:
     whatever its term is. Their handlers check terms themselves.
     """
     stating = {x for x in OF_OTHERS if "term" in getattr(x, "_fields", ())}
-    assert {x.__name__ for x in stating - set(TERMED)} == {
+    assert {x.__name__ for x in stating - set(MESSAGES_WITH_TERM)} == {
         "PreVote",
         "PreVoteResponse",
         "ReadIndex",

@@ -8,8 +8,8 @@ from dkv.errors import Code
 from dkv.limits import MAX_MEMBERS, MAX_PROMOTION_LAG_ENTRIES
 from dkv.messages.messages import HeartbeatResponse
 from dkv.raft import member_edits, membership_rules
-from dkv.raft.configuration import REMOVED_MAX, Configuration, MemberRecord
-from dkv.raft.roles import BEATS_KEPT, Leader
+from dkv.raft.configuration import MAX_REMOVED_MEMBERS, Configuration, MemberRecord
+from dkv.raft.roles import HEARTBEAT_HISTORY_LENGTH, Leader
 from tests.support.raft_harness import CONFIGURED, N2, RaftHarness
 
 
@@ -30,7 +30,7 @@ def test_a_full_cluster_invites_nobody() -> None:
 
 
 def test_a_removal_forgets_the_oldest_of_too_many_removed_members() -> None:
-    former = tuple(MemberRecord(f"old{n}", 100 + n) for n in range(REMOVED_MAX))
+    former = tuple(MemberRecord(f"old{n}", 100 + n) for n in range(MAX_REMOVED_MEMBERS))
     change = member_edits.remove(replace(CONFIGURED, removed=former), "n3")
     assert change.removed == (*former[1:], CONFIGURED.record("n3"))
 
@@ -38,10 +38,10 @@ def test_a_removal_forgets_the_oldest_of_too_many_removed_members() -> None:
 def test_a_member_is_close_up_to_the_gap() -> None:
     harness, lead = leading()
     progress = lead.progress["n2"]
-    progress.match = 1
-    harness.raft.commit = 1 + MAX_PROMOTION_LAG_ENTRIES
+    progress.match_index = 1
+    harness.raft.commit_index = 1 + MAX_PROMOTION_LAG_ENTRIES
     assert membership_rules.is_close(harness.raft, progress)
-    harness.raft.commit += 1
+    harness.raft.commit_index += 1
     assert not membership_rules.is_close(harness.raft, progress)
 
 
@@ -54,8 +54,11 @@ def test_a_leader_cuts_a_long_version() -> None:
 def test_a_very_old_letter_is_as_old_as_the_oldest_heartbeat_that_the_leader_remembers() -> None:
     harness, lead = leading()
     heartbeat_us = harness.raft.timing.heartbeat_us
-    for _ in range(BEATS_KEPT + 10):
+    for _ in range(HEARTBEAT_HISTORY_LENGTH + 10):
         harness.wait(heartbeat_us)
         harness.take(N2, HeartbeatResponse(harness.raft.term, lead.round, 0))
         harness.save()
-    assert lead.age_us(harness.raft.now.us, last_heard=0) == (BEATS_KEPT - 1) * heartbeat_us
+    assert (
+        lead.age_us(harness.raft.now.us, last_heard=0)
+        == (HEARTBEAT_HISTORY_LENGTH - 1) * heartbeat_us
+    )

@@ -61,7 +61,7 @@ def test_few_large_entries_that_every_member_has_are_trimmed(space: int, kept: i
 
 def test_a_follower_takes_no_entries_while_unapplied_ones_fill_its_log() -> None:
     desk = heavy(150, RETENTION._replace(bytes=8 * MIB))
-    desk.raft.machine.handed = 17  # its window is full
+    desk.raft.state_machine.dispatched_index = 17  # its window is full
     append = desk.append(1, prev=150, term=1)
     assert not any(write.entries for write in writes(desk.take(N2, append)))
     desk.take(N1, Durable(30))

@@ -32,8 +32,8 @@ from dkv.messages.messages import (
 )
 from dkv.raft import handlers
 from dkv.raft.configuration import pack_change
-from dkv.raft.handlers import TERM_MAX
-from dkv.raft.progress import WINDOW_MESSAGES
+from dkv.raft.handlers import MAX_TERM
+from dkv.raft.progress import MAX_INFLIGHT_MESSAGES
 from dkv.raft.roles import Candidate, Follower, Leader, PreCandidate
 from dkv.release import CURRENT_RELEASE
 from tests.support.raft_harness import N1, N2, N3, RaftHarness, log_of, row_of, sealed, to, writes
@@ -129,7 +129,7 @@ def test_a_pre_vote_changes_no_term() -> None:
     desk = RaftHarness(1)
     out = desk.take(N2, PreVote(7, 2, 1))
     assert to(N2, out) == [PreVoteResponse(1, 7, True)]
-    assert (desk.raft.term, desk.raft.vote, writes(out)) == (1, 0, [])
+    assert (desk.raft.term, desk.raft.voted_for, writes(out)) == (1, 0, [])
 
 
 def test_a_vote_from_a_foreign_disk_under_a_members_name_does_not_count() -> None:
@@ -154,20 +154,20 @@ def test_the_commit_index_is_bounded_by_what_an_append_of_this_term_has_verified
         1, 1, 1, term=2
     )  # entries 2..4 may be wrong: no leader of term 2 has verified them
     desk.take(N2, Commit(2, 4), Heartbeat(2, 1, 4, 0, 0))
-    assert desk.raft.commit == 1
+    assert desk.raft.commit_index == 1
     desk.take(N2, desk.append(prev=2, term=2, commit=4))
-    assert desk.raft.commit == 2
+    assert desk.raft.commit_index == 2
     desk.take(N2, Commit(2, 4))
-    assert desk.raft.commit == 2
+    assert desk.raft.commit_index == 2
     desk.take(N2, desk.append(1, prev=2, term=2), Commit(2, 4))
-    assert desk.raft.commit == 3
+    assert desk.raft.commit_index == 3
 
 
 def test_verification_ends_with_the_term() -> None:
     desk = RaftHarness(1, 1)
     desk.take(N2, desk.append(prev=3, term=1))
     desk.take(N3, Commit(2, 3))
-    assert desk.raft.commit == 1
+    assert desk.raft.commit_index == 1
 
 
 def test_an_old_or_short_append_truncates_nothing() -> None:
@@ -190,13 +190,13 @@ def test_entries_saved_before_a_truncation_do_not_count_as_saved_after_it() -> N
     """A Saved for the overwritten write may still be under way."""
     desk = RaftHarness(1, 1)
     desk.take(N2, desk.append(1, 1, prev=3, term=1))
-    assert desk.raft.saved == 3
+    assert desk.raft.persisted_index == 3
     desk.take(N3, desk.append(2, prev=2, term=2))
-    assert desk.raft.saved == 2
+    assert desk.raft.persisted_index == 2
     desk.take(N1, Persisted(1))
-    assert desk.raft.saved == 2
+    assert desk.raft.persisted_index == 2
     desk.save()
-    assert desk.raft.saved == 3
+    assert desk.raft.persisted_index == 3
 
 
 def test_a_committed_entry_is_never_replaced() -> None:
@@ -252,7 +252,7 @@ def test_an_append_of_an_older_term_is_refused_with_the_new_term() -> None:
 
 def test_an_absurd_term_is_dropped() -> None:
     desk = RaftHarness(1)
-    for msg in (RequestVote(2**62, 9, 1), Heartbeat(TERM_MAX + 1, 1, 1, 0, 0)):
+    for msg in (RequestVote(2**62, 9, 1), Heartbeat(MAX_TERM + 1, 1, 1, 0, 0)):
         assert desk.take(N2, msg) == []
     desk.take(N2, PreVoteResponse(2**62, 2, False))
     assert desk.raft.term == 1
@@ -270,7 +270,7 @@ def test_an_incoherent_append_changes_nothing(
     check = log_of(1)[1].checksum
     msg = AppendEntries(3, prev_index, prev_term, check, tuple(map(row_of, terms)), 9, 0, 0)
     assert desk.take(N2, msg) == []
-    assert (desk.raft.tail.last.index, desk.raft.commit) == (3, 1)
+    assert (desk.raft.tail.last.index, desk.raft.commit_index) == (3, 1)
     assert desk.counters.get("appends_incoherent") == 1
 
 
@@ -287,11 +287,11 @@ def test_an_entry_of_an_earlier_term_is_not_committed_by_counting() -> None:
     desk = RaftHarness(1)
     desk.lead()
     desk.take(N2, AppendAccepted(2, 2, log_of(1)[1].checksum))
-    assert desk.raft.commit == 1
+    assert desk.raft.commit_index == 1
     last = desk.raft.tail.last
     desk.take(N2, AppendAccepted(2, 3, last.checksum))
     desk.save()
-    assert desk.raft.commit == 3
+    assert desk.raft.commit_index == 3
 
 
 def test_a_leader_counts_its_own_log_only_once_it_is_saved() -> None:
@@ -299,11 +299,11 @@ def test_a_leader_counts_its_own_log_only_once_it_is_saved() -> None:
     desk.lead()
     last = desk.raft.tail.last
     desk.take(N2, AppendAccepted(2, 3, last.checksum))
-    assert desk.raft.commit == 1
+    assert desk.raft.commit_index == 1
     desk.take(
         N3, AppendAccepted(2, 3, last.checksum)
     )  # two others are a majority without the leader
-    assert desk.raft.commit == 3
+    assert desk.raft.commit_index == 3
 
 
 def test_an_acknowledgement_of_an_older_term_is_ignored() -> None:
@@ -311,7 +311,7 @@ def test_an_acknowledgement_of_an_older_term_is_ignored() -> None:
     desk.lead()
     desk.take(N2, AppendAccepted(1, 2, log_of(1)[1].checksum))
     assert isinstance(desk.raft.role, Leader)
-    assert desk.raft.role.progress["n2"].match == 0
+    assert desk.raft.role.progress["n2"].match_index == 0
     assert desk.counters.get("letters_of_older_terms") == 1
 
 
@@ -319,7 +319,7 @@ def test_an_acknowledgement_with_another_checksum_does_not_count() -> None:
     desk = RaftHarness(1)
     desk.lead()
     desk.take(N2, AppendAccepted(2, 3, b"another!"))
-    assert desk.raft.role.progress["n2"].match == 0  # type: ignore[union-attr]
+    assert desk.raft.role.progress["n2"].match_index == 0  # type: ignore[union-attr]
     assert desk.counters.get("acknowledgements_diverged") == 1
 
 
@@ -327,14 +327,14 @@ def test_an_acknowledgement_of_another_disk_does_not_count() -> None:
     desk = RaftHarness(1)
     desk.lead()
     desk.take(Peer("n2", 99, 5), AppendAccepted(2, 3, desk.raft.tail.last.checksum))
-    assert desk.raft.role.progress["n2"].match == 0  # type: ignore[union-attr]
+    assert desk.raft.role.progress["n2"].match_index == 0  # type: ignore[union-attr]
 
 
 def test_a_leaders_log_does_not_count_for_the_disk_that_replaces_it() -> None:
     """It may lead with that entry in its log, until the entry is committed."""
     desk = RaftHarness(1)
     old, *others = desk.raft.config.records
-    new = old._replace(disk=99, voting=False, promote=True)
+    new = old._replace(disk_id=99, is_voter=False, promote=True)
     change = (1, Kind.MEMBERS, 0, 0, pack_change((new, *others), (old,)))
     desk.take(N2, desk.append(prev=2, term=1)._replace(entries=(change,)))
     desk.wait(2_000 * MS)
@@ -343,7 +343,7 @@ def test_a_leaders_log_does_not_count_for_the_disk_that_replaces_it() -> None:
             desk.take(peer, msg)
     assert not to(Peer("n1", 99, 0), desk.save() + desk.wait(100 * MS))
     acknowledge_last(desk, N2, N3)
-    assert (desk.raft.commit, desk.raft.config.voters) == (4, ("n2", "n3"))
+    assert (desk.raft.commit_index, desk.raft.config.voters) == (4, ("n2", "n3"))
 
 
 def test_a_rejection_at_or_below_match_is_stale() -> None:
@@ -352,7 +352,7 @@ def test_a_rejection_at_or_below_match_is_stale() -> None:
     desk.take(N2, AppendAccepted(2, 3, desk.raft.tail.last.checksum))
     desk.take(N2, AppendRejected(2, 3, 1, 0, 1))
     progress = desk.raft.role.progress["n2"]  # type: ignore[union-attr]
-    assert (progress.match, progress.next, progress.probing) == (3, 4, False)
+    assert (progress.match_index, progress.next_index, progress.probing) == (3, 4, False)
 
 
 def test_a_read_waits_for_an_entry_of_the_leaders_own_term() -> None:
@@ -370,13 +370,13 @@ def test_rounds_overlap_and_each_confirms_only_the_reads_before_it() -> None:
     (first,), (second,) = (to(N2, desk.take(N1, ReadIndex(batch))) for batch in (1, 2))
     for batch, heartbeat in enumerate((first, second), 1):
         out = desk.take(N2, HeartbeatResponse(desk.raft.term, heartbeat.round, 0))
-        assert to(Local.GATEWAY, out) == [ReadIndexResponse(batch, desk.raft.commit)]
+        assert to(Local.GATEWAY, out) == [ReadIndexResponse(batch, desk.raft.commit_index)]
 
 
 def test_a_relayed_read_needs_a_round_only_if_it_does_not_name_the_term() -> None:
     desk = a_leader_of_three()
     assert desk.take(N3, ReadIndex(1, desk.raft.term)) == [
-        (N3, ReadIndexResponse(1, desk.raft.commit))
+        (N3, ReadIndexResponse(1, desk.raft.commit_index))
     ]
     assert [type(x) for x in to(N3, desk.take(N3, ReadIndex(2)))] == [Heartbeat]
 
@@ -419,7 +419,7 @@ def a_leader_of_three() -> RaftHarness:
         desk.take(peer, AppendAccepted(desk.raft.term, last.index, last.checksum))
     desk.save()
     desk.wait(100 * MS)
-    assert desk.raft.commit == last.index
+    assert desk.raft.commit_index == last.index
     return desk
 
 
@@ -437,8 +437,8 @@ def test_the_member_that_relayed_a_command_hears_of_its_commit_at_once_the_other
     desk = a_leader_of_three()
     desk.take(N3, Propose(1, 1_000, desk.raft.role.round, True, (b"command",)))
     out = acknowledge_last(desk, N1, N2)
-    told = Commit(desk.raft.term, desk.raft.commit)
-    assert desk.raft.commit == desk.raft.tail.last.index
+    told = Commit(desk.raft.term, desk.raft.commit_index)
+    assert desk.raft.commit_index == desk.raft.tail.last.index
     assert (to(N2, out), to(N3, out)) == ([], [told])
     out = desk.wait(desk.raft.timing.append_delay_us)
     assert (to(N2, out), to(N3, out)) == ([told], [])
@@ -449,7 +449,7 @@ def test_a_commit_of_the_leaders_own_clients_is_announced_with_the_next_tick() -
     desk = a_leader_of_three()
     desk.take(N1, Propose(1, 1_000, 0, True, (b"command",)))
     out = acknowledge_last(desk, N1, N2)
-    assert desk.raft.commit == desk.raft.tail.last.index
+    assert desk.raft.commit_index == desk.raft.tail.last.index
     assert (to(N2, out), to(N3, out)) == ([], [])
 
 
@@ -485,7 +485,7 @@ def test_heartbeats_for_reads_are_answered_without_waking_log_or_gateway() -> No
     assert [x.round for x in answers] == [*range(1, 201)]
     assert len([x for x in to(Local.GATEWAY, outs) if isinstance(x, LeaderHeard)]) == 4
     assert len(writes(outs)) == 1  # of the commit index, for the watermark
-    assert desk.raft.machine.handed == 3
+    assert desk.raft.state_machine.dispatched_index == 3
 
 
 def test_the_election_timeout_is_drawn_once_per_term() -> None:
@@ -511,7 +511,7 @@ def test_a_member_gets_a_snapshot_although_its_next_entry_is_still_in_memory() -
     desk.lead()
     last = desk.raft.tail.last
     desk.take(N3, AppendAccepted(desk.raft.term, last.index, last.checksum))
-    for batch in range(WINDOW_MESSAGES + 4):
+    for batch in range(MAX_INFLIGHT_MESSAGES + 4):
         desk.take(N1, Propose(batch, 1_000, 0, True, (b"x",)))
     last = desk.raft.tail.last
     desk.raft.now = Instant(desk.raft.now.us + 500 * MS, 0)

@@ -25,7 +25,7 @@ class Announcer:
             if name != raft.name:
                 # An old configuration may name an earlier disk, whose successor would not reply.
                 peer = Peer(name, 0, 0) if is_replaying else raft.peer(name)
-                raft.post(peer, self._book.hello(raft.config_history.settled))
+                raft.send(peer, self._book.hello(raft.config_history.committed))
 
     def announce_move(self) -> None:
         """Tell the leader this node's new address or key, if the configuration has another one."""
@@ -37,20 +37,25 @@ class Announcer:
         self._next_us = raft.now.us + raft.timing.election_us_max
         leader = raft.role.leader
         record = raft.config.record(raft.name)
-        if is_first or leader is None or record is None or record.disk != raft.disk:
+        if is_first or leader is None or record is None or record.disk_id != raft.disk_id:
             return  # at first, wait: the log may be about to bring the new address
         if own is None or not self._has_moved(own, record):
             return
         name, peer, key, client = own
         raft.counters.add("announcements")
-        fields = {"name": name, "disk": raft.disk, "peer_address": peer, "client_address": client}
+        fields = {
+            "name": name,
+            "disk": raft.disk_id,
+            "peer_address": peer,
+            "client_address": client,
+        }
         fields["level"] = raft.settings.release.level
         request = AdminRequest("join", fields, name, key, self._book.certificate(name))
         msg = AdminCall(0, 1_000, 2**62, pack_request(request))  # no round is later: never late
         if leader == raft.me:
             self._admin.ask(raft.me, msg)
         else:
-            raft.post(leader, msg)
+            raft.send(leader, msg)
 
     def _has_moved(self, own: Member, record: MemberRecord) -> bool:
         """Whether this node's settings name another address or key than its record, or a newer
@@ -58,5 +63,5 @@ class Announcer:
         book = self._book
         if book.serial_of(book.certificate(record.name)) > book.serial_of(record.certificate):
             return True
-        known = (record.peer, record.key, record.client)
+        known = (record.peer_address, record.key, record.client_address)
         return any(new not in ("", b"", old) for new, old in zip(own[1:], known, strict=True))

@@ -14,7 +14,10 @@ from dkv.raft.roles import Leader
 def form(raft: Raft, lead: Leader, votes: dict[str, int]) -> None:
     """Append FORMED, the first configuration: the disks that voted (name → disk)."""
     since = raft.now.wall_ms
-    records = [raft.describe(name)._replace(disk=disk, since=since) for name, disk in votes.items()]
+    records = [
+        raft.describe(name)._replace(disk_id=disk, added_at_ms=since)
+        for name, disk in votes.items()
+    ]
     leader.append(raft, lead, Kind.FORMED, pack_members(records))
 
 
@@ -23,16 +26,18 @@ def open_when_all_have_formed(raft: Raft, lead: Leader) -> None:
     the feature level that all members know. The cluster's nonce is this node's boot id, which is
     drawn at random at each start."""
     config = raft.config
-    if config.opened_index or raft.commit < lead.first:
+    if config.bootstrapped_index or raft.commit_index < lead.first:
         return
     level = membership_rules.common_level(raft, lead)
-    if level and all(p.match >= config.formed_index for p in lead.progress.values()):
+    if level and all(p.match_index >= config.formed_index for p in lead.progress.values()):
         nonce = raft.me.boot.to_bytes(NONCE_BYTES)
         leader.append(raft, lead, Kind.OPENED, pack_opened(level, nonce))
 
 
 def missing(raft: Raft, lead: Leader) -> tuple[str, ...]:
     """The members that have not acknowledged FORMED; () once the cluster is open."""
-    if raft.is_open:
+    if raft.is_bootstrapped:
         return ()
-    return tuple(n for n, p in lead.progress.items() if p.match < max(raft.config.formed_index, 1))
+    return tuple(
+        n for n, p in lead.progress.items() if p.match_index < max(raft.config.formed_index, 1)
+    )

@@ -2,12 +2,12 @@
 
 from dkv.messages.address import GATEWAY, Local
 from dkv.messages.messages import LeaderChanged, LogLine
-from dkv.raft import formation
+from dkv.raft import bootstrap
 from dkv.raft.core import Raft
 from dkv.raft.roles import Leader
 
 
-class LeaderNews:
+class LeaderNotifier:
     """`heard_us` says when each member was last heard; the peer filter keeps it current."""
 
     def __init__(self, raft: Raft, heard_us: dict[str, int]) -> None:
@@ -22,26 +22,26 @@ class LeaderNews:
         role = self._raft.role
         waiting: tuple[str, ...] = ()
         if isinstance(role, Leader):
-            waiting = formation.missing(raft, role)
+            waiting = bootstrap.missing(raft, role)
         elif role.leader:
             self.led_us = raft.now.us
         else:
             waiting = self._silent()
         name = role.leader.name if role.leader else ""
-        level = raft.config_history.settled.level
+        level = raft.config_history.committed.feature_level
         is_stale = level < raft.settings.release.level and not (name and raft.has_caught_up)
-        news = LeaderChanged(raft.term, name, raft.is_open, waiting, level, is_stale)
+        news = LeaderChanged(raft.term, name, raft.is_bootstrapped, waiting, level, is_stale)
         if news != self._sent:
             if news.opened and (level > self._sent.level or not self._sent.opened):
                 self._log_hold(level)
             self._sent = news
-            raft.post(GATEWAY, news)
+            raft.send(GATEWAY, news)
 
     def _log_hold(self, level: int) -> None:
         """Log that this node holds the feature level, or that it is too late for that. The node
         serves in both cases, because its software knows the level."""
         settings = self._raft.settings
-        held = settings.offered.level
+        held = settings.advertised_release.level
         if held == settings.release.level:
             return
         if level > held:
@@ -55,7 +55,7 @@ class LeaderNews:
                 f"go back. For level {settings.release.level}, take it away on every member"
             )
         severity = "warning" if level > held else "info"
-        self._raft.post(Local.EVENT_LOOP, LogLine(severity, "level_held", message))
+        self._raft.send(Local.EVENT_LOOP, LogLine(severity, "level_held", message))
 
     def _silent(self) -> tuple[str, ...]:
         """Founders that were never heard; later, voters that have not answered although this node

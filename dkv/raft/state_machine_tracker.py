@@ -8,12 +8,14 @@ from dkv.raft.log_size import LogSize
 from dkv.raft.log_tail import LogTail
 
 
-class MachineFeed:
+class StateMachineTracker:
     """Hands over each entry once, in order, and at most one window beyond what state.db has
     saved. The other entries wait on disk."""
 
     def __init__(self, applied: int) -> None:
-        self.handed = self.durable = applied  # passed to the state machine; saved in state.db
+        self.dispatched_index = self.durable_index = (
+            applied  # passed to the state machine; saved in state.db
+        )
         self.times: dict[int, EntryTimes] = {}  # by index, of the next entries to hand over
         self.fetching = 0  # the first index that the log was asked for; 0: none
         # What the state machine has stated. Each holds until it states something else.
@@ -23,26 +25,29 @@ class MachineFeed:
 
     def hand_over(self, tail: LogTail, log_size: LogSize, limit: int, out: Outbox) -> None:
         """Pass on entries through `limit`, or ask the log for those that have left the memory."""
-        room = WINDOW_BYTES - log_size.between(self.durable, self.handed)
+        room = WINDOW_BYTES - log_size.bytes_between(self.durable_index, self.dispatched_index)
         if room <= 0 or self.fetching:
             return
-        entries, _size = tail.slice(self.handed + 1, limit, room)
+        entries, _size = tail.slice(self.dispatched_index + 1, limit, room)
         if entries:
             self._apply(entries, out)
         else:
-            self.fetching = self.handed + 1
+            self.fetching = self.dispatched_index + 1
             out.append((LOG, Fetch(self.fetching, limit)))
 
     def hand_over_fetched(self, msg: Fetched, limit: int, out: Outbox) -> None:
         """Pass on entries through `limit` that the log has read, if they are the next ones."""
         if self.fetching and msg.first == self.fetching:
             self.fetching = 0
-            entries = tuple(e for e in msg.entries if self.handed < e.index <= limit)
-            if entries and entries[0].index == self.handed + 1:
+            entries = tuple(e for e in msg.entries if self.dispatched_index < e.index <= limit)
+            if entries and entries[0].index == self.dispatched_index + 1:
                 self._apply(entries, out)
 
     def _apply(self, entries: tuple[Entry, ...], out: Outbox) -> None:
-        assert entries[0].index == self.handed + 1, (entries[0].index, self.handed)
-        self.handed = entries[-1].index
+        assert entries[0].index == self.dispatched_index + 1, (
+            entries[0].index,
+            self.dispatched_index,
+        )
+        self.dispatched_index = entries[-1].index
         times = tuple([self.times.pop(entry.index, (0, 0)) for entry in entries])
         out.append((MACHINE, new(Apply, (entries, times))))

@@ -34,7 +34,7 @@ def warnings(raft: Raft, lead: Leader) -> list[str]:
 
 
 def _has_grown(raft: Raft) -> bool:
-    return any(record.disk and record.name != raft.name for record in raft.config.records)
+    return any(record.disk_id and record.name != raft.name for record in raft.config.records)
 
 
 def _advice(name: str) -> str:
